@@ -99,6 +99,46 @@ async fn a_torn_tail_is_cut_wherever_it_is_torn() {
     }
 }
 
+/// What a log says of itself: for whom it has voted, and its entries.
+async fn said(log: &mut LogStore) -> (Option<Vote>, Vec<Entry>) {
+    (log.get_log_reader().await.read_vote().await.unwrap(), entries(log).await)
+}
+
+/// The power goes at each byte that is written, by a vote, by entries, by what removes some at either end.
+#[tokio::test]
+async fn what_was_acknowledged_is_there_wherever_the_power_goes() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut log = open(dir.path());
+    let path = chunks(dir.path()).pop().unwrap();
+    let mut steps = vec![(0, said(&mut log).await)];
+    for step in 0..8 {
+        match step {
+            0 => log.save_vote(&Vote { leader_id: LEADER, committed: true }).await.unwrap(),
+            1..5 => append(&mut log, [entry(step, 20)]).await,
+            5 => log.truncate_after(Some(entry(3, 0).log_id)).await.unwrap(),
+            6 => log.purge(entry(1, 0).log_id).await.unwrap(),
+            _ => append(&mut log, [entry(4, 30)]).await,
+        }
+        // What removes entries is written before the next that is acknowledged.
+        let is_acknowledged = !matches!(step, 5 | 6);
+        let until = if is_acknowledged { fs::read(&path).unwrap().len() } else { usize::MAX };
+        steps.push((until, said(&mut log).await));
+    }
+    drop(log);
+    let written = fs::read(&path).unwrap();
+    for length in 0..=written.len() {
+        let copy = tempfile::tempdir().unwrap();
+        fs::write(copy.path().join(path.file_name().unwrap()), &written[..length]).unwrap();
+        let found = said(&mut open(copy.path())).await;
+        let acknowledged = steps.iter().rposition(|(until, _)| *until <= length).unwrap();
+        let later = &steps[acknowledged + 1..];
+        // What came after it may have reached the disk without an answer.
+        let unanswered = later.iter().position(|(until, _)| *until != usize::MAX);
+        let possible = &steps[acknowledged..][..unanswered.map_or(1, |last| last + 2)];
+        assert!(possible.iter().any(|(_, state)| *state == found), "{length} bytes: {found:?}");
+    }
+}
+
 /// A write to the log fails, once. Whether it is a write or a sync that fails, the writer of `raft-log` does the
 /// same: it says so to everybody who waits, and ends.
 #[tokio::test]

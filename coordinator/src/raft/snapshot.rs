@@ -181,3 +181,44 @@ fn parse_name(name: &str) -> Option<(u64, u64)> {
     let (index, sequence) = name.strip_prefix("snapshot-")?.split_once('-')?;
     Some((index.parse().ok()?, sequence.parse().ok()?))
 }
+
+#[cfg(test)]
+mod tests {
+    use super::super::types::{LeaderId, LogId};
+    use super::*;
+
+    fn at(index: u64) -> SnapshotMeta {
+        let leader_id = LeaderId { term: 1, node_id: 1 };
+        SnapshotMeta { last_log_id: Some(LogId { leader_id, index }), ..Default::default() }
+    }
+
+    fn newest(snapshots: &Snapshots) -> Option<u64> {
+        snapshots.newest().and_then(|(meta, _)| Some(meta.last_log_id?.index))
+    }
+
+    /// The power goes at each byte of its state, and between any two of the steps that publish it.
+    #[test]
+    fn a_snapshot_is_there_whole_or_not_at_all_wherever_the_power_goes() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || Snapshots::open(dir.path(), Durability::Disk).unwrap();
+        let publish = |snapshots: &Snapshots, index: u64| {
+            let scratch = snapshots.scratch("building").unwrap();
+            snapshots.publish(&scratch, at(index), &Bytes::from_static(b"state"), &[]).unwrap()
+        };
+        let whole = publish(&open(), 7);
+        let written = fs::read(whole.state_path()).unwrap();
+        for length in 0..=written.len() {
+            let scratch = open().scratch("building").unwrap();
+            fs::write(scratch.join(STATE), &written[..length]).unwrap();
+            let found = open();
+            assert_eq!(newest(&found), Some(7), "{length} bytes");
+            assert!(!scratch.exists(), "what was not finished is removed");
+        }
+        // Published, while the surplus is still there or was removed in part.
+        let kept: Vec<_> = [8, 9].map(|index| publish(&open(), index)).into();
+        fs::create_dir(&whole.dir).unwrap();
+        assert_eq!(newest(&open()), Some(9));
+        fs::write(kept[1].state_path(), &written[..9]).unwrap();
+        assert_eq!(newest(&open()), Some(8), "a disk that lost what it had synced");
+    }
+}
