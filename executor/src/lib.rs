@@ -61,6 +61,7 @@ pub fn enter_if_executor(program: &'static dyn Program) {
     // Without this a crash in user code writes gigabytes of core somewhere.
     let none = Rlimit { current: Some(0), maximum: Some(0) };
     _ = rustix::process::setrlimit(Resource::Core, none);
+    die_first();
     open_files::take_back();
     surroundings::install();
     program::set(program);
@@ -68,6 +69,14 @@ pub fn enter_if_executor(program: &'static dyn Program) {
         Ok(()) => leave(0, ""),
         Err(error) => leave(BROKEN, &format!("an executor lost its worker: {error}")),
     }
+}
+
+/// Where memory runs out the kernel ends tasks, and neither their worker nor the program.
+fn die_first() {
+    const FILE: &str = "/proc/self/oom_score_adj";
+    let own = std::fs::read_to_string(FILE).ok().and_then(|text| text.trim().parse().ok());
+    // It counts as if it used half of the machine's memory more.
+    _ = std::fs::write(FILE, (own.unwrap_or(0) + 500).min(1000).to_string());
 }
 
 /// Whether this process is an executor: tasks run in it, and it has no cluster of its own.

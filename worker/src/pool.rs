@@ -8,6 +8,7 @@
 //! * `spawner` is the one thread that starts processes, `command` says how, `output` takes what they print.
 //! * `counter` is where executors borrow what they map.
 //! * `outbox` and `inbox` are the two directions of the socket.
+//! * `escaped` ends what a task has started and that has left its process group.
 //! * `timeouts` reads the cell to find tasks that run too long.
 //!
 //! Nothing survives a crash of the worker: executors notice it and end themselves.
@@ -15,6 +16,7 @@
 mod command;
 mod counter;
 mod echo;
+mod escaped;
 mod gpus;
 mod inbox;
 mod keeper;

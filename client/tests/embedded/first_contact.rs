@@ -34,6 +34,16 @@ fn tasks_have_the_stack_of_main_wherever_they_run() {
     assert_eq!(threads.run([delayed(search)(5_000)]).unwrap(), [5_000]);
 }
 
+fn killed_first(_: u8) -> i32 {
+    std::fs::read_to_string("/proc/self/oom_score_adj").unwrap().trim().parse().unwrap()
+}
+
+#[allhands::test]
+fn where_memory_runs_out_a_task_dies_before_its_program() {
+    let task = Parallel::new().run([delayed(killed_first)(0)]).unwrap()[0];
+    assert!(task > killed_first(0) || task == 1000, "{task}");
+}
+
 /// The attribute of the other tests is enough.
 #[test]
 fn a_test_needs_no_attribute_beside_one_that_has_it() {

@@ -41,7 +41,7 @@ use super::output::{self, Stream, Tail, Written};
 use super::seat::{Doom, Seat, Suspended};
 use super::spawner::Spawner;
 use super::timeouts::{self, Look};
-use super::{PoolConfig, postmortem};
+use super::{PoolConfig, escaped, postmortem};
 use allhands_common::id::ExecutorId;
 use allhands_scheduler::{ExecutorEvent, Spawn};
 
@@ -110,7 +110,11 @@ impl Keeper {
         }
         self.tell(ExecutorEvent::Died { running, culprit, cause }).await;
         // A large scratch directory takes its time.
-        tokio::task::spawn_blocking(move || drop(scratch));
+        tokio::task::spawn_blocking(move || {
+            if let Ok(scratch) = scratch {
+                escaped::end(scratch.path());
+            }
+        });
     }
 
     async fn live(&self, spawn: &Spawn, scratch: &Path) -> (Option<ExitStatus>, bool, String) {

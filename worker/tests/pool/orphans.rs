@@ -6,14 +6,23 @@ use std::process::{Command, Stdio};
 
 use allhands::delayed;
 
-use crate::support::{calls, until, with_pool};
+use crate::support::{Calls, calls, until, with_pool};
 
 const VICTIM: &str = "ALLHANDS_TEST_VICTIM";
 
 /// Starts a child, notes both processes, and never ends.
-#[expect(clippy::zombie_processes, reason = "the child is to be killed with the task")]
 fn settle(directory: String) -> u32 {
-    let child = Command::new("sleep").arg("1000").spawn().unwrap();
+    settle_with(directory, &["sleep", "1000"])
+}
+
+/// The same with a child that leaves the process group.
+fn settle_apart(directory: String) -> u32 {
+    settle_with(directory, &["setsid", "sleep", "1000"])
+}
+
+#[expect(clippy::zombie_processes, reason = "the child is to be killed with the task")]
+fn settle_with(directory: String, child: &[&str]) -> u32 {
+    let child = Command::new(child[0]).args(&child[1..]).spawn().unwrap();
     let note = Path::new(&directory).join(std::process::id().to_string());
     std::fs::write(&note, format!("{} {}", std::process::id(), child.id())).unwrap();
     loop {
@@ -35,11 +44,22 @@ fn settled(directory: &Path) -> Vec<String> {
 
 #[test]
 fn a_killed_executor_takes_what_it_has_started_with_it() {
-    with_pool("orphans::a_killed_executor_takes_what_it_has_started_with_it", async |rig| {
+    const NAME: &str = "orphans::a_killed_executor_takes_what_it_has_started_with_it";
+    is_taken_along(NAME, |directory| calls([delayed(settle)(directory)]));
+}
+
+#[test]
+fn a_killed_executor_takes_what_has_left_its_group_with_it() {
+    const NAME: &str = "orphans::a_killed_executor_takes_what_has_left_its_group_with_it";
+    is_taken_along(NAME, |directory| calls([delayed(settle_apart)(directory)]));
+}
+
+fn is_taken_along(name: &str, call: impl FnOnce(String) -> Calls) {
+    with_pool(name, async |rig| {
         let directory = tempfile::tempdir().unwrap();
         let executor = rig.executor(1).await;
         let path = directory.path().to_str().unwrap().to_owned();
-        rig.load(executor, 1, &calls([delayed(settle)(path)]));
+        rig.load(executor, 1, &call(path));
         until("the task has started", || settled(directory.path()).len() == 2).await;
         let processes = settled(directory.path());
         assert!(processes.iter().all(|process| lives(process)));
