@@ -54,12 +54,14 @@ pub(crate) enum Command {
     Dev(Dev),
     /// Show coordinators, workers and totals
     Status(Query),
-    /// List the jobs that are not forgotten
+    /// List the jobs that run, and those that are over
     Jobs(Query),
     /// Show a job and its batches
     Job(QueryJob),
     /// Say why a task is not running, or what became of it
     Explain(QueryTask),
+    /// Print links that log you in to the pages of the coordinators, each good for one use
+    Dashboard(Query),
     /// List the blobs that workers hold or programs offer
     Blobs(Query),
     /// Look at the results that functions with `#[task(cache)]` have left, or remove them
@@ -209,9 +211,22 @@ pub(crate) struct Coordinator {
     /// When a write is acknowledged: on the disks of a majority, or in their kernels
     #[arg(long, value_enum, default_value_t = DurabilityName::Disk)]
     pub(crate) durability: DurabilityName,
-    /// Serve /healthz and /metrics (Prometheus) here, over plain HTTP to whoever asks; a port alone is one of loopback
+    /// How long jobs that are over are kept; `0` keeps none
+    #[arg(long, value_name = "TIME", default_value = "30d", value_parser = resource::time)]
+    pub(crate) history: Duration,
+    /// What they may take on its disk: the oldest go then
+    #[arg(long, value_name = "BYTES", default_value = "1GiB", value_parser = resource::some_bytes)]
+    pub(crate) history_bytes: u64,
+    /// Serve the dashboard, /healthz and /metrics (Prometheus) here; a port alone is one of loopback. On any other address the
+    /// dashboard needs TLS and a login
     #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = http)]
     pub(crate) http: Option<SocketAddr>,
+    /// The certificate that browsers are shown, as PEM [default: the coordinator's own, which they warn of]
+    #[arg(long, value_name = "FILE", requires_all = ["http", "http_key"])]
+    pub(crate) http_cert: Option<PathBuf>,
+    /// Its key
+    #[arg(long, value_name = "FILE", requires = "http_cert")]
+    pub(crate) http_key: Option<PathBuf>,
     #[command(flatten)]
     _file: InFile,
     #[command(flatten)]
@@ -298,7 +313,7 @@ pub(crate) struct Dev {
     /// When a write is acknowledged: on the disks of a majority, or in their kernels
     #[arg(long, value_enum, default_value_t = DurabilityName::Disk)]
     pub(crate) durability: DurabilityName,
-    /// Have each coordinator serve /healthz and /metrics (Prometheus), on its own port, over TCP
+    /// Print where each coordinator serves /metrics (Prometheus), and fail if one cannot: on its own port, over TCP
     #[arg(long)]
     pub(crate) http: bool,
     #[command(flatten)]
@@ -339,15 +354,18 @@ impl Query {
 pub(crate) struct QueryJob {
     /// Which, as `allhands jobs` lists it
     pub(crate) job: JobId,
-    /// Draw when its tasks waited and ran, also of one that has ended not long ago; with --json all that is recorded
+    /// Draw when its tasks waited and ran, also of one that is over; with --json all that is recorded
     #[arg(long)]
     pub(crate) timeline: bool,
     /// Print its tasks and what joins them as a graph for Graphviz: `allhands job 3 --graph | dot -Tsvg`
     #[arg(long, conflicts_with = "timeline")]
     pub(crate) graph: bool,
-    /// Print the lines that its tasks have logged last, also of one that has ended not long ago
+    /// Print the lines that its tasks have logged last, also of one that is over
     #[arg(long, conflicts_with_all = ["timeline", "graph"])]
     pub(crate) logs: bool,
+    /// Write all its attempts to a file for Perfetto (ui.perfetto.dev)
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["timeline", "graph", "logs"])]
+    pub(crate) trace: Option<PathBuf>,
     /// How many rows of the timeline to show: the last ones
     #[arg(long, value_name = "N", default_value = "200", requires = "timeline")]
     pub(crate) rows: usize,

@@ -12,7 +12,7 @@ use allhands_common::id::{CoordinatorId, LogIndex};
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::place::Place;
-use allhands_coordinator::{Admission, Config, Coordinator as Running};
+use allhands_coordinator::{Admission, Config, Coordinator as Running, Retention};
 use allhands_server::log::Leadership;
 use anyhow::{Context, ensure};
 use tokio::net::TcpListener;
@@ -32,7 +32,7 @@ const FOUNDING: LogIndex = LogIndex(0);
 
 pub(crate) fn run(command: &Coordinator) -> anyhow::Result<()> {
     command.tether.tie()?;
-    let (config, http) = (config(command)?, command.http);
+    let config = config(command)?;
     // Before anything in it is opened: that may cut what another process is writing.
     let _lock = directory::lock(&command.dir, "lock", "a coordinator")?;
     // One loop, one thread. A proposal passes through some twenty tasks that each do a few microseconds of
@@ -40,7 +40,7 @@ pub(crate) fn run(command: &Coordinator) -> anyhow::Result<()> {
     // of its own.
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let shutdown = shutdown::on_signals()?;
-        serve(config, http, shutdown).await
+        serve(config, command, shutdown).await
     })
 }
 
@@ -59,7 +59,7 @@ fn config(command: &Coordinator) -> anyhow::Result<Config> {
     );
     directory::make(&command.dir, PRIVATE)?;
     // Also where the directory was there before, and is anybody's to read.
-    for inner in ["raft", "segments", "programs", "cache"] {
+    for inner in ["raft", "segments", "programs", "cache", "history"] {
         directory::make(&command.dir.join(inner), PRIVATE)?;
     }
     Ok(Config {
@@ -73,6 +73,7 @@ fn config(command: &Coordinator) -> anyhow::Result<Config> {
         members,
         cache_bytes: command.cache_bytes,
         cache_namespace_bytes: command.cache_namespace_bytes,
+        history: Retention { time: command.history, bytes: command.history_bytes },
         durability: command.durability.into(),
     })
 }
@@ -99,10 +100,10 @@ fn next_port(listen: SocketAddr) -> SocketAddr {
 
 async fn serve(
     config: Config,
-    http: Option<SocketAddr>,
+    command: &Coordinator,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
-    let listener = match http {
+    let listener = match command.http {
         Some(at) => {
             let bound = TcpListener::bind(at).await;
             Some(bound.with_context(|| format!("--http: cannot listen on {at}"))?)
@@ -111,10 +112,15 @@ async fn serve(
     };
     let coordinator = allhands_coordinator::run(config.clone()).await?;
     let watched = async {
-        match listener {
-            Some(listener) => http::serve(listener, coordinator.observer()).await,
-            None => std::future::pending().await,
-        }
+        let Some(listener) = listener else { return std::future::pending().await };
+        let pages = allhands_dashboard::Config {
+            listener,
+            identity: config.identity.clone(),
+            host: place(&config).rsplit_once(':').unwrap_or_default().0.to_owned(),
+            certificate: command.http_cert.clone().zip(command.http_key.clone()),
+        };
+        let observer = coordinator.observer();
+        allhands_dashboard::serve(pages, observer.clone(), http::router(observer)).await
     };
     let announced = async {
         let address = coordinator.address();

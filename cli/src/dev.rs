@@ -64,9 +64,7 @@ async fn serve(
     for member in family.members() {
         output::say(member);
     }
-    for address in home.metrics() {
-        output::say(address);
-    }
+    home.links().for_each(output::say);
     output::say(format_args!(
         "ready: coordinator {leader} leads. In another terminal, for programs and for `allhands status`:"
     ));

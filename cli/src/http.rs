@@ -1,4 +1,4 @@
-//! `--http`: what a coordinator shows to those who watch it. `/healthz` says whether it takes part, `/metrics` has numbers
+//! `--http`: what a coordinator shows to machines that watch it. `/healthz` says whether it takes part, `/metrics` has numbers
 //! for Prometheus.
 //!
 //! They are made when somebody asks, of what operators are told; so the leader alone has those of the cluster.
@@ -23,20 +23,16 @@ use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use tokio::net::TcpListener;
-
-use crate::query::state_of;
 
 /// As Prometheus wants it called.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
-/// Answers until the process ends.
-pub(crate) async fn serve(listener: TcpListener, observer: Observer) -> std::io::Result<()> {
-    let router = Router::new()
+/// The routes that need no login.
+pub(crate) fn router(observer: Observer) -> Router {
+    Router::new()
         .route("/healthz", get(healthz))
         .route("/metrics", get(metrics))
-        .with_state(observer);
-    axum::serve(listener, router).await
+        .with_state(observer)
 }
 
 async fn healthz(State(observer): State<Observer>) -> (StatusCode, String) {
@@ -112,7 +108,7 @@ impl Metrics {
     fn status(&mut self, status: &Status) {
         let mut states =
             BTreeMap::from([("absent", 0), ("draining", 0), ("lost", 0), ("ready", 0)]);
-        status.workers.iter().for_each(|worker| *states.entry(state_of(worker)).or_default() += 1);
+        status.workers.iter().for_each(|worker| *states.entry(worker.state()).or_default() += 1);
         let states =
             states.into_iter().map(|(state, count)| (vec![("state", state.into())], count));
         self.gauge("workers", "Workers", states);

@@ -213,17 +213,26 @@ impl Operator {
         others: impl Iterator<Item = Place>,
         within: Duration,
     ) -> BTreeMap<CoordinatorId, OwnView> {
-        let mut asking = JoinSet::new();
-        for place in self.coordinators.iter().cloned().chain(others) {
-            let endpoint = self.endpoint.clone();
-            asking.spawn(timeout(within, ask_one(endpoint, place, Question::Own)));
-        }
-        let answers = asking.join_all().await.into_iter().flatten().flatten();
+        let answers = self.ask_each(&Question::Own, others, within).await.into_iter();
         let views = answers.filter_map(|answer| match answer {
             Answer::Own(own) => Some((own.coordinator, own)),
             _ => None,
         });
         views.collect()
+    }
+
+    /// The same for any question that each coordinator answers itself.
+    pub(crate) async fn ask_each(
+        &self,
+        question: &Question,
+        others: impl Iterator<Item = Place>,
+        within: Duration,
+    ) -> Vec<Answer> {
+        let mut asking = JoinSet::new();
+        for place in self.coordinators.iter().cloned().chain(others) {
+            asking.spawn(timeout(within, ask_one(self.endpoint.clone(), place, question.clone())));
+        }
+        asking.join_all().await.into_iter().flatten().flatten().collect()
     }
 }
 

@@ -17,7 +17,9 @@ use crate::output;
 
 mod blobs;
 mod cache;
+mod dashboard;
 mod graph;
+mod history;
 mod logs;
 mod member;
 mod record;
@@ -27,13 +29,14 @@ mod view;
 
 use blobs::BlobsView;
 use cache::{FunctionsView, GoneView, TotalsView};
+pub(crate) use dashboard::dashboard;
 use graph::Graph;
+use history::{OverView, Past, PastView};
 use logs::LogsView;
 pub(crate) use member::{member, safe_to_stop};
 use record::Record;
 use timeline::Timeline;
 pub(crate) use trust::{identity, join_script, token};
-pub(crate) use view::state_of;
 use view::{DoneView, ExplanationView, JobView, JobsView, StatusView};
 
 /// How long a coordinator may take to show that it is there, once the leader has answered.
@@ -54,14 +57,21 @@ pub(crate) fn status(query: &Query) -> anyhow::Result<()> {
 }
 
 pub(crate) fn jobs(query: &Query) -> anyhow::Result<()> {
-    asking(query, async |operator| match operator.ask(&Question::Jobs).await? {
-        Answer::Jobs(jobs) => output::print(&JobsView::new(jobs), query.json),
-        _ => Err(AskError::Unexpected.into()),
+    asking(query, async |operator| {
+        match (operator.ask(&Question::Jobs).await?, operator.ask(&Question::Over).await?) {
+            (Answer::Jobs(jobs), Answer::Summaries(over)) => {
+                output::print(&JobsView::new(jobs, OverView::new(&over)), query.json)
+            }
+            _ => Err(AskError::Unexpected.into()),
+        }
     })
 }
 
 pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
-    let QueryJob { job, query, timeline, graph, logs, rows } = asked;
+    let QueryJob { job, query, timeline, graph, logs, rows, trace } = asked;
+    if let Some(file) = trace {
+        return asking(query, async |operator| history::write_trace(operator, *job, file).await);
+    }
     if *logs {
         return asking(query, async |operator| {
             output::print(&LogsView::new(*job, said(operator, *job).await?), query.json)
@@ -76,8 +86,12 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
             }
         });
     }
-    asking(query, async |operator| match operator.ask(&Question::Job(*job)).await? {
-        Answer::Job(view) => {
+    asking(query, async |operator| match operator.ask(&Question::Job(*job)).await {
+        Err(error) => output::print(
+            &PastView::new(&history::summary(operator, *job, error).await?),
+            query.json,
+        ),
+        Ok(Answer::Job(view)) => {
             let said = said(operator, *job).await?;
             let mut view = JobView::new(view, said.progress);
             if query.json {
@@ -91,8 +105,9 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
 
 /// What the tasks of a job say.
 async fn said(operator: &Operator, job: JobId) -> anyhow::Result<SaidView> {
-    match operator.ask(&Question::Said(job)).await? {
-        Answer::Said(said) => Ok(said),
+    match operator.ask(&Question::Said(job)).await {
+        Ok(Answer::Said(said)) => Ok(said),
+        Err(error) => Ok(Past::instead(operator, job, error).await?.said()),
         _ => Err(AskError::Unexpected.into()),
     }
 }
@@ -102,8 +117,10 @@ async fn recorded(operator: &Operator, job: JobId) -> anyhow::Result<Page> {
     let mut all: Option<Page> = None;
     loop {
         let from = all.as_ref().and_then(|all| all.next).unwrap_or(0);
-        let Answer::Record(page) = operator.ask(&Question::Record { job, from }).await? else {
-            return Err(AskError::Unexpected.into());
+        let page = match operator.ask(&Question::Record { job, from }).await {
+            Ok(Answer::Record(page)) => page,
+            Ok(_) => return Err(AskError::Unexpected.into()),
+            Err(error) => return Ok(Past::instead(operator, job, error).await?.page()),
         };
         let page = match all {
             None => *page,

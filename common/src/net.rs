@@ -42,5 +42,5 @@ pub mod renewal;
 mod reset;
 mod revocations;
 pub mod roster;
-mod tls;
+pub mod tls;
 mod transport;

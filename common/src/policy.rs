@@ -181,6 +181,20 @@ pub struct BatchSpec {
     pub env: Vec<(String, String)>,
 }
 
+impl BatchSpec {
+    /// What people call its function; of a batch with several, the call.
+    pub fn label(&self) -> &str {
+        let label = match self.functions.as_slice() {
+            [only] => &only.label,
+            _ => &self.name,
+        };
+        &label[..label.floor_char_boundary(LABEL_BYTES_MAX)]
+    }
+}
+
+/// What is shown of a function's name, in bytes.
+const LABEL_BYTES_MAX: usize = 128;
+
 /// A function of a batch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Function {

@@ -421,8 +421,8 @@ impl Segment {
         }
     }
 
-    /// What the `index`-th task of a segment of outcomes says to people, if it has no value and others may depend on it: its
-    /// third string. The first line is the call, the rest the error that its function returned.
+    /// What the `index`-th task of a segment of outcomes says to people, if it has no value and others may depend on it,
+    /// or a history wants it: its third string. The first line is the call, the rest the error that its function returned.
     pub fn said(&self, index: u32) -> Option<&str> {
         let mut strings = [&[][..]; 3];
         match self.row(index, &mut strings)? {

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::place::Place;
-
+use allhands_history::Retention;
 use allhands_server::Durability;
 
 /// Release of this coordinator, for the other side's log.
@@ -34,6 +34,8 @@ pub struct Config {
     pub cache_bytes: u64,
     /// What those of one namespace may take of that, in bytes; `None`: as much as all.
     pub cache_namespace_bytes: Option<u64>,
+    /// How much of past jobs is kept.
+    pub history: Retention,
     /// When a write is acknowledged.
     pub durability: Durability,
 }

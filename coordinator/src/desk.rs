@@ -1,4 +1,4 @@
-//! What other coordinators ask, answered: about the log, for pieces of programs, for cached results.
+//! What other coordinators ask, answered: about the log, for pieces of programs, for cached results, for the history.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -6,14 +6,15 @@ use std::sync::Arc;
 use allhands_common::bulk::Bulk;
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::link::Link;
-use allhands_common::wire::admin::OwnView;
-use allhands_common::wire::members::Members;
+use allhands_common::wire::admin::Question;
 use allhands_server::peers::{name_of, named};
 use allhands_server::{Entrance, piece_of_program};
+use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
 use crate::admission::Admission;
+use crate::observer::Observer;
 use crate::peers::{PeerFrame, PeerFrameBack};
 use crate::raft::message::{PeerReply, Refusal};
 use crate::raft::node::Node;
@@ -26,6 +27,7 @@ pub(crate) struct Desk {
     pub(crate) programs: Arc<Path>,
     /// The loop, which has its results.
     pub(crate) entrance: Entrance,
+    pub(crate) observer: Observer,
     /// Whether it takes part in the log.
     pub(crate) admission: watch::Receiver<Admission>,
 }
@@ -70,26 +72,27 @@ impl Desk {
                         Err(_) => return,
                     }
                 }
-                PeerFrame::Members => PeerFrameBack::Members(self.members()),
-                PeerFrame::Own => PeerFrameBack::Own(self.own().await),
+                PeerFrame::Members => PeerFrameBack::Members(self.observer.members()),
+                PeerFrame::Own => PeerFrameBack::Own(self.observer.own().await),
+                PeerFrame::HistoryFiles => {
+                    PeerFrameBack::HistoryFiles(self.observer.history.list().await)
+                }
+                PeerFrame::HistoryTail { file, offset } => {
+                    let tail = self.observer.history.tail(file, offset).await;
+                    PeerFrameBack::HistoryTail(Bytes::from(tail).into())
+                }
+                // A login is for whoever has shown a certificate here.
+                PeerFrame::Ask { question: Question::Dashboard { login: true }, .. } => return,
+                PeerFrame::Ask { name, question } => {
+                    match self.observer.answer(name, question).await {
+                        Some(answer) => PeerFrameBack::Answer(answer),
+                        None => return,
+                    }
+                }
             };
             if sender.say(reply).await.is_err() || sender.flush().await.is_err() {
                 return;
             }
-        }
-    }
-
-    /// Who the coordinators are, as this one knows it.
-    pub(crate) fn members(&self) -> Members {
-        self.node.members().borrow().clone()
-    }
-
-    /// How this coordinator takes part.
-    pub(crate) async fn own(&self) -> OwnView {
-        OwnView {
-            coordinator: CoordinatorId(self.node.id()),
-            leader: self.node.heard_leader().await.map(CoordinatorId),
-            whole: *self.admission.borrow() == Admission::Whole,
         }
     }
 }

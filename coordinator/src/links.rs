@@ -68,10 +68,13 @@ impl Porter {
         let (mut sender, mut receiver) = link.split();
         while let Ok(Some(question)) = receiver.hear().await {
             let answer = match question {
-                Question::Own => Answer::Own(self.desk.own().await),
-                Question::Members => Answer::Members(self.desk.members()),
+                Question::Members => Answer::Members(self.desk.observer.members()),
                 Question::ChangeMembers(change) => self.registrar.change(&name, &change).await,
-                question => match self.entrance.ask(name.clone(), question).await {
+                Question::Explain(task) => match self.desk.observer.explain(task).await {
+                    Some(answer) => answer,
+                    None => return,
+                },
+                question => match self.desk.observer.answer(name.clone(), question).await {
                     Some(answer) => answer,
                     None => return,
                 },

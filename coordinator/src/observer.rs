@@ -1,17 +1,37 @@
-//! What a coordinator says of itself to whoever runs it, in its own process.
+//! What a coordinator says of itself and of the cluster: to operators, and to the pages in its own process.
 
-use allhands_common::id::{CoordinatorId, JobId};
-use allhands_common::wire::admin::{Answer, Question};
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use allhands_common::id::{CoordinatorId, JobId, TaskId};
+use allhands_common::wire::admin::{Answer, JOBS_SHOWN_MAX, OwnView, Question};
+use allhands_common::wire::members::Members;
+use allhands_history::History;
 use allhands_server::Entrance;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
 
+use crate::admission::Admission;
+use crate::history;
+use crate::peers::{PeerFrame, PeerFrameBack, QuicPeers};
 use crate::raft::node::Node;
 use crate::raft::types::leader_of;
+use crate::secrets::Secrets;
+
+/// How long a link for a login is good.
+const TICKET_LIFE: Duration = Duration::from_mins(5);
 
 /// Looks at a coordinator that runs.
 #[derive(Debug, Clone)]
 pub struct Observer {
     pub(crate) node: Node,
     pub(crate) entrance: Entrance,
+    pub(crate) admission: watch::Receiver<Admission>,
+    pub(crate) peers: Arc<QuicPeers>,
+    pub(crate) history: History,
+    /// Where its pages are served, if they are.
+    pub(crate) url: Arc<OnceLock<String>>,
+    pub(crate) tickets: Arc<Secrets>,
 }
 
 /// How a coordinator takes part in the log.
@@ -68,6 +88,102 @@ impl Observer {
 
     /// The answer that an operator would get here; `None` if the coordinator has ended.
     pub async fn ask(&self, question: Question) -> Option<Answer> {
-        self.entrance.ask(String::new(), question).await
+        self.answer(String::new(), question).await
+    }
+
+    /// What any coordinator answers to somebody of this name; `None` if it does not.
+    pub async fn ask_at(
+        &self,
+        at: CoordinatorId,
+        name: &str,
+        question: Question,
+    ) -> Option<Answer> {
+        let name = name.to_owned();
+        if at == self.id() {
+            return self.answer(name, question).await;
+        }
+        match self.peers.aside(at.0, PeerFrame::Ask { name, question }).await? {
+            PeerFrameBack::Answer(answer) => Some(answer),
+            _ => None,
+        }
+    }
+
+    /// The same of the leader.
+    pub async fn ask_leader(&self, name: &str, question: Question) -> Option<Answer> {
+        let answer =
+            self.ask_at(CoordinatorId(self.node.heard_leader().await?), name, question).await;
+        answer.filter(|answer| !matches!(answer, Answer::NotLeader { .. }))
+    }
+
+    pub fn id(&self) -> CoordinatorId {
+        CoordinatorId(self.node.id())
+    }
+
+    /// Who the coordinators are, as this one knows it.
+    pub fn members(&self) -> Members {
+        self.node.members().borrow().clone()
+    }
+
+    pub const fn history(&self) -> &History {
+        &self.history
+    }
+
+    /// Copies what the leader's history has more.
+    pub async fn catch_up(&self) {
+        if let Some(leader) = self.node.heard_leader().await.filter(|id| *id != self.node.id()) {
+            history::copy(&self.history, &self.peers, leader).await;
+        }
+    }
+
+    /// From now on operators are told that pages are served at `url`.
+    pub fn announce_pages(&self, url: String) {
+        _ = self.url.set(url);
+    }
+
+    /// The operator whose link has this ticket. It is worthless afterwards.
+    pub fn redeem(&self, ticket: &str) -> Option<String> {
+        self.tickets.redeem(ticket)
+    }
+
+    pub(crate) async fn answer(&self, name: String, question: Question) -> Option<Answer> {
+        Some(match question {
+            Question::Own => Answer::Own(self.own().await),
+            Question::Dashboard { login } => {
+                let link = self.url.get().and_then(|url| match login {
+                    true => Some(format!("{url}/login/{}", self.tickets.issue(name, TICKET_LIFE)?)),
+                    false => Some(url.clone()),
+                });
+                Answer::Dashboard { coordinator: self.id(), link }
+            }
+            // The leader's history is the newest.
+            Question::Over if self.part().leads => {
+                Answer::Summaries(self.history.over(JOBS_SHOWN_MAX, |_| true).await)
+            }
+            Question::History { job, from } if self.part().leads => {
+                let stored = self.history.stored(job).await;
+                Answer::History(Box::new(spawn_blocking(move || stored.excerpt(from)).await.ok()?))
+            }
+            question => self.entrance.ask(name, question).await?,
+        })
+    }
+
+    /// What the leader says of a task; of one that it has forgotten, what the history does.
+    pub(crate) async fn explain(&self, task: TaskId) -> Option<Answer> {
+        let answer = self.ask(Question::Explain(task)).await?;
+        let Answer::Unknown(_) = answer else { return Some(answer) };
+        let Some(job) = self.history.job_of(task.batch).await else { return Some(answer) };
+        let live = self.ask(Question::Live(job)).await?.into_live();
+        let stored = self.history.stored(job).await;
+        let lines = spawn_blocking(move || stored.run(live)?.explain(task)).await.ok()?;
+        Some(lines.map_or(answer, Answer::Explanation))
+    }
+
+    /// How this coordinator takes part.
+    pub(crate) async fn own(&self) -> OwnView {
+        OwnView {
+            coordinator: self.id(),
+            leader: self.node.heard_leader().await.map(CoordinatorId),
+            whole: *self.admission.borrow() == Admission::Whole,
+        }
     }
 }

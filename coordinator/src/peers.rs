@@ -21,8 +21,9 @@ use allhands_common::net::handshake::open_link;
 use allhands_common::net::link::Link;
 use allhands_common::net::place::{self, Place};
 use allhands_common::program::{Piece, ProgramId};
-use allhands_common::wire::admin::OwnView;
+use allhands_common::wire::admin::{Answer, OwnView, Question};
 use allhands_common::wire::members::Members;
+use allhands_history::{FileId, Listed};
 use allhands_server::peers::{Asked, Peers, name_of};
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -55,6 +56,9 @@ const RESULTS_DEADLINE: Duration = Duration::from_secs(5);
 /// How long a coordinator may take to say how its log stands: one that leads asks a majority.
 const STANDING_DEADLINE: Duration = Duration::from_secs(2);
 
+/// How long a question for the history or the pages may take.
+const ASIDE_DEADLINE: Duration = Duration::from_secs(2);
+
 /// What one coordinator asks of another.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum PeerFrame {
@@ -70,6 +74,12 @@ pub(crate) enum PeerFrame {
     Members,
     /// How the other one takes part.
     Own,
+    /// The files of its history.
+    HistoryFiles,
+    /// The next bytes of one of them.
+    HistoryTail { file: FileId, offset: u64 },
+    /// What somebody of this name asks on the pages of the asking coordinator.
+    Ask { name: String, question: Question },
 }
 
 /// The reply.
@@ -83,6 +93,9 @@ pub(crate) enum PeerFrameBack {
     Standing(Standing),
     Members(Members),
     Own(OwnView),
+    HistoryFiles(Vec<Listed>),
+    HistoryTail(Bulk),
+    Answer(Answer),
 }
 
 impl Message for PeerFrame {
@@ -101,7 +114,10 @@ impl Carries for PeerFrame {
             | Self::Results { .. }
             | Self::Standing
             | Self::Members
-            | Self::Own => {}
+            | Self::Own
+            | Self::HistoryFiles
+            | Self::HistoryTail { .. }
+            | Self::Ask { .. } => {}
         }
     }
 }
@@ -109,13 +125,17 @@ impl Carries for PeerFrame {
 impl Carries for PeerFrameBack {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
-            Self::Program(Some(bulk)) | Self::Results(Some((_, bulk))) => visit(bulk),
+            Self::Program(Some(bulk))
+            | Self::Results(Some((_, bulk)))
+            | Self::HistoryTail(bulk) => visit(bulk),
             Self::Program(None)
             | Self::Results(None)
             | Self::Log(_)
             | Self::Standing(_)
             | Self::Members(_)
-            | Self::Own(_) => {}
+            | Self::Own(_)
+            | Self::HistoryFiles(_)
+            | Self::Answer(_) => {}
         }
     }
 }
@@ -320,8 +340,25 @@ impl QuicPeers {
         }
     }
 
-    /// Says something and waits for the reply.
+    /// Asks something that only people wait for: that `node` does not answer is not worth a line of the log.
+    pub(crate) async fn aside(&self, node: NodeId, frame: PeerFrame) -> Option<PeerFrameBack> {
+        self.ask(node, Lane::Snapshot, frame, ASIDE_DEADLINE).await.ok()
+    }
+
+    /// Says something, waits for the reply, and notes whether it came.
     async fn exchange(
+        &self,
+        node: NodeId,
+        lane: Lane,
+        frame: PeerFrame,
+        ttl: Duration,
+    ) -> Result<PeerFrameBack, PeerError> {
+        let answered = self.ask(node, lane, frame, ttl).await;
+        self.note(node, lane, answered.as_ref().map(|_| ()));
+        answered
+    }
+
+    async fn ask(
         &self,
         node: NodeId,
         lane: Lane,
@@ -364,16 +401,14 @@ impl QuicPeers {
             }
         };
         let mut exchange = Box::pin(exchange);
-        let answered = match tokio::time::timeout(ttl, &mut exchange).await {
+        match tokio::time::timeout(ttl, &mut exchange).await {
             Ok(answered) => answered,
             Err(_) => {
                 // Its link is free when the answer has come. Over a long way a heartbeat has no time to open another.
                 tokio::spawn(tokio::time::timeout(LATE_MAX, exchange));
                 Err(no_answer(format!("nothing within {} ms", ttl.as_millis())))
             }
-        };
-        self.note(node, lane, answered.as_ref().map(|_| ()));
-        answered
+        }
     }
 }
 

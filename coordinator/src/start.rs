@@ -13,6 +13,7 @@ use allhands_common::net::issuing::Issuing;
 use allhands_common::net::place::{self, Place};
 use allhands_common::net::renewal;
 use allhands_common::wire::members::Members;
+use allhands_history::History;
 use allhands_server::log::{CORE_REQUESTS_MAX, Leadership};
 use allhands_server::peers::{Others, Peers, name_of};
 use allhands_server::segments::{CACHE_BYTES, Segments};
@@ -26,6 +27,7 @@ use crate::admission::{Admission, AdmissionError, Entering};
 use crate::config::Config;
 use crate::desk::Desk;
 use crate::directory::{self, Directory, DirectoryError};
+use crate::history;
 use crate::links::Porter;
 use crate::members::Registrar;
 use crate::observer::Observer;
@@ -55,6 +57,9 @@ pub enum RunError {
     /// Its segments or its programs cannot be opened.
     #[error(transparent)]
     Server(#[from] allhands_server::StartError),
+    /// The thread of its history cannot be started.
+    #[error("cannot open the history")]
+    History(#[source] std::io::Error),
     /// The log cannot be opened or joined.
     #[error("cannot start the replicated log")]
     Raft(#[from] StartError),
@@ -140,6 +145,8 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     // The log is restored through the loop, so the loop starts first and gets the log when it is up.
     let (up, is_up) = tokio::sync::oneshot::channel();
     let ids = nodes.iter().copied().map(CoordinatorId).collect();
+    let history = History::open(config.dir.join("history"), config.id, config.history)
+        .map_err(RunError::History)?;
     let parts = Parts {
         id: config.id,
         segments: segments.clone(),
@@ -155,6 +162,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
             namespace_bytes_max: config.cache_namespace_bytes.unwrap_or(config.cache_bytes),
             beside: None,
         },
+        recorder: Box::new(history::Writer(history.clone())),
     };
     let (entrance, core_loop) = allhands_server::clustered(parts, core_requests, is_up)?;
     let core_loop = tokio::spawn(core_loop);
@@ -162,13 +170,23 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     // Whoever does not wait for it has stopped, which `Coordinator::stopped` tells.
     let _ = up.send(Arc::new(node.clone()));
     let (told, admission) = watch::channel(Admission::Waits { answering: 1, of: places.len() });
+    let copying = tokio::spawn(history::follow(history.clone(), node.clone(), Arc::clone(&peers)));
+    let observer = Observer {
+        node: node.clone(),
+        entrance: entrance.clone(),
+        admission: admission.clone(),
+        peers: Arc::clone(&peers),
+        history,
+        url: Arc::default(),
+        tickets: Arc::default(),
+    };
     let desk = Desk {
+        observer: observer.clone(),
         node: node.clone(),
         programs: programs_dir.into(),
         entrance: entrance.clone(),
         admission: admission.clone(),
     };
-    let observer = Observer { node: node.clone(), entrance: entrance.clone() };
     let registrar = Registrar {
         node: node.clone(),
         peers: Arc::clone(&peers),
@@ -186,7 +204,8 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     let entering = Entering { node: node.clone(), peers, places, directory };
     let entering = Mutex::new(tokio::spawn(async move { entering.enter(&told).await }));
     let renewing = tokio::spawn(renewal::keep(config.identity, Vec::new()));
-    let (tasks, dir) = (vec![core_loop, accepting, following, raising, renewing], config.dir);
+    let (tasks, dir) =
+        (vec![core_loop, accepting, following, raising, renewing, copying], config.dir);
     Ok(Coordinator {
         endpoint,
         node,
@@ -280,6 +299,8 @@ impl Coordinator {
         self.entering.into_inner().abort();
         self.node.stop().await;
         self.tasks.iter().for_each(JoinHandle::abort);
+        // It answers when it has written what it was given.
+        _ = timeout(HAND_OVER, self.observer.history.list()).await;
         // The log has them too, so that nothing is lost if it fails: the next start has less to do.
         _ = spawn_blocking(move || self.segments.sync()).await;
     }

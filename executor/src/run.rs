@@ -6,6 +6,7 @@
 //! * `futures` is how tasks that are futures wait: without a thread.
 //! * `notes` is what tasks say to people, on its way.
 
+mod allowance;
 mod asked;
 mod call;
 mod fill;

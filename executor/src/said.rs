@@ -1,4 +1,4 @@
-//! What a task without a value says to people, where others may depend on it: which call it was, and the error that its
+//! What a task without a value says to people, where others may depend on it or a history wants it: which call it was, and the error that its
 //! function returned.
 
 use std::cell::{Cell, RefCell};

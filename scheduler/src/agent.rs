@@ -35,6 +35,7 @@ use allhands_common::program::{Platform, Program, ProgramId};
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
+use allhands_common::wire::history::Observation;
 use allhands_common::wire::note::Note;
 use allhands_common::wire::worker::{ChildCall, FromWorker, Registration, Shared, ToWorker};
 use bytes::Bytes;
@@ -125,6 +126,8 @@ pub enum ExecutorEvent {
     Called(ChildCall),
     /// What tasks that it runs say.
     Said(Vec<Note>),
+    /// For the history.
+    Observed(AttemptId, Observation),
     /// A task wants to be told of outcomes when they are there, whatever it does meanwhile.
     Watches {
         /// Of which attempt it is.

@@ -233,6 +233,8 @@ pub enum Command {
     Trust(Change),
     /// All coordinators speak this protocol by now.
     Raise { protocol: u16 },
+    /// From here on the cluster's time and this make the leader's clock, in milliseconds since 1970. For people alone.
+    Clock { clock_ms: u64 },
 }
 
 /// Why a task has to be tried again.
@@ -291,6 +293,7 @@ impl Carries for Command {
             | Self::Lease { .. }
             | Self::Trust(_)
             | Self::Raise { .. }
+            | Self::Clock { .. }
             | Self::CancelTasks { .. } => {}
         }
     }

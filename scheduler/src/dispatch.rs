@@ -229,6 +229,7 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         self.records.now = self.moment(now);
+        let before = out.len();
         events.into_iter().for_each(|event| self.take(now, state, event, out));
         self.fire_timers(now, state, out);
         if core::mem::take(&mut self.slots_changed) {
@@ -240,6 +241,7 @@ impl Dispatcher {
         self.tell_entrusted(out);
         self.flush_orders(now, out);
         self.flush_notices(now, state, out);
+        self.note_proposals(state, &out[before..]);
     }
 
     fn take(&mut self, now: Instant, state: &State, event: Event, out: &mut Vec<Action>) {
@@ -351,6 +353,11 @@ fn operator(state: &State, name: &str, question: &Question, out: &mut Vec<Action
         | Question::Tokens
         | Question::Identities
         | Question::Members
+        | Question::Running
+        | Question::Live(_)
+        | Question::Over
+        | Question::History { .. }
+        | Question::Dashboard { .. }
         | Question::ChangeMembers(_) => {}
     }
 }

@@ -1,6 +1,7 @@
 //! Effects: what applying an entry changed. Every replica computes them; `Keep` and `Drop` are
 //! carried out by all, the rest is news for the leader's dispatcher.
 
+use alloc::boxed::Box;
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -11,6 +12,7 @@ use allhands_common::id::{
 };
 use allhands_common::range::TaskRange;
 use allhands_common::trust::{Change, TrustError};
+use allhands_common::wire::history::Summary;
 use bytes::Bytes;
 
 /// One consequence of an applied command.
@@ -71,6 +73,8 @@ pub enum Effect {
         /// The job.
         job: JobId,
     },
+    /// A job has left the state: every coordinator writes this to its history.
+    JobOver(Box<Summary>),
     /// Something that a client asked for cannot be.
     Refused {
         session: SessionId,

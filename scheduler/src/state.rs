@@ -21,6 +21,7 @@ mod outcome;
 mod rare;
 mod retire;
 mod snapshot;
+mod summaries;
 mod trust;
 
 use alloc::collections::BTreeMap;
@@ -50,11 +51,13 @@ pub use locate::Located;
 pub(crate) use locate::unknown_execution;
 pub use rare::{Collection, Rare};
 pub use snapshot::SnapshotError;
+pub(crate) use summaries::error;
 pub use trust::Trust;
 
 use crate::{Command, Effect, Entry};
 use ended_calls::EndedCalls;
 use links::Callees;
+use summaries::Summaries;
 
 /// What the log says.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
@@ -85,6 +88,8 @@ pub struct State {
     pub trust: Trust,
     /// The protocol that all coordinators speak: what is newer does not come into the log.
     pub protocol: u16,
+    /// Its jobs in numbers.
+    summaries: Summaries,
     /// Batches that something pins no more: looked at before the command is over.
     #[serde(skip)]
     loose: Vec<BatchId>,
@@ -298,7 +303,9 @@ impl State {
                 self.cancel_group(job, &group, &failed, out);
             }
             Command::Recall { batch, range, segment } => {
-                self.finish(batch, range, segment.bytes, (&[], Callees::All), out);
+                self.count_cached(batch, |state| {
+                    state.finish(batch, range, segment.bytes, (&[], Callees::All), out);
+                });
             }
             Command::ReduceCache { owner, which, room, asked } => {
                 if room == CacheLimits::NONE {
@@ -314,6 +321,7 @@ impl State {
             }
             Command::Trust(change) => self.change_trust(change, out),
             Command::Raise { protocol } => self.protocol = self.protocol.max(protocol),
+            Command::Clock { clock_ms } => self.set_clock(clock_ms),
             Command::Entrust { session, job, blobs } => self.entrust(session, job, blobs, out),
             Command::Forward { task } => self.forward(task, out),
             Command::Call { worker, child } => self.call(worker, child, out),

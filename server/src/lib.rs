@@ -26,6 +26,7 @@ mod start;
 
 pub use durability::Durability;
 pub use entrance::Entrance;
+pub use shell::history::Recorder;
 pub use shell::programs::serve as piece_of_program;
 pub use shell::trust::revocation;
 pub use start::{Parts, StartError, clustered, embedded};

@@ -7,6 +7,7 @@ mod act;
 mod admin;
 pub(crate) mod catch_up;
 mod hear;
+pub(crate) mod history;
 pub(crate) mod programs;
 mod proposals;
 mod recall;
@@ -39,6 +40,7 @@ use crate::log::{
 use crate::segments::{AppendError, Segments};
 
 use catch_up::CatchUp;
+use history::Recording;
 use programs::Programs;
 use proposals::Proposals;
 use relay::Relay;
@@ -96,6 +98,7 @@ pub(crate) struct Shell {
     pub(crate) segments: Segments,
     pub(crate) programs: Programs,
     pub(crate) cache: Cache,
+    pub(crate) recording: Recording,
     /// Not in a cluster of one process.
     pub(crate) relay: Option<Relay>,
     /// The same.
@@ -167,6 +170,7 @@ impl Shell {
             programs,
             cache,
             relay: None,
+            recording: Recording::default(),
             catch_up: None,
             door: None,
             trust_waits: Vec::new(),
@@ -206,7 +210,7 @@ impl Shell {
             // While no entry has room, what is due waits for one to be decided and not for the clock: a
             // moment that has passed would keep this loop from sleeping.
             let due = self.proposals.due().filter(|_| self.has_room());
-            let deadline = deadline.into_iter().chain(due).min();
+            let deadline = deadline.into_iter().chain(due).chain(self.recording.due).min();
             let wait = deadline.map(|at| at.since(self.now()));
             tokio::select! {
                 biased;
@@ -249,6 +253,7 @@ impl Shell {
                     break;
                 }
             }
+            self.record_if_due();
         }
     }
 
@@ -442,6 +447,7 @@ impl Shell {
             config.first_attempt = self.attempts_given.1;
         }
         self.dispatcher = Some(Dispatcher::resume(config, self.now(), &self.state));
+        self.begin_recording();
         let workers: Vec<SeatId> = self.seats.workers.keys().copied().collect();
         workers.into_iter().for_each(|seat| self.register_worker(seat));
         let clients: Vec<SeatId> = self.seats.clients.keys().copied().collect();
@@ -452,6 +458,7 @@ impl Shell {
     }
 
     fn step_down(&mut self) {
+        self.record();
         if let Some(dispatcher) = self.dispatcher.take() {
             tracing::info!("leads no more");
             self.attempts_given = (dispatcher.term(), dispatcher.next_attempt());
@@ -551,6 +558,7 @@ impl Shell {
                         catch_up.removed(index);
                     }
                 }
+                Effect::JobOver(summary) => self.record_end(summary),
                 Effect::BatchForgotten { batch, .. } => self.cache.forget(batch),
                 Effect::Trust { change, refused } => self.trust_changed(change, refused.as_ref()),
                 _ => {}

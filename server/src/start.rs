@@ -20,6 +20,7 @@ use crate::segments::{
     AppendError, CACHE_BYTES, FILE_BYTES, OpenSegmentsError, RealDisk, Segments,
 };
 use crate::shell::catch_up::CatchUp;
+use crate::shell::history::Recorder;
 use crate::shell::programs::Programs;
 use crate::shell::relay::Relay;
 use crate::shell::trust::Door;
@@ -88,6 +89,8 @@ pub struct Parts {
     pub reached_at: IpAddr,
     /// Its cached results.
     pub cache: cache::Config,
+    /// Its history.
+    pub recorder: Box<dyn Recorder>,
 }
 
 /// The loop of a coordinator of a cluster, which is the future that is returned. First only the log speaks, over `core`,
@@ -106,6 +109,7 @@ pub fn clustered(
     let mut shell = Shell::new(id, segments, opened, Cache::new(parts.cache), Log::Direct);
     shell.relay = Some(Relay::new(identity.clone(), parts.data_listen, parts.reached_at));
     shell.catch_up = Some(CatchUp::new(others));
+    shell.recording.recorder = Some(parts.recorder);
     shell.door = Some(Door { identity, issuing });
     let (news, news_received) = mpsc::channel(NEWS_MAX);
     Ok((Entrance::new(news), shell.run_in_cluster(core, news_received, up)))

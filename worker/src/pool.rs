@@ -99,7 +99,8 @@ impl Pool {
     /// Starts an executor. `Ready` follows, or `Died`.
     pub fn spawn(&mut self, spawn: Spawn) {
         let executor = spawn.executor;
-        let seat = match Seat::new(&spawn) {
+        let has_history = matches!(self.config.launch, Launch::Stored(_));
+        let seat = match Seat::new(&spawn, has_history) {
             Ok(seat) => Rc::new(seat),
             Err(error) => {
                 let stderr_tail = open_files::explain(&error);

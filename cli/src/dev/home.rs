@@ -11,7 +11,7 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::net::SocketAddr;
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use allhands_common::net::authority::IDENTITY_DAYS;
@@ -43,8 +43,10 @@ pub(crate) struct Home {
     slots: u32,
     apart: bool,
     durability: DurabilityName,
-    /// Whether the coordinators serve metrics.
-    http: bool,
+    /// The coordinators that serve HTTP.
+    http: Vec<SocketAddr>,
+    /// Whether their metrics were asked for.
+    metrics: bool,
     _lock: File,
     _claims: Vec<Claim>,
 }
@@ -96,13 +98,16 @@ impl Home {
         }
         write_json(&file, &kept)?;
         let share = machine::cores() / kept.workers.max(1);
+        let mut http = kept.coordinators.clone();
+        http.retain(|address| command.http || TcpListener::bind(address).is_ok());
         Ok(Self {
             dir,
             slots: command.slots.unwrap_or(share).max(1),
             apart: command.apart,
             kept,
             durability: command.durability,
-            http: command.http,
+            http,
+            metrics: command.http,
             _lock: lock,
             _claims: claims,
         })
@@ -120,10 +125,11 @@ impl Home {
         self.kept.coordinators.iter().map(ToString::to_string).collect()
     }
 
-    /// Where the coordinators serve metrics, if they do.
-    pub(crate) fn metrics(&self) -> impl Iterator<Item = String> {
-        let http = self.kept.coordinators.iter().filter(|_| self.http);
-        http.map(|address| format!("http://{address}/metrics"))
+    /// Where metrics and the dashboard are served, a line each.
+    pub(crate) fn links(&self) -> impl Iterator<Item = String> {
+        let metrics = self.http.iter().filter(|_| self.metrics);
+        let dashboard = self.http.first().map(|address| format!("dashboard: http://{address}"));
+        metrics.map(|address| format!("http://{address}/metrics")).chain(dashboard)
     }
 
     pub(crate) fn worker_names(&self) -> impl Iterator<Item = String> + use<> {
@@ -147,7 +153,7 @@ impl Home {
                     ("--data-listen", SocketAddr::new(address.ip(), 0).to_string()),
                 ],
             );
-            if self.http {
+            if self.http.contains(address) {
                 part.arguments.extend(["--http".into(), address.to_string().into()]);
             }
             part

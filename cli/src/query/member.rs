@@ -12,7 +12,7 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
 use super::asking;
-use super::view::{DoneView, state_of};
+use super::view::DoneView;
 use crate::args::{Member, Query, SafeToStop};
 use crate::operator::{AskError, Operator};
 use crate::output::{self, say};
@@ -157,7 +157,7 @@ fn judge(status: &Status, members: &Members, names: &[String]) -> Result<String,
              `allhands status` shows"
         ));
     }
-    let ready = status.workers.iter().filter(|worker| state_of(worker) == "ready");
+    let ready = status.workers.iter().filter(|worker| worker.state() == "ready");
     let (go, stay): (Vec<_>, Vec<_>) = ready.partition(|worker| workers.contains(&worker.name));
     if !go.is_empty() && stay.is_empty() {
         return not_safe("no other worker would be left to run tasks: start one first".into());

@@ -8,6 +8,7 @@ use allhands_common::id::{ClusterId, CoordinatorId, TaskId};
 use allhands_common::wire::admin::{self, OwnView};
 use serde::Serialize;
 
+use super::history::OverView;
 use super::record::Record;
 use crate::output::{Table, printable};
 
@@ -98,21 +99,11 @@ impl StatusView {
     }
 }
 
-/// Whether a worker takes tasks.
-pub(crate) const fn state_of(worker: &admin::WorkerView) -> &'static str {
-    match (worker.present, worker.draining) {
-        _ if worker.lost.is_some() => "lost",
-        (false, _) => "absent",
-        (true, true) => "draining",
-        (true, false) => "ready",
-    }
-}
-
 impl WorkerView {
     fn new(worker: admin::WorkerView) -> Self {
         Self {
             id: worker.worker.to_string(),
-            state: state_of(&worker),
+            state: worker.state(),
             name: worker.name,
             slots: worker.resources.cpus,
             memory_bytes: worker.resources.memory_bytes,
@@ -198,6 +189,8 @@ pub(crate) struct JobsView {
     jobs: Vec<JobSummaryView>,
     /// Jobs before these.
     more_jobs: u64,
+    #[serde(flatten)]
+    over: OverView,
 }
 
 #[derive(Debug, Serialize)]
@@ -250,8 +243,8 @@ struct BatchView {
 }
 
 impl JobsView {
-    pub(crate) fn new(admin::Jobs { jobs, more }: admin::Jobs) -> Self {
-        Self { jobs: jobs.into_iter().map(JobSummaryView::new).collect(), more_jobs: more }
+    pub(crate) fn new(admin::Jobs { jobs, more }: admin::Jobs, over: OverView) -> Self {
+        Self { jobs: jobs.into_iter().map(JobSummaryView::new).collect(), more_jobs: more, over }
     }
 }
 
@@ -328,10 +321,10 @@ impl Display for JobsView {
             ]);
         }
         write!(f, "{table}")?;
-        match self.more_jobs {
-            0 => Ok(()),
-            more => writeln!(f, "\nand {more} earlier jobs"),
+        if self.more_jobs > 0 {
+            writeln!(f, "\nand {} earlier jobs", self.more_jobs)?;
         }
+        self.over.fmt(f)
     }
 }
 

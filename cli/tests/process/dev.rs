@@ -37,7 +37,10 @@ fn three_and_two_survive_their_leader_and_end_with_ctrl_c() {
         (shown.contains("worker-2") && shown.contains("leader")).then_some(())
     });
     assert!(output(&mut dev.ask(["jobs"])).starts_with("job "));
-    assert_eq!(output(&mut dev.ask(["jobs", "--json"])), "{\"jobs\":[],\"more_jobs\":0}\n");
+    assert_eq!(
+        output(&mut dev.ask(["jobs", "--json"])),
+        "{\"jobs\":[],\"more_jobs\":0,\"over\":[],\"more_over\":0}\n"
+    );
 
     let first = eventually("a leader", || dev.leader());
     let name = format!("coordinator-{first}");

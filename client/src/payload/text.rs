@@ -1,6 +1,8 @@
 //! Arguments as text, for the error of a task. Made on demand, from their bytes.
 
+use std::cell::RefCell;
 use std::fmt::{self, Write};
+use std::panic::catch_unwind;
 
 use allhands_common::execution::StandIn;
 use serde::Serialize;
@@ -34,10 +36,26 @@ pub(crate) fn bytes_text(bytes: &[u8]) -> String {
 /// The argument at `position`, of type `T`, as it says itself to serde.
 pub(crate) fn value_text<T: Arg>(codec: Codec, args: &[&[u8]], position: usize) -> String {
     let bytes = args.get(position).copied().unwrap_or_default();
-    let Ok(value) = decode::<T>(codec, bytes) else {
-        return bytes_text(bytes);
-    };
-    shown(format_args!("{:?}", to_debug(&value)))
+    ARRAY.set(allhands_executor::is_executor().then(String::new));
+    let value = catch_unwind(|| decode::<T>(codec, bytes));
+    match (value, ARRAY.take().filter(|array| !array.is_empty())) {
+        (_, Some(array)) => array,
+        (Ok(Ok(value)), None) => shown(format_args!("{:?}", to_debug(&value))),
+        (Ok(Err(_)) | Err(_), None) => bytes_text(bytes),
+    }
+}
+
+thread_local! {
+    /// There while an executor reads an argument just for its text: the array that it has met.
+    static ARRAY: RefCell<Option<String>> = const { RefCell::new(None) };
+}
+
+/// Whether an array is read just for its text, for which no worker should fetch it. Its shape stands for the argument then.
+pub(crate) fn is_only_shown(element: &str, shape: &[u64]) -> bool {
+    ARRAY.with_borrow_mut(|array| {
+        array.iter_mut().for_each(|text| *text = format!("<array {element}{shape:?}>"));
+        array.is_some()
+    })
 }
 
 /// What is in a `Result` that is an `Err`, as it says itself to serde; `bytes` are the same, encoded.

@@ -11,7 +11,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use super::{Shared, identity, size_of_element};
 use crate::error::{Error, ErrorKind, Result};
 use crate::function::into_arg::IntoArg;
-use crate::payload::{Arg, ArgWriter, EncodeError, canonical};
+use crate::payload::{Arg, ArgWriter, EncodeError, canonical, is_only_shown};
 
 /// Axes of an array, at most: as many as anybody has a name for, and then some.
 const AXES_MAX: usize = 16;
@@ -56,6 +56,9 @@ impl<'de, T: Pod> Deserialize<'de> for Shared<[T]> {
             )));
         }
         let bytes = bytes_of::<T>(offset, &shape, content).map_err(D::Error::custom)?;
+        if is_only_shown(std::any::type_name::<T>(), &shape) {
+            return Err(D::Error::custom("an array is not fetched for its text"));
+        }
         let whole = whole::find(content, &bytes).map_err(D::Error::custom)?;
         Ok(Self::of(whole, bytes, shape.into()))
     }

@@ -1,4 +1,4 @@
-//! TLS for QUIC: version 1.3 only, both sides show a certificate of the cluster's CA, nothing is resumed.
+//! TLS: version 1.3 only, both sides show a certificate of the cluster's CA, nothing is resumed.
 //!
 //! No session tickets, no resumption, no 0-RTT: a resumed session skips the certificate checks, so that an
 //! expired or revoked certificate would live on, and 0-RTT data can be replayed. quinn's
@@ -6,7 +6,7 @@
 //!
 //! What is shown is asked of the identity in each handshake, since a certificate may be renewed while the process runs.
 //!
-//! A server may also be open to those who [join](super::join): they speak another application protocol, show nothing, and
+//! A server may also be open to those who [join](crate::net::join): they speak another application protocol, show nothing, and
 //! are shown the authority's certificate, because they know no more of it than its hash.
 
 use std::sync::Arc;
@@ -15,13 +15,13 @@ use quinn::crypto::rustls::{NoInitialCipherSuite, QuicClientConfig, QuicServerCo
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{ResolvesClientCert, Resumption, WebPkiServerVerifier};
 use rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
 use rustls::server::{
     ClientHello, NoServerSessionStorage, ResolvesServerCert, VerifierBuilderError,
     WebPkiClientVerifier,
 };
-use rustls::sign::CertifiedKey;
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, DigitallySignedStruct, RootCertStore, SignatureScheme};
 
 use super::access::Role;
@@ -47,6 +47,8 @@ pub enum TlsError {
     Config { source: rustls::Error },
     #[error("the TLS provider lacks the cipher suite that QUIC starts with")]
     Suite { source: NoInitialCipherSuite },
+    #[error("the key cannot be used with the certificate")]
+    Key { source: rustls::Error },
 }
 
 #[expect(
@@ -80,12 +82,32 @@ pub(super) fn server(identity: &Identity) -> Result<QuicServerConfig, TlsError> 
 /// The same, and for those who join. TLS asks nobody for more than he shows: whoever speaks [`ALPN`] and has shown nothing
 /// gets no [`Connection`](super::connection::Connection).
 pub(super) fn open_server(identity: &Identity) -> Result<QuicServerConfig, TlsError> {
-    let verifier =
-        WebPkiClientVerifier::builder_with_provider(roots(identity.authority())?, provider())
-            .allow_unauthenticated()
-            .build()
-            .map_err(|source| TlsError::Verifier { source })?;
-    serving(verifier, identity, &[ALPN, JOIN_ALPN])
+    serving(open_verifier(identity)?, identity, &[ALPN, JOIN_ALPN])
+}
+
+/// For browsers, over TCP: they need not show a certificate. They are shown `own`, or else the identity's.
+///
+/// # Errors
+/// The key is not that of the certificate.
+pub fn https(
+    identity: &Identity,
+    own: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
+) -> Result<rustls::ServerConfig, TlsError> {
+    let shown: Arc<dyn ResolvesServerCert> = match own {
+        None => Arc::new(Shown(identity.clone())),
+        Some((chain, key)) => {
+            let certified = CertifiedKey::from_der(chain, key, &provider());
+            Arc::new(SingleCertAndKey::from(certified.map_err(|source| TlsError::Key { source })?))
+        }
+    };
+    server_config(open_verifier(identity)?, shown, &[b"http/1.1"])
+}
+
+fn open_verifier(identity: &Identity) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
+    WebPkiClientVerifier::builder_with_provider(roots(identity.authority())?, provider())
+        .allow_unauthenticated()
+        .build()
+        .map_err(|source| TlsError::Verifier { source })
 }
 
 /// Shows the certificate of an identity as it is by then.
@@ -117,16 +139,25 @@ fn serving(
     identity: &Identity,
     protocols: &[&[u8]],
 ) -> Result<QuicServerConfig, TlsError> {
+    let config = server_config(verifier, Arc::new(Shown(identity.clone())), protocols)?;
+    QuicServerConfig::try_from(config).map_err(|source| TlsError::Suite { source })
+}
+
+fn server_config(
+    verifier: Arc<dyn ClientCertVerifier>,
+    shown: Arc<dyn ResolvesServerCert>,
+    protocols: &[&[u8]],
+) -> Result<rustls::ServerConfig, TlsError> {
     let mut config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|source| TlsError::Config { source })?
         .with_client_cert_verifier(verifier)
-        .with_cert_resolver(Arc::new(Shown(identity.clone())));
+        .with_cert_resolver(shown);
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.max_early_data_size = 0;
-    QuicServerConfig::try_from(config).map_err(|source| TlsError::Suite { source })
+    Ok(config)
 }
 
 pub(super) fn client(identity: &Identity) -> Result<QuicClientConfig, TlsError> {

@@ -12,6 +12,7 @@ use crate::id::{BatchId, BlobId, CoordinatorId, JobId, TaskId, Term, TokenId, Wo
 use crate::resources::Resources;
 use crate::role::Role;
 use crate::trust::{Change, Issued, Token};
+use crate::wire::history::{Excerpt, Live, Summaries};
 use crate::wire::members::Members;
 use crate::wire::note::Note;
 use crate::wire::record::{Moment, Page};
@@ -59,6 +60,23 @@ pub enum Question {
     Members,
     /// Take the next step of a change of the coordinators. To be asked again until it is done.
     ChangeMembers(MemberChange),
+    /// The jobs that the leader has, with all that they have done so far.
+    Running,
+    /// One of them. The leader hands what it has observed to the history first.
+    Live(JobId),
+    /// The jobs that are over.
+    Over,
+    /// What the history has of a job.
+    History {
+        job: JobId,
+        /// Where the excerpt begins: 0, or what the one before says.
+        from: u64,
+    },
+    /// Where the coordinator that is asked serves its pages, whoever leads.
+    Dashboard {
+        /// Whether the link is to log in whoever asks, once.
+        login: bool,
+    },
 }
 
 /// A change of who the coordinators are: one comes, one goes, or one takes the place of another.
@@ -112,6 +130,24 @@ pub enum Answer {
     Underway(String),
     /// The next step needs somebody who does not answer: who, and what to do. He may be there in a moment.
     Awaits(String),
+    /// To [`Question::Running`] and [`Question::Over`].
+    Summaries(Summaries),
+    /// To [`Question::Live`].
+    Live(Box<Live>),
+    /// To [`Question::History`].
+    History(Box<Excerpt>),
+    /// To [`Question::Dashboard`]: no link if it serves no pages.
+    Dashboard { coordinator: CoordinatorId, link: Option<String> },
+}
+
+impl Answer {
+    /// The job, if this is the answer to [`Question::Live`] and the leader has it.
+    pub fn into_live(self) -> Option<Live> {
+        match self {
+            Self::Live(live) => Some(*live),
+            _ => None,
+        }
+    }
 }
 
 /// Everybody of whom the leader knows.
@@ -268,6 +304,18 @@ pub struct WorkerView {
     pub lost: Option<Loss>,
 }
 
+impl WorkerView {
+    /// How it stands, in a word.
+    pub const fn state(&self) -> &'static str {
+        match (self.present, self.draining) {
+            _ if self.lost.is_some() => "lost",
+            (false, _) => "absent",
+            (true, true) => "draining",
+            (true, false) => "ready",
+        }
+    }
+}
+
 /// Jobs that [`Jobs`] names, the latest: of 300 bytes each that is a third of a reply.
 pub const JOBS_SHOWN_MAX: usize = 1000;
 
@@ -276,6 +324,11 @@ pub const BATCHES_SHOWN_MAX: usize = 1000;
 
 /// What is shown of a name of a job, an owner or a batch, in bytes.
 pub const TEXT_SHOWN_BYTES_MAX: usize = 128;
+
+/// As much of such a name as is shown.
+pub fn shown(text: &str) -> String {
+    text[..text.floor_char_boundary(TEXT_SHOWN_BYTES_MAX)].into()
+}
 
 /// All jobs at a glance.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

@@ -38,10 +38,10 @@ use crate::range::TaskRange;
 use crate::wire::note::TaskMessage;
 
 /// Version of these messages and of the cell.
-pub const VERSION: u16 = 9;
+pub const VERSION: u16 = 10;
 
 /// The oldest one that is spoken as well.
-pub const OLDEST_VERSION: u16 = 9;
+pub const OLDEST_VERSION: u16 = 10;
 
 /// Where an executor finds its worker: `PID:PATH`, the worker's process and the socket to connect to.
 /// A process is meant only if its parent is that process.
@@ -117,6 +117,8 @@ pub struct Common {
     pub kept: bool,
     /// The environment that its executors have in addition: what its tasks call has it too.
     pub env: Vec<(String, String)>,
+    /// Whether a history wants the text of its calls and errors.
+    pub recorded: bool,
 }
 
 /// Tasks to run. Which of them are left to take is in the cell.
@@ -198,6 +200,8 @@ pub enum FromExecutor {
     /// A task looks whether an outcome is there, and goes on: answered by [`ToExecutor::Give`] or
     /// [`ToExecutor::NotYet`], if at all.
     Look { of: Awaited },
+    /// A task of a [recorded](Common::recorded) batch begins: its function and arguments, as text.
+    Begins { task: Begun, text: String },
 }
 
 /// What a task has called at once.
@@ -341,6 +345,7 @@ impl Carries for FromExecutor {
             | Self::Resumed { .. }
             | Self::Said(_)
             | Self::Hears
+            | Self::Begins { .. }
             | Self::Look { .. }
             | Self::Watch { .. }
             | Self::CancelJob { .. }

@@ -42,7 +42,7 @@ pub const PAGE_BYTES_MAX: usize = 256 << 10;
 pub const WAITING_SHOWN_MAX: usize = 1000;
 
 /// Part of what is recorded of a job.
-#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Page {
     pub job: JobId,
     /// When this was asked.
@@ -117,6 +117,18 @@ pub struct Stretch {
     pub edges: Vec<Mention>,
     /// How many more.
     pub more_edges: u32,
+}
+
+impl Stretch {
+    /// The first of its tasks.
+    pub const fn first(&self) -> TaskId {
+        TaskId { batch: self.batch, index: self.range.start }
+    }
+
+    /// Whether it says what became of its tasks: those that are given back unstarted go on in another stretch.
+    pub const fn is_try(&self) -> bool {
+        !matches!(self.end, Some(End::Returned))
+    }
 }
 
 /// A task had begun, and waited for others.

@@ -23,6 +23,7 @@ use crate::range::TaskRange;
 use crate::resources::Resources;
 use crate::trust::Revoked;
 use crate::wire::data::{Holder, Node};
+use crate::wire::history::Observation;
 use crate::wire::members::Members;
 use crate::wire::note::Note;
 
@@ -111,6 +112,8 @@ pub enum FromWorker {
         owner: String,
         of: Awaited,
     },
+    /// For the history. Not said again.
+    Observed(AttemptId, Observation),
 }
 
 /// What a task has called at once: a batch of one task, or of many that it alone reads.
@@ -305,6 +308,7 @@ impl Carries for FromWorker {
             | Self::CannotKeep { .. }
             | Self::SentWrong { .. }
             | Self::Said(_)
+            | Self::Observed(..)
             | Self::Look { .. }
             | Self::Watch { .. }
             | Self::HaveBlobs { .. } => {}

@@ -76,13 +76,16 @@ impl Functions {
         })
     }
 
-    /// The `row`-th call of `segment`, for people.
-    pub(super) fn text(&self, segment: &Segment, row: u32) -> Option<String> {
+    /// The `row`-th call of `segment`, for people, if its arguments have at most so many bytes.
+    pub(super) fn text(&self, segment: &Segment, row: u32, bytes_max: usize) -> Option<String> {
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(row, &mut strings)?;
         let (function, stand_ins) = split_argument_tag(tag);
         let callable = self.callables.get(usize::from(function)).copied().flatten()?;
-        Some(callable.text(Codec::from_byte(segment.codec())?, &strings[..arity], stand_ins))
+        let codec = Codec::from_byte(segment.codec())?;
+        let bytes: usize = strings.iter().map(|string| string.len()).sum();
+        let text = || panics::catch(|| callable.text(codec, &strings[..arity], stand_ins)).ok();
+        (bytes <= bytes_max).then(text)?
     }
 
     /// Makes of a task's result what counts as one.

@@ -3,13 +3,14 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use allhands_common::execution::Earlier;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, Segment};
-use allhands_common::wire::executor;
+use allhands_common::wire::executor::{self, Begun, FromExecutor};
 use allhands_session::context;
 use bytes::Bytes;
 
@@ -21,6 +22,12 @@ use super::tasks::{self, Current};
 use super::threads::Executor;
 use crate::collect::{Collector, Outcome};
 use crate::said;
+
+/// Errors of a load that are put into words for the history alone.
+const ERRORS_SAID_MAX: u32 = 256;
+
+/// Longer arguments are not read a second time for the history, unless their task fails.
+const DESCRIBED_BYTES_MAX: usize = 16 << 10;
 
 /// The common parts of the batches whose loads may come.
 pub(super) type Batches = BTreeMap<BatchId, Arc<Batch>>;
@@ -34,6 +41,7 @@ pub(super) struct Batch {
     timeout_ms: Option<u64>,
     idempotent: bool,
     kept: bool,
+    recorded: bool,
     env: Vec<(String, String)>,
 }
 
@@ -47,6 +55,7 @@ impl Batch {
             timeout_ms: common.timeout_ms,
             idempotent: common.idempotent,
             kept: common.kept,
+            recorded: common.recorded,
             env: common.env,
         }
     }
@@ -68,6 +77,8 @@ pub(super) struct Load {
     earlier: Vec<Earlier>,
     /// When a deadline ends them, if they have one: from which of them on, in order.
     ends: Vec<(u32, Option<Instant>)>,
+    /// How many of its tasks have ended without a value.
+    errors: AtomicU32,
 }
 
 /// How a thread came out of a load.
@@ -121,6 +132,7 @@ impl Load {
             given: Outcomes::new(load.given),
             earlier: load.earlier,
             ends: load.ends.into_iter().map(|(from, ms)| (from, after(ms))).collect(),
+            errors: AtomicU32::new(0),
         })
     }
 
@@ -184,14 +196,31 @@ impl Load {
             _ => return String::new(),
         };
         let segment = self.segments.iter().find(|(tasks, _)| tasks.contains(place));
-        let call = segment
-            .filter(|_| self.batch.kept)
-            .and_then(|(tasks, segment)| self.batch.functions.text(segment, place - tasks.start));
+        let call = segment.filter(|_| self.says_errors()).and_then(|(tasks, segment)| {
+            self.batch.functions.text(segment, place - tasks.start, usize::MAX)
+        });
+        self.errors.fetch_add(1, Ordering::Relaxed);
+        said::want(self.says_errors());
         match (call, error) {
             (Some(call), Some(error)) => format!("{call}\n{error}"),
             (Some(call), None) => call,
             (None, _) => String::new(),
         }
+    }
+
+    fn says_errors(&self) -> bool {
+        let is_few = || self.errors.load(Ordering::Relaxed) < ERRORS_SAID_MAX;
+        self.batch.kept || self.batch.recorded && is_few()
+    }
+
+    /// Tells the history the arguments of a task that begins. Whether that is worth trying for the next one.
+    #[cold]
+    fn describe(&self, task: Begun, segment: &Segment, row: u32, executor: &Executor) -> bool {
+        let may = executor.allowance.take(Instant::now());
+        if may && let Some(text) = self.batch.functions.text(segment, row, DESCRIBED_BYTES_MAX) {
+            executor.outcomes.say(FromExecutor::Begins { task, text });
+        }
+        may
     }
 
     /// Before its first task.
@@ -208,7 +237,7 @@ impl Load {
         executor: &Arc<Executor>,
     ) -> (Worked, u32) {
         context::set(&self.batch.context, self.batch.id);
-        said::want(self.batch.kept);
+        said::want(self.says_errors());
         let current = Current::enter(active, lane);
         let worked = self.take_and_run(&current, lane, out, executor);
         tasks::leave();
@@ -226,6 +255,7 @@ impl Load {
     ) -> Worked {
         let several = executor.is_several();
         let (mut at, mut names) = (0, Vec::new());
+        let mut describes = self.batch.recorded;
         loop {
             let Some(index) = executor.cell.take(self.sequence, lane, self.timed) else {
                 return Worked::Exhausted;
@@ -240,6 +270,7 @@ impl Load {
             current.begin(index);
             let started = several.then(Instant::now);
             let row = index - tasks.start;
+            describes = describes && self.describe(current.begun(), segment, row, executor);
             let ended = match call::begins(&self.batch.functions, segment, row) {
                 None => call::run(
                     &self.batch.functions,
@@ -305,7 +336,7 @@ impl Load {
     /// Goes on with one of its tasks that has waited, in `lane`; with the lane that the thread has then.
     pub(super) fn go_on(&self, mut future: Box<FutureTask>, lane: u32, executor: &Executor) -> u32 {
         context::set(&self.batch.context, self.batch.id);
-        said::want(self.batch.kept);
+        said::want(self.says_errors());
         let (codec, (mut out, mut names)) = (future.codec(), (Vec::new(), Vec::new()));
         let current = future.enter(lane);
         if let Some(ended) = future.go_on(&current, (&mut out, &mut names)) {

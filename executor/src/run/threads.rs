@@ -19,6 +19,7 @@ use allhands_common::wire::executor::{Begun, FromExecutor, ToExecutor};
 use allhands_store::cell::Cell;
 use rustix::process::{Pid, Resource, getrlimit};
 
+use super::allowance::Allowance;
 use super::asked::Asked;
 use super::futures::FutureTask;
 use super::lanes::{ActiveLoad, Lanes, Work};
@@ -56,6 +57,7 @@ pub(super) struct Executor {
     pub(super) lanes: Lanes,
     pub(super) asked: Asked,
     pub(super) notes: Notes,
+    pub(super) allowance: Allowance,
     /// Whoever has it reads.
     desk: Mutex<Desk>,
     /// Whether a thread reads that does nothing else.
@@ -91,6 +93,7 @@ fn run(link: Link) -> io::Result<()> {
         lanes: Lanes::new(lanes),
         asked: Asked::default(),
         notes: Notes::default(),
+        allowance: Allowance::default(),
         desk: Mutex::new(Desk { reader, batches: Batches::new() }),
         apart: AtomicBool::new(lanes > 1),
         several: lanes > 1,

@@ -246,6 +246,11 @@ impl Agent {
                     out.push(AgentAction::Send(FromWorker::Said(notes)));
                 }
             }
+            ExecutorEvent::Observed(attempt, what) => {
+                if self.registered {
+                    out.push(AgentAction::Send(FromWorker::Observed(attempt, what)));
+                }
+            }
             ExecutorEvent::Watches { attempt, index, of } => {
                 self.watch(id, (attempt, index), of, now, out);
             }

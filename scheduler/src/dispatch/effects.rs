@@ -7,6 +7,7 @@ use allhands_common::id::{BatchId, JobId, WorkerId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::time::Instant;
 use allhands_common::wire::client::ToClient;
+use allhands_common::wire::history::QueuedFor;
 use allhands_common::wire::record::End;
 use allhands_common::wire::worker::Order;
 
@@ -28,6 +29,7 @@ impl Dispatcher {
             Effect::Keep { .. }
             | Effect::Drop { .. }
             | Effect::Publish { .. }
+            | Effect::JobOver(_)
             | Effect::Trust { .. } => {}
             Effect::ReduceCache { which, room, .. } => {
                 if room == CacheLimits::NONE {
@@ -155,7 +157,9 @@ impl Dispatcher {
         if let Some(active) = self.active.get_mut(&id) {
             if let Some(batch) = state.batches.get(&id) {
                 active.idle(range).for_each(|idle| {
-                    self.records.not_run((id, batch), idle, End::NotRun);
+                    let is_asked = active.asked.contains(idle.start);
+                    let queued_for = if is_asked { QueuedFor::Cache } else { QueuedFor::Slot };
+                    self.records.not_run((id, batch), idle, End::NotRun, queued_for);
                 });
             }
             active.pending.remove(range);
@@ -247,7 +251,7 @@ impl Dispatcher {
             None => batch.unfinished(whole).iter().collect(),
         };
         for range in idle {
-            self.records.not_run((id, batch), range, End::NotRun);
+            self.records.not_run((id, batch), range, End::NotRun, QueuedFor::Slot);
         }
     }
 

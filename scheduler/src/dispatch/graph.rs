@@ -24,6 +24,7 @@ use allhands_common::id::{BatchId, SessionId, TaskId, WorkerId};
 use allhands_common::limit::AWAITED_MAX;
 use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
+use allhands_common::wire::history::QueuedFor;
 use allhands_common::wire::record::End;
 use allhands_common::wire::worker::Order;
 
@@ -285,7 +286,7 @@ impl Dispatcher {
         for (TaskId { batch, index }, cause) in core::mem::take(&mut self.graph.hopeless) {
             let range = TaskRange::new(index, index + 1);
             if let Some(known) = state.batches.get(&batch) {
-                self.records.not_run((batch, known), range, End::Hopeless);
+                self.records.not_run((batch, known), range, End::Hopeless, QueuedFor::Slot);
             }
             let failed = Failed { cause, worker: None, attempt: None, tries: 0 };
             out.push(Action::Propose(Command::Fail { batch, range, failed }));

@@ -1,19 +1,21 @@
 //! What an operator is shown.
 
 pub(super) mod explain;
+pub(super) mod history;
+pub(super) mod observed;
 pub(super) mod record;
 pub(super) mod recorded;
 pub(super) mod said;
 
 use alloc::collections::BTreeMap;
-use alloc::string::{String, ToString as _};
+use alloc::string::ToString as _;
 use alloc::vec::Vec;
 
 use allhands_common::id::{BatchId, JobId};
 use allhands_common::time::Instant;
 use allhands_common::wire::admin::{
-    BATCHES_SHOWN_MAX, BatchView, JOBS_SHOWN_MAX, JobSummary, JobView, Jobs, Status,
-    TEXT_SHOWN_BYTES_MAX, WorkerView,
+    BATCHES_SHOWN_MAX, BatchView, JOBS_SHOWN_MAX, JobSummary, JobView, Jobs, Status, WorkerView,
+    shown,
 };
 
 use super::Dispatcher;
@@ -166,9 +168,4 @@ fn summary(id: JobId, job: &Job) -> JobSummary {
         running: 0,
         open: 0,
     }
-}
-
-/// As much of a text as is shown.
-pub(super) fn shown(text: &str) -> String {
-    text[..text.floor_char_boundary(TEXT_SHOWN_BYTES_MAX)].into()
 }

@@ -242,6 +242,7 @@ impl Dispatcher {
             }
             FromWorker::CannotKeep { blob, why } => self.cannot_keep(id, blob, why),
             FromWorker::Said(notes) => self.hear_notes(now, state, id, notes, out),
+            FromWorker::Observed(attempt, what) => self.note_observation(id, attempt, what),
             FromWorker::Draining => {
                 self.change_worker(id, |worker| worker.draining = true);
                 self.keepers_changed(id);

@@ -67,6 +67,7 @@ impl State {
         let opened =
             Job { session, request, owner, name, program, specs, equals, detached, cancelled };
         self.jobs.insert(job, opened);
+        self.open_summary(job);
         out.push(Effect::JobOpened { session, request, job });
     }
 
@@ -147,6 +148,7 @@ impl State {
         known.sealed = sealed;
         let over = known.over();
         self.link(batch, TaskRange::new(0, tasks), mentions);
+        self.count(batch, |counts| counts.tasks += u64::from(tasks));
         out.push(Effect::BatchOpened { batch, tasks });
         if over {
             self.end_batch(batch, out);
@@ -201,6 +203,7 @@ impl State {
         known.grow(segment, range, bytes.len(), at.0 - known.opened.0);
         self.next_segment.0 += 1;
         self.link(batch, range, mentions);
+        self.count(batch, |counts| counts.tasks += u64::from(tasks));
         out.push(Effect::Keep { segment, bytes: bytes.clone() });
         out.push(Effect::Appended { batch, range });
         self.meet_equals(batch, range, bytes, out);
@@ -253,6 +256,9 @@ impl State {
             // What it has called in this round is not what it calls in the next.
             let one = TaskRange::new(index, index + 1);
             self.let_go_of_children(batch, one, Callees::Of(attempt));
+        }
+        if news && matches!(charge, Charge::Failure | Charge::Death | Charge::Loss) {
+            self.count(batch, |counts| counts.retries += 1);
         }
         out.push(Effect::Charged { batch, index });
     }

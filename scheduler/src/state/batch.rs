@@ -7,7 +7,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use allhands_common::failure::Failed;
-use allhands_common::id::{AttemptId, JobId, SegmentId, WorkerId};
+use allhands_common::id::{AttemptId, JobId, SegmentId, TaskId, WorkerId};
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::time::ClusterTime;
@@ -189,6 +189,11 @@ impl Batch {
     /// Whether `index` has ended.
     pub fn has_ended(&self, index: u32) -> bool {
         self.progress().is_some_and(|progress| progress.ended.contains(index))
+    }
+
+    /// The task that has called it, if one has.
+    pub fn parent(&self) -> Option<TaskId> {
+        Some(self.links()?.parent?.task)
     }
 
     /// How many parents the calls in it have above them.

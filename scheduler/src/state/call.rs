@@ -80,6 +80,7 @@ impl State {
             caller.links_mut().children.entry(parent.index).or_default().push(batch);
         }
         self.link(batch, range, &mentions);
+        self.count(batch, |counts| counts.tasks += u64::from(tasks));
         // Before its worker hears that it is called: then the caller may end.
         self.call_with((batch, true), worker, arrays, out);
         out.push(Effect::Keep { segment: name, bytes: segment.bytes.clone() });

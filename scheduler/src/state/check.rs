@@ -5,6 +5,7 @@ use alloc::format;
 use alloc::string::String;
 
 use allhands_common::id::{BatchId, TaskId};
+use allhands_common::wire::history::Summary;
 
 use super::links::Links;
 use super::{Batch, Fate, State};
@@ -51,7 +52,22 @@ impl State {
                 self.check_links(*id, batch, links)?;
             }
         }
+        self.check_summaries()?;
         self.check_pins()
+    }
+
+    fn check_summaries(&self) -> Result<(), Violation> {
+        for Summary { job, counts, .. } in self.jobs.keys().filter_map(|job| self.summary(*job)) {
+            let open = self.batches_of(job).filter(|(_, batch)| batch.stopped().is_none());
+            let open: u64 = open.map(|(_, batch)| u64::from(batch.tasks - batch.ended())).sum();
+            if counts.tasks != open + counts.done + counts.failed + counts.cancelled {
+                return broken(
+                    "each task is counted once",
+                    format!("job {job}: {counts:?}, {open} open"),
+                );
+            }
+        }
+        Ok(())
     }
 
     /// What joins a batch to others is of its unfinished tasks, or of its outcomes where it keeps them.

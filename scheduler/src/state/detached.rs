@@ -146,6 +146,7 @@ impl State {
         if !expires.is_some_and(late) || self.is_attached(known) {
             return;
         }
+        self.close_summary(job, out);
         if let Some(gone) = self.jobs.remove(&job) {
             release_all_blobs(job, &gone, out);
         }

@@ -54,6 +54,7 @@ impl State {
         self.next_segment.0 += 1;
         out.push(Effect::Keep { segment, bytes });
         let kept = known.kept;
+        self.count_outcomes(batch, range.start, &accepted, &outcomes);
         for part in accepted.iter() {
             if kept {
                 self.hold(batch, part, mentions);
@@ -233,6 +234,7 @@ impl State {
                 self.end_calls_of(job, out);
             }
         }
+        self.count_stopped(batch);
         self.release_arrays(batch, out);
         // Where it was stopped, its unfinished tasks have callees.
         self.unlink(batch, tasks, Callees::None);

@@ -144,6 +144,7 @@ impl State {
         let batches = self.batches.iter().filter(|(_, batch)| mine(&batch.job));
         let batches: Vec<BatchId> = batches.map(|(id, _)| *id).collect();
         let gone: BTreeSet<JobId> = self.jobs.keys().copied().filter(mine).collect();
+        gone.iter().for_each(|job| self.close_summary(*job, out));
         batches.into_iter().for_each(|batch| self.forget(batch, out));
         self.forget_shrunk_of(|job| gone.contains(job), out);
         self.jobs.retain(|_, job| job.session != session || goes_on(job));

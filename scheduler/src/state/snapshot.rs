@@ -6,11 +6,12 @@ use allhands_common::codec::{self, DecodeError};
 
 use super::State;
 
-const VERSION: u8 = 12;
-/// The first release's. Its last parts are missing there, of which it had none: leases, the three maps of `Trust`, and the protocol.
+const VERSION: u8 = 13;
+/// The first release's. Its last parts are missing there, of which it had none: leases, the three maps of `Trust`, the protocol,
+/// the clock and the summaries.
 const FIRST: u8 = 10;
-/// Four empty maps, and a number.
-const MISSING: [u8; 5] = [0; 5];
+/// Each of them is one zero.
+const MISSING: [u8; 7] = [0; 7];
 const DIGEST_BYTES: usize = 32;
 
 /// Bytes that are not a state.

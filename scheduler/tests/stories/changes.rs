@@ -304,10 +304,10 @@ fn a_snapshot_of_the_first_release_is_read() {
     const DIGEST_BYTES: usize = 32;
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 3, single());
-    // There were no leases, tokens, identities or revoked names, whose counts are the last bytes but one, which is the protocol.
+    // There were no leases, tokens, identities, revoked names, protocol, clock or summaries: the last bytes.
     let body = leader.state.to_snapshot().split_off(1 + DIGEST_BYTES);
     let (body, counts) = body.split_last_chunk().unwrap();
-    assert_eq!(*counts, [0; 5]);
+    assert_eq!(*counts, [0; 7]);
     let old = [&[10], &blake3::hash(body).as_bytes()[..], body].concat();
     assert_eq!(State::from_snapshot(&old).unwrap(), leader.state);
 }

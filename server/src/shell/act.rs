@@ -24,6 +24,9 @@ impl Shell {
                 if let Command::LeaveWorker { worker } = &command {
                     self.log_loss(*worker);
                 }
+                if let Command::OpenJob { .. } = &command {
+                    self.check_clock();
+                }
                 if let Command::Finish { at_ms, .. } = &mut command {
                     *at_ms = machine_ms();
                 }

@@ -9,6 +9,10 @@ use crate::shell::{Log, Shell};
 
 impl Shell {
     pub(crate) fn answer(&mut self, name: String, question: Question) -> Answer {
+        // Whoever asks may read the history next.
+        if let Question::Live(_) | Question::Explain(_) = question {
+            self.record();
+        }
         let Some(dispatcher) = &self.dispatcher else {
             // One that names itself has lost its majority, and leads nobody.
             let leader = self.leadership.leader.map(|leader| leader.id);
@@ -45,6 +49,11 @@ impl Shell {
                     None => self.unknown_job(*job),
                 }
             }
+            Question::Running => Answer::Summaries(state.summaries()),
+            Question::Live(job) => {
+                let live = dispatcher.live(self.now(), state, *job, self.recording.clock_ms);
+                live.map_or_else(|| self.unknown_job(*job), |live| Answer::Live(Box::new(live)))
+            }
             Question::Blobs => Answer::Blobs(dispatcher.blobs()),
             Question::Tokens => {
                 let tokens = state.trust.tokens.iter();
@@ -56,9 +65,12 @@ impl Shell {
             // Whoever leads has its cache answer (`recall.rs`).
             Question::Cache(_) => Answer::NotLeader { leader: None },
             // The link answers these itself.
-            Question::Own | Question::Members | Question::ChangeMembers(_) => {
-                Answer::NotLeader { leader: None }
-            }
+            Question::Own
+            | Question::Members
+            | Question::ChangeMembers(_)
+            | Question::Over
+            | Question::History { .. }
+            | Question::Dashboard { .. } => Answer::NotLeader { leader: None },
             Question::CancelJob(id) => {
                 let Some(job) = state.jobs.get(id) else { return self.unknown_job(*id) };
                 if let Some(cancelled) = &job.cancelled {

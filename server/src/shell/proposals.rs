@@ -161,6 +161,7 @@ fn head_bytes(command: &Command) -> usize {
         | Command::Lease { .. }
         | Command::ExpireJob { .. }
         | Command::Raise { .. }
+        | Command::Clock { .. }
         | Command::LeaveWorker { .. } => COMMAND_BYTES,
         Command::OpenBatch { spec, mentions, .. } => {
             spec_bytes(spec) + MENTION_BYTES * mentions.len()

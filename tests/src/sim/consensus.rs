@@ -8,7 +8,7 @@ use allhands_common::caching::CacheKey;
 use allhands_common::id::{CoordinatorId, LogIndex, SegmentId, Term};
 use allhands_common::limit::ENTRY_BYTES_MAX;
 use allhands_common::time::Instant;
-use allhands_scheduler::{Config, Dispatcher, Effect, Entry, Event, State};
+use allhands_scheduler::{Command, Config, Dispatcher, Effect, Entry, Event, State};
 use bytes::Bytes;
 
 use super::Violation;
@@ -188,14 +188,18 @@ impl World {
         let replica = self.rng.pick(&thawed);
         let term = Term(self.leaders.len() as u64 + 1);
         let at = self.log.last().map(|entry| entry.at).unwrap_or_default();
-        self.log.push(Entry { at, commands: Vec::new() });
+        // Without a clock, as the first release, or with one.
+        let commands =
+            (replica > 0).then_some(Command::Clock { clock_ms: 0 }).into_iter().collect();
+        self.log.push(Entry { at, commands });
         self.catch_up(replica)?;
         self.last_commit = self.now;
         // Each leader's own clock starts somewhere else.
         let clock = self.rng.within(0..1000) * SECOND;
         let config = Config::new(CoordinatorId(replica as u64), term);
         let now = Instant(clock);
-        let dispatcher = Dispatcher::resume(config, now, &self.replicas[replica].state);
+        let mut dispatcher = Dispatcher::resume(config, now, &self.replicas[replica].state);
+        dispatcher.observe();
         self.leaders.push(Leader::new(term, replica, dispatcher, self.now, clock));
         self.trace.say(self.now, format_args!("coordinator {replica} leads term {term}"));
         for worker in 0..self.workers.len() {

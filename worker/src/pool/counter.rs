@@ -13,19 +13,23 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::thread;
+use std::time::{Duration, Instant};
 
 use allhands_common::blob::{BlobRef, Content, FileRef};
 use allhands_common::codec;
 use allhands_common::failure::Cause;
+use allhands_common::id::ExecutorId;
 use allhands_common::wire::executor::{
     Application, COUNTER_BYTES_MAX, CROWDED, Reply, WRITERS_MAX,
 };
+use allhands_common::wire::history::Observation;
+use allhands_scheduler::ExecutorEvent;
 use allhands_store::cell::LANES_MAX;
 use allhands_store::map::FileRange;
 use allhands_store::passing;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
-use tokio::sync::oneshot;
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinSet, spawn_blocking};
 
 use super::seat::{Seat, Suspended};
@@ -37,6 +41,11 @@ const APPLICATIONS_MAX: usize = LANES_MAX as usize;
 /// Arrays that one executor may write at a time, with those that are just being given up: each holds a thread for as
 /// long as its task takes to write it.
 const POURS_MAX: usize = 2 * WRITERS_MAX;
+
+/// A shorter wait for data is not told to the history.
+const FETCH_NOTED: Duration = Duration::from_millis(10);
+
+type Events = mpsc::Sender<(ExecutorId, ExecutorEvent)>;
 
 /// Files in place of which an executor has been lent something.
 #[derive(Debug, Default)]
@@ -53,7 +62,12 @@ impl LentFiles {
 ///
 /// # Errors
 /// The socket is damaged, or an application is: its executor is to be ended.
-pub(super) async fn serve(counter: OwnedFd, blobs: Blobs, seat: &Rc<Seat>) -> io::Result<()> {
+pub(super) async fn serve(
+    counter: OwnedFd,
+    blobs: Blobs,
+    seat: &Rc<Seat>,
+    events: &Events,
+) -> io::Result<()> {
     rustix::io::ioctl_fionbio(&counter, true)?;
     #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
     let counter = AsyncFd::with_interest(counter, Interest::READABLE)?;
@@ -105,11 +119,11 @@ pub(super) async fn serve(counter: OwnedFd, blobs: Blobs, seat: &Rc<Seat>) -> io
                 &mut applications
             }
         };
-        let (blobs, seat) = (blobs.clone(), Rc::clone(seat));
+        let (blobs, seat, events) = (blobs.clone(), Rc::clone(seat), events.clone());
         others.spawn_local(async move {
             let (answer, file) = match application {
                 Application::Borrow { content, start, end } => {
-                    lend(blobs, content, start..end).await
+                    lend(blobs, content, start..end, &seat, &events).await
                 }
                 Application::Deposit { task, bytes } => {
                     let keep =
@@ -130,12 +144,27 @@ pub(super) async fn serve(counter: OwnedFd, blobs: Blobs, seat: &Rc<Seat>) -> io
     }
 }
 
-async fn lend(blobs: Blobs, content: Content, range: Range<u64>) -> (Reply, Option<OwnedFd>) {
+async fn lend(
+    blobs: Blobs,
+    content: Content,
+    range: Range<u64>,
+    seat: &Seat,
+    events: &Events,
+) -> (Reply, Option<OwnedFd>) {
+    let asked = Instant::now();
     // What came from elsewhere is held until it is lent.
     let held = match blobs.fetch(content, range.clone()).await {
         Ok(held) => held,
         Err(cause) => return (Reply::Refused(cause), None),
     };
+    if asked.elapsed() >= FETCH_NOTED
+        && let Some(load) = seat.loads.borrow().first()
+    {
+        let us = asked.elapsed().as_micros() as u64;
+        let fetch = ExecutorEvent::Observed(load.attempt, Observation::Fetch { us });
+        // The task does not wait for the history.
+        _ = events.try_send((seat.executor, fetch));
+    }
     let lent = spawn_blocking(move || (blobs.lend(content, range), held)).await;
     match lent {
         Ok((Ok(Lent { start, file: FileRange { file, offset, bytes }, in_place }), _)) => {

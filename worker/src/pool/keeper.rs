@@ -20,6 +20,7 @@ use allhands_common::wire::executor::{
     Begun, FromExecutor, OLDEST_VERSION, Outcomes, Part, Submitted, ToExecutor, VERSION,
     write_frame,
 };
+use allhands_common::wire::history::{Observation, kept};
 use allhands_common::wire::note::{NOTES_MAX, Note, TaskMessage};
 use allhands_common::wire::worker::ChildCall;
 use allhands_store::cell::monotonic_us;
@@ -276,8 +277,9 @@ impl Keeper {
             return Err(io::ErrorKind::WriteZero.into());
         }
         let (seat, blobs) = (Rc::clone(&self.seat), self.config.blobs.clone());
+        let events = self.events.clone();
         tokio::task::spawn_local(async move {
-            if let Err(error) = counter::serve(counter, blobs, &seat).await {
+            if let Err(error) = counter::serve(counter, blobs, &seat, &events).await {
                 seat.kill(Doom::Broken(format!("what it asks to borrow is damaged: {error}")));
             }
         });
@@ -431,6 +433,12 @@ impl Keeper {
                     self.seat.find(task)
                 {
                     self.tell(ExecutorEvent::Watches { attempt, index, of }).await;
+                }
+            }
+            FromExecutor::Begins { task, text } => {
+                if let Some(Suspended { attempt, task, .. }) = self.seat.find(task) {
+                    let call = Observation::Call { task, text: kept(&text) };
+                    self.tell(ExecutorEvent::Observed(attempt, call)).await;
                 }
             }
             FromExecutor::Hears => self.tell(ExecutorEvent::Hears).await,

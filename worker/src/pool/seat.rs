@@ -34,6 +34,8 @@ pub(super) struct Seat {
     /// Tasks that have waited for others, and have not ended: they are in no load.
     pub(super) begun: RefCell<BTreeMap<Begun, Suspended>>,
     pub(super) lent: LentFiles,
+    /// Whether its cluster has a history: an embedded one has none.
+    has_history: bool,
     sequence: Cell<u32>,
     /// Batches whose common part it has.
     batches: RefCell<BTreeSet<BatchId>>,
@@ -73,7 +75,7 @@ pub(super) enum Doom {
 }
 
 impl Seat {
-    pub(super) fn new(spawn: &Spawn) -> Result<Self, CellError> {
+    pub(super) fn new(spawn: &Spawn, has_history: bool) -> Result<Self, CellError> {
         let lanes = u32::from(spawn.threads).clamp(1, LANES_MAX);
         Ok(Self {
             executor: spawn.executor,
@@ -87,6 +89,7 @@ impl Seat {
             loads: RefCell::default(),
             begun: RefCell::default(),
             lent: LentFiles::default(),
+            has_history,
             sequence: Cell::default(),
             batches: RefCell::default(),
         })
@@ -113,6 +116,7 @@ impl Seat {
                 context: shared.context.clone(),
                 kept: shared.kept,
                 env: shared.spec.env.clone(),
+                recorded: self.has_history && shared.spec.policy.record,
             }));
         }
         let sequence = self.free_sequence();

@@ -121,6 +121,7 @@ impl TestCluster {
                 members: members.clone(),
                 cache_bytes: 64 << 20,
                 cache_namespace_bytes: None,
+                history: allhands_coordinator::Retention::default(),
                 durability: Durability::Process,
             };
             for part in ["raft", "segments", "programs", "cache"] {

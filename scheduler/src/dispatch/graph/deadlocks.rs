@@ -19,11 +19,11 @@ use allhands_common::id::{AttemptId, BatchId, TaskId, WorkerId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
+use allhands_common::wire::admin::shown;
 
 use crate::dispatch::attempt::Hold;
 use crate::dispatch::place::ANY;
 use crate::dispatch::place::queue::{Class, ClassId};
-use crate::dispatch::view::shown;
 use crate::dispatch::{Dispatcher, Timer};
 use crate::{Action, State};
 

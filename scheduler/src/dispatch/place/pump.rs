@@ -24,6 +24,8 @@ use crate::dispatch::place::limits::ends_in;
 use crate::dispatch::place::queue::ClassId;
 use crate::dispatch::place::size::Cost;
 use crate::dispatch::place::threads::Seat;
+use crate::dispatch::view::history::queued_for;
+use crate::dispatch::view::observed::Placement;
 use crate::dispatch::workers::Worker;
 use crate::dispatch::{Attempt, Dispatcher, Timer};
 use crate::state::{Batch, Job};
@@ -195,7 +197,9 @@ impl Dispatcher {
                 need: need.clone(),
             },
         );
-        self.records.assigned((id, batch), range, (attempt, worker), 0);
+        let placement =
+            Placement { queued_for: queued_for(policy, &total, slots), slots: need.cpus };
+        self.records.assigned((id, batch), range, (attempt, worker), placement, 0);
         self.change_worker(worker, |worker| {
             worker.held.add(&need);
             worker.long += u32::from(!short);

@@ -6,6 +6,7 @@
 //! all of this costs something a range or a report, and nothing a task.
 //!
 //! A record outlives its job: whoever looks has often waited for the program to end.
+//! Where there is a history, it gets the stretches of each attempt when that is over.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
@@ -15,11 +16,13 @@ use allhands_common::execution::{Awaited, Mention};
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
+use allhands_common::wire::history::{Event, QueuedFor};
 use allhands_common::wire::record::{
     End, Moment, PAUSE_ON_MAX, PAUSES_MAX, Pause, STRETCH_EDGES_MAX, Stretch,
 };
 use smallvec::SmallVec;
 
+use super::observed::{Observed, Placement};
 use crate::state::Batch;
 
 /// Stretches of one job: of some 250 bytes, so a megabyte.
@@ -45,6 +48,8 @@ const CHECKED_MAX: usize = 200;
 pub(in crate::dispatch) struct Records {
     /// The moment of the step that is being taken.
     pub(in crate::dispatch) now: Moment,
+    /// What waits for the history, if there is one.
+    pub(in crate::dispatch) observed: Option<Observed>,
     jobs: BTreeMap<JobId, Record>,
     /// Stretches of the attempts that there are.
     live: BTreeMap<AttemptId, Live>,
@@ -61,6 +66,8 @@ pub(in crate::dispatch) struct Record {
     first: u64,
     /// In the order in which they were given out. One without a task has become part of another.
     stretches: VecDeque<Stretch>,
+    /// Older ones whose attempts are not over, by their numbers: the history wants them.
+    overdue: BTreeMap<u64, Stretch>,
     /// Batches of these stretches.
     batches: BTreeMap<BatchId, RecordedBatch>,
     edges: usize,
@@ -80,6 +87,7 @@ struct Live {
     job: JobId,
     /// Whether outcomes that come in order make one stretch.
     joins: bool,
+    placement: Placement,
     numbers: SmallVec<[u64; 2]>,
 }
 
@@ -90,6 +98,7 @@ impl Records {
         (id, batch): (BatchId, &Batch),
         range: TaskRange,
         (attempt, worker): (AttemptId, WorkerId),
+        placement: Placement,
         since_us: u64,
     ) {
         let ready = self.take_ready(id, range);
@@ -104,8 +113,9 @@ impl Records {
         stretch.assigned = Some(at);
         let number = self.push(batch, stretch);
         let joins = !batch.kept || batch.is_read_in_stretches();
-        let live = Live { job: batch.job, joins, numbers: SmallVec::new() };
+        let live = Live { job: batch.job, joins, placement, numbers: SmallVec::new() };
         self.live.entry(attempt).or_insert(live).numbers.push(number);
+        self.make_room(batch.job);
     }
 
     /// Tasks ended of which no attempt was made.
@@ -114,6 +124,7 @@ impl Records {
         (id, batch): (BatchId, &Batch),
         range: TaskRange,
         end: End,
+        queued_for: QueuedFor,
     ) {
         let ready = self.take_ready(id, range);
         if !batch.spec.policy.record {
@@ -121,7 +132,13 @@ impl Records {
         }
         let stretch = new_stretch(id, batch, range);
         let finished = Some(self.now);
-        self.push(batch, Stretch { ready, finished, end: Some(end), ..stretch });
+        let stretch = Stretch { ready, finished, end: Some(end), ..stretch };
+        if let Some(observed) = &mut self.observed {
+            let (function, placement) = (batch.spec.label(), Placement { queued_for, slots: 0 });
+            observed.span(batch.job, stretch.clone(), function, batch.parent(), placement);
+        }
+        self.push(batch, stretch);
+        self.make_room(batch.job);
     }
 
     /// Tasks that had to wait could start now, or at `at`.
@@ -253,7 +270,25 @@ impl Records {
     /// An attempt is over: what of it has not ended is given up.
     pub(in crate::dispatch) fn close(&mut self, attempt: AttemptId) {
         self.given_up(attempt, TaskRange::new(0, u32::MAX));
-        self.live.remove(&attempt);
+        let Some((live, observed)) = self.live.remove(&attempt).zip(self.observed.as_mut()) else {
+            return;
+        };
+        let Some(record) = self.jobs.get_mut(&live.job) else { return };
+        record.spans(&live, observed);
+        live.numbers.iter().for_each(|number| record.drop_overdue(*number));
+    }
+
+    /// The stretches of a job's attempts that are not over.
+    pub(super) fn open_spans(&self, job: JobId, into: &mut Observed) {
+        let Some(record) = self.jobs.get(&job) else { return };
+        self.live.values().filter(|live| live.job == job).for_each(|live| record.spans(live, into));
+    }
+
+    /// Something has happened to a job: for the history, if there is one.
+    pub(in crate::dispatch) fn event(&mut self, job: JobId, event: impl FnOnce() -> Event) {
+        if let Some(observed) = &mut self.observed {
+            observed.event(job, self.now, event());
+        }
     }
 
     /// The attempts that something is recorded of and that are not over.
@@ -279,6 +314,7 @@ impl Records {
         let before = record.stretches.len();
         let (mut rest, mut moved): (SmallVec<[Stretch; 2]>, usize) = (SmallVec::new(), 0);
         for number in &live.numbers {
+            let is_counted = *number >= record.first;
             let Some(stretch) = record.get_mut(*number).filter(|one| one.end.is_none()) else {
                 continue;
             };
@@ -294,9 +330,9 @@ impl Records {
                 Stretch { range: one, edges, more_edges: 0, ..stretch.clone() }
             }));
             stretch.range = part;
-            moved += stretch.edges.len();
+            let edges = stretch.edges.len();
             stretch.edges.retain(|edge| part.contains(edge.index));
-            moved -= stretch.edges.len();
+            moved += if is_counted { edges - stretch.edges.len() } else { 0 };
             change(stretch);
         }
         record.edges -= moved;
@@ -381,27 +417,35 @@ impl Records {
         let record = self.jobs.entry(batch.job).or_default();
         record.batches.entry(stretch.batch).or_insert_with(|| RecordedBatch {
             spec: Arc::clone(&batch.spec),
-            parent: batch.links().and_then(|links| links.parent).map(|parent| parent.task),
+            parent: batch.parent(),
             stretches: 0,
         });
         let number = record.push(stretch);
         self.stretches += 1;
-        self.make_room(batch.job);
         number
     }
 
     /// Forgets what is too much: the oldest of a job, and the oldest jobs.
     fn make_room(&mut self, job: JobId) {
+        let is_wanted = |attempt| self.observed.is_some() && self.live.contains_key(&attempt);
         if let Some(record) = self.jobs.get_mut(&job) {
             let before = record.stretches.len();
             while record.stretches.len() > STRETCHES_MAX || record.edges > EDGES_MAX {
-                record.drop_first();
+                record.drop_first(is_wanted);
             }
             self.stretches -= before - record.stretches.len();
         }
-        while self.stretches > STRETCHES_IN_ALL_MAX || self.jobs.len() > JOBS_MAX {
-            let Some((_, oldest)) = self.jobs.pop_first() else { return };
+        let (mut from, mut stay) = (JobId(0), 0);
+        while self.stretches > STRETCHES_IN_ALL_MAX || self.jobs.len() > JOBS_MAX + stay {
+            let Some((&id, oldest)) = self.jobs.range_mut(from..).next() else { return };
             self.stretches -= oldest.stretches.len();
+            while !oldest.stretches.is_empty() {
+                oldest.drop_first(is_wanted);
+            }
+            match oldest.overdue.is_empty() {
+                true => _ = self.jobs.remove(&id),
+                false => (from, stay) = (JobId(id.0 + 1), stay + 1),
+            }
         }
     }
 }
@@ -431,12 +475,28 @@ impl Record {
         }
         let edges: usize = self.stretches.iter().map(|stretch| stretch.edges.len()).sum();
         let known: usize = self.batches.values().map(|known| known.stretches).sum();
-        edges == self.edges && known == self.stretches.len()
+        edges == self.edges && known == self.stretches.len() + self.overdue.len()
     }
 
     fn get_mut(&mut self, number: u64) -> Option<&mut Stretch> {
-        let place = usize::try_from(number.checked_sub(self.first)?).ok()?;
-        self.stretches.get_mut(place)
+        match number.checked_sub(self.first) {
+            Some(place) => self.stretches.get_mut(usize::try_from(place).ok()?),
+            None => self.overdue.get_mut(&number),
+        }
+    }
+
+    /// Copies the stretches of an attempt.
+    fn spans(&self, live: &Live, into: &mut Observed) {
+        let stretches =
+            live.numbers.iter().filter_map(|number| match number.checked_sub(self.first) {
+                Some(place) => self.stretches.get(usize::try_from(place).ok()?),
+                None => self.overdue.get(number),
+            });
+        for stretch in stretches {
+            if let Some(RecordedBatch { spec, parent, .. }) = self.batches.get(&stretch.batch) {
+                into.span(live.job, stretch.clone(), spec.label(), *parent, live.placement);
+            }
+        }
     }
 
     /// Adds a stretch of a batch that is known.
@@ -449,15 +509,25 @@ impl Record {
         self.first + self.stretches.len() as u64 - 1
     }
 
-    fn drop_first(&mut self) {
-        if let Some(gone) = self.stretches.pop_front() {
-            self.first += 1;
+    fn drop_first(&mut self, is_wanted: impl Fn(AttemptId) -> bool) {
+        let Some(oldest) = self.stretches.pop_front() else { return };
+        self.edges -= oldest.edges.len();
+        match !oldest.range.is_empty() && oldest.attempt.is_some_and(|(id, _)| is_wanted(id)) {
+            true => _ = self.overdue.insert(self.first, oldest),
+            false => self.gone(&oldest),
+        }
+        self.first += 1;
+    }
+
+    fn drop_overdue(&mut self, number: u64) {
+        if let Some(gone) = self.overdue.remove(&number) {
             self.gone(&gone);
         }
     }
 
-    /// A stretch has become part of another.
+    /// A stretch has become part of another. It had no edges.
     fn drop_joined(&mut self, number: u64) {
+        self.drop_overdue(number);
         if let Some(stretch) = self.get_mut(number) {
             stretch.range = TaskRange::default();
         }
@@ -467,7 +537,6 @@ impl Record {
     }
 
     fn gone(&mut self, stretch: &Stretch) {
-        self.edges -= stretch.edges.len();
         if let Some(known) = self.batches.get_mut(&stretch.batch) {
             known.stretches -= 1;
             if known.stretches == 0 {
@@ -515,76 +584,4 @@ fn put_off(batch: &Batch, stretch: &Stretch) -> Option<Moment> {
 }
 
 #[cfg(test)]
-mod tests {
-    use allhands_common::id::Term;
-    use allhands_common::policy::Policy;
-    use allhands_common::time::ClusterTime;
-
-    use super::*;
-
-    const BATCH: BatchId = BatchId([1; 16]);
-
-    fn batch(job: u64) -> Batch {
-        let policy = Policy::default();
-        let (name, functions, env) = ("call".into(), Vec::new(), Vec::new());
-        Batch {
-            job: JobId(job),
-            sequence: 0,
-            call: 0,
-            tasks: 100,
-            spec: BatchSpec { name, functions, policy, env }.into(),
-            opened: ClusterTime(0),
-            arguments: SmallVec::new(),
-            sealed: true,
-            kept: false,
-            progress: None,
-        }
-    }
-
-    fn assign(records: &mut Records, job: u64, range: TaskRange, number: u64) -> AttemptId {
-        let attempt = AttemptId { term: Term(1), number };
-        records.assigned((BATCH, &batch(job)), range, (attempt, WorkerId(1)), 0);
-        attempt
-    }
-
-    #[test]
-    fn the_oldest_jobs_are_forgotten() {
-        let mut records = Records::default();
-        let one = TaskRange::new(0, 1);
-        for job in 0..JOBS_MAX as u64 + 10 {
-            assign(&mut records, job, one, job);
-        }
-        assert!(records.of(JobId(9)).is_none() && records.of(JobId(10)).is_some());
-        let jobs = 1000..1000 + 2 * (STRETCHES_IN_ALL_MAX / STRETCHES_MAX) as u64;
-        for job in jobs.clone() {
-            let each = 0..STRETCHES_MAX as u64 + 5;
-            each.for_each(|number| _ = assign(&mut records, job, one, job << 32 | number));
-        }
-        let kept: usize = records.jobs.values().map(|record| record.stretches.len()).sum();
-        assert_eq!((kept, records.stretches), (STRETCHES_IN_ALL_MAX, STRETCHES_IN_ALL_MAX));
-        let newest = records.of(JobId(jobs.end - 1)).unwrap();
-        assert_eq!((newest.stretches.len(), newest.forgotten()), (STRETCHES_MAX, 5));
-        // What is not there any more ends without a trace.
-        records.close(AttemptId { term: Term(1), number: 0 });
-    }
-
-    #[test]
-    fn when_ranges_became_ready_is_noted_as_they_are_cut() {
-        let mut records = Records::default();
-        records.became_ready(BATCH, TaskRange::new(0, 10), Moment(5));
-        records.became_ready(BATCH, TaskRange::new(20, 30), Moment(7));
-        assert_eq!(records.take_ready(BATCH, TaskRange::new(12, 20)), None);
-        assert_eq!(records.take_ready(BATCH, TaskRange::new(4, 22)), Some(Moment(7)));
-        assert_eq!(records.take_ready(BATCH, TaskRange::new(4, 22)), None, "it is given out");
-        let at = [0, 3, 4, 10, 21, 22, 29, 30].map(|index| records.ready_at(BATCH, index));
-        let (five, seven) = (Some(Moment(5)), Some(Moment(7)));
-        assert_eq!(at, [five, five, None, None, None, seven, seven, None]);
-        records.forget_batch(BATCH);
-        assert!(records.ready.is_empty());
-    }
-
-    #[test]
-    fn a_stretch_is_small() {
-        assert!(size_of::<Stretch>() <= 288, "{}", size_of::<Stretch>());
-    }
-}
+mod tests;

@@ -1,19 +1,18 @@
 //! What of the record is told to who asks.
 
 use alloc::collections::{BTreeMap, BTreeSet};
-use alloc::string::String;
 use alloc::vec::Vec;
 
 use allhands_common::id::{BatchId, JobId, TaskId};
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
+use allhands_common::wire::admin::shown;
 use allhands_common::wire::record::{PAGE_BYTES_MAX, Page, Recorded, Stretch, WAITING_SHOWN_MAX};
 
 use crate::State;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::view::record::new_stretch;
-use crate::dispatch::view::shown;
 use crate::state::Batch;
 
 /// About what a stretch and its batch have in a page, besides dependencies and waits.
@@ -62,8 +61,7 @@ impl Dispatcher {
                 let known = record.and_then(|record| record.batch(id));
                 known.map(|known| recorded(id, &known.spec, known.parent)).or_else(|| {
                     let batch = state.batches.get(&id)?;
-                    let parent = batch.links().and_then(|links| links.parent);
-                    Some(recorded(id, &batch.spec, parent.map(|parent| parent.task)))
+                    Some(recorded(id, &batch.spec, batch.parent()))
                 })
             })
             .collect();
@@ -103,11 +101,7 @@ impl Dispatcher {
 }
 
 fn recorded(batch: BatchId, spec: &BatchSpec, parent: Option<TaskId>) -> Recorded {
-    let function: String = match spec.functions.as_slice() {
-        [only] => shown(&only.label),
-        _ => shown(&spec.name),
-    };
-    Recorded { batch, function, parent }
+    Recorded { batch, function: spec.label().into(), parent }
 }
 
 fn bytes_of(stretch: &Stretch) -> usize {

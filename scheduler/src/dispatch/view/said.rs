@@ -11,6 +11,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
 use allhands_common::wire::admin::{PROGRESS_SHOWN_MAX, SaidView};
 use allhands_common::wire::client::ToClient;
+use allhands_common::wire::history::Event;
 use allhands_common::wire::note::{Note, TaskMessage as Word};
 use allhands_common::wire::record::Moment;
 
@@ -126,6 +127,10 @@ impl Dispatcher {
             });
             let Some(job) = attempt.map(|attempt| attempt.job) else { continue };
             self.said.note(self.records.now, job, &note);
+            if let Word::Line(line) = &note.said {
+                let Note { task, attempt, .. } = note;
+                self.records.event(job, || Event::Logged { task, attempt, line: line.clone() });
+            }
             let Some(session) = state.jobs.get(&job).map(|job| job.session) else { continue };
             let Some(client) = self.clients.get_mut(&session) else { continue };
             let hearing = &mut client.hearing;

@@ -75,6 +75,7 @@ impl Dispatcher {
         worker.bundle_bytes = 0;
         out.push(Action::Propose(Command::LeaveWorker { worker: id }));
         let attempts: Vec<AttemptId> = worker.attempts.iter().copied().collect();
+        self.note_worker_lost(id, &attempts);
         for attempt in attempts {
             self.lose_attempt(now, state, attempt, out);
         }

@@ -75,6 +75,7 @@ impl Dispatcher {
         }
         let (segment, for_good) = without_words(range, segment);
         let segment = with_tries(known, range, &segment).unwrap_or(segment);
+        self.note_outcomes(known, TaskId { batch, index: range.start }, &segment);
         let (mut failed, mut rounds) = (0, 0);
         for (tag, rows) in segment.runs().filter(|(tag, _)| !is_value(*tag)) {
             *(if tag == AGAIN { &mut rounds } else { &mut failed }) += rows.len();

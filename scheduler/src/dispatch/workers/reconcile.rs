@@ -12,10 +12,12 @@ use allhands_common::id::{AttemptId, TaskId, WorkerId};
 use allhands_common::policy::{Policy, Prefer};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::time::Instant;
+use allhands_common::wire::history::QueuedFor;
 use allhands_common::wire::worker::{ALL_TASKS, Blocked, Held, Order};
 
 use crate::dispatch::attempt::Hold;
 use crate::dispatch::place::pump::occupied;
+use crate::dispatch::view::observed::Placement;
 use crate::dispatch::workers::report::Origin;
 use crate::dispatch::{Attempt, Dispatcher};
 use crate::{Action, State};
@@ -219,10 +221,11 @@ impl Dispatcher {
                 threads: threads(policy, roster),
                 need,
             };
+            let placement = Placement { queued_for: QueuedFor::Slot, slots: attempt.need.cpus };
             let parts = attempt.open.iter().chain(attempt.owed.iter());
             for range in parts {
                 let (of, by) = ((held.batch, batch), (held.attempt, worker));
-                self.records.assigned(of, range, by, held.since_us);
+                self.records.assigned(of, range, by, placement, held.since_us);
             }
             for Blocked { index, on, since_us } in &held.blocked {
                 self.records.blocked(held.attempt, *index, on, (*since_us, None));

@@ -133,6 +133,7 @@ impl Dispatcher {
                 self.charge(now, state, origin, index, Charge::Suspicion, 0, out);
             }),
             How::Killed { cause } => {
+                self.note_failure(state, batch, range, &cause);
                 for index in range.start..range.end {
                     self.killed(now, state, known, origin, index, cause.clone(), out);
                 }

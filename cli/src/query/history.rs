@@ -1,0 +1,235 @@
+//! Jobs that are over, as the history has them.
+
+use std::fmt::{self, Display};
+use std::path::Path;
+use std::time::{Duration, UNIX_EPOCH};
+
+use allhands_common::id::JobId;
+use allhands_common::wire::admin::{Answer, Question, SaidView};
+use allhands_common::wire::history::{Counts, Details, Event, Excerpt, Summaries, Summary};
+use allhands_common::wire::note::{Note, TaskMessage};
+use allhands_common::wire::record::{Page, Recorded};
+use allhands_history::words::duration;
+use allhands_history::{Run, trace};
+use anyhow::Context as _;
+use serde::Serialize;
+
+use crate::operator::{AskError, Operator};
+use crate::output::{self, Table};
+
+/// Jobs that are over in the table of `allhands jobs`.
+const ROWS: usize = 20;
+
+/// All that the history has of a job.
+pub(super) struct Past {
+    job: JobId,
+    details: Vec<Details>,
+}
+
+impl Past {
+    /// In place of what the leader does not know; else the leader's `error`.
+    pub(super) async fn instead(
+        operator: &Operator,
+        job: JobId,
+        error: AskError,
+    ) -> Result<Self, AskError> {
+        summary(operator, job, error).await?;
+        Self::fetch(operator, job).await
+    }
+
+    async fn fetch(operator: &Operator, job: JobId) -> Result<Self, AskError> {
+        let (mut details, mut next) = (Vec::new(), Some(0));
+        while let Some(from) = next {
+            let excerpt = excerpt(operator, job, from).await?;
+            details.extend(excerpt.details);
+            next = excerpt.next;
+        }
+        Ok(Self { job, details })
+    }
+
+    /// As the leader would have said it.
+    pub(super) fn page(self) -> Page {
+        let mut page = Page { job: self.job, ..Page::default() };
+        for Details { functions, workers, spans, .. } in self.details {
+            page.workers.extend(workers.into_iter().map(|(id, name, _)| (id, name)));
+            for span in spans {
+                let function = functions.get(span.function as usize).cloned().unwrap_or_default();
+                page.batches.push(Recorded {
+                    batch: span.stretch.batch,
+                    function,
+                    parent: span.parent,
+                });
+                page.now = page.now.max(span.stretch.finished.unwrap_or_default());
+                page.stretches.push(span.stretch);
+            }
+        }
+        page.stretches.sort_by_key(|stretch| stretch.assigned.or(stretch.finished));
+        page
+    }
+
+    pub(super) fn said(self) -> SaidView {
+        let events = self.details.into_iter().flat_map(|details| details.events);
+        let lines = events.filter_map(|(at, event)| match event {
+            Event::Logged { task, attempt, line } => {
+                Some((at, Note { task, attempt, said: TaskMessage::Line(line) }))
+            }
+            _ => None,
+        });
+        let mut lines: Vec<_> = lines.collect();
+        lines.sort_by_key(|(at, _)| *at);
+        SaidView {
+            now: lines.last().map(|(at, _)| *at).unwrap_or_default(),
+            lines,
+            ..SaidView::default()
+        }
+    }
+}
+
+/// The summary of a job that the leader does not know; else the leader's `error`.
+pub(super) async fn summary(
+    operator: &Operator,
+    job: JobId,
+    error: AskError,
+) -> Result<Summary, AskError> {
+    match error {
+        AskError::Unknown { .. } => excerpt(operator, job, u64::MAX).await?.summary.ok_or(error),
+        error => Err(error),
+    }
+}
+
+pub(super) async fn write_trace(
+    operator: &Operator,
+    job: JobId,
+    file: &Path,
+) -> anyhow::Result<()> {
+    let (summary, live) = match operator.ask(&Question::Live(job)).await {
+        Ok(Answer::Live(live)) => (live.summary.clone(), Some(*live)),
+        Ok(_) => return Err(AskError::Unexpected.into()),
+        Err(error) => (summary(operator, job, error).await?, None),
+    };
+    let run = Run::new(summary, Past::fetch(operator, job).await?.details, live);
+    let path = file.display();
+    std::fs::write(file, trace::trace(&run))
+        .with_context(|| format!("{path} cannot be written"))?;
+    output::say(format_args!("{path} is written: open it at https://ui.perfetto.dev"));
+    Ok(())
+}
+
+async fn excerpt(operator: &Operator, job: JobId, from: u64) -> Result<Excerpt, AskError> {
+    match operator.ask(&Question::History { job, from }).await? {
+        Answer::History(excerpt) => Ok(*excerpt),
+        _ => Err(AskError::Unexpected),
+    }
+}
+
+/// What `allhands jobs` has besides the jobs of the leader: scripts wait for that list to be empty.
+#[derive(Debug, Serialize)]
+pub(crate) struct OverView {
+    /// The newest last.
+    over: Vec<PastView>,
+    more_over: u64,
+}
+
+/// A job that is over.
+#[derive(Debug, Serialize)]
+pub(super) struct PastView {
+    job: u64,
+    name: String,
+    program: String,
+    owner: String,
+    state: &'static str,
+    started: String,
+    took_ms: u64,
+    #[serde(flatten)]
+    counts: Counts,
+    ended: u64,
+    first_error: Option<ErrorView>,
+}
+
+#[derive(Debug, Serialize)]
+struct ErrorView {
+    task: String,
+    call: String,
+    cause: String,
+}
+
+impl OverView {
+    pub(super) fn new(all: &Summaries) -> Self {
+        Self { over: all.jobs.iter().rev().map(PastView::new).collect(), more_over: all.more }
+    }
+}
+
+impl PastView {
+    pub(super) fn new(summary: &Summary) -> Self {
+        let Summary { job, name, program, owner, started_ms, counts, first_error, .. } =
+            summary.clone();
+        let started = UNIX_EPOCH + Duration::from_millis(started_ms);
+        Self {
+            job: job.0,
+            name,
+            program,
+            owner,
+            state: summary.state(),
+            started: humantime::format_rfc3339_seconds(started).to_string(),
+            took_ms: summary.took_ms(started_ms),
+            counts,
+            ended: counts.tasks - counts.unfinished(),
+            first_error: first_error.map(|error| ErrorView {
+                task: error.task.to_string(),
+                call: error.call,
+                cause: error.cause,
+            }),
+        }
+    }
+}
+
+impl Display for OverView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.over.is_empty() {
+            return Ok(());
+        }
+        let earlier = self.over.len().saturating_sub(ROWS);
+        let mut table =
+            Table::new(["over", "name", "owner", "started", "took", "tasks", "failed", "state"]);
+        for job in &self.over[earlier..] {
+            let [id, tasks, failed] =
+                [job.job, job.counts.tasks, job.counts.failed].map(|number| number.to_string());
+            let [name, owner, started] = [&job.name, &job.owner, &job.started].map(String::clone);
+            table.row([
+                id,
+                name,
+                owner,
+                started,
+                duration(job.took_ms * 1000),
+                tasks,
+                failed,
+                job.state.into(),
+            ]);
+        }
+        write!(f, "\n{table}")?;
+        match earlier as u64 + self.more_over {
+            0 => Ok(()),
+            more => writeln!(f, "\nand {more} earlier ones: see --json, or `allhands dashboard`"),
+        }
+    }
+}
+
+impl Display for PastView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { job, name, program, owner, state, started, .. } = self;
+        let Counts { tasks, done, failed, cancelled, cached, retries } = self.counts;
+        writeln!(f, "job {job}  {name}  of {owner}  {state}\n")?;
+        writeln!(
+            f,
+            "program {program}  started {started}  took {}",
+            duration(self.took_ms * 1000)
+        )?;
+        writeln!(
+            f,
+            "tasks {tasks}  done {done}  failed {failed}  cancelled {cancelled}  cache hits {cached}  retries {retries}"
+        )?;
+        self.first_error.iter().try_for_each(|ErrorView { task, call, cause }| {
+            writeln!(f, "\nfirst error: {call}: {cause}\nits task: allhands explain {task}")
+        })
+    }
+}

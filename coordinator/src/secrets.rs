@@ -1,0 +1,69 @@
+//! Secrets that stand for an operator for a time: the ticket of a link, the cookie of a browser. This process alone knows them.
+
+use std::collections::VecDeque;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use allhands_common::id::TokenSecret;
+use allhands_common::net::random;
+
+/// The oldest goes beyond it.
+const SECRETS_MAX: usize = 1024;
+
+/// The secrets of one kind that were issued.
+#[derive(Debug, Default)]
+pub struct Secrets(Mutex<VecDeque<Issued>>);
+
+#[derive(Debug)]
+struct Issued {
+    /// Hashes compare in constant time.
+    hash: blake3::Hash,
+    name: String,
+    until: Instant,
+}
+
+impl Secrets {
+    /// A new secret for the operator of this name; `None` if the system has no random bytes.
+    pub fn issue(&self, name: String, life: Duration) -> Option<String> {
+        let secret = TokenSecret(random::bytes().ok()?).to_string();
+        let (hash, until) = (blake3::hash(secret.as_bytes()), Instant::now() + life);
+        let mut valid = self.valid();
+        valid.push_front(Issued { hash, name, until });
+        valid.truncate(SECRETS_MAX);
+        Some(secret)
+    }
+
+    /// Whom a secret stands for.
+    pub fn name(&self, secret: &str) -> Option<String> {
+        let hash = blake3::hash(secret.as_bytes());
+        self.valid().iter().find(|one| one.hash == hash).map(|one| one.name.clone())
+    }
+
+    /// The same, and the secret is worthless afterwards.
+    pub fn redeem(&self, secret: &str) -> Option<String> {
+        let (hash, mut valid) = (blake3::hash(secret.as_bytes()), self.valid());
+        let place = valid.iter().position(|one| one.hash == hash)?;
+        valid.remove(place).map(|one| one.name)
+    }
+
+    fn valid(&self) -> MutexGuard<'_, VecDeque<Issued>> {
+        let (mut all, now) =
+            (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        all.retain(|one| now < one.until);
+        all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_secret_is_redeemed_once_and_not_when_its_time_is_over() {
+        let secrets = Secrets::default();
+        let issue = |hours| secrets.issue("ann".into(), Duration::from_hours(hours)).unwrap();
+        let (old, good) = (issue(0), issue(1));
+        let redeemed = [&old, "another", &good, &good].map(|secret| secrets.redeem(secret));
+        assert_eq!(redeemed, [None, None, Some("ann".into()), None]);
+    }
+}

@@ -1,0 +1,116 @@
+//! Who may look, and who may cancel.
+//!
+//! A port of loopback shows everything to everybody, and cancels nothing for them. Any other needs TLS and a login: a link from
+//! `allhands dashboard`, or a certificate of the cluster.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use allhands_common::role::Role;
+use axum::extract::{ConnectInfo, Path, Request, State};
+use axum::http::header::{self, HeaderName};
+use axum::http::uri::Authority;
+use axum::http::{HeaderValue, StatusCode};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Redirect, Response};
+
+use crate::layout::Problem;
+use crate::listener::Peer;
+use crate::site::{Site, Viewer};
+
+const LOGIN_LIFE: Duration = Duration::from_hours(12);
+
+/// Lets through what comes by a way that nobody else can read, and not at the bidding of another site.
+pub(crate) async fn check_origin(
+    State(site): State<Arc<Site>>,
+    ConnectInfo(peer): ConnectInfo<Peer>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
+    let host = text(&request, &header::HOST).and_then(|host| host.parse::<Authority>().ok());
+    let host = host.ok_or_else(|| Problem::forbidden("The request names no host."))?;
+    if site.address.ip().is_loopback() {
+        // Any site can have its own name lead to loopback.
+        let name = host.host().trim_matches(['[', ']']);
+        if name != "localhost" && !name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {
+            return Err(Problem::forbidden(
+                "These pages are served as localhost or 127.0.0.1 only.",
+            ));
+        }
+    } else if !peer.is_encrypted {
+        return Ok(Redirect::to(&format!("https://{host}{}", request.uri())).into_response());
+    }
+    let is_own = |origin: &str| origin.split_once("://").is_some_and(|(_, origin)| origin == host);
+    if !request.method().is_safe() && !text(&request, &header::ORIGIN).is_none_or(is_own) {
+        return Err(Problem::forbidden("Another site has sent this request."));
+    }
+    Ok(next.run(request).await)
+}
+
+/// Gives a request its [`Viewer`], or refuses it.
+pub(crate) async fn admit(
+    State(site): State<Arc<Site>>,
+    ConnectInfo(peer): ConnectInfo<Peer>,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
+    let cookies = text(&request, &header::COOKIE).unwrap_or_default().split("; ");
+    let mut logins = cookies.filter_map(|one| site.logins.name(one.strip_prefix(&cookie(&site))?));
+    let certified = peer.identity.and_then(|identity| match identity.role {
+        Role::Admin => Some(Viewer::Operator(identity.name)),
+        Role::Client => Some(Viewer::Owner(identity.name)),
+        Role::Coordinator | Role::Worker => None,
+    });
+    let known = logins.next().map(Viewer::Operator).or(certified);
+    let viewer = match known.filter(|viewer| !site.identity.is_revoked(viewer.name())) {
+        Some(viewer) => viewer,
+        None if site.address.ip().is_loopback() => Viewer::Local,
+        None => return Err(log_in_first("You are not logged in.")),
+    };
+    request.extensions_mut().insert(viewer);
+    Ok(next.run(request).await)
+}
+
+/// Turns the ticket of a link into a cookie.
+pub(crate) async fn log_in(
+    State(site): State<Arc<Site>>,
+    ConnectInfo(peer): ConnectInfo<Peer>,
+    Path(ticket): Path<String>,
+) -> Result<impl IntoResponse, Problem> {
+    let secret = site.observer.redeem(&ticket).and_then(|name| site.logins.issue(name, LOGIN_LIFE));
+    let secret = secret.ok_or_else(|| log_in_first("This link was used before, or is too old."))?;
+    let secure = if peer.is_encrypted { "; Secure" } else { "" };
+    let cookie = format!("{}{secret}; Path=/; HttpOnly; SameSite=Lax{secure}", cookie(&site));
+    Ok(([(header::SET_COOKIE, cookie)], Redirect::to("/")))
+}
+
+/// Has the browser run and load nothing but what is ours, should a text ever get out of its place.
+pub(crate) async fn protect(mut response: Response) -> Response {
+    const POLICY: &str =
+        "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
+    let headers = [
+        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::REFERRER_POLICY, "same-origin"),
+        (header::CACHE_CONTROL, "no-store"),
+    ];
+    response
+        .headers_mut()
+        .extend(headers.map(|(name, text)| (name, HeaderValue::from_static(text))));
+    response
+}
+
+/// Browsers share cookies between the ports of a host.
+fn cookie(site: &Site) -> String {
+    format!("allhands-{}=", site.address.port())
+}
+
+fn text<'a>(request: &'a Request, name: &HeaderName) -> Option<&'a str> {
+    request.headers().get(name)?.to_str().ok()
+}
+
+fn log_in_first(why: &str) -> Problem {
+    let text = format!("{why} Run `allhands dashboard`, and open the link that it prints.");
+    Problem { status: StatusCode::UNAUTHORIZED, text }
+}

@@ -1,0 +1,50 @@
+//! The stream that all tabs of a browser share: once a second, how far the log is and whether a leader is heard. Pages decide by it when
+//! to fetch themselves again. The leader does nothing for a stream.
+
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+
+use allhands_common::wire::admin::{Answer, Question};
+use axum::extract::State;
+use axum::response::sse::{Event, Sse};
+use futures_util::future::join_all;
+use futures_util::{Stream, StreamExt as _, stream};
+use serde_json::json;
+use tokio::time::sleep;
+
+use crate::site::Site;
+
+const EVERY: Duration = Duration::from_secs(1);
+
+/// Events of one connection. The browser opens the next by itself, and is admitted anew.
+const EVENTS_MAX: u32 = 600;
+
+pub(crate) async fn stream(
+    State(site): State<Arc<Site>>,
+) -> Sse<impl Stream<Item = Result<Event, Infallible>>> {
+    let others = other_pages(&site).await;
+    Sse::new(stream::iter(0..EVENTS_MAX).then(move |number| {
+        let (site, others) = (Arc::clone(&site), others.clone());
+        async move {
+            sleep(EVERY * number.min(1)).await;
+            let (applied, trouble) =
+                (site.observer.part().applied, site.observer.health().await.err());
+            let data = json!({ "applied": applied, "trouble": trouble, "others": others });
+            Ok(Event::default().retry(EVERY).data(data.to_string()))
+        }
+    }))
+}
+
+/// Where a browser can go on if this coordinator ends.
+async fn other_pages(site: &Site) -> Vec<String> {
+    let mut others = site.observer.members().all;
+    others.retain(|one| one.coordinator != site.observer.id());
+    let links = others.iter().map(async |one| {
+        let asked = site.observer.ask_at(one.coordinator, "", Question::Dashboard { login: false });
+        let Answer::Dashboard { link, .. } = asked.await? else { return None };
+        // The loopback of another machine is of no use.
+        link.filter(|link| link.starts_with("https") || one.place.starts_with("127."))
+    });
+    join_all(links).await.into_iter().flatten().collect()
+}

@@ -1,0 +1,4 @@
+//! Pictures, as SVG. Their colours are classes of `assets/page.css`.
+
+pub(crate) mod graph;
+pub(crate) mod timeline;

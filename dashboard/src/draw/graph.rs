@@ -1,0 +1,168 @@
+//! Boxes and arrows, laid out by `dagre`.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::fmt::Write as _;
+
+use allhands_history::words::count;
+use dagre::graph::{Graph, GraphOptions};
+use dagre::layout::types::{GraphLabel, LabelPos, Point};
+use dagre::{EdgeLabel, LayoutOptions, NodeLabel, RankDir};
+use maud::{Markup, html};
+
+/// Arrows that are drawn, those of the most tasks: nobody follows more.
+const EDGES_MAX: usize = 120;
+
+/// Letters of a title.
+const TITLE_MAX: usize = 32;
+
+/// In pixels, of the monospaced font.
+const LETTER: f64 = 7.9;
+const SMALL_LETTER: f64 = 6.7;
+const LINE: f64 = 15.0;
+
+pub(crate) struct Node {
+    pub(crate) title: String,
+    pub(crate) text: String,
+    pub(crate) link: String,
+    pub(crate) is_group: bool,
+    pub(crate) has_failed: bool,
+}
+
+/// What an arrow from one task to another means.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Relation {
+    Child,
+    Argument,
+    Returned,
+}
+
+impl Relation {
+    /// Its class, its word, and what that means.
+    const fn names(self) -> [&'static str; 3] {
+        match self {
+            Self::Child => ["child", "calls", "a task submits another"],
+            Self::Argument => ["argument", "feeds", "its result is an argument of the other"],
+            Self::Returned => ["returned", "returns", "it returns the other's execution"],
+        }
+    }
+}
+
+/// From which node to which, and how many tasks are related in which way.
+pub(crate) type Edges = BTreeMap<(usize, usize), BTreeMap<Relation, u64>>;
+
+/// What a node does to itself is a line in its box.
+pub(crate) fn draw(nodes: &[Option<Node>], edges: &Edges) -> Markup {
+    let lines = |from: usize, to: usize| -> Vec<String> {
+        let itself = if from == to { " itself" } else { "" };
+        let relations = edges.get(&(from, to)).into_iter().flatten();
+        relations
+            .map(|(relation, tasks)| match (relation.names()[1], tasks) {
+                (word, 1) => format!("{word}{itself}"),
+                (word, _) => format!("{word}{itself} ×{}", count(*tasks)),
+            })
+            .collect()
+    };
+    let nodes = nodes.iter().enumerate().filter_map(|(id, node)| {
+        let node = node.as_ref()?;
+        Some((id.to_string(), node, [vec![node.text.clone()], lines(id, id)].concat()))
+    });
+    let nodes: Vec<_> = nodes.collect();
+    let mut arrows: Vec<_> = edges.iter().filter(|((from, to), _)| from != to).collect();
+    arrows.sort_by_key(|(_, relations)| Reverse(relations.values().sum::<u64>()));
+    let left_out = arrows.len().saturating_sub(EDGES_MAX);
+    arrows.truncate(EDGES_MAX);
+
+    let mut graph =
+        Graph::with_options(GraphOptions { directed: true, multigraph: true, compound: true });
+    for (id, node, lines) in &nodes {
+        let (width, height) = size(lines);
+        let width = width.max(title(node).chars().count() as f64 * LETTER) + 24.0;
+        graph
+            .set_node(id, Some(NodeLabel { width, height: height + 30.0, ..NodeLabel::default() }));
+    }
+    for ((from, to), _) in &arrows {
+        let (width, height) = size(&lines(*from, *to));
+        let label = EdgeLabel { width, height, labelpos: LabelPos::Center, ..EdgeLabel::default() };
+        graph.set_edge(from.to_string(), to.to_string(), Some(label), None);
+    }
+    let spacing =
+        LayoutOptions { nodesep: 22.0, marginx: 12.0, marginy: 12.0, ..LayoutOptions::default() };
+    dagre::layout(&mut graph, Some(LayoutOptions { rankdir: RankDir::LR, ..spacing }));
+    let (width, height) =
+        graph.graph_label().map_or((0.0, 0.0), |all: &GraphLabel| (all.width, all.height));
+    html! {
+        div.scrolls.canvas tabindex="0" {
+            svg.graph.fits[width < 1900.0] width=(width) height=(height) viewBox={ "0 0 " (width) " " (height) } {
+                marker id="tip" viewBox="0 0 8 8" refX="8" refY="4" markerWidth="6" markerHeight="6" orient="auto" { path d="M0 0 8 4 0 8z" {} }
+                @for ((from, to), relations) in arrows {
+                    @if let Some((edge, relation)) = graph.edge(&from.to_string(), &to.to_string(), None).zip(relations.keys().next_back()) {
+                        g.edge.(relation.names()[0]) {
+                            path d=(curve(&edge.points)) marker-end="url(#tip)" {}
+                            (text(&lines(*from, *to), edge.x.unwrap_or_default(), edge.y.unwrap_or_default() - edge.height / 2.0))
+                        }
+                    }
+                }
+                @for (id, node, lines) in &nodes { @if let Some(place) = graph.node(id) { (draw_node(node, lines, place)) } }
+            }
+        }
+        p.legend {
+            @for [class, word, meaning] in [Relation::Child, Relation::Argument, Relation::Returned].map(Relation::names) {
+                span { i.(class) {} (word) span.quiet { (meaning) } }
+            }
+            @if left_out > 0 { span { (left_out) " arrows of few tasks are left out." } }
+        }
+    }
+}
+
+fn draw_node(node: &Node, lines: &[String], place: &NodeLabel) -> Markup {
+    let (x, top) = (place.x.unwrap_or_default(), place.y.unwrap_or_default() - place.height / 2.0);
+    let card = |shift: f64| {
+        html! {
+            rect x=(x - place.width / 2.0 + shift) y=(top + shift) width=(place.width) height=(place.height) rx="6" {}
+        }
+    };
+    html! {
+        a.node.(if node.has_failed { "fails" } else { "runs" }) href=(node.link) {
+            title { (node.title) }
+            @if node.is_group { (card(4.0)) }
+            (card(0.0))
+            text.name x=(x) y=(top + 19.0) { (title(node)) }
+            (text(lines, x, top + 24.0))
+        }
+    }
+}
+
+fn title(node: &Node) -> String {
+    match node.title.char_indices().nth(TITLE_MAX) {
+        Some((end, _)) => format!("{}…", &node.title[..end]),
+        None => node.title.clone(),
+    }
+}
+
+fn size(lines: &[String]) -> (f64, f64) {
+    let letters = lines.iter().map(|line| line.chars().count()).max().unwrap_or(0);
+    (letters as f64 * SMALL_LETTER, lines.len() as f64 * LINE)
+}
+
+fn text(lines: &[String], x: f64, top: f64) -> Markup {
+    html! { @for (number, line) in lines.iter().enumerate() { text x=(x) y=(top + 11.0 + number as f64 * LINE) { (line) } } }
+}
+
+/// A smooth path through points that lie in columns.
+fn curve(points: &[Point]) -> String {
+    let mut path =
+        points.first().map(|first| format!("M{} {}", first.x, first.y)).unwrap_or_default();
+    for (number, [from, to]) in points.array_windows().enumerate() {
+        // Level at the columns; towards the boxes as it comes.
+        let middle = f64::midpoint(from.x, to.x);
+        _ = match number {
+            0 => write!(path, "Q{middle} {0} {1} {0}", to.y, to.x),
+            _ if number + 2 == points.len() => {
+                write!(path, "Q{middle} {} {} {}", from.y, to.x, to.y)
+            }
+            _ => write!(path, "C{middle} {0} {middle} {1} {2} {1}", from.y, to.y, to.x),
+        };
+    }
+    path
+}

@@ -1,0 +1,204 @@
+//! Rows of bars over an axis of time. Bars that are too narrow to see are drawn together, so a picture has a few thousand shapes
+//! however long the run is.
+
+use std::borrow::Cow;
+use std::collections::BTreeSet;
+use std::ops::Range;
+
+use allhands_common::id::WorkerId;
+use allhands_common::wire::history::QueuedFor;
+use allhands_history::Run;
+use allhands_history::lanes::Lanes;
+use allhands_history::phase::{Bar, Phase};
+use allhands_history::words::{count, duration};
+use maud::{Markup, html};
+
+use crate::layout::{percent, task_link};
+
+/// Shapes of a picture, and of a row, about.
+const SHAPES: usize = 3000;
+const ROW_SHAPES: usize = 250;
+
+/// So few bars of a row are drawn one by one, however narrow.
+const FEW_BARS: usize = 30;
+
+/// The share of the width from which a bar has its text in it.
+const LABELLED: f64 = 0.06;
+
+pub(crate) struct Row<'r, 'a> {
+    pub(crate) label: Markup,
+    /// Whose lane it is.
+    pub(crate) worker: Option<WorkerId>,
+    /// In the order of their starts.
+    pub(crate) bars: Cow<'r, [Bar<'a>]>,
+}
+
+/// Bars that are drawn as one.
+struct Shape<'r, 'a> {
+    first: &'r Bar<'a>,
+    during: Range<u64>,
+    tasks: u64,
+    failed: u64,
+    is_one: bool,
+}
+
+/// A row for each kind of waiting, then one for each slot.
+pub(crate) fn lane_rows<'r, 'a>(run: &Run, lanes: &'r Lanes<'a>) -> Vec<Row<'r, 'a>> {
+    let waits = lanes.waits.iter().filter(|(phase, _)| **phase != Phase::Delayed);
+    let waits = waits.map(|(phase, bars)| (html! { span.quiet { (phase.text()) } }, None, bars));
+    let slots = lanes.slots.iter().map(|lane| {
+        let label = html! { span { (run.worker_name(lane.worker)) } span.quiet.indent { "slot " (lane.number) } };
+        (label, Some(lane.worker), &lane.bars)
+    });
+    waits
+        .chain(slots)
+        .map(|(label, worker, bars)| Row { label, worker, bars: bars.into() })
+        .collect()
+}
+
+pub(crate) fn draw(run: &Run, rows: &[Row<'_, '_>], window: &Range<u64>) -> Markup {
+    if rows.is_empty() {
+        return html! { p.quiet { "No attempts are recorded here." } };
+    }
+    let width = window.end - window.start;
+    let x = |at: u64| percent((at - window.start) as f64 / width as f64);
+    let narrow = width / ROW_SHAPES.min(SHAPES / rows.len()).max(1) as u64;
+    let rows: Vec<_> = rows.iter().map(|row| (row, shapes(&row.bars, window, narrow))).collect();
+    let phases = rows.iter().flat_map(|(_, shapes)| shapes).map(|shape| shape.first.phase);
+    let (ticks, losses) = (ticks(window), run.losses().collect::<Vec<_>>());
+    html! {
+        div.timeline data-zoom={ "/jobs/" (run.summary.job) "/timeline" } data-from=(window.start) data-to=(window.end) {
+            svg.axis {
+                @for (at, text) in &ticks { g.tick { line x1=(x(*at)) x2=(x(*at)) y1="4" y2="100%" {} text x=(x(*at)) dx="4" y="14" { (text) } } }
+                @for at in run.leader_changes.iter().filter(|at| window.contains(at)) {
+                    g.mark { line x1=(x(*at)) x2=(x(*at)) y1="18" y2="100%" {} text x=(x(*at)) dx="4" y="28" { "new leader" } }
+                }
+            }
+            @for (row, shapes) in &rows {
+                div.row {
+                    div.label { (row.label) }
+                    svg.bars {
+                        @for shape in shapes {
+                            (shape.draw(run, &x(shape.during.start), width, row.worker.is_some()))
+                        }
+                        @for (at, _) in losses.iter().filter(|(at, worker)| row.worker == Some(*worker) && window.contains(at)) {
+                            g.mark { text x=(x(*at)) dx="5" y="15" { "✕ worker lost" } }
+                        }
+                    }
+                }
+            }
+        }
+        p.legend {
+            @for phase in phases.collect::<BTreeSet<_>>() { span { i.(class(phase)) {} (phase.text()) } }
+            span.quiet { "Drag to zoom." }
+        }
+    }
+}
+
+impl Shape<'_, '_> {
+    fn draw(&self, run: &Run, x: &str, width: u64, is_lane: bool) -> Markup {
+        let (Bar { span, phase, .. }, us) = (self.first, self.during.end - self.during.start);
+        let (who, what) = match self.is_one {
+            true => (run.title(span), self.first.text(run)),
+            false if is_lane => (format!("{} tasks", count(self.tasks)), phase.text().into()),
+            false => ("several tasks".into(), phase.text().into()),
+        };
+        let link = match self.is_one {
+            true => task_link(run.summary.job, span.stretch.first()),
+            false => format!(
+                "/jobs/{}/timeline?from={}&to={}",
+                run.summary.job, self.during.start, self.during.end
+            ),
+        };
+        let share = (us as f64 / width as f64).max(0.001);
+        let partly_failed = *phase == Phase::Runs && self.failed > 0;
+        html! {
+            a.(class(*phase)) href=(link) tabindex="-1" {
+                title { (who) ": " (what) ", " (duration(us)) @if partly_failed { "; " (count(self.failed)) " failed" } }
+                rect.edged[share > 0.004] x=(x) y="2" width=(percent(share)) height="18" rx="2" {}
+                @if partly_failed { rect.fails x=(x) y="17" width=(percent(share)) height="3" {} }
+                @if share >= LABELLED {
+                    svg x=(x) width=(percent(share)) {
+                        text x="5" y="15" {
+                            @match (is_lane, *phase == Phase::Runs) {
+                                (true, true) => (who),
+                                (true, false) => { (what) ": " (who) },
+                                (false, _) => { (what) ", " (duration(us)) },
+                            }
+                        }
+                    }
+                }
+            }
+        }
+    }
+}
+
+/// A bar joins the last shape of its phase if it overlaps that, or is narrow and near it.
+fn shapes<'r, 'a>(bars: &'r [Bar<'a>], window: &Range<u64>, narrow: u64) -> Vec<Shape<'r, 'a>> {
+    let mut shapes: Vec<Shape<'r, 'a>> = Vec::new();
+    for bar in
+        bars.iter().filter(|bar| bar.during.end > window.start && bar.during.start < window.end)
+    {
+        let during = bar.during.start.max(window.start)..bar.during.end.min(window.end);
+        let (tasks, failed) = (bar.span.stretch.range.len().into(), bar.span.stretch.failed.into());
+        let is_narrow = |during: &Range<u64>| during.end - during.start < narrow;
+        let last = shapes.iter_mut().rfind(|shape| shape.first.phase == bar.phase).filter(|last| {
+            let is_small = is_narrow(&during) && (is_narrow(&last.during) || !last.is_one);
+            during.start
+                < last.during.end + if is_small && bars.len() > FEW_BARS { narrow } else { 0 }
+        });
+        match last {
+            Some(last) => {
+                last.during.end = last.during.end.max(during.end);
+                (last.tasks, last.failed, last.is_one) =
+                    (last.tasks + tasks, last.failed + failed, false);
+            }
+            None => shapes.push(Shape { first: bar, during, tasks, failed, is_one: true }),
+        }
+    }
+    shapes
+}
+
+/// Up to eight round moments, with their texts.
+fn ticks(window: &Range<u64>) -> Vec<(u64, String)> {
+    const UNITS: [(u64, &str); 5] =
+        [(3_600_000_000, "h"), (60_000_000, "min"), (1_000_000, "s"), (1000, "ms"), (1, "µs")];
+    let least = (window.end - window.start).div_ceil(8);
+    let (unit, name) = UNITS.into_iter().find(|(unit, _)| *unit < 2 * least).unwrap_or(UNITS[4]);
+    let mut steps = (0..).flat_map(|power| [1, 2, 5].map(|step| step * 10_u64.pow(power) * unit));
+    let step = steps.find(|step| *step >= least).unwrap_or(least);
+    // Late in a run, small steps are fractions of seconds.
+    let (unit, name) =
+        if unit < UNITS[2].0 && window.end > UNITS[2].0 { UNITS[2] } else { (unit, name) };
+    let moments =
+        (window.start.div_ceil(step)..window.end.div_ceil(step)).map(|number| number * step);
+    moments.map(|at| (at, format!("{} {name}", at as f64 / unit as f64))).collect()
+}
+
+const fn class(phase: Phase) -> &'static str {
+    match phase {
+        Phase::Runs => "runs",
+        Phase::Fails | Phase::Killed => "fails",
+        Phase::GivenUp => "lost",
+        Phase::Fetches => "fetches",
+        Phase::Queued(QueuedFor::Slot | QueuedFor::Cache) | Phase::Assigned => "queued",
+        Phase::Queued(QueuedFor::Memory | QueuedFor::Resource | QueuedFor::Cap) => "limited",
+        Phase::Waits => "waits",
+        Phase::Blocked => "blocked",
+        Phase::Delayed => "delayed",
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ticks_are_round_and_differ() {
+        let texts = |window| ticks(&window).into_iter().map(|(_, text)| text).collect::<Vec<_>>();
+        assert_eq!(texts(0..1), ["0 µs"]);
+        assert_eq!(texts(0..9_000_000), ["0 s", "2 s", "4 s", "6 s", "8 s"]);
+        assert_eq!(texts(61_000_100..61_009_000), ["61.002 s", "61.004 s", "61.006 s", "61.008 s"]);
+        assert_eq!(texts(0..1_000_000_000), ["0 min", "5 min", "10 min", "15 min"]);
+    }
+}

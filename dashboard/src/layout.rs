@@ -1,0 +1,168 @@
+//! What all pages have in common.
+
+use std::time::{Duration, UNIX_EPOCH};
+
+use allhands_common::id::{JobId, TaskId};
+use allhands_common::wire::history::{Counts, Summary};
+use allhands_history::now_ms;
+use allhands_history::words::{count, duration};
+use axum::http::StatusCode;
+use axum::response::{Html, IntoResponse, Response};
+use maud::{DOCTYPE, Markup, html};
+use serde::Serialize;
+
+const SECTIONS: [(&str, &str); 4] =
+    [("Jobs", "/"), ("Workers", "/workers"), ("Data", "/data"), ("Coordinators", "/coordinators")];
+
+/// A page in its frame.
+#[derive(Debug)]
+pub(crate) struct Page {
+    pub(crate) title: String,
+    /// The path of its entry in the header.
+    pub(crate) section: &'static str,
+    pub(crate) refresh: Refresh,
+    pub(crate) body: Markup,
+}
+
+/// When the script fetches a page again.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum Refresh {
+    Never,
+    /// When the log has grown.
+    OnChange,
+    Always,
+}
+
+impl IntoResponse for Page {
+    fn into_response(self) -> Response {
+        let page = html! {
+            (DOCTYPE)
+            html lang="en" {
+                head {
+                    meta charset="utf-8";
+                    meta name="viewport" content="width=device-width, initial-scale=1";
+                    title { (self.title) " · allhands" }
+                    link rel="stylesheet" href="/page.css";
+                    link rel="icon" href="/icon.svg";
+                    script type="module" src="/page.js" {}
+                }
+                body {
+                    header {
+                        a.brand href="/" { img src="/icon.svg" alt="" width="20" height="20"; "allhands" }
+                        nav aria-label="Cluster" {
+                            @for (name, path) in SECTIONS {
+                                a href=(path) aria-current=[(path == self.section).then_some("page")] { (name) }
+                            }
+                        }
+                    }
+                    p id="trouble" role="status" hidden {}
+                    main data-refresh=(format!("{:?}", self.refresh)) { (self.body) }
+                }
+            }
+        };
+        Html(page.into_string()).into_response()
+    }
+}
+
+/// Why there is no page, and what to do.
+#[derive(Debug, Clone)]
+pub(crate) struct Problem {
+    pub(crate) status: StatusCode,
+    pub(crate) text: String,
+}
+
+impl Problem {
+    pub(crate) fn not_found(text: impl Into<String>) -> Self {
+        Self { status: StatusCode::NOT_FOUND, text: text.into() }
+    }
+
+    pub(crate) fn forbidden(text: &str) -> Self {
+        Self { status: StatusCode::FORBIDDEN, text: text.into() }
+    }
+
+    pub(crate) fn no_leader() -> Self {
+        let text = "No leader answers. An election takes a few seconds, and needs a majority of the coordinators.";
+        Self { status: StatusCode::SERVICE_UNAVAILABLE, text: text.into() }
+    }
+}
+
+impl IntoResponse for Problem {
+    fn into_response(self) -> Response {
+        let title = self.status.canonical_reason().unwrap_or_default();
+        let passes = self.status == StatusCode::SERVICE_UNAVAILABLE;
+        let refresh = if passes { Refresh::Always } else { Refresh::Never };
+        let body = html! { h1 { (title) } p { (self.text) } };
+        (self.status, Page { title: title.into(), section: "", refresh, body }).into_response()
+    }
+}
+
+/// The link to the same page with this query.
+pub(crate) fn with(query: &impl Serialize) -> String {
+    format!("?{}", serde_urlencoded::to_string(query).unwrap_or_default())
+}
+
+pub(crate) fn task_link(job: JobId, task: TaskId) -> String {
+    format!("/jobs/{job}/tasks/{task}")
+}
+
+/// A table; a heading that begins with `#` is that of numbers.
+pub(crate) fn table(headings: &[&str], rows: Markup) -> Markup {
+    html! {
+        div.scrolls tabindex="0" {
+            table {
+                thead { tr { @for one in headings { th.number[one.starts_with('#')] { (one.trim_start_matches('#')) } } } }
+                tbody { (rows) }
+            }
+        }
+    }
+}
+
+pub(crate) fn badge(state: &str) -> Markup {
+    html! { span.badge data-state=(state) { (state) } }
+}
+
+pub(crate) fn search(text: &str, hint: &str) -> Markup {
+    html! { form role="search" { input type="search" name="q" value=(text) placeholder=(hint) aria-label=(hint) data-key="/"; } }
+}
+
+/// Whether each word of a search is in `text`.
+pub(crate) fn is_found(search: &str, text: impl FnOnce() -> String) -> bool {
+    search.is_empty() || {
+        let text = text().to_lowercase();
+        search.to_lowercase().split_whitespace().all(|word| text.contains(word))
+    }
+}
+
+/// In UTC; the script writes it in the browser's zone.
+pub(crate) fn time(ms: u64) -> Markup {
+    let text = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms));
+    html! { time datetime=(text) { (text) } }
+}
+
+pub(crate) fn percent(share: f64) -> String {
+    format!("{:.2}%", share * 100.0)
+}
+
+pub(crate) fn progress(counts: &Counts) -> Markup {
+    let Counts { tasks, done, failed, cancelled, .. } = *counts;
+    let parts = [("idle", done + failed + cancelled), ("fails", done + failed), ("runs", done)];
+    html! {
+        svg.meter role="img" aria-label={ (count(done)) " of " (count(tasks)) " done" } {
+            @for (class, until) in parts {
+                rect.(class) height="100%" width=(percent(until as f64 / tasks.max(1) as f64)) {}
+            }
+        }
+    }
+}
+
+/// How long a job took; of one that runs also what is left at its pace so far.
+pub(crate) fn took(job: &Summary) -> Markup {
+    let (us, left) = (job.took_ms(now_ms()) * 1000, job.counts.unfinished());
+    let ended = job.counts.tasks - left;
+    html! {
+        (duration(us))
+        @if job.ended_ms.is_none() && ended > 0 && left > 0 {
+            span.quiet { ", about " (duration((us as f64 * left as f64 / ended as f64) as u64)) " left" }
+        }
+    }
+}

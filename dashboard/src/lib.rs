@@ -1,0 +1,104 @@
+//! The pages that every coordinator serves: jobs as they run and afterwards, workers, data, coordinators.
+//!
+//! All HTML and SVG is made here, by `maud`, which escapes whatever it is given. One short script (`assets/page.js`) fetches a page
+//! again when the stream of `changes` says so. All that a page shows is in its URL.
+//!
+//! | | |
+//! |---|---|
+//! | `listener`, `access` | plain HTTP and TLS on one port; who may look, and who may cancel |
+//! | `site` | where pages get their data: the leader for what runs, this coordinator's history for the rest |
+//! | `pages` | a file for each page |
+//! | `draw` | timelines and graphs |
+//! | `layout` | what all pages have in common |
+
+mod access;
+mod changes;
+mod draw;
+mod layout;
+mod listener;
+mod pages;
+mod site;
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use allhands_common::net::identity::Identity;
+use allhands_common::net::tls::{self, TlsError};
+use allhands_coordinator::Observer;
+use axum::Router;
+use axum::http::header::CONTENT_TYPE;
+use axum::middleware::{from_fn_with_state, map_response};
+use axum::routing::get;
+use rustls::pki_types::pem::{self, PemObject as _};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use tokio::net::TcpListener;
+use tokio_rustls::TlsAcceptor;
+
+use listener::{Listener, Peer};
+use site::Site;
+
+/// How the pages are served.
+#[derive(Debug)]
+pub struct Config {
+    pub listener: TcpListener,
+    /// The coordinator's.
+    pub identity: Identity,
+    /// By which browsers reach this machine, where the listener has all its addresses.
+    pub host: String,
+    /// PEM files of a certificate and its key, shown in place of the identity's.
+    pub certificate: Option<(PathBuf, PathBuf)>,
+}
+
+/// Why no pages are served.
+#[derive(Debug, thiserror::Error)]
+pub enum ServeError {
+    #[error("{path} cannot be read as PEM")]
+    Pem { path: PathBuf, source: pem::Error },
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error(transparent)]
+    Io(#[from] io::Error),
+}
+
+/// Serves the pages until the process ends, and `open` to whoever asks.
+///
+/// # Errors
+/// The certificate cannot be used.
+pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(), ServeError> {
+    let Config { listener, identity, host, certificate } = config;
+    let tls = tls::https(&identity, certificate.map(read_certificate).transpose()?)?;
+    let address = listener.local_addr()?;
+    observer.announce_pages(match address.ip() {
+        ip if ip.is_loopback() => format!("http://{address}"),
+        ip if ip.is_unspecified() => format!("https://{host}:{}", address.port()),
+        _ => format!("https://{address}"),
+    });
+    let site = Arc::new(Site::new(observer, identity, address));
+    let asset = |kind, text: &'static str| get(async move || ([(CONTENT_TYPE, kind)], text));
+    let router = pages::router()
+        .route("/changes", get(changes::stream))
+        .route_layer(from_fn_with_state(Arc::clone(&site), access::admit))
+        .route("/login/{ticket}", get(access::log_in))
+        .route_layer(from_fn_with_state(Arc::clone(&site), access::check_origin))
+        .route("/page.css", asset("text/css", include_str!("../assets/page.css")))
+        .route("/page.js", asset("text/javascript", include_str!("../assets/page.js")))
+        .route("/icon.svg", asset("image/svg+xml", include_str!("../assets/icon.svg")))
+        .fallback(async || layout::Problem::not_found("There is no such page."))
+        .layer(map_response(access::protect))
+        .with_state(site)
+        .merge(open);
+    let listener = Listener::new(listener, TlsAcceptor::from(Arc::new(tls)));
+    Ok(axum::serve(listener, router.into_make_service_with_connect_info::<Peer>()).await?)
+}
+
+fn read_certificate(
+    (chain, key): (PathBuf, PathBuf),
+) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), ServeError> {
+    let read = CertificateDer::pem_file_iter(&chain).and_then(Iterator::collect);
+    Ok((
+        read.map_err(|source| ServeError::Pem { path: chain, source })?,
+        PrivateKeyDer::from_pem_file(&key)
+            .map_err(|source| ServeError::Pem { path: key, source })?,
+    ))
+}

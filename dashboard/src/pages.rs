@@ -1,0 +1,35 @@
+//! Which path is which page.
+
+mod cluster;
+mod errors;
+mod graph;
+mod job;
+mod jobs;
+mod logs;
+mod overview;
+mod task;
+mod timeline;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::routing::{get, post};
+
+use crate::site::Site;
+
+pub(crate) fn router() -> Router<Arc<Site>> {
+    Router::new()
+        .route("/", get(jobs::page))
+        .route("/jobs/{job}", job::tab("Overview", overview::body))
+        .route("/jobs/{job}/timeline", job::tab("Timeline", timeline::body))
+        .route("/jobs/{job}/graph", job::tab("Graph", graph::body))
+        .route("/jobs/{job}/errors", job::tab("Errors", errors::body))
+        .route("/jobs/{job}/logs", job::tab("Logs", logs::body))
+        .route("/jobs/{job}/trace", get(job::trace))
+        .route("/jobs/{job}/cancel", post(job::cancel))
+        .route("/jobs/{job}/tasks/{task}", get(task::page))
+        .route("/jobs/{job}/tasks/{task}/cancel", post(task::cancel))
+        .route("/workers", get(cluster::workers))
+        .route("/data", get(cluster::data))
+        .route("/coordinators", get(cluster::coordinators))
+}

@@ -1,0 +1,169 @@
+//! Workers, data and coordinators, as they are now.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use allhands_common::caching::{CacheAnswer, CacheQuestion};
+use allhands_common::wire::admin::{Answer, OwnView, Question, Status};
+use allhands_history::words::{count, duration};
+use axum::Extension;
+use axum::extract::State;
+use bytesize::ByteSize;
+use futures_util::future::join_all;
+use maud::{Markup, html};
+
+use crate::layout::{Page, Problem, Refresh, badge, table};
+use crate::site::{Site, Viewer};
+
+/// Rows of a table of data.
+const ROWS: usize = 200;
+
+pub(super) async fn workers(
+    State(site): State<Arc<Site>>,
+    Extension(viewer): Extension<Viewer>,
+) -> Result<Page, Problem> {
+    check(&viewer)?;
+    let mut status = status(&site, &viewer).await.ok_or_else(Problem::no_leader)?;
+    status.workers.sort_by_cached_key(|worker| (worker.name.len(), worker.name.clone()));
+    let body = html! {
+        p.facts {
+            span { b { (status.idle_slots) } " slots idle" }
+            span { b { (count(status.running)) } " tasks with workers" }
+            span { b { (count(status.pending)) } " tasks waiting" }
+        }
+        (table(&["Worker", "State", "#Slots", "#Memory", "#Tasks", "Resources", "Trouble"], html! {
+            @for worker in &status.workers {
+                tr {
+                    td.wraps { (worker.name) }
+                    td { (badge(worker.state())) }
+                    td.number { (worker.resources.cpus) }
+                    td.number { (ByteSize(worker.resources.memory_bytes)) }
+                    td.number { (count(worker.tasks)) }
+                    td { @for (name, number) in &worker.resources.custom { (name) "=" (number) " " } }
+                    td.wraps {
+                        @if let Some(loss) = &worker.lost {
+                            @if loss.silent { "It fell silent " } @else { "Its connection ended " }
+                            (duration(loss.ago_ms * 1000)) " ago."
+                        }
+                        @if let Some(why) = &worker.refuses { "It cannot run a program: " (why) }
+                    }
+                }
+            }
+        }))
+    };
+    Ok(page("Workers", "/workers", &body))
+}
+
+pub(super) async fn data(
+    State(site): State<Arc<Site>>,
+    Extension(viewer): Extension<Viewer>,
+) -> Result<Page, Problem> {
+    check(&viewer)?;
+    let Answer::Blobs(mut all) = site.ask(&viewer, Question::Blobs).await? else {
+        return Err(Problem::no_leader());
+    };
+    all.blobs.sort_by_key(|blob| Reverse(blob.bytes));
+    let cache = site.ask(&viewer, Question::Cache(CacheQuestion::Functions)).await?;
+    let body = html! {
+        h2 { "Arrays and long results" small { (count(all.blobs.len() as u64 + all.more)) " in all" } }
+        (table(&["Blob", "#Size", "On workers", "Offered by", "#Workers waiting"], html! {
+            @for blob in all.blobs.iter().take(ROWS) {
+                tr {
+                    td title=(blob.blob) { code { (blob.blob.to_string()[..12]) } }
+                    td.number { (ByteSize(blob.bytes)) }
+                    td.wraps {
+                        @for (name, is_whole) in &blob.workers { (name) @if !is_whole { " (part)" } " " }
+                        @if blob.workers_count as usize > blob.workers.len() { "and others, " (blob.workers_count) " in all" }
+                    }
+                    td.wraps { (blob.clients.join(", ")) }
+                    td.number { (blob.wanted_by) }
+                }
+            }
+        }))
+        h2 { "Cached results" }
+        @if let Answer::Cache(CacheAnswer::Failed { cause }) = &cache { p.notice { "The cache cannot be read: " (cause) } }
+        @if let Answer::Cache(CacheAnswer::Functions { functions, .. }) = &cache {
+            (table(&["Function", "Owner", "#Results", "#Hits", "#Misses", "#Size", "#Time saved"], html! {
+                @for one in functions.iter().take(ROWS) {
+                    tr {
+                        td.wraps { (one.function) " " span.quiet { (one.namespace) } }
+                        td { (one.owner) }
+                        @for number in [one.results, one.hits, one.misses] { td.number { (count(number)) } }
+                        td.number { (ByteSize(one.bytes)) }
+                        td.number { (duration(one.saved_us)) }
+                    }
+                }
+            }))
+        }
+    };
+    Ok(page("Data", "/data", &body))
+}
+
+/// It needs no leader: that is when it is wanted most.
+pub(super) async fn coordinators(
+    State(site): State<Arc<Site>>,
+    Extension(viewer): Extension<Viewer>,
+) -> Result<Page, Problem> {
+    check(&viewer)?;
+    let members = site.observer.members().all;
+    let own = members.iter().map(async |one| {
+        match site.observer.ask_at(one.coordinator, viewer.name(), Question::Own).await? {
+            Answer::Own(own) => Some(own),
+            _ => None,
+        }
+    });
+    let (own, status) = tokio::join!(join_all(own), status(&site, &viewer));
+    let seen = status.map(|status| status.coordinators).unwrap_or_default();
+    let rows = html! {
+        @for (member, own) in members.iter().zip(own) {
+            @let seen = seen.iter().find(|one| one.coordinator == member.coordinator);
+            tr {
+                td { (member.coordinator) @if member.coordinator == site.observer.id() { span.quiet { " serves this page" } } }
+                td { (badge(own.as_ref().map_or("silent", state))) }
+                td { (member.place) }
+                td { @if let Some(leader) = own.and_then(|own| own.leader) { "coordinator " (leader) } }
+                td.number { @if let Some(ms) = seen.and_then(|seen| seen.heard_ms) { (duration(ms * 1000)) " ago" } }
+                td.number { @if let Some(entries) = seen.and_then(|seen| seen.behind) { (count(entries)) } }
+            }
+        }
+    };
+    let headings = [
+        "Coordinator",
+        "State",
+        "Address",
+        "Hears as leader",
+        "#Heard by the leader",
+        "#Entries behind",
+    ];
+    Ok(page("Coordinators", "/coordinators", &table(&headings, rows)))
+}
+
+fn state(own: &OwnView) -> &'static str {
+    match own.leader {
+        _ if !own.whole => "copying",
+        Some(leader) if leader == own.coordinator => "leader",
+        Some(_) => "follower",
+        None => "hears no leader",
+    }
+}
+
+async fn status(site: &Site, viewer: &Viewer) -> Option<Status> {
+    match site.ask(viewer, Question::Status).await {
+        Ok(Answer::Status(status)) => Some(status),
+        _ => None,
+    }
+}
+
+fn check(viewer: &Viewer) -> Result<(), Problem> {
+    match viewer {
+        Viewer::Owner(_) => Err(Problem::forbidden(
+            "This page is for operators. Your certificate shows your own jobs.",
+        )),
+        Viewer::Local | Viewer::Operator(_) => Ok(()),
+    }
+}
+
+fn page(title: &str, section: &'static str, body: &Markup) -> Page {
+    let body = html! { h1 { (title) } (body) };
+    Page { title: title.into(), section, refresh: Refresh::Always, body }
+}

@@ -1,0 +1,34 @@
+//! The errors of a job, grouped by their cause.
+
+use allhands_history::Run;
+use allhands_history::words::count;
+use maud::{Markup, html};
+use serde::de::IgnoredAny;
+
+use crate::layout::task_link;
+
+const GROUPS_MAX: usize = 50;
+const EXAMPLES_MAX: usize = 12;
+
+pub(super) fn body(run: &Run, _: IgnoredAny) -> Markup {
+    let groups = run.error_groups();
+    html! {
+        @match (groups.len(), run.summary.counts.failed) {
+            (0, 0) => p.quiet { "No task has failed." },
+            (0, _) => p.quiet { "No try has failed that is recorded. The overview has the first error." },
+            _ => p.quiet { "Each try counts, also if a later one gave a value." },
+        }
+        @for group in groups.iter().take(GROUPS_MAX) {
+            section.group {
+                h2 { (count(group.count)) " ×" }
+                pre.error { (group.examples[0].cause) }
+                p.facts {
+                    @for error in group.examples.iter().take(EXAMPLES_MAX) {
+                        a href=(task_link(run.summary.job, error.task)) { (run.task_title(error.task)) }
+                    }
+                }
+            }
+        }
+        @if groups.len() > GROUPS_MAX { p.quiet { "And " (groups.len() - GROUPS_MAX) " rarer causes." } }
+    }
+}

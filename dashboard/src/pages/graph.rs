@@ -1,0 +1,142 @@
+//! The shape of a run: a box for each function, which a click opens into its tasks, a few at a time.
+
+use std::collections::BTreeMap;
+
+use allhands_common::id::{BatchId, TaskId};
+use allhands_common::wire::history::{Event, Span};
+use allhands_history::Run;
+use allhands_history::words::{count, short};
+use maud::{Markup, html};
+use serde::{Deserialize, Serialize};
+
+use super::task::state;
+use crate::draw::graph::{Edges, Node, Relation, draw};
+use crate::layout::{task_link, with};
+
+/// Boxes of an open function.
+const OPEN_MAX: usize = 12;
+
+/// Functions with a box. The last stands for all others.
+const FUNCTIONS_MAX: usize = 48;
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Asked {
+    /// The function that is open.
+    open: Option<String>,
+    /// Its spans before those that are shown.
+    skip: usize,
+}
+
+pub(super) fn body(run: &Run, asked: Asked) -> Markup {
+    let job = &run.summary;
+    let functions = &job.functions[..job.functions.len().min(FUNCTIONS_MAX)];
+    if functions.is_empty() {
+        return html! { p.quiet { "This job has no tasks." } };
+    }
+    let mut nodes: Vec<_> = functions
+        .iter()
+        .map(|(name, counts)| {
+            let others = [
+                (counts.failed, "failed"),
+                (counts.cached, "cached"),
+                (counts.unfinished(), "open"),
+            ];
+            let others = others.iter().filter(|(number, _)| *number > 0);
+            let others: String =
+                others.map(|(number, what)| format!(", {} {what}", count(*number))).collect();
+            Some(Node {
+                title: short(name).into(),
+                text: format!(
+                    "{} task{}{others}",
+                    count(counts.tasks),
+                    if counts.tasks == 1 { "" } else { "s" }
+                ),
+                link: with(&Asked { open: Some(name.clone()), skip: 0 }),
+                is_group: counts.tasks > 1,
+                has_failed: counts.failed > 0,
+            })
+        })
+        .collect();
+    if let Some(Some(last)) = nodes.last_mut().filter(|_| job.functions.len() > FUNCTIONS_MAX) {
+        (last.title, last.text) = ("other functions".into(), String::new());
+    }
+    let place = |name: &String| functions.iter().position(|(known, _)| known == name);
+    let places: Vec<_> =
+        run.functions.iter().map(|name| place(name).unwrap_or(nodes.len() - 1)).collect();
+    let node_of = |span: &Span| places.get(span.function as usize).copied();
+    let open = asked.open.as_ref().and_then(place);
+    let mut opened: Vec<&Span> = Vec::new();
+    if let Some(open) = open {
+        opened.extend(
+            run.spans.iter().filter(|span| span.stretch.is_try() && node_of(span) == Some(open)),
+        );
+        opened.sort_by_key(|span| span.stretch.submitted);
+        let all = opened.len();
+        opened = opened.into_iter().skip(asked.skip).take(OPEN_MAX).collect();
+        let skip =
+            Some(asked.skip.saturating_add(OPEN_MAX)).filter(|next| *next < all).unwrap_or(0);
+        nodes[open] = nodes[open].take().filter(|_| opened.len() < all).map(|node| Node {
+            text: format!("{} more", count((all - opened.len()) as u64)),
+            link: with(&Asked { skip, ..asked }),
+            ..node
+        });
+    }
+    nodes.extend(opened.iter().map(|span| {
+        let (title, link) = (run.title(span), task_link(job.job, span.stretch.first()));
+        Some(Node {
+            title,
+            text: state(span),
+            link,
+            is_group: false,
+            has_failed: span.stretch.failed > 0,
+        })
+    }));
+    let batches = run.spans.iter().filter_map(|span| Some((span.stretch.batch, node_of(span)?)));
+    let batches: BTreeMap<BatchId, usize> = batches.collect();
+    let edges = edges(run, |task| {
+        let has = |span: &&Span| {
+            span.stretch.batch == task.batch && span.stretch.range.contains(task.index)
+        };
+        let own = opened.iter().rposition(has).map(|place| functions.len() + place);
+        own.or_else(|| batches.get(&task.batch).copied()).filter(|node| nodes[*node].is_some())
+    });
+    html! {
+        p.buttons {
+            @if open.is_some() { a.button href="?" data-key="0" { "Group by function" } }
+            @else { span.quiet { "Tasks are grouped by function. Click one to open it." } }
+        }
+        (draw(&nodes, &edges))
+    }
+}
+
+/// What joins the tasks of a run, counted between their boxes.
+fn edges(run: &Run, node: impl Fn(TaskId) -> Option<usize>) -> Edges {
+    let mut joined: Vec<(TaskId, TaskId, Relation, u32)> = Vec::new();
+    for spans in run.spans.chunk_by(|one, next| one.stretch.batch == next.stretch.batch) {
+        // Tasks before this one are counted, however often they were tried.
+        let mut counted = 0;
+        for Span { stretch, parent, .. } in spans.iter().filter(|span| span.stretch.is_try()) {
+            let task = |index| TaskId { batch: stretch.batch, index };
+            let first = stretch.range.start.max(counted);
+            counted = stretch.range.end.max(counted);
+            let parent = parent.filter(|_| first < counted);
+            joined.extend(
+                parent.map(|parent| (parent, task(first), Relation::Child, counted - first)),
+            );
+            let arguments = stretch.edges.iter().filter(|edge| edge.index >= first);
+            joined.extend(arguments.map(|edge| (edge.on, task(edge.index), Relation::Argument, 1)));
+        }
+    }
+    joined.extend(run.events.iter().filter_map(|(_, event)| match event {
+        Event::Returned { task, execution } => Some((*task, *execution, Relation::Returned, 1)),
+        _ => None,
+    }));
+    let mut edges = Edges::new();
+    for (from, to, relation, tasks) in joined {
+        if let Some(ends) = node(from).zip(node(to)) {
+            *edges.entry(ends).or_default().entry(relation).or_default() += u64::from(tasks);
+        }
+    }
+    edges
+}

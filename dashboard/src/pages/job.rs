@@ -1,0 +1,113 @@
+//! What all pages of a job share: its numbers, its tabs, its trace, and cancelling it.
+
+use std::sync::Arc;
+
+use allhands_common::id::JobId;
+use allhands_common::wire::admin::Question;
+use allhands_history::words::count;
+use allhands_history::{Run, now_ms};
+use axum::Extension;
+use axum::extract::{Path, Query, State};
+use axum::http::header::CONTENT_DISPOSITION;
+use axum::response::{IntoResponse, Redirect};
+use axum::routing::{MethodRouter, get};
+use maud::{Markup, html};
+use serde::de::DeserializeOwned;
+
+use crate::layout::{Page, Problem, Refresh, badge, progress, time, took};
+use crate::site::{Site, Viewer};
+
+/// Name, path and key.
+const TABS: [(&str, &str, &str); 5] = [
+    ("Overview", "", "o"),
+    ("Timeline", "/timeline", "t"),
+    ("Graph", "/graph", "g"),
+    ("Errors", "/errors", "e"),
+    ("Logs", "/logs", "l"),
+];
+
+/// How long after its end the last attempts of a job may be reported.
+const SETTLED_MS: u64 = 3000;
+
+/// The route of a tab, whose `body` is made of the run and of the query.
+pub(super) fn tab<Q: DeserializeOwned + Send + 'static>(
+    name: &'static str,
+    body: fn(&Run, Q) -> Markup,
+) -> MethodRouter<Arc<Site>> {
+    get(move |site: State<Arc<Site>>, Extension(viewer), Path(job), Query(asked)| async move {
+        site.with_run(viewer, job, move |run, viewer| frame(run, viewer, name, &body(run, asked)))
+            .await
+    })
+}
+
+pub(super) fn frame(run: &Run, viewer: &Viewer, tab: &str, body: &Markup) -> Page {
+    let (job, counts) = (&run.summary, run.summary.counts);
+    let path = format!("/jobs/{}", job.job);
+    let others = [
+        (counts.failed, "failed"),
+        (counts.cancelled, "cancelled"),
+        (counts.retries, "retries"),
+        (counts.cached, "cache hits"),
+    ];
+    let body = html! {
+        div.heading {
+            h1 { span.quiet { "Job " (job.job) } " " (job.name) " " (badge(job.state())) }
+            div.buttons {
+                a.button href={ (path) "/trace" } { "Download trace" }
+                button data-perfetto={ (path) "/trace" } { "Open in Perfetto" }
+                @if job.ended_ms.is_none() { (cancel_button(viewer, &path, "Cancel job")) }
+            }
+        }
+        p.facts {
+            span { b { (count(counts.done)) } " of " (count(counts.tasks)) " tasks done" }
+            @for (number, what) in others { @if number > 0 { span { b { (count(number)) } " " (what) } } }
+            span { (took(job)) }
+            span.quiet { (job.program) ", started by " (job.owner) " on " (time(job.started_ms)) }
+        }
+        (progress(&counts))
+        nav.tabs aria-label="Job" {
+            @for (name, end, key) in TABS {
+                a href={ (path) (end) } data-key=(key) title={ "Key: " (key) } aria-current=[(name == tab).then_some("page")] { (name) }
+            }
+        }
+        @if run.is_cut { p.notice { "This job has more attempts than are drawn here. Its counts are complete." } }
+        (body)
+    };
+    let is_settled = job.ended_ms.is_some_and(|ended_ms| ended_ms + SETTLED_MS < now_ms());
+    let refresh = if is_settled { Refresh::Never } else { Refresh::Always };
+    Page { title: format!("{tab} of job {}", job.job), section: "/", refresh, body }
+}
+
+pub(super) fn cancel_button(viewer: &Viewer, path: &str, text: &str) -> Markup {
+    html! {
+        @if viewer.cancels() {
+            form method="post" action={ (path) "/cancel" } data-confirm={ (text) "?" } { button.bad { (text) } }
+        } @else {
+            span.quiet { "To cancel, log in with " code { "allhands dashboard" } }
+        }
+    }
+}
+
+pub(super) async fn trace(
+    State(site): State<Arc<Site>>,
+    Extension(viewer): Extension<Viewer>,
+    Path(job): Path<JobId>,
+) -> Result<impl IntoResponse, Problem> {
+    let bytes = site.with_run(viewer, job, |run, _| allhands_history::trace::trace(run)).await?;
+    Ok(([(CONTENT_DISPOSITION, format!("attachment; filename=job-{job}.pftrace"))], bytes))
+}
+
+pub(super) async fn cancel(
+    State(site): State<Arc<Site>>,
+    Extension(viewer): Extension<Viewer>,
+    Path(job): Path<JobId>,
+) -> Result<Redirect, Problem> {
+    site.with_run(viewer.clone(), job, |_, viewer| may_cancel(viewer)).await??;
+    site.ask(&viewer, Question::CancelJob(job)).await?;
+    Ok(Redirect::to(&format!("/jobs/{job}")))
+}
+
+pub(super) fn may_cancel(viewer: &Viewer) -> Result<(), Problem> {
+    let refusal = || Problem::forbidden("To cancel, log in with `allhands dashboard`.");
+    viewer.cancels().then_some(()).ok_or_else(refusal)
+}

@@ -1,0 +1,88 @@
+//! The list of jobs: those that run, then those that are over.
+
+use std::cmp::Reverse;
+use std::sync::Arc;
+
+use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::history::Summary;
+use allhands_history::words::{count, short};
+use axum::Extension;
+use axum::extract::{Query, State};
+use maud::{Markup, html};
+use serde::{Deserialize, Serialize};
+
+use crate::layout::{Page, Refresh, badge, is_found, progress, search, table, time, took, with};
+use crate::site::{Site, Viewer};
+
+/// Jobs that are over, on one page.
+const ROWS: usize = 100;
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Asked {
+    q: String,
+    before: Option<u64>,
+}
+
+impl Asked {
+    fn wants(&self, job: &Summary) -> bool {
+        let text = || {
+            let error = job.first_error.as_ref().map_or("", |error| &error.cause);
+            [&job.job.to_string(), &job.name, &job.program, &job.owner, job.state(), error]
+                .join(" ")
+        };
+        self.before.is_none_or(|before| job.job.0 < before) && is_found(&self.q, text)
+    }
+}
+
+pub(super) async fn page(
+    State(site): State<Arc<Site>>,
+    Extension(viewer): Extension<Viewer>,
+    Query(asked): Query<Asked>,
+) -> Page {
+    let (mut jobs, problem) = match site.ask(&viewer, Question::Running).await {
+        Ok(Answer::Summaries(running)) => {
+            site.catch_up().await;
+            (running.jobs, None)
+        }
+        other => (Vec::new(), other.err()),
+    };
+    let q = asked.q.clone();
+    let wanted = move |job: &Summary| viewer.sees(job) && asked.wants(job);
+    let over = site.observer.history().over(ROWS, wanted.clone()).await;
+    jobs.retain(|job| wanted(job) && over.jobs.iter().all(|ended| ended.job != job.job));
+    let before = over.jobs.last().filter(|_| over.more > 0).map(|last| last.job.0);
+    jobs.extend(over.jobs);
+    jobs.sort_by_key(|job| (job.ended_ms.is_some(), Reverse(job.job)));
+    let is_still = problem.is_none() && jobs.iter().all(|job| job.ended_ms.is_some());
+    let body = html! {
+        div.heading { h1 { "Jobs" } (search(&q, "Search by name, owner, state or error")) }
+        @if let Some(problem) = problem { p.notice { "Jobs that run are missing here. " (problem.text) } }
+        @if jobs.is_empty() {
+            p.quiet { @if q.is_empty() { "No jobs yet. Run a program with " code { "ALLHANDS_CLUSTER" } " set." } @else { "No job matches." } }
+        } @else {
+            (table(&["Job", "State", "Progress", "#Tasks", "#Failed", "Time", "Started", "Owner"], html! { @for job in &jobs { (row(job)) } }))
+        }
+        @if before.is_some() { p { a href=(with(&Asked { q, before })) { (count(over.more)) " older jobs" } } }
+    };
+    let refresh = if is_still { Refresh::OnChange } else { Refresh::Always };
+    Page { title: "Jobs".into(), section: "/", refresh, body }
+}
+
+fn row(job: &Summary) -> Markup {
+    html! {
+        tr {
+            td.wraps {
+                a href={ "/jobs/" (job.job) } { span.quiet { (job.job) } " " (job.name) }
+                @if let Some(error) = &job.first_error { small.bad { (short(&error.call)) ": " (error.cause) } }
+            }
+            td { (badge(job.state())) }
+            td { (progress(&job.counts)) }
+            td.number { (count(job.counts.tasks)) }
+            td.number { (count(job.counts.failed)) }
+            td { (took(job)) }
+            td { (time(job.started_ms)) }
+            td { (job.owner) }
+        }
+    }
+}

@@ -1,0 +1,51 @@
+//! What the tasks of a job have logged.
+
+use allhands_common::id::TaskId;
+use allhands_common::wire::history::Event;
+use allhands_common::wire::note::Line;
+use allhands_history::Run;
+use allhands_history::words::{count, duration};
+use maud::{Markup, html};
+use serde::Deserialize;
+
+use crate::layout::{badge, is_found, search, table, task_link};
+
+const LINES_MAX: usize = 500;
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(super) struct Asked {
+    q: String,
+}
+
+pub(super) fn body(run: &Run, Asked { q }: Asked) -> Markup {
+    html! {
+        div.heading { (search(&q, "Search by level, task or text")) }
+        (lines(run, |task, line| is_found(&q, || format!("{} {} {line}", line.level, run.task_title(task)))))
+    }
+}
+
+/// The last lines that are wanted.
+pub(super) fn lines(run: &Run, is_wanted: impl Fn(TaskId, &Line) -> bool) -> Markup {
+    let lines = run.events.iter().filter_map(|(at, event)| match event {
+        Event::Logged { task, line, .. } if is_wanted(*task, line) => Some((at.0, *task, line)),
+        _ => None,
+    });
+    let lines: Vec<_> = lines.collect();
+    let earlier = lines.len().saturating_sub(LINES_MAX);
+    html! {
+        @if earlier > 0 { p.quiet { (count(earlier as u64)) " earlier lines are found by a search." } }
+        @if lines.is_empty() { p.quiet { "No lines." } } @else {
+            (table(&["#After", "Level", "Task", "Line"], html! {
+                @for (at, task, line) in &lines[earlier..] {
+                    tr {
+                        td.number { (duration(*at)) }
+                        td { (badge(line.level.name())) }
+                        td.wraps { a href=(task_link(run.summary.job, *task)) { (run.task_title(*task)) } }
+                        td.wraps.wide { pre { (line) } }
+                    }
+                }
+            }))
+        }
+    }
+}

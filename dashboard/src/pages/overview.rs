@@ -1,0 +1,77 @@
+//! A job at a glance: where its time went, what its workers did, and its functions.
+
+use allhands_history::Run;
+use allhands_history::breakdown::{Cause, breakdown};
+use allhands_history::lanes::Lanes;
+use allhands_history::words::{count, duration, short};
+use maud::{Markup, html};
+use serde::de::IgnoredAny;
+
+use crate::draw::timeline::{draw, lane_rows};
+use crate::layout::{percent, progress, table, task_link};
+
+/// A smaller share explains nothing.
+const SHARE_MIN: f64 = 0.03;
+
+/// Rows of the timeline here.
+const ROWS: usize = 24;
+
+pub(super) fn body(run: &Run, _: IgnoredAny) -> Markup {
+    let (job, lanes) = (&run.summary, Lanes::of(run));
+    let rows = lane_rows(run, &lanes);
+    html! {
+        @if let Some(error) = &job.first_error {
+            h2 { "First error" }
+            pre.error { a href=(task_link(job.job, error.task)) { (short(&error.call)) } "\n" (error.cause) }
+        }
+        @if !run.spans.is_empty() {
+            h2 { "Where the time went" small { "shares of the time of all slots" } }
+            ol.causes {
+                @for (cause, share) in breakdown(run, &lanes) { @if share >= SHARE_MIN {
+                    li {
+                        b.number { (format!("{:.0} %", share * 100.0)) }
+                        svg.meter aria-hidden="true" { rect.(class(cause)) height="100%" width=(percent(share)) {} }
+                        span { b { (cause.title()) "." } " " span.quiet { (cause.detail(run, &lanes)) } }
+                    }
+                } }
+            }
+        }
+        h2 { "Timeline" @if rows.len() > ROWS { small { a href={ "/jobs/" (job.job) "/timeline" } { "all " (rows.len()) " rows" } } } }
+        (draw(run, &rows[..rows.len().min(ROWS)], &(0..run.end)))
+        h2 { "Functions" }
+        (table(&["Function", "Progress", "#Tasks", "#Failed", "#Retries", "#Cache hits", "#Mean run time"], html! {
+            @for (name, counts) in &job.functions {
+                tr {
+                    td.wraps title=(name) { (short(name)) }
+                    td { (progress(counts)) }
+                    @for number in [counts.tasks, counts.failed, counts.retries, counts.cached] { td.number { (count(number)) } }
+                    td.number { (mean_us(run, name).map(duration).unwrap_or_default()) }
+                }
+            }
+        }))
+    }
+}
+
+/// How long a task of a function ran, of those for which that is known.
+fn mean_us(run: &Run, function: &str) -> Option<u64> {
+    let function = run.functions.iter().position(|name| name == function)? as u32;
+    let timed =
+        run.spans.iter().filter(|span| span.function == function && span.stretch.run_us > 0);
+    let (us, tasks) = timed.fold((0, 0), |(us, tasks), span| {
+        (us + span.stretch.run_us, tasks + u64::from(span.stretch.range.len()))
+    });
+    (tasks > 0).then(|| us.div_ceil(tasks))
+}
+
+/// The colour that the timeline has for it.
+const fn class(cause: Cause) -> &'static str {
+    match cause {
+        Cause::Work => "runs",
+        Cause::Failures | Cause::Deaths => "fails",
+        Cause::Cancelled | Cause::LostWorker => "lost",
+        Cause::Data => "fetches",
+        Cause::Memory | Cause::Resource | Cause::Cap => "limited",
+        Cause::Dependencies => "blocked",
+        _ => "idle",
+    }
+}

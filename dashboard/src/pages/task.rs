@@ -1,0 +1,133 @@
+//! One task: its arguments, how it stands, its attempts, errors and lines.
+
+use std::borrow::Cow;
+use std::sync::Arc;
+
+use allhands_common::id::{JobId, TaskId};
+use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::history::{QueuedFor, Span};
+use allhands_common::wire::record::End;
+use allhands_history::Run;
+use allhands_history::phase::bars;
+use allhands_history::words::count;
+use axum::Extension;
+use axum::extract::{Path, State};
+use axum::response::Redirect;
+use maud::{Markup, html};
+
+use super::job::{cancel_button, frame, may_cancel};
+use super::logs::lines;
+use crate::draw::timeline::{Row, draw};
+use crate::layout::{Page, Problem, task_link};
+use crate::site::{Site, Viewer};
+
+/// Attempts, errors and arguments that are listed.
+const LISTED_MAX: usize = 50;
+
+pub(super) async fn page(
+    State(site): State<Arc<Site>>,
+    Extension(viewer): Extension<Viewer>,
+    Path((job, task)): Path<(JobId, String)>,
+) -> Result<Page, Problem> {
+    let task = task.parse().map_err(|_| unknown())?;
+    let said = site.ask(&viewer, Question::Explain(task)).await;
+    let page = site.with_run(viewer, job, move |run, viewer| {
+        // What the leader says counts only for a task of this job: another may not be the viewer's.
+        let recorded = run.explain(task).ok_or_else(unknown)?;
+        let is_open = run.tries(task).last().is_some_and(|last| last.stretch.end.is_none());
+        let explanation = match said {
+            Ok(Answer::Explanation(lines)) if is_open => lines,
+            _ => recorded,
+        };
+        let body = html! {
+            div.heading {
+                h2 { code { (run.task_title(task)) } small { (task) } }
+                @if is_open { (cancel_button(viewer, &task_link(job, task), "Cancel task")) }
+            }
+            ul.explanation { @for line in explanation { li { (line) } } }
+            (details(run, task))
+        };
+        Ok(frame(run, viewer, "A task", &body))
+    });
+    page.await?
+}
+
+fn details(run: &Run, task: TaskId) -> Markup {
+    let (job, tries) = (run.summary.job, run.tries(task));
+    let Some(last) = tries.last() else { return html! {} };
+    let link = |task| html! { a href=(task_link(job, task)) { (run.task_title(task)) } };
+    let rows = tries[tries.len().saturating_sub(LISTED_MAX)..].iter().map(|span| {
+        let worker = span.stretch.attempt.map(|(_, worker)| run.worker_name(worker));
+        let label =
+            html! { span { (state(span)) @if let Some(worker) = worker { " on " (worker) } } };
+        Row { label, worker: None, bars: Cow::Owned(bars(run, span)) }
+    });
+    let start = tries[0].stretch.submitted.0;
+    let window = start..last.stretch.finished.map_or(run.end, |at| at.0).max(start + 1);
+    let arguments = last.stretch.edges.iter().filter(|edge| edge.index == task.index);
+    let errors: Vec<_> = run.errors().filter(|(error, _)| error.task == task).collect();
+    let neighbours =
+        [("previous task", task.index.checked_sub(1)), ("next task", task.index.checked_add(1))];
+    html! {
+        @if run.call(task).is_none() && last.stretch.started.is_some() {
+            p.quiet { "Its arguments are not kept: they are long, or it was one of many quick tasks." }
+        }
+        p.facts {
+            @if let Some(parent) = last.parent { span { "called by " (link(parent)) } }
+            @for edge in arguments.take(LISTED_MAX) { span { "takes " (link(edge.on)) } }
+            @if run.spans.iter().any(|span| span.parent == Some(task)) {
+                a href={ "/jobs/" (job) "/timeline?by=calls&under=" (task) } { "its calls" }
+            }
+            @for (name, index) in neighbours {
+                @if let Some(other) = index.map(|index| TaskId { index, ..task }).filter(|other| !run.tries(*other).is_empty()) {
+                    a href=(task_link(job, other)) { (name) }
+                }
+            }
+        }
+        h2 { "Attempts" @if last.stretch.range.len() > 1 { small { "together with others: " (run.title(last)) } } }
+        (draw(run, &rows.collect::<Vec<_>>(), &window))
+        @if !errors.is_empty() { h2 { "Errors" } }
+        @for (error, _) in errors.iter().take(LISTED_MAX) { pre.error { (error.cause) } }
+        h2 { "Log" }
+        (lines(run, |of, _| of == task))
+    }
+}
+
+pub(super) async fn cancel(
+    State(site): State<Arc<Site>>,
+    Extension(viewer): Extension<Viewer>,
+    Path((job, task)): Path<(JobId, String)>,
+) -> Result<Redirect, Problem> {
+    let task = task.parse().map_err(|_| unknown())?;
+    may_cancel(&viewer)?;
+    if site.with_run(viewer.clone(), job, move |run, _| run.tries(task).is_empty()).await? {
+        return Err(unknown());
+    }
+    site.ask(&viewer, Question::CancelTask(task)).await?;
+    Ok(Redirect::to(&task_link(job, task)))
+}
+
+/// How the tasks of a span stand.
+pub(super) fn state(span: &Span) -> String {
+    let stretch = &span.stretch;
+    let word = match stretch.end {
+        Some(End::Ran) if stretch.failed == 0 => "done",
+        Some(End::Ran) if stretch.range.len() > 1 => {
+            return format!("{} failed", count(stretch.failed.into()));
+        }
+        Some(End::Ran | End::Hopeless) => "failed",
+        Some(End::Killed | End::Bystander) => "killed",
+        Some(End::Refused | End::Returned) => "refused",
+        Some(End::GivenUp) => "given up",
+        Some(End::NotRun) if span.queued_for == QueuedFor::Cache => "cached",
+        Some(End::NotRun | End::Cancelled) => "cancelled",
+        None if stretch.pauses.last().is_some_and(|pause| pause.until.is_none()) => "blocked",
+        None if stretch.started.is_some() => "running",
+        None => "waiting",
+    };
+    word.into()
+}
+
+fn unknown() -> Problem {
+    Problem::not_found("No attempt of such a task is recorded for this job.")
+}

@@ -1,0 +1,187 @@
+//! The timeline of a job: the lanes of its workers, or the tree of its calls. A page of rows at a time.
+
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::ops::Range;
+
+use allhands_common::id::TaskId;
+use allhands_common::wire::history::Span;
+use allhands_history::Run;
+use allhands_history::lanes::Lanes;
+use allhands_history::phase::bars;
+use allhands_history::words::count;
+use maud::{Markup, html};
+use serde::{Deserialize, Serialize};
+
+use crate::draw::timeline::{Row, draw, lane_rows};
+use crate::layout::{task_link, with};
+
+const ROWS: usize = 100;
+
+/// Levels of the tree that are open at once.
+const DEPTH_MAX: usize = 8;
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Asked {
+    by: By,
+    /// The task whose calls are shown; else those of the program.
+    under: Option<String>,
+    /// In microseconds.
+    from: Option<u64>,
+    to: Option<u64>,
+    page: usize,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+enum By {
+    #[default]
+    Workers,
+    Calls,
+}
+
+pub(super) fn body(run: &Run, asked: Asked) -> Markup {
+    let from = asked.from.unwrap_or(0).min(run.end - 1);
+    let window = from..asked.to.unwrap_or(run.end).clamp(from + 1, run.end);
+    let under = asked.under.as_ref().and_then(|task| task.parse().ok());
+    let first = asked.page.saturating_mul(ROWS);
+    let (all, chart) = match asked.by {
+        By::Workers => {
+            let lanes = Lanes::of(run);
+            let rows = lane_rows(run, &lanes);
+            (rows.len(), draw(run, rows.chunks(ROWS).nth(asked.page).unwrap_or_default(), &window))
+        }
+        By::Calls => {
+            let tree = Tree::new(run, &window);
+            let nodes = tree.opened(under);
+            let rows = nodes.iter().skip(first).take(ROWS).map(|node| tree.row(*node, &asked));
+            (nodes.len(), draw(run, &rows.collect::<Vec<_>>(), &window))
+        }
+    };
+    let by = |by| with(&Asked { by, under: None, page: 0, ..asked.clone() });
+    let page = |page| with(&Asked { page, ..asked.clone() });
+    html! {
+        div.heading {
+            div.buttons {
+                @for (name, which, key) in [("Workers", By::Workers, "w"), ("Calls", By::Calls, "c")] {
+                    a.button href=(by(which)) data-key=(key) title={ "Key: " (key) } aria-current=[(which == asked.by).then_some("true")] { (name) }
+                }
+                @if let Some(task) = under { span { "called by " a href=(task_link(run.summary.job, task)) { (run.task_title(task)) } } }
+            }
+            (zoom_buttons(run, &window, &asked))
+        }
+        (chart)
+        @if all > ROWS {
+            p.buttons {
+                @if asked.page > 0 { a.button href=(page(asked.page - 1)) data-key="p" { "Previous" } }
+                span.quiet { "Page " (asked.page.saturating_add(1)) " of " (count(all.div_ceil(ROWS) as u64)) }
+                @if first < all - ROWS { a.button href=(page(asked.page + 1)) data-key="n" { "Next" } }
+            }
+        }
+    }
+}
+
+fn zoom_buttons(run: &Run, window: &Range<u64>, asked: &Asked) -> Markup {
+    let (start, width) = (window.start, window.end - window.start);
+    let moves = [
+        ("Earlier", "[", start.saturating_sub(width / 2), width),
+        ("Later", "]", start + width / 2, width),
+        ("Zoom in", "+", start + width / 4, width / 2),
+        ("Zoom out", "-", start.saturating_sub(width / 2), width * 2),
+        ("All", "0", 0, run.end),
+    ];
+    html! {
+        div.buttons {
+            @for (name, key, from, width) in moves {
+                @let from = (width < run.end).then(|| from.min(run.end - width));
+                @let link = with(&Asked { from, to: from.map(|from| from + width), page: 0, ..asked.clone() });
+                a.button href=(link) data-key=(key) title={ "Key: " (key) } { (name) }
+            }
+        }
+    }
+}
+
+/// Who has called whom.
+struct Tree<'a> {
+    run: &'a Run,
+    window: &'a Range<u64>,
+    /// In the order in which they were called.
+    calls: BTreeMap<Option<TaskId>, Vec<&'a Span>>,
+}
+
+#[derive(Clone, Copy)]
+struct Node<'a> {
+    span: &'a Span,
+    depth: usize,
+    is_open: bool,
+}
+
+impl<'a> Tree<'a> {
+    fn new(run: &'a Run, window: &'a Range<u64>) -> Self {
+        let mut calls = BTreeMap::<_, Vec<&Span>>::new();
+        for span in run.spans.iter().filter(|span| span.stretch.is_try()) {
+            calls.entry(span.parent).or_default().push(span);
+        }
+        // What was called by a task that is not recorded stands at the top.
+        let is_unknown =
+            |task: &Option<TaskId>| task.is_some_and(|task| run.tries(task).is_empty());
+        let orphans: Vec<_> = calls.extract_if(.., |task, _| is_unknown(task)).collect();
+        calls.entry(None).or_default().extend(orphans.into_iter().flat_map(|(_, spans)| spans));
+        for spans in calls.values_mut() {
+            spans.sort_by_cached_key(|span| span.stretch.started.map_or(u64::MAX, |at| at.0));
+        }
+        Self { run, window, calls }
+    }
+
+    /// The calls of a task or of the program, with as many levels below them as fit on a page.
+    fn opened(&self, under: Option<TaskId>) -> Vec<Node<'a>> {
+        let closed = |span, depth| Node { span, depth, is_open: false };
+        let top = self.calls.get(&under).into_iter().flatten().copied();
+        let mut nodes: Vec<_> =
+            top.filter(|span| self.is_shown(span)).map(|span| closed(span, 0)).collect();
+        for depth in 1..DEPTH_MAX {
+            let deeper = nodes.iter().flat_map(|node| {
+                let children =
+                    (!node.is_open).then(|| self.children(node.span)).into_iter().flatten();
+                let children =
+                    children.filter(|span| self.is_shown(span)).map(|span| closed(span, depth));
+                std::iter::once(Node { is_open: true, ..*node }).chain(children)
+            });
+            let deeper: Vec<_> = deeper.take(ROWS + 1).collect();
+            if deeper.len() > ROWS {
+                break;
+            }
+            nodes = deeper;
+        }
+        nodes
+    }
+
+    fn children(&self, span: &Span) -> impl Iterator<Item = &'a Span> {
+        let (first, end) = (span.stretch.first(), span.stretch.range.end);
+        let theirs = self.calls.range(Some(first)..Some(TaskId { index: end, ..first }));
+        theirs.flat_map(|(_, spans)| spans).copied()
+    }
+
+    /// A caller may have ended long before its calls.
+    fn is_shown(&self, span: &Span) -> bool {
+        let stretch = &span.stretch;
+        let is_over = stretch.finished.is_some_and(|at| at.0 < self.window.start);
+        stretch.submitted.0 <= self.window.end && (!is_over || self.children(span).next().is_some())
+    }
+
+    fn row(&self, Node { span, depth, is_open }: Node<'a>, asked: &Asked) -> Row<'a, 'a> {
+        let title = self.run.title(span);
+        let caller = self.children(span).next().and_then(|child| child.parent).filter(|_| !is_open);
+        let label = html! {
+            span.indent { ("\u{2003}".repeat(depth)) }
+            a href=(task_link(self.run.summary.job, span.stretch.first())) title=(title) { (title) }
+            @if let Some(task) = caller {
+                a.more href=(with(&Asked { under: Some(task.to_string()), page: 0, ..asked.clone() })) title="Show its calls" {
+                    "+" (count(self.children(span).count() as u64))
+                }
+            }
+        };
+        Row { label, worker: None, bars: Cow::Owned(bars(self.run, span)) }
+    }
+}

@@ -1,0 +1,108 @@
+//! What all requests share, and how they get at a run.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use allhands_common::id::JobId;
+use allhands_common::net::identity::Identity;
+use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::history::Summary;
+use allhands_coordinator::{Observer, Secrets};
+use allhands_history::Run;
+use axum::http::StatusCode;
+use tokio::sync::Semaphore;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use crate::layout::Problem;
+
+/// Runs that are read at once. The longest takes 200 MB, and a core for a second.
+const RUNS_MAX: usize = 2;
+
+/// How long a page waits for the newest of the history.
+const CATCH_UP: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub(crate) struct Site {
+    pub(crate) observer: Observer,
+    pub(crate) identity: Identity,
+    pub(crate) address: SocketAddr,
+    pub(crate) logins: Secrets,
+    readers: Arc<Semaphore>,
+}
+
+/// Who asks.
+#[derive(Debug, Clone)]
+pub(crate) enum Viewer {
+    /// Anybody on this machine: sees all, cancels nothing.
+    Local,
+    /// With the certificate of a program: sees and cancels the jobs of that name.
+    Owner(String),
+    /// Sees and cancels all.
+    Operator(String),
+}
+
+impl Viewer {
+    pub(crate) fn name(&self) -> &str {
+        match self {
+            Self::Local => "",
+            Self::Owner(name) | Self::Operator(name) => name,
+        }
+    }
+
+    pub(crate) fn sees(&self, job: &Summary) -> bool {
+        !matches!(self, Self::Owner(name) if *name != job.owner)
+    }
+
+    /// Whether what is seen may be cancelled.
+    pub(crate) const fn cancels(&self) -> bool {
+        !matches!(self, Self::Local)
+    }
+}
+
+impl Site {
+    pub(crate) fn new(observer: Observer, identity: Identity, address: SocketAddr) -> Self {
+        let readers = Arc::new(Semaphore::new(RUNS_MAX));
+        Self { observer, identity, address, logins: Secrets::default(), readers }
+    }
+
+    /// The leader's answer.
+    pub(crate) async fn ask(&self, viewer: &Viewer, question: Question) -> Result<Answer, Problem> {
+        self.observer.ask_leader(viewer.name(), question).await.ok_or_else(Problem::no_leader)
+    }
+
+    /// To be called after the leader was asked: what it has no more is in the history then.
+    pub(crate) async fn catch_up(&self) {
+        _ = timeout(CATCH_UP, self.observer.catch_up()).await;
+    }
+
+    /// Makes something of a run, on another thread than the core loop's.
+    pub(crate) async fn with_run<T: Send + 'static>(
+        &self,
+        viewer: Viewer,
+        job: JobId,
+        make: impl FnOnce(&Run, &Viewer) -> T + Send + 'static,
+    ) -> Result<T, Problem> {
+        let permit = Arc::clone(&self.readers).acquire_owned().await;
+        let answer = self.ask(&viewer, Question::Live(job)).await;
+        let missing = answer.as_ref().err().cloned().unwrap_or_else(|| {
+            Problem::not_found(format!("There is no job {job}, or it is older than the history."))
+        });
+        if answer.is_ok() {
+            self.catch_up().await;
+        }
+        let stored = self.observer.history().stored(job).await;
+        let made = spawn_blocking(move || {
+            let _permit = permit;
+            let run = stored.run(answer.ok().and_then(Answer::into_live));
+            run.filter(|run| viewer.sees(&run.summary))
+                .map(|run| make(&run, &viewer))
+                .ok_or(missing)
+        });
+        made.await.map_err(|error| Problem {
+            status: StatusCode::INTERNAL_SERVER_ERROR,
+            text: format!("This page cannot be made: {error}."),
+        })?
+    }
+}

@@ -1,0 +1,93 @@
+"""A cluster of `allhands dev`, the example `shapes` on it, and a browser."""
+
+import json
+import os
+import shutil
+import signal
+import subprocess
+import time
+from pathlib import Path
+
+BUILD = Path(os.environ.get("BUILD", Path(__file__).parents[2] / "target/debug"))
+PATIENCE_S = 60
+
+
+def eventually(look):
+    deadline = time.monotonic() + PATIENCE_S
+    while not (found := look()):
+        assert time.monotonic() < deadline, f"not within {PATIENCE_S} s"
+        time.sleep(0.1)
+    return found
+
+
+def launch(playwright):
+    """The machine's own Chromium."""
+    return playwright.chromium.launch(executable_path=shutil.which("chromium"), args=["--disable-gpu"])
+
+
+class Cluster:
+    def __init__(self, directory, coordinators=3):
+        self.dir = Path(directory) / "cluster"
+        self.env = os.environ | {"ALLHANDS_CLUSTER": str(self.dir)}
+        self.coordinators = coordinators
+        self.children = []
+
+    def __enter__(self):
+        flags = f"--coordinators {self.coordinators} --workers 2 --slots 2 --apart".split()
+        self.dev = subprocess.Popen([BUILD / "allhands", "dev", "--dir", self.dir, *flags], stdout=subprocess.PIPE)
+        assert self.dev.stdout.readline().startswith(b"export")
+        return self
+
+    def __exit__(self, *_):
+        for child in self.children:
+            child.kill()
+            child.wait()
+        # Workers would wait for their tasks.
+        for name in ["worker-1", "worker-2"]:
+            self.kill(name)
+        self.dev.terminate()
+        self.dev.communicate()
+
+    def url(self, coordinator=1):
+        return "http://" + (self.dir / "cluster").read_text().strip().split(",")[coordinator - 1]
+
+    def command(self, *words):
+        words = [BUILD / "allhands", *map(str, words), "--patience", str(PATIENCE_S)]
+        return subprocess.check_output(words, env=self.env, text=True)
+
+    def ask(self, *words):
+        return json.loads(self.command(*words, "--json"))
+
+    def process(self, name):
+        processes = json.loads((self.dir / "processes.json").read_text())["processes"]
+        return next(one for one in processes if one["name"] == name)
+
+    def kill(self, name):
+        pid = self.process(name)["pid"]
+        if Path(f"/proc/{pid}").exists():
+            os.kill(pid, signal.SIGKILL)
+            eventually(lambda: not Path(f"/proc/{pid}").exists())
+
+    def spawn(self, words):
+        self.children.append(subprocess.Popen(words, env=self.env))
+        return self.children[-1]
+
+    def jobs(self):
+        listed = self.ask("jobs")
+        return {job["job"] for job in listed["jobs"] + listed["over"]}
+
+    def start(self, shape, number):
+        """The number of a new job."""
+        before = self.jobs()
+        self.spawn([BUILD / "examples/shapes", shape, str(number)])
+        return eventually(lambda: self.jobs() - before).pop()
+
+    def over(self, job):
+        """Its summary, once it is over."""
+        return eventually(lambda: [one for one in self.ask("jobs")["over"] if one["job"] == job])[0]
+
+    def run(self, shape, number):
+        job = self.start(shape, number)
+        assert self.children[-1].wait(10 * PATIENCE_S) == 0
+        self.over(job)
+        return job

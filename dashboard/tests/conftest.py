@@ -1,0 +1,35 @@
+import pytest
+from cluster import PATIENCE_S, Cluster, launch
+from playwright.sync_api import expect, sync_playwright
+
+expect.set_options(timeout=PATIENCE_S * 1000)
+
+
+@pytest.fixture(scope="session")
+def playwright():
+    with sync_playwright() as playwright:
+        yield playwright
+
+
+@pytest.fixture(scope="session")
+def browser(playwright):
+    return launch(playwright)
+
+
+@pytest.fixture
+def page(browser):
+    """A page whose script must not fail."""
+    context = browser.new_context(ignore_https_errors=True)
+    context.set_default_timeout(PATIENCE_S * 1000)
+    errors = []
+    context.on("weberror", lambda error: errors.append(error.error))
+    yield context.new_page()
+    context.close()
+    assert not errors
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    """With one coordinator, so that no leader changes on a busy machine."""
+    with Cluster(tmp_path_factory.mktemp("pages"), coordinators=1) as cluster:
+        yield cluster

@@ -1,0 +1,75 @@
+"""Who may look, and who may cancel."""
+
+import http.client
+import ssl
+import subprocess
+
+from cluster import BUILD, Cluster, eventually
+from playwright.sync_api import expect
+
+
+def status(cluster, request, tls=None, **headers):
+    address = cluster.url().removeprefix("http://")
+    connection = http.client.HTTPSConnection(address, context=tls) if tls else http.client.HTTPConnection(address)
+    connection.request(*request.split(), headers=headers)
+    return connection.getresponse().status
+
+
+def as_holder(cluster, name=None):
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.check_hostname = False
+    tls.load_verify_locations(cluster.dir / "ca.pem")
+    if name:
+        tls.load_cert_chain(cluster.dir / name / "cert.pem", cluster.dir / name / "key.pem")
+    return tls
+
+
+def serve_on_all_addresses(cluster, *flags):
+    command = cluster.process("coordinator-1")["command"]
+    place = command.index("--http") + 1
+    command[place] = command[place].replace("127.0.0.1", "0.0.0.0")
+    cluster.kill("coordinator-1")
+    cluster.spawn([*command, *flags])
+    cluster.ask("status")
+
+
+def test_loopback_shows_all_and_cancels_nothing(cluster):
+    job = cluster.run("singles", 1)
+    assert status(cluster, f"GET /jobs/{job}") == 200
+    assert status(cluster, f"POST /jobs/{job}/cancel") == 403
+    assert status(cluster, "GET /", Host="rebound.example") == 403
+    assert status(cluster, "GET /metrics", Host="proxy.example") == 200
+
+
+def test_an_address_needs_tls_and_a_login(tmp_path, page):
+    with Cluster(tmp_path, coordinators=1) as cluster:
+        job = cluster.run("singles", 1)
+        subprocess.run([BUILD / "allhands", "init", cluster.dir, "--add", "client:ann"], check=True)
+        serve_on_all_addresses(cluster)
+        assert [status(cluster, f"GET {path}") for path in ["/metrics", "/healthz", "/"]] == [200, 200, 303]
+        requests = ["GET /changes", f"GET /jobs/{job}/trace", f"POST /jobs/{job}/cancel", "GET /workers"]
+        rights = {
+            None: [401, 401, 401, 401],
+            "worker-1": [401, 401, 401, 401],
+            "ann": [200, 404, 404, 403],
+            "client": [200, 200, 303, 403],
+            "admin": [200, 200, 303, 200],
+        }
+        assert {name: [status(cluster, one, as_holder(cluster, name)) for one in requests] for name in rights} == rights
+        assert status(cluster, requests[2], as_holder(cluster, "admin"), Origin="https://other.example") == 403
+        cluster.command("identity", "revoke", "client")
+        eventually(lambda: status(cluster, "GET /", as_holder(cluster, "client")) == 401)
+
+        assert page.goto(cluster.url()).status == 401
+        link = cluster.ask("dashboard")["links"]["1"]
+        page.goto(link)
+        expect(page.locator("main")).to_contain_text(f"{job} shapes")
+        assert link.startswith("https") and page.goto(link).status == 401
+
+
+def test_browsers_are_shown_the_certificate_that_is_given(tmp_path):
+    with Cluster(tmp_path, coordinators=1) as cluster:
+        cert, key = cluster.dir / "admin/cert.pem", cluster.dir / "admin/key.pem"
+        serve_on_all_addresses(cluster, "--http-cert", cert, "--http-key", key)
+        shown = ssl.get_server_certificate(("127.0.0.1", int(cluster.url().rsplit(":")[-1])))
+        assert shown.split() == cert.read_text().split()

@@ -1,0 +1,56 @@
+"""The pages and the history while coordinators and workers end."""
+
+import shutil
+
+from cluster import Cluster, eventually
+from playwright.sync_api import expect
+
+
+def test_the_leader_is_killed_while_pages_are_open(tmp_path, page):
+    with Cluster(tmp_path) as cluster:
+        job = cluster.start("even", 32)
+        leader = cluster.ask("status")["leader"]
+        of_leader = page.context.new_page()
+        of_leader.goto(f"{cluster.url(leader)}/jobs/{job}")
+        # It is live once it has fetched itself.
+        of_leader.wait_for_event("request", lambda request: request.resource_type == "fetch")
+        page.goto(f"{cluster.url(leader % 3 + 1)}/jobs/{job}")
+        expect(page.locator(".timeline")).to_contain_text("slot 2")
+        cluster.kill(f"coordinator-{leader}")
+        expect(page.locator("h1 .badge")).to_have_text("done")
+        expect(page.locator("main")).to_contain_text("32 of 32 tasks done")
+        of_leader.locator("#trouble a").first.click()
+        expect(of_leader.locator("h1 .badge")).to_have_text("done")
+        page.get_by_role("link", name="Coordinators").click()
+        expect(page.locator("[data-state=silent]")).to_have_count(1)
+
+
+def test_a_lost_worker_is_named(cluster, page):
+    page.goto(f"{cluster.url()}/jobs/{cluster.start('even', 600)}")
+    expect(page.locator(".timeline")).to_contain_text("worker-2")
+    cluster.kill("worker-2")
+    expect(page.locator(".causes")).to_contain_text("A worker was lost. worker-2 was given up")
+
+
+def test_a_job_is_the_same_after_a_restart_also_where_its_history_was_lost(tmp_path, page):
+    def seen(coordinator):
+        paths = [f"/jobs/{job}/{tab}" for tab in ["timeline", "graph", "errors", "logs"]]
+        return [page.request.get(cluster.url(coordinator) + path).text() for path in paths]
+
+    with Cluster(tmp_path) as cluster:
+        job = cluster.run("troubled", 0)
+        summary = cluster.over(job)
+        eventually(lambda: 'data-refresh="Never"' in seen(1)[0] and seen(1) == seen(2) == seen(3))
+        before = seen(1)
+    shutil.rmtree(cluster.dir / "data/coordinator-2/history")
+    with cluster:
+        eventually(lambda: seen(1) == seen(2) == seen(3) == before)
+        assert cluster.ask("jobs")["over"] == [summary] == [cluster.ask("job", job)]
+        assert (summary["state"], summary["tasks"], summary["failed"]) == ("failed", 14, 4)
+        error = summary["first_error"]
+        assert error["call"].startswith('shapes::parse("')
+        assert error["cause"] in cluster.ask("explain", error["task"])["explanation"][0]
+        assert "parsing" in cluster.command("job", job, "--logs")
+        assert "rate" in cluster.command("job", job, "--timeline")
+        page.goto(f"{cluster.url(2)}/jobs/{job}")
+        expect(page.locator("main")).to_contain_text(error["cause"])

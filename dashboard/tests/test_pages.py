@@ -1,0 +1,155 @@
+"""What the pages show."""
+
+import re
+from collections import Counter
+
+import pytest
+from cluster import eventually
+from perfetto.protos.perfetto.trace.perfetto_trace_pb2 import Trace, TrackEvent
+from playwright.sync_api import expect
+
+MARKUP = "<img src=x onerror=alert(1)>"
+
+
+@pytest.fixture(scope="module")
+def survey(cluster):
+    return cluster.run("survey", 6)
+
+
+def test_each_page_while_a_job_runs_and_until_it_is_cancelled(cluster, page):
+    main = page.locator("main")
+    page.goto(cluster.url())
+    job = cluster.start("troubled", 600)
+    page.get_by_role("link", name=f"{job} shapes").click()
+    expect(main).to_contain_text("9 of 14 tasks done4 failed4 retries4 cache hits")
+    expect(main).to_contain_text("To cancel, log in")
+    shown = {
+        f"/jobs/{job}": "First error",
+        f"/jobs/{job}/timeline": "simulate(ms: 600000)",
+        f"/jobs/{job}/timeline?by=calls": MARKUP,
+        f"/jobs/{job}/graph": "8 tasks, 4 cached",
+        f"/jobs/{job}/graph?open=shapes::parse": MARKUP,
+        f"/jobs/{job}/errors": MARKUP,
+        f"/jobs/{job}/logs?q=IMG": f"parsing {MARKUP}",
+        f"/?q={MARKUP}x": "No job matches",
+        "/?q=running+client": f"{job} shapes",
+        "/workers": "worker-2",
+        "/data": "rate",
+        "/coordinators": "leader",
+    }
+    page.set_viewport_size({"width": 375, "height": 700})
+    for path, text in shown.items():
+        page.goto(cluster.url() + path)
+        expect(main).to_contain_text(text)
+        expect(main.locator("img")).to_have_count(0)
+        assert page.evaluate("document.documentElement.scrollWidth") == 375, path
+
+    page.goto(cluster.ask("dashboard")["links"]["1"])
+    page.goto(f"{cluster.url()}/jobs/{job}/errors")
+    expect(page.locator(".group h2")).to_have_text(["4 ×", "2 ×", "2 ×"])
+    page.get_by_role("link", name='parse("")').first.click()
+    expect(main).to_contain_text(re.compile("a line is empty.*it was begun 2 times", re.DOTALL))
+    page.once("dialog", lambda dialog: dialog.accept())
+    page.get_by_role("button", name="Cancel job").click()
+    expect(page.locator("h1 .badge")).to_have_text("cancelled")
+    assert cluster.over(job)["cancelled"] == 1
+
+
+def test_one_task_is_explained_and_cancelled(cluster, page):
+    job = cluster.start("troubled", 600)
+    page.goto(cluster.ask("dashboard")["links"]["1"])
+    page.goto(f"{cluster.url()}/jobs/{job}/timeline?by=calls")
+    page.locator(".label a", has_text="600000").click()
+    expect(page.locator(".explanation")).to_contain_text("it runs on worker")
+    page.once("dialog", lambda dialog: dialog.accept())
+    page.get_by_role("button", name="Cancel task").click()
+    assert cluster.over(job)["cancelled"] == 1
+
+
+def test_a_graph_is_grouped_and_opens(cluster, page, survey):
+    page.goto(f"{cluster.url()}/jobs/{survey}/graph")
+    expect(page.locator(".node .name")).to_have_text(["survey", "region", "load", "clean", "merge"])
+    arrows = Counter(page.locator(".edge text").all_text_contents())
+    assert arrows == {"calls ×6": 2, "calls ×54": 2, "feeds ×54": 2, "returns ×6": 1}
+    page.locator(".node", has_text="region").click()
+    expect(page.locator(".node", has_text="region")).to_have_count(6)
+    page.locator(".node", has_text="region").first.click()
+    expect(page.locator("main")).to_contain_text("called by survey")
+
+
+def test_a_timeline_by_keys_and_by_mouse(cluster, page, survey):
+    page.goto(f"{cluster.url()}/jobs/{survey}")
+    for key, url in [("t", "timeline"), ("c", "by=calls")]:
+        page.keyboard.press(key)
+        page.wait_for_url(re.compile(url))
+    expect(page.locator(".timeline")).to_contain_text("blocked on region")
+    page.get_by_role("link", name="+19").first.click()
+    page.wait_for_url(re.compile("under"))
+    expect(page.locator(".label", has_text="load")).to_have_count(9)
+    axis = page.evaluate("document.querySelector('.axis').getBoundingClientRect().toJSON()")
+    whole = int(page.locator(".timeline").get_attribute("data-to"))
+    page.mouse.move(axis["x"] + axis["width"] / 4, axis["y"] + 40)
+    page.mouse.down()
+    page.mouse.move(axis["x"] + axis["width"] / 2, axis["y"] + 40, steps=3)
+    page.mouse.up()
+    page.wait_for_url(re.compile("under.*from"))
+    assert int(page.locator(".timeline").get_attribute("data-to")) == pytest.approx(whole / 2, rel=0.02)
+
+
+def test_what_tasks_wait_for_is_named(cluster, page):
+    memory = cluster.ask("status")["workers"][0]["memory_bytes"] >> 20
+    for shape, number, text in [("memory", memory, "queued for memory"), ("data", 64, "waits for data")]:
+        page.goto(f"{cluster.url()}/jobs/{cluster.run(shape, number)}")
+        expect(page.locator(".legend")).to_contain_text(text)
+
+
+def test_tabs_share_one_stream_and_pass_it_on(cluster, page):
+    streams = []
+    page.context.on("request", lambda request: request.url.endswith("/changes") and streams.append(request))
+    with page.expect_request("**/changes"):
+        page.goto(cluster.url())
+    tabs = [page.context.new_page() for _ in range(7)]
+    for tab in tabs:
+        tab.goto(cluster.url())
+    assert len(streams) == 1
+    page.close()
+    job = cluster.run("singles", 1)
+    for tab in tabs:
+        expect(tab.locator("main")).to_contain_text(f"{job} shapes")
+    assert len(streams) == 2
+
+
+def test_a_trace_is_what_perfetto_reads(cluster, page, survey, tmp_path):
+    cluster.command("job", survey, "--trace", tmp_path / "trace")
+    written = (tmp_path / "trace").read_bytes()
+    packets = Trace.FromString(written).packet
+    slots = [one.track_descriptor for one in packets if one.track_descriptor.parent_uuid]
+    assert {"slot 1", "slot 2"} <= {slot.name for slot in slots}
+    for slot in slots:
+        own = [one for one in packets if one.track_event.track_uuid == slot.uuid]
+        kinds = [one.track_event.type for one in sorted(own, key=lambda one: one.timestamp)]
+        assert kinds == [TrackEvent.TYPE_SLICE_BEGIN, TrackEvent.TYPE_SLICE_END] * (len(own) // 2)
+    begun = sorted(flow for one in packets for flow in one.track_event.flow_ids)
+    assert begun and begun == sorted(flow for one in packets for flow in one.track_event.terminating_flow_ids)
+
+    # A stand-in that speaks as Perfetto's page does.
+    stand_in = """<script>onmessage = ({data, source}) => data === "PING"
+        ? source.postMessage("PONG", "*") : document.title = data.perfetto.buffer.byteLength</script>"""
+    page.context.route("https://ui.perfetto.dev/", lambda route: route.fulfill(body=stand_in, content_type="text/html"))
+    page.goto(f"{cluster.url()}/jobs/{survey}")
+    with page.expect_popup() as opened:
+        page.get_by_role("button", name="Open in Perfetto").click()
+    eventually(lambda: opened.value.title() == str(len(written)))
+
+
+def test_odd_links_get_an_answer(cluster, page, survey):
+    most = 2**64 - 1
+    answers = {
+        f"/jobs/{most}": 404,
+        "/jobs/x": 400,
+        f"/jobs/{survey}/tasks/x": 404,
+        f"/jobs/{survey}/timeline?from={most}&to=0&page={most}": 200,
+        f"/jobs/{survey}/timeline?by=calls&under=x&page={most}": 200,
+        f"/jobs/{survey}/graph?open=shapes::load&skip={most}": 200,
+    }
+    assert {path: page.request.get(cluster.url() + path).status for path in answers} == answers

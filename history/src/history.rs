@@ -1,0 +1,211 @@
+//! The handle on a coordinator's history. One thread has the journal and does what it is asked, in order: a reader finds all that
+//! was handed over before it asked.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::thread;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+
+use allhands_common::codec;
+use allhands_common::id::{BatchId, CoordinatorId, JobId};
+use allhands_common::wire::history::{Details, Excerpt, Live, Summaries, Summary};
+use serde::de::DeserializeOwned;
+use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::task::spawn_blocking;
+
+use crate::frame::{DETAILS, Frame, SUMMARY};
+use crate::journal::{Extent, FileId, Journal, Listed, Retention};
+use crate::run::Run;
+
+/// Requests that wait for the thread: a start tells the ends of all jobs of the log at once.
+const REQUESTS_MAX: usize = 16_384;
+
+/// Those of them that bring details, of 16 MiB at most.
+const DETAILS_MAX: usize = 16;
+
+/// With one more frame it is what a reply holds.
+const EXCERPT_BYTES: u64 = 384 << 10;
+
+/// How long files are searched for a batch: whoever asks waits for five seconds.
+const SEARCH: Duration = Duration::from_secs(3);
+
+/// How often it is logged that the history cannot be written.
+const COMPLAINT_EVERY: Duration = Duration::from_mins(10);
+
+type Request = Box<dyn FnOnce(&mut Journal) -> io::Result<()> + Send>;
+
+/// A coordinator's history. Cheap to clone; its thread ends with the last clone.
+#[derive(Debug, Clone)]
+pub struct History {
+    requests: mpsc::Sender<Request>,
+    details: Arc<Semaphore>,
+}
+
+impl History {
+    /// Opens the history in `dir`, which is read in the background.
+    ///
+    /// # Errors
+    /// No thread can be started.
+    pub fn open(dir: PathBuf, own: CoordinatorId, retention: Retention) -> io::Result<Self> {
+        let (requests, mut received) = mpsc::channel::<Request>(REQUESTS_MAX);
+        _ = requests.try_send(Box::new(Journal::load));
+        thread::Builder::new().name("allhands-history".into()).spawn(move || {
+            let mut journal = Journal::new(dir.clone(), own, retention);
+            let mut complained: Option<Instant> = None;
+            while let Some(request) = received.blocking_recv() {
+                journal.advance(now_ms());
+                if let Err(error) = request(&mut journal)
+                    && complained.is_none_or(|at| at.elapsed() > COMPLAINT_EVERY)
+                {
+                    complained = Some(Instant::now());
+                    tracing::warn!(%error, dir = %dir.display(), "the history is not written; jobs go on");
+                }
+            }
+        })?;
+        Ok(Self { requests, details: Arc::new(Semaphore::new(DETAILS_MAX)) })
+    }
+
+    /// Keeps the summary of a job that is over, unless the disk is far behind.
+    pub fn add_summary(&self, summary: Summary) {
+        _ = self.requests.try_send(Box::new(move |journal| journal.add_summary(&summary)));
+    }
+
+    /// Keeps details, unless the disk is far behind.
+    pub fn add_details(&self, details: Vec<Details>) {
+        let Ok(permit) = Arc::clone(&self.details).try_acquire_owned() else { return };
+        _ = self.requests.try_send(Box::new(move |journal| {
+            drop(permit);
+            details.iter().try_for_each(|details| journal.add_details(details))
+        }));
+    }
+
+    /// The newest `count` jobs that are over and `wanted`.
+    pub async fn over(
+        &self,
+        count: usize,
+        wanted: impl Fn(&Summary) -> bool + Send + 'static,
+    ) -> Summaries {
+        self.ask(move |journal| {
+            let mut all = journal.over().filter(|summary| wanted(summary));
+            Summaries {
+                jobs: all.by_ref().take(count).cloned().collect(),
+                more: all.count() as u64,
+            }
+        })
+        .await
+    }
+
+    /// Where all of a job is.
+    pub async fn stored(&self, job: JobId) -> Stored {
+        self.ask(move |journal| Stored {
+            summary: journal.frames(job, SUMMARY).pop(),
+            details: journal.frames(job, DETAILS),
+        })
+        .await
+    }
+
+    /// The job of a batch. No index has batches, so the newest jobs are read first, for a few seconds.
+    pub async fn job_of(&self, batch: BatchId) -> Option<JobId> {
+        let (mut job, begun) = (JobId(u64::MAX), Instant::now());
+        while begun.elapsed() < SEARCH {
+            job = self.ask(move |journal| journal.job_before(job)).await?;
+            let stored = self.stored(job).await;
+            if spawn_blocking(move || stored.has(batch)).await.ok()? {
+                return Some(job);
+            }
+        }
+        None
+    }
+
+    /// The files that are here.
+    pub async fn list(&self) -> Vec<Listed> {
+        self.ask(|journal| journal.list()).await
+    }
+
+    /// Of another coordinator's files the first that has more than is here, and from where on.
+    pub async fn missing(&self, theirs: Vec<Listed>) -> Option<(Listed, u64)> {
+        self.ask(|journal| theirs.into_iter().find_map(|one| Some((one, journal.missing(one)?))))
+            .await
+    }
+
+    /// The next bytes of a file; none if it is gone.
+    pub async fn tail(&self, file: FileId, offset: u64) -> Vec<u8> {
+        self.ask(move |journal| journal.tail(file, offset)?.read().ok()).await.unwrap_or_default()
+    }
+
+    /// Takes what another coordinator's [`Self::tail`] has given.
+    pub async fn extend(
+        &self,
+        theirs: Listed,
+        offset: u64,
+        bytes: impl AsRef<[u8]> + Send + 'static,
+    ) {
+        let extend = move |journal: &mut Journal| journal.extend(theirs, offset, bytes.as_ref());
+        _ = self.requests.send(Box::new(extend)).await;
+    }
+
+    async fn ask<T: Default + Send + 'static>(
+        &self,
+        question: impl FnOnce(&Journal) -> T + Send + 'static,
+    ) -> T {
+        let (tell, told) = oneshot::channel();
+        let request = |journal: &mut Journal| {
+            // Whoever asked may have given up.
+            _ = tell.send(question(journal));
+            Ok(())
+        };
+        _ = self.requests.send(Box::new(request)).await;
+        told.await.unwrap_or_default()
+    }
+}
+
+/// The frames of a job. Its methods read the disk, and leave out what has been removed meanwhile.
+#[derive(Debug, Default)]
+pub struct Stored {
+    summary: Option<Extent>,
+    details: Vec<Extent>,
+}
+
+impl Stored {
+    /// The run, if it is over or the leader has it.
+    pub fn run(&self, live: Option<Live>) -> Option<Run> {
+        let summary = live.as_ref().map(|live| live.summary.clone()).or_else(|| self.summary())?;
+        Some(Run::new(summary, self.details.iter().filter_map(decode).collect(), live))
+    }
+
+    /// As much as a reply holds, from the `from`-th details on.
+    pub fn excerpt(&self, from: u64) -> Excerpt {
+        let mut excerpt = Excerpt { summary: self.summary(), details: Vec::new(), next: None };
+        let mut bytes = 0;
+        for (number, extent) in (0..).zip(&self.details).filter(|(number, _)| *number >= from) {
+            if bytes > EXCERPT_BYTES {
+                return Excerpt { next: Some(number), ..excerpt };
+            }
+            bytes += extent.bytes;
+            excerpt.details.extend(decode(extent));
+        }
+        excerpt
+    }
+
+    fn summary(&self) -> Option<Summary> {
+        decode(self.summary.as_ref()?)
+    }
+
+    fn has(&self, batch: BatchId) -> bool {
+        let names = |bytes: Vec<u8>| memchr::memmem::find(&bytes, &batch.0).is_some();
+        let naming = self.details.iter().filter(|extent| extent.read().is_ok_and(names));
+        let mut spans = naming.filter_map(decode).flat_map(|details: Details| details.spans);
+        spans.any(|span| span.stretch.batch == batch)
+    }
+}
+
+fn decode<T: DeserializeOwned>(extent: &Extent) -> Option<T> {
+    codec::decode(Frame::read(&extent.read().ok()?)?.payload).ok()
+}
+
+/// Milliseconds since 1970.
+#[expect(clippy::disallowed_methods, reason = "the history is what people read")]
+pub fn now_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_millis() as u64
+}

@@ -1,0 +1,298 @@
+//! The files of the history, and an index of them in memory.
+//!
+//! A file is a row of [frames](crate::frame). One process writes it and the other coordinators copy it, so of two copies the longer
+//! has all that the shorter has. A file is removed as a whole, the one first that was written to longest ago.
+//!
+//! Nothing is synced. After a crash a file counts up to its first damaged frame, and the rest is copied from the others.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use allhands_common::codec;
+use allhands_common::id::{CoordinatorId, JobId};
+use allhands_common::wire::history::{Details, Summary};
+use serde::{Deserialize, Serialize};
+
+use crate::frame::{self, DETAILS, Frame, SUMMARY};
+
+/// Details of one job, so that it does not push all others out: some 300,000 attempts.
+const JOB_BYTES_MAX: u64 = 32 << 20;
+
+/// Jobs of the index, of some 600 bytes each.
+const JOBS_MAX: usize = 100_000;
+
+/// So many files share the room and the time.
+const FILES: u64 = 32;
+
+/// A file is read as a whole at the start.
+const FILE_BYTES_MAX: u64 = 32 << 20;
+
+/// What is copied at a time: more than any frame.
+const COPIED_BYTES_MAX: u64 = 2 << 20;
+
+/// The last room of a disk is the replicated log's.
+const DISK_BYTES_SPARED: u64 = 128 << 20;
+
+/// How much history is kept.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Retention {
+    pub time: Duration,
+    pub bytes: u64,
+}
+
+impl Default for Retention {
+    fn default() -> Self {
+        Self { time: Duration::from_hours(30 * 24), bytes: 1 << 30 }
+    }
+}
+
+/// A file, by the same name on all coordinators.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FileId {
+    created_ms: u64,
+    writer: CoordinatorId,
+}
+
+/// How much of a file a coordinator has.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Listed {
+    pub file: FileId,
+    pub bytes: u64,
+    written_ms: u64,
+}
+
+/// Bytes of a file, which any thread can read.
+#[derive(Debug, Clone)]
+pub(crate) struct Extent {
+    path: PathBuf,
+    offset: u64,
+    pub(crate) bytes: u64,
+}
+
+impl Extent {
+    pub(crate) fn read(&self) -> io::Result<Vec<u8>> {
+        let mut bytes = vec![0; self.bytes as usize];
+        File::open(&self.path)?.read_exact_at(&mut bytes, self.offset)?;
+        Ok(bytes)
+    }
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Indexed {
+    file: FileId,
+    offset: u64,
+    bytes: u32,
+    kind: u32,
+}
+
+#[derive(Debug, Default)]
+struct Job {
+    brief: Option<Summary>,
+    frames: Vec<Indexed>,
+    bytes: u64,
+}
+
+#[derive(Debug)]
+pub(crate) struct Journal {
+    dir: PathBuf,
+    own: CoordinatorId,
+    retention: Retention,
+    files: BTreeMap<FileId, Listed>,
+    jobs: BTreeMap<JobId, Job>,
+    /// The file that this process writes.
+    writing: Option<FileId>,
+    /// Files that were last written before this had no room, and are not copied again.
+    evicted_ms: u64,
+    now_ms: u64,
+}
+
+impl Journal {
+    pub(crate) fn new(dir: PathBuf, own: CoordinatorId, retention: Retention) -> Self {
+        let (files, jobs) = (BTreeMap::new(), BTreeMap::new());
+        Self { dir, own, retention, files, jobs, writing: None, evicted_ms: 0, now_ms: 0 }
+    }
+
+    /// Reads the files that are there.
+    pub(crate) fn load(&mut self) -> io::Result<()> {
+        fs::create_dir_all(&self.dir)?;
+        let names = fs::read_dir(&self.dir)?.flatten().map(|entry| entry.file_name());
+        let files = names.filter_map(|name| {
+            let (created_ms, writer) = name.to_str()?.split_once('-')?;
+            Some(FileId { created_ms: created_ms.parse().ok()?, writer: writer.parse().ok()? })
+        });
+        for file in files {
+            // One that cannot be read is as good as empty.
+            self.index(file, &fs::read(self.path(file)).unwrap_or_default());
+        }
+        Ok(())
+    }
+
+    /// Takes the time, and removes what is too old or too much.
+    pub(crate) fn advance(&mut self, now_ms: u64) {
+        self.now_ms = now_ms;
+        while let Some(&oldest) = self.files.values().min_by_key(|one| one.written_ms) {
+            if self.files.values().map(|one| one.bytes).sum::<u64>() > self.retention.bytes {
+                self.evicted_ms = oldest.written_ms;
+            } else if self.is_kept(oldest.written_ms) {
+                return;
+            }
+            // What cannot be removed is found again at the next start.
+            _ = fs::remove_file(self.path(oldest.file));
+            self.files.remove(&oldest.file);
+            self.jobs.retain(|_, job| {
+                job.frames.retain(|frame| frame.file != oldest.file);
+                job.bytes = job.frames.iter().map(|frame| u64::from(frame.bytes)).sum();
+                job.brief.take_if(|_| job.frames.iter().all(|frame| frame.kind != SUMMARY));
+                !job.frames.is_empty()
+            });
+        }
+    }
+
+    pub(crate) fn add_summary(&mut self, summary: &Summary) -> io::Result<()> {
+        let known = self.jobs.get(&summary.job).and_then(|job| job.brief.as_ref());
+        let is_new = known.is_none_or(|known| known.started_ms != summary.started_ms);
+        match is_new && summary.ended_ms.is_some_and(|ended_ms| self.is_kept(ended_ms)) {
+            true => self.add(SUMMARY, summary.job, summary),
+            false => Ok(()),
+        }
+    }
+
+    pub(crate) fn add_details(&mut self, details: &Details) -> io::Result<()> {
+        let (job, room) = (details.job, JOB_BYTES_MAX.min(self.retention.bytes / 4));
+        let is_full = |journal: &Self| journal.jobs.get(&job).map_or(0, |job| job.bytes) >= room;
+        if is_full(self) || !self.is_kept(self.now_ms) {
+            return Ok(());
+        }
+        self.add(DETAILS, job, details)?;
+        if is_full(self) {
+            self.add(DETAILS, job, &Details { job, is_cut: true, ..Details::default() })?;
+        }
+        Ok(())
+    }
+
+    /// The jobs that are over, the newest first.
+    pub(crate) fn over(&self) -> impl Iterator<Item = &Summary> {
+        self.jobs
+            .values()
+            .rev()
+            .filter(|job| self.is_shown(job))
+            .filter_map(|job| job.brief.as_ref())
+    }
+
+    /// The newest job before this one.
+    pub(crate) fn job_before(&self, job: JobId) -> Option<JobId> {
+        self.jobs.range(..job).next_back().map(|(id, _)| *id)
+    }
+
+    /// Where the frames of a job are, of one kind.
+    pub(crate) fn frames(&self, job: JobId, kind: u32) -> Vec<Extent> {
+        let job = self.jobs.get(&job).filter(|job| self.is_shown(job));
+        let frames = job.into_iter().flat_map(|job| &job.frames).filter(|one| one.kind == kind);
+        frames
+            .map(|one| Extent {
+                path: self.path(one.file),
+                offset: one.offset,
+                bytes: one.bytes.into(),
+            })
+            .collect()
+    }
+
+    /// The files, the newest first.
+    pub(crate) fn list(&self) -> Vec<Listed> {
+        self.files.values().rev().copied().collect()
+    }
+
+    /// From where on a file that another coordinator has is missing here, if it is wanted.
+    pub(crate) fn missing(&self, theirs: Listed) -> Option<u64> {
+        let here = self.files.get(&theirs.file).map_or(0, |known| known.bytes);
+        let is_wanted = theirs.written_ms > self.evicted_ms && self.is_kept(theirs.written_ms);
+        (here < theirs.bytes && is_wanted && self.check_room().is_ok()).then_some(here)
+    }
+
+    /// The next bytes of a file, for another coordinator.
+    pub(crate) fn tail(&self, file: FileId, offset: u64) -> Option<Extent> {
+        let bytes = self.files.get(&file)?.bytes.checked_sub(offset)?.min(COPIED_BYTES_MAX);
+        Some(Extent { path: self.path(file), offset, bytes })
+    }
+
+    /// Takes the whole frames of what another coordinator has at `offset` of a file, unless they have come meanwhile.
+    pub(crate) fn extend(&mut self, theirs: Listed, offset: u64, bytes: &[u8]) -> io::Result<()> {
+        if self.missing(theirs) == Some(offset) {
+            let whole = Frame::all(bytes).map(|frame| frame.bytes()).sum();
+            let here = self.append(theirs.file, &bytes[..whole])?;
+            here.written_ms = here.written_ms.max(theirs.written_ms);
+        }
+        Ok(())
+    }
+
+    fn add(&mut self, kind: u32, job: JobId, value: &impl Serialize) -> io::Result<()> {
+        self.check_room()?;
+        let open = self.writing.and_then(|file| self.files.get(&file)).filter(|open| {
+            let age = Duration::from_millis(self.now_ms.saturating_sub(open.file.created_ms));
+            open.bytes < FILE_BYTES_MAX.min(self.retention.bytes / FILES)
+                && age < self.retention.time / FILES as u32
+        });
+        let file = open.map(|open| open.file).unwrap_or_else(|| {
+            // Behind all others, whatever the clock says: no name is used twice.
+            let newest = self.files.keys().next_back().map_or(0, |file| file.created_ms);
+            FileId { created_ms: self.now_ms.max(newest.saturating_add(1)), writer: self.own }
+        });
+        self.writing = Some(file);
+        let frame = frame::write(kind, job, self.now_ms, value).map_err(io::Error::other)?;
+        self.append(file, &frame).map(drop)
+    }
+
+    fn append(&mut self, file: FileId, frames: &[u8]) -> io::Result<&mut Listed> {
+        let offset = self.files.get(&file).map_or(0, |known| known.bytes);
+        let open =
+            File::options().write(true).create(true).truncate(false).open(self.path(file))?;
+        open.write_all_at(frames, offset)?;
+        Ok(self.index(file, frames))
+    }
+
+    /// These frames are at the end of a file.
+    fn index(&mut self, file: FileId, frames: &[u8]) -> &mut Listed {
+        let listed = self.files.entry(file).or_insert(Listed { file, bytes: 0, written_ms: 0 });
+        for frame in Frame::all(frames) {
+            let (job, bytes) = (self.jobs.entry(frame.job).or_default(), frame.bytes() as u32);
+            job.frames.push(Indexed { file, offset: listed.bytes, bytes, kind: frame.kind });
+            job.bytes += u64::from(bytes);
+            if frame.kind == SUMMARY {
+                job.brief = codec::decode(frame.payload).ok().as_ref().map(Summary::brief);
+            }
+            listed.bytes += u64::from(bytes);
+            listed.written_ms = listed.written_ms.max(frame.at_ms);
+            if self.jobs.len() > JOBS_MAX {
+                self.jobs.pop_first();
+            }
+        }
+        listed
+    }
+
+    fn check_room(&self) -> io::Result<()> {
+        let disk = rustix::fs::statvfs(&self.dir)?;
+        match disk.f_bavail.saturating_mul(disk.f_frsize) > DISK_BYTES_SPARED {
+            true => Ok(()),
+            false => Err(io::Error::other("its disk is nearly full: free some space there")),
+        }
+    }
+
+    fn is_shown(&self, job: &Job) -> bool {
+        job.brief.as_ref().and_then(|brief| brief.ended_ms).is_none_or(|at| self.is_kept(at))
+    }
+
+    fn is_kept(&self, at_ms: u64) -> bool {
+        Duration::from_millis(self.now_ms.saturating_sub(at_ms)) < self.retention.time
+    }
+
+    fn path(&self, file: FileId) -> PathBuf {
+        self.dir.join(format!("{}-{}", file.created_ms, file.writer))
+    }
+}
+
+#[cfg(test)]
+mod tests;

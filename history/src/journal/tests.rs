@@ -1,0 +1,113 @@
+use std::path::Path;
+
+use super::*;
+use crate::sample::{details, ran};
+
+const NOW_MS: u64 = 1_800_000_000_000;
+const DAY_MS: u64 = 86_400_000;
+
+fn open(dir: &Path, own: u64, bytes: u64) -> Journal {
+    let retention = Retention { bytes, ..Retention::default() };
+    let mut journal = Journal::new(dir.join(own.to_string()), CoordinatorId(own), retention);
+    journal.load().unwrap();
+    journal.advance(NOW_MS);
+    journal
+}
+
+fn summary(job: u64, ended_ms: u64) -> Summary {
+    Summary { job: JobId(job), ended_ms: Some(ended_ms), ..Summary::default() }
+}
+
+fn over(journal: &Journal) -> Vec<u64> {
+    journal.over().map(|summary| summary.job.0).collect()
+}
+
+/// How many bytes have travelled.
+fn copy(from: &Journal, to: &mut Journal) -> usize {
+    let mut travelled = 0;
+    for theirs in from.list() {
+        while let Some(offset) = to.missing(theirs) {
+            let bytes = from.tail(theirs.file, offset).unwrap().read().unwrap();
+            to.extend(theirs, offset, &bytes).unwrap();
+            to.advance(from.now_ms);
+            travelled += bytes.len();
+        }
+    }
+    travelled
+}
+
+#[test]
+fn a_file_that_is_cut_or_spoilt_anywhere_is_mended_by_another_coordinator() {
+    let dir = tempfile::tempdir().unwrap();
+    let [mut one, mut two] = [1, 2].map(|own| open(dir.path(), own, 1 << 20));
+    (0..3).for_each(|job| one.add_summary(&summary(job, NOW_MS)).unwrap());
+    copy(&one, &mut two);
+    let path = one.path(one.list()[0].file);
+    let whole = fs::read(&path).unwrap();
+    for at in 0..whole.len() {
+        let mut spoilt = whole.clone();
+        spoilt[at] ^= 0x40;
+        for damaged in [&whole[..at], &spoilt] {
+            fs::write(&path, damaged).unwrap();
+            let mut one = open(dir.path(), 1, 1 << 20);
+            assert_eq!(over(&one).len(), at / (whole.len() / 3));
+            copy(&two, &mut one);
+            assert_eq!((over(&one), fs::read(&path).unwrap()), (vec![2, 1, 0], whole.clone()));
+        }
+    }
+}
+
+#[test]
+fn old_jobs_go_and_a_log_that_is_read_again_brings_none_back() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut journal = open(dir.path(), 1, 1 << 20);
+    let all = [0, 10, 31].map(|day| summary(day, NOW_MS + day * DAY_MS));
+    for summary in &all {
+        journal.advance(summary.ended_ms.unwrap());
+        journal.add_summary(summary).unwrap();
+    }
+    let files = journal.list();
+    all.iter().for_each(|summary| journal.add_summary(summary).unwrap());
+    assert_eq!((over(&journal), journal.list()), (vec![31, 10], files));
+    assert_eq!(fs::read_dir(&journal.dir).unwrap().count(), 2);
+}
+
+#[test]
+fn a_coordinator_with_less_room_keeps_the_newest_and_copies_nothing_twice() {
+    let dir = tempfile::tempdir().unwrap();
+    let (mut large, mut small) = (open(dir.path(), 1, 16_000), open(dir.path(), 2, 2000));
+    for job in 0..1000 {
+        large.add_summary(&summary(job, NOW_MS)).unwrap();
+        large.advance(NOW_MS + job);
+    }
+    assert!(copy(&large, &mut small) < 3000);
+    assert_eq!(copy(&large, &mut small), 0);
+    for journal in [large, small] {
+        let files = fs::read_dir(&journal.dir).unwrap();
+        let bytes: u64 = files.map(|file| file.unwrap().metadata().unwrap().len()).sum();
+        assert!(bytes <= journal.retention.bytes && over(&journal)[0] == 999, "{bytes}");
+    }
+}
+
+#[test]
+fn a_long_job_is_cut_and_pushes_no_other_out() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut journal = open(dir.path(), 1, 100_000);
+    journal.add_summary(&summary(7, NOW_MS)).unwrap();
+    for index in 0..10_000 {
+        journal.add_details(&details(vec![ran(index, 1, 0..1)])).unwrap();
+        journal.advance(NOW_MS);
+    }
+    let last = journal.frames(JobId(0), DETAILS).pop().unwrap().read().unwrap();
+    assert!(codec::decode::<Details>(Frame::read(&last).unwrap().payload).unwrap().is_cut);
+    assert_eq!(over(&journal), [7]);
+}
+
+/// A change of these checksums is a new kind of frame.
+#[test]
+fn the_format_stays() {
+    let summary = frame::write(SUMMARY, JobId(7), NOW_MS, &summary(7, NOW_MS));
+    let details = frame::write(DETAILS, JobId(0), NOW_MS, &details(vec![ran(0, 1, 0..1)]));
+    let checksum = |frame: Vec<u8>| u64::from_le_bytes(*frame.first_chunk().unwrap());
+    assert_eq!([summary.unwrap(), details.unwrap()].map(checksum), [0, 0]);
+}

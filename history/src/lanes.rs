@@ -1,0 +1,82 @@
+//! What each slot of each worker did. Workers do not say in which slot a task ran, so tasks are dealt to lanes here.
+
+use std::collections::BTreeMap;
+
+use allhands_common::id::WorkerId;
+use allhands_common::wire::record::End;
+
+use crate::phase::{Bar, Phase, bars};
+use crate::run::Run;
+
+/// Outcomes are reported together and up to so many microseconds late: tasks that overlap by less ran one after the other.
+const LATE_US: u64 = 50_000;
+
+/// Lanes of one worker: threads may be more than its slots.
+const LANES_MAX: usize = 1024;
+
+/// One slot of a worker.
+#[derive(Debug)]
+pub struct Lane<'a> {
+    pub worker: WorkerId,
+    /// From 1.
+    pub number: usize,
+    /// In order; none overlaps the next.
+    pub bars: Vec<Bar<'a>>,
+}
+
+/// All bars of a run.
+#[derive(Debug, Default)]
+pub struct Lanes<'a> {
+    /// In the order of the workers' names.
+    pub slots: Vec<Lane<'a>>,
+    /// The bars that take no slot, in the order of their starts.
+    pub waits: BTreeMap<Phase, Vec<Bar<'a>>>,
+}
+
+impl<'a> Lanes<'a> {
+    pub fn of(run: &'a Run) -> Self {
+        let (mut all, mut workers) = (Self::default(), BTreeMap::<_, Vec<_>>::new());
+        for bar in run.spans.iter().flat_map(|span| bars(run, span)) {
+            match bar.span.stretch.attempt.filter(|_| bar.phase.occupies()) {
+                Some((_, worker)) => workers.entry(worker).or_default().push(bar),
+                None => all.waits.entry(bar.phase).or_default().push(bar),
+            }
+        }
+        for bars in workers.values_mut().chain(all.waits.values_mut()) {
+            bars.sort_unstable_by_key(|bar| (bar.during.start, bar.during.end));
+        }
+        for (worker, bars) in workers {
+            let slots = run.workers.get(&worker).map_or(1, |known| known.slots as usize);
+            let lanes = (1..).zip(deal(bars, slots.clamp(1, LANES_MAX)));
+            all.slots.extend(lanes.map(|(number, bars)| Lane { worker, number, bars }));
+        }
+        // By length first, so that `w10` comes after `w9`.
+        all.slots.sort_by_cached_key(|lane| {
+            let name = run.worker_name(lane.worker);
+            (name.len(), name)
+        });
+        all
+    }
+}
+
+fn deal(bars: Vec<Bar<'_>>, slots: usize) -> Vec<Vec<Bar<'_>>> {
+    let mut lanes: Vec<Vec<Bar<'_>>> = vec![Vec::new(); slots];
+    for bar in bars {
+        let (start, stretch) = (bar.during.start, &bar.span.stretch);
+        for _ in 0..(bar.span.slots as usize).clamp(1, slots) {
+            // The lane that is free first; of those that are free, the one that the span has had.
+            let choices = lanes.iter().enumerate().map(|(place, lane)| {
+                let is_own = lane.last().is_some_and(|last| std::ptr::eq(last.span, bar.span));
+                (lane.last().map_or(0, |last| last.during.end).max(start), !is_own, place)
+            });
+            let Some((free, _, place)) = choices.min() else { break };
+            // Only of tasks that ran to their end is the start exact.
+            if free - start > LATE_US && stretch.end == Some(End::Ran) && lanes.len() < LANES_MAX {
+                lanes.push(vec![bar.clone()]);
+            } else {
+                lanes[place].push(Bar { during: free..bar.during.end.max(free), ..bar });
+            }
+        }
+    }
+    lanes
+}

@@ -1,0 +1,129 @@
+//! What the tasks of a span did from when until when.
+
+use std::ops::Range;
+
+use allhands_common::wire::history::{QueuedFor, Span};
+use allhands_common::wire::record::{End, Moment};
+
+use crate::run::Run;
+
+/// What tasks do for a time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Phase {
+    Runs,
+    /// They run, and most of them end with an error.
+    Fails,
+    /// They run, and their process dies or is ended.
+    Killed,
+    /// They run, and their worker is lost or they are cancelled.
+    GivenUp,
+    /// Their worker fetches data that they need.
+    Fetches,
+    Queued(QueuedFor),
+    /// They are with a worker, and wait for a slot or for the program there.
+    Assigned,
+    /// They have not begun, and wait for other tasks.
+    Waits,
+    /// The task has begun, and waits for other tasks.
+    Blocked,
+    Delayed,
+}
+
+impl Phase {
+    /// Whether it takes a slot.
+    pub const fn occupies(self) -> bool {
+        matches!(self, Self::Runs | Self::Fails | Self::Killed | Self::GivenUp | Self::Fetches)
+    }
+
+    pub const fn text(self) -> &'static str {
+        match self {
+            Self::Runs => "runs",
+            Self::Fails => "fails",
+            Self::Killed => "killed",
+            Self::GivenUp => "lost or cancelled",
+            Self::Fetches => "waits for data",
+            Self::Queued(QueuedFor::Slot) => "queued for a slot",
+            Self::Queued(QueuedFor::Memory) => "queued for memory",
+            Self::Queued(QueuedFor::Resource) => "queued for a resource",
+            Self::Queued(QueuedFor::Cap) => "queued by n_jobs",
+            Self::Queued(QueuedFor::Cache) => "asks the cache",
+            Self::Assigned => "queued on a worker",
+            Self::Waits => "waits for other tasks",
+            Self::Blocked => "blocked on other tasks",
+            Self::Delayed => "delay or earlier try",
+        }
+    }
+}
+
+/// A phase of a span.
+#[derive(Debug, Clone)]
+pub struct Bar<'a> {
+    pub span: &'a Span,
+    pub phase: Phase,
+    pub during: Range<u64>,
+}
+
+impl Bar<'_> {
+    /// What happens in it, with the names of the tasks that it waits for.
+    pub fn text(&self, run: &Run) -> String {
+        let stretch = &self.span.stretch;
+        let pause = stretch.pauses.iter().rfind(|pause| pause.since.0 <= self.during.start);
+        let (verb, on, more) = match (self.phase, pause) {
+            (Phase::Blocked, Some(pause)) => ("blocked on", pause.on.clone(), pause.more),
+            (Phase::Waits, _) => {
+                let edges = stretch.edges.iter().filter(|edge| edge.need.waits());
+                ("waits for", edges.map(|edge| edge.on).collect(), stretch.more_edges)
+            }
+            _ => return self.phase.text().into(),
+        };
+        match (on.first().map(|task| run.task_title(*task)), on.len() + more as usize) {
+            (None, _) => self.phase.text().into(),
+            (Some(only), 1) => format!("{verb} {only}"),
+            (Some(first), all) => format!("{verb} {first} and {} more", all - 1),
+        }
+    }
+}
+
+/// The phases of a span, in order and without a gap.
+pub fn bars<'a>(run: &Run, span: &'a Span) -> Vec<Bar<'a>> {
+    let stretch = &span.stretch;
+    let end = stretch.finished.map_or(run.end, |at| at.0);
+    let (mut bars, mut at) = (Vec::new(), stretch.submitted.0.min(end));
+    let mut until = |phase, moment: Option<Moment>| {
+        let to = moment.map_or(end, |moment| moment.0).clamp(at, end);
+        bars.extend((to > at).then_some(Bar { span, phase, during: at..to }));
+        at = to;
+    };
+    let depends = stretch.edges.iter().any(|edge| edge.need.waits());
+    match (stretch.ready, depends) {
+        (Some(_), true) => until(Phase::Waits, stretch.ready),
+        (Some(_), false) => until(Phase::Delayed, stretch.ready),
+        (None, true) if stretch.attempt.is_none() => until(Phase::Waits, None),
+        (None, _) => {}
+    }
+    until(Phase::Queued(span.queued_for), stretch.assigned);
+    let runs = match stretch.end {
+        Some(End::Killed | End::Bystander) => Phase::Killed,
+        Some(End::GivenUp | End::Cancelled) => Phase::GivenUp,
+        _ if stretch.failed > stretch.range.len() / 2 => Phase::Fails,
+        _ => Phase::Runs,
+    };
+    let has_begun = stretch.end == Some(End::Killed) || !stretch.pauses.is_empty();
+    let started = stretch.started.or_else(|| stretch.assigned.filter(|_| has_begun));
+    // The links of a chain are given out together, and wait for each other on their worker.
+    let is_link =
+        stretch.ready.is_none() && stretch.edges.iter().any(|edge| edge.on.batch == stretch.batch);
+    until(if depends && is_link { Phase::Waits } else { Phase::Assigned }, started);
+    let fetches = stretch.attempt.and_then(|(attempt, _)| run.fetches.get(&attempt));
+    let fetches = fetches.into_iter().flatten();
+    let fetches = fetches.map(|one| (Moment(one.start), Some(Moment(one.end)), Phase::Fetches));
+    let pauses = stretch.pauses.iter().map(|pause| (pause.since, pause.until, Phase::Blocked));
+    let mut breaks: Vec<_> = fetches.chain(pauses).collect();
+    breaks.sort_unstable();
+    for (from, to, phase) in breaks {
+        until(runs, Some(from));
+        until(phase, to);
+    }
+    until(runs, None);
+    bars
+}

@@ -1,0 +1,272 @@
+//! All that is known of one job, put together from what its leaders have observed.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+
+use allhands_common::id::{AttemptId, TaskId, WorkerId};
+use allhands_common::wire::history::{
+    Details, Error, Event, Live, Observation, QueuedFor, Span, Summary,
+};
+use allhands_common::wire::record::{End, Moment, Stretch};
+
+use crate::words::{count, duration, short};
+
+/// One job. All its moments are microseconds since it began.
+#[derive(Debug, Default)]
+pub struct Run {
+    pub summary: Summary,
+    /// When it ended; now, if it has not.
+    pub end: u64,
+    /// The most slots that the cluster had.
+    pub slots: u32,
+    /// The functions that its spans count.
+    pub functions: Vec<String>,
+    pub workers: BTreeMap<WorkerId, Worker>,
+    /// In the order of their tasks.
+    pub spans: Vec<Span>,
+    /// In order, without observations.
+    pub events: Vec<(Moment, Event)>,
+    /// When each leader but the first observed something first.
+    pub leader_changes: Vec<u64>,
+    /// When attempts waited for data.
+    pub fetches: BTreeMap<AttemptId, Vec<Range<u64>>>,
+    /// Whether there was more than is here.
+    pub is_cut: bool,
+    calls: BTreeMap<TaskId, String>,
+    /// For each span, the highest end of the ranges of its batch up to it.
+    reach: Vec<u32>,
+}
+
+/// A worker that had tasks of a run.
+#[derive(Debug)]
+pub struct Worker {
+    pub name: String,
+    pub slots: u32,
+}
+
+/// Errors of one [kind](Error::kind).
+#[derive(Debug, Default)]
+pub struct ErrorGroup<'a> {
+    pub count: u64,
+    /// In order; at least one.
+    pub examples: Vec<&'a Error>,
+}
+
+impl Run {
+    /// Puts together what the history has, and what the leader adds.
+    pub fn new(summary: Summary, mut details: Vec<Details>, live: Option<Live>) -> Self {
+        let now_ms = live.as_ref().map_or(0, |live| live.details.clock_ms + live.now.0 / 1000);
+        let mut run = Self { end: summary.took_ms(now_ms) * 1000, summary, ..Self::default() };
+        if let Some(Live { details: mut open, .. }) = live {
+            // Attempts may have ended since the leader answered.
+            let spans = details.iter().flat_map(|details| &details.spans);
+            let over: BTreeSet<_> = spans.filter_map(|span| span.stretch.attempt).collect();
+            open.spans.retain(|span| span.stretch.attempt.is_none_or(|one| !over.contains(&one)));
+            details.push(open);
+        }
+        run.spans.reserve(details.iter().map(|details| details.spans.len()).sum());
+        let mut terms = BTreeMap::new();
+        for details in details {
+            let (term, before) = (details.term, run.spans.len());
+            run.add(details);
+            for Moment(at) in run.spans[before..].iter().filter_map(|span| span.stretch.finished) {
+                terms
+                    .entry(term)
+                    .and_modify(|first: &mut u64| *first = at.min(*first))
+                    .or_insert(at);
+                run.end = run.end.max(at);
+            }
+        }
+        run.end = run.end.max(1);
+        run.leader_changes = terms.into_values().skip(1).collect();
+        run.events.sort_by_key(|(at, _)| *at);
+        run.spans.sort_by_cached_key(|span| span.stretch.first());
+        for batch in run.spans.chunk_by(|one, next| one.stretch.batch == next.stretch.batch) {
+            run.reach.extend(batch.iter().scan(0, |reach, span| {
+                *reach = span.stretch.range.end.max(*reach);
+                Some(*reach)
+            }));
+        }
+        run
+    }
+
+    /// The spans that a task is in, the newest last. Tasks that were given back unstarted have had no try.
+    pub fn tries(&self, task: TaskId) -> Vec<&Span> {
+        let end = self.spans.partition_point(|span| span.stretch.first() <= task);
+        let before = self.spans[..end].iter().zip(&self.reach).rev();
+        let near = before
+            .take_while(|(span, reach)| span.stretch.batch == task.batch && **reach > task.index);
+        let mut tries: Vec<&Span> = near.map(|(span, _)| span).collect();
+        tries.retain(|span| span.stretch.range.contains(task.index) && span.stretch.is_try());
+        tries.sort_by_key(|span| span.stretch.finished.unwrap_or(Moment(u64::MAX)));
+        tries
+    }
+
+    /// The name of a span's function, without its path.
+    pub fn function(&self, span: &Span) -> &str {
+        self.functions.get(span.function as usize).map_or("?", |name| short(name))
+    }
+
+    /// Function and arguments of a task, if they were kept.
+    pub fn call(&self, task: TaskId) -> Option<&str> {
+        self.calls.get(&task).map(|call| short(call))
+    }
+
+    /// What people call a span.
+    pub fn title(&self, span: &Span) -> String {
+        match span.stretch.range.len() {
+            1 => self.call(span.stretch.first()).unwrap_or_else(|| self.function(span)).into(),
+            tasks => format!("{} × {}", self.function(span), count(tasks.into())),
+        }
+    }
+
+    /// What people call a task.
+    pub fn task_title(&self, task: TaskId) -> &str {
+        let function = || Some(self.function(self.tries(task).pop()?));
+        self.call(task).or_else(function).unwrap_or("a task")
+    }
+
+    pub fn worker_name(&self, worker: WorkerId) -> String {
+        self.workers.get(&worker).map_or_else(|| worker.to_string(), |known| known.name.clone())
+    }
+
+    /// Each failed try that was kept, and how many it stands for.
+    pub fn errors(&self) -> impl DoubleEndedIterator<Item = (&Error, u64)> {
+        self.events.iter().filter_map(|(_, event)| match event {
+            Event::Failed { error, count } => Some((error, *count)),
+            _ => None,
+        })
+    }
+
+    /// The failed tries by their kind, the most frequent first.
+    pub fn error_groups(&self) -> Vec<ErrorGroup<'_>> {
+        let mut groups: BTreeMap<String, ErrorGroup<'_>> = BTreeMap::new();
+        for (error, count) in self.errors() {
+            let group = groups.entry(error.kind()).or_default();
+            group.count += count;
+            group.examples.push(error);
+        }
+        let mut groups: Vec<_> = groups.into_values().collect();
+        groups.sort_by_key(|group| Reverse(group.count));
+        groups
+    }
+
+    /// The workers that were lost, and when.
+    pub fn losses(&self) -> impl Iterator<Item = (u64, WorkerId)> {
+        self.events.iter().filter_map(|(at, event)| match event {
+            Event::WorkerLost { worker } => Some((at.0, *worker)),
+            _ => None,
+        })
+    }
+
+    /// What became of a task, in sentences; `None` if nothing is known of it.
+    pub fn explain(&self, task: TaskId) -> Option<Vec<String>> {
+        let tries = self.tries(task);
+        let last = tries.last()?;
+        let Stretch { end, failed, range, run_us, .. } = last.stretch;
+        let error = self.errors().map(|(error, _)| error).rfind(|error| error.task == task);
+        let how = match (end, error) {
+            (None, _) => "it has not ended".into(),
+            (Some(End::Ran), _) if failed == 0 => "it has ended, with a value".into(),
+            (_, Some(error)) => format!("it has ended without a value: {}", error.cause),
+            (Some(End::Ran), None) => {
+                format!("it has ended, as one of {} tasks of which {failed} failed", range.len())
+            }
+            _ if last.queued_for == QueuedFor::Cache => "it has ended as an equal call did".into(),
+            (Some(End::Hopeless), None) => "it did not run: a task that it needs failed".into(),
+            (Some(_), None) => "it was stopped before it had a value".into(),
+        };
+        let Summary { job, name, .. } = &self.summary;
+        let mut lines = vec![how];
+        let workers: Vec<_> =
+            tries.iter().filter_map(|span| Some(span.stretch.attempt?.1)).collect();
+        lines.extend(workers.last().map(|worker| {
+            match (workers.len(), self.worker_name(*worker)) {
+                (1, worker) => format!("it was begun once, on worker {worker}"),
+                (times, worker) => format!("it was begun {times} times, last on worker {worker}"),
+            }
+        }));
+        lines.extend(
+            (range.len() == 1 && run_us > 0).then(|| format!("it ran for {}", duration(run_us))),
+        );
+        lines.push(format!("it is {}, of job {job} ({name})", self.task_title(task)));
+        Some(lines)
+    }
+
+    fn add(&mut self, details: Details) {
+        let [clock, start] = [details.clock_ms, self.summary.started_ms].map(|ms| ms * 1000);
+        let shift =
+            |moment: &mut Moment| moment.0 = moment.0.saturating_add(clock).saturating_sub(start);
+        self.slots = self.slots.max(details.slots);
+        self.is_cut |= details.is_cut;
+        let workers = details.workers.into_iter();
+        self.workers.extend(workers.map(|(id, name, slots)| (id, Worker { name, slots })));
+        let place = |name: String| {
+            self.functions.iter().position(|known| *known == name).unwrap_or_else(|| {
+                self.functions.push(name);
+                self.functions.len() - 1
+            }) as u32
+        };
+        let functions: Vec<u32> = details.functions.into_iter().map(place).collect();
+        for mut span in details.spans {
+            span.function = functions.get(span.function as usize).copied().unwrap_or(u32::MAX);
+            let Stretch {
+                submitted, ready, assigned, started, finished, committed, pauses, ..
+            } = &mut span.stretch;
+            let pauses =
+                pauses.iter_mut().flat_map(|one| one.until.iter_mut().chain([&mut one.since]));
+            let moments = [ready, assigned, started, finished, committed].into_iter().flatten();
+            moments.chain(pauses).chain([submitted]).for_each(shift);
+            self.spans.push(span);
+        }
+        for (mut at, event) in details.events {
+            shift(&mut at);
+            match event {
+                Event::Observed { what: Observation::Call { task, text }, .. } => {
+                    self.calls.insert(task, text);
+                }
+                Event::Observed { attempt, what: Observation::Fetch { us } } => {
+                    self.fetches.entry(attempt).or_default().push(at.before(us).0..at.0);
+                }
+                Event::Failed { ref error, .. } if error.call.contains('(') => {
+                    self.calls.insert(error.task, error.call.clone());
+                    self.events.push((at, event));
+                }
+                event => self.events.push((at, event)),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use allhands_common::id::Term;
+
+    use super::*;
+    use crate::sample::{at, details, ran, run};
+
+    #[test]
+    fn a_task_is_found_in_a_range_and_in_its_own_retry() {
+        let mut range = ran(0, 1, 0..2);
+        (range.stretch.range.end, range.stretch.failed) = (100, 2);
+        let run = run(details(vec![ran(7, 2, 3..4), range, ran(5, 2, 2..3)]));
+        let task = |index| TaskId { index, ..run.spans[0].stretch.first() };
+        assert_eq!([0, 7, 99, 100].map(|index| run.tries(task(index)).len()), [1, 2, 1, 0]);
+        let said = run.explain(task(7)).unwrap();
+        assert_eq!(
+            said[..2],
+            ["it has ended, with a value", "it was begun 2 times, last on worker w2"]
+        );
+    }
+
+    #[test]
+    fn each_leader_has_its_clock() {
+        let next = Details { term: Term(2), clock_ms: 5000, ..details(vec![ran(1, 1, 1..2)]) };
+        let run = Run::new(Summary::default(), vec![next, details(vec![ran(0, 1, 0..1)])], None);
+        assert_eq!(
+            (run.spans[1].stretch.started, run.leader_changes),
+            (Some(at(6)), vec![at(7).0])
+        );
+    }
+}

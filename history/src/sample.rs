@@ -1,0 +1,47 @@
+//! Runs for tests: two workers with a slot each, times in seconds.
+
+use std::ops::Range;
+
+use allhands_common::id::{AttemptId, BatchId, Term, WorkerId};
+use allhands_common::range::TaskRange;
+use allhands_common::wire::history::{Details, QueuedFor, Span, Summary};
+use allhands_common::wire::record::{End, Moment, Stretch};
+
+use crate::Run;
+
+pub(crate) const fn at(seconds: u64) -> Moment {
+    Moment(seconds * 1_000_000)
+}
+
+/// A task that was submitted at the start.
+pub(crate) fn ran(index: u32, worker: u64, during: Range<u64>) -> Span {
+    let stretch = Stretch {
+        batch: BatchId([1; 16]),
+        range: TaskRange::new(index, index + 1),
+        attempt: Some((AttemptId { term: Term(1), number: index.into() }, WorkerId(worker))),
+        submitted: at(0),
+        ready: None,
+        assigned: Some(at(during.start)),
+        started: Some(at(during.start)),
+        pauses: Vec::new(),
+        finished: Some(at(during.end)),
+        end: Some(End::Ran),
+        committed: None,
+        failed: 0,
+        rounds: 0,
+        run_us: at(during.end - during.start).0,
+        edges: Vec::new(),
+        more_edges: 0,
+    };
+    Span { stretch, function: 0, parent: None, queued_for: QueuedFor::Slot, slots: 1 }
+}
+
+pub(crate) fn details(spans: Vec<Span>) -> Details {
+    let workers = [1, 2].map(|id| (WorkerId(id), format!("w{id}"), 1)).into();
+    Details { slots: 2, functions: vec!["f".into()], workers, spans, ..Details::default() }
+}
+
+/// It took ten seconds.
+pub(crate) fn run(details: Details) -> Run {
+    Run::new(Summary { ended_ms: Some(10_000), ..Summary::default() }, vec![details], None)
+}

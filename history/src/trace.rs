@@ -1,0 +1,130 @@
+//! A run as a trace for Perfetto: a track for each slot, a slice for each bar, and an arrow from each task to those that it has called.
+//!
+//! The messages are the few fields of Perfetto's `trace.proto` that are needed, with their numbers there.
+
+use std::collections::BTreeMap;
+
+use allhands_common::id::TaskId;
+use prost::Message;
+
+use crate::lanes::Lanes;
+use crate::phase::{Bar, Phase};
+use crate::run::Run;
+
+const SLICE_BEGIN: i32 = 1;
+const SLICE_END: i32 = 2;
+const INSTANT: i32 = 3;
+
+/// The bytes of a `.pftrace` file.
+pub fn trace(run: &Run) -> Vec<u8> {
+    let lanes = Lanes::of(run);
+    let mut bytes = Vec::new();
+    let mut write = |timestamp: Option<u64>, track, event| {
+        let packet = Packet { timestamp: timestamp.map(|us| us * 1000), sequence: 1, track, event };
+        bytes.extend(Trace { packets: vec![packet] }.encode_to_vec());
+    };
+    let mut workers = BTreeMap::new();
+    let mut slices: Vec<(u64, &Bar<'_>)> = Vec::new();
+    for (lane, uuid) in lanes.slots.iter().zip((1..).step_by(2)) {
+        let parent = *workers.entry(lane.worker).or_insert_with(|| {
+            write(None, Some(Track { uuid, name: run.worker_name(lane.worker), parent: 0 }), None);
+            uuid
+        });
+        let (uuid, name) = (uuid + 1, format!("slot {}", lane.number));
+        write(None, Some(Track { uuid, name, parent }), None);
+        slices.extend(lane.bars.iter().map(|bar| (uuid, bar)));
+    }
+    slices.sort_by_key(|(_, bar)| bar.during.start);
+    let mut begins: Vec<_> = slices.iter().map(|(track, bar)| begin(run, *track, bar)).collect();
+    // The slices of each span so far, by its first task.
+    let mut earlier: BTreeMap<TaskId, Vec<usize>> = BTreeMap::new();
+    for (place, (_, bar)) in slices.iter().enumerate() {
+        let stretch = &bar.span.stretch;
+        let parent = bar.span.parent.filter(|_| !earlier.contains_key(&stretch.first()));
+        let caller = parent.and_then(|task| earlier.get(&run.tries(task).pop()?.stretch.first()));
+        if let Some(theirs) = caller {
+            let before =
+                theirs.partition_point(|one| slices[*one].1.during.start <= stretch.submitted.0);
+            begins[theirs[before.saturating_sub(1)]].flows.push(place as u64);
+            begins[place].ending_flows.push(place as u64);
+        }
+        earlier.entry(stretch.first()).or_default().push(place);
+    }
+    for ((track, bar), begin) in slices.into_iter().zip(begins) {
+        write(Some(bar.during.start), None, Some(begin));
+        write(
+            Some(bar.during.end),
+            None,
+            Some(Event { kind: SLICE_END, track, ..Event::default() }),
+        );
+    }
+    for (at, track) in run.losses().filter_map(|(at, worker)| Some((at, *workers.get(&worker)?))) {
+        let lost = Event { kind: INSTANT, track, name: "lost".into(), ..Event::default() };
+        write(Some(at), None, Some(lost));
+    }
+    bytes
+}
+
+fn begin(run: &Run, track: u64, bar: &Bar<'_>) -> Event {
+    let name = match bar.phase {
+        Phase::Runs => run.function(bar.span).into(),
+        phase => format!("{}: {}", run.function(bar.span), phase.text()),
+    };
+    let annotations =
+        [("call", run.title(bar.span)), ("task", bar.span.stretch.first().to_string())];
+    let annotations = annotations.map(|(name, text)| Annotation { name: name.into(), text }).into();
+    Event { kind: SLICE_BEGIN, track, name, annotations, ..Event::default() }
+}
+
+#[derive(Message)]
+struct Trace {
+    #[prost(message, repeated, tag = "1")]
+    packets: Vec<Packet>,
+}
+
+#[derive(Message)]
+struct Packet {
+    /// In nanoseconds.
+    #[prost(uint64, optional, tag = "8")]
+    timestamp: Option<u64>,
+    #[prost(uint32, tag = "10")]
+    sequence: u32,
+    #[prost(message, optional, tag = "11")]
+    event: Option<Event>,
+    #[prost(message, optional, tag = "60")]
+    track: Option<Track>,
+}
+
+#[derive(Message)]
+struct Track {
+    #[prost(uint64, tag = "1")]
+    uuid: u64,
+    #[prost(string, tag = "2")]
+    name: String,
+    #[prost(uint64, tag = "5")]
+    parent: u64,
+}
+
+#[derive(Message)]
+struct Event {
+    #[prost(message, repeated, tag = "4")]
+    annotations: Vec<Annotation>,
+    #[prost(int32, tag = "9")]
+    kind: i32,
+    #[prost(uint64, tag = "11")]
+    track: u64,
+    #[prost(string, tag = "23")]
+    name: String,
+    #[prost(fixed64, repeated, packed = "false", tag = "47")]
+    flows: Vec<u64>,
+    #[prost(fixed64, repeated, packed = "false", tag = "48")]
+    ending_flows: Vec<u64>,
+}
+
+#[derive(Message)]
+struct Annotation {
+    #[prost(string, tag = "6")]
+    text: String,
+    #[prost(string, tag = "10")]
+    name: String,
+}

@@ -1,0 +1,54 @@
+//! Numbers and names as people read them.
+
+/// Microseconds, to about three digits.
+pub fn duration(us: u64) -> String {
+    let digits = |value: f64, unit: &str| {
+        let scale = if value < 10.0 {
+            100.0
+        } else if value < 100.0 {
+            10.0
+        } else {
+            1.0
+        };
+        format!("{} {unit}", (value * scale).round() / scale)
+    };
+    match (us, us / 1_000_000) {
+        (0..1000, _) => format!("{us} µs"),
+        (_, 0) => digits(us as f64 / 1e3, "ms"),
+        (_, 1..120) => digits(us as f64 / 1e6, "s"),
+        (_, seconds @ 120..3600) => format!("{} min {} s", seconds / 60, seconds % 60),
+        (_, seconds) => format!("{} h {} min", seconds / 3600, seconds / 60 % 60),
+    }
+}
+
+/// With commas between the thousands.
+pub fn count(number: u64) -> String {
+    match number {
+        0..1000 => number.to_string(),
+        _ => format!("{},{:03}", count(number / 1000), number % 1000),
+    }
+}
+
+/// A function or a call without the modules before it. A type keeps its method, and a function its closure.
+pub fn short(name: &str) -> &str {
+    let is_module =
+        |text: &str| text.chars().all(|c| c.is_lowercase() || c.is_numeric() || c == '_');
+    match name.split_once("::") {
+        Some((module, rest)) if is_module(module) && !rest.starts_with('{') => short(rest),
+        _ => name,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn as_people_read_them() {
+        let durations = [7, 1500, 12_345_678, 125_000_000, 7_260_000_000].map(duration);
+        assert_eq!(durations, ["7 µs", "1.5 ms", "12.3 s", "2 min 5 s", "2 h 1 min"]);
+        assert_eq!([999, 10_000_007].map(count), ["999", "10,000,007"]);
+        let names = ["a::b::f(x::Y)", "a::Model::fit", "a::main::{{closure}}"].map(short);
+        assert_eq!(names, ["f(x::Y)", "Model::fit", "main::{{closure}}"]);
+    }
+}

@@ -1,0 +1,179 @@
+//! What the leader notes for the history besides the record's stretches, and how the shell takes it.
+
+use alloc::collections::BTreeSet;
+use alloc::string::ToString as _;
+use alloc::vec::Vec;
+
+use allhands_common::failure::Cause;
+use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
+use allhands_common::policy::Policy;
+use allhands_common::range::TaskRange;
+use allhands_common::resources::Resources;
+use allhands_common::segment::{ERROR, FAILED, FORWARDED, Segment};
+use allhands_common::time::Instant;
+use allhands_common::wire::history::{Details, Error, Event, Live, Observation, QueuedFor, kept};
+
+use super::observed::{Observed, Placement};
+use crate::dispatch::Dispatcher;
+use crate::state::{Batch, error};
+use crate::{Action, Command, State};
+
+/// Batches that are looked at for results that nobody reads.
+const SAMPLED_MAX: usize = 256;
+
+impl Dispatcher {
+    /// From now on there is something for [`Self::take_details`].
+    pub fn observe(&mut self) {
+        self.records.observed.get_or_insert_default();
+    }
+
+    /// Whether [`Self::take_details`] has something.
+    pub fn has_details(&self) -> bool {
+        self.records.observed.as_ref().is_some_and(|observed| !observed.is_empty())
+    }
+
+    /// What was observed since the last time.
+    pub fn take_details(&mut self, state: &State, clock_ms: u64) -> Vec<Details> {
+        let unread = self.active.iter().take(SAMPLED_MAX).filter_map(|(id, active)| {
+            let batch = state.batches.get(id)?;
+            let is_unread = batch.progress()?.unread_bytes > self.config.unread_bytes_max;
+            (is_unread || active.unfetched.is_full()).then_some(batch.job)
+        });
+        for job in unread.collect::<BTreeSet<_>>() {
+            self.records.event(job, || Event::Unread);
+        }
+        let observed = self.records.observed.as_mut().map(core::mem::take).unwrap_or_default();
+        observed.into_details().map(|details| self.completed(state, details, clock_ms)).collect()
+    }
+
+    /// A job with its attempts that are not over and its tasks that wait, as many as one [`Details`] holds.
+    pub fn live(&self, now: Instant, state: &State, job: JobId, clock_ms: u64) -> Option<Live> {
+        let summary = state.summary(job)?;
+        let mut open = Observed::default();
+        self.records.open_spans(job, &mut open);
+        let page = self.record(now, state, job, u64::MAX)?;
+        for stretch in page.waiting {
+            let Some(batch) = state.batches.get(&stretch.batch) else { continue };
+            let policy = &batch.spec.policy;
+            let totals = || self.workers.values().map(|worker| &worker.total);
+            let total = totals().find(|total| policy.resources.fits(total));
+            let queued_for = (total.or_else(|| totals().next()))
+                .map_or(QueuedFor::Slot, |total| queued_for(policy, total, self.slots));
+            let placement = Placement { queued_for, slots: 0 };
+            open.span(job, stretch, batch.spec.label(), batch.parent(), placement);
+        }
+        let mut all = open.into_details();
+        let mut details = all.next().unwrap_or_default();
+        details.is_cut = all.next().is_some() || page.more_waiting > 0;
+        Some(Live { summary, now: page.now, details: self.completed(state, details, clock_ms) })
+    }
+
+    fn completed(&self, state: &State, details: Details, clock_ms: u64) -> Details {
+        let named = details.spans.iter().filter_map(|span| Some(span.stretch.attempt?.1));
+        let workers = named.collect::<BTreeSet<WorkerId>>().into_iter().filter_map(|id| {
+            let there = state.workers.get(&id).map(|of| (state.worker_name(id), &of.resources));
+            let lost = || self.lost.get(&id).map(|lost| (kept(&lost.name), &lost.resources));
+            there.or_else(lost).map(|(name, resources)| (id, name, resources.cpus))
+        });
+        let (term, slots) = (self.config.term, self.slots);
+        Details { term, clock_ms, slots, workers: workers.collect(), ..details }
+    }
+
+    /// A worker says something of an attempt. Only of its own is it believed.
+    pub(in crate::dispatch) fn note_observation(
+        &mut self,
+        worker: WorkerId,
+        attempt: AttemptId,
+        mut what: Observation,
+    ) {
+        let Some(known) = self.attempts.get(&attempt).filter(|known| known.worker == worker) else {
+            return;
+        };
+        if let Observation::Call { text, .. } = &mut what {
+            *text = kept(text);
+            self.records.runs(attempt);
+        }
+        self.records.event(known.job, || Event::Observed { attempt, what });
+    }
+
+    /// Notes the errors among outcomes that begin with task `first`, and the executions that were returned.
+    pub(in crate::dispatch) fn note_outcomes(
+        &mut self,
+        batch: &Batch,
+        first: TaskId,
+        outcomes: &Segment,
+    ) {
+        let (now, job) = (self.records.now, batch.job);
+        let Some(observed) = &mut self.records.observed else { return };
+        let task = |row| TaskId { index: first.index + row, ..first };
+        let error = |row| error(task(row), batch.spec.label(), outcomes, row);
+        for (tag, rows) in outcomes.runs().filter(|_| batch.spec.policy.record) {
+            let each = rows.start..rows.end;
+            match tag {
+                // Without a text nothing tells them apart.
+                FAILED if outcomes.said(rows.start).is_none() => {
+                    observed.error(job, now, error(rows.start), rows.len().into());
+                }
+                FAILED | ERROR => each.for_each(|row| observed.error(job, now, error(row), 1)),
+                FORWARDED => each.for_each(|row| {
+                    let bytes = outcomes.value(row).map_or(&[][..], |(_, bytes)| bytes);
+                    if let Some(execution) = bytes.first_chunk().copied().map(TaskId::from_bytes) {
+                        observed.event(job, now, Event::Returned { task: task(row), execution });
+                    }
+                }),
+                _ => {}
+            }
+        }
+    }
+
+    /// Notes the failures that the leader has found itself in a step.
+    pub(in crate::dispatch) fn note_proposals(&mut self, state: &State, actions: &[Action]) {
+        for action in actions {
+            // What kills an executor is noted at each try.
+            if let Action::Propose(Command::Fail { batch, range, failed }) = action
+                && !matches!(failed.cause, Cause::ExecutorDied { .. } | Cause::TimedOut { .. })
+            {
+                self.note_failure(state, *batch, *range, &failed.cause);
+            }
+        }
+    }
+
+    pub(in crate::dispatch) fn note_failure(
+        &mut self,
+        state: &State,
+        batch: BatchId,
+        range: TaskRange,
+        cause: &Cause,
+    ) {
+        let Some(observed) = &mut self.records.observed else { return };
+        let Some(known) = state.batches.get(&batch) else { return };
+        let (task, call) = (TaskId { batch, index: range.start }, known.spec.label().into());
+        let error = Error { task, call, cause: kept(&cause.to_string()) };
+        observed.error(known.job, self.records.now, error, range.len().into());
+    }
+
+    /// Notes for each job that a worker holds tasks of that the worker is lost.
+    pub(in crate::dispatch) fn note_worker_lost(&mut self, worker: WorkerId, held: &[AttemptId]) {
+        let jobs = held.iter().filter_map(|attempt| Some(self.attempts.get(attempt)?.job));
+        for job in jobs.collect::<BTreeSet<_>>() {
+            self.records.event(job, || Event::WorkerLost { worker });
+        }
+    }
+}
+
+/// What runs out first for tasks of a policy, on a worker that has `total` in a cluster of so many `slots`.
+pub(in crate::dispatch) fn queued_for(policy: &Policy, total: &Resources, slots: u32) -> QueuedFor {
+    let need = &policy.resources;
+    let by_slots = u64::from(total.cpus / need.cpus.max(1));
+    let is_scarce = |need: u64, has: u64| need.saturating_mul(by_slots) > has;
+    let has = |name| total.custom.get(name).copied().unwrap_or(0).into();
+    if policy.cap(slots) < slots {
+        QueuedFor::Cap
+    } else if is_scarce(need.memory_bytes, total.memory_bytes) {
+        QueuedFor::Memory
+    } else if need.custom.iter().any(|(name, need)| is_scarce((*need).into(), has(name))) {
+        QueuedFor::Resource
+    } else {
+        QueuedFor::Slot
+    }
+}

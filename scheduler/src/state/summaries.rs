@@ -1,0 +1,205 @@
+//! Counts what the tasks of each job have ended with, for the history. Batches leave the state as they are read; these counts stay
+//! until the job goes.
+//!
+//! Nothing is counted before a leader has set the clock, which the leader of an embedded cluster never does.
+
+use alloc::boxed::Box;
+use alloc::collections::BTreeMap;
+use alloc::format;
+use alloc::string::{String, ToString as _};
+use alloc::vec::Vec;
+
+use allhands_common::codec;
+use allhands_common::failure::{Cause, Failed};
+use allhands_common::id::{BatchId, JobId, TaskId};
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::segment::{ERROR, Segment, is_value};
+use allhands_common::wire::admin::{JOBS_SHOWN_MAX, shown};
+use allhands_common::wire::history::{self, Counts, Error, Summary, kept};
+use serde::{Deserialize, Serialize};
+
+use super::{Batch, State};
+use crate::Effect;
+
+/// Functions of a job that are counted apart.
+const FUNCTIONS_MAX: usize = 64;
+
+/// The summaries of the jobs of the state.
+#[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
+pub(super) struct Summaries {
+    /// What makes milliseconds since 1970 of the cluster's time.
+    clock_ms: Option<u64>,
+    /// With each, when it has changed last.
+    jobs: BTreeMap<JobId, (Summary, u64)>,
+}
+
+impl State {
+    /// A job in numbers. One that goes on without its program has ended with its last task.
+    pub fn summary(&self, job: JobId) -> Option<Summary> {
+        let ((summary, changed_ms), known) =
+            self.summaries.jobs.get(&job).zip(self.jobs.get(&job))?;
+        let is_left = known.detached.as_ref().is_some_and(|detached| {
+            detached.open == 0 && (detached.was_attached || !self.is_attached(known))
+        });
+        let is_cancelled = known.cancelled.is_some();
+        let ended_ms = (is_left || is_cancelled).then_some(*changed_ms);
+        Some(Summary { ended_ms, is_cancelled, ..summary.clone() })
+    }
+
+    /// The newest jobs in numbers.
+    pub fn summaries(&self) -> history::Summaries {
+        let newest = self.jobs.keys().rev().take(JOBS_SHOWN_MAX);
+        history::Summaries {
+            jobs: newest.filter_map(|job| Some(self.summary(*job)?.brief())).collect(),
+            more: self.jobs.len().saturating_sub(JOBS_SHOWN_MAX) as u64,
+        }
+    }
+
+    /// Jobs from before the first clock begin now, with the batches that they still have.
+    pub(super) fn set_clock(&mut self, clock_ms: u64) {
+        if self.summaries.clock_ms.replace(clock_ms).is_some() {
+            return;
+        }
+        let jobs: Vec<JobId> = self.jobs.keys().copied().collect();
+        jobs.into_iter().for_each(|job| self.open_summary(job));
+        let batches = self.batches.iter().map(|(id, batch)| {
+            let failed = batch.progress().map_or(0, |progress| progress.failed);
+            (*id, [batch.tasks, batch.ended() - failed, failed, cancelled(batch)].map(u64::from))
+        });
+        for (batch, [tasks, done, failed, cancelled]) in batches.collect::<Vec<_>>() {
+            self.count(batch, |counts| {
+                counts.tasks += tasks;
+                counts.done += done;
+                counts.failed += failed;
+                counts.cancelled += cancelled;
+            });
+        }
+    }
+
+    pub(super) fn open_summary(&mut self, job: JobId) {
+        let Some((started_ms, known)) = self.now_ms().zip(self.jobs.get(&job)) else { return };
+        let [name, program, owner] =
+            [&known.name, &known.program.name, &known.owner].map(|text| shown(text));
+        let summary = Summary { job, name, program, owner, started_ms, ..Summary::default() };
+        self.summaries.jobs.insert(job, (summary, started_ms));
+    }
+
+    /// A job is about to leave the state.
+    pub(super) fn close_summary(&mut self, job: JobId, out: &mut Vec<Effect>) {
+        let Some(summary) = self.summary(job) else { return };
+        self.summaries.jobs.remove(&job);
+        let ended_ms = summary.ended_ms.or_else(|| self.now_ms());
+        out.push(Effect::JobOver(Box::new(Summary { ended_ms, ..summary })));
+    }
+
+    /// Changes the counts of a batch's job, and of its function.
+    pub(super) fn count(&mut self, batch: BatchId, change: impl Fn(&mut Counts)) {
+        if let Some((summary, function)) = self.summary_of(batch) {
+            change(&mut summary.counts);
+            change(&mut summary.functions[function].1);
+        }
+    }
+
+    /// Counts the tasks `accepted` of `outcomes`, whose first row is that of task `first`.
+    pub(super) fn count_outcomes(
+        &mut self,
+        batch: BatchId,
+        first: u32,
+        accepted: &RangeSet,
+        outcomes: &Segment,
+    ) {
+        let Some((summary, function)) = self.summary_of(batch) else { return };
+        let (function, of_function) = &mut summary.functions[function];
+        for (tag, rows) in outcomes.runs() {
+            for part in accepted.intersection(TaskRange::new(first + rows.start, first + rows.end))
+            {
+                let (task, row) = (TaskId { batch, index: part.start }, part.start - first);
+                let is_cancelled =
+                    tag == ERROR && matches!(cause(outcomes, row), Some(Cause::Cancelled { .. }));
+                for counts in [&mut summary.counts, &mut *of_function] {
+                    let count = match is_value(tag) {
+                        true => &mut counts.done,
+                        false if is_cancelled => &mut counts.cancelled,
+                        false => &mut counts.failed,
+                    };
+                    *count += u64::from(part.len());
+                }
+                if !is_value(tag) && !is_cancelled {
+                    summary.first_error.get_or_insert_with(|| error(task, function, outcomes, row));
+                }
+            }
+        }
+    }
+
+    /// Counts the tasks of a batch that was stopped before they ended.
+    pub(super) fn count_stopped(&mut self, batch: BatchId) {
+        let Some(known) = self.now_ms().and_then(|_| self.batches.get(&batch)) else { return };
+        let first = || known.unfinished(TaskRange::new(0, known.tasks)).iter().next();
+        let Some((stop, first)) = known.stopped().and_then(|stop| Some((stop, first()?))) else {
+            return;
+        };
+        let (tasks, cause) = (u64::from(cancelled(known)), stop.rest.cause.clone());
+        if matches!(cause, Cause::Cancelled { .. }) {
+            return self.count(batch, |counts| counts.cancelled += tasks);
+        }
+        self.count(batch, |counts| counts.failed += tasks);
+        if let Some((summary, function)) = self.summary_of(batch) {
+            let (task, call) =
+                (TaskId { batch, index: first.start }, &summary.functions[function].0);
+            let error = || Error { task, call: call.clone(), cause: kept(&cause.to_string()) };
+            summary.first_error.get_or_insert_with(error);
+        }
+    }
+
+    /// Runs `end`, which ends tasks of a batch with what the cache has, and counts their values as hits.
+    pub(super) fn count_cached(&mut self, batch: BatchId, end: impl FnOnce(&mut Self)) {
+        let done = |state: &mut Self| state.summary_of(batch).map_or(0, |(of, _)| of.counts.done);
+        let before = done(self);
+        end(self);
+        let hits = done(self).saturating_sub(before);
+        self.count(batch, |counts| counts.cached += hits);
+    }
+
+    /// The summary of a batch's job, which is about to change, and the place of its function there.
+    fn summary_of(&mut self, batch: BatchId) -> Option<(&mut Summary, usize)> {
+        let now_ms = self.now_ms()?;
+        let batch = self.batches.get(&batch)?;
+        let (summary, changed_ms) = self.summaries.jobs.get_mut(&batch.job)?;
+        *changed_ms = now_ms;
+        let (functions, label) = (&mut summary.functions, batch.spec.label());
+        let place = functions.iter().position(|(known, _)| known == label).unwrap_or_else(|| {
+            if functions.len() <= FUNCTIONS_MAX {
+                let name = if functions.len() < FUNCTIONS_MAX { label } else { "other functions" };
+                functions.push((name.into(), Counts::default()));
+            }
+            functions.len() - 1
+        });
+        Some((summary, place))
+    }
+
+    fn now_ms(&self) -> Option<u64> {
+        Some(self.at.0.saturating_add(self.summaries.clock_ms?))
+    }
+}
+
+/// Tasks of a batch that will never end, because it was stopped.
+fn cancelled(batch: &Batch) -> u32 {
+    batch.stopped().map_or(0, |_| batch.tasks - batch.ended())
+}
+
+fn cause(outcomes: &Segment, row: u32) -> Option<Cause> {
+    let (_, bytes) = outcomes.value(row).filter(|(tag, _)| *tag == ERROR)?;
+    Some(codec::decode::<Failed>(bytes).ok()?.cause)
+}
+
+/// What the `row`-th of `outcomes` says, which is no value.
+pub(crate) fn error(task: TaskId, function: &str, outcomes: &Segment, row: u32) -> Error {
+    let said = outcomes.said(row).unwrap_or(function);
+    let (call, returned) = said.split_once('\n').unwrap_or((said, ""));
+    let cause: String = match cause(outcomes, row) {
+        Some(cause) => cause.to_string(),
+        None if returned.is_empty() => "returned an error, whose text was not kept".into(),
+        None => format!("returned an error: {returned}"),
+    };
+    Error { task, call: kept(call), cause: kept(&cause) }
+}

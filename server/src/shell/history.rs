@@ -1,0 +1,86 @@
+//! What the loop hands to the history, and when.
+
+use std::fmt::Debug;
+use std::time::Duration;
+
+use allhands_common::time::Instant;
+use allhands_common::wire::history::{Details, Summary};
+use allhands_scheduler::{Command, Dispatcher};
+
+use crate::cache::machine_ms;
+use crate::shell::Shell;
+
+/// How long the leader collects what it observes: so much is lost with it.
+const EVERY: Duration = Duration::from_millis(250);
+
+/// How far the machine's clock may be from the one in the log.
+const DRIFT_MS_MAX: u64 = 1000;
+
+/// Takes what is to be kept of jobs. It never waits.
+pub trait Recorder: Debug + Send + Sync {
+    /// A job is over. It may be told again after a restart.
+    fn summary(&self, summary: Summary);
+
+    /// The leader has observed this.
+    fn details(&self, details: Vec<Details>);
+}
+
+/// The loop's side of the history.
+#[derive(Debug, Default)]
+pub(crate) struct Recording {
+    /// An embedded cluster has none.
+    pub(crate) recorder: Option<Box<dyn Recorder>>,
+    /// What this leader has proposed as the clock.
+    pub(super) clock_ms: u64,
+    /// When the dispatcher's details are taken.
+    pub(super) due: Option<Instant>,
+}
+
+impl Shell {
+    /// This coordinator leads from now on.
+    pub(super) fn begin_recording(&mut self) {
+        self.dispatcher.iter_mut().for_each(Dispatcher::observe);
+        self.recording.clock_ms = 0;
+        self.check_clock();
+    }
+
+    /// Proposes the clock if the log's is not this machine's: the cluster's time stands still between two leaders.
+    pub(super) fn check_clock(&mut self) {
+        let dispatcher = self.dispatcher.as_ref().filter(|_| self.recording.recorder.is_some());
+        let Some(dispatcher) = dispatcher else { return };
+        let clock_ms = machine_ms().saturating_sub(dispatcher.cluster_time(self.now()).0);
+        if clock_ms.abs_diff(self.recording.clock_ms) > DRIFT_MS_MAX {
+            self.recording.clock_ms = clock_ms;
+            // It is short, so it fits.
+            _ = self.proposals.push(self.now(), Command::Clock { clock_ms }, false);
+        }
+    }
+
+    /// After each step.
+    pub(super) fn record_if_due(&mut self) {
+        if self.dispatcher.as_ref().is_some_and(Dispatcher::has_details) {
+            let now = self.now();
+            if *self.recording.due.get_or_insert(now + EVERY) <= now {
+                self.record();
+            }
+        }
+    }
+
+    /// Hands over what the dispatcher has observed.
+    pub(super) fn record(&mut self) {
+        let Recording { recorder, clock_ms, due } = &mut self.recording;
+        *due = None;
+        if let (Some(recorder), Some(dispatcher)) = (recorder, &mut self.dispatcher)
+            && dispatcher.has_details()
+        {
+            recorder.details(dispatcher.take_details(&self.state, *clock_ms));
+        }
+    }
+
+    pub(super) fn record_end(&mut self, summary: &Summary) {
+        self.record();
+        if let Some(recorder) = &self.recording.recorder {
+            recorder.summary(summary.clone());
+        }
+    }
+}
