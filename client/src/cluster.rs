@@ -40,7 +40,7 @@ const CONNECT_PATIENCE: Duration = Duration::from_secs(6);
 /// The cluster of calls that name none.
 static SHARED: Mutex<Option<Cluster>> = Mutex::new(None);
 
-fn shared() -> MutexGuard<'static, Option<Cluster>> {
+pub(crate) fn shared() -> MutexGuard<'static, Option<Cluster>> {
     SHARED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 

@@ -10,7 +10,7 @@ use crate::payload::forget_what_was_read;
 
 /// The functions of this program, for its executors.
 #[derive(Debug)]
-struct ThisProgram;
+pub(crate) struct ThisProgram;
 
 impl Program for ThisProgram {
     fn find(&self, name: FunctionName) -> Result<&'static dyn Callable, String> {

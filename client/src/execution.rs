@@ -3,7 +3,7 @@
 //! * `slot` is where an outcome comes in, `once` and `signal` how others wait for it, `home` who brings it.
 //! * `handle` is how an execution travels, `named` notes which a call names, so that the cluster keeps them.
 //! * `convert` and `layers` make arguments of executions, `fill` is how an executor turns outcomes into them.
-//! * `outcome` reads what came, `future` and `done` tell whoever does not wait, `many` is about several, `cancel` ends what
+//! * `outcome` reads what came, `future` and `done` tell whoever does not wait, `many` and `watch` are about several, `cancel` ends what
 //!   nobody wants any more.
 //! * `submit` is how a call goes out, `within` what is different inside a task.
 //!
@@ -21,6 +21,7 @@ mod many;
 mod outcome;
 mod remembered;
 mod submit;
+pub(crate) mod watch;
 mod within;
 
 use std::fmt;

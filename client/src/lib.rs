@@ -10,6 +10,8 @@ mod execution;
 mod failure;
 mod function;
 mod indices;
+#[doc(hidden)]
+pub mod interpreter;
 mod job;
 mod lift;
 mod memory;

@@ -51,6 +51,16 @@ static ENTERED: AtomicBool = AtomicBool::new(false);
 /// Becomes an executor, and never returns, if a worker started this process to be one. Else does
 /// nothing. Functions are looked for in `program`.
 pub fn enter_if_executor(program: &'static dyn Program) {
+    enter(program, threads::run_apart);
+}
+
+/// The same, and tasks begin on this thread unless a task waits on it. Interpreters allow some things on their main thread
+/// alone.
+pub fn enter_on_this_thread(program: &'static dyn Program) {
+    enter(program, threads::run_here);
+}
+
+fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Result<()>) {
     let Some((worker, socket)) = announced() else {
         return;
     };
@@ -64,7 +74,7 @@ pub fn enter_if_executor(program: &'static dyn Program) {
     open_files::take_back();
     surroundings::install();
     program::set(program);
-    match link::connect(&socket).and_then(|link| threads::run_apart(link, worker)) {
+    match link::connect(&socket).and_then(|link| run(link, worker)) {
         Ok(()) => leave(0, ""),
         Err(error) => leave(BROKEN, &format!("an executor lost its worker: {error}")),
     }

@@ -290,7 +290,7 @@ impl<R> Delayed<R> {
     }
 
     #[cold]
-    fn patched(mut self, change: impl FnOnce(&mut Patch)) -> Self {
+    pub(crate) fn patched(mut self, change: impl FnOnce(&mut Patch)) -> Self {
         change(&mut self.extra.get_or_insert_default().patch);
         self
     }

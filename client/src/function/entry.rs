@@ -12,6 +12,7 @@
 //! re-creating a function of size zero.
 #![expect(unsafe_code, reason = "reads the program's own records; see each block")]
 
+pub(crate) mod listed;
 mod own;
 
 use std::any::{Any, TypeId, type_name};
@@ -146,6 +147,9 @@ impl Entry {
     ///
     /// The function does not lie in the executable (a plugin, an extension module, a notebook cell).
     pub fn name(&'static self) -> Result<FunctionName, NotInExecutable> {
+        if let Some(name) = listed::name(self) {
+            return Ok(name);
+        }
         let refused = || NotInExecutable { function: self.type_name() };
         let program = Program::this().ok_or_else(refused)?;
         let offset = (&raw const *self).addr().wrapping_sub(program.header) as u64;
@@ -161,7 +165,7 @@ impl Entry {
     ///
     /// The name is not that of a record of this program.
     pub fn resolve(name: FunctionName) -> Result<&'static Self, UnknownFunction> {
-        Self::find(name).ok_or(UnknownFunction { name })
+        listed::find(name).or_else(|| Self::find(name)).ok_or(UnknownFunction { name })
     }
 
     fn find(name: FunctionName) -> Option<&'static Self> {

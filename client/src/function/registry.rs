@@ -46,7 +46,7 @@ pub struct Task {
 }
 
 /// The part of the policy that `#[task(...)]` gives; `None` leaves the default.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub struct TaskPolicy {
     /// `retries = 3`
     pub retries: Option<u32>,

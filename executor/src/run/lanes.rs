@@ -6,12 +6,14 @@
 //! * If long tasks hold all lanes for a moment, it gets an extra one, so that nobody waits for a stranger's task. While
 //!   there are extra lanes no new task begins, so their number is right again when the next task ends.
 //! * A task that is a future waits without a thread (`futures`). Whichever thread has the lane goes on with it.
+//! * If there is a *main* thread, others begin tasks only while its task waits.
 //! * Superfluous threads end.
 
 use std::collections::VecDeque;
 use std::io;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::thread::{self, ThreadId};
 use std::time::{Duration, Instant};
 
 use allhands_store::cell::LANES_BEYOND;
@@ -37,6 +39,7 @@ pub(super) struct Lanes {
     /// nobody begins a task.
     ahead: AtomicU32,
     lanes: u32,
+    main: Option<ThreadId>,
 }
 
 struct State {
@@ -56,6 +59,8 @@ struct State {
     began: Instant,
     /// Threads that run a task or look for one.
     threads: u32,
+    /// Whether any thread may begin a task: there is no main thread, or its task waits.
+    any_begins: bool,
 }
 
 /// What a thread that has a lane does in it.
@@ -125,7 +130,7 @@ impl State {
 
 impl Lanes {
     /// All lanes are free, and no thread is there.
-    pub(super) fn new(lanes: u32) -> Self {
+    pub(super) fn new(lanes: u32, main: Option<ThreadId>) -> Self {
         let free = (0..lanes + LANES_BEYOND).rev().collect();
         Self {
             state: Mutex::new(State {
@@ -137,11 +142,17 @@ impl Lanes {
                 watched: false,
                 began: Instant::now(),
                 threads: 0,
+                any_begins: main.is_none(),
             }),
             changed: Condvar::new(),
             ahead: AtomicU32::new(0),
             lanes,
+            main,
         }
+    }
+
+    fn is_main(&self) -> bool {
+        self.main.is_some_and(|main| main == thread::current().id())
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -180,8 +191,9 @@ impl Lanes {
                 // This one does not look at the clock any more: another has to.
                 self.changed.notify_all();
             }
-            let may_begin =
-                state.has_room() && (!self.somebody_is_ahead() || state.began.elapsed() >= TURN);
+            let may_begin = (state.any_begins || self.is_main())
+                && state.has_room()
+                && (!self.somebody_is_ahead() || state.began.elapsed() >= TURN);
             let active =
                 may_begin.then(|| state.waiting.iter().find(|active| active.enter())).flatten();
             if let Some(active) = active.map(Arc::clone) {
@@ -190,7 +202,7 @@ impl Lanes {
                 state.began = Instant::now();
                 return Some((Work::Begin(active), lane));
             }
-            if state.threads > self.lanes + SPARE_THREADS {
+            if state.threads > self.lanes + SPARE_THREADS && !self.is_main() {
                 state.threads -= 1;
                 return None;
             }
@@ -250,6 +262,7 @@ impl Lanes {
             state.threads += 1;
         }
         rest();
+        state.any_begins |= self.is_main();
         state.threads -= 1;
         state.waiting.retain(|other| !Arc::ptr_eq(other, active));
         self.give_back(state, lane);
@@ -268,6 +281,7 @@ impl Lanes {
             }
         };
         state.resuming -= 1;
+        state.any_begins &= !self.is_main();
         state.threads += 1;
         self.pass_on(state);
         lane
@@ -347,13 +361,11 @@ impl Lanes {
 
 #[cfg(test)]
 mod tests {
-    use std::thread;
-
     use super::*;
 
     /// The only lane is taken by a task, and others are to go on.
     fn taken() -> (Arc<Lanes>, u32) {
-        let lanes = Arc::new(Lanes::new(1));
+        let lanes = Arc::new(Lanes::new(1, None));
         lanes.join();
         let lane = lanes.take_first();
         (lanes, lane)

@@ -11,7 +11,7 @@
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
-use std::thread::{self, JoinHandle};
+use std::thread::{self, JoinHandle, ThreadId};
 
 use allhands_common::execution::Awaited;
 use allhands_common::id::WorkerId;
@@ -78,17 +78,28 @@ struct Desk {
 pub(crate) fn run_apart(link: Link, worker: Pid) -> io::Result<()> {
     // Here, for what the kernel was asked is of this thread.
     watch::watch(worker, link.reader.socket()?)?;
-    let ended = spawn(move || run(link))?.join();
+    let ended = spawn(move || run(link, None))?.join();
     ended.unwrap_or_else(|_| Err(io::Error::other("what runs its tasks has panicked")))
 }
 
-fn run(link: Link) -> io::Result<()> {
+/// The same in this thread, which begins all tasks that it can.
+///
+/// # Errors
+/// When the worker is not what it should be.
+pub(crate) fn run_here(link: Link, worker: Pid) -> io::Result<()> {
+    watch::watch(worker, link.reader.socket()?)?;
+    // With several lanes this thread only reads.
+    let main = (link.lanes == 1).then(|| thread::current().id());
+    run(link, main)
+}
+
+fn run(link: Link, main: Option<ThreadId>) -> io::Result<()> {
     let Link { reader, writer, cell, worker, lanes } = link;
     panics::install();
     let executor = Arc::new(Executor {
         cell,
         outcomes: Collector::start(writer)?,
-        lanes: Lanes::new(lanes),
+        lanes: Lanes::new(lanes, main),
         asked: Asked::default(),
         notes: Notes::default(),
         desk: Mutex::new(Desk { reader, batches: Batches::new() }),

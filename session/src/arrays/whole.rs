@@ -399,6 +399,11 @@ fn live() -> MutexGuard<'static, BTreeMap<Content, Vec<Weak<Whole>>>> {
     LIVE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// This process is the child of a fork: the maps that it knows belong to its parent's sessions.
+pub fn forget_live() {
+    live().clear();
+}
+
 fn listed(whole: Whole) -> Arc<Whole> {
     mention::begin();
     let whole = Arc::new(whole);

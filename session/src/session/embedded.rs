@@ -24,6 +24,7 @@ use tokio::task::{JoinHandle, spawn_local};
 
 use crate::error::{Error, chain};
 use crate::session::link::ClientLink;
+use crate::session::program::SCRIPT;
 use crate::session::thread::{EmbeddedConfig, random_id};
 
 /// Frames that a link inside the process holds: an entry's worth of small ones.
@@ -101,6 +102,10 @@ pub(super) fn start(config: EmbeddedConfig) -> Result<(Embedded, ClientLink, Why
     };
     let (entrance, core) = allhands_server::embedded(&segments, cache)
         .map_err(|error| Error::embedded(chain(&error)))?;
+    let mut command = ExecutorCommand::own(config.arguments);
+    if let Some(script) = SCRIPT.get() {
+        command.exe.clone_from(&script.interpreter);
+    }
     let worker = Config {
         agent: AgentConfig {
             worker: WorkerId(u64::from(u32::from_le_bytes(first(boot)))),
@@ -109,7 +114,7 @@ pub(super) fn start(config: EmbeddedConfig) -> Result<(Embedded, ClientLink, Why
             resources: Resources::cpus(config.slots).memory(machine::memory_bytes()),
             platform: platform::of_this_machine(),
         },
-        launch: Launch::Own(ExecutorCommand::own(config.arguments)),
+        launch: Launch::Own(command),
         scratch: scratch.path().join("executors"),
         output: output::to_own().map_err(failed)?,
         blobs: blobs.clone(),

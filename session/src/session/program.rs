@@ -4,13 +4,29 @@
 //! hash and the bytes that are shipped stay those of one build.
 
 use std::fs::File;
-use std::io;
-use std::sync::LazyLock;
+use std::io::{self, Seek, Write};
+use std::path::PathBuf;
+use std::sync::{LazyLock, OnceLock};
 
 use allhands_common::blob::Manifest;
 use allhands_common::program::{Piece, Platform, Program, ProgramId};
 use allhands_store::program::{id_of, manifest_of};
 use bytes::Bytes;
+use rustix::fs::{MemfdFlags, memfd_create};
+
+/// What stands for the executable in an interpreter that has loaded this library.
+#[derive(Debug)]
+pub struct Script {
+    /// What people call the program.
+    pub name: String,
+    /// What the workers of a cluster start. It begins with `#!`.
+    pub text: String,
+    /// What an embedded cluster starts.
+    pub interpreter: PathBuf,
+}
+
+/// Set before the first session, if this process is an interpreter.
+pub static SCRIPT: OnceLock<Script> = OnceLock::new();
 
 /// This process's executable.
 #[derive(Debug)]
@@ -27,10 +43,16 @@ impl Executable {
     /// # Errors
     /// The file cannot be read, or is not one that the cluster can run.
     pub fn hashed() -> io::Result<Self> {
-        let file = File::open("/proc/self/exe")?;
+        let file = match SCRIPT.get() {
+            Some(script) => file_of(script)?,
+            None => File::open("/proc/self/exe")?,
+        };
         let mut bytes = Vec::new();
         io::copy(&mut &file, &mut bytes)?;
-        let glibc = allhands_store::elf::glibc_needed(&bytes).map_err(io::Error::other)?;
+        let glibc = match SCRIPT.get() {
+            Some(_) => None,
+            None => allhands_store::elf::glibc_needed(&bytes).map_err(io::Error::other)?,
+        };
         let manifest = Manifest::of(&bytes).map_err(io::Error::other)?;
         let program = program(id_of(&manifest), manifest.bytes(), glibc);
         Ok(Self { file, manifest: Some(manifest), program })
@@ -75,6 +97,13 @@ pub fn own_id() -> Option<ProgramId> {
     *ID
 }
 
+fn file_of(script: &Script) -> io::Result<File> {
+    let mut file = File::from(memfd_create("allhands-script", MemfdFlags::CLOEXEC)?);
+    file.write_all(script.text.as_bytes())?;
+    file.rewind()?;
+    Ok(file)
+}
+
 fn program(id: ProgramId, bytes: u64, glibc: Option<(u16, u16)>) -> Program {
     let platform =
         Platform { arch: std::env::consts::ARCH.into(), os: std::env::consts::OS.into(), glibc };
@@ -83,6 +112,9 @@ fn program(id: ProgramId, bytes: u64, glibc: Option<(u16, u16)>) -> Program {
 
 /// The executable's file name.
 pub fn program_name() -> String {
+    if let Some(script) = SCRIPT.get() {
+        return script.name.clone();
+    }
     let path = std::env::current_exe().ok();
     let name = path.as_deref().and_then(|path| path.file_name());
     name.map_or_else(|| "program".into(), |name| name.to_string_lossy().into_owned())

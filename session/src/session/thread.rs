@@ -18,7 +18,7 @@ use allhands_store::open_files;
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::giving::Giving;
-use super::program::{Executable, program_name};
+use super::program::{Executable, SCRIPT, program_name};
 use super::{Beginning, Session, link, run};
 use crate::error::{Error, chain};
 use crate::notice::notice;
@@ -101,6 +101,11 @@ fn all_known() -> MutexGuard<'static, Vec<Weak<Running>>> {
     KNOWN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
+/// This process is the child of a fork: the sessions that it knows are its parent's.
+pub fn forget_known() {
+    all_known().clear();
+}
+
 /// Whether this process has a session with any cluster.
 pub fn any_known() -> bool {
     all_known().iter().any(|running| running.strong_count() > 0)
@@ -157,9 +162,14 @@ impl Running {
     pub fn end(&self) {
         let left = self.session.close();
         if left > 0 {
+            let how = match SCRIPT.get() {
+                Some(_) => "`allhands.wait_all()`",
+                None => {
+                    "`Cluster::wait_all`, or let a job go on without its program with `Cluster::detached`"
+                }
+            };
             notice(format_args!(
-                "executions that had not ended, and are cancelled: {left}. Wait for them with `Cluster::wait_all`, or let a \
-                 job go on without its program with `Cluster::detached`"
+                "executions that had not ended, and are cancelled: {left}. Wait for them with {how}"
             ));
         }
         if let Some((calls, first)) = self.session.unheard().first() {

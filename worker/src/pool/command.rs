@@ -4,6 +4,7 @@ use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use allhands_common::program::ProgramId;
 use allhands_common::wire::executor::SOCKET_VARIABLE;
@@ -26,6 +27,19 @@ const THREAD_VARIABLES: [&str; 8] = [
     "NUMEXPR_NUM_THREADS",
     "TOKIO_WORKER_THREADS",
 ];
+
+/// How long a program may take from its start to `init()`.
+const START_MAX: Duration = Duration::from_secs(30);
+
+/// The variable by which a program asks for more seconds: a script may have to install its dependencies first.
+const START_VARIABLE: &str = "ALLHANDS_START_SECONDS";
+
+/// How long this executor may take to enter.
+pub(super) fn start_patience(spawn: &Spawn) -> Duration {
+    let said = spawn.env.iter().find(|(name, _)| name == START_VARIABLE);
+    let seconds = said.and_then(|(_, seconds)| seconds.parse::<u16>().ok());
+    seconds.map_or(START_MAX, |seconds| Duration::from_secs(seconds.into()))
+}
 
 /// How programs are started.
 #[derive(Debug, Clone)]

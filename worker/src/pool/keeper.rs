@@ -34,6 +34,7 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 
+use super::command::start_patience;
 use super::counter;
 use super::echo::{self, Echo};
 use super::inbox::{Inbox, Read};
@@ -44,9 +45,6 @@ use super::timeouts::{self, Look};
 use super::{PoolConfig, postmortem};
 use allhands_common::id::ExecutorId;
 use allhands_scheduler::{ExecutorEvent, Spawn};
-
-/// How long a program may take from its start to `init()`.
-const START_MAX: Duration = Duration::from_secs(30);
 
 /// How long an executor that has closed its socket may take to exit.
 const EXIT_GRACE: Duration = Duration::from_secs(1);
@@ -127,7 +125,7 @@ impl Keeper {
             self.seat.kill_group();
         }
         let mut was_ready = false;
-        if let Some(mut stream) = self.greet(&listener, &process).await {
+        if let Some(mut stream) = self.greet(&listener, &process, start_patience(spawn)).await {
             drop(listener);
             _ = std::fs::remove_file(&socket);
             was_ready = self.serve(&mut stream, &process.exit).await;
@@ -217,7 +215,12 @@ impl Keeper {
     }
 
     /// Waits for the program to enter, and hands it the cell. `None` when it will not.
-    async fn greet(&self, listener: &UnixListener, process: &Process) -> Option<OwnedReadHalf> {
+    async fn greet(
+        &self,
+        listener: &UnixListener,
+        process: &Process,
+        patience: Duration,
+    ) -> Option<OwnedReadHalf> {
         let arrival = async {
             loop {
                 match listener.accept().await {
@@ -229,7 +232,7 @@ impl Keeper {
         };
         let arrived = tokio::select! {
             biased;
-            arrived = timeout(START_MAX, arrival) => arrived,
+            arrived = timeout(patience, arrival) => arrived,
             _ = process.exit.readable() => return None,
         };
         let refused = match arrived {
@@ -247,7 +250,7 @@ impl Keeper {
             Err(_) => format!(
                 "it did not enter the executor within {} s: call allhands::init() first in main, \
                  before anything that takes long",
-                START_MAX.as_secs()
+                patience.as_secs()
             ),
         };
         self.refuse(refused);

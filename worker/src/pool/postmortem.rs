@@ -12,6 +12,9 @@ use rustix::process::Signal;
 
 use super::seat::{Doom, Seat, Suspended};
 
+/// Exit code of a program that cannot run on this machine and has said why: `EX_CONFIG` of sysexits.h.
+const REFUSES: i32 = 78;
+
 /// A task of an attempt, by its place in the batch.
 type Task = (AttemptId, u32);
 
@@ -51,7 +54,7 @@ pub(super) fn cause(
         }
         Some(Doom::TimedOut { limit_ms, .. }) => return Cause::TimedOut { limit_ms },
         Some(Doom::Broken(words)) => words,
-        None if was_ready => String::new(),
+        None if was_ready || status.and_then(|status| status.code()) == Some(REFUSES) => String::new(),
         None => "it did not come to allhands::init(): call that first in main, before arguments are read, or put \
                  #[allhands::main] on main"
             .to_owned(),

@@ -37,9 +37,12 @@ impl Encoded<'_> {
     }
 
     /// What its batch is, which runs in this environment.
-    pub(crate) fn spec(&self, name: FunctionName, env: Vec<(String, String)>) -> BatchSpec {
+    pub(crate) fn spec(&self, name: FunctionName, mut env: Vec<(String, String)>) -> BatchSpec {
         let mut policy = Policy::default();
         apply_policy(self.entry, self.patch, &mut policy);
+        env.extend_from_slice(
+            self.patch.and_then(|patch| patch.env.as_deref()).unwrap_or_default(),
+        );
         let label = self.entry.label();
         let functions = vec![described(self.entry, name, label.clone())];
         BatchSpec { name: label, functions, policy, env }

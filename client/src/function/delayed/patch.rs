@@ -30,6 +30,8 @@ pub(crate) struct Patch {
     pub(crate) detached: bool,
     pub(crate) priority: Option<i16>,
     pub(crate) resources: Option<Resources>,
+    /// Variables of its executor, if it is submitted.
+    pub(crate) env: Option<Arc<[(String, String)]>>,
 }
 
 impl Patch {

@@ -1,0 +1,73 @@
+//! Waiting for any of a set of executions that changes meanwhile.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::Waker;
+use std::time::Instant;
+
+use allhands_session::slot::Slot;
+use allhands_session::slot::once::Waiter;
+
+use super::outcome::block;
+use super::{Execution, within};
+use crate::error::Result;
+
+/// Executions, each under a number. Any thread may change the set; one at a time waits.
+#[derive(Debug, Default)]
+pub struct Watch(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    open: BTreeMap<u64, Arc<Slot>>,
+    ended: Vec<u64>,
+    waker: Option<Waker>,
+}
+
+impl Watch {
+    /// [`wait`](Self::wait) will give `number` when `execution` has ended.
+    pub fn add<R>(&self, number: u64, execution: &Execution<R>) {
+        self.state().open.insert(number, Arc::clone(&execution.slot));
+        let state = Arc::downgrade(&self.0);
+        execution.slot.tell(Waiter::Run(Box::new(move || {
+            if let Some(watch) = state.upgrade().map(Self)
+                && watch.remove(number)
+            {
+                watch.give(number);
+            }
+        })));
+    }
+
+    /// Takes one out; `false` if it has ended, or was not there.
+    pub fn remove(&self, number: u64) -> bool {
+        // A slot that goes tells its session: not under the lock.
+        let slot = self.state().open.remove(&number);
+        slot.is_some()
+    }
+
+    /// [`wait`](Self::wait) gives `number` now.
+    pub fn give(&self, number: u64) {
+        let mut state = self.state();
+        state.ended.push(number);
+        let waker = state.waker.take();
+        drop(state);
+        waker.into_iter().for_each(Waker::wake);
+    }
+
+    /// The numbers of those that have ended since the last call; `None` when `deadline` has passed before one did.
+    ///
+    /// # Errors
+    /// The task of this thread cannot wait, or was cancelled.
+    pub fn wait(&self, deadline: Option<Instant>) -> Result<Option<Vec<u64>>> {
+        let open = || self.state().open.values().map(|slot| slot.of()).collect();
+        let ended = |waker: &Waker| {
+            let mut state = self.state();
+            state.waker = state.ended.is_empty().then(|| waker.clone());
+            Some(std::mem::take(&mut state.ended)).filter(|ended| !ended.is_empty())
+        };
+        block(open, deadline, ended).map_err(within::not_here)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,31 @@
+//! Functions of an interpreter's extension. They are named by their place in a list, because the program and its executors
+//! may have different builds of the extension.
+
+use std::sync::OnceLock;
+
+use allhands_common::function::FunctionName;
+
+use super::Entry;
+use crate::function::registry::Task;
+
+const MODULE: u16 = 1;
+
+/// All functions, if this library is part of an extension.
+pub(crate) static LIST: OnceLock<Vec<&'static Entry>> = OnceLock::new();
+
+pub(super) fn name(entry: &Entry) -> Option<FunctionName> {
+    let place = LIST.get()?.iter().position(|listed| listed.type_id == entry.type_id)?;
+    Some(FunctionName { module: MODULE, offset: place as u64 })
+}
+
+pub(super) fn find(name: FunctionName) -> Option<&'static Entry> {
+    let list = LIST.get().filter(|_| name.module == MODULE)?;
+    list.get(usize::try_from(name.offset).ok()?).copied()
+}
+
+/// The same function with the name and the policy of `task`, for as long as the process lives. Its arguments are not shown:
+/// only the interpreter can read them.
+pub(crate) fn alias(entry: &Entry, task: Task) -> &'static Entry {
+    let task = Some(&*Box::leak(Box::new(task)));
+    Box::leak(Box::new(Entry { task, text: |_, _, _| String::new(), ..*entry }))
+}

@@ -1,0 +1,65 @@
+//! What the extension of an interpreter needs beyond the API. No part of the API.
+//!
+//! An extension has one Rust function that runs all functions of its language. Each of these is an [`alias`] of it.
+
+use std::sync::Arc;
+
+use allhands_session::arrays::whole;
+use allhands_session::session::program::SCRIPT;
+use allhands_session::session::thread;
+use serde::de::DeserializeOwned;
+
+pub use crate::execution::watch::Watch;
+pub use allhands_executor::is_executor;
+pub use allhands_session::session::program::Script;
+
+use crate::cluster::{self, Cluster};
+use crate::enter::ThisProgram;
+use crate::entered;
+use crate::function::Args;
+use crate::function::delayed::Delayed;
+use crate::function::entry::{self, Entry, listed};
+use crate::function::registry::Task;
+
+/// The function that `sample` calls, under the name and with the policy of `task`. It is never freed.
+pub fn alias<R>(sample: &Delayed<R>, task: Task) -> &'static Entry {
+    listed::alias(sample.entry(), task)
+}
+
+/// Lets other processes find `function`, its aliases, and the `retry_when` of its task.
+pub fn list(function: &'static Entry) {
+    let judge = function.task().and_then(|task| task.policy.retry_when).map(|judge| judge.0);
+    _ = listed::LIST.set([entry::of_return(), function].into_iter().chain(judge).collect());
+}
+
+/// Says how executors are started. An embedded cluster gives the interpreter these `arguments`. The first call counts.
+pub fn describe(script: Script, arguments: Vec<String>) {
+    _ = SCRIPT.set(script);
+    entered::note(|| arguments);
+}
+
+/// Becomes an executor that runs tasks on this thread, and never returns, if a worker started this process to be one.
+pub fn enter() {
+    allhands_executor::enter_on_this_thread(&ThisProgram);
+}
+
+/// A call of `function`, whose executor has the variables `env`.
+pub fn call<R: DeserializeOwned>(
+    function: &'static Entry,
+    arguments: &impl Args,
+    env: Arc<[(String, String)]>,
+) -> Delayed<R> {
+    Delayed::new(function, |writer| arguments.put(writer)).patched(|patch| patch.env = Some(env))
+}
+
+/// Makes `cluster` that of calls which name none.
+pub fn adopt(cluster: Cluster) {
+    *cluster::shared() = Some(cluster);
+}
+
+/// This process is the child of a fork. It forgets its parent's session without ending it, and may start its own.
+pub fn forked() {
+    std::mem::forget(cluster::shared().take());
+    thread::forget_known();
+    whole::forget_live();
+}
