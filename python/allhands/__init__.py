@@ -1,0 +1,43 @@
+"""joblib's programs on every core of every machine.
+
+Calls run on the cluster that `ALLHANDS_CLUSTER` names, or on this machine if it names none.
+"""
+
+from allhands import _native, _plugin
+from allhands._errors import ClusterError, TaskCancelledError, TaskError, TaskTimeoutError
+from allhands._execution import Execution, as_completed
+from allhands._futures import Executor
+from allhands._memory import MemorizedFunc, MemorizedResult, Memory, expires_after
+from allhands._parallel import Parallel, delayed
+from allhands._plugin import joblib
+from allhands._session import init, put, shutdown, wait_all
+from allhands._task import Cache, Retries, Task, task
+
+__version__ = _native.VERSION
+
+__all__ = [
+    "Cache",
+    "ClusterError",
+    "Execution",
+    "Executor",
+    "MemorizedFunc",
+    "MemorizedResult",
+    "Memory",
+    "Parallel",
+    "Retries",
+    "Task",
+    "TaskCancelledError",
+    "TaskError",
+    "TaskTimeoutError",
+    "as_completed",
+    "delayed",
+    "expires_after",
+    "init",
+    "joblib",
+    "put",
+    "shutdown",
+    "task",
+    "wait_all",
+]
+
+_plugin.register()

@@ -1,0 +1,23 @@
+"""What is raised besides the exceptions of tasks themselves."""
+
+import multiprocessing
+
+
+class ClusterError(RuntimeError):
+    """The cluster cannot be had, or cannot do what was asked."""
+
+
+class TaskError(ClusterError):
+    """A task has no value and no exception that can travel: its process died, say."""
+
+
+class TaskCancelledError(TaskError):
+    """A task was cancelled."""
+
+
+class TaskTimeoutError(TaskError, TimeoutError, multiprocessing.TimeoutError):
+    """A task took longer than its `timeout`. joblib raises the error of multiprocessing."""
+
+
+class RemoteTraceback(Exception):
+    """The `__cause__` of an exception that a task has raised."""

@@ -1,0 +1,67 @@
+"""Handles on tasks."""
+
+import time
+from collections.abc import Iterable, Iterator
+from typing import Any, Generic, TypeVar
+
+from allhands import _native
+from allhands._calls import read
+
+T = TypeVar("T", covariant=True)
+
+
+class Execution(Generic[T]):
+    """A call that was submitted. It may be anywhere in the arguments or the result of another."""
+
+    def __init__(self, handle: _native.Execution) -> None:
+        self._handle = handle
+        self._ended: tuple[T, BaseException | None] | None = None
+
+    def __reduce__(self) -> Any:
+        return Execution, (self._handle,)
+
+    def __repr__(self) -> str:
+        return f"Execution({self.id})"
+
+    @property
+    def id(self) -> str:
+        """Its task, as `allhands job` prints it."""
+        return self._handle.id()
+
+    def result(self, timeout: float | None = None) -> T:
+        """Wait for its value, or raise its exception. A task has no slot while it waits.
+
+        After `timeout` seconds `TimeoutError` is raised, and the execution goes on.
+        """
+        if self._ended is None:
+            outcome = self._handle.wait(timeout)
+            if outcome is None:
+                raise TimeoutError(f"execution {self.id} has not ended within {timeout} s")
+            self._ended = read(outcome)[:2]
+        value, error = self._ended
+        if error is not None:
+            raise error
+        return value
+
+    def done(self) -> bool:
+        """Whether it has ended, in whatever way."""
+        return self._handle.done()
+
+    def cancel(self) -> bool:
+        """End it, also if it runs, with what it has called. False if it had ended."""
+        return self._handle.cancel()
+
+
+def as_completed(
+    executions: Iterable[Execution[T]], timeout: float | None = None
+) -> Iterator[Execution[T]]:
+    """The executions as they end. `TimeoutError` if not all have after `timeout` seconds."""
+    deadline = None if timeout is None else time.monotonic() + timeout
+    left, watch = dict(enumerate(executions)), _native.Watch()
+    for number, execution in left.items():
+        watch.add(number, execution._handle)
+    while left:
+        ended = watch.wait(None if deadline is None else deadline - time.monotonic())
+        if not ended:
+            raise TimeoutError(f"{len(left)} executions have not ended within {timeout} s")
+        yield from map(left.pop, ended)

@@ -1,0 +1,131 @@
+"""`concurrent.futures.Executor` on the cluster."""
+
+import atexit
+import os
+import sys
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterable, Iterator
+from concurrent import futures
+from itertools import islice
+from typing import Any, ParamSpec, TypeVar
+
+from allhands import _session
+from allhands._calls import Call, Caller, name_of
+from allhands._errors import ClusterError
+from allhands._pool import Pool
+
+P = ParamSpec("P")
+T = TypeVar("T")
+
+_pools: weakref.WeakSet[Pool] = weakref.WeakSet()
+os.register_at_fork(after_in_child=_pools.clear)
+
+
+@atexit.register
+def _finish() -> None:
+    """A program ends when its futures have, as with the executors of the standard library."""
+    for pool in list(_pools):
+        if isinstance(getattr(sys, "last_value", None), KeyboardInterrupt):
+            pool.cancel(running=True)
+        else:
+            pool.wait()
+
+
+class Executor(futures.Executor):
+    """Takes the place of `ProcessPoolExecutor`. A process that dies fails its own future alone.
+
+    At most `max_workers` calls run at once, by default as many as the cluster has slots.
+    `initializer(*initargs)` runs once in each process, before its first call.
+    """
+
+    def __init__(
+        self,
+        max_workers: int | None = None,
+        *,
+        initializer: Callable[..., object] | None = None,
+        initargs: tuple[Any, ...] = (),
+    ) -> None:
+        if max_workers is not None and max_workers <= 0:
+            raise ValueError("max_workers must be greater than 0")
+        if _session.entered is not None:
+            raise ClusterError(
+                "a task that waits for futures would keep its slot from them: in a task use "
+                "allhands.Parallel or @allhands.task"
+            )
+        # What an initializer sets up is for this executor alone.
+        env = {"ALLHANDS_PYTHON_EXECUTOR": os.urandom(8).hex()} if initializer else {}
+        caller = Caller(mmap_mode="c", initializer=initializer, initargs=initargs, env=env)
+        self._pool = Pool(caller, max_workers)
+        self._lock = threading.RLock()
+        self._is_shut_down = False
+        _pools.add(self._pool)
+
+    def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> futures.Future[T]:
+        return self._submit(name_of(fn), [(fn, args, kwargs)])[0]
+
+    def _submit(self, name: str, calls: Iterable[Call]) -> list[futures.Future[Any]]:
+        with self._lock:
+            if self._is_shut_down:
+                raise RuntimeError("cannot schedule new futures after shutdown")
+            try:
+                return [self._pool.submit(name, call) for call in calls]
+            finally:
+                self._pool.caller.arrays.forget()
+
+    def map(
+        self,
+        fn: Callable[..., T],
+        *iterables: Iterable[Any],
+        timeout: float | None = None,
+        chunksize: int = 1,
+        buffersize: int | None = None,
+    ) -> Iterator[T]:
+        """Results in order. At most `buffersize` chunks are submitted and not yet taken."""
+        if chunksize < 1:
+            raise ValueError("chunksize must be >= 1.")
+        if buffersize is not None and buffersize < 1:
+            raise ValueError("buffersize must be None or > 0")
+        deadline = None if timeout is None else time.monotonic() + timeout
+        name, rows = name_of(fn), zip(*iterables, strict=False)
+        chunks = iter(lambda: list(islice(rows, chunksize)), [])
+        calls: Iterator[Call] = ((_run_chunk, (fn, chunk), {}) for chunk in chunks)
+        submitted = deque(self._submit(name, islice(calls, buffersize)))
+
+        def results() -> Iterator[T]:
+            try:
+                while submitted:
+                    submitted[0].result(None if deadline is None else deadline - time.monotonic())
+                    if call := next(calls, None):
+                        submitted.extend(self._submit(name, [call]))
+                    yield from submitted.popleft().result()
+            finally:
+                for future in submitted:
+                    future.cancel()
+
+        return results()
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        with self._lock:
+            self._is_shut_down = True
+        if cancel_futures:
+            self._pool.cancel(running=False)
+        try:
+            if wait:
+                self._pool.wait()
+        except KeyboardInterrupt:
+            self._pool.cancel(running=True)
+            raise
+        self._pool.release()
+
+    def __exit__(self, kind: type[BaseException] | None, *rest: object) -> None:
+        # The processes of a pool hear Ctrl-C themselves. Those of a cluster do not.
+        if kind is KeyboardInterrupt:
+            self._pool.cancel(running=True)
+        self.shutdown(wait=kind is not KeyboardInterrupt)
+
+
+def _run_chunk(function: Callable[..., T], rows: list[tuple[Any, ...]]) -> list[T]:
+    return [function(*row) for row in rows]

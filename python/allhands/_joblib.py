@@ -1,0 +1,100 @@
+"""joblib's backend "allhands". Each of joblib's batches is one task."""
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+from joblib import ParallelBackendBase, register_parallel_backend
+from joblib.parallel import AutoBatchingMixin, FallbackToBackend, SequentialBackend
+
+from allhands import _session
+from allhands._calls import Caller, name_of
+from allhands._errors import TaskTimeoutError
+from allhands._pool import Future, Pool
+
+
+class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
+    supports_retrieve_callback = True
+    supports_inner_max_num_threads = True
+
+    #: Of the one `Parallel` that this backend serves.
+    _pool: Pool | None = None
+    _is_own = False
+
+    def __reduce__(self) -> Any:
+        return _nested, (self.nesting_level,)
+
+    def effective_n_jobs(self, n_jobs: int | None) -> int:
+        return _session.effective_n_jobs(1 if n_jobs is None else n_jobs)
+
+    def configure(self, n_jobs: int = 1, parallel: Any = None, **options: Any) -> int:
+        effective = self.effective_n_jobs(n_jobs)
+        if effective == 1:
+            raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
+        threads = self.inner_max_num_threads
+        if not self._is_own and parallel is not None:
+            # All calls within a `with` share a backend, and each must abort only its own batches.
+            own = type(self)(
+                nesting_level=self.nesting_level,
+                inner_max_num_threads=threads,
+                **self.backend_kwargs,
+            )
+            own._is_own = True
+            raise FallbackToBackend(own)
+        options = self.backend_kwargs | options
+        known = ("max_nbytes", "mmap_mode", "initializer", "initargs")
+        self._settings = {name: options[name] for name in known if name in options}
+        self._env = dict.fromkeys(self.MAX_NUM_THREADS_VARS, str(threads)) if threads else {}
+        self._running_max = None if n_jobs == -1 else effective
+        self.parallel = parallel
+        return effective
+
+    def start_call(self) -> None:
+        self._pool = Pool(
+            Caller(as_memmap=True, env=self._env, **self._settings), self._running_max
+        )
+
+    def stop_call(self) -> None:
+        pool, self._pool = self._pool, None
+        if pool is not None:
+            pool.cancel(running=True)
+            pool.release()
+            pool.caller.arrays.forget()
+
+    def submit(
+        self, func: Any, callback: Callable[[Future], object] | None = None
+    ) -> Future | None:
+        # A callback may still dispatch while its call is aborted.
+        pool = self._pool
+        if pool is None:
+            return None
+        return pool.submit(name_of(func.items[0][0]), (func, (), {}), callback)
+
+    def retrieve_result_callback(self, out: Future) -> Any:
+        return out.result()
+
+    @contextmanager
+    def retrieval_context(self) -> Iterator[None]:
+        """Wait here: joblib would look every 10 ms, and a task would keep its slot meanwhile."""
+        parallel, pool = self.parallel, self._pool
+        waits = _session.in_task() or (not parallel.return_generator and parallel.timeout is None)
+        if pool and waits and not pool.wait(lambda: parallel._aborting, parallel.timeout):
+            raise TaskTimeoutError(f"no task has ended within {parallel.timeout} s")
+        yield
+
+    def abort_everything(self, ensure_ready: bool = True) -> None:
+        self.stop_call()
+
+    def terminate(self) -> None:
+        self.stop_call()
+        self.reset_batch_stats()
+
+    def get_nested_backend(self) -> tuple["AllhandsBackend", None]:
+        return _nested((self.nesting_level or 0) + 1), None
+
+
+def _nested(level: int | None) -> AllhandsBackend:
+    return AllhandsBackend(nesting_level=level)
+
+
+register_parallel_backend("allhands", AllhandsBackend)

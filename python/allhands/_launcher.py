@@ -1,0 +1,85 @@
+"""How a worker starts an executor of this program: a shell script, then Python."""
+
+import hashlib
+import re
+import shlex
+import sys
+from contextlib import suppress
+from pathlib import Path
+
+from allhands._errors import ClusterError
+from allhands._native import VERSION
+
+PYTHON = f"{sys.version_info.major}.{sys.version_info.minor}"
+
+# Any Python 3 can read this. Pickled functions are bytecode, which crashes another version.
+_CODE = """\
+import sys
+sys.path[:] = {path}
+def refuse(wanted, found):
+    sys.stderr.write("the program has %s, and %s on this worker has %s: install the same on both, "
+        "or declare the script's dependencies (PEP 723)\\n" % (wanted, sys.executable, found))
+    sys.exit(78)
+if "%d.%d" % sys.version_info[:2] != "{python}":
+    refuse("Python {python}", "Python %d.%d" % sys.version_info[:2])
+try:
+    import allhands
+except ImportError as error:
+    refuse("allhands {version}", "none that works (%s)" % error)
+if allhands.__version__ != "{version}":
+    refuse("allhands {version}", "allhands " + allhands.__version__)
+import allhands._runner
+allhands._runner.main()
+"""
+
+
+def name() -> str:
+    """What people call this program."""
+    return Path(getattr(sys.modules["__main__"], "__file__", None) or "python").name
+
+
+def arguments() -> list[str]:
+    """For this program's interpreter, as an executor of an embedded cluster."""
+    path = ascii([str(folder) for folder in sys.path])
+    return ["-c", _CODE.format(path=path, python=PYTHON, version=VERSION)]
+
+
+def script(metadata: str) -> str:
+    constraints = _constraints(metadata) if metadata else ""
+    variables = {
+        "interpreter": sys.executable,
+        "version": PYTHON,
+        "metadata": metadata,
+        "constraints": constraints,
+        "digest": hashlib.sha256(f"{PYTHON}{metadata}{constraints}".encode()).hexdigest()[:32],
+        "code": _CODE.format(path="filter(None, sys.path)", python=PYTHON, version=VERSION),
+    }
+    head = "".join(f"{name}={shlex.quote(value)}\n" for name, value in variables.items())
+    return f"#!/bin/sh\n{head}{Path(__file__).with_name('launch.sh').read_text()}"
+
+
+def metadata() -> str:
+    """The block in which the script declares its dependencies (PEP 723), if it has one."""
+    try:
+        text = Path(sys.modules["__main__"].__file__ or "").read_text("utf-8", "replace")
+    except (AttributeError, OSError):
+        return ""
+    block = re.search(r"^# /// script\n(#( .*)?\n)+?# ///$", text, re.MULTILINE)
+    return block[0] if block else ""
+
+
+def _constraints(metadata: str) -> str:
+    """Workers get the versions that the program has: pickles depend on them."""
+    import importlib.metadata
+    import tomllib
+
+    try:
+        declared = tomllib.loads("\n".join(line[2:] for line in metadata.splitlines()[1:-1]))
+    except tomllib.TOMLDecodeError as error:
+        raise ClusterError(f"the `# /// script` block of {name()} is no TOML: {error}") from None
+    pins = {f"allhands=={VERSION}"}
+    for requirement in ["cloudpickle", "joblib", "numpy", *declared.get("dependencies", [])]:
+        package = re.split(r"[^\w.-]", requirement.strip())[0]
+        with suppress(importlib.metadata.PackageNotFoundError):
+            pins.add(f"{package}=={importlib.metadata.version(package).partition('+')[0]}")
+    return "\n".join(sorted(pins))

@@ -1,0 +1,95 @@
+"""The extension module, of `python/src`. Times are seconds."""
+
+from collections.abc import Callable, Sequence
+from typing import TypeAlias, final
+
+_Parcel: TypeAlias = tuple[bytes, list[Array], list[Execution]]
+
+VERSION: str
+
+@final
+class Array:
+    """A handle on bytes that the cluster can map."""
+
+    @staticmethod
+    def put(buffer: bytes | memoryview) -> Array: ...
+    @staticmethod
+    def open(path: str) -> Array: ...
+    @property
+    def nbytes(self) -> int: ...
+    def slice(self, start: int, end: int) -> Array: ...
+    def map(self, writable: bool) -> Map:
+        """Fetch the bytes if need be. A writable map is a copy on write."""
+
+@final
+class Map:
+    @property
+    def address(self) -> int: ...
+    @property
+    def array(self) -> Array | None:
+        """What is mapped, unless the map is writable or was inherited by a fork."""
+    def offset_of(self, part: memoryview) -> int: ...
+    def __buffer__(self, flags: int, /) -> memoryview: ...
+
+@final
+class Execution:
+    def id(self) -> str: ...
+    def done(self) -> bool: ...
+    def cancel(self) -> bool: ...
+    def wait(self, timeout: float | None) -> tuple[bool, _Parcel] | None:
+        """Whether it has returned, and its value or exception. None after the timeout."""
+
+@final
+class Watch:
+    """Executions under numbers. `wait` gives each number once, when its execution has ended."""
+
+    def add(self, number: int, execution: Execution) -> None: ...
+    def remove(self, number: int) -> bool: ...
+    def give(self, number: int) -> None: ...
+    def wait(self, timeout: float | None) -> list[int]: ...
+
+@final
+class Options:
+    def __init__(
+        self,
+        env: dict[str, str],
+        *,
+        retries: tuple[int, float, float] | None = None,
+        delay: float = 0,
+        timeout: float = 0,
+        resources: tuple[int, int, dict[str, int]] | None = None,
+        refresh: bool = False,
+    ) -> None: ...
+
+@final
+class Function:
+    """A name for calls. It is never freed. `cache` is namespace, version and maximal age in ms."""
+
+    def __init__(self, name: str, cache: tuple[str, int, int | None] | None) -> None: ...
+    def submit(
+        self,
+        options: Options,
+        parcels: list[_Parcel],
+        awaited: Sequence[Execution] = (),
+        key: str = "",
+    ) -> Execution: ...
+    def find(self, key: str) -> tuple[float, float] | None:
+        """How old a cached result is, and how long it took."""
+    def forget(self, key: str) -> bool: ...
+
+@final
+class Lines:
+    def next(self) -> tuple[str, list[tuple[str, str]]] | None: ...
+
+def start(
+    name: str, text: str, interpreter: str, arguments: list[str], slots: int | None
+) -> Lines: ...
+def shutdown() -> None: ...
+def forked() -> None: ...
+def slots() -> int: ...
+def wait_all() -> None: ...
+def reduce_cache(
+    namespace: str, function: str | None, results: int | None, bytes: int | None, age_ms: int | None
+) -> int: ...
+def enter(run: Callable[[list[_Parcel]], tuple[_Parcel, tuple[str, bool] | None]]) -> None: ...
+def log(number: int, text: str, fields: list[tuple[str, str]]) -> None: ...

@@ -1,0 +1,236 @@
+"""joblib's `Parallel` and `delayed`, at a cost for each chunk of calls instead of each call.
+
+Everything happens on the caller's thread, which sleeps until a chunk ends.
+"""
+
+import math
+import operator
+import time
+import warnings
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import closing, contextmanager
+from itertools import chain
+from typing import Any, Literal, ParamSpec, Self
+
+from allhands import _chunks, _native, _session
+from allhands._calls import Call, Caller, name_of, named, read
+from allhands._errors import TaskTimeoutError
+from allhands._units import size_in_bytes
+
+P = ParamSpec("P")
+
+
+def delayed(function: Callable[P, Any]) -> Callable[P, Call]:
+    """`delayed(f)(x)` is the call `f(x)`, for `Parallel` to make."""
+    # No `functools.wraps` and no annotations: either costs more than all the rest of a call.
+    return lambda *args, **kwargs: (function, args, kwargs)
+
+
+class Parallel:
+    """Runs calls on the cluster. The arguments are those of `joblib.Parallel`, and these differ:
+
+    n_jobs: at most so many calls at once; by default all slots. 1 runs them in this thread.
+    backend, require: "threading" and "sharedmem" leave the calls to joblib's threads.
+    verbose: any number above 0 shows a progress bar.
+    pre_dispatch: how many chunks are with the cluster.
+    prefer: with "threads" `n_jobs` may be more than the slots, which run several threads each.
+    temp_folder: has no effect, arrays are in the cluster's store.
+    """
+
+    def __init__(
+        self,
+        n_jobs: int | None = None,
+        backend: str | None = None,
+        return_as: Literal["list", "generator", "generator_unordered"] = "list",
+        verbose: int = 0,
+        timeout: float | None = None,
+        pre_dispatch: int | str = "2 * n_jobs",
+        batch_size: int | Literal["auto"] = "auto",
+        temp_folder: object = None,
+        max_nbytes: int | str | None = "1M",
+        mmap_mode: Literal["r", "r+", "w+", "c"] | None = "r",
+        prefer: Literal["processes", "threads"] | None = None,
+        require: Literal["sharedmem"] | None = None,
+        *,
+        initializer: Callable[..., object] | None = None,
+        initargs: tuple[Any, ...] = (),
+    ) -> None:
+        _check(
+            "backend",
+            backend,
+            None,
+            "allhands",
+            "loky",
+            "multiprocessing",
+            "threading",
+            "sequential",
+        )
+        _check("return_as", return_as, "list", "generator", "generator_unordered")
+        _check("mmap_mode", mmap_mode, None, "r", "r+", "w+", "c")
+        _check("prefer", prefer, None, "processes", "threads")
+        _check("require", require, None, "sharedmem")
+        if batch_size != "auto" and not (hasattr(batch_size, "__index__") and batch_size > 0):
+            raise ValueError(
+                f"batch_size must be 'auto' or a positive integer, got: {batch_size!r}"
+            )
+        self.n_jobs = 1 if backend == "sequential" else -1 if n_jobs is None else int(n_jobs)
+        self.return_as, self.verbose, self.timeout = return_as, verbose, timeout
+        self.pre_dispatch, self.batch_size = pre_dispatch, batch_size
+        self._prefers_threads = prefer == "threads"
+        self._shares_memory = backend == "threading" or require == "sharedmem"
+        self._settings: dict[str, Any] = {
+            "max_nbytes": size_in_bytes(max_nbytes),
+            "mmap_mode": mmap_mode,
+            "initializer": initializer,
+            "initargs": initargs,
+        }
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        """Executors stay for the next call anyway."""
+
+    def __repr__(self) -> str:
+        return f"Parallel(n_jobs={self.n_jobs})"
+
+    def __call__(self, iterable: Iterable[Call]) -> Any:
+        """The results, as `return_as` says. The first exception cancels the other calls."""
+        if self._shares_memory:
+            import joblib
+
+            options = self.return_as, self.verbose, self.timeout, self.pre_dispatch, self.batch_size
+            return joblib.Parallel(self.n_jobs, "threading", *options)(iterable)
+        is_inline = _session.effective_n_jobs(self.n_jobs) == 1
+        chunks = self._inline(iterable) if is_inline else self._on_cluster(iterable)
+        if self.return_as == "list":
+            with closing(chunks):
+                return list(chain.from_iterable(chunks))
+        results = _flatten(chunks)
+        next(results)
+        return results
+
+    def _inline(self, calls: Iterable[Call]) -> Generator[list[Any], None, None]:
+        if self._settings["initializer"] is not None:
+            self._settings["initializer"](*self._settings["initargs"])
+        with _progress(self.verbose, calls) as advance:
+            yield []
+            for function, args, kwargs in calls:
+                yield [function(*args, **kwargs)]
+                advance(1)
+
+    def _on_cluster(self, calls: Iterable[Call]) -> Generator[list[Any], None, None]:
+        """Nothing when the first chunks are sent, then the results of each chunk."""
+        threads = 1
+        if self._prefers_threads and self.n_jobs > 0:
+            threads = math.ceil(self.n_jobs / max(_session.slots(), 1))
+        size = None if self.batch_size == "auto" else int(self.batch_size)
+        run = _Run(Caller(**self._settings), calls, size, threads)
+        early: dict[int, list[Any]] = {}
+        given = 0
+        with _progress(self.verbose, calls) as advance, closing(run):
+            run.send(self._window(threads))
+            yield []
+            since = time.monotonic()
+            while run.running:
+                left = None if self.timeout is None else since + self.timeout - time.monotonic()
+                ended = run.wait(left)
+                if not ended:
+                    raise TaskTimeoutError(
+                        f"the next result has not come within the timeout of {self.timeout} s"
+                    )
+                advance(sum(map(len, ended.values())))
+                early |= ended
+                run.send(self._window(threads))
+                while early and (given in early or self.return_as == "generator_unordered"):
+                    results = early.pop(given if given in early else next(iter(early)))
+                    given += len(results)
+                    yield results
+                    since = time.monotonic()
+
+    def _window(self, threads: int) -> float:
+        """How many chunks may be with the cluster. Workers may join while they run."""
+        jobs = _session.effective_n_jobs(self.n_jobs) // threads
+        ahead: Any = self.pre_dispatch
+        if ahead == "2 * n_jobs":
+            ahead = 2 * jobs
+        elif ahead == "all":
+            ahead = math.inf
+        elif isinstance(ahead, str):
+            from joblib.parallel import eval_expr
+
+            ahead = eval_expr(ahead.replace("n_jobs", str(jobs)))
+        is_capped = self.n_jobs != -1 and not 0 < _session.slots() <= jobs
+        return float(max(min(ahead, jobs) if is_capped else ahead, 1))
+
+
+class _Run:
+    """The chunks of one call of `Parallel` that are with the cluster."""
+
+    def __init__(
+        self, caller: Caller, calls: Iterable[Call], size: int | None, threads: int
+    ) -> None:
+        self._caller, self._how = caller, (threads, size is not None)
+        self._chunker = _chunks.Chunker(calls, size, threads)
+        self._watch = _native.Watch()
+        #: By the place of its first call: a chunk, its execution, and the bytes that it took.
+        self.running: dict[int, tuple[_chunks.Chunk, _native.Execution, int]] = {}
+
+    def send(self, window: float) -> None:
+        while len(self.running) < window and (chunk := self._chunker.next()):
+            name = name_of(chunk.items[0][0] if chunk.function is None else chunk.function)
+            before = self._caller.arrays.stored_bytes
+            call = self._caller.pack(
+                name, (_chunks.run, (chunk.function, chunk.items, *self._how), {})
+            )
+            execution = self._caller.send(named(name, None), call)
+            length = len(call[0]) + self._caller.arrays.stored_bytes - before
+            self.running[chunk.start] = chunk, execution, length
+            self._watch.add(chunk.start, execution)
+
+    def wait(self, timeout: float | None) -> dict[int, list[Any]]:
+        """The results of the chunks that end next, by their places."""
+        ended = {}
+        for start in self._watch.wait(timeout):
+            chunk, execution, length = self.running.pop(start)
+            outcome = execution.wait(None)
+            assert outcome is not None
+            results, error, seconds = read(outcome)
+            if error is not None:
+                raise error
+            returned = len(outcome[1][0]) + sum(array.nbytes for array in outcome[1][1])
+            bytes_each = max(length / len(chunk.items), returned / len(results))
+            self._chunker.measure(len(results), seconds, bytes_each)
+            self._chunker.give_back(chunk.after(len(results)))
+            ended[start] = results
+        return ended
+
+    def close(self) -> None:
+        for _, execution, _ in self.running.values():
+            execution.cancel()
+
+
+def _flatten(chunks: Generator[list[Any], None, None]) -> Generator[Any, None, None]:
+    with closing(chunks):
+        # Work begins with the call, not when the first result is asked for.
+        yield next(chunks)
+        yield from chain.from_iterable(chunks)
+
+
+@contextmanager
+def _progress(verbose: int, calls: Iterable[Call]) -> Iterator[Callable[[int], object]]:
+    if verbose <= 0:
+        yield lambda _: None
+        return
+    with warnings.catch_warnings():
+        # A notebook without ipywidgets gets a bar of text, which is no reason to warn.
+        warnings.simplefilter("ignore")
+        from tqdm.auto import tqdm
+
+    with tqdm(total=operator.length_hint(calls) or None, unit=" calls", miniters=1) as bar:
+        yield bar.update
+
+
+def _check(name: str, value: object, *allowed: object) -> None:
+    if value not in allowed:
+        raise ValueError(f"{name} must be one of {allowed}, not {value!r}")

@@ -1,0 +1,188 @@
+"""Calls as futures, of which a limited number is with the cluster. The others wait here.
+
+In a program a thread completes the futures. In a task `wait` does, on the task's own thread.
+"""
+
+import itertools
+import threading
+import time
+from collections import deque
+from collections.abc import Callable
+from concurrent import futures
+from typing import Any
+
+from allhands import _native, _session
+from allhands._calls import Call, Caller, named, read
+from allhands._errors import ClusterError
+from allhands._pickling import Parcel
+
+#: Work that waits at each slot, so that none is idle while outcomes travel, ...
+AHEAD_SECONDS = 0.01
+#: ... and how many calls that may be. They count as running, and cannot be cancelled.
+AHEAD_MIN, AHEAD_MAX = 2, 128
+
+#: The thread ends when it had nothing to do for so long.
+IDLE_SECONDS = 1.0
+
+
+class Future(futures.Future[Any]):
+    def __init__(self, pool: "Pool", number: int, name: str) -> None:
+        super().__init__()
+        self._pool, self._number, self._name = pool, number, name
+        #: The call, then its execution; or why it has none.
+        self._work: Parcel | _native.Execution | Exception | None = None
+
+    def result(self, timeout: float | None = None) -> Any:
+        begun = time.monotonic()
+        self._pool.attend(self, timeout)
+        return super().result(None if timeout is None else timeout - (time.monotonic() - begun))
+
+
+class Pool:
+    def __init__(self, caller: Caller, running_max: int | None) -> None:
+        self.caller = caller
+        self._running_max = running_max
+        self._ahead = AHEAD_MIN
+        self._in_task = _session.in_task()
+        self._slots = _session.slots()
+        self._lock = threading.RLock()
+        self._changed = threading.Condition(self._lock)
+        self._watch = _native.Watch()
+        self._numbers = itertools.count(1)
+        self._queued: deque[Future] = deque()
+        self._running: dict[int, Future] = {}
+        #: Futures whose callbacks have not returned.
+        self._open = 0
+        self._has_thread = False
+
+    def submit(self, name: str, call: Call, done: Callable[[Any], object] | None = None) -> Future:
+        """What goes wrong is the future's exception. `done` is never called from here."""
+        future = Future(self, next(self._numbers), name)
+        if done is not None:
+            future.add_done_callback(done)
+        try:
+            future._work = self.caller.pack(name, call)
+        except Exception as error:
+            future._work = error
+        with self._lock:
+            self._open += 1
+            self._queued.append(future)
+            self._send()
+            if not self._has_thread and not self._in_task:
+                self._has_thread = True
+                threading.Thread(target=self._collect, name="allhands-pool", daemon=True).start()
+        return future
+
+    def wait(self, enough: Callable[[], bool] = bool, timeout: float | None = None) -> bool:
+        """Wait for all futures, or until `enough`. False if none has ended for `timeout`."""
+        with self._lock:
+            while self._open and not enough():
+                if not (self._step(timeout) if self._in_task else self._changed.wait(timeout)):
+                    return False
+        return True
+
+    def cancel(self, *, running: bool) -> None:
+        with self._lock:
+            queued, self._queued = self._queued, deque()
+            begun = [future._work for future in self._running.values()] if running else []
+            self._open -= len(queued)
+            self._changed.notify_all()
+        for work in begun:
+            if isinstance(work, _native.Execution):
+                work.cancel()
+        for future in queued:
+            future.cancel()
+            future.set_running_or_notify_cancel()
+
+    def release(self) -> None:
+        """Let the thread end now, if it has nothing to do."""
+        self._watch.give(0)
+
+    def attend(self, future: Future, timeout: float | None) -> None:
+        """Complete a future on this thread, which saves waking another one."""
+        execution = future._work
+        if not isinstance(execution, _native.Execution) or not self._watch.remove(future._number):
+            return
+        ended = None
+        try:
+            if outcome := execution.wait(timeout):
+                ended = read(outcome)
+        except ClusterError as error:
+            ended = None, error, 0
+        finally:
+            if ended is None:
+                self._watch.add(future._number, execution)
+        if ended is not None:
+            self._complete(future, *ended)
+
+    def _send(self) -> None:
+        while self._queued and len(self._running) < self._limit():
+            future = self._queued.popleft()
+            if not future.set_running_or_notify_cancel():
+                self._open -= 1
+                continue
+            self._running[future._number] = future
+            try:
+                if isinstance(future._work, tuple):
+                    future._work = self.caller.send(named(future._name, None), future._work)
+            except Exception as error:
+                future._work = error
+            finally:
+                if isinstance(future._work, _native.Execution):
+                    self._watch.add(future._number, future._work)
+                else:
+                    self._watch.give(future._number)
+
+    def _limit(self) -> int:
+        if self._running_max is not None and not 0 < self._slots <= self._running_max:
+            return self._running_max
+        return max(self._slots, 1) * self._ahead
+
+    def _collect(self) -> None:
+        while True:
+            is_idle = not self._step(IDLE_SECONDS)
+            with self._lock:
+                if is_idle and not self._open:
+                    self._has_thread = False
+                    return
+                if self._queued:
+                    # Workers may have joined.
+                    self._slots = _session.slots_now() or self._slots
+                    self._send()
+
+    def _step(self, timeout: float | None) -> bool:
+        """Complete the futures that end next; whether there were any."""
+        numbers = [number for number in self._watch.wait(timeout) if number]
+        for number in numbers:
+            future = self._running[number]
+            work = future._work
+            try:
+                if not isinstance(work, _native.Execution):
+                    raise work if isinstance(work, Exception) else futures.CancelledError()
+                outcome = work.wait(None)
+                assert outcome is not None
+                ended = read(outcome)
+            except BaseException as error:
+                ended = None, error, 0
+            self._complete(future, *ended)
+        return bool(numbers)
+
+    def _complete(
+        self, future: Future, value: object, error: BaseException | None, seconds: float
+    ) -> None:
+        future._work = None
+        try:
+            if error is None:
+                future.set_result(value)
+            else:
+                future.set_exception(error)
+        finally:
+            with self._lock:
+                del self._running[future._number]
+                self._open -= 1
+                if seconds and self._queued:
+                    self._ahead = max(
+                        AHEAD_MIN, min(int(AHEAD_SECONDS / seconds), self._ahead + 1, AHEAD_MAX)
+                    )
+                self._send()
+                self._changed.notify_all()

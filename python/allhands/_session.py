@@ -1,0 +1,229 @@
+"""This process's session with its cluster, and the context that goes with each of its calls.
+
+In an executor there is no session: the calls of a task go through its worker, with its context.
+"""
+
+import atexit
+import hashlib
+import multiprocessing
+import os
+import pickle
+import sys
+import threading
+from collections.abc import Mapping
+from concurrent.futures import Future
+from contextlib import suppress
+from typing import Any, NamedTuple, TypeVar, overload
+
+from allhands import _launcher, _native, _output
+from allhands._arrays import Arrays
+from allhands._errors import ClusterError
+from allhands._pickling import Parcel, pack, unpack
+from allhands._sources import Sources
+
+T = TypeVar("T")
+
+#: What goes with every call is stored once if it is longer.
+REPEATED_BYTES_MAX = 2 << 10
+
+#: How long a worker may take to install a script's dependencies.
+INSTALL_SECONDS_MAX = 900
+
+
+class Context(NamedTuple):
+    """What makes an executor like the program."""
+
+    slots: int
+    levels: dict[str, int]
+    #: Of an embedded cluster: directory, `sys.path`, and the key to multiprocessing's managers.
+    local: tuple[str, list[str], bytes] | None
+    #: The pickle of the program's modules, or its digest if the parcel has it as an array.
+    sources: bytes
+
+
+class Session:
+    def __init__(self, slots: int | None, env: Mapping[str, str]) -> None:
+        self.is_embedded = "ALLHANDS_CLUSTER" not in os.environ
+        self.has_cached = False
+        metadata = "" if self.is_embedded else _launcher.metadata()
+        script, arguments = _launcher.script(metadata), _launcher.arguments()
+        slots = slots if self.is_embedded else None
+        lines = _native.start(_launcher.name(), script, sys.executable, arguments, slots)
+        self.listener = threading.Thread(
+            target=_output.hear, args=(lines,), name="allhands-log", daemon=True
+        )
+        self.listener.start()
+        self._env = dict(env)
+        if not self.is_embedded and "ALLHANDS_ECHO" not in os.environ:
+            self._env.setdefault("ALLHANDS_ECHO", "1")
+        if metadata:
+            self._env.setdefault("ALLHANDS_START_SECONDS", str(INSTALL_SECONDS_MAX))
+        self._run = os.urandom(8).hex()
+        self._sources = Sources(travel=not self.is_embedded)
+        self._packed: tuple[bytes, list[_native.Array]] = b"", []
+
+    def context(self) -> tuple[Parcel, dict[str, str]]:
+        """The context as it is now, and the variables of executors."""
+        with _lock:
+            if (self._sources.update() or not self._packed[0]) and not self.is_embedded:
+                files = pickle.dumps(self._sources.files)
+                self._packed = files, []
+                if len(files) > REPEATED_BYTES_MAX:
+                    self._packed = hashlib.sha256(files).digest(), [_native.Array.put(files)]
+            sources, arrays = self._packed
+        local = None
+        if self.is_embedded:
+            folder = ""
+            with suppress(OSError):
+                folder = os.getcwd()
+            local = folder, sys.path, bytes(multiprocessing.current_process().authkey)
+        context = Context(_native.slots(), _output.levels(), local, sources)
+        # Other variables mean other processes: none has the globals of another run, or old code.
+        env = {**self._env, "ALLHANDS_PYTHON_RUN": f"{self._run}.{self._sources.generation}"}
+        return (pickle.dumps(context), arrays, []), env
+
+
+class _Thread(threading.local):
+    #: Of the task that runs on this thread: its context, and its initializer if it has one.
+    inherited: list[Parcel] | None = None
+
+
+thread = _Thread()
+
+#: In an executor: the context of its last task.
+entered: Context | None = None
+
+#: The cache's database must not be used by the child of a process that has opened it.
+cache_is_parents = False
+
+_lock = threading.RLock()
+_session: Session | None = None
+
+
+def init(*, slots: int | None = None, env: Mapping[str, str] | None = None) -> None:
+    """Begin the session. Without this the first call begins it.
+
+    `slots` is how many tasks run at once without a cluster, by default one for each core.
+    `env` are environment variables for tasks.
+    """
+    global _session
+    if slots is not None and slots < 1:
+        raise ValueError(f"slots must be at least 1, not {slots}")
+    with _lock:
+        if entered is not None:
+            raise ClusterError(
+                "only the program can do this. A task calls others on its own thread, not on "
+                "threads or forks that it has started"
+            )
+        if _session is not None:
+            raise ClusterError("the session has begun: call allhands.init() before the first call")
+        _session = Session(slots, env or {})
+        if multiprocessing.parent_process() is not None:
+            from multiprocessing.util import Finalize
+
+            # Its children end without `atexit`.
+            Finalize(None, shutdown, exitpriority=0)
+
+
+def session() -> Session:
+    with _lock:
+        if _session is None:
+            init()
+        assert _session is not None
+        return _session
+
+
+@atexit.register
+def shutdown() -> None:
+    """End the session, and cancel what still runs. The program's end does it too."""
+    global _session
+    with _lock:
+        ended, _session = _session, None
+        if ended is not None:
+            _native.shutdown()
+    if ended is not None:
+        ended.listener.join(timeout=5)
+
+
+def _forked() -> None:
+    global _lock, _session, cache_is_parents
+    _native.forked()
+    cache_is_parents |= _session is not None and _session.is_embedded and _session.has_cached
+    _lock, _session, thread.inherited = threading.RLock(), None, None
+
+
+os.register_at_fork(after_in_child=_forked)
+
+
+def in_task() -> bool:
+    return thread.inherited is not None
+
+
+def can_call() -> bool:
+    """Threads and forks that a task has started cannot."""
+    return entered is None or in_task()
+
+
+def is_embedded() -> bool:
+    return entered.local is not None if entered and in_task() else session().is_embedded
+
+
+def slots() -> int:
+    if entered is not None:
+        return entered.slots
+    session()
+    return _native.slots()
+
+
+def slots_now() -> int:
+    """The same without beginning a session; 0 if there is none."""
+    with _lock, suppress(ClusterError):
+        return _native.slots() if _session else 0
+    return 0
+
+
+def effective_n_jobs(n_jobs: int) -> int:
+    """How many calls run at once. 1 means in the caller's thread."""
+    if n_jobs == 0:
+        raise ValueError("n_jobs == 0 in Parallel has no meaning")
+    if not can_call():
+        return 1
+    if n_jobs > 0:
+        return n_jobs
+    # "All slots" means the cluster, also one whose workers are still to come.
+    return max(slots() + 1 + n_jobs, 2 if n_jobs == -1 else 1)
+
+
+def wait_all() -> None:
+    """Wait for everything that this program and its tasks have submitted."""
+    session()
+    ended: Future[None] = Future()
+
+    def wait() -> None:
+        try:
+            _native.wait_all()
+            ended.set_result(None)
+        except ClusterError as error:
+            ended.set_exception(error)
+
+    # This thread has to hear Ctrl-C.
+    threading.Thread(target=wait, name="allhands-wait", daemon=True).start()
+    ended.result()
+
+
+@overload
+def put(value: bytes | bytearray) -> memoryview: ...
+@overload
+def put(value: T) -> T: ...
+def put(value: Any) -> Any:
+    """Copy an array into the cluster, and return a read-only map of the copy.
+
+    That, or any slice of it, is passed to tasks without being read again. A NumPy array stays one,
+    any other buffer becomes a `memoryview`. Of other values the arrays in them are put.
+    """
+    if not in_task():
+        session()
+    if not hasattr(value, "__array_interface__"):
+        with suppress(TypeError):
+            value = memoryview(value)
+    return unpack(pack(value, Arrays(0, parts=True), is_result=True))

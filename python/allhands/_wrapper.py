@@ -1,0 +1,79 @@
+"""What `@task` and `Memory.cache` make of a function: how it travels, and which version it is."""
+
+import functools
+import hashlib
+import inspect
+import sys
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from types import CodeType
+from typing import Any
+
+import cloudpickle
+
+
+class Wrapper:
+    __qualname__: str
+    __call__: Callable[..., Any]
+
+    def __init__(self, function: Callable[..., Any]) -> None:
+        if not callable(function):
+            raise TypeError(f"{function!r} is no function: options are given by name")
+        functools.update_wrapper(self, function, updated=())
+        #: The function itself, which runs where it is called.
+        self.func = function
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        """By name if an executor can import it, so that it has the globals of its module."""
+        name = getattr(self, "__qualname__", "")
+        is_there = getattr(sys.modules.get(self.__module__), name, None) is self
+        if is_there and self.__module__ not in {
+            "__main__",
+            *cloudpickle.list_registry_pickle_by_value(),
+        }:
+            return name
+        return super().__reduce_ex__(protocol)
+
+
+def invoke(wrapper: Wrapper, /, *args: Any, **kwargs: Any) -> Any:
+    return wrapper.func(*args, **kwargs)
+
+
+def parameters(function: Callable[..., Any]) -> inspect.Signature:
+    try:
+        return inspect.signature(function)
+    except ValueError:
+        # Some that are built in do not say.
+        return inspect.signature(lambda *args, **kwargs: None)
+
+
+def names_of(function: Callable[..., Any], option: str, said: str | Iterable[str]) -> list[str]:
+    """The parameters that an option names. joblib calls the variadic ones "*" and "**"."""
+    known = parameters(function).parameters
+    stars = {str(one).partition(name)[0]: name for name, one in known.items()}
+    names = said.replace(",", " ").split() if isinstance(said, str) else said
+    names = [stars.get(name, name) for name in names]
+    for name in names:
+        if name not in known:
+            raise ValueError(f"{option} names {name!r}, and the parameters are {list(known)}")
+    return names
+
+
+def source_of(function: Any) -> str:
+    """Its source, or nothing where Python does not keep it."""
+    with suppress(OSError, TypeError):
+        return inspect.getsource(function)
+    return ""
+
+
+@functools.lru_cache(maxsize=1024)
+def code_text(code: CodeType) -> str:
+    """A digest of what a function does, wherever in a file it stands."""
+
+    def text(constant: object) -> str:
+        if isinstance(constant, frozenset):
+            return repr(sorted(map(repr, constant)))
+        return code_text(constant) if isinstance(constant, CodeType) else repr(constant)
+
+    parts = code.co_code, code.co_names, code.co_varnames, list(map(text, code.co_consts))
+    return hashlib.sha256(repr(parts).encode()).hexdigest()

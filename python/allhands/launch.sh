@@ -1,0 +1,42 @@
+# What a worker starts for a Python program: it finds or makes an environment, and becomes its interpreter.
+# `_launcher.py` writes the variables before it.
+set -eu
+
+# 78 tells the worker that these words say all.
+refuse() {
+    echo "$1" >&2
+    exit 78
+}
+
+# The worker may have come with the wheel: then the package, and perhaps uv, are beside it.
+beside_worker=$(dirname "$(readlink "/proc/$PPID/exe" || echo /usr/bin/allhands)")
+find_program() { PATH=$(dirname "$interpreter"):$beside_worker:$PATH command -v "$1"; }
+
+[ -x "$interpreter" ] || interpreter=$(find_program "python$version" || find_program python3) || interpreter=
+
+if [ -n "$metadata" ]; then
+    # The user of tasks may have no home.
+    home=${ALLHANDS_ENVIRONMENTS:-/var/tmp/allhands-python-$(id -u)}
+    (umask 077 && mkdir -p "$home") || refuse "$home cannot be made: ALLHANDS_ENVIRONMENTS names another folder"
+    [ "$(stat -c %u "$home")" = "$(id -u)" ] || refuse "$home belongs to another user: remove it"
+    folder=$home/$digest
+    if [ ! -e "$folder/ready" ]; then
+        uv=$(find_program uv) || refuse "the script declares dependencies, and this worker has no uv to install them: put it into /usr/local/bin"
+        (
+            flock 9
+            [ ! -e "$folder/ready" ] || exit 0
+            export UV_CACHE_DIR="${UV_CACHE_DIR:-$home/cache}" UV_PYTHON_INSTALL_DIR="${UV_PYTHON_INSTALL_DIR:-$home/python}"
+            rm -rf "$folder" &&
+                PATH=$(dirname "${interpreter:-/usr/bin/python3}"):$PATH "$uv" venv --quiet --no-project --python "$version" "$folder" &&
+                printf '%s\n' "$metadata" >"$folder/script.py" &&
+                printf '%s\n' "$constraints" >"$folder/constraints.txt" &&
+                "$uv" pip install --quiet --python "$folder/bin/python" -r "$folder/script.py" -c "$folder/constraints.txt" allhands &&
+                touch "$folder/ready"
+        ) 9>"$folder.lock" || refuse "uv could not install the dependencies that the script declares"
+    fi
+    interpreter=$folder/bin/python
+fi
+
+[ -n "$interpreter" ] || refuse "this worker has no Python: install Python $version and allhands on it"
+# The worker knows its executor by the number of this process.
+exec "$interpreter" -c "$code"

@@ -1,0 +1,111 @@
+//! Shared arrays of bytes, and the buffer protocol in both directions. This file holds the crate's `unsafe`.
+#![expect(unsafe_code, reason = "the buffer protocol passes pointers; see each block")]
+
+use std::ffi::c_int;
+use std::path::PathBuf;
+
+use allhands::{Shared, SharedMut};
+use pyo3::buffer::PyBuffer;
+use pyo3::exceptions::PyBufferError;
+use pyo3::ffi;
+use pyo3::prelude::*;
+
+use crate::error::of_cluster;
+use crate::fork::Local;
+
+#[pyclass(frozen, module = "allhands._native")]
+pub(crate) struct Array(pub(crate) Local<Shared<[u8]>>);
+
+impl Array {
+    pub(crate) fn new(shared: Shared<[u8]>) -> Self {
+        Self(Local::new(shared))
+    }
+}
+
+#[pymethods]
+impl Array {
+    #[staticmethod]
+    fn put(py: Python<'_>, buffer: PyBuffer<u8>) -> PyResult<Self> {
+        let bytes =
+            buffer.as_slice_ptr().ok_or_else(|| PyBufferError::new_err("not contiguous"))?;
+        // SAFETY: `buffer` keeps these bytes where they are until it is dropped. Python cannot keep other threads from
+        // writing them, as with a mapped file: the store compares its copy with what it has hashed, and fails then.
+        let bytes = unsafe { bytes.as_ref() };
+        py.detach(|| allhands::put(bytes)).map(Self::new).map_err(of_cluster)
+    }
+
+    #[staticmethod]
+    fn open(py: Python<'_>, path: PathBuf) -> PyResult<Self> {
+        py.detach(|| Shared::open(path)).map(Self::new).map_err(of_cluster)
+    }
+
+    #[getter]
+    fn nbytes(&self) -> PyResult<usize> {
+        Ok(self.0.get()?.len())
+    }
+
+    fn slice(&self, start: usize, end: usize) -> PyResult<Self> {
+        let shared = self.0.get()?;
+        if start > end || end > shared.len() {
+            return Err(PyBufferError::new_err("an array reaches beyond the end of its file"));
+        }
+        Ok(Self::new(shared.slice(start..end)))
+    }
+
+    fn map(&self, py: Python<'_>, writable: bool) -> PyResult<Map> {
+        let shared = self.0.get()?.clone();
+        let bytes = shared.len();
+        let map = || {
+            let mut private = writable.then(|| shared.to_mut()).transpose()?;
+            let address = match &mut private {
+                Some(pages) => pages.as_mut_ptr().expose_provenance(),
+                None => shared.load()?.as_ptr().expose_provenance(),
+            };
+            Ok(Map { shared: (!writable).then(|| Local::new(shared)), private, address, bytes })
+        };
+        py.detach(map).map_err(of_cluster)
+    }
+}
+
+/// Mapped bytes: those of everybody, or a copy on write.
+#[pyclass(frozen, module = "allhands._native")]
+pub(crate) struct Map {
+    shared: Option<Local<Shared<[u8]>>>,
+    private: Option<SharedMut<[u8]>>,
+    address: usize,
+    bytes: usize,
+}
+
+#[pymethods]
+impl Map {
+    #[getter]
+    const fn address(&self) -> usize {
+        self.address
+    }
+
+    #[getter]
+    fn array(&self) -> Option<Array> {
+        self.shared.as_ref()?.get().ok().cloned().map(Array::new)
+    }
+
+    fn offset_of(&self, part: PyBuffer<u8>) -> usize {
+        part.buf_ptr().addr().wrapping_sub(self.address)
+    }
+
+    unsafe fn __getbuffer__(
+        this: Bound<'_, Self>,
+        view: *mut ffi::Py_buffer,
+        flags: c_int,
+    ) -> PyResult<()> {
+        let map = this.get();
+        let start = std::ptr::with_exposed_provenance_mut(map.address);
+        let (bytes, readonly) = (map.bytes as isize, c_int::from(map.private.is_none()));
+        // SAFETY: the interpreter gives a view to fill. The view holds `this`, which keeps the bytes mapped, and Rust never
+        // looks at those that may be written.
+        match unsafe { ffi::PyBuffer_FillInfo(view, this.as_ptr(), start, bytes, readonly, flags) }
+        {
+            0 => Ok(()),
+            _ => Err(PyErr::fetch(this.py())),
+        }
+    }
+}

@@ -1,0 +1,30 @@
+//! Errors of the cluster as Python's exceptions.
+
+use std::error::Error;
+
+use allhands::Cause;
+use pyo3::{PyErr, import_exception};
+
+import_exception!(allhands._errors, ClusterError);
+import_exception!(allhands._errors, TaskError);
+import_exception!(allhands._errors, TaskCancelledError);
+import_exception!(allhands._errors, TaskTimeoutError);
+
+pub(crate) fn of_cluster(error: allhands::Error) -> PyErr {
+    let chain = std::iter::successors(Some(&error as &dyn Error), |error| (*error).source());
+    refusal(chain.map(ToString::to_string).collect::<Vec<_>>().join(": "))
+}
+
+pub(crate) fn refusal(text: impl Into<String>) -> PyErr {
+    ClusterError::new_err(text.into())
+}
+
+pub(crate) fn of_task(error: &allhands::TaskError) -> PyErr {
+    let text = error.to_string();
+    match error.cause() {
+        Some(Cause::Cancelled { .. }) => TaskCancelledError::new_err(text),
+        Some(Cause::TimedOut { .. }) => TaskTimeoutError::new_err(text),
+        Some(_) => TaskError::new_err(text),
+        None => refusal(text),
+    }
+}

@@ -1,0 +1,161 @@
+//! What calls carry and return, and waiting for it.
+
+use std::time::{Duration, Instant};
+
+use allhands::interpreter::{self, is_executor};
+use allhands::{Shared, TaskErrorKind};
+use pyo3::prelude::*;
+use pyo3::types::PyBytes;
+use serde::{Deserialize, Serialize};
+use serde_bytes::ByteBuf;
+
+use crate::array::Array;
+use crate::error::{of_cluster, of_task};
+use crate::fork::Local;
+
+/// How often a program that waits looks for Ctrl-C.
+const SIGNALS_EVERY: Duration = Duration::from_millis(50);
+
+/// A pickle, and what it refers to. The cluster sees the handles, and keeps what they name.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Parcel {
+    pickle: ByteBuf,
+    arrays: Vec<Shared<[u8]>>,
+    executions: Vec<Handle>,
+}
+
+/// A parcel from Python, ...
+pub(crate) type Given<'py> = (Bound<'py, PyBytes>, Vec<Py<Array>>, Vec<Py<Execution>>);
+/// ... and for it.
+pub(crate) type Taken<'py> = (Bound<'py, PyBytes>, Vec<Array>, Vec<Execution>);
+
+impl Parcel {
+    pub(crate) fn new((pickle, arrays, executions): Given<'_>) -> PyResult<Self> {
+        Ok(Self {
+            pickle: pickle.as_bytes().to_vec().into(),
+            arrays: arrays.iter().map(|one| one.get().0.get().cloned()).collect::<PyResult<_>>()?,
+            executions: handles(&executions)?,
+        })
+    }
+
+    pub(crate) fn take(self, py: Python<'_>) -> Taken<'_> {
+        let arrays = self.arrays.into_iter().map(Array::new).collect();
+        let executions = self.executions.into_iter().map(Execution::new).collect();
+        (PyBytes::new(py, &self.pickle), arrays, executions)
+    }
+}
+
+/// An exception of a task.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Raised {
+    /// For those who do not unpickle.
+    pub(crate) text: String,
+    pub(crate) retry: bool,
+    pub(crate) parcel: Parcel,
+}
+
+pub(crate) type Outcome = Result<Parcel, Raised>;
+pub(crate) type Handle = allhands::Execution<Outcome>;
+
+pub(crate) fn handles(executions: &[Py<Execution>]) -> PyResult<Vec<Handle>> {
+    executions.iter().map(|one| one.get().0.get().cloned()).collect()
+}
+
+#[pyclass(frozen, module = "allhands._native")]
+pub(crate) struct Execution(Local<Handle>);
+
+impl Execution {
+    pub(crate) fn new(handle: Handle) -> Self {
+        Self(Local::new(handle))
+    }
+}
+
+#[pymethods]
+impl Execution {
+    fn id(&self, py: Python<'_>) -> PyResult<String> {
+        py.detach(|| Ok(self.0.get()?.id().to_string()))
+    }
+
+    fn done(&self, py: Python<'_>) -> PyResult<bool> {
+        py.detach(|| Ok(self.0.get()?.done()))
+    }
+
+    fn cancel(&self) -> bool {
+        let Ok(handle) = self.0.get() else { return false };
+        if !is_executor() {
+            // It may have failed just now. With a handle on it the program does not report that at its end.
+            handle.on_done(drop);
+        }
+        handle.cancel()
+    }
+
+    fn wait<'py>(
+        &self,
+        py: Python<'py>,
+        timeout: Option<f64>,
+    ) -> PyResult<Option<(bool, Taken<'py>)>> {
+        let handle = self.0.get()?;
+        let outcome = interruptible(py, timeout, |time| match handle.result_timeout(time) {
+            Ok(outcome) => Ok(Some(outcome)),
+            Err(error) if matches!(error.kind(), TaskErrorKind::Overdue { .. }) => Ok(None),
+            Err(error) => Err(of_task(&error)),
+        })?;
+        Ok(outcome.map(|outcome| match outcome {
+            Ok(parcel) => (true, parcel.take(py)),
+            Err(raised) => (false, raised.parcel.take(py)),
+        }))
+    }
+}
+
+#[pyclass(frozen, module = "allhands._native")]
+pub(crate) struct Watch(Local<interpreter::Watch>);
+
+#[pymethods]
+impl Watch {
+    #[new]
+    fn new() -> Self {
+        Self(Local::new(interpreter::Watch::default()))
+    }
+
+    fn add(&self, number: u64, execution: &Execution) -> PyResult<()> {
+        self.0.get()?.add(number, execution.0.get()?);
+        Ok(())
+    }
+
+    fn remove(&self, number: u64) -> PyResult<bool> {
+        Ok(self.0.get()?.remove(number))
+    }
+
+    fn give(&self, number: u64) -> PyResult<()> {
+        self.0.get().map(|watch| watch.give(number))
+    }
+
+    fn wait(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<Vec<u64>> {
+        let watch = self.0.get()?;
+        let wait = |time| watch.wait(Instant::now().checked_add(time)).map_err(of_cluster);
+        Ok(interruptible(py, timeout, wait)?.unwrap_or_default())
+    }
+}
+
+/// Calls `wait` until it answers, `timeout` seconds have passed, or the handler of a signal raises.
+fn interruptible<T: Send>(
+    py: Python<'_>,
+    timeout: Option<f64>,
+    wait: impl Fn(Duration) -> PyResult<Option<T>> + Sync,
+) -> PyResult<Option<T>> {
+    let (begun, timeout) = (Instant::now(), timeout.map_or(Duration::MAX, duration));
+    // A task that wakes takes a slot.
+    let step = if is_executor() { Duration::MAX } else { SIGNALS_EVERY };
+    loop {
+        let left = timeout.saturating_sub(begun.elapsed());
+        let answer = py.detach(|| wait(left.min(step)))?;
+        if answer.is_some() || left <= step {
+            return Ok(answer);
+        }
+        py.check_signals()?;
+    }
+}
+
+pub(crate) fn duration(seconds: f64) -> Duration {
+    Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX)
+}

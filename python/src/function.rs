@@ -1,0 +1,154 @@
+//! The one Rust function that runs all of Python's, and how it is called under their names.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, OnceLock};
+
+use allhands::__private::{
+    Codec, Digest, Entry, Task, TaskCaching, TaskPolicy, Version, judge_of_output,
+};
+use allhands::{Delayed, Resources, Value, delayed, interpreter};
+use pyo3::prelude::*;
+
+use crate::error::of_cluster;
+use crate::execution::{Execution, Given, Handle, Outcome, Parcel, Raised, duration, handles};
+use crate::session::memory;
+
+/// Arguments of [`run`], a bit each.
+const PARCELS: u8 = 1;
+const AWAITED: u8 = 2;
+
+/// What unpickles and calls, in an executor.
+static RUN: OnceLock<Py<PyAny>> = OnceLock::new();
+
+/// The task starts when `_awaited` have ended. `_key` is all that the cache sees of the call.
+fn run(parcels: Vec<Parcel>, _awaited: Vec<Handle>, _key: String) -> Outcome {
+    let outcome = Python::attach(|py| {
+        let run = RUN.get().expect("tasks run only in executors").bind(py);
+        let parcels: Vec<_> = parcels.into_iter().map(|parcel| parcel.take(py)).collect();
+        let (parcel, raised): (Given<'_>, Option<_>) = run.call1((parcels,))?.extract()?;
+        let parcel = Parcel::new(parcel)?;
+        PyResult::Ok(match raised {
+            None => Ok(parcel),
+            Some((text, retry)) => Err(Raised { text, retry, parcel }),
+        })
+    });
+    // The executor makes the task's failure of a panic.
+    outcome.unwrap_or_else(|error| panic!("its outcome cannot be sent: {error}"))
+}
+
+#[pyfunction]
+pub(crate) fn enter(py: Python<'_>, run: Py<PyAny>) {
+    _ = RUN.set(run);
+    py.detach(interpreter::enter);
+}
+
+/// Lets other processes find [`run`].
+pub(crate) fn list() {
+    interpreter::list(Function::new("a Python function".into(), None).0);
+}
+
+#[pyclass(frozen, module = "allhands._native")]
+pub(crate) struct Function(&'static Entry);
+
+#[pymethods]
+impl Function {
+    #[new]
+    fn new(name: String, cache: Option<(String, u128, Option<u64>)>) -> Self {
+        let digest = Digest(cache.as_ref().map_or(0, |(_, version, _)| *version));
+        let caching = cache.map(|(namespace, _, max_age_ms)| TaskCaching {
+            version: Version::Source,
+            namespace: namespace.leak(),
+            max_age_ms,
+            ignored: PARCELS | AWAITED,
+        });
+        let retry_when = judge_of_output::<Outcome, Value, _, _>(&|raised: &Raised| raised.retry);
+        let policy = TaskPolicy { caching, retry_when: Some(retry_when), ..TaskPolicy::default() };
+        let (name, codec) = (name.leak(), Some(Codec::Bincode));
+        let task = Task { name, digest, policy, wait: AWAITED, codec, functions: &[], begin: None };
+        Self(interpreter::alias(&delayed(run)(Vec::new(), Vec::new(), String::new()), task))
+    }
+
+    #[pyo3(signature = (options, parcels, awaited=Vec::new(), key=String::new()))]
+    fn submit(
+        &self,
+        py: Python<'_>,
+        options: &Options,
+        parcels: Vec<Given<'_>>,
+        awaited: Vec<Py<Execution>>,
+        key: String,
+    ) -> PyResult<Execution> {
+        let parcels: Vec<Parcel> = parcels.into_iter().map(Parcel::new).collect::<PyResult<_>>()?;
+        let arguments = (parcels, handles(&awaited)?, key);
+        let call = || interpreter::call(self.0, &arguments, Arc::clone(&options.env));
+        py.detach(|| options.apply(call()).submit()).map(Execution::new).map_err(of_cluster)
+    }
+
+    fn find(&self, py: Python<'_>, key: String) -> PyResult<Option<(f64, f64)>> {
+        let found = py.detach(|| memory()?.find(&self.keyed(key))).map_err(of_cluster)?;
+        Ok(found.map(|found| (found.age_ms as f64 / 1e3, found.task_us as f64 / 1e6)))
+    }
+
+    fn forget(&self, py: Python<'_>, key: String) -> PyResult<bool> {
+        py.detach(|| memory()?.forget(&self.keyed(key))).map_err(of_cluster)
+    }
+}
+
+impl Function {
+    /// A call that is the same to the cache as all others with this key.
+    fn keyed(&self, key: String) -> Delayed<Outcome> {
+        interpreter::call(
+            self.0,
+            &(Vec::<Parcel>::new(), Vec::<Handle>::new(), key),
+            Arc::default(),
+        )
+    }
+}
+
+/// How calls are run. Times are seconds.
+#[pyclass(frozen, module = "allhands._native")]
+pub(crate) struct Options {
+    env: Arc<[(String, String)]>,
+    retries: Option<(u32, f64, f64)>,
+    delay: f64,
+    timeout: f64,
+    resources: Option<Resources>,
+    refresh: bool,
+}
+
+#[pymethods]
+impl Options {
+    #[new]
+    #[pyo3(signature = (env, *, retries=None, delay=0.0, timeout=0.0, resources=None, refresh=false))]
+    fn new(
+        env: BTreeMap<String, String>,
+        retries: Option<(u32, f64, f64)>,
+        delay: f64,
+        timeout: f64,
+        resources: Option<(u32, u64, BTreeMap<String, u32>)>,
+        refresh: bool,
+    ) -> Self {
+        let resources = resources.map(|(cpus, memory_bytes, custom)| {
+            let plain = Resources::cpus(cpus).memory(memory_bytes);
+            custom.into_iter().fold(plain, |all, (name, count)| all.with(name, count))
+        });
+        Self { env: env.into_iter().collect(), retries, delay, timeout, resources, refresh }
+    }
+}
+
+impl Options {
+    fn apply(&self, mut call: Delayed<Outcome>) -> Delayed<Outcome> {
+        if let Some((retries, first, longest)) = self.retries {
+            call = call.retries(retries).backoff(duration(first), duration(longest));
+        }
+        if self.delay > 0.0 {
+            call = call.delay(duration(self.delay));
+        }
+        if self.timeout > 0.0 {
+            call = call.timeout(duration(self.timeout));
+        }
+        if let Some(resources) = &self.resources {
+            call = call.resources(resources.clone());
+        }
+        if self.refresh { call.refresh() } else { call }
+    }
+}

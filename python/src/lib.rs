@@ -1,0 +1,32 @@
+//! `allhands._native`: the crate `allhands` for the Python package. Pickles pass through it as bytes.
+//!
+//! `allhands/_native.pyi` has its interface. Whatever may wait does so without the interpreter's lock.
+
+mod array;
+mod error;
+mod execution;
+mod fork;
+mod function;
+mod session;
+
+#[pyo3::pymodule]
+mod _native {
+    #[pymodule_export]
+    use crate::array::{Array, Map};
+    #[pymodule_export]
+    use crate::execution::{Execution, Watch};
+    #[pymodule_export]
+    use crate::fork::forked;
+    #[pymodule_export]
+    use crate::function::{Function, Options, enter};
+    #[pymodule_export]
+    use crate::session::{Lines, log, reduce_cache, shutdown, slots, start, wait_all};
+
+    #[pymodule_export]
+    const VERSION: &str = env!("CARGO_PKG_VERSION");
+
+    #[pymodule_init]
+    fn init() {
+        crate::function::list();
+    }
+}

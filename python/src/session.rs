@@ -1,0 +1,100 @@
+//! The program's session with its cluster, and the lines that tasks log.
+
+use std::path::PathBuf;
+use std::sync::Mutex;
+use std::sync::mpsc::{Receiver, sync_channel};
+
+use allhands::interpreter::{self, Script};
+use allhands::{CacheLimits, CacheSelection, Cluster, Level, Line, Memory, TaskMessage, context};
+use pyo3::prelude::*;
+
+use crate::error::of_cluster;
+use crate::fork::Local;
+
+#[pyfunction]
+pub(crate) fn start(
+    py: Python<'_>,
+    name: String,
+    text: String,
+    interpreter: PathBuf,
+    arguments: Vec<String>,
+    slots: Option<u32>,
+) -> PyResult<Lines> {
+    interpreter::describe(Script { name, text, interpreter }, arguments);
+    let (tell, told) = sync_channel(0);
+    let start = || {
+        if let Some(slots) = slots {
+            interpreter::adopt(Cluster::embedded().slots(slots).start()?);
+        }
+        Cluster::from_env()?.listen(move |note| match note.said {
+            TaskMessage::Line(line) => _ = tell.send(line),
+            TaskMessage::Dropped(lines) => {
+                let text = format!("{lines} lines that tasks have logged were left out");
+                _ = tell.send(Line::new(Level::Warn, &text, &[]));
+            }
+            TaskMessage::Progress { .. } => {}
+        })
+    };
+    py.detach(start).map_err(of_cluster)?;
+    Ok(Lines(Local::new(Mutex::new(told))))
+}
+
+#[pyfunction]
+pub(crate) fn shutdown(py: Python<'_>) {
+    py.detach(allhands::shutdown);
+}
+
+#[pyfunction]
+pub(crate) fn slots() -> PyResult<u32> {
+    Ok(Cluster::from_env().map_err(of_cluster)?.slots())
+}
+
+#[pyfunction]
+pub(crate) fn wait_all(py: Python<'_>) -> PyResult<()> {
+    py.detach(|| Cluster::from_env()?.wait_all()).map_err(of_cluster)
+}
+
+pub(crate) fn memory() -> allhands::Result<Memory> {
+    Ok(Memory::new(&Cluster::from_env()?))
+}
+
+#[pyfunction]
+pub(crate) fn reduce_cache(
+    py: Python<'_>,
+    namespace: String,
+    function: Option<String>,
+    results: Option<u64>,
+    bytes: Option<u64>,
+    age_ms: Option<u64>,
+) -> PyResult<u64> {
+    let which = match function {
+        Some(function) => CacheSelection::Function { namespace, function },
+        None => CacheSelection::Namespace(namespace),
+    };
+    py.detach(|| memory()?.reduce(which, CacheLimits { results, bytes, age_ms }))
+        .map_err(of_cluster)
+}
+
+#[pyfunction]
+pub(crate) fn log(number: i64, text: &str, fields: Vec<(String, String)>) {
+    let level = match number {
+        40.. => Level::Error,
+        30.. => Level::Warn,
+        20.. => Level::Info,
+        _ => Level::Debug,
+    };
+    let fields: Vec<_> = fields.iter().map(|(name, value)| (name.as_str(), value as _)).collect();
+    context().log(level, text, &fields);
+}
+
+/// What tasks log, until the session ends.
+#[pyclass(frozen, module = "allhands._native")]
+pub(crate) struct Lines(Local<Mutex<Receiver<Line>>>);
+
+#[pymethods]
+impl Lines {
+    fn next(&self, py: Python<'_>) -> Option<(String, Vec<(String, String)>)> {
+        let line = py.detach(|| self.0.get().ok()?.lock().ok()?.recv().ok())?;
+        Some((line.text, line.fields))
+    }
+}

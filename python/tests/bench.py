@@ -1,0 +1,137 @@
+"""allhands beside loky and a process pool: `bench.py [sqrt] [submit] [array] [search]`
+
+Run it with the wheel of `python/wheel` installed. The candidates take turns; medians are printed.
+"""
+
+import math
+import os
+import statistics
+import sys
+import tempfile
+import time
+from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
+from functools import partial
+from pathlib import Path
+
+import joblib
+import numpy as np
+from support import DevCluster
+
+import allhands
+
+
+def timed(work, *args):
+    begun = time.perf_counter()
+    work(*args)
+    return time.perf_counter() - begun
+
+
+def compare(title, scale, rounds, candidates):
+    """Each candidate returns seconds. The first one is the peer, and the first round warms up."""
+    times = [[measure() for measure in candidates.values()] for _ in range(rounds + 1)][1:]
+    medians = [statistics.median(column) for column in zip(*times, strict=True)]
+    print(f"{title}, median of {rounds}")
+    for name, median in zip(candidates, medians, strict=True):
+        print(f"  {name:32}{median * scale:10.2f}{median / medians[0]:8.2f} x", flush=True)
+
+
+def sqrt():
+    def run(library, **options):
+        delayed = library.delayed
+        return timed(
+            library.Parallel(-1, **options), (delayed(math.sqrt)(n) for n in range(100_000))
+        )
+
+    candidates = {
+        "loky": partial(run, joblib),
+        "joblib's Parallel": partial(run, joblib, backend="allhands"),
+        "allhands.Parallel": partial(run, allhands),
+    }
+    compare("100,000 x sqrt, microseconds a call", 10, 11, candidates)
+
+
+def submit():
+    def one(executor):
+        return statistics.median(
+            timed(lambda: executor.submit(abs, 1).result()) for _ in range(500)
+        )
+
+    def many(executor):
+        return timed(
+            lambda: [one.result() for one in [executor.submit(abs, n) for n in range(5000)]]
+        )
+
+    with ProcessPoolExecutor() as pool, allhands.Executor() as executor:
+        for title, scale, run in (
+            ("submit().result(), p50 of 500", 1e6, one),
+            ("one of 5,000 futures", 200, many),
+        ):
+            candidates = {
+                "process pool": partial(run, pool),
+                "allhands.Executor": partial(run, executor),
+            }
+            compare(f"{title}, microseconds", scale, 11, candidates)
+
+
+def array():
+    data = np.random.default_rng(1).random(62_500_000).reshape(16, -1)
+
+    def run(given, backend, is_new):
+        if is_new:
+            given += 1
+        return timed(
+            joblib.Parallel(-1, backend),
+            ((lambda a, n: a[n].mean(), (given, n), {}) for n in range(16)),
+        )
+
+    for title, is_new in (("first call", True), ("later calls", False)):
+        candidates = {name: partial(run, data, name, is_new) for name in ("loky", "allhands")}
+        if not is_new:
+            candidates["allhands, after put"] = partial(
+                run, allhands.put(data + 1), "allhands", False
+            )
+        compare(f"500 MB for 16 tasks, {title}, milliseconds", 1e3, 7, candidates)
+
+
+def search():
+    from sklearn import datasets, model_selection, svm
+
+    data = datasets.make_classification(10_000, 40, random_state=1)
+    scores = set()
+
+    def fit(backend):
+        grid = model_selection.GridSearchCV(
+            svm.SVC(), {"C": [0.5, 1, 2], "gamma": [0.01, 0.02]}, cv=3, refit=False
+        )
+        with joblib.parallel_config(backend, n_jobs=2):
+            seconds = timed(grid.fit, *data)
+        scores.add(tuple(grid.cv_results_["mean_test_score"]))
+        assert len(scores) == 1
+        return seconds
+
+    def on_cluster(has_fault):
+        allhands.shutdown()
+        with tempfile.TemporaryDirectory() as folder, DevCluster(Path(folder), 3) as dev:
+            os.environ["ALLHANDS_CLUSTER"] = str(dev.folder)
+            # The processes of loky have imported scikit-learn too.
+            allhands.Parallel()([(lambda *_: time.sleep(0.2), (svm.SVC, model_selection), {})] * 2)
+            with ThreadPoolExecutor() as thread:
+                fault = thread.submit(lambda: has_fault and (time.sleep(2), dev.kill_leader()))
+                seconds = fit("allhands")
+                fault.result(timeout=0)
+            allhands.shutdown()
+            del os.environ["ALLHANDS_CLUSTER"]
+        return seconds
+
+    candidates = {
+        "loky": partial(fit, "loky"),
+        "3 coordinators": partial(on_cluster, False),
+        "the leader killed after 2 s": partial(on_cluster, True),
+    }
+    compare("GridSearchCV, 18 fits, seconds", 1, 5, candidates)
+
+
+if __name__ == "__main__":
+    known = {one.__name__: one for one in (sqrt, submit, array, search)}
+    for name in sys.argv[1:] or known:
+        known.get(name, partial(sys.exit, __doc__))()

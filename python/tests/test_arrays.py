@@ -1,0 +1,112 @@
+"""Arrays are mapped, and sent once."""
+
+import array
+import pickle
+
+import numpy as np
+import pytest
+
+import allhands
+from allhands import Parallel, delayed
+from allhands._arrays import Arrays, _mapped_path
+
+pytestmark = pytest.mark.usefixtures("cluster")
+
+VIEWS = [np.s_[:], np.s_[100:300], np.s_[::-1], np.s_[:, 7:90:3], np.s_[5, :2], np.s_[:0]]
+
+
+def call(function, *args, **options):
+    return Parallel(**options)([delayed(function)(*args)])[0]
+
+
+@pytest.fixture
+def matrix():
+    return np.arange(400_000.0).reshape(800, 500)
+
+
+@pytest.fixture
+def stored(monkeypatch):
+    """The lengths of what this process stores."""
+    lengths, put = [], Arrays.put
+    monkeypatch.setattr(
+        Arrays, "put", lambda self, data: lengths.append(len(data)) or put(self, data)
+    )
+    return lengths
+
+
+def test_a_long_array_is_stored_once_for_a_call_and_anew_for_the_next(matrix, stored):
+    with Parallel(batch_size=1) as run:
+        assert run([delayed(lambda a: a.flags.writeable)(matrix)] * 8) == [False] * 8
+        assert stored == [matrix.nbytes]
+        matrix[0, 0] = -1
+        assert run([delayed(np.min)(matrix)]) == [-1]
+
+
+def test_layouts_and_types_go_there_and_back(matrix):
+    records = matrix.view([("a", "f4"), ("b", ">i4")])
+    for one in (
+        matrix.T,
+        matrix[::2],
+        matrix.ravel()[::2],
+        matrix.astype("M8[s]"),
+        records,
+        matrix[:300].astype(object),
+        np.ma.masked_less(matrix, 9),
+    ):
+        back = call(lambda a: a, one)
+        np.testing.assert_array_equal(back, one, strict=True)
+        assert (type(back), back.flags.writeable) == (type(one), True)
+
+
+def test_views_of_what_was_put_are_not_stored_again(matrix, stored):
+    shared = allhands.put(matrix)
+    for view in VIEWS:
+        np.testing.assert_array_equal(call(np.copy, shared[view]), matrix[view])
+    assert (stored, shared.flags.writeable) == ([matrix.nbytes], False)
+
+
+def test_other_buffers(stored):
+    shared = allhands.put(array.array("d", range(200_000)))
+    assert call(lambda view: (view.readonly, view[0], len(view)), shared[5:]) == (True, 5, 199_995)
+    assert stored == [1_600_000]
+    assert call(bytes, allhands.put(b"")) == b""
+    assert call(lambda one: memoryview(one).readonly, pickle.PickleBuffer(bytearray(2 << 20)))
+    assert call(bytes.upper, b"a" * (5 << 20)) == b"A" * (5 << 20)
+
+
+def test_copy_on_write(matrix):
+    assert call(lambda a: np.negative(a, out=a).max(), matrix, mmap_mode="c") == 0
+    assert call(np.min, matrix) == 0
+
+
+def test_a_file_is_used_in_place(matrix, tmp_path, stored, cluster):
+    np.save(tmp_path / "m.npy", matrix)
+    mapped = np.load(tmp_path / "m.npy", mmap_mode="r")
+    for view in VIEWS:
+        np.testing.assert_array_equal(call(lambda a: a, mapped[view]), matrix[view])
+    assert stored == []
+    if cluster == "embedded":
+        assert call(lambda a: _mapped_path(a.ctypes.data), mapped) == str(tmp_path / "m.npy")
+    assert call(lambda a: call(np.sum, a[100:]), mapped) == matrix[100:].sum()
+    np.save(tmp_path / "other.npy", -matrix)
+    (tmp_path / "other.npy").replace(tmp_path / "m.npy")
+    assert call(np.sum, mapped) == matrix.sum()
+
+
+def test_writes_to_a_file_arrive_or_are_refused(tmp_path, cluster):
+    output = np.memmap(tmp_path / "out", "i4", "w+", shape=4)
+    calls = [delayed(np.copyto)(output[n : n + 1], n) for n in range(4)]
+    if cluster == "embedded":
+        Parallel()(calls)
+        assert list(output) == [0, 1, 2, 3]
+    else:
+        with pytest.raises(ValueError, match="read-only"):
+            Parallel()(calls)
+
+
+def test_a_task_passes_arrays_to_its_calls(matrix):
+    def outer(given):
+        own = allhands.put(given + 1)
+        return sum(Parallel()(map(delayed(np.copy), [given, own, given + 2])))
+
+    np.testing.assert_array_equal(call(outer, matrix), 3 * matrix + 3)

@@ -1,0 +1,95 @@
+"""The programs in `examples/` and in the manual."""
+
+import os
+import re
+import shutil
+import subprocess
+import sys
+import threading
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+
+import pytest
+
+pytestmark = pytest.mark.usefixtures("cluster")
+
+ROOT = Path(__file__).parents[2]
+EXAMPLES = ROOT / "python/examples"
+OF_THE_DAG = [
+    "the squares add up to 328350, 0 were made here",
+    "['FILE A', 'FILE B', 'FILE C', 'FILE D', 'e is missing']",
+    "10 records are done",
+]
+
+
+def run(name, *args):
+    return subprocess.check_output([sys.executable, EXAMPLES / name, *args], text=True)
+
+
+@pytest.fixture
+def server(monkeypatch):
+    class Handler(BaseHTTPRequestHandler):
+        def do_GET(self):
+            server.asked()
+            self.send_response(200)
+            self.end_headers()
+            self.wfile.write(b'{"rates": {"USD": 1.08}}')
+
+    monkeypatch.setenv("no_proxy", "127.0.0.1")
+    with ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.url = f"http://127.0.0.1:{server.server_port}"
+        threading.Thread(target=server.serve_forever, args=(0.01,)).start()
+        yield server
+        server.shutdown()
+
+
+def test_factorials():
+    assert run("factorials.py") == "10000 factorials, the first are [1, 1, 2, 6, 24]\n"
+
+
+def test_downloads_run_at_once(server):
+    server.asked = threading.Barrier(4, timeout=120).wait
+    assert run("downloads.py", *[server.url] * 4).count(": 24 bytes") == 4
+
+
+def test_cube():
+    assert run("cube.py", "8") == "8 means, the first are [0. 1. 2.]\n"
+
+
+def test_a_rate_is_asked_for_once(server):
+    requests = []
+    server.asked = lambda: requests.append(1)
+    assert (
+        run("rates.py", server.url) + run("rates.py", server.url) == "a euro is 1.08 dollars\n" * 4
+    )
+    assert requests == [1]
+
+
+def test_two_functions():
+    assert run("two_functions.py") == "1229 primes, and the squares add up to 333283335000\n"
+
+
+def test_tasks_in_daemonic_processes():
+    assert run("airflow_tasks.py").splitlines() == OF_THE_DAG
+
+
+@pytest.mark.heavy
+def test_tasks_in_airflow(tmp_path):
+    programs = ROOT / "target/python/airflow/bin"
+    (tmp_path / "dags").mkdir()
+    for path in EXAMPLES.glob("airflow_*.py"):
+        shutil.copy(path, tmp_path / "dags")
+    env = os.environ | {"AIRFLOW_HOME": str(tmp_path), "AIRFLOW__CORE__LOAD_EXAMPLES": "False"}
+    subprocess.check_call([programs / "airflow", "db", "migrate"], env=env)
+    said = subprocess.check_output(
+        [programs / "python", tmp_path / "dags/airflow_dag.py"], env=env, text=True
+    )
+    assert [line for line in OF_THE_DAG if line in said] == OF_THE_DAG, said
+
+
+def test_the_manual(program):
+    pages = "".join(page.read_text() for page in [ROOT / "README.md", *ROOT.glob("docs/*.md")])
+    blocks = re.findall(r"^```python\n(.*?)^```", pages, re.DOTALL | re.MULTILINE)
+    assert blocks
+    for block in blocks:
+        assert program(block).stdout.splitlines() == re.findall(r"print\(.*  # (.*)", block)

@@ -1,0 +1,128 @@
+"""`allhands.Executor`, and what becomes of exceptions, crashes and unpicklable values."""
+
+import asyncio
+import ctypes
+import itertools
+import pickle
+import queue
+import sys
+import threading
+from concurrent import futures
+
+import pytest
+from support import alone, until
+
+import allhands
+
+pytestmark = pytest.mark.usefixtures("cluster")
+
+
+@pytest.fixture
+def executor():
+    with allhands.Executor() as executor:
+        yield executor
+
+
+def test_the_functions_of_the_standard_library(executor):
+    submitted = [executor.submit(pow, n, exp=2) for n in range(200)]
+    told = queue.Queue()
+    submitted[-1].add_done_callback(told.put)
+    assert {one.result() for one in futures.as_completed(submitted)} == {n * n for n in range(200)}
+    assert told.get() is submitted[-1]
+
+    async def main():
+        return await asyncio.get_running_loop().run_in_executor(executor, abs, -3)
+
+    assert asyncio.run(main()) == 3
+
+
+def test_many_threads_at_once(executor):
+    with futures.ThreadPoolExecutor(8) as threads:
+        assert list(threads.map(lambda n: executor.submit(abs, n).result(), range(200))) == list(
+            range(200)
+        )
+
+
+def test_map(executor):
+    assert list(executor.map(pow, range(7), [2] * 9, chunksize=3)) == [n * n for n in range(7)]
+    endless = executor.map(abs, itertools.count(), buffersize=2)
+    assert list(itertools.islice(endless, 5)) == [0, 1, 2, 3, 4]
+
+
+def test_max_workers(tmp_path):
+    with allhands.Executor(1) as executor:
+        assert all(executor.map(alone, [tmp_path] * 6))
+
+
+def test_timeout_cancel_and_shutdown(tmp_path):
+    executor = allhands.Executor(1)
+    first = executor.submit(until, (tmp_path / "go").exists)
+    second, third = (executor.submit((tmp_path / "ran").touch) for _ in range(2))
+    with pytest.raises(TimeoutError):
+        first.result(0.01)
+    assert (first.running(), first.cancel(), second.cancel()) == (True, False, True)
+    executor.shutdown(wait=False, cancel_futures=True)
+    with pytest.raises(RuntimeError, match="after shutdown"):
+        executor.submit(abs, 1)
+    (tmp_path / "go").touch()
+    futures.wait([first, second, third])
+    assert (first.result(), third.cancelled(), (tmp_path / "ran").exists()) == (True, True, False)
+
+
+def test_an_initializer_sets_globals_and_the_program_waits_at_its_end(program):
+    ended = program("""
+        import allhands
+        base = None
+        def prepare(value):
+            global base
+            base = value
+        def add(n):
+            return base + n
+        executor = allhands.Executor(initializer=prepare, initargs=(40,))
+        executor.submit(add, 2).add_done_callback(lambda future: print(future.result()))
+    """)
+    assert (ended.stdout, ended.stderr) == ("42\n", "")
+
+
+def test_an_initializer_that_fails():
+    with allhands.Executor(initializer=int, initargs=("x",)) as executor:
+        assert isinstance(executor.submit(abs, 1).exception(), futures.BrokenExecutor)
+
+
+def test_a_crash_fails_its_own_future_alone(executor):
+    crash, other = executor.submit(ctypes.string_at, 0), executor.submit(abs, -1)
+    with pytest.raises(allhands.TaskError, match=r"(?s)string_at.*signal 11"):
+        crash.result()
+    assert other.result() == 1
+
+
+def test_exceptions_keep_their_types(executor):
+    class Picky(Exception):
+        def __init__(self, code, *, held):
+            super().__init__(f"code {code}")
+            self.held = held
+
+    def fail(make):
+        raise Picky(7, held=make())
+
+    assert executor.submit(fail, list).exception().held == []
+    with pytest.raises(Picky, match="code 7"):
+        executor.submit(fail, threading.Lock).result()
+    assert len(executor.submit(fail, lambda: bytes(5 << 20)).exception().held) == 5 << 20
+    assert executor.submit(sys.exit, 3).exception().code == 3
+
+
+def test_values_that_cannot_travel(executor):
+    class Unreadable:
+        def __reduce__(self):
+            return int, ("x",)
+
+    assert isinstance(executor.submit(id, threading.Lock()).exception(), pickle.PicklingError)
+    assert isinstance(executor.submit(threading.Lock).exception(), pickle.PicklingError)
+    assert isinstance(executor.submit(id, Unreadable()).exception(), ValueError)
+    assert isinstance(executor.submit(Unreadable).exception(), pickle.UnpicklingError)
+
+
+def test_a_task_is_told_what_to_use_instead(executor):
+    with pytest.raises(allhands.ClusterError, match=r"use allhands\.Parallel"):
+        executor.submit(allhands.Executor).result()

@@ -1,0 +1,176 @@
+"""`allhands.Parallel` and joblib's `Parallel` over the backend."""
+
+import functools
+import itertools
+import math
+import multiprocessing
+import os
+import pickle
+import signal
+import threading
+import time
+
+import joblib
+import pytest
+from support import alone, meet, until
+
+import allhands
+from allhands import delayed
+
+pytestmark = pytest.mark.usefixtures("cluster")
+
+
+@pytest.fixture(params=["allhands", "joblib"])
+def parallel(request):
+    if request.param == "allhands":
+        return allhands.Parallel
+    return functools.partial(joblib.Parallel, n_jobs=-1, backend="allhands")
+
+
+@pytest.mark.parametrize("return_as", ["list", "generator", "generator_unordered"])
+@pytest.mark.parametrize("count", [0, 1, 3000])
+def test_results(parallel, return_as, count):
+    results = parallel(return_as=return_as)(delayed(math.sqrt)(n * n) for n in range(count))
+    assert (sorted if "unordered" in return_as else list)(results) == list(range(count))
+
+
+def test_calls_of_all_shapes_in_one_chunk(parallel):
+    calls = [
+        delayed(abs)(-1),
+        delayed(str)(2),
+        delayed(pow)(2, 3),
+        delayed(dict)(a=1),
+        (int, (), {}),
+    ]
+    assert parallel(batch_size=7)(calls * 20) == [1, "2", 8, {"a": 1}, 0] * 20
+
+
+def test_a_slow_call_does_not_hold_up_unordered_results(parallel, tmp_path):
+    calls = [delayed(until)((tmp_path / "go").exists), delayed(abs)(-5)]
+    results = parallel(return_as="generator_unordered")(calls)
+    assert next(results) == 5
+    (tmp_path / "go").touch()
+    assert list(results) == [True]
+
+
+def test_an_exception_cancels_the_other_calls(parallel):
+    def fail():
+        raise KeyError("gone")
+
+    with pytest.raises(KeyError, match="gone") as raised:
+        parallel()([delayed(fail)(), *[delayed(time.sleep)(1000)] * 3])
+    assert 'raise KeyError("gone")' in str(raised.value.__cause__)
+    allhands.wait_all()
+
+
+def test_an_exception_of_the_input(parallel):
+    with pytest.raises(ZeroDivisionError):
+        parallel()(delayed(abs)(1 / (50 - n)) for n in range(100))
+
+
+@pytest.mark.parametrize("place", [0, 50])
+def test_an_argument_that_cannot_be_pickled(parallel, place):
+    with pytest.raises(pickle.PicklingError, match=r"a call of id.*lock"):
+        parallel()(delayed(id)(threading.Lock() if n == place else n) for n in range(100))
+
+
+def test_timeout(parallel):
+    with pytest.raises(multiprocessing.TimeoutError):
+        parallel(timeout=0.1)([delayed(time.sleep)(1000)])
+
+
+@pytest.mark.parametrize("return_as", ["list", "generator_unordered"])
+def test_nested_calls_need_no_slots_of_their_own(parallel, return_as):
+    def leaves(depth):
+        if depth == 0:
+            return 1
+        return sum(parallel(return_as=return_as)(delayed(leaves)(depth - 1) for _ in range(5)))
+
+    assert leaves(3) == 125
+    # Tasks have waited in these processes, and new ones still get the main thread.
+    parallel(batch_size=1)([delayed(signal.signal)(signal.SIGUSR1, signal.SIG_DFL)] * 20)
+
+
+def test_an_exception_of_a_nested_call(parallel):
+    with pytest.raises(ValueError, match="literal"):
+        parallel()([delayed(lambda: parallel()(delayed(int)(x) for x in "123x456"))()])
+
+
+def test_initializer(parallel):
+    for word in ("one", "two"):
+        run = parallel(initializer=lambda x: os.environ.update(WORD=x), initargs=(word,))
+        assert run([delayed(os.getenv)("WORD")] * 4) == [word] * 4
+    assert parallel()([delayed(os.getenv)("WORD")]) == [None]
+
+
+def test_one_job_runs_here(parallel):
+    assert parallel(n_jobs=1)([delayed(os.getpid)()]) == [os.getpid()]
+
+
+def test_joblib_aborts_only_its_own_batches(tmp_path):
+    with allhands.joblib():
+        other = joblib.Parallel(return_as="generator")([delayed(until)((tmp_path / "go").exists)])
+        with pytest.raises(ValueError, match="literal"):
+            joblib.Parallel()([delayed(int)("x")])
+        (tmp_path / "go").touch()
+        assert list(other) == [True]
+
+
+def test_joblib_limits_inner_threads():
+    with allhands.joblib(inner_max_num_threads=3):
+        assert joblib.Parallel()([delayed(os.getenv)("OMP_NUM_THREADS")]) == ["3"]
+
+
+@pytest.mark.parametrize("imports", ["allhands, joblib", "joblib, allhands"])
+def test_joblib_knows_the_backend_after_an_import(program, imports):
+    text = f"import {imports}; print(joblib.Parallel(2, 'allhands')([joblib.delayed(abs)(-1)]))"
+    assert program(text).stdout == "[1]\n"
+
+
+def test_endless_input():
+    results = allhands.Parallel(return_as="generator")(map(delayed(abs), itertools.count()))
+    assert list(itertools.islice(results, 500)) == list(range(500))
+    results.close()
+
+
+def test_a_chunk_of_unexpectedly_slow_calls_runs_each_once(tmp_path):
+    def once(n):
+        if n >= 300:
+            (tmp_path / str(n)).touch(exist_ok=False)
+            time.sleep(0.1)
+        return n
+
+    assert allhands.Parallel()(map(delayed(once), range(310))) == list(range(310))
+
+
+def test_stop_iteration_does_not_cut_the_results_short():
+    with pytest.raises(RuntimeError, match="StopIteration"):
+        allhands.Parallel()([delayed(next)(iter(()))])
+
+
+def test_threads_may_be_more_than_slots(tmp_path):
+    run = allhands.Parallel(n_jobs=6, prefer="threads")
+    assert run(delayed(meet)(tmp_path, n, 6) for n in range(6)) == [True] * 6
+
+
+def test_pre_dispatch_limits_what_runs(tmp_path):
+    assert all(allhands.Parallel(pre_dispatch="n_jobs // 2")([delayed(alone)(tmp_path)] * 6))
+
+
+def test_shared_memory():
+    seen = set()
+    allhands.Parallel(n_jobs=2, require="sharedmem")(map(delayed(seen.add), range(3)))
+    assert seen == {0, 1, 2}
+
+
+def test_progress(capsys):
+    allhands.Parallel(verbose=1)([delayed(abs)(1)] * 40)
+    assert "40/40" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
+    ("name", "value"), [("n_jobs", 0), ("batch_size", "3"), ("return_as", "set"), ("backend", "x")]
+)
+def test_a_wrong_option_is_named(name, value):
+    with pytest.raises(ValueError, match=name):
+        allhands.Parallel(**{name: value})([])

@@ -1,0 +1,156 @@
+"""Whole programs: their modules, what they print, Ctrl-C, forks and notebooks."""
+
+import signal
+import subprocess
+import sys
+import warnings
+from pathlib import Path
+
+import pytest
+from jupyter_client.manager import KernelManager
+from support import until
+
+import allhands
+
+pytestmark = pytest.mark.usefixtures("cluster")
+
+
+def test_modules_beside_the_script(program, tmp_path):
+    files = {
+        "near.py": "def f(): return 1",
+        "pack/__init__.py": "",
+        "pack/late.py": "from . import deep",
+        "pack/deep.py": "X = 2",
+        "space/part.py": "def f(): return 3",
+    }
+    for name, text in files.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(text)
+    ended = program("""
+        import importlib, pathlib, near
+        from allhands import Parallel, delayed
+        def late():
+            import pack.late
+            return pack.late.deep.X
+        print(Parallel()([delayed(near.f)(), delayed(late)(), delayed(near.f)()]))
+        import space.part
+        pathlib.Path("near.py").write_text("def f(): return 'edited'")
+        importlib.reload(near)
+        print(Parallel()([delayed(near.f)(), delayed(space.part.f)()]))
+    """)
+    assert ended.stdout == "[1, 2, 1]\n['edited', 3]\n"
+
+
+def test_a_module_that_was_loaded_by_its_path(program, tmp_path):
+    (tmp_path / "dag.py").write_text("def f(): return 1")
+    ended = program("""
+        import importlib.util, sys, allhands
+        spec = importlib.util.spec_from_file_location("unusual", "dag.py")
+        dag = sys.modules["unusual"] = importlib.util.module_from_spec(spec)
+        spec.loader.exec_module(dag)
+        print(allhands.task(dag.f)())
+    """)
+    assert ended.stdout == "1\n"
+
+
+def test_a_run_finds_nothing_of_the_one_before(program):
+    text = """
+        import allhands, os
+        mark = allhands.delayed(lambda x: os.environ.setdefault("MARK", x) == x)(str(os.getpid()))
+        assert all(allhands.Parallel()([mark] * 4))
+    """
+    program(text)
+    program(text)
+
+
+def test_prints_and_logs_reach_the_program(program):
+    ended = program("""
+        import logging, allhands
+        logging.basicConfig(format="%(levelname)s %(name)s %(funcName)s: %(message)s")
+        logging.getLogger("mine").setLevel("INFO")
+        @allhands.task
+        def talk():
+            print("printed")
+            logging.getLogger("mine").info("%d%%", 7)
+            logging.getLogger("other").info("too quiet")
+        talk()
+    """)
+    assert (ended.stdout, ended.stderr) == ("printed\n", "INFO mine talk: 7%\n")
+
+
+def test_warnings_meet_the_filters_of_the_program():
+    warn = allhands.task(warnings.warn)
+    with pytest.warns(DeprecationWarning, match="old"):
+        warn("old", DeprecationWarning)
+    with warnings.catch_warnings(action="error"), pytest.raises(DeprecationWarning):
+        warn("old", DeprecationWarning)
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        "allhands.Parallel()([(stay, (), {})])",
+        "import joblib\nwith allhands.joblib(): joblib.Parallel()([(stay, (), {})])",
+        "with allhands.Executor() as executor: executor.submit(stay).result()",
+        "allhands.task(stay)()",
+    ],
+    ids=["Parallel", "joblib", "Executor", "task"],
+)
+def test_ctrl_c_ends_the_program_and_its_tasks(call):
+    text = (
+        "import allhands, os, signal, time\n"
+        "signal.signal(signal.SIGINT, signal.default_int_handler)\n"
+        f"def stay(): print(os.getpid()); time.sleep(1000)\n{call}"
+    )
+    with subprocess.Popen([sys.executable, "-Pc", text], stdout=subprocess.PIPE) as process:
+        executor = Path(f"/proc/{int(process.stdout.readline())}/cwd")
+        process.send_signal(signal.SIGINT)
+        assert process.wait() == -signal.SIGINT
+    until(lambda: not executor.exists())
+
+
+def test_a_fork_has_a_session_of_its_own(program):
+    ended = program("""
+        import os, sys, allhands
+        total = allhands.task(sum)
+        shared = allhands.put(bytes([1]) * 2_000_000)
+        before = total.submit(shared)
+        before.result()
+        if os.fork() == 0:
+            print(total(shared), flush=True)
+            try:
+                before.done()
+            except allhands.ClusterError as error:
+                print("fork" in str(error))
+            sys.exit()
+        print(os.wait()[1], total(shared))
+    """)
+    assert ended.stdout == "2000000\nTrue\n0 2000000\n"
+
+
+def test_a_notebook(tmp_path, monkeypatch):
+    # A kernel that sees this variable does not show what is written to its descriptors.
+    monkeypatch.delenv("PYTEST_CURRENT_TEST")
+    monkeypatch.setenv("IPYTHONDIR", str(tmp_path))
+    kernel = KernelManager(transport="ipc", ip=str(tmp_path / "k"))
+    kernel.start_kernel(cwd=tmp_path)
+    client = kernel.client()
+
+    def shows(cell, wanted):
+        client.execute(cell, stop_on_error=False)
+        shown = ""
+        while wanted not in shown:
+            content = client.get_iopub_msg()["content"]
+            assert content.get("ename", "KeyboardInterrupt") == "KeyboardInterrupt", content
+            shown += content.get("text", "")
+
+    try:
+        client.wait_for_ready()
+        client.execute("import time; from allhands import *")
+        shows("Parallel(verbose=1)([delayed(lambda: 1)()] * 9)", "9/9")
+        shows("Parallel()([delayed(lambda: print('begun') or time.sleep(1000))()])", "begun")
+        kernel.interrupt_kernel()
+        shows("wait_all(); print(Memory().eval(lambda: 6 * 7))", "42")
+    finally:
+        client.stop_channels()
+        kernel.shutdown_kernel()

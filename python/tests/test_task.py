@@ -1,0 +1,107 @@
+"""`@allhands.task` and executions."""
+
+import asyncio
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+from support import until
+
+import allhands
+from allhands import task
+
+pytestmark = pytest.mark.usefixtures("cluster")
+
+LOCK = threading.Lock()
+
+
+@task
+def double(n):
+    # A task of a module has that module's globals, which need not be pickled.
+    with LOCK:
+        return 2 * n
+
+
+def test_tasks_call_tasks():
+    @task()
+    def fibonacci(n):
+        if n < 2:
+            return n
+        return sum(
+            one.result() for one in allhands.as_completed(map(fibonacci.submit, (n - 1, n - 2)))
+        )
+
+    assert (fibonacci(8), double(n=4), task(asyncio.sleep)(0, "awake")) == (21, 8, "awake")
+
+
+def test_executions_are_passed_and_returned():
+    @task
+    def again(given):
+        return [double.submit(given["x"].result())]
+
+    assert again({"x": double.submit(3)})[0].result() == 12
+
+
+def test_wait():
+    never = task(abs, delay=1000).submit(1)
+    both = task(lambda a, b: (a[0].done(), b.done()), wait="a")
+    assert both([task(abs, delay=0.3).submit(1)], b=never) == (True, False)
+    waiting = task(lambda a: a.done(), wait=True).submit(never)
+    with pytest.raises(TimeoutError):
+        waiting.result(0.2)
+    assert never.cancel()
+    assert waiting.result()
+    with pytest.raises(allhands.TaskCancelledError):
+        never.result()
+
+
+@pytest.mark.parametrize(
+    ("retries", "tries"),
+    [
+        (0, 1),
+        (2, 3),
+        (allhands.Retries(5, when=KeyError), 1),
+        (allhands.Retries(None, (0, 0), lambda e: e.args[0] < 4), 4),
+    ],
+)
+def test_retries(tmp_path, retries, tries):
+    @task(retries=retries)
+    def fail():
+        count = len(list(tmp_path.iterdir())) + 1
+        (tmp_path / str(count)).touch()
+        raise ValueError(count)
+
+    with pytest.raises(ValueError, match=str(tries)):
+        fail()
+
+
+def test_timeout_and_resources():
+    with pytest.raises(allhands.TaskTimeoutError, match=r"time\.sleep"):
+        task(time.sleep, timeout=0.1)(1000)
+    assert task(abs, resources={"cpus": 1, "memory": "1M"})(-1) == 1
+
+
+def test_wait_all_includes_what_tasks_have_submitted(tmp_path):
+    touch = task((tmp_path / "ran").touch, delay=0.2)
+    task(lambda: touch.submit() and None).submit()
+    allhands.wait_all()
+    assert (tmp_path / "ran").exists()
+
+
+def test_another_thread_of_a_task():
+    @task
+    def elsewhere(function, argument):
+        with ThreadPoolExecutor() as threads:
+            return threads.submit(function, argument).result()
+
+    assert elsewhere(allhands.Parallel(), [allhands.delayed(abs)(-1)]) == [1]
+    with pytest.raises(allhands.ClusterError, match="own thread"):
+        elsewhere(double, 1)
+
+
+def test_wrong_options_are_refused_at_once():
+    with pytest.raises(ValueError, match="wait names 'x'"):
+        task(until, wait=["x"])
+    with pytest.raises(TypeError, match="'retrys'"):
+        task(until, retrys=1)

@@ -1,0 +1,117 @@
+"""What only a cluster of workers has: other environments, and faults."""
+
+import sys
+import zipfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+import pytest
+from support import DevCluster, until
+
+#: `check` has put the wheel there, and what it depends on.
+WHEELS = Path(__file__).parents[2] / "target/python/wheels"
+
+TRY = """
+        try:
+            allhands.task(abs)(1)
+        except allhands.TaskError as error:
+            print(error)
+"""
+
+
+@pytest.fixture
+def remote(program, dev):
+    return lambda text: program(text, ALLHANDS_CLUSTER=str(dev.folder)).stdout
+
+
+@pytest.fixture
+def uv(tmp_path):
+    """Variables with which a worker's uv finds a package `greeting`, and asks no index."""
+    with zipfile.ZipFile(tmp_path / "greeting-1-py3-none-any.whl", "w") as wheel:
+        wheel.writestr("greeting.py", "WORD = 'hello'")
+        wheel.writestr(
+            "greeting-1.dist-info/METADATA", "Metadata-Version: 2.1\nName: greeting\nVersion: 1\n"
+        )
+        wheel.writestr("greeting-1.dist-info/WHEEL", "Wheel-Version: 1.0\nRoot-Is-Purelib: true\n")
+        wheel.writestr("greeting-1.dist-info/RECORD", "")
+    return {
+        "UV_OFFLINE": "1",
+        "UV_FIND_LINKS": f"{tmp_path},{WHEELS}",
+        "ALLHANDS_ENVIRONMENTS": str(tmp_path / "environments"),
+    }
+
+
+def test_declared_dependencies_are_installed_once(remote, uv, tmp_path):
+    text = f"""
+        # /// script
+        # dependencies = ["greeting"]
+        # ///
+        import allhands
+        allhands.init(env={uv})
+        def greet():
+            import greeting
+            return greeting.WORD
+        print(set(allhands.Parallel()([allhands.delayed(greet)()] * 4)))
+    """
+    assert remote(text) == "{'hello'}\n"
+    (tmp_path / "greeting-1-py3-none-any.whl").unlink()
+    assert remote(text) == "{'hello'}\n"
+
+
+def test_a_dependency_that_cannot_be_had(remote, uv):
+    said = remote(f"""
+        # /// script
+        # dependencies = ["greeting>1"]
+        # ///
+        import allhands
+        allhands.init(env={uv}){TRY}""")
+    assert "uv could not install" in said
+    assert "greeting" in said
+
+
+@pytest.mark.parametrize(("name", "what"), [("PYTHON", "Python"), ("VERSION", "allhands")])
+def test_other_versions_are_refused(remote, name, what):
+    said = remote(f"""
+        import allhands
+        allhands._launcher.{name} = "3.1"{TRY}""")
+    assert f"the program has {what} 3.1, and {sys.executable} on this worker has {what}" in said
+    assert "init()" not in said
+
+
+def test_a_worker_without_the_programs_interpreter_and_files(remote, tmp_path):
+    (tmp_path / "near.py").write_text("def f(): return 1")
+    said = remote("""
+        import os, sys, allhands, near
+        sys.executable = "/nowhere/python"
+        allhands.init()
+        os.remove("near.py")
+        print(allhands.task(near.f)())
+    """)
+    assert said == "1\n"
+
+
+def test_a_grid_search_survives_the_leader_and_a_worker(program, tmp_path):
+    text = """
+        import pathlib, time, allhands
+        from sklearn import datasets, model_selection, svm
+        def score(model, x, y):
+            if model.C == 3:
+                pathlib.Path("halfway").touch()
+                while not pathlib.Path("killed").exists():
+                    time.sleep(0.01)
+            return model.score(x, y)
+        def search():
+            grid = model_selection.GridSearchCV(svm.SVC(), {"C": [1, 2, 3, 4, 5]}, scoring=score)
+            grid.fit(*datasets.load_iris(return_X_y=True))
+            return list(grid.cv_results_["mean_test_score"])
+        with allhands.joblib():
+            found = search()
+        print(found == search())
+    """
+    with ThreadPoolExecutor() as thread, DevCluster(tmp_path, 3) as dev:
+        ended = thread.submit(program, text, ALLHANDS_CLUSTER=str(dev.folder))
+        until(lambda: (tmp_path / "halfway").exists() or ended.done())
+        dev.kill_leader()
+        dev.kill("worker-1")
+        (tmp_path / "killed").touch()
+        assert ended.result().stdout == "True\n"
