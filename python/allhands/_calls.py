@@ -4,16 +4,23 @@ import functools
 import hashlib
 import math
 import pickle
+import struct
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, overload
 
-from allhands import _native, _output, _session
+from allhands import _native, _session
 from allhands._arrays import INLINE_BYTES_MAX, Arrays
-from allhands._errors import ClusterError
+from allhands._errors import ClusterError, ResultLostError
 from allhands._pickling import Parcel, load_exception, pack, unpack, unpicklable
 
 Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
+
+#: How long a function ran. It follows the pickle, so that equal long results are equal arrays.
+SECONDS = struct.Struct("<d")
+
+#: Of the results of one call: as many as the workers that the cluster lets it lose.
+LOSSES_MAX = 3
 
 named = functools.cache(_native.Function)
 
@@ -50,6 +57,7 @@ class Caller:
             same_machine=_session.is_embedded(),
         )
         self._inherited = _session.thread.inherited
+        self._session = None if self._inherited else _session.session()
         self._env, self._said = dict(env or {}), options
         self._initializer = self._inherited[1:] if self._inherited else []
         self._look_around()
@@ -82,13 +90,17 @@ class Caller:
         call: Call,
         inline_bytes_max: int = INLINE_BYTES_MAX,
         retry_when: object = None,
+        is_cached: bool = False,
     ) -> Parcel:
         if self._modules != len(sys.modules):
             self._look_around()
         main: dict[str, Any] = {}
         try:
             return pack(
-                (call, main, retry_when), self.arrays, inline_bytes_max=inline_bytes_max, main=main
+                (call, main, retry_when, is_cached),
+                self.arrays,
+                inline_bytes_max=inline_bytes_max,
+                main=main,
             )
         except Exception as error:
             raise unpicklable(f"the task to send it to the workers, a call of {name}", error)  # noqa: B904
@@ -99,24 +111,89 @@ class Caller:
         call: Parcel,
         awaited: Sequence[_native.Execution] = (),
         key: str = "",
-    ) -> _native.Execution:
-        return function.submit(self._options, [call, *self._common], awaited, key)
+    ) -> "Sent":
+        def submit() -> _native.Execution:
+            if self._session is not None and self._session.has_ended:
+                raise ClusterError("the session has ended, or belongs to the parent of this fork")
+            return function.submit(self._options, [call, *self._common], awaited, key)
+
+        return Sent(submit(), submit)
 
 
-def read(outcome: tuple[bool, Parcel]) -> tuple[Any, BaseException | None, float]:
-    """A task's value, its exception, and how many seconds it took."""
-    has_returned, parcel = outcome
+class Outcome(NamedTuple):
+    value: Any = None
+    error: BaseException | None = None
+    #: How long the function ran, and how long its result is.
+    seconds: float = 0
+    nbytes: int = 0
+
+    def get(self) -> Any:
+        if self.error is not None:
+            raise self.error
+        return self.value
+
+
+class Sent:
+    """A call that is with the cluster.
+
+    The cluster replaces a lost result only by the same bytes, because somebody may have read it.
+    If this is its only reader, any result will do: `again` submits the call once more.
+    """
+
+    def __init__(
+        self, execution: _native.Execution, again: Callable[[], _native.Execution] | None = None
+    ) -> None:
+        self.execution, self._again, self._losses = execution, again, 0
+
+    @overload
+    def wait(self) -> Outcome: ...
+    @overload
+    def wait(self, timeout: float | None) -> Outcome | None: ...
+    def wait(self, timeout: float | None = None) -> Outcome | None:
+        try:
+            while True:
+                try:
+                    ended = self.execution.wait(timeout)
+                    return None if ended is None else _read(*ended)
+                except ResultLostError:
+                    self._losses += 1
+                    if self._again is None or self._losses > LOSSES_MAX:
+                        raise
+                    self.execution = self._again()
+        except ClusterError as error:
+            return Outcome(error=error)
+
+    def result(self) -> Any:
+        """Wait for its value. Ctrl-C cancels it."""
+        try:
+            return self.wait().get()
+        except BaseException:
+            self.execution.cancel()
+            raise
+
+
+def _read(has_returned: bool, parcel: Parcel) -> Outcome:
     try:
-        value, seconds, warned = unpack(parcel)
+        value, said = unpack(parcel)
     except ClusterError as error:
-        return None, error, 0
+        raise ResultLostError(f"the result of a task cannot be had: {error}") from None
     except Exception as error:
         refusal = pickle.UnpicklingError(f"Could not unpickle the result of a task: {error!r}")
         refusal.__cause__ = error
-        return None, refusal, 0
+        return Outcome(error=refusal)
     try:
-        _output.warn(warned)
+        if said:
+            said.repeat()
     except Warning as error:
         if has_returned:
-            return None, error, seconds
-    return (value, None, seconds) if has_returned else (None, load_exception(*value), seconds)
+            return Outcome(error=error)
+    if not has_returned:
+        return Outcome(error=load_exception(*value))
+    data, arrays, _ = parcel
+    (seconds,) = SECONDS.unpack_from(data, -SECONDS.size)
+    return Outcome(
+        value,
+        None,
+        seconds,
+        len(data) + sum(array.nbytes for array in arrays) if arrays else len(data),
+    )

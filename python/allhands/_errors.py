@@ -11,6 +11,10 @@ class TaskError(ClusterError):
     """A task has no value and no exception that can travel: its process died, say."""
 
 
+class ResultLostError(TaskError):
+    """A task has returned, and its long result cannot be had from its worker."""
+
+
 class TaskCancelledError(TaskError):
     """A task was cancelled."""
 

@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Generic, TypeVar
 
 from allhands import _native
-from allhands._calls import read
+from allhands._calls import Outcome, Sent
 
 T = TypeVar("T", covariant=True)
 
@@ -15,7 +15,7 @@ class Execution(Generic[T]):
 
     def __init__(self, handle: _native.Execution) -> None:
         self._handle = handle
-        self._ended: tuple[T, BaseException | None] | None = None
+        self._ended: Outcome | None = None
 
     def __reduce__(self) -> Any:
         return Execution, (self._handle,)
@@ -34,13 +34,10 @@ class Execution(Generic[T]):
         After `timeout` seconds `TimeoutError` is raised, and the execution goes on.
         """
         if self._ended is None:
-            outcome = self._handle.wait(timeout)
-            if outcome is None:
-                raise TimeoutError(f"execution {self.id} has not ended within {timeout} s")
-            self._ended = read(outcome)[:2]
-        value, error = self._ended
-        if error is not None:
-            raise error
+            self._ended = Sent(self._handle).wait(timeout)
+        if self._ended is None:
+            raise TimeoutError(f"execution {self.id} has not ended within {timeout} s")
+        value: T = self._ended.get()
         return value
 
     def done(self) -> bool:

@@ -10,7 +10,6 @@ from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar, overload
 
 from allhands import _cache, _native, _session
 from allhands._calls import Call, Caller
-from allhands._execution import Execution
 from allhands._units import seconds, size_in_bytes
 from allhands._wrapper import Wrapper, names_of
 
@@ -210,12 +209,9 @@ def _ask(
 ) -> tuple[Any, dict[str, Any], bytes]:
     """What the cache has under `key`, or else what `call` returns."""
     caller = Caller(mmap_mode="c", refresh=refresh)
-    handle = caller.send(caching.function(), caller.pack(caching.name, call), key=key)
-    try:
-        return Execution[tuple[Any, dict[str, Any], bytes]](handle).result()
-    except BaseException:
-        handle.cancel()
-        raise
+    parcel = caller.pack(caching.name, call, is_cached=True)
+    value, metadata, mark = caller.send(caching.function(), parcel, key=key).result()
+    return value, metadata, mark
 
 
 def _compute(

@@ -1,15 +1,17 @@
 """What tasks log and warn of, on its way to the program's loggers and filters.
 
-Log records travel at once, as lines of the cluster. Warnings come with the task's outcome.
+Log records travel at once, as lines of the cluster. Those that it would drop or cut come with the
+task's outcome, and so do warnings.
 """
 
 import functools
 import inspect
 import logging
+import os
 import sys
 import threading
+import time
 import warnings
-from collections.abc import Callable
 from typing import Any, TypeAlias
 
 from allhands import _native
@@ -24,11 +26,45 @@ WARNINGS_MAX = 100
 TEXT_BYTES_MAX = 3500
 
 
+#: The cluster drops lines that come faster than about this many in so many seconds, ...
+BURST_LINES, BURST_SECONDS = 30, 0.2
+#: ... so the others wait for the task's outcome, up to this many.
+HELD_LINES_MAX = 100_000
+
+
+class Said:
+    """What comes with the outcome of a task."""
+
+    #: Then each hit would log its lines again.
+    is_cached = False
+
+    def __init__(self) -> None:
+        self.warned: dict[Warned, None] = {}
+        self.lines: list[tuple[str, list[tuple[str, str]]]] = []
+
+    def take(self) -> "Said | None":
+        """A copy, if there is anything: pickling may warn too."""
+        if not self.warned and not self.lines:
+            return None
+        copy = Said()
+        copy.warned, copy.lines = dict(self.warned), list(self.lines)
+        return copy
+
+    def repeat(self) -> None:
+        for line in self.lines:
+            _log(*line)
+        for text, category, file, row in self.warned:
+            message = Warning.__new__(_of_text(category), text)
+            warnings.warn_explicit(
+                message, category, file, row, _module(file), _registries.setdefault(file, {})
+            )
+
+
 class _Thread(threading.local):
-    warned: dict[Warned, None] | None = None
+    #: Of the task that runs on this thread.
+    said: Said | None = None
 
 
-#: What the task of this thread has warned of.
 thread = _Thread()
 
 _registries: dict[str, dict[Any, Any]] = {}
@@ -41,37 +77,43 @@ def levels() -> dict[str, int]:
 
 
 class _ToProgram(logging.Handler):
-    def __init__(self, in_task: Callable[[], bool]) -> None:
-        super().__init__()
-        self._in_task = in_task
+    _burst_began, _burst_lines = 0.0, 0
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            text = self.format(record)
-            if not self._in_task():
+            text, said = self.format(record), thread.said
+            if said is None:
                 print(f"{record.levelname}:{record.name}:{text}", file=sys.stderr)
                 return
-            text = text.encode(errors="replace")[:TEXT_BYTES_MAX].decode(errors="ignore")
             at = f"{record.filename}:{record.lineno}:{record.funcName}"
             fields = [("level", str(record.levelno)), ("logger", record.name), ("at", at)]
-            _native.log(record.levelno, text, fields)
+            if time.monotonic() - self._burst_began > BURST_SECONDS:
+                self._burst_began, self._burst_lines = time.monotonic(), 0
+            self._burst_lines += 1
+            data = text.encode(errors="replace")
+            fits = self._burst_lines <= BURST_LINES and len(data) <= TEXT_BYTES_MAX
+            if fits or said.is_cached or len(said.lines) >= HELD_LINES_MAX:
+                _native.log(record.levelno, data[:TEXT_BYTES_MAX].decode(errors="ignore"), fields)
+            else:
+                said.lines.append((text, fields))
         except Exception:
             self.handleError(record)
 
 
-def capture(in_task: Callable[[], bool]) -> None:
+def capture() -> None:
     """Make this executor send what its tasks say."""
-    logging.root.addHandler(_ToProgram(in_task))
+    os.register_at_fork(after_in_child=lambda: setattr(thread, "said", None))
+    logging.root.addHandler(_ToProgram())
     show = warnings.showwarning
 
     def note(
         message: Any, category: Any, filename: str, lineno: int, file: Any = None, line: Any = None
     ) -> None:
-        if thread.warned is None:
+        if thread.said is None:
             if not issubclass(category, (DeprecationWarning, ResourceWarning)):
                 show(message, category, filename, lineno, file, line)
-        elif len(thread.warned) < WARNINGS_MAX:
-            thread.warned[str(message), category, filename, lineno] = None
+        elif len(thread.said.warned) < WARNINGS_MAX:
+            thread.said.warned[str(message), category, filename, lineno] = None
 
     warnings.showwarning = note
     # The program's filters decide.
@@ -81,24 +123,17 @@ def capture(in_task: Callable[[], bool]) -> None:
 def hear(lines: _native.Lines) -> None:
     """Give what tasks log to the program's loggers, until the session ends."""
     while line := lines.next():
-        text, fields = line[0], dict(line[1])
-        logger = logging.getLogger(fields.get("logger", "allhands"))
-        level = int(fields.get("level", logging.WARNING))
-        file, number, function = ["", "", *fields.get("at", "").rsplit(":", 2)][-3:]
-        if logger.isEnabledFor(level):
-            row = int(number) if number.isdigit() else 0
-            logger.handle(
-                logger.makeRecord(logger.name, level, file, row, text, (), None, function)
-            )
+        _log(*line)
 
 
-def warn(warned: list[Warned]) -> None:
-    """Warn here as a task has."""
-    for text, category, file, line in warned:
-        message = Warning.__new__(_of_text(category), text)
-        warnings.warn_explicit(
-            message, category, file, line, _module(file), _registries.setdefault(file, {})
-        )
+def _log(text: str, named: list[tuple[str, str]]) -> None:
+    fields = dict(named)
+    logger = logging.getLogger(fields.get("logger", "allhands"))
+    level = int(fields.get("level", logging.WARNING))
+    file, number, function = ["", "", *fields.get("at", "").rsplit(":", 2)][-3:]
+    if logger.isEnabledFor(level):
+        row = int(number) if number.isdigit() else 0
+        logger.handle(logger.makeRecord(logger.name, level, file, row, text, (), None, function))
 
 
 @functools.cache

@@ -13,7 +13,7 @@ from itertools import chain
 from typing import Any, Literal, ParamSpec, Self
 
 from allhands import _chunks, _native, _session
-from allhands._calls import Call, Caller, name_of, named, read
+from allhands._calls import Call, Caller, Sent, name_of, named
 from allhands._errors import TaskTimeoutError
 from allhands._units import size_in_bytes
 
@@ -173,8 +173,8 @@ class _Run:
         self._caller, self._how = caller, (threads, size is not None)
         self._chunker = _chunks.Chunker(calls, size, threads)
         self._watch = _native.Watch()
-        #: By the place of its first call: a chunk, its execution, and the bytes that it took.
-        self.running: dict[int, tuple[_chunks.Chunk, _native.Execution, int]] = {}
+        #: By the place of its first call: a chunk, its call, and the bytes that it took.
+        self.running: dict[int, tuple[_chunks.Chunk, Sent, int]] = {}
 
     def send(self, window: float) -> None:
         while len(self.running) < window and (chunk := self._chunker.next()):
@@ -183,31 +183,28 @@ class _Run:
             call = self._caller.pack(
                 name, (_chunks.run, (chunk.function, chunk.items, *self._how), {})
             )
-            execution = self._caller.send(named(name, None), call)
+            sent = self._caller.send(named(name, None), call)
             length = len(call[0]) + self._caller.arrays.stored_bytes - before
-            self.running[chunk.start] = chunk, execution, length
-            self._watch.add(chunk.start, execution)
+            self.running[chunk.start] = chunk, sent, length
+            self._watch.add(chunk.start, sent.execution)
 
     def wait(self, timeout: float | None) -> dict[int, list[Any]]:
         """The results of the chunks that end next, by their places."""
         ended = {}
         for start in self._watch.wait(timeout):
-            chunk, execution, length = self.running.pop(start)
-            outcome = execution.wait(None)
-            assert outcome is not None
-            results, error, seconds = read(outcome)
-            if error is not None:
-                raise error
-            returned = len(outcome[1][0]) + sum(array.nbytes for array in outcome[1][1])
-            bytes_each = max(length / len(chunk.items), returned / len(results))
-            self._chunker.measure(len(results), seconds, bytes_each)
+            chunk, sent, length = self.running[start]
+            outcome = sent.wait()
+            del self.running[start]
+            results = outcome.get()
+            bytes_each = max(length / len(chunk.items), outcome.nbytes / len(results))
+            self._chunker.measure(len(results), outcome.seconds, bytes_each)
             self._chunker.give_back(chunk.after(len(results)))
             ended[start] = results
         return ended
 
     def close(self) -> None:
-        for _, execution, _ in self.running.values():
-            execution.cancel()
+        for _, sent, _ in self.running.values():
+            sent.execution.cancel()
 
 
 def _flatten(chunks: Generator[list[Any], None, None]) -> Generator[Any, None, None]:

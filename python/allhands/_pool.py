@@ -12,8 +12,7 @@ from concurrent import futures
 from typing import Any
 
 from allhands import _native, _session
-from allhands._calls import Call, Caller, named, read
-from allhands._errors import ClusterError
+from allhands._calls import Call, Caller, Outcome, Sent, named
 from allhands._pickling import Parcel
 
 #: Work that waits at each slot, so that none is idle while outcomes travel, ...
@@ -29,8 +28,8 @@ class Future(futures.Future[Any]):
     def __init__(self, pool: "Pool", number: int, name: str) -> None:
         super().__init__()
         self._pool, self._number, self._name = pool, number, name
-        #: The call, then its execution; or why it has none.
-        self._work: Parcel | _native.Execution | Exception | None = None
+        #: The call before and after it is sent, or why it cannot be.
+        self._work: Parcel | Sent | Exception | None = None
 
     def result(self, timeout: float | None = None) -> Any:
         begun = time.monotonic()
@@ -88,8 +87,8 @@ class Pool:
             self._open -= len(queued)
             self._changed.notify_all()
         for work in begun:
-            if isinstance(work, _native.Execution):
-                work.cancel()
+            if isinstance(work, Sent):
+                work.execution.cancel()
         for future in queued:
             future.cancel()
             future.set_running_or_notify_cancel()
@@ -100,20 +99,16 @@ class Pool:
 
     def attend(self, future: Future, timeout: float | None) -> None:
         """Complete a future on this thread, which saves waking another one."""
-        execution = future._work
-        if not isinstance(execution, _native.Execution) or not self._watch.remove(future._number):
+        sent, outcome = future._work, None
+        if not isinstance(sent, Sent) or not self._watch.remove(future._number):
             return
-        ended = None
         try:
-            if outcome := execution.wait(timeout):
-                ended = read(outcome)
-        except ClusterError as error:
-            ended = None, error, 0
+            outcome = sent.wait(timeout)
         finally:
-            if ended is None:
-                self._watch.add(future._number, execution)
-        if ended is not None:
-            self._complete(future, *ended)
+            if outcome is None:
+                self._watch.add(future._number, sent.execution)
+            else:
+                self._complete(future, outcome)
 
     def _send(self) -> None:
         while self._queued and len(self._running) < self._limit():
@@ -128,8 +123,8 @@ class Pool:
             except Exception as error:
                 future._work = error
             finally:
-                if isinstance(future._work, _native.Execution):
-                    self._watch.add(future._number, future._work)
+                if isinstance(future._work, Sent):
+                    self._watch.add(future._number, future._work.execution)
                 else:
                     self._watch.give(future._number)
 
@@ -157,19 +152,16 @@ class Pool:
             future = self._running[number]
             work = future._work
             try:
-                if not isinstance(work, _native.Execution):
+                if not isinstance(work, Sent):
                     raise work if isinstance(work, Exception) else futures.CancelledError()
-                outcome = work.wait(None)
-                assert outcome is not None
-                ended = read(outcome)
+                outcome = work.wait()
             except BaseException as error:
-                ended = None, error, 0
-            self._complete(future, *ended)
+                outcome = Outcome(error=error)
+            self._complete(future, outcome)
         return bool(numbers)
 
-    def _complete(
-        self, future: Future, value: object, error: BaseException | None, seconds: float
-    ) -> None:
+    def _complete(self, future: Future, outcome: Outcome) -> None:
+        value, error, seconds, _ = outcome
         future._work = None
         try:
             if error is None:

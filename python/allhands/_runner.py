@@ -3,7 +3,6 @@
 import faulthandler
 import io
 import logging
-import math
 import multiprocessing
 import os
 import pickle
@@ -16,7 +15,7 @@ from typing import Any
 
 from allhands import _native, _output, _session
 from allhands._arrays import Arrays
-from allhands._calls import name_of
+from allhands._calls import SECONDS, name_of
 from allhands._pickling import Parcel, dump_exception, pack, unpack, unpicklable
 from allhands._sources import Importer
 
@@ -27,7 +26,7 @@ def main() -> None:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(line_buffering=True)
-    _output.capture(_session.in_task)
+    _output.capture()
     _native.enter(_Runner().run)
     sys.exit(f"{sys.executable} is a wrapper that starts Python as its child: it has to `exec` it")
 
@@ -41,7 +40,7 @@ class _Runner:
 
     def run(self, parcels: list[Parcel]) -> tuple[Parcel, tuple[str, bool] | None]:
         """A task's outcome. Of an exception also its text, and whether it may be tried again."""
-        warned = _output.thread.warned = {}
+        said = _output.thread.said = _output.Said()
         _session.thread.inherited = parcels[1:]
         retry_when = None
         try:
@@ -49,7 +48,7 @@ class _Runner:
                 self._enter(parcels[1])
             if len(parcels) > 2 and self._initialized is None:
                 self._initialize(parcels[2])
-            (function, args, kwargs), main, retry_when = _load(parcels[0])
+            (function, args, kwargs), main, retry_when, said.is_cached = _load(parcels[0])
             if self._initialized:
                 main.update(self._initialized)
             begun = time.perf_counter()
@@ -58,23 +57,23 @@ class _Runner:
                 import asyncio
 
                 value = asyncio.run(value)
-            outcome = value, time.perf_counter() - begun, list(warned)
+            seconds = SECONDS.pack(time.perf_counter() - begun)
             try:
-                # The cluster stores a long result itself, and fetches it ahead.
-                return pack(
-                    outcome, Arrays(writable=True), inline_bytes_max=math.inf, is_result=True
-                ), None
+                data, arrays, executions = pack(
+                    (value, said.take()), Arrays(writable=True), is_result=True
+                )
             except Exception as error:
                 raise unpicklable("the result of the task", error)  # noqa: B904
+            return (data + seconds, arrays, executions), None
         except BaseException as error:
             retry = retry_when is None
             with suppress(Exception):
                 retry = retry or bool(retry_when(error))  # type: ignore[misc]
             pickled, text = dump_exception(error)
             last = text.strip().rpartition("\n")[2][:200].encode(errors="replace").decode()
-            return pack(((pickled, text), 0, list(warned)), Arrays()), (last, retry)
+            return pack(((pickled, text), said.take()), Arrays()), (last, retry)
         finally:
-            _session.thread.inherited = _output.thread.warned = None
+            _session.thread.inherited = _output.thread.said = None
             try:
                 sys.stdout.flush()
                 sys.stderr.flush()
@@ -97,7 +96,7 @@ class _Runner:
         _session.entered, self._context = context, parcel[0]
 
     def _initialize(self, parcel: Parcel) -> None:
-        (function, args, _), main, _ = _load(parcel)
+        (function, args, _), main, *_ = _load(parcel)
         # What the initializer calls must not run it again.
         self._initialized = main
         try:

@@ -44,7 +44,7 @@ class Context(NamedTuple):
 class Session:
     def __init__(self, slots: int | None, env: Mapping[str, str]) -> None:
         self.is_embedded = "ALLHANDS_CLUSTER" not in os.environ
-        self.has_cached = False
+        self.has_cached = self.has_ended = False
         metadata = "" if self.is_embedded else _launcher.metadata()
         script, arguments = _launcher.script(metadata), _launcher.arguments()
         slots = slots if self.is_embedded else None
@@ -140,6 +140,7 @@ def shutdown() -> None:
     with _lock:
         ended, _session = _session, None
         if ended is not None:
+            ended.has_ended = True
             _native.shutdown()
     if ended is not None:
         ended.listener.join(timeout=5)
@@ -148,11 +149,16 @@ def shutdown() -> None:
 def _forked() -> None:
     global _lock, _session, cache_is_parents
     _native.forked()
-    cache_is_parents |= _session is not None and _session.is_embedded and _session.has_cached
+    if _session is not None:
+        _session.has_ended = True
+        cache_is_parents |= _session.is_embedded and _session.has_cached
     _lock, _session, thread.inherited = threading.RLock(), None, None
 
 
-os.register_at_fork(after_in_child=_forked)
+# No fork while another thread begins a session.
+os.register_at_fork(
+    before=lambda: _lock.acquire(), after_in_parent=lambda: _lock.release(), after_in_child=_forked
+)
 
 
 def in_task() -> bool:

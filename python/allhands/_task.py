@@ -7,7 +7,7 @@ from datetime import timedelta
 from typing import Any, Generic, ParamSpec, TypedDict, TypeVar, Unpack, overload
 
 from allhands._cache import Caching
-from allhands._calls import Caller, name_of, named
+from allhands._calls import Caller, Sent, name_of, named
 from allhands._execution import Execution
 from allhands._pickling import pack
 from allhands._units import seconds, size_in_bytes
@@ -94,26 +94,30 @@ class Task(Wrapper, Generic[P, T]):
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Submit the call and wait for it. Ctrl-C cancels it."""
-        execution = self.submit(*args, **kwargs)
-        try:
-            return execution.result()
-        except BaseException:
-            execution.cancel()
-            raise
+        value: T = self._send(args, kwargs).result()
+        return value
 
     def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> Execution[T]:
         """Submit the call and go on. It runs for as long as the program does."""
+        return Execution(self._send(args, kwargs).execution)
+
+    def _send(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Sent:
         caller = Caller(**self._policy)
-        call = caller.pack(self._name, (invoke, (self, *args), kwargs), retry_when=self._retry_when)
+        call = caller.pack(
+            self._name,
+            (invoke, (self, *args), kwargs),
+            retry_when=self._retry_when,
+            is_cached=bool(self._caching),
+        )
         awaited = call[2] if self._wait else []
         if awaited and isinstance(self._wait, list):
             given = parameters(self.func).bind(*args, **kwargs).arguments
             awaited = pack([given.get(name) for name in self._wait], caller.arrays)[2]
         # Nobody knows yet what an execution among the arguments will be.
         if self._caching is None or call[2]:
-            return Execution(caller.send(named(self._name, None), call, awaited))
+            return caller.send(named(self._name, None), call, awaited)
         key = self._caching.key(self.func, args, kwargs)
-        return Execution(caller.send(self._caching.function(), call, key=key))
+        return caller.send(self._caching.function(), call, key=key)
 
 
 def _caching(

@@ -2,10 +2,11 @@
 
 use std::error::Error;
 
-use allhands::Cause;
+use allhands::{Cause, TaskErrorKind};
 use pyo3::{PyErr, import_exception};
 
 import_exception!(allhands._errors, ClusterError);
+import_exception!(allhands._errors, ResultLostError);
 import_exception!(allhands._errors, TaskError);
 import_exception!(allhands._errors, TaskCancelledError);
 import_exception!(allhands._errors, TaskTimeoutError);
@@ -25,6 +26,10 @@ pub(crate) fn of_task(error: &allhands::TaskError) -> PyErr {
         Some(Cause::Cancelled { .. }) => TaskCancelledError::new_err(text),
         Some(Cause::TimedOut { .. }) => TaskTimeoutError::new_err(text),
         Some(_) => TaskError::new_err(text),
+        // A task fetches the arrays of a result while it decodes it.
+        None if matches!(error.kind(), TaskErrorKind::Undecodable { .. }) => {
+            ResultLostError::new_err(text)
+        }
         None => refusal(text),
     }
 }

@@ -13,7 +13,15 @@ static FORKS: AtomicU32 = AtomicU32::new(0);
 #[pyfunction]
 pub(crate) fn forked() {
     FORKS.fetch_add(1, Ordering::Relaxed);
-    allhands::interpreter::forked();
+}
+
+/// Makes room for a session of the child. Not at the fork: this takes locks, and most children never call.
+pub(crate) fn forget_parent() {
+    static FORGOTTEN: AtomicU32 = AtomicU32::new(0);
+    let forks = FORKS.load(Ordering::Relaxed);
+    if FORGOTTEN.swap(forks, Ordering::Relaxed) != forks {
+        allhands::interpreter::forked();
+    }
 }
 
 /// A value that belongs to the process that has made it.

@@ -9,7 +9,7 @@ use allhands::{CacheLimits, CacheSelection, Cluster, Level, Line, Memory, TaskMe
 use pyo3::prelude::*;
 
 use crate::error::of_cluster;
-use crate::fork::Local;
+use crate::fork::{Local, forget_parent};
 
 #[pyfunction]
 pub(crate) fn start(
@@ -20,6 +20,7 @@ pub(crate) fn start(
     arguments: Vec<String>,
     slots: Option<u32>,
 ) -> PyResult<Lines> {
+    forget_parent();
     interpreter::describe(Script { name, text, interpreter }, arguments);
     let (tell, told) = sync_channel(0);
     let start = || {

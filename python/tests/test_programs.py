@@ -1,5 +1,6 @@
 """Whole programs: their modules, what they print, Ctrl-C, forks and notebooks."""
 
+import logging
 import signal
 import subprocess
 import sys
@@ -76,6 +77,12 @@ def test_prints_and_logs_reach_the_program(program):
         talk()
     """)
     assert (ended.stdout, ended.stderr) == ("printed\n", "INFO mine talk: 7%\n")
+
+
+def test_a_flood_of_records_is_not_lost(caplog):
+    allhands.task(lambda: [logging.warning("line %d", n) for n in range(500)])()
+    until(lambda: len(caplog.messages) >= 500)
+    assert set(caplog.messages) == {f"line {n}" for n in range(500)}
 
 
 def test_warnings_meet_the_filters_of_the_program():

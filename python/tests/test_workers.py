@@ -115,3 +115,19 @@ def test_a_grid_search_survives_the_leader_and_a_worker(program, tmp_path):
         dev.kill("worker-1")
         (tmp_path / "killed").touch()
         assert ended.result().stdout == "True\n"
+
+
+def test_a_random_result_that_is_lost_with_its_worker(program, tmp_path):
+    text = """
+        import os, signal, allhands
+        def draw():
+            with open("worker", "w") as file:
+                print(os.getppid(), file=file)
+            return os.urandom(3 << 20)
+        results = allhands.Parallel(return_as="generator")([allhands.delayed(draw)()])
+        allhands.wait_all()
+        os.kill(int(open("worker").read()), signal.SIGKILL)
+        print(len(next(results)) >> 20)
+    """
+    with DevCluster(tmp_path, 1, "--apart") as dev:
+        assert program(text, ALLHANDS_CLUSTER=str(dev.folder)).stdout == "3\n"
