@@ -1,0 +1,199 @@
+"""Sending a call, and reading its outcome. All ways to call stand on this."""
+
+import functools
+import hashlib
+import math
+import pickle
+import struct
+import sys
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any, NamedTuple, TypeAlias, overload
+
+from allhands import _native, _session
+from allhands._arrays import INLINE_BYTES_MAX, Arrays
+from allhands._errors import ClusterError, ResultLostError
+from allhands._pickling import Parcel, load_exception, pack, unpack, unpicklable
+
+Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
+
+#: How long a function ran. It follows the pickle, so that equal long results are equal arrays.
+SECONDS = struct.Struct("<d")
+
+#: Of the results of one call: as many as the workers that the cluster lets it lose.
+LOSSES_MAX = 3
+
+named = functools.cache(_native.Function)
+
+
+def name_of(function: Any) -> str:
+    """What people call a function."""
+    # Partials, and the wrapper of scikit-learn.
+    function = getattr(function, "func", None) or getattr(function, "function", None) or function
+    name = str(getattr(function, "__qualname__", type(function).__qualname__))
+    module = getattr(function, "__module__", None)
+    return name if module in (None, "__main__", "builtins") else f"{module}.{name}"
+
+
+class Caller:
+    """Sends calls that have the same settings. `options` are those of `_native.Options`."""
+
+    def __init__(
+        self,
+        *,
+        max_nbytes: int | None = INLINE_BYTES_MAX,
+        mmap_mode: str | None = "r",
+        as_memmap: bool = False,
+        initializer: Callable[..., object] | None = None,
+        initargs: Sequence[object] = (),
+        env: Mapping[str, str] | None = None,
+        **options: Any,
+    ) -> None:
+        self.arrays = Arrays(
+            math.inf if max_nbytes is None else max_nbytes,
+            writable=mmap_mode != "r",
+            as_memmap=as_memmap and mmap_mode is not None,
+            parts=True,
+            files=not _session.in_task(),
+            same_machine=_session.is_embedded(),
+        )
+        self._inherited = _session.thread.inherited
+        self._session = None if self._inherited else _session.session()
+        self._env, self._said = dict(env or {}), options
+        self._initializer = self._inherited[1:] if self._inherited else []
+        self._look_around()
+        if initializer is not None:
+            self._initialize(initializer, tuple(initargs))
+
+    def _initialize(self, initializer: Callable[..., object], args: tuple[object, ...]) -> None:
+        if not callable(initializer):
+            raise TypeError("initializer must be a callable")
+        parcel = self.pack(
+            name_of(initializer), (initializer, args, {}), _session.REPEATED_BYTES_MAX
+        )
+        digest = hashlib.sha256(parcel[0])
+        for array in parcel[1]:
+            digest.update(array.map(False))
+        # Calls with another initializer get other processes.
+        self._env["ALLHANDS_PYTHON_INITIALIZER"] = digest.hexdigest()
+        self._initializer = [parcel]
+        self._look_around()
+
+    def _look_around(self) -> None:
+        self._modules = len(sys.modules)
+        context, env = (self._inherited[0], {}) if self._inherited else _session.session().context()
+        self._common = [context, *self._initializer]
+        self._options = _native.Options(env | self._env, **self._said)
+
+    def pack(
+        self,
+        name: str,
+        call: Call,
+        inline_bytes_max: int = INLINE_BYTES_MAX,
+        retry_when: object = None,
+        is_cached: bool = False,
+    ) -> Parcel:
+        if self._modules != len(sys.modules):
+            self._look_around()
+        main: dict[str, Any] = {}
+        try:
+            return pack(
+                (call, main, retry_when, is_cached),
+                self.arrays,
+                inline_bytes_max=inline_bytes_max,
+                main=main,
+            )
+        except Exception as error:
+            raise unpicklable(f"the task to send it to the workers, a call of {name}", error)  # noqa: B904
+
+    def send(
+        self,
+        function: _native.Function,
+        call: Parcel,
+        awaited: Sequence[_native.Execution] = (),
+        key: str = "",
+    ) -> "Sent":
+        def submit() -> _native.Execution:
+            if self._session is not None and self._session.has_ended:
+                raise ClusterError("the session has ended, or belongs to the parent of this fork")
+            return function.submit(self._options, [call, *self._common], awaited, key)
+
+        return Sent(submit(), submit)
+
+
+class Outcome(NamedTuple):
+    value: Any = None
+    error: BaseException | None = None
+    #: How long the function ran, and how long its result is.
+    seconds: float = 0
+    nbytes: int = 0
+
+    def get(self) -> Any:
+        if self.error is not None:
+            raise self.error
+        return self.value
+
+
+class Sent:
+    """A call that is with the cluster.
+
+    The cluster replaces a lost result only by the same bytes, because somebody may have read it.
+    If this is its only reader, any result will do: `again` submits the call once more.
+    """
+
+    def __init__(
+        self, execution: _native.Execution, again: Callable[[], _native.Execution] | None = None
+    ) -> None:
+        self.execution, self._again, self._losses = execution, again, 0
+
+    @overload
+    def wait(self) -> Outcome: ...
+    @overload
+    def wait(self, timeout: float | None) -> Outcome | None: ...
+    def wait(self, timeout: float | None = None) -> Outcome | None:
+        try:
+            while True:
+                try:
+                    ended = self.execution.wait(timeout)
+                    return None if ended is None else _read(*ended)
+                except ResultLostError:
+                    self._losses += 1
+                    if self._again is None or self._losses > LOSSES_MAX:
+                        raise
+                    self.execution = self._again()
+        except ClusterError as error:
+            return Outcome(error=error)
+
+    def result(self) -> Any:
+        """Wait for its value. Ctrl-C cancels it."""
+        try:
+            return self.wait().get()
+        except BaseException:
+            self.execution.cancel()
+            raise
+
+
+def _read(has_returned: bool, parcel: Parcel) -> Outcome:
+    try:
+        value, said = unpack(parcel)
+    except ClusterError as error:
+        raise ResultLostError(f"the result of a task cannot be had: {error}") from None
+    except Exception as error:
+        refusal = pickle.UnpicklingError(f"Could not unpickle the result of a task: {error!r}")
+        refusal.__cause__ = error
+        return Outcome(error=refusal)
+    try:
+        if said:
+            said.repeat()
+    except Warning as error:
+        if has_returned:
+            return Outcome(error=error)
+    if not has_returned:
+        return Outcome(error=load_exception(*value))
+    data, arrays, _ = parcel
+    (seconds,) = SECONDS.unpack_from(data, -SECONDS.size)
+    return Outcome(
+        value,
+        None,
+        seconds,
+        len(data) + sum(array.nbytes for array in arrays) if arrays else len(data),
+    )
