@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 use allhands_executor::tasks::Awaiting;
 use serde::de::DeserializeOwned;
 
-use super::outcome::kind_of_task;
+use super::outcome::{kind_of_task, missing};
 use super::{Execution, home};
 use crate::error::TaskError;
 
@@ -34,7 +34,7 @@ impl<R: DeserializeOwned> Future for Outcome<R> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { of, awaiting } = &mut *self;
-        if of.slot.settled().is_none() {
+        if missing(&of.slot).is_some() {
             match home::is_polled() {
                 Ok(true) => {}
                 Ok(false) => return Poll::Ready(of.result()),

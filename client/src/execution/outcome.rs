@@ -86,6 +86,12 @@ fn poll(slot: &Arc<Slot>, waker: &Waker) -> Option<Result<Read, TaskErrorKind>> 
     Some(long.map(|map| (DONE, *codec, Value::Long(map))).map_err(lost))
 }
 
+/// The outcome that [`poll`] waits for. A task gets only those that it names.
+pub(super) fn missing(slot: &Arc<Slot>) -> Option<Awaited> {
+    let mut needed = slot.outer().into_iter().chain([slot]);
+    needed.find(|slot| slot.settled().is_none()).map(|slot| slot.of())
+}
+
 /// The function's own error.
 pub(super) fn own_error(codec: u8, bytes: &[u8]) -> TaskErrorKind {
     match Codec::from_byte(codec) {
@@ -179,7 +185,8 @@ impl<R> Execution<R> {
         &self,
         deadline: Option<Instant>,
     ) -> Option<Result<Read, TaskErrorKind>> {
-        let read = block(|| open(slice::from_ref(self)), deadline, |waker| poll(&self.slot, waker));
+        let open = || missing(&self.slot).into_iter().collect();
+        let read = block(open, deadline, |waker| poll(&self.slot, waker));
         read.unwrap_or_else(|error| Some(Err(kind_of_task(error))))
     }
 

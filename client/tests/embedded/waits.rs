@@ -355,3 +355,25 @@ fn who_cannot_wait_is_told_so_of_each() {
     assert!(!never.done(), "nobody has cancelled it");
     never.cancel();
 }
+
+#[allhands::task]
+fn hands_on(number: u64) -> Result<Execution<u64>, Failure> {
+    Ok(allhands::call(|number: u8| u64::from(number), (u8::try_from(number)?,)).submit()?)
+}
+
+#[allhands::task]
+fn takes_flattened(number: u64) -> [Option<u64>; 3] {
+    let flat = || hands_on::submit(number).unwrap().flatten();
+    let ended = [flat()];
+    wait(&ended, Until::All);
+    let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
+    [flat().result(), ended[0].result(), runtime.block_on(flat().into_future())].map(Result::ok)
+}
+
+#[allhands::test]
+fn a_task_waits_for_an_execution_that_was_returned_in_a_result() {
+    let cluster = one_slot();
+    let taken =
+        |number| cluster.submit(takes_flattened::delayed(number)).unwrap().result().unwrap();
+    assert_eq!([7, 700].map(taken), [[Some(7); 3], [None; 3]]);
+}
