@@ -18,6 +18,7 @@ const USAGE: &str = "say a shape and a number:
   memory N    tasks that ask for N MiB each
   survey N    N tasks that each call 19 others
   troubled N  tasks that log, fail and are cached, and then one of N seconds
+  noop N      N tasks that do nothing
   singles N   N tasks that are given out one by one
   flaky N     N tasks, of which each hundredth fails and is tried again";
 
@@ -107,6 +108,7 @@ fn main() -> anyhow::Result<()> {
             }
             simulate::call(n * 1000)?;
         }
+        "noop" => _ = Parallel::new().run((0..n).map(|_| simulate::delayed(0)))?,
         "singles" => _ = singly.run((0..n).map(|_| simulate::delayed(0)))?,
         "flaky" => _ = Parallel::new().retries(1).run_collect((0..n).map(delayed(check)))?,
         _ => anyhow::bail!(USAGE),

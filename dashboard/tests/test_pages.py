@@ -25,7 +25,7 @@ def test_each_page_while_a_job_runs_and_until_it_is_cancelled(cluster, page):
     expect(main).to_contain_text("To cancel, log in")
     shown = {
         f"/jobs/{job}": "First error",
-        f"/jobs/{job}/timeline": "simulate(ms: 600000)",
+        f"/jobs/{job}/timeline": "simulate(ms = 600000)",
         f"/jobs/{job}/timeline?by=calls": MARKUP,
         f"/jobs/{job}/graph": "8 tasks, 4 cached",
         f"/jobs/{job}/graph?open=shapes::parse": MARKUP,

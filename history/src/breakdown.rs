@@ -162,7 +162,9 @@ impl Cause {
         let bars = || lanes.slots.iter().flat_map(|lane| &lane.bars);
         let us = |bar: &Bar<'_>| bar.during.end - bar.during.start;
         let text = match self {
-            Self::Work => "More slots or faster tasks would shorten this.",
+            Self::Work => {
+                "This is the work itself. More slots help if it takes nearly all the time."
+            }
             Self::Failures => "The errors say why.",
             Self::Cancelled => "Nobody wanted their results any more.",
             Self::Unread => "The program has to take results before more tasks start.",

@@ -12,6 +12,9 @@ use allhands_common::wire::record::{End, Moment, Stretch};
 
 use crate::words::{count, duration, short};
 
+/// Errors that a group shows.
+const EXAMPLES_MAX: usize = 12;
+
 /// One job. All its moments are microseconds since it began.
 #[derive(Debug, Default)]
 pub struct Run {
@@ -49,7 +52,7 @@ pub struct Worker {
 #[derive(Debug, Default)]
 pub struct ErrorGroup<'a> {
     pub count: u64,
-    /// In order; at least one.
+    /// Those of the first few tasks; at least one.
     pub examples: Vec<&'a Error>,
 }
 
@@ -88,6 +91,8 @@ impl Run {
                 Some(*reach)
             }));
         }
+        let calls = std::mem::take(&mut run.calls).into_iter();
+        run.calls = calls.map(|(task, call)| (task, run.with_function_names(&call))).collect();
         run
     }
 
@@ -145,7 +150,10 @@ impl Run {
         for (error, count) in self.errors() {
             let group = groups.entry(error.kind()).or_default();
             group.count += count;
-            group.examples.push(error);
+            let examples = &mut group.examples;
+            if examples.len() < EXAMPLES_MAX && examples.iter().all(|one| one.task != error.task) {
+                examples.push(error);
+            }
         }
         let mut groups: Vec<_> = groups.into_values().collect();
         groups.sort_by_key(|group| Reverse(group.count));
@@ -192,6 +200,17 @@ impl Run {
         );
         lines.push(format!("it is {}, of job {job} ({name})", self.task_title(task)));
         Some(lines)
+    }
+
+    /// A call names the executions among its arguments by their ids, which say nothing to people.
+    fn with_function_names(&self, call: &str) -> String {
+        let ids = call.split("execution ").skip(1).filter_map(|rest| rest.split([',', ')']).next());
+        ids.fold(call.to_owned(), |call, id| {
+            let Some(span) = id.parse().ok().and_then(|task| self.tries(task).pop()) else {
+                return call;
+            };
+            call.replacen(&format!("execution {id}"), &format!("<{}>", self.function(span)), 1)
+        })
     }
 
     fn add(&mut self, details: Details) {

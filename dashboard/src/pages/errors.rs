@@ -8,7 +8,6 @@ use serde::de::IgnoredAny;
 use crate::layout::task_link;
 
 const GROUPS_MAX: usize = 50;
-const EXAMPLES_MAX: usize = 12;
 
 pub(super) fn body(run: &Run, _: IgnoredAny) -> Markup {
     let groups = run.error_groups();
@@ -23,7 +22,7 @@ pub(super) fn body(run: &Run, _: IgnoredAny) -> Markup {
                 h2 { (count(group.count)) " ×" }
                 pre.error { (group.examples[0].cause) }
                 p.facts {
-                    @for error in group.examples.iter().take(EXAMPLES_MAX) {
+                    @for error in &group.examples {
                         a href=(task_link(run.summary.job, error.task)) { (run.task_title(error.task)) }
                     }
                 }
