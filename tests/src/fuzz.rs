@@ -5,6 +5,7 @@ mod corpus;
 mod server;
 mod spoil;
 
+use allhands_common::blob::Manifest;
 use allhands_common::codec;
 use allhands_common::frame::{HEADER_BYTES, Header};
 use allhands_common::net::handshake::{Hello, Refused, Welcome};
@@ -28,10 +29,11 @@ pub use spoil::spoil;
 pub type Reader = fn(&[u8]);
 
 /// The functions, by the names of their corpora.
-pub const ALL: [(&str, Reader); 5] = [
+pub const ALL: [(&str, Reader); 6] = [
     ("headers", headers),
     ("messages", messages),
     ("segments", segments),
+    ("manifests", manifests),
     ("snapshots", snapshots),
     ("server", server),
 ];
@@ -101,10 +103,21 @@ pub fn segments(bytes: &[u8]) {
     segment.naming().for_each(drop);
 }
 
-/// Snapshots of the replicated state.
+/// The lists of the chunks of blobs.
+pub fn manifests(bytes: &[u8]) {
+    let Ok(manifest) = codec::decode::<Manifest>(bytes) else { return };
+    // Who gets one checks it so.
+    let Ok(manifest) = Manifest::new(manifest.bytes(), manifest.chunks().to_vec()) else { return };
+    let chunks = manifest.chunks_of(0..u64::MAX).filter_map(|index| manifest.range_of(index));
+    assert_eq!(chunks.map(|range| range.end - range.start).sum::<u64>(), manifest.bytes());
+}
+
+/// Snapshots of the replicated state. Their digest is made to fit: else no changed byte would be decoded.
 pub fn snapshots(bytes: &[u8]) {
-    if let Ok(state) = State::from_snapshot(bytes) {
-        _ = state.check();
+    let Some((head, body)) = bytes.split_at_checked(1 + blake3::OUT_LEN) else { return };
+    if let Ok(state) =
+        State::from_snapshot(&[&head[..1], blake3::hash(body).as_bytes(), body].concat())
+    {
         State::from_snapshot(&state.to_snapshot()).expect("what was written can be read");
     }
 }

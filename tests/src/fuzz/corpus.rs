@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use allhands_common::blob::Manifest;
 use allhands_common::bulk::Carries;
 use allhands_common::frame::{Header, Kind};
 
@@ -24,6 +25,9 @@ pub fn corpus() -> BTreeMap<&'static str, BTreeSet<Vec<u8>>> {
             "headers",
             Header::new(kind, 0, 0).map(|header| header.encode().into()).unwrap_or_default(),
         );
+    }
+    for manifest in (0..8).filter_map(|length| Manifest::of(&vec![0; length * 700_000]).ok()) {
+        add("manifests", write(&manifest));
     }
     for seed in 0..SEEDS {
         let mut outcome = sim::run(seed, true);
