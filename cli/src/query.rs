@@ -58,12 +58,10 @@ pub(crate) fn status(query: &Query) -> anyhow::Result<()> {
 
 pub(crate) fn jobs(query: &Query) -> anyhow::Result<()> {
     asking(query, async |operator| {
-        match (operator.ask(&Question::Jobs).await?, operator.ask(&Question::Over).await?) {
-            (Answer::Jobs(jobs), Answer::Summaries(over)) => {
-                output::print(&JobsView::new(jobs, OverView::new(&over)), query.json)
-            }
-            _ => Err(AskError::Unexpected.into()),
-        }
+        let Answer::Jobs(jobs) = operator.ask(&Question::Jobs).await? else {
+            return Err(AskError::Unexpected.into());
+        };
+        output::print(&JobsView::new(jobs, OverView::fetch(operator).await), query.json)
     })
 }
 
@@ -87,10 +85,13 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
         });
     }
     asking(query, async |operator| match operator.ask(&Question::Job(*job)).await {
-        Err(error) => output::print(
-            &PastView::new(&history::summary(operator, *job, error).await?),
-            query.json,
-        ),
+        Err(error) => {
+            let mut view = PastView::new(&history::summary(operator, *job, error).await?);
+            if query.json {
+                view.add_record(Record::new(recorded(operator, *job).await?));
+            }
+            output::print(&view, query.json)
+        }
         Ok(Answer::Job(view)) => {
             let said = said(operator, *job).await?;
             let mut view = JobView::new(view, said.progress);
@@ -106,7 +107,9 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
 /// What the tasks of a job say.
 async fn said(operator: &Operator, job: JobId) -> anyhow::Result<SaidView> {
     match operator.ask(&Question::Said(job)).await {
-        Ok(Answer::Said(said)) => Ok(said),
+        Ok(Answer::Said(said)) => {
+            Ok(Past::of_several_leaders(operator, job).await.map_or(said, Past::said))
+        }
         Err(error) => Ok(Past::instead(operator, job, error).await?.said()),
         _ => Err(AskError::Unexpected.into()),
     }
@@ -128,7 +131,9 @@ async fn recorded(operator: &Operator, job: JobId) -> anyhow::Result<Page> {
         };
         match page.next {
             Some(_) => all = Some(page),
-            None => return Ok(page),
+            None => {
+                return Ok(Past::of_several_leaders(operator, job).await.map_or(page, Past::page));
+            }
         }
     }
 }

@@ -17,8 +17,8 @@ use crate::site::Site;
 
 const EVERY: Duration = Duration::from_secs(1);
 
-/// Events of one connection. The browser opens the next by itself, and is admitted anew.
-const EVENTS_MAX: u32 = 600;
+/// Events of one connection. The browser opens the next by itself, is admitted anew, and hears of other coordinators anew.
+const EVENTS_MAX: u32 = 60;
 
 pub(crate) async fn stream(
     State(site): State<Arc<Site>>,

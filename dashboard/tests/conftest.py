@@ -1,6 +1,7 @@
 import pytest
-from cluster import PATIENCE_S, Cluster, launch
 from playwright.sync_api import expect, sync_playwright
+
+from cluster import PATIENCE_S, Cluster, launch
 
 expect.set_options(timeout=PATIENCE_S * 1000)
 

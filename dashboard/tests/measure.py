@@ -10,8 +10,9 @@ import time
 from statistics import median
 from urllib.request import urlopen
 
-from cluster import BUILD, Cluster, launch
 from playwright.sync_api import sync_playwright
+
+from cluster import BUILD, Cluster, launch
 
 FRAMES = 120
 SCROLL = f"""async () => {{

@@ -4,8 +4,9 @@ import http.client
 import ssl
 import subprocess
 
-from cluster import BUILD, Cluster, eventually
 from playwright.sync_api import expect
+
+from cluster import BUILD, Cluster, eventually
 
 
 def status(cluster, request, tls=None, **headers):

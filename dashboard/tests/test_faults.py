@@ -2,25 +2,30 @@
 
 import shutil
 
-from cluster import Cluster, eventually
 from playwright.sync_api import expect
+
+from cluster import Cluster, eventually
 
 
 def test_the_leader_is_killed_while_pages_are_open(tmp_path, page):
     with Cluster(tmp_path) as cluster:
-        job = cluster.start("even", 32)
+        job = cluster.start("even", 1000)
         leader = cluster.ask("status")["leader"]
         of_leader = page.context.new_page()
         of_leader.goto(f"{cluster.url(leader)}/jobs/{job}")
         # It is live once it has fetched itself.
         of_leader.wait_for_event("request", lambda request: request.resource_type == "fetch")
         page.goto(f"{cluster.url(leader % 3 + 1)}/jobs/{job}")
-        expect(page.locator(".timeline")).to_contain_text("slot 2")
+        expect(page.locator("td.number").last).to_contain_text(" s")
         cluster.kill(f"coordinator-{leader}")
-        expect(page.locator("h1 .badge")).to_have_text("done")
-        expect(page.locator("main")).to_contain_text("32 of 32 tasks done")
+        expect(page.locator(".timeline")).to_contain_text("new leader")
+        cluster.command("cancel", job)
+        counts = cluster.over(job)
+        assert counts["done"] + counts["cancelled"] == counts["tasks"]
         of_leader.locator("#trouble a").first.click()
-        expect(of_leader.locator("h1 .badge")).to_have_text("done")
+        for tab in [page, of_leader]:
+            expect(tab.locator("h1 .badge")).to_have_text("cancelled")
+            expect(tab.locator(".facts b").first).to_have_text(str(counts["done"]))
         page.get_by_role("link", name="Coordinators").click()
         expect(page.locator("[data-state=silent]")).to_have_count(1)
 
@@ -45,7 +50,8 @@ def test_a_job_is_the_same_after_a_restart_also_where_its_history_was_lost(tmp_p
     shutil.rmtree(cluster.dir / "data/coordinator-2/history")
     with cluster:
         eventually(lambda: seen(1) == seen(2) == seen(3) == before)
-        assert cluster.ask("jobs")["over"] == [summary] == [cluster.ask("job", job)]
+        assert cluster.ask("jobs")["over"] == [summary]
+        assert cluster.ask("job", job).items() >= (summary | {"batches": [], "running": 0}).items()
         assert (summary["state"], summary["tasks"], summary["failed"]) == ("failed", 14, 4)
         error = summary["first_error"]
         assert error["call"].startswith('shapes::parse("')

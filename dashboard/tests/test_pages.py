@@ -4,9 +4,10 @@ import re
 from collections import Counter
 
 import pytest
-from cluster import eventually
 from perfetto.protos.perfetto.trace.perfetto_trace_pb2 import Trace, TrackEvent
 from playwright.sync_api import expect
+
+from cluster import eventually
 
 MARKUP = "<img src=x onerror=alert(1)>"
 

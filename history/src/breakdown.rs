@@ -71,6 +71,8 @@ pub fn breakdown(run: &Run, lanes: &Lanes<'_>) -> Vec<(Cause, f64)> {
         }
         *now.entry(cause).or_default() += change;
     }
+    // Where attempts are missing, nobody knows whether a slot was idle.
+    sums.retain(|cause, _| !run.is_cut || *cause < Cause::Tail);
     let all: f64 = sums.values().sum();
     let mut shares: Vec<_> = sums.into_iter().map(|(cause, sum)| (cause, sum / all)).collect();
     shares.retain(|(_, share)| *share > 0.0);

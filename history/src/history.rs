@@ -21,8 +21,8 @@ use crate::run::Run;
 /// Requests that wait for the thread: a start tells the ends of all jobs of the log at once.
 const REQUESTS_MAX: usize = 16_384;
 
-/// Those of them that bring details, of 16 MiB at most.
-const DETAILS_MAX: usize = 16;
+/// Details that wait, of 256 KiB at most and mostly far less.
+const DETAILS_MAX: usize = 1024;
 
 /// With one more frame it is what a reply holds.
 const EXCERPT_BYTES: u64 = 384 << 10;
@@ -73,10 +73,11 @@ impl History {
 
     /// Keeps details, unless the disk is far behind.
     pub fn add_details(&self, details: Vec<Details>) {
-        let Ok(permit) = Arc::clone(&self.details).try_acquire_owned() else { return };
+        let count = details.len().min(DETAILS_MAX) as u32;
+        let Ok(permit) = Arc::clone(&self.details).try_acquire_many_owned(count) else { return };
         _ = self.requests.try_send(Box::new(move |journal| {
             drop(permit);
-            details.iter().try_for_each(|details| journal.add_details(details))
+            details.into_iter().try_for_each(|details| journal.add_details(details))
         }));
     }
 
@@ -105,8 +106,13 @@ impl History {
         .await
     }
 
-    /// The job of a batch. No index has batches, so the newest jobs are read first, for a few seconds.
+    /// The job of a batch. Only those of first errors are in the index: for others the newest jobs are read first, for a few seconds.
     pub async fn job_of(&self, batch: BatchId) -> Option<JobId> {
+        let has_error =
+            move |job: &Summary| job.first_error.iter().any(|one| one.task.batch == batch);
+        if let Some(failed) = self.over(1, has_error).await.jobs.pop() {
+            return Some(failed.job);
+        }
         let (mut job, begun) = (JobId(u64::MAX), Instant::now());
         while begun.elapsed() < SEARCH {
             job = self.ask(move |journal| journal.job_before(job)).await?;

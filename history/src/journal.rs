@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use allhands_common::codec;
 use allhands_common::id::{CoordinatorId, JobId};
-use allhands_common::wire::history::{Details, Summary};
+use allhands_common::wire::history::{Details, Event, Summary};
 use serde::{Deserialize, Serialize};
 
 use crate::frame::{self, DETAILS, Frame, SUMMARY};
@@ -161,15 +161,25 @@ impl Journal {
         }
     }
 
-    pub(crate) fn add_details(&mut self, details: &Details) -> io::Result<()> {
+    pub(crate) fn add_details(&mut self, mut details: Details) -> io::Result<()> {
         let (job, room) = (details.job, JOB_BYTES_MAX.min(self.retention.bytes / 4));
-        let is_full = |journal: &Self| journal.jobs.get(&job).map_or(0, |job| job.bytes) >= room;
-        if is_full(self) || !self.is_kept(self.now_ms) {
+        let taken = |journal: &Self| journal.jobs.get(&job).map_or(0, |job| job.bytes);
+        if taken(self) >= room || !self.is_kept(self.now_ms) {
             return Ok(());
         }
-        self.add(DETAILS, job, details)?;
-        if is_full(self) {
-            self.add(DETAILS, job, &Details { job, is_cut: true, ..Details::default() })?;
+        // Log lines leave the second half to attempts and errors.
+        if taken(self) >= room / 2 {
+            let lines =
+                details.events.extract_if(.., |(_, one)| matches!(one, Event::Logged { .. }));
+            details.is_cut |= lines.count() > 0;
+        }
+        self.add(DETAILS, job, &details)?;
+        if taken(self) >= room {
+            self.add(
+                DETAILS,
+                job,
+                &Details { job, term: details.term, is_cut: true, ..Details::default() },
+            )?;
         }
         Ok(())
     }

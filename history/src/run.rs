@@ -6,7 +6,7 @@ use std::ops::Range;
 
 use allhands_common::id::{AttemptId, TaskId, WorkerId};
 use allhands_common::wire::history::{
-    Details, Error, Event, Live, Observation, QueuedFor, Span, Summary,
+    Counts, Details, Error, Event, Live, Observation, QueuedFor, Span, Summary,
 };
 use allhands_common::wire::record::{End, Moment, Stretch};
 
@@ -81,6 +81,10 @@ impl Run {
                 run.end = run.end.max(at);
             }
         }
+        // Details may have gone without a trace: with an old file, a full disk or a leader.
+        let Counts { done, failed, cached, .. } = run.summary.counts;
+        let recorded: u64 = run.spans.iter().map(|span| u64::from(span.stretch.range.len())).sum();
+        run.is_cut |= recorded < (done + failed).saturating_sub(cached) * 9 / 10;
         run.end = run.end.max(1);
         run.leader_changes = terms.into_values().skip(1).collect();
         run.events.sort_by_key(|(at, _)| *at);
@@ -173,7 +177,12 @@ impl Run {
         let tries = self.tries(task);
         let last = tries.last()?;
         let Stretch { end, failed, range, run_us, .. } = last.stretch;
-        let error = self.errors().map(|(error, _)| error).rfind(|error| error.task == task);
+        let mut since =
+            self.events.iter().rev().take_while(|(at, _)| Some(*at) > last.stretch.assigned);
+        let error = since.find_map(|(_, event)| match event {
+            Event::Failed { error, .. } if error.task == task => Some(error),
+            _ => None,
+        });
         let how = match (end, error) {
             (None, _) => "it has not ended".into(),
             (Some(End::Ran), _) if failed == 0 => "it has ended, with a value".into(),
@@ -187,6 +196,9 @@ impl Run {
         };
         let Summary { job, name, .. } = &self.summary;
         let mut lines = vec![how];
+        if self.is_cut && (failed > 0 || end != Some(End::Ran)) {
+            lines.push("a later try may be missing: not all of its job is recorded".into());
+        }
         let workers: Vec<_> =
             tries.iter().filter_map(|span| Some(span.stretch.attempt?.1)).collect();
         lines.extend(workers.last().map(|worker| {

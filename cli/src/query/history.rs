@@ -6,7 +6,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use allhands_common::id::JobId;
 use allhands_common::wire::admin::{Answer, Question, SaidView};
-use allhands_common::wire::history::{Counts, Details, Event, Excerpt, Summaries, Summary};
+use allhands_common::wire::history::{Counts, Details, Event, Excerpt, Summary};
 use allhands_common::wire::note::{Note, TaskMessage};
 use allhands_common::wire::record::{Page, Recorded};
 use allhands_history::words::duration;
@@ -14,6 +14,7 @@ use allhands_history::{Run, trace};
 use anyhow::Context as _;
 use serde::Serialize;
 
+use super::record::Record;
 use crate::operator::{AskError, Operator};
 use crate::output::{self, Table};
 
@@ -37,12 +38,24 @@ impl Past {
         Self::fetch(operator, job).await
     }
 
+    /// Of a job that is over, and of which the last leader has seen only a part.
+    pub(super) async fn of_several_leaders(operator: &Operator, job: JobId) -> Option<Self> {
+        excerpt(operator, job, u64::MAX).await.ok()?.summary?;
+        let past = Self::fetch(operator, job).await.ok()?;
+        past.details.array_windows().any(|[one, next]| one.term != next.term).then_some(past)
+    }
+
     async fn fetch(operator: &Operator, job: JobId) -> Result<Self, AskError> {
         let (mut details, mut next) = (Vec::new(), Some(0));
         while let Some(from) = next {
             let excerpt = excerpt(operator, job, from).await?;
             details.extend(excerpt.details);
             next = excerpt.next;
+        }
+        if details.iter().any(|details| details.is_cut) {
+            output::say(format_args!(
+                "job {job} had more attempts or log lines than its history keeps"
+            ));
         }
         Ok(Self { job, details })
     }
@@ -144,6 +157,19 @@ pub(super) struct PastView {
     counts: Counts,
     ended: u64,
     first_error: Option<ErrorView>,
+    #[serde(flatten)]
+    rest: Option<RestView>,
+}
+
+/// The other fields that `allhands job --json` has. A job that is over has no batches.
+#[derive(Debug, Serialize)]
+struct RestView {
+    batches_total: u64,
+    running: u64,
+    batches: [(); 0],
+    more_batches: u64,
+    progress: [(); 0],
+    record: Record,
 }
 
 #[derive(Debug, Serialize)]
@@ -154,7 +180,12 @@ struct ErrorView {
 }
 
 impl OverView {
-    pub(super) fn new(all: &Summaries) -> Self {
+    /// Jobs that run are listed also while a coordinator still reads its history.
+    pub(super) async fn fetch(operator: &Operator) -> Self {
+        let Ok(Answer::Summaries(all)) = operator.ask(&Question::Over).await else {
+            output::say("jobs that are over are missing: the history does not answer yet");
+            return Self { over: Vec::new(), more_over: 0 };
+        };
         Self { over: all.jobs.iter().rev().map(PastView::new).collect(), more_over: all.more }
     }
 }
@@ -173,6 +204,7 @@ impl PastView {
             started: humantime::format_rfc3339_seconds(started).to_string(),
             took_ms: summary.took_ms(started_ms),
             counts,
+            rest: None,
             ended: counts.tasks - counts.unfinished(),
             first_error: first_error.map(|error| ErrorView {
                 task: error.task.to_string(),
@@ -180,6 +212,17 @@ impl PastView {
                 cause: error.cause,
             }),
         }
+    }
+
+    pub(super) fn add_record(&mut self, record: Record) {
+        self.rest = Some(RestView {
+            batches_total: 0,
+            running: 0,
+            batches: [],
+            more_batches: 0,
+            progress: [],
+            record,
+        });
     }
 }
 

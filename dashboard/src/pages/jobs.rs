@@ -43,9 +43,9 @@ pub(super) async fn page(
     let (mut jobs, problem) = match site.ask(&viewer, Question::Running).await {
         Ok(Answer::Summaries(running)) => {
             site.catch_up().await;
-            (running.jobs, None)
+            (running.jobs, (running.more > 0).then(|| "The newest thousand are listed.".into()))
         }
-        other => (Vec::new(), other.err()),
+        other => (Vec::new(), other.err().map(|problem| problem.text)),
     };
     let q = asked.q.clone();
     let wanted = move |job: &Summary| viewer.sees(job) && asked.wants(job);
@@ -57,7 +57,7 @@ pub(super) async fn page(
     let is_still = problem.is_none() && jobs.iter().all(|job| job.ended_ms.is_some());
     let body = html! {
         div.heading { h1 { "Jobs" } (search(&q, "Search by name, owner, state or error")) }
-        @if let Some(problem) = problem { p.notice { "Jobs that run are missing here. " (problem.text) } }
+        @if let Some(problem) = problem { p.notice { "Jobs that run are missing here. " (problem) } }
         @if jobs.is_empty() {
             p.quiet { @if q.is_empty() { "No jobs yet. Run a program with " code { "ALLHANDS_CLUSTER" } " set." } @else { "No job matches." } }
         } @else {

@@ -67,7 +67,9 @@ pub(super) fn body(run: &Run, asked: Asked) -> Markup {
                 @for (name, which, key) in [("Workers", By::Workers, "w"), ("Calls", By::Calls, "c")] {
                     a.button href=(by(which)) data-key=(key) title={ "Key: " (key) } aria-current=[(which == asked.by).then_some("true")] { (name) }
                 }
-                @if let Some(task) = under { span { "called by " a href=(task_link(run.summary.job, task)) { (run.task_title(task)) } } }
+                @if let Some(caller) = under.and_then(|task| run.tries(task).pop()) {
+                    span { "called by " a href=(task_link(run.summary.job, caller.stretch.first())) { (run.title(caller)) } }
+                }
             }
             (zoom_buttons(run, &window, &asked))
         }
@@ -134,12 +136,15 @@ impl<'a> Tree<'a> {
         Self { run, window, calls }
     }
 
-    /// The calls of a task or of the program, with as many levels below them as fit on a page.
+    /// The calls of the span of a task, or of the program, with as many levels below them as fit on a page.
     fn opened(&self, under: Option<TaskId>) -> Vec<Node<'a>> {
         let closed = |span, depth| Node { span, depth, is_open: false };
-        let top = self.calls.get(&under).into_iter().flatten().copied();
-        let mut nodes: Vec<_> =
-            top.filter(|span| self.is_shown(span)).map(|span| closed(span, 0)).collect();
+        let top = match under.and_then(|task| self.run.tries(task).pop()) {
+            Some(caller) => self.children(caller).collect(),
+            None => self.calls[&None].clone(),
+        };
+        let top = top.into_iter().filter(|span| self.is_shown(span));
+        let mut nodes: Vec<_> = top.map(|span| closed(span, 0)).collect();
         for depth in 1..DEPTH_MAX {
             let deeper = nodes.iter().flat_map(|node| {
                 let children =

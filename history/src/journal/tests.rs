@@ -95,7 +95,7 @@ fn a_long_job_is_cut_and_pushes_no_other_out() {
     let mut journal = open(dir.path(), 1, 100_000);
     journal.add_summary(&summary(7, NOW_MS)).unwrap();
     for index in 0..10_000 {
-        journal.add_details(&details(vec![ran(index, 1, 0..1)])).unwrap();
+        journal.add_details(details(vec![ran(index, 1, 0..1)])).unwrap();
         journal.advance(NOW_MS);
     }
     let last = journal.frames(JobId(0), DETAILS).pop().unwrap().read().unwrap();
@@ -109,5 +109,8 @@ fn the_format_stays() {
     let summary = frame::write(SUMMARY, JobId(7), NOW_MS, &summary(7, NOW_MS));
     let details = frame::write(DETAILS, JobId(0), NOW_MS, &details(vec![ran(0, 1, 0..1)]));
     let checksum = |frame: Vec<u8>| u64::from_le_bytes(*frame.first_chunk().unwrap());
-    assert_eq!([summary.unwrap(), details.unwrap()].map(checksum), [0, 0]);
+    assert_eq!(
+        [summary.unwrap(), details.unwrap()].map(checksum),
+        [15278294535849598403, 11191654986921193572]
+    );
 }

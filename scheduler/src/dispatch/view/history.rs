@@ -12,6 +12,7 @@ use allhands_common::resources::Resources;
 use allhands_common::segment::{ERROR, FAILED, FORWARDED, Segment};
 use allhands_common::time::Instant;
 use allhands_common::wire::history::{Details, Error, Event, Live, Observation, QueuedFor, kept};
+use allhands_common::wire::record::Page;
 
 use super::observed::{Observed, Placement};
 use crate::dispatch::Dispatcher;
@@ -20,6 +21,12 @@ use crate::{Action, Command, State};
 
 /// Batches that are looked at for results that nobody reads.
 const SAMPLED_MAX: usize = 256;
+
+/// Batches of a job that are looked at for tasks that wait: more than an answer holds.
+const LIVE_BATCHES_MAX: usize = 2048;
+
+/// Failures in a row that are read one by one. The others count as the next one.
+const READ_MAX: usize = 256;
 
 impl Dispatcher {
     /// From now on there is something for [`Self::take_details`].
@@ -51,7 +58,8 @@ impl Dispatcher {
         let summary = state.summary(job)?;
         let mut open = Observed::default();
         self.records.open_spans(job, &mut open);
-        let page = self.record(now, state, job, u64::MAX)?;
+        let mut page = Page { job, now: self.moment(now), ..Page::default() };
+        self.add_waiting(state, &mut page, LIVE_BATCHES_MAX);
         for stretch in page.waiting {
             let Some(batch) = state.batches.get(&stretch.batch) else { continue };
             let policy = &batch.spec.policy;
@@ -108,13 +116,17 @@ impl Dispatcher {
         let task = |row| TaskId { index: first.index + row, ..first };
         let error = |row| error(task(row), batch.spec.label(), outcomes, row);
         for (tag, rows) in outcomes.runs().filter(|_| batch.spec.policy.record) {
-            let each = rows.start..rows.end;
+            let mut each = rows.start..rows.end;
             match tag {
-                // Without a text nothing tells them apart.
-                FAILED if outcomes.said(rows.start).is_none() => {
-                    observed.error(job, now, error(rows.start), rows.len().into());
+                FAILED | ERROR => {
+                    // Without a text nothing tells returned errors apart.
+                    let is_bare = tag == FAILED && outcomes.said(rows.start).is_none();
+                    let read = each.by_ref().take(if is_bare { 0 } else { READ_MAX });
+                    read.for_each(|row| observed.error(job, now, error(row), 1));
+                    if !each.is_empty() {
+                        observed.error(job, now, error(each.start), each.len() as u64);
+                    }
                 }
-                FAILED | ERROR => each.for_each(|row| observed.error(job, now, error(row), 1)),
                 FORWARDED => each.for_each(|row| {
                     let bytes = outcomes.value(row).map_or(&[][..], |(_, bytes)| bytes);
                     if let Some(execution) = bytes.first_chunk().copied().map(TaskId::from_bytes) {

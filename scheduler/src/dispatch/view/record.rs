@@ -550,12 +550,11 @@ impl Record {
 pub(in crate::dispatch) fn new_stretch(id: BatchId, batch: &Batch, range: TaskRange) -> Stretch {
     let links = batch.links().into_iter();
     let named = links.flat_map(|links| links.mentions.range(range.start..range.end));
-    let edges = named.flat_map(|(index, named)| {
+    let mut all = named.flat_map(|(index, named)| {
         named.iter().map(|(on, need)| Mention { index: *index, on: *on, need: *need })
     });
-    let mut edges: Vec<Mention> = edges.collect();
-    let more_edges = edges.len().saturating_sub(STRETCH_EDGES_MAX);
-    edges.truncate(STRETCH_EDGES_MAX);
+    let edges: Vec<Mention> = all.by_ref().take(STRETCH_EDGES_MAX).collect();
+    let more_edges = all.count();
     let argument = batch.arguments_of(range).next().map_or(0, |argument| argument.after_ms);
     Stretch {
         batch: id,

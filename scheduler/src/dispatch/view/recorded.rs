@@ -50,7 +50,7 @@ impl Dispatcher {
             page.stretches.push(stretch.clone());
         }
         if page.next.is_none() {
-            self.add_waiting(state, &mut page);
+            self.add_waiting(state, &mut page, usize::MAX);
         }
         let all = || page.stretches.iter().chain(&page.waiting);
         let batches: BTreeSet<BatchId> = all().map(|stretch| stretch.batch).collect();
@@ -69,14 +69,13 @@ impl Dispatcher {
         Some(page)
     }
 
-    /// Tasks that are with nobody and wait. Looks at each batch of the job once.
-    fn add_waiting(&self, state: &State, page: &mut Page) {
-        let mut batches: BTreeMap<(u32, BatchId), &Batch> = BTreeMap::new();
-        for (id, batch) in state.batches_of(page.job) {
-            if !batch.over() && batch.spec.policy.record {
-                batches.insert((batch.sequence, *id), batch);
-            }
-        }
+    /// Tasks that are with nobody and wait. Looks at each batch once, until it has so many of the job.
+    pub(super) fn add_waiting(&self, state: &State, page: &mut Page, batches_max: usize) {
+        let open = state
+            .batches_of(page.job)
+            .filter(|(_, batch)| !batch.over() && batch.spec.policy.record);
+        let batches: BTreeMap<(u32, BatchId), &Batch> =
+            open.take(batches_max).map(|(id, batch)| ((batch.sequence, *id), batch)).collect();
         let mut bytes = 0;
         for ((_, id), batch) in batches {
             let whole = TaskRange::new(0, batch.tasks);
