@@ -9,12 +9,13 @@ from allhands._execution import Execution, as_completed
 from allhands._futures import Executor
 from allhands._memory import MemorizedFunc, MemorizedResult, Memory, expires_after
 from allhands._parallel import Parallel, delayed
-from allhands._plugin import joblib
+from allhands._plugin import joblib as joblib
 from allhands._session import init, put, shutdown, wait_all
 from allhands._task import Cache, Retries, Task, task
 
 __version__ = _native.VERSION
 
+# Without `joblib`, which would hide the module of that name.
 __all__ = [
     "Cache",
     "ClusterError",
@@ -33,7 +34,6 @@ __all__ = [
     "delayed",
     "expires_after",
     "init",
-    "joblib",
     "put",
     "shutdown",
     "task",

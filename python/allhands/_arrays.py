@@ -70,7 +70,8 @@ class Arrays:
             source = self._store(view, lambda: view.cast("B") if view.c_contiguous else bytes(view))
         else:
             source = bytes(view)
-        return _view, (source, self.writable, view.format, view.shape)
+        # ctypes spells out the native byte order, which `cast` does not take.
+        return _view, (source, self.writable, view.format.removeprefix("<"), view.shape)
 
     def reduce_ndarray(self, array: NDArray[Any]) -> Any:
         import numpy as np

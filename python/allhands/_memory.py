@@ -36,7 +36,10 @@ class MemorizedResult(Generic[T]):
         """The result. `KeyError` if the cache does not have it any more."""
         value: T = self._value
         if self._caching is not None:
-            value = _ask(self._caching, self._key, (_gone, (self._caching.name,), {}))[0]
+            # Equal calls would share its exception, but none waits for a call that has a delay.
+            value = _ask(self._caching, self._key, (_gone, (self._caching.name,), {}), delay=0.001)[
+                0
+            ]
         return value
 
     def clear(self) -> None:
@@ -205,10 +208,10 @@ def _reduce(
 
 
 def _ask(
-    caching: _cache.Caching, key: str, call: Call, refresh: bool = False
+    caching: _cache.Caching, key: str, call: Call, **options: Any
 ) -> tuple[Any, dict[str, Any], bytes]:
     """What the cache has under `key`, or else what `call` returns."""
-    caller = Caller(mmap_mode="c", refresh=refresh)
+    caller = Caller(mmap_mode="c", **options)
     parcel = caller.pack(caching.name, call, is_cached=True)
     value, metadata, mark = caller.send(caching.function(), parcel, key=key).result()
     return value, metadata, mark

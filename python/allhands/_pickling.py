@@ -2,6 +2,7 @@
 
 import io
 import marshal
+import math
 import pickle
 import sys
 import traceback
@@ -107,7 +108,10 @@ def _named(is_execution: bool, place: int) -> Array | Execution:
 
 
 def _class_of_main(name: str, pickled: bytes) -> Any:
-    """The program's own class. A cached result may have been made with that of an earlier run."""
+    """The program's own class, untouched: cloudpickle would give its methods other globals.
+
+    A cached result may have been made with the class of an earlier run.
+    """
     own = getattr(sys.modules["__main__"], name, None)
     return own if isinstance(own, type) else pickle.loads(pickled)
 
@@ -129,7 +133,7 @@ def dump_exception(error: BaseException) -> tuple[bytes, str]:
     text = "".join(traceback.format_exception(error))
     for form in _forms(error):
         with suppress(Exception):
-            pickled = cloudpickle.dumps(form)
+            pickled = pack(form, Arrays(math.inf), inline_bytes_max=math.inf, is_result=True)[0]
             _exception(pickled)
             return pickled, text
     return b"", text

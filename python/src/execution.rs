@@ -6,7 +6,7 @@ use allhands::interpreter::{self, is_executor};
 use allhands::{Shared, TaskErrorKind};
 use pyo3::prelude::*;
 use pyo3::types::PyBytes;
-use serde::{Deserialize, Serialize};
+use serde::{Deserialize, Serialize, Serializer};
 use serde_bytes::ByteBuf;
 
 use crate::array::Array;
@@ -46,12 +46,22 @@ impl Parcel {
 }
 
 /// An exception of a task.
-#[derive(Serialize, Deserialize)]
+#[derive(Deserialize)]
 pub(crate) struct Raised {
     /// For those who do not unpickle.
     pub(crate) text: String,
     pub(crate) retry: bool,
     pub(crate) parcel: Parcel,
+}
+
+impl Serialize for Raised {
+    /// The cluster makes its messages by serde too. They get the text alone.
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        match serializer.is_human_readable() {
+            true => self.text.serialize(serializer),
+            false => (&self.text, self.retry, &self.parcel).serialize(serializer),
+        }
+    }
 }
 
 pub(crate) type Outcome = Result<Parcel, Raised>;

@@ -40,18 +40,22 @@ def test_tasks_share_the_cache(memory):
     assert set(Parallel()([delayed(run)(1)] * 6)) == {run(1)}
 
 
-def test_looking_refreshing_and_clearing(memory):
+def test_looking_and_refreshing(memory):
     run = memory.cache(lambda x: uuid4())
     assert not run.check_call_in_cache(1)
     assert run(1) != run.call(1)[0] == run(1)
     shelved = run.call_and_shelve(1)
     assert shelved.get() == run(1)
-    for clear in (shelved.clear, run.clear, memory.clear):
-        run(1)
-        assert run.check_call_in_cache(1)
-        clear()
-        with pytest.raises(KeyError):
-            shelved.get()
+
+
+@pytest.mark.parametrize("whose", ["result", "function", "memory"])
+def test_clearing(memory, whose):
+    run = memory.cache(lambda x: uuid4())
+    shelved = run.call_and_shelve(1)
+    assert run.check_call_in_cache(1)
+    {"result": shelved, "function": run, "memory": memory}[whose].clear()
+    with pytest.raises(KeyError):
+        shelved.get()
 
 
 def test_validation(memory, tmp_path):

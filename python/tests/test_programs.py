@@ -54,6 +54,23 @@ def test_a_module_that_was_loaded_by_its_path(program, tmp_path):
     assert ended.stdout == "1\n"
 
 
+def test_classes_of_the_script_come_back_as_they_are(program):
+    ended = program("""
+        import allhands
+        class Mine(Exception):
+            def __str__(self):
+                return word
+        def fail():
+            raise Mine
+        word = "before"
+        with allhands.Executor() as executor:
+            both = executor.submit(Mine).result(), executor.submit(fail).exception()
+        word = "after"
+        print(*both)
+    """)
+    assert ended.stdout == "after after\n"
+
+
 def test_a_run_finds_nothing_of_the_one_before(program):
     text = """
         import allhands, os
@@ -77,6 +94,17 @@ def test_prints_and_logs_reach_the_program(program):
         talk()
     """)
     assert (ended.stdout, ended.stderr) == ("printed\n", "INFO mine talk: 7%\n")
+
+
+def test_a_failure_that_nobody_waits_for_is_reported(program):
+    ended = program("""
+        import allhands
+        gate = allhands.task(int, delay=1000).submit()
+        allhands.task(lambda _: int("x"), wait=True).submit(gate)
+        gate.cancel()
+        allhands.wait_all()
+    """)
+    assert "ValueError: invalid literal" in ended.stderr
 
 
 def test_a_flood_of_records_is_not_lost(caplog):
