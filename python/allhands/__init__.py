@@ -8,7 +8,8 @@ from allhands._errors import ClusterError, TaskCancelledError, TaskError, TaskTi
 from allhands._execution import Execution, as_completed
 from allhands._futures import Executor
 from allhands._memory import MemorizedFunc, MemorizedResult, Memory, expires_after
-from allhands._parallel import Parallel, delayed
+from allhands._native import delayed
+from allhands._parallel import Parallel
 from allhands._plugin import joblib as joblib
 from allhands._session import init, put, shutdown, wait_all
 from allhands._task import Cache, Retries, Task, task

@@ -11,6 +11,7 @@ import weakref
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
+from allhands._errors import ClusterError
 from allhands._native import Array, Map
 
 if TYPE_CHECKING:
@@ -22,12 +23,17 @@ INLINE_BYTES_MAX = 1 << 20
 #: A shorter part of what is stored already costs less as a copy than as a handle.
 PART_BYTES_MIN = 16 << 10
 
+#: The copies of the program's last arrays, by `id`, for as long as these live. They take disk.
+recent: dict[int, tuple[weakref.ref[Any], Array]] = {}
+RECENT_MAX, RECENT_BYTES_MAX = 16, 2 << 30
+
 
 class Arrays:
     """Stores the arrays of some calls, each once.
 
     `writable`: the receiver gets copies on write. `as_memmap`: it gets the type that joblib gives.
-    `parts`: views of stored arrays are not stored again. `files`: nor are those of read-only files.
+    `parts`: views of stored arrays are not stored again.
+    `in_program`: nor are read-only files, and arrays that earlier calls have stored.
     `same_machine`: the receiver may write to the files that the sender writes to.
     """
 
@@ -38,7 +44,7 @@ class Arrays:
         writable: bool = False,
         as_memmap: bool = False,
         parts: bool = False,
-        files: bool = False,
+        in_program: bool = False,
         same_machine: bool = False,
     ) -> None:
         self.inline_bytes_max = inline_bytes_max
@@ -46,7 +52,7 @@ class Arrays:
         self.stored_bytes = 0
         self._as_memmap = as_memmap
         self._parts = parts
-        self._files = files
+        self._in_program = in_program
         self._same_machine = same_machine
         self._stored: dict[int, tuple[weakref.ref[Any], Array]] = {}
         self._opened: dict[mmap.mmap, Array | None] = {}
@@ -58,6 +64,13 @@ class Arrays:
 
     def put(self, content: bytes | memoryview) -> Array:
         self.stored_bytes += len(content)
+        try:
+            return Array.put(content)
+        except ClusterError:
+            if not recent:
+                raise
+        # The store may be full.
+        recent.clear()
         return Array.put(content)
 
     def reduce_view(self, view: memoryview) -> Any:
@@ -113,7 +126,7 @@ class Arrays:
             if root.mode in ("r+", "w+") and self._same_machine and self._open(root):
                 return _writable_file, (root.filename, start, length, *layout)
             # Writes through a map do not always change a file's time, which the cluster goes by.
-            whole = self._open(root) if root.mode == "r" and self._files else None
+            whole = self._open(root) if root.mode == "r" and self._in_program else None
         if whole is None or array.nbytes < PART_BYTES_MIN:
             return None
         return _ndarray, (whole.slice(start, start + length), self.writable, kind, *layout)
@@ -129,8 +142,26 @@ class Arrays:
         if key not in stored:
             # Neither the array nor its copy is kept for longer than the caller keeps the array.
             gone = weakref.ref(owner, lambda _: stored.pop(key, None))
-            stored[key] = gone, self.put(content())
+            stored[key] = (
+                gone,
+                self._reuse(owner, content()) if self._in_program else self.put(content()),
+            )
         return stored[key][1]
+
+    def _reuse(self, owner: object, content: bytes | memoryview) -> Array:
+        """To compare an array with its last copy takes a fifth of the time of storing it."""
+        key = id(owner)
+        _, array = recent.pop(key, (None, None))
+        if array is None or not array.equals(content):
+            del array
+            array = self.put(content)
+        recent[key] = weakref.ref(owner, lambda _, pop=recent.pop: pop(key, None)), array  # type: ignore[misc]
+        room = RECENT_BYTES_MAX
+        for place, (other, (_, kept)) in enumerate(reversed(recent.copy().items())):
+            room -= kept.nbytes
+            if place >= RECENT_MAX or room < 0:
+                recent.pop(other, None)
+        return array
 
     # The callbacks in `_stored` are a cycle, which would keep the copies until a collection.
     __del__ = forget

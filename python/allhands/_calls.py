@@ -53,7 +53,7 @@ class Caller:
             writable=mmap_mode != "r",
             as_memmap=as_memmap and mmap_mode is not None,
             parts=True,
-            files=not _session.in_task(),
+            in_program=not _session.in_task(),
             same_machine=_session.is_embedded(),
         )
         self._inherited = _session.thread.inherited

@@ -8,6 +8,7 @@ from time import perf_counter
 from typing import Any, NamedTuple
 
 from allhands._calls import Call
+from allhands._native import call_each, take_alike
 
 #: How long a chunk should run: a hundred times what it costs.
 SECONDS = 0.03
@@ -71,19 +72,11 @@ class Chunker:
 
 def _take(calls: Iterator[Call]) -> tuple[Callable[..., Any] | None, list[Any]]:
     """Most calls are `f(x)`. To keep only `x` spares pickler and collector three objects."""
-    first: Any = None
     items: list[Any] = []
-    for function, args, kwargs in calls:
-        if function is not first or kwargs or len(args) != 1:
-            if items or kwargs or len(args) != 1:
-                return None, [
-                    *((first, (item,), {}) for item in items),
-                    (function, args, kwargs),
-                    *calls,
-                ]
-            first = function
-        items.append(args[0])
-    return first, items
+    function, other = take_alike(calls, items)
+    if other is None:
+        return function, items
+    return None, [*((function, (item,), {}) for item in items), other, *calls]
 
 
 def _call(call: Call) -> Any:
@@ -101,10 +94,4 @@ def run(
 
         with ThreadPoolExecutor(threads) as pool:
             return list(pool.map(call, items))
-    results = []
-    deadline = math.inf if whole else perf_counter() + SECONDS_MAX
-    for item in items:
-        results.append(call(item))
-        if perf_counter() > deadline:
-            break
-    return results
+    return call_each(call, items, math.inf if whole else SECONDS_MAX)

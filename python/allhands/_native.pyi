@@ -1,9 +1,11 @@
 """The extension module, of `python/src`. Times are seconds."""
 
-from collections.abc import Callable, Sequence
-from typing import TypeAlias, final
+from collections.abc import Callable, Iterator, Sequence
+from typing import Any, ParamSpec, TypeAlias, final
 
 _Parcel: TypeAlias = tuple[bytes, list[Array], list[Execution]]
+_Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
+_P = ParamSpec("_P")
 
 VERSION: str
 
@@ -17,6 +19,7 @@ class Array:
     def open(path: str) -> Array: ...
     @property
     def nbytes(self) -> int: ...
+    def equals(self, buffer: bytes | memoryview) -> bool: ...
     def slice(self, start: int, end: int) -> Array: ...
     def map(self, writable: bool) -> Map:
         """Fetch the bytes if need be. A writable map is a copy on write."""
@@ -80,6 +83,15 @@ class Function:
 @final
 class Lines:
     def next(self) -> tuple[str, list[tuple[str, str]]] | None: ...
+
+def delayed(function: Callable[_P, Any]) -> Callable[_P, _Call]:
+    """`delayed(f)(x)` is the call `f(x)`, for `Parallel` to make."""
+
+def take_alike(calls: Iterator[_Call], items: list[Any]) -> tuple[Any, _Call | None]:
+    """Append each `x` while calls are `f(x)` of one `f`. Returns `f`, and the call that was not."""
+
+def call_each(function: Callable[..., Any], items: list[Any], seconds: float) -> list[Any]:
+    """Begins no further call after `seconds`."""
 
 def start(
     name: str, text: str, interpreter: str, arguments: list[str], slots: int | None

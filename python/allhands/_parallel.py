@@ -10,20 +10,12 @@ import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, contextmanager
 from itertools import chain
-from typing import Any, Literal, ParamSpec, Self
+from typing import Any, Literal, Self
 
 from allhands import _chunks, _native, _session
 from allhands._calls import Call, Caller, Sent, name_of, named
 from allhands._errors import TaskTimeoutError
 from allhands._units import size_in_bytes
-
-P = ParamSpec("P")
-
-
-def delayed(function: Callable[P, Any]) -> Callable[P, Call]:
-    """`delayed(f)(x)` is the call `f(x)`, for `Parallel` to make."""
-    # No `functools.wraps` and no annotations: either costs more than all the rest of a call.
-    return lambda *args, **kwargs: (function, args, kwargs)
 
 
 class Parallel:

@@ -23,13 +23,15 @@ AHEAD_MIN, AHEAD_MAX = 2, 128
 #: The thread ends when it had nothing to do for so long.
 IDLE_SECONDS = 1.0
 
+#: A call before and after it is sent, or why it cannot be.
+_Work = Parcel | Sent | Exception | None
+
 
 class Future(futures.Future[Any]):
     def __init__(self, pool: "Pool", number: int, name: str) -> None:
         super().__init__()
         self._pool, self._number, self._name = pool, number, name
-        #: The call before and after it is sent, or why it cannot be.
-        self._work: Parcel | Sent | Exception | None = None
+        self._work: _Work = None
 
     def result(self, timeout: float | None = None) -> Any:
         begun = time.monotonic()
@@ -56,14 +58,19 @@ class Pool:
 
     def submit(self, name: str, call: Call, done: Callable[[Any], object] | None = None) -> Future:
         """What goes wrong is the future's exception. `done` is never called from here."""
-        future = Future(self, next(self._numbers), name)
-        if done is not None:
-            future.add_done_callback(done)
+        work: _Work
         try:
-            future._work = self.caller.pack(name, call)
+            work = self.caller.pack(name, call)
         except Exception as error:
-            future._work = error
+            work = error
         with self._lock:
+            if not self._queued and len(self._running) < self._limit():
+                # The future is made while the call travels.
+                work = self._begin(name, work)
+            future = Future(self, next(self._numbers), name)
+            future._work = work
+            if done is not None:
+                future.add_done_callback(done)
             self._open += 1
             self._queued.append(future)
             self._send()
@@ -118,15 +125,18 @@ class Pool:
                 continue
             self._running[future._number] = future
             try:
-                if isinstance(future._work, tuple):
-                    future._work = self.caller.send(named(future._name, None), future._work)
-            except Exception as error:
-                future._work = error
+                future._work = self._begin(future._name, future._work)
             finally:
                 if isinstance(future._work, Sent):
                     self._watch.add(future._number, future._work.execution)
                 else:
                     self._watch.give(future._number)
+
+    def _begin(self, name: str, work: _Work) -> _Work:
+        try:
+            return self.caller.send(named(name, None), work) if isinstance(work, tuple) else work
+        except Exception as error:
+            return error
 
     def _limit(self) -> int:
         if self._running_max is not None and not 0 < self._slots <= self._running_max:

@@ -19,6 +19,9 @@ from allhands._calls import SECONDS, name_of
 from allhands._pickling import Parcel, dump_exception, pack, unpack, unpicklable
 from allhands._sources import Importer
 
+#: Results that need nothing of `pack`.
+_PLAIN = {type(None), bool, int, float}
+
 
 def main() -> None:
     # The last words of a process that crashes are in the error of its task.
@@ -58,6 +61,8 @@ class _Runner:
 
                 value = asyncio.run(value)
             seconds = SECONDS.pack(time.perf_counter() - begun)
+            if type(value) in _PLAIN and not said.take():
+                return (pickle.dumps((value, None)) + seconds, [], []), None
             try:
                 data, arrays, executions = pack(
                     (value, said.take()), Arrays(writable=True), is_result=True

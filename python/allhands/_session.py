@@ -16,7 +16,7 @@ from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar, overload
 
 from allhands import _launcher, _native, _output
-from allhands._arrays import Arrays
+from allhands._arrays import Arrays, recent
 from allhands._errors import ClusterError
 from allhands._pickling import Parcel, pack, unpack
 from allhands._sources import Sources
@@ -141,6 +141,7 @@ def shutdown() -> None:
         ended, _session = _session, None
         if ended is not None:
             ended.has_ended = True
+            recent.clear()
             _native.shutdown()
     if ended is not None:
         ended.listener.join(timeout=5)
@@ -149,6 +150,7 @@ def shutdown() -> None:
 def _forked() -> None:
     global _lock, _session, cache_is_parents
     _native.forked()
+    recent.clear()
     if _session is not None:
         _session.has_ended = True
         cache_is_parents |= _session.is_embedded and _session.has_cached

@@ -26,11 +26,7 @@ impl Array {
 impl Array {
     #[staticmethod]
     fn put(py: Python<'_>, buffer: PyBuffer<u8>) -> PyResult<Self> {
-        let bytes =
-            buffer.as_slice_ptr().ok_or_else(|| PyBufferError::new_err("not contiguous"))?;
-        // SAFETY: `buffer` keeps these bytes where they are until it is dropped. Python cannot keep other threads from
-        // writing them, as with a mapped file: the store compares its copy with what it has hashed, and fails then.
-        let bytes = unsafe { bytes.as_ref() };
+        let bytes = bytes_of(&buffer)?;
         py.detach(|| allhands::put(bytes)).map(Self::new).map_err(of_cluster)
     }
 
@@ -42,6 +38,11 @@ impl Array {
     #[getter]
     fn nbytes(&self) -> PyResult<usize> {
         Ok(self.0.get()?.len())
+    }
+
+    fn equals(&self, py: Python<'_>, buffer: PyBuffer<u8>) -> PyResult<bool> {
+        let (shared, bytes) = (self.0.get()?, bytes_of(&buffer)?);
+        Ok(py.detach(|| shared.load().is_ok_and(|own| own == bytes)))
     }
 
     fn slice(&self, start: usize, end: usize) -> PyResult<Self> {
@@ -65,6 +66,13 @@ impl Array {
         };
         py.detach(map).map_err(of_cluster)
     }
+}
+
+fn bytes_of(buffer: &PyBuffer<u8>) -> PyResult<&[u8]> {
+    let bytes = buffer.as_slice_ptr().ok_or_else(|| PyBufferError::new_err("not contiguous"))?;
+    // SAFETY: `buffer` keeps these bytes where they are. Python cannot keep other threads from writing them, as with a
+    // mapped file: the store compares its copy with what it has hashed, and fails then.
+    Ok(unsafe { bytes.as_ref() })
 }
 
 /// Mapped bytes: those of everybody, or a copy on write.

@@ -3,6 +3,7 @@
 //! `allhands/_native.pyi` has its interface. Whatever may wait does so without the interpreter's lock.
 
 mod array;
+mod calls;
 mod error;
 mod execution;
 mod fork;
@@ -13,6 +14,8 @@ mod session;
 mod _native {
     #[pymodule_export]
     use crate::array::{Array, Map};
+    #[pymodule_export]
+    use crate::calls::{Delayed, call_each, delayed, take_alike};
     #[pymodule_export]
     use crate::execution::{Execution, Watch};
     #[pymodule_export]

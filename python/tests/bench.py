@@ -76,21 +76,21 @@ def submit():
 def array():
     data = np.random.default_rng(1).random(62_500_000).reshape(16, -1)
 
-    def run(given, backend, is_new):
-        if is_new:
+    def run(given, backend, case):
+        parallel = joblib.Parallel(-1, backend)
+        if case == "first call":
+            # An empty store, and processes that are ready.
+            allhands.shutdown()
+            parallel([(time.sleep, (0.5,), {})] * os.cpu_count())
+        elif case == "changed":
             given += 1
-        return timed(
-            joblib.Parallel(-1, backend),
-            ((lambda a, n: a[n].mean(), (given, n), {}) for n in range(16)),
-        )
+        return timed(parallel, ((lambda a, n: a[n].mean(), (given, n), {}) for n in range(16)))
 
-    for title, is_new in (("first call", True), ("later calls", False)):
-        candidates = {name: partial(run, data, name, is_new) for name in ("loky", "allhands")}
-        if not is_new:
-            candidates["allhands, after put"] = partial(
-                run, allhands.put(data + 1), "allhands", False
-            )
-        compare(f"500 MB for 16 tasks, {title}, milliseconds", 1e3, 7, candidates)
+    for case in ("first call", "changed", "later calls"):
+        candidates = {name: partial(run, data, name, case) for name in ("loky", "allhands")}
+        if case == "later calls":
+            candidates["allhands, after put"] = partial(run, allhands.put(data), "allhands", case)
+        compare(f"500 MB for 16 tasks, {case}, milliseconds", 1e3, 7, candidates)
 
 
 def search():

@@ -34,9 +34,10 @@ def stored(monkeypatch):
     return lengths
 
 
-def test_a_long_array_is_stored_once_for_a_call_and_anew_for_the_next(matrix, stored):
+def test_a_long_array_is_stored_once_until_it_changes(matrix, stored):
     with Parallel(batch_size=1) as run:
         assert run([delayed(lambda a: a.flags.writeable)(matrix)] * 8) == [False] * 8
+        assert run([delayed(np.min)(matrix)]) == [0]
         assert stored == [matrix.nbytes]
         matrix[0, 0] = -1
         assert run([delayed(np.min)(matrix)]) == [-1]

@@ -127,6 +127,15 @@ def test_joblib_knows_the_backend_after_an_import(program, imports):
     assert program(text).stdout == "[1]\n"
 
 
+def test_a_forgotten_delayed():
+    with pytest.raises(TypeError, match="delayed"):
+        allhands.Parallel()(abs(n) for n in range(3))
+
+
+def test_a_delayed_function_travels():
+    assert allhands.task(lambda later: allhands.Parallel()([later(-1)]))(delayed(abs)) == [1]
+
+
 def test_endless_input():
     results = allhands.Parallel(return_as="generator")(map(delayed(abs), itertools.count()))
     assert list(itertools.islice(results, 500)) == list(range(500))
