@@ -123,21 +123,22 @@ impl Collector {
     pub(super) fn begin(&self, sequence: u32, range: TaskRange, several_lanes: bool) {
         let clock = if several_lanes { Clock::Sum(0) } else { Clock::Since(Instant::now()) };
         let mut state = self.shared.lock();
-        state.loads.push(Collected {
-            sequence,
-            first: range.start,
-            builder: SegmentBuilder::new(0),
-            open: TaskRange::default(),
-            mentions: Vec::new(),
-            parts: Vec::new(),
-            bytes: 0,
-            clock,
-        });
+        state.loads.push(Collected::new(sequence, range.start, clock));
         if (range.len() > 1 || !state.ended.is_empty()) && !state.flushing {
             state.flushing = true;
             drop(state);
             self.flusher.unpark();
         }
+    }
+
+    /// A lane takes up load `sequence`, which may have waited behind others since it was read.
+    pub(super) fn take_up(&self, sequence: u32) {
+        let mut state = self.shared.lock();
+        state
+            .loads
+            .iter_mut()
+            .filter(|load| load.sequence == sequence)
+            .for_each(Collected::take_up);
     }
 
     /// Task `index` of load `sequence` ended with `outcome`, after `run_us` where several lanes run.
@@ -267,6 +268,20 @@ impl Shared {
 }
 
 impl Collected {
+    fn new(sequence: u32, first: u32, clock: Clock) -> Self {
+        let (builder, open) = (SegmentBuilder::new(0), TaskRange::default());
+        Self {
+            sequence,
+            first,
+            builder,
+            open,
+            mentions: Vec::new(),
+            parts: Vec::new(),
+            bytes: 0,
+            clock,
+        }
+    }
+
     #[inline]
     fn push(&mut self, index: u32, codec: u8, outcome: Outcome<'_>, run_us: u64) {
         if self.open.end != index || self.builder.codec() != codec {
@@ -285,6 +300,15 @@ impl Collected {
     #[cold]
     fn name(&mut self, index: u32, named: &[TaskId]) {
         self.mentions.extend(mentions(self.first + index, named));
+    }
+
+    /// The time until now is no run time, unless tasks have ended in it.
+    fn take_up(&mut self) {
+        if let Clock::Since(since) = &mut self.clock
+            && self.open.is_empty()
+        {
+            *since = Instant::now();
+        }
     }
 
     /// How long the task that runs has run, where that is known: nothing has ended since it began.
@@ -401,6 +425,15 @@ fn flush_for_ever(shared: &Shared) {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_wait_behind_other_loads_is_no_run_time() {
+        let now = Instant::now();
+        let mut load = Collected::new(0, 0, Clock::Since(now - Duration::from_secs(1)));
+        load.take_up();
+        load.push(0, 1, Outcome { tag: 0, string: b"", names: b"", said: "" }, 0);
+        assert!(u128::from(load.take(true).parts[0].run_us) <= now.elapsed().as_micros());
+    }
 
     #[test]
     fn neighbours_become_one_with_what_they_name() {

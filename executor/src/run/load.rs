@@ -238,6 +238,7 @@ impl Load {
     ) -> (Worked, u32) {
         context::set(&self.batch.context, self.batch.id);
         said::want(self.says_errors());
+        executor.outcomes.take_up(self.sequence);
         let current = Current::enter(active, lane);
         let worked = self.take_and_run(&current, lane, out, executor);
         tasks::leave();
