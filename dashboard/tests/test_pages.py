@@ -86,7 +86,7 @@ def test_a_timeline_by_keys_and_by_mouse(cluster, page, survey):
     expect(page.locator(".timeline")).to_contain_text("blocked on region")
     page.get_by_role("link", name="+19").first.click()
     page.wait_for_url(re.compile("under"))
-    expect(page.locator(".label", has_text="load")).to_have_count(9)
+    expect(page.locator(".label")).to_have_count(19)
     axis = page.evaluate("document.querySelector('.axis').getBoundingClientRect().toJSON()")
     whole = int(page.locator(".timeline").get_attribute("data-to"))
     page.mouse.move(axis["x"] + axis["width"] / 4, axis["y"] + 40)

@@ -10,6 +10,7 @@ use allhands_common::policy::{BatchSpec, Function, Policy};
 use allhands_common::program::{Platform, Program, ProgramId};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{DONE, Segment, SegmentBuilder};
+use allhands_common::wire::history::Observation;
 use allhands_common::wire::worker::Shared;
 use allhands_scheduler::{ExecutorEvent, Load, Spawn};
 use allhands_store::scratch::Directory;
@@ -113,6 +114,11 @@ async fn stored_programs_run_as_they_should() {
     };
     pool.load(executor, load);
     pool.flush();
+    let (_, event) = events.recv().await.unwrap();
+    let ExecutorEvent::Observed(_, Observation::Call { text, .. }) = event else {
+        panic!("{event:?}")
+    };
+    assert_eq!(text, "stored::look(())");
     let (_, event) = events.recv().await.unwrap();
     let ExecutorEvent::Outcomes { segment, .. } = event else { panic!("{event:?}") };
     let segment = Segment::parse(segment).unwrap();

@@ -39,6 +39,8 @@ struct Shape<'r, 'a> {
     during: Range<u64>,
     tasks: u64,
     failed: u64,
+    /// The time of its bars, without the gaps between them.
+    busy: u64,
     is_one: bool,
 }
 
@@ -111,17 +113,18 @@ impl Shape<'_, '_> {
             ),
         };
         let share = (us as f64 / width as f64).max(0.001);
+        let is_sparse = is_lane && self.busy < us / 2;
         let partly_failed = *phase == Phase::Runs && self.failed > 0;
         html! {
-            a.(class(*phase)) href=(link) tabindex="-1" {
-                title { (who) ": " (what) ", " (duration(us)) @if partly_failed { "; " (count(self.failed)) " failed" } }
+            a.(class(*phase)).sparse[is_sparse] href=(link) tabindex="-1" {
+                title { (who) ": " (what) ", " (duration(us.min(self.busy))) @if partly_failed { "; " (count(self.failed)) " failed" } }
                 rect.edged[share > 0.004] x=(x) y="2" width=(percent(share)) height="18" rx="2" {}
                 @if partly_failed { rect.fails x=(x) y="17" width=(percent(share)) height="3" {} }
                 @if share >= LABELLED {
                     svg x=(x) width=(percent(share)) {
                         text x="5" y="15" {
                             @match (is_lane, *phase == Phase::Runs) {
-                                (true, true) => (who),
+                                (true, true) => { (who) @if is_sparse { ", mostly idle" } },
                                 (true, false) => { (what) ": " (who) },
                                 (false, _) => { (what) ", " (duration(us)) },
                             }
@@ -141,6 +144,7 @@ fn shapes<'r, 'a>(bars: &'r [Bar<'a>], window: &Range<u64>, narrow: u64) -> Vec<
     {
         let during = bar.during.start.max(window.start)..bar.during.end.min(window.end);
         let (tasks, failed) = (bar.span.stretch.range.len().into(), bar.span.stretch.failed.into());
+        let busy = during.end - during.start;
         let is_narrow = |during: &Range<u64>| during.end - during.start < narrow;
         let last = shapes.iter_mut().rfind(|shape| shape.first.phase == bar.phase).filter(|last| {
             let is_small = is_narrow(&during) && (is_narrow(&last.during) || !last.is_one);
@@ -150,10 +154,11 @@ fn shapes<'r, 'a>(bars: &'r [Bar<'a>], window: &Range<u64>, narrow: u64) -> Vec<
         match last {
             Some(last) => {
                 last.during.end = last.during.end.max(during.end);
+                last.busy += busy;
                 (last.tasks, last.failed, last.is_one) =
                     (last.tasks + tasks, last.failed + failed, false);
             }
-            None => shapes.push(Shape { first: bar, during, tasks, failed, is_one: true }),
+            None => shapes.push(Shape { first: bar, during, tasks, failed, busy, is_one: true }),
         }
     }
     shapes
