@@ -3,7 +3,6 @@
 //! A slot that has a task counts for what that task does. An idle slot counts for the first reason that holds at that moment, in the
 //! order of [`Cause`].
 
-use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
@@ -164,9 +163,7 @@ impl Cause {
         let bars = || lanes.slots.iter().flat_map(|lane| &lane.bars);
         let us = |bar: &Bar<'_>| bar.during.end - bar.during.start;
         let text = match self {
-            Self::Work => {
-                "This is the work itself. More slots help if it takes nearly all the time."
-            }
+            Self::Work => "This is the work itself.",
             Self::Failures => "The errors say why.",
             Self::Cancelled => "Nobody wanted their results any more.",
             Self::Unread => "The program has to take results before more tasks start.",
@@ -198,18 +195,19 @@ impl Cause {
                     let longest = waited.entry(lane.worker).or_default();
                     *longest = fetches.map(us).sum::<u64>().max(*longest);
                 }
-                let (worker, us) =
-                    waited.into_iter().min_by_key(|(_, us)| Reverse(*us)).unwrap_or_default();
+                waited.retain(|_, us| *us > 0);
+                let others = if waited.len() > 1 { " Other workers fetched too." } else { "" };
+                let (worker, us) = waited.into_iter().max_by_key(|(_, us)| *us).unwrap_or_default();
                 let (worker, time) = (run.worker_name(worker), duration(us));
                 return format!(
-                    "{worker} did not have the arrays of its tasks, and fetched them for {time}."
+                    "{worker} did not have the arrays of its tasks, and fetched for {time}.{others} Give a task only the slice that it reads."
                 );
             }
             Self::LostWorker => {
                 let (at, worker) = run.losses().next().unwrap_or_default();
                 let (worker, at) = (run.worker_name(worker), duration(at));
                 return format!(
-                    "{worker} was given up after {at}. Its tasks ran again, and its slots were missing."
+                    "{worker} was given up {at} into the job. Its tasks ran again, and its slots were missing. Its log may say why."
                 );
             }
             Self::Tail => {

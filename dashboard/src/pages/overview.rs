@@ -11,7 +11,7 @@ use crate::draw::timeline::{draw, lane_rows};
 use crate::layout::{percent, progress, table, task_link};
 
 /// A smaller share explains nothing.
-const SHARE_MIN: f64 = 0.03;
+const SHARE_MIN: f64 = 0.07;
 
 /// Rows of the timeline here.
 const ROWS: usize = 24;
@@ -25,7 +25,7 @@ pub(super) fn body(run: &Run, _: IgnoredAny) -> Markup {
             pre.error { a href=(task_link(job.job, error.task)) { (short(&error.call)) } "\n" (error.cause) }
         }
         @if !run.spans.is_empty() {
-            h2 { "Where the time went" small { "shares of the time of all slots" } }
+            h2 { "Where the time went" small { "of all slots of the cluster; a slot runs one task at a time" } }
             ol.causes {
                 @for (cause, share) in breakdown(run, &lanes) { @if share >= SHARE_MIN {
                     li {
