@@ -10,6 +10,7 @@ use pyo3::{PyTraverseError, PyVisit};
 use crate::execution::duration;
 
 type Call<'py> = (Bound<'py, PyAny>, Bound<'py, PyTuple>, Bound<'py, PyDict>);
+type OrNone = Option<Py<PyAny>>;
 
 /// `delayed(f)(x)` is the call `f(x)`, for `Parallel` to make.
 #[pyfunction]
@@ -51,8 +52,8 @@ impl Delayed {
 pub(crate) fn take_alike<'py>(
     calls: &Bound<'py, PyAny>,
     items: &Bound<'py, PyList>,
-) -> PyResult<(Option<Py<PyAny>>, Option<Py<PyAny>>)> {
-    let mut first: Option<Py<PyAny>> = None;
+) -> PyResult<(OrNone, OrNone)> {
+    let mut first: OrNone = None;
     for call in calls.try_iter()? {
         let call = call?;
         match call.extract::<Call<'_>>() {
