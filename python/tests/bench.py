@@ -128,7 +128,7 @@ def search():
         "3 coordinators": partial(on_cluster, False),
         "the leader killed after 2 s": partial(on_cluster, True),
     }
-    compare("GridSearchCV, 18 fits, seconds", 1, 5, candidates)
+    compare("GridSearchCV, 18 fits, seconds", 1, 3, candidates)
 
 
 if __name__ == "__main__":
