@@ -26,9 +26,10 @@ pub fn alias<R>(sample: &Delayed<R>, task: Task) -> &'static Entry {
     listed::alias(sample.entry(), task)
 }
 
-/// Lets other processes find `function`, its aliases, and the `retry_when` of its task.
+/// Lets other processes find `function`, its aliases, and the `retry_when` of its task. Its fourth argument is the call as text.
 pub fn list(function: &'static Entry) {
     let judge = function.task().and_then(|task| task.policy.retry_when).map(|judge| judge.0);
+    let function = listed::with_text(function);
     _ = listed::LIST.set([entry::of_return(), function].into_iter().chain(judge).collect());
 }
 

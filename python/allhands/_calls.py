@@ -13,6 +13,7 @@ from allhands import _native, _session
 from allhands._arrays import INLINE_BYTES_MAX, Arrays
 from allhands._errors import ClusterError, ResultLostError
 from allhands._pickling import Parcel, load_exception, pack, unpack, unpicklable
+from allhands._text import call_text
 
 Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
 
@@ -56,6 +57,7 @@ class Caller:
             in_program=not _session.in_task(),
             same_machine=_session.is_embedded(),
         )
+        self._has_history = not _session.is_embedded()
         self._inherited = _session.thread.inherited
         self._session = None if self._inherited else _session.session()
         self._env, self._said = dict(env or {}), options
@@ -105,17 +107,22 @@ class Caller:
         except Exception as error:
             raise unpicklable(f"the task to send it to the workers, a call of {name}", error)  # noqa: B904
 
+    def text(self, name: str, call: Call, calls: int = 1) -> str:
+        """What the cluster calls a task that begins with `call`."""
+        return call_text(name, tuple(call[1]), call[2], calls) if self._has_history else name
+
     def send(
         self,
         function: _native.Function,
         call: Parcel,
+        text: str,
         awaited: Sequence[_native.Execution] = (),
         key: str = "",
     ) -> "Sent":
         def submit() -> _native.Execution:
             if self._session is not None and self._session.has_ended:
                 raise ClusterError("the session has ended, or belongs to the parent of this fork")
-            return function.submit(self._options, [call, *self._common], awaited, key)
+            return function.submit(self._options, [call, *self._common], text, awaited, key)
 
         return Sent(submit(), submit)
 

@@ -68,7 +68,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         pool = self._pool
         if pool is None:
             return None
-        return pool.submit(name_of(func.items[0][0]), (func, (), {}), callback)
+        return pool.submit(name_of(func.items[0][0]), (func, (), {}), callback, func.items)
 
     def retrieve_result_callback(self, out: Future) -> Any:
         return out.result()

@@ -213,7 +213,8 @@ def _ask(
     """What the cache has under `key`, or else what `call` returns."""
     caller = Caller(mmap_mode="c", **options)
     parcel = caller.pack(caching.name, call, is_cached=True)
-    value, metadata, mark = caller.send(caching.function(), parcel, key=key).result()
+    text = caller.text(caching.name, call[1][:3]) if call[0] is _compute else caching.name
+    value, metadata, mark = caller.send(caching.function(), parcel, text, key=key).result()
     return value, metadata, mark
 
 

@@ -73,6 +73,7 @@ class Function:
         self,
         options: Options,
         parcels: list[_Parcel],
+        text: str,
         awaited: Sequence[Execution] = (),
         key: str = "",
     ) -> Execution: ...

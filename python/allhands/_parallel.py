@@ -170,12 +170,15 @@ class _Run:
 
     def send(self, window: float) -> None:
         while len(self.running) < window and (chunk := self._chunker.next()):
-            name = name_of(chunk.items[0][0] if chunk.function is None else chunk.function)
+            item = chunk.items[0]
+            first: Call = item if chunk.function is None else (chunk.function, (item,), {})
+            name = name_of(first[0])
             before = self._caller.arrays.stored_bytes
             call = self._caller.pack(
                 name, (_chunks.run, (chunk.function, chunk.items, *self._how), {})
             )
-            sent = self._caller.send(named(name, None), call)
+            text = self._caller.text(name, first, len(chunk.items))
+            sent = self._caller.send(named(name, None), call, text)
             length = len(call[0]) + self._caller.arrays.stored_bytes - before
             self.running[chunk.start] = chunk, sent, length
             self._watch.add(chunk.start, sent.execution)

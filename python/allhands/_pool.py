@@ -7,7 +7,7 @@ import itertools
 import threading
 import time
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent import futures
 from typing import Any
 
@@ -24,7 +24,7 @@ AHEAD_MIN, AHEAD_MAX = 2, 128
 IDLE_SECONDS = 1.0
 
 #: A call before and after it is sent, or why it cannot be.
-_Work = Parcel | Sent | Exception | None
+_Work = tuple[Parcel, str] | Sent | Exception | None
 
 
 class Future(futures.Future[Any]):
@@ -56,11 +56,18 @@ class Pool:
         self._open = 0
         self._has_thread = False
 
-    def submit(self, name: str, call: Call, done: Callable[[Any], object] | None = None) -> Future:
+    def submit(
+        self,
+        name: str,
+        call: Call,
+        done: Callable[[Any], object] | None = None,
+        stands_for: Sequence[Call] = (),
+    ) -> Future:
         """What goes wrong is the future's exception. `done` is never called from here."""
         work: _Work
         try:
-            work = self.caller.pack(name, call)
+            shown = stands_for or [call]
+            work = self.caller.pack(name, call), self.caller.text(name, shown[0], len(shown))
         except Exception as error:
             work = error
         with self._lock:
@@ -134,7 +141,7 @@ class Pool:
 
     def _begin(self, name: str, work: _Work) -> _Work:
         try:
-            return self.caller.send(named(name, None), work) if isinstance(work, tuple) else work
+            return self.caller.send(named(name, None), *work) if isinstance(work, tuple) else work
         except Exception as error:
             return error
 

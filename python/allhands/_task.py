@@ -113,11 +113,12 @@ class Task(Wrapper, Generic[P, T]):
         if awaited and isinstance(self._wait, list):
             given = parameters(self.func).bind(*args, **kwargs).arguments
             awaited = pack([given.get(name) for name in self._wait], caller.arrays)[2]
+        text = caller.text(self._name, (self.func, args, kwargs))
         # Nobody knows yet what an execution among the arguments will be.
         if self._caching is None or call[2]:
-            return caller.send(named(self._name, None), call, awaited)
+            return caller.send(named(self._name, None), call, text, awaited)
         key = self._caching.key(self.func, args, kwargs)
-        return caller.send(self._caching.function(), call, key=key)
+        return caller.send(self._caching.function(), call, text, key=key)
 
 
 def _caching(

@@ -16,12 +16,13 @@ use crate::session::memory;
 /// Arguments of [`run`], a bit each.
 const PARCELS: u8 = 1;
 const AWAITED: u8 = 2;
+const TEXT: u8 = 8;
 
 /// What unpickles and calls, in an executor.
 static RUN: OnceLock<Py<PyAny>> = OnceLock::new();
 
-/// The task starts when `_awaited` have ended. `_key` is all that the cache sees of the call.
-fn run(parcels: Vec<Parcel>, _awaited: Vec<Handle>, _key: String) -> Outcome {
+/// The task starts when `_awaited` have ended. `_key` is all that the cache sees of the call, and `_text` all that people do.
+fn run(parcels: Vec<Parcel>, _awaited: Vec<Handle>, _key: String, _text: String) -> Outcome {
     let outcome = Python::attach(|py| {
         let run = RUN.get().expect("tasks run only in executors").bind(py);
         let parcels: Vec<_> = parcels.into_iter().map(|parcel| parcel.take(py)).collect();
@@ -44,7 +45,7 @@ pub(crate) fn enter(py: Python<'_>, run: Py<PyAny>) {
 
 /// Lets other processes find [`run`].
 pub(crate) fn list() {
-    interpreter::list(Function::new("a Python function".into(), None).0);
+    interpreter::list(Function::new(String::new(), None).0);
 }
 
 #[pyclass(frozen, module = "allhands._native")]
@@ -59,26 +60,30 @@ impl Function {
             version: Version::Source,
             namespace: namespace.leak(),
             max_age_ms,
-            ignored: PARCELS | AWAITED,
+            ignored: PARCELS | AWAITED | TEXT,
         });
         let retry_when = judge_of_output::<Outcome, Value, _, _>(&|raised: &Raised| raised.retry);
         let policy = TaskPolicy { caching, retry_when: Some(retry_when), ..TaskPolicy::default() };
         let (name, codec) = (name.leak(), Some(Codec::Bincode));
         let task = Task { name, digest, policy, wait: AWAITED, codec, functions: &[], begin: None };
-        Self(interpreter::alias(&delayed(run)(Vec::new(), Vec::new(), String::new()), task))
+        Self(interpreter::alias(
+            &delayed(run)(Vec::new(), Vec::new(), String::new(), String::new()),
+            task,
+        ))
     }
 
-    #[pyo3(signature = (options, parcels, awaited=Vec::new(), key=String::new()))]
+    #[pyo3(signature = (options, parcels, text, awaited=Vec::new(), key=String::new()))]
     fn submit(
         &self,
         py: Python<'_>,
         options: &Options,
         parcels: Vec<Given<'_>>,
+        text: String,
         awaited: Vec<Py<Execution>>,
         key: String,
     ) -> PyResult<Execution> {
         let parcels: Vec<Parcel> = parcels.into_iter().map(Parcel::new).collect::<PyResult<_>>()?;
-        let arguments = (parcels, handles(&awaited)?, key);
+        let arguments = (parcels, handles(&awaited)?, key, text);
         let call = || interpreter::call(self.0, &arguments, Arc::clone(&options.env));
         py.detach(|| options.apply(call()).submit()).map(Execution::new).map_err(of_cluster)
     }
@@ -98,7 +103,7 @@ impl Function {
     fn keyed(&self, key: String) -> Delayed<Outcome> {
         interpreter::call(
             self.0,
-            &(Vec::<Parcel>::new(), Vec::<Handle>::new(), key),
+            &(Vec::<Parcel>::new(), Vec::<Handle>::new(), key, String::new()),
             Arc::default(),
         )
     }

@@ -1,12 +1,13 @@
 """What only a cluster of workers has: other environments, and faults."""
 
+import subprocess
 import sys
 import zipfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
-from support import DevCluster, until
+from support import COMMAND, DevCluster, until
 
 #: `check` has put the wheel there, and what it depends on.
 WHEELS = Path(__file__).parents[2] / "target/python/wheels"
@@ -131,3 +132,21 @@ def test_a_random_result_that_is_lost_with_its_worker(program, tmp_path):
     """
     with DevCluster(tmp_path, 1, "--apart") as dev:
         assert program(text, ALLHANDS_CLUSTER=str(dev.folder)).stdout == "3\n"
+
+
+def test_the_history_has_a_failed_call_with_its_arguments(program, dev):
+    text = """
+        import allhands
+        def fit(rate, rows, label):
+            raise ValueError("no luck")
+        allhands.Executor().submit(fit, 0.5, [1, 2], label="a").exception()
+    """
+    program(text, ALLHANDS_CLUSTER=str(dev.folder))
+
+    def jobs():
+        return subprocess.check_output(
+            [COMMAND, "jobs", "--json", "--cluster", dev.folder], text=True
+        )
+
+    until(lambda: "ValueError: no luck" in jobs())
+    assert """call":"fit(0.5, <list>, label='a')",""" in jobs()

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 /// given back, and each process that was being started at that moment has a copy until it runs its program.
 const LET_GO: Duration = Duration::from_secs(2);
 
-/// Locks `file` until it is closed. Somebody else has it if it is still locked after [`LET_GO`].
+/// Locks `file` until it is closed. Somebody else has it if it is still locked after a short wait.
 #[expect(clippy::disallowed_methods, reason = "nobody tells when a lock is free")]
 pub fn exclusive(file: &File) -> Result<(), TryLockError> {
     let start = Instant::now();

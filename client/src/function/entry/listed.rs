@@ -7,8 +7,12 @@ use allhands_common::function::FunctionName;
 
 use super::Entry;
 use crate::function::registry::Task;
+use crate::payload::decode;
 
 const MODULE: u16 = 1;
+
+/// Which argument is the call as text.
+const TEXT: usize = 3;
 
 /// All functions, if this library is part of an extension.
 pub(crate) static LIST: OnceLock<Vec<&'static Entry>> = OnceLock::new();
@@ -28,4 +32,14 @@ pub(super) fn find(name: FunctionName) -> Option<&'static Entry> {
 pub(crate) fn alias(entry: &Entry, task: Task) -> &'static Entry {
     let task = Some(&*Box::leak(Box::new(task)));
     Box::leak(Box::new(Entry { task, text: |_, _, _| String::new(), ..*entry }))
+}
+
+/// The same function as executors know it: they have no aliases, and show a call as its text says.
+pub(crate) fn with_text(entry: &Entry) -> &'static Entry {
+    Box::leak(Box::new(Entry {
+        text: |codec, args, _| {
+            args.get(TEXT).and_then(|text| decode(codec, text).ok()).unwrap_or_default()
+        },
+        ..*entry
+    }))
 }
