@@ -328,7 +328,7 @@ impl Segment {
             let there = (end - payload) as u64;
             let fits = match layout {
                 Layout::Ends => true,
-                Layout::Fixed => run.row_bytes(&bytes) * u64::from(length) == there,
+                Layout::Fixed => run.row_bytes(&bytes).checked_mul(length.into()) == Some(there),
                 Layout::Repeated => run.row_bytes(&bytes) == there,
             };
             if !fits {

@@ -1,5 +1,6 @@
 //! What reads bytes from elsewhere, with bytes that are almost right. `fuzz/` looks for more of them, for as long as one likes.
 
+use allhands_common::segment::{Segment, SegmentError};
 use allhands_tests::fuzz;
 
 /// Tries of each function. The server takes a millisecond or more.
@@ -20,4 +21,14 @@ fn nothing_panics_on_bytes_that_are_almost_right() {
             assert!(tried.is_ok(), "{name}, seed {seed}: {bytes:?}");
         }
     }
+}
+
+/// 2^31 tasks of 2^33 bytes each are 0 bytes in all, if the product wraps.
+#[test]
+fn a_segment_whose_length_overflows_is_refused() {
+    const HALF: u32 = 1 << 31;
+    let (header, run) = ([1, HALF, 1], [u32::from_le_bytes([0, 0, 4, 1]), HALF, 0]);
+    let words = header.into_iter().chain(run).chain([HALF; 4]);
+    let parsed = Segment::parse(words.flat_map(u32::to_le_bytes).collect());
+    assert_eq!(parsed.err(), Some(SegmentError::Field("payload length")));
 }
