@@ -1,3 +1,5 @@
+//! The journal through damage, age and lack of room.
+
 use std::path::Path;
 
 use super::*;

@@ -1,3 +1,5 @@
+//! What the record forgets, and what the history gets all the same.
+
 use allhands_common::id::Term;
 use allhands_common::policy::Policy;
 use allhands_common::time::ClusterTime;
