@@ -130,7 +130,7 @@ hex_id! {
 }
 
 counted_id! {
-    /// One coordinator, for ever: a lost directory comes back under a new id.
+    /// One coordinator. The id of one that was removed is never given again.
     CoordinatorId(u64), "a coordinator id"
 }
 counted_id! {

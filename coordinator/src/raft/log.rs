@@ -60,8 +60,8 @@ pub enum OpenLogError {
     },
     /// Something other than a torn tail. Trying again cannot help.
     #[error(
-        "the raft log in {dir} is damaged and must not be used: take this coordinator out of the membership, move \
-         its data directory away, and let it join again under a new id; the other coordinators hold the data"
+        "the raft log in {dir} is damaged and must not be used: move this coordinator's data directory away, and \
+         start it with --data-lost. It then copies what the other coordinators have"
     )]
     Damaged {
         /// Where the log is.

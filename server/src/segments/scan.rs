@@ -40,8 +40,8 @@ pub enum OpenSegmentsError {
     },
     /// Not a file of ours, or its first bytes are damaged. Trying again cannot help.
     #[error(
-        "{path} does not begin as a segment file: take this coordinator out of the membership, move its data \
-         directory away, and let it join again under a new id"
+        "{path} does not begin as a segment file: move this coordinator's data directory away, and start it \
+         with --data-lost. It then copies what the other coordinators have"
     )]
     Header {
         /// The file.
