@@ -2,6 +2,9 @@
 //! what is not so. `cargo fuzz` looks for such bytes (`fuzz/`); the tests try some of them.
 
 mod corpus;
+mod files;
+mod joining;
+mod log;
 mod server;
 mod spoil;
 
@@ -16,12 +19,18 @@ use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::executor::{FromExecutor, ToExecutor};
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use allhands_common::wire::{admin, data, executor};
+use allhands_coordinator::raft::message::{PeerReply, PeerRequest};
 use allhands_scheduler::{Entry, State};
 use bytes::Bytes;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tempfile::TempDir;
+use tokio::runtime::Runtime;
 
 pub use corpus::corpus;
+pub use files::{segment_files, state_files};
+pub use joining::joining;
+pub use log::log;
 pub use server::server;
 pub use spoil::spoil;
 
@@ -29,14 +38,26 @@ pub use spoil::spoil;
 pub type Reader = fn(&[u8]);
 
 /// The functions, by the names of their corpora.
-pub const ALL: [(&str, Reader); 6] = [
+pub const ALL: [(&str, Reader); 10] = [
     ("headers", headers),
     ("messages", messages),
     ("segments", segments),
     ("manifests", manifests),
     ("snapshots", snapshots),
+    ("state_files", state_files),
+    ("log", log),
+    ("segment_files", segment_files),
+    ("joining", joining),
     ("server", server),
 ];
+
+fn directory() -> TempDir {
+    tempfile::tempdir_in("/dev/shm").expect("memory has a file system")
+}
+
+fn runtime() -> Runtime {
+    tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime")
+}
 
 /// Headers of frames.
 pub fn headers(bytes: &[u8]) {
@@ -52,7 +73,7 @@ pub fn headers(bytes: &[u8]) {
 /// Messages and entries of the log: the first byte says of which kind.
 pub fn messages(bytes: &[u8]) {
     let Some((kind, bytes)) = bytes.split_first() else { return };
-    match kind % 16 {
+    match kind % 18 {
         0 => read::<FromClient>(bytes),
         1 => read::<FromWorker>(bytes),
         2 => read::<ToClient>(bytes),
@@ -68,7 +89,9 @@ pub fn messages(bytes: &[u8]) {
         12 => read::<data::Ask>(bytes),
         13 => read::<data::Answer>(bytes),
         14 => read::<FromExecutor>(bytes),
-        _ => read::<ToExecutor>(bytes),
+        15 => read::<ToExecutor>(bytes),
+        16 => read::<PeerRequest>(bytes),
+        _ => read::<PeerReply>(bytes),
     }
 }
 

@@ -3,9 +3,13 @@
 use allhands_common::segment::{Segment, SegmentError};
 use allhands_tests::fuzz;
 
-/// Tries of each function. The server takes a millisecond or more.
-const TRIES: u64 = 20_000;
-const TRIES_OF_SERVER: u64 = 300;
+/// Tries of each function. Those that open files or make certificates take a millisecond or more.
+fn tries(name: &str) -> u64 {
+    match name {
+        "server" | "log" | "segment_files" | "joining" => 300,
+        _ => 20_000,
+    }
+}
 
 #[test]
 fn nothing_panics_on_bytes_that_are_almost_right() {
@@ -14,8 +18,7 @@ fn nothing_panics_on_bytes_that_are_almost_right() {
         let corpus: Vec<&Vec<u8>> = corpora[name].iter().collect();
         assert!(corpus.len() > 5, "{name}: {}", corpus.len());
         corpus.iter().for_each(|bytes| read(bytes));
-        let tries = if name == "server" { TRIES_OF_SERVER } else { TRIES };
-        for seed in 0..tries {
+        for seed in 0..tries(name) {
             let bytes = fuzz::spoil(seed, &corpus);
             let tried = std::panic::catch_unwind(|| read(&bytes));
             assert!(tried.is_ok(), "{name}, seed {seed}: {bytes:?}");

@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 
-pub(crate) use format::SnapshotFile;
+pub use format::{SnapshotFile, write_state_file};
 
 use super::config::Durability;
 use super::types::SnapshotMeta;
@@ -124,7 +124,7 @@ impl Snapshots {
         places: &[SegmentPlace],
     ) -> io::Result<SnapshotHandle> {
         let mut file = File::create_new(scratch.join(STATE))?;
-        format::encode_into(&mut file, &meta, state, places)?;
+        write_state_file(&mut file, &meta, state, places)?;
         if self.durability.syncs() {
             file.sync_all()?;
             File::open(scratch)?.sync_all()?;

@@ -6,7 +6,7 @@ use allhands_common::blob::Manifest;
 use allhands_common::bulk::Carries;
 use allhands_common::frame::{Header, Kind};
 
-use super::write;
+use super::{files, joining, log, write};
 use crate::sim;
 use crate::talk::{Said, Talk};
 
@@ -28,6 +28,14 @@ pub fn corpus() -> BTreeMap<&'static str, BTreeSet<Vec<u8>>> {
     }
     for manifest in (0..8).filter_map(|length| Manifest::of(&vec![0; length * 700_000]).ok()) {
         add("manifests", write(&manifest));
+    }
+    for (name, corpus) in [
+        ("state_files", files::corpus_of_state_files()),
+        ("log", log::corpus()),
+        ("segment_files", files::corpus_of_segment_files()),
+        ("joining", joining::corpus()),
+    ] {
+        corpus.into_iter().for_each(|bytes| add(name, bytes));
     }
     for seed in 0..SEEDS {
         let mut outcome = sim::run(seed, true);

@@ -9,6 +9,7 @@ use allhands_common::wire::worker::{FromWorker, ToWorker};
 use allhands_server::cache;
 use tokio::task::{LocalSet, spawn_local, yield_now};
 
+use super::{directory, runtime};
 use crate::talk::{Said, Talk};
 
 /// Frames that wait in a link.
@@ -16,9 +17,7 @@ const FRAMES: usize = 1024;
 
 /// Nothing that they say ends it.
 pub fn server(bytes: &[u8]) {
-    let dir = tempfile::tempdir_in("/dev/shm").expect("memory has a file system");
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.expect("a runtime");
+    let (dir, runtime) = (directory(), runtime());
     LocalSet::new().block_on(&runtime, async {
         let cache = cache::Config {
             directory: dir.path().join("cache"),

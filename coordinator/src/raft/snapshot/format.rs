@@ -24,14 +24,15 @@ const PLACE_BYTES: usize = 8 + 4 + 32 + 8 + 8;
 
 /// A state file, read and checked.
 #[derive(Debug)]
-pub(crate) struct SnapshotFile {
-    pub(crate) meta: SnapshotMeta,
-    pub(crate) state: Bytes,
+pub struct SnapshotFile {
+    pub meta: SnapshotMeta,
+    pub state: Bytes,
     /// Where the segments are in the snapshot's own directory, if it has them.
-    pub(crate) places: Vec<SegmentPlace>,
+    pub places: Vec<SegmentPlace>,
 }
 
-pub(super) fn encode_into(
+/// Writes what [`SnapshotFile::decode`] reads.
+pub fn write_state_file(
     file: &mut impl Write,
     meta: &SnapshotMeta,
     state: &Bytes,
@@ -60,7 +61,7 @@ pub(super) fn encode_into(
 }
 
 impl SnapshotFile {
-    pub(crate) fn decode(file: Bytes) -> io::Result<Self> {
+    pub fn decode(file: Bytes) -> io::Result<Self> {
         let content = file.len().checked_sub(DIGEST_BYTES).ok_or_else(damaged)?;
         if blake3::hash(&file[..content]) != file[content..] {
             return Err(damaged());
@@ -155,7 +156,7 @@ mod tests {
         let places = vec![SegmentPlace { head, file: 1, offset: 96 }];
         let meta = SnapshotMeta::default();
         let mut out = Vec::new();
-        encode_into(&mut out, &meta, &Bytes::from_static(b"state"), &places).unwrap();
+        write_state_file(&mut out, &meta, &Bytes::from_static(b"state"), &places).unwrap();
         assert_eq!(&out[..8], MAGIC);
         let back = SnapshotFile::decode(out.clone().into()).unwrap();
         assert_eq!((back.meta, &back.state[..], back.places), (meta, &b"state"[..], places));

@@ -1,0 +1,47 @@
+//! The request of a machine that joins: the only message that a coordinator takes from a peer without a certificate.
+
+use std::sync::LazyLock;
+use std::time::{Duration, UNIX_EPOCH};
+
+use allhands_common::codec;
+use allhands_common::id::{ClusterId, TokenSecret};
+use allhands_common::net::authority::{Authority, Validity};
+use allhands_common::net::issuing::Issuing;
+use allhands_common::net::join::JoinRequest;
+use allhands_common::trust::{JOINING, UnixSeconds};
+use rcgen::{CertificateParams, KeyPair};
+
+use super::write;
+
+const NOW: u64 = 1_800_000_000;
+
+static ISSUING: LazyLock<Issuing> = LazyLock::new(|| {
+    let authority = Authority::create(ClusterId([1; 16]));
+    authority.and_then(|authority| authority.delegate()).expect("keys can be made")
+});
+
+/// A request is certified or refused, whatever its name and its request for a certificate are.
+pub fn joining(bytes: &[u8]) {
+    let Ok(JoinRequest { request, role, name, .. }) = codec::decode(bytes) else { return };
+    let validity = Validity::days(UNIX_EPOCH + Duration::from_secs(NOW), 1);
+    _ = ISSUING.certify(&request, role, &name, validity);
+}
+
+pub(super) fn corpus() -> Vec<Vec<u8>> {
+    /// An Ed25519 key in PKCS #8, before its 32 bytes. Such a key always signs alike.
+    const KEY: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+    let request = |number: u8| {
+        let key = KeyPair::try_from([KEY, &[number; 32]].concat()).expect("it is a key");
+        let hosts: Vec<_> = (0..number).map(|host| format!("host-{host}")).collect();
+        let request = CertificateParams::new(hosts).and_then(|own| own.serialize_request(&key));
+        let request = request.expect("it can be signed").der().to_vec();
+        let role = JOINING[usize::from(number % 2)];
+        let fields = (TokenSecret([number; _]), role, "node", request, UnixSeconds(NOW));
+        let bytes = write(&fields);
+        let JoinRequest { request, .. } = codec::decode(&bytes).expect("these are its fields");
+        let validity = Validity::days(UNIX_EPOCH + Duration::from_secs(NOW), 1);
+        ISSUING.certify(&request, role, "node", validity).expect("it is certified");
+        bytes
+    };
+    (0..8).map(request).collect()
+}
