@@ -25,12 +25,15 @@ const TURN: Duration = Duration::from_millis(50);
 ///
 /// # Errors
 /// No task runs on this thread, it was cancelled, or it has made too many calls.
-pub fn submit(called: Called, function: &'static dyn Function) -> Result<Arc<Slot>, NotHere> {
+pub fn submit(
+    called: Called,
+    function: &'static dyn Function,
+) -> Result<(Arc<Slot>, u32), NotHere> {
     wait_for_calls()?;
-    let (batch, _) = tasks::submit(called)?;
+    let (batch, call) = tasks::submit(called)?;
     let slot = slot_of(batch, Some(function));
     ahead::note(&slot);
-    Ok(slot)
+    Ok((slot, call))
 }
 
 /// Waits in the task of this thread, which lets go of its slot, while very many of its calls have not ended. Some may take for

@@ -2,7 +2,7 @@
 
 use std::any::Any;
 use std::ptr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use allhands_common::blob::BlobRef;
 use allhands_common::execution::Awaited;
@@ -48,7 +48,12 @@ impl Key for Alike {
 
     fn group(&self) -> Option<&str> {
         let said = self.patch.as_ref().and_then(|patch| patch.group.as_deref());
-        said.or_else(|| self.entry.task()?.policy.group)
+        let of_parallel = || self.patch.as_ref()?.base.as_ref()?.policy.group.as_deref();
+        said.or_else(|| self.entry.task()?.policy.group).or_else(of_parallel)
+    }
+
+    fn call(&self) -> Option<&OnceLock<u32>> {
+        self.patch.as_ref()?.call()
     }
 
     fn to_box(&self) -> Box<dyn Key> {
@@ -170,7 +175,7 @@ impl Cluster {
         let long: Vec<BlobRef> = lifted.iter().flat_map(Lifted::references).collect();
         let held = lifted.as_ref().map_or(&[][..], |lifted| &lifted.kept);
         session.entrust(call.named, (&long, held))?;
-        let is_told = data.elsewhere().is_some() && (!call.named.is_empty() || lifted.is_some());
+        let is_told = data.giving().is_some() && (!call.named.is_empty() || lifted.is_some());
         let maps = is_told.then(|| Parts::of(call.named, long));
         let mut keeps: Keeps =
             call.named.iter().map(|named| Arc::clone(&named.whole) as _).collect();
@@ -210,7 +215,7 @@ impl Cluster {
                 comes: true,
             })
         };
-        let spec = || call.spec(name, surroundings::environment(data.elsewhere().is_some()));
+        let spec = || call.spec(name, surroundings::environment(data.giving().is_some()));
         session.take_call(submission, spec, make).map_err(|untaken| match untaken {
             Untaken::Ended(end) => {
                 error_of_end(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed))

@@ -1,6 +1,6 @@
 //! How a call of a task goes out.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use allhands_common::limit::MENTIONS_MAX;
 use allhands_common::segment::argument_tag;
@@ -12,7 +12,7 @@ use allhands_session::slot::Slot;
 use bytes::Bytes;
 
 use crate::error::{Error, ErrorKind, Finished, Reason, Result, RunError};
-use crate::function::delayed::Encoded;
+use crate::function::delayed::{Encoded, Patch};
 
 /// Calls a function from the task of this thread.
 pub(super) fn submit(call: &Encoded<'_>) -> Result<Arc<Slot>> {
@@ -34,8 +34,14 @@ pub(super) fn submit(call: &Encoded<'_>) -> Result<Arc<Slot>> {
     let codec = call.arguments.codec().byte();
     let cut = Cut::of_one((codec, tag), call.arguments.iter(), call.needs);
     let (spec, context) = (call.spec(name, Vec::new()), Bytes::new());
-    let called = Called { call: None, spec, context, cut, arrays };
-    calls::submit(called, call.entry).map_err(not_here)
+    let shared = call.patch.and_then(Patch::call);
+    let number = shared.and_then(OnceLock::get).copied();
+    let called = Called { call: number, spec, context, cut, arrays };
+    let (slot, number) = calls::submit(called, call.entry).map_err(not_here)?;
+    if let Some(shared) = shared {
+        shared.get_or_init(|| number);
+    }
+    Ok(slot)
 }
 
 /// Why a task cannot call another.

@@ -11,7 +11,7 @@ mod patch;
 mod validation;
 
 pub(crate) use encoded::Encoded;
-pub(crate) use patch::{Patch, check_group, check_resources, millis};
+pub(crate) use patch::{Base, Patch, check_group, check_resources, millis};
 pub(crate) use validation::{Validated, Validation};
 
 use std::fmt;
@@ -293,24 +293,6 @@ impl<R> Delayed<R> {
     pub(crate) fn patched(mut self, change: impl FnOnce(&mut Patch)) -> Self {
         change(&mut self.extra.get_or_insert_default().patch);
         self
-    }
-
-    /// The same with what `policy` says of each call, as far as nothing was said of this one.
-    pub(crate) fn with_policy(self, policy: &Policy) -> Self {
-        let plain = Policy::default();
-        let said = Patch {
-            retries: (policy.retries != plain.retries).then_some(policy.retries),
-            backoff: (policy.backoff != plain.backoff)
-                .then_some((policy.backoff.first_ms, policy.backoff.max_ms)),
-            timeout_ms: policy.timeout_ms,
-            queue_timeout_ms: policy.queue_timeout_ms,
-            deadline_ms: policy.deadline_ms,
-            group: policy.group.clone(),
-            priority: (policy.priority != plain.priority).then_some(policy.priority),
-            resources: (policy.resources != plain.resources).then(|| policy.resources.clone()),
-            ..Patch::default()
-        };
-        if said.is_empty() { self } else { self.patched(|patch| patch.fall_back_on(said)) }
     }
 
     /// The function's record.

@@ -1,9 +1,14 @@
 //! `reduce` and `fold`: results are combined where they are, by tasks that each take some neighbours.
 
-use super::{OnError, Parallel};
+use std::sync::{Arc, OnceLock};
+
+use allhands_common::policy::Policy;
+
+use super::{OnError, Options, Parallel};
+use crate::cluster::Cluster;
 use crate::error::Result;
 use crate::execution::Execution;
-use crate::function::delayed::{Delayed, call};
+use crate::function::delayed::{Base, Delayed, call};
 use crate::function::entry::{self, NotATask};
 use crate::function::{Arg, Args, Function, NoCapture, Ret, Value};
 
@@ -85,8 +90,9 @@ impl<M: OnError> Parallel<M> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     ///
-    /// The calls are submitted one by one. Of what is said here [`on`](Self::on), retries, backoff, timeouts, the priority,
-    /// resources and the group count for them, and the rest does not.
+    /// The calls are submitted one by one. The options of this `Parallel` apply to them, and to the calls of `f`. A
+    /// [`deadline`](Self::deadline) counts for each call, and `n_jobs(1)` runs one call at a time on the cluster. `batch_size`,
+    /// `pre_dispatch`, `max_nbytes`, `replicas`, `name`, `verbose` and `progress` have no effect.
     ///
     /// # Errors
     /// A call has no value (the others run to their end all the same), or the cluster cannot be had.
@@ -95,9 +101,9 @@ impl<M: OnError> Parallel<M> {
         calls: impl IntoIterator<Item = Delayed<R>>,
         f: F,
     ) -> Result<Option<R>> {
-        self.check().map_err(super::fail)?;
-        let level = calls.into_iter().map(|call| self.submit(call)).collect::<Result<_>>()?;
-        self.combine(level, f)
+        let tree = self.tree()?;
+        let level = calls.into_iter().map(|call| tree.submit(call)).collect::<Result<_>>()?;
+        tree.combine(level, f)
     }
 
     /// Runs all calls and folds their results, where they are: some neighbours from `first` on with `f`, and what comes of
@@ -131,17 +137,37 @@ impl<M: OnError> Parallel<M> {
         F: Fn(A, R) -> A + NoCapture,
         C: Fn(A, A) -> A + NoCapture,
     {
-        self.check().map_err(super::fail)?;
-        let calls = calls.into_iter().map(|call| self.submit(call));
+        let tree = self.tree()?;
+        let calls = calls.into_iter().map(|call| tree.submit(call));
         let results = calls.collect::<Result<Vec<Execution<R>>>>()?;
         let folded = results.chunks(TOGETHER).map(|some| {
             let neighbours = (first.clone(), some);
-            self.submit(call::<_, (A, Vec<R>), Value, _>(Fold(f), neighbours))
+            tree.submit(call::<_, (A, Vec<R>), Value, _>(Fold(f), neighbours))
         });
         let folded = folded.collect::<Result<_>>()?;
-        Ok(self.combine(folded, combine)?.unwrap_or(first))
+        Ok(tree.combine(folded, combine)?.unwrap_or(first))
     }
 
+    fn tree(&self) -> Result<Tree<'_>> {
+        self.check().map_err(super::fail)?;
+        let Options { policy, env, cluster, .. } = &self.options;
+        // Submitted calls share batches that stay open, so a batch has neither a deadline nor a range to fill.
+        let task_deadline_ms = policy.deadline_ms;
+        let policy =
+            Policy { deadline_ms: None, task_deadline_ms, batch_size: None, ..policy.clone() };
+        let is_plain = policy == Policy::default() && env.is_empty();
+        let base = Base { policy, env: env.clone(), call: OnceLock::new() };
+        Ok(Tree { cluster: cluster.as_ref(), base: (!is_plain).then(|| Arc::new(base)) })
+    }
+}
+
+/// Submits the calls of one `reduce` or `fold`.
+struct Tree<'a> {
+    cluster: Option<&'a Cluster>,
+    base: Option<Arc<Base>>,
+}
+
+impl Tree<'_> {
     fn combine<R: Arg, F: Fn(R, R) -> R + NoCapture>(
         &self,
         mut level: Vec<Execution<R>>,
@@ -157,10 +183,12 @@ impl<M: OnError> Parallel<M> {
         Ok(last)
     }
 
-    /// Submits a call with what was said here, as far as it says nothing itself.
     fn submit<R: Arg>(&self, call: Delayed<R>) -> Result<Execution<R>> {
-        let call = call.with_policy(&self.options.policy);
-        match &self.options.cluster {
+        let call = match &self.base {
+            Some(base) => call.patched(|patch| patch.base = Some(Arc::clone(base))),
+            None => call,
+        };
+        match self.cluster {
             Some(cluster) => cluster.submit(call),
             None => call.submit(),
         }

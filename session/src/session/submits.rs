@@ -267,12 +267,12 @@ impl Table {
             self.seal(0);
         }
         let (id, sequence) = self.names.as_mut()?.next_batch();
+        let call = key.call().map_or(sequence, |call| *call.get_or_init(|| sequence));
         self.batches.insert(id, Submitted::new(key));
         self.open.push(id);
         self.unfinished += 1;
         let (spec, context) = (Arc::new(spec), Bytes::new());
-        let (call, kept) = (sequence, true);
-        self.events.push(Event::Open { batch: id, sequence, call, spec, context, kept });
+        self.events.push(Event::Open { batch: id, sequence, call, spec, context, kept: true });
         Some(id)
     }
 }

@@ -38,7 +38,9 @@ impl Encoded<'_> {
 
     /// What its batch is, which runs in this environment.
     pub(crate) fn spec(&self, name: FunctionName, mut env: Vec<(String, String)>) -> BatchSpec {
-        let mut policy = Policy::default();
+        let base = self.patch.and_then(|patch| patch.base.as_deref());
+        let mut policy = base.map_or_else(Policy::default, |base| base.policy.clone());
+        env.extend(base.into_iter().flat_map(|base| base.env.iter().cloned()));
         apply_policy(self.entry, self.patch, &mut policy);
         env.extend_from_slice(
             self.patch.and_then(|patch| patch.env.as_deref()).unwrap_or_default(),

@@ -1,6 +1,6 @@
 //! What a call, or its `#[task]`, changes in the policy of its batch.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use allhands_common::function::FunctionName;
@@ -32,6 +32,16 @@ pub(crate) struct Patch {
     pub(crate) resources: Option<Resources>,
     /// Variables of its executor, if it is submitted.
     pub(crate) env: Option<Arc<[(String, String)]>>,
+    pub(crate) base: Option<Arc<Base>>,
+}
+
+/// The options of a `Parallel` that submits its calls one by one. A `#[task]` and the call itself override them.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Base {
+    pub(crate) policy: Policy,
+    pub(crate) env: Vec<(String, String)>,
+    /// Set when the first batch is opened. All batches with this number share one `n_jobs`.
+    pub(crate) call: OnceLock<u32>,
 }
 
 impl Patch {
@@ -39,16 +49,9 @@ impl Patch {
         *self == Self::default()
     }
 
-    /// Takes from `other` what is not said here.
-    pub(crate) fn fall_back_on(&mut self, other: Self) {
-        self.retries = self.retries.or(other.retries);
-        self.backoff = self.backoff.or(other.backoff);
-        self.timeout_ms = self.timeout_ms.or(other.timeout_ms);
-        self.queue_timeout_ms = self.queue_timeout_ms.or(other.queue_timeout_ms);
-        self.deadline_ms = self.deadline_ms.or(other.deadline_ms);
-        self.group = self.group.take().or(other.group);
-        self.priority = self.priority.or(other.priority);
-        self.resources = self.resources.take().or(other.resources);
+    /// The number under which the cluster counts this call together with others, for `n_jobs`.
+    pub(crate) fn call(&self) -> Option<&OnceLock<u32>> {
+        self.base.as_ref().map(|base| &base.call)
     }
 
     /// What of it makes no sense, wherever the call goes.

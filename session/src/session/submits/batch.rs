@@ -3,7 +3,7 @@
 use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
 use std::fmt;
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, OnceLock, Weak};
 
 use allhands_common::execution::Awaited;
 use allhands_common::failure::{Cause, Failed};
@@ -18,6 +18,7 @@ use super::Submission;
 use super::unheard::{Unheard, root_of};
 use crate::arrays::whole::Whole;
 use crate::session::inbox::Kept;
+use crate::session::outcomes::named;
 use crate::session::recipe::Called;
 use crate::session::writer::{Cut, Writer};
 use crate::slot::{Outcome, Settled, Slot, error_said};
@@ -27,6 +28,10 @@ const APPENDS_MAX: u32 = 512;
 
 /// ... and so many tasks: the cluster keeps the outcomes of all of them for as long as one is held.
 const TASKS_MAX: u32 = 1 << 13;
+
+/// A batch takes no more calls once its results have so many bytes. A loop that waits for one call after the other would else
+/// leave hundreds of long results in the cluster.
+const RESULT_BYTES_MAX: u64 = 4 << 20;
 
 /// An outcome that is longer is not copied out of its segment, which it keeps.
 const COPIED_BYTES_MAX: usize = 16 << 10;
@@ -38,6 +43,11 @@ pub trait Key: Any + fmt::Debug + Send + Sync {
 
     /// The group of such calls.
     fn group(&self) -> Option<&str>;
+
+    /// Where the number is kept under which the cluster counts several batches together, for `n_jobs`.
+    fn call(&self) -> Option<&OnceLock<u32>> {
+        None
+    }
 
     /// One that lasts.
     fn to_box(&self) -> Box<dyn Key>;
@@ -52,6 +62,7 @@ pub(super) struct Submitted {
     pub(super) key: Box<dyn Key>,
     writer: Writer,
     appends: u32,
+    result_bytes: u64,
     /// Arguments of tasks that have not ended, for their errors.
     arguments: Kept,
     /// Slots of tasks without an outcome, from `first` on.
@@ -151,6 +162,7 @@ impl Submitted {
             key,
             writer: Writer::default(),
             appends: 0,
+            result_bytes: 0,
             arguments: Kept::default(),
             slots: VecDeque::new(),
             first: 0,
@@ -171,7 +183,9 @@ impl Submitted {
 
     /// Whether another has to follow it.
     pub(super) const fn is_long(&self) -> bool {
-        self.appends >= APPENDS_MAX || self.tasks() >= TASKS_MAX
+        self.appends >= APPENDS_MAX
+            || self.tasks() >= TASKS_MAX
+            || self.result_bytes >= RESULT_BYTES_MAX
     }
 
     /// Its tasks so far.
@@ -280,6 +294,9 @@ impl Submitted {
         arrays: &Arc<[Arc<Whole>]>,
     ) -> Came {
         self.ended += range.len();
+        let long = named(segment).map(|(_, result)| result.bytes);
+        let long = long.chain(arrays.iter().map(|array| array.content().bytes()));
+        self.result_bytes += segment.bytes().len() as u64 + long.sum::<u64>();
         self.settled.insert(range);
         let valueless = segment.runs().any(|(tag, _)| !is_value(tag));
         let kept = if valueless { self.arguments.covering(range) } else { Vec::new() };

@@ -88,7 +88,7 @@ impl Session {
 
     /// Has the long result that is the outcome of `slot` put into it.
     pub fn fetch_long(&self, data: &Data, slot: &Arc<Slot>, reference: BlobRef) {
-        let Some(giving) = data.elsewhere() else {
+        let Some(giving) = data.giving() else {
             let gone = "its bytes are not in the store of the worker that ran it any more";
             let here = data.result(&reference.id).map(|blob| Long::Here(blob, None));
             return slot.put_long(here.ok_or_else(|| gone.into()));
