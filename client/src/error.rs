@@ -115,7 +115,10 @@ impl StdError for Error {
 
 impl fmt::Debug for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", chain(self))
+        match &self.0 {
+            Kind::Cluster(error) => write!(f, "{}", chain(error)),
+            Kind::Run(error) => fmt::Debug::fmt(error, f),
+        }
     }
 }
 

@@ -150,7 +150,7 @@ impl From<Failure> for Box<dyn Error> {
     message = "`{Self}` is an error type that a task cannot return",
     label = "neither serde nor `allhands::OpaqueError`",
     note = "return `Result<T, allhands::Failure>` or `anyhow::Result<T>` (`?` converts), or implement \
-            `allhands::OpaqueError` for it"
+            `allhands::OpaqueError` for it with `fn into_failure(self) -> allhands::Failure {{ self.into() }}`"
 )]
 pub trait OpaqueError: fmt::Display + Sized {
     /// What the client gets: the text alone, if you do not say `self.into()`, which keeps the causes.

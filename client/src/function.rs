@@ -114,7 +114,8 @@ pub struct BadArgument {
     label = "not a serde type",
     note = "a result derives `serde::Serialize` and `serde::Deserialize`, and borrows nothing",
     note = "for an error type without serde return `Result<T, allhands::Failure>` or `anyhow::Result<T>` \
-            (`?` converts), or implement `allhands::OpaqueError` for it"
+            (`?` converts), or implement `allhands::OpaqueError` for it with \
+            `fn into_failure(self) -> allhands::Failure {{ self.into() }}`"
 )]
 pub trait Ret<K> {
     /// What the client gets.

@@ -63,7 +63,7 @@ pub use task_ref::{Slice, TaskRef};
 
 // The compiler names it where an argument borrows.
 #[doc(hidden)]
-pub use payload::OwnedArgumentOrTaskAttribute;
+pub use payload::to_borrow_put_allhands_task_on_the_function_and_call_its_delayed;
 
 // Names of the first release, which go on working.
 #[doc(hidden)]

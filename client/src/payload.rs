@@ -27,7 +27,7 @@ mod shape;
 mod text;
 
 pub use allhands_executor::program::Codec;
-pub use arg::{Arg, OwnedArgumentOrTaskAttribute};
+pub use arg::{Arg, to_borrow_put_allhands_task_on_the_function_and_call_its_delayed};
 pub use arguments::ArgWriter;
 pub(crate) use arguments::Arguments;
 pub use error::{ArgumentError, DecodeError, EncodeError};

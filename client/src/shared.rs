@@ -140,7 +140,7 @@ impl<T: Pod> Shared<[T]> {
 
     /// The elements of `whole` from byte `offset` of its content on.
     pub(crate) fn new(whole: Arc<Whole>, offset: u64, shape: &[u64]) -> Result<Self> {
-        let bytes = handle::bytes_of::<T>(offset, shape, whole.content())?;
+        let bytes = handle::bytes_of::<T>(offset, shape, whole.content(), whole.path())?;
         Ok(Self::of(whole, bytes, shape.into()))
     }
 

@@ -260,8 +260,15 @@ impl<E: fmt::Debug> fmt::Display for TryError<E> {
 
 impl<E: fmt::Debug> fmt::Debug for TryError<E> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
+        match self {
+            Self::Failed { .. } => fmt::Display::fmt(self, f),
+            Self::Run(run) => fmt::Debug::fmt(run, f),
+        }
     }
 }
 
-impl<E: fmt::Debug> std::error::Error for TryError<E> {}
+impl<E: fmt::Debug> std::error::Error for TryError<E> {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        self.run().source()
+    }
+}

@@ -225,7 +225,7 @@ impl fmt::Display for TaskErrorKind {
             }
             Self::Failed(_) => f.write_str("returned an error"),
             Self::Ended(cause) => cause.fmt(f),
-            Self::Call(error) => write!(f, "the call ended before it: {error}"),
+            Self::Call(error) => write!(f, "the call ended before it: {}", chain(&**error)),
             Self::Cluster(error) => write!(f, "its outcome cannot be had: {}", chain(&**error)),
             Self::Overdue { waited } => write!(f, "it has not ended within {waited:?}"),
             Self::Undecodable { message } => write!(f, "its result does not decode: {message}"),

@@ -15,12 +15,25 @@ use serde::{Deserialize, Serialize};
 pub trait Arg: Serialize + DeserializeOwned + 'static {}
 
 #[diagnostic::do_not_recommend]
-impl<T: Serialize + for<'de> OwnedArgumentOrTaskAttribute<'de> + 'static> Arg for T {}
+impl<
+    T: Serialize
+        + for<'de> to_borrow_put_allhands_task_on_the_function_and_call_its_delayed<'de>
+        + 'static,
+> Arg for T
+{
+}
 
-/// An argument owns what it is made of: the compiler names this trait where one does not. Put `#[allhands::task]` on a function
-/// that takes a `&str` or a slice, and call its `delayed`.
+/// `Deserialize` by another name. For a parameter such as `&str` the compiler reports a lifetime error, which no attribute can
+/// reword. That error names this trait, so the name is the advice.
 #[doc(hidden)]
-pub trait OwnedArgumentOrTaskAttribute<'de>: Deserialize<'de> {}
+#[expect(non_camel_case_types, reason = "it is read as a sentence")]
+pub trait to_borrow_put_allhands_task_on_the_function_and_call_its_delayed<'de>:
+    Deserialize<'de>
+{
+}
 
 #[diagnostic::do_not_recommend]
-impl<'de, T: Deserialize<'de>> OwnedArgumentOrTaskAttribute<'de> for T {}
+impl<'de, T: Deserialize<'de>> to_borrow_put_allhands_task_on_the_function_and_call_its_delayed<'de>
+    for T
+{
+}

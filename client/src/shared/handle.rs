@@ -1,6 +1,7 @@
 //! How a [`Shared`] travels, and what makes one valid.
 
 use std::ops::Range;
+use std::path::Path;
 
 use allhands_common::blob::Content;
 use allhands_session::arrays::mention;
@@ -55,7 +56,7 @@ impl<'de, T: Pod> Deserialize<'de> for Shared<[T]> {
                 size_of::<T>()
             )));
         }
-        let bytes = bytes_of::<T>(offset, &shape, content).map_err(D::Error::custom)?;
+        let bytes = bytes_of::<T>(offset, &shape, content, None).map_err(D::Error::custom)?;
         if is_only_shown(std::any::type_name::<T>(), &shape) {
             return Err(D::Error::custom("an array is not fetched for its text"));
         }
@@ -65,7 +66,16 @@ impl<'de, T: Pod> Deserialize<'de> for Shared<[T]> {
 }
 
 /// The bytes of an array of this shape that begins at byte `offset` of its content.
-pub(super) fn bytes_of<T: Pod>(offset: u64, shape: &[u64], content: Content) -> Result<Range<u64>> {
+pub(super) fn bytes_of<T: Pod>(
+    offset: u64,
+    shape: &[u64],
+    content: Content,
+    path: Option<&Path>,
+) -> Result<Range<u64>> {
+    let name = || match path {
+        Some(path) => format!("{} ({} bytes)", path.display(), content.bytes()),
+        None => content.to_string(),
+    };
     let wrong = |what: String| Error::new(ErrorKind::Shape(what));
     if shape.len() > AXES_MAX {
         return Err(wrong(format!("an array has at most {AXES_MAX} axes, not {}", shape.len())));
@@ -73,7 +83,8 @@ pub(super) fn bytes_of<T: Pod>(offset: u64, shape: &[u64], content: Content) -> 
     let align = align_of::<T>() as u64;
     if !offset.is_multiple_of(align) {
         return Err(wrong(format!(
-            "elements cannot begin at byte {offset} of {content}: one has to lie at a multiple of {align}"
+            "elements cannot begin at byte {offset} of {}: one has to lie at a multiple of {align}",
+            name()
         )));
     }
     let size = size_of_element::<T>();
@@ -84,8 +95,9 @@ pub(super) fn bytes_of<T: Pod>(offset: u64, shape: &[u64], content: Content) -> 
         .map(|end| offset..end)
         .ok_or_else(|| {
             wrong(format!(
-                "{content} has no room for an array of the shape {shape:?}, of {size} bytes an \
-                 element, from byte {offset} on"
+                "{} has no room for an array of the shape {shape:?}, of {size} bytes an \
+                 element, from byte {offset} on",
+                name()
             ))
         })
 }

@@ -1,11 +1,14 @@
 //! What people try first works: deep recursion, logging, requests that are given up, trees of calls that may fail.
 
 use std::io;
+use std::path::PathBuf;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use allhands::prelude::*;
-use allhands::{Cause, Failure};
+use allhands::{Cause, Failure, RunError, TaskErrorKind, TryError};
+
+use crate::tally::{counted, file, tally};
 
 /// Uses half a kibibyte of stack a level.
 fn depth(n: u64, path: &[u8; 512]) -> u64 {
@@ -147,9 +150,35 @@ fn a_task_is_called_in_one_word() {
 
 #[test]
 fn an_error_is_printed_with_its_causes() {
-    let error = Shared::<[u8]>::open("/does/not/exist").unwrap_err();
-    let error = allhands::Error::from(allhands::RunError::from(error));
-    assert!(format!("{error:?}").contains("No such file"), "{error:?}");
+    let run = || RunError::from(Shared::<[u8]>::open("/does/not/exist").unwrap_err());
+    let tried = || TryError::<u8>::from(run());
+    for printed in [
+        format!("{:?}", run()),
+        format!("{:?}", allhands::Error::from(run())),
+        format!("{:?}", tried()),
+        format!("{:#}", anyhow::Error::from(tried())),
+        format!("{:?}", Failure::from(tried())),
+        TaskErrorKind::Call(run().into()).to_string(),
+    ] {
+        assert_eq!(printed.matches("No such file").count(), 1, "{printed}");
+    }
+}
+
+#[test]
+fn a_file_that_is_too_short_is_named_by_its_path() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, [0; 8]).unwrap();
+    let error = Shared::<[u32]>::open_part(&file, 4, &[2]).unwrap_err().to_string();
+    assert!(error.contains(file.path().to_str().unwrap()), "{error}");
+}
+
+#[allhands::test]
+fn a_task_that_is_killed_hears_of_memory() {
+    use rustix::process::{Signal, getpid, kill_process};
+
+    let killed = delayed(|_: u8| kill_process(getpid(), Signal::KILL).is_ok());
+    let error = Parallel::new().run([killed(0)]).unwrap_err().to_string();
+    assert!(error.contains("Memory may have run out") && error.contains("GiB"), "{error}");
 }
 
 fn doubled(n: u64) -> u64 {
@@ -172,6 +201,34 @@ fn results_are_combined_where_they_are_in_order() {
     let failing = (8..10).map(delayed(|n: u64| assert!(n != 9, "nine is too much")));
     let error = parallel.reduce(failing, |(), ()| ()).unwrap_err().to_string();
     assert!(error.contains("nine is too much"), "{error}");
+}
+
+/// Whether it was the only task that ran, and has the variable.
+#[expect(clippy::disallowed_methods, reason = "others are to have time to begin")]
+fn alone(lock: PathBuf) -> bool {
+    let is_alone = std::fs::create_dir(&lock).is_ok();
+    std::thread::sleep(Duration::from_millis(20));
+    is_alone && std::fs::remove_dir(&lock).is_ok() && std::env::var("SAID").is_ok()
+}
+
+fn all_alone(parallel: Parallel, lock: PathBuf) -> bool {
+    // Each priority is a batch of its own.
+    let calls = (0..12).map(|n| delayed(alone)(lock.clone()).priority(n % 3));
+    parallel.n_jobs(1).env("SAID", "").reduce(calls, |a, b| a && b).unwrap().unwrap()
+}
+
+#[allhands::test]
+fn reduce_keeps_to_the_options_of_its_parallel() {
+    let cluster = Cluster::embedded().slots(4).start().unwrap();
+    let parallel = Parallel::new().on(&cluster);
+    let (_directory, file) = file();
+    assert!(all_alone(parallel.clone(), file.clone()));
+    let in_a_task = parallel.map([file.clone()], |lock: PathBuf| all_alone(Parallel::new(), lock));
+    assert_eq!(in_a_task.unwrap(), [true]);
+
+    let panics = delayed(|file: PathBuf| assert_eq!(tally(&file), 0));
+    parallel.retries(3).idempotent(false).reduce([panics(file.clone())], |(), ()| ()).unwrap_err();
+    assert_eq!(counted(&file), 1);
 }
 
 #[allhands::test]

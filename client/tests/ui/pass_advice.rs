@@ -54,16 +54,26 @@ impl std::fmt::Display for DeviceError {
     }
 }
 
-impl std::error::Error for DeviceError {}
+impl std::error::Error for DeviceError {
+    fn source(&self) -> Option<&(dyn std::error::Error + 'static)> {
+        Some(&std::fmt::Error)
+    }
+}
 
 impl OpaqueError for DeviceError {
-    fn into_failure(self) -> Failure {
-        self.into()
-    }
+    fn into_failure(self) -> allhands::Failure { self.into() }
 }
 
 fn device(_: u64) -> Result<u64, DeviceError> {
     Err(DeviceError)
+}
+
+unsafe fn unchecked(n: u64) -> u64 {
+    n + 1
+}
+
+extern "C" fn foreign(n: u64) -> u64 {
+    n + 2
 }
 
 #[allhands::main]
@@ -80,7 +90,13 @@ fn main() -> allhands::Result<()> {
     let error = parallel.try_run([delayed(converted)("x".into())]).unwrap_err().to_string();
     assert!(error.contains("invalid digit"), "{error}");
     let error = parallel.try_run([delayed(device)(1)]).unwrap_err().to_string();
-    assert!(error.contains("the device is off"), "{error}");
+    assert!(error.contains("the device is off") && error.contains("formatting"), "{error}");
+    let error = anyhow::Error::from_boxed(DeviceError.into_failure().into());
+    assert_eq!(error.chain().count(), 2);
+
+    assert_eq!(parallel.run([allhands::call(converted, ("7",))])?, [Ok(7)]);
+    assert_eq!(parallel.run([delayed(|n: u64| unsafe { unchecked(n) })(1)])?, [2]);
+    assert_eq!(parallel.run([delayed(|n: u64| foreign(n))(1)])?, [3]);
 
     let numbers = allhands::put(&[1.0, 2.0])?;
     assert_eq!(parallel.run([sum::delayed(&numbers)])?, [3.0]);
