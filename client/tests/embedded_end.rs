@@ -2,8 +2,9 @@
 //! behind. Each test runs itself again, in a process with an environment of its own.
 
 use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use allhands::Failure;
@@ -22,6 +23,8 @@ fn again(test: &str, role: &str, folder: &Path) -> String {
     // A limit on the size of files is as good as a full disk. (Units are 512 bytes or 1 KiB.)
     let script = match role {
         "full" => "trap '' XFSZ; ulimit -f 2048; exec \"$0\" \"$@\"",
+        "one" => "ALLHANDS_N_JOBS=1 exec \"$0\" \"$@\"",
+        "nonsense" => "ALLHANDS_N_JOBS=many exec \"$0\" \"$@\"",
         "few" => "ulimit -S -n 128; exec \"$0\" \"$@\"",
         "small" => {
             "exec unshare --user --map-root-user --mount sh -c \
@@ -100,10 +103,58 @@ fn what_a_process_has_left_is_removed_once_it_is_gone() {
     }
     let folder = tempfile::tempdir().unwrap();
     again("what_a_process_has_left_is_removed_once_it_is_gone", "works", folder.path());
+    wait_until_empty(folder.path());
+}
+
+fn wait_until_empty(folder: &Path) {
     let begun = Instant::now();
-    while !entries(folder.path()).is_empty() {
-        assert!(begun.elapsed() < Duration::from_secs(60), "{:?}", entries(folder.path()));
+    while !entries(folder).is_empty() {
+        assert!(begun.elapsed() < Duration::from_secs(60), "{:?}", entries(folder));
         pause();
+    }
+}
+
+#[allhands::test]
+fn a_signal_leaves_no_file_of_an_array() {
+    use rustix::process::{Pid, Signal, kill_process};
+
+    if role().is_some() {
+        let _array = allhands::put(&vec![1u8; 4 << 20]).unwrap();
+        writeln!(std::io::stdout(), "put").unwrap();
+        return drop(std::io::stdin().read_line(&mut String::new()));
+    }
+    for signal in [Signal::INT, Signal::KILL] {
+        let folder = tempfile::tempdir().unwrap();
+        let mut program = Command::new(std::env::current_exe().unwrap());
+        program.args(["--exact", "a_signal_leaves_no_file_of_an_array", "--nocapture"]);
+        program.env(ROLE, "waits").env("TMPDIR", folder.path()).env_remove("ALLHANDS_CLUSTER");
+        let mut program = program.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut lines = BufReader::new(program.stdout.take().unwrap()).lines();
+        assert!(lines.any(|line| line.unwrap().ends_with("put")));
+        assert!(!entries(folder.path()).is_empty());
+        kill_process(Pid::from_child(&program), signal).unwrap();
+        program.wait().unwrap();
+        wait_until_empty(folder.path());
+    }
+}
+
+#[allhands::test]
+fn a_variable_says_n_jobs_where_the_program_does_not() {
+    let test = "a_variable_says_n_jobs_where_the_program_does_not";
+    let process = |parallel: Parallel| parallel.map([0], |_: u8| std::process::id());
+    match role().as_deref() {
+        Some("one") => {
+            assert_eq!(process(Parallel::new()).unwrap(), [std::process::id()]);
+            assert_ne!(process(Parallel::new().n_jobs(2)).unwrap(), [std::process::id()]);
+        }
+        Some(_) => {
+            let error = process(Parallel::new()).unwrap_err().to_string();
+            assert!(error.contains("ALLHANDS_N_JOBS is 0, or no whole number"), "{error}");
+        }
+        None => {
+            let folder = tempfile::tempdir().unwrap();
+            ["one", "nonsense"].into_iter().for_each(|role| _ = again(test, role, folder.path()));
+        }
     }
 }
 
@@ -124,6 +175,7 @@ fn a_long_temporary_folder_does_and_a_missing_one_is_named() {
         Some(_) => {
             let error = Parallel::new().run([delayed(square)(3)]).unwrap_err().to_string();
             assert!(error.contains("/nonexistent: No such file"), "{error}");
+            assert!(error.contains("Set TMPDIR"), "{error}");
         }
         None => {
             let folder = tempfile::tempdir().unwrap();
@@ -176,6 +228,9 @@ fn results_that_are_read_one_by_one_need_no_room_for_all() {
         for (n, tile) in Parallel::new().run_iter(tiles).enumerate() {
             assert_eq!(tile.unwrap(), self::tile(n as u8, bytes));
         }
+        for n in 0..100 {
+            assert_eq!(delayed(tile)(n, bytes).submit().unwrap().result().unwrap(), tile(n, bytes));
+        }
     }
 }
 
@@ -186,9 +241,9 @@ fn arrays_are_not_bounded_by_how_many_files_a_shell_allows() {
         again("arrays_are_not_bounded_by_how_many_files_a_shell_allows", "few", folder.path());
         return;
     }
-    let arrays: Vec<Shared<[u64]>> = (0..300).map(|n| allhands::put(&[n; 10]).unwrap()).collect();
+    let arrays: Vec<Shared<[u64]>> = (0..1000).map(|n| allhands::put(&[n; 10]).unwrap()).collect();
     let sums = Parallel::new().map(arrays, |array: Shared<[u64]>| array.iter().sum::<u64>());
-    assert_eq!(sums.unwrap(), (0..300).map(|n| 10 * n).collect::<Vec<_>>());
+    assert_eq!(sums.unwrap(), (0..1000).map(|n| 10 * n).collect::<Vec<_>>());
 }
 
 /// Writes the file after a while.

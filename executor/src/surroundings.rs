@@ -3,9 +3,11 @@
 //! It travels as variables of the environment of executors. Those of an embedded cluster have all of the program's anyway.
 
 use std::io::{self, Write};
+use std::sync::LazyLock;
 
 use allhands_common::wire::note::{ECHO, Level, Line};
 use log::{LevelFilter, Log, Metadata, Record};
+use rustix::process::{Resource, getrlimit};
 
 use crate::tasks;
 
@@ -15,21 +17,50 @@ const LOG: &str = "ALLHANDS_LOG";
 /// Where the program was when it made the call.
 const DIRECTORY: &str = "ALLHANDS_DIRECTORY";
 
-/// Language, time zone, how deep recursions may go, and where prints appear. Other variables may be secrets, and are named by who wants them there.
-const FOLLOWING: [&str; 12] = [
+/// The size of the stack of the program's `main`, in bytes.
+const STACK: &str = "ALLHANDS_STACK";
+
+/// The stack where `ulimit -s` sets no limit, in bytes. Only the part that is used takes memory.
+const UNLIMITED_STACK_BYTES: usize = 64 << 20;
+
+/// Variables that follow the program. Any other may be a secret, and travels only if the program names it.
+const FOLLOWING: [&str; 18] = [
     ECHO,
     "LANG",
     "LANGUAGE",
+    "LC_ADDRESS",
     "LC_ALL",
     "LC_COLLATE",
     "LC_CTYPE",
+    "LC_IDENTIFICATION",
+    "LC_MEASUREMENT",
     "LC_MESSAGES",
     "LC_MONETARY",
+    "LC_NAME",
     "LC_NUMERIC",
+    "LC_PAPER",
+    "LC_TELEPHONE",
     "LC_TIME",
     "RUST_MIN_STACK",
     "TZ",
 ];
+
+/// The time zone of this machine, such as `Europe/Berlin`.
+static ZONE: LazyLock<Option<String>> = LazyLock::new(|| {
+    let file = std::fs::read_link("/etc/localtime").ok()?;
+    Some(file.to_str()?.split_once("zoneinfo/")?.1.to_owned())
+});
+
+static STACK_OF_MAIN: LazyLock<usize> = LazyLock::new(|| {
+    let limit = getrlimit(Resource::Stack).current;
+    limit.and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(UNLIMITED_STACK_BYTES)
+});
+
+/// The stack of a thread that runs tasks, in bytes: a recursion that works in the program's `main` works in a task.
+pub(crate) fn stack_bytes() -> usize {
+    let said = [STACK, "RUST_MIN_STACK"].map(|name| std::env::var(name).ok()?.parse().ok());
+    said.into_iter().flatten().fold(*STACK_OF_MAIN, usize::max)
+}
 
 /// What the environment of executors has in addition; whether these are `elsewhere`, and not children of this process.
 pub fn environment(elsewhere: bool) -> Vec<(String, String)> {
@@ -45,6 +76,10 @@ pub fn environment(elsewhere: bool) -> Vec<(String, String)> {
             std::env::current_dir().ok().and_then(|path| path.into_os_string().into_string().ok());
         all.extend(directory.map(|directory| (DIRECTORY, directory)));
         all.extend(FOLLOWING.iter().filter_map(|name| Some((*name, std::env::var(name).ok()?))));
+        if std::env::var_os("TZ").is_none() {
+            all.extend(ZONE.clone().map(|zone| ("TZ", zone)));
+        }
+        all.push((STACK, STACK_OF_MAIN.to_string()));
     }
     all.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }

@@ -1,5 +1,4 @@
-//! Processes of a cluster end, or stop, in the middle of a batch. The numbers are those of the
-//! project's promises; how long results pause is measured by the bench `kill`.
+//! Processes of a cluster end, or stop, in the middle of a batch. The bench `kill` measures how long results pause.
 
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
@@ -20,7 +19,6 @@ fn leader(dev: &Dev) -> String {
     format!("coordinator-{}", eventually("a leader", || dev.leader()))
 }
 
-/// Promise 1.
 pub(crate) fn the_leader_is_killed() {
     let dev = cluster();
     let leader = leader(&dev);
@@ -72,7 +70,7 @@ fn short_nap(n: u64) -> u64 {
     n
 }
 
-/// Promise 7: another leads; the old one finds out when it wakes, and nothing of it is believed.
+/// Another leads; the old one finds out when it wakes, and nothing of it is believed.
 pub(crate) fn the_leader_is_paused() {
     let dev = cluster();
     let leader = leader(&dev);
@@ -88,7 +86,7 @@ pub(crate) fn the_leader_is_paused() {
     assert!(came.gap < STALLED, "{came}");
 }
 
-/// Promise 3: what was acknowledged comes back with them, and what runs goes on.
+/// Acknowledged calls come back with the coordinators, and running tasks go on.
 pub(crate) fn all_coordinators_are_killed() {
     let dev = cluster();
     let names = ["coordinator-1", "coordinator-2", "coordinator-3"];
@@ -123,7 +121,7 @@ fn identity(n: u64) -> u64 {
     n
 }
 
-/// Promises 5 and 19. The other worker goes on meanwhile.
+/// The other worker goes on meanwhile.
 pub(crate) fn a_worker_is_killed() {
     let dev = cluster();
     let executors = || executors(&dev, "worker-1");

@@ -33,6 +33,7 @@ mod record;
 mod recover;
 mod renewal;
 mod results;
+mod surroundings;
 mod upgrade;
 mod user;
 
@@ -62,6 +63,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         recover::a_cluster_goes_on_from_one_coordinator,
         renewal::certificates_are_renewed_while_a_cluster_works,
         upgrade::releases_that_follow_each_other_run_together,
+        upgrade::a_running_task_ends_before_its_worker_is_replaced,
         full::the_disk_of_the_segments_is_full,
         full::the_disk_of_the_log_is_full,
         full::the_disk_of_an_embedded_cluster_is_full,
@@ -69,6 +71,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         user::tasks_run_as_the_user_of_the_worker,
         load::results_longer_than_memory_wait_for_who_reads_them,
         limits::tasks_find_the_directory_of_the_program,
+        surroundings::tasks_find_what_their_program_has,
         limits::tasks_have_the_limit_that_their_worker_was_started_with,
         operator::an_operator_sees_and_cancels,
         operator::a_worker_is_called_by_its_name,
@@ -128,26 +131,16 @@ fn trial((name, test): (&'static str, fn())) -> Trial {
 #[allhands::main]
 fn main() {
     let words: Vec<String> = std::env::args().skip(1).collect();
-    if words.first().is_some_and(|word| word == faults::AS_CLIENT) {
-        return faults::be_client(&words[1]);
-    }
-    if words.first().is_some_and(|word| word == faults::AS_PAUSED) {
-        return faults::be_paused(&words[1]);
-    }
-    if words.first().is_some_and(|word| word == detached::AS_OPENER) {
-        return detached::be_opener(&words[1], &words[2]);
-    }
-    if words.first().is_some_and(|word| word == detached::AS_GIVER) {
-        return detached::be_giver(&words[1], &words[2]);
-    }
-    if words.first().is_some_and(|word| word == cached::AS_CALLER) {
-        return cached::be_caller(&words[1], &words[2]);
-    }
-    if words.first().is_some_and(|word| word == record::AS_PRINTER) {
-        return record::be_printer(&words[1]);
-    }
-    if words.first().is_some_and(|word| word == full::AS_EMBEDDED) {
-        return full::be_embedded();
+    match words.first().map_or("", String::as_str) {
+        faults::AS_CLIENT => return faults::be_client(&words[1]),
+        faults::AS_PAUSED => return faults::be_paused(&words[1]),
+        detached::AS_OPENER => return detached::be_opener(&words[1], &words[2]),
+        detached::AS_GIVER => return detached::be_giver(&words[1], &words[2]),
+        cached::AS_CALLER => return cached::be_caller(&words[1], &words[2]),
+        record::AS_PRINTER => return record::be_printer(&words[1]),
+        surroundings::AS_REPORTER => return surroundings::be_reporter(&words[1]),
+        full::AS_EMBEDDED => return full::be_embedded(),
+        _ => {}
     }
     let trials = all().into_iter().map(trial).collect();
     let mut arguments = Arguments::from_args();

@@ -113,7 +113,7 @@ pub(crate) fn member<const N: usize>(dev: &Dev, words: [&str; N]) -> String {
     output(&mut dev.ask([&["member"], &words[..]].concat()))
 }
 
-/// Promise 16: from three to five, and on until three others are left.
+/// From three to five, and on until three others are left.
 pub(crate) fn all_first_coordinators_are_replaced_under_load() {
     let dev = cluster();
     let mut newcomers = Newcomers::new(&dev);

@@ -17,7 +17,6 @@ fn kept(dev: &Dev) -> JobId {
     job.leave().unwrap()
 }
 
-/// Promise 17.
 pub(crate) fn a_cluster_goes_on_from_one_coordinator() {
     let dev = cluster();
     let program = connect(&dev);

@@ -1,8 +1,11 @@
 //! A cluster gets the next release, one process after the other, while a program runs.
 
+use std::path::PathBuf;
+
+use allhands::prelude::*;
 use rustix::process::{Signal, kill_process};
 
-use crate::batch::cluster;
+use crate::batch::{cluster, connect, wait_for};
 use crate::lost::name;
 use crate::members::Load;
 use crate::support::{Again, Dev, eventually};
@@ -29,7 +32,6 @@ fn upgrade(dev: &Dev, name: &str) -> Again {
     dev.start_again_as(name, claim).0
 }
 
-/// Promise 30.
 pub(crate) fn releases_that_follow_each_other_run_together() {
     let dev = cluster();
     eventually("the first protocol", || protocol(&dev).filter(|now| *now == NEXT - 1));
@@ -50,4 +52,31 @@ pub(crate) fn releases_that_follow_each_other_run_together() {
     eventually("the next protocol", || protocol(&dev).filter(|now| *now == NEXT));
     load.goes_on();
     println!("an upgrade: {}", load.end());
+}
+
+/// Leaves a file for each start, and ends when `gate` is there.
+fn gated(n: u64, starts: PathBuf, gate: PathBuf) -> u64 {
+    tempfile::Builder::new().prefix(&format!("{n}-")).tempfile_in(starts).unwrap().keep().unwrap();
+    wait_for(gate);
+    n
+}
+
+/// The tasks that the worker has not started go back, and run under the next release. No task starts twice.
+pub(crate) fn a_running_task_ends_before_its_worker_is_replaced() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
+    let (starts, gate) = (dev.dir().join("starts"), dev.dir().join("gate"));
+    std::fs::create_dir(&starts).unwrap();
+    let started = || std::fs::read_dir(&starts).unwrap().count();
+    let calls = (0..5).map(|n| delayed(gated)(n, starts.clone(), gate.clone()));
+    let batch = Parallel::new().on(&connect(&dev)).start(calls).unwrap();
+    eventually("a task runs", || (started() == 1).then_some(()));
+    let _next = std::thread::scope(|scope| {
+        let next = scope.spawn(|| upgrade(&dev, "worker-1"));
+        let state = || Some(dev.status()?["workers"][0]["state"].clone());
+        eventually("the worker drains", || state().filter(|state| state == "draining"));
+        std::fs::write(&gate, "").unwrap();
+        next.join().unwrap()
+    });
+    assert_eq!(batch.wait().unwrap(), [0, 1, 2, 3, 4]);
+    assert_eq!(started(), 5);
 }

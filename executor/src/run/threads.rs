@@ -10,14 +10,14 @@
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle, ThreadId};
 
 use allhands_common::execution::Awaited;
 use allhands_common::id::WorkerId;
 use allhands_common::wire::executor::{Begun, FromExecutor, ToExecutor};
 use allhands_store::cell::Cell;
-use rustix::process::{Pid, Resource, getrlimit};
+use rustix::process::Pid;
 
 use super::allowance::Allowance;
 use super::asked::Asked;
@@ -28,26 +28,16 @@ use super::notes::Notes;
 use super::tasks;
 use crate::collect::Collector;
 use crate::link::{Link, Reader};
-use crate::{leave, panics, program, watch};
-
-/// Stack of a thread that runs tasks where `ulimit -s` sets no limit, in bytes: as much as deep recursions need. Only what is
-/// used of it takes memory.
-const STACK_BYTES: usize = 64 << 20;
-
-/// Stack of a thread that runs tasks, in bytes. As much as `main` has: what works there works here.
-static STACK: LazyLock<usize> = LazyLock::new(|| {
-    let of_main = getrlimit(Resource::Stack).current;
-    let of_main =
-        of_main.map_or(STACK_BYTES, |bytes| usize::try_from(bytes).unwrap_or(STACK_BYTES));
-    let said = std::env::var("RUST_MIN_STACK").ok().and_then(|bytes| bytes.parse().ok());
-    of_main.max(said.unwrap_or(0))
-});
+use crate::{leave, panics, program, surroundings, watch};
 
 /// Makes a thread that runs tasks.
 fn spawn<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
-    thread::Builder::new().name("allhands-lane".into()).stack_size(*STACK).spawn(work)
+    thread::Builder::new()
+        .name("allhands-lane".into())
+        .stack_size(surroundings::stack_bytes())
+        .spawn(work)
 }
 
 /// What the threads of an executor share.

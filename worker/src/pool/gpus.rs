@@ -25,8 +25,8 @@ pub(super) fn visible(gpus: &[u32], in_all: u32) -> Option<String> {
 }
 
 fn named(gpus: &[u32], in_all: u32, there: &[String]) -> Option<String> {
-    // Whoever announces more or fewer than there are means shares of them.
-    if gpus.is_empty() || !there.is_empty() && there.len() != in_all as usize {
+    // A worker that announces more GPUs than it has means shares of them.
+    if gpus.is_empty() || !there.is_empty() && there.len() < in_all as usize {
         return None;
     }
     let name = |gpu: &u32| there.get(*gpu as usize).cloned().unwrap_or_else(|| gpu.to_string());
@@ -43,6 +43,7 @@ mod tests {
         assert_eq!(named(&[1], 2, &there).as_deref(), Some("GPU-8932"));
         assert_eq!(named(&[0, 1], 2, &there).as_deref(), Some("4,GPU-8932"));
         assert_eq!(named(&[1], 2, &[]).as_deref(), Some("1"));
+        assert_eq!(named(&[0], 1, &there).as_deref(), Some("4"), "the other is not announced");
         assert_eq!(named(&[], 2, &there), None);
         assert_eq!(named(&[5], 8, &there), None, "four tasks share one");
     }

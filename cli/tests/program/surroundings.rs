@@ -1,0 +1,62 @@
+//! What a task finds around it on a real cluster, for a program that was started with variables and limits of its own.
+
+use std::process::Command;
+
+use allhands::prelude::*;
+
+use crate::batch::connect_to;
+use crate::support::{Dev, kill_9, run};
+
+/// First word of this program when it reports what its tasks find.
+pub(crate) const AS_REPORTER: &str = "reporter";
+
+/// Uses more than a kibibyte of stack a level.
+fn depth(n: u64, path: &[u8; 1024]) -> u64 {
+    let mut own = *path;
+    own[n as usize % 1024] ^= 1;
+    if n == 0 { 0 } else { 1 + depth(n - 1, std::hint::black_box(&own)) }
+}
+
+fn variable(name: String) -> Option<String> {
+    tracing::warn!("{name} is read");
+    std::env::var(name).ok()
+}
+
+pub(crate) fn be_reporter(directory: &str) {
+    let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(std::io::stdout);
+    subscriber.with_max_level(tracing::Level::WARN).init();
+    let cluster = connect_to(directory);
+    let parallel = Parallel::new().on(&cluster).env("NAMED", "yes");
+    let names = ["LC_PAPER", "TZ", "NAMED", "SECRET"].map(String::from);
+    println!("{:?}", parallel.run(names.map(delayed(variable))).unwrap());
+    println!("{:?}", parallel.map([12_000], |n: u64| depth(n, &[0; 1024])).unwrap());
+    let with_gpu = delayed(variable)("CUDA_VISIBLE_DEVICES".into());
+    let with_gpu = with_gpu.resources(allhands::Resources::cpus(1).with("gpu", 1));
+    println!("gpu {:?}", cluster.submit(with_gpu).unwrap().result().unwrap());
+}
+
+/// Language, time zone, stack and logger follow the program. Other variables stay behind. A normal end is silent.
+pub(crate) fn tasks_find_what_their_program_has() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
+    kill_9(dev.pid("worker-1"));
+    let _worker = dev.start_again_as("worker-1", |mut command| {
+        command.args(["--resource", "gpu=1"]).env("CUDA_VISIBLE_DEVICES", "5,6");
+        command
+    });
+    let report = || {
+        let mut reporter = Command::new("sh");
+        reporter.args(["-c", "ulimit -Ss 65536 && exec \"$@\"", "sh"]);
+        reporter.arg(std::env::current_exe().unwrap()).arg(AS_REPORTER).arg(dev.dir());
+        reporter.envs([("LC_PAPER", "de_DE"), ("TZ", "Asia/Tokyo"), ("SECRET", "no")]);
+        let (code, out, errors) = run(&mut reporter);
+        assert_eq!(code, Some(0), "{out}{errors}");
+        (out, errors)
+    };
+    let (out, _) = report();
+    assert!(out.contains(r#"[Some("de_DE"), Some("Asia/Tokyo"), Some("yes"), None]"#), "{out}");
+    assert!(out.contains("[12000]") && out.contains(r#"gpu Some("5")"#), "{out}");
+    let is_logged = |line: &str| line.contains("WARN") && line.contains(":3: SECRET is read");
+    assert!(out.lines().any(is_logged), "the line names its task: {out}");
+    // The first run has said that the program travels.
+    assert_eq!(report().1, "");
+}
