@@ -1,6 +1,6 @@
 //! Some of the faults that `--bin chaos` knows, each once, on a cluster of real processes.
-#![expect(clippy::print_stderr, reason = "it says where it cannot run")]
 
+use std::io::Write as _;
 use std::process::Command;
 
 /// A leader that is cut off, or hears without being heard; a bridge; a name with a new address; power that is lost
@@ -9,7 +9,7 @@ const FAULTS: &str =
     "cut-leader,mute-leader,split-coordinators,move-leader,fail-coordinators,storm";
 
 /// What the command ends with where there can be no namespaces.
-const UNABLE: i32 = 2;
+const UNABLE: i32 = 77;
 
 #[test]
 fn a_program_has_each_result_once_whatever_fails() {
@@ -20,7 +20,8 @@ fn a_program_has_each_result_once_whatever_fails() {
     let [said, errors] =
         [output.stdout, output.stderr].map(|text| String::from_utf8(text).unwrap());
     if output.status.code() == Some(UNABLE) {
-        eprintln!("{errors}");
+        // Not `eprintln!`: the test harness would hide it.
+        write!(std::io::stderr(), "chaos was not tried: {errors}").unwrap();
         return;
     }
     assert!(output.status.success(), "{said}{errors}");

@@ -1,12 +1,13 @@
-//! Long results that lie with workers until their client has fetched them.
+//! Results that wait for their client: long ones lie with workers, the others with the coordinators.
 
 use allhands_common::blob::{BlobId, BlobRef};
-use allhands_common::limit::UNFETCHED_BYTES_MAX;
+use allhands_common::limit::{UNFETCHED_BYTES_MAX, UNREAD_BYTES_MAX};
 use allhands_common::policy::Policy;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{STORED, SegmentBuilder};
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::worker::{How, Order};
+use allhands_scheduler::Explanation;
 use bytes::Bytes;
 
 use crate::support::*;
@@ -95,4 +96,25 @@ fn a_task_that_ran_twice_counts_once() {
     leader.cancel(0);
     leader.acknowledge(0, allhands_common::wire::client::DONE_WITH_BATCH);
     assert_eq!(told_fetched(&fetched(&mut leader, tasks)), [], "the batch is gone");
+}
+
+#[test]
+fn a_client_that_reads_nothing_holds_up_its_batch_until_it_reads() {
+    let mut leader = Leader::with_workers(1, 1);
+    let policy = Policy { batch_size: Some(1), ..Policy::default() };
+    let mut given = runs(&leader.submit(0, 300, policy));
+    let (mut made, mut sent, long) = (0, 0, vec![0; 1 << 20]);
+    while let Some((worker, attempt, range)) = given.pop() {
+        let segment = value_of(range, &long).into();
+        let how = How::Ran { segment, run_us: 1_000_000, mentions: Vec::new() };
+        let actions = leader.end(worker, attempt, 0, range, how);
+        given.extend(runs(&actions));
+        (made, sent) = (made + 1, sent + delivered(&actions).len() as u32);
+    }
+    // The ranges that were out at the limit go on.
+    let limit = UNREAD_BYTES_MAX >> 20;
+    assert!((limit..limit + 8).contains(&made), "{made}");
+    let explained = leader.dispatcher.explain(leader.now, &leader.state, task(0, 299));
+    assert!(matches!(explained, Explanation::Unread { .. }), "{explained:?}");
+    assert!(!runs(&leader.acknowledge(0, sent)).is_empty(), "it goes on");
 }

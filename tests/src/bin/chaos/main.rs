@@ -26,7 +26,7 @@ mod wire;
 use plan::{Fault, Round};
 
 /// It cannot run on this machine.
-const UNABLE: u8 = 2;
+const UNABLE: u8 = 77;
 
 /// What builds this program and those that it starts.
 const BUILD: &str = "cargo build --workspace --bin allhands --bin chaos --example steady";
