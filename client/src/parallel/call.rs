@@ -151,7 +151,7 @@ impl<R> Call<R> {
             false => (Groups::NONE, options.max_nbytes),
             true => (Groups::of(options, hold), None),
         };
-        let elsewhere = home.data().is_some_and(|data| data.elsewhere().is_some());
+        let elsewhere = home.data().is_some_and(|data| data.giving().is_some());
         let env =
             surroundings::environment(elsewhere).into_iter().chain(options.env.iter().cloned());
         let env = env.collect();
@@ -234,7 +234,7 @@ impl<R> Call<R> {
                 new.try_for_each(|named| data.provide(&named.whole)).map_err(of_cluster)?;
                 let lifted = self.lifting.lift(data, call.encoded(), call.entry());
                 let lifted = lifted.map_err(Reason::Cluster)?;
-                if let Some(giving) = data.elsewhere() {
+                if let Some(giving) = data.giving() {
                     let long: Vec<_> = lifted.references().collect();
                     let entrusted = giving.session().entrust(call.named(), (&long, &lifted.kept));
                     entrusted.map_err(of_cluster)?;
@@ -249,7 +249,7 @@ impl<R> Call<R> {
             return Err(self.too_large(call, bytes));
         }
         // A program knows that everything is there where there is but one machine; a task does not.
-        let is_told = data.is_none_or(|data| data.elsewhere().is_some());
+        let is_told = data.is_none_or(|data| data.giving().is_some());
         let parts = is_told.then(|| Parts::of(call.named(), lifted.references()));
         let named = call.named().iter().map(|named| Arc::clone(&named.whole) as Kept);
         let needs = call.needs().iter().map(|named| Arc::clone(&named.slot) as Kept);
@@ -361,7 +361,7 @@ impl<R> Call<R> {
         self.inbox.mail().parts = number + 1;
         let exchange = Exchange::new(spec, self.base.shared.context.clone(), inbox, number);
         let (data, named) = (self.home.data(), &self.base.shared.named);
-        let giving = data.and_then(Data::elsewhere);
+        let giving = data.and_then(Data::giving);
         if let Some(giving) = giving {
             giving.session().entrust(named, (&[], &[])).map_err(of_cluster)?;
         }

@@ -72,7 +72,6 @@ pub struct Stored {
 
 impl Stored {
     /// In the store of an embedded cluster.
-    #[cfg(any(test, feature = "embedded"))]
     pub const fn here(cluster: ClusterId, blob: Blob) -> Self {
         Self { cluster, blob, offering: None }
     }
@@ -134,7 +133,6 @@ impl Whole {
     }
 
     /// All of what a task has left in the store of this process. It is mapped when it is needed.
-    #[cfg(feature = "embedded")]
     pub fn claimed(stored: Stored) -> Arc<Self> {
         let reference = stored.reference();
         let all = 0..reference.bytes;

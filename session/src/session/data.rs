@@ -1,18 +1,17 @@
-//! What this process keeps for a cluster's tasks to map.
+//! The blobs that a program puts for its tasks, and those that tasks leave for it.
 
+use std::fmt::Debug;
 use std::io::Read;
 use std::sync::Arc;
 
 use allhands_common::blob::BlobId;
 use allhands_common::id::{ClusterId, TaskId};
-use allhands_store::blobs::{Blob, PutError};
-#[cfg(feature = "embedded")]
-use allhands_worker::blobs::Blobs;
+use allhands_store::blobs::{Blob, PutError, Store};
+use allhands_store::in_place::FileInPlace;
 
 use crate::arrays::whole::{Origin, Stored, Whole};
 use crate::error::{Error, ErrorKind, Result};
 use crate::session::giving::Giving;
-use crate::session::holdings::Offered;
 
 /// Why something is not in a store of this process.
 #[derive(Debug, thiserror::Error)]
@@ -36,188 +35,152 @@ impl From<PutError> for NotPut {
     }
 }
 
-/// The data of one session.
+/// The worker of an embedded cluster. The program uses its store, so no blob has to travel.
+pub trait LocalWorker: Debug + Send + Sync {
+    /// Its store.
+    fn store(&self) -> Result<Store>;
+
+    /// Takes over a blob that `task` has left.
+    fn claim(&self, task: TaskId, id: &BlobId) -> Option<Blob>;
+
+    /// Lets tasks map a file where it is.
+    fn register(&self, file: &Arc<FileInPlace>, blob: Option<BlobId>);
+}
+
+/// The blobs of one session.
 #[derive(Debug, Clone)]
-pub enum Data {
-    /// In the store of the embedded cluster's worker, in this process.
-    #[cfg(feature = "embedded")]
-    Embedded(ClusterId, Blobs),
-    /// In a store of this process, from which the workers of a cluster elsewhere fetch it.
-    Elsewhere(Arc<Giving>),
-    /// A test plays the coordinator, and there is no worker.
-    #[cfg(any(test, feature = "played"))]
-    Nowhere(ClusterId),
+pub struct Data {
+    cluster: ClusterId,
+    workers: Workers,
+}
+
+/// Where the workers are.
+#[derive(Debug, Clone)]
+enum Workers {
+    Local(Arc<dyn LocalWorker>),
+    Remote(Arc<Giving>),
 }
 
 impl Data {
-    /// The cluster that it is kept for.
-    pub fn cluster(&self) -> ClusterId {
-        match self {
-            #[cfg(feature = "embedded")]
-            Self::Embedded(cluster, _) => *cluster,
-            Self::Elsewhere(giving) => giving.cluster(),
-            #[cfg(any(test, feature = "played"))]
-            Self::Nowhere(cluster) => *cluster,
-        }
+    /// For a cluster in this process.
+    pub fn local(cluster: ClusterId, worker: impl LocalWorker + 'static) -> Self {
+        Self { cluster, workers: Workers::Local(Arc::new(worker)) }
+    }
+
+    /// For a cluster whose workers fetch from a store of this process.
+    pub fn remote(giving: Giving) -> Self {
+        Self { cluster: giving.cluster(), workers: Workers::Remote(Arc::new(giving)) }
+    }
+
+    pub const fn cluster(&self) -> ClusterId {
+        self.cluster
     }
 
     /// Stores bytes for tasks to map.
     pub fn put_bytes(&self, bytes: &[u8]) -> Result<Stored> {
-        match self {
-            #[cfg(feature = "embedded")]
-            Self::Embedded(cluster, blobs) => {
-                let store = blobs.store().map_err(Error::data)?;
-                Ok(Stored::here(*cluster, store.put_bytes(bytes).map_err(unput)?))
-            }
-            Self::Elsewhere(giving) => {
-                let offered = giving.holdings()?.put_bytes(bytes).map_err(Error::data)?;
-                stored(giving, offered)
-            }
-            #[cfg(any(test, feature = "played"))]
-            Self::Nowhere(_) => Err(Error::new(ErrorKind::OtherCluster)),
-        }
+        self.put(|store| store.put_bytes(bytes))
     }
 
+    /// Stores all that `reader` gives, which may be more than fits in memory.
     pub fn put_reader(&self, reader: impl Read + Send) -> Result<Stored> {
-        match self {
-            #[cfg(feature = "embedded")]
-            Self::Embedded(cluster, blobs) => {
-                let store = blobs.store().map_err(Error::data)?;
-                Ok(Stored::here(*cluster, store.put(reader).map_err(unput)?))
+        self.put(|store| store.put(reader))
+    }
+
+    fn put(&self, put: impl FnOnce(&Store) -> Result<Blob, PutError>) -> Result<Stored> {
+        match &self.workers {
+            Workers::Local(worker) => {
+                let blob = put(&worker.store()?).map_err(NotPut::from).map_err(Error::data)?;
+                Ok(Stored::here(self.cluster, blob))
             }
-            Self::Elsewhere(giving) => {
-                let offered = giving.holdings()?.put_reader(reader).map_err(Error::data)?;
-                stored(giving, offered)
+            Workers::Remote(giving) => {
+                let offered = giving.holdings()?.put(put).map_err(Error::data)?;
+                let blob = offered.stored().cloned().ok_or_else(|| Error::new(ErrorKind::Data))?;
+                Ok(Stored::offered(self.cluster, blob, Box::new(offered)))
             }
-            #[cfg(any(test, feature = "played"))]
-            Self::Nowhere(_) => Err(Error::new(ErrorKind::OtherCluster)),
         }
     }
 
-    /// Takes over the long result that `task` has left; one that was cached is there for whoever has its name.
-    #[cfg_attr(
-        not(feature = "embedded"),
-        expect(unused_variables, reason = "only an embedded one has it")
-    )]
+    /// Takes over a blob that `task` has left with a local worker. A cached result has no task, and is found by its id.
     pub fn claim(&self, task: TaskId, id: &BlobId) -> Option<Blob> {
-        match self {
-            #[cfg(feature = "embedded")]
-            Self::Embedded(_, blobs) => {
-                let there = || blobs.store().ok()?.get(id);
-                blobs.claim(task.batch, task.index, id).or_else(there)
-            }
-            // What workers elsewhere have left is fetched first.
-            Self::Elsewhere(_) => None,
-            #[cfg(any(test, feature = "played"))]
-            Self::Nowhere(_) => None,
-        }
+        self.local_worker()?.claim(task, id).or_else(|| self.result(id))
     }
 
-    /// The long result of this name, if a worker in this process keeps it.
-    #[cfg_attr(
-        not(feature = "embedded"),
-        expect(unused_variables, reason = "only an embedded one has it")
-    )]
+    /// The long result `id`, if a local worker keeps it.
     pub fn result(&self, id: &BlobId) -> Option<Blob> {
-        match self {
-            #[cfg(feature = "embedded")]
-            Self::Embedded(_, blobs) => blobs.store().ok()?.get(id),
-            Self::Elsewhere(_) => None,
-            #[cfg(any(test, feature = "played"))]
-            Self::Nowhere(_) => None,
-        }
+        self.local_worker()?.store().ok()?.get(id)
     }
 
-    /// What `task` has left in this process, or what is there of the same bytes.
-    #[cfg_attr(
-        not(feature = "embedded"),
-        expect(unused_variables, reason = "only an embedded one has it")
-    )]
+    /// As [`claim`](Self::claim), for an array.
     pub fn adopt(&self, task: TaskId, id: &BlobId) -> Option<Arc<Whole>> {
-        match self {
-            #[cfg(feature = "embedded")]
-            Self::Embedded(cluster, _) => {
-                Some(Whole::claimed(Stored::here(*cluster, self.claim(task, id)?)))
-            }
-            Self::Elsewhere(_) => None,
-            #[cfg(any(test, feature = "played"))]
-            Self::Nowhere(_) => None,
+        Some(Whole::claimed(Stored::here(self.cluster, self.claim(task, id)?)))
+    }
+
+    fn local_worker(&self) -> Option<&dyn LocalWorker> {
+        match &self.workers {
+            Workers::Local(worker) => Some(&**worker),
+            Workers::Remote(_) => None,
         }
     }
 
-    /// What gives to and fetches from workers, if they are not in this process.
+    /// The way to and from workers, unless they are in this process.
     pub const fn giving(&self) -> Option<&Arc<Giving>> {
-        match self {
-            #[cfg(feature = "embedded")]
-            Self::Embedded(..) => None,
-            Self::Elsewhere(giving) => Some(giving),
-            #[cfg(any(test, feature = "played"))]
-            Self::Nowhere(_) => None,
+        match &self.workers {
+            Workers::Local(_) => None,
+            Workers::Remote(giving) => Some(giving),
         }
     }
 
-    /// Whoever fetches long results, if they are not in this process.
-    pub fn elsewhere(&self) -> Option<&Giving> {
-        match self {
-            #[cfg(feature = "embedded")]
-            Self::Embedded(..) => None,
-            Self::Elsewhere(giving) => Some(giving),
-            #[cfg(any(test, feature = "played"))]
-            Self::Nowhere(_) => None,
-        }
-    }
-
-    /// Has the cluster provide what a call names.
+    /// Makes an array that a call names available to the workers.
     ///
     /// # Errors
-    /// It is in another cluster, or a file in place cannot be read.
+    /// The array is in another cluster, or its file cannot be read.
     pub fn provide(&self, whole: &Whole) -> Result<()> {
-        match (whole.origin(), self) {
-            (Origin::Put(stored), _) if stored.cluster() != self.cluster() => {
+        match (whole.origin(), &self.workers) {
+            (Origin::Put(stored), _) if stored.cluster() != self.cluster => {
                 Err(Error::new(ErrorKind::OtherCluster))
             }
-            (Origin::Left(left), _) if left.cluster() != self.cluster() => {
+            (Origin::Left(left), _) if left.cluster() != self.cluster => {
                 Err(Error::new(ErrorKind::OtherCluster))
             }
             (Origin::Put(_) | Origin::Left(_) | Origin::Lent(..), _) => Ok(()),
-            #[cfg(feature = "embedded")]
-            (Origin::InPlace { file, .. }, Self::Embedded(_, blobs)) => {
-                blobs.register(file, whole.known_blob());
+            (Origin::InPlace { file, .. }, Workers::Local(worker)) => {
+                worker.register(file, whole.known_blob());
                 Ok(())
             }
-            (Origin::InPlace { .. }, Self::Elsewhere(_)) if whole.known_blob().is_none() => {
+            (Origin::InPlace { .. }, Workers::Remote(_)) if whole.known_blob().is_none() => {
                 Err(Error::new(ErrorKind::Early))
             }
-            (Origin::InPlace { file, offers }, Self::Elsewhere(giving)) => {
-                offers.offer(giving.cluster(), || {
+            (Origin::InPlace { file, offers }, Workers::Remote(giving)) => {
+                offers.offer(self.cluster, || {
                     let offered = giving.holdings()?.add_file(Arc::clone(file));
                     Ok(Box::new(offered.map_err(Error::data)?) as _)
                 })
             }
-            #[cfg(any(test, feature = "played"))]
-            (Origin::InPlace { .. }, Self::Nowhere(_)) => Err(Error::new(ErrorKind::OtherCluster)),
         }
     }
 
-    /// Nobody is given anything any more.
+    /// Stops serving workers.
     pub fn end(&self) {
-        match self {
-            #[cfg(feature = "embedded")]
-            Self::Embedded(..) => {}
-            Self::Elsewhere(giving) => giving.end(),
-            #[cfg(any(test, feature = "played"))]
-            Self::Nowhere(_) => {}
+        if let Some(giving) = self.giving() {
+            giving.end();
         }
     }
 }
 
-#[cfg(feature = "embedded")]
-fn unput(error: PutError) -> Error {
-    Error::data(NotPut::from(error))
-}
+/// In place of a worker, where a test plays the coordinator.
+#[cfg(any(test, feature = "played"))]
+#[derive(Debug)]
+pub(super) struct NoWorker;
 
-fn stored(giving: &Giving, offered: Offered) -> Result<Stored> {
-    // What was put is in the store of this process.
-    let blob = offered.stored().cloned().ok_or_else(|| Error::new(ErrorKind::Data))?;
-    Ok(Stored::offered(giving.cluster(), blob, Box::new(offered)))
+#[cfg(any(test, feature = "played"))]
+impl LocalWorker for NoWorker {
+    fn store(&self) -> Result<Store> {
+        Err(Error::new(ErrorKind::OtherCluster))
+    }
+
+    fn claim(&self, _: TaskId, _: &BlobId) -> Option<Blob> {
+        None
+    }
+
+    fn register(&self, _: &Arc<FileInPlace>, _: Option<BlobId>) {}
 }

@@ -7,13 +7,17 @@ use std::cell::OnceCell;
 use std::io;
 use std::path::PathBuf;
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
-use allhands_common::id::{BootId, WorkerId};
+use allhands_common::blob::BlobId;
+use allhands_common::id::{BootId, TaskId, WorkerId};
 use allhands_common::net::link::Link;
 use allhands_common::resources::Resources;
 use allhands_scheduler::AgentConfig;
 use allhands_server::cache;
+use allhands_store::blobs::{Blob, Store};
+use allhands_store::in_place::FileInPlace;
 use allhands_store::machine;
 use allhands_store::scratch::Directory;
 use allhands_worker::blobs::{Blobs, StorePlace};
@@ -23,6 +27,7 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_local};
 
 use crate::error::{Error, chain};
+use crate::session::data::LocalWorker;
 use crate::session::link::ClientLink;
 use crate::session::program::SCRIPT;
 use crate::session::thread::{EmbeddedConfig, random_id};
@@ -68,6 +73,20 @@ impl Embedded {
         if !self.worker.is_finished() {
             _ = tokio::time::timeout(END_MAX, self.worker).await;
         }
+    }
+}
+
+impl LocalWorker for Blobs {
+    fn store(&self) -> Result<Store, Error> {
+        self.store().map_err(Error::data)
+    }
+
+    fn claim(&self, task: TaskId, id: &BlobId) -> Option<Blob> {
+        self.claim(task.batch, task.index, id)
+    }
+
+    fn register(&self, file: &Arc<FileInPlace>, blob: Option<BlobId>) {
+        self.register(file, blob);
     }
 }
 

@@ -7,7 +7,7 @@
 //! for what workers keep by then for a job that goes on ([`entrusting`](super::detached)).
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::io::{self, Read};
+use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -114,12 +114,8 @@ impl Holdings {
         self.put(|store| store.put_bytes(bytes))
     }
 
-    /// Keeps all that comes out of `source`, which may be more than fits in memory, and offers it.
-    pub fn put_reader(&self, source: impl Read + Send) -> Result<Offered, HoldError> {
-        self.put(|store| store.put(source))
-    }
-
-    fn put(
+    /// Offers the blob that `put` stores.
+    pub fn put(
         &self,
         put: impl FnOnce(&Store) -> Result<Blob, PutError>,
     ) -> Result<Offered, HoldError> {

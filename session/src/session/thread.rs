@@ -223,7 +223,7 @@ async fn remote(
     let prepared =
         config(identity.own().cluster, stay, absence, Executable::hashed()).and_then(|prepared| {
             let giving = Giving::new(Arc::clone(&session), identity.clone(), places.clone());
-            let data = Data::Elsewhere(Arc::new(giving));
+            let data = Data::remote(giving);
             let bound = Endpoint::bind_to_dial(identity, &places);
             Ok((prepared, data, bound.map_err(|error| Error::socket(chain(&error)))?))
         });
@@ -262,7 +262,7 @@ async fn embedded(
             return;
         }
     };
-    let data = Data::Embedded(config.cluster, cluster.blobs());
+    let data = Data::local(config.cluster, cluster.blobs());
     session.lookup.get_or_init(|| cluster.lookup());
     session.begin_submits(config.cluster, config.session);
     _ = begun.send(Ok(data.clone()));
@@ -301,6 +301,8 @@ pub fn start_beside<F: Future<Output = ()> + 'static>(
 ) -> Running {
     use allhands_common::net::link::Link;
 
+    use super::data::NoWorker;
+
     let session = Arc::new(Session::default());
     let (alive, ended) = mpsc::sync_channel(1);
     let own = Arc::clone(&session);
@@ -313,13 +315,13 @@ pub fn start_beside<F: Future<Output = ()> + 'static>(
             let executable = Executable::hashed();
             let (config, executable) =
                 config(cluster, Stay::ATTACHED, Absence::default(), executable).unwrap();
-            beside(own, (config, executable, Data::Nowhere(cluster)), client, Default::default())
-                .await;
+            let data = Data::local(cluster, NoWorker);
+            beside(own, (config, executable, data), client, Default::default()).await;
         })
         .unwrap();
         drop(alive);
     });
-    Running { session, data: Data::Nowhere(cluster), ended: Mutex::new(ended) }
+    Running { session, data: Data::local(cluster, NoWorker), ended: Mutex::new(ended) }
 }
 
 #[cfg(not(feature = "embedded"))]

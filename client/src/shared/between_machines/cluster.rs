@@ -24,7 +24,6 @@ use allhands_common::wire::admin::{Answer, Blobs, Question};
 use allhands_coordinator::{Coordinator, RunError};
 use allhands_scheduler::AgentConfig;
 use allhands_server::Durability;
-use allhands_session::session::data::Data;
 use allhands_session::session::holdings::Holdings;
 use allhands_session::session::thread::{Absence, Source, Stay, random_id, start};
 use allhands_store::blobs::Store;
@@ -384,8 +383,5 @@ fn wait(
 
 /// What a session holds for its cluster.
 pub(super) fn holdings(client: &Cluster) -> Holdings {
-    match client.data() {
-        Data::Elsewhere(giving) => giving.holdings().unwrap(),
-        other => panic!("{other:?}"),
-    }
+    client.data().giving().unwrap().holdings().unwrap()
 }

@@ -43,7 +43,7 @@ fn what_is_put_is_offered_until_the_last_guard_is_dropped() {
     let (holdings, session) = holdings();
     let bytes = vec![3; MIB + 5];
     let one = holdings.put_bytes(&bytes).unwrap();
-    let two = holdings.put_reader(bytes.as_slice()).unwrap();
+    let two = holdings.put(|store| store.put(bytes.as_slice())).unwrap();
     let blob = Manifest::of(&bytes).unwrap().id();
     assert_eq!((one.blob(), two.blob()), (blob, blob));
     assert!(one.stored().is_some());
@@ -90,7 +90,7 @@ fn what_somebody_is_putting_is_not_removed() {
     let mut guard = Some(holdings.put_bytes(&bytes).unwrap());
     let blob = guard.as_ref().unwrap().blob();
     let dropping = DropsAtEnd { bytes: &bytes, at_end: || drop(guard.take()) };
-    let again = holdings.put_reader(dropping).unwrap();
+    let again = holdings.put(|store| store.put(dropping)).unwrap();
     assert_eq!(told(&session), [(blob, true), (blob, false), (blob, true)]);
     assert_eq!(read(&holdings, again.blob()), Some(bytes.clone()));
 }
@@ -106,7 +106,7 @@ fn what_nobody_needs_goes_while_others_are_putting() {
         assert_eq!(holdings.store().usage().blobs, 0);
         assert_eq!(read(&holdings, blob), None);
     };
-    let put = holdings.put_reader(DropsAtEnd { bytes: &[6; 9], at_end }).unwrap();
+    let put = holdings.put(|store| store.put(DropsAtEnd { bytes: &[6; 9], at_end })).unwrap();
     assert_eq!(read(&holdings, put.blob()), Some(vec![6; 9]));
 }
 

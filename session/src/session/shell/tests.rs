@@ -12,7 +12,16 @@ fn beginning(peers: usize) -> (Beginning, UnboundedSender<LinkEvent>) {
     let cluster = allhands_common::id::ClusterId([9; 16]);
     let (config, executable) =
         config(cluster, Stay::ATTACHED, Absence::default(), Executable::hashed()).unwrap();
-    (Beginning { config, executable, data: Data::Nowhere(cluster), peers, links }, events)
+    (
+        Beginning {
+            config,
+            executable,
+            data: Data::local(cluster, crate::session::data::NoWorker),
+            peers,
+            links,
+        },
+        events,
+    )
 }
 
 fn down(peer: usize, retry_can_help: bool) -> LinkEvent {
