@@ -1,5 +1,26 @@
-//! allhands: joblib's idea for a cluster. Ordinary functions, called through `delayed`, run on every
-//! core of every machine that has joined.
+//! allhands runs ordinary functions in parallel, with joblib's [`Parallel`] and [`delayed()`]. A
+//! program uses all cores of your machine, and the same program, unchanged, uses a whole cluster.
+//!
+//! Put [`#[allhands::main]`](macro@crate::main) on `main`: workers run tasks by starting your
+//! executable again. Arguments and results need serde's traits, and closures must not capture.
+//!
+//! | to | use |
+//! |---|---|
+//! | run many calls | [`Parallel`] with [`delayed()`] |
+//! | submit one call, or build a graph of calls | [`Delayed::submit`], [`Execution`] |
+//! | give a function retries, a timeout or a cache | [`#[allhands::task]`](macro@crate::task) |
+//! | share a large array | [`put()`], [`Shared`] |
+//! | cache the results of any function | [`Memory`] |
+//! | choose a cluster | [`Cluster`] |
+//! | run a job that outlives the program | [`Cluster::detached`], [`Job`] |
+//! | log, report progress or notice a cancellation in a task | [`context()`] |
+//! | handle errors | [`Error`], [`RunError`], [`TaskError`], [`Failure`] |
+//!
+//! # Features
+//!
+//! * `embedded` (default): a cluster inside the program, used when `ALLHANDS_CLUSTER` is not set.
+//! * `ndarray`: views of shared arrays.
+//! * `npy`: reading and writing NumPy's `.npy` files.
 
 mod cluster;
 mod context;
