@@ -18,7 +18,8 @@ use proc_macro::TokenStream;
 use proc_macro2::TokenStream as Tokens;
 use quote::quote;
 
-/// Gives a function a stable name, a policy, and the forms `heavy::delayed(..)` and `heavy::submit(..)`.
+/// Gives a function a stable name, a policy, and the forms `f::delayed(..)`, `f::submit(..)` and
+/// `f::call(..)`.
 ///
 /// ```ignore
 /// #[allhands::task(retries = 3, timeout = "30s", resources(cpus = 2, memory = "4GiB"))]
@@ -31,45 +32,66 @@ use quote::quote;
 /// mean::submit(&data)?;           // sent at once; what comes of it is in an `Execution`
 /// ```
 ///
+/// `mean::call(&data)?` submits the call and waits for its value.
+///
+/// # Arguments
+///
 /// | argument | meaning | default |
 /// |---|---|---|
-/// | `name = "..."` | stable name | path of the function |
-/// | `retries = n` | runs after a panic, timeout or `Err` | 0 |
-/// | `when = predicate` | which failures `retries` is about: a `fn(&E) -> bool`, or a `fn(&str) -> bool` on the text | all |
-/// | `backoff = "100ms"`, `backoff(first = "100ms", max = "30s")` | wait before a retry, doubling | 100 ms, 30 s |
-/// | `delay = "2s"` | how long after its submit it starts at the earliest | none |
-/// | `recurrent` | it returns `Option<T>`, or a `Result` of one, and is run again (after `delay`) until that is `Some`; its call gives a `T`. `delayed(f)` of it runs once | it runs once |
-/// | `memo` | equal calls that are submitted are one, the first; those of a `Parallel` all run | each runs |
-/// | `defer` | of equal calls that are submitted and were not begun the newest runs, and is all of them; usually with `delay` | each runs |
-/// | `group = "..."` | what its calls are part of, for people and to cancel them together | none |
-/// | `deadline = "1h"` | how long a call may take from its submit, with all its waits, tries and rounds | none |
-/// | `timeout = "30s"` | how long a run may take | none |
-/// | `queue_timeout = "5m"` | how long a call may wait for a slot, once its delay is over and those are there that it waits for | none |
-/// | `priority = n` | higher first | 0 |
-/// | `resources(cpus = 2, memory = "2GiB", gpu = 1)` | what a run needs; it keeps all but cpus while it waits for others | one cpu |
-/// | `idempotent = false` | never run a second time after a lost worker | `true` |
-/// | `codec = "bincode"`, `"cbor"` | forces the codec of arguments and results | found by trying |
-/// | `wait`, `wait(x, y)` | parameters that are (or hold) executions have them ended before it starts | it asks itself |
-/// | `cache` | its results are kept by the cluster, for whoever calls it with equal arguments: see below | each call runs |
-/// | `depends_on(f, g)` | other tasks that it calls as functions: a change of theirs is one of its source | none |
-/// | `crate = path` | where the crate `allhands` is | `::allhands` |
+/// | `name = "..."` | the stable name | the function's path |
+/// | `retries = n` | reruns after a panic, timeout or `Err` | 0 |
+/// | `when = predicate` | which failures are retried | all |
+/// | `backoff = "100ms"` | the pause before a retry, doubling up to 30 s | 100 ms |
+/// | `backoff(first = "100ms", max = "30s")` | the same, with another maximum | |
+/// | `delay = "2s"` | the earliest start after the submit | none |
+/// | `timeout = "30s"` | limits one run | none |
+/// | `queue_timeout = "5m"` | limits the wait for a slot | none |
+/// | `deadline = "1h"` | limits the time from submit to result | none |
+/// | `recurrent` | runs again until it returns `Some` | runs once |
+/// | `memo` | equal submitted calls share the first one's result | each runs |
+/// | `defer` | among equal submitted calls that have not started, the newest runs | each runs |
+/// | `group = "..."` | labels the calls, to show and cancel them together | none |
+/// | `priority = n` | higher priorities start first | 0 |
+/// | `resources(cpus = 2, memory = "2GiB", gpu = 1)` | what a run needs | one cpu |
+/// | `idempotent = false` | never runs twice, even after a lost worker | `true` |
+/// | `codec = "bincode"`, `"cbor"` | the codec of arguments and results | detected |
+/// | `wait`, `wait(x, y)` | starts when the executions in its parameters have ended | at once |
+/// | `cache` | caches the results: see below | each call runs |
+/// | `depends_on(f, g)` | adds these tasks' source to this one's digest | none |
+/// | `crate = path` | the path of the crate `allhands` | `::allhands` |
 ///
-/// Times are numbers with a unit, as in `"250ms"`, `"1.5h"` or `"1h 30min"` (`m` are minutes); so are sizes: `GiB` are 2^30 bytes,
-/// `GB` and `G` 10^9.
+/// * `when` takes a `fn(&E) -> bool` on the error, or a `fn(&str) -> bool` on its text.
+/// * `queue_timeout` counts from when the delay is over and the dependencies have ended. `deadline`
+///   includes all waits, retries and rounds.
+/// * A `recurrent` function returns `Option<T>` or a `Result` of one, and its call gives a `T`.
+///   `delay` is the pause between rounds. `delayed(f)` runs such a function only once.
+/// * `memo` does not merge the calls of a `Parallel`. With `defer`, all callers get the newest
+///   call's result. `defer` is usually combined with `delay`.
+/// * A task that waits for other tasks frees its cpus, but keeps its other `resources`.
+/// * Times have a unit, as in `"250ms"`, `"1.5h"` or `"1h 30min"`; `m` means minutes. Sizes have a
+///   unit too: `GiB` is 2^30 bytes, and `GB` and `G` are 10^9.
 ///
-/// Parameters may be `&str`, `&Path`, `&[T]` and `&T`: the executor owns the value and lends it. A
-/// generic task returns a serde type; for other errors it returns `Result<T, allhands::Failure>`.
-/// The attribute goes on free functions; for methods there is `delayed(Type::method)`. The item that
-/// it makes is a type of the function's name: a task must not be named like a type, module or crate
-/// that is used beside it.
+/// # Signature
+///
+/// * Parameters may be `&str`, `&Path`, `&[T]` and `&T`. The executor owns the value, and lends it
+///   to the function.
+/// * A generic task must return a serde type. For other errors, return
+///   `Result<T, allhands::Failure>`.
+/// * The attribute works only on free functions. For a method, write
+///   `delayed(|value: T| value.method())`.
+/// * The attribute defines a type with the function's name. So a task must not have the name of a
+///   type, module or crate that is used beside it.
 ///
 /// # `async fn`
 ///
-/// While an `async fn` awaits executions it has neither slot nor thread: thousands wait in one process. It goes on in
-/// whichever thread is free, so its future has to be `Send`; if it is not, or if the task is generic, it frees its slot
-/// while it waits, but keeps a thread. While it awaits anything else, a timer or a socket, it keeps its slot. tokio's
-/// runtime is there, with time and I/O. What it spawns there is not the task: that has no `allhands::context()` and can
-/// neither submit nor await executions; `join!` and `FuturesUnordered` are the task itself.
+/// An `async fn` holds neither a slot nor a thread while it awaits executions, so thousands can
+/// wait in one process. It resumes on any free thread, so its future must be `Send`. If the future
+/// is not `Send`, or the task is generic, the task frees its slot but keeps a thread. A task that
+/// awaits anything else, such as a timer or a socket, keeps its slot.
+///
+/// A tokio runtime with time and I/O is available. Futures that are spawned on it are not part of
+/// the task: they have no `allhands::context()`, and cannot submit or await executions. `join!` and
+/// `FuturesUnordered` stay within the task.
 ///
 /// # `cache`
 ///
@@ -78,24 +100,26 @@ use quote::quote;
 /// fn rate(currency: &str, day: u32, log: bool) -> Result<f64, Failure> { ... }
 /// ```
 ///
-/// For functions whose result depends on nothing but their arguments. Errors, panics and what was cancelled are not
-/// cached, nor are results that hold executions. `rate::delayed(..).refresh()` computes it anew. What is long is best
-/// returned as a `Shared`, which is mapped and not decoded when it is cached.
+/// Use `cache` for functions whose result depends only on their arguments. Errors, panics,
+/// cancelled calls and results that hold executions are not cached. `rate::delayed(..).refresh()`
+/// recomputes a result. Return large data as a `Shared`, which a hit maps instead of decoding.
 ///
 /// | `cache(...)` | meaning | default |
 /// |---|---|---|
-/// | `max_age = "1h"` | an older result is computed anew | any age |
-/// | `ignore(x, y)` | parameters that do not change the result | all count |
-/// | `version = n` | which version of the function it is, in place of its source's digest | the digest |
-/// | `key = "program"` | each build of the program is another version: for functions that call much else | the digest |
-/// | `namespace = "..."` | results of another namespace are not used | one for all |
+/// | `max_age = "1h"` | older results are recomputed | any age |
+/// | `ignore(x, y)` | these parameters are left out of the key | all count |
+/// | `version = n` | the function's version, instead of its source digest | the digest |
+/// | `key = "program"` | each build is a new version: for code with many helpers | the digest |
+/// | `namespace = "..."` | results in other namespaces are not used | one for all |
 ///
 /// # The source digest
 ///
-/// The digest covers the function's tokens (not comments, not whitespace), the values of the `cfg`s
-/// and the files and variables that its body includes at compile time. It does not follow calls, but those that
-/// `depends_on` names. A spurious change costs one recomputation; another change outside the function is not seen, but
-/// for those of the types of its arguments and its result, as serde sees them.
+/// The digest covers the function's tokens, without comments and whitespace. It also covers the
+/// values of its `cfg`s, and the files and variables that its body includes at compile time. It
+/// follows calls only to the tasks in `depends_on`.
+///
+/// A change that does not affect the result costs one recomputation. A change outside the function
+/// is not noticed, unless it changes how serde sees the argument or result types.
 #[proc_macro_attribute]
 pub fn task(attribute: TokenStream, item: TokenStream) -> TokenStream {
     let item = Tokens::from(item);
@@ -105,20 +129,24 @@ pub fn task(attribute: TokenStream, item: TokenStream) -> TokenStream {
     quote!(#item #rest).into()
 }
 
-/// Makes `main` enter the executor when this process was started as one, and ends the cluster that
-/// calls have started when it is left (`allhands::shutdown`).
+/// Lets workers run this program's tasks. Put it on `main`.
 ///
-/// Works above and below `#[tokio::main]`. Takes `crate = path`.
+/// If a worker started this process as an executor, the process runs tasks instead of the body of
+/// `main`. Otherwise `main` runs as usual, and `allhands::shutdown` is called when it ends.
+///
+/// Works above and below `#[tokio::main]`. Accepts `crate = path`.
 #[proc_macro_attribute]
 pub fn main(attribute: TokenStream, item: TokenStream) -> TokenStream {
     entered(enter::main, attribute.into(), item.into())
 }
 
-/// `#[test]` for tests that run something through allhands: the test's own executable is the program,
-/// and enters the executor in this test when it was started as one.
+/// Replaces `#[test]` for tests that use allhands. Workers run the tasks in copies of the test
+/// binary.
 ///
-/// Works with `#[should_panic]`, `#[ignore]` and `-> Result`; for an `async` test put
-/// `#[tokio::main(flavor = "current_thread")]` below it. Takes `crate = path`.
+/// One such test per binary is enough: plain `#[test]` functions can then use allhands too.
+///
+/// Works with `#[should_panic]`, `#[ignore]` and `-> Result`. For an `async` test, put
+/// `#[tokio::main(flavor = "current_thread")]` below it. Accepts `crate = path`.
 #[proc_macro_attribute]
 pub fn test(attribute: TokenStream, item: TokenStream) -> TokenStream {
     entered(enter::test, attribute.into(), item.into())
