@@ -53,7 +53,7 @@ pub trait Function<A> {
         Self::Ret: Ret<K>;
 }
 
-/// What a function must be to be re-created in another process: it holds nothing.
+/// A function that holds no data, and so can be re-created in another process.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` captures its environment: a task runs in another process and cannot",
     label = "captures a variable",
@@ -107,8 +107,9 @@ pub struct BadArgument {
     pub message: String,
 }
 
-/// What a function may return: a serde value ([`Value`]), a `Result` with an error that is not serde
-/// ([`Opaque`], [`Holding`]), or a future of such ([`Async`]). `K` says which, and is inferred.
+/// A type that a task may return: a serde value ([`Value`]), a `Result` whose error is not a serde
+/// type ([`Opaque`], [`Holding`]), or a future of either ([`Async`]). `K` selects the case, and is
+/// inferred.
 #[diagnostic::on_unimplemented(
     message = "a task cannot return `{Self}`",
     label = "not a serde type",
@@ -117,7 +118,7 @@ pub struct BadArgument {
             (`?` converts), or implement `allhands::OpaqueError` for it"
 )]
 pub trait Ret<K> {
-    /// What the client gets.
+    /// The type that the caller receives.
     type Value: Serialize + DeserializeOwned;
 
     /// Waits for it if it is a future, and makes it a serde type.
@@ -133,7 +134,7 @@ pub enum Value {}
 #[derive(Debug)]
 pub enum Opaque {}
 
-/// Marks a `Result` whose error holds any other: `anyhow::Error`, `eyre::Report`.
+/// Marks a `Result` whose error wraps any other error: `anyhow::Error`, `eyre::Report`.
 #[derive(Debug)]
 pub enum Holding {}
 

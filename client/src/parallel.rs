@@ -45,8 +45,9 @@ use crate::function::{Arg, NoCapture, Ret};
 use crate::parallel::batch::Batch;
 use crate::progress::Display;
 
-/// Runs calls on every slot of a cluster. Reusable: say once how, call it as often as you like, from
-/// several threads at once.
+/// Runs calls on every slot of a cluster.
+///
+/// A `Parallel` holds only options. You can reuse it for many calls, also from several threads.
 ///
 /// ```no_run
 /// use allhands::prelude::*;
@@ -63,13 +64,20 @@ use crate::progress::Display;
 /// }
 /// ```
 ///
-/// With no cluster configured (see [`Cluster::from_env`](crate::Cluster::from_env)) this starts one
-/// inside the process.
+/// If no cluster is configured (see [`Cluster::from_env`](crate::Cluster::from_env)), the first
+/// call starts one inside the process.
 ///
-/// Inside a task the calls are children of the task and run on the cluster that runs it; the task has no slot while it
-/// waits for them. All that is said here holds there as well, but [`replicas`](Self::replicas), which is an error, and
-/// [`max_nbytes`](Self::max_nbytes): arguments are limited to 4 MiB. The calls go out in groups, from sixteen on (fewer
-/// with [`pre_dispatch`](Self::pre_dispatch)), always the same ones: a task that is run again gets what they have done.
+/// # Inside a task
+///
+/// The calls become children of the task, and run on the same cluster. The task frees its slot
+/// while it waits for them. Options work as in the program, with two exceptions:
+///
+/// * [`replicas`](Self::replicas) is an error.
+/// * Arguments are limited to 4 MiB, whatever [`max_nbytes`](Self::max_nbytes) says.
+///
+/// The calls are sent in groups of at least sixteen, or fewer with
+/// [`pre_dispatch`](Self::pre_dispatch). A task that runs again makes the same groups, and so
+/// reuses their results.
 #[derive(Debug, Clone)]
 #[must_use = "it does nothing until `run` or another method is called"]
 pub struct Parallel<M = FailFast> {
@@ -84,14 +92,14 @@ impl Default for Parallel {
 }
 
 impl Parallel {
-    /// All slots of the cluster, and the first failure ends the call.
+    /// Creates a `Parallel` that uses all slots of the cluster and stops at the first failure.
     pub fn new() -> Self {
         Self { options: Options::new(), mode: FailFast }
     }
 }
 
 impl<M: OnError> Parallel<M> {
-    /// Runs all calls; their results, in order.
+    /// Runs all calls, and returns their results in order.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -100,12 +108,12 @@ impl<M: OnError> Parallel<M> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     ///
-    /// If a function returns a `Result`, its `Err` is a result like any other (and is retried where
-    /// [`retries`](Self::retries) says so); [`try_run`](Self::try_run) stops at it.
+    /// An `Err` that the function returns is an ordinary result, after any
+    /// [`retries`](Self::retries). Use [`try_run`](Self::try_run) to stop at the first `Err`.
     ///
     /// # Errors
-    /// A task has no value (it panicked, its executor died, it took too long, ...), or the cluster
-    /// cannot be had. What had finished is in the error: [`RunError::partial`].
+    /// A task failed (by a panic, a crash or a timeout, for example), or the cluster is
+    /// unavailable. [`RunError::partial`] has the results that had finished.
     pub fn run<R>(
         &self,
         calls: impl IntoIterator<Item = Delayed<R>>,
@@ -113,11 +121,12 @@ impl<M: OnError> Parallel<M> {
         self.gather(calls.into_iter(), false, Common::default()).map_err(|(error, _)| error)
     }
 
-    /// Runs all calls of a function that returns a `Result`; what is in their `Ok`s, in order. The
-    /// first `Err` ends the call, whatever [`on_error`](Self::on_error) says.
+    /// Runs calls that return a `Result`, and returns the `Ok` values in order.
+    ///
+    /// The first `Err` ends the call, whatever [`on_error`](Self::on_error) says.
     ///
     /// # Errors
-    /// The function's own error, or what makes [`run`](Self::run) fail.
+    /// The function's own error, or any error of [`run`](Self::run).
     pub fn try_run<T, E>(
         &self,
         calls: impl IntoIterator<Item = Delayed<Result<T, E>>>,
@@ -142,10 +151,10 @@ impl<M: OnError> Parallel<M> {
         }
     }
 
-    /// Runs all calls, whatever happens to some of them; every task's own outcome, in order.
+    /// Runs all calls even if some fail, and returns each task's outcome in order.
     ///
     /// # Errors
-    /// The cluster cannot be had, or a call cannot be sent.
+    /// The cluster is unavailable, or a call cannot be sent.
     pub fn run_collect<R>(
         &self,
         calls: impl IntoIterator<Item = Delayed<R>>,
@@ -153,9 +162,10 @@ impl<M: OnError> Parallel<M> {
         self.collecting().run(calls)
     }
 
-    /// The results in order, each as soon as it and all before it are there. The calls are consumed
-    /// as the results are taken, so both may be endless. Dropping the iterator cancels the rest; with
-    /// [`FailFast`] it ends after the first error.
+    /// Returns an iterator of the results, in order.
+    ///
+    /// Calls are read as results are taken, so `calls` may be endless. Dropping the iterator
+    /// cancels the remaining tasks. With [`FailFast`], the iterator ends after the first error.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -178,8 +188,9 @@ impl<M: OnError> Parallel<M> {
         Results::new(self, self.validated(calls), true).map(|(_, result)| result)
     }
 
-    /// The results as they come, each with its place in the order of the calls. Otherwise as
-    /// [`run_iter`](Self::run_iter).
+    /// Returns an iterator of the results as they finish, each with the index of its call.
+    ///
+    /// Otherwise this works like [`run_iter`](Self::run_iter).
     pub fn run_unordered<'a, R, I>(
         &self,
         calls: I,
@@ -191,8 +202,9 @@ impl<M: OnError> Parallel<M> {
         Results::new(self, self.validated(calls), false)
     }
 
-    /// [`run_iter`](Self::run_iter) for async code: a stream, which reads the calls as it is polled, and does not hold up
-    /// the thread while results are on their way.
+    /// The async form of [`run_iter`](Self::run_iter).
+    ///
+    /// The stream reads calls as it is polled, and waits for results without blocking the thread.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -217,7 +229,8 @@ impl<M: OnError> Parallel<M> {
         StreamExt::map(Results::new(self, self.validated(calls), true), |(_, result)| result)
     }
 
-    /// [`run_unordered`](Self::run_unordered) for async code, as [`run_iter_async`](Self::run_iter_async).
+    /// The async form of [`run_unordered`](Self::run_unordered). See
+    /// [`run_iter_async`](Self::run_iter_async).
     pub fn run_unordered_async<'a, R, I>(
         &self,
         calls: I,
@@ -229,7 +242,7 @@ impl<M: OnError> Parallel<M> {
         Results::new(self, self.validated(calls), false)
     }
 
-    /// Runs `f` on each item; the results, in order.
+    /// Runs `f` on each item, and returns the results in order.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -239,7 +252,7 @@ impl<M: OnError> Parallel<M> {
     /// ```
     ///
     /// # Errors
-    /// As [`run`](Self::run).
+    /// As for [`run`](Self::run).
     #[track_caller]
     pub fn map<I, F, R, K>(&self, items: I, f: F) -> Result<M::Out<R::Value>, RunError>
     where
@@ -250,14 +263,13 @@ impl<M: OnError> Parallel<M> {
         self.run(items.into_iter().map(crate::function::delayed::delayed::<F, (I::Item,), K>(f)))
     }
 
-    /// Runs `f` on each item and a context that travels once, however many items there are; the
-    /// results, in order.
+    /// Runs `f` on each item with a shared context, and returns the results in order.
     ///
-    /// `f` gets `&C`. (rayon's `map_with` gives each thread a clone to change; here each process has
-    /// its own copy, and nothing that a task did to it would come back.)
+    /// The context is sent once, not with each item. It may have any size: a context above
+    /// [`max_nbytes`](Self::max_nbytes) is stored, and each machine fetches it once.
     ///
-    /// A context may be of any length: one beyond [`max_nbytes`](Self::max_nbytes) is stored, once, and each machine
-    /// fetches it once.
+    /// Unlike in rayon's `map_with`, `f` gets `&C` and not `&mut C`. Each process has its own copy,
+    /// so changes would never reach the caller.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -267,7 +279,7 @@ impl<M: OnError> Parallel<M> {
     /// ```
     ///
     /// # Errors
-    /// As [`run`](Self::run); also if the context cannot be encoded.
+    /// As for [`run`](Self::run), or the context cannot be encoded.
     pub fn map_with<C, I, F, R, K>(
         &self,
         context: C,
@@ -292,13 +304,15 @@ impl<M: OnError> Parallel<M> {
         self.gather(calls, false, shared).map_err(|(error, _)| error)
     }
 
-    /// Sends all calls, and returns before they have run; what comes of them is in the [`Batch`]:
-    /// `.await` it, take outcomes from it as a stream, or [`wait`](Batch::wait). Dropping it cancels the
-    /// rest.
+    /// Sends all calls, and returns a [`Batch`] without waiting for the results.
     ///
-    /// The iterator is read to its end first, in this thread, which waits while more than 16 MiB of
-    /// arguments are not yet taken by the cluster: in async code prefer [`run_async`](Self::run_async)
-    /// for calls that are many or large.
+    /// You can `.await` the batch, read it as a stream, or call [`wait`](Batch::wait). Dropping it
+    /// cancels the unfinished tasks.
+    ///
+    /// This method reads all of `calls` on the current thread. It blocks while more than 16 MiB of
+    /// arguments are waiting for the cluster to accept them. In async code, prefer
+    /// [`run_async`](Self::run_async) for many or large calls. With `n_jobs(1)`, all calls run
+    /// before this method returns.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -310,8 +324,7 @@ impl<M: OnError> Parallel<M> {
     /// ```
     ///
     /// # Errors
-    /// The cluster cannot be had, or a call cannot be sent. `n_jobs(1)` runs all of them before it
-    /// returns.
+    /// The cluster is unavailable, or a call cannot be sent.
     pub fn start<R>(
         &self,
         calls: impl IntoIterator<Item = Delayed<R>>,
@@ -333,14 +346,16 @@ impl<M: OnError> Parallel<M> {
         }
     }
 
-    /// [`run`](Self::run) for async code: calls are pulled, and results waited for, without holding up
-    /// the thread. Dropping the future cancels the rest.
+    /// The async form of [`run`](Self::run). Dropping the future cancels the unfinished tasks.
     ///
-    /// Two things do hold it up: the first call of a program, while it starts its cluster (some
-    /// milliseconds) or joins it (some seconds, where nobody answers); and `n_jobs(1)`.
+    /// The thread is blocked in only two cases:
+    ///
+    /// * The program's first call starts the embedded cluster, which takes milliseconds, or joins a
+    ///   real one. Joining takes some seconds if no coordinator answers.
+    /// * `n_jobs(1)` runs the tasks on the current thread.
     ///
     /// # Errors
-    /// As [`run`](Self::run).
+    /// As for [`run`](Self::run).
     pub async fn run_async<R>(
         &self,
         calls: impl IntoIterator<Item = Delayed<R>>,

@@ -6,17 +6,17 @@ pub(crate) use show::{Callback, Display};
 
 use std::time::Duration;
 
-/// How far a call is.
+/// The progress of a call.
 #[derive(Debug, Clone, PartialEq)]
 #[non_exhaustive]
 pub struct Progress {
     /// Tasks that have ended.
     pub done: u64,
-    /// Of these, without a value.
+    /// Tasks that have failed. These are included in `done`.
     pub failed: u64,
-    /// Tasks in all, where the iterator says how many come.
+    /// The total number of tasks, if the iterator of calls knows its length.
     pub total: Option<u64>,
-    /// Since the call began.
+    /// The time since the call began.
     pub elapsed: Duration,
 }
 
@@ -27,7 +27,7 @@ impl Progress {
         if seconds > 0.0 { self.done as f64 / seconds } else { 0.0 }
     }
 
-    /// How long the rest takes at this rate, where that can be said.
+    /// The remaining time at the current rate, if it can be estimated.
     pub fn remaining(&self) -> Option<Duration> {
         let left = self.total?.saturating_sub(self.done) as f64;
         Duration::try_from_secs_f64(left / self.rate()).ok()

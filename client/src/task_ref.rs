@@ -6,15 +6,15 @@ use std::path::{Path, PathBuf};
 
 use serde::{Deserialize, Serialize};
 
-/// A type behind a `&` in the parameters of a `#[task]` function.
+/// A type that a `#[task]` function may take by reference.
 ///
-/// `&str` travels as a `String`, `&Path` as a `PathBuf`, `&[T]` as a [`Slice<T>`], any other `&T` as
-/// the `T`; the executor keeps the value while the function runs.
+/// `&str` is sent as a `String`, `&Path` as a `PathBuf`, `&[T]` as a [`Slice<T>`], and any other
+/// `&T` as a `T`. The executor owns the value while the function runs.
 pub trait TaskRef {
-    /// What travels.
+    /// The type that is sent.
     type Owned;
 
-    /// What the function gets.
+    /// Borrows the function's argument from the value that was sent.
     fn lend(owned: &Self::Owned) -> &Self;
 }
 

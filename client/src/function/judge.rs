@@ -19,14 +19,14 @@ use crate::function::NoCapture;
 use crate::function::entry::{CallStatus, Entry};
 use crate::payload::{Codec, decode, encode, kind_status};
 
-/// Says of an `Err`, or of a panic, whether the task is to be tried again: what
-/// [`retry_when`](crate::Delayed::retry_when) takes.
+/// A predicate that decides whether a failed task is retried. See
+/// [`retry_when`](crate::Delayed::retry_when).
 ///
-/// * A `fn(&E) -> bool` for a task that returns `Result<_, E>`. What is not an `Err` of the function, a panic, it cannot
-///   judge: that is not tried again.
-/// * A `fn(&str) -> bool`, where `E` is `Display`: it is given the error's text, or the panic's message.
+/// * A `fn(&E) -> bool` gets the error of a task that returns `Result<_, E>`. It cannot judge a
+///   panic, so panics are not retried.
+/// * A `fn(&str) -> bool` gets the error's text or the panic's message. `E` must be `Display`.
 ///
-/// `K` says which, and is inferred. A timeout is nothing that the function said, and is tried again as ever.
+/// `K` selects the form, and is inferred. Timeouts are retried without asking the predicate.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot say when a task that returns `{R}` is tried again",
     label = "not a predicate on its error",
@@ -88,15 +88,15 @@ where
     }
 }
 
-/// What a task returns that is run until it has a result: `Option<T>`, or `Result<Option<T>, E>`. `None` means
-/// "not yet", an `Err` is an end like any other.
+/// The return type of a recurrent task: `Option<T>` or `Result<Option<T>, E>`. `None` means "not
+/// yet". An `Err` is handled as in any other task.
 #[diagnostic::on_unimplemented(
     message = "a recurrent task cannot return `{Self}`",
     label = "neither an `Option` nor a `Result` of one",
     note = "it is run again for as long as it returns `None`: let it return `Option<T>`, or `Result<Option<T>, E>`"
 )]
 pub trait Recurs: Serialize + DeserializeOwned + 'static {
-    /// What comes of it: `T`, or `Result<T, E>`.
+    /// The call's result: `T`, or `Result<T, E>`.
     type Value: Serialize + DeserializeOwned + 'static;
 
     /// That, once it is there.

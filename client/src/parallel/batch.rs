@@ -13,11 +13,11 @@ use crate::parallel::stream::Outcomes;
 use crate::parallel::{FailFast, OnError, conclude};
 use crate::progress::Display;
 
-/// A call that is on its way; [`Parallel::start`](crate::Parallel::start) makes one.
+/// Calls that run in the background, from [`Parallel::start`](crate::Parallel::start).
 ///
-/// As a future it is what `run` returns. As a [`Stream`] it gives outcomes as they come, each with its
-/// place in the order of the calls, and ends after as many errors as end the call. Dropping it cancels
-/// what has not ended.
+/// Awaiting a batch gives the same value as `run`. As a [`Stream`], a batch yields outcomes as they
+/// finish, each with the index of its call. The stream ends early if failures end the call.
+/// Dropping a batch cancels its unfinished tasks.
 ///
 /// ```no_run
 /// # use allhands::prelude::*;
@@ -60,10 +60,11 @@ impl<R, M: OnError> Batch<R, M> {
         Self { stage, mode: PhantomData, display, errors_left: mode.stop_after() }
     }
 
-    /// Waits on this thread for all of it: what [`run`](crate::Parallel::run) returns.
+    /// Blocks until the batch has ended, and returns the same value as
+    /// [`run`](crate::Parallel::run).
     ///
     /// # Errors
-    /// As [`run`](crate::Parallel::run); also if outcomes were taken from the stream before.
+    /// As for [`run`](crate::Parallel::run), or outcomes were already taken from the stream.
     pub fn wait(mut self) -> Result<M::Out<R>, RunError> {
         let mut outcomes = match self.stage {
             Stage::Sent(outcomes) => outcomes,
@@ -78,7 +79,7 @@ impl<R, M: OnError> Batch<R, M> {
         concluded::<R, M>(*outcomes, self.display)
     }
 
-    /// Whether nothing more will come: `wait` would return at once.
+    /// Whether the batch has ended, so that `wait` would return at once.
     pub fn is_finished(&self) -> bool {
         match &self.stage {
             Stage::Sent(outcomes) => outcomes.call.has_ended(),
@@ -143,7 +144,7 @@ impl<R, M: OnError> IntoFuture for Batch<R, M> {
     }
 }
 
-/// Waits for all of a [`Batch`].
+/// The future of all results of a [`Batch`].
 #[derive(Debug)]
 #[must_use = "a future does nothing until it is awaited"]
 pub struct Collected<R, M = FailFast>(Option<Batch<R, M>>);

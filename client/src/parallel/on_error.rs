@@ -6,10 +6,10 @@ mod sealed {
     pub trait Sealed {}
 }
 
-/// What [`Parallel`](crate::Parallel) does when a task has no value: [`FailFast`], [`Collect`] or
-/// [`FailAfter`]. Chosen at run time? Use [`Collect`].
+/// How [`Parallel`](crate::Parallel) handles a failed task: [`FailFast`], [`Collect`] or
+/// [`FailAfter`]. To decide at run time, use [`Collect`] and inspect the outcomes.
 pub trait OnError: sealed::Sealed + Copy + Send + Sync + 'static {
-    /// What `run` returns of tasks that return `R`.
+    /// The return type of `run`, for tasks that return `R`.
     type Out<R>;
 
     /// After how many failures the call ends.
@@ -31,11 +31,11 @@ pub trait OnError: sealed::Sealed + Copy + Send + Sync + 'static {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct FailFast;
 
-/// Every task runs, whatever happens to others; `run` returns `Vec<Result<R, TaskError>>`.
+/// Every task runs, even if others fail; `run` returns `Vec<Result<R, TaskError>>`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Collect;
 
-/// As [`Collect`], but this many failures end the call.
+/// Like [`Collect`], but the call ends when this many tasks have failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FailAfter(pub u32);
 

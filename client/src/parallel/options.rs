@@ -14,13 +14,13 @@ use crate::error::Reason;
 use crate::function::delayed::{check_group, check_resources, millis};
 use crate::progress::{Callback, Display, Progress};
 
-/// Tasks of a range: how many an executor gets at a time.
+/// How many tasks an executor gets at a time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum BatchSize {
-    /// As many as run for about 50 ms, as measured.
+    /// Enough tasks for about 50 ms, judging by their measured run time.
     #[default]
     Auto,
-    /// Exactly so many.
+    /// Exactly this many tasks.
     Tasks(u32),
 }
 
@@ -164,29 +164,37 @@ impl fmt::Debug for Options {
 }
 
 impl<M: OnError> Parallel<M> {
-    /// How many tasks of this call may run at once: `-1` as many as the cluster has slots (the
-    /// default), `-2` all but one, and so on, never fewer than one. `1` runs them in the caller's
-    /// thread, for debugging; arguments and results are encoded and decoded there as well, but timeouts,
-    /// [`env`](Self::env) and what concerns slots do nothing. Where the results of the first call are cached, all go to
-    /// the cluster, which has the cache, one after the other; where they are not, none does, and what is cached of later ones
-    /// is neither used nor kept. `0` is an error when the call is made.
+    /// Sets how many tasks of this call may run at once.
     ///
-    /// Where the program does not say it, the variable `ALLHANDS_N_JOBS` of its environment does.
+    /// * `-1` uses all slots of the cluster. `-2` uses all but one, and so on, but at least one.
+    /// * `1` runs the tasks on the caller's thread, for debugging.
+    /// * `0` makes the call fail.
+    ///
+    /// The default is the environment variable `ALLHANDS_N_JOBS`, or else `-1`.
+    ///
+    /// With `1`, arguments and results are still encoded and decoded. Timeouts, [`env`](Self::env)
+    /// and options about slots have no effect.
+    ///
+    /// The cache lives in the cluster, so the first call decides what `1` means. If that call is
+    /// cached, all calls run on the cluster, one at a time. Otherwise all run on the caller's
+    /// thread, and none uses the cache.
     pub fn n_jobs(mut self, n: i32) -> Self {
         self.options.policy.n_jobs = n;
         self.options.is_n_jobs_unread = false;
         self
     }
 
-    /// Executor processes (the default), or one executor with threads, for tasks that wait more than
-    /// they compute.
+    /// Chooses between processes (the default) and threads in one process. Threads suit tasks that
+    /// wait more than they compute.
     pub fn prefer(mut self, prefer: Prefer) -> Self {
         self.options.policy.prefer = prefer;
         self
     }
 
-    /// How many tasks an executor gets at a time. The default measures; a number is kept to exactly, as
-    /// long as their arguments together are not longer than 4 MiB, which one message holds.
+    /// Sets how many tasks an executor gets at a time. The default adapts to their run time.
+    ///
+    /// A fixed number is followed exactly, unless the tasks' arguments together exceed the message
+    /// size of 4 MiB.
     pub fn batch_size(mut self, size: impl Into<BatchSize>) -> Self {
         self.options.policy.batch_size = match size.into() {
             BatchSize::Auto => None,
@@ -195,140 +203,153 @@ impl<M: OnError> Parallel<M> {
         self
     }
 
-    /// How far the iterator of calls is consumed ahead: at most so many tasks are on their way, or
-    /// done and not yet taken from `run_iter` or `run_unordered`. The default follows the rate at
-    /// which tasks end, up to 16 MiB of arguments. [`start`](Self::start) takes all calls at once.
+    /// Limits how far the iterator of calls is read ahead.
+    ///
+    /// At most `tasks` tasks are pending. Results that were not yet taken from `run_iter` or
+    /// `run_unordered` count as pending. The default adapts to the rate at which tasks finish, up
+    /// to 16 MiB of arguments. [`start`](Self::start) always reads all calls.
     pub fn pre_dispatch(mut self, tasks: usize) -> Self {
         self.options.pre_dispatch = Some(tasks);
         self
     }
 
-    /// Arguments that take more bytes than this, encoded, go into the chunk store, once for all calls that carry
-    /// equal ones, and tasks read them from there; the default is 1 MiB. `None`: never, and then the arguments of a
-    /// call are limited to 4 MiB.
+    /// Sets the encoded size above which an argument is stored instead of sent with its task. The
+    /// default is 1 MiB.
     ///
-    /// An array that many calls carry is best put behind an [`Arc`](std::sync::Arc), or
-    /// [`put`](crate::Cluster::put): then it is also encoded and looked at only once.
+    /// Equal arguments are stored once, and tasks read them from the store. With `None` nothing is
+    /// stored, and a call's arguments are limited to 4 MiB.
+    ///
+    /// If many calls take the same array, wrap it in an [`Arc`](std::sync::Arc) or
+    /// [`put`](crate::Cluster::put) it. Then it is also encoded and hashed only once.
     pub fn max_nbytes(mut self, bytes: impl Into<Option<usize>>) -> Self {
         self.options.max_nbytes = bytes.into();
         self
     }
 
-    /// How many workers keep an array that a task has left for this program by returning a [`Shared`](crate::Shared)
-    /// handle; at most eight, and as many as there are. The default is one, because the task can be called again if
-    /// that worker is lost; and two where it cannot: with [`idempotent(false)`](Self::idempotent). Others fetch it
-    /// once this program has the handle. A holder that is lost is replaced while there is another one. No effect on
-    /// an embedded cluster, which is one machine.
+    /// Sets how many workers keep each [`Shared`](crate::Shared) array that a task returns. The
+    /// maximum is eight, or the number of workers.
+    ///
+    /// The default is one, because the task can run again if that worker is lost. With
+    /// [`idempotent(false)`](Self::idempotent) the default is two.
+    ///
+    /// Copies are made after this program has received the handle. A lost copy is replaced as long
+    /// as another is left. This option has no effect on an embedded cluster.
     pub fn replicas(mut self, workers: u8) -> Self {
         self.options.replicas = Some(workers.max(1));
         self
     }
 
-    /// How long each task may run, from its start on the executor. Not kept to with `n_jobs(1)`.
+    /// Limits how long each task may run, from its start on the executor. Has no effect with
+    /// `n_jobs(1)`.
     pub fn timeout(mut self, timeout: Duration) -> Self {
         self.options.policy.timeout_ms = Some(millis(timeout));
         self
     }
 
-    /// How long the whole call may take.
+    /// Limits how long the whole call may take.
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.options.policy.deadline_ms = Some(millis(deadline));
         self
     }
 
-    /// How long each task may wait for a slot, once those are there that it waits for and its delay is over.
+    /// Limits how long each task may wait for a slot. The time counts from when the task's
+    /// dependencies have ended and its delay is over.
     pub fn queue_timeout(mut self, timeout: Duration) -> Self {
         self.options.policy.queue_timeout_ms = Some(millis(timeout));
         self
     }
 
-    /// How often a task that panicked, ran too long or returned `Err` is run again. The default is 0.
-    /// (Tasks of a lost worker are run again by themselves.)
+    /// Sets how often a task runs again after a panic, a timeout or an `Err`. The default is 0.
+    ///
+    /// Tasks of a lost worker run again regardless of this option.
     pub fn retries(mut self, retries: u32) -> Self {
         self.options.policy.retries = retries;
         self
     }
 
-    /// How long to wait before the first retry; twice as long before each further one, up to `max`.
+    /// Sets the pause before the first retry. The pause doubles with each retry, up to `max`.
     pub fn backoff(mut self, first: Duration, max: Duration) -> Self {
         self.options.policy.backoff = Backoff { first_ms: millis(first), max_ms: millis(max) };
         self
     }
 
-    /// Calls of higher priority go first. The default is 0.
+    /// Sets the priority. Calls with a higher priority start first. The default is 0.
     pub fn priority(mut self, priority: i16) -> Self {
         self.options.policy.priority = priority;
         self
     }
 
-    /// What each task needs while it runs. The default is one slot.
+    /// Sets the resources that each task needs while it runs. The default is one slot.
     pub fn resources(mut self, resources: Resources) -> Self {
         self.options.policy.resources = resources;
         self
     }
 
-    /// Whether a task that was started may be started again after its worker was lost. The default is
-    /// yes; a task for which it is not ends as abandoned. Nor is it run again after a failure of its own:
-    /// `idempotent(false)` leaves [`retries`](Self::retries) without effect.
+    /// Sets whether a started task may run again after its worker is lost. The default is `true`.
+    ///
+    /// With `false`, such a task ends as abandoned. A task then never runs twice, so
+    /// [`retries`](Self::retries) has no effect.
     pub fn idempotent(mut self, idempotent: bool) -> Self {
         self.options.policy.idempotent = idempotent;
         self
     }
 
-    /// Whether the cluster records when what happened to the tasks, for `allhands job ID --timeline` and `--graph`. The
-    /// default is yes: it costs something a range, nothing a task.
+    /// Sets whether the cluster records these tasks for `allhands job ID --timeline` and `--graph`.
+    /// The default is `true`. Recording costs a little per range of tasks, and nothing per task.
     pub fn record(mut self, record: bool) -> Self {
         self.options.policy.record = record;
         self
     }
 
-    /// An environment variable that the executors get in addition. Not with `n_jobs(1)`: tasks see this
-    /// process's own environment there.
+    /// Adds an environment variable for the tasks. Has no effect with `n_jobs(1)`, where tasks see
+    /// this process's own environment.
     pub fn env(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
         self.options.env.push((name.into(), value.into()));
         self
     }
 
-    /// What people see the call named. The default is its first function.
+    /// Sets the name under which the call is shown. The default is the name of its first function.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.options.name = Some(name.into());
         self
     }
 
-    /// The group that its calls are of, unless they say another: for people, and for
-    /// [`cancel_group`](Cluster::cancel_group).
+    /// Puts the calls into a group, unless a call names its own. The group is shown with the job,
+    /// and can be cancelled with [`cancel_group`](Cluster::cancel_group).
     pub fn group(mut self, name: impl Into<String>) -> Self {
         self.options.policy.group = Some(name.into());
         self
     }
 
-    /// Shows progress on the standard error: a bar with rate and remaining time on a terminal, lines
-    /// otherwise, the more often the greater `n` (every `10 / n` seconds). `0` shows nothing, which is
-    /// the default.
+    /// Shows progress on standard error. The default, `0`, shows nothing.
+    ///
+    /// A terminal gets a bar with the rate and the remaining time. Other outputs get a line every
+    /// `10 / n` seconds.
     pub fn verbose(mut self, n: u32) -> Self {
         self.options.verbose = n;
         self
     }
 
-    /// Calls `show` while the call runs, a few times a second at most, and at its end; in the thread that
-    /// waits for results, or takes them.
+    /// Calls `show` with the progress, at most a few times a second, and once at the end. `show`
+    /// runs on the thread that waits for the results.
     pub fn progress(mut self, show: impl Fn(&Progress) + Send + Sync + 'static) -> Self {
         self.options.progress = Some(Arc::new(show));
         self
     }
 
-    /// Runs on this cluster instead of the one that [`Cluster::from_env`] gives.
+    /// Runs the calls on `cluster` instead of on [`Cluster::from_env`].
     pub fn on(mut self, cluster: &Cluster) -> Self {
         self.options.cluster = Some(cluster.clone());
         self
     }
 
-    /// What is done about failures: [`FailFast`](super::FailFast), [`Collect`] or [`FailAfter`].
+    /// Chooses how failed tasks are handled: [`FailFast`](super::FailFast), [`Collect`] or
+    /// [`FailAfter`].
     pub fn on_error<N: OnError>(self, mode: N) -> Parallel<N> {
         Parallel { options: self.options, mode }
     }
 
-    /// Collects every task's own outcome, and ends the call after so many failures.
+    /// Collects each task's outcome, but ends the call when `failures` tasks have failed.
     pub fn fail_after(self, failures: u32) -> Parallel<FailAfter> {
         self.on_error(FailAfter(failures))
     }

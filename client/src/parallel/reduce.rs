@@ -64,10 +64,11 @@ impl<A, R, F: Fn(A, R) -> A + NoCapture> Function<(A, Vec<R>)> for Fold<F> {
 }
 
 impl<M: OnError> Parallel<M> {
-    /// Runs all calls and combines their results with `f`, where they are: only the last one comes here. `None` of no calls.
+    /// Runs all calls, and combines their results with `f` on the workers. Only the final value is
+    /// sent to this program. Returns `None` if there are no calls.
     ///
-    /// `f` gets neighbours, the earlier one first, and is to be associative. Which are combined first depends on the number of
-    /// calls alone, so that sums of floating-point numbers are the same each time.
+    /// `f` must be associative. It gets neighbouring results, the earlier one first. The shape of
+    /// the tree depends only on the number of calls, so floating-point sums are reproducible.
     ///
     /// ```no_run
     /// use allhands::prelude::*;
@@ -85,11 +86,11 @@ impl<M: OnError> Parallel<M> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     ///
-    /// The calls are submitted one by one. Of what is said here [`on`](Self::on), retries, backoff, timeouts, the priority,
-    /// resources and the group count for them, and the rest does not.
+    /// The calls are submitted one by one. Only these options apply to them: [`on`](Self::on),
+    /// retries, backoff, timeouts, the deadline, the priority, resources and the group.
     ///
     /// # Errors
-    /// A call has no value (the others run to their end all the same), or the cluster cannot be had.
+    /// A call failed, or the cluster is unavailable. A failure does not cancel the other calls.
     pub fn reduce<R: Arg, F: Fn(R, R) -> R + NoCapture>(
         &self,
         calls: impl IntoIterator<Item = Delayed<R>>,
@@ -100,8 +101,11 @@ impl<M: OnError> Parallel<M> {
         self.combine(level, f)
     }
 
-    /// Runs all calls and folds their results, where they are: some neighbours from `first` on with `f`, and what comes of
-    /// these with `combine`. `first` of no calls.
+    /// Runs all calls, and folds their results on the workers. Returns `first` if there are no
+    /// calls.
+    ///
+    /// Each run of neighbouring results is folded with `f`, starting from a clone of `first`. The
+    /// partial values are then merged with `combine`.
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -115,10 +119,10 @@ impl<M: OnError> Parallel<M> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     ///
-    /// Otherwise as [`reduce`](Self::reduce).
+    /// Otherwise this works like [`reduce`](Self::reduce).
     ///
     /// # Errors
-    /// As [`reduce`](Self::reduce).
+    /// As for [`reduce`](Self::reduce).
     pub fn fold<R: Arg, A, F, C>(
         &self,
         calls: impl IntoIterator<Item = Delayed<R>>,

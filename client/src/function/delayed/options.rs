@@ -11,37 +11,41 @@ use crate::function::judge::{Recurs, RetryWhen};
 use crate::payload::decode_received;
 
 impl<R> Delayed<R> {
-    /// Runs it again this many times after it panicked, timed out or returned `Err`. Of the calls that it has made itself it
-    /// finds those that have a value; the others are made anew.
+    /// Sets how often the task runs again after a panic, a timeout or an `Err`.
+    ///
+    /// A retry reuses the successful calls that the task has made itself, and repeats the failed
+    /// ones.
     pub fn retries(self, retries: u32) -> Self {
         self.patched(|patch| patch.retries = Some(retries))
     }
 
-    /// Waits this long before the first retry, twice as long before each further one, up to `max`.
+    /// Sets the pause before the first retry. The pause doubles with each retry, up to `max`.
     pub fn backoff(self, first: Duration, max: Duration) -> Self {
         self.patched(|patch| patch.set_backoff(first, max))
     }
 
-    /// Fails it once it has run this long.
+    /// Fails the task when it has run for this long.
     pub fn timeout(self, timeout: Duration) -> Self {
         self.patched(|patch| patch.timeout_ms = Some(millis(timeout)))
     }
 
-    /// Fails it once it has waited this long for a slot. What it waits for before, others and its
-    /// [`delay`](Self::delay), does not count.
+    /// Fails the task when it has waited this long for a slot. Waiting for dependencies or for the
+    /// [`delay`](Self::delay) does not count.
     pub fn queue_timeout(self, timeout: Duration) -> Self {
         self.patched(|patch| patch.queue_timeout_ms = Some(millis(timeout)))
     }
 
-    /// Starts it so long after its submit at the earliest.
+    /// Starts the task no earlier than `delay` after its submit.
     ///
-    /// In a [recurrent](Self::recurrent) call it is also the pause before each further round.
+    /// For a [recurrent](Self::recurrent) call, this is also the pause between rounds.
     pub fn delay(self, delay: Duration) -> Self {
         self.patched(|patch| patch.delay_ms = Some(millis(delay)))
     }
 
-    /// Starts it at `time` at the earliest; at once, if that is past. The wait is computed here, by this machine's clock,
-    /// and counts from the submit: submit it soon.
+    /// Starts the task no earlier than `time`, or at once if `time` has passed.
+    ///
+    /// The delay is computed now, by this machine's clock, but counts from the submit. So submit
+    /// the call soon.
     #[expect(
         clippy::disallowed_methods,
         reason = "the moment is one of the caller's clock on the wall"
@@ -53,15 +57,18 @@ impl<R> Delayed<R> {
         }
     }
 
-    /// Ends it once it has taken so long since its submit, with all that it waits for, its tries and its rounds. (That
-    /// of a whole [`Parallel`](crate::Parallel::deadline) counts from its beginning.)
+    /// Limits the time from submit to result, including all waits, retries and rounds.
+    ///
+    /// The deadline of a whole [`Parallel`](crate::Parallel::deadline) counts from the start of
+    /// that call instead.
     pub fn deadline(self, deadline: Duration) -> Self {
         self.patched(|patch| patch.deadline_ms = Some(millis(deadline)))
     }
 
-    /// Runs it again, as often as [`retries`](Self::retries) says, only after those failures that `predicate` says
-    /// `true` of: a `fn(&E) -> bool` on the error that the function returns, or a `fn(&str) -> bool` on the text of that
-    /// error or of a panic. See [`RetryWhen`].
+    /// Limits [`retries`](Self::retries) to the failures for which `predicate` returns `true`.
+    ///
+    /// The predicate is a `fn(&E) -> bool` on the function's error, or a `fn(&str) -> bool` on the
+    /// message of that error or of a panic. See [`RetryWhen`].
     ///
     /// ```
     /// # use allhands::delayed;
@@ -72,18 +79,23 @@ impl<R> Delayed<R> {
     /// # let _ = call;
     /// ```
     ///
-    /// The predicate runs in the executor: it captures nothing. One that panics says no.
+    /// The predicate runs in the executor, so it must not capture. A predicate that panics counts
+    /// as `false`.
     pub fn retry_when<K>(self, predicate: impl RetryWhen<R, K>) -> Self {
         let judge = entry::judge_of::<R, _, K>(&predicate);
         self.patched(|patch| patch.retry_when = Some(judge))
     }
 
-    /// Runs it again and again until it returns `Some`: what comes of the call is what is in that. After an `Err`, a
-    /// panic or a timeout it goes on only as [`retries`](Self::retries) says; they count anew in each round.
+    /// Runs the task repeatedly until it returns `Some`. The call's result is the value inside.
     ///
-    /// Between two rounds it waits for as long as its [`delay`](Self::delay) says, 100 ms if there is none, and occupies
-    /// nothing. Say a [`deadline`](Self::deadline) if it may be that it never returns `Some`: without one it goes on
-    /// until somebody cancels it. What it submits in a round is submitted anew in the next, and goes on beside it.
+    /// An `Err`, a panic or a timeout is retried only as [`retries`](Self::retries) allows. The
+    /// count of retries restarts in each round.
+    ///
+    /// The pause between rounds is the [`delay`](Self::delay), or 100 ms without one. The task
+    /// holds no resources during the pause. Set a [`deadline`](Self::deadline) if the task might
+    /// never return `Some`: otherwise it runs until it is cancelled.
+    ///
+    /// Each round submits its own calls. Calls from an earlier round keep running.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -104,22 +116,24 @@ impl<R> Delayed<R> {
         Delayed { entry, arguments, decode: ResultDecoder(decode_received::<R::Value>), extra }
     }
 
-    /// Runs it once for all calls of the same function with the same arguments that say so too, in this session and in
-    /// the tasks that it runs: those that come later are the first of them, as long as that has not failed and somebody
-    /// has a handle on one of them. Of calls that are submitted; an execution among the arguments is the same if it is
-    /// the same execution.
+    /// Runs equal calls only once, and shares the result.
     ///
-    /// Cancelling one of them ends the call when all others are cancelled too.
+    /// This applies to submitted calls with `memo`, the same function and the same arguments, from
+    /// this session or its tasks. A later call joins the first, unless the first has failed or all
+    /// handles on these calls are gone. Executions in the arguments are compared by identity.
+    ///
+    /// The shared call is cancelled only when all the calls that share it are cancelled.
     pub fn memo(self) -> Self {
         self.patched(|patch| patch.equal_calls = Some(EqualCalls::Memo))
     }
 
-    /// Lets a newer call of the same function with the same key take its place for as long as it was not begun: of many
-    /// in a row only the last one runs, and whoever waits for the others gets what that returns. Usually with a
-    /// [`delay`](Self::delay), as a pause in which a newer one may come. Of calls that are submitted, in this session
-    /// and in the tasks that it runs.
+    /// Lets a newer call with the same function and `key` replace this one, until this one starts.
     ///
-    /// Cancelling one of them ends the last when all others are cancelled too.
+    /// Of many such calls in a row only the last runs, and all callers get its result. Add a
+    /// [`delay`](Self::delay) to leave time for a newer call. This applies to submitted calls from
+    /// this session or its tasks.
+    ///
+    /// The last call is cancelled only when all the calls that share it are cancelled.
     pub fn defer(self, key: impl AsRef<[u8]>) -> Self {
         let hash = blake3::derive_key("allhands 2026 key of a deferred call", key.as_ref());
         let (key, _) = hash.split_at(16);
@@ -127,30 +141,33 @@ impl<R> Delayed<R> {
         self.patched(|patch| patch.equal_calls = Some(EqualCalls::Defer { key }))
     }
 
-    /// Computes it, whatever is cached of it, and caches the new result. Of a function that is not cached it says nothing.
+    /// Runs the call even if a result is cached, and caches the new result. Has no effect if the
+    /// function is not cached.
     pub fn refresh(self) -> Self {
         self.patched(|patch| patch.refresh = true)
     }
 
-    /// The group that it is of: for people, who see it beside its batch, and for
-    /// [`cancel_group`](crate::Cluster::cancel_group). At most 128 bytes.
+    /// Puts the call into a group, whose name has at most 128 bytes. The group is shown with the
+    /// call's batch, and can be cancelled with [`cancel_group`](crate::Cluster::cancel_group).
     pub fn group(self, name: impl Into<String>) -> Self {
         self.patched(|patch| patch.group = Some(name.into()))
     }
 
-    /// Lets it go on when the task that submits it is cancelled or runs out of time: else what a task has called ends with
-    /// it then. It ends with its job all the same ([`Cluster::detached`](crate::Cluster::detached) is for one that goes on
-    /// without its program).
+    /// Keeps the call running when the task that submitted it is cancelled or times out. By
+    /// default, a task's calls are cancelled with it.
+    ///
+    /// The call still ends with its job. For a job that outlives its program, see
+    /// [`Cluster::detached`](crate::Cluster::detached).
     pub fn detached(self) -> Self {
         self.patched(|patch| patch.detached = true)
     }
 
-    /// Runs it before calls of lower priority; the default is 0.
+    /// Sets the priority. Calls with a higher priority start first. The default is 0.
     pub fn priority(self, priority: i16) -> Self {
         self.patched(|patch| patch.priority = Some(priority))
     }
 
-    /// What it needs while it runs; the default is one slot.
+    /// Sets the resources that the task needs while it runs. The default is one slot.
     pub fn resources(self, resources: Resources) -> Self {
         self.patched(|patch| patch.resources = Some(resources))
     }

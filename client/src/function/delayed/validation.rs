@@ -37,8 +37,8 @@ impl fmt::Debug for Validation {
 }
 
 impl<R> Delayed<R> {
-    /// Uses what is cached of it only if `is_good` says so, from how old that is, how long computing it took, and how long
-    /// it is; else computes it anew, as [`refresh`](Self::refresh) does.
+    /// Uses a cached result only if `is_good` accepts its age, run time and size. Otherwise the
+    /// call is recomputed, as with [`refresh`](Self::refresh).
     ///
     /// ```no_run
     /// # use allhands::prelude::*;
@@ -53,9 +53,11 @@ impl<R> Delayed<R> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     ///
-    /// It is asked in this process, when the call goes out. The cluster is asked for the results of many calls at once: of such
-    /// calls a [`Parallel`](crate::Parallel) reads up to 256 before it gives out the first. Where nobody can be asked, as in
-    /// a task, the call is computed anew. For what is too old and nothing else, `max_age` costs nothing.
+    /// `is_good` runs in this process, when the call is sent. A [`Parallel`](crate::Parallel) looks
+    /// up many results at once, so it reads up to 256 such calls before it sends the first. Where
+    /// the cache cannot be queried, as in a task, the call is always recomputed.
+    ///
+    /// To limit only the age, use `max_age`, which needs no extra request.
     pub fn cache_validation(
         mut self,
         is_good: impl Fn(&CachedResult) -> bool + Send + Sync + 'static,
