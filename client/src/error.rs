@@ -25,12 +25,12 @@ use allhands_session::error::{self, Error as ClusterError};
 use allhands_session::session::detached::Unknown;
 use allhands_session::session::thread::PATIENCE;
 
-/// What most functions of this crate return.
+/// The result type of most functions in this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
-/// Something is wrong with the cluster, or between this process and it.
+/// A problem with the cluster or the connection to it, or a failed call that `?` has converted.
 ///
-/// `Debug` prints what `Display` prints, for a `main` that returns it.
+/// `Debug` prints the message with all its causes, so a `main` that returns this error shows them.
 pub struct Error(Kind);
 
 enum Kind {
@@ -54,19 +54,19 @@ impl Error {
         ClusterError::blob(cause).into()
     }
 
-    /// What happened to the data of a [`Shared`](crate::Shared) that lies with workers: [`Cause::BlobLost`] if it is
-    /// nowhere any more, [`Cause::Unlent`] if it may be had later.
+    /// Why the data of a [`Shared`](crate::Shared) array could not be fetched from the workers:
+    /// [`Cause::BlobLost`] if it is lost, [`Cause::Unlent`] if a later try may succeed.
     pub fn cause(&self) -> Option<&Cause> {
         self.of_cluster()?.cause()
     }
 
-    /// Which arrays and long arguments workers do not keep that calls of a [detached](crate::Cluster::detached) job name, and
-    /// how it stands with each: why [`Detached::leave`](crate::Detached::leave) has failed.
+    /// After [`Detached::leave`](crate::Detached::leave) has failed: the arrays and large arguments
+    /// of the [detached](crate::Cluster::detached) job that no worker keeps, each with its state.
     pub fn unplaced(&self) -> Option<&[(BlobId, Placement)]> {
         self.of_cluster()?.unplaced()
     }
 
-    /// Whether doing the same again, with nothing changed by hand, might succeed.
+    /// Whether the same operation might succeed if it is simply repeated.
     pub fn retry_can_help(&self) -> bool {
         match &self.0 {
             Kind::Cluster(error) => error.retry_can_help(),
@@ -74,7 +74,7 @@ impl Error {
         }
     }
 
-    /// The error of the call, if that is what it is.
+    /// The [`RunError`], if this error is a failed call.
     pub fn as_run(&self) -> Option<&RunError> {
         match &self.0 {
             Kind::Cluster(_) => None,
@@ -137,14 +137,14 @@ impl From<TaskError> for Error {
     }
 }
 
-/// A function cannot be named: it lies outside the executable.
+/// The function is not part of the executable, so other processes cannot find it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
     "`{function}` does not lie in the executable (it is part of a plugin, an extension module or a \
      notebook cell), so other processes cannot find it: move it into the program"
 )]
 pub struct NotInExecutable {
-    /// Its path.
+    /// The function's path.
     pub function: &'static str,
 }
 

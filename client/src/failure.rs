@@ -5,9 +5,9 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// An error as text: what any error becomes when it leaves its process.
+/// An error as text, with its causes. A task's error becomes a `Failure` if it is not a serde type.
 ///
-/// `?` makes one of every [`std::error::Error`], as with `anyhow`:
+/// `?` converts any [`std::error::Error`] into a `Failure`, as with `anyhow`:
 ///
 /// ```
 /// fn lines(path: String) -> Result<usize, allhands::Failure> {
@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 /// assert!(lines("/does/not/exist".into()).unwrap_err().to_string().contains("No such file"));
 /// ```
 ///
-/// It does not implement `Error` itself (that is what makes `?` possible); `?` turns it into a
-/// `Box<dyn Error + Send + Sync>`.
+/// That conversion is possible only because `Failure` does not implement `Error` itself. `?`
+/// converts a `Failure` into a `Box<dyn Error + Send + Sync>`.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
     message: String,
@@ -25,17 +25,17 @@ pub struct Failure {
 }
 
 impl Failure {
-    /// An error that says `message`.
+    /// Creates an error with this message.
     pub fn msg(message: impl fmt::Display) -> Self {
         Self { message: message.to_string(), causes: Vec::new() }
     }
 
-    /// The error's own text.
+    /// The error's message, without its causes.
     pub fn message(&self) -> &str {
         &self.message
     }
 
-    /// The texts of its `source()`, of that one's, and so on.
+    /// The messages of the error's `source()` chain, outermost first.
     pub fn causes(&self) -> impl Iterator<Item = &str> {
         self.causes.iter().map(String::as_str)
     }
@@ -46,7 +46,7 @@ impl Failure {
     }
 }
 
-/// The text; with `{:#}` its causes as well, on one line.
+/// Prints the message. `{:#}` adds the causes, on one line.
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)?;
@@ -55,7 +55,7 @@ impl fmt::Display for Failure {
     }
 }
 
-/// The text and its causes, for a `main` that returns it.
+/// Prints the message and its causes, so a `main` that returns this error shows them.
 impl fmt::Debug for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)?;
@@ -130,9 +130,10 @@ impl From<Failure> for Box<dyn Error> {
     }
 }
 
-/// An error type without serde that a task may return: the client gets a [`Failure`] in its place.
+/// An error type without serde that a task may return. The caller receives a [`Failure`] instead.
 ///
-/// Implemented for the common errors of the standard library. For one of your own, which keeps its causes:
+/// The common errors of the standard library implement this trait. This implementation for your own
+/// type keeps the causes:
 ///
 /// ```
 /// # #[derive(Debug)] struct DeviceError;
@@ -153,7 +154,8 @@ impl From<Failure> for Box<dyn Error> {
             `allhands::OpaqueError` for it"
 )]
 pub trait OpaqueError: fmt::Display + Sized {
-    /// What the client gets: the text alone, if you do not say `self.into()`, which keeps the causes.
+    /// Converts the error for the caller. The default keeps only the message. Override it with
+    /// `self.into()` to keep the causes.
     fn into_failure(self) -> Failure {
         Failure::msg(self)
     }

@@ -11,10 +11,10 @@ use super::{Error, NotInExecutable, TaskError};
 use crate::indices::IndexRun;
 use crate::payload::{ArgumentError, Codec, EncodeError, decode_received};
 
-/// A call of [`Parallel`](crate::Parallel) failed. What had finished is still here: see
-/// [`partial`](Self::partial).
+/// A call of [`Parallel`](crate::Parallel) failed. [`partial`](Self::partial) has the results that
+/// had finished.
 ///
-/// `Debug` prints what `Display` prints, for a `main` that returns it.
+/// `Debug` prints the message, and adds a panic's backtrace or the causes of a cluster error.
 pub struct RunError(Box<Inner>);
 
 struct Inner {
@@ -57,8 +57,11 @@ impl RunError {
         Self(Box::new(Inner { reason, finished }))
     }
 
-    /// What every task returned that had finished, by its place in the call; `None` for the others.
-    /// `R` is what the calls return. As long as the tasks that were taken from the iterator.
+    /// Returns the results of the finished tasks, by the index of their call. Other tasks have
+    /// `None`.
+    ///
+    /// `R` is the calls' return type. The vector has one entry for each call that was read from the
+    /// iterator.
     ///
     /// ```no_run
     /// # use allhands::{Parallel, delayed};
@@ -93,7 +96,7 @@ impl RunError {
         results
     }
 
-    /// The error of the task, if one task made the call fail; the first, if several did.
+    /// The error of the first failed task, if failed tasks ended the call.
     pub fn task(&self) -> Option<&TaskError> {
         match &self.0.reason {
             Reason::Task(error) | Reason::TooMany { first: error, .. } => Some(error),
@@ -107,7 +110,7 @@ impl RunError {
         }
     }
 
-    /// The cluster's error, if that made the call fail.
+    /// The cluster's error, if that ended the call.
     pub fn cluster(&self) -> Option<&Error> {
         match &self.0.reason {
             Reason::Cluster(error) => Some(error),
@@ -115,7 +118,7 @@ impl RunError {
         }
     }
 
-    /// Whether the same call might succeed.
+    /// Whether the call might succeed if it is repeated.
     pub fn retry_can_help(&self) -> bool {
         match &self.0.reason {
             Reason::Task(error) | Reason::TooMany { first: error, .. } => error.retry_can_help(),
@@ -203,26 +206,27 @@ impl std::error::Error for RunError {
 
 /// A call of [`Parallel::try_run`](crate::Parallel::try_run) failed.
 pub enum TryError<E> {
-    /// A function returned this error; the call stopped at it.
+    /// A function returned an error, which ended the call.
     Failed {
         /// The error.
         error: E,
-        /// Which task, and what had finished.
+        /// The failed task, and the results that had finished.
         run: RunError,
     },
-    /// Something else.
+    /// The call failed for another reason.
     Run(RunError),
 }
 
 impl<E> TryError<E> {
-    /// Which task it was, and what had finished. `partial` there is of `Result<T, E>`.
+    /// The failed task, and the results that had finished. Call its `partial` with the type
+    /// `Result<T, E>`.
     pub fn run(&self) -> &RunError {
         match self {
             Self::Failed { run, .. } | Self::Run(run) => run,
         }
     }
 
-    /// The function's error, if that made the call fail.
+    /// The function's error, if that ended the call.
     pub fn into_error(self) -> Option<E> {
         match self {
             Self::Failed { error, .. } => Some(error),

@@ -15,9 +15,9 @@ use crate::payload::{Codec, decode_received};
 /// Longest text of a task's arguments that a message shows, in bytes.
 const ARGUMENTS_BYTES_MAX: usize = 300;
 
-/// One task has no value: which, where, at which try, and what happened.
+/// A task failed. The error names the task, its worker, the try and the cause.
 ///
-/// `Debug` prints what `Display` prints, and a panic's backtrace.
+/// `Debug` prints the message, and a panic's backtrace.
 #[derive(Clone, thiserror::Error)]
 #[error("{0}")]
 pub struct TaskError(Box<Inner>);
@@ -35,26 +35,27 @@ struct Inner {
     execution: Option<TaskId>,
 }
 
-/// What happened to a task that has no value.
+/// Why a task has no value.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub enum TaskErrorKind {
-    /// The function returned `Err`, and that counts as a failure (`try_run`).
+    /// The function returned `Err`, and the caller treats that as a failure (`try_run`,
+    /// `Execution::ok`).
     Failed(FunctionError),
-    /// Something happened to the task: a panic, the death of its executor, a timeout, ...
+    /// The task ended without returning, for example by a panic, a crash or a timeout.
     Ended(Cause),
-    /// The call as a whole went wrong before it.
+    /// The whole call failed before this task had a result.
     Call(Arc<RunError>),
-    /// Of an execution: its outcome cannot be had from the cluster.
+    /// An execution's outcome cannot be fetched from the cluster.
     Cluster(Arc<Error>),
-    /// Of an execution: it has not ended in the time that its caller was ready to wait. It goes on.
+    /// An execution did not end within the caller's timeout. It keeps running.
     Overdue {
-        /// How long that was.
+        /// The timeout.
         waited: Duration,
     },
-    /// It has a value, which does not decode as the type that the caller expects.
+    /// The task's value does not decode as the type that the caller expects.
     Undecodable {
-        /// Both types, and what the codec said.
+        /// Both types, and the codec's message.
         message: String,
     },
 }
@@ -119,12 +120,12 @@ impl TaskError {
         }
     }
 
-    /// Of which execution it is, if it is one's.
+    /// The execution's id, if the error is from an execution.
     pub fn execution(&self) -> Option<TaskId> {
         self.0.execution
     }
 
-    /// Which task of the call, from 0; of an execution 0.
+    /// The task's index in its call, from 0. It is 0 for an execution.
     pub fn index(&self) -> usize {
         self.0.index
     }
@@ -134,18 +135,18 @@ impl TaskError {
         &self.0.function
     }
 
-    /// The arguments as text, shortened: what `Debug` says where the function has `#[task]`, else the
-    /// length and first bytes of each.
+    /// The arguments as text, shortened. A `#[task]` function's arguments have their names. An
+    /// argument that cannot be decoded is shown by its length and first bytes.
     pub fn arguments(&self) -> &str {
         &self.0.arguments
     }
 
-    /// What happened.
+    /// Why the task has no value.
     pub fn kind(&self) -> &TaskErrorKind {
         &self.0.kind
     }
 
-    /// What happened, where it was not the function's own error.
+    /// The cause, if the task ended without returning ([`TaskErrorKind::Ended`]).
     pub fn cause(&self) -> Option<&Cause> {
         match &self.0.kind {
             TaskErrorKind::Ended(cause) => Some(cause),
@@ -157,28 +158,28 @@ impl TaskError {
         }
     }
 
-    /// The worker where it happened, if the task had come to one.
+    /// The task's worker, if the task had reached one.
     pub fn worker(&self) -> Option<WorkerId> {
         self.0.worker
     }
 
-    /// What that worker is called (`allhands worker --name`, or its host's name), and its number beside it
-    /// where several are called so. `None` where the cluster did not say.
+    /// The worker's name (`allhands worker --name`, or its host name), with its number if several
+    /// workers share the name. `None` if the cluster did not report it.
     pub fn worker_name(&self) -> Option<&str> {
         self.0.worker_name.as_deref()
     }
 
-    /// The attempt that ended so, if there was one.
+    /// The failed attempt, if there was one.
     pub fn attempt(&self) -> Option<AttemptId> {
         self.0.attempt
     }
 
-    /// Which try it was, from 1; 0 when the task never started.
+    /// The number of the try, from 1. It is 0 if the task never started.
     pub fn tries(&self) -> u32 {
         self.0.tries
     }
 
-    /// The function's own error, if that is what happened and `E` is its type.
+    /// Decodes the function's own error, if the task returned one and `E` is its type.
     pub fn downcast<E: DeserializeOwned>(&self) -> Option<E> {
         match &self.0.kind {
             TaskErrorKind::Failed(error) => error.decode(),
@@ -190,7 +191,7 @@ impl TaskError {
         }
     }
 
-    /// Whether the same call, submitted again, might end otherwise.
+    /// Whether the call might succeed if it is submitted again.
     pub fn retry_can_help(&self) -> bool {
         match &self.0.kind {
             TaskErrorKind::Ended(cause) => cause.retry_can_help(),
@@ -210,7 +211,7 @@ impl TaskErrorKind {
 }
 
 impl FunctionError {
-    /// The error, if `E` is its type.
+    /// Decodes the error, if `E` is its type.
     pub fn decode<E: DeserializeOwned>(&self) -> Option<E> {
         // The bytes are those of an `Err`, so what the `Ok` would be does not matter.
         decode_received::<Result<(), E>>(self.codec, &self.bytes).ok()?.err()
