@@ -16,8 +16,10 @@ use crate::function::entry::{self, NotATask};
 use crate::function::registry::{Cached, known};
 use crate::function::{Args, Function, NoCapture, Ret};
 
-/// Has a cluster remember what functions return, as `#[task(cache)]` has for one function: whoever calls it with the
-/// same arguments gets the result, from whichever program. Of several that ask a cluster at the same time one computes it.
+/// Caches the results of any function in a cluster, as `#[task(cache)]` does for a task.
+///
+/// A call with equal arguments gets the cached result, even in another program. If several programs
+/// make the same call on a cluster at the same time, it runs once.
 ///
 /// ```no_run
 /// use std::time::Duration;
@@ -37,9 +39,9 @@ use crate::function::{Args, Function, NoCapture, Ret};
 /// # Ok::<(), allhands::Error>(())
 /// ```
 ///
-/// Which function it is, is said by its name and version. That of a `#[task]` is the digest of its source, or what the
-/// attribute says. A function without `#[task]` has the program's: after each build that changes the program all of it is
-/// computed anew. Put `#[task]` on what is expensive.
+/// A function is identified by its name and version. The version of a `#[task]` is the digest of
+/// its source, unless the attribute sets one. Any other function has the version of the whole
+/// program, so each changed build recomputes its results. Put `#[task]` on expensive functions.
 #[derive(Debug, Clone)]
 #[must_use = "it remembers nothing until `cache`"]
 pub struct Memory {
@@ -50,25 +52,26 @@ pub struct Memory {
 }
 
 impl Memory {
-    /// That of this cluster.
+    /// Uses the cache of `cluster`.
     pub fn new(cluster: &Cluster) -> Self {
         Self { cluster: cluster.clone(), namespace: None, max_age_ms: None, validation: None }
     }
 
-    /// Uses results of this namespace alone, and leaves its own there. Without one they are where the function's
-    /// `#[task(cache)]` has them.
+    /// Reads and stores results only in this namespace. The default is the namespace in the
+    /// function's `#[task(cache)]`.
     pub fn namespace(mut self, name: impl Into<String>) -> Self {
         self.namespace = Some(name.into());
         self
     }
 
-    /// Computes anew what is older. Without it a function's `#[task(cache)]` says what is too old, if anything is.
+    /// Recomputes results that are older than `age`. The default is the `max_age` in the function's
+    /// `#[task(cache)]`, if it has one.
     pub fn max_age(mut self, age: Duration) -> Self {
         self.max_age_ms = Some(millis(age));
         self
     }
 
-    /// Uses only results that `is_good` says are still good, for each call: as
+    /// Uses only results that `is_good` accepts. See
     /// [`Delayed::cache_validation`](Delayed::cache_validation).
     pub fn cache_validation(
         mut self,
@@ -78,10 +81,13 @@ impl Memory {
         self
     }
 
-    /// `f` with its results cached, to be used as [`delayed(f)`](crate::delayed) is: with arguments it is a call, for
-    /// [`submit`](Delayed::submit), which goes to this cluster, or for a [`Parallel`](crate::Parallel).
+    /// Like [`delayed(f)`](crate::delayed), but the calls are cached.
     ///
-    /// A call whose argument is an execution is not cached: what that will be nobody knows when it is made.
+    /// Pass the calls to a [`Parallel`](crate::Parallel), or [`submit`](Delayed::submit) them.
+    /// `submit` sends them to this `Memory`'s cluster.
+    ///
+    /// A call with an execution as an argument is not cached, because that value is unknown when
+    /// the call is made.
     #[track_caller]
     pub fn cache<F, A, K>(&self, f: F) -> A::Taker<Delayed<<F::Ret as Ret<K>>::Value>>
     where
@@ -99,10 +105,12 @@ impl Memory {
     }
 }
 
-/// What is cached already.
+/// Inspecting and removing cached results.
 impl Memory {
-    /// Whether the result of a call is there: how old it is, how long it took, how long it is. One that is older than the
-    /// call allows is there all the same; [`refresh`](Delayed::refresh) computes it anew.
+    /// Returns the age, run time and size of a call's cached result, if there is one.
+    ///
+    /// A result is found even if it is older than the call's `max_age`.
+    /// [`refresh`](Delayed::refresh) recomputes it.
     ///
     /// ```no_run
     /// # use allhands::{Cluster, Memory};
@@ -127,10 +135,10 @@ impl Memory {
         }
     }
 
-    /// Removes the result of a call, which is computed when it is called again; whether it was there.
+    /// Removes a call's cached result, and returns whether there was one.
     ///
     /// # Errors
-    /// The cluster does not answer, or its disk refuses: then the result may still be there.
+    /// The cluster does not answer, or its disk fails. The result may then still be cached.
     pub fn forget<R>(&self, call: &Delayed<R>) -> Result<bool> {
         let (Some(key), Some(caching)) = (call.encoded().key(), call.caching()) else {
             return Ok(false);
@@ -139,16 +147,19 @@ impl Memory {
         Ok(self.reduce(CacheSelection::Call { namespace, function, key }, CacheLimits::NONE)? > 0)
     }
 
-    /// Removes results, of whichever program of the same identity they are; how many there were. What is being computed
-    /// meanwhile comes to those who wait for it, and is not cached.
+    /// Removes the selected results, and returns their number. This includes results from other
+    /// programs with the same identity.
+    ///
+    /// Calls that are running meanwhile return their results, but these are not cached.
     ///
     /// # Errors
-    /// The cluster does not answer, or its disk refuses: then some may still be there.
+    /// The cluster does not answer, or its disk fails. Some results may then still be cached.
     pub fn clear(&self, which: CacheSelection) -> Result<u64> {
         self.reduce(which, CacheLimits::NONE)
     }
 
-    /// Removes results, those first that were used longest ago, until there is `room`; how many went.
+    /// Removes the least recently used of the selected results, until the rest fit into `room`.
+    /// Returns the number removed.
     ///
     /// # Errors
     /// The cluster does not answer.
@@ -161,7 +172,8 @@ impl Memory {
         }
     }
 
-    /// What is counted of the functions whose results are cached, those that take most first: at most a thousand.
+    /// Returns statistics for up to a thousand cached functions, those that use the most space
+    /// first.
     ///
     /// # Errors
     /// The cluster does not answer.

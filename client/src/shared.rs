@@ -40,9 +40,11 @@ pub use self::put::put;
 pub use self::writer::ArrayWriter;
 use crate::error::{Error, ErrorKind, Result};
 
-/// A read-only array that is shared by everybody who uses it: [`Cluster::put`](crate::Cluster::put) copies one
-/// into the cluster, once, and [`Shared::open`] uses a file where it lies. As an argument of a task it costs a
-/// hundred bytes, and the task reads it as a slice, straight from the map.
+/// A handle on a read-only array that tasks map into memory.
+///
+/// [`Cluster::put`](crate::Cluster::put) copies an array into the cluster once, and
+/// [`Shared::open`] uses a file in place. As an argument, a handle takes about a hundred bytes. The
+/// task reads the array as a slice, straight from the map.
 ///
 /// ```no_run
 /// use allhands::{Cluster, Parallel, Shared, delayed};
@@ -58,15 +60,18 @@ use crate::error::{Error, ErrorKind, Result};
 /// # Ok::<(), allhands::Error>(())
 /// ```
 ///
-/// Only the bytes under a handle travel to the machine that uses it. What was put stays for as long as a
-/// handle on it is there, or a call that was given one.
+/// A machine fetches only the chunks that its tasks' handles cover. An array lives as long as a
+/// handle or an unfinished call refers to it.
+///
+/// Elements are plain data ([`Pod`](bytemuck::Pod)): numbers, arrays of numbers, and `#[repr(C)]`
+/// structs that derive `Pod`. They are stored in the machine's native layout.
 ///
 /// # As a result
 ///
-/// A task may return one, or several, anywhere in its result: of an array that it has [`put`](crate::put), or written
-/// with an [`ArrayWriter`]. The array stays with the worker. The handle can be given to other tasks, which find it
-/// there; and this program fetches what is under a handle when it first reads it, and not before. Of a handle that was
-/// sliced, that is the slice.
+/// A task may make an array with [`put`](crate::put) or an [`ArrayWriter`], and return handles
+/// anywhere in its result. The array stays on the worker, and other tasks get it from there. This
+/// program fetches a handle's bytes when it first reads them. For a sliced handle, it fetches only
+/// that slice.
 ///
 /// ```no_run
 /// use allhands::prelude::*;
@@ -82,12 +87,9 @@ use crate::error::{Error, ErrorKind, Result};
 /// # Ok::<(), allhands::Error>(())
 /// ```
 ///
-/// To read a handle as a slice may have to wait for the bytes, and panics if they are nowhere any more: their worker
-/// was lost, and no other had them. [`load`](Self::load) gives that as an error. What a task is *given* is there before
-/// the task begins.
-///
-/// Elements are plain data ([`Pod`](bytemuck::Pod)): numbers, arrays of them, and `#[repr(C)]` structs that
-/// derive it. Elements are laid out as this program's machines lay them out.
+/// So reading such a handle as a slice may block. It panics if the array was lost with its worker
+/// and cannot be recomputed. [`load`](Self::load) returns an error instead. Arrays in a task's
+/// arguments are fetched before the task starts.
 pub struct Shared<T: ?Sized> {
     whole: Arc<Whole>,
     /// Which bytes of the content; they lie in what the whole has mapped.
@@ -100,18 +102,21 @@ pub struct Shared<T: ?Sized> {
 }
 
 impl<T: Pod> Shared<[T]> {
-    /// Uses the file at `path` where it lies, all of it, as elements one after the other. Nothing is copied, and on
-    /// an embedded cluster nothing is read that no task reads. For a cluster of other machines it is read once, by the
-    /// first call that is given it, to learn the hash of each chunk; what no task reads never leaves this machine. A program
-    /// that is connected to such a cluster, or has `ALLHANDS_CLUSTER` set, reads it for its embedded cluster as well.
+    /// Uses the whole file at `path` in place, as a one-dimensional array.
     ///
-    /// The file must be left alone while it is in use, its name and its attributes too: a task that used it then fails
-    /// with [`Cause::SourceChanged`](crate::Cause::SourceChanged), also one whose process ends because it reads beyond
-    /// the new end of a file that was cut. A program that does so itself ends, by SIGBUS, and says why; so does one whose
-    /// task does, if that runs in it (`n_jobs(1)`).
+    /// Nothing is copied. An embedded cluster reads only the parts that tasks read. For a real
+    /// cluster, the first call with the file reads all of it once, to hash its chunks. Parts that
+    /// no task reads never leave this machine. A program that is connected to a real cluster, or
+    /// has `ALLHANDS_CLUSTER` set, hashes the file for its embedded cluster too.
+    ///
+    /// Do not change the file, its name or its attributes while it is in use. Tasks that use a
+    /// changed file fail with [`Cause::SourceChanged`](crate::Cause::SourceChanged), even if they
+    /// crash by reading past the end of a truncated file. If the program itself reads past that
+    /// end, it prints the reason and dies of SIGBUS. That includes tasks under `n_jobs(1)`.
     ///
     /// # Errors
-    /// It cannot be opened, is no regular file, or its length is no multiple of an element's.
+    /// The file cannot be opened, is not a regular file, or its length is not a multiple of the
+    /// element size.
     pub fn open(path: impl AsRef<Path>) -> Result<Self> {
         let file = Arc::new(FileInPlace::open(path.as_ref()).map_err(Error::data)?);
         let bytes = file.identity().bytes;
@@ -127,11 +132,12 @@ impl<T: Pod> Shared<[T]> {
         Self::new(Whole::in_place(file)?, 0, &[elements])
     }
 
-    /// [`open`](Self::open)s the elements of a file that begin `offset` bytes after its start, behind a header
-    /// for example, as an array of `shape`.
+    /// Like [`open`](Self::open), but uses an array of `shape` that starts `offset` bytes into the
+    /// file, for example after a header.
     ///
     /// # Errors
-    /// As [`open`](Self::open); also if the file has fewer, or `offset` is no multiple of an element's alignment.
+    /// As for [`open`](Self::open), or the file is too short, or `offset` is not a multiple of the
+    /// element's alignment.
     pub fn open_part(path: impl AsRef<Path>, offset: u64, shape: &[usize]) -> Result<Self> {
         let file = Arc::new(FileInPlace::open(path.as_ref()).map_err(Error::data)?);
         let shape: Vec<u64> = shape.iter().map(|axis| *axis as u64).collect();
@@ -148,14 +154,20 @@ impl<T: Pod> Shared<[T]> {
         Self { whole, bytes, shape, part: OnceLock::new(), elements: PhantomData }
     }
 
-    /// The elements, as reading the handle gives them; here whatever is amiss is an error. Waits until they are here:
-    /// those of a result are fetched now, unless they were before. May be called on several threads at a time, for
-    /// several handles or the same; blocks, so in async code it belongs on a thread that may.
+    /// Returns the elements as a slice. Unlike dereferencing, this returns an error instead of
+    /// panicking.
+    ///
+    /// The first read of a task's result fetches the data, and blocks meanwhile. In async code,
+    /// call this on a thread that may block. Several threads may load the same or different handles
+    /// at once.
     ///
     /// # Errors
-    /// They are nowhere any more ([`Cause::BlobLost`](crate::Cause::BlobLost)): the worker that had them is lost. To
-    /// call the task again helps. Or they cannot be had at the moment ([`Cause::Unlent`](crate::Cause::Unlent)): no
-    /// coordinator leads, say, or there is no room. See [`Error::cause`](crate::Error::cause).
+    /// [`Error::cause`](crate::Error::cause) is one of:
+    ///
+    /// * [`Cause::BlobLost`](crate::Cause::BlobLost): the data was lost with its worker. Call the
+    ///   task again.
+    /// * [`Cause::Unlent`](crate::Cause::Unlent): the data is unavailable for now, for example
+    ///   because there is no leader or no room.
     pub fn load(&self) -> Result<&[T]> {
         self.held().map(elements_of).map_err(Error::blob)
     }
@@ -179,10 +191,10 @@ impl<T: Pod> Shared<[T]> {
         }
     }
 
-    /// The elements `range`, as an array of one axis.
+    /// Returns a handle on the elements in `range`, as a one-dimensional array.
     ///
     /// # Panics
-    /// As slicing does: when the range ends beyond the array, or before it begins.
+    /// If the range ends past the array, or ends before it starts.
     pub fn slice(&self, range: Range<usize>) -> Self {
         let len = self.len();
         assert!(
@@ -192,10 +204,11 @@ impl<T: Pod> Shared<[T]> {
         self.part(range.start as u64..range.end as u64, Box::new([range.len() as u64]))
     }
 
-    /// The rows `range`: what lies under these indices of the first axis. Only their bytes travel.
+    /// Returns a handle on the rows in `range`, along the first axis. Only these rows are sent to a
+    /// task.
     ///
     /// # Panics
-    /// When the range ends beyond the first axis, or before it begins.
+    /// If the range ends past the first axis, or ends before it starts.
     pub fn rows(&self, range: Range<usize>) -> Self {
         let rows = self.shape.first().copied().unwrap_or(0);
         let (start, end) = (range.start as u64, range.end as u64);
@@ -224,10 +237,10 @@ impl<T: Pod> Shared<[T]> {
         Self::of(Arc::clone(&self.whole), bytes, shape)
     }
 
-    /// The same elements in another shape.
+    /// Returns a handle on the same elements with another shape.
     ///
     /// # Errors
-    /// A shape of another number of elements.
+    /// The shape has a different number of elements.
     pub fn reshape(&self, shape: &[usize]) -> Result<Self> {
         let elements = shape.iter().try_fold(1usize, |product, axis| product.checked_mul(*axis));
         if elements != Some(self.len()) {
@@ -240,10 +253,10 @@ impl<T: Pod> Shared<[T]> {
         Ok(Self { shape, ..self.clone() })
     }
 
-    /// The same bytes as elements of another type, as an array of one axis.
+    /// Reinterprets the bytes as a one-dimensional array of `U`.
     ///
     /// # Errors
-    /// The bytes are no multiple of such an element, or do not begin where one may lie.
+    /// The length is not a multiple of the size of `U`, or the start is not aligned for `U`.
     pub fn cast<U: Pod>(&self) -> Result<Shared<[U]>> {
         let bytes = self.bytes.end - self.bytes.start;
         let elements = bytes / size_of_element::<U>();
@@ -256,24 +269,28 @@ impl<T: Pod> Shared<[T]> {
         Shared::new(Arc::clone(&self.whole), self.bytes.start, &[elements])
     }
 
-    /// Has as many workers keep a copy of all of it, of what was put or is a task's result, for as long as a handle on
-    /// it is there; at most eight, and as many as there are. Returns at once, and workers fetch it in their own time;
-    /// one that is lost is replaced. What was put is also with this program; without this, workers have what their
-    /// tasks have read, as long as there is room. See also [`Parallel::replicas`](crate::Parallel::replicas). Does
-    /// nothing on an embedded cluster, which is one machine.
+    /// Has `workers` workers keep a copy of the whole array, for as long as a handle on it exists.
+    /// The maximum is eight, or the number of workers.
+    ///
+    /// This returns at once, and the workers fetch their copies in the background. A lost copy is
+    /// replaced. It works for arrays from `put`, which this program also keeps, and for arrays that
+    /// tasks return. It does nothing on an embedded cluster.
+    ///
+    /// Without this, workers keep the parts that their tasks have read, while they have room. See
+    /// also [`Parallel::replicas`](crate::Parallel::replicas).
     ///
     /// # Errors
-    /// It is a file in place, or this program has workers keep too many arrays already.
+    /// The array is a file in place, or workers already keep too many arrays for this program.
     pub fn replicate(&self, workers: u8) -> Result<()> {
         Ok(self.whole.replicate(workers)?)
     }
 
-    /// How many elements it has. Nothing is fetched to say so.
+    /// The number of elements. This fetches no data.
     pub const fn len(&self) -> usize {
         ((self.bytes.end - self.bytes.start) / size_of_element::<T>()) as usize
     }
 
-    /// Whether it has none.
+    /// Whether the array has no elements.
     pub const fn is_empty(&self) -> bool {
         self.len() == 0
     }
@@ -283,11 +300,11 @@ impl<T: Pod> Shared<[T]> {
         self.shape.iter().map(|axis| *axis as usize).collect()
     }
 
-    /// A private copy that can be written: pages are copied as they are written to, and nobody else sees what
-    /// is written.
+    /// Returns a private, writable copy. Pages are copied when they are first written, and other
+    /// users of the array do not see the changes.
     ///
     /// # Errors
-    /// The system has no memory for another map, or a file in place was changed.
+    /// The system cannot create another map, or a file in place has changed.
     pub fn to_mut(&self) -> Result<SharedMut<[T]>> {
         Ok(SharedMut::of(self.whole.private(&self.bytes)?, self.shape()))
     }
@@ -309,7 +326,7 @@ impl<T: Pod> Deref for Shared<[T]> {
     type Target = [T];
 
     /// # Panics
-    /// They are those of a task's result, and nowhere any more: see [`load`](Shared::load).
+    /// If the array is a task's result and has been lost. See [`load`](Shared::load).
     fn deref(&self) -> &[T] {
         match self.held() {
             Ok(bytes) => elements_of(bytes),

@@ -7,8 +7,8 @@ use std::ops::{Deref, DerefMut};
 use allhands_store::map::PrivateMap;
 use bytemuck::Pod;
 
-/// What [`Shared::to_mut`](crate::Shared::to_mut) gives: the array, to be written by whoever has this. Pages
-/// that are written become private to this process; others are still those of everybody.
+/// A private, copy-on-write view of an array, from [`Shared::to_mut`](crate::Shared::to_mut).
+/// Written pages become private to this process. The other pages stay shared.
 pub struct SharedMut<T: ?Sized> {
     pages: PrivateMap,
     shape: Vec<usize>,

@@ -16,7 +16,7 @@ const CONVERTED: usize = 64 << 10;
 /// Memory for rows of an array that lies by column, in bytes.
 const TURNED_BYTES: usize = 16 << 20;
 
-/// A number, which others become as NumPy's `astype` makes them.
+/// A number type that [`Shared::convert_npy`] can convert to.
 pub trait Number: Pod + AutoSerialize {
     #[doc(hidden)]
     fn of_integer(value: i128) -> Self;
@@ -113,12 +113,14 @@ fn without_long_numbers(header: &mut [u8]) {
 }
 
 impl<T: Pod + AutoSerialize> Shared<[T]> {
-    /// [`open`](Self::open)s the array in a `.npy` file where it lies, with its shape. One that lies column by column
-    /// (`order='F'`, and what pandas gives) is copied, once, so that it has rows. (Feature `npy`.)
+    /// Like [`open`](Self::open), but for a `.npy` file, with its shape. Needs the feature `npy`.
+    ///
+    /// A row-major array is used in place. A column-major array (`order='F'`, as pandas gives it)
+    /// is copied once into row-major order.
     ///
     /// # Errors
-    /// As [`open`](Self::open); also if it is no such file, or its elements are of another type than `T`:
-    /// [`convert_npy`](Self::convert_npy) takes them.
+    /// As for [`open`](Self::open), or the file is not a complete `.npy` file, or its elements are
+    /// not of type `T`. [`convert_npy`](Self::convert_npy) converts other types.
     pub fn open_npy(path: impl AsRef<Path>) -> Result<Self> {
         let path = path.as_ref();
         let cannot = |error| wrong(path, format_args!("cannot be opened: {error}"));
@@ -175,10 +177,10 @@ impl<T: Pod + AutoSerialize> Shared<[T]> {
         turned.finish()
     }
 
-    /// Writes it as a `.npy` file, which must not be there. (Feature `npy`.)
+    /// Writes the array to a new `.npy` file. Needs the feature `npy`.
     ///
     /// # Errors
-    /// The file is there, or cannot be written.
+    /// The file exists already, or cannot be written.
     pub fn write_npy(&self, path: impl AsRef<Path>) -> Result<()> {
         let file = File::create_new(path.as_ref()).map_err(Error::data)?;
         let shape: Vec<u64> = self.shape.to_vec();
@@ -196,11 +198,15 @@ impl<T: Pod + AutoSerialize> Shared<[T]> {
 }
 
 impl<T: Number> Shared<[T]> {
-    /// A copy of the array in a `.npy` file, whatever numbers it holds and in which byte order, as numbers of type `T`. What
-    /// does not fit is cut as by NumPy's `astype`. (Feature `npy`.)
+    /// Copies the array in a `.npy` file, converting any number type and byte order to `T`. Needs
+    /// the feature `npy`.
+    ///
+    /// Numbers are converted as by Rust's `as`: integers that do not fit wrap around, and floats
+    /// are truncated and saturate.
     ///
     /// # Errors
-    /// It is no such file, it does not hold numbers, or there is no room for the copy.
+    /// The file is not a complete `.npy` file, it does not hold numbers, or there is no room for
+    /// the copy.
     pub fn convert_npy(path: impl AsRef<Path>) -> Result<Self> {
         let path = path.as_ref();
         let cannot = |error| wrong(path, format_args!("cannot be opened: {error}"));

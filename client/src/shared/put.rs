@@ -52,14 +52,16 @@ pub(crate) fn inline_on<R>(cluster: Option<&Cluster>, run: impl FnOnce() -> R) -
     run()
 }
 
-/// Copies an array to where others can map it, and gives a handle on it.
+/// Copies an array into the cluster, and returns a handle on it.
 ///
-/// In a task it stays with the worker, as [a result](Shared#as-a-result): return the handle, or put it somewhere into
-/// what is returned. An array of which no handle is returned goes with its task's outcome, or, where the task has given one
-/// to calls of its own, with the last of these. Elsewhere this is [`Cluster::put`], on the cluster of
-/// [`Cluster::from_env`]; for a task that `n_jobs(1)` runs in the caller's thread, on the one that the call names.
+/// In the program, this is [`Cluster::put`] on [`Cluster::from_env`]. A task under `n_jobs(1)` uses
+/// the cluster of its call instead.
 ///
-/// For an array that is not in memory as a whole there is [`ArrayWriter`](crate::ArrayWriter).
+/// In a task, the array stays on the worker. Return the handle anywhere in
+/// [the result](Shared#as-a-result) to keep the array. Otherwise it is released with the task's
+/// outcome, or after the last of the task's own calls that use it.
+///
+/// For an array that does not fit into memory, use [`ArrayWriter`](crate::ArrayWriter).
 ///
 /// ```no_run
 /// use allhands::prelude::*;
@@ -76,7 +78,8 @@ pub(crate) fn inline_on<R>(cluster: Option<&Cluster>, run: impl FnOnce() -> R) -
 /// ```
 ///
 /// # Errors
-/// There is no room for it; no cluster can be had; or it is called in an executor on a thread on which no task runs.
+/// There is no room for the array, or the cluster is unavailable. In an executor, this also fails
+/// on a thread that is not running a task.
 pub fn put<T: Pod>(elements: &[T]) -> Result<Shared<[T]>> {
     match Place::here()? {
         Place::Cluster(cluster) => cluster.put(elements),
@@ -89,24 +92,25 @@ pub fn put<T: Pod>(elements: &[T]) -> Result<Shared<[T]>> {
 }
 
 impl Cluster {
-    /// Copies an array into the cluster, once; tasks that are given the handle, or a part of it, read it
-    /// where it lies. It stays for as long as somebody has a handle on it.
+    /// Copies an array into the cluster, and returns a handle on it. Tasks map the array instead of
+    /// receiving a copy. It lives as long as a handle or an unfinished call refers to it.
     ///
-    /// On an embedded cluster that is the store of its worker. On a cluster of other machines it is a store of
-    /// this process, in the directory of temporary files; a worker fetches what its tasks need of it, once, from
-    /// here or from another worker.
+    /// An embedded cluster stores the array in its worker's store. With a real cluster, this
+    /// process stores it in the temporary directory. Each worker fetches the parts that its tasks
+    /// need once, from this process or from another worker.
     ///
     /// # Errors
-    /// There is no room for it, or the disk fails.
+    /// There is no room for the array, or the disk fails.
     pub fn put<T: Pod>(&self, elements: &[T]) -> Result<Shared<[T]>> {
         let whole = Whole::put(self.data().put_bytes(bytemuck::cast_slice(elements))?)?;
         Shared::new(whole, 0, &[elements.len() as u64])
     }
 
-    /// [`put`](Self::put)s all that `reader` gives, which may be more than fits the memory.
+    /// Like [`put`](Self::put), but reads the bytes from `reader`. The data may be larger than
+    /// memory.
     ///
     /// # Errors
-    /// As [`put`](Self::put); also if `reader` fails.
+    /// As for [`put`](Self::put), or `reader` fails.
     pub fn put_reader(&self, reader: impl Read + Send) -> Result<Shared<[u8]>> {
         let whole = Whole::put(self.data().put_reader(reader)?)?;
         let bytes = whole.content().bytes();

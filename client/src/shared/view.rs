@@ -7,10 +7,11 @@ use super::Shared;
 use crate::error::{Error, Result};
 
 impl<T: Pod> Shared<[T]> {
-    /// The array, in its shape, where it lies. (Feature `ndarray`.)
+    /// Returns an `ndarray` view with the array's shape, without copying. Needs the feature
+    /// `ndarray`.
     ///
     /// # Errors
-    /// Its shape is longer than `ndarray` takes.
+    /// The shape is too large for `ndarray`.
     pub fn view(&self) -> Result<ArrayViewD<'_, T>> {
         ArrayViewD::from_shape(IxDyn(&self.shape()), self).map_err(Error::data)
     }

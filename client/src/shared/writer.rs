@@ -16,11 +16,12 @@ use super::{Shared, size_of_element};
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, Result, chain};
 
-/// Writes an array of any length, and gives a [`Shared`] handle on it when it is finished.
+/// Writes an array of any size, and returns a [`Shared`] handle at the end.
 ///
-/// The elements go to disk as they come, so the array may be larger than memory. In a task that is the worker's disk,
-/// and the handle is [a result](Shared#as-a-result); elsewhere it is the cluster's, as with
-/// [`Cluster::put`](crate::Cluster::put). A writer that is dropped before [`finish`](Self::finish) leaves nothing.
+/// Elements go straight to disk, so the array may be larger than memory. In a task they go to the
+/// worker's disk, and the handle can be [a result](Shared#as-a-result). In the program they are
+/// stored as with [`Cluster::put`](crate::Cluster::put). Dropping the writer before
+/// [`finish`](Self::finish) discards the array.
 ///
 /// ```no_run
 /// use allhands::prelude::*;
@@ -38,7 +39,7 @@ use crate::error::{Error, ErrorKind, Result, chain};
 /// }
 /// ```
 ///
-/// Of bytes it is an [`io::Write`].
+/// An `ArrayWriter<u8>` implements [`io::Write`].
 pub struct ArrayWriter<T: Pod> {
     /// Elements along each axis but the first.
     row: Vec<u64>,
@@ -57,19 +58,20 @@ enum Sink {
 }
 
 impl<T: Pod> ArrayWriter<T> {
-    /// Begins an array of one axis.
+    /// Starts a one-dimensional array.
     ///
     /// # Errors
-    /// It is called in an executor on a thread on which no task runs; no cluster can be had; or the system refuses a
-    /// pipe or a thread.
+    /// The cluster is unavailable, or the system refuses a pipe or a thread. In an executor, this
+    /// also fails on a thread that is not running a task.
     pub fn new() -> Result<Self> {
         Self::of_rows(&[])
     }
 
-    /// Begins an array of rows of this shape: its own is that with the number of rows before it.
+    /// Starts an array whose rows have the shape `row`. The array's shape is the number of rows,
+    /// followed by `row`.
     ///
     /// # Errors
-    /// As [`new`](Self::new); also if a row has no elements.
+    /// As for [`new`](Self::new), or a row has no elements.
     pub fn of_rows(row: &[usize]) -> Result<Self> {
         match Place::here()? {
             Place::Worker(task) => {
@@ -80,10 +82,11 @@ impl<T: Pod> ArrayWriter<T> {
         }
     }
 
-    /// Begins an array of rows in a store for `cluster`; no shape: of one axis.
+    /// Like [`of_rows`](Self::of_rows), but stores the array for `cluster`. An empty `row` makes a
+    /// one-dimensional array.
     ///
     /// # Errors
-    /// As [`of_rows`](Self::of_rows).
+    /// As for [`of_rows`](Self::of_rows).
     pub fn of_rows_on(cluster: &Cluster, row: &[usize]) -> Result<Self> {
         let (reader, writer) = io::pipe().map_err(Error::data)?;
         let data = cluster.data().clone();
@@ -107,10 +110,10 @@ impl<T: Pod> ArrayWriter<T> {
         Ok(Self { row, elements: 0, sink: Some(sink), of: PhantomData })
     }
 
-    /// Appends elements: those of a row, of many, or of a part of one.
+    /// Appends elements. They may be one row, several rows, or part of a row.
     ///
     /// # Errors
-    /// There is no room for them. Nothing can be written after that.
+    /// There is no room for the elements. All later writes fail too.
     pub fn push(&mut self, elements: &[T]) -> Result<()> {
         let bytes = bytemuck::cast_slice(elements);
         let pushed = match self.sink.as_mut().ok_or_else(failed_before)? {
@@ -138,10 +141,10 @@ impl<T: Pod> ArrayWriter<T> {
         self.elements
     }
 
-    /// That is all of it: waits until it is stored.
+    /// Waits until the array is stored, and returns its handle.
     ///
     /// # Errors
-    /// The last row is not complete, or there is no room. Nothing is left of it then.
+    /// The last row is incomplete, or there is no room. The array is then discarded.
     pub fn finish(self) -> Result<Shared<[T]>> {
         let Self { row, elements, sink, .. } = self;
         let of_row: u64 = row.iter().product();
