@@ -44,14 +44,16 @@ pub(crate) fn shared() -> MutexGuard<'static, Option<Cluster>> {
     SHARED.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Ends the cluster of calls that name none ([`Cluster::from_env`]): an embedded one ends its
-/// executors and removes its files, a real one forgets this process and what it left there. Waits for
-/// that, for a few seconds at most. The next such call starts another.
+/// Ends the session with the default cluster ([`Cluster::from_env`]), and waits up to a few seconds
+/// for that.
 ///
-/// [`#[allhands::main]`](macro@crate::main) does it when `main` is left. A program that calls
-/// [`init`](crate::init()) does well to call this last: else a real cluster keeps what it holds for
-/// this process until its lease of 15 s has run out, and the files of an embedded one stay until the
-/// next program starts one.
+/// An embedded cluster stops its executors and removes its files. A real cluster forgets this
+/// process and its data. A later call starts a new session.
+///
+/// [`#[allhands::main]`](macro@crate::main) calls this when `main` returns. A program that uses
+/// [`init`](crate::init()) should call it last. Otherwise a real cluster keeps the program's data
+/// until its lease of 15 s expires, and the files of an embedded cluster are removed only after the
+/// process has exited.
 pub fn shutdown() {
     let ended = shared().take();
     if let Some(cluster) = ended {
@@ -59,13 +61,16 @@ pub fn shutdown() {
     }
 }
 
-/// A cluster, as this process sees it. Cheap to clone; all clones are one session, which ends with
-/// the last of them: what is still running then is cancelled.
+/// A connection to a cluster.
+///
+/// Clones are cheap, and share one session. The session ends when the last clone is dropped, which
+/// cancels its unfinished calls.
 #[derive(Debug, Clone)]
 pub struct Cluster(Arc<Running>);
 
 impl Cluster {
-    /// A cluster inside this process: a coordinator, a worker, and executors of this program.
+    /// Configures a cluster inside this process: a coordinator, a worker, and executors of this
+    /// program.
     ///
     /// ```no_run
     /// use allhands::{Cluster, Parallel};
@@ -78,21 +83,22 @@ impl Cluster {
         EmbeddedBuilder::default()
     }
 
-    /// Joins the cluster whose coordinators are at `addresses` (`host:port,host:port,...`), as the
-    /// holder of the identity in the directory `identity`, which `allhands init` made.
+    /// Connects to the cluster whose coordinators are at `addresses` (`host:port,host:port,...`).
+    ///
+    /// `identity` is the directory of a client identity from `allhands init`.
     ///
     /// # Errors
-    /// No leader answers within a few seconds, no coordinator takes this program (which is said at once),
-    /// the identity cannot be used, or `init()` was not called.
+    /// No leader answers within a few seconds, the identity cannot be used, or `init()` was not
+    /// called. If all coordinators reject this program, the error comes at once.
     pub fn connect(addresses: impl AsRef<str>, identity: impl AsRef<Path>) -> Result<Self> {
         Self::remote(addresses.as_ref(), identity.as_ref()).connect()
     }
 
-    /// [`connect`](Self::connect), and calls wait for a leader for as long as `patience` (30 s
-    /// otherwise) before they are given up.
+    /// Like [`connect`](Self::connect), but calls wait up to `patience` for a leader before they
+    /// fail. The default is 30 s.
     ///
     /// # Errors
-    /// As [`connect`](Self::connect).
+    /// As for [`connect`](Self::connect).
     pub fn connect_patiently(
         addresses: impl AsRef<str>,
         identity: impl AsRef<Path>,
@@ -101,7 +107,7 @@ impl Cluster {
         Self::remote(addresses.as_ref(), identity.as_ref()).patience(patience).connect()
     }
 
-    /// [`connect`](Self::connect), with more to say: how long this program may be away, for one.
+    /// Returns a builder for [`connect`](Self::connect) with more options, such as the lease.
     ///
     /// ```no_run
     /// # use std::time::Duration;
@@ -121,16 +127,19 @@ impl Cluster {
         }
     }
 
-    /// The cluster that the environment names, or an embedded one. There is one in a process; it is
-    /// started when it is first asked for and stays warm until [`shutdown`].
+    /// Returns the process's default cluster: the one that the environment names, or an embedded
+    /// one.
     ///
-    /// `ALLHANDS_CLUSTER` is `host:port,host:port,...` (all coordinators), or the directory that
-    /// `allhands dev` or `allhands init` wrote; unset means an embedded cluster.
-    /// `ALLHANDS_IDENTITY` is the directory of the client's identity; unset it is `client` in that
-    /// directory.
+    /// The first call starts or joins the cluster. The session then stays open until [`shutdown`].
+    ///
+    /// * `ALLHANDS_CLUSTER` is the directory that `allhands dev` or `allhands init` wrote, a list
+    ///   of all coordinators (`host:port,host:port,...`), or `exec:` and a command that prints that
+    ///   list. If it is unset, the cluster is embedded.
+    /// * `ALLHANDS_IDENTITY` is the directory of the client's identity. The default is `client` in
+    ///   the cluster's directory.
     ///
     /// # Errors
-    /// As [`connect`](Self::connect); the next call tries again.
+    /// As for [`connect`](Self::connect). The next call tries again.
     pub fn from_env() -> Result<Self> {
         let mut shared = shared();
         if let Some(cluster) = shared.as_ref().filter(|cluster| !cluster.session().has_ended()) {
@@ -167,16 +176,19 @@ impl Cluster {
         thread::known(id).map(Self)
     }
 
-    /// How many tasks of one slot can run at once, as last heard.
+    /// The cluster's number of slots, as last reported.
     pub fn slots(&self) -> u32 {
         self.0.session.slots()
     }
 
-    /// Calls `hear` with what tasks of this program say while they run ([`Context::log`](crate::Context::log),
-    /// [`Context::progress`](crate::Context::progress)), from now on, in a thread of its own. What comes faster than
-    /// it hears, or than travels, is left out: of lines it is told how many, most of the time.
+    /// Calls `hear` with each message from this program's tasks
+    /// ([`Context::log`](crate::Context::log), [`Context::progress`](crate::Context::progress)).
     ///
-    /// Without a listener, lines become events of `tracing`, with the target `allhands::task`.
+    /// `hear` runs on its own thread, and gets only messages that arrive after this call. Messages
+    /// are dropped if they come faster than they can be sent or handled. Most dropped lines are
+    /// reported as a count.
+    ///
+    /// Without a listener, lines become `tracing` events with the target `allhands::task`.
     ///
     /// ```no_run
     /// use allhands::{Cluster, TaskMessage};
@@ -191,7 +203,7 @@ impl Cluster {
     /// ```
     ///
     /// # Errors
-    /// No thread can be started.
+    /// The thread cannot be started.
     pub fn listen(&self, hear: impl FnMut(Note) + Send + 'static) -> Result<()> {
         Ok(self.0.session.listeners.add(hear).map_err(ClusterError::thread)?)
     }

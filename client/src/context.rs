@@ -11,8 +11,10 @@ use allhands_common::wire::note::{Level, Line};
 use allhands_executor::tasks::{self, Token};
 use allhands_session::session::listeners;
 
-/// What the task that runs on this thread can learn of itself. Outside of a task, and in one that runs inline
-/// (`n_jobs(1)`), it says that there is none.
+/// Returns the context of the task that runs on this thread.
+///
+/// Outside a task, and under `n_jobs(1)`, the context is empty: its ids are `None`, and it is never
+/// cancelled.
 ///
 /// ```
 /// fn render(frame: u32) -> Option<Vec<u8>> {
@@ -31,42 +33,46 @@ pub fn context() -> Context {
     Context { token: tasks::this() }
 }
 
-/// A task, as it sees itself: made by [`context`].
+/// A running task's view of itself. See [`context`].
 #[derive(Debug, Clone)]
 pub struct Context {
     token: Option<Token>,
 }
 
 impl Context {
-    /// Which task it is: the same in every try.
+    /// The task's id, which is the same in every try.
     pub fn task(&self) -> Option<TaskId> {
         self.token.as_ref().map(|token| token.task)
     }
 
-    /// Which try this is part of. A later one is greater.
+    /// The current attempt. Later attempts have greater ids.
     pub fn attempt(&self) -> Option<AttemptId> {
         self.token.as_ref().map(|token| token.attempt)
     }
 
-    /// Which job it is part of: `allhands job` tells more of it.
+    /// The task's job, as `allhands job` takes it.
     pub fn job(&self) -> Option<JobId> {
         self.token.as_ref().map(|token| token.job)
     }
 
-    /// When the task is ended if it still runs, as of when [`context`] was called: by its
-    /// [`timeout`](crate::Parallel::timeout), for which the time does not count in which it waits for others; by its own
-    /// [`deadline`](crate::Delayed::deadline); or by that of the [whole call](crate::Parallel::deadline). `None` if it has
-    /// none of them.
+    /// The time at which the task will be stopped, as of the call of [`context`].
+    ///
+    /// This comes from its [`timeout`](crate::Parallel::timeout), its own
+    /// [`deadline`](crate::Delayed::deadline), or the deadline of the
+    /// [whole call](crate::Parallel::deadline). It is `None` if none of them is set. Time spent
+    /// waiting for other tasks does not count towards the timeout.
     pub fn deadline(&self) -> Option<Instant> {
         self.token.as_ref()?.deadline
     }
 
-    /// Says a line to people, with values by name: to [`Cluster::listen`](crate::Cluster::listen) in the program that
-    /// has called the task, and to `allhands job ID --logs`. Outside of a task of a cluster it is an event of
-    /// `tracing` in this process.
+    /// Logs a line with named fields.
     ///
-    /// The task never waits for it. It comes if nothing is lost on the way: a process says at most 200 lines a second,
-    /// of 4 KiB, and the cluster keeps the last 1,024 lines of a job. What was left out is counted.
+    /// The line goes to [`Cluster::listen`](crate::Cluster::listen) in the calling program, and to
+    /// `allhands job ID --logs`. Outside a task on a cluster, it becomes a `tracing` event in this
+    /// process.
+    ///
+    /// Logging never blocks, so lines may be dropped. Dropped lines are counted. A process sends at
+    /// most 200 lines a second, of up to 4 KiB each. The cluster keeps a job's last 1,024 lines.
     ///
     /// ```
     /// use allhands::{Level, context};
@@ -86,48 +92,54 @@ impl Context {
         }
     }
 
-    /// Says how far the task is, in units of its own: to [`Cluster::listen`](crate::Cluster::listen) and to
-    /// `allhands job ID`. It may be said as often as one likes: the last of each 100 ms travels. Outside of a task of
-    /// a cluster it does nothing.
+    /// Reports the task's progress, in any unit, to [`Cluster::listen`](crate::Cluster::listen) and
+    /// to `allhands job ID`.
+    ///
+    /// Call this as often as you like: only the latest value is sent, every 100 ms. Outside a task
+    /// on a cluster, this does nothing.
     pub fn progress(&self, done: u64, total: u64) {
         if let Some(token) = &self.token {
             token.progress(done, total);
         }
     }
 
-    /// A text that is the same in every try (and every round) of this task, and in no other task of any cluster: for
-    /// services that carry out a request once that comes twice.
+    /// A key that is the same in every try and round of this task, and unique across all clusters.
+    /// Pass it to services that deduplicate requests.
     pub fn idempotency_key(&self) -> Option<String> {
         let task = self.task()?;
         Some(format!("{}-{}", task.batch, task.index))
     }
 
-    /// Cancels what of the task's job is of the group `name` and has not ended, as
-    /// [`Cluster::cancel_group`](crate::Cluster::cancel_group) does. Outside of a task of a cluster it does nothing.
+    /// Cancels the unfinished calls in the group `name` of this task's job, like
+    /// [`Cluster::cancel_group`](crate::Cluster::cancel_group). Outside a task on a cluster, this
+    /// does nothing.
     pub fn cancel_group(&self, name: impl Into<String>) {
         if let Some(token) = &self.token {
             token.cancel_job(Some(name.into()), "a task has cancelled its group".into());
         }
     }
 
-    /// Ends the task's whole job, itself included, as [`Cluster::cancel`](crate::Cluster::cancel) does. Outside of a task
-    /// of a cluster it does nothing.
+    /// Cancels the whole job, including this task, like
+    /// [`Cluster::cancel`](crate::Cluster::cancel). Outside a task on a cluster, this does nothing.
     pub fn cancel_job(&self, reason: impl Into<String>) {
         if let Some(token) = &self.token {
             token.cancel_job(None, reason.into());
         }
     }
 
-    /// Whether the task was cancelled, or will be. A task that has asked for this has a second to end by itself, and half a
-    /// minute where others have begun in the same process; then that is killed. That of a task which has not asked is killed
-    /// after 50 ms.
+    /// Returns a signal that is set when the task is cancelled.
+    ///
+    /// Calling this gives a cancelled task a second to return before its process is killed. The
+    /// task gets half a minute if other tasks have started in the same process. A task that has not
+    /// called this is killed after 50 ms.
     pub fn cancelled(&self) -> Cancelled {
         self.token.iter().for_each(Token::listen);
         Cancelled { token: self.token.clone() }
     }
 }
 
-/// Whether a task was cancelled: a flag, and a future that is ready once it was. Outside of a task it never is.
+/// A task's cancellation signal: a flag, and a future that completes on cancellation. Outside a
+/// task it is never set.
 #[derive(Clone)]
 #[must_use = "ask it with `is_set`, or await it"]
 pub struct Cancelled {
@@ -135,7 +147,7 @@ pub struct Cancelled {
 }
 
 impl Cancelled {
-    /// Whether it was.
+    /// Whether the task was cancelled.
     pub fn is_set(&self) -> bool {
         self.token.as_ref().is_some_and(Token::is_cancelled)
     }

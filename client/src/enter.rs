@@ -27,9 +27,13 @@ pub fn enter_if_executor() {
     executor::enter_if_executor(&ThisProgram);
 }
 
-/// Becomes an executor, and never returns, if a worker started this process to be one. To be called
-/// first in `main`; [`#[allhands::main]`](macro@crate::main) does it, and calls
-/// [`shutdown`](crate::shutdown) last.
+/// Lets workers run this program's tasks. Call it first in `main`.
+///
+/// If a worker started this process as an executor, `init` runs tasks and never returns. Otherwise
+/// it returns at once.
+///
+/// [`#[allhands::main]`](macro@crate::main) calls `init` for you, and calls
+/// [`shutdown`](crate::shutdown) at the end.
 pub fn init() {
     enter_if_executor();
     entered::note(Vec::new);

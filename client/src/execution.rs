@@ -47,12 +47,14 @@ pub use cancel::CancelOnDrop;
 pub use future::Outcome;
 pub use many::{AsCompleted, Buffered, Until, Waited, as_completed, select, wait, wait_timeout};
 
-/// A call that was submitted: a handle on what comes of it. [`Delayed::submit`](crate::Delayed::submit),
-/// [`Cluster::submit`](crate::Cluster::submit) and the `submit` of a `#[task]` function make one.
+/// A handle on a submitted call and its result.
 ///
-/// `R` is what the function returns. Take the value with [`result`](Self::result) or `.await`; or pass the execution
-/// on, as the argument of another call: where that one wants the value, the cluster starts it when the value is
-/// there, and it never comes here.
+/// [`Delayed::submit`](crate::Delayed::submit), [`Cluster::submit`](crate::Cluster::submit) and the
+/// `submit` of a `#[task]` function return one. `R` is the function's return type.
+///
+/// Get the value with [`result`](Self::result) or `.await`. You can also pass the execution as an
+/// argument of another call. The cluster starts that call when the value is ready, and the value
+/// never passes through this program.
 ///
 /// ```no_run
 /// use allhands::prelude::*;
@@ -76,12 +78,18 @@ pub use many::{AsCompleted, Buffered, Until, Waited, as_completed, select, wait,
 /// }
 /// ```
 ///
-/// Clones are handles on the same task. It runs whether or not somebody waits for it, for as long as the program does, which
-/// may wait for all at its end ([`Cluster::wait_all`](crate::Cluster::wait_all)); its outcome stays in the cluster for as
-/// long as somebody has a handle, or a task that was given one has not ended. It is a serde type: in an argument or a result
-/// it is a handle, wherever it is nested.
+/// # Lifetime
 ///
-/// It is not itself a future, but becomes one ([`IntoFuture`](std::future::IntoFuture)).
+/// Clones refer to the same task. The task runs even if nothing waits for it, but only while the
+/// program runs. [`Cluster::wait_all`](crate::Cluster::wait_all) waits for all tasks before the
+/// program ends. The cluster keeps the outcome as long as a handle or an unfinished task refers to
+/// it.
+///
+/// # Traits
+///
+/// An execution is a serde type, so it may be nested anywhere in an argument or a result. It is
+/// sent as a handle. It implements [`IntoFuture`](std::future::IntoFuture), but is not itself a
+/// future.
 pub struct Execution<R> {
     slot: Arc<Slot>,
     /// Keeps the cluster from ending.
@@ -123,24 +131,32 @@ impl<R> Execution<R> {
         }))
     }
 
-    /// Its task, as `allhands job` prints it. One whose result this process has found in the cache itself has none, until it
-    /// is asked for here, or passed on as a handle: then one is submitted that returns what was found. If that is long, or
-    /// holds arrays, it is the call itself, which is computed anew if the cache has lost its result meanwhile.
+    /// The task's id, as `allhands job` prints it.
+    ///
+    /// A cache hit that this process has read itself has no task yet. Asking for the id, or passing
+    /// the handle on, submits a task that returns the cached value. If that value is large or holds
+    /// arrays, the original call is submitted instead. That call is recomputed if the cache has
+    /// lost its result meanwhile.
     pub fn id(&self) -> TaskId {
         self.slot.of().task
     }
 
-    /// Whether it has ended, in whatever way. A task asks the cluster, and has the answer as soon as somebody leads it; on
-    /// another thread than its own it only knows what has come. It keeps its slot; one that asks again and again for what
-    /// is not there lets others in now and then, as it may be these that it looks for.
+    /// Whether the execution has ended, successfully or not.
+    ///
+    /// In a task, this asks the cluster, and returns as soon as a leader answers. The task keeps
+    /// its slot. A task that polls repeatedly yields its slot now and then, because the awaited
+    /// task may need it. On a thread that the task has started, this sees only outcomes that have
+    /// already arrived.
     pub fn done(&self) -> bool {
         home::glance(&self.slot);
         self.slot.ask();
         self.slot.settled().is_some()
     }
 
-    /// Waits for its end; why it has no value, if it has none, or the function's own `Err`
-    /// ([`TaskErrorKind::Failed`], which [`downcast`](TaskError::downcast) reads).
+    /// Waits for the execution, and returns its error, or `None` on success.
+    ///
+    /// An `Err` that the function returned is a [`TaskErrorKind::Failed`], which
+    /// [`downcast`](TaskError::downcast) decodes.
     pub fn error(&self) -> Option<TaskError> {
         match self.wait_read(None)? {
             Ok((FAILED, codec, value)) => {
@@ -158,11 +174,13 @@ impl<R> Execution<R> {
         }
     }
 
-    /// Calls `f` with it once it has ended, on a thread that runs such callbacks one after the other; at once, if it
-    /// has. What it does with the thread it keeps others from: let it be short.
+    /// Calls `f` with the execution when it has ended, or right away if it already has.
     ///
-    /// In a task it is called at the latest when the task ends: then [`done`](Self::done) says `false` if the execution goes
-    /// on. It is not called if the process of the task dies. Both hold where the task's own thread says it.
+    /// All callbacks run one after the other on one thread, so keep `f` short.
+    ///
+    /// If a task registers the callback on its own thread, `f` is called at the latest when that
+    /// task ends. [`done`](Self::done) may then still be `false`. `f` is not called if the task's
+    /// process dies.
     pub fn on_done(&self, f: impl FnOnce(Self) + Send + 'static)
     where
         R: 'static,
@@ -172,21 +190,26 @@ impl<R> Execution<R> {
         home::when_done(&self.slot, Box::new(move || done::run(Box::new(move || f(own)))));
     }
 
-    /// Ends it, if it has not ended: then it ends as [`Cancelled`](crate::Cause::Cancelled), without running if it
-    /// has not begun. Of one that has returned a call of its own, that ends, unless others want it too. Whether there was
-    /// anything to cancel, as far as is known here; does not wait.
+    /// Cancels the execution, without waiting. Returns `false` if it is already known to have
+    /// ended.
+    ///
+    /// The execution ends as [`Cancelled`](crate::Cause::Cancelled), and never runs if it has not
+    /// started. If the task has returned one of its own calls, that call is cancelled, unless other
+    /// callers share it.
     pub fn cancel(&self) -> bool {
         self.slot.settled().is_none() && self.slot.home().cancel(&self.slot)
     }
 }
 
 impl<R: DeserializeOwned> Execution<R> {
-    /// Waits for its end; what the function returned. If that is a `Result`, there are two to look at:
-    /// `execution.result()??`, or [`ok`](Self::ok).
+    /// Waits for the execution, and returns the function's result.
+    ///
+    /// If the function returns a `Result`, there are two layers: write `execution.result()??`, or
+    /// use [`ok`](Self::ok).
     ///
     /// # Errors
-    /// It has no value: it panicked, took too long, was cancelled, depends on one that has none, ...; or the cluster
-    /// cannot be had.
+    /// The task failed, for example by a panic, a timeout, a cancellation or a failed dependency.
+    /// Or the cluster is unavailable.
     pub fn result(&self) -> Result<R, TaskError> {
         match self.wait_read(None) {
             Some(read) => self.read(read),
@@ -195,11 +218,11 @@ impl<R: DeserializeOwned> Execution<R> {
         }
     }
 
-    /// [`result`](Self::result), if it has ended before `timeout` has passed, counted from this call.
+    /// Like [`result`](Self::result), but waits at most `timeout`.
     ///
     /// # Errors
-    /// As [`result`](Self::result); [`TaskErrorKind::Overdue`] if it has not ended: it goes on, and may be asked
-    /// again.
+    /// As for [`result`](Self::result), or [`TaskErrorKind::Overdue`] if the time has passed. The
+    /// execution then keeps running, and you can wait for it again.
     pub fn result_timeout(&self, timeout: Duration) -> Result<R, TaskError> {
         match self.wait_read(Instant::now().checked_add(timeout)) {
             Some(read) => self.read(read),
@@ -207,8 +230,10 @@ impl<R: DeserializeOwned> Execution<R> {
         }
     }
 
-    /// [`result`](Self::result), if it is here; does not wait. A long one is fetched when this is first asked. In a task
-    /// as [`done`](Self::done).
+    /// Returns the [`result`](Self::result) if it has arrived, without waiting.
+    ///
+    /// The first poll starts to fetch a large result. In a task, this behaves like
+    /// [`done`](Self::done).
     pub fn poll(&self) -> Option<Result<R, TaskError>> {
         home::glance(&self.slot);
         self.poll_result(std::task::Waker::noop())
@@ -216,11 +241,11 @@ impl<R: DeserializeOwned> Execution<R> {
 }
 
 impl<T: DeserializeOwned, E: DeserializeOwned + fmt::Debug> Execution<Result<T, E>> {
-    /// Waits for its end; what is in the `Ok` that the function returned.
+    /// Waits for the execution, and returns the `Ok` value of the function's result.
     ///
     /// # Errors
-    /// As [`result`](Self::result); an `Err` is [`TaskErrorKind::Failed`], whose text says it and which
-    /// [`downcast`](TaskError::downcast) reads.
+    /// As for [`result`](Self::result). An `Err` becomes a [`TaskErrorKind::Failed`], which shows
+    /// the error in its message. [`downcast`](TaskError::downcast) decodes it.
     pub fn ok(&self) -> Result<T, TaskError> {
         let (tag, codec, value) = match self.wait_read(None) {
             Some(read) => read.map_err(|kind| self.error_of(kind))?,
@@ -237,9 +262,13 @@ impl<T: DeserializeOwned, E: DeserializeOwned + fmt::Debug> Execution<Result<T, 
         }
     }
 
-    /// An execution of what is in the `Ok`, for where one of its type is wanted: beside others in a `Vec`, say. It is another
-    /// task, which takes the value and returns it; an `Err` ends it as a [dependency](crate::Cause::DependencyFailed) that
-    /// has failed. A parameter `T` takes this execution as it is.
+    /// Turns this into an execution of the `Ok` value, for example to put it into a
+    /// `Vec<Execution<T>>`.
+    ///
+    /// This submits another task, which takes the value and returns it. After an `Err`, that task
+    /// ends with a failed [dependency](crate::Cause::DependencyFailed).
+    ///
+    /// You do not need this to pass an argument: a parameter `T` accepts the execution as it is.
     ///
     /// ```no_run
     /// use allhands::prelude::*;
@@ -266,7 +295,7 @@ impl<T: DeserializeOwned, E: DeserializeOwned + fmt::Debug> Execution<Result<T, 
     /// ```
     ///
     /// # Errors
-    /// As [`submit`](crate::Delayed::submit).
+    /// As for [`submit`](crate::Delayed::submit).
     pub fn into_ok(self) -> crate::Result<Execution<T>>
     where
         T: Arg,
@@ -309,7 +338,7 @@ impl<T: DeserializeOwned, E: DeserializeOwned + fmt::Debug> Fallible for Result<
 }
 
 impl<T> Execution<Execution<T>> {
-    /// A handle on what it leads to: the result of the execution that it returns. Does not wait.
+    /// Returns a handle on the execution that this task returns, without waiting.
     pub fn flatten(self) -> Execution<T> {
         let leads = Execution::<T>::leading_to(&self.slot);
         Execution::new(leads.slot, self.ties)
@@ -317,8 +346,10 @@ impl<T> Execution<Execution<T>> {
 }
 
 impl<T, E> Execution<Result<Execution<T>, E>> {
-    /// A handle on what it leads to: the result of the execution that it returns in an `Ok`. Does not wait. If it
-    /// returns an `Err`, that is the [`error`](Self::error) of the handle, and its `result` an error.
+    /// Returns a handle on the execution that this task returns in an `Ok`, without waiting.
+    ///
+    /// If the task returns an `Err`, that is the new handle's [`error`](Self::error), and its
+    /// `result` fails.
     pub fn flatten(self) -> Execution<T> {
         let leads = Execution::<T>::leading(&self.slot, true);
         Execution::new(leads.slot, self.ties)

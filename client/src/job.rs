@@ -29,8 +29,9 @@ use crate::progress::Progress;
 /// How long [`Detached`] waits when it is dropped.
 const LEAVE: Duration = Duration::from_secs(10);
 
-/// The cluster, as the opener of a job that goes on without this process: [`Cluster::detached`]. It is a [`Cluster`]
-/// of its own: what is submitted to it runs whether or not this process is there.
+/// A job that continues after this process has ended. See [`Cluster::detached`].
+///
+/// It dereferences to a separate [`Cluster`]. Calls that are submitted there belong to the job.
 ///
 /// ```no_run
 /// # use allhands::prelude::*;
@@ -53,17 +54,20 @@ pub struct Detached {
 }
 
 impl Detached {
-    /// The job, for [`Cluster::job`] and `allhands job`.
+    /// The job's id, for [`Cluster::job`] and `allhands job`.
     pub const fn id(&self) -> JobId {
         self.job
     }
 
-    /// Waits until the cluster has everything that was submitted, workers the arrays and long arguments that calls name,
-    /// and a majority of the coordinators this program, and leaves the job to it; which one it is.
+    /// Waits until the job no longer needs this process, and returns the job's id.
+    ///
+    /// By then all calls are committed, workers hold their arrays and large arguments, and a
+    /// majority of the coordinators has this executable.
     ///
     /// # Errors
-    /// They have not within 30 s, or the session had ended. What is on its way to workers is waited for as long as it
-    /// takes; what they cannot keep, [`Error::unplaced`] names.
+    /// The cluster has not confirmed the calls or the executable within 30 s, or the session has
+    /// ended. Transfers to workers have no time limit. [`Error::unplaced`] lists the data that
+    /// workers cannot keep.
     pub fn leave(mut self) -> Result<JobId> {
         self.left = true;
         while let Some(_coming) = self.settle(PATIENCE)? {
@@ -109,8 +113,9 @@ impl Drop for Detached {
     }
 }
 
-/// A job that another process has opened, to which this one is attached: [`Cluster::job`]. One process at a time is.
-/// It goes on when this is dropped.
+/// A detached job that this process has attached to. See [`Cluster::job`].
+///
+/// Only one process can be attached at a time. Dropping the `Job` does not cancel it.
 ///
 /// ```no_run
 /// # use allhands::prelude::*;
@@ -132,16 +137,17 @@ pub struct Job {
     attached: Instant,
 }
 
-/// A batch of a [`Job`]: calls of one function that were submitted alike.
+/// A batch of a [`Job`]: calls of one function with the same options.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JobBatch {
     pub id: BatchId,
-    /// What it is called: after its function, if nobody has said.
+    /// The batch's name. The default is the function's name.
     pub name: String,
-    /// The type that its function returns, as its program names it ([`type_name`](std::any::type_name)).
+    /// The function's return type, as [`type_name`](std::any::type_name) gave it in the submitting
+    /// program.
     pub returns: String,
-    /// How many tasks it has.
+    /// The number of tasks.
     pub tasks: u32,
 }
 
@@ -150,12 +156,12 @@ impl Job {
         self.job.job
     }
 
-    /// What its opener has called it.
+    /// The name that the job was opened with.
     pub fn name(&self) -> &str {
         &self.job.name
     }
 
-    /// Its batches, in the order of their opening; what tasks have called is in none.
+    /// The job's batches, in the order of their opening. Calls made by tasks are not included.
     pub fn batches(&self) -> impl Iterator<Item = JobBatch> + '_ {
         let batches = self.job.batches.iter();
         batches.map(|named| JobBatch {
@@ -166,7 +172,8 @@ impl Job {
         })
     }
 
-    /// How far it is, with all that its tasks have called. `elapsed` counts from the attach.
+    /// The job's progress, including calls made by tasks. `elapsed` counts from when this process
+    /// attached.
     ///
     /// # Errors
     /// No leader has answered within 30 s, or the session has ended.
@@ -180,22 +187,27 @@ impl Job {
         })
     }
 
-    /// A handle on one of its tasks, which returns `R`: the type that its program has, or one that is made like it. Names of
-    /// structs and enums, of their fields and variants, and the order of these count; else its result is an error.
+    /// Returns a handle on one of the job's tasks.
+    ///
+    /// `R` must be the task's return type, or a type with the same definition. The names of
+    /// structs, enums, fields and variants must match, and so must their order. Otherwise reading
+    /// the result is an error.
     pub fn execution<R>(&self, task: TaskId) -> Execution<R> {
         self.handle(task, true, None)
     }
 
-    /// Takes the results of all its tasks, or of those of some batches, as they come: each task once, when it has
-    /// ended, in whatever way; those that ended before the attach are among them. Tasks that return another's
-    /// execution have its result, unless `R` is an execution.
+    /// Returns an iterator of the job's tasks as they end, successfully or not.
     ///
-    /// Each of these iterators is a cursor of its own: it begins at the first result.
+    /// Each task is yielded once, including tasks that ended before this process attached. Each new
+    /// iterator starts again at the first result.
+    ///
+    /// If a task returns an execution, you get that execution's result, unless `R` is itself an
+    /// execution.
     pub fn results<R: DeserializeOwned>(&mut self) -> Results<'_, R> {
         self.results_of(|_| true)
     }
 
-    /// [`results`](Self::results) of those batches that `which` chooses.
+    /// Like [`results`](Self::results), but only for the batches that `which` accepts.
     pub fn results_of<R: DeserializeOwned>(
         &mut self,
         mut which: impl FnMut(&JobBatch) -> bool,
@@ -206,7 +218,8 @@ impl Job {
         Results { job: self, follows, result: PhantomData }
     }
 
-    /// Ends what of it has not ended, as [`Cancelled`](crate::Cause::Cancelled). Does not wait.
+    /// Cancels the job, without waiting. Its unfinished tasks end as
+    /// [`Cancelled`](crate::Cause::Cancelled).
     pub fn cancel(&self, reason: impl Into<String>) {
         self.cluster.session().cancel_job(reason.into());
     }
@@ -230,7 +243,7 @@ impl Job {
     }
 }
 
-/// The tasks of a [`Job`] that have ended, as they do: [`Job::results`].
+/// An iterator of a [`Job`]'s tasks as they end. See [`Job::results`].
 #[must_use = "it reads when it is asked for the next"]
 pub struct Results<'a, R> {
     job: &'a Job,
@@ -240,7 +253,7 @@ pub struct Results<'a, R> {
 }
 
 impl<R> Results<'_, R> {
-    /// The job that they belong to.
+    /// The job that these tasks belong to.
     pub const fn job(&self) -> &Job {
         self.job
     }
@@ -249,8 +262,8 @@ impl<R> Results<'_, R> {
 impl<R: DeserializeOwned> Iterator for Results<'_, R> {
     type Item = Execution<R>;
 
-    /// Waits for the next that ends, however long that takes. If the cluster cannot be had any more, each that is left
-    /// has ended with that error.
+    /// Waits for the next task to end, without a time limit. If the cluster becomes unavailable,
+    /// each remaining task is yielded with that error.
     fn next(&mut self) -> Option<Self::Item> {
         let (task, settled) = self.job.cluster.session().next_read()?;
         let tag = match &settled {
@@ -279,17 +292,24 @@ impl<R> fmt::Debug for Results<'_, R> {
 }
 
 impl Cluster {
-    /// Opens a job that goes on without this process. What is [submitted](Cluster::submit) to it runs to its end, is
-    /// retried by its policy, and its results stay for `retention` after all has ended and nobody is attached:
-    /// [`Cluster::job`] takes them, in this process or in another one of the same identity.
+    /// Opens a job that continues after this process has ended.
     ///
-    /// What calls name outlives this process as well: arrays ([`Shared`](crate::Shared)) and arguments beyond 1 MiB are
-    /// kept by two workers, or as many as [`Shared::replicate`](crate::Shared::replicate) has said before, until the job is
-    /// over, and so are its long results, and the arrays that these hold handles on, until it is forgotten.
-    /// [`Detached::leave`] waits for the copies.
+    /// Calls that are [submitted](Cluster::submit) to the job run to their end, with their usual
+    /// retries. Any process with the same identity can collect the results with [`Cluster::job`].
+    /// The results are kept for `retention`, counted from when all tasks have ended and no process
+    /// is attached.
+    ///
+    /// Workers keep the job's data:
+    ///
+    /// * [`Shared`](crate::Shared) arrays and arguments above 1 MiB, until the job has ended.
+    ///   [`Detached::leave`] waits for these copies.
+    /// * Large results and the arrays in results, until the retention has passed.
+    ///
+    /// Two workers keep each item, unless an earlier
+    /// [`Shared::replicate`](crate::Shared::replicate) set another number.
     ///
     /// # Errors
-    /// The cluster is an embedded one, which ends with this process; or no leader takes the job.
+    /// The cluster is embedded, and so ends with this process. Or no leader accepts the job.
     pub fn detached(&self, name: impl Into<String>, retention: Duration) -> Result<Detached> {
         let retention_ms = u64::try_from(retention.as_millis()).unwrap_or(u64::MAX);
         let purpose = Purpose::Detached { retention_ms };
@@ -297,12 +317,14 @@ impl Cluster {
         Ok(Detached { cluster, job: opened.job, left: false })
     }
 
-    /// Attaches to a job that was opened [detached](Self::detached): to see how far it is, to take its results, to end
-    /// it. Its opener has to have left it, and nobody else may be attached to it.
+    /// Attaches to a [detached](Self::detached) job, to see its progress, take its results or
+    /// cancel it.
+    ///
+    /// The process that opened the job must have left it, and no other process may be attached.
     ///
     /// # Errors
-    /// The cluster is an embedded one; there is no such job of this identity, or it is over and its retention has
-    /// passed, or somebody is attached to it; or no leader has answered.
+    /// The cluster is embedded, this identity has no such job, the job's retention has passed,
+    /// another process is attached, or no leader has answered.
     pub fn job(&self, id: JobId) -> Result<Job> {
         let (cluster, job) = self.of_job(None, Purpose::Attach(id))?;
         let named = job.batches.iter();

@@ -14,7 +14,7 @@ use super::Cluster;
 use crate::entered;
 use crate::error::Result;
 
-/// Says how an embedded cluster is to be; [`start`](Self::start) starts it.
+/// Options for an embedded cluster. [`start`](Self::start) starts it.
 #[derive(Debug, Clone, Default)]
 #[must_use = "it does nothing until `start`"]
 pub struct EmbeddedBuilder {
@@ -24,30 +24,36 @@ pub struct EmbeddedBuilder {
 }
 
 impl EmbeddedBuilder {
-    /// How many tasks run at once; the default is the number of cores that this process may use.
+    /// Sets how many tasks run at once. The default is the number of cores that this process may
+    /// use.
     pub fn slots(mut self, slots: u32) -> Self {
         self.slots = Some(slots.max(1));
         self
     }
 
-    /// Where results of cached functions are kept, for the next programs too; the default is the directory that
-    /// `ALLHANDS_CACHE` names, else `allhands` in the user's cache folder. It must be on a disk of this machine.
+    /// Sets the directory of the result cache, which later programs use too. It must be on a local
+    /// disk.
+    ///
+    /// The default is `ALLHANDS_CACHE`, or else `allhands` in the user's cache folder.
     pub fn cache(mut self, directory: impl Into<PathBuf>) -> Self {
         self.cache = Some(directory.into());
         self
     }
 
-    /// What these results may take, in bytes (10 GiB otherwise): what was used longest ago goes then. That is said of the whole
-    /// directory, so that a program which wants less than others needs one of its own.
+    /// Limits the size of the result cache. The default is 10 GiB. The least recently used results
+    /// are evicted first.
+    ///
+    /// The limit applies to the whole directory. A program that wants a smaller limit than other
+    /// programs needs its own directory.
     pub fn cache_bytes(mut self, bytes: u64) -> Self {
         self.cache_bytes = Some(bytes);
         self
     }
 
-    /// Starts it. Executors are started with the first call.
+    /// Starts the cluster. Executors start with the first call.
     ///
     /// # Errors
-    /// It cannot be started, or `init()` was not called.
+    /// The cluster cannot be started, or `init()` was not called.
     pub fn start(self) -> Result<Cluster> {
         let arguments = entered::check()?;
         let slots = self.slots.unwrap_or_else(machine::cores);

@@ -12,7 +12,7 @@ use super::{CONNECT_PATIENCE, Cluster, resolve};
 use crate::entered;
 use crate::error::{Error, ErrorKind, Result};
 
-/// Says how a session with a cluster is to be; [`connect`](Self::connect) begins it.
+/// Options for a session with a real cluster. [`connect`](Self::connect) opens the session.
 #[derive(Debug, Clone)]
 #[must_use = "it does nothing until `connect`"]
 pub struct RemoteBuilder {
@@ -23,23 +23,27 @@ pub struct RemoteBuilder {
 }
 
 impl RemoteBuilder {
-    /// How long this program may be cut off from the cluster before its calls are cancelled there: 15 s otherwise. Its tasks go on
-    /// meanwhile, and their results come when it is back. If the program dies, they go on for as long.
+    /// Sets how long this program may be disconnected before the cluster cancels its calls. The
+    /// default is 15 s.
+    ///
+    /// Tasks keep running meanwhile, and their results arrive after the reconnection. If the
+    /// program dies, its tasks also keep running for this long.
     pub fn lease(mut self, lease: Duration) -> Self {
         self.lease = Some(lease);
         self
     }
 
-    /// How long a call waits for a leader before it is given up: 30 s otherwise, or the lease, if that is longer.
+    /// Sets how long a call waits for a leader before it fails. The default is 30 s, or the lease
+    /// if that is longer.
     pub fn patience(mut self, patience: Duration) -> Self {
         self.patience = Some(patience);
         self
     }
 
-    /// Joins the cluster.
+    /// Connects to the cluster.
     ///
     /// # Errors
-    /// As [`Cluster::connect`].
+    /// As for [`Cluster::connect`].
     pub fn connect(self) -> Result<Cluster> {
         entered::check()?;
         let places = resolve(&self.addresses)?;

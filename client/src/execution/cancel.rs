@@ -10,7 +10,7 @@ use serde::de::DeserializeOwned;
 use super::{Execution, Outcome};
 use crate::error::TaskError;
 
-/// An [`Execution`] that is cancelled when this is dropped before it has ended: made by
+/// A guard that cancels an unfinished [`Execution`] when dropped. See
 /// [`cancel_on_drop`](Execution::cancel_on_drop).
 #[derive(Debug)]
 #[must_use = "dropping it cancels the execution"]
@@ -20,7 +20,8 @@ pub struct CancelOnDrop<R> {
 }
 
 impl<R> Execution<R> {
-    /// Cancels it as soon as nobody waits for it: for requests that are given up.
+    /// Returns a guard that cancels the execution when dropped. Use this for requests that may time
+    /// out or be abandoned.
     ///
     /// ```no_run
     /// use std::time::Duration;
@@ -33,7 +34,8 @@ impl<R> Execution<R> {
     /// # }
     /// ```
     ///
-    /// A call that others want too ([`memo`](crate::Delayed::memo), [`defer`](crate::Delayed::defer)) goes on for them.
+    /// A call that is shared through [`memo`](crate::Delayed::memo) or
+    /// [`defer`](crate::Delayed::defer) keeps running for its other callers.
     pub fn cancel_on_drop(self) -> CancelOnDrop<R> {
         CancelOnDrop { outcome: Outcome::new(self.clone()), execution: self }
     }

@@ -11,7 +11,7 @@ use super::outcome::{kind_of_task, missing};
 use super::{Execution, home};
 use crate::error::TaskError;
 
-/// Waits for the result of an [`Execution`], without holding up a thread. Dropping it changes nothing.
+/// The future of an [`Execution`]'s result. Dropping it does not cancel the execution.
 #[derive(Debug)]
 #[must_use = "a future does nothing until it is awaited"]
 pub struct Outcome<R> {

@@ -25,24 +25,26 @@ use crate::progress::Display;
 /// Executions that a task waits for at a time where it needs all of more: each wait names them.
 const TOGETHER: usize = 32;
 
-/// What [`wait`] waits for.
+/// When [`wait`] returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Until {
-    /// The end of all.
+    /// When all executions have ended.
     All,
-    /// The end of any one.
+    /// When any execution has ended.
     First,
-    /// The end of one as an error, a function's own `Err` included; else of all.
+    /// When one execution has failed or returned `Err`, or else when all have ended.
     FirstError,
 }
 
-/// Which executions have ended: their places in the list that was given.
+/// The executions that have ended and those that have not, as indices into the given list.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Waited {
-    /// Those that have ended, in order of the list. Where a task cannot wait for them, because it was cancelled or asks on
-    /// another thread than its own, these are all: what their `result` says then, they say at once.
+    /// The ended executions, in the order of the list.
+    ///
+    /// A task cannot wait if it was cancelled, or on a thread that it has started. Then all
+    /// executions are listed here, and their `result` returns at once.
     pub done: Vec<usize>,
-    /// The others.
+    /// The executions that have not ended.
     pub open: Vec<usize>,
 }
 
@@ -53,7 +55,8 @@ impl Waited {
     }
 }
 
-/// Waits for some of `executions` to end; which have. Those that have no value have ended, too.
+/// Waits until `until` is met, and returns which executions have ended. Failed executions count as
+/// ended.
 ///
 /// ```no_run
 /// use allhands::{Until, delayed, wait};
@@ -68,7 +71,7 @@ pub fn wait<R>(executions: &[Execution<R>], until: Until) -> Waited {
     wait_for(executions, until, None)
 }
 
-/// [`wait`], but not beyond `timeout`, counted from this call.
+/// Like [`wait`], but waits at most `timeout`.
 pub fn wait_timeout<R>(executions: &[Execution<R>], until: Until, timeout: Duration) -> Waited {
     wait_for(executions, until, Instant::now().checked_add(timeout))
 }
@@ -185,7 +188,8 @@ impl Ended {
     }
 }
 
-/// The results of `executions` as they end, each with its place in the list. An iterator, and a [`Stream`].
+/// Yields the results of `executions` as they finish, each with its index in the list. The return
+/// value is both an iterator and a [`Stream`].
 ///
 /// ```no_run
 /// use allhands::{as_completed, delayed};
@@ -215,7 +219,7 @@ pub fn as_completed<R>(executions: &[Execution<R>]) -> AsCompleted<R> {
     }
 }
 
-/// The results of executions as they end: see [`as_completed`].
+/// The results of executions as they finish. See [`as_completed`].
 #[derive(Debug)]
 pub struct AsCompleted<R> {
     of: Arc<[Execution<R>]>,
@@ -234,7 +238,8 @@ pub struct AsCompleted<R> {
 }
 
 impl<R> AsCompleted<R> {
-    /// Shows how many have ended while they are taken, as [`Parallel::verbose`](crate::Parallel::verbose) does.
+    /// Shows progress while results are taken, like
+    /// [`Parallel::verbose`](crate::Parallel::verbose).
     ///
     /// ```no_run
     /// # use allhands::{as_completed, delayed};
@@ -358,8 +363,11 @@ impl<R: DeserializeOwned> Stream for AsCompleted<R> {
     }
 }
 
-/// Waits for the first of `executions` that ends; its place and its result. The others are cancelled, if
-/// `cancel_rest` says so. `None` of none. Where a task cannot wait for them, none is cancelled, and the result is that error.
+/// Waits for the first execution to end, and returns its index and result. Returns `None` for an
+/// empty list.
+///
+/// With `cancel_rest`, the other executions are cancelled. In a task that cannot wait, nothing is
+/// cancelled, and the result is an error that gives the reason.
 pub fn select<R: DeserializeOwned>(
     executions: &[Execution<R>],
     cancel_rest: bool,
@@ -373,10 +381,12 @@ pub fn select<R: DeserializeOwned>(
 }
 
 impl Cluster {
-    /// Submits `calls` as their results are taken, of which it gives an iterator, in order: at most `buffer` (one, if
-    /// that is 0) are submitted and not taken, so that both may be endless. Dropping it cancels those.
+    /// Returns an iterator of results in order, and submits `calls` as the results are taken.
     ///
-    /// For very many short calls [`Parallel::run_iter`](crate::Parallel::run_iter) costs less each.
+    /// At most `buffer` calls are pending (one, if `buffer` is 0), so `calls` may be endless.
+    /// Dropping the iterator cancels the pending calls.
+    ///
+    /// For very many short calls, [`Parallel::run_iter`](crate::Parallel::run_iter) is cheaper.
     ///
     /// ```no_run
     /// # use allhands::{Cluster, delayed};
@@ -403,7 +413,7 @@ impl Cluster {
     }
 }
 
-/// Results in order, of calls that are submitted as these are taken: see [`Cluster::map`].
+/// An iterator that submits calls as it yields their results. See [`Cluster::map`].
 #[derive(Debug)]
 pub struct Buffered<R, I> {
     cluster: Cluster,

@@ -61,13 +61,13 @@ fn fail(reason: Reason) -> Error {
 }
 
 impl<R: DeserializeOwned> Delayed<R> {
-    /// Submits the call to the cluster that calls go to which name none
-    /// ([`Cluster::from_env`](crate::Cluster::from_env)), or to that of the [`Memory`](crate::Memory) that made it, and
-    /// goes on: what comes of it is in the [`Execution`]. It runs also if nobody waits for it, but not without its program:
-    /// let that end with [`Cluster::wait_all`], or submit it to a job that goes on ([`Cluster::detached`]).
-    /// Waits only while many calls, or long ones, are on their way and not yet taken by the cluster, or while 65,536 that
-    /// cannot go out together have not ended: each key of `defer` and each time of `start_at` stands for itself. In a task it
-    /// waits, without its slot, while 65,536 calls of that task have not ended.
+    /// Submits the call, and returns its [`Execution`] without waiting for the result.
+    ///
+    /// The call goes to [`Cluster::from_env`](crate::Cluster::from_env), or to the cluster of the
+    /// [`Memory`](crate::Memory) that made it.
+    ///
+    /// The call runs even if nothing waits for it, but only while the program runs. End the program
+    /// with [`Cluster::wait_all`], or submit to a [`Cluster::detached`] job.
     ///
     /// ```no_run
     /// # use allhands::delayed;
@@ -78,8 +78,17 @@ impl<R: DeserializeOwned> Delayed<R> {
     /// # Ok::<(), allhands::Error>(())
     /// ```
     ///
+    /// # Blocking
+    ///
+    /// Once the program has joined its cluster, `submit` blocks only under back pressure:
+    ///
+    /// * while many or large calls are waiting for the cluster to accept them;
+    /// * while 65,536 calls that cannot share a batch are unfinished. Each key of `defer` and each
+    ///   time of `start_at` needs its own batch;
+    /// * in a task, while 65,536 of its calls are unfinished. The task frees its slot meanwhile.
+    ///
     /// # Errors
-    /// The cluster cannot be had, or the call cannot be sent.
+    /// The cluster is unavailable, or the call cannot be sent.
     pub fn submit(mut self) -> Result<Execution<R>> {
         let cluster = self.take_cluster();
         submit(self, cluster.as_ref())
@@ -87,7 +96,7 @@ impl<R: DeserializeOwned> Delayed<R> {
 }
 
 impl Cluster {
-    /// Submits a call to this cluster, and goes on: [`Delayed::submit`].
+    /// Submits a call to this cluster. See [`Delayed::submit`].
     ///
     /// # Errors
     /// The session has ended, or the call cannot be sent.
@@ -95,8 +104,11 @@ impl Cluster {
         submit(call, Some(self))
     }
 
-    /// Waits until everything has ended that this session has submitted one by one, and everything that tasks have called:
-    /// also what nobody waits for, which a program would else cancel when it ends.
+    /// Waits for all calls that this session has submitted singly, and for all calls that tasks
+    /// have made.
+    ///
+    /// Call this at the end of a program. Otherwise unfinished calls are cancelled when the program
+    /// ends.
     ///
     /// ```no_run
     /// use allhands::{Cluster, delayed};
@@ -109,21 +121,26 @@ impl Cluster {
     /// ```
     ///
     /// # Errors
-    /// The session has ended, or no leader has said for 30 s how far its tasks are. How they end is none.
+    /// The session has ended, or no leader has reported on its tasks for 30 s. Failed tasks are not
+    /// an error here.
     pub fn wait_all(&self) -> Result<()> {
         self.session().wait_all().map_err(unknown)
     }
 
-    /// Ends what this session has submitted, with all that its tasks have called, as
-    /// [`Cancelled`](crate::Cause::Cancelled), and what is submitted to it from now on as well: its job is over. Another
-    /// session has another job. Does not wait.
+    /// Cancels this session's job, without waiting.
+    ///
+    /// All its calls, and the calls that their tasks have made, end as
+    /// [`Cancelled`](crate::Cause::Cancelled). So do calls that are submitted later. Other sessions
+    /// have their own jobs, and are not affected.
     pub fn cancel(&self, reason: impl Into<String>) {
         self.session().cancel_job(reason.into());
     }
 
-    /// Cancels all calls of this session that are of the [`group`](Delayed::group) `name`, and all that its tasks have
-    /// called in it, as far as they have not ended. What is submitted to the group after that runs. A call that others
-    /// want too ([`memo`](Delayed::memo), [`defer`](Delayed::defer)) goes on for them.
+    /// Cancels the unfinished calls in the [`group`](Delayed::group) `name`, from this session and
+    /// from its tasks.
+    ///
+    /// Calls that are submitted to the group later run normally. A call that is shared through
+    /// [`memo`](Delayed::memo) or [`defer`](Delayed::defer) keeps running for its other callers.
     pub fn cancel_group(&self, name: &str) {
         self.session().cancel_group(name);
     }
