@@ -13,35 +13,33 @@ use allhands_common::wire::worker::Order;
 
 use crate::{Command, OutcomeSegment};
 
-/// Somebody who wants a blob.
+/// A worker or client that wants a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Asker {
-    /// A worker.
     Worker(WorkerId),
-    /// A client.
     Session(SessionId),
 }
 
-/// One thing to do.
+/// One thing that the leader's shell must do.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// Have this in the log. It counts when it comes back as an effect, not before.
+    /// Append this command to the log. It counts only once it comes back as an effect.
     Propose(Command),
-    /// Send these orders to a worker, as one message. The shell puts the bytes in: of a `Run`, its
-    /// argument segments (`Batch::arguments_of`, sliced to the range); of a `Batch`, its context.
+    /// Send these orders to a worker, as one message. The shell adds the bytes: a `Run`'s argument segments
+    /// (`Batch::arguments_of`, sliced to the range) and a `Batch`'s context.
     Order {
         worker: WorkerId,
-        /// Number of the message in the registration.
+        /// Sequence number of the message within the worker's registration.
         number: u64,
         orders: Vec<Order>,
     },
-    /// Take a worker's registration: tell it so, before any order.
+    /// Confirm a worker's registration. This precedes all orders.
     Welcome { worker: WorkerId },
     /// Tell a worker who has a blob that it wants (`ToWorker::Holders`).
     Holders {
         worker: WorkerId,
         blob: BlobId,
-        /// Who, and whether all of it.
+        /// Each holder, and whether it has the whole blob.
         holders: Vec<(Holder, bool)>,
     },
     /// Tell a worker that it waits for a blob in vain (`ToWorker::SourceChanged`).
@@ -51,41 +49,41 @@ pub enum Action {
         /// The file that was changed.
         path: String,
     },
-    /// Pass a blob on, chunk by chunk, to somebody who cannot reach those who have it, and tell them who does that
+    /// Relay a blob, chunk by chunk, to an asker that cannot reach its holders, and name the relay to the asker
     /// (`ToWorker::Holders`, `ToClient::Holders`).
     PassOn {
         to: Asker,
         blob: BlobRef,
-        /// Workers that have it, and whether all of it.
+        /// Workers that hold the blob, and whether each has all of it.
         from: Vec<(WorkerId, Holder, bool)>,
-        /// Clients that have it. All of these are to be told who wants it, and dial.
+        /// Clients that hold the blob. Each must be told who wants it, and then dials.
         clients: Vec<(SessionId, Holder)>,
     },
-    /// Say this to a client.
+    /// Send a message to a client.
     Tell { session: SessionId, message: ToClient },
-    /// Give a client outcomes that it awaits: the shell finds them (`State::locate`) and reads the bytes. In
-    /// the same way it fills in the `given` of a `Run`, and an `Order::Give`.
+    /// Send a client the outcomes that it awaits. The shell finds them (`State::locate`) and reads the bytes. It fills in a
+    /// `Run`'s `given` and an `Order::Give` in the same way.
     Give { session: SessionId, of: Vec<Awaited> },
-    /// Look whether the cache has results of these tasks, whose keys stand beside their arguments. Propose an
-    /// [`Command::Recall`] of those that are there, and say what was found: `Event::LookedUp`.
+    /// Look these tasks up in the result cache; their keys are stored beside their arguments. Propose a [`Command::Recall`] for
+    /// the hits, and answer with `Event::LookedUp`.
     LookUp { batch: BatchId, range: TaskRange },
-    /// Let tasks end as another has, whose key they have: [`Command::Recall`]. Where that one's end is its own affair, say
-    /// so: `Event::NotShared`.
+    /// End tasks with the outcome of another task that has the same cache key ([`Command::Recall`]). If that outcome cannot be
+    /// shared, answer with `Event::NotShared`.
     Share {
         /// The task that has ended.
         of: TaskId,
-        /// The tasks that are to end as it has.
+        /// The tasks that get its outcome.
         with: Vec<TaskId>,
     },
     /// Send outcomes to a client: the shell reads and slices the bytes.
     Deliver {
         session: SessionId,
         batch: BatchId,
-        /// Their place in the order of commit.
+        /// Position of the segment in commit order.
         sequence: u32,
-        /// Where they are.
+        /// Where the bytes are.
         outcome: OutcomeSegment,
-        /// Whether the batch is over with them.
+        /// Whether this is the batch's last segment.
         last: bool,
     },
 }

@@ -1,12 +1,11 @@
-//! The worker's half: what it holds, runs and owes.
+//! The worker's half of the protocol: the tasks that it holds and runs, and the outcomes that it owes.
 //!
-//! The agent takes ranges from the leader, cuts them into *pieces*, one for each executor that works
-//! on the range, starts executors at need, and reports. It keeps every outcome until the leader says
-//! that it is committed (it *owes* it), through any number of leaders and connections.
+//! The agent takes ranges from the leader and cuts them into *pieces*, one for each executor that works on the range. It starts
+//! executors as needed, and reports. It keeps (*owes*) every outcome until the leader confirms the commit, across any number of
+//! leaders and connections.
 //!
-//! An executor has at most two pieces: the one it works on and the next, so that it never waits. An
-//! executor without work takes from the others: their next pieces first, then half of what they have
-//! not started.
+//! An executor has a current piece and a next one, so that it never waits; very short pieces queue up to [`PIECES_MAX`]. Idle
+//! executors steal from busy ones: queued pieces first, then half of the unstarted tasks of a current piece.
 
 mod balance;
 mod calls;
@@ -45,24 +44,22 @@ use executors::Executor;
 use holdings::{Attempt, Batch, Owed, Piece};
 pub use schedule::PIECES_MAX;
 
-/// How long a worker without any leader keeps running what it has.
+/// How long a worker without a leader keeps running its tasks.
 const ORPHAN_GRACE: Duration = Duration::from_secs(600);
 
-/// Ends of one report: some 100 bytes each in a head of 1 MiB, where none is an executor's last words of
-/// 4 KiB.
+/// Entries of one report. Each takes some 100 bytes of a 1 MiB head, or 4 KiB if it carries an executor's stderr tail.
 const REPORT_ENDS_MAX: usize = 200;
 
-/// What a worker is.
+/// A worker's identity and capacity.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AgentConfig {
     pub worker: WorkerId,
-    /// This start.
+    /// Identifies this start of the daemon.
     pub boot: BootId,
-    /// Its host's name.
+    /// The host name.
     pub name: String,
-    /// What it has.
     pub resources: Resources,
-    /// What it can run.
+    /// Decides which programs can run here.
     pub platform: Platform,
 }
 
@@ -71,186 +68,177 @@ pub struct AgentConfig {
 pub enum AgentEvent {
     /// A deadline passed; see [`Agent::next_deadline`].
     Tick,
-    /// A connection to the leader of `term` stands.
+    /// The worker is connected to the leader of `term`.
     Connected { term: Term },
     /// The connection to the leader is gone.
     Disconnected,
-    /// The leader said something. `Leader` and program chunks are the shell's affair.
+    /// A message from the leader. The shell handles `Leader` and program chunks itself.
     Leader(ToWorker),
     /// A program is in the store.
     ProgramReady(ProgramId),
-    /// A program cannot be had, or cannot run here.
+    /// A program cannot be fetched, or cannot run here.
     ProgramFailed(ProgramId, Cause),
-    /// News of an executor.
     Executor(ExecutorId, ExecutorEvent),
-    /// The daemon was told to stop: finish what runs, give back the rest, take nothing new.
+    /// The daemon was told to stop: finish running tasks, return the rest, accept nothing new.
     Drain,
 }
 
-/// News of an executor.
+/// An event from an executor.
 #[derive(Debug, Clone, PartialEq)]
 pub enum ExecutorEvent {
-    /// It has proved itself and takes loads.
+    /// The executor has completed its handshake and accepts loads.
     Ready,
-    /// A task wants to know when it is cancelled: from now on all of them hear of it.
+    /// A task has asked to be notified of cancellation. From now on all tasks of this executor are notified.
     Hears,
     /// Tasks of a load have ended.
     Outcomes {
         attempt: AttemptId,
         range: TaskRange,
-        /// The outcome segment of just these.
+        /// The outcome segment of exactly these tasks.
         segment: Bytes,
-        /// How long they ran, together, in microseconds.
+        /// Their total run time, in microseconds.
         run_us: u64,
-        /// Which of their results name which tasks.
+        /// The tasks that their results refer to.
         mentions: Vec<Mention>,
     },
-    /// Nothing of a load is left; all its outcomes came before.
+    /// A load is done. All its outcomes were reported earlier.
     Finished { attempt: AttemptId },
     /// The answer to [`AgentAction::Take`]: these tasks were taken back unstarted, maybe none.
     Taken { attempt: AttemptId, range: TaskRange },
-    /// A task that it has begun waits for the outcomes of others. What had ended of its load came before.
+    /// A started task waits for the outcomes of others. Outcomes of its load's finished tasks were reported earlier.
     Blocked {
         attempt: AttemptId,
         index: u32,
-        /// For what it waits.
+        /// The outcomes that it waits for.
         on: Vec<Awaited>,
-        /// What of the load was not started, and is not started here any more; maybe nothing.
+        /// The unstarted rest of the load, which the executor gives up. May be empty.
         returned: TaskRange,
-        /// How long it ran before that, if it is known, in microseconds.
+        /// How long the task ran before it blocked, in microseconds, if known.
         run_us: Option<u64>,
     },
     /// A blocked task goes on. Its outcome comes as `Outcomes`.
     Resumed { attempt: AttemptId, index: u32 },
     /// A task has called others.
     Called(ChildCall),
-    /// What tasks that it runs say.
+    /// Log lines and progress from running tasks.
     Said(Vec<Note>),
-    /// For the history.
+    /// An observation for the history.
     Observed(AttemptId, Observation),
-    /// A task wants to be told of outcomes when they are there, whatever it does meanwhile.
+    /// A task wants these outcomes delivered when they exist, without blocking.
     Watches {
-        /// Of which attempt it is.
         attempt: AttemptId,
         index: u32,
         of: Vec<Awaited>,
     },
-    /// A task looks whether an outcome is there, and goes on.
+    /// A task polls for an outcome without waiting for it to exist.
     Looks { of: Awaited },
-    /// A task wants others ended, here or elsewhere.
+    /// A task cancels other tasks, on any worker.
     Cancels { batch: BatchId, tasks: TaskRange },
-    /// A task wants its job ended, or what of it is of a group.
+    /// A task cancels its job, or one group of it.
     CancelsJob {
-        /// Of which attempt it is.
+        /// The attempt of the cancelling task.
         attempt: AttemptId,
-        /// Only this group.
+        /// Cancel only this group.
         group: Option<String>,
-        /// For people.
+        /// Shown to the user.
         reason: String,
     },
-    /// It is gone.
+    /// The executor's process has ended.
     Died {
         /// Tasks that it was running.
         running: Vec<(AttemptId, u32)>,
-        /// The one of them that is known to be the reason: one that ran too long.
+        /// The task known to have caused the death: one that exceeded its timeout.
         culprit: Option<(AttemptId, u32)>,
         cause: Cause,
     },
 }
 
-/// One thing that a worker's shell is to do.
+/// One thing that a worker's shell must do.
 #[derive(Debug, Clone, PartialEq)]
 pub enum AgentAction {
-    /// Say this to the leader.
+    /// Send a message to the leader.
     Send(FromWorker),
-    /// Have this program in the store; answer `ProgramReady` or `ProgramFailed`.
+    /// Fetch this program into the store; answer `ProgramReady` or `ProgramFailed`.
     FetchProgram(Program),
     /// Start an executor.
     Spawn(Spawn),
-    /// Give an executor work: what it has now, or what comes next.
+    /// Give an executor a load, to run now or after its current ones.
     Load { executor: ExecutorId, load: Load },
     /// Take unstarted tasks back from the end of a load; answer `Taken`.
     Take {
         executor: ExecutorId,
-        /// Of which load.
+        /// Identifies the load.
         attempt: AttemptId,
-        /// How many of those not started.
+        /// How many of the unstarted tasks to take.
         share: Share,
     },
     /// End an executor and all its descendants, now; answer `Died`.
     Kill { executor: ExecutorId },
-    /// An idle executor is needed no more: let it end.
+    /// Ask an idle executor to exit.
     Stop { executor: ExecutorId },
-    /// Give an executor an outcome that tasks of it wait for.
+    /// Give an executor an outcome that its tasks wait for.
     Give { executor: ExecutorId, given: Given },
-    /// Tell an executor that an outcome is not there that tasks of it look for.
+    /// Tell an executor that an outcome which its tasks polled for does not exist yet.
     NotYet { executor: ExecutorId, of: Awaited },
-    /// So many of the batches that tasks of an executor have called are committed.
+    /// Tell an executor that this many more of the batches called by its tasks are committed.
     Opened {
-        /// Whom to tell.
         executor: ExecutorId,
         batches: u32,
     },
-    /// What an executor has begun of an attempt was cancelled: tell those tasks.
+    /// Notify the started tasks of an attempt that they were cancelled.
     Cancel {
-        /// Whom to tell.
         executor: ExecutorId,
         attempt: AttemptId,
     },
-    /// These tasks have ended without an outcome, and all that they have called is known: nobody needs what else they have
-    /// left here.
+    /// These tasks ended without an outcome, and all their calls are committed: release the blobs that they stored here.
     LetGo { attempt: AttemptId, range: TaskRange },
-    /// Everything is drained: the daemon can end.
+    /// The worker has drained: the daemon can exit.
     Exit,
 }
 
-/// How much of what an executor has not started.
+/// How many of an executor's unstarted tasks to take back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Share {
-    /// All of it.
     All,
     /// The later half, rounded up.
     Half,
 }
 
-/// How an executor is to be started.
+/// The parameters for starting an executor.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Spawn {
-    /// Its name.
     pub executor: ExecutorId,
-    /// What it runs.
     pub program: Program,
-    /// Whose work it does.
+    /// The identity whose tasks it runs.
     pub owner: String,
     /// Threads that take tasks.
     pub threads: u16,
     /// Processors that it may use: the limit for thread pools within it.
     pub cpus: u32,
-    /// Environment in addition to the worker's own choice.
+    /// Environment variables, in addition to those that the worker sets.
     pub env: Vec<(String, String)>,
-    /// The GPUs that it sees, by their numbers; none where its tasks ask for none.
+    /// Indices of the GPUs that it sees. Empty if its tasks ask for none.
     pub gpus: Vec<u32>,
-    /// How many the worker has announced.
+    /// How many GPUs the worker has announced.
     pub gpus_in_all: u32,
 }
 
-/// Work for an executor.
+/// A range of tasks with their arguments, for one executor.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Load {
-    /// As which attempt.
     pub attempt: AttemptId,
     pub range: TaskRange,
-    /// What its batch shares.
+    /// The data common to all tasks of the batch.
     pub shared: Arc<Shared>,
     /// Argument segments that together hold just these tasks, in order.
     pub segments: Vec<Bytes>,
     /// Whether each of its tasks but the first takes the value of the one before it.
     pub chained: bool,
-    /// The outcomes of which arguments are made.
+    /// Outcomes of other tasks that the arguments refer to.
     pub given: Vec<Given>,
-    /// Of its tasks, in order, what they have to know of their earlier tries.
+    /// What tasks must know of their earlier tries, in task order.
     pub earlier: Vec<Earlier>,
-    /// Where a deadline ends them: from which task on in how many milliseconds, in order.
+    /// Deadlines, in task order: the first task that each applies to, and the milliseconds left.
     pub ends: Vec<(u32, u64)>,
 }
 
@@ -258,50 +246,50 @@ pub struct Load {
 #[derive(Debug)]
 pub struct Agent {
     config: AgentConfig,
-    /// Highest term seen: a message of a lower one is refused.
+    /// Highest term seen. Messages of lower terms are refused.
     term: Term,
-    /// Whether the leader of `term` has taken the registration.
+    /// Whether the leader of `term` has accepted the registration.
     registered: bool,
-    /// Since when there is no leader.
+    /// Since when the worker has had no leader.
     alone_since: Option<Instant>,
-    /// Last number from the leader that is processed.
+    /// Number of the last processed message from the leader.
     processed: u64,
     heartbeats: u64,
     next_heartbeat: Instant,
     draining: bool,
-    /// Since when all that is left of a worker that drains waits for others.
+    /// Since when all remaining tasks of a draining worker have been blocked.
     blocked_since: Option<Instant>,
     batches: BTreeMap<BatchId, Batch>,
     programs: BTreeMap<ProgramId, ProgramState>,
     attempts: BTreeMap<AttemptId, Attempt>,
-    /// Of those that were to be stopped: when the executors that still run them are killed.
+    /// Cancelled attempts, and when to kill the executors that still run them.
     kills: BTreeMap<AttemptId, Instant>,
-    /// Pieces that no executor has.
+    /// Pieces not yet given to an executor.
     waiting: VecDeque<Piece>,
     executors: BTreeMap<ExecutorId, Executor>,
     next_executor: ExecutorId,
-    /// What is not occupied by executors with work.
+    /// Resources that no executor occupies.
     free: Resources,
     owed: BTreeMap<(AttemptId, u32), Owed>,
-    /// What tasks here have called, as far as it is not known to be committed.
+    /// Calls made by tasks here that are not known to be committed.
     calls: Calls,
-    /// Executors whose tasks look whether an outcome is there, and the heartbeat after which the leader was asked.
+    /// For each polled outcome: the executors that poll, and the heartbeat count when the leader was asked.
     looks: BTreeMap<Awaited, BTreeMap<ExecutorId, u64>>,
-    /// What tasks here wanted ended last: the word may have been lost with a leader.
+    /// Recent cancels by tasks here, kept in case the leader fails before it commits them.
     cancels: VecDeque<Unwanted>,
-    /// Outcomes of tasks whose calls are not.
+    /// Outcomes held back until their tasks' calls are committed.
     deferred: BTreeMap<(AttemptId, u32), Owed>,
-    /// Executors of a program that ended before they were ready, in a row.
+    /// For each program: how many executors in a row died before they were ready.
     failed_starts: BTreeMap<ProgramId, u8>,
-    /// When to look again who has nothing to do.
+    /// When idle executors next try to steal work.
     next_balance: Option<Instant>,
-    /// Reports of the step that is being taken.
+    /// Reports collected during the current step.
     reports: Vec<allhands_common::wire::worker::Ended>,
-    /// Tasks that have come to nothing in it, and have left no call that is not known.
+    /// Tasks that ended without an outcome in the current step, and have no uncommitted call.
     abandoned: Vec<(AttemptId, TaskRange)>,
 }
 
-/// What is known of a program.
+/// Whether a program is available on this worker.
 #[derive(Debug, Clone, PartialEq)]
 enum ProgramState {
     Fetching,
@@ -342,8 +330,8 @@ impl Agent {
         }
     }
 
-    /// Takes the events of one step: together, because work is placed and reports are made once a step.
-    /// What must happen is appended to `out`, in order.
+    /// Handles all events of one step together, because work is placed and reports are sent once per step. Appends the
+    /// resulting actions to `out`, in order.
     pub fn handle(
         &mut self,
         now: Instant,
@@ -393,7 +381,7 @@ impl Agent {
         moments.into_iter().flatten().min()
     }
 
-    /// Whether it holds and owes nothing.
+    /// Whether the worker holds no task and owes no outcome.
     pub fn is_idle(&self) -> bool {
         let begun =
             |executor: &Executor| !executor.suspended.is_empty() || !executor.resumed.is_empty();
@@ -419,7 +407,7 @@ impl Agent {
             platform: self.config.platform.clone(),
             draining: self.draining,
             held,
-            // The shell has the store.
+            // The shell fills this in: it owns the store.
             depot: Box::default(),
         })));
     }

@@ -1,11 +1,11 @@
 //! The program's half of the protocol. The shell around it, in the crate `allhands-session`, owns links and clocks.
 //!
-//! Everything that is not known to be committed is kept, and said again to each new leader. Saying it twice is the same
-//! as saying it once, because a batch is named by its id and an append by its place. Outcomes are numbered for each
-//! batch: what was handed on is never handed on again, and what comes early waits.
+//! Everything not known to be committed is kept and resent to each new leader. Resending is idempotent, because a batch is
+//! identified by its id and an append by its position. Each batch's outcome segments are numbered: duplicates are dropped, and
+//! early ones wait.
 //!
-//! `hear` is what coordinators say, `speak` what is said to them. Nothing here survives the process: the calls of a
-//! program that dies are cancelled when its lease runs out.
+//! `receive` handles messages from coordinators, and `send` produces messages to them. Nothing here survives the process: the
+//! calls of a program that dies are cancelled when its lease runs out.
 
 mod attachment;
 mod awaits;
@@ -51,35 +51,35 @@ use batch::{Batch, Held, Inbox, Outbox, Step};
 use cancels::Revoked;
 use keeps::Guarded;
 
-/// Something is said to the leader at least so often.
+/// The longest silence towards the leader.
 const HEARTBEAT: Duration = Duration::from_millis(HEARTBEAT_MS);
 
-/// Last acknowledgements are said again to the next leader, unless one has had them for so long: it has committed them.
+/// A leader is assumed to have committed final acknowledgements and cancels after this long. Until then, a new
+/// leader gets them again.
 const REMEMBER: Duration = Duration::from_secs(10);
 
-/// Calls wait so long for a first worker before the user is told: a cluster that just starts needs less.
+/// How long calls wait for a first worker before the user is told. A cluster that is just starting needs less.
 const WORKLESS: Duration = Duration::from_secs(2);
 
-/// A leader is told of at most so many batches at a time, and of so many kept ones: an attach, which names them all
-/// with at most 21 bytes each, fits a frame's head of 6 MiB.
+/// The most batches open at a leader at a time, besides [`KEPT_BATCHES_MAX`] kept ones. An attach lists them all, with at most
+/// 21 bytes each, and must fit a frame's head of 6 MiB.
 pub const BATCHES_MAX: usize = (1 << 18) - KEPT_BATCHES_MAX;
 pub const KEPT_BATCHES_MAX: usize = 1 << 16;
 
-/// Who speaks and for what.
+/// The identity and settings of a session.
 #[derive(Debug, Clone)]
 pub struct Config {
     pub cluster: ClusterId,
     pub session: SessionId,
     pub program: Program,
-    /// Of the job, for people.
+    /// The job's name, shown to users.
     pub name: String,
-    /// What the job is.
     pub purpose: Purpose,
     /// How long a call waits for a leader.
     pub patience: Duration,
-    /// How long the cluster keeps the calls of a session that is away, where the program says it.
+    /// How long the cluster keeps the calls of a disconnected session. `None` for the cluster's default.
     pub lease: Option<Duration>,
-    /// How many batches a leader is told of at a time: [`BATCHES_MAX`], but for tests.
+    /// The most batches open at a leader at a time: [`BATCHES_MAX`], except in tests.
     pub batches_max: usize,
 }
 
@@ -88,83 +88,82 @@ pub struct Config {
 pub struct Client {
     config: Config,
     now: Instant,
-    /// Links that are there.
+    /// Connected links.
     peers: BTreeMap<Peer, Option<CoordinatorId>>,
     /// The highest term heard of.
     term: Term,
-    /// Who leads in that term and has taken the session.
+    /// The leader of that term, once it has accepted the session.
     leader: Option<Peer>,
     leaderless_since: Instant,
-    /// Who has said that the last stay has expired, and has not greeted this one yet.
+    /// The peer that reported the previous session as expired, until a leader accepts the new one.
     renamed_on: Option<Peer>,
     job: Job,
-    /// Why its caller has ended the job: said to each leader.
+    /// The reason, if the caller has cancelled the job. Sent to each leader.
     ended_job: Option<String>,
     attachment: Attachment,
     /// Number of the request that opens the job, or attaches to it.
     request: RequestId,
-    /// Requests of this stay below are answered.
+    /// All requests of this session below this number are answered.
     low: RequestId,
     batches: BTreeMap<BatchId, Batch>,
-    /// Segments that were given.
+    /// The number of argument segments received from callers.
     given: u64,
-    /// Who has something to say, in order.
+    /// Batches with something to send, in order.
     queue: VecDeque<Turn>,
-    /// Batches that were said and are not over, kept ones aside, whose number their callers bound: what an attach
-    /// names.
+    /// Batches that were sent and are not over, which an attach must list. Kept batches do not count: callers limit those.
     open_batches: usize,
-    /// Batches that are said when others are over, in order.
+    /// Batches held back by `batches_max`, in order.
     waiting: VecDeque<BatchId>,
-    /// Argument bytes said to the leader and not known to be committed.
+    /// Argument bytes sent to the leader and not known to be committed.
     said_bytes: usize,
     to_acknowledge: Vec<BatchId>,
     acknowledge_bytes: usize,
     finished: VecDeque<(Instant, BatchId, u32)>,
-    /// What of others' batches is not wanted any more.
+    /// Recent cancels of groups and of batches that the session does not track.
     revoked: VecDeque<Revoked>,
-    /// Blobs that this process gives to whoever wants them.
+    /// Blobs that this process serves to others.
     offered: BTreeMap<BlobId, Offer>,
-    /// Blobs that workers are to keep for a job that goes on, and do not yet.
+    /// Blobs that workers must keep for a detached job, and do not keep yet.
     entrusted: BTreeMap<BlobId, Entrusted>,
-    /// Results that this process has asked the leader about, and how long they are.
+    /// Results whose holders this process has asked for, with their lengths.
     wanted: BTreeMap<BlobId, u64>,
-    /// Questions to the result cache that have no answer.
+    /// Unanswered questions to the result cache.
     cache_asked: BTreeMap<u64, CacheQuestion>,
-    /// Outcomes that the leader was asked for, ...
+    /// Awaited outcomes that the leader was asked for.
     asked: BTreeSet<Awaited>,
-    /// ... and those that it is to be.
+    /// Awaited outcomes that the leader was not asked for yet.
     to_ask: BTreeSet<Awaited>,
     /// Results that workers are to keep.
     kept: BTreeMap<BlobId, Guarded>,
-    /// Whether there ever was one.
+    /// Whether `kept` ever had an entry.
     has_kept: bool,
-    /// Tasks whose results are here, or kept, and whose workers were not told.
+    /// Tasks whose results were fetched or kept, not yet reported to their workers.
     fetched: BTreeMap<BatchId, RangeSet>,
     said_at: Instant,
-    /// Since when the cluster has no slot.
+    /// Since when the cluster has had no slots.
     workless_since: Option<Instant>,
-    /// The user was told of that; once is enough.
+    /// Whether the user was told that there are no workers. That happens only once.
     workless_told: bool,
 }
 
-/// The session's one job.
+/// The state of the session's one job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Job {
     Idle,
     Asked,
     Open(JobId),
-    /// It cannot be had.
+    /// The job was refused or is lost.
     Refused,
 }
 
-/// What a batch says when its turn comes.
+/// An entry of the send queue: which part of a batch to send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Turn {
-    /// Everything; not of a kept one.
+    /// Everything of a batch that is not kept.
     All(BatchId),
-    /// Of a kept one, the segment of this order.
+    /// One segment of a kept batch, by its `order`.
     Segment(BatchId, u64),
-    /// Of a kept one, what is not a segment.
+    /// Everything of a kept batch except its segments.
     Rest(BatchId),
 }
 
@@ -216,12 +215,12 @@ impl Client {
         }
     }
 
-    /// Whether somebody leads whom the session can talk to.
+    /// Whether the session is attached to a leader.
     pub const fn has_leader(&self) -> bool {
         self.leader.is_some()
     }
 
-    /// What the tasks of a batch share: its specification and its context.
+    /// A batch's specification and context.
     pub fn shared_by(&self, batch: &BatchId) -> Option<(Arc<BatchSpec>, Bytes)> {
         let batch = self.batches.get(batch)?;
         Some((Arc::clone(&batch.spec), batch.context.clone()))
@@ -239,13 +238,13 @@ impl Client {
         }
     }
 
-    /// Until when a batch waits for a leader: its deadline is kept here while there is none to keep it.
+    /// When a batch stops waiting for a leader. Without a leader, the client also enforces the batch's deadline.
     fn patient_until(&self, batch: &Batch) -> Instant {
         let patience = batch.since.max(self.leaderless_since) + self.config.patience;
         batch.deadline().map_or(patience, |deadline| deadline.min(patience))
     }
 
-    /// One step: what has happened, then what there is to say about it.
+    /// One step: handles the events, then sends the messages that are due.
     pub fn handle(
         &mut self,
         now: Instant,
@@ -305,10 +304,10 @@ impl Client {
                     outbox.unwanted.insert(range);
                     outbox.unwanted_due.insert(range);
                 }),
-                // A task's call, or one that has ended and returned another.
+                // The batch was called by a task, or has ended and forwarded to another execution.
                 Some(_) | None => self.revoke(FromClient::CancelTasks { batch, range }, out),
             },
-            // The session's own are cancelled one by one as well.
+            // The session's own batches are also cancelled one by one.
             Event::CancelGroup { group } => self.revoke(FromClient::CancelGroup { group }, out),
             Event::Offer { blobs } => self.offer(blobs, out),
             Event::Withdraw { blobs } => self.withdraw(blobs, out),
@@ -355,7 +354,7 @@ impl Client {
             doubted: None,
         };
         self.batches.insert(batch, opened);
-        // A kept one is said with its first segment.
+        // A kept batch is opened with its first segment.
         if !kept {
             self.queue.push_back(Turn::All(batch));
         }
@@ -381,7 +380,7 @@ impl Client {
         }
     }
 
-    /// Changes what a batch has to say, unless nobody listens any more.
+    /// Changes a batch's outbox and queues the batch, unless it is over.
     fn change(&mut self, id: BatchId, change: impl FnOnce(&mut Outbox)) {
         let Some(batch) = self.batches.get_mut(&id).filter(|batch| !batch.inbox.over) else {
             return;
@@ -461,11 +460,11 @@ impl Client {
         }
     }
 
-    /// The end of a batch that has waited for a leader for as long as it may.
+    /// The end of a batch that has waited too long for a leader.
     fn given_up(&self, batch: &Batch) -> End {
         let limit_ms = batch.spec.policy.deadline_ms;
         match limit_ms.filter(|_| batch.deadline().is_some_and(|deadline| deadline <= self.now)) {
-            // In the words of the leader that is not there.
+            // The same failure that a leader would report.
             Some(limit_ms) => {
                 let cause = Cause::DeadlinePassed { limit_ms };
                 let rest = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
@@ -479,7 +478,7 @@ impl Client {
         }
     }
 
-    /// Says once that calls have been waiting for a worker.
+    /// Tells the user, once, that calls are waiting for a worker.
     fn miss_workers(&mut self, out: &mut Vec<Action>) {
         let Some(since) = self.workless_since.filter(|_| !self.workless_told) else {
             return;

@@ -1,4 +1,4 @@
-//! Commands: what the log says. Shapes are only appended, never edited.
+//! The commands of the replicated log. New variants are appended; existing ones never change.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -26,51 +26,45 @@ use serde::{Deserialize, Serialize};
 pub struct Entry {
     /// The leader's cluster time when it was made.
     pub at: ClusterTime,
-    /// In order.
+    /// Applied in order.
     pub commands: Vec<Command>,
 }
 
 /// One change of the state.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Command {
-    /// A client has come.
+    /// Opens a client's session.
     OpenSession {
-        /// Its stay.
         session: SessionId,
-        /// The name in its certificate.
+        /// The name in the client's certificate.
         owner: String,
     },
-    /// A client has gone, or its lease ran out: its batches are cancelled and forgotten.
+    /// Closes the session of a client that has left, or whose lease ran out. Its batches are cancelled and forgotten.
     CloseSession {
-        /// Its stay.
         session: SessionId,
     },
     /// A client opens a job.
     OpenJob {
         session: SessionId,
-        /// Its dedup within the session.
+        /// Deduplicates the request within the session.
         request: RequestId,
-        /// Requests below are known to be answered.
+        /// The client has the answers to all requests below this one.
         low: RequestId,
-        /// What runs.
         program: Program,
-        /// For people.
+        /// Shown to users.
         name: String,
-        /// Whether it goes on without its client, and how long its outcomes stay then, in milliseconds.
+        /// For a detached job: how long its outcomes stay, in milliseconds.
         detached: Option<u64>,
     },
     /// A client opens a batch.
     OpenBatch {
         session: SessionId,
-        /// Its id.
         batch: BatchId,
-        /// Its dedup within the session.
+        /// The batch's number within the session. Deduplicates the command.
         sequence: u32,
-        /// The session's how-manieth batch is the first of the call that it is part of, itself as a rule:
-        /// `n_jobs` is the call's.
+        /// The `sequence` of the call's first batch, usually this one. Batches of one call share its `n_jobs`.
         call: u32,
         job: JobId,
-        /// What its tasks share.
         spec: Arc<BatchSpec>,
         /// The context of `map_with`, or nothing.
         context: Bulk,
@@ -78,82 +72,77 @@ pub enum Command {
         tasks: u32,
         /// Their arguments.
         segment: Bulk,
-        /// Whether that is all.
+        /// Whether no more tasks follow.
         sealed: bool,
         /// Whether its outcomes stay until it is forgotten.
         kept: bool,
-        /// Which of these tasks name which others.
+        /// The tasks that these tasks refer to.
         mentions: Vec<Mention>,
     },
     /// A batch grows.
     Append {
         batch: BatchId,
-        /// Index of the first of the new tasks: their dedup.
+        /// Index of the first new task. Deduplicates the command.
         first: u32,
         tasks: u32,
         /// Their arguments.
         segment: Bulk,
-        /// Which of them name which others.
+        /// The tasks that the new tasks refer to.
         mentions: Vec<Mention>,
     },
     /// A batch has all its tasks.
     Seal { batch: BatchId, tasks: u32 },
-    /// A client has consumed, of each of these batches, the first so many outcome segments.
+    /// For each batch: how many outcome segments its client has consumed.
     Acknowledge(Vec<(BatchId, u32)>),
-    /// A batch ends here: nothing more of it runs.
+    /// Stops a batch: no more of its tasks run.
     Stop {
         batch: BatchId,
-        /// What its unfinished tasks ended of.
+        /// The failure of its unfinished tasks.
         rest: Failed,
     },
-    /// Every batch of a job ends here.
+    /// Stops every batch of a job.
     StopJob {
         job: JobId,
-        /// What its unfinished tasks ended of.
+        /// The failure of its unfinished tasks.
         rest: Failed,
     },
     /// Tasks ended, as a worker reported.
     Finish {
         batch: BatchId,
-        /// As which attempt.
         attempt: AttemptId,
         worker: WorkerId,
         range: TaskRange,
         /// Their outcomes.
         segment: Bulk,
-        /// Which of these name which tasks.
+        /// The tasks that these outcomes refer to.
         mentions: Vec<Mention>,
-        /// How long each of them ran, about, in microseconds.
+        /// Approximate run time per task, in microseconds.
         task_us: u32,
-        /// When that was, by the machine's clock, in milliseconds: the age of cached results counts from there. The shell
-        /// puts it in.
+        /// Wall-clock time in milliseconds, set by the shell. The age of cached results counts from it.
         at_ms: u64,
-        /// Whether the leader knew that the worker has this attempt. Else what it says counts for these tasks, and is no
-        /// result for the cache.
+        /// Whether the leader knew that the worker held this attempt. If not, the outcomes count for these
+        /// tasks but are not cached.
         is_held: bool,
     },
-    /// Tasks ended without a value, as the leader found.
+    /// The leader ends tasks without a value.
     Fail {
         batch: BatchId,
         range: TaskRange,
-        /// What of.
         failed: Failed,
     },
-    /// An attempt at a task ended and the task goes on: counted, so that a new leader knows.
+    /// Counts a try of a task that will run again, so that a new leader knows the count.
     Charge {
         batch: BatchId,
         index: u32,
-        /// At which attempt: one is counted once, however often it is reported.
+        /// An attempt is counted once, however often it is reported.
         attempt: AttemptId,
-        /// What for.
         charge: Charge,
-        /// Not to be tried before.
+        /// The earliest time of the next try.
         not_before: ClusterTime,
     },
     /// Tasks that must not run twice are given to a worker.
     Start {
         batch: BatchId,
-        /// As which attempt.
         attempt: AttemptId,
         worker: WorkerId,
         range: TaskRange,
@@ -161,79 +150,77 @@ pub enum Command {
     /// A worker has come, or has been restarted.
     JoinWorker {
         worker: WorkerId,
-        /// Which start of its daemon.
+        /// Identifies this start of its daemon.
         boot: BootId,
-        /// Its host's name.
+        /// The host name.
         name: String,
-        /// What it has.
         resources: Resources,
     },
     /// A worker is gone.
     LeaveWorker { worker: WorkerId },
-    /// Nobody wants these tasks: what of them has not ended ends here.
+    /// Cancels the unfinished tasks in `range`.
     CancelTasks {
         batch: BatchId,
         range: TaskRange,
-        /// What they end of.
+        /// The failure that they end with.
         failed: Failed,
     },
     /// A task has called others.
     Call { worker: WorkerId, child: ChildCall },
-    /// A client attaches to a job that went on without one.
+    /// A client attaches to a detached job.
     AttachJob {
         session: SessionId,
-        /// Its dedup within the session.
+        /// Deduplicates the request within the session.
         request: RequestId,
         job: JobId,
     },
-    /// A deferred call was not begun, and a newer one that is equal was made: it is the same as that.
+    /// Forwards a deferred call that has not started to a newer equal call.
     Forward { task: TaskId },
-    /// The tasks of a job that are of a group end here, unless others want them.
+    /// Cancels a job's tasks in one group, unless other callers want them.
     CancelGroup {
         job: JobId,
         group: String,
-        /// What they end of.
+        /// The failure that they end with.
         failed: Failed,
     },
-    /// A job that is over, and that nobody is attached to, has been kept long enough.
+    /// Removes a detached job whose retention has passed, if no client is attached.
     ExpireJob { job: JobId },
-    /// Results leave the cache, and what is being computed of them does not enter it.
+    /// Removes results from the cache. Clearing it also keeps out matching results that are being computed.
     ReduceCache {
-        /// Whose; of everybody, if an operator wants it.
+        /// Whose results. `None` means everybody's, which an operator may ask for.
         owner: Option<String>,
-        /// Results that leave it.
+        /// The results to remove.
         which: CacheSelection,
-        /// How much of them may stay.
+        /// How much of the selection may stay.
         room: CacheLimits,
-        /// By what the leader that proposed it knows who has asked.
+        /// Identifies the request to the leader that proposed it.
         asked: u64,
     },
-    /// Tasks end without having run: the cache has their results, or others with the same key have ended.
+    /// Ends tasks without running them, with outcomes from the cache or from a task with the same key.
     Recall {
         batch: BatchId,
         range: TaskRange,
         /// Their outcomes.
         segment: Bulk,
     },
-    /// Workers are to keep what the calls of a job name that goes on without its client.
+    /// Asks workers to keep the blobs that a detached job's calls refer to.
     Entrust {
-        /// Its client.
+        /// The job's client.
         session: SessionId,
         job: JobId,
         blobs: Vec<Entrusted>,
     },
-    /// A client may be away for so long.
+    /// Sets how long a client may be disconnected.
     Lease {
-        /// Its stay.
         session: SessionId,
         /// In milliseconds.
         ms: u32,
     },
-    /// Somebody may come in, or may not any more.
+    /// Changes who may join the cluster.
     Trust(Change),
-    /// All coordinators speak this protocol by now.
+    /// All coordinators now speak this protocol version.
     Raise { protocol: u16 },
-    /// From here on the cluster's time and this make the leader's clock, in milliseconds since 1970. For people alone.
+    /// Sets the offset from cluster time to the leader's wall clock, in milliseconds since 1970. For display only.
     Clock { clock_ms: u64 },
 }
 
@@ -248,10 +235,9 @@ pub enum Charge {
     Loss,
     /// It was one of several that were running when their executor died.
     Suspicion,
-    /// It came back unstarted: it had been given out as one that must not run twice, or some of its data is being made
-    /// again.
+    /// It came back unstarted: it was given out as a task that must not run twice, or some of its data is being recomputed.
     Return,
-    /// It ran, and has no result yet.
+    /// It ran a round and has no result yet.
     Round,
 }
 

@@ -1,5 +1,5 @@
-//! Effects: what applying an entry changed. Every replica computes them; `Keep` and `Drop` are
-//! carried out by all, the rest is news for the leader's dispatcher.
+//! Effects: what applying an entry changed. Every replica computes them and carries out those on storage, such as `Keep` and
+//! `Drop`. The others inform the leader's dispatcher.
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -18,173 +18,165 @@ use bytes::Bytes;
 /// One consequence of an applied command.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Effect {
-    /// These bytes are named by the state from now on.
+    /// Store this segment: the state refers to it from now on.
     Keep {
-        /// Their name.
         segment: SegmentId,
-        /// They.
         bytes: Bytes,
     },
-    /// These bytes are named no more.
+    /// Delete this segment: the state no longer refers to it.
     Drop {
-        /// Their name.
         segment: SegmentId,
     },
-    /// Tasks whose results are cached have ended: those that have a value are the cache's from now on.
+    /// Tasks with caching have ended: add their values to the cache.
     Publish {
         batch: BatchId,
         tasks: TaskRange,
-        /// Where their keys are, and the task that its first row is of.
+        /// The segment that holds their keys, and the task of its first row.
         arguments: (SegmentId, u32),
-        /// What they ended with, and the task that the first row is of.
+        /// Their outcome segment, and the task of its first row.
         outcomes: (Bytes, u32),
-        /// How long each of them ran, about, in microseconds, and when that was, by the machine's clock.
+        /// Approximate run time per task, in microseconds.
         task_us: u32,
-        /// In milliseconds.
+        /// When they ended, by the wall clock, in milliseconds.
         at_ms: u64,
     },
-    /// Results leave the cache.
+    /// Remove results from the cache.
     ReduceCache {
         owner: Option<String>,
-        /// Results that leave it.
+        /// The results to remove.
         which: CacheSelection,
-        /// How much of them may stay.
+        /// How much of the selection may stay.
         room: CacheLimits,
-        /// By what the leader that proposed it knows who has asked.
+        /// Identifies the request to the leader that proposed it.
         asked: u64,
-        /// Calls that were made since have their arguments in this segment and later ones.
+        /// Calls made after this command have their arguments in this segment or later ones.
         since: SegmentId,
     },
-    /// A session is known.
     SessionOpened { session: SessionId },
     /// A session is forgotten, with its batches.
     SessionClosed { session: SessionId },
-    /// A request is answered (again).
+    /// A job is open. Repeated if the request is.
     JobOpened {
         session: SessionId,
         request: RequestId,
-        /// The job.
         job: JobId,
     },
-    /// A client is attached to a job that went on without one (again).
+    /// A client is attached to a detached job. Repeated if the request is.
     JobAttached {
         session: SessionId,
         request: RequestId,
-        /// The job.
         job: JobId,
     },
     /// A job has left the state: every coordinator writes this to its history.
     JobOver(Box<Summary>),
-    /// Something that a client asked for cannot be.
+    /// A client's request or batch was refused.
     Refused {
         session: SessionId,
-        /// The batch, if it was one.
+        /// The refused batch, if any.
         batch: Option<BatchId>,
-        /// The request, if it was one.
+        /// The refused request, if any.
         request: Option<RequestId>,
         reason: String,
     },
-    /// A batch is known, with the tasks that it begins with.
+    /// A batch was opened with its first `tasks` tasks.
     BatchOpened { batch: BatchId, tasks: u32 },
     /// A batch has grown by `range`.
     Appended { batch: BatchId, range: TaskRange },
     /// A batch has all its tasks.
     Sealed { batch: BatchId },
-    /// What `Append` or `Seal` asked for was there already: the client can go on.
+    /// An `OpenBatch`, `Append` or `Seal` changed nothing, usually because it was a duplicate. The client can go on.
     Repeated { batch: BatchId },
-    /// These tasks have ended for good, in any way. What of `range` was accepted of this very outcome
-    /// is in the batch's outcome segments.
+    /// These tasks have ended for good, in any way. The accepted part of `range` is in the batch's outcome segments.
     Ended { batch: BatchId, range: TaskRange },
     /// Tasks that attempts may hold were cancelled.
     CalledOff { batch: BatchId, range: TaskRange },
-    /// What an attempt reported of `range` is decided, accepted or not.
+    /// An attempt's report on `range` is decided, whether it was accepted or not.
     Settled { worker: WorkerId, attempt: AttemptId, batch: BatchId, range: TaskRange },
     /// A task was charged and waits to be tried again.
     Charged { batch: BatchId, index: u32 },
-    /// A deferred call has not ended, and a newer one that is equal was made.
+    /// A newer equal call was made while this deferred call was unfinished.
     Superseded {
-        /// The older one.
+        /// The older call.
         task: TaskId,
     },
-    /// A deferred call is the same as no other after all: it waits again.
+    /// A deferred call was not forwarded after all, and waits again.
     NotForwarded { task: TaskId },
     /// A range that must not run twice may be sent to its worker now.
     Started {
         batch: BatchId,
-        /// As which attempt.
         attempt: AttemptId,
         worker: WorkerId,
         range: TaskRange,
     },
-    /// What a task has called is a batch now, or was one before, or can be none.
+    /// A task's call is decided: it became a batch, was one already, or was dropped.
     Called {
-        /// The batch, which is to be given out if it is there.
+        /// The batch to schedule, if it exists.
         batch: BatchId,
-        /// The attempt that has called it.
+        /// The calling attempt.
         attempt: AttemptId,
-        /// Where that runs.
+        /// The caller's worker.
         worker: WorkerId,
-        /// Whether it is new.
+        /// Whether this command created the batch.
         new: bool,
     },
-    /// What a task has called holds handles on arrays: whoever has them keeps them until [`Effect::CallsEnded`].
+    /// A task's call holds handles on arrays. Their holders must keep them until [`Effect::CallsEnded`].
     CalledWith {
-        /// The program that holds what it has put.
+        /// The session that holds the arrays put by the job's program. `None` for a detached job.
         holder: Option<SessionId>,
-        /// Where the caller runs, ...
+        /// The caller's worker.
         worker: WorkerId,
-        /// ... and whether all of each is there.
+        /// Each array, and whether that worker has all of it.
         arrays: Vec<(BlobRef, bool)>,
-        /// Whether it was not called before.
+        /// Whether this is the first time that the call was made.
         new: bool,
     },
-    /// A call is over that held handles on these.
+    /// A call that held handles on these arrays is over.
     CallsEnded {
-        /// The program that holds what it has put.
+        /// As in [`Effect::CalledWith`].
         holder: Option<SessionId>,
         arrays: Vec<BlobId>,
     },
     /// All tasks of a batch have ended, or it was stopped.
     BatchOver { batch: BatchId },
-    /// A call of a task that has ended is no batch any more: of it stays where its value is.
+    /// A finished call of a task was shrunk: the state keeps only where its value is.
     Shrunk {
         batch: BatchId,
         job: JobId,
-        /// By what it is in order.
+        /// The batch's sequence number.
         sequence: u32,
-        /// And with which it shares its cap.
+        /// The call whose `n_jobs` it shared.
         call: u32,
     },
     /// The client has consumed outcomes.
     Acknowledged { batch: BatchId },
-    /// What workers are to keep for a job that goes on without its client has changed.
+    /// The blobs that workers must keep for a detached job have changed.
     JobBlobs {
         job: JobId,
-        /// What: the state says how it is now.
+        /// The affected blobs. The state has their current status.
         blobs: Vec<BlobId>,
     },
-    /// The same, by the word of its client, who wants to know when they do.
+    /// Like `JobBlobs`, but requested by the job's client, which wants to know when workers keep the blobs.
     Entrusted { session: SessionId, job: JobId, blobs: Vec<BlobId> },
-    /// A batch is forgotten: over, and everything of it consumed.
+    /// A batch has left the state.
     BatchForgotten {
         batch: BatchId,
         job: JobId,
-        /// The session's how-manieth batch it was.
+        /// The batch's number within the session.
         sequence: u32,
-        /// And which one was the first of its call.
+        /// The `sequence` of its call's first batch.
         call: u32,
     },
-    /// Who may come in has changed, or could not be.
+    /// A change of who may join was applied or refused.
     Trust {
-        /// As it was asked for.
+        /// The requested change.
         change: Change,
-        /// Why nothing has changed.
+        /// The reason, if it was refused.
         refused: Option<TrustError>,
     },
     /// The roster has changed.
     Roster {
         worker: WorkerId,
-        /// Whether it is there.
+        /// Whether the worker joined or left.
         present: bool,
     },
 }

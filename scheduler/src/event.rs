@@ -20,49 +20,45 @@ pub enum Event {
     Tick,
     /// An entry was applied to the state, with these consequences.
     Applied(Vec<Effect>),
-    /// A client said something. Its connection has said `Attach` to this very leader before, or this
-    /// is it.
+    /// A message from a client. It is an `Attach`, or its connection has sent one to this leader before.
     Client {
-        /// Its stay.
         session: SessionId,
-        /// The name in its certificate.
+        /// The name in the client's certificate.
         owner: String,
         message: FromClient,
     },
     /// The cache has answered an `Action::LookUp`, or the first part of it.
     LookedUp {
         batch: BatchId,
-        /// For which tasks: the first ones that it was asked about. It is asked for the others without another word.
+        /// The tasks answered: a prefix of those asked about. The shell looks up the rest without another action.
         range: TaskRange,
         /// Their keys, for those that have one.
         keys: Vec<Option<CacheKey>>,
-        /// Those whose results it has: a `Command::Recall` of them was proposed.
+        /// The hits. A `Command::Recall` was proposed for them.
         found: RangeSet,
     },
-    /// Cached results need these blobs, which workers are to keep, and those no more.
+    /// The blobs that cached results need have changed.
     CacheNeeds {
-        /// They.
+        /// Blobs that workers must keep from now on.
         blobs: Vec<BlobRef>,
-        /// Those.
+        /// Blobs that are no longer needed.
         no_more: Vec<BlobId>,
     },
-    /// What a task ended with is of no use for these, which were to end alike (`Action::Share`).
+    /// These tasks cannot take the outcome that an `Action::Share` offered them.
     NotShared {
         tasks: Vec<TaskId>,
-        /// Whether it was that one's own affair: it was cancelled, say. Else what it has left is not to be shared.
+        /// Whether the outcome concerned only that task, as a cancellation does. Otherwise its result is not shareable.
         its_own: bool,
     },
     /// A client's connection broke. Its lease runs on.
     ClientGone {
-        /// Its stay.
         session: SessionId,
     },
-    /// A worker said something. Its connection has said `Register` to this very leader before, or
-    /// this is it.
+    /// A message from a worker. It is a `Register`, or its connection has sent one to this leader before.
     Worker { worker: WorkerId, message: FromWorker },
     /// A worker's connection broke. It counts as lost when it does not come back in time.
     WorkerGone { worker: WorkerId },
-    /// An operator orders something; only the orders among the questions come here.
+    /// An operator's command. Read-only questions do not come here.
     Operator {
         /// The name in the certificate.
         name: String,

@@ -1,14 +1,13 @@
-//! The core of allhands: four deterministic machines that cannot name the world.
+//! The core of allhands: four deterministic state machines without I/O.
 //!
-//! * [`State`] is what the log says: every replica applies every entry to it and gets the same.
+//! * [`State`] is the replicated state: every replica applies every log entry to it and gets the same result.
 //! * [`Dispatcher`] is what only the leader needs: which worker holds what, who waits for what. It is
 //!   lost with its leader on purpose and rebuilt from the state and the workers' inventories.
 //! * [`Agent`] is the worker's half of the same protocol.
 //! * [`Client`](client::Client) is the half of the program that makes the calls.
 //!
-//! Events go in, actions come out, time is an argument. There is no clock here, no socket, no thread,
-//! no randomness and no log, and `no_std` makes the compiler say so. The shells (`coordinator`,
-//! `worker`, `client`) and the simulator (`tests`) drive the same code.
+//! Events go in, actions come out, time is an argument. There is no clock, socket, thread, randomness or logging here, and
+//! `no_std` enforces that. The shells (in `server`, `worker` and `session`) and the simulator (`tests`) drive the same code.
 //!
 //! Calls run to completion; time never goes backwards between calls; every action must be carried
 //! out in the order given, or the link that it was for must be declared broken.

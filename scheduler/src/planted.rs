@@ -1,6 +1,6 @@
 //! Bugs that can be planted, to show that the simulator finds each of them: `tests/planted.sh`.
 
-/// Whether this bug is there. In a usual build none is, and nothing of them is left.
+/// Whether this bug is planted. In a normal build it is always `false`, and the bugs compile away.
 #[cfg(not(planted))]
 #[inline(always)]
 pub(crate) const fn planted(_: &str) -> bool {

@@ -1,7 +1,7 @@
 //! The replicated state: a pure function of the log.
 //!
-//! `apply` never fails and never asks the time: an entry that makes no sense (a batch that is long
-//! forgotten, a second outcome of a task) changes nothing, on every replica alike.
+//! `apply` never fails and never reads a clock. An entry that makes no sense (a long-forgotten batch, a task's second outcome)
+//! changes nothing, on every replica alike.
 
 mod apply;
 mod arrays;
@@ -59,14 +59,13 @@ use ended_calls::EndedCalls;
 use links::Callees;
 use summaries::Summaries;
 
-/// What the log says.
+/// The result of applying the log.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct State {
-    /// Last entry that is in it.
+    /// The last applied entry.
     pub applied: LogIndex,
-    /// Its time.
+    /// The time of that entry.
     pub at: ClusterTime,
-    /// Clients.
     pub sessions: BTreeMap<SessionId, Session>,
     /// Jobs that are not forgotten.
     pub jobs: BTreeMap<JobId, Job>,
@@ -74,87 +73,85 @@ pub struct State {
     pub batches: Batches,
     /// The roster.
     pub workers: BTreeMap<WorkerId, WorkerRecord>,
-    /// What tasks have called, and has ended.
+    /// Finished calls that tasks made.
     ended_calls: EndedCalls,
-    /// Next job to be named.
+    /// The id of the next job.
     next_job: JobId,
-    /// Next segment to be named.
+    /// The id of the next segment.
     next_segment: SegmentId,
-    /// Pins of batches that are not opened (yet).
+    /// Pins on batches that are not in the state: not yet opened, or already gone.
     early_pins: BTreeMap<BatchId, u32>,
-    /// How long clients may be away that have said so, in milliseconds.
+    /// Leases of the sessions that set their own, in milliseconds.
     pub leases: BTreeMap<SessionId, u32>,
-    /// Who may come in.
+    /// Who may join the cluster.
     pub trust: Trust,
-    /// The protocol that all coordinators speak: what is newer does not come into the log.
+    /// The protocol version that all coordinators speak. Newer commands stay out of the log.
     pub protocol: u16,
-    /// Its jobs in numbers.
+    /// Task counts per job, for the history.
     summaries: Summaries,
-    /// Batches that something pins no more: looked at before the command is over.
+    /// Batches that may have become removable. Checked at the end of each command.
     #[serde(skip)]
     loose: Vec<BatchId>,
-    /// Batches whose caller has gone: likewise.
+    /// Batches whose calling task has ended. Cancelled at the end of each command.
     #[serde(skip)]
     unwanted: Vec<BatchId>,
 }
 
-/// A client's stay.
+/// A client's session.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Session {
-    /// The name in its certificate.
+    /// The name in the client's certificate.
     pub owner: String,
-    /// Requests that were answered, but for those whose answer is known to have come.
+    /// Answers to requests, kept until the client is known to have received them.
     pub replies: BTreeMap<RequestId, JobId>,
-    /// Sequence numbers of the batches that were opened, forgotten ones too: a range a gap.
+    /// Sequence numbers of all batches opened, including forgotten ones. Takes one range per gap.
     pub opened: RangeSet,
 }
 
-/// What one client opened.
+/// All batches of one program run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Job {
-    /// Whose; of one that goes on without its client, who was attached last.
+    /// The session that owns it. For a detached job, the one that attached last.
     pub session: SessionId,
     /// The request that opened it.
     pub request: RequestId,
-    /// The name in its certificate.
+    /// The name in the client's certificate.
     pub owner: String,
-    /// For people.
+    /// Shown to users.
     pub name: String,
-    /// What runs.
     pub program: Program,
     /// The last few specifications, so that equal ones are stored once.
     pub specs: Vec<Arc<BatchSpec>>,
-    /// Of its calls that may be equal to others: the first, or the newest.
+    /// For each key of equal calls: the call that stands for all. That is the first for a memo, and the newest if deferred.
     pub equals: BTreeMap<CallKey, TaskId>,
-    /// What a job has that goes on without its client.
+    /// Set if the job outlives its client.
     pub detached: Option<Detached>,
-    /// What its tasks ended of when it was cancelled: those that come later do, too.
+    /// Set if the job was cancelled: the failure of its unfinished tasks, and of all later ones.
     pub cancelled: Option<Failed>,
 }
 
 /// A worker of the roster.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct WorkerRecord {
-    /// Which start of its daemon.
+    /// Identifies this start of its daemon.
     pub boot: BootId,
-    /// Its host's name.
+    /// The host name.
     pub name: String,
-    /// What it has.
     pub resources: Resources,
 }
 
-/// Longest name of a worker that is shown, in bytes: that of a host has no more.
+/// Longest displayed worker name, in bytes. No host name is longer.
 const NAME_BYTES_MAX: usize = 64;
 
 impl WorkerRecord {
-    /// Its name, as far as it is shown.
+    /// The name, cut for display.
     pub fn short_name(&self) -> String {
         self.name[..self.name.floor_char_boundary(NAME_BYTES_MAX)].into()
     }
 }
 
 impl State {
-    /// Applies the entry at `index`. What it changed is appended to `out`.
+    /// Applies the entry at `index`, and appends its effects to `out`.
     pub fn apply(&mut self, index: LogIndex, entry: Entry, out: &mut Vec<Effect>) {
         debug_assert!(index > self.applied, "entries are applied in order, once");
         self.applied = index;
@@ -166,19 +163,19 @@ impl State {
         }
     }
 
-    /// The program, session and specification of a batch's job.
+    /// The job of a batch.
     pub fn job_of(&self, batch: &Batch) -> Option<&Job> {
         self.jobs.get(&batch.job)
     }
 
-    /// The job of a batch, also of a call that has ended and is no batch any more.
+    /// The job of a batch, or of a shrunk call.
     pub fn job_by_batch(&self, batch: &BatchId) -> Option<&Job> {
         let job = self.batches.get(batch).map(|known| known.job);
         self.jobs.get(&job.or_else(|| self.ended_calls.job_of(batch))?)
     }
 
-    /// The batches of a job that are not forgotten, alike on all replicas. Looks at every batch: what asks
-    /// for it is rare, and a set of them would cost every batch.
+    /// The batches of a job, in the same order on all replicas. Scans all batches: this is rarely needed, and an index would
+    /// cost every batch.
     pub fn batches_of(&self, job: JobId) -> impl Iterator<Item = (&BatchId, &Batch)> {
         self.batches.iter().filter(move |(_, batch)| batch.job == job)
     }
@@ -196,8 +193,7 @@ impl State {
         of_batches.chain(self.ended_calls.segments())
     }
 
-    /// What people call a worker: its name, its number beside it where another has that name too, or its
-    /// number where it has left.
+    /// A worker's display name: its name, plus its id if the name is ambiguous. Only the id if the worker has left.
     pub fn worker_name(&self, worker: WorkerId) -> String {
         let Some(record) = self.workers.get(&worker) else { return worker.to_string() };
         let name = record.short_name();

@@ -1,10 +1,8 @@
-//! The data of one machine that tasks map: blobs in a chunk store, and files of clients in this process that
-//! stay where they are.
+//! The data that tasks on this machine map: blobs in a chunk store, and files of in-process clients that are used in place.
 //!
-//! The pool's counters give executors descriptors of what they ask for (`fetch`, then
-//! `lend`). The embedded cluster's client puts its arrays straight into the same store, and
-//! registers its files in place; its store is opened when it is first needed: most programs never do. `results` is
-//! what tasks have left, `kept` what sessions have handles on.
+//! Executors ask for data over their blob socket and get file descriptors (`fetch`, then `lend`). The embedded cluster's client
+//! puts its arrays straight into the same store, and registers its files in place. Its store is opened on first use, because
+//! most programs never need it. `results` holds the blobs that tasks produce, and `kept` those that the leader wants kept.
 
 mod kept;
 mod results;
@@ -33,38 +31,37 @@ pub(crate) use self::results::Maker;
 use self::results::Results;
 use crate::fetch::{FetchError, Fetcher};
 
-/// What may be lent. Cheap to clone.
+/// The data that executors can borrow. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Blobs(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
     home: Home,
-    /// Gets what is on other machines, and says what is here. Without one this is the worker of an embedded
-    /// cluster, whose client claims results.
+    /// Fetches remote blobs and announces local ones. `None` in an embedded cluster, whose client claims results directly.
     fetcher: Option<Fetcher>,
     results: Mutex<Results>,
     kept: Mutex<KeptBlobs>,
     files: Mutex<Files>,
-    /// Says that somebody waits for room which executors keep mapped.
+    /// Signals that a writer waits for space which executors keep mapped.
     crowded: watch::Sender<()>,
 }
 
-/// Files in place of clients in this process. Those that are gone are removed when another comes.
+/// Files of in-process clients that are used in place. Closed ones are removed when another is registered.
 #[derive(Debug, Default)]
 struct Files {
     open: BTreeMap<FileRef, Weak<FileInPlace>>,
-    /// By their names, and those of the blobs that they are known to be.
+    /// Files by their own name, and by the id of any blob that they are known to equal.
     named: BTreeMap<BlobId, FileRef>,
 }
 
 /// Bytes that an executor may map.
 #[derive(Debug)]
 pub(crate) struct Lent {
-    /// The first of them in their content.
+    /// Offset of the first byte within the blob or file.
     pub(crate) start: u64,
     pub(crate) file: FileRange,
-    /// Which file in place they are of, if they are none of the store.
+    /// The file in place that the bytes belong to. `None` if they are in the store.
     pub(crate) in_place: Option<FileRef>,
 }
 
@@ -76,22 +73,21 @@ enum Home {
     Later(StorePlace, Mutex<Option<Store>>),
 }
 
-/// Where a store will be, and how large.
+/// The location and quota of a store that is not opened yet.
 #[derive(Debug, Clone)]
 pub struct StorePlace {
-    /// Its directory, which is made.
+    /// Created if it is missing.
     pub dir: PathBuf,
-    /// Whose blobs are in it.
     pub cluster: ClusterId,
-    /// What it may take of the disk, in bytes.
+    /// The most disk space that the store may use, in bytes.
     pub quota_bytes: u64,
 }
 
 impl StorePlace {
-    /// In `dir`, among the temporary files.
+    /// A store in the temporary directory `dir`, with a quota derived from the free space there.
     ///
     /// # Errors
-    /// The system does not say what is free there.
+    /// The free space cannot be determined.
     pub fn temporary(dir: PathBuf, cluster: ClusterId) -> io::Result<Self> {
         let quota_bytes = room_bytes(&dir)?;
         Ok(Self { dir, cluster, quota_bytes })
@@ -99,13 +95,12 @@ impl StorePlace {
 }
 
 impl Blobs {
-    /// Those of a worker in the process of its only client. Nothing yet; the store will be at `place`, and what
-    /// nobody holds any more goes from it at once.
+    /// For the worker of an embedded cluster. The store opens at `place` on first use, and deletes unheld blobs at once.
     pub fn embedded(place: StorePlace) -> Self {
         Self::with(Home::Later(place, Mutex::default()), None)
     }
 
-    /// Those of a worker among others: what is not in `store`, `fetcher` gets there.
+    /// For a worker daemon. `fetcher` brings missing blobs into `store`.
     pub fn of_worker(store: Store, fetcher: Fetcher) -> Self {
         Self::with(Home::Open(store), Some(fetcher))
     }
@@ -120,7 +115,7 @@ impl Blobs {
         blobs
     }
 
-    /// Has executors told when somebody waits for room, and those wait who need what will be free soon.
+    /// Hooks into the store: executors are notified when it is full, and writers wait if space will be freed soon.
     fn heed(&self, store: &Store) {
         let crowded = self.0.crowded.clone();
         store.when_full(move || crowded.send_replace(()));
@@ -128,12 +123,12 @@ impl Blobs {
         store.when_held(move || blobs.upgrade().is_some_and(|blobs| Self(blobs).will_let_go()));
     }
 
-    /// Changes whenever executors should let go of what they keep mapped for later.
+    /// Changes whenever executors should drop their cached memory maps.
     pub(crate) fn crowded(&self) -> watch::Receiver<()> {
         self.0.crowded.subscribe()
     }
 
-    /// The chunk store, opened now if it was not.
+    /// The chunk store, which is opened on first use.
     ///
     /// # Errors
     /// It cannot be opened; the next call tries again.
@@ -152,7 +147,7 @@ impl Blobs {
         Ok(opened.insert(store).clone())
     }
 
-    /// From now on `file` may be lent, for as long as somebody else holds it; also as this blob, if that is known.
+    /// Makes `file` available for lending while its owner holds it, also under the id `blob` if that is known.
     pub fn register(&self, file: &Arc<FileInPlace>, blob: Option<BlobId>) {
         let (identity, mut files) = (file.identity(), self.files());
         if !files.open.contains_key(&identity) {
@@ -165,8 +160,7 @@ impl Blobs {
         files.named.extend(names.map(|name| (name, identity)));
     }
 
-    /// Waits until the bytes `range` of a blob are here, if they come from other machines. To be held until they
-    /// are lent.
+    /// Fetches the bytes `range` of a blob from other machines, if needed. Keep the returned hold until they are lent.
     pub(crate) async fn fetch(
         &self,
         content: Content,
@@ -176,7 +170,7 @@ impl Blobs {
             (Content::Blob { id, bytes }, Some(fetcher)) => {
                 match fetcher.fetch(id, bytes, range).await {
                     Ok(hold) => Ok(Some(hold)),
-                    // Others may have parts of it, just not what is missing.
+                    // Others may have parts of the blob, but not the missing ones.
                     Err(
                         error @ (FetchError::NobodyHasIt { .. }
                         | FetchError::Transfer(Unfetched::BlobLost { .. })),
@@ -191,8 +185,8 @@ impl Blobs {
         }
     }
 
-    /// The bytes `range` of `content`, and those of its window that can be had at once, for an executor to map.
-    /// Blocks on the disk: a chunk that was here at the start is hashed before it is first lent.
+    /// Lends the bytes `range` of `content` for an executor to map, widened to their window if that is available at once.
+    /// Blocks on the disk: chunks found at startup are hashed before they are first lent.
     pub(crate) fn lend(&self, content: Content, range: Range<u64>) -> Result<Lent, Cause> {
         match content {
             Content::Blob { id, .. } => self.lend_blob(id, range),
@@ -213,10 +207,10 @@ impl Blobs {
         let store = self.store().map_err(|error| unlent(&error))?;
         let lost =
             |what: &str| Cause::BlobLost { message: format!("blob {id} {what}"), blob: None };
-        // Only what is lent stays: what nobody uses of it may make room meanwhile.
+        // Only the lent part is protected: unused chunks may be evicted meanwhile.
         let blob = match store.get_part(&id) {
             Some(blob) => blob,
-            // A file in place that travels elsewhere goes by the name of its blob here, too.
+            // A file in place that is also sent to other machines is requested by its blob id.
             None => match self.named(&id) {
                 Some(file) => return self.lend_file(file, range),
                 None => return Err(lost("is in no store that this worker can ask")),
@@ -229,14 +223,14 @@ impl Blobs {
         let _in_use = blob.keep(range.clone());
         let window = window::bytes_in(store.quota_bytes());
         let wide = window::around(&range, blob.manifest().bytes(), window);
-        // What is around it may go in this moment. Nobody waits until it is looked through for the sake of others.
+        // The rest of the window may be evicted at any moment. Lend it only if it is verified, so that no task waits for that.
         if blob.has_proven(wide.clone())
             && let Ok(lent) = lend(wide)
         {
             return Ok(lent);
         }
         lend(range).map_err(|error| match error {
-            // It was there a moment ago, and is fetched again when the task is tried again.
+            // The chunk was there a moment ago. A retry of the task fetches it again.
             ReadError::Damaged { .. } | ReadError::Missing { .. } if self.0.fetcher.is_some() => {
                 unlent(&error)
             }
@@ -248,18 +242,18 @@ impl Blobs {
         })
     }
 
-    /// The file in place that is this blob, or goes by this name.
+    /// The file in place that is registered under this id.
     fn named(&self, id: &BlobId) -> Option<FileRef> {
         self.files().named.get(id).copied()
     }
 
-    /// The same, if it is open.
+    /// The file in place that is registered under this id, if it is still open.
     fn open_file(&self, name: &BlobId) -> Option<Arc<FileInPlace>> {
         let files = self.files();
         files.open.get(files.named.get(name)?).and_then(Weak::upgrade)
     }
 
-    /// Whether all of a blob is here, or of a file in place.
+    /// Whether the whole blob is here, in the store or as a file in place.
     pub(crate) fn has(&self, id: &BlobId) -> bool {
         self.open_file(id).is_some() || self.store().is_ok_and(|store| store.has_all(id))
     }
@@ -282,7 +276,7 @@ impl Blobs {
         })
     }
 
-    /// Where a file in place lies that was lent, if it is open and not what it was.
+    /// The path of a lent file in place, if it is still open and has been modified.
     pub(crate) fn changed(&self, file: &FileRef) -> Option<PathBuf> {
         let found = self.files().open.get(file).and_then(Weak::upgrade)?;
         found.check().is_err().then(|| found.path().to_owned())

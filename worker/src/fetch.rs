@@ -1,4 +1,4 @@
-//! Blobs of other machines: who has the chunks that are missing here, and getting them.
+//! Fetches blobs from other machines: finds the holders of missing chunks, and transfers the chunks.
 //!
 //! ```text
 //!             Fetcher::fetch            ask, hear            the leader's directory
@@ -11,11 +11,11 @@
 //!                   └─ survey: what has come and gone ─► shell ─► the leader's directory
 //! ```
 //!
-//! [`start`] makes two things: the [`Fetcher`], for whoever needs bytes, and the [`Plane`], by which the
-//! worker's loop speaks for it with the leader. Wants are said again to each new leader; who waits for one
-//! gives up after a time ([`FetchError`]), and not before.
+//! [`start`] returns a [`Fetcher`], for code that needs bytes, and a [`Plane`], through which the worker's loop relays the
+//! fetcher's messages to and from the leader. Open questions are resent to each new leader. A fetch gives up only after a
+//! timeout ([`FetchError`]).
 //!
-//! After a crash the store has what had come, and the next registration says so.
+//! After a crash the store keeps the chunks that had arrived, and the next registration reports them.
 
 mod error;
 mod survey;
@@ -49,10 +49,10 @@ pub use error::FetchError;
 use survey::Survey;
 use wants::Wants;
 
-/// What is to be said to the leader and waits for the worker's loop, at most.
+/// The most messages to the leader that may wait for the worker's loop.
 const WORDS_MAX: usize = 256;
 
-/// What a worker gives and takes chunks with.
+/// What a worker needs to send and receive chunks.
 #[derive(Debug)]
 pub struct Bulk {
     /// Best bound with [`Endpoint::bind_bulk`].
@@ -61,8 +61,7 @@ pub struct Bulk {
     pub addresses: Vec<SocketAddr>,
     /// Where chunks are kept.
     pub store: Store,
-    /// The directory of this process among the temporary files, by which other stores of this machine find this one; none:
-    /// they do not.
+    /// This process's temporary directory, through which other stores on this machine find this one. `None` disables that.
     pub scratch: Option<PathBuf>,
 }
 
@@ -76,23 +75,22 @@ pub struct Fetcher {
     survey: Survey,
 }
 
-/// What the worker's loop does for the fetchers: it speaks for them with the leader.
+/// The worker loop's end of the [`Fetcher`]: it carries messages to and from the leader.
 #[derive(Debug)]
 pub struct Plane {
     fetcher: Fetcher,
     endpoint: Endpoint,
-    /// On which chunks travel.
+    /// The runtime that transfers chunks.
     runtime: Handle,
-    /// Connections to those who could not dial this worker, by their names.
+    /// Connections to nodes that could not dial this worker, by name. `None` while dialling.
     dialled: Arc<Mutex<BTreeMap<String, Option<Connection>>>>,
     addresses: Vec<SocketAddr>,
     words: mpsc::Receiver<FromWorker>,
-    /// Aborted with this.
+    /// Aborted on drop.
     _tasks: JoinSet<()>,
 }
 
-/// Starts to serve what is in the store, on the tokio runtime inside of which this is called; best on
-/// [one of its own](allhands_transfer::node::runtime).
+/// Starts serving the store on the current tokio runtime, which should be [a dedicated one](allhands_transfer::node::runtime).
 pub fn start(bulk: Bulk) -> (Fetcher, Plane) {
     let Bulk { endpoint, mut addresses, store, scratch } = bulk;
     addresses.truncate(ADDRESSES_MAX);
@@ -124,12 +122,11 @@ pub fn start(bulk: Bulk) -> (Fetcher, Plane) {
 }
 
 impl Fetcher {
-    /// Waits until these bytes of a blob, which is `length` bytes long by its handle, are in the store and
-    /// stay there for as long as what is returned. Dropped, it wants nothing any more.
+    /// Waits until the bytes `range` of a blob are in the store. They stay while the returned hold lives. `length` is the
+    /// blob's length according to its handle. Dropping the future cancels the fetch.
     ///
     /// # Errors
-    /// Nobody has them, or whoever had does not give them; the length is another one; the store cannot keep
-    /// them; nobody leads who could be asked.
+    /// No holder has the bytes or delivers them; the length is wrong; the store cannot keep them; there is no leader to ask.
     pub async fn fetch(
         &self,
         blob: BlobId,
@@ -141,7 +138,7 @@ impl Fetcher {
         if self.is_here(&fetch).await {
             match self.transfer.fetch(fetch.clone()).await {
                 Ok(fetched) => return Ok(fetched.hold),
-                // A disk has spoilt what was here.
+                // The local copy is damaged.
                 Err(Unfetched::BlobLost { .. }) => {}
                 Err(error) => return Err(error.into()),
             }
@@ -162,7 +159,7 @@ impl Fetcher {
         }
     }
 
-    /// Whether all that is wanted seems to be in the store.
+    /// Whether all wanted chunks seem to be in the store.
     async fn is_here(&self, fetch: &Fetch) -> bool {
         let (store, blob) = (self.store.clone(), fetch.blob);
         let chunks = chunks_of(fetch.bytes.clone().unwrap_or(0..fetch.length));
@@ -182,9 +179,9 @@ impl Fetcher {
         self.survey.look_at(blob);
     }
 
-    /// Says something to the leader.
+    /// Queues a message to the leader.
     pub(crate) async fn say(&self, word: FromWorker) {
-        // A loop that has ended says nothing any more.
+        // This fails only if the worker's loop has ended.
         _ = self.wants.say(word).await;
     }
 
@@ -195,40 +192,40 @@ impl Fetcher {
 }
 
 impl Plane {
-    /// The next thing to be said to the leader.
+    /// The next message for the leader.
     pub(crate) async fn next(&mut self) -> FromWorker {
         match self.words.recv().await {
             Some(word) => word,
-            // It holds a sender itself.
+            // Not reached: `self` holds a sender.
             None => std::future::pending().await,
         }
     }
 
-    /// How much of what is here others have fetched.
+    /// Bytes that other nodes have fetched from this one.
     pub(crate) fn sent_bytes(&self) -> u64 {
         self.fetcher.traffic().sent_bytes
     }
 
-    /// What a registration says of the store; of results the pool knows more.
+    /// The store's part of a registration. The caller fills in `results`.
     pub(crate) fn depot(&self) -> Depot {
         let (addresses, blobs) = (self.addresses.clone(), self.fetcher.survey.register());
         // The coordinator knows the name, by the certificate.
         Depot { node: String::new(), addresses, blobs, results: Vec::new() }
     }
 
-    /// A new leader has taken the registration: what has changed since that was made, and what to ask.
+    /// Messages for a leader that has accepted the registration: changes of the store since then, and all open questions.
     pub(crate) fn registered(&self) -> Vec<FromWorker> {
         let mut words = self.fetcher.survey.registered();
         words.extend(self.fetcher.wants.all_again());
         words
     }
 
-    /// The cluster has revoked these: they get and give nothing here any more.
+    /// Stops exchanging chunks with identities that the cluster has revoked.
     pub(crate) fn distrust(&self, names: Vec<Revoked>) {
         self.endpoint.identity().distrust(names);
     }
 
-    /// Somebody wants what is here, and cannot dial this worker: it is dialled, and asks on that connection.
+    /// Dials a node that wants chunks and cannot dial this worker. That node then asks over the new connection.
     pub(crate) fn dial(&self, by: Holder) {
         let mut dialled = self.dialled.lock().unwrap_or_else(PoisonError::into_inner);
         let is_there = match dialled.get(&by.node.name) {
@@ -258,18 +255,18 @@ impl Plane {
         });
     }
 
-    /// The leader has answered.
+    /// Passes on the leader's answer about a blob's holders.
     pub(crate) fn heard(&self, blob: BlobId, holders: Vec<(Holder, bool)>) {
         self.fetcher.wants.answered(blob, holders);
     }
 
-    /// The leader has answered that a blob was a file which was changed.
+    /// Passes on the leader's answer that a blob's source file has changed.
     pub(crate) fn source_changed(&self, blob: BlobId, path: String) {
         self.fetcher.wants.source_changed(blob, path);
     }
 }
 
-/// Fetches again what the disk has spoilt, from whoever has it, and tells the leader who sends wrong bytes.
+/// Fetches damaged chunks again, and reports nodes that send wrong bytes to the leader.
 async fn mend(fetcher: Fetcher, mut reports: mpsc::Receiver<Report>) {
     let mut repairs = JoinSet::new();
     while let Some(report) = reports.recv().await {
@@ -279,7 +276,7 @@ async fn mend(fetcher: Fetcher, mut reports: mpsc::Receiver<Report>) {
                 _ = repairs.spawn(repair(fetcher.clone(), blob, chunk))
             }
             Report::Wrong { node, blob } => fetcher.say(FromWorker::SentWrong { node, blob }).await,
-            // The log has it.
+            // Already logged.
             Report::OtherLength { .. } => {}
         }
     }

@@ -1,12 +1,11 @@
-//! The helper: what a worker daemon really starts, and what becomes the executor's program.
+//! The helper: the process that a worker daemon starts, and that replaces itself with the executor's program.
 //!
-//! What must happen in a child before its program runs (death with the worker, limits) cannot be done
-//! in safe code between `fork` and `exec`. So the worker starts its own binary again, as a hidden
-//! subcommand, which does it and then replaces itself. The embedded cluster needs none: there the
-//! program itself does the same as the first thing in `init()`.
+//! Safe code cannot prepare a child (parent-death signal, limits) between `fork` and `exec`. So the worker starts its own
+//! binary with a hidden subcommand, which does that and then calls `exec`. The embedded cluster needs no helper: there the
+//! program does the same at the start of `init()`.
 //!
-//! Not done here yet: Landlock, seccomp, memory limits. An executor is held off from others by its
-//! user, where the worker is root and has one configured, and else by nothing.
+//! Not done here yet: Landlock, seccomp, memory limits. An executor's only isolation is its Unix user, if the worker is root
+//! and has one configured.
 
 use std::ffi::OsString;
 use std::os::unix::process::CommandExt;
@@ -28,7 +27,7 @@ pub(crate) fn arguments(program: &Path, name: &str) -> [OsString; 4] {
     [SUBCOMMAND.into(), std::process::id().to_string().into(), program.into(), name.into()]
 }
 
-/// Becomes the program that `args` name (what follows the subcommand's name). Never returns.
+/// Replaces this process with the program that `args` name (the arguments after the subcommand). Never returns.
 #[expect(
     clippy::exit,
     clippy::disallowed_methods,

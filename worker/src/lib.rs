@@ -6,13 +6,11 @@
 //!                          programs  blobs, fetch ⇄ workers, clients
 //! ```
 //!
-//! What is to run, what comes first and what is owed to whom is decided by the
-//! [`Agent`](allhands_scheduler::Agent); this crate is its hands. [`run`] is given its world: in the
-//! daemon links over QUIC and a program store, in the embedded cluster a link inside the process and
-//! the program itself.
+//! The [`Agent`](allhands_scheduler::Agent) decides what runs, in which order, and what is reported; this crate does the I/O.
+//! [`run`] gets its environment from the caller. The daemon passes QUIC links and a program store; the embedded cluster passes
+//! an in-process link and the program itself.
 //!
-//! Invariants: no user code runs in this process; no executor outlives it; it starts no process but
-//! through the one thread of the pool that does.
+//! Invariants: no user code runs in this process; no executor outlives it; only the pool's spawner thread starts processes.
 
 pub mod blobs;
 pub mod fetch;

@@ -3,7 +3,7 @@
 use allhands_common::program::Platform;
 use allhands_store::glibc;
 
-/// Processor, system, and the glibc that lies here.
+/// This machine's architecture, operating system and glibc version.
 pub fn of_this_machine() -> Platform {
     Platform {
         arch: std::env::consts::ARCH.to_owned(),

@@ -1,14 +1,13 @@
 //! The executor pool: processes of users' programs, started, fed, watched and ended.
 //!
-//! The worker's loop calls [`Pool`]'s methods, none of which waits, and hears back through one
-//! bounded channel. Each executor has a *seat* (what both sides of the pool know of it) and a
-//! *keeper*, a task on the loop's own thread that owns its process and socket. All of it runs on one
-//! thread: no lock, and a load is on the socket when [`Pool::load`] returns.
+//! The worker's loop calls [`Pool`]'s methods, none of which waits, and gets events through one bounded channel. Each executor
+//! has a *supervisor*, a task that owns its process and socket, and a *handle*, the state that pool and supervisor share.
+//! Everything runs on the loop's thread, so there are no locks. [`Pool::flush`] writes queued messages to the sockets.
 //!
-//! * `spawner` is the one thread that starts processes, `command` says how, `output` takes what they print.
-//! * `counter` is where executors borrow what they map.
+//! * `spawner` is the one thread that starts processes, `command` builds their command, `output` reads what they print.
+//! * `blob_socket` lends executors the data that they map, and stores their long results.
 //! * `outbox` and `inbox` are the two directions of the socket.
-//! * `escaped` ends what a task has started and that has left its process group.
+//! * `escaped` kills processes that a task started and that left its process group.
 //! * `timeouts` reads the cell to find tasks that run too long.
 //!
 //! Nothing survives a crash of the worker: executors notice it and end themselves.
@@ -47,8 +46,8 @@ pub use command::{Environment, ExecutorCommand, Launch, Stored};
 use seat::Seat;
 use spawner::Spawner;
 
-/// Events that may wait for the worker's loop. Beyond that the keepers wait, then the sockets fill,
-/// then the executors: a slow loop slows its own executors and nobody else.
+/// Events that may wait for the worker's loop. Beyond that the supervisors wait, then the sockets fill, then the executors
+/// block: a slow loop slows only its own executors.
 pub const EVENTS_MAX: usize = 1024;
 
 const _: () =
@@ -57,16 +56,15 @@ const _: () =
 /// How long an executor that was told to stop may take before it is killed.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
-/// What a pool needs to know.
 #[derive(Debug)]
 pub struct PoolConfig {
-    /// Whose executors they are, for failures.
+    /// This worker's id, for failure reports.
     pub worker: WorkerId,
     /// How a program is started.
     pub launch: Launch,
-    /// Where sockets and scratch directories lie. Short: a socket's path has at most 107 bytes.
+    /// The directory for sockets and scratch directories. Keep it short: a socket's path has at most 107 bytes.
     pub directory: PathBuf,
-    /// Who takes what executors print.
+    /// Receives what executors print.
     pub output: mpsc::Sender<output::Written>,
     /// What executors may borrow.
     pub blobs: Blobs,
@@ -82,7 +80,7 @@ pub struct Pool {
 }
 
 impl Pool {
-    /// A pool without executors, and where it tells what happens in it.
+    /// An empty pool, and the channel of its events.
     ///
     /// # Errors
     /// When the spawner's thread cannot be started or the directory cannot be made.
@@ -126,20 +124,20 @@ impl Pool {
         tokio::task::spawn_local(keeper.keep(spawn));
     }
 
-    /// Gives an executor a load, with the next [`Pool::flush`]. At most [`PIECES_MAX`] are outstanding.
-    /// The load of an executor that has died meanwhile is dropped: `Died` is on its way.
+    /// Gives an executor a load, with the next [`Pool::flush`]. At most [`PIECES_MAX`] are outstanding. A load for a dead
+    /// executor is dropped: `Died` is on its way.
     pub fn load(&mut self, executor: ExecutorId, load: Load) {
         if let Some(seat) = self.seats.get(&executor) {
             seat.load(load);
         }
     }
 
-    /// Sends the loads that were given since the last time.
+    /// Sends the queued messages to all executors.
     pub fn flush(&self) {
         self.seats.values().for_each(|seat| seat.outbox.flush());
     }
 
-    /// Takes back unstarted tasks from the end of a load, and says which, maybe none.
+    /// Takes back unstarted tasks from the end of a load. Returns `Taken` with their range, which may be empty.
     pub fn take(
         &mut self,
         executor: ExecutorId,
@@ -157,7 +155,7 @@ impl Pool {
         self.config.blobs.forget(batch);
     }
 
-    /// Batches of whose tasks there are long results here.
+    /// The batches that have long results here.
     pub fn results(&self) -> Vec<BatchId> {
         self.config.blobs.batches()
     }
@@ -169,24 +167,22 @@ impl Pool {
         }
     }
 
-    /// Gives an executor an outcome that tasks of it wait for, with the next [`Pool::flush`].
+    /// Gives an executor an outcome that its tasks wait for, with the next [`Pool::flush`].
     pub fn give(&mut self, executor: ExecutorId, given: Given) {
         self.say(executor, ToExecutor::Give(given));
     }
 
-    /// Tells an executor that an outcome is not there that tasks of it look for, with the next [`Pool::flush`].
+    /// Tells an executor that a polled outcome does not exist yet, with the next [`Pool::flush`].
     pub fn not_yet(&mut self, executor: ExecutorId, of: Awaited) {
         self.say(executor, ToExecutor::NotYet { of });
     }
 
-    /// Tells an executor that so many of the batches that its tasks have called are committed, with the next
-    /// [`Pool::flush`].
+    /// Tells an executor that this many more of its tasks' calls are committed, with the next [`Pool::flush`].
     pub fn opened(&mut self, executor: ExecutorId, batches: u32) {
         self.say(executor, ToExecutor::Opened { batches });
     }
 
-    /// Tells the tasks of an attempt that an executor has begun that they are cancelled, with the next
-    /// [`Pool::flush`].
+    /// Notifies an attempt's started tasks on an executor that they are cancelled, with the next [`Pool::flush`].
     pub fn cancel(&mut self, executor: ExecutorId, attempt: AttemptId) {
         let begun = self.seats.get(&executor).map(|seat| seat.begun_of(attempt));
         for task in begun.unwrap_or_default() {
@@ -224,7 +220,7 @@ impl Pool {
         self.seats.is_empty()
     }
 
-    /// To be called for each `Died`: its seat is free.
+    /// Removes a dead executor. Must be called for each `Died`.
     pub fn bury(&mut self, executor: ExecutorId) {
         self.seats.remove(&executor);
     }

@@ -1,8 +1,8 @@
-//! The program store: executables by their names, which are the hashes of their chunks.
+//! The program store: executables by id, which is a hash over their chunks.
 //!
-//! A program comes from the leader piece by piece: first what it consists of, then the chunks that no earlier program
-//! here has as well ([`program`](allhands_store::program)). What takes long, to look through those and to sync the file, is
-//! done where blocking is allowed ([`Job`]).
+//! A program is fetched from the leader piece by piece: first its manifest, then the chunks that no earlier program here
+//! contains ([`program`](allhands_store::program)). Searching those programs and syncing the file are slow, and run on a
+//! blocking thread ([`BlockingJob`]).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,7 +14,7 @@ use allhands_common::program::{Piece, Platform, Program, ProgramId};
 use allhands_store::program::{Assembly, AssemblyError};
 use bytes::Bytes;
 
-/// Where `program` lies once it is whole.
+/// The path of a completely fetched program.
 pub(crate) fn file(directory: &Path, program: ProgramId) -> PathBuf {
     directory.join(program.to_string())
 }
@@ -34,15 +34,15 @@ pub(crate) struct Programs {
 struct Coming {
     program: Program,
     stage: Stage,
-    /// Whether a piece has come damaged before.
+    /// Whether a damaged piece has arrived before.
     again: bool,
 }
 
 #[derive(Debug)]
 enum Stage {
-    /// What it consists of is not known.
+    /// The manifest has not arrived.
     Unknown,
-    /// A job has it.
+    /// A blocking job is working on it.
     Busy,
     /// Chunks are missing.
     Open(Assembly),
@@ -51,28 +51,27 @@ enum Stage {
 /// What is to be done next for a program.
 #[derive(Debug)]
 pub(crate) enum Step {
-    /// Nothing.
     Nothing,
     /// Ask the leader for this piece.
     Want(ProgramId, Piece),
-    /// It is there.
+    /// The program is in the store.
     Ready(ProgramId),
-    /// It cannot be had.
+    /// The program cannot be fetched, or cannot run here.
     Failed(ProgramId, Cause),
-    /// This is to be done, where blocking is allowed.
+    /// Run this job on a blocking thread.
     Do(ProgramId, Job),
 }
 
-/// What blocks.
+/// Work on a program that blocks on the disk.
 #[derive(Debug)]
 pub(crate) enum Job {
-    /// Begin a program of which this is the manifest.
+    /// Start assembling a program from its manifest.
     Begin { directory: PathBuf, program: ProgramId, manifest: Bytes, bytes: u64 },
-    /// All its chunks are there.
+    /// Finish a program whose chunks are all there.
     Finish(Assembly),
 }
 
-/// What came of it.
+/// The result of a [`BlockingJob`].
 #[derive(Debug)]
 pub(crate) enum Done {
     Begun(Assembly),
@@ -94,7 +93,7 @@ impl Job {
 }
 
 impl Programs {
-    /// The store in `directory`, which is made; without one, every program is this process's own.
+    /// Opens the store, and creates `directory`. Without a directory, every program is this process's own.
     pub(crate) fn open(directory: Option<PathBuf>, platform: Platform) -> io::Result<Self> {
         if let Some(directory) = &directory {
             std::fs::create_dir_all(directory)?;
@@ -102,7 +101,7 @@ impl Programs {
         Ok(Self { directory, platform, coming: BTreeMap::new() })
     }
 
-    /// Has `program` in the store.
+    /// Starts fetching `program`, unless it is in the store.
     pub(crate) fn fetch(&mut self, program: Program) -> Step {
         let id = program.id;
         let Some(directory) = &self.directory else {
@@ -134,22 +133,22 @@ impl Programs {
                 Ok(()) => self.next(id),
                 Err(error) => self.failed(id, &error),
             },
-            // The answer to a question that was asked again over another connection.
+            // A duplicate: the question was repeated over another connection.
             (Stage::Unknown | Stage::Busy | Stage::Open(_), _) => Step::Nothing,
         }
     }
 
-    /// No coordinator has it.
+    /// Gives up on a program that no coordinator has.
     pub(crate) fn unknown(&mut self, id: ProgramId) -> Step {
         self.give_up(id, "no coordinator has it any more: submit the call again from its client")
     }
 
-    /// The questions to ask a leader that has just taken this worker: earlier ones may be lost.
+    /// The pieces to ask a new leader for: earlier requests may be lost.
     pub(crate) fn wanted(&self) -> impl Iterator<Item = (ProgramId, Piece)> + '_ {
         self.coming.iter().filter_map(|(id, coming)| Some((*id, coming.lacks()?)))
     }
 
-    /// What blocks was done.
+    /// Handles the result of a blocking job.
     pub(crate) fn done(&mut self, id: ProgramId, done: Result<Done, AssemblyError>) -> Step {
         let Some(coming) = self.coming.get_mut(&id) else { return Step::Nothing };
         match done {
@@ -176,7 +175,7 @@ impl Programs {
         }
     }
 
-    /// A piece is not what it should be, and is asked for once more; or nothing can be kept.
+    /// Asks again after the first damaged piece. Gives up on any other error.
     fn failed(&mut self, id: ProgramId, error: &AssemblyError) -> Step {
         let Some(coming) = self.coming.get_mut(&id) else { return Step::Nothing };
         let was_damaged = match error {
@@ -200,7 +199,7 @@ impl Programs {
 }
 
 impl Coming {
-    /// The piece that it lacks next.
+    /// The next missing piece.
     fn lacks(&self) -> Option<Piece> {
         match &self.stage {
             Stage::Unknown => Some(Piece::Manifest),

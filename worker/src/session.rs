@@ -1,8 +1,8 @@
 //! Links to the coordinators, and which of them leads.
 //!
-//! A worker keeps one link to *every* coordinator, so that news of a leader comes at once over
-//! whichever still stands: waiting until a dead one's connection times out would take longer than
-//! the cluster may stand still. It registers with the leader of the highest term alone.
+//! A worker keeps a link to *every* coordinator, so that any live one can announce a new leader at once.
+//! Waiting for a dead leader's connection to time out would stall the cluster for too long. The worker
+//! registers only with the leader of the highest term.
 
 mod follow;
 mod link;
@@ -26,10 +26,10 @@ use tokio::time::timeout;
 use follow::{Follow, Turn};
 use link::LinkEvent;
 
-/// News from links that may wait for the worker's loop; beyond it the links wait.
+/// Link events that may wait for the worker's loop. Beyond that the links wait.
 const NEWS_MAX: usize = 256;
 
-/// How long links may take to end in order.
+/// How long links may take to close gracefully.
 const END_MAX: Duration = Duration::from_secs(1);
 
 /// The worker's end of a link.
@@ -38,44 +38,44 @@ pub type WorkerLink = Link<FromWorker, ToWorker>;
 /// Where the coordinators are.
 #[derive(Debug)]
 pub enum Coordinators {
-    /// Out there.
+    /// In other processes.
     Remote {
         /// The endpoint of this worker.
         endpoint: Endpoint,
-        /// All of them.
+        /// The addresses of all coordinators.
         places: Vec<Place>,
     },
-    /// In this process: a cluster of one.
+    /// In this process: an embedded cluster.
     Embedded(WorkerLink),
 }
 
-/// One of the links, by its place in the configuration.
+/// One of the links, by its index in the configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Peer(pub(crate) usize);
 
-/// All links.
+/// A worker's links to all coordinators.
 #[derive(Debug)]
 pub(crate) struct Session {
     follow: Follow,
-    /// What is put in is sent. Unbounded, but what a worker says is bounded by what the leader has
-    /// given it: heartbeats, and one report for each outcome that it still keeps.
+    /// The send queue of each link. Unbounded, but a worker's messages are limited by the work that it was given: heartbeats,
+    /// and one report for each outcome that it still keeps.
     outs: BTreeMap<Peer, UnboundedSender<FromWorker>>,
     events: mpsc::Receiver<LinkEvent>,
-    /// Whom it dials; `None` in one process.
+    /// `None` in an embedded cluster.
     dialled: Option<Dialled>,
-    /// Coordinators that do not take this worker, and will not if they are asked again: why.
+    /// Coordinators that refuse this worker for good, with their reasons.
     refusals: BTreeMap<Peer, String>,
-    /// The links' tasks, which are aborted with this.
+    /// The links' tasks, aborted on drop.
     tasks: JoinSet<()>,
 }
 
-/// The coordinators out there, and what a link to another one needs.
+/// The remote coordinators, and the means to dial further ones.
 #[derive(Debug)]
 struct Dialled {
     roster: Roster,
     endpoint: Endpoint,
     news: mpsc::Sender<LinkEvent>,
-    /// By the links' numbers.
+    /// The links' tasks, by link number.
     keepers: Vec<AbortHandle>,
 }
 
@@ -91,9 +91,9 @@ impl Dialled {
 pub(crate) enum News {
     /// There is a leader to register with, or not any more.
     Turn(Turn),
-    /// The leader said this.
+    /// A message from the leader.
     Said(ToWorker),
-    /// No coordinator takes this worker, for these reasons, and to go on trying cannot help.
+    /// All coordinators refuse this worker for good, for these reasons.
     Refused(Vec<String>),
 }
 
@@ -126,7 +126,7 @@ impl Session {
         }
     }
 
-    /// What happens next; `None` once all links have ended for good. May be dropped while it waits.
+    /// The next event, or `None` once all links have ended for good. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Option<News> {
         loop {
             let event = self.events.recv().await?;
@@ -136,7 +136,7 @@ impl Session {
         }
     }
 
-    /// What has happened already, if anything has.
+    /// The next event, if one is ready.
     pub(crate) fn try_next(&mut self) -> Option<News> {
         loop {
             let event = self.events.try_recv().ok()?;
@@ -146,8 +146,8 @@ impl Session {
         }
     }
 
-    /// Says `message` to the leader. Without one it is lost: everything of weight is said again to
-    /// the next, in its registration or after it.
+    /// Sends `message` to the leader. Without a leader it is dropped: everything important is resent to the next one, with the
+    /// registration or after it.
     pub(crate) fn send(&self, message: FromWorker) {
         let out = self.follow.current().and_then(|peer| self.outs.get(&peer));
         if out.is_some_and(|out| out.send(message).is_err()) {
@@ -160,7 +160,7 @@ impl Session {
         self.follow.current().is_some()
     }
 
-    /// Ends the links in order: what was said still arrives, where somebody reads it.
+    /// Closes the links gracefully, so that queued messages still arrive.
     pub(crate) async fn end(self) {
         let Self { outs, events, mut tasks, .. } = self;
         drop((outs, events));
@@ -168,7 +168,7 @@ impl Session {
     }
 
     fn hear(&mut self, (peer, event): LinkEvent) -> Option<News> {
-        // The last of a link that was ended.
+        // A late event of a removed link.
         if self.dialled.as_ref().is_some_and(|dialled| !dialled.roster.has(peer.0)) {
             return None;
         }
@@ -208,7 +208,7 @@ impl Session {
 }
 
 impl Session {
-    /// Dials coordinators that came later, and lets go of those that were removed.
+    /// Dials new coordinators, and drops the links to removed ones.
     fn learn(&mut self, members: &Members) -> Option<Turn> {
         let dialled = self.dialled.as_mut()?;
         let Turnover { come, gone } = dialled.roster.learn(members);

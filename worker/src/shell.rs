@@ -1,8 +1,8 @@
-//! The worker's one loop: an event from a link, an executor, the program store or the clock goes into
-//! the agent, and the actions that come out are carried out, in order, before the next.
+//! The worker's loop. Events from links, executors, the program store and the clock go into the agent. The resulting actions
+//! are carried out, in order, before the next events.
 //!
-//! Nothing here survives a crash, and needs to: what runs dies with the worker, what it owed is run
-//! again elsewhere. Only the program store stays.
+//! Nothing here needs to survive a crash: running tasks die with the worker, and owed outcomes are recomputed elsewhere. Only
+//! the program store stays.
 
 use std::fmt;
 use std::io;
@@ -33,40 +33,39 @@ use crate::standing::Standing;
 /// Events taken in one step: they share a report and a write to each executor.
 const EVENTS_PER_STEP_MAX: usize = 256;
 
-/// How long executors may take to be gone once they were killed, at the end.
+/// How long shutdown waits for killed executors to exit.
 const END_MAX: Duration = Duration::from_secs(2);
 
-/// Files that a worker has open for each executor: its cell, socket and counter, what it prints, and what tells of its end. And
-/// for all else: links, blobs, what the program around it has.
+/// Open files per executor: its cell, two sockets, two output pipes and a pidfd. `FILES_OF_REST` covers links, blobs and the
+/// surrounding program.
 const FILES_OF_EXECUTOR: u64 = 6;
 const FILES_OF_REST: u64 = 400;
 
-/// What a worker needs to know.
 #[derive(Debug)]
 pub struct Config {
-    /// Who it is, and what it has.
+    /// The worker's identity and capacity.
     pub agent: AgentConfig,
     /// How programs are started. [`Launch::Stored`] names the program store.
     pub launch: Launch,
     /// Where executors' sockets and scratch directories lie; see [`PoolConfig::directory`].
     pub scratch: PathBuf,
-    /// Who takes what executors print.
+    /// Receives what executors print.
     pub output: mpsc::Sender<Written>,
-    /// What tasks map.
+    /// The data that tasks map.
     pub blobs: Blobs,
-    /// How it gets blobs of other machines; see [`fetch::start`](crate::fetch::start). None: in a cluster of
-    /// one process, where all blobs are here.
+    /// The connection to the fetcher; see [`fetch::start`](crate::fetch::start). `None` in an embedded cluster,
+    /// where all blobs are local.
     pub plane: Option<Plane>,
-    /// How long it looks for a leader that takes what it owes, once it was asked to end.
+    /// How long a draining worker without a leader waits for one to take its outcomes.
     pub alone_max: Duration,
-    /// Asks how it stands; its loop answers.
+    /// Requests for the worker's status, which the loop answers.
     pub looks: mpsc::Receiver<oneshot::Sender<Standing>>,
 }
 
-/// A worker that cannot be started.
+/// Why a worker cannot run.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// Its executors cannot be.
+    /// The executor pool cannot be created.
     #[error("executors cannot be started with {directory} for their scratch files")]
     Pool {
         directory: PathBuf,
@@ -82,15 +81,15 @@ pub enum RunError {
     /// Its program store cannot be opened.
     #[error("the program store cannot be opened")]
     Programs(#[source] io::Error),
-    /// To go on trying is of no use: the identity is of another cluster, say, or out of date.
+    /// All coordinators refuse the worker for good, for example because its identity has expired or is of another cluster.
     #[error("no coordinator takes this worker, and trying again cannot help{}", Lines(causes))]
     Refused {
-        /// What each of them says.
+        /// Each coordinator's reason.
         causes: Vec<String>,
     },
 }
 
-/// Each on a line of its own.
+/// Displays each string on its own line.
 struct Lines<'a>(&'a [String]);
 
 impl fmt::Display for Lines<'_> {
@@ -99,8 +98,8 @@ impl fmt::Display for Lines<'_> {
     }
 }
 
-/// Runs a worker until it has drained after `shutdown`, or all its links have ended for good, which
-/// only that of an embedded cluster does. To be awaited where `spawn_local` works.
+/// Runs a worker until it has drained after `shutdown`, or until all its links have ended for good, which happens only in an
+/// embedded cluster. Must be awaited where `spawn_local` works.
 ///
 /// # Errors
 /// When it cannot be started, or no coordinator will ever take it.
@@ -162,23 +161,23 @@ struct Shell {
     blobs: Blobs,
     plane: Option<Plane>,
     alone_max: Duration,
-    /// Until when it looks for a leader, if there is none and it was asked to end.
+    /// When a draining worker without a leader gives up.
     alone_until: Option<tokio::time::Instant>,
     looks: mpsc::Receiver<oneshot::Sender<Standing>>,
-    /// What is done for programs beside the loop.
+    /// Blocking jobs of the program store.
     jobs: JoinSet<(ProgramId, Result<Done, AssemblyError>)>,
     began: tokio::time::Instant,
-    /// When what an earlier leader has said is to be kept need not be any more.
+    /// When the previous leader's list of blobs to keep expires.
     keep_until: Option<tokio::time::Instant>,
-    /// Until when others may come for what only this worker has: it has drained.
+    /// Until when a drained worker waits for others to fetch its blobs.
     leave_by: Option<tokio::time::Instant>,
-    /// What had been sent to others when that was looked at last.
+    /// Bytes sent to other nodes, at the last check.
     sent_bytes: u64,
-    /// Whether a leader has ever taken it.
+    /// Whether a leader has ever accepted this worker.
     joined: bool,
-    /// Whether it was asked to end.
+    /// Whether the worker was asked to stop.
     drains: bool,
-    /// Why no coordinator will ever take it.
+    /// The reasons, if all coordinators refuse the worker for good.
     refusals: Vec<String>,
 }
 
@@ -213,7 +212,7 @@ impl Shell {
                     None
                 }
                 Some(answer) = self.looks.recv() => {
-                    // Who has asked may be gone.
+                    // The requester may be gone.
                     _ = answer.send(self.standing());
                     None
                 }
@@ -240,7 +239,7 @@ impl Shell {
         if causes.is_empty() { Ok(()) } else { Err(RunError::Refused { causes }) }
     }
 
-    /// Whether it was asked to end, and has waited long enough for a leader that takes what it owes.
+    /// Whether a draining worker has waited long enough for a leader to take its outcomes.
     fn is_left_alone(&mut self) -> bool {
         let now = tokio::time::Instant::now();
         let until = self.alone_until.or_else(|| now.checked_add(self.alone_max));
@@ -266,7 +265,7 @@ impl Shell {
         }
     }
 
-    /// Adds what else has happened already: one step for all of it.
+    /// Adds the events that are already waiting, so that one step handles them all.
     fn gather(&mut self, events: &mut Vec<AgentEvent>) {
         for _ in 0..EVENTS_PER_STEP_MAX {
             let event = match self.executors.try_recv() {
@@ -280,7 +279,7 @@ impl Shell {
         }
     }
 
-    /// Hands events to the agent, and carries out what it says, with what follows from that.
+    /// Passes events to the agent and carries out its actions, until those cause no further events.
     fn handle(&mut self, mut events: Vec<AgentEvent>) -> ControlFlow<()> {
         let mut actions = Vec::new();
         while !events.is_empty() {
@@ -297,7 +296,7 @@ impl Shell {
         ControlFlow::Continue(())
     }
 
-    /// Whether nobody need come any more for what only this worker has: it is elsewhere, or was waited for.
+    /// Whether a drained worker may exit: its blobs are no longer needed, there is no leader, or it has waited long enough.
     fn may_leave(&mut self) -> bool {
         if !self.blobs.is_awaited() || !self.session.has_leader() {
             return true;
@@ -308,7 +307,7 @@ impl Shell {
         if self.leave_by.is_none() {
             tracing::info!("has drained, and waits until its results are elsewhere");
         }
-        // Who still fetches them is waited for.
+        // Extend the wait while others are still fetching.
         let moves = std::mem::replace(&mut self.sent_bytes, sent) != sent;
         let left = *self.leave_by.insert(match self.leave_by {
             Some(left) if !moves => left,
@@ -320,7 +319,7 @@ impl Shell {
         left <= now
     }
 
-    /// Carries out one action; what it is answered with at once.
+    /// Carries out one action. Returns its immediate answer, if any.
     fn act(&mut self, action: AgentAction) -> Option<AgentEvent> {
         match action {
             AgentAction::Send(message) => self.send(message),
@@ -431,7 +430,7 @@ impl Shell {
         }
     }
 
-    /// What an order means for the data that is here: the rest of it is the agent's.
+    /// Carries out the part of an order that concerns blobs. The agent handles the rest.
     fn look_at_data(&mut self, order: &Order) {
         match order {
             Order::Forget { batch } => self.pool.forget(*batch),
@@ -449,7 +448,7 @@ impl Shell {
         }
     }
 
-    /// Questions that an earlier leader has not answered.
+    /// Repeats the questions that an earlier leader has not answered.
     fn ask_again(&self) {
         for (program, piece) in self.programs.wanted() {
             self.session.send(FromWorker::WantProgram { program, piece });
@@ -490,7 +489,7 @@ impl Shell {
         if tokio::time::timeout(END_MAX, gone).await.is_err() {
             tracing::warn!("executors are still there after they were killed");
         }
-        // Who asks this worker for chunks learns that it is gone, while the links end.
+        // Close the transfer endpoint first, so that peers notice while the links are closing.
         drop(self.plane.take());
         self.session.end().await;
     }

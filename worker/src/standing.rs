@@ -1,15 +1,15 @@
-//! What a worker says of itself to whoever runs it, in its own process.
+//! The status that a worker reports to the code that runs it, in the same process.
 
 use std::fmt;
 
-/// How a worker stands. Its loop says so, when it is asked.
+/// A worker's status. Its loop reports it on request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Standing {
-    /// Whether a leader has ever taken it.
+    /// Whether a leader has ever accepted the worker.
     pub has_joined: bool,
     /// Whether there is a leader that it can talk to.
     pub has_leader: bool,
-    /// Whether it was asked to end.
+    /// Whether the worker was asked to stop.
     pub drains: bool,
     /// How many executors it has.
     pub executors: usize,

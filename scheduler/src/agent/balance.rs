@@ -1,4 +1,4 @@
-//! An executor without work takes from the others.
+//! Work stealing between the executors of one worker.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -9,15 +9,14 @@ use allhands_common::time::Instant;
 use super::executors::Loaded;
 use super::{Agent, AgentAction, Share};
 
-/// Run time below which the rest of a piece is not worth sharing.
+/// Remaining run time below which a running piece is not worth splitting.
 const LEAST_NS: u64 = 1_000_000;
 
-/// How long the agent waits for news of an executor's piece before it shares the piece out, and after
-/// it found nothing to share.
+/// How long an executor may be silent before its piece is split. Also the pause after a steal that got nothing.
 pub(super) const PATIENCE: Duration = Duration::from_millis(5);
 
 impl Agent {
-    /// What a task of an attempt's batch takes was measured.
+    /// Records the measured time per task for the attempt's batch.
     pub(super) fn measure(&mut self, attempt: AttemptId, tasks: u32, run_us: u64) {
         let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
         if let Some(batch) = self.batches.get_mut(&batch).filter(|_| tasks > 0) {
@@ -25,7 +24,7 @@ impl Agent {
         }
     }
 
-    /// Lets an executor without work, or a free slot, take part of what another has.
+    /// If a slot is free and no piece waits, takes unstarted tasks back from a busy executor.
     pub(super) fn balance(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         let busy = self.executors.values().filter(|executor| executor.is_busy());
         if !self.waiting.is_empty() || busy.clone().count() == 0 || self.free.cpus == 0 {
@@ -59,7 +58,7 @@ impl Agent {
                 if rest_ns < LEAST_NS && !next {
                     continue;
                 }
-                // A short piece is soon begun, unless the one before it takes unexpectedly long.
+                // A short queued piece starts soon, unless the one before it takes unexpectedly long.
                 if executor.since + PATIENCE > now && (!next || rest_ns < LEAST_NS) {
                     look_again = true;
                     continue;
@@ -72,7 +71,7 @@ impl Agent {
             }
         }
         if let Some((_, executor, attempt, share)) = best {
-            // One at a time: the answer comes at once and leads here again.
+            // One steal at a time: the answer comes at once and triggers the next.
             out.push(AgentAction::Take { executor, attempt, share });
             if let Some(known) = self.executors.get_mut(&executor) {
                 known.since = now;

@@ -1,8 +1,7 @@
-//! Tasks that call others, and tasks that wait for what they have called.
+//! Tasks that call other tasks, and tasks that wait for those calls.
 //!
-//! A call is told to the leader, again and again, until the leader says that it is committed. The outcome of
-//! a task is held back until that is so of all its calls: else a worker's death could leave a task that has
-//! ended and calls that nobody has heard of.
+//! A call is resent until the leader confirms its commit. A task's outcome is held back until all its calls are committed.
+//! Otherwise a worker's death could leave a finished task whose calls were never recorded.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -21,51 +20,51 @@ use super::holdings::Owed;
 use super::suspended::Wait;
 use super::{Agent, AgentAction};
 
-/// A call is said again after so many heartbeats without an answer.
+/// A call is resent after this many heartbeats without an answer.
 const ANSWER_HEARTBEATS: u64 = 4;
 
-/// A cancel is said again to a new leader until the former one has had it for so many heartbeats: it has committed it then.
+/// A leader is assumed to have committed a cancel after this many heartbeats. Until then, a new leader gets it again.
 const CANCEL_HEARTBEATS: u64 = 8;
 
-/// Calls in one message: some 200 bytes each in its head, besides their specifications.
+/// Calls in one message. Each takes some 200 bytes of the head, besides its specification.
 const CALLS_MAX: usize = 256;
 
-/// What a call's head counts in a message.
+/// Bytes that a call's head counts towards the size of a message.
 const CALL_BYTES: usize = 1024;
 
 /// Calls that are not known to be committed.
 #[derive(Debug, Default)]
 pub(super) struct Calls {
     all: BTreeMap<CallId, Call>,
-    /// How many of them each task has made.
+    /// The number of these calls per calling task.
     by_task: BTreeMap<(AttemptId, u32), u32>,
-    /// Those that are to be said, in the order in which they were made.
+    /// Calls to send, in the order in which they were made.
     unsaid: Vec<CallId>,
-    /// How many were made.
+    /// The number of calls made so far.
     made: u64,
 }
 
 type CallId = (BatchId, AttemptId);
 
-/// What tasks here wanted ended.
+/// A cancel by a task here, kept for a new leader.
 #[derive(Debug)]
 pub(super) struct Unwanted {
-    /// How many calls had been made before.
+    /// The number of calls made before the cancel.
     made: u64,
-    /// Number of the heartbeat after which it was said, if there was a leader.
+    /// The heartbeat count when it was sent. `None` if there was no leader.
     said: Option<u64>,
     word: FromWorker,
 }
 
 #[derive(Debug)]
 struct Call {
-    /// The how-manieth it is.
+    /// Position in the order in which calls were made.
     number: u64,
     child: ChildCall,
     executor: ExecutorId,
-    /// Number of the heartbeat after which it was said, in this registration.
+    /// The heartbeat count when it was sent in this registration.
     said: Option<u64>,
-    /// The owner of a task that wants it ended: the leader is told once it knows of it.
+    /// The owner of a task that has cancelled this call. The cancel is sent once the call is committed.
     unwanted_by: Option<String>,
 }
 
@@ -81,7 +80,7 @@ impl Calls {
         }
     }
 
-    /// Where a batch is one that was called here, and is not known to be committed.
+    /// The uncommitted call that opens `batch`, if there is one.
     fn find(&mut self, batch: BatchId) -> Option<&mut Call> {
         let mut all = self.all.range_mut((batch, AttemptId::default())..);
         all.next().filter(|((of, _), _)| *of == batch).map(|(_, call)| call)
@@ -99,7 +98,7 @@ impl Calls {
         Some(call)
     }
 
-    /// Whether one of the tasks `range` of an attempt has made any.
+    /// Whether any task in `range` of an attempt has an uncommitted call.
     pub(super) fn has_any_of(&self, attempt: AttemptId, range: TaskRange) -> bool {
         self.by_task.range((attempt, range.start)..(attempt, range.end)).next().is_some()
     }
@@ -108,7 +107,7 @@ impl Calls {
         self.all.is_empty()
     }
 
-    /// Whether what is counted is what is there.
+    /// Whether the counts in `by_task` add up to the number of calls.
     pub(super) fn is_counted_right(&self) -> bool {
         self.by_task.values().sum::<u32>() as usize == self.all.len()
     }
@@ -122,12 +121,12 @@ impl Agent {
         }
     }
 
-    /// Says the calls that are due.
+    /// Sends all unsent calls.
     pub(super) fn flush_calls(&mut self, out: &mut Vec<AgentAction>) {
         self.flush_calls_before(u64::MAX, out);
     }
 
-    /// Says those of them that are among the first `made`.
+    /// Sends the unsent calls whose number is below `made`.
     fn flush_calls_before(&mut self, made: u64, out: &mut Vec<AgentAction>) {
         if !self.registered {
             return;
@@ -157,7 +156,7 @@ impl Agent {
         }
     }
 
-    /// Calls without an answer are to be said again: all to a new leader.
+    /// Queues overdue calls to be sent again, or `all` of them for a new leader.
     pub(super) fn repeat_calls(&mut self, all: bool) {
         let now = self.heartbeats;
         let late = |said: u64| all || said + ANSWER_HEARTBEATS <= now;
@@ -169,7 +168,7 @@ impl Agent {
         unsaid.sort_unstable_by_key(|id| all.get(id).map(|call| call.number));
     }
 
-    /// A task of an executor wants others ended.
+    /// Handles a task's request to cancel other tasks.
     pub(super) fn want_cancelled(
         &mut self,
         executor: ExecutorId,
@@ -186,10 +185,10 @@ impl Agent {
         }
     }
 
-    /// Says what a task here wants ended, now and to the next leader.
+    /// Sends a task's cancel, and keeps it for the next leader. A group cancel is kept only until it has been sent.
     pub(super) fn say_cancel(&mut self, cancel: FromWorker, out: &mut Vec<AgentAction>) {
         if self.registered {
-            // What was called before is to end with the rest.
+            // Earlier calls go first, so that the cancel covers them.
             self.flush_calls(out);
             out.push(AgentAction::Send(cancel.clone()));
             if is_of_group(&cancel) {
@@ -200,7 +199,7 @@ impl Agent {
         self.cancels.push_back(Unwanted { made: self.calls.made, said, word: cancel });
     }
 
-    /// Forgets what the leader has had for long.
+    /// Drops the cancels that the leader must have committed by now.
     pub(super) fn forget_cancels(&mut self) {
         let now = self.heartbeats;
         let is_old =
@@ -208,8 +207,8 @@ impl Agent {
         while self.cancels.pop_front_if(is_old).is_some() {}
     }
 
-    /// Says to a new leader what tasks wanted ended: what has ended does not end again. What was called before is to end
-    /// with the rest, and what was called after that is not.
+    /// Resends the cancels to a new leader; cancelling an ended task has no effect. Calls and cancels keep their order, so that
+    /// a cancel covers earlier calls and no later ones.
     pub(super) fn repeat_cancels(&mut self, out: &mut Vec<AgentAction>) {
         for Unwanted { made, word, .. } in core::mem::take(&mut self.cancels) {
             self.flush_calls_before(made, out);
@@ -221,7 +220,7 @@ impl Agent {
         }
     }
 
-    /// A call is committed, or can never be.
+    /// Handles the leader's answer that a call is committed, or never can be.
     pub(super) fn opened(&mut self, call: CallId, out: &mut Vec<AgentAction>) {
         let Some(Call { child, executor, unwanted_by, .. }) = self.calls.remove(call) else {
             return;
@@ -247,7 +246,7 @@ impl Agent {
             && let Some(owed) = self.deferred.remove(&key)
         {
             self.owe_or_defer(key.0, owed.range, owed.segment, (owed.run_us, owed.mentions));
-            // What was held back because of it alone.
+            // Also release the later outcomes of a chain that waited only for this one.
             let behind = !self.deferred.contains_key(&key) && self.is_chained(attempt);
             let rest = self.deferred.range(key..=(attempt, u32::MAX)).next();
             next = rest.filter(|_| behind).map(|(key, _)| *key);
@@ -258,14 +257,14 @@ impl Agent {
         self.attempts.get(&attempt).is_some_and(|attempt| attempt.chained)
     }
 
-    /// Whether the outcome of the tasks `range` has to wait: for calls of theirs, or, in a chain, for the outcomes before
-    /// it, without which the leader does not take it.
+    /// Whether the outcomes of `range` must wait: for the tasks' uncommitted calls or, in a chain, for earlier outcomes,
+    /// without which the leader rejects them.
     pub(super) fn is_held_back(&self, id: AttemptId, range: TaskRange) -> bool {
         let mut before = self.deferred.range((id, 0)..(id, range.start));
         self.calls.has_any_of(id, range) || self.is_chained(id) && before.next().is_some()
     }
 
-    /// Tasks have an outcome: it is owed, once all that they have called is known, and what it was made of.
+    /// Reports the outcomes of `range`, or defers them while they are [held back](Self::is_held_back).
     pub(super) fn owe_or_defer(
         &mut self,
         id: AttemptId,
@@ -282,8 +281,8 @@ impl Agent {
         }
     }
 
-    /// A task waits for others: it occupies no slot. What was not started of its range goes back, to be run
-    /// after what it waits for.
+    /// Suspends a task that waits for others, which frees its slot. The unstarted rest of its range returns to the leader, to
+    /// run after the awaited tasks.
     pub(super) fn block(
         &mut self,
         executor: ExecutorId,
@@ -306,7 +305,7 @@ impl Agent {
         self.settle_need(executor);
         let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
         self.reports.push(Ended { attempt, batch, range: one, how: How::Blocked { on, run_us } });
-        // What this range has, the task keeps: parts of it that nobody has begun would run without.
+        // The blocked task keeps the range's resources, so unstarted pieces would run without any.
         let parts =
             if self.is_undivided(attempt) { self.take_waiting(attempt) } else { Vec::new() };
         let cancelled = self.attempts.get(&attempt).is_some_and(|attempt| attempt.cancelled);
@@ -316,7 +315,7 @@ impl Agent {
         }
     }
 
-    /// A task that waited goes on, whatever else is occupied.
+    /// Resumes a blocked task, even if no resources are free.
     pub(super) fn resume(&mut self, executor: ExecutorId, (attempt, index): (AttemptId, u32)) {
         let Some(known) = self.executors.get_mut(&executor) else { return };
         if !known.suspended.remove((attempt, index)) {
@@ -335,10 +334,10 @@ impl Agent {
         self.reports.push(Ended { attempt, batch, range, how: How::Resumed });
     }
 
-    /// An outcome has come that tasks wait for, or look for: those of `owner`, if it is for nobody else.
+    /// Passes an outcome to the executors whose tasks wait for, watch or poll it. With `owner`, only to that owner's executors.
     pub(super) fn give(&mut self, owner: Option<&str>, given: &Given, out: &mut Vec<AgentAction>) {
         if self.calls.find(given.of.task.batch).is_some() {
-            // That nobody knows of it, said of an earlier try of the same call. The inventory asks again.
+            // This answer says "unknown task" and is about an earlier try of the same call. The inventory asks again.
             return;
         }
         let mut looks = self.looks.remove(&given.of).unwrap_or_default();
@@ -355,7 +354,7 @@ impl Agent {
         }
     }
 
-    /// Which tasks of an attempt wait, for what.
+    /// The blocked tasks of an attempt, with the outcomes that they wait for.
     pub(super) fn blocked_of(&self, now: Instant, id: AttemptId) -> Vec<Blocked> {
         let suspended = self.executors.values().flat_map(|executor| executor.suspended.of(id));
         let blocked = suspended.map(|(index, Wait { on, since })| Blocked {
@@ -367,7 +366,7 @@ impl Agent {
     }
 }
 
-/// Whether it ends what there is of a group. Said again it would end what was called since.
+/// Whether this cancels a group. Resending it would also cancel calls made since.
 const fn is_of_group(cancel: &FromWorker) -> bool {
     matches!(cancel, FromWorker::CancelJob { group: Some(_), .. })
 }

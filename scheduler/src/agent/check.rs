@@ -1,4 +1,4 @@
-//! Every invariant of a worker's books: run after each step by tests and the simulator.
+//! The agent's invariants, checked after each step by tests and the simulator.
 
 use alloc::format;
 use alloc::string::String;
@@ -14,7 +14,7 @@ fn broken(rule: &'static str, what: String) -> Result<(), Violation> {
 }
 
 impl Agent {
-    /// Every invariant.
+    /// Checks every invariant.
     ///
     /// # Errors
     /// The first that does not hold.
@@ -54,8 +54,7 @@ impl Agent {
         self.check_pieces()
     }
 
-    /// An outcome is held back for a call that is not known to be committed, its own or one before it in a chain, and only
-    /// for that.
+    /// Deferred outcomes are really held back, and owed tasks are not open.
     fn check_calls(&self) -> Result<(), Violation> {
         if !self.calls.is_counted_right() {
             return broken("calls are counted by who made them", format!("{:?}", self.calls));
@@ -107,7 +106,7 @@ impl Agent {
         Ok(())
     }
 
-    /// `resources`, with every custom resource that was ever given back.
+    /// `resources`, with a zero entry for each custom resource that only `free` names.
     fn with_all_names(&self, resources: &Resources) -> Resources {
         let mut all = resources.clone();
         for name in self.free.custom.keys() {

@@ -1,7 +1,7 @@
-//! A worker that was told to stop: what is not started goes back, what runs is finished.
+//! Draining: a worker that was told to stop returns unstarted tasks and finishes running ones.
 //!
-//! Where all that is left waits for others it may wait for what only this worker could run, and for ever: after
-//! a while it goes back as well, to be run again elsewhere. What must not run twice stays.
+//! If all remaining tasks are blocked, they may wait for ever for tasks that only this worker could run. After a while they are
+//! returned too, and run again elsewhere. Tasks that must not run twice stay.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -12,11 +12,11 @@ use allhands_common::wire::worker::{ALL_TASKS, FromWorker};
 
 use super::{Agent, AgentAction};
 
-/// How long what a draining worker has may wait for others, and nothing else go on: some tasks' time.
+/// How long a draining worker waits while all its tasks are blocked: the run time of a few tasks.
 const BLOCKED_PATIENCE: Duration = Duration::from_secs(10);
 
 impl Agent {
-    /// The daemon was told to stop: what is not started goes back.
+    /// Starts draining, and returns all unstarted tasks.
     pub(super) fn drain(&mut self, out: &mut Vec<AgentAction>) {
         if self.draining {
             return;
@@ -31,19 +31,19 @@ impl Agent {
         }
     }
 
-    /// How many tasks have ended here and no leader has taken what came of them; and how many have not ended.
+    /// The number of tasks with an uncommitted outcome, and the number of unfinished tasks.
     pub fn left(&self) -> (u64, u64) {
         let owed = self.owed.values().map(|owed| u64::from(owed.range.len())).sum();
         let open = self.attempts.values().map(|attempt| u64::from(attempt.open.len())).sum();
         (owed, open)
     }
 
-    /// When tasks that wait go back, if nothing changes.
+    /// When blocked tasks are returned, if nothing changes.
     pub(super) fn drain_deadline(&self) -> Option<Instant> {
         self.blocked_since.map(|since| since + BLOCKED_PATIENCE)
     }
 
-    /// Looks whether all that is left waits for others, and ends it when that has been so for long.
+    /// Kills the executors of a draining worker whose remaining tasks have all been blocked for too long.
     pub(super) fn drain_blocked(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         let busy = self.executors.values().any(|executor| executor.is_busy());
         let idle = self.draining && !busy && self.waiting.is_empty() && self.deferred.is_empty();
@@ -54,13 +54,13 @@ impl Agent {
         }
         let since = *self.blocked_since.get_or_insert(now);
         if since + BLOCKED_PATIENCE <= now {
-            // The news of their deaths is on its way: not again at once.
+            // Their `Died` events are on the way: do not kill again at once.
             self.blocked_since = Some(now);
             out.extend(executors.into_iter().map(|executor| AgentAction::Kill { executor }));
         }
     }
 
-    /// Executors that have nothing but tasks that wait and may be run again.
+    /// Executors with blocked tasks that may all run again.
     fn all_blocked(&self) -> Vec<ExecutorId> {
         let again = |id: &AttemptId| {
             let batch = self.attempts.get(id).and_then(|a| self.batches.get(&a.batch));
@@ -73,7 +73,7 @@ impl Agent {
         blocked.map(|(id, _)| *id).collect()
     }
 
-    /// What an executor that died leaves on a worker that drains goes back.
+    /// On a draining worker, returns the pieces that a dead executor left.
     pub(super) fn drain_rest(&mut self) {
         if self.draining {
             let all: Vec<AttemptId> = self.attempts.keys().copied().collect();

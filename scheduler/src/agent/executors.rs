@@ -1,4 +1,4 @@
-//! Executors: what each has, and what becomes of it when it ends.
+//! The agent's record of each executor, its events, and what happens to its tasks when it dies.
 
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::string::String;
@@ -19,10 +19,10 @@ use super::holdings::Piece;
 use super::suspended::Suspended;
 use super::{Agent, AgentAction, ExecutorEvent};
 
-/// Starts of a program that may fail in a row before it counts as unable to run here.
+/// Failed starts in a row after which a program counts as unable to run here.
 const FAILED_STARTS_MAX: u8 = 2;
 
-/// How long an executor may have nothing to do before it is let go.
+/// How long an executor may be idle before it is stopped.
 const IDLE: Duration = Duration::from_secs(300);
 
 /// A process that runs a program.
@@ -30,52 +30,51 @@ const IDLE: Duration = Duration::from_secs(300);
 pub(super) struct Executor {
     pub(super) kind: Kind,
     pub(super) ready: bool,
-    /// Whether its tasks hear of it when they are cancelled: several that run beside each other do, one alone only if it
-    /// has waited, or asked.
+    /// Whether its tasks are notified of cancellation: always with several threads, otherwise once a task has blocked or asked.
     pub(super) hears: bool,
-    /// The GPUs that it sees.
+    /// Indices of the GPUs that it sees.
     pub(super) gpus: Vec<u32>,
-    /// What it works on, and what comes next.
+    /// The current piece, then the queued ones.
     loads: VecDeque<Loaded>,
-    /// How long all of it is expected to take.
+    /// Expected run time of all its pieces.
     expected_ns: u64,
-    /// Tasks that it has begun and that wait.
+    /// Started tasks that are blocked.
     pub(super) suspended: Suspended,
-    /// Outcomes that tasks want to be told of whatever they do, and up to which of them the leader was asked again.
+    /// Outcomes that tasks watch without blocking. `repeated` is the last one for which the leader was asked again.
     pub(super) watching: Suspended,
     pub(super) repeated: Option<Awaited>,
-    /// Tasks that have waited and go on.
+    /// Tasks that were blocked and run again.
     pub(super) resumed: BTreeSet<Begun>,
-    /// What it occupies while it has work.
+    /// Resources that it needs while it has work.
     pub(super) need: Resources,
-    /// What is taken off what is free for it: not all of that if it went on when nothing was; custom resources also
-    /// while a task that needs them waits.
+    /// Resources subtracted from `Agent::free` for it. Less than `need` if a task resumed while too little was free. Custom
+    /// resources stay taken while a task is blocked.
     pub(super) taken: Resources,
-    /// Since when it has what it has, or nothing.
+    /// When its work last changed, or it became idle.
     pub(super) since: Instant,
-    /// Nothing is taken from it before this: the last time there was nothing to take.
+    /// Nothing is stolen from it before this time, because the last steal got nothing.
     pub(super) spare_until: Instant,
-    /// Whether it was told to end.
+    /// Whether it was told to stop.
     pub(super) ending: bool,
 }
 
-/// A piece that an executor has.
+/// A piece that was given to an executor.
 #[derive(Debug)]
 pub(super) struct Loaded {
     pub(super) piece: Piece,
-    /// What of it has no outcome.
+    /// The piece's tasks that have no outcome yet.
     pub(super) open: RangeSet,
-    /// How long it was expected to take when it was loaded; at most [`LONG_NS`], so that sums are exact.
+    /// Expected run time when it was loaded. At most [`LONG_NS`], so that sums are exact.
     expected_ns: u64,
 }
 
-/// A task that was begun.
+/// A task of an attempt, by its index in the batch.
 pub(super) type Begun = (AttemptId, u32);
 
-/// Longer than anything that is short.
+/// Stands for a long or unknown run time.
 const LONG_NS: u64 = 1 << 40;
 
-/// What makes two executors interchangeable.
+/// Executors of equal kind are interchangeable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Kind {
     pub(super) program: ProgramId,
@@ -88,7 +87,6 @@ pub(super) struct Kind {
 }
 
 impl Executor {
-    /// One that was just started.
     pub(super) fn new(kind: Kind, gpus: Vec<u32>, now: Instant) -> Self {
         Self {
             ready: false,
@@ -121,13 +119,12 @@ impl Executor {
         self.place_of(attempt).is_some()
     }
 
-    /// Whether it has anything of an attempt: to run, running or waiting.
+    /// Whether it has queued, running or blocked tasks of an attempt.
     pub(super) fn has_any(&self, attempt: AttemptId) -> bool {
         self.works_on(attempt) || self.has_waited(attempt)
     }
 
-    /// Whether it has begun with an attempt. It takes loads in their order: the ones behind the first are what comes
-    /// next.
+    /// Whether it has started an attempt. It runs its loads in order, so only the first counts as started.
     pub(super) fn has_begun(&self, attempt: AttemptId) -> bool {
         self.loads.front().is_some_and(|loaded| loaded.piece.attempt == attempt)
             || self.has_waited(attempt)
@@ -138,17 +135,17 @@ impl Executor {
             || self.resumed.range((attempt, 0)..=(attempt, u32::MAX)).next().is_some()
     }
 
-    /// Whether it has any work.
+    /// Whether it has a load or a resumed task.
     pub(super) fn is_busy(&self) -> bool {
         !self.loads.is_empty() || !self.resumed.is_empty()
     }
 
-    /// Whether it may be given work: with custom resources in hand it is left to the task that has them.
+    /// Whether it is free for new work. While it holds custom resources, it is reserved for the blocked task that has them.
     pub(super) fn is_idle(&self) -> bool {
         !self.is_busy() && !self.ending && self.taken.custom.is_empty()
     }
 
-    /// Whether nothing is lost if it ends.
+    /// Whether it can be stopped without losing a task.
     pub(super) fn is_spare(&self) -> bool {
         self.is_idle() && self.suspended.is_empty()
     }
@@ -157,14 +154,14 @@ impl Executor {
         self.loads.iter().position(|loaded| loaded.piece.attempt == attempt)
     }
 
-    /// It gets a piece, which is expected to take so long, if anything is known of it.
+    /// Queues a piece, with its expected run time if that is known.
     pub(super) fn push(&mut self, piece: Piece, expected_ns: Option<u64>) {
         let expected_ns = expected_ns.map_or(LONG_NS, |ns| ns.min(LONG_NS));
         self.expected_ns += expected_ns;
         self.loads.push_back(Loaded { piece, open: RangeSet::of(piece.range), expected_ns });
     }
 
-    /// Tasks of its piece of an attempt are not its to run (any more).
+    /// Removes `range` from its piece of an attempt.
     pub(super) fn take_out(&mut self, attempt: AttemptId, range: TaskRange) {
         for Loaded { piece, open, .. } in &mut self.loads {
             if piece.attempt == attempt {
@@ -179,14 +176,14 @@ impl Executor {
         }
     }
 
-    /// Its piece of an attempt is over, or is taken from it.
+    /// Removes its piece of an attempt.
     fn pop(&mut self, attempt: AttemptId) -> Option<Piece> {
         let gone = self.loads.remove(self.place_of(attempt)?)?;
         self.expected_ns -= gone.expected_ns;
         Some(gone.piece)
     }
 
-    /// What its expected time has to be.
+    /// Recomputes `expected_ns`, for the invariant check.
     pub(super) fn sum_ns(&self) -> u64 {
         self.loads.iter().map(|loaded| loaded.expected_ns).sum()
     }
@@ -241,7 +238,7 @@ impl Agent {
             ExecutorEvent::Resumed { attempt, index } => self.resume(id, (attempt, index)),
             ExecutorEvent::Called(child) => self.call(id, child),
             ExecutorEvent::Said(notes) => {
-                // Nobody else would hear it, and it does not matter so much that it waits.
+                // Without a leader, notes are dropped: they are not important enough to keep.
                 if self.registered {
                     out.push(AgentAction::Send(FromWorker::Said(notes)));
                 }
@@ -273,7 +270,7 @@ impl Agent {
         }
     }
 
-    /// An executor has nothing left of a load.
+    /// Removes a finished load from its executor.
     fn finished(&mut self, now: Instant, id: ExecutorId, attempt: AttemptId) {
         let Some(executor) = self.executors.get_mut(&id) else { return };
         if executor.pop(attempt).is_none() {
@@ -283,8 +280,8 @@ impl Agent {
         self.settle_need(id);
     }
 
-    /// What an executor without work occupied is free, but for custom resources that a task of it has which waits. Of
-    /// memory the leader gives out no more than such tasks leave, unless they wait for it.
+    /// Frees the resources of an executor without work, except the custom resources of its blocked tasks. The leader accounts
+    /// for blocked tasks' memory: it hands out only the rest, except to the tasks that they wait for.
     pub(super) fn settle_need(&mut self, id: ExecutorId) {
         let Some(executor) = self.executors.get_mut(&id).filter(|known| !known.is_busy()) else {
             return;
@@ -296,10 +293,10 @@ impl Agent {
         self.free.add(&before);
     }
 
-    /// Tasks came back from an executor unstarted.
+    /// Handles unstarted tasks that were taken back from an executor.
     fn taken(&mut self, now: Instant, id: ExecutorId, attempt: AttemptId, range: TaskRange) {
         if range.is_empty() {
-            // It has begun with all of it, and the news is on its way.
+            // The executor has started all of them, and its report is on the way.
             if let Some(executor) = self.executors.get_mut(&id) {
                 executor.spare_until = now + PATIENCE;
             }
@@ -327,8 +324,8 @@ impl Agent {
         }
     }
 
-    /// An executor is gone. Exactly one task is charged where exactly one ran; where several ran,
-    /// nobody knows; what was not started is run here, by another.
+    /// Handles an executor's death. If exactly one task ran, that task is charged; if several ran, the culprit is unknown.
+    /// Unstarted tasks go to another executor of this worker.
     fn died(
         &mut self,
         id: ExecutorId,
@@ -348,11 +345,11 @@ impl Agent {
                 return self.program_failed(executor.kind.program, &Cause::Program { message });
             }
         }
-        // Where a task was to be stopped with its executor, no other is the reason.
+        // If the executor was killed to stop a cancelled task, no other task is to blame.
         let cancelled = |id: &AttemptId| self.attempts.get(id).is_some_and(|a| a.cancelled);
         let begun = executor.suspended.tasks().chain(&executor.resumed);
         let stopped = running.iter().chain(begun).find(|(id, _)| cancelled(id)).copied();
-        // Who ran too long may have ended in the last moment, and another have begun.
+        // The task that timed out may have ended at the last moment, and another may have started.
         let is_late = matches!(cause, Cause::TimedOut { .. });
         let culprit = culprit.or(stopped).or(match running {
             [only] if !is_late => Some(*only),
@@ -361,7 +358,7 @@ impl Agent {
         for Loaded { piece, open, .. } in &executor.loads {
             self.salvage(piece.attempt, open, (running, culprit), cause, false);
         }
-        // What went on is in no load; what waited did not run.
+        // Resumed and blocked tasks are in no load.
         let begun = executor.resumed.iter().chain(executor.suspended.tasks());
         for (attempt, index) in begun {
             let open = RangeSet::of(TaskRange::new(*index, *index + 1));
@@ -370,7 +367,7 @@ impl Agent {
         self.drain_rest();
     }
 
-    /// Decides on the tasks of a dead executor's piece that have no outcome.
+    /// Reports or requeues the tasks of a dead executor's piece that have no outcome.
     fn salvage(
         &mut self,
         id: AttemptId,
@@ -411,14 +408,14 @@ impl Agent {
             if !unbegun.is_empty() {
                 self.waiting.push_front(Piece { attempt: id, range: unbegun });
             }
-            // The next try is another attempt, which its leader names.
+            // The next try is a new attempt, which the leader must number.
             if !begun.is_empty() {
                 self.end(id, begun, if idempotent { How::Interrupted } else { How::Bystander });
             }
         }
     }
 
-    /// What of an attempt waits for an executor to start waits without one.
+    /// Moves an attempt's pieces from executors that are still starting back to the waiting queue.
     pub(super) fn unload(&mut self, id: AttemptId) {
         let mut unready = Vec::new();
         for (number, executor) in self.executors.iter_mut().filter(|(_, known)| !known.ready) {

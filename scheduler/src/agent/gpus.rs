@@ -1,4 +1,4 @@
-//! Which GPUs a process sees: as many as its tasks ask for, and none that another one sees.
+//! GPU assignment: an executor sees as many GPUs as its tasks ask for, and shares none with another executor.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -8,7 +8,7 @@ use allhands_common::resources::Resources;
 use super::executors::Executor;
 use super::{Agent, AgentAction};
 
-/// What workers announce, and tasks ask for.
+/// The custom resource that counts GPUs.
 const GPU: &str = "gpu";
 
 /// How many GPUs are among `resources`.
@@ -17,8 +17,8 @@ pub(super) fn count(resources: &Resources) -> u32 {
 }
 
 impl Agent {
-    /// So many GPUs that no process sees. Where there are too few, the process is ended that has had none to use them for
-    /// the longest time, and they are there once it has ended.
+    /// Picks `wanted` unassigned GPUs. If there are too few, returns `None` and stops the longest-idle executor that has GPUs.
+    /// Those are free once it has exited.
     pub(super) fn free_gpus(
         &mut self,
         wanted: u32,

@@ -14,19 +14,19 @@ use bytes::Bytes;
 
 use super::{Agent, AgentAction};
 
-/// Of an inventory in one message, in bytes: a heartbeat does not hold up what comes after it for long.
+/// Bytes of inventory in one message, so that a heartbeat does not delay later messages for long.
 const HELD_BYTES_MAX: usize = 1 << 20;
 
-/// A batch of which ranges have come, or will.
+/// A batch of which the worker has or expects ranges.
 #[derive(Debug)]
 pub(super) struct Batch {
-    /// What its tasks share.
+    /// The data common to all its tasks.
     pub(super) shared: Arc<Shared>,
     /// How many attempts of it are here.
     pub(super) attempts: usize,
-    /// Whether no range of it will follow: it goes with its last attempt.
+    /// Whether no more ranges will come. The batch is then dropped with its last attempt.
     pub(super) forgotten: bool,
-    /// Nanoseconds that a task of it takes, as last measured.
+    /// The last measured time per task, in nanoseconds.
     pub(super) task_ns: Option<u64>,
 }
 
@@ -49,23 +49,23 @@ pub(super) struct Attempt {
     pub(super) alone: bool,
     /// Whether each of its tasks but the first takes the value of the one before it.
     pub(super) chained: bool,
-    /// Whether the leader wants it stopped.
+    /// Whether the leader has cancelled it.
     pub(super) cancelled: bool,
-    /// Whether it had time to stop by itself because it has heard of that.
+    /// Whether it was granted the grace period for tasks that are notified of cancellation.
     pub(super) told: bool,
-    /// Whether it had more of it because of others in its process.
+    /// Whether it was already considered for the longer grace period that protects other tasks in its process.
     pub(super) spared: bool,
-    /// Tasks that the leader still wants back.
+    /// How many tasks the leader still wants back.
     pub(super) wanted_back: u32,
-    /// What the leader expects a task to take, in nanoseconds.
+    /// The leader's estimate of the time per task, in nanoseconds.
     pub(super) task_ns: Option<u64>,
-    /// The outcomes of which its arguments are made.
+    /// Outcomes of other tasks that the arguments refer to.
     pub(super) given: Vec<Given>,
-    /// What its tasks have to know of their earlier tries.
+    /// What tasks must know of their earlier tries.
     pub(super) earlier: Vec<Earlier>,
-    /// Where a deadline ends them: from which task on how many milliseconds after it came.
+    /// Deadlines: the first task that each applies to, and the milliseconds after `since`.
     pub(super) ends: Vec<(u32, u64)>,
-    /// Since when it is here.
+    /// When the attempt arrived.
     pub(super) since: Instant,
 }
 
@@ -87,7 +87,7 @@ pub(super) struct Owed {
 }
 
 impl Agent {
-    /// Says what is held, but for the last part, which goes with the message that follows: all of it as a rule.
+    /// Sends the inventory in parts, and returns the last part for the caller's message. Usually there is only one part.
     pub(super) fn say_held(&self, now: Instant, out: &mut Vec<AgentAction>) -> Vec<Held> {
         let (mut part, mut bytes) = (Vec::new(), 0);
         for held in self.inventory(now) {
@@ -102,7 +102,7 @@ impl Agent {
         part
     }
 
-    /// Everything that is held, for the leader.
+    /// All attempts and owed outcomes, as the leader is told of them.
     fn inventory(&self, now: Instant) -> Vec<Held> {
         let mut held: Vec<Held> = Vec::new();
         for (id, attempt) in &self.attempts {
@@ -139,7 +139,7 @@ impl Agent {
         held
     }
 
-    /// Tasks of an attempt have ended, or are given back: the leader will hear.
+    /// Closes tasks of an attempt that have ended or are returned, and queues their report.
     pub(super) fn end(&mut self, id: AttemptId, range: TaskRange, how: How) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         let batch = attempt.batch;
@@ -152,7 +152,7 @@ impl Agent {
         self.forget_if_over(id);
     }
 
-    /// An outcome was made: it is owed until it is committed.
+    /// Reports an outcome, and keeps it until it is committed.
     pub(super) fn owe(&mut self, id: AttemptId, owed: Owed) {
         let (range, segment, run_us) = (owed.range, owed.segment.clone(), owed.run_us);
         let mentions = owed.mentions.clone();
@@ -160,7 +160,7 @@ impl Agent {
         self.end(id, range, How::Ran { segment: segment.into(), run_us, mentions });
     }
 
-    /// All that is owed, to be said again to a new leader.
+    /// Queues all owed outcomes again, for a new leader.
     pub(super) fn repeat_owed(&mut self) {
         let again = self.owed.iter().map(|((attempt, _), owed)| Ended {
             attempt: *attempt,
@@ -175,7 +175,7 @@ impl Agent {
         self.reports.extend(again);
     }
 
-    /// The leader has decided on these outcomes.
+    /// Drops owed outcomes on which the leader has decided.
     pub(super) fn settle(&mut self, id: AttemptId, range: TaskRange) {
         let settled: Vec<(AttemptId, u32)> = self
             .owed
@@ -213,7 +213,7 @@ impl Agent {
         }
     }
 
-    /// An attempt of which nothing is open is forgotten.
+    /// Forgets an attempt that has no open task.
     pub(super) fn forget_if_over(&mut self, id: AttemptId) {
         if !self.attempts.get(&id).is_some_and(|attempt| attempt.open.is_empty()) {
             return;
@@ -226,7 +226,7 @@ impl Agent {
         }
     }
 
-    /// A program cannot run here: what needs it goes back.
+    /// Refuses the waiting pieces of a program that cannot run here.
     pub(super) fn program_failed(
         &mut self,
         program: allhands_common::program::ProgramId,
@@ -252,13 +252,13 @@ impl Agent {
 }
 
 impl Attempt {
-    /// Whether the first of the tasks `range` would take the value of one that is not there: only the leader knows when
-    /// it is.
+    /// Whether `range` starts in the middle of a chain. Its first task lacks its input, and only the leader
+    /// knows when that exists.
     pub(super) const fn is_cut_off(&self, range: TaskRange) -> bool {
         self.chained && range.start > self.range.start
     }
 
-    /// What those of the tasks `range` were made of that are not the first of a chain.
+    /// The dependency of each chained task in `range` on the task before it.
     pub(super) fn made_of(&self, range: TaskRange) -> impl Iterator<Item = Mention> + '_ {
         let first = range.start.max(self.range.start + 1);
         let taken = (first..range.end).filter(|_| self.chained);
@@ -268,12 +268,12 @@ impl Attempt {
         })
     }
 
-    /// What the tasks `range` have to know of their earlier tries.
+    /// What the tasks in `range` must know of their earlier tries.
     pub(super) fn earlier_of(&self, range: TaskRange) -> Vec<Earlier> {
         self.earlier.iter().filter(|earlier| range.contains(earlier.index)).cloned().collect()
     }
 
-    /// In how many milliseconds from `now` a deadline ends its tasks.
+    /// The deadlines, in milliseconds from `now`.
     pub(super) fn ends_in(&self, now: Instant) -> Vec<(u32, u64)> {
         let past = now.since(self.since).as_millis() as u64;
         self.ends.iter().map(|(from, ms)| (*from, ms.saturating_sub(past))).collect()

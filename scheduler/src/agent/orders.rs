@@ -1,4 +1,4 @@
-//! What the leader says.
+//! Messages and orders from the leader.
 
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -16,13 +16,13 @@ use super::executors::{Executor, Loaded};
 use super::holdings::{Attempt, Batch, Piece};
 use super::{Agent, AgentAction, Share};
 
-/// How long a cancelled task may go on that does not hear of it: short ones end by themselves, and keep their executor.
+/// Grace period of a cancelled task that is not notified. Short tasks end within it, which saves their executor.
 const UNHEARD_GRACE: Duration = Duration::from_millis(50);
 
-/// How long a cancelled task may go on before its executor is killed.
+/// Grace period of a cancelled task that is notified. Then its executor is killed.
 const CANCEL_GRACE: Duration = Duration::from_secs(1);
 
-/// And where others have begun in the same process, which would end with it.
+/// Grace period if the kill would also end other started tasks in the same process.
 const GRACE_BESIDE_OTHERS: Duration = Duration::from_secs(30);
 
 impl Agent {
@@ -33,7 +33,7 @@ impl Agent {
                 self.alone_since = None;
                 (self.processed, self.heartbeats) = (0, 0);
                 self.next_heartbeat = now + Duration::from_millis(super::HEARTBEAT_MS);
-                // What was reported and not sent is in what is owed, or told by the inventory.
+                // Unsent reports are covered by the owed outcomes or by the inventory.
                 self.reports.clear();
                 self.repeat_calls(true);
                 self.repeat_cancels(out);
@@ -42,11 +42,11 @@ impl Agent {
                 if !crate::planted("owed_not_repeated") {
                     self.repeat_owed();
                 }
-                // The leader counts on nothing that it has not sent in this registration.
+                // The leader resends every batch that it uses in this registration.
                 let known: Vec<BatchId> = self.batches.keys().copied().collect();
                 known.into_iter().for_each(|batch| self.forget_batch(batch));
             }
-            // What was overtaken counts as lost, what comes twice has come: the inventory says so.
+            // Overtaken messages count as lost, and duplicates are ignored. The inventory tells the leader what arrived.
             ToWorker::Orders { term, number, orders }
                 if term == self.term && self.registered && number > self.processed =>
             {
@@ -90,12 +90,12 @@ impl Agent {
             }
             Order::Opened { batch, attempt } => self.opened((batch, attempt), out),
             Order::Forget { batch } => self.forget_batch(batch),
-            // The shell has the data.
+            // The shell handles blobs.
             Order::Keep { .. } | Order::LetGo { .. } | Order::Fetched { .. } => {}
         }
     }
 
-    /// No range of a batch will follow: what its tasks share goes with the last attempt.
+    /// Notes that no more ranges of a batch will come. The batch is dropped with its last attempt.
     pub(super) fn forget_batch(&mut self, batch: BatchId) {
         if let Some(known) = self.batches.get_mut(&batch) {
             known.forgotten = true;
@@ -126,7 +126,7 @@ impl Agent {
             agent.reports.push(Ended { attempt: id, batch, range, how });
         };
         if self.draining || !self.batches.contains_key(&batch) {
-            // Never heard of the batch: its order was lost, the leader will send it again.
+            // If the batch is unknown, its order was lost, and the leader will send it again.
             return refuse(self, How::Returned);
         }
         let mut arguments = Vec::with_capacity(segments.len());
@@ -141,7 +141,7 @@ impl Agent {
             first = first.saturating_add(tasks);
         }
         if first != range.end {
-            // Some were cancelled while the order was made, and their arguments are gone: the others are given out again.
+            // Some tasks were cancelled while the order was built, and their arguments are gone. The others are placed again.
             return refuse(self, How::Returned);
         }
         if let Some(known) = self.batches.get_mut(&batch) {
@@ -172,7 +172,7 @@ impl Agent {
         self.waiting.push_back(Piece { attempt: id, range });
     }
 
-    /// The leader wants up to `tasks` unstarted tasks of an attempt back.
+    /// Returns up to `tasks` unstarted tasks of an attempt to the leader.
     pub(super) fn give_back(&mut self, id: AttemptId, tasks: u32, out: &mut Vec<AgentAction>) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         attempt.wanted_back = tasks;
@@ -198,7 +198,7 @@ impl Agent {
         }
     }
 
-    /// Gives waiting pieces of an attempt back, last first, as far as they are wanted.
+    /// Returns waiting pieces of an attempt, last first, until `wanted_back` is met.
     pub(super) fn give_back_waiting(&mut self, id: AttemptId) {
         let fixed = self.is_fixed(id);
         while let Some(attempt) = self.attempts.get_mut(&id).filter(|a| a.wanted_back > 0) {
@@ -208,7 +208,7 @@ impl Agent {
             let piece = &mut self.waiting[at];
             let (all, tasks) =
                 (attempt.wanted_back == ALL_TASKS, attempt.wanted_back.min(piece.range.len()));
-            // A range of fixed length goes back whole: the leader would cut the rest otherwise.
+            // A range of fixed length returns whole: otherwise the leader would cut the rest differently.
             if fixed && !all && (tasks < piece.range.len() || piece.range != attempt.range) {
                 return;
             }
@@ -224,22 +224,21 @@ impl Agent {
         }
     }
 
-    /// An executor has answered for an attempt: no more than that is wanted. Where all is wanted, others
-    /// may have to answer yet.
+    /// Ends a retraction after an executor has answered. If all tasks are wanted it goes on: other executors may still answer.
     pub(super) fn want_no_more(&mut self, id: AttemptId) {
         if let Some(attempt) = self.attempts.get_mut(&id).filter(|a| a.wanted_back != ALL_TASKS) {
             attempt.wanted_back = 0;
         }
     }
 
-    /// Whether an attempt goes from hand to hand as a whole, or not at all.
+    /// Whether an attempt may only be moved as a whole: it is a chain, or has a fixed `batch_size`.
     pub(super) fn is_fixed(&self, id: AttemptId) -> bool {
         let Some(attempt) = self.attempts.get(&id) else { return false };
         let batch = self.batches.get(&attempt.batch);
         attempt.chained || batch.is_some_and(|known| known.shared.spec.policy.batch_size.is_some())
     }
 
-    /// The leader wants an attempt stopped.
+    /// Cancels an attempt.
     fn cancel(&mut self, now: Instant, id: AttemptId, out: &mut Vec<AgentAction>) {
         let Some(attempt) = self.attempts.get_mut(&id).filter(|attempt| !attempt.cancelled) else {
             return;
@@ -261,7 +260,7 @@ impl Agent {
         }
     }
 
-    /// Takes what no executor has of an attempt.
+    /// Removes an attempt's pieces from the waiting queue, and returns their ranges.
     pub(super) fn take_waiting(&mut self, id: AttemptId) -> Vec<TaskRange> {
         let theirs = self.waiting.iter().filter(|piece| piece.attempt == id);
         let ranges = theirs.map(|piece| piece.range).collect();
@@ -269,7 +268,7 @@ impl Agent {
         ranges
     }
 
-    /// Kills the executors of tasks that were cancelled and go on.
+    /// Kills executors whose cancelled tasks have outlived their grace period.
     pub(super) fn kill_overdue(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         let due = self.kills.iter().filter(|(_, at)| **at <= now).map(|(id, _)| *id);
         let due: Vec<AttemptId> = due.collect();
@@ -293,7 +292,7 @@ impl Agent {
         }
     }
 
-    /// Whether it has begun with tasks that nobody wants ended.
+    /// Whether `executor` has started tasks that are not cancelled.
     fn has_innocents(&self, executor: &Executor) -> bool {
         let run = executor.loads().iter().take(executor.kind.threads.into());
         let waited = executor.suspended.tasks().chain(&executor.resumed).map(|(id, _)| *id);
@@ -301,7 +300,7 @@ impl Agent {
         begun.any(|id| self.attempts.get(&id).is_some_and(|attempt| !attempt.cancelled))
     }
 
-    /// There has been no leader for too long: nobody wants any of this.
+    /// Drops all work and kills all executors, after too long without a leader.
     pub(super) fn end_everything(&mut self, out: &mut Vec<AgentAction>) {
         self.waiting.clear();
         self.attempts.clear();

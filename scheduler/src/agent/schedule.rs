@@ -14,13 +14,13 @@ use super::executors::{Executor, Kind};
 use super::holdings::{Attempt, Piece};
 use super::{Agent, AgentAction, Load, ProgramState, Spawn, gpus};
 
-/// Pieces of one executor, at most: the loads of its cell.
+/// The most pieces that one executor holds: its cell has a slot for each.
 pub const PIECES_MAX: usize = 32;
 
-/// Expected run time up to which pieces queue at one executor: what a few messages take.
+/// Pieces queue at one executor up to this expected run time, which is about the cost of a few messages.
 const SHORT_NS: u64 = 1_000_000;
 
-/// Executors beyond one a slot that may be warm, for programs that take turns.
+/// Warm executors allowed beyond one per slot, for programs that take turns.
 const SPARE_EXECUTORS: usize = 4;
 
 impl Agent {
@@ -39,7 +39,7 @@ impl Agent {
         self.balance(now, out);
     }
 
-    /// Gives `piece` to an executor, as its work or as its next. Whether there was one.
+    /// Gives `piece` to an executor, to run now or next. Returns `false` if none can take it.
     fn place(&mut self, now: Instant, piece: Piece, out: &mut Vec<AgentAction>) -> bool {
         let Some((kind, need)) = self.kind_of(piece) else { return false };
         if !self.has_program(piece, out) {
@@ -52,11 +52,12 @@ impl Agent {
         }
         let custom = !need.custom.is_empty();
         if need.fits(&self.free) {
-            // Who has custom resources has an executor for itself: it keeps them while it waits, and nobody else does.
+            // A task with custom resources gets an executor to itself, so that it alone keeps them while it is blocked.
             let is_free = |e: &Executor| if custom { e.is_spare() } else { e.is_idle() };
             let idle = self.executors.iter().filter(|(_, e)| is_free(e) && e.kind == kind);
             let idle = idle.min_by_key(|(_, e)| !e.suspended.is_empty());
-            // A timeout ends the process, with all that waits in it; and so may whatever runs beside what must not run twice.
+            // A timeout kills the process with all its blocked tasks. Any task may also crash beside one that
+            // must not run twice.
             let may_be_killed = self.may_be_killed(piece);
             let spares = |e: &Executor| {
                 let is_at_risk = may_be_killed && !e.suspended.is_empty() || e.suspended.has_once();
@@ -92,8 +93,7 @@ impl Agent {
         true
     }
 
-    /// Whether an executor with work takes another piece: one beside the one that it works on, or many that are
-    /// together expected to be done in no time.
+    /// Whether a busy executor can queue `piece`. A second piece always fits; more only if all together are very short.
     fn has_room(&self, executor: &Executor, piece: Piece) -> bool {
         match executor.loads().len() {
             1 => true,
@@ -104,27 +104,27 @@ impl Agent {
         }
     }
 
-    /// What a piece is expected to take.
+    /// The expected run time of a piece.
     pub(super) fn expected_ns(&self, piece: Piece) -> Option<u64> {
         let attempt = self.attempts.get(&piece.attempt)?;
         let task_ns = self.task_ns(attempt)?;
         Some(task_ns.saturating_mul(piece.range.len().into()))
     }
 
-    /// Nanoseconds that a task of an attempt takes: as measured here, or else as the leader expects.
+    /// The time per task of an attempt, in nanoseconds: as measured here, or else as the leader estimates.
     pub(super) fn task_ns(&self, attempt: &Attempt) -> Option<u64> {
         let measured = self.batches.get(&attempt.batch).and_then(|batch| batch.task_ns);
         measured.or(attempt.task_ns)
     }
 
-    /// What the tasks of a piece share.
+    /// The data common to all tasks of a piece's batch.
     fn shared_by(&self, piece: Piece) -> Option<&Arc<Shared>> {
         let attempt = self.attempts.get(&piece.attempt)?;
         self.batches.get(&attempt.batch).map(|batch| &batch.shared)
     }
 
-    /// Whether no two executors work on an attempt at once: its leader counts ranges where a call has a cap, or where
-    /// tasks need more than slots.
+    /// Whether only one executor at a time may work on an attempt. This holds if the call limits `n_jobs` or needs more than
+    /// slots, because the leader then accounts per range.
     pub(super) fn is_undivided(&self, attempt: AttemptId) -> bool {
         let batch = self.attempts.get(&attempt).and_then(|known| self.batches.get(&known.batch));
         batch.is_some_and(|batch| {
@@ -133,14 +133,14 @@ impl Agent {
         })
     }
 
-    /// What kind of executor a piece needs, and what it occupies.
+    /// The kind of executor that a piece needs, and the resources that it occupies.
     fn kind_of(&self, piece: Piece) -> Option<(Kind, Resources)> {
         let attempt = self.attempts.get(&piece.attempt)?;
         let shared = self.shared_by(piece)?;
         let policy = &shared.spec.policy;
         let threads = if attempt.alone { 1 } else { attempt.threads };
         let cpus = match policy.prefer {
-            // One at a time, be it a suspect that runs alone: `n_jobs` counts threads.
+            // One such executor at a time, even for a suspect that runs alone: `n_jobs` counts threads.
             Prefer::Threads => self.config.resources.cpus,
             Prefer::Processes => policy.resources.cpus,
         };
@@ -155,7 +155,7 @@ impl Agent {
         Some((kind, Resources { cpus, ..policy.resources.clone() }))
     }
 
-    /// Whether the program of a piece is there; asks for it where it is not.
+    /// Whether the piece's program is in the store. If not, starts fetching it.
     fn has_program(&mut self, piece: Piece, out: &mut Vec<AgentAction>) -> bool {
         let Some(program) = self.shared_by(piece).map(|shared| &shared.program) else {
             return false;
@@ -171,7 +171,7 @@ impl Agent {
         }
     }
 
-    /// Whether a task of a piece may have to be ended with its process.
+    /// Whether the piece's tasks have a timeout or deadline, which is enforced by killing their process.
     fn may_be_killed(&self, piece: Piece) -> bool {
         self.shared_by(piece).is_some_and(|shared| {
             let policy = &shared.spec.policy;
@@ -184,7 +184,7 @@ impl Agent {
         self.executors.values().filter(|executor| !executor.ending).count() < room
     }
 
-    /// Starts an executor for `piece`; an idle one of another kind makes room.
+    /// Starts an executor for `piece`. At the limit, stops the longest-idle executor first.
     fn spawn(
         &mut self,
         now: Instant,
@@ -194,7 +194,7 @@ impl Agent {
     ) -> Option<ExecutorId> {
         let program = self.shared_by(piece)?.program.clone();
         if !self.has_room_for_executors() {
-            // Where all that could go have tasks that wait, one more has to be: what these wait for may be this.
+            // If none is spare and some have blocked tasks, exceed the limit: those tasks may be waiting for this piece.
             let oldest = self.executors.iter_mut().filter(|(_, e)| e.is_spare());
             if let Some((id, executor)) = oldest.min_by_key(|(_, executor)| executor.since) {
                 executor.ending = true;

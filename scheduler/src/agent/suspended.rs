@@ -1,4 +1,4 @@
-//! Tasks that an executor has begun and that wait for outcomes: thousands, where calls nest.
+//! An executor's blocked tasks, indexed by the outcomes that they wait for. Nested calls can block thousands.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -11,22 +11,21 @@ use allhands_common::time::Instant;
 
 use super::executors::Begun;
 
-/// The tasks of one executor that wait.
+/// The blocked tasks of one executor.
 #[derive(Debug, Default)]
 pub(super) struct Suspended {
     tasks: BTreeMap<Begun, Wait>,
-    /// Those of them that must not run twice.
+    /// The blocked tasks that must not run twice.
     once: BTreeSet<Begun>,
-    /// Who waits for what: an outcome that comes touches only those.
+    /// Index by outcome, so that an arriving outcome touches only its waiters.
     by_outcome: BTreeSet<(Awaited, Begun)>,
 }
 
 /// What a task waits for.
 #[derive(Debug)]
 pub(super) struct Wait {
-    /// What of it has not come.
+    /// The outcomes that have not arrived yet.
     pub(super) on: BTreeSet<Awaited>,
-    /// Since when.
     pub(super) since: Instant,
 }
 
@@ -36,24 +35,24 @@ impl Suspended {
         self.add(task, on, since);
     }
 
-    /// A task waits for these as well.
+    /// Adds outcomes to those that a task waits for.
     pub(super) fn add(&mut self, task: Begun, on: &[Awaited], since: Instant) {
         self.by_outcome.extend(on.iter().map(|awaited| (*awaited, task)));
         let wait = self.tasks.entry(task).or_insert_with(|| Wait { on: BTreeSet::new(), since });
         wait.on.extend(on);
     }
 
-    /// A task that waits must not run twice.
+    /// Marks a blocked task as one that must not run twice.
     pub(super) fn runs_once(&mut self, task: Begun) {
         self.once.insert(task);
     }
 
-    /// Whether any of them must not run twice.
+    /// Whether any blocked task must not run twice.
     pub(super) fn has_once(&self) -> bool {
         !self.once.is_empty()
     }
 
-    /// A task waits no more. Whether it did.
+    /// Removes a task. Returns whether it was blocked.
     pub(super) fn remove(&mut self, task: Begun) -> bool {
         self.once.remove(&task);
         let Some(wait) = self.tasks.remove(&task) else { return false };
@@ -61,14 +60,14 @@ impl Suspended {
         true
     }
 
-    /// Tasks of an attempt have ended.
+    /// Removes the tasks in `range` of an attempt.
     pub(super) fn remove_all(&mut self, attempt: AttemptId, range: TaskRange) {
         let theirs = self.tasks.range((attempt, range.start)..(attempt, range.end));
         let theirs: Vec<Begun> = theirs.map(|(task, _)| *task).collect();
         theirs.into_iter().for_each(|task| _ = self.remove(task));
     }
 
-    /// An outcome has come. Whether any of them waited for it.
+    /// Notes that an outcome has arrived. Returns whether any task waited for it.
     pub(super) fn give(&mut self, of: Awaited) -> bool {
         let first = (of, (AttemptId::default(), 0));
         let theirs = self.by_outcome.range(first..).take_while(|(awaited, _)| *awaited == of);
@@ -86,12 +85,12 @@ impl Suspended {
         self.tasks.is_empty()
     }
 
-    /// All of them, in order.
+    /// All blocked tasks, in order.
     pub(super) fn tasks(&self) -> impl Iterator<Item = &Begun> {
         self.tasks.keys()
     }
 
-    /// For which outcomes any of them waits, after `last`, in order.
+    /// The distinct awaited outcomes after `last`, in order.
     pub(super) fn after(&self, last: Option<Awaited>) -> impl Iterator<Item = Awaited> {
         let end = last.map(|last| (last, (AttemptId { term: Term(u64::MAX), number: 0 }, 0)));
         let from = end.map_or(Bound::Unbounded, Bound::Excluded);
@@ -100,13 +99,13 @@ impl Suspended {
         outcomes.filter(move |of| before.replace(*of) != Some(*of))
     }
 
-    /// Those of an attempt.
+    /// The blocked tasks of an attempt.
     pub(super) fn of(&self, attempt: AttemptId) -> impl Iterator<Item = (u32, &Wait)> {
         let theirs = self.tasks.range((attempt, 0)..=(attempt, u32::MAX));
         theirs.map(|((_, index), wait)| (*index, wait))
     }
 
-    /// Whether who waits for what is what the tasks say.
+    /// Whether the index `by_outcome` agrees with `tasks`.
     pub(super) fn is_listed_right(&self) -> bool {
         let said = self.tasks.iter().flat_map(|(task, wait)| wait.on.iter().map(|of| (*of, *task)));
         said.collect::<BTreeSet<_>>() == self.by_outcome

@@ -1,6 +1,5 @@
-//! Outcomes that tasks want to be told of whatever they do meanwhile, and those that they only look for. The leader answers
-//! when one is there, or to a look at once. It is asked again for what is left after each registration, and for a few at
-//! each heartbeat: an answer may be lost.
+//! Outcomes that tasks watch or poll for without blocking. The leader answers a watch when the outcome exists, and a poll (a
+//! *look*) at once. Answers can be lost, so all open questions are repeated after a registration, and a few at each heartbeat.
 
 use alloc::vec::Vec;
 
@@ -13,14 +12,14 @@ use allhands_common::wire::worker::FromWorker;
 use super::executors::Begun;
 use super::{Agent, AgentAction};
 
-/// Outcomes that are asked for again at a heartbeat, for each executor: 5 KiB.
+/// Watches repeated per heartbeat and executor: 5 KiB.
 const REPEATED_MAX: usize = 256;
 
-/// A task that looks waits for the answer: the leader is asked again after so many heartbeats without one.
+/// A poll is repeated after this many heartbeats without an answer, because its task waits for that answer.
 const ANSWER_HEARTBEATS: u64 = 2;
 
 impl Agent {
-    /// A task looks whether an outcome is there.
+    /// Forwards a task's poll for an outcome to the leader.
     pub(super) fn look(&mut self, id: ExecutorId, of: Awaited, out: &mut Vec<AgentAction>) {
         let Some(known) = self.executors.get(&id) else { return };
         self.looks.entry(of).or_default().insert(id, self.heartbeats);
@@ -30,7 +29,7 @@ impl Agent {
         }
     }
 
-    /// Asks again whether outcomes are there that tasks look for: a new leader for all.
+    /// Repeats overdue polls, or all polls if the leader is new.
     pub(super) fn repeat_looks(&mut self, is_new: bool, out: &mut Vec<AgentAction>) {
         let (now, executors) = (self.heartbeats, &self.executors);
         for (of, by) in &mut self.looks {
@@ -47,7 +46,7 @@ impl Agent {
         self.looks.retain(|_, by| !by.is_empty());
     }
 
-    /// A task wants to be told of these outcomes.
+    /// Registers a task's watch on these outcomes.
     pub(super) fn watch(
         &mut self,
         executor: ExecutorId,
@@ -64,7 +63,7 @@ impl Agent {
         }
     }
 
-    /// Asks again for what is watched: a new leader for all, the same one for the next few.
+    /// Repeats the next few watches, or all watches if the leader is new.
     pub(super) fn repeat_watches(&mut self, is_new: bool, out: &mut Vec<AgentAction>) {
         for known in self.executors.values_mut().filter(|known| !known.watching.is_empty()) {
             let (most, last) = match is_new {
@@ -72,7 +71,7 @@ impl Agent {
                 false => (REPEATED_MAX, known.repeated),
             };
             let of: Vec<Awaited> = known.watching.after(last).take(most).collect();
-            // After the last it begins anew.
+            // After the last watch, start again from the first.
             known.repeated = of.last().copied().filter(|_| !is_new);
             let owner = &known.kind.owner;
             let watch = |of: &[Awaited]| FromWorker::Watch { owner: owner.clone(), of: of.into() };

@@ -1,5 +1,4 @@
-//! Jobs that go on without their client: opening one, and attaching to one that another client has opened, whose
-//! batches are read a few at a time.
+//! Detached jobs: opening one, or attaching to another client's and reading its batches a few at a time.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::format;
@@ -15,47 +14,47 @@ use allhands_common::wire::client::{FromClient, JobBatch};
 use super::batch::Inbox;
 use super::{Action, Client, Config, End, Job, Peer};
 
-/// What a session's one job is.
+/// The kind of job that a session has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// Its own: it ends with the session, and is opened with the first batch.
+    /// An ordinary job. It opens with the first batch and ends with the session.
     Own,
-    /// One that goes on without the session, and whose outcomes stay for so long when it is over.
+    /// A job that outlives the session. Its outcomes stay for `retention_ms` after it is over.
     Detached { retention_ms: u64 },
-    /// One that another session has opened.
+    /// A detached job that another session has opened.
     Attach(JobId),
 }
 
-/// A job that others can attach to, or that this session is attached to.
+/// A detached job that this session has opened or attached to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AttachedJob {
     pub job: JobId,
     pub name: String,
-    /// Its batches, in order, those that tasks have called left out; none of one that this session has opened.
+    /// Its batches in order, without those called by tasks. Empty if this session opened the job.
     pub batches: Vec<JobBatch>,
 }
 
-/// What a session reads of a job that another has opened.
+/// The state of a session's attachment to a detached job.
 #[derive(Debug, Default)]
 pub(super) struct Attachment {
-    /// Batches that the leader has named, while it goes on.
+    /// Batches listed so far by the leader's answer, which may span several messages.
     named: Vec<JobBatch>,
-    /// It is attached, and its caller knows.
+    /// Whether the caller was told that the session is attached.
     begun: bool,
-    /// Batches that are read when others have been, in order.
+    /// Batches waiting to be read, in order.
     waiting: VecDeque<BatchId>,
-    /// What came of those that are being read.
+    /// Batches being read.
     reading: BTreeMap<BatchId, Inbox>,
-    /// Its caller wants to see how far it is, and has not.
+    /// Whether the caller waits for the job's summary.
     looks: bool,
-    /// Why it cannot be had (any more).
+    /// Why the job was refused or lost.
     refused: Option<String>,
     /// Coordinators that have the program.
     held_by: BTreeSet<Peer>,
 }
 
 impl Client {
-    /// Asks for the session's job, if that has to be done at once, or now.
+    /// Asks the leader to open or attach to the job, unless that was done already.
     pub(super) fn ask_for_job(&mut self, peer: Peer, out: &mut Vec<Action>) {
         if self.job != Job::Idle {
             return;
@@ -74,8 +73,8 @@ impl Client {
         self.say(peer, message, out);
     }
 
-    /// Offers the program to the leader, so that it is there before the first call; to every coordinator, if its job goes
-    /// on without this client.
+    /// Offers the program to the leader, so that it arrives before the first call. A detached job's program is
+    /// offered to every coordinator.
     pub(super) fn offer_program(&mut self, peer: Peer, out: &mut Vec<Action>) {
         let is_wanted = match self.config.purpose {
             Purpose::Own => self.leader == Some(peer),
@@ -95,7 +94,7 @@ impl Client {
         }
     }
 
-    /// Whether a job was asked for by this request, and there was no answer.
+    /// Whether `request` is the unanswered request for the job.
     pub(super) fn has_asked(&self, request: RequestId) -> bool {
         request == self.request && self.job == Job::Asked
     }
@@ -119,7 +118,7 @@ impl Client {
         }
     }
 
-    /// The job cannot be had: nothing of it ever comes.
+    /// Handles the refusal of the job: ends all its batches.
     pub(super) fn job_refused(
         &mut self,
         request: RequestId,
@@ -137,7 +136,7 @@ impl Client {
         self.lose_job(reason, out);
     }
 
-    /// What it is here for is not to be had (any more).
+    /// Marks the job as refused or lost, for good.
     fn lose_job(&mut self, reason: String, out: &mut Vec<Action>) {
         self.job = Job::Refused;
         self.attachment.refused = Some(reason.clone());
@@ -145,7 +144,7 @@ impl Client {
         self.end_refused(out);
     }
 
-    /// Ends what was given in spite of that.
+    /// If the job is refused, ends all batches, including those submitted since.
     pub(super) fn end_refused(&mut self, out: &mut Vec<Action>) {
         if let Some(reason) = self.attachment.refused.clone() {
             self.queue.clear();
@@ -154,7 +153,7 @@ impl Client {
         }
     }
 
-    /// Nothing more comes of what is read, nor of what was to be.
+    /// Ends the batches that are being read or waiting to be read.
     fn end_attachment(&mut self, end: &End, out: &mut Vec<Action>) {
         self.attachment.looks = false;
         let reading = core::mem::take(&mut self.attachment.reading).into_iter();
@@ -164,7 +163,7 @@ impl Client {
         }
     }
 
-    /// Until when a leader is waited for that has something to say of another's job.
+    /// When the session stops waiting for a leader to answer about a detached job.
     pub(super) fn attach_patient_until(&self) -> Option<Instant> {
         let waits =
             self.attachment.looks || !self.attachment.reading.is_empty() || self.job == Job::Asked;
@@ -172,7 +171,7 @@ impl Client {
         (attaches && waits).then(|| self.leaderless_since + self.config.patience)
     }
 
-    /// No leader has come in time.
+    /// Ends the reading if no leader has appeared in time.
     pub(super) fn give_up_attachment(&mut self, out: &mut Vec<Action>) {
         if self.attach_patient_until().is_some_and(|until| until <= self.now) {
             self.end_attachment(
@@ -186,15 +185,15 @@ impl Client {
         }
     }
 
-    /// Nothing more comes of a batch that is read.
+    /// Ends one batch that is being read.
     pub(super) fn give_up_attached(&mut self, batch: BatchId, end: End, out: &mut Vec<Action>) {
         self.attachment.reading.remove(&batch);
         out.push(Action::End { batch, end });
         self.read_more(out);
     }
 
-    /// The lease has run out. Who was attached to another's job attaches to it again and reads on; who has opened one
-    /// has lost it.
+    /// Handles an expired lease. A session that was attached to another's job attaches again and reads on. A session that
+    /// opened a detached job loses it.
     pub(super) fn job_expired(&mut self, out: &mut Vec<Action>) {
         match (self.config.purpose, self.job) {
             (_, Job::Refused) => {}
@@ -211,7 +210,7 @@ impl Client {
         }
     }
 
-    /// It is attached to a job, of which these are batches.
+    /// Handles the answer to `AttachJob`. If `more` is set, further batches follow in another message.
     pub(super) fn job_attached(
         &mut self,
         (request, job): (RequestId, JobId),
@@ -235,7 +234,7 @@ impl Client {
         self.attach_again(peer, out);
     }
 
-    /// Another leader, or another stay: it is to be said again what is read, and that somebody looks.
+    /// Repeats the job's cancel, the reads and the summary request, for a new leader or session.
     pub(super) fn attach_again(&mut self, peer: Peer, out: &mut Vec<Action>) {
         self.attachment.named.clear();
         if !matches!(self.job, Job::Open(_)) {
@@ -250,13 +249,12 @@ impl Client {
         self.look(out);
     }
 
-    /// Its caller reads these batches, all in all.
+    /// Queues these batches for reading.
     pub(super) fn read(&mut self, batches: Vec<BatchId>, out: &mut Vec<Action>) {
         self.attachment.waiting.extend(batches);
         self.read_more(out);
     }
 
-    /// Its caller does not read any more.
     pub(super) fn stop_reading(&mut self) {
         self.attachment.waiting.clear();
         self.attachment.reading.clear();
@@ -276,12 +274,12 @@ impl Client {
         }
     }
 
-    /// What has come of a batch that is read.
+    /// The inbox of a batch that is being read.
     pub(super) fn attached_batch(&mut self, id: BatchId) -> Option<&mut Inbox> {
         self.attachment.reading.get_mut(&id)
     }
 
-    /// The end of a batch that is read, if this is it.
+    /// Reports the end of a batch that is being read, once all its segments have arrived.
     pub(super) fn settle_attached(&mut self, id: BatchId, out: &mut Vec<Action>) {
         if let Some(rest) = self.attached_batch(id).and_then(Inbox::ends_now) {
             out.push(Action::End { batch: id, end: End::Complete { rest } });
@@ -289,7 +287,7 @@ impl Client {
         }
     }
 
-    /// Its caller has taken the first `segments` outcome segments of a batch that it reads.
+    /// Notes that the caller has consumed the first `segments` outcome segments of a batch that is being read.
     pub(super) fn consume_attached(&mut self, id: BatchId, segments: u32, out: &mut Vec<Action>) {
         let Some(inbox) = self.attachment.reading.get_mut(&id) else { return };
         let Some(bytes) = inbox.consume(segments) else { return };
@@ -301,14 +299,14 @@ impl Client {
         self.leave_attached(id, out);
     }
 
-    /// How many segments of a batch that is read were taken, to be acknowledged.
+    /// The number of consumed segments to acknowledge for a batch that is being read.
     pub(super) fn acknowledge_attached(&mut self, id: BatchId) -> Option<u32> {
         let inbox = self.attachment.reading.get_mut(&id)?;
         inbox.acknowledging = false;
         Some(inbox.consumed)
     }
 
-    /// A batch that has been read makes room for another.
+    /// If a batch has been read completely, starts on the next.
     fn leave_attached(&mut self, id: BatchId, out: &mut Vec<Action>) {
         if self.attachment.reading.get(&id).is_some_and(Inbox::is_finished) {
             self.attachment.reading.remove(&id);
@@ -316,7 +314,7 @@ impl Client {
         }
     }
 
-    /// Its caller wants to see how far the job is.
+    /// Asks for the job's summary.
     pub(super) fn want_look(&mut self, out: &mut Vec<Action>) {
         self.attachment.looks = true;
         self.look(out);
@@ -328,12 +326,12 @@ impl Client {
         }
     }
 
-    /// It has seen that.
+    /// Notes that the job's summary has arrived.
     pub(super) const fn looked(&mut self) {
         self.attachment.looks = false;
     }
 
-    /// Says that its caller has ended the job, if it has.
+    /// Sends the job's cancel, if the caller has cancelled it.
     pub(super) fn say_job_ended(&mut self, out: &mut Vec<Action>) {
         if let (Some(peer), Job::Open(job)) = (self.leader, self.job)
             && let Some(reason) = self.ended_job.clone()

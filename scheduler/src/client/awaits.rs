@@ -1,5 +1,5 @@
-//! Outcomes of tasks that are of no batch of this session, or are followed to where they were forwarded: asked for
-//! once, and of each new leader. A task of an own batch is asked about once the cluster knows it.
+//! Outcomes that must be asked for: those of other sessions' or tasks' batches, and forwarded ones. Each leader is asked once.
+//! A task of the session's own batch is asked for only after it is committed.
 
 use alloc::vec::Vec;
 
@@ -31,14 +31,14 @@ impl Client {
         self.ask_more(out);
     }
 
-    /// The cluster has learned of tasks of a batch.
+    /// Asks for awaited outcomes of a batch, after more of its tasks were committed.
     pub(super) fn ask_of(&mut self, batch: BatchId, out: &mut Vec<Action>) {
         if self.to_ask.iter().any(|one| one.task.batch == batch) {
             self.ask_more(out);
         }
     }
 
-    /// A leader that has taken the session has been asked nothing.
+    /// Repeats all questions for a new leader.
     pub(super) fn ask_all(&mut self, peer: Peer, out: &mut Vec<Action>) {
         if !self.asked.is_empty() {
             let all = self.asked.iter().copied().collect();
@@ -47,12 +47,12 @@ impl Client {
         self.ask_more(out);
     }
 
-    /// Asks what there is room for.
+    /// Asks for more outcomes, up to `AWAITED_MAX` at a time.
     fn ask_more(&mut self, out: &mut Vec<Action>) {
         let Some(peer) = self.leader.filter(|_| !self.to_ask.is_empty()) else { return };
         let is_known = |one: &&Awaited| {
             let own = self.batches.get(&one.task.batch);
-            // Of a batch that is over the cluster has all tasks, and may not have said so.
+            // If the batch is over, all its tasks are committed, even if no confirmation came.
             own.is_none_or(|own| own.inbox.over || own.outbox.committed > one.task.index)
         };
         let room = AWAITED_MAX - self.asked.len();

@@ -1,5 +1,4 @@
-//! One batch as its submitter sees it: what was said and must be said again to a new leader, and what
-//! has come back.
+//! One batch as its submitter sees it: an outbox of what a new leader would need again, and an inbox of outcomes.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, VecDeque};
@@ -28,58 +27,58 @@ pub(super) struct Batch {
     pub(super) since: Instant,
     pub(super) outbox: Outbox,
     pub(super) inbox: Inbox,
-    /// Its tasks are executions, ...
+    /// Whether its tasks are executions, whose outcomes stay in the cluster.
     pub(super) kept: bool,
-    /// ... of which somebody in this process may still have one.
+    /// Whether this process may still hold one of those executions.
     pub(super) held: bool,
-    /// Nobody wants it: what comes is dropped.
+    /// The reason, if it was cancelled. Outcomes that still arrive are dropped.
     pub(super) cancelled: Option<String>,
-    /// Since when a leader does not know it, although it was committed.
+    /// Since when the leader has not known the batch, although it was committed.
     pub(super) doubted: Option<Instant>,
 }
 
-/// What was given by the caller, and how far the leader has it.
+/// The caller's input to a batch, and how much of it is sent and committed.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     /// Segments that are not known to be committed, in order.
     pub(super) held: VecDeque<Held>,
-    /// How many of them were said to the current leader.
+    /// How many of them were sent to the current leader.
     pub(super) said: usize,
     /// Tasks given by the caller.
     pub(super) given: u32,
     /// Tasks that are committed.
     pub(super) committed: u32,
-    /// How many segments the session had been given with the last of theirs.
+    /// The `order` of the last committed segment, plus one.
     pub(super) committed_to: u64,
     pub(super) opening: Step,
-    /// A leader may know of it: whoever follows has to be told if it is not wanted.
+    /// Whether any leader may know the batch. If so, a cancel must be sent.
     pub(super) was_said: bool,
     pub(super) sealing: Step,
     pub(super) cancelling: Step,
-    /// Tasks that nobody wants and that have no outcome, ...
+    /// Cancelled tasks that have no outcome.
     pub(super) unwanted: RangeSet,
-    /// ... and those of them that the current leader was not told of.
+    /// The part of `unwanted` that the current leader was not told of.
     pub(super) unwanted_due: RangeSet,
-    /// It stands in the queue of batches that have something to say.
+    /// Whether the batch is in the send queue.
     pub(super) queued: bool,
 }
 
-/// A thing that is said once to each leader until it is known to be committed.
+/// The state of a message that is sent once to each leader until it is known to be committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Step {
-    /// Not to be said (yet).
+    /// Not needed (yet).
     #[default]
     Idle,
-    /// To be said.
+    /// To be sent.
     Due,
-    /// Said to the current leader.
+    /// Sent to the current leader.
     Said,
     /// Committed.
     Done,
 }
 
 impl Step {
-    /// Another leader: what is not committed is to be said again.
+    /// Makes an uncommitted message due again, for a new leader.
     pub(super) fn again(&mut self) {
         if *self == Self::Said {
             *self = Self::Due;
@@ -87,34 +86,33 @@ impl Step {
     }
 }
 
-/// The next tasks, for as long as they may have to be said again.
+/// An argument segment that is kept until it is committed.
 #[derive(Debug)]
 pub(super) struct Held {
     pub(super) first: u32,
     pub(super) tasks: u32,
     pub(super) segment: Bytes,
     pub(super) mentions: Vec<Mention>,
-    /// What they map.
+    /// The data that its tasks map.
     pub(super) needs: Option<Box<Needs>>,
-    /// Its place among all that the session was given.
+    /// Its position among all segments of the session.
     pub(super) order: u64,
 }
 
-/// The same for a run of what its tasks map.
+/// The leader's approximate memory for one run of a segment's `needs`.
 const RUN_BYTES: usize = 128;
 
-/// What a leader holds for a segment besides its bytes, about: the message, and the command that waits
-/// for its entry.
+/// The leader's approximate memory per segment besides its bytes: the message, and the command that waits for its entry.
 const HELD_BYTES: usize = 512;
 
 impl Held {
-    /// What is said of them before they are.
+    /// The `Needs` message that precedes the segment, if any.
     pub(super) fn needs_of(&self, batch: BatchId) -> Option<FromClient> {
         let needs = (**self.needs.as_ref()?).clone();
         Some(FromClient::Needs { batch, first: self.first, needs })
     }
 
-    /// What it takes of the session's credit.
+    /// The bytes that it takes of the session's send credit.
     pub(super) fn cost(&self) -> usize {
         let runs = self.needs.as_ref().map_or(0, |needs| needs.runs.len());
         let mentions = self.mentions.len() * size_of::<Mention>();
@@ -122,27 +120,27 @@ impl Held {
     }
 }
 
-/// What has come back.
+/// The outcomes received for a batch.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
-    /// Outcome segments handed on.
+    /// The number of segments delivered to the caller.
     pub(super) received: u32,
     /// Segments that came before their predecessors.
     early: BTreeMap<u32, (TaskRange, Bytes)>,
-    /// Segments that the caller has taken.
+    /// The number of segments that the caller has consumed.
     pub(super) consumed: u32,
-    /// Sizes of the segments that were handed on and not taken.
+    /// Sizes of the segments that are delivered and not consumed.
     sizes: VecDeque<usize>,
-    /// Stands in the list of batches to be acknowledged.
+    /// Whether the batch is in `Client::to_acknowledge`.
     pub(super) acknowledging: bool,
-    /// How many segments there are in all, and why tasks without one have none.
+    /// The total number of segments, and the failure of the tasks that have no outcome.
     pub(super) end: Option<(u32, Option<Failed>)>,
     /// The caller was told of the end.
     pub(super) over: bool,
 }
 
 impl Batch {
-    /// Somebody waits for its end.
+    /// Whether the caller still waits for its end.
     pub(super) const fn is_wanted(&self) -> bool {
         self.cancelled.is_none() && !self.inbox.over
     }
@@ -152,12 +150,12 @@ impl Batch {
         self.spec.policy.deadline_ms.map(|limit| self.since + Duration::from_millis(limit))
     }
 
-    /// Everything came, the caller has taken it, and nobody has one of its executions any more.
+    /// Whether all outcomes are consumed and the process holds none of its executions.
     pub(super) fn is_done(&self) -> bool {
         !self.held && self.inbox.is_finished()
     }
 
-    /// A leader knows of it, or may, and it is not over.
+    /// Whether a leader may know it, and it is not over.
     pub(super) const fn is_open(&self) -> bool {
         self.outbox.was_said && !self.inbox.over
     }
@@ -171,7 +169,7 @@ impl Outbox {
         self.given += tasks;
     }
 
-    /// Notes that the cluster has `tasks` tasks; answers how many bytes the leader no longer owes.
+    /// Notes that the first `tasks` tasks are committed. Returns the bytes of send credit that this frees.
     pub(super) fn commit(&mut self, tasks: u32) -> usize {
         self.committed = self.committed.max(tasks.min(self.given));
         let mut freed = 0;
@@ -188,22 +186,22 @@ impl Outbox {
         freed
     }
 
-    /// Whether the caller has said nothing yet of what is in it.
+    /// Whether the caller has neither added tasks nor sealed the batch.
     pub(super) fn is_untouched(&self) -> bool {
         self.given == 0 && self.sealing == Step::Idle
     }
 
-    /// Whether a task was said to the current leader, or one before it has it.
+    /// Whether a task is committed, or was sent to the current leader.
     pub(super) fn has_said(&self, task: u32) -> bool {
         task < self.held.get(self.said).map_or(self.given, |next| next.first)
     }
 
-    /// Bytes said and not known to be committed.
+    /// Bytes sent and not known to be committed.
     pub(super) fn said_bytes(&self) -> usize {
         self.held.iter().take(self.said).map(Held::cost).sum()
     }
 
-    /// Another leader: everything that is not committed is to be said again.
+    /// Makes everything uncommitted due again, for a new leader.
     pub(super) fn again(&mut self) {
         self.said = 0;
         self.opening.again();
@@ -214,7 +212,7 @@ impl Outbox {
 }
 
 impl Inbox {
-    /// Takes a segment in; hands on, in order, what has become complete. A repeated one is dropped.
+    /// Accepts a segment, and passes all segments that are now in order to `hand_on`. Drops duplicates.
     pub(super) fn take_in(
         &mut self,
         sequence: u32,
@@ -233,7 +231,7 @@ impl Inbox {
         }
     }
 
-    /// Notes that the caller has taken the first `segments`; how many bytes that are more than before.
+    /// Notes that the caller has consumed the first `segments`. Returns the newly consumed bytes, or `None` if nothing is new.
     pub(super) fn consume(&mut self, segments: u32) -> Option<usize> {
         let more =
             segments.min(self.received).checked_sub(self.consumed).filter(|more| *more > 0)?;
@@ -242,7 +240,8 @@ impl Inbox {
         Some(self.sizes.drain(..sizes).sum())
     }
 
-    /// Whether the end is known and everything before it was handed on: said once.
+    /// Returns `Some` exactly once: when the end is known and all segments are delivered. It holds the failure of the tasks
+    /// without an outcome.
     pub(super) fn ends_now(&mut self) -> Option<Option<Failed>> {
         match &mut self.end {
             Some((segments, rest)) if !self.over && *segments <= self.received => {
@@ -253,7 +252,7 @@ impl Inbox {
         }
     }
 
-    /// Whether everything came and the caller has taken it.
+    /// Whether all outcomes have arrived and are consumed.
     pub(super) fn is_finished(&self) -> bool {
         self.over && self.consumed >= self.received
     }

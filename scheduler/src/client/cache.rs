@@ -1,4 +1,4 @@
-//! Questions to the result cache: said to whoever leads, and again to each new leader until one has answered.
+//! Questions to the result cache. Each is resent to every new leader until it is answered.
 
 use alloc::vec::Vec;
 

@@ -1,5 +1,5 @@
-//! Cancels of what this session does not say itself: of what tasks have called, and of groups. Nobody answers them; so
-//! they are said again to a leader that comes before the former one can have committed them.
+//! Cancels of groups, and of batches that the session does not track, such as calls made by tasks. They get no answer, so they
+//! are resent if the leader changes before it can have committed them.
 
 use alloc::vec::Vec;
 
@@ -15,14 +15,14 @@ const REVOKED_MAX: usize = 1 << 12;
 #[derive(Debug)]
 pub(super) struct Revoked {
     message: FromClient,
-    /// How many segments the session had been given before.
+    /// The number of segments that callers had given before the cancel.
     given: u64,
-    /// When it was said to the present leader.
+    /// When it was sent to the current leader.
     said: Option<Instant>,
 }
 
 impl Client {
-    /// Says a cancel, now or to the next leader.
+    /// Sends a cancel, and keeps it for the next leader.
     pub(super) fn revoke(&mut self, message: FromClient, out: &mut Vec<Action>) {
         if self.revoked.len() >= REVOKED_MAX {
             self.revoked.pop_front();
@@ -34,8 +34,8 @@ impl Client {
         self.revoked.push_back(Revoked { message, given: self.given, said });
     }
 
-    /// Says them to a leader that has taken the session. What is of a group and was submitted since goes on: where some of
-    /// that is committed, so is the cancel before it.
+    /// Resends the cancels to a new leader. A group cancel must spare later submissions, so it is dropped if one of those is
+    /// committed: the cancel is then committed too.
     pub(super) fn revoke_again(&mut self, peer: Peer, out: &mut Vec<Action>) {
         let committed = self.batches.values().map(|batch| batch.outbox.committed_to).max();
         let committed = committed.unwrap_or(0);
@@ -49,7 +49,7 @@ impl Client {
         self.revoked = revoked;
     }
 
-    /// A leader that has had them for so long has committed them.
+    /// Drops the cancels that the leader must have committed by now.
     pub(super) fn forget_revoked(&mut self) {
         let now = self.now;
         let is_old = |one: &mut Revoked| one.said.is_some_and(|said| now - said >= REMEMBER);

@@ -1,4 +1,4 @@
-//! Blobs that workers are to keep for a job which goes on without this process: said to each leader until they do.
+//! Blobs that workers must keep for a detached job. They are sent to each leader until workers keep them.
 
 use alloc::vec::Vec;
 
@@ -16,21 +16,21 @@ impl Client {
         }
     }
 
-    /// A leader that has taken the session does not know who waits.
+    /// Resends all entrusted blobs: a new leader does not know who waits for them.
     pub(super) fn entrust_all(&mut self, peer: Peer, out: &mut Vec<Action>) {
         let blobs: Vec<Entrusted> = self.entrusted.values().copied().collect();
         self.say_entrusted(peer, &blobs, out);
     }
 
     fn say_entrusted(&mut self, peer: Peer, blobs: &[Entrusted], out: &mut Vec<Action>) {
-        // Its job is open before anything is submitted to it.
+        // The job is open before anything is submitted to it.
         let Job::Open(job) = self.job else { return };
         for some in blobs.chunks(BLOB_NEWS_MAX) {
             self.say(peer, FromClient::Entrust { job, blobs: some.to_vec() }, out);
         }
     }
 
-    /// How it stands with some of them.
+    /// Handles the leader's report on the placement of entrusted blobs.
     pub(super) fn placed(&mut self, news: Vec<(BlobId, Placement)>, out: &mut Vec<Action>) {
         for (blob, placement) in &news {
             if *placement == Placement::Kept {

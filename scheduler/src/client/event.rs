@@ -1,4 +1,4 @@
-//! What happens to a session, and what it wants done: closed enums of plain data.
+//! The events and actions of the [`Client`](super::Client): closed enums of plain data.
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -23,37 +23,36 @@ use bytes::Bytes;
 
 use super::attachment::AttachedJob;
 
-/// A link to one coordinator, for as long as the session lives: its place in the list of addresses.
+/// The link to one coordinator, by its index in the list of addresses. Stable for the life of the session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Peer(pub usize);
 
 /// What happens to a session.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Event {
-    /// A link is there, for the first time or again.
+    /// A link is connected, for the first time or again.
     LinkUp {
         peer: Peer,
-        /// The coordinator's id, where the peer's certificate says it.
+        /// The coordinator's id, if the peer's certificate has it.
         coordinator: Option<CoordinatorId>,
     },
     /// A link is gone.
     LinkDown { peer: Peer },
-    /// A coordinator says something.
+    /// A message from a coordinator.
     Said { peer: Peer, message: ToClient },
     /// A call begins.
     Open {
-        /// Its batch, made of the next field.
+        /// Derived from `sequence`.
         batch: BatchId,
-        /// The session's how-manieth batch.
+        /// The batch's number within the session.
         sequence: u32,
-        /// Which one was the first of its call.
+        /// The `sequence` of the call's first batch.
         call: u32,
-        /// What its tasks share.
         spec: Arc<BatchSpec>,
         /// What `map_with` ships once.
         context: Bytes,
-        /// Whether its outcomes stay in the cluster until it is released: executions are its tasks. What is
-        /// said of such batches is said in the order in which it was given.
+        /// Whether its tasks are executions, whose outcomes stay in the cluster until the batch is released. Segments of kept
+        /// batches are sent in the order in which they were given.
         kept: bool,
     },
     /// A call goes on: the tasks that follow those of the last `Append`.
@@ -62,9 +61,9 @@ pub enum Event {
         tasks: u32,
         /// Their arguments.
         segment: Bytes,
-        /// Whom they name.
+        /// The tasks that they refer to.
         mentions: Vec<Mention>,
-        /// What they map.
+        /// The data that they map.
         needs: Option<Box<Needs>>,
     },
     /// A call has all its tasks.
@@ -72,62 +71,62 @@ pub enum Event {
     /// The caller has taken the first `segments` outcome segments.
     Consumed {
         batch: BatchId,
-        /// How many, in all.
+        /// The total so far.
         segments: u32,
     },
-    /// The caller wants no more of it.
+    /// The caller cancels a batch.
     Cancel {
         batch: BatchId,
-        /// For people.
+        /// Shown to the user.
         reason: String,
     },
-    /// The caller of these tasks of a batch wants no more of them; the others go on.
+    /// The caller cancels some tasks of a batch. The others go on.
     CancelTasks { batch: BatchId, range: TaskRange },
-    /// The calls of a group are not wanted any more, those of tasks too.
+    /// The caller cancels all calls of a group, including those made by tasks.
     CancelGroup { group: String },
     /// Nobody in this process has an execution of a kept batch any more.
     Release { batch: BatchId },
-    /// Somebody waits for these outcomes, which do not come by themselves.
+    /// The process waits for these outcomes, which are not delivered unasked.
     Await(Vec<Awaited>),
-    /// Nobody waits for them any more.
+    /// The process no longer waits for these outcomes.
     Unawait(Vec<Awaited>),
-    /// The process has these blobs, and gives them to whoever wants them; or had them in files that were changed.
+    /// The process serves these blobs to others, or reports that their files have changed.
     Offer { blobs: Vec<Offer> },
-    /// It does not any more.
+    /// The process no longer serves these blobs.
     Withdraw { blobs: Vec<BlobId> },
-    /// Calls of a job that goes on without the process name these blobs.
+    /// Calls of a detached job refer to these blobs.
     Entrust { blobs: Vec<Entrusted> },
-    /// The process lacks a result that lies with a worker, and asks who has it; also once more.
+    /// The process needs a result that a worker stores, and asks for its holders. May be repeated.
     Want {
         blob: BlobRef,
-        /// Whether those who were named cannot be reached.
+        /// Asks for a relay, because the named holders cannot be reached.
         pass_on: bool,
     },
-    /// Somebody asks the result cache.
+    /// A question to the result cache.
     AskCache {
-        /// By what its answer is known.
+        /// Identifies the answer.
         request: u64,
         question: CacheQuestion,
     },
-    /// It has it, or nobody waits for it any more.
+    /// The process has the blob, or no longer needs it.
     Unwant { blob: BlobId },
-    /// The process has handles on these results, one more each.
+    /// The process has one more handle on each of these results.
     Keep { blobs: Vec<Keep> },
-    /// A result that the process has handles on was lost, and this worker has made it again; or it cannot be.
+    /// A lost result that the process has handles on was recomputed by this worker. `None` if it cannot be recomputed.
     Remade { blob: BlobId, by: Option<WorkerId> },
-    /// It has one fewer on each of these.
+    /// The process has one handle fewer on each of these results.
     LetGo { blobs: Vec<BlobId> },
-    /// What the outcomes of these tasks name is here, or was kept.
+    /// The blobs that these tasks' outcomes refer to are fetched or kept.
     Fetched { batch: BatchId, tasks: TaskRange },
-    /// The outcomes of these batches of a job are read to which the session is attached.
+    /// Read the outcomes of these batches of the attached job.
     Read { batches: Vec<BatchId> },
-    /// Nobody reads any more.
+    /// Stop reading the attached job.
     StopReading,
-    /// Somebody wants to see how far that job is.
+    /// Ask for the job's summary.
     LookAtJob,
-    /// Or ends it.
+    /// Cancel the job.
     CancelJob {
-        /// For people.
+        /// Shown to the user.
         reason: String,
     },
     /// Time has passed.
@@ -136,10 +135,10 @@ pub enum Event {
     Detach,
 }
 
-/// What a session wants done.
+/// One thing that a session's shell must do.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
-    /// Say this to a coordinator.
+    /// Send a message to a coordinator.
     Send { peer: Peer, message: FromClient },
     /// Hand outcomes to the caller. Each task once; segments in the order of their commit.
     Deliver {
@@ -148,21 +147,21 @@ pub enum Action {
         /// Their outcomes.
         segment: Bytes,
     },
-    /// The cluster has so many tasks of a batch for good.
+    /// This many tasks of a batch are committed.
     Committed { batch: BatchId, tasks: u32 },
     /// Nothing more will come of a batch.
     End { batch: BatchId, end: End },
-    /// The cluster has so many slots; said at each attach and change.
+    /// The cluster's number of slots. Reported at each attach and each change.
     Slots(u32),
-    /// These workers are called so.
+    /// The names of workers.
     Workers(Vec<(WorkerId, String)>),
-    /// Tasks say this.
+    /// Log lines and progress from tasks.
     Said(Vec<Note>),
     /// A worker wants a blob that is offered: dial it.
     Wanted { blob: BlobId, by: Holder },
-    /// These workers have a result that is wanted, and whether all of it; none: nobody has.
+    /// The holders of a wanted result, and whether each has all of it. Empty if there are none.
     Holders { blob: BlobId, holders: Vec<(Holder, bool)> },
-    /// The result cache has these outcomes of a kept batch, which come again when they are committed.
+    /// Cache hits of a kept batch. They are delivered again once they are committed.
     Recalled {
         batch: BatchId,
         range: TaskRange,
@@ -171,34 +170,32 @@ pub enum Action {
     },
     /// The result cache answers.
     CacheSays {
-        /// To which question.
         request: u64,
         answer: CacheAnswer,
     },
-    /// A task needs a result that is kept for this process, and nobody has it: make it again.
+    /// A task needs a result that was kept for this process and has no holder left: recompute it.
     Lost(BlobId),
-    /// These outcomes were awaited.
+    /// Awaited outcomes have arrived.
     Given(Vec<Given>),
-    /// The session's job is there, and others may attach to it; or it is another's.
+    /// The session has opened its detached job, or attached to another's.
     JobOpen(AttachedJob),
-    /// So many coordinators have the program of a job that goes on without its client.
+    /// This many coordinators have the detached job's program.
     ProgramHeld(usize),
-    /// It is not, for this reason.
+    /// The job cannot be opened or attached to, or is lost, for this reason.
     JobRefused(String),
-    /// How far a job is.
+    /// The job's summary.
     JobSeen(JobSummary),
-    /// So it stands with what workers are to keep for it.
+    /// The placement of entrusted blobs has changed.
     Placed(Vec<(BlobId, Placement)>),
-    /// Calls of tasks need these blobs, which the process offers, or do not any more: they are to stay, whoever has handles
-    /// on them.
+    /// Calls made by tasks start or stop needing these offered blobs. Needed blobs must stay even without a handle.
     Hold {
         blobs: Vec<BlobId>,
-        /// Whether they do.
+        /// Whether they are needed.
         held: bool,
     },
-    /// Another stay begins: batches are named after this one from now on.
+    /// A new session id replaces the expired one. Batch ids derive from it from now on.
     Renamed(SessionId),
-    /// Another leader was asked for everything that is wanted, and has not answered.
+    /// A new leader was asked for all wanted blobs, and has not answered yet.
     AskedAnew,
     /// Tell the user that calls wait for a first worker.
     NoWorkers,
@@ -209,9 +206,9 @@ pub enum Action {
 /// Why nothing more will come of a batch.
 #[derive(Debug, Clone, PartialEq)]
 pub enum End {
-    /// Every task has ended; those without an outcome of `rest`.
+    /// Every task has ended.
     Complete {
-        /// What the tasks without an outcome ended of.
+        /// The failure of the tasks that have no outcome.
         rest: Option<Failed>,
     },
     /// The cluster does not take the batch.
@@ -229,13 +226,13 @@ pub enum End {
         waited: Duration,
         /// Whether a coordinator could be reached.
         reached: bool,
-        /// Why coordinators could not go on, as far as they have said.
+        /// Why coordinators stopped, if they reported it.
         last_words: Option<String>,
     },
     /// The cluster was in this process and has ended.
     Lost(String),
     /// The session has ended.
     Closed,
-    /// It was called by a task, which cannot wait for it, for this reason.
+    /// A task made the call and cannot wait for it, for this reason.
     InTask(String),
 }

@@ -1,4 +1,4 @@
-//! What coordinators say, and who of them leads.
+//! Handles messages from coordinators, and tracks which of them leads.
 
 use alloc::format;
 use alloc::vec::Vec;
@@ -28,7 +28,7 @@ impl Client {
                 self.resume(&batches.into_iter().collect(), peer, out);
             }
             ToClient::Leader { term, leader } => self.follow(term, leader, out),
-            // Of those who keep the links.
+            // The shell handles this: it owns the links.
             ToClient::Members(_) => {}
             ToClient::JobOpened { request, job } => {
                 self.job_opened(request, job, out);
@@ -156,7 +156,7 @@ impl Client {
         self.settle(id, out);
     }
 
-    /// Hands on the end of a batch, if this is it.
+    /// Reports the end of a batch, once all its segments have arrived.
     fn settle(&mut self, id: BatchId, out: &mut Vec<Action>) {
         let Some(batch) = self.batches.get_mut(&id) else {
             return;
@@ -183,8 +183,8 @@ impl Client {
         }
     }
 
-    /// The cluster does not take a batch. If it has some of it, as when it is an append that was refused,
-    /// it would keep the batch open and run what it has: that is cancelled.
+    /// Handles the refusal of a batch. If part of it is committed, as when an append is refused, the batch is cancelled.
+    /// Otherwise the cluster would keep it open and run that part.
     fn refused(&mut self, id: BatchId, end: End, out: &mut Vec<Action>) {
         let Some(batch) = self.batches.get(&id) else {
             return;
@@ -198,7 +198,7 @@ impl Client {
         }
     }
 
-    /// A batch that the cluster does not have (any more).
+    /// Ends and removes a batch that the cluster does not have.
     pub(super) fn end(&mut self, id: BatchId, end: End, out: &mut Vec<Action>) {
         let Some(batch) = self.batches.remove(&id) else {
             return;
@@ -215,9 +215,9 @@ impl Client {
         ids.into_iter().for_each(|id| self.end(id, end.clone(), out));
     }
 
-    /// The lease had run out while nobody could be reached: a new stay begins, of another name.
+    /// Handles an expired lease: ends all batches, and starts a new session with a new id.
     fn expire(&mut self, peer: Peer, out: &mut Vec<Action>) {
-        // The leader says it of each message that it had not read yet when it first did.
+        // The leader repeats `SessionExpired` for each message that was already on its way.
         if self.renamed_on.replace(peer) == Some(peer) {
             return;
         }
@@ -227,14 +227,14 @@ impl Client {
         let renewed = blake3::derive_key("allhands 2026 next session", &self.config.session.0);
         self.config.session = SessionId::from_hash(renewed.into());
         out.push(Action::Renamed(self.config.session));
-        // A stay of which no leader knows has had no answer: one that names any has expired.
+        // Reset `low`: a leader treats an unknown session that claims answered requests as expired.
         self.low = RequestId(0);
         self.job_expired(out);
         self.lose_leader();
         self.attach(peer, out);
     }
 
-    /// A coordinator knows of a leader.
+    /// Attaches to the leader that a coordinator has named.
     fn follow(&mut self, term: Term, leader: CoordinatorId, out: &mut Vec<Action>) {
         if term < self.term {
             return;

@@ -1,5 +1,5 @@
-//! Results that this process has handles on: workers are told to keep them, by way of each leader anew; and results
-//! that it has, which they need not keep.
+//! Tells workers, through each new leader, which results to keep because this process has handles on them. Also tells them
+//! which results are fetched and can go.
 
 use alloc::collections::btree_map::Entry;
 use alloc::vec::Vec;
@@ -14,16 +14,15 @@ use super::{Action, Client, Peer};
 /// Task ranges of one message: 16 KiB at most.
 const FETCHED_MAX: usize = 1024;
 
-/// What is kept.
+/// A request to keep a result, with a reference count.
 #[derive(Debug)]
 pub(super) struct Guarded {
     keep: Keep,
-    /// How many have asked for it.
     guards: usize,
 }
 
 impl Client {
-    /// One more has a handle on each of these.
+    /// Adds a reference to each of these results.
     pub(super) fn keep(&mut self, keeps: Vec<Keep>, out: &mut Vec<Action>) {
         self.has_kept = true;
         let mut new = Vec::new();
@@ -53,7 +52,7 @@ impl Client {
         }
     }
 
-    /// A blob that was lost was made again, by this worker; or (`None`) cannot be.
+    /// Notes that worker `by` has recomputed a lost blob. `None` means that it cannot be recomputed.
     pub(super) fn remade(&mut self, blob: BlobId, by: Option<WorkerId>, out: &mut Vec<Action>) {
         let Some(known) = self.kept.get_mut(&blob) else { return };
         known.keep.at = by;
@@ -64,14 +63,14 @@ impl Client {
         }
     }
 
-    /// A task needs a blob that nobody has any more.
+    /// Asks the shell to recompute a lost blob that a task needs, if this process keeps it.
     pub(super) fn lost(&self, blob: BlobId, out: &mut Vec<Action>) {
         if self.kept.contains_key(&blob) {
             out.push(Action::Lost(blob));
         }
     }
 
-    /// One fewer has.
+    /// Drops a reference to each of these results.
     pub(super) fn let_go(&mut self, blobs: Vec<BlobId>, out: &mut Vec<Action>) {
         let mut gone = Vec::new();
         for blob in blobs {
@@ -90,7 +89,7 @@ impl Client {
         }
     }
 
-    /// A leader that has taken the session knows of none, or of some that were let go meanwhile.
+    /// Sends the full list to a new leader, which may know none of it, or entries released since.
     pub(super) fn keep_all(&mut self, peer: Peer, out: &mut Vec<Action>) {
         if self.has_kept {
             let keeps: Vec<Keep> = self.kept.values().map(|kept| kept.keep).collect();
@@ -109,12 +108,12 @@ impl Client {
         }
     }
 
-    /// What the outcomes of these tasks name is here, or kept.
+    /// Notes that the blobs in these tasks' outcomes are fetched or kept.
     pub(super) fn note_fetched(&mut self, batch: BatchId, tasks: TaskRange) {
         self.fetched.entry(batch).or_default().insert(tasks);
     }
 
-    /// Says so, where there is a leader. What is lost on the way goes with its batch.
+    /// Reports fetched tasks. If the message is lost, the workers drop the blobs with the batch.
     pub(super) fn say_fetched(&mut self, peer: Peer, out: &mut Vec<Action>) {
         for (batch, tasks) in core::mem::take(&mut self.fetched) {
             let tasks: Vec<TaskRange> = tasks.iter().collect();

@@ -1,14 +1,13 @@
-//! What a session's batches are called: each is named before anything of it is said, in the thread of whoever
-//! opens it.
+//! Batch ids. The thread that opens a batch assigns its id, before anything is sent.
 
 use allhands_common::id::{BatchId, ClusterId, SessionId};
 
-/// Gives names to the batches of one session, each once.
+/// Generates the unique ids of one session's batches.
 #[derive(Debug, Clone, Copy)]
 pub struct Names {
     cluster: ClusterId,
     session: SessionId,
-    /// How many were given.
+    /// The number of ids generated so far.
     sequence: u32,
 }
 
@@ -17,14 +16,14 @@ impl Names {
         Self { cluster, session, sequence: 0 }
     }
 
-    /// The name of the next batch, and its number.
+    /// The next batch's id and sequence number.
     pub fn next_batch(&mut self) -> (BatchId, u32) {
         let sequence = self.sequence;
         self.sequence += 1;
         (BatchId::of_session(self.cluster, self.session, sequence.into()), sequence)
     }
 
-    /// Another stay begins. Numbers go on.
+    /// Switches to a new session id. Sequence numbers continue.
     pub const fn rename(&mut self, session: SessionId) {
         self.session = session;
     }

@@ -1,4 +1,4 @@
-//! Blobs that this process offers: said when they come and go, and all of them again after each attach.
+//! Blobs that this process offers. Changes are sent at once, and the full list after each attach.
 
 use alloc::vec::Vec;
 
@@ -29,7 +29,7 @@ impl Client {
         }
     }
 
-    /// Whoever has handles here on what it offers, calls of tasks need these, or do not any more.
+    /// Marks offered blobs as needed, or no longer needed, by calls that tasks have made.
     pub(super) fn hold(&mut self, mut blobs: Vec<BlobId>, held: bool, out: &mut Vec<Action>) {
         blobs.retain(|blob| match self.offered.get_mut(blob) {
             Some(offer) => core::mem::replace(&mut offer.held, held) != held,
@@ -40,7 +40,7 @@ impl Client {
         }
     }
 
-    /// A leader that has taken the session knows of none.
+    /// Resends all offers to a new leader.
     pub(super) fn offer_all(&mut self, peer: Peer, out: &mut Vec<Action>) {
         let blobs: Vec<Offer> = self.offered.values().cloned().collect();
         self.say_some(peer, &blobs, |blobs| FromClient::Offer { blobs }, out);

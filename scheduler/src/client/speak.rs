@@ -1,4 +1,4 @@
-//! What is said to the leader, as far as the credit goes; and all of it again to a new one.
+//! Sends messages to the leader, within the send credit, and resends them to a new leader.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -13,21 +13,21 @@ use bytes::Bytes;
 use super::batch::Held;
 use super::{Action, Batch, Client, End, Job, Peer, Purpose, Step, Turn};
 
-/// Acknowledgements wait for company, but not beyond this many batches (a frame's worth), ...
+/// Acknowledgements wait for another message to travel with, up to this many batches (a frame's worth).
 const ACKNOWLEDGEMENTS_MAX: usize = 64;
 
-/// ... nor beyond this many consumed bytes: an eighth of what may be on its way keeps it flowing.
+/// Acknowledgements stop waiting at this many consumed bytes. An eighth of the delivery window keeps outcomes flowing.
 const ACKNOWLEDGE_BYTES: usize = DELIVER_BYTES_MAX / 8;
 
 /// Batches of one message: 16 bytes and a number each, in a command of the log.
 const ACKNOWLEDGED_MAX: usize = 1024;
 
-/// A leader that does not know a batch which was committed is asked again, for so long: an answer may
-/// be older than the batch, or have come twice, but none is on its way for that long.
+/// How long a leader that does not know a committed batch is asked again. Its answer may predate the batch or be a duplicate,
+/// but no answer travels for this long.
 pub(super) const DOUBT: Duration = Duration::from_secs(10);
 
 impl Client {
-    /// Says what there is to say, as far as the credit goes.
+    /// Sends the messages that are due, within the send credit.
     pub(super) fn speak(&mut self, out: &mut Vec<Action>) {
         let Some(peer) = self.leader else { return };
         let before = out.len();
@@ -52,7 +52,7 @@ impl Client {
                 continue;
             }
             if self.is_early(batch) {
-                // Some of them may be behind it.
+                // The tasks that it mentions may be further back in the queue.
                 self.queue.rotate_left(1);
                 early += 1;
                 if early >= self.queue.len() {
@@ -77,7 +77,7 @@ impl Client {
         }
     }
 
-    /// Who speaks next: one that had to wait until others were over, before those that came after it.
+    /// The next queue entry. A batch held back by `batches_max` goes before later ones.
     fn next_to_speak(&mut self) -> Option<Turn> {
         if self.open_batches < self.config.batches_max
             && let Some(id) = self.waiting.pop_front()
@@ -87,8 +87,8 @@ impl Client {
         self.queue.front().copied()
     }
 
-    /// Whether what a batch has to say names tasks of this session of which nothing was said. Kept batches are
-    /// said in order, so that theirs were.
+    /// Whether a batch's unsent segments mention unsent tasks of this session. Never true of kept batches,
+    /// which are sent in order.
     fn is_early(&self, batch: &Batch) -> bool {
         let unsaid = batch.outbox.held.iter().skip(batch.outbox.said);
         let is_unsaid = |mention: &Mention| {
@@ -98,26 +98,26 @@ impl Client {
         !batch.kept && unsaid.flat_map(|held| &held.mentions).any(is_unsaid)
     }
 
-    /// Says what a batch has to say; `false` when the credit ended before.
+    /// Sends one queue entry. Returns `false` if the credit ran out first.
     fn speak_of(&mut self, turn: Turn, job: JobId, peer: Peer, out: &mut Vec<Action>) -> bool {
         let id = turn.batch();
         let Some(batch) = self.batches.get_mut(&id) else {
             return true;
         };
         let Batch { sequence, call, spec, context, outbox, cancelled, kept, .. } = batch;
-        // It is opened with its first segment: opened without, it could be named before it has any.
+        // A kept batch opens with its first segment. Opened empty, it could be mentioned before it has a task.
         if *kept && cancelled.is_none() && outbox.is_untouched() {
             outbox.queued = false;
             return true;
         }
-        // A segment that was committed meanwhile needs no turn, nor do others take it.
+        // If this entry's segment was committed meanwhile, no other segment takes its turn.
         let has_turn = |held: &Held| match turn {
             Turn::All(_) => true,
             Turn::Segment(_, order) => held.order == order,
             Turn::Rest(_) => false,
         };
         let mut say = |message| out.push(Action::Send { peer, message });
-        // Also of one that is cancelled: an earlier word of it may still be on its way to this leader.
+        // Even a cancelled batch is opened: an earlier message about it may still be on its way to this leader.
         let has_room =
             |said: usize, held: &Held| said == 0 || said + held.cost() <= SUBMIT_BYTES_MAX;
         if outbox.opening == Step::Due {
@@ -180,7 +180,7 @@ impl Client {
                 mentions: held.mentions.clone(),
             });
         }
-        // What else there is to say comes behind the last of them, whosever turn it is then.
+        // Task cancels and the seal follow the last segment, whichever queue entry sends that.
         outbox.queued &= matches!(turn, Turn::Segment(..));
         if outbox.said < outbox.held.len() {
             return true;
@@ -200,7 +200,7 @@ impl Client {
         out.push(Action::Send { peer, message });
     }
 
-    /// Says which outcomes were consumed; whether there was anything to say.
+    /// Acknowledges consumed outcomes. Returns whether anything was sent.
     pub(super) fn acknowledge(&mut self, peer: Peer, out: &mut Vec<Action>) -> bool {
         let due = core::mem::take(&mut self.to_acknowledge);
         self.acknowledge_bytes = 0;
@@ -237,7 +237,7 @@ impl Client {
         out.push(Action::Send { peer, message });
     }
 
-    /// A leader has said what it knows: everything else is to be said again.
+    /// Resynchronises with a leader that has listed the batches it knows: everything else is resent.
     pub(super) fn resume(
         &mut self,
         known: &BTreeMap<BatchId, u32>,
@@ -258,7 +258,7 @@ impl Client {
                 batch.doubted = None;
                 out.push(Action::Committed { batch: *id, tasks: *tasks });
             } else if batch.outbox.opening == Step::Done && !batch.inbox.over {
-                // It may be the answer to an attach of before the batch.
+                // The answer may belong to an attach that predates the batch.
                 let since = *batch.doubted.get_or_insert(self.now);
                 if self.now - since >= DOUBT {
                     forgotten.push(*id);
@@ -288,8 +288,7 @@ impl Client {
     }
 }
 
-/// Everybody's turn with a leader that knows no more than what is committed: first segments of kept batches, in
-/// order.
+/// The send queue for a new leader: first the segments of kept batches, in their original order, then all the rest.
 fn turns(batches: &BTreeMap<BatchId, Batch>) -> VecDeque<Turn> {
     let kept = batches.iter().filter(|(_, batch)| batch.kept);
     let segments =

@@ -1,5 +1,4 @@
-//! Long results that this process lacks: who has them is asked once, again when that did not help, and of each new
-//! leader.
+//! Long results that this process needs. Their holders are asked for once, again if fetching fails, and from each new leader.
 
 use alloc::vec::Vec;
 
@@ -24,7 +23,7 @@ impl Client {
         }
     }
 
-    /// A leader that has taken the session has been asked nothing.
+    /// Repeats all questions for a new leader.
     pub(super) fn want_all(&mut self, peer: Peer, out: &mut Vec<Action>) {
         let blobs = self.wanted.iter().map(|(id, bytes)| BlobRef { id: *id, bytes: *bytes });
         let blobs: Vec<BlobRef> = blobs.collect();

@@ -1,4 +1,4 @@
-//! Sessions, jobs and batches: how they come and grow.
+//! Commands that open and extend sessions, jobs and batches, and that record tries of tasks.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -71,7 +71,7 @@ impl State {
         out.push(Effect::JobOpened { session, request, job });
     }
 
-    /// Opens a batch; whether it was not open before.
+    /// Opens an empty batch. Returns `false` if it was opened before, or is refused.
     #[expect(clippy::too_many_arguments, reason = "the fields of one command")]
     pub(super) fn open_batch(
         &mut self,
@@ -93,7 +93,7 @@ impl State {
             out.push(Effect::Refused { session, batch: Some(batch), request: None, reason });
             return false;
         };
-        // Ids are made by clients: one that is taken is somebody else's batch, or a mistake.
+        // Clients choose the ids. A taken id belongs to another client's batch, or is a mistake.
         let is_taken = self.batches.contains_key(&batch) || self.ended_calls.contains(&batch);
         if is_taken && !crate::planted("batch_opened_twice") {
             let reason =
@@ -101,7 +101,7 @@ impl State {
             out.push(Effect::Refused { session, batch: Some(batch), request: None, reason });
             return false;
         }
-        // Who opens a batch of a job has heard of the job.
+        // A client that opens a batch has received its job's id, so that reply can go.
         known.replies.remove(&owner.request);
         known.opened.insert(TaskRange::new(sequence, sequence.saturating_add(1)));
         let spec = owner.share_spec(spec);
@@ -129,7 +129,7 @@ impl State {
         true
     }
 
-    /// Gives a batch that was just opened what it begins with.
+    /// Adds the first tasks to a batch that was just opened.
     pub(super) fn begin_batch(
         &mut self,
         batch: BatchId,
@@ -160,8 +160,7 @@ impl State {
         }
     }
 
-    /// A batch that is open is opened again, perhaps with more than the first time: its client did not
-    /// hear of that.
+    /// Handles a repeated `OpenBatch` from a client that missed the answer. It may carry more than the first one.
     pub(super) fn open_again(
         &mut self,
         session: SessionId,
@@ -253,7 +252,7 @@ impl State {
         exception.not_before = exception.not_before.max(not_before);
         known.unstart(index);
         if charge == Charge::Round && news {
-            // What it has called in this round is not what it calls in the next.
+            // The calls of this round are not those of the next.
             let one = TaskRange::new(index, index + 1);
             self.let_go_of_children(batch, one, Callees::Of(attempt));
         }
@@ -275,7 +274,7 @@ impl State {
 }
 
 impl Job {
-    /// `spec`, or an equal one that is there already.
+    /// Interns `spec`: returns an equal recent specification, or remembers this one.
     pub(super) fn share_spec(&mut self, spec: Arc<BatchSpec>) -> Arc<BatchSpec> {
         if let Some(equal) = self.specs.iter().find(|known| **known == spec) {
             return equal.clone();
@@ -306,7 +305,7 @@ impl Batch {
         });
     }
 
-    /// A task that was given out as one that must not run twice is not with its worker any more.
+    /// Removes a task that must not run twice from the ranges that are with a worker.
     fn unstart(&mut self, index: u32) {
         let Some(progress) = self.progress.as_deref_mut() else { return };
         let one = TaskRange::new(index, index + 1);

@@ -1,5 +1,5 @@
-//! Arrays that tasks give to tasks that they call. Such a call may begin when whoever has made it has ended, and whoever had
-//! the arrays for that one would let go of them: so the log says which they are, until the call is over.
+//! Arrays that tasks pass to the tasks they call. Such a call may start after its caller has ended, when the holders would
+//! release the caller's arrays. So the state lists a call's arrays until the call is over.
 
 use alloc::vec::Vec;
 
@@ -10,13 +10,13 @@ use super::{Batch, State};
 use crate::Effect;
 
 impl State {
-    /// The program that holds what it has put for a job: nobody does where the job goes on without one.
+    /// The session that holds the arrays put by a job's program. `None` for a detached job.
     pub fn holder_for(&self, job: JobId) -> Option<SessionId> {
         self.jobs.get(&job).filter(|job| job.detached.is_none()).map(|job| job.session)
     }
 
-    /// A task of `worker` has called `batch`, whose arguments hold handles on these. One that has called it before may have
-    /// made them anew.
+    /// Records that a task on `worker` has called `batch` with handles on `arrays`. A repeated call is reported too, because
+    /// its caller may have recreated them.
     pub(super) fn call_with(
         &mut self,
         (batch, new): (BatchId, bool),
@@ -39,7 +39,7 @@ impl State {
         out.push(Effect::CalledWith { holder, worker, arrays, new });
     }
 
-    /// A call is over: it needs no arrays any more.
+    /// Releases the arrays of a call that is over.
     pub(super) fn release_arrays(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
         let Some(known) = self.batches.get_mut(&batch) else { return };
         if known.links().is_none_or(|links| links.arrays.is_empty()) {
@@ -51,7 +51,7 @@ impl State {
         out.push(Effect::CallsEnded { holder, arrays });
     }
 
-    /// What calls need that are not over, once for each of them, and the program that holds what it has put for them.
+    /// The arrays of all unfinished calls, once per call, each with its job's [holder](Self::holder_for).
     pub fn arrays_of_calls(&self) -> impl Iterator<Item = (Option<SessionId>, &BlobRef)> {
         self.batches.values().flat_map(|batch: &Batch| {
             let arrays = batch.links().into_iter().flat_map(|links| links.arrays.iter());

@@ -1,5 +1,4 @@
-//! A batch in the replicated state: descriptors and counts, never bytes, and nothing per task but for
-//! tasks that failed at least once.
+//! A batch in the replicated state: descriptors and counts, never bytes. Only retried tasks have an entry of their own.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
@@ -17,101 +16,98 @@ use smallvec::SmallVec;
 use super::Rare;
 use super::links::Links;
 
-/// An ordered, append-only set of tasks of one call. A queued batch of one task is this struct and
-/// nothing on the heap: what only a running batch has is boxed.
+/// An ordered, append-only set of tasks of one call. A queued batch of one task needs no heap allocation: the fields of a
+/// running batch are boxed.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Batch {
     pub job: JobId,
-    /// The session's how-manieth batch it is; of what tasks have called, a number that grows.
+    /// The batch's number within the session. For a batch called by a task, just an increasing number.
     pub sequence: u32,
-    /// The session's how-manieth batch is the first of its call.
+    /// The `sequence` of its call's first batch.
     pub call: u32,
     /// Tasks so far.
     pub tasks: u32,
-    /// What its tasks share.
     pub spec: Arc<BatchSpec>,
     /// When it was opened.
     pub opened: ClusterTime,
-    /// Its argument segments, in order; those whose tasks have all ended are gone.
+    /// Its argument segments, in order. A segment is dropped once all its tasks have ended.
     pub arguments: SmallVec<[ArgumentSegment; 1]>,
     /// Whether it has all its tasks.
     pub sealed: bool,
-    /// Whether its outcomes stay until it is forgotten, because tasks or handles name its tasks.
+    /// Whether its outcomes stay until it is forgotten, because tasks or handles refer to its tasks.
     pub kept: bool,
-    /// What a batch has once something became of it.
+    /// Allocated when first needed.
     pub progress: Option<Box<Progress>>,
 }
 
-/// A stretch of arguments.
+/// The arguments of a range of tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ArgumentSegment {
-    /// Its bytes.
     pub segment: SegmentId,
     pub tasks: TaskRange,
-    /// How many bytes.
+    /// The segment's length.
     pub bytes: u32,
     /// When it was appended, in milliseconds after the batch was opened.
     pub after_ms: u32,
 }
 
-/// What became of a batch so far.
+/// The outcomes, tries and links of a batch.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Progress {
     /// The context of `map_with`.
     pub context: Option<SegmentId>,
     /// Tasks that have ended.
     pub ended: RangeSet,
-    /// Of these, how many ended without a value, or with the function's own error.
+    /// How many ended tasks have no value, including those whose function returned an error.
     pub failed: u32,
-    /// Of these, how many count for `fail_after`.
+    /// How many of the failed tasks count for `fail_after`.
     pub counted: u32,
     /// Outcome segments in the order of their commit, from `dropped` on.
     pub outcomes: SmallVec<[OutcomeSegment; 1]>,
-    /// How many outcome segments are there no more: those that were consumed, unless they are kept.
+    /// How many outcome segments were dropped after being consumed. Kept batches drop none.
     pub dropped: u32,
     /// How many outcome segments the client has consumed.
     pub acknowledged: u32,
-    /// Whether nobody reads it any more: it goes once nothing names its tasks.
+    /// Whether no client reads the batch any more. It is removed once nothing pins it.
     pub done: bool,
-    /// Bytes of the outcomes that it has not.
+    /// Bytes of outcomes that the client has not consumed.
     pub unread_bytes: u64,
     /// Tasks that were tried before.
     pub exceptions: Rare<BTreeMap<u32, Exception>>,
     /// Ranges that must not run twice and are with a worker.
     pub started: Rare<Vec<Started>>,
-    /// Why nothing more of it runs.
+    /// Set if the batch was stopped early.
     pub stopped: Option<Box<Stop>>,
-    /// The results of its first so many tasks do not enter the cache: somebody has cleared it since they were submitted.
+    /// Results of tasks below this index are not cached, because the cache was cleared after their submission.
     pub unpublished: u32,
-    /// What joins its tasks to those of other batches, if anything does.
+    /// References between its tasks and other tasks, if any.
     pub links: Option<Box<Links>>,
 }
 
 /// Why a batch ended early.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Stop {
-    /// What its unfinished tasks ended of.
+    /// The failure of its unfinished tasks.
     pub rest: Failed,
 }
 
-/// Outcomes of a stretch of tasks.
+/// The outcomes of a range of tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OutcomeSegment {
-    /// Its bytes.
     pub segment: SegmentId,
-    /// The task that the first row of those bytes is of.
+    /// The task of the segment's first row.
     pub first: u32,
-    /// The tasks whose outcome was accepted from them.
+    /// The tasks whose outcomes were accepted from the segment.
     pub tasks: TaskRange,
-    /// The attempt that made them; none, the lowest, where nobody ran them.
+    /// The attempt that produced them. The default (lowest) id if the tasks did not run.
     pub attempt: AttemptId,
-    /// How many bytes, about, belong to these.
+    /// These tasks' approximate share of the segment's bytes.
     pub bytes: u32,
-    /// Whether no later record names the same bytes.
+    /// Whether this is the last record that refers to the segment.
     pub last: bool,
 }
 
-/// A task that was tried before.
+/// The counts of a task's earlier tries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Exception {
     /// Times the function failed.
@@ -120,11 +116,11 @@ pub struct Exception {
     pub deaths: u8,
     /// Workers that were lost while it ran.
     pub losses: u8,
-    /// Of a task that runs until it has a result: how often it was tried up to its last round, which went well.
+    /// For a task that runs in rounds until it has a result: its tries up to and including the last successful round.
     pub rounds: u32,
-    /// Whether it has to run alone: others ran when its executor died.
+    /// Whether it must run alone, because it was one of several running when its executor died.
     pub suspect: bool,
-    /// Not to be tried before.
+    /// The earliest time of the next try.
     pub not_before: ClusterTime,
     /// The newest attempt that was counted.
     pub charged: AttemptId,
@@ -141,29 +137,27 @@ impl Exception {
         self.failures + self.deaths as u32 + self.losses as u32
     }
 
-    /// It has had another round. What went wrong before that counts no more.
+    /// Records a successful round, and resets the counts of failures.
     pub(super) const fn end_round(&mut self) {
         self.rounds = self.rounds.saturating_add(self.tries() + 1);
         (self.failures, self.deaths, self.losses, self.suspect) = (0, 0, 0, false);
     }
 }
 
-/// A range that must not run twice, with a worker.
+/// A range that must not run twice, and the worker that has it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Started {
-    /// As which attempt.
     pub attempt: AttemptId,
     pub worker: WorkerId,
     pub range: TaskRange,
 }
 
 impl Batch {
-    /// What became of it, if anything did.
     pub fn progress(&self) -> Option<&Progress> {
         self.progress.as_deref()
     }
 
-    /// What joins its tasks to others, if anything does.
+    /// References between its tasks and other tasks, if any.
     pub fn links(&self) -> Option<&Links> {
         self.progress()?.links.as_deref()
     }
@@ -176,7 +170,7 @@ impl Batch {
         self.progress.get_or_insert_with(Box::default)
     }
 
-    /// Why nothing more of it runs, if so.
+    /// Why the batch was stopped early, if it was.
     pub fn stopped(&self) -> Option<&Stop> {
         self.progress()?.stopped.as_deref()
     }
@@ -196,7 +190,7 @@ impl Batch {
         Some(self.links()?.parent?.task)
     }
 
-    /// How many parents the calls in it have above them.
+    /// Its nesting depth: 0 if a client called it.
     pub fn depth(&self) -> u32 {
         self.links().and_then(|links| links.parent).map_or(0, |parent| parent.depth)
     }
@@ -211,18 +205,18 @@ impl Batch {
                         .is_some_and(|p| p.ended.covers(TaskRange::new(0, self.tasks))))
     }
 
-    /// Whether tasks of it have ended by returning an execution, or as the same as another.
+    /// Whether any of its tasks was forwarded: it returned an execution, or is the same as another task.
     pub(super) fn leads_elsewhere(&self) -> bool {
         self.links().is_some_and(|links| !links.forwards.is_empty())
     }
 
-    /// Whether tasks of `range` have called others that are theirs.
+    /// Whether tasks in `range` still have child batches.
     pub fn has_called(&self, range: TaskRange) -> bool {
         let callers = self.links().map(|links| links.children.range(range.start..range.end));
         callers.is_some_and(|mut callers| callers.next().is_some())
     }
 
-    /// Whether its caller, tried again, calls it anew: not all of it has a value, and it may run twice.
+    /// Whether a retried caller makes this call anew: it is over, some task has no value, and it may run twice.
     pub fn may_be_called_anew(&self) -> bool {
         let failed = self.progress().is_some_and(|progress| progress.failed > 0);
         self.over() && (failed || self.stopped().is_some()) && self.spec.policy.idempotent
@@ -238,13 +232,13 @@ impl Batch {
         self.progress().map_or(0, |p| p.dropped + p.outcomes.len() as u32)
     }
 
-    /// The `number`-th of its outcome segments, if it is there.
+    /// Its outcome segment with this number, unless that is dropped or does not exist yet.
     pub fn stretch(&self, number: u32) -> Option<&OutcomeSegment> {
         let progress = self.progress()?;
         progress.outcomes.get(number.checked_sub(progress.dropped)? as usize)
     }
 
-    /// Whether it is what a task has called at once: nobody else tells its tasks apart.
+    /// Whether a task called it with several tasks at once. Such a batch is read by outcome segment (*stretch*), not by task.
     pub fn is_read_in_stretches(&self) -> bool {
         self.tasks > 1 && self.depth() > 0
     }
@@ -263,7 +257,7 @@ impl Batch {
         self.arguments[from..].iter().take_while(move |segment| segment.tasks.start < range.end)
     }
 
-    /// What is known of an earlier try of a task.
+    /// The counts of a task's earlier tries.
     pub fn exception(&self, index: u32) -> Exception {
         self.progress()
             .and_then(|progress| progress.exceptions.get(&index))
@@ -271,7 +265,7 @@ impl Batch {
             .unwrap_or_default()
     }
 
-    /// Which try the next one of a task is, from 1.
+    /// The number of a task's next try, counted from 1.
     pub fn next_try(&self, index: u32) -> u32 {
         let exception = self.exception(index);
         1 + exception.rounds + exception.tries()

@@ -1,8 +1,8 @@
-//! The batches of the state: one dense list, and a table of where each is.
+//! The batches of the state: a dense list with a hash index.
 //!
-//! In a B-tree of random ids a third of the room is empty, and a batch is what the state has most of. The
-//! order is that of coming, except that the last batch takes the place of one that goes. That is a
-//! function of the log and kept by snapshots: all replicas have the same.
+//! Batches are most of the state, and a B-tree of random ids would leave a third of its memory empty. The list is in insertion
+//! order, except that the last batch fills the place of a removed one. That order is a function of the log and survives
+//! snapshots, so all replicas agree on it.
 
 use alloc::vec::Vec;
 use core::ops::Index;
@@ -13,18 +13,18 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::Batch;
 
-/// Room for batches that is kept when they are gone.
+/// Capacity up to which the list never shrinks.
 const ROOM_KEPT: usize = 1024;
 
 /// Batches by id.
 #[derive(Debug, Clone, Default)]
 pub struct Batches {
     list: Vec<(BatchId, Batch)>,
-    /// Places in the list, by the hash of the id.
+    /// Indices into the list, by the hash of the id.
     table: HashTable<u32>,
 }
 
-/// An id is a hash already: mixed just enough that ids that count do as well.
+/// An id is a hash already. It is mixed just enough that sequential ids spread too.
 fn hash(id: &BatchId) -> u64 {
     let number = u128::from_le_bytes(id.0);
     let folded = (number >> 64) as u64 ^ (number as u64).rotate_left(32);
@@ -37,7 +37,6 @@ impl Batches {
         Some(*found as usize)
     }
 
-    /// A batch.
     pub fn get(&self, id: &BatchId) -> Option<&Batch> {
         self.place(id).map(|place| &self.list[place].1)
     }
@@ -51,27 +50,23 @@ impl Batches {
         self.place(id).is_some()
     }
 
-    /// How many there are.
     pub fn len(&self) -> usize {
         self.list.len()
     }
 
-    /// Whether there is none.
     pub fn is_empty(&self) -> bool {
         self.list.is_empty()
     }
 
-    /// All, alike on all replicas.
+    /// All batches, in the same order on all replicas.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = (&BatchId, &Batch)> {
         self.list.iter().map(|(id, batch)| (id, batch))
     }
 
-    /// Their ids.
     pub fn keys(&self) -> impl Iterator<Item = &BatchId> {
         self.list.iter().map(|(id, _)| id)
     }
 
-    /// They.
     pub fn values(&self) -> impl Iterator<Item = &Batch> {
         self.list.iter().map(|(_, batch)| batch)
     }
@@ -92,7 +87,7 @@ impl Batches {
         table.insert_unique(hash(&id), place, |place| hash(&list[*place as usize].0));
     }
 
-    /// Takes a batch out, and gives back room that is not needed any more.
+    /// Removes a batch, and shrinks the list if it is mostly empty.
     pub(super) fn remove(&mut self, id: &BatchId) -> Option<Batch> {
         let Self { list, table } = self;
         let same = |place: &u32| list[*place as usize].0 == *id;

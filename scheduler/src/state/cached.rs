@@ -1,5 +1,5 @@
-//! What the log says of the result cache. The results themselves are none of the state: they are an effect of it, which
-//! each coordinator has on its own disk.
+//! The result cache as far as the log decides it. The results are not part of the state: each coordinator writes them to its
+//! own disk, as an effect.
 
 use alloc::vec::Vec;
 
@@ -13,8 +13,8 @@ use super::State;
 use crate::Effect;
 
 impl State {
-    /// Says which outcomes are results that the cache is to have: of tasks that have none yet. To be called before they
-    /// are accepted, for then their arguments go, and the keys with them.
+    /// Emits `Publish` for cacheable outcomes of tasks that have no outcome yet. Must be called before the outcomes are
+    /// accepted, because that drops the arguments, which hold the keys.
     pub(super) fn publish(
         &self,
         batch: BatchId,
@@ -32,7 +32,7 @@ impl State {
         let counts = known.as_far_as_founded(batch, range, mentions, attempt);
         let fresh = counts.intersection(TaskRange::new(stale, known.tasks));
         let mut results = known.unfinished(fresh);
-        // Handles on executions are good for as long as these are there.
+        // Results with handles on executions are not cached: a handle is only valid while its execution exists.
         for one in mentions.iter().filter(|one| one.need == Need::Handle) {
             results.remove(TaskRange::new(one.index, one.index.saturating_add(1)));
         }
@@ -50,8 +50,8 @@ impl State {
         }
     }
 
-    /// Somebody clears the cache, because what a function returned is not right any more: what is being computed was
-    /// begun before that. One call that is forgotten leaves the others as they are: who keeps results knows its key.
+    /// Keeps the results of tasks already submitted out of a cache that is being cleared, since they may be stale too.
+    /// Forgetting a single call affects no batch here: the cache handles that by its key.
     pub(super) fn publish_no_more(&mut self, owner: Option<&str>, which: &CacheSelection) {
         if matches!(which, CacheSelection::Call { .. }) {
             return;

@@ -1,5 +1,5 @@
-//! Calls that tasks make: each is a batch, of one task or of those of a `Parallel`, whose id follows from its parent and
-//! from itself, so that a parent which is run again and calls the same gets what there is.
+//! Calls that tasks make. Each call is a batch of one task, or of the tasks of a `Parallel`. Its id derives from the parent and
+//! the call, so a parent that runs again and makes the same call gets the existing batch.
 
 use alloc::vec::Vec;
 
@@ -12,7 +12,7 @@ use super::{Batch, Parent, State};
 use crate::Effect;
 
 impl State {
-    /// A task of `worker` has called others. Whose parent has ended, or is not known, is not called.
+    /// Opens the batch that a task on `worker` has called. Does nothing if the calling task has ended or is unknown.
     pub(super) fn call(&mut self, worker: WorkerId, child: ChildCall, out: &mut Vec<Effect>) {
         let ChildCall {
             parent,
@@ -33,7 +33,7 @@ impl State {
         });
         let Some(caller) = caller else { return out.push(called) };
         let job = caller.job;
-        // Segments are named in their order: what was called before goes first.
+        // Segment ids increase, so earlier calls are scheduled first.
         let sequence = self.next_segment.0 as u32;
         let above = caller.links().and_then(|links| links.parent).map_or(0, |above| above.depth);
         let depth = above.saturating_add(1);
@@ -81,7 +81,7 @@ impl State {
         }
         self.link(batch, range, &mentions);
         self.count(batch, |counts| counts.tasks += u64::from(tasks));
-        // Before its worker hears that it is called: then the caller may end.
+        // This must precede `Called`: once its worker has that confirmation, the caller may end.
         self.call_with((batch, true), worker, arrays, out);
         out.push(Effect::Keep { segment: name, bytes: segment.bytes.clone() });
         if let Effect::Called { new, .. } = &mut called {

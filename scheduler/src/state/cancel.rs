@@ -1,4 +1,4 @@
-//! Cancelling tasks: what several callers want ends once none of them does.
+//! Cancelling tasks. A task that several callers want ends only when all of them have cancelled.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -11,7 +11,8 @@ use super::{Fate, State};
 use crate::Effect;
 
 impl State {
-    /// Whoever called these tasks wants no more of them: those end that nobody else wants, and what they were forwarded to.
+    /// Cancels these tasks on behalf of their caller, and the tasks that they were forwarded to. Tasks that
+    /// other callers want go on.
     pub(super) fn cancel_tasks(
         &mut self,
         batch: BatchId,
@@ -20,7 +21,7 @@ impl State {
         out: &mut Vec<Effect>,
     ) {
         let Some(known) = self.batches.get(&batch) else { return };
-        // A deadline is the call's own, and is over for everybody.
+        // A deadline belongs to the call itself, and ends it for all callers.
         let links = known.links().filter(|_| matches!(failed.cause, Cause::Cancelled { .. }));
         let apart: BTreeSet<u32> = links.map_or_else(BTreeSet::new, |links| {
             let led = links.forwards.range(range.start..range.end).map(|(index, _)| *index);
@@ -47,8 +48,8 @@ impl State {
         out.push(Effect::CalledOff { batch, range });
     }
 
-    /// Whoever called a task wants no more of it. The task that is to end, if nobody else wants that: itself, what it is the
-    /// same as, or the call of its own to which it was forwarded.
+    /// Withdraws the caller's interest in `task`. Returns the task to end, if no other caller wants it: `task` itself, the task
+    /// that it is the same as, or its own call that it was forwarded to.
     fn nobody_wants(&mut self, task: TaskId) -> Option<TaskId> {
         let (end, fate) = self.follow(task);
         if fate != Fate::Unfinished {
@@ -61,7 +62,7 @@ impl State {
         };
         let theirs: Vec<TaskId> = match wanted.contains(&task) {
             true => [task].into(),
-            // A call of its own is the same as that.
+            // Not `task` itself but one of its calls is the same as `end`.
             false => wanted.iter().copied().filter(|one| self.is_call_of(*one, task)).collect(),
         };
         let left = self.batches.get_mut(&end.batch)?.links_mut().wanted.get_mut(&end.index)?;
@@ -69,10 +70,10 @@ impl State {
         left.is_empty().then_some(end)
     }
 
-    /// Whether `caller` has called `task`, or what has called it, and takes it along when it is cancelled.
+    /// Whether `task` descends from `caller` with no detached call in between, so that it is cancelled with `caller`.
     pub(super) fn is_call_of(&self, task: TaskId, caller: TaskId) -> bool {
         let mut next = task;
-        // Who was called was called later than its parent: this ends.
+        // The loop ends, because a child is always younger than its parent.
         while let Some(batch) = self.batches.get(&next.batch) {
             let parent = batch.links().and_then(|links| links.parent);
             match parent.filter(|_| !batch.spec.policy.detached) {

@@ -1,4 +1,4 @@
-//! Every invariant of the state: run after each entry by tests and the simulator.
+//! The state's invariants, checked after each entry by tests and the simulator.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -16,7 +16,7 @@ fn broken(rule: &'static str, what: String) -> Result<(), Violation> {
 }
 
 impl State {
-    /// Every invariant, as it is between two entries.
+    /// Checks every invariant that holds between two entries.
     ///
     /// # Errors
     /// The first that does not hold.
@@ -70,7 +70,7 @@ impl State {
         Ok(())
     }
 
-    /// What joins a batch to others is of its unfinished tasks, or of its outcomes where it keeps them.
+    /// A batch's links belong to its unfinished tasks or, if it is kept, to its outcomes.
     fn check_links(&self, id: BatchId, batch: &Batch, links: &Links) -> Result<(), Violation> {
         let named = links.mentions.keys().chain(links.children.keys());
         let waits = |index: &&u32| {
@@ -127,7 +127,7 @@ impl State {
         Ok(())
     }
 
-    /// The pins of each batch are those who name it, whether it is there or not.
+    /// Each batch's pin count equals the references to it, whether the batch exists or not.
     fn check_pins(&self) -> Result<(), Violation> {
         let mut pins: BTreeMap<BatchId, u32> = BTreeMap::new();
         for links in self.batches.values().filter_map(Batch::links) {
@@ -145,7 +145,7 @@ impl State {
             }
         }
         for (id, said) in self.ended_calls.pins() {
-            // Who names one that goes names what is not there.
+            // References to a call that awaits removal count as early pins.
             let named = if said > 0 { pins.remove(id).unwrap_or(0) } else { 0 };
             let goes = said > 0 || self.ended_calls.goes(id);
             if named != said || !goes || self.batches.contains_key(id) {

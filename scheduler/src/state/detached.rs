@@ -1,5 +1,5 @@
-//! Jobs that go on without their client: whoever is of the same identity can attach to one, and its outcomes stay
-//! for a while when it is over.
+//! Detached jobs, which outlive their client. Any client of the same identity can attach to one, and its outcomes stay for a
+//! while after it is over.
 
 use alloc::vec::Vec;
 
@@ -11,16 +11,16 @@ use super::job_blobs::release_all_blobs;
 use super::{Job, JobBlobs, State};
 use crate::Effect;
 
-/// What a job has that goes on without its client.
+/// The extra state of a detached job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Detached {
-    /// How long its outcomes stay once it is over and nobody is attached to it, in milliseconds.
+    /// How long outcomes stay once the job is over and no client is attached, in milliseconds.
     pub retention_ms: u64,
-    /// Batches of it that are not over.
+    /// The number of its batches that are not over.
     pub open: u32,
-    /// When the last of them was, or the last client left.
+    /// When the last batch ended or the last client left, whichever is later.
     pub over_at: ClusterTime,
-    /// Whether another client than that which has opened it was attached.
+    /// Whether a client has attached with `AttachJob`, as opposed to opening the job.
     pub was_attached: bool,
     /// Blobs that workers keep for it.
     pub blobs: JobBlobs,
@@ -32,7 +32,7 @@ impl Detached {
         Self { retention_ms, open: 0, over_at, was_attached: false, blobs }
     }
 
-    /// When its outcomes may go, if it is over and nobody attaches to it.
+    /// When the job expires, unless a client attaches. `None` while batches are open.
     pub const fn expires_at(&self) -> Option<ClusterTime> {
         match self.open {
             0 => Some(self.over_at.after(self.retention_ms)),
@@ -42,19 +42,19 @@ impl Detached {
 }
 
 impl Job {
-    /// A batch of it is open more, or one fewer.
+    /// Counts one more open batch, or one fewer.
     pub(super) fn count_batch(&mut self, more: bool) {
         if let Some(detached) = &mut self.detached {
             detached.open = if more { detached.open + 1 } else { detached.open.saturating_sub(1) };
         }
     }
 
-    /// Whether whoever is attached to it is not who has opened it.
+    /// Whether a client has attached with `AttachJob`, as opposed to opening the job.
     pub fn was_attached(&self) -> bool {
         self.detached.as_ref().is_some_and(|detached| detached.was_attached)
     }
 
-    /// Something of it has ended now.
+    /// Restarts the retention period at `at`.
     pub(super) fn note_end(&mut self, at: ClusterTime) {
         if let Some(detached) = &mut self.detached
             && !crate::planted("retention_counts_from_opening")
@@ -70,7 +70,7 @@ impl State {
         self.sessions.contains_key(&job.session)
     }
 
-    /// The client of some jobs has gone: those that go on without it have all the tasks that they will have.
+    /// Handles a client's departure from its detached jobs: seals their batches, since no more tasks can come.
     pub(super) fn let_go_of_jobs(&mut self, session: SessionId, out: &mut Vec<Effect>) {
         let theirs = |job: &&mut Job| {
             let prolongs = !job.was_attached() || !crate::planted("attaching_does_not_prolong");
@@ -137,11 +137,11 @@ impl State {
         out.push(Effect::JobAttached { session, request, job });
     }
 
-    /// A job is over, and has been kept long enough.
+    /// Removes a detached job whose retention has passed.
     pub(super) fn expire_job(&mut self, job: JobId, out: &mut Vec<Effect>) {
         let Some(known) = self.jobs.get(&job) else { return };
         let expires = known.detached.as_ref().and_then(Detached::expires_at);
-        // Somebody may have come and gone since that was proposed.
+        // A client may have attached and left since the command was proposed.
         let late = |at| at <= self.at || crate::planted("attached_job_expires");
         if !expires.is_some_and(late) || self.is_attached(known) {
             return;

@@ -1,8 +1,8 @@
-//! What stays of the calls of a task that have ended: a task may make a million, and each has to be found until the task
-//! has ended, because it may be run again.
+//! Compact records of the finished calls of tasks. A task may make a million calls. Each must be found until the task has
+//! ended, because the task may run again.
 //!
-//! The newest of them stay the batches that they were. Of an older one that ended with a plain value stays where that
-//! value is, and how many name it.
+//! The newest finished calls stay whole batches. An older one with a plain value is *shrunk* to the location of
+//! that value and its pin count.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -15,35 +15,35 @@ use serde::{Deserialize, Serialize};
 use super::{Batch, OutcomeSegment, State};
 use crate::Effect;
 
-/// Ended calls that stay batches.
+/// How many finished calls stay whole batches.
 const WHOLE_MAX: u32 = 1024;
 
-/// So many are forgotten with each command, at most: their caller may have had a million.
+/// The most shrunk calls forgotten per command: their caller may have made a million.
 const FORGOTTEN_MAX: usize = 1024;
 
-/// The calls that have ended.
+/// The finished calls of tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct EndedCalls {
-    /// How many of them stay batches.
+    /// How many stay whole batches.
     whole_max: u32,
-    /// Those, oldest first; some may be forgotten.
+    /// The calls that are still whole batches, oldest first. Some may be forgotten already.
     whole: VecDeque<BatchId>,
-    /// What stays of the others.
+    /// The older calls.
     shrunk: BTreeMap<BatchId, Remains>,
-    /// Of those, the ones that nothing named at last: they go with this command, and those after it.
+    /// Shrunk calls without pins. They are removed during this command and the following ones.
     loose: VecDeque<BatchId>,
 }
 
-/// What stays of a call.
+/// The record of a shrunk call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Remains {
     job: JobId,
     sequence: u32,
     call: u32,
-    /// The segment of which its value is the only row.
+    /// The segment whose only row is the call's value.
     segment: SegmentId,
     bytes: u32,
-    /// How many name it.
+    /// The number of references to the call.
     pins: u32,
 }
 
@@ -59,12 +59,12 @@ impl EndedCalls {
         self.shrunk.contains_key(batch)
     }
 
-    /// Whose job a shrunk call is of.
+    /// The job of a shrunk call.
     pub(super) fn job_of(&self, batch: &BatchId) -> Option<JobId> {
         self.named(batch).map(|remains| remains.job)
     }
 
-    /// What stays of a call that somebody names: one that nobody does is gone, whenever its turn comes.
+    /// A shrunk call that is pinned. An unpinned one counts as gone, even while it awaits removal.
     fn named(&self, batch: &BatchId) -> Option<&Remains> {
         self.shrunk.get(batch).filter(|remains| remains.pins > 0)
     }
@@ -76,7 +76,7 @@ impl EndedCalls {
         Some(OutcomeSegment { segment, first: 0, tasks, attempt, bytes, last: true })
     }
 
-    /// Something names a call. Whether it is a shrunk one.
+    /// Pins a shrunk call. Returns `false` if `batch` is not one.
     pub(super) fn pin(&mut self, batch: &BatchId) -> bool {
         let named = self.shrunk.get_mut(batch).filter(|remains| remains.pins > 0);
         named.map(|remains| remains.pins += 1).is_some()
@@ -93,24 +93,24 @@ impl EndedCalls {
         true
     }
 
-    /// Whether a call that nothing names is about to go.
+    /// Whether an unpinned call awaits removal.
     pub(super) fn goes(&self, batch: &BatchId) -> bool {
         self.loose.contains(batch)
     }
 
-    /// The shrunk ones: each with by how many it is named.
+    /// Each shrunk call with its pin count.
     pub(super) fn pins(&self) -> impl Iterator<Item = (&BatchId, u32)> {
         self.shrunk.iter().map(|(batch, remains)| (batch, remains.pins))
     }
 
-    /// Segments of their values.
+    /// The segments that hold the shrunk calls' values.
     pub(super) fn segments(&self) -> impl Iterator<Item = SegmentId> + '_ {
         self.shrunk.values().map(|remains| remains.segment)
     }
 }
 
 impl Remains {
-    /// What stays of a batch, if that is all that anybody could want of it.
+    /// The shrunk form of a batch. `None` if shrinking would lose anything that is still needed.
     fn of(batch: &Batch) -> Option<Self> {
         let Batch { job, sequence, call, .. } = *batch;
         let progress = batch.progress()?;
@@ -125,7 +125,7 @@ impl Remains {
 }
 
 impl State {
-    /// Has so many ended calls stay batches, instead of a thousand: for tests, which have few.
+    /// Sets how many finished calls stay whole batches. For tests, which make fewer than the default.
     pub fn keep_whole(&mut self, calls: u32) {
         self.ended_calls.whole_max = calls;
     }
@@ -135,19 +135,19 @@ impl State {
         !self.ended_calls.loose.is_empty()
     }
 
-    /// The job of each call that has ended and is no batch any more.
+    /// The job of each shrunk call.
     pub fn shrunk_calls(&self) -> impl Iterator<Item = JobId> + '_ {
         self.ended_calls.shrunk.values().map(|remains| remains.job)
     }
 
-    /// The job of a task, if it is such a call. It is the first task, and the first stretch, of what it was.
+    /// The job of `task`, if it is the only task, or the only stretch, of a shrunk call.
     pub fn shrunk_job(&self, task: TaskId) -> Option<JobId> {
         let is_it = task.stretch().unwrap_or(task.index) == 0;
         self.ended_calls.job_of(&task.batch).filter(|_| is_it)
     }
 
-    /// All of a batch that a task has called has ended so. It shrinks when enough others have: whoever deals with its end,
-    /// or wants to know what it was, finds it until then.
+    /// Queues a task's call for shrinking, if it has ended with a plain value. It stays whole until enough others have ended,
+    /// so that the handlers of its end and the views still find it.
     pub(super) fn note_ended_call(&mut self, batch: BatchId, outcomes: &Segment) {
         let is_call = |known: &Batch| known.tasks == 1 && known.depth() > 0;
         if self.batches.get(&batch).is_some_and(is_call)
@@ -158,7 +158,7 @@ impl State {
         }
     }
 
-    /// Shrinks the oldest calls that have ended, and forgets some of those that nothing names.
+    /// Shrinks the oldest finished calls, and forgets some unpinned ones.
     pub(super) fn shrink_ended_calls(&mut self, out: &mut Vec<Effect>) {
         for _ in 0..FORGOTTEN_MAX {
             let Some(batch) = self.ended_calls.loose.pop_front() else { break };
@@ -174,7 +174,7 @@ impl State {
         }
     }
 
-    /// Forgets the shrunk calls of jobs that are gone and that others name yet. What nobody names goes in any case.
+    /// Forgets the pinned shrunk calls of jobs that are gone. Unpinned ones are removed anyway.
     pub(super) fn forget_shrunk_of(
         &mut self,
         is_gone: impl Fn(&JobId) -> bool,

@@ -1,11 +1,11 @@
-//! Equal calls of a job that are one: those of a *memo* are the first that was called, those that are *deferred* the
-//! newest of those that were not begun.
+//! Merges equal calls of a job. *Memo* calls merge into the first one. *Deferred* calls that have not started
+//! merge into the newest one.
 //!
-//! A call that is another's ends at once, or when the leader says that it was not begun, as the same as the other:
-//! whoever waits for it waits for that one. Which calls are equal is seen from the bytes of their arguments, which
-//! nobody has to understand for that, and only where the policy asks for it.
+//! A merged call ends as "the same as" the other call, and its waiters wait for that one. A memo call ends so at once, a
+//! deferred call when the leader confirms that it has not started. Calls are compared by the bytes of their arguments, without
+//! decoding, and only if the policy asks for it.
 //!
-//! The one that all are is cancelled once each of their callers has cancelled (`cancel.rs`).
+//! The surviving call is cancelled once all callers have cancelled (`cancel.rs`).
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -23,12 +23,12 @@ use super::links::Callees;
 use super::{Batch, Fate, State};
 use crate::Effect;
 
-/// What equal calls of a job have in common: a hash.
+/// The hash that equal calls of a job share.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CallKey([u8; 16]);
 
 impl CallKey {
-    /// That of a row of arguments.
+    /// The key of one row of arguments.
     fn of(spec: &BatchSpec, how: &EqualCalls, segment: &Segment, row: u32) -> Option<Self> {
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(row, &mut strings)?;
@@ -60,7 +60,7 @@ impl CallKey {
 }
 
 impl State {
-    /// The tasks `range` are new, and these are their arguments: those that are another's, if equal calls are to be.
+    /// Merges the new tasks in `range` with equal calls, if the policy asks for it.
     pub(super) fn meet_equals(
         &mut self,
         batch: BatchId,
@@ -105,7 +105,7 @@ impl State {
         Some(newest).filter(|newest| *newest != task && self.fate(task) == Fate::Unfinished)
     }
 
-    /// A deferred call was not begun, and a newer one was made meanwhile: it is that, unless that is cancelled already.
+    /// Merges a deferred call that has not started into the newest equal call, unless that one has failed or was cancelled.
     pub(super) fn forward(&mut self, task: TaskId, out: &mut Vec<Effect>) {
         if self.fate(task) != Fate::Unfinished {
             return;
@@ -119,7 +119,7 @@ impl State {
         }
     }
 
-    /// A task ends as the same as another.
+    /// Ends `task` as the same as the task `as_`.
     fn make_same(&mut self, task: TaskId, as_: TaskId, out: &mut Vec<Effect>) {
         let as_ = self.same_as(as_);
         let TaskId { batch, index } = task;
@@ -129,14 +129,14 @@ impl State {
             let wanted = &mut known.links_mut().wanted;
             wanted.entry(as_.index).or_insert_with(|| [as_].into()).insert(task);
         }
-        // Whoever was it before is that now.
+        // Tasks that were merged into `task` are now merged into `as_`.
         let theirs = self.batches.get_mut(&batch);
         let theirs = theirs
             .and_then(|known| known.links_mut().wanted.change(|wanted| wanted.remove(&index)));
         if let (Some(theirs), Some(known)) = (theirs, self.batches.get_mut(&as_.batch))
             && let Some(wanted) = known.links_mut().wanted.get_mut(&as_.index)
         {
-            // Whether it is wanted itself its own callers have said.
+            // `task` stays wanted only if its own caller has not cancelled it.
             if !theirs.contains(&task) {
                 wanted.remove(&task);
             }
@@ -148,7 +148,7 @@ impl State {
         self.finish(batch, one, outcome, (&[mention], Callees::All), out);
     }
 
-    /// The task that `task` is the same as, itself as a rule.
+    /// The task that `task` was merged into. Usually `task` itself.
     pub fn same_as(&self, task: TaskId) -> TaskId {
         let mut end = task;
         for _ in 0..FORWARDS_MAX {
@@ -162,7 +162,7 @@ impl State {
         end
     }
 
-    /// Tasks have ended. Whoever wants one that others are the same as, and that was forwarded, wants where that leads.
+    /// For ended tasks that were forwarded: moves the interest of the calls merged into them on to the target.
     pub(super) fn pass_on_wanted(&mut self, batch: BatchId, ended: TaskRange) {
         let Some(links) = self.batches.get(&batch).and_then(Batch::links) else { return };
         let wanted = links.wanted.range(ended.start..ended.end);

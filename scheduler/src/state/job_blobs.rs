@@ -1,8 +1,7 @@
-//! Blobs that a job needs which goes on without its client: what its calls are given, and what its results are, or hold
-//! handles on.
+//! Blobs that a detached job needs: the inputs of its calls, its long results, and arrays that results hold handles on.
 //!
-//! No program keeps them, so workers do, and a new leader has to know which: this is in the log. What calls are given is
-//! needed as long as there may be calls; what outcomes name, as long as their batch is there.
+//! No program keeps these blobs, so workers do. The list is in the replicated state because a new leader must know it. Inputs
+//! are needed as long as calls can still run, and results as long as their batch exists.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -19,22 +18,22 @@ use serde::{Deserialize, Serialize};
 use super::{Job, State};
 use crate::Effect;
 
-/// What workers keep for a job.
+/// The blobs that workers keep for a job.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct JobBlobs {
     blobs: BTreeMap<BlobId, JobBlob>,
-    /// Those that outcomes name, by batch, in order.
+    /// The blobs that each batch's outcomes refer to, sorted.
     outcomes: BTreeMap<BatchId, Vec<BlobId>>,
 }
 
 /// A blob that a job needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct JobBlob {
-    /// How long it is.
+    /// Its length.
     pub bytes: u64,
-    /// How many workers its client wants to keep it, if it has entrusted it to them.
+    /// The replicas that the client asked for when it entrusted the blob. 0 if it did not.
     given: u8,
-    /// Batches of which an outcome names it.
+    /// The number of batches with an outcome that refers to it.
     batches: u32,
 }
 
@@ -50,24 +49,22 @@ impl JobBlob {
 }
 
 impl JobBlobs {
-    /// All of them.
     pub fn iter(&self) -> impl Iterator<Item = (&BlobId, &JobBlob)> {
         self.blobs.iter()
     }
 
-    /// What is needed of a blob, if it is.
     pub fn get(&self, blob: &BlobId) -> Option<&JobBlob> {
         self.blobs.get(blob)
     }
 
-    /// The entry of a blob, unless there are too many.
+    /// Finds or creates a blob's entry. Returns `None` if the job has too many blobs.
     fn enter(&mut self, blob: BlobRef) -> Option<&mut JobBlob> {
         let has_room = self.blobs.len() < JOB_BLOBS_MAX || self.blobs.contains_key(&blob.id);
         let new = JobBlob { bytes: blob.bytes, ..JobBlob::default() };
         has_room.then(|| self.blobs.entry(blob.id).or_insert(new))
     }
 
-    /// An outcome of a batch names a blob; whether it is the first.
+    /// Records that an outcome of `batch` refers to a blob. Returns whether the reference is new and there was room for it.
     fn name(&mut self, batch: BatchId, blob: BlobRef) -> bool {
         let named = self.outcomes.entry(batch).or_default();
         let Err(place) = named.binary_search(&blob.id) else { return false };
@@ -80,7 +77,7 @@ impl JobBlobs {
         has_room
     }
 
-    /// The outcomes of a batch are gone; what they have named.
+    /// Drops the references of a batch's outcomes. Returns the affected blobs.
     fn forget(&mut self, batch: &BatchId) -> Vec<BlobId> {
         let named = self.outcomes.remove(batch).unwrap_or_default();
         for blob in &named {
@@ -93,7 +90,7 @@ impl JobBlobs {
         named
     }
 
-    /// No more calls will come; what they were given.
+    /// Drops the inputs of calls, once no more calls can come. Returns the affected blobs.
     fn end_calls(&mut self) -> Vec<BlobId> {
         let mut given = Vec::new();
         self.blobs.retain(|blob, needed| {
@@ -105,7 +102,7 @@ impl JobBlobs {
         given
     }
 
-    /// Whether each blob counts the batches that name it, and none is there for nothing.
+    /// Whether each blob's batch count is right, and every entry is needed.
     pub(super) fn is_sound(&self) -> bool {
         let mut counts: BTreeMap<&BlobId, u32> = BTreeMap::new();
         self.outcomes.values().flatten().for_each(|blob| *counts.entry(blob).or_default() += 1);
@@ -118,7 +115,7 @@ impl JobBlobs {
 }
 
 impl State {
-    /// The client of a job that goes on without it has workers keep what its calls name.
+    /// Records inputs that a detached job's client asks workers to keep.
     pub(super) fn entrust(
         &mut self,
         session: SessionId,
@@ -138,8 +135,7 @@ impl State {
         out.push(Effect::Entrusted { session, job, blobs });
     }
 
-    /// Outcomes of a job that goes on without its client were accepted: workers keep what they are, and what they hold
-    /// handles on.
+    /// Records the blobs that accepted outcomes of a detached job refer to, so that workers keep them.
     pub(super) fn need_outcomes(
         &mut self,
         batch: BatchId,
@@ -165,14 +161,14 @@ impl State {
         blobs_changed(job, blobs, out);
     }
 
-    /// A batch is forgotten.
+    /// Releases the blobs of a forgotten batch's outcomes.
     pub(super) fn release_outcomes(&mut self, job: JobId, batch: &BatchId, out: &mut Vec<Effect>) {
         let known = self.jobs.get_mut(&job).and_then(|known| known.detached.as_mut());
         let blobs = known.map(|detached| detached.blobs.forget(batch)).unwrap_or_default();
         blobs_changed(job, blobs, out);
     }
 
-    /// Where nothing of a job is open, and nobody is there who could submit to it, nothing needs what calls are given.
+    /// Releases a detached job's inputs, if no batch is open and no client can submit more.
     pub(super) fn end_calls_of(&mut self, job: JobId, out: &mut Vec<Effect>) {
         let Some(known) = self.jobs.get(&job) else { return };
         let can_grow = self.is_attached(known) && !known.was_attached();
@@ -184,7 +180,7 @@ impl State {
     }
 }
 
-/// A job is gone, with all that it needs.
+/// Releases all blobs of a job that was removed.
 pub(super) fn release_all_blobs(id: JobId, job: &Job, out: &mut Vec<Effect>) {
     let detached = job.detached.iter();
     let blobs = detached.flat_map(|detached| detached.blobs.blobs.keys().copied()).collect();

@@ -1,12 +1,11 @@
-//! What joins tasks: who names whom, who was called by whom, and how long an outcome stays because of that.
+//! References between tasks (mentions, parents and children, forwards), and how long they keep an outcome alive.
 //!
-//! A task that names another *pins* the other's batch until it has ended; so does an outcome that names a
-//! task until its own batch is forgotten, and a parent that has not ended each batch that it has called. A
-//! kept batch goes once its client wants nothing more of it and nothing pins it; one that a task has called
-//! has no client.
+//! Three things *pin* a batch: an unfinished task that mentions one of its tasks, an outcome that does so (until its own batch
+//! is forgotten), and the unfinished parent that called it. A kept batch is removed once its client is done with it and nothing
+//! pins it. A batch called by a task has no client.
 //!
-//! Chains of such batches may be long. Nothing here recurses: what became loose or unwanted is put on a
-//! list, and the command that did it works the lists off at its end.
+//! Chains of such batches may be long, so nothing here recurses. Unpinned and unwanted batches go on lists, which are processed
+//! at the end of the command.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -29,49 +28,49 @@ use super::{Batch, CallKey, OutcomeSegment, Rare, State};
 /// Longest text of a root cause that dependants are told, in bytes.
 const MESSAGE_BYTES_MAX: usize = 400;
 
-/// What joins the tasks of a batch to others.
+/// The references between a batch's tasks and other tasks.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Links {
     /// The task that has called it.
     pub parent: Option<Parent>,
-    /// Arrays on which the arguments of a call hold handles, in order: needed until it is over.
+    /// Arrays that the call's arguments hold handles on, sorted. They are needed until the call is over.
     pub arrays: Rare<Vec<BlobRef>>,
     /// Batches that its unfinished tasks have called.
     pub children: Rare<BTreeMap<u32, Vec<BatchId>>>,
-    /// Whom its unfinished tasks name.
+    /// The tasks that its unfinished tasks refer to.
     pub mentions: Rare<BTreeMap<u32, Vec<(TaskId, Need)>>>,
     /// How many unfinished tasks, outcomes and parents pin it.
     pub pins: u32,
     /// Batches that its outcomes pin.
     pub holds: Rare<Vec<BatchId>>,
-    /// Where its outcomes are among the outcome segments, once it has more than one: by the first task of each stretch.
+    /// Index from the first task of each outcome segment to the segment's position. Empty while there is only one segment.
     pub places: Rare<BTreeMap<u32, u32>>,
-    /// Tasks that ended without a value, or with the function's own error: by the first one of each stretch.
+    /// Runs of tasks that ended without a value or with the function's own error, by the first task of each run.
     pub faults: Rare<BTreeMap<u32, Fault>>,
     /// Tasks that ended by returning an execution, or as the same as another.
     pub forwards: Rare<BTreeMap<u32, TaskId>>,
-    /// Of these, those that ended as the same as another.
+    /// The tasks in `forwards` that ended as the same as another.
     pub same: Rare<BTreeSet<u32>>,
-    /// By what its tasks are equal to others, where that is asked for.
+    /// The keys by which its tasks are compared, if the policy merges equal calls.
     pub keys: Rare<BTreeMap<u32, CallKey>>,
-    /// Of unfinished tasks that others are the same as: which of these tasks, itself included, are still wanted.
+    /// For each unfinished task that others were merged into: which of those tasks, itself included, are not cancelled.
     pub wanted: Rare<BTreeMap<u32, BTreeSet<TaskId>>>,
 }
 
-/// The call that a batch is.
+/// The task that called a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Parent {
     /// The calling task.
     pub task: TaskId,
-    /// The newest attempt that did: what only earlier ones have called is not wanted once it has ended.
+    /// The newest attempt that made the call. If a later attempt ends the task, the call is cancelled.
     pub attempt: AttemptId,
-    /// How many parents there are above it, itself included.
+    /// The number of ancestors, this parent included.
     pub depth: u32,
-    /// Whether it is the parent's no more: that has ended, or has had a round since.
+    /// Whether the parent has released the batch, by ending or by finishing a round.
     pub let_go: bool,
 }
 
-/// How a stretch of kept tasks ended without a value.
+/// How a run of kept tasks ended without a value.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fault {
     /// The task after the last one.
@@ -86,18 +85,18 @@ pub enum FaultKind {
     Returned,
     /// It failed.
     Failed {
-        /// The task at the root; `None`: it is that itself.
+        /// The task whose failure caused this one. `None` if it is the root cause itself.
         root: Option<TaskId>,
-        /// What of, shortened.
+        /// The cause, shortened.
         message: String,
     },
     /// It returned an execution that leads back to it.
     Cycle,
-    /// Its function returned `Err`, and this says what, and of which call.
+    /// Its function returned `Err`. The text describes the error and the call.
     ReturnedErr(String),
 }
 
-/// What became of a task, as others that name it need to know.
+/// The state of a task, as its dependants see it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate<'a> {
     /// There is no such task (any more).
@@ -115,7 +114,7 @@ pub enum Fate<'a> {
 }
 
 impl Fate<'_> {
-    /// Whether nothing will change it any more.
+    /// Whether the fate can no longer change.
     pub const fn is_final(&self) -> bool {
         match self {
             Self::Unknown | Self::Unfinished => false,
@@ -125,9 +124,9 @@ impl Fate<'_> {
 }
 
 impl Links {
-    /// Whether nothing is known of a batch but who has called it, and that it is named.
+    /// Whether the batch has a parent and no other links except pins.
     pub(super) fn is_plain(&self) -> bool {
-        // All of them: what is added has to be thought of here.
+        // No `..` here, so that a new field must be considered.
         let Self {
             parent,
             pins: _,
@@ -154,7 +153,7 @@ impl Links {
         (index < fault.end).then_some(&fault.kind)
     }
 
-    /// Notes how the stretch `tasks` ended; neighbours that ended alike become one.
+    /// Records how `tasks` ended. Merges with the preceding run if that ended alike.
     fn note_fault(&mut self, tasks: TaskRange, kind: FaultKind) {
         if let Some((_, last)) = self.faults.range_mut(..tasks.start).next_back()
             && last.end == tasks.start
@@ -168,7 +167,7 @@ impl Links {
 }
 
 impl Batch {
-    /// Where the outcome of a kept task is: the segment, and the task that its first row is of.
+    /// The segment that holds the outcome of a kept task.
     pub fn outcome_of(&self, index: u32) -> Option<&OutcomeSegment> {
         let progress = self.progress()?;
         let place = self.links()?.places.range(..=index).next_back().map_or(0, |(_, place)| *place);
@@ -176,7 +175,7 @@ impl Batch {
         outcome.tasks.contains(index).then_some(outcome)
     }
 
-    /// Notes, of the rows of `outcomes` that were accepted of the tasks `part`, what those who name these tasks need.
+    /// Indexes the accepted tasks `part` for dependants: their segment, faults and forwards. `first` is the task of row 0.
     pub(super) fn note_outcomes(&mut self, first: u32, part: TaskRange, outcomes: &Segment) {
         let outcomes_before = &self.progress_mut().outcomes;
         let place = u32::try_from(outcomes_before.len()).unwrap_or(u32::MAX);
@@ -210,7 +209,7 @@ impl Batch {
     }
 }
 
-/// What those who depend on a task are told whose function returned an error.
+/// The fault that dependants see when a task's function returned an error.
 fn returned(said: Option<&str>) -> FaultKind {
     let Some((call, error)) = said.and_then(|said| said.split_once('\n')) else {
         return FaultKind::Returned;
@@ -223,7 +222,7 @@ fn shortened(mut message: String) -> String {
     message
 }
 
-/// What those who depend on a task that failed are told.
+/// The fault that dependants see when a task failed.
 fn failed(text: &[u8], said: Option<&str>) -> FaultKind {
     let (root, message) = match codec::decode::<Failed>(text).map(|failed| failed.cause) {
         Ok(Cause::DependencyFailed { root, message }) => (Some(root), message),
@@ -237,7 +236,7 @@ fn failed(text: &[u8], said: Option<&str>) -> FaultKind {
 }
 
 impl State {
-    /// What became of a task, or of a stretch of a batch's tasks.
+    /// The fate of a task, or of a stretch (a numbered outcome segment) of a batch.
     pub fn fate(&self, task: TaskId) -> Fate<'_> {
         let Some(batch) = self.batches.get(&task.batch) else {
             let has_value = self.shrunk_job(task).is_some();
@@ -252,7 +251,7 @@ impl State {
             };
         }
         if task.index >= batch.tasks {
-            // It may come yet, while the batch grows.
+            // The task may still be appended.
             return match batch.stopped() {
                 _ if batch.sealed => Fate::Unknown,
                 Some(stop) => Fate::Stopped(&stop.rest),
@@ -269,7 +268,7 @@ impl State {
         links.forwards.get(&task.index).map_or(Fate::Value, |to| Fate::Forwarded(*to))
     }
 
-    /// The task at the end of those that `task` was forwarded to, itself as a rule, and what became of it.
+    /// Follows forwards from `task`. Returns the last task, usually `task` itself, and its fate.
     pub fn follow(&self, task: TaskId) -> (TaskId, Fate<'_>) {
         let mut end = task;
         for _ in 0..FORWARDS_MAX {
@@ -281,7 +280,7 @@ impl State {
         (end, Fate::Unknown)
     }
 
-    /// The unfinished tasks of `range` now name these others.
+    /// Records the mentions of the new tasks in `range`, and pins the mentioned batches.
     pub(super) fn link(&mut self, batch: BatchId, range: TaskRange, mentions: &[Mention]) {
         for mention in mentions.iter().filter(|mention| range.contains(mention.index)) {
             self.pin(mention.on.batch);
@@ -292,7 +291,7 @@ impl State {
         }
     }
 
-    /// Something names a task of `batch`. It may be opened later than that is heard of.
+    /// Adds a pin to `batch`, which may not be opened yet.
     pub(super) fn pin(&mut self, batch: BatchId) {
         if let Some(known) = self.batches.get_mut(&batch) {
             known.links_mut().pins += 1;
@@ -318,7 +317,7 @@ impl State {
         }
     }
 
-    /// The pins of a batch that is opened now, by those who were first.
+    /// Moves early pins to a batch that was just opened.
     pub(super) fn take_early_pins(&mut self, batch: BatchId) {
         if let Some(pins) = self.early_pins.remove(&batch)
             && let Some(known) = self.batches.get_mut(&batch)
@@ -327,8 +326,7 @@ impl State {
         }
     }
 
-    /// Tasks of `batch` have ended: whom they named they name no more, and who was called by them is theirs no more.
-    /// Of the callees stay those that are wanted: all, those that the attempt `by` has called, or none.
+    /// Drops the mentions and children of ended tasks. `by` selects the children that go on running.
     pub(super) fn unlink(&mut self, batch: BatchId, ended: TaskRange, by: Callees) {
         let Some(known) = self.batches.get_mut(&batch).filter(|known| known.links().is_some())
         else {
@@ -345,7 +343,7 @@ impl State {
         self.let_go_of_children(batch, ended, by);
     }
 
-    /// Whom tasks of `batch` have called is theirs no more: they, or a round of theirs, have ended.
+    /// Releases the children of tasks that have ended or finished a round. Those not selected by `by` are cancelled.
     pub(super) fn let_go_of_children(&mut self, batch: BatchId, of: TaskRange, by: Callees) {
         let Some(known) = self.batches.get_mut(&batch).filter(|known| known.links().is_some())
         else {
@@ -376,7 +374,7 @@ impl State {
         }
     }
 
-    /// Pins what an accepted outcome names, for as long as it is there.
+    /// Pins the batches that accepted outcomes mention, for as long as `batch` exists.
     pub(super) fn hold(&mut self, batch: BatchId, accepted: TaskRange, mentions: &[Mention]) {
         // A batch that its own outcomes pin would stay for ever.
         let others = |mention: &&Mention| mention.on.batch != batch;
@@ -389,8 +387,7 @@ impl State {
         }
     }
 
-    /// Looks whether what `batch`'s tasks were forwarded to leads back to them: then it leads nowhere. Else they lead to
-    /// its end at once.
+    /// Turns forwards of the `ended` tasks that lead back to themselves into faults, and shortens the other forwards.
     pub(super) fn break_cycles(&mut self, batch: BatchId, ended: TaskRange) {
         let Some(links) = self.batches.get(&batch).and_then(Batch::links) else { return };
         let forwarded = links.forwards.range(ended.start..ended.end);
@@ -411,8 +408,8 @@ impl State {
         forwarded.into_iter().for_each(|index| self.shorten(TaskId { batch, index }));
     }
 
-    /// Lets a task that was forwarded, and all on the way, lead to the end at once: a chain that ends from behind would
-    /// else be gone anew for each of its tasks. What is the same as another says so, and stays as it is.
+    /// Path compression: points `from` and every task on the way at the end of the chain. Otherwise a chain that ends back to
+    /// front would be walked anew for each task. "Same as" links stay unchanged.
     fn shorten(&mut self, from: TaskId) {
         let (end, _) = self.follow(from);
         let mut next = from;
@@ -438,14 +435,13 @@ impl State {
     }
 }
 
-/// Which of the batches that a task has called are wanted when it has ended.
+/// Which of an ended task's child batches go on running.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Callees {
-    /// All.
     All,
-    /// Those that this attempt has called, and later ones.
+    /// Those called by this attempt or a later one.
     Of(AttemptId),
-    /// None: it was cancelled, or ran too long.
+    /// None: the task was cancelled, or ran too long.
     None,
 }
 

@@ -1,4 +1,4 @@
-//! Where the outcome of a task is that somebody asks for.
+//! Finds the outcome of an awaited task.
 
 use alloc::format;
 use alloc::string::String;
@@ -15,14 +15,14 @@ use super::{Fate, FaultKind, OutcomeSegment, State};
 pub enum Located {
     /// In a row of a segment.
     Row { segment: SegmentId, row: u32 },
-    /// In these rows of a segment: a stretch was asked for.
+    /// In these rows of a segment, because a stretch (a whole outcome segment) was asked for.
     Rows {
         segment: SegmentId,
         rows: TaskRange,
-        /// The task that the first of them is of.
+        /// The task of the first of these rows.
         first: u32,
     },
-    /// Nowhere: this is said instead.
+    /// There is no outcome: this failure is the answer.
     Failed(Failed),
 }
 
@@ -35,7 +35,7 @@ impl State {
         }
     }
 
-    /// The segment that a question for a stretch is for, if it is one and that is there.
+    /// The outcome segment that `task` stands for, if it is a stretch id and the segment exists.
     pub fn stretch_of(&self, task: TaskId) -> Option<OutcomeSegment> {
         let number = task.stretch()?;
         match self.batches.get(&task.batch) {
@@ -44,7 +44,7 @@ impl State {
         }
     }
 
-    /// Where the outcome is that a question is for; who asks is of `owner`, if that is to be looked at.
+    /// Finds an awaited outcome. With `owner`, outcomes of other identities' jobs are refused.
     pub fn locate(&self, of: Awaited, owner: Option<&str>) -> Located {
         let (task, fate) = match of.follow {
             true => self.follow(of.task),
@@ -80,7 +80,7 @@ impl State {
     }
 }
 
-/// An unfinished task is asked for only by one that would wait for itself.
+/// The failure for an unfinished task, which is located only if the asker would wait for itself.
 fn circle(task: TaskId) -> Located {
     let what = match task.stretch() {
         Some(_) => alloc::format!("each task that is left of batch {}", task.batch),
@@ -94,7 +94,7 @@ const fn failed(cause: Cause) -> Located {
     Located::Failed(Failed { cause, worker: None, attempt: None, tries: 0 })
 }
 
-/// What is said of an execution that the state does not have.
+/// The error message for an execution that is not in the state.
 pub(crate) fn unknown_execution(task: TaskId) -> String {
     format!(
         "this cluster does not know execution {task} (any more): it keeps one for as long as its job, and a \

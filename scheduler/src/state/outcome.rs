@@ -1,4 +1,4 @@
-//! Outcomes: what is accepted of them, and when a batch is over.
+//! Which outcomes are accepted, and when a batch is over.
 
 use alloc::boxed::Box;
 use alloc::vec::Vec;
@@ -16,8 +16,8 @@ use super::{Batch, OutcomeSegment, Rare, State, Stop};
 use crate::Effect;
 
 impl State {
-    /// Accepts, of the outcomes of `range`, those of tasks that have none yet. The first committed
-    /// outcome of a task wins, whoever sent it.
+    /// Accepts the outcomes of those tasks in `range` that have none yet. A task's first committed outcome
+    /// wins, whoever sent it.
     pub(super) fn finish(
         &mut self,
         batch: BatchId,
@@ -47,7 +47,7 @@ impl State {
         if accepted.is_empty() {
             return;
         }
-        // What a task has called is read by who asks for it; and nobody has to read what goes on without its client.
+        // Only attached clients must read outcomes. Those of tasks' calls and of detached jobs are read on request.
         let goes_on = self.jobs.get(&known.job).is_some_and(|job| job.detached.is_some());
         let is_read = !goes_on && known.depth() == 0;
         known.record((segment, attempt), range, &accepted, &outcomes, is_read);
@@ -93,7 +93,7 @@ impl State {
         }
     }
 
-    /// Says what became of an attempt's report.
+    /// Announces that an attempt's report is decided.
     pub(super) fn settle(
         &mut self,
         batch: BatchId,
@@ -115,8 +115,7 @@ impl State {
         self.end_batch(batch, out);
     }
 
-    /// Works off what the command has let loose: batches that nothing names any more, and those whose caller
-    /// does not want them.
+    /// Ends a command: cancels batches whose caller has ended, and removes finished batches that nothing pins.
     pub(super) fn sweep(&mut self, out: &mut Vec<Effect>) {
         loop {
             if let Some(batch) = self.unwanted.pop() {
@@ -132,7 +131,7 @@ impl State {
         }
     }
 
-    /// Whoever has called a batch wants no more of it. What others want too goes on.
+    /// Cancels a batch on behalf of its caller. Tasks that other callers want go on.
     fn call_off(&mut self, batch: BatchId, failed: Failed, out: &mut Vec<Effect>) {
         let Some(known) = self.batches.get(&batch) else { return };
         if known.links().is_some_and(|links| !links.wanted.is_empty()) {
@@ -142,7 +141,7 @@ impl State {
         }
     }
 
-    /// Ends a batch, and what its tasks were forwarded to, as far as nobody else wants that.
+    /// Stops a batch, and cancels the tasks that its tasks were forwarded to, unless other callers want them.
     pub(super) fn stop_and_follow(
         &mut self,
         batch: BatchId,
@@ -155,7 +154,7 @@ impl State {
         }
     }
 
-    /// Ends all of a job, and what will still come of it.
+    /// Stops all batches of a job, including future ones.
     pub(super) fn stop_job(&mut self, job: JobId, rest: &Failed, out: &mut Vec<Effect>) {
         let Some(known) = self.jobs.get_mut(&job) else { return };
         known.cancelled.get_or_insert_with(|| rest.clone());
@@ -163,8 +162,7 @@ impl State {
         batches.into_iter().for_each(|batch| self.stop(batch, rest.clone(), out));
     }
 
-    /// Whoever made a group wants no more of it. A kept batch, whose tasks were submitted one by one, may go on with
-    /// others.
+    /// Cancels a group. A kept batch stays open, because later calls may be added to it one by one.
     pub(super) fn cancel_group(
         &mut self,
         job: JobId,
@@ -209,7 +207,7 @@ impl State {
         }
     }
 
-    /// A batch is over: its arguments go, and itself where its client has consumed everything.
+    /// Cleans up a batch that is over: drops its arguments, and the batch itself if its client is done with it.
     pub(super) fn end_batch(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
         let Some(known) = self.batches.get_mut(&batch) else { return };
         for argument in known.arguments.drain(..) {
@@ -221,7 +219,7 @@ impl State {
             }
             progress.exceptions = Rare::default();
             progress.started = Rare::default();
-            // It may stay for long.
+            // The batch may stay for long.
             progress.outcomes.shrink_to_fit();
         }
         let tasks = TaskRange::new(0, known.tasks);
@@ -236,7 +234,7 @@ impl State {
         }
         self.count_stopped(batch);
         self.release_arrays(batch, out);
-        // Where it was stopped, its unfinished tasks have callees.
+        // If the batch was stopped, its unfinished tasks may still have children.
         self.unlink(batch, tasks, Callees::None);
         if done {
             self.loose.push(batch);
@@ -264,9 +262,8 @@ impl State {
 }
 
 impl Batch {
-    /// The outcomes of `range` that count, of those that `attempt` made. A task that went along with the one whose
-    /// value it takes has seen what that one returned in this attempt: where another outcome of that is the one there
-    /// is, or none, neither this task's counts nor any behind it.
+    /// The prefix of `range` whose outcomes from `attempt` are valid. A chained task used the value that its predecessor
+    /// returned in this attempt. If the predecessor has another outcome, or none, that task and all later ones are invalid.
     pub(super) fn as_far_as_founded(
         &self,
         id: BatchId,
@@ -286,7 +283,7 @@ impl Batch {
         }
     }
 
-    /// Writes down that the tasks `accepted` of `range` ended as `outcomes` says.
+    /// Records the outcomes of the `accepted` tasks of `range`.
     fn record(
         &mut self,
         (segment, attempt): (SegmentId, AttemptId),

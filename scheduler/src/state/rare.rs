@@ -1,4 +1,4 @@
-//! What is empty in nearly all batches.
+//! A small representation for collections that are empty in nearly all batches.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -7,22 +7,21 @@ use core::ops::{Deref, DerefMut};
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-/// A collection that takes 8 bytes while nothing is in it: of the batches that a task has called there may be a million,
-/// and a map takes 24 bytes each. To add to it makes room; what takes from it says `Rare::change`.
+/// A collection that takes 8 bytes while it is empty. An empty map takes 24, and a task may call a million batches. Mutable
+/// access allocates; remove items through `Rare::change`, which frees the memory again.
 #[derive(Debug, Clone)]
 pub struct Rare<T>(Option<Box<T>>);
 
 /// A collection that may be [`Rare`].
 pub trait Collection: Default + 'static {
-    /// One with nothing in it.
     const EMPTY: &'static Self;
 
-    /// Whether nothing is in it.
+    /// Whether the collection is empty.
     fn has_none(&self) -> bool;
 }
 
 impl<T: Collection> Rare<T> {
-    /// Changes what is in it, if anything is, and gives the room back if nothing is left.
+    /// Applies `change` if the collection is allocated, and frees it if it is then empty.
     pub(super) fn change<R: Default>(&mut self, change: impl FnOnce(&mut T) -> R) -> R {
         let result = self.0.as_deref_mut().map(change).unwrap_or_default();
         self.0 = self.0.take().filter(|rest| !rest.has_none());
@@ -62,7 +61,7 @@ where
     }
 }
 
-/// Room that is there makes no difference: a snapshot does not have it.
+/// Allocation does not affect equality: a snapshot does not record it.
 impl<T: Collection + PartialEq> PartialEq for Rare<T> {
     fn eq(&self, other: &Self) -> bool {
         **self == **other

@@ -1,4 +1,4 @@
-//! How what is consumed or abandoned leaves the state.
+//! Removes consumed and abandoned batches, jobs and sessions from the state.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -11,7 +11,7 @@ use super::links::Callees;
 use super::{Batch, Job, State};
 use crate::Effect;
 
-/// Batches whose outcomes name one another that are found, at most: more of them stay until their job ends.
+/// The largest detected cycle of batches whose outcomes pin each other. Larger cycles stay until their job ends.
 const CIRCLE_BATCHES_MAX: usize = 64;
 
 impl State {
@@ -35,7 +35,7 @@ impl State {
         }
         if segments == DONE_WITH_BATCH && known.over() {
             let job = self.jobs.get(&known.job);
-            // What goes on without its client keeps all outcomes until its time is over.
+            // A detached job keeps all outcomes until it expires.
             if job.is_none_or(|job| job.detached.is_none()) {
                 known.progress_mut().done = true;
                 self.forget_if_done(batch, out);
@@ -43,7 +43,7 @@ impl State {
         }
     }
 
-    /// Forgets a batch that is over, that nobody reads and nothing names.
+    /// Forgets a batch that is over, has no reader, and is pinned by nothing but a cycle.
     pub(super) fn forget_if_done(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
         if !self.batches.get(&batch).is_some_and(Batch::is_done) {
             return;
@@ -59,15 +59,15 @@ impl State {
         self.batches.get(&batch).and_then(Batch::links).map_or(0, |links| links.pins)
     }
 
-    /// The batches that nobody reads and that only one another's outcomes name, if `batch` is one: a task
-    /// that returns what it has called, and was returned by that itself.
+    /// The finished, unread batches that only pin each other, if `batch` is among them. For example, a task returns its call,
+    /// and that call returns the task.
     fn circle_of(&self, batch: BatchId) -> Vec<BatchId> {
         let holds = |id: &BatchId| {
             let links = self.batches.get(id).and_then(Batch::links).into_iter();
             let held = links.flat_map(|links| links.holds.iter().copied());
             held.filter(|held| self.batches.get(held).is_some_and(Batch::is_done))
         };
-        // How many of each one's pins are those of the others.
+        // For each batch, the number of pins that come from within the set.
         let (mut pins, mut open) = (BTreeMap::from([(batch, 0u32)]), alloc::vec![batch]);
         while let Some(next) = open.pop() {
             for held in holds(&next) {
@@ -104,7 +104,7 @@ impl State {
                 job.equals.remove(key);
             }
         }
-        // Others may name it yet: of another client, or of the same, which goes with all that it has.
+        // Pins may remain: from another client, or from this client's other batches, which are being removed too.
         let pins = gone.links().map_or(0, |links| links.pins);
         if pins > 0 {
             self.early_pins.insert(batch, pins);
@@ -128,7 +128,7 @@ impl State {
         out.push(Effect::BatchForgotten { batch, job, sequence, call });
     }
 
-    /// An attached client is gone: nothing of it stays.
+    /// Closes a session, and removes its jobs except the detached ones.
     pub(super) fn close_session(&mut self, session: SessionId, out: &mut Vec<Effect>) {
         if self.sessions.remove(&session).is_none() {
             return;

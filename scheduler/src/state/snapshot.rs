@@ -7,10 +7,10 @@ use allhands_common::codec::{self, DecodeError};
 use super::State;
 
 const VERSION: u8 = 13;
-/// The first release's. Its last parts are missing there, of which it had none: leases, the three maps of `Trust`, the protocol,
-/// the clock and the summaries.
+/// The first release's version. It lacks the last fields: leases, the three maps of `Trust`, the protocol, the
+/// clock and the summaries.
 const FIRST: u8 = 10;
-/// Each of them is one zero.
+/// The missing fields: each encodes as one zero byte when empty.
 const MISSING: [u8; 7] = [0; 7];
 const DIGEST_BYTES: usize = 32;
 
@@ -23,7 +23,7 @@ pub enum SnapshotError {
     /// Another version made it.
     #[error("a snapshot of version {0}; this is version {VERSION}: upgrade this coordinator")]
     Version(u8),
-    /// The bytes are whole and yet no state.
+    /// The digest fits, but the bytes do not decode.
     #[error("a snapshot cannot be read")]
     Decode(#[source] DecodeError),
 }
@@ -66,7 +66,7 @@ impl State {
         Ok(state)
     }
 
-    /// Decoding gives every batch a specification of its own: shares equal ones again.
+    /// Shares equal specifications again, after decoding has given each batch its own copy.
     fn share_specs(&mut self) {
         for batch in self.batches.values_mut() {
             let shared = self.jobs.get(&batch.job).into_iter().flat_map(|job| job.specs.iter());

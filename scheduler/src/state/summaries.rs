@@ -1,5 +1,5 @@
-//! Counts what the tasks of each job have ended with, for the history. Batches leave the state as they are read; these counts stay
-//! until the job goes.
+//! Counts how the tasks of each job ended, for the history. Batches leave the state as they are read; these counts stay until
+//! the job is removed.
 //!
 //! Nothing is counted before a leader has set the clock, which the leader of an embedded cluster never does.
 
@@ -21,20 +21,20 @@ use serde::{Deserialize, Serialize};
 use super::{Batch, State};
 use crate::Effect;
 
-/// Functions of a job that are counted apart.
+/// Functions of a job that are counted separately.
 const FUNCTIONS_MAX: usize = 64;
 
 /// The summaries of the jobs of the state.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub(super) struct Summaries {
-    /// What makes milliseconds since 1970 of the cluster's time.
+    /// The offset from cluster time to milliseconds since 1970.
     clock_ms: Option<u64>,
-    /// With each, when it has changed last.
+    /// Each summary, with the time of its last change.
     jobs: BTreeMap<JobId, (Summary, u64)>,
 }
 
 impl State {
-    /// A job in numbers. One that goes on without its program has ended with its last task.
+    /// A job's counts. A detached job whose program has left counts as ended with its last task.
     pub fn summary(&self, job: JobId) -> Option<Summary> {
         let ((summary, changed_ms), known) =
             self.summaries.jobs.get(&job).zip(self.jobs.get(&job))?;
@@ -46,7 +46,7 @@ impl State {
         Some(Summary { ended_ms, is_cancelled, ..summary.clone() })
     }
 
-    /// The newest jobs in numbers.
+    /// Brief summaries of the newest jobs.
     pub fn summaries(&self) -> history::Summaries {
         let newest = self.jobs.keys().rev().take(JOBS_SHOWN_MAX);
         history::Summaries {
@@ -55,7 +55,7 @@ impl State {
         }
     }
 
-    /// Jobs from before the first clock begin now, with the batches that they still have.
+    /// Sets the clock. The first time, existing jobs get summaries that start now and count their remaining batches.
     pub(super) fn set_clock(&mut self, clock_ms: u64) {
         if self.summaries.clock_ms.replace(clock_ms).is_some() {
             return;
@@ -84,7 +84,7 @@ impl State {
         self.summaries.jobs.insert(job, (summary, started_ms));
     }
 
-    /// A job is about to leave the state.
+    /// Emits the final summary of a job that is about to leave the state.
     pub(super) fn close_summary(&mut self, job: JobId, out: &mut Vec<Effect>) {
         let Some(summary) = self.summary(job) else { return };
         self.summaries.jobs.remove(&job);
@@ -151,7 +151,7 @@ impl State {
         }
     }
 
-    /// Runs `end`, which ends tasks of a batch with what the cache has, and counts their values as hits.
+    /// Runs `end`, which ends tasks of a batch with cached results, and counts their values as hits.
     pub(super) fn count_cached(&mut self, batch: BatchId, end: impl FnOnce(&mut Self)) {
         let done = |state: &mut Self| state.summary_of(batch).map_or(0, |(of, _)| of.counts.done);
         let before = done(self);
@@ -160,7 +160,7 @@ impl State {
         self.count(batch, |counts| counts.cached += hits);
     }
 
-    /// The summary of a batch's job, which is about to change, and the place of its function there.
+    /// The summary of a batch's job, marked as changed now, and the index of the batch's function in it.
     fn summary_of(&mut self, batch: BatchId) -> Option<(&mut Summary, usize)> {
         let now_ms = self.now_ms()?;
         let batch = self.batches.get(&batch)?;
@@ -192,7 +192,7 @@ fn cause(outcomes: &Segment, row: u32) -> Option<Cause> {
     Some(codec::decode::<Failed>(bytes).ok()?.cause)
 }
 
-/// What the `row`-th of `outcomes` says, which is no value.
+/// The history's description of a row of `outcomes` that is not a value.
 pub(crate) fn error(task: TaskId, function: &str, outcomes: &Segment, row: u32) -> Error {
     let said = outcomes.said(row).unwrap_or(function);
     let (call, returned) = said.split_once('\n').unwrap_or((said, ""));

@@ -1,7 +1,7 @@
-//! Who may come in for a token, and who may not come back.
+//! Join tokens, issued identities and revoked names.
 //!
-//! A name that was revoked stays so: whatever certificates there are of it, the one is good that was issued for a token
-//! since. So nobody need know what `allhands init` has issued.
+//! A revoked name stays revoked. Its only valid certificate is one issued for a token afterwards. So the state need not know
+//! which certificates `allhands init` has issued.
 
 use alloc::collections::BTreeMap;
 use alloc::string::{String, ToString};
@@ -17,14 +17,14 @@ use serde::{Deserialize, Serialize};
 use super::State;
 use crate::Effect;
 
-/// Tokens, and what has come of them.
+/// Tokens, the identities issued for them, and revoked names.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Trust {
-    /// Also those that are used or out of date, until another one is made: who comes with one is told so.
+    /// Used and expired tokens stay too, so that their bearers get a precise error. Expired ones go when a token is added.
     pub tokens: BTreeMap<TokenId, Token>,
-    /// By their names, and in date when the last one was issued.
+    /// Issued identities by name. Expired ones go when another is issued.
     pub identities: BTreeMap<String, Issued>,
-    /// Names that are not believed, but for this certificate.
+    /// Revoked names, each with the one certificate that is valid again, if any.
     pub revoked: BTreeMap<String, Option<Serial>>,
 }
 
@@ -32,7 +32,7 @@ impl Trust {
     /// Whether a change can be made.
     ///
     /// # Errors
-    /// It cannot: why.
+    /// The reason why it cannot.
     pub fn check(&self, change: &Change) -> Result<(), TrustError> {
         let room = |taken: usize, max: usize, what: &str| {
             let full = || TrustError::Full { count: max as u32, what: what.into() };
@@ -53,7 +53,7 @@ impl Trust {
                 }
                 let known = self.identities.get(name).filter(|known| known.until > *at);
                 if known.is_some_and(|known| known.serial == issued.serial) {
-                    // It is asked for again, because the answer was lost.
+                    // A repeated request: the answer was lost.
                     return Ok(());
                 }
                 if token.until <= *at {
@@ -62,7 +62,8 @@ impl Trust {
                 if token.uses == 0 {
                     return Err(TrustError::Used);
                 }
-                // A worker's machine may have been set up again. A program's name is worth its jobs and results.
+                // A worker's name may be reissued, for a reinstalled machine. A program's may not: it gives
+                // access to jobs and results.
                 let may_follow = |known: &&Issued| [known.role, issued.role] == [Role::Worker; 2];
                 if let Some(Issued { role, .. }) = known.filter(|known| !may_follow(known)) {
                     return Err(TrustError::Taken { name: name.clone(), role: *role });
@@ -101,12 +102,12 @@ impl Trust {
         Ok(())
     }
 
-    /// Whose certificates are not believed.
+    /// All revoked names.
     pub fn revoked(&self) -> impl Iterator<Item = Revoked> + '_ {
         self.revoked.iter().map(|(name, good)| (name.clone(), good.clone()))
     }
 
-    /// What a change means for those who are connected.
+    /// The revocation entry that a change affects, which connected peers must learn.
     pub fn revoked_by(&self, change: &Change) -> Option<Revoked> {
         let (Change::Revoke { name } | Change::Issue { name, .. }) = change else { return None };
         Some((name.to_string(), self.revoked.get(name)?.clone()))

@@ -1,14 +1,14 @@
-//! Blobs that sessions have handles on, jobs or calls of tasks need or the result cache has, kept here because the leader
-//! says so; in an embedded cluster also files of its client.
+//! Blobs that the leader tells this worker to keep: for sessions' handles, detached jobs, calls of tasks, or the result cache.
+//! In an embedded cluster this includes the client's files.
 //!
-//! What only the cache needs takes no room from others: it is fetched only where there is some, and the store lets go of it
-//! where there is no other. The leader is told, and has it computed again when somebody asks.
+//! Blobs that only the cache needs never displace others. They are fetched only if there is space, and evicted if there is no
+//! other. The leader is then told, and has the result recomputed on demand.
 //!
-//! What is not here yet is fetched first: so a second holder comes to be, and what a worker that leaves has alone goes
-//! on. A leader says it to each worker that registers; what an earlier one has said holds for a while
-//! ([`KEEP_GRACE_MS`](allhands_common::limit::KEEP_GRACE_MS)), in which sessions come back and say what they hold.
-//! What a job needs that goes on without its program is written through to the disk, and stays pinned there when this
-//! process ends: until a leader has said what is to be kept. The rest is as safe then as other blobs of the store.
+//! A missing blob is fetched first. That is how replicas are made, and how a leaving worker's blobs move. A leader sends the
+//! list to each worker that registers. The previous leader's list holds for
+//! [`KEEP_GRACE_MS`](allhands_common::limit::KEEP_GRACE_MS), so that sessions can reconnect and report their handles. A
+//! detached job's blobs are synced to disk, and stay pinned across a restart until a leader has sent its list. After a restart,
+//! the other kept blobs are ordinary blobs of the store.
 
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -28,47 +28,46 @@ use tokio::time::{sleep, timeout};
 use super::Blobs;
 use crate::fetch::Fetcher;
 
-/// Blobs that come to be kept at a time: they take threads that tasks need, where they wait for room, and lines.
+/// Limits concurrent fetches of kept blobs. They use bandwidth and, while they wait for space, threads that tasks need.
 static COMING: Semaphore = Semaphore::const_new(64);
 
-/// Who takes longer may wait for a holder that is away: others come meanwhile.
+/// A fetch gives up its permit after this long: it may be waiting for an absent holder, and must not block others.
 const TURN: Duration = Duration::from_secs(5);
 
-/// How often a process that has too many files open tries to make a blob durable, ...
+/// How often syncing a blob is tried while the process has too many open files.
 const SYNCS_MAX: u32 = 60;
 
-/// ... and how long it waits until it does again.
+/// The pause between those tries.
 const SYNC_AGAIN: Duration = Duration::from_secs(10);
 
-/// What is kept.
 #[derive(Debug, Default)]
 pub(super) struct KeptBlobs {
     blobs: BTreeMap<BlobId, Entry>,
-    /// Counts registrations.
+    /// The number of registrations so far.
     round: u64,
 }
 
 #[derive(Debug)]
 struct Entry {
     state: State,
-    /// For whom the store keeps it.
+    /// The owner of its pin in the store.
     owner: Owner,
-    /// In which registration it was said last.
+    /// The last registration in which a leader asked for it.
     round: u64,
 }
 
 #[derive(Debug)]
 enum State {
-    /// It is here, and pinned.
+    /// Stored and pinned.
     Here,
-    /// It is a file in place, and held.
+    /// A file in place, held open.
     #[expect(dead_code, reason = "it stays open as long as this")]
     File(Arc<FileInPlace>),
-    /// It is on its way.
+    /// Being fetched.
     Coming(AbortHandle),
 }
 
-/// For whom the store keeps what is needed by somebody.
+/// The store's pin owner for this kind of need.
 const fn owner(needed_by: NeededBy) -> Owner {
     match needed_by {
         NeededBy::Session => Owner::Lease(0),
@@ -78,7 +77,7 @@ const fn owner(needed_by: NeededBy) -> Owner {
 }
 
 impl Blobs {
-    /// Keeps these, also those that are not here yet. To be called inside a runtime.
+    /// Keeps these blobs, and fetches the missing ones. Must be called inside a runtime.
     pub(crate) fn keep_all(&self, blobs: Vec<BlobRef>, needed_by: NeededBy) {
         let Ok(store) = self.store() else { return };
         let owner = owner(needed_by);
@@ -90,7 +89,7 @@ impl Blobs {
         let round = kept.round;
         for blob in blobs {
             let whole = store.hold(&blob.id).filter(Blob::is_complete);
-            // Held, it cannot go before it is pinned.
+            // The hold prevents eviction until the blob is pinned.
             let is_pinned = whole.is_some_and(|_| store.pin(&blob.id, owner).is_ok());
             if let Some(known) = kept.blobs.get_mut(&blob.id)
                 && known.owner == owner
@@ -107,7 +106,7 @@ impl Blobs {
                     write_through(&store, blob.id, owner);
                     State::Here
                 }
-                // In a cluster of one process there is nobody to get it from.
+                // An embedded cluster has no other machine to fetch from.
                 (false, None) => match self.open_file(&blob.id) {
                     Some(file) => State::File(file),
                     None => continue,
@@ -122,7 +121,7 @@ impl Blobs {
         }
     }
 
-    /// Has a blob come, if it `fits`, or says that it will not.
+    /// Starts fetching a blob. Tells the leader if it does not fit, or the fetch fails.
     fn get(&self, blob: BlobRef, fits: bool, fetcher: Fetcher) -> AbortHandle {
         let blobs = self.clone();
         let task = tokio::spawn(async move {
@@ -147,7 +146,7 @@ impl Blobs {
         task.abort_handle()
     }
 
-    /// The entry of a blob ends with the task that calls this, and has failed to get it; unless another has taken its place.
+    /// Removes a blob's entry after the calling task failed to fetch it. Returns `false` if the entry is no longer that task's.
     fn came_to_nothing(&self, blob: &BlobId) -> bool {
         let mut kept = self.kept();
         let coming = kept.blobs.get(blob).map(|entry| &entry.state);
@@ -155,10 +154,10 @@ impl Blobs {
         is_own && kept.blobs.remove(blob).is_some()
     }
 
-    /// A blob is here, and stays.
+    /// Pins a blob that has been fetched.
     ///
     /// # Errors
-    /// Nobody could see to that: the disk refuses.
+    /// The store cannot record the pin.
     fn came(&self, blob: BlobId) -> Result<(), PinError> {
         let mut kept = self.kept();
         if let Some(entry) = kept.blobs.get_mut(&blob)
@@ -171,7 +170,7 @@ impl Blobs {
         Ok(())
     }
 
-    /// The store has no longer all of these: what the leader is to be told of those that were kept.
+    /// Handles evicted blobs. Returns a message to the leader for each one that was kept.
     pub(crate) fn gone(&self, blobs: &[BlobId]) -> Vec<FromWorker> {
         let Ok(store) = self.store() else { return Vec::new() };
         let mut kept = self.kept();
@@ -185,7 +184,7 @@ impl Blobs {
         lost.into_iter().map(|blob| cannot_keep(blob, why.to_owned())).collect()
     }
 
-    /// These need not be kept any more.
+    /// Stops keeping these blobs.
     pub(crate) fn let_go(&self, blobs: &[BlobId]) {
         let mut kept = self.kept();
         for blob in blobs {
@@ -199,17 +198,17 @@ impl Blobs {
         match (entry.state, self.store()) {
             (State::Coming(task), _) => task.abort(),
             (State::Here, Ok(store)) => _ = store.release(blob, entry.owner),
-            // What cannot be opened has nothing that was pinned.
+            // A store that cannot be opened has no pins.
             (State::Here, Err(_)) | (State::File(_), _) => {}
         }
     }
 
-    /// A leader has taken the registration, and will say what is to be kept.
+    /// Starts a round: a leader has accepted the registration, and will send its list of blobs to keep.
     pub(crate) fn begin_round(&self) {
         self.kept().round += 1;
     }
 
-    /// What was not said again since lasts no longer.
+    /// Releases the blobs that no leader has asked for in the current round.
     pub(crate) fn end_round(&self) {
         let mut kept = self.kept();
         let round = kept.round;
@@ -218,7 +217,7 @@ impl Blobs {
             tracing::info!(blobs = gone.len(), "nobody has asked again to keep these");
         }
         gone.into_iter().for_each(|(blob, entry)| self.end(&blob, entry));
-        // Those of jobs that have ended, or need it elsewhere, since this process began.
+        // Also release job pins from before this process started, if the job has ended or keeps the blob elsewhere.
         let Ok(store) = self.store() else { return };
         for BlobInfo { id, owners, .. } in store.list() {
             let is_kept = |owner: &Owner| kept.blobs.get(&id).is_some_and(|it| it.owner == *owner);
@@ -234,7 +233,7 @@ impl Blobs {
     }
 }
 
-/// Begins when not too many others are at it.
+/// Runs a fetch once a permit is free.
 async fn in_turn<T>(fetching: impl Future<Output = T>) -> T {
     let turn = COMING.acquire().await;
     let mut fetching = pin!(fetching);
@@ -246,7 +245,7 @@ async fn in_turn<T>(fetching: impl Future<Output = T>) -> T {
     }
 }
 
-/// Has what a job needs outlive a crash of the machine, as soon as the disk has taken it.
+/// Syncs a detached job's blob to disk in the background, so that it survives a crash of the machine.
 fn write_through(store: &Store, blob: BlobId, owner: Owner) {
     if !matches!(owner, Owner::Job(_)) {
         return;
@@ -261,13 +260,13 @@ fn write_through(store: &Store, blob: BlobId, owner: Owner) {
             if !matches!(error, SyncError::NotNow { .. }) {
                 return;
             }
-            // Nobody says when files were closed.
+            // There is no notification when descriptors become free.
             sleep(SYNC_AGAIN).await;
         }
     });
 }
 
-/// What may come without letting go of other cached results, in bytes.
+/// Bytes that can be fetched without evicting other cached results.
 fn room_for_cached(store: &Store) -> u64 {
     let usage = store.usage();
     usage.quota_bytes.saturating_sub(usage.pinned_bytes + usage.cached_bytes)
@@ -352,7 +351,7 @@ mod tests {
         assert_eq!(owners(&blobs), [Owner::Lease(0)]);
     }
 
-    /// The disk may still be at work for the one before.
+    /// Retries, because the previous store may still be syncing.
     async fn started_again(start: impl Fn() -> Blobs) -> Blobs {
         loop {
             let blobs = start();

@@ -1,9 +1,9 @@
-//! What tasks have left here: long results, and arrays that they have put or written.
+//! Blobs that tasks have produced here: long results, and arrays that they have put or written.
 //!
-//! It stays until the leader has decided on the outcome of its task, for what that has called may need it: by then the
-//! leader has said what of it is to be [kept](super::kept) for these calls. What the outcome itself names stays longer,
-//! whoever has left it: until the client has fetched it, or the batch is forgotten. Nothing of this survives the process;
-//! the blobs do, as far as the store does not need their room.
+//! A blob stays until the leader has decided on its task's outcome, because the task's calls may need it. By then the leader
+//! has said which blobs to [keep](super::kept) for those calls. A blob that the outcome refers to stays longer, whichever task
+//! produced it: until the client has fetched it, or the batch is forgotten. These records do not survive the process. The blobs
+//! do, until the store evicts them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::File;
@@ -24,32 +24,31 @@ use rustix::fs::{SealFlags, fcntl_get_seals};
 
 use super::Blobs;
 
-/// Batches that are over and whose last results may still come, at most: of tasks that were cancelled and run on
-/// for a while.
+/// How many forgotten batches are remembered. Cancelled tasks run on for a while, and their late results must be dropped.
 const FORGOTTEN_MAX: usize = 1024;
 
-/// Results of tasks.
+/// The blobs held on behalf of tasks.
 #[derive(Debug, Default)]
 pub(super) struct Results {
-    /// Those that nobody has claimed, by who has left them.
+    /// Unclaimed blobs, by attempt and task.
     left: BTreeMap<(AttemptId, u32), Left>,
-    /// The same tasks by batch, each with its attempts here.
+    /// The keys of `by_task`, indexed by batch.
     by_batch: BTreeMap<BatchId, BTreeSet<(u32, AttemptId)>>,
-    /// Batches that nobody will ask about any more, the last ones.
+    /// The most recently forgotten batches.
     forgotten: VecDeque<BatchId>,
 }
 
-/// What one task has left, in one of its attempts.
+/// The blobs of one task in one attempt.
 #[derive(Debug)]
 struct Left {
     batch: BatchId,
     /// Whether the task has ended.
     ended: bool,
-    /// Each with whether its outcome names it.
+    /// Each blob, and whether the task's outcome refers to it.
     blobs: Vec<(Blob, bool)>,
 }
 
-/// Whose result it is.
+/// The task and attempt that produced a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Maker {
     pub(crate) attempt: AttemptId,
@@ -70,7 +69,7 @@ impl Results {
         }
     }
 
-    /// Takes from what a task has left what is not to `stay`. To be dropped when nothing is locked: that closes files.
+    /// Removes a task's blobs, except those that `stay`. Drop the result after unlocking, because that closes files.
     fn take(
         &mut self,
         key: (AttemptId, u32),
@@ -91,7 +90,7 @@ impl Results {
         gone
     }
 
-    /// Who has left something of these tasks of a batch.
+    /// The keys of these tasks of a batch that have blobs here.
     fn of(&self, batch: &BatchId, tasks: TaskRange) -> Vec<(AttemptId, u32)> {
         let first = |index| (index, AttemptId::default());
         let theirs = self.by_batch.get(batch).into_iter();
@@ -101,11 +100,11 @@ impl Results {
 }
 
 impl Blobs {
-    /// Stores a long result, the first `bytes` bytes of a memory file. It stays until it is claimed or nobody will
-    /// ask for it; whoever asks the leader is sent here.
+    /// Stores a long result: the first `bytes` bytes of a memory file. It stays until it is claimed or no longer needed. The
+    /// leader learns that this worker holds it.
     pub(crate) fn keep(&self, of: Maker, file: OwnedFd, bytes: u64) -> Result<BlobRef, Cause> {
         let bad = |what: &str| Cause::BadResult { message: what.to_owned() };
-        // What its executor could still change would be stored under a name that is not its own.
+        // Without seals the executor could change the bytes after they are hashed.
         let seals = fcntl_get_seals(&file).unwrap_or(SealFlags::empty());
         if !seals.contains(SealFlags::WRITE | SealFlags::SHRINK) {
             return Err(bad("it was handed over in a file that can still be written"));
@@ -116,8 +115,8 @@ impl Blobs {
         Ok(self.left(of, store.put_bytes(&map).map_err(|error| full(&error))?))
     }
 
-    /// Stores an array that a task pours through a pipe, however long that takes; nothing of one that it does not
-    /// finish. It stays as one that was [kept](Self::keep).
+    /// Stores an array that a task writes through a pipe, however long that takes. An unfinished array is discarded. The array
+    /// stays as long as a [long result](Self::keep) does.
     pub(crate) fn pour(&self, of: Maker, pipe: OwnedFd) -> Result<BlobRef, Cause> {
         let store = self.store().map_err(|error| full(&error))?;
         let poured = store.put_slowly(Pieces::new(File::from(pipe)));
@@ -133,8 +132,8 @@ impl Blobs {
         BlobRef { id, bytes }
     }
 
-    /// Tasks of an attempt have ended, the first of them as `first` says: what `outcomes` name stays for their sake. Some of
-    /// it others may have left, whose batches are forgotten when nobody but these tasks has asked for it.
+    /// Marks the tasks of `outcomes` as ended, starting at `first`, and holds the blobs that the outcomes refer to. Other tasks
+    /// may have produced those blobs, and their batches may be forgotten first.
     pub(crate) fn concluded(&self, attempt: AttemptId, first: TaskId, outcomes: &Segment) {
         let tasks = (attempt, first.index)..(attempt, first.index + outcomes.tasks());
         self.results().left.range_mut(tasks).for_each(|(_, left)| left.ended = true);
@@ -161,8 +160,8 @@ impl Blobs {
         }
     }
 
-    /// The leader has decided on the outcomes of these tasks, or there are none; and it has said what is to be kept for those
-    /// that they have called.
+    /// Releases these tasks' blobs, except those that their outcomes refer to. Called once the outcomes are decided, or there
+    /// are none, and the leader has said what to keep for the tasks' calls.
     pub(crate) fn settled(&self, attempt: AttemptId, tasks: TaskRange) {
         let mut results = self.results();
         let theirs = results.left.range((attempt, tasks.start)..(attempt, tasks.end));
@@ -173,15 +172,15 @@ impl Blobs {
         drop(gone);
     }
 
-    /// Whether something will go as soon as the leader has decided on the outcomes that it was told.
+    /// Whether space will be freed as soon as the leader has decided on the reported outcomes.
     pub(super) fn will_let_go(&self) -> bool {
         let results = self.results();
         let goes = |left: &Left| left.ended && left.blobs.iter().any(|(_, named)| !named);
         results.left.values().any(goes)
     }
 
-    /// Takes over what the `task`-th task of `batch` has left: from now on it stays as long as what is returned.
-    /// Equal bytes that another task has left are that one's.
+    /// Takes over a blob of task `task` of `batch`. It then lives as long as the returned handle. Other tasks that produced
+    /// equal bytes keep their own holds.
     pub fn claim(&self, batch: BatchId, task: u32, id: &BlobId) -> Option<Blob> {
         let mut results = self.results();
         let theirs = results.of(&batch, TaskRange::new(task, task.saturating_add(1)));
@@ -195,7 +194,7 @@ impl Blobs {
         taken.into_iter().next().map(|(blob, _)| blob)
     }
 
-    /// Nobody will ask for what these tasks of `batch` have left.
+    /// Releases all blobs of these tasks of `batch`.
     pub(crate) fn fetched(&self, batch: BatchId, tasks: &[TaskRange]) {
         let mut results = self.results();
         let theirs: Vec<_> = tasks.iter().flat_map(|tasks| results.of(&batch, *tasks)).collect();
@@ -205,7 +204,7 @@ impl Blobs {
         drop(gone);
     }
 
-    /// Nobody will claim what tasks of `batch` have left.
+    /// Releases all blobs of `batch`, including those that arrive later.
     pub(crate) fn forget(&self, batch: BatchId) {
         self.fetched(batch, &[TaskRange::new(0, u32::MAX)]);
         let mut results = self.results();
@@ -213,12 +212,12 @@ impl Blobs {
         results.forgotten.push_front(batch);
     }
 
-    /// Batches of whose tasks there are results here.
+    /// The batches that have results here.
     pub(crate) fn batches(&self) -> Vec<BatchId> {
         self.results().by_batch.keys().copied().take(WORKER_RESULTS_MAX).collect()
     }
 
-    /// Whether somebody may still come for what tasks have left here.
+    /// Whether the worker holds results or kept blobs that others may still fetch.
     pub(crate) fn is_awaited(&self) -> bool {
         !self.results().left.is_empty() || self.has_kept()
     }

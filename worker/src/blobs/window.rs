@@ -1,9 +1,8 @@
-//! How much is lent at once: an executor that is lent what lies around the bytes of one task need not ask again for
-//! those of the next.
+//! How much is lent at once. An executor gets a *window* around one task's bytes, so it need not ask again for the next task's.
 //!
-//! A map costs the same whatever its length, and pages that nobody touches cost nothing. But what is mapped cannot make
-//! room for anything else, and an executor counts what it keeps mapped by length (`session/src/arrays/kept.rs`): of a
-//! file of many gibibytes it is lent a window, and a small one where the store is small.
+//! A map costs the same whatever its length, and untouched pages cost nothing. But mapped bytes cannot be
+//! evicted, and an executor limits its cached maps by length (`session/src/arrays/kept.rs`). So windows are
+//! bounded, and small in a small store.
 
 use std::ops::Range;
 
@@ -12,16 +11,16 @@ use allhands_common::blob::CHUNK_BYTES;
 /// The longest window: an eighth of what an executor keeps mapped.
 pub(super) const BYTES_MAX: u64 = 1 << 30;
 
-/// How many windows a store holds at least: more than there are tasks that use one, as a rule.
+/// The least number of windows that fit in a store: usually more than the tasks that use one.
 const OF_STORE: u64 = 64;
 
-/// How long a window is of what lies in a store that may take `quota_bytes`.
+/// The window length for a store with this quota.
 pub(super) fn bytes_in(quota_bytes: u64) -> u64 {
     let fair = (quota_bytes / OF_STORE).clamp(u64::from(CHUNK_BYTES), BYTES_MAX);
     1 << fair.ilog2()
 }
 
-/// The windows, `window` bytes each, of a content of `bytes` bytes that `range` lies in.
+/// Widens `range` to whole windows of `window` bytes, within a content of `bytes` bytes.
 pub(super) fn around(range: &Range<u64>, bytes: u64, window: u64) -> Range<u64> {
     if range.start >= range.end || range.end > bytes {
         return range.clone();

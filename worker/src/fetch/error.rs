@@ -1,4 +1,4 @@
-//! Why bytes of a blob are not here.
+//! The error of a failed fetch.
 
 use std::time::Duration;
 
@@ -7,7 +7,7 @@ use allhands_common::blob::BlobId;
 /// Why the wanted bytes of a blob are not in the store.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum FetchError {
-    /// The leader knows nobody who has it.
+    /// The leader knows no holder.
     #[error(
         "nobody has blob {blob}: no worker holds it and no client offers it, and in {} s none came; the \
          program that has put it must still run, or put it again",
@@ -15,7 +15,7 @@ pub enum FetchError {
     )]
     NobodyHasIt {
         blob: BlobId,
-        /// How long somebody was waited for.
+        /// How long the fetch waited for a holder.
         waited: Duration,
     },
     /// There was no leader to ask.
@@ -25,26 +25,26 @@ pub enum FetchError {
         waited.as_secs()
     )]
     Leaderless { blob: BlobId, waited: Duration },
-    /// Those who have it do not give it, or it cannot be kept.
+    /// The holders do not deliver the blob, or the store cannot keep it.
     #[error(transparent)]
     Transfer(#[from] allhands_transfer::node::FetchError),
-    /// Its program had it in a file, which was changed.
+    /// The blob was a file of its program, and that file has changed.
     #[error(
         "blob {blob} was {path}, which was changed after it was opened: open it again, and write files that are in \
          use under another name"
     )]
     SourceChanged {
         blob: BlobId,
-        /// Where the file is, with its program.
+        /// The file's path on the program's machine.
         path: String,
     },
-    /// The worker ends.
+    /// The worker is shutting down.
     #[error("blob {blob} was not fetched: this worker is shutting down")]
     Stopped { blob: BlobId },
 }
 
 impl FetchError {
-    /// Whether fetching it again can succeed without anybody's doing.
+    /// Whether a retry can succeed without intervention.
     pub fn retry_can_help(&self) -> bool {
         match self {
             Self::Leaderless { .. } => true,

@@ -1,7 +1,7 @@
-//! What the store holds, as the leader is told: what has come and gone since it was told last.
+//! Reports to the leader which blobs have entered and left the store.
 //!
-//! The store is looked through from time to time, because it evicts of itself, and at once when a fetch has
-//! ended, because somebody may be waiting for a holder.
+//! The store is scanned periodically, because it evicts on its own. It is also scanned as soon as a fetch ends, because another
+//! node may be waiting for a holder.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,7 +13,7 @@ use allhands_common::wire::worker::FromWorker;
 use allhands_store::blobs::{BlobInfo, Store};
 use tokio::sync::{Notify, mpsc};
 
-/// Between two looks. To look through 8,192 blobs takes some milliseconds.
+/// The pause between scans. Scanning 8,192 blobs takes a few milliseconds.
 const PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Default)]
@@ -27,11 +27,11 @@ struct Shared {
 
 #[derive(Debug, Default)]
 struct State {
-    /// What the leader was told, or will be in the next registration: what is pinned, then what was used last.
+    /// The blobs reported so far, and in the next registration: pinned ones first, then the most recently used.
     said: Vec<(BlobRef, bool)>,
-    /// What the last registration said.
+    /// The blobs listed in the last registration.
     registered: Vec<(BlobRef, bool)>,
-    /// Blobs of which it is to be told in any case.
+    /// Blobs to report in the next scan, even if unchanged.
     asked: BTreeSet<BlobId>,
 }
 
@@ -40,27 +40,26 @@ impl Survey {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What a registration is to say.
+    /// The list of blobs for a new registration.
     pub(super) fn register(&self) -> Vec<(BlobRef, bool)> {
         let mut state = self.state();
         state.registered = state.said.clone();
         state.said.clone()
     }
 
-    /// The registration was taken: what has changed since it was made. What was said of that in between, a
-    /// coordinator that did not lead yet has not heard.
+    /// The changes since the accepted registration was built. A coordinator that did not lead yet has missed their reports.
     pub(super) fn registered(&self) -> Vec<FromWorker> {
         let state = self.state();
         changes(&state.registered, &state.said, &BTreeSet::new())
     }
 
-    /// Says at once whether a blob is here.
+    /// Reports at once whether a blob is here.
     pub(super) fn look_at(&self, blob: BlobId) {
         self.state().asked.insert(blob);
         self.0.bell.notify_one();
     }
 
-    /// Looks through the store until nobody listens.
+    /// Scans the store until the receiver is gone.
     pub(super) async fn run(self, store: Store, say: mpsc::Sender<FromWorker>) {
         loop {
             let store = store.clone();
@@ -73,15 +72,15 @@ impl Survey {
                     return;
                 }
             }
-            // Whoever rings in between is heard at the next turn.
+            // A notification during the scan is remembered, and ends this wait at once.
             _ = tokio::time::timeout(PAUSE, self.0.bell.notified()).await;
         }
     }
 
-    /// What is to be said of a store that holds this.
+    /// Records a scan, and returns the messages that report its changes.
     fn compare(&self, mut listed: Vec<BlobInfo>) -> Vec<FromWorker> {
         listed.retain(|blob| blob.bytes == 0 || !blob.present.is_empty());
-        // What is pinned is kept for somebody, who may ask for it after a long time.
+        // Pinned blobs come first: their owners may ask for them much later.
         listed.sort_unstable_by_key(|blob| (blob.owners.is_empty(), std::cmp::Reverse(blob.used)));
         listed.truncate(WORKER_BLOBS_MAX);
         let listed: Vec<(BlobRef, bool)> =
@@ -94,8 +93,7 @@ impl Survey {
     }
 }
 
-/// What is to be said to somebody who was told `said` of a store that holds `listed`, and of the blobs `asked`
-/// in any case.
+/// The messages that update the leader from `reported` to `listed`. The blobs in `asked` are reported even if unchanged.
 fn changes(
     said: &[(BlobRef, bool)],
     listed: &[(BlobRef, bool)],

@@ -1,7 +1,7 @@
-//! Blobs that somebody here waits for, and what the leader has said of who has them.
+//! Blobs that this worker waits for, and the leader's answers about their holders.
 //!
-//! Those who want the same blob share one question. It is asked when the first of them comes, of each new
-//! leader, and again when those who were named did not help.
+//! All waiters for one blob share one question. It is asked for the first waiter, of each new leader, and again
+//! if the named holders fail.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,7 +16,7 @@ use tokio::sync::{mpsc, watch};
 use super::error::FetchError;
 use super::survey::Survey;
 
-/// Questions of this worker.
+/// This worker's open questions about holders.
 #[derive(Debug, Clone)]
 pub(super) struct Wants {
     open: Arc<Mutex<BTreeMap<BlobId, Open>>>,
@@ -25,16 +25,16 @@ pub(super) struct Wants {
 
 #[derive(Debug, Default)]
 struct Open {
-    /// How long it is, by the handle of the first who waits.
+    /// The blob's length, according to the first waiter's handle.
     bytes: u64,
-    /// How many wait.
+    /// The number of waiters.
     waiting: usize,
     inquiry: Inquiry,
-    /// It was this file, which was changed.
+    /// Set to the path of the blob's source file, if that has changed.
     changed: watch::Sender<Option<String>>,
 }
 
-/// One who waits for a blob.
+/// One waiter for a blob.
 #[derive(Debug)]
 pub(super) struct Want {
     blob: BlobRef,
@@ -53,7 +53,7 @@ impl Wants {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Wants a blob, and asks who has it if nobody here has asked.
+    /// Adds a waiter for a blob. The first waiter asks the leader for its holders.
     pub(super) async fn want(&self, blob: BlobRef, survey: &Survey) -> Result<Want, FetchError> {
         let (mut want, first) = {
             let mut open = self.open();
@@ -71,7 +71,7 @@ impl Wants {
         Ok(want)
     }
 
-    /// Says something else to the leader.
+    /// Queues any other message to the leader.
     pub(super) async fn say(
         &self,
         word: FromWorker,
@@ -79,7 +79,7 @@ impl Wants {
         self.say.send(word).await
     }
 
-    /// All questions, for a leader that has not heard them.
+    /// All open questions, for a new leader.
     pub(super) fn all_again(&self) -> Vec<FromWorker> {
         let again = |(blob, open): (&BlobId, &Open)| {
             open.inquiry.asked_anew();
@@ -104,14 +104,14 @@ impl Wants {
 }
 
 impl Want {
-    /// Waits until it is known that the blob was a file which was changed: a fetch of it ends then, wherever it stands.
+    /// Resolves when the blob's source file is known to have changed. That ends the fetch at any stage.
     pub(super) fn changed(&self) -> impl Future<Output = FetchError> + use<> {
         let (blob, mut changed) = (self.blob.id, self.changed.clone());
         async move {
             let path = changed.wait_for(Option::is_some).await.ok().and_then(|path| path.clone());
             match path {
                 Some(path) => FetchError::SourceChanged { blob, path },
-                // Nobody speaks with the leader any more: the fetch learns that as well.
+                // The worker's loop has ended. The fetch notices that by itself.
                 None => std::future::pending().await,
             }
         }
@@ -148,7 +148,7 @@ impl Drop for Want {
             entry.waiting -= 1;
             if entry.waiting == 0 {
                 open.remove(&self.blob.id);
-                // The leader learns what became of it: that it is here, or that nobody waits any more.
+                // Tell the leader the result: the blob is here, or is no longer wanted.
                 self.survey.look_at(self.blob.id);
             }
         }

@@ -15,8 +15,8 @@ use crate::helper;
 use crate::programs;
 use allhands_scheduler::Spawn;
 
-/// Variables by which libraries learn how many threads to start. Each task has its cpus; without
-/// these every executor would start as many threads as the machine has cores.
+/// Variables that tell libraries how many threads to start. They are set to the task's cpus; otherwise every executor would
+/// start a thread per core.
 const THREAD_VARIABLES: [&str; 8] = [
     "RAYON_NUM_THREADS",
     "OMP_NUM_THREADS",
@@ -34,7 +34,7 @@ const START_MAX: Duration = Duration::from_secs(30);
 /// The variable by which a program asks for more seconds: a script may have to install its dependencies first.
 const START_VARIABLE: &str = "ALLHANDS_START_SECONDS";
 
-/// How long this executor may take to enter.
+/// How long this executor may take to reach `init()`.
 pub(super) fn start_patience(spawn: &Spawn) -> Duration {
     let said = spawn.env.iter().find(|(name, _)| name == START_VARIABLE);
     let seconds = said.and_then(|(_, seconds)| seconds.parse::<u16>().ok());
@@ -44,7 +44,7 @@ pub(super) fn start_patience(spawn: &Spawn) -> Duration {
 /// How programs are started.
 #[derive(Debug, Clone)]
 pub enum Launch {
-    /// Embedded: this command, for each program, which is the client's own.
+    /// Embedded cluster: always this command, which runs the client's own program.
     Own(ExecutorCommand),
     /// A worker daemon: from its program store, through its helper.
     Stored(Stored),
@@ -53,11 +53,9 @@ pub enum Launch {
 /// A program, its arguments and its environment.
 #[derive(Debug, Clone)]
 pub struct ExecutorCommand {
-    /// The file.
     pub exe: PathBuf,
-    /// Its arguments; none, but for tests.
+    /// Empty, except in tests.
     pub args: Vec<OsString>,
-    /// What it inherits.
     pub environment: Environment,
 }
 
@@ -79,7 +77,7 @@ pub enum Environment {
     Cleared(Vec<(OsString, OsString)>),
 }
 
-/// Programs in a store.
+/// How a worker daemon starts programs from its store.
 #[derive(Debug, Clone)]
 pub struct Stored {
     /// The program store's directory.
@@ -110,7 +108,7 @@ impl Launch {
         open_files::hand_on(&mut command);
         let cpus = spawn.cpus.max(1).to_string();
         for variable in THREAD_VARIABLES {
-            // What the user has set for the whole program is meant.
+            // The user's setting for the whole program takes precedence.
             if !(inherited && std::env::var_os(variable).is_some()) {
                 command.env(variable, &cpus);
             }
@@ -121,7 +119,7 @@ impl Launch {
         let mut announced = OsString::from(format!("{}:", std::process::id()));
         announced.push(socket);
         command
-            // It speaks for the service that this process is.
+            // Only the worker may notify systemd.
             .env_remove("NOTIFY_SOCKET")
             .env("TMPDIR", scratch)
             .envs(spawn.env.iter().map(|(name, value)| (name, value)))
@@ -142,7 +140,7 @@ impl Stored {
         command.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin");
         command.envs(self.variables.iter().cloned());
         if let Some((user, group)) = self.user {
-            // The order of std: supplementary groups are dropped, then the group, then the user.
+            // std drops the supplementary groups first, then sets the group, then the user.
             command.uid(user).gid(group);
         }
         command

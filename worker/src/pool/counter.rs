@@ -1,8 +1,8 @@
-//! The counter of one executor: the socket at which its threads borrow what they map, and leave long results and the
-//! arrays that they write. It learns there when what it keeps mapped is in the way.
+//! An executor's blob socket, which the wire protocol calls its *counter*. Over it the executor's threads borrow data to map,
+//! and hand in long results and arrays. The worker also uses it to ask the executor to drop cached maps.
 //!
-//! Each application comes with a socket for its answer, so that one which has to wait for the disk, or for
-//! other machines, delays no other. The task ends with the executor.
+//! Each request (`Application`) carries its own reply socket, so one that waits for the disk or the network delays no other.
+//! The serving task ends with the executor.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -35,33 +35,32 @@ use tokio::task::{JoinSet, spawn_blocking};
 use super::seat::{Seat, Suspended};
 use crate::blobs::{Blobs, Lent, Maker};
 
-/// Applications that are being seen to: one a lane, as each waits for its answer.
+/// Requests in progress: one per lane, since each lane waits for its answer.
 const APPLICATIONS_MAX: usize = LANES_MAX as usize;
 
-/// Arrays that one executor may write at a time, with those that are just being given up: each holds a thread for as
-/// long as its task takes to write it.
+/// Arrays that one executor may write at a time, including those being abandoned. Each occupies a thread until it is written.
 const POURS_MAX: usize = 2 * WRITERS_MAX;
 
-/// A shorter wait for data is not told to the history.
+/// Shorter waits for data are not recorded in the history.
 const FETCH_NOTED: Duration = Duration::from_millis(10);
 
 type Events = mpsc::Sender<(ExecutorId, ExecutorEvent)>;
 
-/// Files in place of which an executor has been lent something.
+/// The files in place that an executor has borrowed from.
 #[derive(Debug, Default)]
 pub(super) struct LentFiles(RefCell<BTreeSet<FileRef>>);
 
 impl LentFiles {
-    /// One of them that is not what it was.
+    /// The path of one such file that has been modified, if any.
     pub(super) fn changed(&self, blobs: &Blobs) -> Option<PathBuf> {
         self.0.borrow().iter().find_map(|file| blobs.changed(file))
     }
 }
 
-/// Answers what comes over `counter` from the executor of `seat`, until its other end is gone.
+/// Answers an executor's requests on `blob_socket` until the executor closes it.
 ///
 /// # Errors
-/// The socket is damaged, or an application is: its executor is to be ended.
+/// The socket or a request is damaged. The executor must then be killed.
 pub(super) async fn serve(
     counter: OwnedFd,
     blobs: Blobs,
@@ -79,14 +78,14 @@ pub(super) async fn serve(
         let received = tokio::select! {
             received = receiving => received,
             Ok(()) = crowded.changed() => {
-                // Who has not read the last one yet needs no other.
+                // If the send fails, the previous notice is still unread, which is enough.
                 _ = passing::send_now(&counter, CROWDED, &[]);
                 continue;
             }
         };
         let (message, files) = match received {
             Ok(received) => received,
-            // The socket for the answer is lost, and closed with that: whoever applied learns of it.
+            // The reply socket could not be received, and was closed. The requester notices that.
             Err(error) if error.kind() == io::ErrorKind::QuotaExceeded => {
                 tracing::warn!(%error, "an executor cannot be served");
                 continue;
@@ -152,7 +151,7 @@ async fn lend(
     events: &Events,
 ) -> (Reply, Option<OwnedFd>) {
     let asked = Instant::now();
-    // What came from elsewhere is held until it is lent.
+    // Fetched chunks are held until they are lent.
     let held = match blobs.fetch(content, range.clone()).await {
         Ok(held) => held,
         Err(cause) => return (Reply::Refused(cause), None),
@@ -176,7 +175,7 @@ async fn lend(
     }
 }
 
-/// Whose it is, and what was left.
+/// Checks that a deposit has a running task and a file.
 fn left(by: Option<Suspended>, file: Option<OwnedFd>) -> Result<(Maker, OwnedFd), Cause> {
     let bad = |message: &str| Cause::BadResult { message: message.into() };
     let Suspended { attempt, task, .. } = by.ok_or_else(|| bad("its task has ended"))?;
@@ -184,7 +183,7 @@ fn left(by: Option<Suspended>, file: Option<OwnedFd>) -> Result<(Maker, OwnedFd)
     Ok((Maker { attempt, task }, file))
 }
 
-/// What to say when it is stored.
+/// Waits until a deposit is stored, and builds the reply.
 async fn kept<E: Display>(
     storing: Result<impl Future<Output = Result<Result<BlobRef, Cause>, E>>, Cause>,
 ) -> Reply {
@@ -198,8 +197,7 @@ async fn kept<E: Display>(
     stored.map_or_else(Reply::Refused, Reply::Kept)
 }
 
-/// Does what takes as long as a task likes on a thread of its own: those for what blocks are some hundred, and others wait
-/// for them.
+/// Runs `job` on its own thread. A task decides how long it takes, so it must not occupy tokio's limited blocking pool.
 async fn on_a_thread<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let (tell, told) = oneshot::channel();
     // An executor that has gone wants no answer.

@@ -1,4 +1,4 @@
-//! What the executors of a program print that wants it where it prints itself. It travels as what tasks log does.
+//! Forwards what executors print to their program, if the program asks for that. The lines travel like tasks' log lines.
 
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -14,23 +14,23 @@ use tokio::io::unix::AsyncFd;
 use super::output::{READ_BYTES, Stream, Tail, whole_lines};
 use super::seat::{Seat, Suspended};
 
-/// Lines of a stream that travel in a second.
+/// Lines forwarded per stream and second.
 const LINES_PER_SECOND_MAX: u32 = 200;
 
-/// One of the streams of an executor.
+/// Forwards one output stream of an executor.
 pub(super) struct Echo {
     pipe: AsyncFd<OwnedFd>,
     stream: Stream,
     seat: Rc<Seat>,
     tail: Option<Rc<RefCell<Tail>>>,
-    /// What has come of a line without its end.
+    /// The start of an incomplete line.
     rest: RefCell<Vec<u8>>,
     budget: Cell<Budget>,
-    /// Lines that did not travel, and of which nothing was said yet.
+    /// Dropped lines that have not been reported yet.
     left_out: Cell<usize>,
 }
 
-/// How much was said in a second.
+/// The lines forwarded in the current second.
 #[derive(Clone, Copy)]
 struct Budget {
     since: Instant,
@@ -57,20 +57,20 @@ impl Echo {
         Ok(Self { pipe, stream, seat, tail, rest, budget, left_out })
     }
 
-    /// Reads to the end of the stream, and tells of each line.
+    /// Reads the stream to its end, and passes the lines to `tell`.
     pub(super) async fn listen(&self, tell: impl AsyncFn(Vec<Note>)) {
         while let Ok(mut ready) = self.pipe.readable().await {
             match ready.try_io(|_| self.read()) {
                 Ok(Ok(1..)) => {
                     let mut notes = self.notes(false);
-                    // Once a second: what is said of a flood must not be one.
+                    // Report dropped lines only along with forwarded ones, so that the reports do not become a flood.
                     if !notes.is_empty() {
                         notes.extend(self.missing());
                     }
                     tell(notes).await;
                 }
                 Ok(_) => break,
-                // Somebody else has read it.
+                // `take` has read the data already.
                 Err(_) => {}
             }
         }
@@ -79,9 +79,10 @@ impl Echo {
         tell(notes).await;
     }
 
-    /// What was printed until now. A task prints before it ends: so its lines come before its outcome, after which nobody knows it.
+    /// The lines printed so far. Called before outcomes are reported, because a line cannot be attributed once
+    /// its task has ended.
     pub(super) fn take(&self) -> Vec<Note> {
-        // The end is for who listens.
+        // `listen` handles the end of the stream.
         _ = self.read();
         let mut notes = self.notes(false);
         notes.extend(self.missing());
@@ -99,7 +100,7 @@ impl Echo {
         Ok(read)
     }
 
-    /// The lines that are whole, as words of the task that runs, or ran last.
+    /// The complete lines, attributed to the task that is running or ran last. With `all`, an incomplete line too.
     fn notes(&self, all: bool) -> Vec<Note> {
         let mut rest = self.rest.borrow_mut();
         let whole = if all { rest.len() } else { whole_lines(&rest) };
@@ -118,14 +119,14 @@ impl Echo {
         text.map(|line| note(speaker, line.trim_end_matches('\n'), self.stream)).collect()
     }
 
-    /// That lines were left out, if any were since that was said.
+    /// A note on how many lines were dropped since the last such note, if any.
     fn missing(&self) -> Option<Note> {
         let speaker = self.seat.speaker().filter(|_| self.left_out.get() > 0)?;
         let missing = format!("allhands: {} printed lines were left out", self.left_out.take());
         Some(note(speaker, &missing, Stream::Err))
     }
 
-    /// How many of so many lines may be told now.
+    /// Takes up to `lines` from this second's budget, and returns how many it got.
     fn allow(&self, lines: usize) -> usize {
         let mut budget = self.budget.get();
         if budget.since.elapsed() >= Duration::from_secs(1) {

@@ -1,4 +1,4 @@
-//! What `CUDA_VISIBLE_DEVICES` says to a process whose tasks ask for GPUs.
+//! The value of `CUDA_VISIBLE_DEVICES` for an executor whose tasks ask for GPUs.
 
 use std::ffi::OsStr;
 
@@ -19,13 +19,13 @@ fn there() -> Vec<String> {
     (0..count).map(|number| number.to_string()).collect()
 }
 
-/// What the variable is for the GPUs of these numbers, `in_all` of which were announced.
+/// The variable's value for these GPU indices, of `in_all` announced GPUs. `None` leaves the variable alone.
 pub(super) fn visible(gpus: &[u32], in_all: u32) -> Option<String> {
     named(gpus, in_all, &there())
 }
 
 fn named(gpus: &[u32], in_all: u32, there: &[String]) -> Option<String> {
-    // Whoever announces more or fewer than there are means shares of them.
+    // An announced count that differs from the real one means shares of GPUs, not devices.
     if gpus.is_empty() || !there.is_empty() && there.len() != in_all as usize {
         return None;
     }

@@ -1,5 +1,5 @@
-//! Frames from an executor. It runs user code that may have overwritten anything: what it says is
-//! checked, and memory is taken only as bytes arrive.
+//! Frames from an executor. User code may have corrupted its memory, so frames are checked, and buffers grow
+//! only as bytes arrive.
 
 use std::io;
 
@@ -19,19 +19,19 @@ pub(super) struct Inbox {
     buffer: BytesMut,
 }
 
-/// What reading gave.
+/// The result of one non-blocking read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Read {
-    /// Bytes.
+    /// Bytes may have arrived: read again.
     Some,
-    /// Nothing just now.
+    /// The read would block.
     NothingNow,
-    /// Nothing ever again.
+    /// The stream is closed or broken.
     End,
 }
 
 impl Inbox {
-    /// The next frame of `stream`; `None` at its end. May be dropped while it waits.
+    /// The next frame of `stream`, or `None` at its end. Cancel-safe.
     pub(super) async fn next(
         &mut self,
         stream: &mut OwnedReadHalf,
@@ -60,7 +60,7 @@ impl Inbox {
         }
     }
 
-    /// A frame that has come whole.
+    /// Removes the next frame from the buffer, if it is complete.
     pub(super) fn take(&mut self) -> Result<Option<FromExecutor>, FrameError> {
         let Some(header) = self.buffer.first_chunk() else {
             return Ok(None);

@@ -1,5 +1,5 @@
-//! The keeper of one executor: starts it, greets it, reads what it says, watches its time, and buries
-//! it with all that it has started.
+//! The supervisor of one executor: starts it, does the handshake, reads its messages, enforces timeouts, and finally kills it
+//! and its descendants.
 
 use std::cell::RefCell;
 use std::io;
@@ -50,13 +50,13 @@ use allhands_scheduler::{ExecutorEvent, Spawn};
 /// How long an executor that has closed its socket may take to exit.
 const EXIT_GRACE: Duration = Duration::from_secs(1);
 
-/// How long the end of a dead executor's standard error is waited for: somebody else may hold it open.
+/// How long to wait for the end of a dead executor's standard error. Another process may hold it open.
 const LAST_WORDS_MAX: Duration = Duration::from_millis(100);
 
 /// The task that owns an executor.
 pub(super) struct Keeper {
     pub(super) seat: Rc<Seat>,
-    /// What it prints, where its program wants that.
+    /// Forwarders of its output, if its program asks for that.
     pub(super) echoes: RefCell<Vec<Rc<Echo>>>,
     pub(super) spawner: Spawner,
     pub(super) config: Rc<PoolConfig>,
@@ -75,7 +75,7 @@ struct Process {
 /// A [`Process`] without its handle.
 type Watch = (AsyncFd<OwnedFd>, Rc<RefCell<Tail>>, Option<JoinHandle<()>>);
 
-/// What woke the keeper.
+/// What woke the supervisor.
 enum Woken {
     Message(FromExecutor),
     SocketClosed,
@@ -85,7 +85,7 @@ enum Woken {
 }
 
 impl Keeper {
-    /// Keeps the executor from its start to its end, which it reports.
+    /// Supervises the executor from start to end, then reports `Died`.
     pub(super) async fn keep(self, spawn: Spawn) {
         let name = self.config.directory.join(format!("x{}", self.seat.executor));
         let shared = matches!(self.config.launch, super::Launch::Stored(_));
@@ -108,7 +108,7 @@ impl Keeper {
             tracing::warn!(executor = %self.seat.executor, %cause, "an executor did not start");
         }
         self.tell(ExecutorEvent::Died { running, culprit, cause }).await;
-        // A large scratch directory takes its time.
+        // Removing a large scratch directory takes time.
         tokio::task::spawn_blocking(move || {
             if let Ok(scratch) = scratch {
                 escaped::end(scratch.path());
@@ -154,7 +154,7 @@ impl Keeper {
         socket: &Path,
     ) -> io::Result<(UnixListener, Process)> {
         let listener = UnixListener::bind(socket)?;
-        // Who may come this far is decided by the directory, who is heard by the process id.
+        // The directory's permissions restrict who can connect, and the peer's process id decides who is accepted.
         std::fs::set_permissions(socket, PermissionsExt::from_mode(0o666))?;
         if let super::Launch::Stored(super::Stored { user: Some((user, group)), .. }) =
             &self.config.launch
@@ -167,7 +167,7 @@ impl Keeper {
         match self.watch(&mut child, echo::is_wanted(&spawn.env)) {
             Ok((exit, tail, stderr)) => Ok((listener, Process { child, exit, tail, stderr })),
             Err(error) => {
-                // No descriptor is left to watch it with: it runs unwatched, and would stay a zombie.
+                // No descriptor is left to watch the process with. Kill and reap it, or it would stay a zombie.
                 self.seat.kill_group();
                 self.seat.process.set(None);
                 tokio::task::spawn_blocking(move || child.wait());
@@ -176,7 +176,7 @@ impl Keeper {
         }
     }
 
-    /// What tells of the end of a process, and what takes its words.
+    /// Opens a pidfd for the process's exit, and starts forwarding its output.
     fn watch(&self, child: &mut Child, echoes: bool) -> io::Result<Watch> {
         let exit = pidfd_open(Pid::from_child(child), PidfdFlags::empty())?;
         let tail = Rc::new(RefCell::new(Tail::default()));
@@ -219,7 +219,7 @@ impl Keeper {
         Ok(tokio::task::spawn_local(output::forward(pipe, written, tail, sink)))
     }
 
-    /// Waits for the program to enter, and hands it the cell. `None` when it will not.
+    /// Waits for the program to connect, and sends it the cell. Returns `None` if that fails.
     async fn greet(
         &self,
         listener: &UnixListener,
@@ -267,8 +267,8 @@ impl Keeper {
         peer.is_some() && peer == self.seat.process.get()
     }
 
-    /// The first frame, with the descriptors of cell and counter. A fresh socket takes it whole. The counter
-    /// is open from now on.
+    /// Sends the first frame, with the descriptors of the cell and the blob socket, and starts serving the blob socket. A fresh
+    /// socket accepts the whole frame.
     fn welcome(&self, stream: &UnixStream) -> io::Result<()> {
         let (mut head, mut bulk) = (Vec::new(), Vec::new());
         let (worker, lanes) = (self.config.worker, self.seat.lanes);
@@ -289,7 +289,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// Serves a connected executor until it is to be buried; whether it was ever ready.
+    /// Serves a connected executor until it exits. Returns whether it ever became ready.
     async fn serve(&self, stream: &mut OwnedReadHalf, exit: &AsyncFd<OwnedFd>) -> bool {
         let mut inbox = Inbox::default();
         let (mut ready, mut closed) = (false, false);
@@ -347,7 +347,7 @@ impl Keeper {
         ready
     }
 
-    /// Takes the outcomes that a dead executor had sent in full.
+    /// Handles the complete frames that a dead executor left in its socket.
     async fn salvage(&self, inbox: &mut Inbox, stream: &OwnedReadHalf, ready: &mut bool) {
         loop {
             while let Ok(Some(message)) = inbox.take() {
@@ -363,7 +363,7 @@ impl Keeper {
     }
 
     /// # Errors
-    /// When it says what no executor says.
+    /// The message violates the protocol.
     async fn hear(&self, message: FromExecutor, ready: &mut bool) -> Result<(), String> {
         match message {
             FromExecutor::Hello { version, release } => {
@@ -379,7 +379,7 @@ impl Keeper {
             FromExecutor::Outcomes(loads) => {
                 let printed: Vec<Vec<Note>> =
                     self.echoes.borrow().iter().map(|echo| echo.take()).collect();
-                // Both together may be more than a message holds.
+                // One message per stream: both together may exceed a message's limit.
                 for notes in printed {
                     say(&self.events, self.seat.executor, notes).await;
                 }
@@ -403,7 +403,7 @@ impl Keeper {
             FromExecutor::Resumed { task } => {
                 let Suspended { attempt, task, .. } = self.begun(task)?;
                 self.tell(ExecutorEvent::Resumed { attempt, index: task.index }).await;
-                // It may have a timeout.
+                // The resumed task may have a timeout.
                 self.seat.changed.notify_one();
             }
             FromExecutor::Late { task, part } => {
@@ -431,7 +431,7 @@ impl Keeper {
                 if of.len() > WATCHED_MAX {
                     return Err(format!("a task of it watches {} outcomes at once", of.len()));
                 }
-                // Of who has ended meanwhile nobody wants to know.
+                // The watch of a task that has ended is ignored.
                 if let Some(Suspended { attempt, task: TaskId { index, .. }, .. }) =
                     self.seat.find(task)
                 {
@@ -447,7 +447,7 @@ impl Keeper {
             FromExecutor::Hears => self.tell(ExecutorEvent::Hears).await,
             FromExecutor::Look { of } => self.tell(ExecutorEvent::Looks { of }).await,
             FromExecutor::CancelJob { by, group, reason } => {
-                // A thread that the task has left behind may say it: of who has ended no job is known.
+                // A thread left behind by an ended task may send this. Its job is then unknown.
                 if let Some(Suspended { attempt, .. }) = self.seat.find(by) {
                     self.tell(ExecutorEvent::CancelsJob { attempt, group, reason }).await;
                 }
@@ -496,7 +496,7 @@ impl Keeper {
         Ok(())
     }
 
-    /// A task waits for others: it leaves its load, of which nothing more is begun.
+    /// Moves a blocked task out of its load. No more tasks of that load start.
     fn block(
         &self,
         task: Begun,
@@ -523,14 +523,14 @@ impl Keeper {
         Ok(ExecutorEvent::Blocked { attempt, index, on, returned, run_us })
     }
 
-    /// A task that has waited for others and has not ended.
+    /// Looks up an unfinished task that has blocked before.
     fn begun(&self, task: Begun) -> Result<Suspended, String> {
         let known = self.seat.begun.borrow().get(&task).copied();
         known.ok_or_else(|| format!("it sent word of a task {} that did not wait", task.place))
     }
 
-    /// Checks outcomes against what is outstanding. Of which batch and attempt they are, and, where the load is over with them, what
-    /// of it the executor has not begun.
+    /// Checks outcomes against their load, and records them. Returns the batch, the attempt and, if the load is finished, the
+    /// tasks that the executor did not start.
     fn note(
         &self,
         sequence: u32,
@@ -564,7 +564,7 @@ impl Keeper {
         Ok((batch, attempt, returned))
     }
 
-    /// What the executor has said of a part's tasks. What they have left for others is looked after first.
+    /// Builds the `Outcomes` event for `part`, after securing the blobs that the outcomes refer to.
     fn outcomes(&self, (batch, attempt): (BatchId, AttemptId), part: Part) -> ExecutorEvent {
         let Part { range, segment, run_us, mentions } = part;
         let segment = segment.bytes;
@@ -580,19 +580,19 @@ impl Keeper {
     }
 
     async fn tell(&self, event: ExecutorEvent) {
-        // A loop that has ended listens to nobody; the executor is being killed.
+        // This fails only if the worker's loop has ended, and then the executor is being killed.
         _ = self.events.send((self.seat.executor, event)).await;
     }
 }
 
-/// Tasks say this.
+/// Forwards tasks' notes to the worker's loop.
 async fn say(
     events: &mpsc::Sender<(ExecutorId, ExecutorEvent)>,
     executor: ExecutorId,
     notes: Vec<Note>,
 ) {
     if !notes.is_empty() {
-        // As for `Keeper::tell`.
+        // As for `Supervisor::tell`.
         _ = events.send((executor, ExecutorEvent::Said(notes))).await;
     }
 }

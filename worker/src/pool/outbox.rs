@@ -1,5 +1,4 @@
-//! Frames on their way to an executor: written together at the end of a step where the socket takes
-//! them, else when it does.
+//! Frames on their way to an executor. They are written together at the end of a step, or later if the socket is full.
 
 use std::cell::{OnceCell, RefCell};
 use std::collections::VecDeque;
@@ -11,24 +10,24 @@ use bytes::{Buf, Bytes};
 use tokio::net::unix::OwnedWriteHalf;
 use tokio::sync::Notify;
 
-/// Pieces handed to the system at once.
+/// Buffers per vectored write.
 const PIECES_MAX: usize = 32;
 
-/// Bulk up to this many bytes is copied beside the frame's head: cheaper than a piece of its own.
+/// Bulk data up to this size is copied behind the frame's head, which is cheaper than a separate buffer.
 const COPIED_BYTES_MAX: usize = 4 << 10;
 
-/// Bounded by what an executor may hold: its loads, and the common parts of their batches.
+/// The queue of frames. Bounded by what an executor may hold: its loads, and the common parts of their batches.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     waiting: RefCell<VecDeque<Bytes>>,
-    /// What comes after that: frames that share one piece.
+    /// The newest frames, which share one buffer and follow `waiting`.
     tail: RefCell<Vec<u8>>,
     stream: OnceCell<OwnedWriteHalf>,
     more: Notify,
 }
 
 impl Outbox {
-    /// Puts `message` behind what waits for [`Outbox::flush`].
+    /// Queues `message` for the next [`Outbox::flush`].
     ///
     /// # Errors
     /// When it cannot be encoded.
@@ -51,7 +50,7 @@ impl Outbox {
         Ok(())
     }
 
-    /// Sends what was pushed, now or as soon as there is a socket that takes it.
+    /// Sends the queued frames, now or as soon as the socket accepts them.
     pub(super) fn flush(&self) {
         let mut tail = self.tail.borrow_mut();
         if tail.is_empty() && self.waiting.borrow().is_empty() {
@@ -73,7 +72,7 @@ impl Outbox {
         _ = self.stream.set(stream);
     }
 
-    /// Writes what waits, for ever.
+    /// Writes queued frames whenever the socket is writable. Never returns.
     pub(super) async fn drain(&self) {
         loop {
             let Some(stream) = self.stream.get().filter(|_| !self.waiting.borrow().is_empty())
@@ -87,7 +86,7 @@ impl Outbox {
         }
     }
 
-    /// Whether nothing is left that could be written: it is written, or its reader is gone.
+    /// Writes without blocking. Returns `true` if the queue is then empty, also because the reader is gone.
     fn write(&self, stream: &OwnedWriteHalf) -> bool {
         let mut waiting = self.waiting.borrow_mut();
         while !waiting.is_empty() {
@@ -99,7 +98,7 @@ impl Outbox {
             match stream.try_write_vectored(&pieces[..count]) {
                 Ok(written) => advance(&mut waiting, written),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return false,
-                // The keeper learns of its end by reading.
+                // The supervisor notices the closed socket when it reads.
                 Err(_) => waiting.clear(),
             }
         }

@@ -1,9 +1,8 @@
 //! What executors print.
 //!
-//! Their pipes are read on the worker's loop, in whole lines, and handed to a *sink*: a bounded
-//! channel with a thread behind it that writes. While the sink is full only that executor's pipe waits,
-//! as it would on a terminal that does not read; the loop goes on. The end of standard error is kept
-//! for the error of a task that kills its executor.
+//! Their pipes are read on the worker's loop, in whole lines, and passed to a *sink*: a bounded channel to a writer thread. A
+//! full sink blocks only the printing executor, as a stalled terminal would; the loop goes on. The tail of standard error is
+//! kept for the error message of a task that kills its executor.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -27,7 +26,7 @@ pub(super) const READ_BYTES: usize = 64 << 10;
 /// Longest line; a longer one is cut into pieces.
 const LINE_BYTES_MAX: usize = 8 << 10;
 
-/// What all executors together may write to a worker's log in a second; the rest is counted.
+/// Bytes per second that all executors together may write to the worker's log. The rest is dropped and counted.
 const LOG_BYTES_PER_SECOND_MAX: usize = 1 << 20;
 
 /// Which of the two streams.
@@ -54,9 +53,8 @@ pub struct Written {
     pub executor: ExecutorId,
     /// The batch whose load it was running.
     pub batch: Option<BatchId>,
-    /// Where to.
     pub stream: Stream,
-    /// Whole lines, but for a cut one and the last.
+    /// Whole lines, except for an overlong line and the end of the stream.
     pub lines: Bytes,
 }
 
@@ -106,7 +104,7 @@ pub(super) async fn forward(
     }
 }
 
-/// Up to and with the last newline; all of it when the line is too long to wait for its end.
+/// The length of `bytes` up to and including the last newline. The full length if the line is too long to wait for its end.
 pub(super) fn whole_lines(bytes: &[u8]) -> usize {
     match bytes.iter().rposition(|byte| *byte == b'\n') {
         Some(at) => at + 1,
@@ -115,14 +113,13 @@ pub(super) fn whole_lines(bytes: &[u8]) -> usize {
     }
 }
 
-/// A sink that writes to this process's own standard output and error: what embedded executors print
-/// looks as if the program had.
+/// A sink that writes to this process's standard output and error, so that embedded executors seem to print as the program.
 ///
 /// # Errors
 /// When its thread cannot be started.
 pub fn to_own() -> io::Result<mpsc::Sender<Written>> {
     start(|written| {
-        // Nobody reads them any more: as for any program, that is no reason to stop.
+        // A closed stream is no reason to stop.
         _ = match written.stream {
             Stream::Out => {
                 io::stdout().write_all(&written.lines).and_then(|()| io::stdout().flush())
@@ -132,7 +129,7 @@ pub fn to_own() -> io::Result<mpsc::Sender<Written>> {
     })
 }
 
-/// A sink that writes to the log, line by line, with executor and batch; at most so much in a second.
+/// A rate-limited sink that logs each line with its executor and batch.
 ///
 /// # Errors
 /// When its thread cannot be started.
@@ -161,7 +158,7 @@ struct Budget {
 }
 
 impl Budget {
-    /// Begins a new second if it is time; how many bytes were dropped in the one before, if any.
+    /// Starts a new second if it is time. Returns the bytes dropped in the previous one, if any.
     fn renew(&mut self) -> Option<usize> {
         if self.since.elapsed() < Duration::from_secs(1) {
             return None;

@@ -15,11 +15,11 @@ use super::seat::{Doom, Seat, Suspended};
 /// Exit code of a program that cannot run on this machine and has said why: `EX_CONFIG` of sysexits.h.
 const REFUSES: i32 = 78;
 
-/// A task of an attempt, by its place in the batch.
+/// A task of an attempt, by its index in the batch.
 type Task = (AttemptId, u32);
 
-/// What `seat`'s executor was running when it died, and the one of them that ran too long. A task
-/// whose outcome came in time was not running.
+/// The tasks that were running when the executor died, and the one that timed out, if any. Tasks whose outcome
+/// arrived do not count.
 pub(super) fn running(seat: &Seat) -> (Vec<Task>, Option<Task>) {
     let doom = seat.doom.borrow();
     let mut running = Vec::new();
@@ -39,8 +39,7 @@ pub(super) fn running(seat: &Seat) -> (Vec<Task>, Option<Task>) {
     (running, culprit)
 }
 
-/// Why it died. `status` is missing where it could not even be started; `changed` looks for a file in place that it
-/// had mapped and that is not what it was.
+/// Why the executor died. `status` is `None` if it never started. `changed` finds a mapped file in place that was modified.
 pub(super) fn cause(
     doom: Option<Doom>,
     status: Option<ExitStatus>,
@@ -60,14 +59,14 @@ pub(super) fn cause(
             .to_owned(),
     };
     let signal = status.and_then(|status| status.signal());
-    // What it read was behind the new end of a file that was cut: the kernel knows no other answer.
+    // Reading past the end of a truncated mapped file raises SIGBUS.
     if signal == Some(Signal::BUS.as_raw())
         && let Some(path) = changed()
     {
         return Cause::SourceChanged { path: path.display().to_string() };
     }
     let words = match signal == Some(Signal::KILL.as_raw()) {
-        // The kernel leaves no other trace in the process.
+        // The kernel's out-of-memory killer leaves no other trace.
         true => format!(
             "{words} Memory may have run out, of which there are {:.1} GiB for all tasks of this machine: say with \
              `resources` how much one takes",
@@ -75,7 +74,7 @@ pub(super) fn cause(
         ),
         false => words,
     };
-    // Also of a program that does not start: that it cannot run is for the agent to say, after some tries.
+    // Also for a program that does not start: the agent decides after several tries that it cannot run.
     Cause::ExecutorDied {
         signal,
         exit: status.and_then(|status| status.code()),

@@ -1,4 +1,4 @@
-//! What both sides of the pool know of an executor: its cell, its loads, what is to be sent to it.
+//! An executor's state as the pool and its supervisor share it: its cell, its loads, and its outgoing messages.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,28 +16,28 @@ use super::counter::LentFiles;
 use super::outbox::Outbox;
 use allhands_scheduler::{Load, Share, Spawn};
 
-/// An executor's place in the pool.
+/// The shared state of one executor.
 #[derive(Debug)]
 pub(super) struct Seat {
     pub(super) executor: ExecutorId,
     pub(super) cell: allhands_store::cell::Cell,
     pub(super) lanes: u32,
     pub(super) outbox: Outbox,
-    /// While it lives; its number is also that of its process group.
+    /// The process id while the executor lives. It is also the id of its process group.
     pub(super) process: Cell<Option<Pid>>,
     /// When it is killed if it has not exited.
     pub(super) stop_by: Cell<Option<Instant>>,
-    /// Tells the keeper to look at the times again.
+    /// Wakes the supervisor to recompute its deadlines.
     pub(super) changed: Notify,
     pub(super) doom: RefCell<Option<Doom>>,
     pub(super) loads: RefCell<Vec<Outstanding>>,
-    /// Tasks that have waited for others, and have not ended: they are in no load.
+    /// Unfinished tasks that have blocked at least once. They are in no load.
     pub(super) begun: RefCell<BTreeMap<Begun, Suspended>>,
     pub(super) lent: LentFiles,
     /// Whether its cluster has a history: an embedded one has none.
     has_history: bool,
     sequence: Cell<u32>,
-    /// Batches whose common part it has.
+    /// Batches whose common part was sent to the executor.
     batches: RefCell<BTreeSet<BatchId>>,
 }
 
@@ -49,13 +49,13 @@ pub(super) struct Outstanding {
     pub(super) batch: BatchId,
     pub(super) range: TaskRange,
     pub(super) timeout_ms: Option<u64>,
-    /// How many of its tasks the executor may take, as far as the loop was told.
+    /// How many of its tasks the executor may take, as last reported to the agent.
     pub(super) window: Cell<u32>,
-    /// Tasks whose outcome has come, or that wait for others.
+    /// Tasks whose outcome has arrived, or that have blocked.
     pub(super) ended: RangeSet,
 }
 
-/// A task that has waited for others.
+/// A task that the executor has started and not finished.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Suspended {
     pub(super) attempt: AttemptId,
@@ -66,11 +66,11 @@ pub(super) struct Suspended {
 /// Why an executor is being killed.
 #[derive(Debug, Clone, PartialEq)]
 pub(super) enum Doom {
-    /// The loop said so.
+    /// The worker's loop asked for it.
     Told,
     /// Tasks (sequence and index in the load) ran longer than this limit.
     TimedOut { culprits: Vec<(u32, u32)>, limit_ms: u64 },
-    /// It does not behave.
+    /// It failed to start, or broke the protocol.
     Broken(String),
 }
 
@@ -146,8 +146,7 @@ impl Seat {
         }
     }
 
-    /// The next number whose slot in the cell is free: with several lanes a later load may have ended
-    /// before an earlier one.
+    /// The next sequence number whose slot in the cell is free. With several lanes, loads can end out of order.
     fn free_sequence(&self) -> u32 {
         let loads = self.loads.borrow();
         debug_assert!(loads.len() < SLOTS, "too many loads for {}", self.executor);
@@ -164,8 +163,7 @@ impl Seat {
         next
     }
 
-    /// Takes back unstarted tasks of `attempt`. Where several loads are of that attempt, of the latest one
-    /// first, as its tasks would start later.
+    /// Takes back unstarted tasks of `attempt`. With several loads of that attempt, the latest goes first: it would start last.
     pub(super) fn take(&self, attempt: AttemptId, share: Share) -> Option<TaskRange> {
         let loads = self.loads.borrow();
         let theirs = loads.iter().rev().filter(|load| load.attempt == attempt);
@@ -174,7 +172,7 @@ impl Seat {
                 Share::All => next,
                 Share::Half => next + limit.saturating_sub(next) / 2,
             });
-            // What the executor has closed itself it has said, or will say.
+            // If the executor closed the load itself, it reports the returned tasks itself.
             if from < to {
                 load.window.set(from);
             }
@@ -189,8 +187,8 @@ impl Seat {
         }
     }
 
-    /// Ends it and everything in its process group; the first reason counts. No task can start any
-    /// more once this has been called: whoever is named afterwards was running already.
+    /// Kills the executor and its process group; the first reason counts. No task can start after this call, so any task found
+    /// running afterwards had started before.
     pub(super) fn kill(&self, doom: Doom) {
         if self.is_doomed() {
             return;
@@ -207,14 +205,14 @@ impl Seat {
         self.doom.borrow().is_some()
     }
 
-    /// Kills its process group. The number is its own as long as it has not been waited for.
+    /// Kills the process group. Its id cannot be reused until the process has been reaped.
     pub(super) fn kill_group(&self) {
         if let Some(process) = self.process.get() {
             _ = kill_process_group(process, Signal::KILL);
         }
     }
 
-    /// What is known of a task that it has begun and that has not ended.
+    /// Looks up a started task that has not ended.
     pub(super) fn find(&self, task: Begun) -> Option<Suspended> {
         if let Some(known) = self.begun.borrow().get(&task) {
             return Some(*known);
@@ -230,7 +228,7 @@ impl Seat {
         })
     }
 
-    /// Who says what comes out of the process: a task that runs, or else the last one that has run.
+    /// The task that output is attributed to: a running one, or else the last one started.
     pub(super) fn speaker(&self) -> Option<Suspended> {
         let running = self.cell.running(self.lanes);
         let running = running.map(|task| Begun { sequence: task.sequence, place: task.index });
@@ -242,7 +240,7 @@ impl Seat {
         running.chain(last).find_map(|task| self.find(task))
     }
 
-    /// The tasks of an attempt that it has begun and that have not ended.
+    /// The started, unfinished tasks of an attempt.
     pub(super) fn begun_of(&self, attempt: AttemptId) -> Vec<Begun> {
         let running = self
             .cell
@@ -256,7 +254,7 @@ impl Seat {
         all
     }
 
-    /// The batch that it is working on, as far as anybody can tell.
+    /// The batch of the oldest load, which the executor is probably working on.
     pub(super) fn batch(&self) -> Option<BatchId> {
         self.loads.borrow().first().map(|load| load.batch)
     }

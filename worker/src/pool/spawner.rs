@@ -1,7 +1,7 @@
 //! The one thread that starts processes.
 //!
-//! The kernel ties a child's death signal to the *thread* that forked it, so that thread must live as
-//! long as the worker; and starting a process takes a millisecond that the loop has better use for.
+//! The kernel ties a child's death signal to the *thread* that forked it, so that thread must live as long as the worker. Also,
+//! starting a process takes a millisecond, which is too long for the loop.
 
 use std::io;
 use std::process::{Child, Command};
@@ -21,12 +21,12 @@ struct Request {
 
 impl Spawner {
     pub(super) fn start() -> io::Result<Self> {
-        // Unbounded, but at most one request an executor lies in it.
+        // Unbounded, but it holds at most one request per executor.
         let (requests, received) = mpsc::channel::<Request>();
         std::thread::Builder::new().name("allhands-spawner".into()).spawn(move || {
             for Request { mut command, reply } in received {
                 if let Err(Ok(mut orphan)) = reply.send(command.spawn()) {
-                    // Nobody waits for it any more.
+                    // The requester is gone.
                     _ = orphan.kill();
                     _ = orphan.wait();
                 }

@@ -1,4 +1,4 @@
-//! Tasks that run longer than they may. The cell says since when each runs; nobody sends anything.
+//! Finds tasks that exceed their timeout. The cell records when each task started, so no messages are needed.
 
 use std::time::Duration;
 
@@ -6,24 +6,23 @@ use allhands_common::wire::executor::Begun;
 
 use super::seat::{Doom, Seat};
 
-/// What a look at the cell shows.
+/// The result of checking the cell for overdue tasks.
 #[derive(Debug, PartialEq)]
 pub(super) enum Look {
     /// Nothing has a timeout.
     Untimed,
-    /// All is well; nothing can be overdue before this time has passed.
+    /// No task can be overdue before this time has passed.
     In(Duration),
     /// Tasks are overdue.
     Overdue(Doom),
 }
 
-/// Looks at what `seat`'s executor runs at the moment `now_us` of the cell's clock.
+/// Checks the executor's running tasks at the time `now_us` of the cell's clock.
 pub(super) fn look(seat: &Seat, now_us: u64) -> Look {
     let mut next = None;
     let loads = seat.loads.borrow();
     let loads = loads.iter().filter_map(|load| Some((load.sequence, load.timeout_ms?)));
-    // What has waited is in no load, and its load may be over. While it waits it is in no lane, and that it goes on is
-    // said.
+    // A resumed task is in no load, and its load may be over. A blocked task is in no lane; its `Resumed` triggers a check.
     let begun = seat.begun.borrow();
     let begun = seat.cell.running(seat.lanes).filter_map(|task| {
         let known = begun.get(&Begun { sequence: task.sequence, place: task.index })?;
@@ -31,7 +30,7 @@ pub(super) fn look(seat: &Seat, now_us: u64) -> Look {
     });
     for (sequence, limit_ms) in loads.chain(begun) {
         let limit = Duration::from_millis(limit_ms);
-        // A task that starts after this look is overdue one whole limit later at the earliest.
+        // A task that starts after this check is overdue one whole limit later at the earliest.
         let mut soonest = limit;
         let mut culprits = Vec::new();
         let lanes = seat.cell.running(seat.lanes);

@@ -6,23 +6,23 @@ use allhands_common::id::{CoordinatorId, Term};
 
 use super::Peer;
 
-/// What is known of links and leader. No I/O: events in, a turn out.
+/// Tracks the links and the leader. No I/O: events go in, leader changes come out.
 #[derive(Debug, Default)]
 pub(super) struct Follow {
-    /// Links that stand, and whom they lead to; `None` = whoever leads (there is but one).
+    /// Connected links and their coordinators. `None` in an embedded cluster, whose only coordinator is the leader.
     up: BTreeMap<Peer, Option<CoordinatorId>>,
-    /// Of the highest term that was heard of.
+    /// The leader of the highest term seen.
     leader: Option<(Term, CoordinatorId)>,
-    /// The link that the worker registered over, and the term in which.
+    /// The link and term of the worker's registration.
     current: Option<(Peer, Term)>,
 }
 
 /// A change of leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Turn {
-    /// The leader of this term can be talked to: register.
+    /// The leader of this term is reachable: register with it.
     Connected(Term),
-    /// There is nobody to talk to.
+    /// No leader is reachable.
     Disconnected,
 }
 

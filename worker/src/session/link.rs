@@ -1,4 +1,4 @@
-//! One link: kept, or served, by a task of its own, so that the worker's loop waits for no coordinator.
+//! One link to a coordinator. It runs in its own task, so that the worker's loop never waits for a coordinator.
 
 use allhands_common::net::access::Purpose;
 use allhands_common::net::dial::{self, Dialler, Event};
@@ -12,7 +12,7 @@ use super::{Peer, WorkerLink};
 /// Release of this worker, for the coordinator's log.
 const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 
-/// What happens on which link.
+/// An event and the link that it happened on.
 pub(crate) type LinkEvent = (Peer, Event<FromWorker, ToWorker>);
 
 /// Keeps a link to the coordinator at `place`.
@@ -26,7 +26,7 @@ pub(super) async fn keep(
     dialler.keep(|event| tell(&events, peer, event)).await;
 }
 
-/// Serves a link inside this process until it has ended, which it does but once.
+/// Serves an in-process link until it ends. It never reconnects.
 pub(super) async fn serve(peer: Peer, link: WorkerLink, events: mpsc::Sender<LinkEvent>) {
     let ended = dial::serve(link, None, |event| tell(&events, peer, event)).await;
     if let Some(down) = ended {
@@ -34,7 +34,7 @@ pub(super) async fn serve(peer: Peer, link: WorkerLink, events: mpsc::Sender<Lin
     }
 }
 
-/// Tells the worker's loop; `false` when it has ended.
+/// Passes an event to the worker's loop. Returns `false` if the loop has ended.
 async fn tell(
     events: &mpsc::Sender<LinkEvent>,
     peer: Peer,
