@@ -39,7 +39,7 @@ use allhands_common::wire::note::Note;
 use allhands_common::wire::worker::{ChildCall, FromWorker, Registration, Shared, ToWorker};
 use bytes::Bytes;
 
-use calls::{Calls, Unwanted};
+use calls::{Calls, PendingCancel};
 use executors::Executor;
 use holdings::{Attempt, Batch, Owed, Piece};
 pub use schedule::PIECES_MAX;
@@ -69,7 +69,9 @@ pub enum AgentEvent {
     /// A deadline passed; see [`Agent::next_deadline`].
     Tick,
     /// The worker is connected to the leader of `term`.
-    Connected { term: Term },
+    Connected {
+        term: Term,
+    },
     /// The connection to the leader is gone.
     Disconnected,
     /// A message from the leader. The shell handles `Leader` and program chunks itself.
@@ -125,11 +127,7 @@ pub enum ExecutorEvent {
     /// An observation for the history.
     Observed(AttemptId, Observation),
     /// A task wants these outcomes delivered when they exist, without blocking.
-    Watches {
-        attempt: AttemptId,
-        index: u32,
-        of: Vec<Awaited>,
-    },
+    Watches { attempt: AttemptId, index: u32, of: Vec<Awaited> },
     /// A task polls for an outcome without waiting for it to exist.
     Looks { of: Awaited },
     /// A task cancels other tasks, on any worker.
@@ -181,15 +179,9 @@ pub enum AgentAction {
     /// Tell an executor that an outcome which its tasks polled for does not exist yet.
     NotYet { executor: ExecutorId, of: Awaited },
     /// Tell an executor that this many more of the batches called by its tasks are committed.
-    Opened {
-        executor: ExecutorId,
-        batches: u32,
-    },
+    Opened { executor: ExecutorId, batches: u32 },
     /// Notify the started tasks of an attempt that they were cancelled.
-    Cancel {
-        executor: ExecutorId,
-        attempt: AttemptId,
-    },
+    Cancel { executor: ExecutorId, attempt: AttemptId },
     /// These tasks ended without an outcome, and all their calls are committed: release the blobs that they stored here.
     LetGo { attempt: AttemptId, range: TaskRange },
     /// The worker has drained: the daemon can exit.
@@ -276,7 +268,7 @@ pub struct Agent {
     /// For each polled outcome: the executors that poll, and the heartbeat count when the leader was asked.
     looks: BTreeMap<Awaited, BTreeMap<ExecutorId, u64>>,
     /// Recent cancels by tasks here, kept in case the leader fails before it commits them.
-    cancels: VecDeque<Unwanted>,
+    cancels: VecDeque<PendingCancel>,
     /// Outcomes held back until their tasks' calls are committed.
     deferred: BTreeMap<(AttemptId, u32), Owed>,
     /// For each program: how many executors in a row died before they were ready.
@@ -338,7 +330,7 @@ impl Agent {
         events: impl IntoIterator<Item = AgentEvent>,
         out: &mut Vec<AgentAction>,
     ) {
-        events.into_iter().for_each(|event| self.take(now, event, out));
+        events.into_iter().for_each(|event| self.handle_event(now, event, out));
         self.fire_timers(now, out);
         self.schedule(now, out);
         self.drain_blocked(now, out);
@@ -351,7 +343,7 @@ impl Agent {
         }
     }
 
-    fn take(&mut self, now: Instant, event: AgentEvent, out: &mut Vec<AgentAction>) {
+    fn handle_event(&mut self, now: Instant, event: AgentEvent, out: &mut Vec<AgentAction>) {
         match event {
             AgentEvent::Tick => {}
             AgentEvent::Connected { term } => self.connected(now, term, out),
@@ -359,12 +351,14 @@ impl Agent {
                 self.registered = false;
                 self.alone_since.get_or_insert(now);
             }
-            AgentEvent::Leader(message) => self.obey(now, message, out),
+            AgentEvent::Leader(message) => self.handle_leader_message(now, message, out),
             AgentEvent::ProgramReady(program) => {
                 self.programs.insert(program, ProgramState::Ready);
             }
             AgentEvent::ProgramFailed(program, cause) => self.program_failed(program, &cause),
-            AgentEvent::Executor(executor, event) => self.hear(now, executor, event, out),
+            AgentEvent::Executor(executor, event) => {
+                self.handle_executor_event(now, executor, event, out)
+            }
             AgentEvent::Drain => self.drain(out),
         }
     }
@@ -398,7 +392,7 @@ impl Agent {
         }
         self.term = term;
         self.registered = false;
-        let held = self.say_held(now, out);
+        let held = self.send_inventory(now, out);
         out.push(AgentAction::Send(FromWorker::Register(Registration {
             worker: self.config.worker,
             boot: self.config.boot,
@@ -421,7 +415,7 @@ impl Agent {
             self.flush_calls(out);
             self.flush_reports(out);
             let (number, processed) = (self.heartbeats, self.processed);
-            let held = self.say_held(now, out);
+            let held = self.send_inventory(now, out);
             out.push(AgentAction::Send(FromWorker::Heartbeat { number, processed, held }));
             self.repeat_watches(false, out);
             self.repeat_looks(false, out);

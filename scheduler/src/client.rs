@@ -14,11 +14,11 @@ mod cache;
 mod cancels;
 mod entrust;
 mod event;
-mod hear;
 mod keeps;
 mod names;
 mod offers;
-mod speak;
+mod receive;
+mod send;
 mod wants;
 
 pub use attachment::{AttachedJob, Purpose};
@@ -47,19 +47,19 @@ use allhands_common::wire::client::{Entrusted, FromClient, Offer};
 use bytes::Bytes;
 
 use attachment::Attachment;
-use batch::{Batch, Held, Inbox, Outbox, Step};
-use cancels::Revoked;
-use keeps::Guarded;
+use batch::{Batch, Inbox, Outbox, PendingSegment, SendState};
+use cancels::PendingCancel;
+use keeps::CountedKeep;
 
 /// The longest silence towards the leader.
 const HEARTBEAT: Duration = Duration::from_millis(HEARTBEAT_MS);
 
 /// A leader is assumed to have committed final acknowledgements and cancels after this long. Until then, a new
 /// leader gets them again.
-const REMEMBER: Duration = Duration::from_secs(10);
+const RESEND_WINDOW: Duration = Duration::from_secs(10);
 
 /// How long calls wait for a first worker before the user is told. A cluster that is just starting needs less.
-const WORKLESS: Duration = Duration::from_secs(2);
+const NO_WORKERS_DELAY: Duration = Duration::from_secs(2);
 
 /// The most batches open at a leader at a time, besides [`KEPT_BATCHES_MAX`] kept ones. An attach lists them all, with at most
 /// 21 bytes each, and must fit a frame's head of 6 MiB.
@@ -96,8 +96,8 @@ pub struct Client {
     leader: Option<Peer>,
     leaderless_since: Instant,
     /// The peer that reported the previous session as expired, until a leader accepts the new one.
-    renamed_on: Option<Peer>,
-    job: Job,
+    expired_by: Option<Peer>,
+    job: JobState,
     /// The reason, if the caller has cancelled the job. Sent to each leader.
     ended_job: Option<String>,
     attachment: Attachment,
@@ -115,12 +115,12 @@ pub struct Client {
     /// Batches held back by `batches_max`, in order.
     waiting: VecDeque<BatchId>,
     /// Argument bytes sent to the leader and not known to be committed.
-    said_bytes: usize,
+    sent_bytes: usize,
     to_acknowledge: Vec<BatchId>,
     acknowledge_bytes: usize,
     finished: VecDeque<(Instant, BatchId, u32)>,
     /// Recent cancels of groups and of batches that the session does not track.
-    revoked: VecDeque<Revoked>,
+    cancels: VecDeque<PendingCancel>,
     /// Blobs that this process serves to others.
     offered: BTreeMap<BlobId, Offer>,
     /// Blobs that workers must keep for a detached job, and do not keep yet.
@@ -134,21 +134,21 @@ pub struct Client {
     /// Awaited outcomes that the leader was not asked for yet.
     to_ask: BTreeSet<Awaited>,
     /// Results that workers are to keep.
-    kept: BTreeMap<BlobId, Guarded>,
+    kept: BTreeMap<BlobId, CountedKeep>,
     /// Whether `kept` ever had an entry.
     has_kept: bool,
     /// Tasks whose results were fetched or kept, not yet reported to their workers.
     fetched: BTreeMap<BatchId, RangeSet>,
-    said_at: Instant,
+    sent_at: Instant,
     /// Since when the cluster has had no slots.
-    workless_since: Option<Instant>,
+    no_workers_since: Option<Instant>,
     /// Whether the user was told that there are no workers. That happens only once.
-    workless_told: bool,
+    no_workers_reported: bool,
 }
 
 /// The state of the session's one job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Job {
+enum JobState {
     Idle,
     Asked,
     Open(JobId),
@@ -184,8 +184,8 @@ impl Client {
             term: Term(0),
             leader: None,
             leaderless_since: now,
-            renamed_on: None,
-            job: Job::Idle,
+            expired_by: None,
+            job: JobState::Idle,
             ended_job: None,
             attachment: Attachment::default(),
             request: RequestId(0),
@@ -195,11 +195,11 @@ impl Client {
             queue: VecDeque::new(),
             open_batches: 0,
             waiting: VecDeque::new(),
-            said_bytes: 0,
+            sent_bytes: 0,
             to_acknowledge: Vec::new(),
             acknowledge_bytes: 0,
             finished: VecDeque::new(),
-            revoked: VecDeque::new(),
+            cancels: VecDeque::new(),
             offered: BTreeMap::new(),
             entrusted: BTreeMap::new(),
             wanted: BTreeMap::new(),
@@ -209,9 +209,9 @@ impl Client {
             kept: BTreeMap::new(),
             has_kept: false,
             fetched: BTreeMap::new(),
-            said_at: now,
-            workless_since: None,
-            workless_told: false,
+            sent_at: now,
+            no_workers_since: None,
+            no_workers_reported: false,
         }
     }
 
@@ -229,17 +229,17 @@ impl Client {
     /// When a [`Event::Tick`] is due.
     pub fn next_deadline(&self) -> Option<Instant> {
         match self.leader {
-            Some(_) => Some(self.said_at + HEARTBEAT),
+            Some(_) => Some(self.sent_at + HEARTBEAT),
             None => {
                 let waiting = self.batches.values().filter(|batch| batch.is_wanted());
-                let patience = waiting.map(|batch| self.patient_until(batch));
-                patience.chain(self.attach_patient_until()).min()
+                let patience = waiting.map(|batch| self.gives_up_at(batch));
+                patience.chain(self.attachment_gives_up_at()).min()
             }
         }
     }
 
     /// When a batch stops waiting for a leader. Without a leader, the client also enforces the batch's deadline.
-    fn patient_until(&self, batch: &Batch) -> Instant {
+    fn gives_up_at(&self, batch: &Batch) -> Instant {
         let patience = batch.since.max(self.leaderless_since) + self.config.patience;
         batch.deadline().map_or(patience, |deadline| deadline.min(patience))
     }
@@ -256,9 +256,9 @@ impl Client {
             if matches!(event, Event::Detach) {
                 return self.detach(out);
             }
-            self.take(event, out);
+            self.handle_event(event, out);
         }
-        self.speak(out);
+        self.send_due(out);
     }
 
     fn detach(&self, out: &mut Vec<Action>) {
@@ -268,7 +268,7 @@ impl Client {
         out.extend(peers.into_iter().map(detach));
     }
 
-    fn take(&mut self, event: Event, out: &mut Vec<Action>) {
+    fn handle_event(&mut self, event: Event, out: &mut Vec<Action>) {
         match event {
             Event::LinkUp { peer, coordinator } => {
                 self.peers.insert(peer, coordinator);
@@ -277,23 +277,26 @@ impl Client {
             }
             Event::LinkDown { peer } => {
                 self.peers.remove(&peer);
-                self.renamed_on.take_if(|on| *on == peer);
+                self.expired_by.take_if(|on| *on == peer);
                 if self.leader == Some(peer) {
                     self.lose_leader();
                 }
             }
-            Event::Said { peer, message } => self.hear(peer, message, out),
+            Event::Said { peer, message } => self.receive(peer, message, out),
             Event::Open { batch, sequence, call, spec, context, kept } => {
                 self.open(batch, (sequence, call), spec, context, kept);
             }
             Event::Append { batch, tasks, segment, mentions, needs } => {
                 let order = self.given;
-                self.append(batch, Held { first: 0, tasks, segment, mentions, needs, order });
+                self.append(
+                    batch,
+                    PendingSegment { first: 0, tasks, segment, mentions, needs, order },
+                );
             }
             Event::Release { batch } => self.release(batch),
             Event::Await(outcomes) => self.await_outcomes(outcomes, out),
             Event::Unawait(outcomes) => self.unawait(outcomes, out),
-            Event::Seal { batch } => self.change(batch, |outbox| outbox.sealing = Step::Due),
+            Event::Seal { batch } => self.change(batch, |outbox| outbox.sealing = SendState::Due),
             Event::Consumed { batch, segments } => match self.batches.contains_key(&batch) {
                 true => self.consume(batch, segments),
                 false => self.consume_attached(batch, segments, out),
@@ -305,10 +308,12 @@ impl Client {
                     outbox.unwanted_due.insert(range);
                 }),
                 // The batch was called by a task, or has ended and forwarded to another execution.
-                Some(_) | None => self.revoke(FromClient::CancelTasks { batch, range }, out),
+                Some(_) | None => self.send_cancel(FromClient::CancelTasks { batch, range }, out),
             },
             // The session's own batches are also cancelled one by one.
-            Event::CancelGroup { group } => self.revoke(FromClient::CancelGroup { group }, out),
+            Event::CancelGroup { group } => {
+                self.send_cancel(FromClient::CancelGroup { group }, out)
+            }
             Event::Offer { blobs } => self.offer(blobs, out),
             Event::Withdraw { blobs } => self.withdraw(blobs, out),
             Event::Entrust { blobs } => self.entrust(blobs, out),
@@ -324,7 +329,7 @@ impl Client {
             Event::LookAtJob => self.want_look(out),
             Event::CancelJob { reason } => {
                 self.ended_job.get_or_insert(reason);
-                self.say_job_ended(out);
+                self.send_job_cancel(out);
             }
             Event::Tick => self.tick(out),
             Event::Detach => self.detach(out),
@@ -339,7 +344,7 @@ impl Client {
         context: Bytes,
         kept: bool,
     ) {
-        let outbox = Outbox { opening: Step::Due, queued: !kept, ..Outbox::default() };
+        let outbox = Outbox { opening: SendState::Due, queued: !kept, ..Outbox::default() };
         let opened = Batch {
             sequence,
             call,
@@ -351,7 +356,7 @@ impl Client {
             kept,
             held: kept,
             cancelled: None,
-            doubted: None,
+            unknown_since: None,
         };
         self.batches.insert(batch, opened);
         // A kept batch is opened with its first segment.
@@ -360,7 +365,7 @@ impl Client {
         }
     }
 
-    fn append(&mut self, id: BatchId, held: Held) {
+    fn append(&mut self, id: BatchId, held: PendingSegment) {
         let order = held.order;
         self.given += 1;
         match self.batches.get_mut(&id) {
@@ -399,19 +404,19 @@ impl Client {
         let Some(batch) = self.batches.get_mut(&id) else {
             return;
         };
-        if !batch.outbox.was_said {
+        if !batch.outbox.was_sent {
             self.batches.remove(&id);
             return;
         }
         if batch.cancelled.is_some() {
             return;
         }
-        self.said_bytes -= batch.outbox.said_bytes();
+        self.sent_bytes -= batch.outbox.sent_bytes();
         batch.outbox.held.clear();
-        batch.outbox.said = 0;
+        batch.outbox.sent = 0;
         batch.cancelled = Some(reason);
         let segments = batch.inbox.received;
-        self.change(id, |outbox| outbox.cancelling = Step::Due);
+        self.change(id, |outbox| outbox.cancelling = SendState::Due);
         self.consume(id, segments);
     }
 
@@ -433,21 +438,21 @@ impl Client {
     fn tick(&mut self, out: &mut Vec<Action>) {
         let now = self.now;
         if let Some(peer) = self.leader {
-            while self.finished.front().is_some_and(|(at, ..)| now - *at >= REMEMBER) {
+            while self.finished.front().is_some_and(|(at, ..)| now - *at >= RESEND_WINDOW) {
                 self.finished.pop_front();
             }
-            if now - self.said_at >= HEARTBEAT && !self.acknowledge(peer, out) {
-                self.say(peer, FromClient::Alive, out);
+            if now - self.sent_at >= HEARTBEAT && !self.acknowledge(peer, out) {
+                self.send(peer, FromClient::Alive, out);
             }
-            if self.batches.values().any(|batch| batch.doubted.is_some()) {
+            if self.batches.values().any(|batch| batch.unknown_since.is_some()) {
                 self.attach(peer, out);
             }
-            self.miss_workers(out);
-            self.forget_revoked();
+            self.report_no_workers(out);
+            self.forget_cancels();
             return;
         }
         self.give_up_attachment(out);
-        let impatient = |batch: &Batch| batch.is_wanted() && self.patient_until(batch) <= now;
+        let impatient = |batch: &Batch| batch.is_wanted() && self.gives_up_at(batch) <= now;
         let lost: Vec<(BatchId, End)> = self
             .batches
             .iter()
@@ -479,14 +484,15 @@ impl Client {
     }
 
     /// Tells the user, once, that calls are waiting for a worker.
-    fn miss_workers(&mut self, out: &mut Vec<Action>) {
-        let Some(since) = self.workless_since.filter(|_| !self.workless_told) else {
+    fn report_no_workers(&mut self, out: &mut Vec<Action>) {
+        let Some(since) = self.no_workers_since.filter(|_| !self.no_workers_reported) else {
             return;
         };
-        let waits =
-            |batch: &Batch| batch.is_wanted() && self.now - batch.since.max(since) >= WORKLESS;
+        let waits = |batch: &Batch| {
+            batch.is_wanted() && self.now - batch.since.max(since) >= NO_WORKERS_DELAY
+        };
         if self.batches.values().any(waits) {
-            self.workless_told = true;
+            self.no_workers_reported = true;
             out.push(Action::NoWorkers);
         }
     }

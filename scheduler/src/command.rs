@@ -40,9 +40,7 @@ pub enum Command {
         owner: String,
     },
     /// Closes the session of a client that has left, or whose lease ran out. Its batches are cancelled and forgotten.
-    CloseSession {
-        session: SessionId,
-    },
+    CloseSession { session: SessionId },
     /// A client opens a job.
     OpenJob {
         session: SessionId,
@@ -125,11 +123,7 @@ pub enum Command {
         is_held: bool,
     },
     /// The leader ends tasks without a value.
-    Fail {
-        batch: BatchId,
-        range: TaskRange,
-        failed: Failed,
-    },
+    Fail { batch: BatchId, range: TaskRange, failed: Failed },
     /// Counts a try of a task that will run again, so that a new leader knows the count.
     Charge {
         batch: BatchId,
@@ -141,12 +135,7 @@ pub enum Command {
         not_before: ClusterTime,
     },
     /// Tasks that must not run twice are given to a worker.
-    Start {
-        batch: BatchId,
-        attempt: AttemptId,
-        worker: WorkerId,
-        range: TaskRange,
-    },
+    Start { batch: BatchId, attempt: AttemptId, worker: WorkerId, range: TaskRange },
     /// A worker has come, or has been restarted.
     JoinWorker {
         worker: WorkerId,

@@ -51,9 +51,7 @@ pub enum Event {
         its_own: bool,
     },
     /// A client's connection broke. Its lease runs on.
-    ClientGone {
-        session: SessionId,
-    },
+    ClientGone { session: SessionId },
     /// A message from a worker. It is a `Register`, or its connection has sent one to this leader before.
     Worker { worker: WorkerId, message: FromWorker },
     /// A worker's connection broke. It counts as lost when it does not come back in time.

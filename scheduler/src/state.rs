@@ -305,7 +305,7 @@ impl State {
             }
             Command::ReduceCache { owner, which, room, asked } => {
                 if room == CacheLimits::NONE {
-                    self.publish_no_more(owner.as_deref(), &which);
+                    self.exclude_from_cache(owner.as_deref(), &which);
                 }
                 let since = self.next_segment;
                 out.push(Effect::ReduceCache { owner, which, room, asked, since });

@@ -27,7 +27,7 @@ use allhands_transfer::store::Hold;
 use tokio::sync::watch;
 
 use self::kept::KeptBlobs;
-pub(crate) use self::results::Maker;
+pub(crate) use self::results::Producer;
 use self::results::Results;
 use crate::fetch::{FetchError, Fetcher};
 
@@ -37,7 +37,7 @@ pub struct Blobs(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    home: Home,
+    store_slot: LazyStore,
     /// Fetches remote blobs and announces local ones. `None` in an embedded cluster, whose client claims results directly.
     fetcher: Option<Fetcher>,
     results: Mutex<Results>,
@@ -67,7 +67,7 @@ pub(crate) struct Lent {
 
 /// The chunk store.
 #[derive(Debug)]
-enum Home {
+enum LazyStore {
     Open(Store),
     /// To be opened when it is first needed.
     Later(StorePlace, Mutex<Option<Store>>),
@@ -97,26 +97,26 @@ impl StorePlace {
 impl Blobs {
     /// For the worker of an embedded cluster. The store opens at `place` on first use, and deletes unheld blobs at once.
     pub fn embedded(place: StorePlace) -> Self {
-        Self::with(Home::Later(place, Mutex::default()), None)
+        Self::with(LazyStore::Later(place, Mutex::default()), None)
     }
 
     /// For a worker daemon. `fetcher` brings missing blobs into `store`.
     pub fn of_worker(store: Store, fetcher: Fetcher) -> Self {
-        Self::with(Home::Open(store), Some(fetcher))
+        Self::with(LazyStore::Open(store), Some(fetcher))
     }
 
-    fn with(home: Home, fetcher: Option<Fetcher>) -> Self {
+    fn with(store_slot: LazyStore, fetcher: Option<Fetcher>) -> Self {
         let (results, kept, files) = (Mutex::default(), Mutex::default(), Mutex::default());
         let crowded = watch::Sender::default();
-        let blobs = Self(Arc::new(Inner { home, fetcher, results, kept, files, crowded }));
-        if let Home::Open(store) = &blobs.0.home {
-            blobs.heed(store);
+        let blobs = Self(Arc::new(Inner { store_slot, fetcher, results, kept, files, crowded }));
+        if let LazyStore::Open(store) = &blobs.0.store_slot {
+            blobs.install_hooks(store);
         }
         blobs
     }
 
     /// Hooks into the store: executors are notified when it is full, and writers wait if space will be freed soon.
-    fn heed(&self, store: &Store) {
+    fn install_hooks(&self, store: &Store) {
         let crowded = self.0.crowded.clone();
         store.when_full(move || crowded.send_replace(()));
         let blobs = Arc::downgrade(&self.0);
@@ -133,9 +133,9 @@ impl Blobs {
     /// # Errors
     /// It cannot be opened; the next call tries again.
     pub fn store(&self) -> Result<Store, OpenStoreError> {
-        let (place, opened) = match &self.0.home {
-            Home::Open(store) => return Ok(store.clone()),
-            Home::Later(place, opened) => (place, opened),
+        let (place, opened) = match &self.0.store_slot {
+            LazyStore::Open(store) => return Ok(store.clone()),
+            LazyStore::Later(place, opened) => (place, opened),
         };
         let mut opened = opened.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(store) = &*opened {
@@ -143,7 +143,7 @@ impl Blobs {
         }
         let store = Store::open(&place.dir, place.cluster, place.quota_bytes)?;
         store.collect_what_nobody_holds();
-        self.heed(&store);
+        self.install_hooks(&store);
         Ok(opened.insert(store).clone())
     }
 

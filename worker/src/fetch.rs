@@ -8,7 +8,7 @@
 //!                chunk store ◄─ Transfer ◄══ bulk endpoint ══► workers, clients
 //!                   │      ◄─ Neighbours: files of other stores of this machine, asked first
 //!                   │
-//!                   └─ survey: what has come and gone ─► shell ─► the leader's directory
+//!                   └─ reporter: what has come and gone ─► shell ─► the leader's directory
 //! ```
 //!
 //! [`start`] returns a [`Fetcher`], for code that needs bytes, and a [`Plane`], through which the worker's loop relays the
@@ -18,7 +18,7 @@
 //! After a crash the store keeps the chunks that had arrived, and the next registration reports them.
 
 mod error;
-mod survey;
+mod reporter;
 mod wants;
 
 use std::collections::BTreeMap;
@@ -46,11 +46,11 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 pub use error::FetchError;
-use survey::Survey;
+use reporter::BlobReporter;
 use wants::Wants;
 
 /// The most messages to the leader that may wait for the worker's loop.
-const WORDS_MAX: usize = 256;
+const MESSAGES_MAX: usize = 256;
 
 /// What a worker needs to send and receive chunks.
 #[derive(Debug)]
@@ -72,7 +72,7 @@ pub struct Fetcher {
     neighbours: Option<Neighbours>,
     store: Store,
     wants: Wants,
-    survey: Survey,
+    reporter: BlobReporter,
 }
 
 /// The worker loop's end of the [`Fetcher`]: it carries messages to and from the leader.
@@ -85,7 +85,7 @@ pub struct Plane {
     /// Connections to nodes that could not dial this worker, by name. `None` while dialling.
     dialled: Arc<Mutex<BTreeMap<String, Option<Connection>>>>,
     addresses: Vec<SocketAddr>,
-    words: mpsc::Receiver<FromWorker>,
+    messages: mpsc::Receiver<FromWorker>,
     /// Aborted on drop.
     _tasks: JoinSet<()>,
 }
@@ -99,8 +99,8 @@ pub fn start(bulk: Bulk) -> (Fetcher, Plane) {
     let config = Config { place, ..Config::default() };
     let options = Options { addresses: addresses.clone(), config };
     let (transfer, reports) = Transfer::start(endpoint.clone(), Arc::new(store.clone()), options);
-    let (say, words) = mpsc::channel(WORDS_MAX);
-    let (wants, survey) = (Wants::new(say.clone()), Survey::default());
+    let (to_leader, messages) = mpsc::channel(MESSAGES_MAX);
+    let (wants, reporter) = (Wants::new(to_leader.clone()), BlobReporter::default());
     let cluster = endpoint.identity().own().cluster;
     let neighbours = scratch.and_then(|scratch| {
         Neighbours::start(cluster, &scratch, store.clone(), Arc::new(store.clone()))
@@ -110,14 +110,14 @@ pub fn start(bulk: Bulk) -> (Fetcher, Plane) {
             .ok()
     });
     let fetcher =
-        Fetcher { transfer, neighbours, store: store.clone(), wants, survey: survey.clone() };
+        Fetcher { transfer, neighbours, store: store.clone(), wants, reporter: reporter.clone() };
     let mut tasks = JoinSet::new();
-    tasks.spawn(survey.run(store, say));
-    tasks.spawn(mend(fetcher.clone(), reports));
+    tasks.spawn(reporter.run(store, to_leader));
+    tasks.spawn(handle_reports(fetcher.clone(), reports));
     let (runtime, dialled) = (Handle::current(), Arc::default());
     (
         fetcher.clone(),
-        Plane { fetcher, endpoint, runtime, dialled, addresses, words, _tasks: tasks },
+        Plane { fetcher, endpoint, runtime, dialled, addresses, messages, _tasks: tasks },
     )
 }
 
@@ -147,10 +147,10 @@ impl Fetcher {
         if let Some(neighbours) = &self.neighbours
             && let Some(in_use) = neighbours.fetch(reference, range).await
         {
-            self.survey.look_at(blob);
+            self.reporter.report_now(blob);
             return Ok(Hold::new(in_use));
         }
-        let mut want = self.wants.want(reference, &self.survey).await?;
+        let mut want = self.wants.want(reference, &self.reporter).await?;
         let changed = want.changed();
         tokio::select! {
             biased;
@@ -176,13 +176,13 @@ impl Fetcher {
 
     /// Tells the leader at once that a blob is here.
     pub(crate) fn announce(&self, blob: BlobId) {
-        self.survey.look_at(blob);
+        self.reporter.report_now(blob);
     }
 
     /// Queues a message to the leader.
-    pub(crate) async fn say(&self, word: FromWorker) {
+    pub(crate) async fn send(&self, message: FromWorker) {
         // This fails only if the worker's loop has ended.
-        _ = self.wants.say(word).await;
+        _ = self.wants.send(message).await;
     }
 
     /// What this node has sent and received.
@@ -194,8 +194,8 @@ impl Fetcher {
 impl Plane {
     /// The next message for the leader.
     pub(crate) async fn next(&mut self) -> FromWorker {
-        match self.words.recv().await {
-            Some(word) => word,
+        match self.messages.recv().await {
+            Some(message) => message,
             // Not reached: `self` holds a sender.
             None => std::future::pending().await,
         }
@@ -208,16 +208,16 @@ impl Plane {
 
     /// The store's part of a registration. The caller fills in `results`.
     pub(crate) fn depot(&self) -> Depot {
-        let (addresses, blobs) = (self.addresses.clone(), self.fetcher.survey.register());
+        let (addresses, blobs) = (self.addresses.clone(), self.fetcher.reporter.register());
         // The coordinator knows the name, by the certificate.
         Depot { node: String::new(), addresses, blobs, results: Vec::new() }
     }
 
     /// Messages for a leader that has accepted the registration: changes of the store since then, and all open questions.
     pub(crate) fn registered(&self) -> Vec<FromWorker> {
-        let mut words = self.fetcher.survey.registered();
-        words.extend(self.fetcher.wants.all_again());
-        words
+        let mut messages = self.fetcher.reporter.registered();
+        messages.extend(self.fetcher.wants.all_again());
+        messages
     }
 
     /// Stops exchanging chunks with identities that the cluster has revoked.
@@ -256,7 +256,7 @@ impl Plane {
     }
 
     /// Passes on the leader's answer about a blob's holders.
-    pub(crate) fn heard(&self, blob: BlobId, holders: Vec<(Holder, bool)>) {
+    pub(crate) fn answered(&self, blob: BlobId, holders: Vec<(Holder, bool)>) {
         self.fetcher.wants.answered(blob, holders);
     }
 
@@ -267,7 +267,7 @@ impl Plane {
 }
 
 /// Fetches damaged chunks again, and reports nodes that send wrong bytes to the leader.
-async fn mend(fetcher: Fetcher, mut reports: mpsc::Receiver<Report>) {
+async fn handle_reports(fetcher: Fetcher, mut reports: mpsc::Receiver<Report>) {
     let mut repairs = JoinSet::new();
     while let Some(report) = reports.recv().await {
         while repairs.try_join_next().is_some() {}
@@ -275,7 +275,9 @@ async fn mend(fetcher: Fetcher, mut reports: mpsc::Receiver<Report>) {
             Report::Damaged { blob, chunk } => {
                 _ = repairs.spawn(repair(fetcher.clone(), blob, chunk))
             }
-            Report::Wrong { node, blob } => fetcher.say(FromWorker::SentWrong { node, blob }).await,
+            Report::Wrong { node, blob } => {
+                fetcher.send(FromWorker::SentWrong { node, blob }).await
+            }
             // Already logged.
             Report::OtherLength { .. } => {}
         }

@@ -12,18 +12,18 @@
 //!
 //! Nothing survives a crash of the worker: executors notice it and end themselves.
 
+mod blob_socket;
 mod command;
-mod counter;
 mod echo;
 mod escaped;
 mod gpus;
+mod handle;
 mod inbox;
-mod keeper;
 mod outbox;
 pub mod output;
 mod postmortem;
-mod seat;
 mod spawner;
+mod supervisor;
 mod timeouts;
 
 use std::cell::RefCell;
@@ -43,7 +43,7 @@ use tokio::sync::mpsc;
 
 use crate::blobs::Blobs;
 pub use command::{Environment, ExecutorCommand, Launch, Stored};
-use seat::Seat;
+use handle::ExecutorHandle;
 use spawner::Spawner;
 
 /// Events that may wait for the worker's loop. Beyond that the supervisors wait, then the sockets fill, then the executors
@@ -75,7 +75,7 @@ pub struct PoolConfig {
 pub struct Pool {
     config: Rc<PoolConfig>,
     spawner: Spawner,
-    seats: BTreeMap<ExecutorId, Rc<Seat>>,
+    handles: BTreeMap<ExecutorId, Rc<ExecutorHandle>>,
     events: mpsc::Sender<(ExecutorId, ExecutorEvent)>,
 }
 
@@ -90,7 +90,7 @@ impl Pool {
         std::fs::create_dir_all(&config.directory)?;
         let (events, receiver) = mpsc::channel(EVENTS_MAX);
         let spawner = Spawner::start()?;
-        let pool = Self { config: Rc::new(config), spawner, seats: BTreeMap::new(), events };
+        let pool = Self { config: Rc::new(config), spawner, handles: BTreeMap::new(), events };
         Ok((pool, receiver))
     }
 
@@ -98,8 +98,8 @@ impl Pool {
     pub fn spawn(&mut self, spawn: Spawn) {
         let executor = spawn.executor;
         let has_history = matches!(self.config.launch, Launch::Stored(_));
-        let seat = match Seat::new(&spawn, has_history) {
-            Ok(seat) => Rc::new(seat),
+        let handle = match ExecutorHandle::new(&spawn, has_history) {
+            Ok(handle) => Rc::new(handle),
             Err(error) => {
                 let stderr_tail = open_files::explain(&error);
                 tracing::warn!(%executor, cause = stderr_tail, "an executor did not start");
@@ -113,28 +113,28 @@ impl Pool {
                 return;
             }
         };
-        self.seats.insert(executor, Rc::clone(&seat));
-        let keeper = keeper::Keeper {
-            seat,
+        self.handles.insert(executor, Rc::clone(&handle));
+        let supervisor = supervisor::Supervisor {
+            handle,
             echoes: RefCell::default(),
             spawner: self.spawner.clone(),
             config: Rc::clone(&self.config),
             events: self.events.clone(),
         };
-        tokio::task::spawn_local(keeper.keep(spawn));
+        tokio::task::spawn_local(supervisor.run(spawn));
     }
 
     /// Gives an executor a load, with the next [`Pool::flush`]. At most [`PIECES_MAX`] are outstanding. A load for a dead
     /// executor is dropped: `Died` is on its way.
     pub fn load(&mut self, executor: ExecutorId, load: Load) {
-        if let Some(seat) = self.seats.get(&executor) {
-            seat.load(load);
+        if let Some(handle) = self.handles.get(&executor) {
+            handle.load(load);
         }
     }
 
     /// Sends the queued messages to all executors.
     pub fn flush(&self) {
-        self.seats.values().for_each(|seat| seat.outbox.flush());
+        self.handles.values().for_each(|handle| handle.outbox.flush());
     }
 
     /// Takes back unstarted tasks from the end of a load. Returns `Taken` with their range, which may be empty.
@@ -144,14 +144,14 @@ impl Pool {
         attempt: AttemptId,
         share: Share,
     ) -> ExecutorEvent {
-        let seat = self.seats.get(&executor);
-        let range = seat.and_then(|seat| seat.take(attempt, share)).unwrap_or_default();
+        let handle = self.handles.get(&executor);
+        let range = handle.and_then(|handle| handle.take(attempt, share)).unwrap_or_default();
         ExecutorEvent::Taken { attempt, range }
     }
 
     /// No load of `batch` will follow on any executor.
     pub fn forget(&mut self, batch: BatchId) {
-        self.seats.values().for_each(|seat| seat.forget(batch));
+        self.handles.values().for_each(|handle| handle.forget(batch));
         self.config.blobs.forget(batch);
     }
 
@@ -162,67 +162,67 @@ impl Pool {
 
     /// Kills an executor and everything that it has started. `Died` follows.
     pub fn kill(&mut self, executor: ExecutorId) {
-        if let Some(seat) = self.seats.get(&executor) {
-            seat.kill(seat::Doom::Told);
+        if let Some(handle) = self.handles.get(&executor) {
+            handle.kill(handle::KillReason::Requested);
         }
     }
 
     /// Gives an executor an outcome that its tasks wait for, with the next [`Pool::flush`].
     pub fn give(&mut self, executor: ExecutorId, given: Given) {
-        self.say(executor, ToExecutor::Give(given));
+        self.send(executor, ToExecutor::Give(given));
     }
 
     /// Tells an executor that a polled outcome does not exist yet, with the next [`Pool::flush`].
     pub fn not_yet(&mut self, executor: ExecutorId, of: Awaited) {
-        self.say(executor, ToExecutor::NotYet { of });
+        self.send(executor, ToExecutor::NotYet { of });
     }
 
     /// Tells an executor that this many more of its tasks' calls are committed, with the next [`Pool::flush`].
     pub fn opened(&mut self, executor: ExecutorId, batches: u32) {
-        self.say(executor, ToExecutor::Opened { batches });
+        self.send(executor, ToExecutor::Opened { batches });
     }
 
     /// Notifies an attempt's started tasks on an executor that they are cancelled, with the next [`Pool::flush`].
     pub fn cancel(&mut self, executor: ExecutorId, attempt: AttemptId) {
-        let begun = self.seats.get(&executor).map(|seat| seat.begun_of(attempt));
+        let begun = self.handles.get(&executor).map(|handle| handle.begun_of(attempt));
         for task in begun.unwrap_or_default() {
-            self.say(executor, ToExecutor::Cancel { task });
+            self.send(executor, ToExecutor::Cancel { task });
         }
     }
 
-    fn say(&self, executor: ExecutorId, mut message: ToExecutor) {
-        if let Some(seat) = self.seats.get(&executor) {
-            seat.send(&mut message);
+    fn send(&self, executor: ExecutorId, mut message: ToExecutor) {
+        if let Some(handle) = self.handles.get(&executor) {
+            handle.send(&mut message);
         }
     }
 
     /// Asks an idle executor to exit; kills it if it does not. `Died` follows, with nothing running.
     pub fn stop(&mut self, executor: ExecutorId) {
-        if let Some(seat) = self.seats.get(&executor) {
-            seat.stop_by.set(Some(tokio::time::Instant::now() + STOP_GRACE));
-            seat.send(&mut ToExecutor::Stop);
-            seat.changed.notify_one();
+        if let Some(handle) = self.handles.get(&executor) {
+            handle.stop_by.set(Some(tokio::time::Instant::now() + STOP_GRACE));
+            handle.send(&mut ToExecutor::Stop);
+            handle.changed.notify_one();
         }
     }
 
     /// Kills all executors; a `Died` of each follows.
     pub fn end(&mut self) {
-        self.seats.values().for_each(|seat| seat.kill(seat::Doom::Told));
+        self.handles.values().for_each(|handle| handle.kill(handle::KillReason::Requested));
     }
 
     /// How many executors there are.
     pub fn len(&self) -> usize {
-        self.seats.len()
+        self.handles.len()
     }
 
     /// Whether there is no executor.
     pub fn is_empty(&self) -> bool {
-        self.seats.is_empty()
+        self.handles.is_empty()
     }
 
     /// Removes a dead executor. Must be called for each `Died`.
     pub fn bury(&mut self, executor: ExecutorId) {
-        self.seats.remove(&executor);
+        self.handles.remove(&executor);
     }
 }
 

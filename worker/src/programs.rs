@@ -26,12 +26,12 @@ pub(crate) struct Programs {
     directory: Option<PathBuf>,
     /// What this machine can run.
     platform: Platform,
-    coming: BTreeMap<ProgramId, Coming>,
+    downloads: BTreeMap<ProgramId, Download>,
 }
 
 /// A program that is being fetched.
 #[derive(Debug)]
-struct Coming {
+struct Download {
     program: Program,
     stage: Stage,
     /// Whether a damaged piece has arrived before.
@@ -59,12 +59,12 @@ pub(crate) enum Step {
     /// The program cannot be fetched, or cannot run here.
     Failed(ProgramId, Cause),
     /// Run this job on a blocking thread.
-    Do(ProgramId, Job),
+    Do(ProgramId, BlockingJob),
 }
 
 /// Work on a program that blocks on the disk.
 #[derive(Debug)]
-pub(crate) enum Job {
+pub(crate) enum BlockingJob {
     /// Start assembling a program from its manifest.
     Begin { directory: PathBuf, program: ProgramId, manifest: Bytes, bytes: u64 },
     /// Finish a program whose chunks are all there.
@@ -78,7 +78,7 @@ pub(crate) enum Done {
     Finished,
 }
 
-impl Job {
+impl BlockingJob {
     pub(crate) fn run(self) -> Result<Done, AssemblyError> {
         match self {
             Self::Begin { directory, program, manifest, bytes } => {
@@ -98,7 +98,7 @@ impl Programs {
         if let Some(directory) = &directory {
             std::fs::create_dir_all(directory)?;
         }
-        Ok(Self { directory, platform, coming: BTreeMap::new() })
+        Ok(Self { directory, platform, downloads: BTreeMap::new() })
     }
 
     /// Starts fetching `program`, unless it is in the store.
@@ -114,20 +114,24 @@ impl Programs {
         if std::fs::metadata(file(directory, id)).is_ok_and(|file| file.len() == program.bytes) {
             return Step::Ready(id);
         }
-        self.coming.insert(id, Coming { program, stage: Stage::Unknown, again: false });
+        self.downloads.insert(id, Download { program, stage: Stage::Unknown, again: false });
         Step::Want(id, Piece::Manifest)
     }
 
     /// Takes a piece of a program.
     pub(crate) fn take(&mut self, id: ProgramId, piece: Piece, bytes: Bytes) -> Step {
-        let (Some(coming), Some(directory)) = (self.coming.get_mut(&id), &self.directory) else {
+        let (Some(download), Some(directory)) = (self.downloads.get_mut(&id), &self.directory)
+        else {
             return Step::Nothing;
         };
-        match (&mut coming.stage, piece) {
+        match (&mut download.stage, piece) {
             (stage @ Stage::Unknown, Piece::Manifest) => {
                 *stage = Stage::Busy;
-                let (directory, length) = (directory.clone(), coming.program.bytes);
-                Step::Do(id, Job::Begin { directory, program: id, manifest: bytes, bytes: length })
+                let (directory, length) = (directory.clone(), download.program.bytes);
+                Step::Do(
+                    id,
+                    BlockingJob::Begin { directory, program: id, manifest: bytes, bytes: length },
+                )
             }
             (Stage::Open(assembly), Piece::Chunk(chunk)) => match assembly.take(chunk, &bytes) {
                 Ok(()) => self.next(id),
@@ -145,19 +149,19 @@ impl Programs {
 
     /// The pieces to ask a new leader for: earlier requests may be lost.
     pub(crate) fn wanted(&self) -> impl Iterator<Item = (ProgramId, Piece)> + '_ {
-        self.coming.iter().filter_map(|(id, coming)| Some((*id, coming.lacks()?)))
+        self.downloads.iter().filter_map(|(id, download)| Some((*id, download.next_missing()?)))
     }
 
     /// Handles the result of a blocking job.
     pub(crate) fn done(&mut self, id: ProgramId, done: Result<Done, AssemblyError>) -> Step {
-        let Some(coming) = self.coming.get_mut(&id) else { return Step::Nothing };
+        let Some(download) = self.downloads.get_mut(&id) else { return Step::Nothing };
         match done {
             Ok(Done::Begun(assembly)) => {
-                coming.stage = Stage::Open(assembly);
+                download.stage = Stage::Open(assembly);
                 self.next(id)
             }
             Ok(Done::Finished) => {
-                self.coming.remove(&id);
+                self.downloads.remove(&id);
                 Step::Ready(id)
             }
             Err(error) => self.failed(id, &error),
@@ -165,26 +169,26 @@ impl Programs {
     }
 
     fn next(&mut self, id: ProgramId) -> Step {
-        let Some(coming) = self.coming.get_mut(&id) else { return Step::Nothing };
-        if let Some(piece) = coming.lacks() {
+        let Some(download) = self.downloads.get_mut(&id) else { return Step::Nothing };
+        if let Some(piece) = download.next_missing() {
             return Step::Want(id, piece);
         }
-        match std::mem::replace(&mut coming.stage, Stage::Busy) {
-            Stage::Open(assembly) => Step::Do(id, Job::Finish(assembly)),
+        match std::mem::replace(&mut download.stage, Stage::Busy) {
+            Stage::Open(assembly) => Step::Do(id, BlockingJob::Finish(assembly)),
             Stage::Unknown | Stage::Busy => Step::Nothing,
         }
     }
 
     /// Asks again after the first damaged piece. Gives up on any other error.
     fn failed(&mut self, id: ProgramId, error: &AssemblyError) -> Step {
-        let Some(coming) = self.coming.get_mut(&id) else { return Step::Nothing };
+        let Some(download) = self.downloads.get_mut(&id) else { return Step::Nothing };
         let was_damaged = match error {
             AssemblyError::OtherManifest | AssemblyError::Damaged { .. } => true,
             AssemblyError::TooLong { .. } | AssemblyError::Io(_) => false,
         };
-        if was_damaged && !std::mem::replace(&mut coming.again, true) {
-            if matches!(coming.stage, Stage::Busy) {
-                coming.stage = Stage::Unknown;
+        if was_damaged && !std::mem::replace(&mut download.again, true) {
+            if matches!(download.stage, Stage::Busy) {
+                download.stage = Stage::Unknown;
             }
             return self.next(id);
         }
@@ -192,15 +196,17 @@ impl Programs {
     }
 
     fn give_up(&mut self, id: ProgramId, why: &str) -> Step {
-        let Some(Coming { program, .. }) = self.coming.remove(&id) else { return Step::Nothing };
+        let Some(Download { program, .. }) = self.downloads.remove(&id) else {
+            return Step::Nothing;
+        };
         let message = format!("{} cannot be had by this worker: {why}", program.name);
         Step::Failed(id, Cause::Program { message })
     }
 }
 
-impl Coming {
+impl Download {
     /// The next missing piece.
-    fn lacks(&self) -> Option<Piece> {
+    fn next_missing(&self) -> Option<Piece> {
         match &self.stage {
             Stage::Unknown => Some(Piece::Manifest),
             Stage::Busy => None,

@@ -4,7 +4,7 @@
 //! Waiting for a dead leader's connection to time out would stall the cluster for too long. The worker
 //! registers only with the leader of the highest term.
 
-mod follow;
+mod leader;
 mod link;
 
 use std::collections::BTreeMap;
@@ -23,11 +23,11 @@ use tokio::sync::mpsc::{self, UnboundedSender};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
-use follow::{Follow, Turn};
+use leader::{LeaderChange, LeaderTracker};
 use link::LinkEvent;
 
 /// Link events that may wait for the worker's loop. Beyond that the links wait.
-const NEWS_MAX: usize = 256;
+const EVENTS_MAX: usize = 256;
 
 /// How long links may take to close gracefully.
 const END_MAX: Duration = Duration::from_secs(1);
@@ -56,13 +56,13 @@ pub(crate) struct Peer(pub(crate) usize);
 /// A worker's links to all coordinators.
 #[derive(Debug)]
 pub(crate) struct Session {
-    follow: Follow,
+    tracker: LeaderTracker,
     /// The send queue of each link. Unbounded, but a worker's messages are limited by the work that it was given: heartbeats,
     /// and one report for each outcome that it still keeps.
     outs: BTreeMap<Peer, UnboundedSender<FromWorker>>,
     events: mpsc::Receiver<LinkEvent>,
     /// `None` in an embedded cluster.
-    dialled: Option<Dialled>,
+    remotes: Option<Remotes>,
     /// Coordinators that refuse this worker for good, with their reasons.
     refusals: BTreeMap<Peer, String>,
     /// The links' tasks, aborted on drop.
@@ -71,26 +71,26 @@ pub(crate) struct Session {
 
 /// The remote coordinators, and the means to dial further ones.
 #[derive(Debug)]
-struct Dialled {
+struct Remotes {
     roster: Roster,
     endpoint: Endpoint,
     news: mpsc::Sender<LinkEvent>,
     /// The links' tasks, by link number.
-    keepers: Vec<AbortHandle>,
+    link_tasks: Vec<AbortHandle>,
 }
 
-impl Dialled {
+impl Remotes {
     fn keep(&mut self, number: usize, place: Place, tasks: &mut JoinSet<()>) {
         let (endpoint, news) = (self.endpoint.clone(), self.news.clone());
-        self.keepers.push(tasks.spawn(link::keep(Peer(number), endpoint, place, news)));
+        self.link_tasks.push(tasks.spawn(link::keep(Peer(number), endpoint, place, news)));
     }
 }
 
 /// What the session tells the worker's loop.
 #[derive(Debug)]
-pub(crate) enum News {
+pub(crate) enum SessionEvent {
     /// There is a leader to register with, or not any more.
-    Turn(Turn),
+    Leader(LeaderChange),
     /// A message from the leader.
     Said(ToWorker),
     /// All coordinators refuse this worker for good, for these reasons.
@@ -100,47 +100,47 @@ pub(crate) enum News {
 impl Session {
     /// Starts the links.
     pub(crate) fn start(coordinators: Coordinators) -> Self {
-        let (news, events) = mpsc::channel(NEWS_MAX);
+        let (news, events) = mpsc::channel(EVENTS_MAX);
         let mut tasks = JoinSet::new();
-        let dialled = match coordinators {
+        let remotes = match coordinators {
             Coordinators::Embedded(own) => {
                 tasks.spawn(link::serve(Peer(0), own, news));
                 None
             }
             Coordinators::Remote { endpoint, places } => {
                 let roster = Roster::new(&places);
-                let mut dialled = Dialled { roster, endpoint, news, keepers: Vec::new() };
+                let mut remotes = Remotes { roster, endpoint, news, link_tasks: Vec::new() };
                 for (number, place) in places.into_iter().enumerate() {
-                    dialled.keep(number, place, &mut tasks);
+                    remotes.keep(number, place, &mut tasks);
                 }
-                Some(dialled)
+                Some(remotes)
             }
         };
         Self {
-            follow: Follow::default(),
+            tracker: LeaderTracker::default(),
             outs: BTreeMap::new(),
             events,
-            dialled,
+            remotes,
             refusals: BTreeMap::new(),
             tasks,
         }
     }
 
     /// The next event, or `None` once all links have ended for good. Cancel-safe.
-    pub(crate) async fn next(&mut self) -> Option<News> {
+    pub(crate) async fn next(&mut self) -> Option<SessionEvent> {
         loop {
             let event = self.events.recv().await?;
-            if let Some(news) = self.hear(event) {
+            if let Some(news) = self.handle_link_event(event) {
                 return Some(news);
             }
         }
     }
 
     /// The next event, if one is ready.
-    pub(crate) fn try_next(&mut self) -> Option<News> {
+    pub(crate) fn try_next(&mut self) -> Option<SessionEvent> {
         loop {
             let event = self.events.try_recv().ok()?;
-            if let Some(news) = self.hear(event) {
+            if let Some(news) = self.handle_link_event(event) {
                 return Some(news);
             }
         }
@@ -149,7 +149,7 @@ impl Session {
     /// Sends `message` to the leader. Without a leader it is dropped: everything important is resent to the next one, with the
     /// registration or after it.
     pub(crate) fn send(&self, message: FromWorker) {
-        let out = self.follow.current().and_then(|peer| self.outs.get(&peer));
+        let out = self.tracker.current().and_then(|peer| self.outs.get(&peer));
         if out.is_some_and(|out| out.send(message).is_err()) {
             tracing::debug!("the link to the leader is ending");
         }
@@ -157,7 +157,7 @@ impl Session {
 
     /// Whether there is a leader to talk to.
     pub(crate) fn has_leader(&self) -> bool {
-        self.follow.current().is_some()
+        self.tracker.current().is_some()
     }
 
     /// Closes the links gracefully, so that queued messages still arrive.
@@ -167,22 +167,22 @@ impl Session {
         _ = timeout(END_MAX, async { while tasks.join_next().await.is_some() {} }).await;
     }
 
-    fn hear(&mut self, (peer, event): LinkEvent) -> Option<News> {
+    fn handle_link_event(&mut self, (peer, event): LinkEvent) -> Option<SessionEvent> {
         // A late event of a removed link.
-        if self.dialled.as_ref().is_some_and(|dialled| !dialled.roster.has(peer.0)) {
+        if self.remotes.as_ref().is_some_and(|remotes| !remotes.roster.has(peer.0)) {
             return None;
         }
-        let turn = match event {
+        let change = match event {
             Event::Up { coordinator, out } => {
-                let dialled = self.dialled.as_mut().zip(coordinator);
-                let double = dialled.and_then(|(dialled, id)| dialled.roster.met(peer.0, id));
+                let remotes = self.remotes.as_mut().zip(coordinator);
+                let double = remotes.and_then(|(remotes, id)| remotes.roster.met(peer.0, id));
                 if double == Some(peer.0) {
-                    return self.end_link(peer).map(News::Turn);
+                    return self.end_link(peer).map(SessionEvent::Leader);
                 }
                 self.refusals.remove(&peer);
                 self.outs.insert(peer, out);
-                let turn = self.follow.up(peer, coordinator);
-                double.and_then(|double| self.end_link(Peer(double))).or(turn)
+                let change = self.tracker.up(peer, coordinator);
+                double.and_then(|double| self.end_link(Peer(double))).or(change)
             }
             Event::Down(down) => {
                 self.outs.remove(&peer);
@@ -191,49 +191,50 @@ impl Session {
                 } else {
                     self.refusals.insert(peer, chain(&down));
                 }
-                let links = self.dialled.as_ref().map_or(1, |dialled| dialled.roster.count());
+                let links = self.remotes.as_ref().map_or(1, |remotes| remotes.roster.count());
                 if self.refusals.len() == links {
-                    return Some(News::Refused(self.refusals.values().cloned().collect()));
+                    return Some(SessionEvent::Refused(self.refusals.values().cloned().collect()));
                 }
-                self.follow.down(peer)
+                self.tracker.down(peer)
             }
-            Event::Said(ToWorker::Leader { term, leader }) => self.follow.leader(term, leader),
+            Event::Said(ToWorker::Leader { term, leader }) => self.tracker.leader(term, leader),
             Event::Said(ToWorker::Members(members)) => self.learn(&members),
             Event::Said(message) => {
-                return (self.follow.current() == Some(peer)).then_some(News::Said(message));
+                return (self.tracker.current() == Some(peer))
+                    .then_some(SessionEvent::Said(message));
             }
         };
-        turn.map(News::Turn)
+        change.map(SessionEvent::Leader)
     }
 }
 
 impl Session {
     /// Dials new coordinators, and drops the links to removed ones.
-    fn learn(&mut self, members: &Members) -> Option<Turn> {
-        let dialled = self.dialled.as_mut()?;
-        let Turnover { come, gone } = dialled.roster.learn(members);
+    fn learn(&mut self, members: &Members) -> Option<LeaderChange> {
+        let remotes = self.remotes.as_mut()?;
+        let Turnover { come, gone } = remotes.roster.learn(members);
         for (number, place) in come {
-            dialled.keep(number, place, &mut self.tasks);
+            remotes.keep(number, place, &mut self.tasks);
         }
         gone.into_iter().filter_map(|number| self.end_link(Peer(number))).last()
     }
 
-    fn end_link(&mut self, peer: Peer) -> Option<Turn> {
-        if let Some(keeper) = self.dialled.as_ref().and_then(|dialled| dialled.keepers.get(peer.0))
+    fn end_link(&mut self, peer: Peer) -> Option<LeaderChange> {
+        if let Some(task) = self.remotes.as_ref().and_then(|remotes| remotes.link_tasks.get(peer.0))
         {
-            keeper.abort();
+            task.abort();
         }
         self.outs.remove(&peer);
         self.refusals.remove(&peer);
-        self.follow.down(peer)
+        self.tracker.down(peer)
     }
 }
 
-impl From<Turn> for AgentEvent {
-    fn from(turn: Turn) -> Self {
-        match turn {
-            Turn::Connected(term) => Self::Connected { term },
-            Turn::Disconnected => Self::Disconnected,
+impl From<LeaderChange> for AgentEvent {
+    fn from(change: LeaderChange) -> Self {
+        match change {
+            LeaderChange::Connected(term) => Self::Connected { term },
+            LeaderChange::Disconnected => Self::Disconnected,
         }
     }
 }

@@ -27,7 +27,7 @@ use crate::fetch::Plane;
 use crate::pool::output::Written;
 use crate::pool::{Launch, Pool, PoolConfig};
 use crate::programs::{Done, Programs, Step};
-use crate::session::{Coordinators, News, Session};
+use crate::session::{Coordinators, Session, SessionEvent};
 use crate::standing::Standing;
 
 /// Events taken in one step: they share a report and a write to each executor.
@@ -185,7 +185,7 @@ impl Shell {
     async fn run(mut self, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
         let mut shutdown = std::pin::pin!(shutdown);
         loop {
-            if self.is_left_alone() {
+            if self.has_given_up_on_leader() {
                 break;
             }
             let deadline = self.agent.next_deadline();
@@ -193,21 +193,21 @@ impl Shell {
             let deadlines = [deadline, self.keep_until, self.leave_by, self.alone_until];
             let deadline = deadlines.into_iter().flatten().min();
             let event = tokio::select! {
-                Some((executor, event)) = self.executors.recv() => self.hear_executor(executor, event),
+                Some((executor, event)) = self.executors.recv() => self.handle_executor_event(executor, event),
                 news = self.session.next() => match news {
-                    Some(news) => self.hear(news),
+                    Some(news) => self.handle_session_event(news),
                     None => break,
                 },
                 Some(Ok((program, done))) = self.jobs.join_next() => {
                     let step = self.programs.done(program, done);
                     self.step(step)
                 }
-                word = next_word(&mut self.plane) => {
-                    let lost = match &word {
+                message = next_fetch_message(&mut self.plane) => {
+                    let lost = match &message {
                         FromWorker::HaveBlobs { gone, .. } => self.blobs.gone(gone),
                         _ => Vec::new(),
                     };
-                    self.session.send(word);
+                    self.session.send(message);
                     lost.into_iter().for_each(|lost| self.session.send(lost));
                     None
                 }
@@ -240,7 +240,7 @@ impl Shell {
     }
 
     /// Whether a draining worker has waited long enough for a leader to take its outcomes.
-    fn is_left_alone(&mut self) -> bool {
+    fn has_given_up_on_leader(&mut self) -> bool {
         let now = tokio::time::Instant::now();
         let until = self.alone_until.or_else(|| now.checked_add(self.alone_max));
         self.alone_until = until.filter(|_| self.drains && !self.session.has_leader());
@@ -269,9 +269,9 @@ impl Shell {
     fn gather(&mut self, events: &mut Vec<AgentEvent>) {
         for _ in 0..EVENTS_PER_STEP_MAX {
             let event = match self.executors.try_recv() {
-                Ok((executor, event)) => self.hear_executor(executor, event),
+                Ok((executor, event)) => self.handle_executor_event(executor, event),
                 Err(_) => match self.session.try_next() {
-                    Some(news) => self.hear(news),
+                    Some(news) => self.handle_session_event(news),
                     None => return,
                 },
             };
@@ -356,53 +356,57 @@ impl Shell {
         self.session.send(message);
     }
 
-    fn hear_executor(&mut self, executor: ExecutorId, event: ExecutorEvent) -> Option<AgentEvent> {
+    fn handle_executor_event(
+        &mut self,
+        executor: ExecutorId,
+        event: ExecutorEvent,
+    ) -> Option<AgentEvent> {
         if let ExecutorEvent::Died { .. } = &event {
             self.pool.bury(executor);
         }
         Some(AgentEvent::Executor(executor, event))
     }
 
-    fn hear(&mut self, news: News) -> Option<AgentEvent> {
+    fn handle_session_event(&mut self, news: SessionEvent) -> Option<AgentEvent> {
         match news {
-            News::Turn(turn) => Some(turn.into()),
-            News::Refused(causes) => {
+            SessionEvent::Leader(turn) => Some(turn.into()),
+            SessionEvent::Refused(causes) => {
                 self.refusals = causes;
                 None
             }
-            News::Said(ToWorker::ProgramPiece { program, piece, bytes }) => {
+            SessionEvent::Said(ToWorker::ProgramPiece { program, piece, bytes }) => {
                 let step = self.programs.take(program, piece, bytes.bytes);
                 self.step(step)
             }
-            News::Said(ToWorker::ProgramUnknown { program }) => {
+            SessionEvent::Said(ToWorker::ProgramUnknown { program }) => {
                 let step = self.programs.unknown(program);
                 self.step(step)
             }
-            News::Said(ToWorker::Holders { blob, holders }) => {
+            SessionEvent::Said(ToWorker::Holders { blob, holders }) => {
                 if let Some(plane) = &self.plane {
-                    plane.heard(blob, holders);
+                    plane.answered(blob, holders);
                 }
                 None
             }
-            News::Said(ToWorker::SourceChanged { blob, path }) => {
+            SessionEvent::Said(ToWorker::SourceChanged { blob, path }) => {
                 if let Some(plane) = &self.plane {
                     plane.source_changed(blob, path);
                 }
                 None
             }
-            News::Said(ToWorker::Revoked(names)) => {
+            SessionEvent::Said(ToWorker::Revoked(names)) => {
                 if let Some(plane) = &self.plane {
                     plane.distrust(names);
                 }
                 None
             }
-            News::Said(ToWorker::Wanted { by }) => {
+            SessionEvent::Said(ToWorker::Wanted { by }) => {
                 if let Some(plane) = &self.plane {
                     plane.dial(by);
                 }
                 None
             }
-            News::Said(message) => {
+            SessionEvent::Said(message) => {
                 match &message {
                     ToWorker::Registered { .. } => {
                         if !std::mem::replace(&mut self.joined, true) {
@@ -414,7 +418,7 @@ impl Shell {
                         self.keep_until = Some(tokio::time::Instant::now() + grace);
                     }
                     ToWorker::Orders { orders, .. } => {
-                        orders.iter().for_each(|order| self.look_at_data(order));
+                        orders.iter().for_each(|order| self.apply_to_blobs(order));
                     }
                     ToWorker::Leader { .. }
                     | ToWorker::ProgramPiece { .. }
@@ -431,7 +435,7 @@ impl Shell {
     }
 
     /// Carries out the part of an order that concerns blobs. The agent handles the rest.
-    fn look_at_data(&mut self, order: &Order) {
+    fn apply_to_blobs(&mut self, order: &Order) {
         match order {
             Order::Forget { batch } => self.pool.forget(*batch),
             Order::Keep { blobs, needed_by } => self.blobs.keep_all(blobs.clone(), *needed_by),
@@ -454,7 +458,7 @@ impl Shell {
             self.session.send(FromWorker::WantProgram { program, piece });
         }
         let wanted = self.plane.as_ref().map(Plane::registered);
-        wanted.into_iter().flatten().for_each(|word| self.session.send(word));
+        wanted.into_iter().flatten().for_each(|message| self.session.send(message));
     }
 
     fn step(&mut self, step: Step) -> Option<AgentEvent> {
@@ -495,7 +499,7 @@ impl Shell {
     }
 }
 
-async fn next_word(plane: &mut Option<Plane>) -> FromWorker {
+async fn next_fetch_message(plane: &mut Option<Plane>) -> FromWorker {
     match plane {
         Some(plane) => plane.next().await,
         None => std::future::pending().await,

@@ -10,10 +10,10 @@ use super::executors::Loaded;
 use super::{Agent, AgentAction, Share};
 
 /// Remaining run time below which a running piece is not worth splitting.
-const LEAST_NS: u64 = 1_000_000;
+const STEAL_NS_MIN: u64 = 1_000_000;
 
 /// How long an executor may be silent before its piece is split. Also the pause after a steal that got nothing.
-pub(super) const PATIENCE: Duration = Duration::from_millis(5);
+pub(super) const STEAL_DELAY: Duration = Duration::from_millis(5);
 
 impl Agent {
     /// Records the measured time per task for the attempt's batch.
@@ -36,14 +36,14 @@ impl Agent {
             if executor.kind.threads > 1 || !executor.need.fits(&self.free) {
                 continue;
             }
-            if executor.spare_until > now {
+            if executor.no_steal_until > now {
                 look_again = true;
                 continue;
             }
             for (place, Loaded { piece, open, .. }) in executor.loads().iter().enumerate() {
                 let Some(attempt) = self.attempts.get(&piece.attempt) else { continue };
                 let next = place > 0;
-                let fixed = self.is_fixed(piece.attempt);
+                let fixed = self.moves_whole(piece.attempt);
                 let left = u64::from(open.len());
                 if self.is_undivided(piece.attempt) && !next {
                     continue;
@@ -55,11 +55,11 @@ impl Agent {
                     Some(task_ns) => left * task_ns,
                     None => u64::MAX,
                 };
-                if rest_ns < LEAST_NS && !next {
+                if rest_ns < STEAL_NS_MIN && !next {
                     continue;
                 }
                 // A short queued piece starts soon, unless the one before it takes unexpectedly long.
-                if executor.since + PATIENCE > now && (!next || rest_ns < LEAST_NS) {
+                if executor.since + STEAL_DELAY > now && (!next || rest_ns < STEAL_NS_MIN) {
                     look_again = true;
                     continue;
                 }
@@ -79,7 +79,7 @@ impl Agent {
             look_again = true;
         }
         if look_again {
-            self.next_balance = Some(now + PATIENCE);
+            self.next_balance = Some(now + STEAL_DELAY);
         }
     }
 }

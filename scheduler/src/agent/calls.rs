@@ -39,7 +39,7 @@ pub(super) struct Calls {
     /// The number of these calls per calling task.
     by_task: BTreeMap<(AttemptId, u32), u32>,
     /// Calls to send, in the order in which they were made.
-    unsaid: Vec<CallId>,
+    unsent: Vec<CallId>,
     /// The number of calls made so far.
     made: u64,
 }
@@ -48,12 +48,12 @@ type CallId = (BatchId, AttemptId);
 
 /// A cancel by a task here, kept for a new leader.
 #[derive(Debug)]
-pub(super) struct Unwanted {
+pub(super) struct PendingCancel {
     /// The number of calls made before the cancel.
     made: u64,
     /// The heartbeat count when it was sent. `None` if there was no leader.
-    said: Option<u64>,
-    word: FromWorker,
+    sent: Option<u64>,
+    message: FromWorker,
 }
 
 #[derive(Debug)]
@@ -63,7 +63,7 @@ struct Call {
     child: ChildCall,
     executor: ExecutorId,
     /// The heartbeat count when it was sent in this registration.
-    said: Option<u64>,
+    sent: Option<u64>,
     /// The owner of a task that has cancelled this call. The cancel is sent once the call is committed.
     unwanted_by: Option<String>,
 }
@@ -71,10 +71,10 @@ struct Call {
 impl Calls {
     fn insert(&mut self, executor: ExecutorId, child: ChildCall) {
         let (id, by) = ((child.batch, child.attempt), (child.attempt, child.parent.index));
-        self.unsaid.push(id);
+        self.unsent.push(id);
         let number = self.made;
         self.made += 1;
-        let call = Call { number, child, executor, said: None, unwanted_by: None };
+        let call = Call { number, child, executor, sent: None, unwanted_by: None };
         if self.all.insert(id, call).is_none() {
             *self.by_task.entry(by).or_insert(0) += 1;
         }
@@ -131,15 +131,15 @@ impl Agent {
         if !self.registered {
             return;
         }
-        let Calls { all, unsaid, .. } = &mut self.calls;
+        let Calls { all, unsent, .. } = &mut self.calls;
         let later = |id: &CallId| all.get(id).is_some_and(|call| call.number >= made);
-        let due = unsaid.iter().position(later).unwrap_or(unsaid.len());
-        let rest = unsaid.split_off(due);
+        let due = unsent.iter().position(later).unwrap_or(unsent.len());
+        let rest = unsent.split_off(due);
         let (mut children, mut bytes) = (Vec::new(), 0);
-        for id in core::mem::replace(unsaid, rest) {
-            let call = self.calls.all.get_mut(&id).filter(|call| call.said.is_none());
+        for id in core::mem::replace(unsent, rest) {
+            let call = self.calls.all.get_mut(&id).filter(|call| call.sent.is_none());
             let Some(call) = call else { continue };
-            call.said = Some(self.heartbeats);
+            call.sent = Some(self.heartbeats);
             let named = 4 * call.child.named_bytes();
             let ChildCall { context, segment, .. } = &call.child;
             let more = context.bytes.len() + segment.bytes.len() + named + CALL_BYTES;
@@ -159,17 +159,17 @@ impl Agent {
     /// Queues overdue calls to be sent again, or `all` of them for a new leader.
     pub(super) fn repeat_calls(&mut self, all: bool) {
         let now = self.heartbeats;
-        let late = |said: u64| all || said + ANSWER_HEARTBEATS <= now;
-        let Calls { all, unsaid, .. } = &mut self.calls;
-        for (id, call) in all.iter_mut().filter(|(_, call)| call.said.is_some_and(late)) {
-            call.said = None;
-            unsaid.push(*id);
+        let late = |sent: u64| all || sent + ANSWER_HEARTBEATS <= now;
+        let Calls { all, unsent, .. } = &mut self.calls;
+        for (id, call) in all.iter_mut().filter(|(_, call)| call.sent.is_some_and(late)) {
+            call.sent = None;
+            unsent.push(*id);
         }
-        unsaid.sort_unstable_by_key(|id| all.get(id).map(|call| call.number));
+        unsent.sort_unstable_by_key(|id| all.get(id).map(|call| call.number));
     }
 
     /// Handles a task's request to cancel other tasks.
-    pub(super) fn want_cancelled(
+    pub(super) fn cancel_tasks(
         &mut self,
         executor: ExecutorId,
         (batch, tasks): (BatchId, TaskRange),
@@ -181,12 +181,12 @@ impl Agent {
         };
         match self.calls.find(batch) {
             Some(call) => call.unwanted_by = Some(owner),
-            None => self.say_cancel(FromWorker::Cancel { owner, batch, tasks }, out),
+            None => self.send_cancel(FromWorker::Cancel { owner, batch, tasks }, out),
         }
     }
 
     /// Sends a task's cancel, and keeps it for the next leader. A group cancel is kept only until it has been sent.
-    pub(super) fn say_cancel(&mut self, cancel: FromWorker, out: &mut Vec<AgentAction>) {
+    pub(super) fn send_cancel(&mut self, cancel: FromWorker, out: &mut Vec<AgentAction>) {
         if self.registered {
             // Earlier calls go first, so that the cancel covers them.
             self.flush_calls(out);
@@ -195,27 +195,28 @@ impl Agent {
                 return;
             }
         }
-        let said = self.registered.then_some(self.heartbeats);
-        self.cancels.push_back(Unwanted { made: self.calls.made, said, word: cancel });
+        let sent = self.registered.then_some(self.heartbeats);
+        self.cancels.push_back(PendingCancel { made: self.calls.made, sent, message: cancel });
     }
 
     /// Drops the cancels that the leader must have committed by now.
     pub(super) fn forget_cancels(&mut self) {
         let now = self.heartbeats;
-        let is_old =
-            |cancel: &mut Unwanted| cancel.said.is_some_and(|said| said + CANCEL_HEARTBEATS <= now);
+        let is_old = |cancel: &mut PendingCancel| {
+            cancel.sent.is_some_and(|sent| sent + CANCEL_HEARTBEATS <= now)
+        };
         while self.cancels.pop_front_if(is_old).is_some() {}
     }
 
     /// Resends the cancels to a new leader; cancelling an ended task has no effect. Calls and cancels keep their order, so that
     /// a cancel covers earlier calls and no later ones.
     pub(super) fn repeat_cancels(&mut self, out: &mut Vec<AgentAction>) {
-        for Unwanted { made, word, .. } in core::mem::take(&mut self.cancels) {
+        for PendingCancel { made, message, .. } in core::mem::take(&mut self.cancels) {
             self.flush_calls_before(made, out);
-            out.push(AgentAction::Send(word.clone()));
-            if !is_of_group(&word) {
-                let said = Some(self.heartbeats);
-                self.cancels.push_back(Unwanted { made, said, word });
+            out.push(AgentAction::Send(message.clone()));
+            if !is_of_group(&message) {
+                let sent = Some(self.heartbeats);
+                self.cancels.push_back(PendingCancel { made, sent, message });
             }
         }
     }
@@ -227,7 +228,7 @@ impl Agent {
         };
         if let Some(owner) = unwanted_by {
             let (batch, tasks) = (child.batch, TaskRange::new(0, child.tasks));
-            self.say_cancel(FromWorker::Cancel { owner, batch, tasks }, out);
+            self.send_cancel(FromWorker::Cancel { owner, batch, tasks }, out);
         }
         if self.executors.contains_key(&executor) {
             out.push(AgentAction::Opened { executor, batches: 1 });
@@ -302,7 +303,7 @@ impl Agent {
         if runs_once {
             known.suspended.runs_once((attempt, index));
         }
-        self.settle_need(executor);
+        self.release_if_idle(executor);
         let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
         self.reports.push(Ended { attempt, batch, range: one, how: How::Blocked { on, run_us } });
         // The blocked task keeps the range's resources, so unstarted pieces would run without any.

@@ -13,7 +13,7 @@ use allhands_common::wire::worker::{ALL_TASKS, FromWorker};
 use super::{Agent, AgentAction};
 
 /// How long a draining worker waits while all its tasks are blocked: the run time of a few tasks.
-const BLOCKED_PATIENCE: Duration = Duration::from_secs(10);
+const BLOCKED_GRACE: Duration = Duration::from_secs(10);
 
 impl Agent {
     /// Starts draining, and returns all unstarted tasks.
@@ -40,7 +40,7 @@ impl Agent {
 
     /// When blocked tasks are returned, if nothing changes.
     pub(super) fn drain_deadline(&self) -> Option<Instant> {
-        self.blocked_since.map(|since| since + BLOCKED_PATIENCE)
+        self.blocked_since.map(|since| since + BLOCKED_GRACE)
     }
 
     /// Kills the executors of a draining worker whose remaining tasks have all been blocked for too long.
@@ -53,7 +53,7 @@ impl Agent {
             return;
         }
         let since = *self.blocked_since.get_or_insert(now);
-        if since + BLOCKED_PATIENCE <= now {
+        if since + BLOCKED_GRACE <= now {
             // Their `Died` events are on the way: do not kill again at once.
             self.blocked_since = Some(now);
             out.extend(executors.into_iter().map(|executor| AgentAction::Kill { executor }));

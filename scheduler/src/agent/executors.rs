@@ -14,7 +14,7 @@ use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{FromWorker, How};
 
-use super::balance::PATIENCE;
+use super::balance::STEAL_DELAY;
 use super::holdings::Piece;
 use super::suspended::Suspended;
 use super::{Agent, AgentAction, ExecutorEvent};
@@ -28,10 +28,10 @@ const IDLE: Duration = Duration::from_secs(300);
 /// A process that runs a program.
 #[derive(Debug)]
 pub(super) struct Executor {
-    pub(super) kind: Kind,
+    pub(super) kind: ExecutorKind,
     pub(super) ready: bool,
     /// Whether its tasks are notified of cancellation: always with several threads, otherwise once a task has blocked or asked.
-    pub(super) hears: bool,
+    pub(super) is_notified: bool,
     /// Indices of the GPUs that it sees.
     pub(super) gpus: Vec<u32>,
     /// The current piece, then the queued ones.
@@ -44,7 +44,7 @@ pub(super) struct Executor {
     pub(super) watching: Suspended,
     pub(super) repeated: Option<Awaited>,
     /// Tasks that were blocked and run again.
-    pub(super) resumed: BTreeSet<Begun>,
+    pub(super) resumed: BTreeSet<TaskKey>,
     /// Resources that it needs while it has work.
     pub(super) need: Resources,
     /// Resources subtracted from `Agent::free` for it. Less than `need` if a task resumed while too little was free. Custom
@@ -53,7 +53,7 @@ pub(super) struct Executor {
     /// When its work last changed, or it became idle.
     pub(super) since: Instant,
     /// Nothing is stolen from it before this time, because the last steal got nothing.
-    pub(super) spare_until: Instant,
+    pub(super) no_steal_until: Instant,
     /// Whether it was told to stop.
     pub(super) ending: bool,
 }
@@ -69,14 +69,14 @@ pub(super) struct Loaded {
 }
 
 /// A task of an attempt, by its index in the batch.
-pub(super) type Begun = (AttemptId, u32);
+pub(super) type TaskKey = (AttemptId, u32);
 
 /// Stands for a long or unknown run time.
 const LONG_NS: u64 = 1 << 40;
 
 /// Executors of equal kind are interchangeable.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Kind {
+pub(super) struct ExecutorKind {
     pub(super) program: ProgramId,
     pub(super) owner: String,
     pub(super) threads: u16,
@@ -87,10 +87,10 @@ pub(super) struct Kind {
 }
 
 impl Executor {
-    pub(super) fn new(kind: Kind, gpus: Vec<u32>, now: Instant) -> Self {
+    pub(super) fn new(kind: ExecutorKind, gpus: Vec<u32>, now: Instant) -> Self {
         Self {
             ready: false,
-            hears: kind.threads > 1,
+            is_notified: kind.threads > 1,
             kind,
             gpus,
             loads: VecDeque::new(),
@@ -102,7 +102,7 @@ impl Executor {
             need: Resources::cpus(0),
             taken: Resources::cpus(0),
             since: now,
-            spare_until: now,
+            no_steal_until: now,
             ending: false,
         }
     }
@@ -190,7 +190,7 @@ impl Executor {
 }
 
 impl Agent {
-    pub(super) fn hear(
+    pub(super) fn handle_executor_event(
         &mut self,
         now: Instant,
         id: ExecutorId,
@@ -208,7 +208,7 @@ impl Agent {
             }
             ExecutorEvent::Hears => {
                 if let Some(executor) = self.executors.get_mut(&id) {
-                    executor.hears = true;
+                    executor.is_notified = true;
                 }
             }
             ExecutorEvent::Outcomes { attempt, range, segment, run_us, mentions } => {
@@ -221,17 +221,17 @@ impl Agent {
                     executor.suspended.remove_all(attempt, range);
                     executor.watching.remove_all(attempt, range);
                 }
-                self.settle_need(id);
+                self.release_if_idle(id);
                 self.measure(attempt, range.len(), run_us);
                 let mut mentions = mentions;
                 if let Some(known) = self.attempts.get(&attempt) {
-                    mentions.extend(known.made_of(range));
+                    mentions.extend(known.chain_mentions(range));
                 }
                 self.owe_or_defer(attempt, range, segment, (run_us, mentions));
             }
             ExecutorEvent::Blocked { attempt, index, on, returned, run_us } => {
                 if let Some(executor) = self.executors.get_mut(&id) {
-                    executor.hears = true;
+                    executor.is_notified = true;
                 }
                 self.block(id, (attempt, index), (on, run_us), returned, now);
             }
@@ -253,13 +253,13 @@ impl Agent {
             }
             ExecutorEvent::Looks { of } => self.look(id, of, out),
             ExecutorEvent::Cancels { batch, tasks } => {
-                self.want_cancelled(id, (batch, tasks), out);
+                self.cancel_tasks(id, (batch, tasks), out);
             }
             ExecutorEvent::CancelsJob { attempt, group, reason } => {
                 let batch = self.attempts.get(&attempt).map(|attempt| attempt.batch);
                 if let Some(known) = batch.and_then(|batch| self.batches.get(&batch)) {
                     let job = known.shared.job;
-                    self.say_cancel(FromWorker::CancelJob { job, group, reason }, out);
+                    self.send_cancel(FromWorker::CancelJob { job, group, reason }, out);
                 }
             }
             ExecutorEvent::Finished { attempt } => self.finished(now, id, attempt),
@@ -277,12 +277,12 @@ impl Agent {
             return;
         }
         executor.since = now;
-        self.settle_need(id);
+        self.release_if_idle(id);
     }
 
     /// Frees the resources of an executor without work, except the custom resources of its blocked tasks. The leader accounts
     /// for blocked tasks' memory: it hands out only the rest, except to the tasks that they wait for.
-    pub(super) fn settle_need(&mut self, id: ExecutorId) {
+    pub(super) fn release_if_idle(&mut self, id: ExecutorId) {
         let Some(executor) = self.executors.get_mut(&id).filter(|known| !known.is_busy()) else {
             return;
         };
@@ -298,9 +298,9 @@ impl Agent {
         if range.is_empty() {
             // The executor has started all of them, and its report is on the way.
             if let Some(executor) = self.executors.get_mut(&id) {
-                executor.spare_until = now + PATIENCE;
+                executor.no_steal_until = now + STEAL_DELAY;
             }
-            return self.want_no_more(attempt);
+            return self.end_retraction(attempt);
         }
         if let Some(executor) = self.executors.get_mut(&id) {
             for Loaded { piece, open, .. } in &mut executor.loads {
@@ -317,7 +317,7 @@ impl Agent {
                 self.waiting.push_front(Piece { attempt, range });
                 if wanted {
                     self.give_back_waiting(attempt);
-                    self.want_no_more(attempt);
+                    self.end_retraction(attempt);
                 }
             }
             None => {}
@@ -372,7 +372,7 @@ impl Agent {
         &mut self,
         id: AttemptId,
         open: &RangeSet,
-        (running, culprit): (&[Begun], Option<Begun>),
+        (running, culprit): (&[TaskKey], Option<TaskKey>),
         cause: &Cause,
         waited: bool,
     ) {
@@ -424,7 +424,7 @@ impl Agent {
                 unready.push(*number);
             }
         }
-        unready.into_iter().for_each(|executor| self.settle_need(executor));
+        unready.into_iter().for_each(|executor| self.release_if_idle(executor));
     }
 
     pub(super) fn idle_deadline(&self) -> Option<Instant> {

@@ -52,9 +52,9 @@ pub(super) struct Attempt {
     /// Whether the leader has cancelled it.
     pub(super) cancelled: bool,
     /// Whether it was granted the grace period for tasks that are notified of cancellation.
-    pub(super) told: bool,
+    pub(super) had_cancel_grace: bool,
     /// Whether it was already considered for the longer grace period that protects other tasks in its process.
-    pub(super) spared: bool,
+    pub(super) had_long_grace: bool,
     /// How many tasks the leader still wants back.
     pub(super) wanted_back: u32,
     /// The leader's estimate of the time per task, in nanoseconds.
@@ -88,7 +88,7 @@ pub(super) struct Owed {
 
 impl Agent {
     /// Sends the inventory in parts, and returns the last part for the caller's message. Usually there is only one part.
-    pub(super) fn say_held(&self, now: Instant, out: &mut Vec<AgentAction>) -> Vec<Held> {
+    pub(super) fn send_inventory(&self, now: Instant, out: &mut Vec<AgentAction>) -> Vec<Held> {
         let (mut part, mut bytes) = (Vec::new(), 0);
         for held in self.inventory(now) {
             let more = held.bytes();
@@ -254,12 +254,12 @@ impl Agent {
 impl Attempt {
     /// Whether `range` starts in the middle of a chain. Its first task lacks its input, and only the leader
     /// knows when that exists.
-    pub(super) const fn is_cut_off(&self, range: TaskRange) -> bool {
+    pub(super) const fn starts_mid_chain(&self, range: TaskRange) -> bool {
         self.chained && range.start > self.range.start
     }
 
     /// The dependency of each chained task in `range` on the task before it.
-    pub(super) fn made_of(&self, range: TaskRange) -> impl Iterator<Item = Mention> + '_ {
+    pub(super) fn chain_mentions(&self, range: TaskRange) -> impl Iterator<Item = Mention> + '_ {
         let first = range.start.max(self.range.start + 1);
         let taken = (first..range.end).filter(|_| self.chained);
         taken.map(|index| {

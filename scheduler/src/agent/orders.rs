@@ -17,7 +17,7 @@ use super::holdings::{Attempt, Batch, Piece};
 use super::{Agent, AgentAction, Share};
 
 /// Grace period of a cancelled task that is not notified. Short tasks end within it, which saves their executor.
-const UNHEARD_GRACE: Duration = Duration::from_millis(50);
+const UNNOTIFIED_GRACE: Duration = Duration::from_millis(50);
 
 /// Grace period of a cancelled task that is notified. Then its executor is killed.
 const CANCEL_GRACE: Duration = Duration::from_secs(1);
@@ -26,7 +26,12 @@ const CANCEL_GRACE: Duration = Duration::from_secs(1);
 const GRACE_BESIDE_OTHERS: Duration = Duration::from_secs(30);
 
 impl Agent {
-    pub(super) fn obey(&mut self, now: Instant, message: ToWorker, out: &mut Vec<AgentAction>) {
+    pub(super) fn handle_leader_message(
+        &mut self,
+        now: Instant,
+        message: ToWorker,
+        out: &mut Vec<AgentAction>,
+    ) {
         match message {
             ToWorker::Registered { term } if term == self.term => {
                 self.registered = true;
@@ -159,8 +164,8 @@ impl Agent {
                 alone,
                 chained,
                 cancelled: false,
-                told: false,
-                spared: false,
+                had_cancel_grace: false,
+                had_long_grace: false,
                 wanted_back: 0,
                 task_ns,
                 given,
@@ -179,7 +184,7 @@ impl Agent {
         self.unload(id);
         self.give_back_waiting(id);
         let wanted = self.attempts.get(&id).map_or(0, |attempt| attempt.wanted_back);
-        let (all, fixed) = (tasks == ALL_TASKS, self.is_fixed(id));
+        let (all, fixed) = (tasks == ALL_TASKS, self.moves_whole(id));
         let mut asked = false;
         for (executor, known) in self.executors.iter().filter(|_| wanted > 0) {
             for (place, Loaded { piece, .. }) in known.loads().iter().enumerate() {
@@ -194,13 +199,13 @@ impl Agent {
             }
         }
         if !asked {
-            self.want_no_more(id);
+            self.end_retraction(id);
         }
     }
 
     /// Returns waiting pieces of an attempt, last first, until `wanted_back` is met.
     pub(super) fn give_back_waiting(&mut self, id: AttemptId) {
-        let fixed = self.is_fixed(id);
+        let fixed = self.moves_whole(id);
         while let Some(attempt) = self.attempts.get_mut(&id).filter(|a| a.wanted_back > 0) {
             let Some(at) = self.waiting.iter().rposition(|piece| piece.attempt == id) else {
                 return;
@@ -225,14 +230,14 @@ impl Agent {
     }
 
     /// Ends a retraction after an executor has answered. If all tasks are wanted it goes on: other executors may still answer.
-    pub(super) fn want_no_more(&mut self, id: AttemptId) {
+    pub(super) fn end_retraction(&mut self, id: AttemptId) {
         if let Some(attempt) = self.attempts.get_mut(&id).filter(|a| a.wanted_back != ALL_TASKS) {
             attempt.wanted_back = 0;
         }
     }
 
     /// Whether an attempt may only be moved as a whole: it is a chain, or has a fixed `batch_size`.
-    pub(super) fn is_fixed(&self, id: AttemptId) -> bool {
+    pub(super) fn moves_whole(&self, id: AttemptId) -> bool {
         let Some(attempt) = self.attempts.get(&id) else { return false };
         let batch = self.batches.get(&attempt.batch);
         attempt.chained || batch.is_some_and(|known| known.shared.spec.policy.batch_size.is_some())
@@ -244,7 +249,7 @@ impl Agent {
             return;
         };
         attempt.cancelled = true;
-        self.kills.insert(id, now + UNHEARD_GRACE);
+        self.kills.insert(id, now + UNNOTIFIED_GRACE);
         self.unload(id);
         for range in self.take_waiting(id) {
             self.end(id, range, How::Cancelled);
@@ -275,15 +280,16 @@ impl Agent {
         for id in due {
             self.kills.remove(&id);
             let Some(attempt) = self.attempts.get_mut(&id) else { continue };
-            let hears = |known: &Executor| known.hears && known.has_any(id);
-            if !attempt.told && self.executors.values().any(hears) {
-                attempt.told = true;
-                self.kills.insert(id, now + (CANCEL_GRACE - UNHEARD_GRACE));
+            let is_notified = |known: &Executor| known.is_notified && known.has_any(id);
+            if !attempt.had_cancel_grace && self.executors.values().any(is_notified) {
+                attempt.had_cancel_grace = true;
+                self.kills.insert(id, now + (CANCEL_GRACE - UNNOTIFIED_GRACE));
                 continue;
             }
-            let was_spared = core::mem::replace(&mut attempt.spared, true);
-            let beside_others = |known: &Executor| known.has_any(id) && self.has_innocents(known);
-            if !was_spared && self.executors.values().any(beside_others) {
+            let had_long_grace = core::mem::replace(&mut attempt.had_long_grace, true);
+            let beside_others =
+                |known: &Executor| known.has_any(id) && self.has_uncancelled_tasks(known);
+            if !had_long_grace && self.executors.values().any(beside_others) {
                 self.kills.insert(id, now + (GRACE_BESIDE_OTHERS - CANCEL_GRACE));
                 continue;
             }
@@ -293,7 +299,7 @@ impl Agent {
     }
 
     /// Whether `executor` has started tasks that are not cancelled.
-    fn has_innocents(&self, executor: &Executor) -> bool {
+    fn has_uncancelled_tasks(&self, executor: &Executor) -> bool {
         let run = executor.loads().iter().take(executor.kind.threads.into());
         let waited = executor.suspended.tasks().chain(&executor.resumed).map(|(id, _)| *id);
         let mut begun = run.map(|loaded| loaded.piece.attempt).chain(waited);

@@ -10,7 +10,7 @@ use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{How, Shared};
 
-use super::executors::{Executor, Kind};
+use super::executors::{Executor, ExecutorKind};
 use super::holdings::{Attempt, Piece};
 use super::{Agent, AgentAction, Load, ProgramState, Spawn, gpus};
 
@@ -28,7 +28,10 @@ impl Agent {
     pub(super) fn schedule(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         let mut kept = VecDeque::new();
         while let Some(piece) = self.waiting.pop_front() {
-            if self.attempts.get(&piece.attempt).is_some_and(|known| known.is_cut_off(piece.range))
+            if self
+                .attempts
+                .get(&piece.attempt)
+                .is_some_and(|known| known.starts_mid_chain(piece.range))
             {
                 self.end(piece.attempt, piece.range, How::Returned);
             } else if !self.place(now, piece, out) {
@@ -134,7 +137,7 @@ impl Agent {
     }
 
     /// The kind of executor that a piece needs, and the resources that it occupies.
-    fn kind_of(&self, piece: Piece) -> Option<(Kind, Resources)> {
+    fn kind_of(&self, piece: Piece) -> Option<(ExecutorKind, Resources)> {
         let attempt = self.attempts.get(&piece.attempt)?;
         let shared = self.shared_by(piece)?;
         let policy = &shared.spec.policy;
@@ -144,7 +147,7 @@ impl Agent {
             Prefer::Threads => self.config.resources.cpus,
             Prefer::Processes => policy.resources.cpus,
         };
-        let kind = Kind {
+        let kind = ExecutorKind {
             program: shared.program.id,
             owner: shared.owner.clone(),
             threads,
@@ -189,7 +192,7 @@ impl Agent {
         &mut self,
         now: Instant,
         piece: Piece,
-        kind: Kind,
+        kind: ExecutorKind,
         out: &mut Vec<AgentAction>,
     ) -> Option<ExecutorId> {
         let program = self.shared_by(piece)?.program.clone();

@@ -9,16 +9,16 @@ use allhands_common::id::{AttemptId, Term};
 use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
 
-use super::executors::Begun;
+use super::executors::TaskKey;
 
 /// The blocked tasks of one executor.
 #[derive(Debug, Default)]
 pub(super) struct Suspended {
-    tasks: BTreeMap<Begun, Wait>,
+    tasks: BTreeMap<TaskKey, Wait>,
     /// The blocked tasks that must not run twice.
-    once: BTreeSet<Begun>,
+    once: BTreeSet<TaskKey>,
     /// Index by outcome, so that an arriving outcome touches only its waiters.
-    by_outcome: BTreeSet<(Awaited, Begun)>,
+    by_outcome: BTreeSet<(Awaited, TaskKey)>,
 }
 
 /// What a task waits for.
@@ -30,20 +30,20 @@ pub(super) struct Wait {
 }
 
 impl Suspended {
-    pub(super) fn insert(&mut self, task: Begun, on: &[Awaited], since: Instant) {
+    pub(super) fn insert(&mut self, task: TaskKey, on: &[Awaited], since: Instant) {
         self.remove(task);
         self.add(task, on, since);
     }
 
     /// Adds outcomes to those that a task waits for.
-    pub(super) fn add(&mut self, task: Begun, on: &[Awaited], since: Instant) {
+    pub(super) fn add(&mut self, task: TaskKey, on: &[Awaited], since: Instant) {
         self.by_outcome.extend(on.iter().map(|awaited| (*awaited, task)));
         let wait = self.tasks.entry(task).or_insert_with(|| Wait { on: BTreeSet::new(), since });
         wait.on.extend(on);
     }
 
     /// Marks a blocked task as one that must not run twice.
-    pub(super) fn runs_once(&mut self, task: Begun) {
+    pub(super) fn runs_once(&mut self, task: TaskKey) {
         self.once.insert(task);
     }
 
@@ -53,7 +53,7 @@ impl Suspended {
     }
 
     /// Removes a task. Returns whether it was blocked.
-    pub(super) fn remove(&mut self, task: Begun) -> bool {
+    pub(super) fn remove(&mut self, task: TaskKey) -> bool {
         self.once.remove(&task);
         let Some(wait) = self.tasks.remove(&task) else { return false };
         wait.on.iter().for_each(|awaited| _ = self.by_outcome.remove(&(*awaited, task)));
@@ -63,7 +63,7 @@ impl Suspended {
     /// Removes the tasks in `range` of an attempt.
     pub(super) fn remove_all(&mut self, attempt: AttemptId, range: TaskRange) {
         let theirs = self.tasks.range((attempt, range.start)..(attempt, range.end));
-        let theirs: Vec<Begun> = theirs.map(|(task, _)| *task).collect();
+        let theirs: Vec<TaskKey> = theirs.map(|(task, _)| *task).collect();
         theirs.into_iter().for_each(|task| _ = self.remove(task));
     }
 
@@ -71,7 +71,7 @@ impl Suspended {
     pub(super) fn give(&mut self, of: Awaited) -> bool {
         let first = (of, (AttemptId::default(), 0));
         let theirs = self.by_outcome.range(first..).take_while(|(awaited, _)| *awaited == of);
-        let theirs: Vec<Begun> = theirs.map(|(_, task)| *task).collect();
+        let theirs: Vec<TaskKey> = theirs.map(|(_, task)| *task).collect();
         for task in &theirs {
             self.by_outcome.remove(&(of, *task));
             if let Some(wait) = self.tasks.get_mut(task) {
@@ -86,7 +86,7 @@ impl Suspended {
     }
 
     /// All blocked tasks, in order.
-    pub(super) fn tasks(&self) -> impl Iterator<Item = &Begun> {
+    pub(super) fn tasks(&self) -> impl Iterator<Item = &TaskKey> {
         self.tasks.keys()
     }
 

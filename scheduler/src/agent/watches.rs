@@ -9,7 +9,7 @@ use allhands_common::limit::WATCHED_MAX;
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::FromWorker;
 
-use super::executors::Begun;
+use super::executors::TaskKey;
 use super::{Agent, AgentAction};
 
 /// Watches repeated per heartbeat and executor: 5 KiB.
@@ -34,10 +34,10 @@ impl Agent {
         let (now, executors) = (self.heartbeats, &self.executors);
         for (of, by) in &mut self.looks {
             by.retain(|id, _| executors.contains_key(id));
-            for (id, said) in by.iter_mut() {
-                let is_late = is_new || *said + ANSWER_HEARTBEATS <= now;
+            for (id, sent) in by.iter_mut() {
+                let is_late = is_new || *sent + ANSWER_HEARTBEATS <= now;
                 if let Some(known) = executors.get(id).filter(|_| is_late) {
-                    *said = now;
+                    *sent = now;
                     let (owner, of) = (known.kind.owner.clone(), *of);
                     out.push(AgentAction::Send(FromWorker::Look { owner, of }));
                 }
@@ -50,7 +50,7 @@ impl Agent {
     pub(super) fn watch(
         &mut self,
         executor: ExecutorId,
-        task: Begun,
+        task: TaskKey,
         of: Vec<Awaited>,
         now: Instant,
         out: &mut Vec<AgentAction>,

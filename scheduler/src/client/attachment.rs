@@ -12,7 +12,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::client::{FromClient, JobBatch};
 
 use super::batch::Inbox;
-use super::{Action, Client, Config, End, Job, Peer};
+use super::{Action, Client, Config, End, JobState, Peer};
 
 /// The kind of job that a session has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -56,10 +56,10 @@ pub(super) struct Attachment {
 impl Client {
     /// Asks the leader to open or attach to the job, unless that was done already.
     pub(super) fn ask_for_job(&mut self, peer: Peer, out: &mut Vec<Action>) {
-        if self.job != Job::Idle {
+        if self.job != JobState::Idle {
             return;
         }
-        self.job = Job::Asked;
+        self.job = JobState::Asked;
         let request = self.request;
         let Config { program, name, purpose, .. } = &self.config;
         let (program, name) = (program.clone(), name.clone());
@@ -70,7 +70,7 @@ impl Client {
             }
             Purpose::Attach(job) => FromClient::AttachJob { request, job },
         };
-        self.say(peer, message, out);
+        self.send(peer, message, out);
     }
 
     /// Offers the program to the leader, so that it arrives before the first call. A detached job's program is
@@ -96,7 +96,7 @@ impl Client {
 
     /// Whether `request` is the unanswered request for the job.
     pub(super) fn has_asked(&self, request: RequestId) -> bool {
-        request == self.request && self.job == Job::Asked
+        request == self.request && self.job == JobState::Asked
     }
 
     const fn request_answered(&mut self) {
@@ -108,9 +108,9 @@ impl Client {
         if !self.has_asked(request) {
             return;
         }
-        self.job = Job::Open(job);
+        self.job = JobState::Open(job);
         self.request_answered();
-        self.say_job_ended(out);
+        self.send_job_cancel(out);
         self.look(out);
         if matches!(self.config.purpose, Purpose::Detached { .. }) {
             let name = self.config.name.clone();
@@ -129,7 +129,7 @@ impl Client {
             return;
         }
         self.request_answered();
-        self.job = Job::Idle;
+        self.job = JobState::Idle;
         if self.config.purpose == Purpose::Own {
             return self.end_all(&End::ProgramRefused(reason), out);
         }
@@ -138,7 +138,7 @@ impl Client {
 
     /// Marks the job as refused or lost, for good.
     fn lose_job(&mut self, reason: String, out: &mut Vec<Action>) {
-        self.job = Job::Refused;
+        self.job = JobState::Refused;
         self.attachment.refused = Some(reason.clone());
         out.push(Action::JobRefused(reason));
         self.end_refused(out);
@@ -164,16 +164,17 @@ impl Client {
     }
 
     /// When the session stops waiting for a leader to answer about a detached job.
-    pub(super) fn attach_patient_until(&self) -> Option<Instant> {
-        let waits =
-            self.attachment.looks || !self.attachment.reading.is_empty() || self.job == Job::Asked;
+    pub(super) fn attachment_gives_up_at(&self) -> Option<Instant> {
+        let waits = self.attachment.looks
+            || !self.attachment.reading.is_empty()
+            || self.job == JobState::Asked;
         let attaches = self.config.purpose != Purpose::Own && self.attachment.refused.is_none();
         (attaches && waits).then(|| self.leaderless_since + self.config.patience)
     }
 
     /// Ends the reading if no leader has appeared in time.
     pub(super) fn give_up_attachment(&mut self, out: &mut Vec<Action>) {
-        if self.attach_patient_until().is_some_and(|until| until <= self.now) {
+        if self.attachment_gives_up_at().is_some_and(|until| until <= self.now) {
             self.end_attachment(
                 &End::Leaderless {
                     waited: self.now - self.leaderless_since,
@@ -196,8 +197,8 @@ impl Client {
     /// opened a detached job loses it.
     pub(super) fn job_expired(&mut self, out: &mut Vec<Action>) {
         match (self.config.purpose, self.job) {
-            (_, Job::Refused) => {}
-            (Purpose::Detached { .. }, Job::Open(job)) => {
+            (_, JobState::Refused) => {}
+            (Purpose::Detached { .. }, JobState::Open(job)) => {
                 let reason = format!(
                     "the lease of the session that has opened it has run out: job {job} goes on with what it has, \
                      and takes nothing more; attach to it with `Cluster::job`"
@@ -205,7 +206,7 @@ impl Client {
                 self.lose_job(reason, out);
             }
             (Purpose::Own | Purpose::Detached { .. } | Purpose::Attach(_), _) => {
-                self.job = Job::Idle
+                self.job = JobState::Idle
             }
         }
     }
@@ -225,7 +226,7 @@ impl Client {
         if more {
             return;
         }
-        self.job = Job::Open(job);
+        self.job = JobState::Open(job);
         self.request_answered();
         let batches = core::mem::take(&mut self.attachment.named);
         if !core::mem::replace(&mut self.attachment.begun, true) {
@@ -237,14 +238,14 @@ impl Client {
     /// Repeats the job's cancel, the reads and the summary request, for a new leader or session.
     pub(super) fn attach_again(&mut self, peer: Peer, out: &mut Vec<Action>) {
         self.attachment.named.clear();
-        if !matches!(self.job, Job::Open(_)) {
+        if !matches!(self.job, JobState::Open(_)) {
             return;
         }
-        self.say_job_ended(out);
+        self.send_job_cancel(out);
         let open = self.attachment.reading.iter().filter(|(_, inbox)| !inbox.over);
         let open: Vec<_> = open.map(|(id, inbox)| (*id, inbox.received)).collect();
         if !open.is_empty() {
-            self.say(peer, FromClient::Read(open), out);
+            self.send(peer, FromClient::Read(open), out);
         }
         self.look(out);
     }
@@ -269,8 +270,8 @@ impl Client {
             return;
         }
         self.attachment.reading.extend(more.iter().map(|(id, _)| (*id, Inbox::default())));
-        if let (Some(peer), Job::Open(_)) = (self.leader, self.job) {
-            self.say(peer, FromClient::Read(more), out);
+        if let (Some(peer), JobState::Open(_)) = (self.leader, self.job) {
+            self.send(peer, FromClient::Read(more), out);
         }
     }
 
@@ -321,8 +322,10 @@ impl Client {
     }
 
     fn look(&mut self, out: &mut Vec<Action>) {
-        if let (true, Some(peer), Job::Open(job)) = (self.attachment.looks, self.leader, self.job) {
-            self.say(peer, FromClient::LookAtJob(job), out);
+        if let (true, Some(peer), JobState::Open(job)) =
+            (self.attachment.looks, self.leader, self.job)
+        {
+            self.send(peer, FromClient::LookAtJob(job), out);
         }
     }
 
@@ -332,11 +335,11 @@ impl Client {
     }
 
     /// Sends the job's cancel, if the caller has cancelled it.
-    pub(super) fn say_job_ended(&mut self, out: &mut Vec<Action>) {
-        if let (Some(peer), Job::Open(job)) = (self.leader, self.job)
+    pub(super) fn send_job_cancel(&mut self, out: &mut Vec<Action>) {
+        if let (Some(peer), JobState::Open(job)) = (self.leader, self.job)
             && let Some(reason) = self.ended_job.clone()
         {
-            self.say(peer, FromClient::CancelJob { job, reason }, out);
+            self.send(peer, FromClient::CancelJob { job, reason }, out);
         }
     }
 }

@@ -19,7 +19,7 @@ impl Client {
     pub(super) fn unawait(&mut self, mut gone: Vec<Awaited>, out: &mut Vec<Action>) {
         gone.retain(|one| !self.to_ask.remove(one) && self.asked.remove(one));
         if let Some(peer) = self.leader.filter(|_| !gone.is_empty()) {
-            self.say(peer, FromClient::Unawait(gone), out);
+            self.send(peer, FromClient::Unawait(gone), out);
         }
     }
 
@@ -42,7 +42,7 @@ impl Client {
     pub(super) fn ask_all(&mut self, peer: Peer, out: &mut Vec<Action>) {
         if !self.asked.is_empty() {
             let all = self.asked.iter().copied().collect();
-            self.say(peer, FromClient::Await(all), out);
+            self.send(peer, FromClient::Await(all), out);
         }
         self.ask_more(out);
     }
@@ -64,6 +64,6 @@ impl Client {
             self.to_ask.remove(one);
             self.asked.insert(*one);
         }
-        self.say(peer, FromClient::Await(ask), out);
+        self.send(peer, FromClient::Await(ask), out);
     }
 }

@@ -34,27 +34,27 @@ pub(super) struct Batch {
     /// The reason, if it was cancelled. Outcomes that still arrive are dropped.
     pub(super) cancelled: Option<String>,
     /// Since when the leader has not known the batch, although it was committed.
-    pub(super) doubted: Option<Instant>,
+    pub(super) unknown_since: Option<Instant>,
 }
 
 /// The caller's input to a batch, and how much of it is sent and committed.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
     /// Segments that are not known to be committed, in order.
-    pub(super) held: VecDeque<Held>,
+    pub(super) held: VecDeque<PendingSegment>,
     /// How many of them were sent to the current leader.
-    pub(super) said: usize,
+    pub(super) sent: usize,
     /// Tasks given by the caller.
     pub(super) given: u32,
     /// Tasks that are committed.
     pub(super) committed: u32,
     /// The `order` of the last committed segment, plus one.
     pub(super) committed_to: u64,
-    pub(super) opening: Step,
+    pub(super) opening: SendState,
     /// Whether any leader may know the batch. If so, a cancel must be sent.
-    pub(super) was_said: bool,
-    pub(super) sealing: Step,
-    pub(super) cancelling: Step,
+    pub(super) was_sent: bool,
+    pub(super) sealing: SendState,
+    pub(super) cancelling: SendState,
     /// Cancelled tasks that have no outcome.
     pub(super) unwanted: RangeSet,
     /// The part of `unwanted` that the current leader was not told of.
@@ -65,22 +65,22 @@ pub(super) struct Outbox {
 
 /// The state of a message that is sent once to each leader until it is known to be committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub(super) enum Step {
+pub(super) enum SendState {
     /// Not needed (yet).
     #[default]
     Idle,
     /// To be sent.
     Due,
     /// Sent to the current leader.
-    Said,
+    Sent,
     /// Committed.
     Done,
 }
 
-impl Step {
+impl SendState {
     /// Makes an uncommitted message due again, for a new leader.
     pub(super) fn again(&mut self) {
-        if *self == Self::Said {
+        if *self == Self::Sent {
             *self = Self::Due;
         }
     }
@@ -88,7 +88,7 @@ impl Step {
 
 /// An argument segment that is kept until it is committed.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct PendingSegment {
     pub(super) first: u32,
     pub(super) tasks: u32,
     pub(super) segment: Bytes,
@@ -103,9 +103,9 @@ pub(super) struct Held {
 const RUN_BYTES: usize = 128;
 
 /// The leader's approximate memory per segment besides its bytes: the message, and the command that waits for its entry.
-const HELD_BYTES: usize = 512;
+const SEGMENT_OVERHEAD_BYTES: usize = 512;
 
-impl Held {
+impl PendingSegment {
     /// The `Needs` message that precedes the segment, if any.
     pub(super) fn needs_of(&self, batch: BatchId) -> Option<FromClient> {
         let needs = (**self.needs.as_ref()?).clone();
@@ -116,7 +116,7 @@ impl Held {
     pub(super) fn cost(&self) -> usize {
         let runs = self.needs.as_ref().map_or(0, |needs| needs.runs.len());
         let mentions = self.mentions.len() * size_of::<Mention>();
-        HELD_BYTES + RUN_BYTES * runs + mentions + self.segment.len()
+        SEGMENT_OVERHEAD_BYTES + RUN_BYTES * runs + mentions + self.segment.len()
     }
 }
 
@@ -157,15 +157,15 @@ impl Batch {
 
     /// Whether a leader may know it, and it is not over.
     pub(super) const fn is_open(&self) -> bool {
-        self.outbox.was_said && !self.inbox.over
+        self.outbox.was_sent && !self.inbox.over
     }
 }
 
 impl Outbox {
     /// Adds the caller's next tasks.
-    pub(super) fn give(&mut self, held: Held) {
+    pub(super) fn give(&mut self, held: PendingSegment) {
         let (first, tasks) = (self.given, held.tasks);
-        self.held.push_back(Held { first, ..held });
+        self.held.push_back(PendingSegment { first, ..held });
         self.given += tasks;
     }
 
@@ -177,8 +177,8 @@ impl Outbox {
             && first.first + first.tasks <= self.committed
         {
             self.committed_to = first.order + 1;
-            if self.said > 0 {
-                self.said -= 1;
+            if self.sent > 0 {
+                self.sent -= 1;
                 freed += first.cost();
             }
             self.held.pop_front();
@@ -188,22 +188,22 @@ impl Outbox {
 
     /// Whether the caller has neither added tasks nor sealed the batch.
     pub(super) fn is_untouched(&self) -> bool {
-        self.given == 0 && self.sealing == Step::Idle
+        self.given == 0 && self.sealing == SendState::Idle
     }
 
     /// Whether a task is committed, or was sent to the current leader.
-    pub(super) fn has_said(&self, task: u32) -> bool {
-        task < self.held.get(self.said).map_or(self.given, |next| next.first)
+    pub(super) fn has_sent(&self, task: u32) -> bool {
+        task < self.held.get(self.sent).map_or(self.given, |next| next.first)
     }
 
     /// Bytes sent and not known to be committed.
-    pub(super) fn said_bytes(&self) -> usize {
-        self.held.iter().take(self.said).map(Held::cost).sum()
+    pub(super) fn sent_bytes(&self) -> usize {
+        self.held.iter().take(self.sent).map(PendingSegment::cost).sum()
     }
 
     /// Makes everything uncommitted due again, for a new leader.
     pub(super) fn again(&mut self) {
-        self.said = 0;
+        self.sent = 0;
         self.opening.again();
         self.sealing.again();
         self.cancelling.again();

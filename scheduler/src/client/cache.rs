@@ -16,17 +16,22 @@ impl Client {
     ) {
         self.cache_asked.insert(request, question.clone());
         if let Some(peer) = self.leader {
-            self.say(peer, FromClient::AskCache { request, question }, out);
+            self.send(peer, FromClient::AskCache { request, question }, out);
         }
     }
 
     pub(super) fn ask_cache_again(&mut self, peer: Peer, out: &mut Vec<Action>) {
         for (request, question) in self.cache_asked.clone() {
-            self.say(peer, FromClient::AskCache { request, question }, out);
+            self.send(peer, FromClient::AskCache { request, question }, out);
         }
     }
 
-    pub(super) fn cache_says(&mut self, request: u64, answer: CacheAnswer, out: &mut Vec<Action>) {
+    pub(super) fn cache_answered(
+        &mut self,
+        request: u64,
+        answer: CacheAnswer,
+        out: &mut Vec<Action>,
+    ) {
         if self.cache_asked.remove(&request).is_some() {
             out.push(Action::CacheSays { request, answer });
         }

@@ -6,27 +6,27 @@ use allhands_common::id::BlobId;
 use allhands_common::limit::BLOB_NEWS_MAX;
 use allhands_common::wire::client::{Entrusted, FromClient, Placement};
 
-use super::{Action, Client, Job, Peer};
+use super::{Action, Client, JobState, Peer};
 
 impl Client {
     pub(super) fn entrust(&mut self, blobs: Vec<Entrusted>, out: &mut Vec<Action>) {
         self.entrusted.extend(blobs.iter().map(|entrusted| (entrusted.blob.id, *entrusted)));
         if let Some(peer) = self.leader {
-            self.say_entrusted(peer, &blobs, out);
+            self.send_entrusted(peer, &blobs, out);
         }
     }
 
     /// Resends all entrusted blobs: a new leader does not know who waits for them.
     pub(super) fn entrust_all(&mut self, peer: Peer, out: &mut Vec<Action>) {
         let blobs: Vec<Entrusted> = self.entrusted.values().copied().collect();
-        self.say_entrusted(peer, &blobs, out);
+        self.send_entrusted(peer, &blobs, out);
     }
 
-    fn say_entrusted(&mut self, peer: Peer, blobs: &[Entrusted], out: &mut Vec<Action>) {
+    fn send_entrusted(&mut self, peer: Peer, blobs: &[Entrusted], out: &mut Vec<Action>) {
         // The job is open before anything is submitted to it.
-        let Job::Open(job) = self.job else { return };
+        let JobState::Open(job) = self.job else { return };
         for some in blobs.chunks(BLOB_NEWS_MAX) {
-            self.say(peer, FromClient::Entrust { job, blobs: some.to_vec() }, out);
+            self.send(peer, FromClient::Entrust { job, blobs: some.to_vec() }, out);
         }
     }
 

@@ -169,10 +169,7 @@ pub enum Action {
         segment: Bytes,
     },
     /// The result cache answers.
-    CacheSays {
-        request: u64,
-        answer: CacheAnswer,
-    },
+    CacheSays { request: u64, answer: CacheAnswer },
     /// A task needs a result that was kept for this process and has no holder left: recompute it.
     Lost(BlobId),
     /// Awaited outcomes have arrived.

@@ -16,9 +16,9 @@ const FETCHED_MAX: usize = 1024;
 
 /// A request to keep a result, with a reference count.
 #[derive(Debug)]
-pub(super) struct Guarded {
+pub(super) struct CountedKeep {
     keep: Keep,
-    guards: usize,
+    references: usize,
 }
 
 impl Client {
@@ -29,12 +29,12 @@ impl Client {
         for keep in keeps {
             match self.kept.entry(keep.blob.id) {
                 Entry::Vacant(vacant) => {
-                    vacant.insert(Guarded { keep, guards: 1 });
+                    vacant.insert(CountedKeep { keep, references: 1 });
                     new.push(keep);
                 }
                 Entry::Occupied(mut occupied) => {
                     let known = occupied.get_mut();
-                    known.guards += 1;
+                    known.references += 1;
                     let both = Keep {
                         replicas: known.keep.replicas.max(keep.replicas),
                         again: known.keep.again | keep.again,
@@ -48,7 +48,7 @@ impl Client {
             }
         }
         if let Some(peer) = self.leader {
-            self.say_keeps(peer, &new, false, out);
+            self.send_keeps(peer, &new, false, out);
         }
     }
 
@@ -59,7 +59,7 @@ impl Client {
         known.keep.again &= by.is_some();
         let keep = known.keep;
         if let Some(peer) = self.leader {
-            self.say_keeps(peer, &[keep], false, out);
+            self.send_keeps(peer, &[keep], false, out);
         }
     }
 
@@ -75,8 +75,8 @@ impl Client {
         let mut gone = Vec::new();
         for blob in blobs {
             if let Entry::Occupied(mut occupied) = self.kept.entry(blob) {
-                occupied.get_mut().guards -= 1;
-                if occupied.get().guards == 0 {
+                occupied.get_mut().references -= 1;
+                if occupied.get().references == 0 {
                     occupied.remove();
                     gone.push(blob);
                 }
@@ -84,7 +84,7 @@ impl Client {
         }
         if let Some(peer) = self.leader {
             for some in gone.chunks(BLOB_NEWS_MAX) {
-                self.say(peer, FromClient::LetGo { blobs: some.to_vec() }, out);
+                self.send(peer, FromClient::LetGo { blobs: some.to_vec() }, out);
             }
         }
     }
@@ -93,18 +93,18 @@ impl Client {
     pub(super) fn keep_all(&mut self, peer: Peer, out: &mut Vec<Action>) {
         if self.has_kept {
             let keeps: Vec<Keep> = self.kept.values().map(|kept| kept.keep).collect();
-            self.say_keeps(peer, &keeps, true, out);
+            self.send_keeps(peer, &keeps, true, out);
         }
     }
 
-    fn say_keeps(&mut self, peer: Peer, keeps: &[Keep], all: bool, out: &mut Vec<Action>) {
+    fn send_keeps(&mut self, peer: Peer, keeps: &[Keep], all: bool, out: &mut Vec<Action>) {
         let mut some = keeps.chunks(BLOB_NEWS_MAX).peekable();
         if some.peek().is_none() && all {
-            self.say(peer, FromClient::Keep { blobs: Vec::new(), all }, out);
+            self.send(peer, FromClient::Keep { blobs: Vec::new(), all }, out);
         }
         while let Some(blobs) = some.next() {
             let all = all && some.peek().is_none();
-            self.say(peer, FromClient::Keep { blobs: blobs.to_vec(), all }, out);
+            self.send(peer, FromClient::Keep { blobs: blobs.to_vec(), all }, out);
         }
     }
 
@@ -114,11 +114,11 @@ impl Client {
     }
 
     /// Reports fetched tasks. If the message is lost, the workers drop the blobs with the batch.
-    pub(super) fn say_fetched(&mut self, peer: Peer, out: &mut Vec<Action>) {
+    pub(super) fn send_fetched(&mut self, peer: Peer, out: &mut Vec<Action>) {
         for (batch, tasks) in core::mem::take(&mut self.fetched) {
             let tasks: Vec<TaskRange> = tasks.iter().collect();
             for some in tasks.chunks(FETCHED_MAX) {
-                self.say(peer, FromClient::Fetched { batch, tasks: some.to_vec() }, out);
+                self.send(peer, FromClient::Fetched { batch, tasks: some.to_vec() }, out);
             }
         }
     }

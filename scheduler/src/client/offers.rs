@@ -18,14 +18,14 @@ impl Client {
             is_news
         });
         if let Some(peer) = self.leader {
-            self.say_some(peer, &blobs, |blobs| FromClient::Offer { blobs }, out);
+            self.send_chunked(peer, &blobs, |blobs| FromClient::Offer { blobs }, out);
         }
     }
 
     pub(super) fn withdraw(&mut self, mut blobs: Vec<BlobId>, out: &mut Vec<Action>) {
         blobs.retain(|blob| self.offered.remove(blob).is_some());
         if let Some(peer) = self.leader {
-            self.say_some(peer, &blobs, |blobs| FromClient::Withdraw { blobs }, out);
+            self.send_chunked(peer, &blobs, |blobs| FromClient::Withdraw { blobs }, out);
         }
     }
 
@@ -43,18 +43,18 @@ impl Client {
     /// Resends all offers to a new leader.
     pub(super) fn offer_all(&mut self, peer: Peer, out: &mut Vec<Action>) {
         let blobs: Vec<Offer> = self.offered.values().cloned().collect();
-        self.say_some(peer, &blobs, |blobs| FromClient::Offer { blobs }, out);
+        self.send_chunked(peer, &blobs, |blobs| FromClient::Offer { blobs }, out);
     }
 
-    fn say_some<T: Clone>(
+    fn send_chunked<T: Clone>(
         &mut self,
         peer: Peer,
         blobs: &[T],
-        word: impl Fn(Vec<T>) -> FromClient,
+        message: impl Fn(Vec<T>) -> FromClient,
         out: &mut Vec<Action>,
     ) {
         for some in blobs.chunks(BLOB_NEWS_MAX) {
-            self.say(peer, word(some.to_vec()), out);
+            self.send(peer, message(some.to_vec()), out);
         }
     }
 }

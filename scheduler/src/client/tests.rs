@@ -475,15 +475,15 @@ fn who_waits_for_a_first_worker_is_told_once() {
     let told = |bench: &mut Bench, time| bench.pass(time).contains(&Action::NoWorkers);
     assert!(!told(&mut bench, Duration::from_secs(9)), "nobody waits");
     bench.one_task();
-    assert!(!told(&mut bench, WORKLESS - Duration::from_millis(1)));
+    assert!(!told(&mut bench, NO_WORKERS_DELAY - Duration::from_millis(1)));
     assert!(told(&mut bench, Duration::from_millis(1)));
-    assert!(!told(&mut bench, WORKLESS));
+    assert!(!told(&mut bench, NO_WORKERS_DELAY));
 
     let mut bench = Bench::attached();
     bench.one_task();
     bench.hear(ToClient::Slots { slots: 0 });
     bench.hear(ToClient::Slots { slots: 1 });
-    assert!(!told(&mut bench, WORKLESS));
+    assert!(!told(&mut bench, NO_WORKERS_DELAY));
 }
 
 #[test]
@@ -562,7 +562,7 @@ fn what_is_refused_in_part_is_cancelled_at_the_cluster() {
             [FromClient::Acknowledge(batches)] if batches[..] == [(batch, DONE_WITH_BATCH)]
         ));
         assert!(bench.core.batches.is_empty());
-        assert_eq!((bench.core.said_bytes, bench.core.open_batches), (0, 0));
+        assert_eq!((bench.core.sent_bytes, bench.core.open_batches), (0, 0));
     }
 }
 
@@ -589,7 +589,7 @@ fn a_batch_that_the_leader_does_not_know_when_asked_is_lost() {
         said(&actions)[..],
         [FromClient::Alive, FromClient::Attach { batches, .. }] if batches.len() == 1
     ));
-    bench.pass(speak::DOUBT);
+    bench.pass(send::UNKNOWN_BATCH_GRACE);
     assert!(bench.hear(view).contains(&Action::End { batch, end: End::Forgotten }));
 }
 

@@ -11,7 +11,7 @@ impl Client {
     pub(super) fn want(&mut self, blob: BlobRef, pass_on: bool, out: &mut Vec<Action>) {
         self.wanted.insert(blob.id, blob.bytes);
         if let Some(peer) = self.leader {
-            self.say(peer, FromClient::WantBlob { blob, pass_on }, out);
+            self.send(peer, FromClient::WantBlob { blob, pass_on }, out);
         }
     }
 
@@ -19,7 +19,7 @@ impl Client {
         if self.wanted.remove(&blob).is_some()
             && let Some(peer) = self.leader
         {
-            self.say(peer, FromClient::UnwantBlob { blob }, out);
+            self.send(peer, FromClient::UnwantBlob { blob }, out);
         }
     }
 
@@ -31,7 +31,7 @@ impl Client {
             out.push(Action::AskedAnew);
         }
         for blob in blobs {
-            self.say(peer, FromClient::WantBlob { blob, pass_on: false }, out);
+            self.send(peer, FromClient::WantBlob { blob, pass_on: false }, out);
         }
     }
 }

@@ -156,7 +156,7 @@ impl State {
         let job = self.batches.get(&batch).and_then(|known| self.job_of(known));
         match job.and_then(|job| job.cancelled.clone()) {
             Some(rest) => self.stop(batch, rest, out),
-            None => self.meet_equals(batch, TaskRange::new(0, tasks), bytes, out),
+            None => self.merge_equal_calls(batch, TaskRange::new(0, tasks), bytes, out),
         }
     }
 
@@ -205,7 +205,7 @@ impl State {
         self.count(batch, |counts| counts.tasks += u64::from(tasks));
         out.push(Effect::Keep { segment, bytes: bytes.clone() });
         out.push(Effect::Appended { batch, range });
-        self.meet_equals(batch, range, bytes, out);
+        self.merge_equal_calls(batch, range, bytes, out);
     }
 
     pub(super) fn seal(&mut self, batch: BatchId, tasks: u32, out: &mut Vec<Effect>) {
@@ -254,7 +254,7 @@ impl State {
         if charge == Charge::Round && news {
             // The calls of this round are not those of the next.
             let one = TaskRange::new(index, index + 1);
-            self.let_go_of_children(batch, one, Callees::Of(attempt));
+            self.release_children(batch, one, Callees::Of(attempt));
         }
         if news && matches!(charge, Charge::Failure | Charge::Death | Charge::Loss) {
             self.count(batch, |counts| counts.retries += 1);

@@ -206,7 +206,7 @@ impl Batch {
     }
 
     /// Whether any of its tasks was forwarded: it returned an execution, or is the same as another task.
-    pub(super) fn leads_elsewhere(&self) -> bool {
+    pub(super) fn has_forwards(&self) -> bool {
         self.links().is_some_and(|links| !links.forwards.is_empty())
     }
 

@@ -29,7 +29,7 @@ impl State {
             return;
         }
         let stale = known.progress().map_or(0, |progress| progress.unpublished);
-        let counts = known.as_far_as_founded(batch, range, mentions, attempt);
+        let counts = known.valid_prefix(batch, range, mentions, attempt);
         let fresh = counts.intersection(TaskRange::new(stale, known.tasks));
         let mut results = known.unfinished(fresh);
         // Results with handles on executions are not cached: a handle is only valid while its execution exists.
@@ -52,7 +52,7 @@ impl State {
 
     /// Keeps the results of tasks already submitted out of a cache that is being cleared, since they may be stale too.
     /// Forgetting a single call affects no batch here: the cache handles that by its key.
-    pub(super) fn publish_no_more(&mut self, owner: Option<&str>, which: &CacheSelection) {
+    pub(super) fn exclude_from_cache(&mut self, owner: Option<&str>, which: &CacheSelection) {
         if matches!(which, CacheSelection::Call { .. }) {
             return;
         }

@@ -88,6 +88,6 @@ impl State {
             *new = true;
         }
         out.push(called);
-        self.meet_equals(batch, range, segment.bytes, out);
+        self.merge_equal_calls(batch, range, segment.bytes, out);
     }
 }

@@ -31,7 +31,7 @@ impl State {
         apart.iter().for_each(|index| alone.remove(TaskRange::new(*index, *index + 1)));
         alone.iter().for_each(|part| self.end_tasks(batch, part, failed, out));
         for index in apart {
-            if let Some(TaskId { batch, index }) = self.nobody_wants(TaskId { batch, index }) {
+            if let Some(TaskId { batch, index }) = self.withdraw_interest(TaskId { batch, index }) {
                 self.end_tasks(batch, TaskRange::new(index, index + 1), failed, out);
             }
         }
@@ -50,7 +50,7 @@ impl State {
 
     /// Withdraws the caller's interest in `task`. Returns the task to end, if no other caller wants it: `task` itself, the task
     /// that it is the same as, or its own call that it was forwarded to.
-    fn nobody_wants(&mut self, task: TaskId) -> Option<TaskId> {
+    fn withdraw_interest(&mut self, task: TaskId) -> Option<TaskId> {
         let (end, fate) = self.follow(task);
         if fate != Fate::Unfinished {
             return None;

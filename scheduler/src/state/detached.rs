@@ -71,7 +71,7 @@ impl State {
     }
 
     /// Handles a client's departure from its detached jobs: seals their batches, since no more tasks can come.
-    pub(super) fn let_go_of_jobs(&mut self, session: SessionId, out: &mut Vec<Effect>) {
+    pub(super) fn leave_detached_jobs(&mut self, session: SessionId, out: &mut Vec<Effect>) {
         let theirs = |job: &&mut Job| {
             let prolongs = !job.was_attached() || !crate::planted("attaching_does_not_prolong");
             job.session == session && job.detached.is_some() && prolongs
@@ -88,7 +88,7 @@ impl State {
         open.into_iter().for_each(|(id, tasks)| self.seal(id, tasks, out));
         let theirs = self.jobs.iter().filter(|(_, job)| job.session == session);
         let theirs: Vec<JobId> = theirs.map(|(id, _)| *id).collect();
-        theirs.into_iter().for_each(|job| self.end_calls_of(job, out));
+        theirs.into_iter().for_each(|job| self.release_inputs_if_over(job, out));
     }
 
     /// A client attaches to a job.

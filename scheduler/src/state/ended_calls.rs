@@ -29,14 +29,14 @@ pub(super) struct EndedCalls {
     /// The calls that are still whole batches, oldest first. Some may be forgotten already.
     whole: VecDeque<BatchId>,
     /// The older calls.
-    shrunk: BTreeMap<BatchId, Remains>,
+    shrunk: BTreeMap<BatchId, ShrunkCall>,
     /// Shrunk calls without pins. They are removed during this command and the following ones.
     loose: VecDeque<BatchId>,
 }
 
 /// The record of a shrunk call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Remains {
+pub(super) struct ShrunkCall {
     job: JobId,
     sequence: u32,
     call: u32,
@@ -61,33 +61,33 @@ impl EndedCalls {
 
     /// The job of a shrunk call.
     pub(super) fn job_of(&self, batch: &BatchId) -> Option<JobId> {
-        self.named(batch).map(|remains| remains.job)
+        self.named(batch).map(|record| record.job)
     }
 
     /// A shrunk call that is pinned. An unpinned one counts as gone, even while it awaits removal.
-    fn named(&self, batch: &BatchId) -> Option<&Remains> {
-        self.shrunk.get(batch).filter(|remains| remains.pins > 0)
+    fn named(&self, batch: &BatchId) -> Option<&ShrunkCall> {
+        self.shrunk.get(batch).filter(|record| record.pins > 0)
     }
 
     /// Where the value of a shrunk call is.
     pub(super) fn outcome_of(&self, batch: &BatchId) -> Option<OutcomeSegment> {
-        let Remains { segment, bytes, .. } = *self.named(batch)?;
+        let ShrunkCall { segment, bytes, .. } = *self.named(batch)?;
         let (tasks, attempt) = (TaskRange::new(0, 1), AttemptId::default());
         Some(OutcomeSegment { segment, first: 0, tasks, attempt, bytes, last: true })
     }
 
     /// Pins a shrunk call. Returns `false` if `batch` is not one.
     pub(super) fn pin(&mut self, batch: &BatchId) -> bool {
-        let named = self.shrunk.get_mut(batch).filter(|remains| remains.pins > 0);
-        named.map(|remains| remains.pins += 1).is_some()
+        let named = self.shrunk.get_mut(batch).filter(|record| record.pins > 0);
+        named.map(|record| record.pins += 1).is_some()
     }
 
     /// The reverse of [`pin`](Self::pin).
     pub(super) fn unpin(&mut self, batch: &BatchId) -> bool {
-        let named = self.shrunk.get_mut(batch).filter(|remains| remains.pins > 0);
-        let Some(remains) = named else { return false };
-        remains.pins -= 1;
-        if remains.pins == 0 {
+        let named = self.shrunk.get_mut(batch).filter(|record| record.pins > 0);
+        let Some(record) = named else { return false };
+        record.pins -= 1;
+        if record.pins == 0 {
             self.loose.push_back(*batch);
         }
         true
@@ -100,16 +100,16 @@ impl EndedCalls {
 
     /// Each shrunk call with its pin count.
     pub(super) fn pins(&self) -> impl Iterator<Item = (&BatchId, u32)> {
-        self.shrunk.iter().map(|(batch, remains)| (batch, remains.pins))
+        self.shrunk.iter().map(|(batch, record)| (batch, record.pins))
     }
 
     /// The segments that hold the shrunk calls' values.
     pub(super) fn segments(&self) -> impl Iterator<Item = SegmentId> + '_ {
-        self.shrunk.values().map(|remains| remains.segment)
+        self.shrunk.values().map(|record| record.segment)
     }
 }
 
-impl Remains {
+impl ShrunkCall {
     /// The shrunk form of a batch. `None` if shrinking would lose anything that is still needed.
     fn of(batch: &Batch) -> Option<Self> {
         let Batch { job, sequence, call, .. } = *batch;
@@ -137,7 +137,7 @@ impl State {
 
     /// The job of each shrunk call.
     pub fn shrunk_calls(&self) -> impl Iterator<Item = JobId> + '_ {
-        self.ended_calls.shrunk.values().map(|remains| remains.job)
+        self.ended_calls.shrunk.values().map(|record| record.job)
     }
 
     /// The job of `task`, if it is the only task, or the only stretch, of a shrunk call.
@@ -166,10 +166,10 @@ impl State {
         }
         while self.ended_calls.whole.len() > self.ended_calls.whole_max as usize {
             let Some(batch) = self.ended_calls.whole.pop_front() else { return };
-            let Some(remains) = self.batches.get(&batch).and_then(Remains::of) else { continue };
+            let Some(record) = self.batches.get(&batch).and_then(ShrunkCall::of) else { continue };
             self.batches.remove(&batch);
-            self.ended_calls.shrunk.insert(batch, remains);
-            let Remains { job, sequence, call, .. } = remains;
+            self.ended_calls.shrunk.insert(batch, record);
+            let ShrunkCall { job, sequence, call, .. } = record;
             out.push(Effect::Shrunk { batch, job, sequence, call });
         }
     }
@@ -181,15 +181,15 @@ impl State {
         out: &mut Vec<Effect>,
     ) {
         let shrunk = self.ended_calls.shrunk.iter();
-        let theirs = shrunk.filter(|(_, remains)| remains.pins > 0 && is_gone(&remains.job));
+        let theirs = shrunk.filter(|(_, record)| record.pins > 0 && is_gone(&record.job));
         let theirs = theirs.map(|(batch, _)| *batch);
         let theirs: Vec<BatchId> = theirs.collect();
         theirs.into_iter().for_each(|batch| self.forget_shrunk(batch, out));
     }
 
     fn forget_shrunk(&mut self, batch: BatchId, out: &mut Vec<Effect>) {
-        let Some(remains) = self.ended_calls.shrunk.remove(&batch) else { return };
-        let Remains { job, sequence, call, segment, pins, .. } = remains;
+        let Some(record) = self.ended_calls.shrunk.remove(&batch) else { return };
+        let ShrunkCall { job, sequence, call, segment, pins, .. } = record;
         if pins > 0 {
             self.early_pins.insert(batch, pins);
         }

@@ -61,7 +61,7 @@ impl CallKey {
 
 impl State {
     /// Merges the new tasks in `range` with equal calls, if the policy asks for it.
-    pub(super) fn meet_equals(
+    pub(super) fn merge_equal_calls(
         &mut self,
         batch: BatchId,
         range: TaskRange,

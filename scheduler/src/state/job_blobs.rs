@@ -43,7 +43,7 @@ impl JobBlob {
         self.given.max(if self.batches > 0 { JOB_REPLICAS } else { 0 })
     }
 
-    const fn is_for_nothing(&self) -> bool {
+    const fn is_unneeded(&self) -> bool {
         self.given == 0 && self.batches == 0
     }
 }
@@ -83,7 +83,7 @@ impl JobBlobs {
         for blob in &named {
             let Some(needed) = self.blobs.get_mut(blob) else { continue };
             needed.batches -= 1;
-            if needed.is_for_nothing() {
+            if needed.is_unneeded() {
                 self.blobs.remove(blob);
             }
         }
@@ -91,13 +91,13 @@ impl JobBlobs {
     }
 
     /// Drops the inputs of calls, once no more calls can come. Returns the affected blobs.
-    fn end_calls(&mut self) -> Vec<BlobId> {
+    fn release_inputs(&mut self) -> Vec<BlobId> {
         let mut given = Vec::new();
         self.blobs.retain(|blob, needed| {
             if core::mem::take(&mut needed.given) > 0 {
                 given.push(*blob);
             }
-            !needed.is_for_nothing()
+            !needed.is_unneeded()
         });
         given
     }
@@ -108,7 +108,7 @@ impl JobBlobs {
         self.outcomes.values().flatten().for_each(|blob| *counts.entry(blob).or_default() += 1);
         let mut all = self.blobs.iter();
         let sound = all.all(|(blob, needed)| {
-            needed.batches == counts.remove(blob).unwrap_or(0) && !needed.is_for_nothing()
+            needed.batches == counts.remove(blob).unwrap_or(0) && !needed.is_unneeded()
         });
         sound && counts.is_empty() && self.blobs.len() <= JOB_BLOBS_MAX
     }
@@ -169,14 +169,14 @@ impl State {
     }
 
     /// Releases a detached job's inputs, if no batch is open and no client can submit more.
-    pub(super) fn end_calls_of(&mut self, job: JobId, out: &mut Vec<Effect>) {
+    pub(super) fn release_inputs_if_over(&mut self, job: JobId, out: &mut Vec<Effect>) {
         let Some(known) = self.jobs.get(&job) else { return };
         let can_grow = self.is_attached(known) && !known.was_attached();
         let detached = self.jobs.get_mut(&job).and_then(|known| known.detached.as_mut());
         let Some(detached) = detached.filter(|detached| detached.open == 0 && !can_grow) else {
             return;
         };
-        blobs_changed(job, detached.blobs.end_calls(), out);
+        blobs_changed(job, detached.blobs.release_inputs(), out);
     }
 }
 

@@ -340,11 +340,11 @@ impl State {
                 self.unpin(on.batch);
             }
         }
-        self.let_go_of_children(batch, ended, by);
+        self.release_children(batch, ended, by);
     }
 
     /// Releases the children of tasks that have ended or finished a round. Those not selected by `by` are cancelled.
-    pub(super) fn let_go_of_children(&mut self, batch: BatchId, of: TaskRange, by: Callees) {
+    pub(super) fn release_children(&mut self, batch: BatchId, of: TaskRange, by: Callees) {
         let Some(known) = self.batches.get_mut(&batch).filter(|known| known.links().is_some())
         else {
             return;

@@ -39,7 +39,7 @@ impl State {
             Callees::Of(attempt) => attempt,
             Callees::All | Callees::None => AttemptId::default(),
         };
-        let range = known.as_far_as_founded(batch, range, mentions, attempt);
+        let range = known.valid_prefix(batch, range, mentions, attempt);
         let accepted = match crate::planted("outcome_accepted_twice") {
             true => RangeSet::of(range),
             false => known.unfinished(range),
@@ -149,7 +149,7 @@ impl State {
         out: &mut Vec<Effect>,
     ) {
         self.stop(batch, failed.clone(), out);
-        if let Some(known) = self.batches.get(&batch).filter(|known| known.leads_elsewhere()) {
+        if let Some(known) = self.batches.get(&batch).filter(|known| known.has_forwards()) {
             self.cancel_tasks(batch, TaskRange::new(0, known.tasks), &failed, out);
         }
     }
@@ -171,7 +171,7 @@ impl State {
         out: &mut Vec<Effect>,
     ) {
         let theirs = self.batches_of(job).filter(|(_, batch)| {
-            let may_go_on = !batch.over() || batch.leads_elsewhere();
+            let may_go_on = !batch.over() || batch.has_forwards();
             batch.spec.policy.group.as_deref() == Some(group) && may_go_on
         });
         let theirs: Vec<(BatchId, bool, u32)> =
@@ -229,7 +229,7 @@ impl State {
             known.count_batch(false);
             known.note_end(at);
             if known.detached.is_some() {
-                self.end_calls_of(job, out);
+                self.release_inputs_if_over(job, out);
             }
         }
         self.count_stopped(batch);
@@ -264,7 +264,7 @@ impl State {
 impl Batch {
     /// The prefix of `range` whose outcomes from `attempt` are valid. A chained task used the value that its predecessor
     /// returned in this attempt. If the predecessor has another outcome, or none, that task and all later ones are invalid.
-    pub(super) fn as_far_as_founded(
+    pub(super) fn valid_prefix(
         &self,
         id: BatchId,
         range: TaskRange,

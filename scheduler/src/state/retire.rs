@@ -134,7 +134,7 @@ impl State {
             return;
         }
         self.leases.remove(&session);
-        self.let_go_of_jobs(session, out);
+        self.leave_detached_jobs(session, out);
         let goes_on =
             |job: &Job| job.detached.is_some() && !crate::planted("detached_ends_with_its_client");
         let mine = |job: &JobId| {

@@ -29,10 +29,10 @@ use super::Blobs;
 use crate::fetch::Fetcher;
 
 /// Limits concurrent fetches of kept blobs. They use bandwidth and, while they wait for space, threads that tasks need.
-static COMING: Semaphore = Semaphore::const_new(64);
+static FETCH_PERMITS: Semaphore = Semaphore::const_new(64);
 
 /// A fetch gives up its permit after this long: it may be waiting for an absent holder, and must not block others.
-const TURN: Duration = Duration::from_secs(5);
+const PERMIT_HOLD_MAX: Duration = Duration::from_secs(5);
 
 /// How often syncing a blob is tried while the process has too many open files.
 const SYNCS_MAX: u32 = 60;
@@ -64,7 +64,7 @@ enum State {
     #[expect(dead_code, reason = "it stays open as long as this")]
     File(Arc<FileInPlace>),
     /// Being fetched.
-    Coming(AbortHandle),
+    Fetching(AbortHandle),
 }
 
 /// The store's pin owner for this kind of need.
@@ -93,7 +93,7 @@ impl Blobs {
             let is_pinned = whole.is_some_and(|_| store.pin(&blob.id, owner).is_ok());
             if let Some(known) = kept.blobs.get_mut(&blob.id)
                 && known.owner == owner
-                && (is_pinned || matches!(known.state, State::Coming(_)))
+                && (is_pinned || matches!(known.state, State::Fetching(_)))
             {
                 known.round = round;
                 continue;
@@ -114,7 +114,7 @@ impl Blobs {
                 (false, Some(fetcher)) => {
                     let fits = blob.bytes <= room;
                     room = room.saturating_sub(blob.bytes);
-                    State::Coming(self.get(blob, fits, fetcher.clone()))
+                    State::Fetching(self.start_fetch(blob, fits, fetcher.clone()))
                 }
             };
             kept.blobs.insert(blob.id, Entry { state, owner, round });
@@ -122,35 +122,37 @@ impl Blobs {
     }
 
     /// Starts fetching a blob. Tells the leader if it does not fit, or the fetch fails.
-    fn get(&self, blob: BlobRef, fits: bool, fetcher: Fetcher) -> AbortHandle {
+    fn start_fetch(&self, blob: BlobRef, fits: bool, fetcher: Fetcher) -> AbortHandle {
         let blobs = self.clone();
         let task = tokio::spawn(async move {
             let why = match fits {
-                true => match in_turn(fetcher.fetch(blob.id, blob.bytes, 0..blob.bytes)).await {
-                    Ok(_hold) => match blobs.came(blob.id) {
-                        Ok(()) => return,
-                        Err(error) => chain(&error),
-                    },
-                    Err(error) => {
-                        let why = chain(&error);
-                        tracing::warn!(blob = %blob.id, error = why, "a blob cannot be kept here");
-                        why
+                true => {
+                    match with_permit(fetcher.fetch(blob.id, blob.bytes, 0..blob.bytes)).await {
+                        Ok(_hold) => match blobs.pin_fetched(blob.id) {
+                            Ok(()) => return,
+                            Err(error) => chain(&error),
+                        },
+                        Err(error) => {
+                            let why = chain(&error);
+                            tracing::warn!(blob = %blob.id, error = why, "a blob cannot be kept here");
+                            why
+                        }
                     }
-                },
+                }
                 false => "the chunk store has no room for more cached results".to_owned(),
             };
-            if blobs.came_to_nothing(&blob.id) {
-                fetcher.say(cannot_keep(blob.id, why)).await;
+            if blobs.remove_failed(&blob.id) {
+                fetcher.send(cannot_keep(blob.id, why)).await;
             }
         });
         task.abort_handle()
     }
 
     /// Removes a blob's entry after the calling task failed to fetch it. Returns `false` if the entry is no longer that task's.
-    fn came_to_nothing(&self, blob: &BlobId) -> bool {
+    fn remove_failed(&self, blob: &BlobId) -> bool {
         let mut kept = self.kept();
-        let coming = kept.blobs.get(blob).map(|entry| &entry.state);
-        let is_own = matches!(coming, Some(State::Coming(task)) if task.id() == task::id());
+        let state = kept.blobs.get(blob).map(|entry| &entry.state);
+        let is_own = matches!(state, Some(State::Fetching(task)) if task.id() == task::id());
         is_own && kept.blobs.remove(blob).is_some()
     }
 
@@ -158,7 +160,7 @@ impl Blobs {
     ///
     /// # Errors
     /// The store cannot record the pin.
-    fn came(&self, blob: BlobId) -> Result<(), PinError> {
+    fn pin_fetched(&self, blob: BlobId) -> Result<(), PinError> {
         let mut kept = self.kept();
         if let Some(entry) = kept.blobs.get_mut(&blob)
             && let Ok(store) = self.store()
@@ -196,7 +198,7 @@ impl Blobs {
 
     fn end(&self, blob: &BlobId, entry: Entry) {
         match (entry.state, self.store()) {
-            (State::Coming(task), _) => task.abort(),
+            (State::Fetching(task), _) => task.abort(),
             (State::Here, Ok(store)) => _ = store.release(blob, entry.owner),
             // A store that cannot be opened has no pins.
             (State::Here, Err(_)) | (State::File(_), _) => {}
@@ -234,11 +236,11 @@ impl Blobs {
 }
 
 /// Runs a fetch once a permit is free.
-async fn in_turn<T>(fetching: impl Future<Output = T>) -> T {
-    let turn = COMING.acquire().await;
+async fn with_permit<T>(fetching: impl Future<Output = T>) -> T {
+    let permit = FETCH_PERMITS.acquire().await;
     let mut fetching = pin!(fetching);
-    let soon = timeout(TURN, &mut fetching).await;
-    drop(turn);
+    let soon = timeout(PERMIT_HOLD_MAX, &mut fetching).await;
+    drop(permit);
     match soon {
         Ok(fetched) => fetched,
         Err(_) => fetching.await,

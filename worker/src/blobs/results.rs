@@ -31,7 +31,7 @@ const FORGOTTEN_MAX: usize = 1024;
 #[derive(Debug, Default)]
 pub(super) struct Results {
     /// Unclaimed blobs, by attempt and task.
-    left: BTreeMap<(AttemptId, u32), Left>,
+    by_task: BTreeMap<(AttemptId, u32), TaskBlobs>,
     /// The keys of `by_task`, indexed by batch.
     by_batch: BTreeMap<BatchId, BTreeSet<(u32, AttemptId)>>,
     /// The most recently forgotten batches.
@@ -40,7 +40,7 @@ pub(super) struct Results {
 
 /// The blobs of one task in one attempt.
 #[derive(Debug)]
-struct Left {
+struct TaskBlobs {
     batch: BatchId,
     /// Whether the task has ended.
     ended: bool,
@@ -50,7 +50,7 @@ struct Left {
 
 /// The task and attempt that produced a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Maker {
+pub(crate) struct Producer {
     pub(crate) attempt: AttemptId,
     pub(crate) task: TaskId,
 }
@@ -58,13 +58,13 @@ pub(crate) struct Maker {
 impl Results {
     fn add(
         &mut self,
-        Maker { attempt, task: TaskId { batch, index } }: Maker,
+        Producer { attempt, task: TaskId { batch, index } }: Producer,
         blob: Blob,
         named: bool,
     ) {
         if !self.forgotten.contains(&batch) {
-            let new = || Left { batch, ended: false, blobs: Vec::new() };
-            self.left.entry((attempt, index)).or_insert_with(new).blobs.push((blob, named));
+            let new = || TaskBlobs { batch, ended: false, blobs: Vec::new() };
+            self.by_task.entry((attempt, index)).or_insert_with(new).blobs.push((blob, named));
             self.by_batch.entry(batch).or_default().insert((index, attempt));
         }
     }
@@ -75,11 +75,11 @@ impl Results {
         key: (AttemptId, u32),
         stay: impl Fn(&(Blob, bool)) -> bool,
     ) -> Vec<(Blob, bool)> {
-        let Some(left) = self.left.get_mut(&key) else { return Vec::new() };
-        let gone = left.blobs.extract_if(.., |one| !stay(one)).collect();
-        if left.blobs.is_empty() {
-            let batch = left.batch;
-            self.left.remove(&key);
+        let Some(held) = self.by_task.get_mut(&key) else { return Vec::new() };
+        let gone = held.blobs.extract_if(.., |one| !stay(one)).collect();
+        if held.blobs.is_empty() {
+            let batch = held.batch;
+            self.by_task.remove(&key);
             if let Some(tasks) = self.by_batch.get_mut(&batch) {
                 tasks.remove(&(key.1, key.0));
                 if tasks.is_empty() {
@@ -102,7 +102,7 @@ impl Results {
 impl Blobs {
     /// Stores a long result: the first `bytes` bytes of a memory file. It stays until it is claimed or no longer needed. The
     /// leader learns that this worker holds it.
-    pub(crate) fn keep(&self, of: Maker, file: OwnedFd, bytes: u64) -> Result<BlobRef, Cause> {
+    pub(crate) fn keep(&self, of: Producer, file: OwnedFd, bytes: u64) -> Result<BlobRef, Cause> {
         let bad = |what: &str| Cause::BadResult { message: what.to_owned() };
         // Without seals the executor could change the bytes after they are hashed.
         let seals = fcntl_get_seals(&file).unwrap_or(SealFlags::empty());
@@ -112,18 +112,18 @@ impl Blobs {
         let map =
             FileRange { file, offset: 0, bytes }.map().map_err(|error| bad(&chain(&error)))?;
         let store = self.store().map_err(|error| full(&error))?;
-        Ok(self.left(of, store.put_bytes(&map).map_err(|error| full(&error))?))
+        Ok(self.hold_new(of, store.put_bytes(&map).map_err(|error| full(&error))?))
     }
 
     /// Stores an array that a task writes through a pipe, however long that takes. An unfinished array is discarded. The array
     /// stays as long as a [long result](Self::keep) does.
-    pub(crate) fn pour(&self, of: Maker, pipe: OwnedFd) -> Result<BlobRef, Cause> {
+    pub(crate) fn pour(&self, of: Producer, pipe: OwnedFd) -> Result<BlobRef, Cause> {
         let store = self.store().map_err(|error| full(&error))?;
         let poured = store.put_slowly(Pieces::new(File::from(pipe)));
-        Ok(self.left(of, poured.map_err(|error| full(&error))?))
+        Ok(self.hold_new(of, poured.map_err(|error| full(&error))?))
     }
 
-    fn left(&self, of: Maker, blob: Blob) -> BlobRef {
+    fn hold_new(&self, of: Producer, blob: Blob) -> BlobRef {
         let (id, bytes) = (blob.id(), blob.manifest().bytes());
         self.results().add(of, blob, false);
         if let Some(fetcher) = &self.0.fetcher {
@@ -136,11 +136,11 @@ impl Blobs {
     /// may have produced those blobs, and their batches may be forgotten first.
     pub(crate) fn concluded(&self, attempt: AttemptId, first: TaskId, outcomes: &Segment) {
         let tasks = (attempt, first.index)..(attempt, first.index + outcomes.tasks());
-        self.results().left.range_mut(tasks).for_each(|(_, left)| left.ended = true);
+        self.results().by_task.range_mut(tasks).for_each(|(_, held)| held.ended = true);
         for row in outcomes.naming().flat_map(|rows| rows.start..rows.end) {
             let mut strings = [&[][..]; ARITY_MAX];
             let Some((tag, arity)) = outcomes.row(row, &mut strings) else { continue };
-            let of = Maker { attempt, task: TaskId { index: first.index + row, ..first } };
+            let of = Producer { attempt, task: TaskId { index: first.index + row, ..first } };
             for content in contents_of(tag, &strings[..arity]) {
                 if let Content::Blob { id, .. } = content {
                     self.name(of, &id);
@@ -149,10 +149,10 @@ impl Blobs {
         }
     }
 
-    fn name(&self, of: Maker, id: &BlobId) {
+    fn name(&self, of: Producer, id: &BlobId) {
         let mut results = self.results();
-        let left = results.left.get_mut(&(of.attempt, of.task.index));
-        let own = left.and_then(|left| left.blobs.iter_mut().find(|(blob, _)| blob.id() == *id));
+        let held = results.by_task.get_mut(&(of.attempt, of.task.index));
+        let own = held.and_then(|held| held.blobs.iter_mut().find(|(blob, _)| blob.id() == *id));
         if let Some((_, named)) = own {
             *named = true;
         } else if let Some(blob) = self.store().ok().and_then(|store| store.hold(id)) {
@@ -164,7 +164,7 @@ impl Blobs {
     /// are none, and the leader has said what to keep for the tasks' calls.
     pub(crate) fn settled(&self, attempt: AttemptId, tasks: TaskRange) {
         let mut results = self.results();
-        let theirs = results.left.range((attempt, tasks.start)..(attempt, tasks.end));
+        let theirs = results.by_task.range((attempt, tasks.start)..(attempt, tasks.end));
         let theirs: Vec<_> = theirs.map(|(key, _)| *key).collect();
         let gone = theirs.into_iter().flat_map(|key| results.take(key, |(_, named)| *named));
         let gone: Vec<_> = gone.collect();
@@ -175,8 +175,8 @@ impl Blobs {
     /// Whether space will be freed as soon as the leader has decided on the reported outcomes.
     pub(super) fn will_let_go(&self) -> bool {
         let results = self.results();
-        let goes = |left: &Left| left.ended && left.blobs.iter().any(|(_, named)| !named);
-        results.left.values().any(goes)
+        let goes = |held: &TaskBlobs| held.ended && held.blobs.iter().any(|(_, named)| !named);
+        results.by_task.values().any(goes)
     }
 
     /// Takes over a blob of task `task` of `batch`. It then lives as long as the returned handle. Other tasks that produced
@@ -185,8 +185,8 @@ impl Blobs {
         let mut results = self.results();
         let theirs = results.of(&batch, TaskRange::new(task, task.saturating_add(1)));
         let has_it = |key: &(AttemptId, u32)| {
-            let left = results.left.get(key);
-            left.is_some_and(|left| left.blobs.iter().any(|(blob, _)| blob.id() == *id))
+            let held = results.by_task.get(key);
+            held.is_some_and(|held| held.blobs.iter().any(|(blob, _)| blob.id() == *id))
         };
         let key = theirs.into_iter().find(has_it)?;
         let taken = results.take(key, |(blob, _)| blob.id() != *id);
@@ -219,7 +219,7 @@ impl Blobs {
 
     /// Whether the worker holds results or kept blobs that others may still fetch.
     pub(crate) fn is_awaited(&self) -> bool {
-        !self.results().left.is_empty() || self.has_kept()
+        !self.results().by_task.is_empty() || self.has_kept()
     }
 }
 

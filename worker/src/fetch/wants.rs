@@ -14,17 +14,17 @@ use allhands_transfer::obtain::Asks;
 use tokio::sync::{mpsc, watch};
 
 use super::error::FetchError;
-use super::survey::Survey;
+use super::reporter::BlobReporter;
 
 /// This worker's open questions about holders.
 #[derive(Debug, Clone)]
 pub(super) struct Wants {
-    open: Arc<Mutex<BTreeMap<BlobId, Open>>>,
-    say: mpsc::Sender<FromWorker>,
+    open: Arc<Mutex<BTreeMap<BlobId, OpenQuestion>>>,
+    to_leader: mpsc::Sender<FromWorker>,
 }
 
 #[derive(Debug, Default)]
-struct Open {
+struct OpenQuestion {
     /// The blob's length, according to the first waiter's handle.
     bytes: u64,
     /// The number of waiters.
@@ -39,30 +39,34 @@ struct Open {
 pub(super) struct Want {
     blob: BlobRef,
     wants: Wants,
-    survey: Survey,
+    reporter: BlobReporter,
     answers: Answers,
     changed: watch::Receiver<Option<String>>,
 }
 
 impl Wants {
-    pub(super) fn new(say: mpsc::Sender<FromWorker>) -> Self {
-        Self { open: Arc::default(), say }
+    pub(super) fn new(to_leader: mpsc::Sender<FromWorker>) -> Self {
+        Self { open: Arc::default(), to_leader }
     }
 
-    fn open(&self) -> MutexGuard<'_, BTreeMap<BlobId, Open>> {
+    fn open(&self) -> MutexGuard<'_, BTreeMap<BlobId, OpenQuestion>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds a waiter for a blob. The first waiter asks the leader for its holders.
-    pub(super) async fn want(&self, blob: BlobRef, survey: &Survey) -> Result<Want, FetchError> {
+    pub(super) async fn want(
+        &self,
+        blob: BlobRef,
+        reporter: &BlobReporter,
+    ) -> Result<Want, FetchError> {
         let (mut want, first) = {
             let mut open = self.open();
-            let new = || Open { bytes: blob.bytes, ..Open::default() };
+            let new = || OpenQuestion { bytes: blob.bytes, ..OpenQuestion::default() };
             let entry = open.entry(blob.id).or_insert_with(new);
             entry.waiting += 1;
             let (answers, changed) = (entry.inquiry.answers(), entry.changed.subscribe());
-            let (wants, survey) = (self.clone(), survey.clone());
-            let want = Want { blob, wants, survey, answers, changed };
+            let (wants, reporter) = (self.clone(), reporter.clone());
+            let want = Want { blob, wants, reporter, answers, changed };
             (want, entry.waiting == 1)
         };
         if first {
@@ -72,16 +76,16 @@ impl Wants {
     }
 
     /// Queues any other message to the leader.
-    pub(super) async fn say(
+    pub(super) async fn send(
         &self,
-        word: FromWorker,
+        message: FromWorker,
     ) -> Result<(), mpsc::error::SendError<FromWorker>> {
-        self.say.send(word).await
+        self.to_leader.send(message).await
     }
 
     /// All open questions, for a new leader.
     pub(super) fn all_again(&self) -> Vec<FromWorker> {
-        let again = |(blob, open): (&BlobId, &Open)| {
+        let again = |(blob, open): (&BlobId, &OpenQuestion)| {
             open.inquiry.asked_anew();
             let blob = BlobRef { id: *blob, bytes: open.bytes };
             FromWorker::WantBlob { blob, pass_on: false }
@@ -122,9 +126,9 @@ impl Asks for Want {
     type Error = FetchError;
 
     async fn ask(&mut self, pass_on: bool) -> Result<(), FetchError> {
-        let word = FromWorker::WantBlob { blob: self.blob, pass_on };
+        let message = FromWorker::WantBlob { blob: self.blob, pass_on };
         let stopped = |_| FetchError::Stopped { blob: self.blob.id };
-        self.wants.say.send(word).await.map_err(stopped)
+        self.wants.to_leader.send(message).await.map_err(stopped)
     }
 
     fn answers(&mut self) -> &mut Answers {
@@ -149,7 +153,7 @@ impl Drop for Want {
             if entry.waiting == 0 {
                 open.remove(&self.blob.id);
                 // Tell the leader the result: the blob is here, or is no longer wanted.
-                self.survey.look_at(self.blob.id);
+                self.reporter.report_now(self.blob.id);
             }
         }
     }

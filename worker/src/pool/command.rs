@@ -35,7 +35,7 @@ const START_MAX: Duration = Duration::from_secs(30);
 const START_VARIABLE: &str = "ALLHANDS_START_SECONDS";
 
 /// How long this executor may take to reach `init()`.
-pub(super) fn start_patience(spawn: &Spawn) -> Duration {
+pub(super) fn start_timeout(spawn: &Spawn) -> Duration {
     let said = spawn.env.iter().find(|(name, _)| name == START_VARIABLE);
     let seconds = said.and_then(|(_, seconds)| seconds.parse::<u16>().ok());
     seconds.map_or(START_MAX, |seconds| Duration::from_secs(seconds.into()))

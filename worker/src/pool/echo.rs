@@ -11,8 +11,8 @@ use rustix::buffer::spare_capacity;
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
+use super::handle::{ExecutorHandle, StartedTask};
 use super::output::{READ_BYTES, Stream, Tail, whole_lines};
-use super::seat::{Seat, Suspended};
 
 /// Lines forwarded per stream and second.
 const LINES_PER_SECOND_MAX: u32 = 200;
@@ -21,7 +21,7 @@ const LINES_PER_SECOND_MAX: u32 = 200;
 pub(super) struct Echo {
     pipe: AsyncFd<OwnedFd>,
     stream: Stream,
-    seat: Rc<Seat>,
+    handle: Rc<ExecutorHandle>,
     tail: Option<Rc<RefCell<Tail>>>,
     /// The start of an incomplete line.
     rest: RefCell<Vec<u8>>,
@@ -46,7 +46,7 @@ impl Echo {
     pub(super) fn new(
         pipe: OwnedFd,
         stream: Stream,
-        seat: Rc<Seat>,
+        handle: Rc<ExecutorHandle>,
         tail: Option<Rc<RefCell<Tail>>>,
     ) -> io::Result<Self> {
         rustix::io::ioctl_fionbio(&pipe, true)?;
@@ -54,7 +54,7 @@ impl Echo {
         let pipe = AsyncFd::with_interest(pipe, Interest::READABLE)?;
         let budget = Cell::new(Budget { since: Instant::now(), lines: 0 });
         let (rest, left_out) = (RefCell::default(), Cell::default());
-        Ok(Self { pipe, stream, seat, tail, rest, budget, left_out })
+        Ok(Self { pipe, stream, handle, tail, rest, budget, left_out })
     }
 
     /// Reads the stream to its end, and passes the lines to `tell`.
@@ -105,10 +105,10 @@ impl Echo {
         let mut rest = self.rest.borrow_mut();
         let whole = if all { rest.len() } else { whole_lines(&rest) };
         let text: Vec<u8> = rest.drain(..whole).collect();
-        let Some(speaker) = self.seat.speaker() else {
+        let Some(current_task) = self.handle.current_task() else {
             if !text.is_empty() && self.allow(1) == 1 {
                 let text = String::from_utf8_lossy(&text);
-                tracing::info!(target: "allhands::output", executor = %self.seat.executor, "{text}");
+                tracing::info!(target: "allhands::output", executor = %self.handle.executor, "{text}");
             }
             return Vec::new();
         };
@@ -116,14 +116,14 @@ impl Echo {
         let told = self.allow(lines.len().min(NOTES_MAX - 1));
         self.left_out.update(|left_out| left_out + lines.len() - told);
         let text = lines[..told].iter().map(|line| String::from_utf8_lossy(line));
-        text.map(|line| note(speaker, line.trim_end_matches('\n'), self.stream)).collect()
+        text.map(|line| note(current_task, line.trim_end_matches('\n'), self.stream)).collect()
     }
 
     /// A note on how many lines were dropped since the last such note, if any.
     fn missing(&self) -> Option<Note> {
-        let speaker = self.seat.speaker().filter(|_| self.left_out.get() > 0)?;
+        let current_task = self.handle.current_task().filter(|_| self.left_out.get() > 0)?;
         let missing = format!("allhands: {} printed lines were left out", self.left_out.take());
-        Some(note(speaker, &missing, Stream::Err))
+        Some(note(current_task, &missing, Stream::Err))
     }
 
     /// Takes up to `lines` from this second's budget, and returns how many it got.
@@ -139,7 +139,7 @@ impl Echo {
     }
 }
 
-fn note(Suspended { attempt, task, .. }: Suspended, text: &str, stream: Stream) -> Note {
+fn note(StartedTask { attempt, task, .. }: StartedTask, text: &str, stream: Stream) -> Note {
     let line = Line::new(Level::Info, text, &[(PRINTED, &stream.name())]);
     Note { task, attempt, said: TaskMessage::Line(line) }
 }

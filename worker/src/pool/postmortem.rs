@@ -10,7 +10,7 @@ use allhands_common::wire::executor::Begun;
 use allhands_store::machine;
 use rustix::process::Signal;
 
-use super::seat::{Doom, Seat, Suspended};
+use super::handle::{ExecutorHandle, KillReason, StartedTask};
 
 /// Exit code of a program that cannot run on this machine and has said why: `EX_CONFIG` of sysexits.h.
 const REFUSES: i32 = 78;
@@ -20,17 +20,18 @@ type Task = (AttemptId, u32);
 
 /// The tasks that were running when the executor died, and the one that timed out, if any. Tasks whose outcome
 /// arrived do not count.
-pub(super) fn running(seat: &Seat) -> (Vec<Task>, Option<Task>) {
-    let doom = seat.doom.borrow();
+pub(super) fn running(handle: &ExecutorHandle) -> (Vec<Task>, Option<Task>) {
+    let kill_reason = handle.kill_reason.borrow();
     let mut running = Vec::new();
     let mut culprit = None;
-    for task in seat.cell.running(seat.lanes) {
+    for task in handle.cell.running(handle.lanes) {
         let begun = Begun { sequence: task.sequence, place: task.index };
-        let Some(Suspended { attempt, task: TaskId { index, .. }, .. }) = seat.find(begun) else {
+        let Some(StartedTask { attempt, task: TaskId { index, .. }, .. }) = handle.find(begun)
+        else {
             continue;
         };
         running.push((attempt, index));
-        if let Some(Doom::TimedOut { culprits, .. }) = &*doom
+        if let Some(KillReason::TimedOut { culprits, .. }) = &*kill_reason
             && culprits.contains(&(task.sequence, task.index))
         {
             culprit.get_or_insert((attempt, index));
@@ -41,18 +42,18 @@ pub(super) fn running(seat: &Seat) -> (Vec<Task>, Option<Task>) {
 
 /// Why the executor died. `status` is `None` if it never started. `changed` finds a mapped file in place that was modified.
 pub(super) fn cause(
-    doom: Option<Doom>,
+    kill_reason: Option<KillReason>,
     status: Option<ExitStatus>,
     was_ready: bool,
-    last_words: String,
+    stderr_tail: String,
     changed: impl FnOnce() -> Option<PathBuf>,
 ) -> Cause {
-    let words = match doom {
-        Some(Doom::Told) => {
+    let why = match kill_reason {
+        Some(KillReason::Requested) => {
             return Cause::Cancelled { reason: "its executor was ended".to_owned() };
         }
-        Some(Doom::TimedOut { limit_ms, .. }) => return Cause::TimedOut { limit_ms },
-        Some(Doom::Broken(words)) => words,
+        Some(KillReason::TimedOut { limit_ms, .. }) => return Cause::TimedOut { limit_ms },
+        Some(KillReason::Broken(why)) => why,
         None if was_ready || status.and_then(|status| status.code()) == Some(REFUSES) => String::new(),
         None => "it did not come to allhands::init(): call that first in main, before arguments are read, or put \
                  #[allhands::main] on main"
@@ -65,20 +66,20 @@ pub(super) fn cause(
     {
         return Cause::SourceChanged { path: path.display().to_string() };
     }
-    let words = match signal == Some(Signal::KILL.as_raw()) {
+    let why = match signal == Some(Signal::KILL.as_raw()) {
         // The kernel's out-of-memory killer leaves no other trace.
         true => format!(
-            "{words} Memory may have run out, of which there are {:.1} GiB for all tasks of this machine: say with \
+            "{why} Memory may have run out, of which there are {:.1} GiB for all tasks of this machine: say with \
              `resources` how much one takes",
             machine::memory_bytes() as f64 / f64::from(1 << 30)
         ),
-        false => words,
+        false => why,
     };
     // Also for a program that does not start: the agent decides after several tries that it cannot run.
     Cause::ExecutorDied {
         signal,
         exit: status.and_then(|status| status.code()),
-        stderr_tail: format!("{words}\n{last_words}").trim().to_owned(),
+        stderr_tail: format!("{why}\n{stderr_tail}").trim().to_owned(),
         deaths: 1,
     }
 }

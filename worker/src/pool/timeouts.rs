@@ -4,27 +4,27 @@ use std::time::Duration;
 
 use allhands_common::wire::executor::Begun;
 
-use super::seat::{Doom, Seat};
+use super::handle::{ExecutorHandle, KillReason};
 
 /// The result of checking the cell for overdue tasks.
 #[derive(Debug, PartialEq)]
-pub(super) enum Look {
+pub(super) enum TimeoutCheck {
     /// Nothing has a timeout.
     Untimed,
     /// No task can be overdue before this time has passed.
     In(Duration),
     /// Tasks are overdue.
-    Overdue(Doom),
+    Overdue(KillReason),
 }
 
 /// Checks the executor's running tasks at the time `now_us` of the cell's clock.
-pub(super) fn look(seat: &Seat, now_us: u64) -> Look {
+pub(super) fn check(handle: &ExecutorHandle, now_us: u64) -> TimeoutCheck {
     let mut next = None;
-    let loads = seat.loads.borrow();
+    let loads = handle.loads.borrow();
     let loads = loads.iter().filter_map(|load| Some((load.sequence, load.timeout_ms?)));
     // A resumed task is in no load, and its load may be over. A blocked task is in no lane; its `Resumed` triggers a check.
-    let begun = seat.begun.borrow();
-    let begun = seat.cell.running(seat.lanes).filter_map(|task| {
+    let begun = handle.begun.borrow();
+    let begun = handle.cell.running(handle.lanes).filter_map(|task| {
         let known = begun.get(&Begun { sequence: task.sequence, place: task.index })?;
         Some((task.sequence, known.timeout_ms?))
     });
@@ -33,7 +33,7 @@ pub(super) fn look(seat: &Seat, now_us: u64) -> Look {
         // A task that starts after this check is overdue one whole limit later at the earliest.
         let mut soonest = limit;
         let mut culprits = Vec::new();
-        let lanes = seat.cell.running(seat.lanes);
+        let lanes = handle.cell.running(handle.lanes);
         for task in lanes.filter(|task| task.sequence == sequence) {
             let runs = Duration::from_micros(now_us.saturating_sub(task.started_us));
             match limit.checked_sub(runs) {
@@ -42,9 +42,9 @@ pub(super) fn look(seat: &Seat, now_us: u64) -> Look {
             }
         }
         if !culprits.is_empty() {
-            return Look::Overdue(Doom::TimedOut { culprits, limit_ms });
+            return TimeoutCheck::Overdue(KillReason::TimedOut { culprits, limit_ms });
         }
         next = next.map_or(Some(soonest), |before: Duration| Some(before.min(soonest)));
     }
-    next.map_or(Look::Untimed, Look::In)
+    next.map_or(TimeoutCheck::Untimed, TimeoutCheck::In)
 }

@@ -45,11 +45,11 @@ fn a_cancel_is_said_again_until_a_leader_has_had_it_for_long() {
     let ((one, says), (all, say_all)) = (tasks(7), group());
     assert_eq!(cancelled(&bench.step(one)), slice::from_ref(&says));
     assert_eq!(cancelled(&bench.step(all)), slice::from_ref(&say_all));
-    bench.pass(REMEMBER / 2);
+    bench.pass(RESEND_WINDOW / 2);
     assert_eq!(next_leader(&mut bench, 2, Vec::new()), [says.clone(), say_all.clone()]);
-    bench.pass(REMEMBER / 2);
+    bench.pass(RESEND_WINDOW / 2);
     assert_eq!(next_leader(&mut bench, 3, Vec::new()), [says, say_all], "this one may lack it");
-    bench.pass(REMEMBER);
+    bench.pass(RESEND_WINDOW);
     assert_eq!(next_leader(&mut bench, 4, Vec::new()), []);
 }
 

@@ -183,9 +183,9 @@ fn last_acknowledgements_are_said_again_however_late_the_next_leader_comes() {
     bench.step(Event::Consumed { batch, segments: 1 });
     bench.pass(HEARTBEAT);
     bench.step(Event::LinkDown { peer: LEADER });
-    bench.pass(REMEMBER * 2);
+    bench.pass(RESEND_WINDOW * 2);
     let acknowledged = FromClient::Acknowledge(vec![(batch, DONE_WITH_BATCH)]);
     assert!(said(&bench.attach()).contains(&&acknowledged));
-    bench.pass(REMEMBER);
+    bench.pass(RESEND_WINDOW);
     assert!(!said(&bench.attach()).contains(&&acknowledged), "it has committed them");
 }

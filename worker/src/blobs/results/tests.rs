@@ -16,8 +16,8 @@ const BATCH: BatchId = BatchId([1; 16]);
 
 const ATTEMPT: AttemptId = AttemptId { term: Term(1), number: 1 };
 
-const fn of(index: u32) -> Maker {
-    Maker { attempt: ATTEMPT, task: TaskId { batch: BATCH, index } }
+const fn of(index: u32) -> Producer {
+    Producer { attempt: ATTEMPT, task: TaskId { batch: BATCH, index } }
 }
 
 fn blobs(dir: &tempfile::TempDir) -> Blobs {
@@ -54,7 +54,7 @@ fn a_result_stays_until_its_batch_is_forgotten_and_none_comes_after_that() {
     let kept = blobs.keep(of(0), sealed(b"a result"), 8).unwrap();
     let other = BatchId([2; 16]);
     blobs
-        .keep(Maker { task: TaskId { batch: other, index: 0 }, ..of(0) }, sealed(b"another"), 7)
+        .keep(Producer { task: TaskId { batch: other, index: 0 }, ..of(0) }, sealed(b"another"), 7)
         .unwrap();
     assert_eq!(blobs.batches(), [BATCH, other]);
     assert!(is_there(&blobs, &kept.id));
@@ -193,7 +193,7 @@ fn what_an_outcome_does_not_name_goes_when_it_is_decided_on() {
     let blobs = blobs(&dir);
     let put = |of, text: &[u8]| blobs.keep(of, sealed(text), text.len() as u64).unwrap();
     let (for_a_call, array, long) = (put(of(3), b"a"), put(of(3), b"b"), put(of(3), b"c"));
-    let of_another_try = Maker { attempt: AttemptId { number: 2, ..ATTEMPT }, ..of(3) };
+    let of_another_try = Producer { attempt: AttemptId { number: 2, ..ATTEMPT }, ..of(3) };
     let again = put(of_another_try, b"d");
     let there = || [for_a_call, array, long, again].map(|blob| is_there(&blobs, &blob.id));
     blobs.concluded(ATTEMPT, of(3).task, &outcome(Some(long), &[array]));
@@ -208,7 +208,7 @@ fn what_an_outcome_does_not_name_goes_when_it_is_decided_on() {
 fn what_an_outcome_names_stays_for_it_whoever_has_left_it() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
-    let called = Maker { task: TaskId { batch: BatchId([2; 16]), index: 0 }, ..of(0) };
+    let called = Producer { task: TaskId { batch: BatchId([2; 16]), index: 0 }, ..of(0) };
     let array = blobs.keep(called, sealed(b"a"), 1).unwrap();
     blobs.concluded(ATTEMPT, called.task, &outcome(None, &[array]));
     blobs.concluded(ATTEMPT, of(7).task, &outcome(None, &[array]));

@@ -17,25 +17,25 @@ use tokio::sync::{Notify, mpsc};
 const PAUSE: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Clone, Default)]
-pub(super) struct Survey(Arc<Shared>);
+pub(super) struct BlobReporter(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
     state: Mutex<State>,
-    bell: Notify,
+    wake: Notify,
 }
 
 #[derive(Debug, Default)]
 struct State {
     /// The blobs reported so far, and in the next registration: pinned ones first, then the most recently used.
-    said: Vec<(BlobRef, bool)>,
+    reported: Vec<(BlobRef, bool)>,
     /// The blobs listed in the last registration.
     registered: Vec<(BlobRef, bool)>,
     /// Blobs to report in the next scan, even if unchanged.
     asked: BTreeSet<BlobId>,
 }
 
-impl Survey {
+impl BlobReporter {
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -43,37 +43,37 @@ impl Survey {
     /// The list of blobs for a new registration.
     pub(super) fn register(&self) -> Vec<(BlobRef, bool)> {
         let mut state = self.state();
-        state.registered = state.said.clone();
-        state.said.clone()
+        state.registered = state.reported.clone();
+        state.reported.clone()
     }
 
     /// The changes since the accepted registration was built. A coordinator that did not lead yet has missed their reports.
     pub(super) fn registered(&self) -> Vec<FromWorker> {
         let state = self.state();
-        changes(&state.registered, &state.said, &BTreeSet::new())
+        changes(&state.registered, &state.reported, &BTreeSet::new())
     }
 
     /// Reports at once whether a blob is here.
-    pub(super) fn look_at(&self, blob: BlobId) {
+    pub(super) fn report_now(&self, blob: BlobId) {
         self.state().asked.insert(blob);
-        self.0.bell.notify_one();
+        self.0.wake.notify_one();
     }
 
     /// Scans the store until the receiver is gone.
-    pub(super) async fn run(self, store: Store, say: mpsc::Sender<FromWorker>) {
+    pub(super) async fn run(self, store: Store, to_leader: mpsc::Sender<FromWorker>) {
         loop {
             let store = store.clone();
             let Ok(listed) = tokio::task::spawn_blocking(move || store.list()).await else {
                 return;
             };
-            let words = self.compare(listed);
-            for word in words {
-                if say.send(word).await.is_err() {
+            let messages = self.compare(listed);
+            for message in messages {
+                if to_leader.send(message).await.is_err() {
                     return;
                 }
             }
             // A notification during the scan is remembered, and ends this wait at once.
-            _ = tokio::time::timeout(PAUSE, self.0.bell.notified()).await;
+            _ = tokio::time::timeout(PAUSE, self.0.wake.notified()).await;
         }
     }
 
@@ -87,26 +87,26 @@ impl Survey {
             listed.iter().map(|blob| (reference(blob), is_whole(blob))).collect();
         let mut state = self.state();
         let asked = std::mem::take(&mut state.asked);
-        let said = std::mem::replace(&mut state.said, listed.clone());
+        let reported = std::mem::replace(&mut state.reported, listed.clone());
         drop(state);
-        changes(&said, &listed, &asked)
+        changes(&reported, &listed, &asked)
     }
 }
 
 /// The messages that update the leader from `reported` to `listed`. The blobs in `asked` are reported even if unchanged.
 fn changes(
-    said: &[(BlobRef, bool)],
+    reported: &[(BlobRef, bool)],
     listed: &[(BlobRef, bool)],
     asked: &BTreeSet<BlobId>,
 ) -> Vec<FromWorker> {
-    let said: BTreeMap<BlobRef, bool> = said.iter().copied().collect();
+    let reported: BTreeMap<BlobRef, bool> = reported.iter().copied().collect();
     let there: BTreeMap<BlobRef, bool> = listed.iter().copied().collect();
     let come = there
         .iter()
-        .filter(|(blob, whole)| said.get(blob) != Some(whole) || asked.contains(&blob.id));
+        .filter(|(blob, whole)| reported.get(blob) != Some(whole) || asked.contains(&blob.id));
     let come: Vec<(BlobRef, bool)> = come.map(|(blob, whole)| (*blob, *whole)).collect();
     let there: BTreeSet<BlobId> = there.keys().map(|blob| blob.id).collect();
-    let gone = said.keys().map(|blob| &blob.id).chain(asked);
+    let gone = reported.keys().map(|blob| &blob.id).chain(asked);
     let gone: BTreeSet<BlobId> = gone.filter(|blob| !there.contains(blob)).copied().collect();
     let gone: Vec<BlobId> = gone.into_iter().collect();
     let gone = gone.chunks(BLOB_NEWS_MAX).map(|some| (Vec::new(), some.to_vec()));
@@ -151,51 +151,55 @@ mod tests {
 
     #[test]
     fn only_what_has_changed_is_said() {
-        let survey = Survey::default();
-        let words = survey.compare(vec![info(1, 1, 1), info(2, 2, 2), info(3, 0, 3)]);
-        assert_eq!(words, [have(&[(id(1), false), (id(2), true)], &[])], "3 has nothing yet");
-        assert_eq!(survey.register(), listed(&[(id(2), true), (id(1), false)]), "last used first");
-        assert_eq!(survey.compare(vec![info(1, 1, 1), info(2, 2, 2)]), []);
-        let words = survey.compare(vec![info(1, 2, 1), info(3, 1, 3)]);
-        assert_eq!(words, [have(&[], &[id(2)]), have(&[(id(1), true), (id(3), false)], &[])]);
+        let reporter = BlobReporter::default();
+        let messages = reporter.compare(vec![info(1, 1, 1), info(2, 2, 2), info(3, 0, 3)]);
+        assert_eq!(messages, [have(&[(id(1), false), (id(2), true)], &[])], "3 has nothing yet");
+        assert_eq!(
+            reporter.register(),
+            listed(&[(id(2), true), (id(1), false)]),
+            "last used first"
+        );
+        assert_eq!(reporter.compare(vec![info(1, 1, 1), info(2, 2, 2)]), []);
+        let messages = reporter.compare(vec![info(1, 2, 1), info(3, 1, 3)]);
+        assert_eq!(messages, [have(&[], &[id(2)]), have(&[(id(1), true), (id(3), false)], &[])]);
     }
 
     #[test]
     fn what_is_kept_for_somebody_comes_first() {
-        let survey = Survey::default();
+        let reporter = BlobReporter::default();
         let kept = BlobInfo { owners: vec![Owner::Lease(0)], ..info(1, 2, 1) };
-        survey.compare(vec![info(2, 2, 2), kept, info(3, 2, 3)]);
-        assert_eq!(survey.register(), listed(&[(id(1), true), (id(3), true), (id(2), true)]));
+        reporter.compare(vec![info(2, 2, 2), kept, info(3, 2, 3)]);
+        assert_eq!(reporter.register(), listed(&[(id(1), true), (id(3), true), (id(2), true)]));
     }
 
     #[test]
     fn what_was_wanted_is_said_in_any_case() {
-        let survey = Survey::default();
-        survey.compare(vec![info(1, 1, 1)]);
-        survey.look_at(id(1));
-        survey.look_at(id(2));
-        let words = survey.compare(vec![info(1, 1, 1)]);
-        assert_eq!(words, [have(&[], &[id(2)]), have(&[(id(1), false)], &[])]);
-        assert_eq!(survey.compare(vec![info(1, 1, 1)]), []);
+        let reporter = BlobReporter::default();
+        reporter.compare(vec![info(1, 1, 1)]);
+        reporter.report_now(id(1));
+        reporter.report_now(id(2));
+        let messages = reporter.compare(vec![info(1, 1, 1)]);
+        assert_eq!(messages, [have(&[], &[id(2)]), have(&[(id(1), false)], &[])]);
+        assert_eq!(reporter.compare(vec![info(1, 1, 1)]), []);
     }
 
     #[test]
     fn what_has_changed_while_a_registration_was_on_its_way_is_said_after_it() {
-        let survey = Survey::default();
-        survey.compare(vec![info(1, 1, 1), info(2, 2, 2)]);
-        survey.register();
-        assert_eq!(survey.registered(), []);
-        survey.compare(vec![info(2, 2, 2), info(3, 2, 3)]);
-        let words = [have(&[], &[id(1)]), have(&[(id(3), true)], &[])];
-        assert_eq!(survey.registered(), words);
-        assert_eq!(survey.registered(), words, "by whichever leader takes it");
-        survey.register();
-        assert_eq!(survey.registered(), []);
+        let reporter = BlobReporter::default();
+        reporter.compare(vec![info(1, 1, 1), info(2, 2, 2)]);
+        reporter.register();
+        assert_eq!(reporter.registered(), []);
+        reporter.compare(vec![info(2, 2, 2), info(3, 2, 3)]);
+        let messages = [have(&[], &[id(1)]), have(&[(id(3), true)], &[])];
+        assert_eq!(reporter.registered(), messages);
+        assert_eq!(reporter.registered(), messages, "by whichever leader takes it");
+        reporter.register();
+        assert_eq!(reporter.registered(), []);
     }
 
     #[test]
     fn it_is_said_in_messages_of_bounded_length() {
-        let survey = Survey::default();
+        let reporter = BlobReporter::default();
         let many: Vec<BlobInfo> = (0..WORKER_BLOBS_MAX + 100)
             .map(|number| {
                 let mut one = info(0, 2, number as u64);
@@ -203,9 +207,9 @@ mod tests {
                 one
             })
             .collect();
-        let words = survey.compare(many);
-        assert_eq!(words.len(), WORKER_BLOBS_MAX / BLOB_NEWS_MAX);
-        let all = words.iter().map(|word| match word {
+        let messages = reporter.compare(many);
+        assert_eq!(messages.len(), WORKER_BLOBS_MAX / BLOB_NEWS_MAX);
+        let all = messages.iter().map(|message| match message {
             FromWorker::HaveBlobs { come, gone } => {
                 assert!(come.len() + gone.len() <= BLOB_NEWS_MAX);
                 come.len()
@@ -213,6 +217,9 @@ mod tests {
             other => panic!("{other:?}"),
         });
         assert_eq!(all.sum::<usize>(), WORKER_BLOBS_MAX);
-        assert_eq!(survey.register()[0].0.id.0[..8], (WORKER_BLOBS_MAX as u64 + 99).to_le_bytes());
+        assert_eq!(
+            reporter.register()[0].0.id.0[..8],
+            (WORKER_BLOBS_MAX as u64 + 99).to_le_bytes()
+        );
     }
 }

@@ -10,8 +10,8 @@ use allhands_common::limit::{DELIVER_BYTES_MAX, SEGMENT_BYTES_MAX, SUBMIT_BYTES_
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
 use bytes::Bytes;
 
-use super::batch::Held;
-use super::{Action, Batch, Client, End, Job, Peer, Purpose, Step, Turn};
+use super::batch::PendingSegment;
+use super::{Action, Batch, Client, End, JobState, Peer, Purpose, SendState, Turn};
 
 /// Acknowledgements wait for another message to travel with, up to this many batches (a frame's worth).
 const ACKNOWLEDGEMENTS_MAX: usize = 64;
@@ -24,11 +24,11 @@ const ACKNOWLEDGED_MAX: usize = 1024;
 
 /// How long a leader that does not know a committed batch is asked again. Its answer may predate the batch or be a duplicate,
 /// but no answer travels for this long.
-pub(super) const DOUBT: Duration = Duration::from_secs(10);
+pub(super) const UNKNOWN_BATCH_GRACE: Duration = Duration::from_secs(10);
 
 impl Client {
     /// Sends the messages that are due, within the send credit.
-    pub(super) fn speak(&mut self, out: &mut Vec<Action>) {
+    pub(super) fn send_due(&mut self, out: &mut Vec<Action>) {
         let Some(peer) = self.leader else { return };
         let before = out.len();
         if self.config.purpose != Purpose::Own {
@@ -36,16 +36,16 @@ impl Client {
             self.end_refused(out);
         }
         let mut early = 0;
-        while let Some(turn) = self.next_to_speak() {
+        while let Some(turn) = self.next_turn() {
             let Some(batch) = self.batches.get(&turn.batch()) else {
                 self.queue.pop_front();
                 continue;
             };
-            let Job::Open(job) = self.job else {
+            let JobState::Open(job) = self.job else {
                 self.ask_for_job(peer, out);
                 break;
             };
-            let is_new = !batch.kept && !batch.outbox.was_said;
+            let is_new = !batch.kept && !batch.outbox.was_sent;
             if is_new && self.open_batches >= self.config.batches_max {
                 self.queue.pop_front();
                 self.waiting.push_back(turn.batch());
@@ -60,25 +60,25 @@ impl Client {
                 }
                 continue;
             }
-            if !self.speak_of(turn, job, peer, out) {
+            if !self.send_turn(turn, job, peer, out) {
                 break;
             }
             early = 0;
             self.queue.pop_front();
         }
-        self.say_fetched(peer, out);
-        let said = out.len() > before;
-        if said
+        self.send_fetched(peer, out);
+        let sent = out.len() > before;
+        if sent
             || self.to_acknowledge.len() >= ACKNOWLEDGEMENTS_MAX
             || self.acknowledge_bytes >= ACKNOWLEDGE_BYTES
         {
-            self.said_at = self.now;
+            self.sent_at = self.now;
             self.acknowledge(peer, out);
         }
     }
 
     /// The next queue entry. A batch held back by `batches_max` goes before later ones.
-    fn next_to_speak(&mut self) -> Option<Turn> {
+    fn next_turn(&mut self) -> Option<Turn> {
         if self.open_batches < self.config.batches_max
             && let Some(id) = self.waiting.pop_front()
         {
@@ -90,16 +90,16 @@ impl Client {
     /// Whether a batch's unsent segments mention unsent tasks of this session. Never true of kept batches,
     /// which are sent in order.
     fn is_early(&self, batch: &Batch) -> bool {
-        let unsaid = batch.outbox.held.iter().skip(batch.outbox.said);
-        let is_unsaid = |mention: &Mention| {
+        let unsent = batch.outbox.held.iter().skip(batch.outbox.sent);
+        let is_unsent = |mention: &Mention| {
             let named = self.batches.get(&mention.on.batch);
-            named.is_some_and(|named| !named.outbox.has_said(mention.on.index))
+            named.is_some_and(|named| !named.outbox.has_sent(mention.on.index))
         };
-        !batch.kept && unsaid.flat_map(|held| &held.mentions).any(is_unsaid)
+        !batch.kept && unsent.flat_map(|held| &held.mentions).any(is_unsent)
     }
 
     /// Sends one queue entry. Returns `false` if the credit ran out first.
-    fn speak_of(&mut self, turn: Turn, job: JobId, peer: Peer, out: &mut Vec<Action>) -> bool {
+    fn send_turn(&mut self, turn: Turn, job: JobId, peer: Peer, out: &mut Vec<Action>) -> bool {
         let id = turn.batch();
         let Some(batch) = self.batches.get_mut(&id) else {
             return true;
@@ -111,39 +111,40 @@ impl Client {
             return true;
         }
         // If this entry's segment was committed meanwhile, no other segment takes its turn.
-        let has_turn = |held: &Held| match turn {
+        let has_turn = |held: &PendingSegment| match turn {
             Turn::All(_) => true,
             Turn::Segment(_, order) => held.order == order,
             Turn::Rest(_) => false,
         };
-        let mut say = |message| out.push(Action::Send { peer, message });
+        let mut send = |message| out.push(Action::Send { peer, message });
         // Even a cancelled batch is opened: an earlier message about it may still be on its way to this leader.
-        let has_room =
-            |said: usize, held: &Held| said == 0 || said + held.cost() <= SUBMIT_BYTES_MAX;
-        if outbox.opening == Step::Due {
-            let first = outbox.held.get(outbox.said);
+        let has_room = |sent: usize, held: &PendingSegment| {
+            sent == 0 || sent + held.cost() <= SUBMIT_BYTES_MAX
+        };
+        if outbox.opening == SendState::Due {
+            let first = outbox.held.get(outbox.sent);
             let first = first.filter(|held| cancelled.is_none() && has_turn(held));
-            if first.is_some_and(|held| !has_room(self.said_bytes, held)) {
+            if first.is_some_and(|held| !has_room(self.sent_bytes, held)) {
                 return false;
             }
-            self.open_batches += usize::from(!*kept && !outbox.was_said);
-            (outbox.opening, outbox.was_said) = (Step::Said, true);
+            self.open_batches += usize::from(!*kept && !outbox.was_sent);
+            (outbox.opening, outbox.was_sent) = (SendState::Sent, true);
             let first =
                 first.filter(|held| context.len() + held.segment.len() <= SEGMENT_BYTES_MAX);
             let (mut tasks, mut segment, mut mentions) = (0, Bytes::new(), Vec::new());
             if let Some(held) = first {
                 (tasks, segment) = (held.tasks, held.segment.clone());
                 mentions = held.mentions.clone();
-                held.needs_of(id).into_iter().for_each(&mut say);
-                self.said_bytes += held.cost();
-                outbox.said += 1;
+                held.needs_of(id).into_iter().for_each(&mut send);
+                self.sent_bytes += held.cost();
+                outbox.sent += 1;
             }
             let sealed =
-                outbox.sealing == Step::Due && tasks == outbox.given && cancelled.is_none();
+                outbox.sealing == SendState::Due && tasks == outbox.given && cancelled.is_none();
             if sealed {
-                outbox.sealing = Step::Said;
+                outbox.sealing = SendState::Sent;
             }
-            say(FromClient::OpenBatch {
+            send(FromClient::OpenBatch {
                 batch: id,
                 sequence: *sequence,
                 call: *call,
@@ -158,21 +159,21 @@ impl Client {
             });
         }
         if let Some(reason) = cancelled {
-            if outbox.cancelling == Step::Due {
-                outbox.cancelling = Step::Said;
-                say(FromClient::Cancel { batch: id, reason: reason.clone() });
+            if outbox.cancelling == SendState::Due {
+                outbox.cancelling = SendState::Sent;
+                send(FromClient::Cancel { batch: id, reason: reason.clone() });
             }
             outbox.queued = false;
             return true;
         }
-        while let Some(held) = outbox.held.get(outbox.said).filter(|held| has_turn(held)) {
-            if !has_room(self.said_bytes, held) {
+        while let Some(held) = outbox.held.get(outbox.sent).filter(|held| has_turn(held)) {
+            if !has_room(self.sent_bytes, held) {
                 return false;
             }
-            self.said_bytes += held.cost();
-            outbox.said += 1;
-            held.needs_of(id).into_iter().for_each(&mut say);
-            say(FromClient::Append {
+            self.sent_bytes += held.cost();
+            outbox.sent += 1;
+            held.needs_of(id).into_iter().for_each(&mut send);
+            send(FromClient::Append {
                 batch: id,
                 first: held.first,
                 tasks: held.tasks,
@@ -182,21 +183,21 @@ impl Client {
         }
         // Task cancels and the seal follow the last segment, whichever queue entry sends that.
         outbox.queued &= matches!(turn, Turn::Segment(..));
-        if outbox.said < outbox.held.len() {
+        if outbox.sent < outbox.held.len() {
             return true;
         }
         for range in core::mem::take(&mut outbox.unwanted_due).iter() {
-            say(FromClient::CancelTasks { batch: id, range });
+            send(FromClient::CancelTasks { batch: id, range });
         }
-        if outbox.sealing == Step::Due {
-            outbox.sealing = Step::Said;
-            say(FromClient::Seal { batch: id, tasks: outbox.given });
+        if outbox.sealing == SendState::Due {
+            outbox.sealing = SendState::Sent;
+            send(FromClient::Seal { batch: id, tasks: outbox.given });
         }
         true
     }
 
-    pub(super) fn say(&mut self, peer: Peer, message: FromClient, out: &mut Vec<Action>) {
-        self.said_at = self.now;
+    pub(super) fn send(&mut self, peer: Peer, message: FromClient, out: &mut Vec<Action>) {
+        self.sent_at = self.now;
         out.push(Action::Send { peer, message });
     }
 
@@ -222,7 +223,7 @@ impl Client {
             }
         }
         for some in acknowledged.chunks(ACKNOWLEDGED_MAX) {
-            self.say(peer, FromClient::Acknowledge(some.to_vec()), out);
+            self.send(peer, FromClient::Acknowledge(some.to_vec()), out);
         }
         !acknowledged.is_empty()
     }
@@ -244,8 +245,8 @@ impl Client {
         peer: Peer,
         out: &mut Vec<Action>,
     ) {
-        if self.job == Job::Asked {
-            self.job = Job::Idle;
+        if self.job == JobState::Asked {
+            self.job = JobState::Idle;
         }
         let mut forgotten = Vec::new();
         self.queue.clear();
@@ -254,32 +255,32 @@ impl Client {
             batch.outbox.again();
             if let Some(tasks) = known.get(id) {
                 batch.outbox.commit(*tasks);
-                batch.outbox.opening = Step::Done;
-                batch.doubted = None;
+                batch.outbox.opening = SendState::Done;
+                batch.unknown_since = None;
                 out.push(Action::Committed { batch: *id, tasks: *tasks });
-            } else if batch.outbox.opening == Step::Done && !batch.inbox.over {
+            } else if batch.outbox.opening == SendState::Done && !batch.inbox.over {
                 // The answer may belong to an attach that predates the batch.
-                let since = *batch.doubted.get_or_insert(self.now);
-                if self.now - since >= DOUBT {
+                let since = *batch.unknown_since.get_or_insert(self.now);
+                if self.now - since >= UNKNOWN_BATCH_GRACE {
                     forgotten.push(*id);
                 }
             }
             batch.outbox.queued = true;
         }
         self.queue = turns(&self.batches);
-        self.said_bytes = 0;
+        self.sent_bytes = 0;
         self.offer_all(peer, out);
         self.entrust_all(peer, out);
         self.keep_all(peer, out);
         self.want_all(peer, out);
         self.ask_cache_again(peer, out);
         self.ask_all(peer, out);
-        self.revoke_again(peer, out);
+        self.resend_cancels(peer, out);
         self.attach_again(peer, out);
         forgotten.into_iter().for_each(|id| self.end(id, End::Forgotten, out));
         let mut again = Vec::with_capacity(self.finished.len());
-        for (said, batch, segments) in &mut self.finished {
-            *said = self.now;
+        for (sent, batch, segments) in &mut self.finished {
+            *sent = self.now;
             again.push((*batch, *segments));
         }
         for some in again.chunks(ACKNOWLEDGED_MAX) {

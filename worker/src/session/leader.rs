@@ -8,7 +8,7 @@ use super::Peer;
 
 /// Tracks the links and the leader. No I/O: events go in, leader changes come out.
 #[derive(Debug, Default)]
-pub(super) struct Follow {
+pub(super) struct LeaderTracker {
     /// Connected links and their coordinators. `None` in an embedded cluster, whose only coordinator is the leader.
     up: BTreeMap<Peer, Option<CoordinatorId>>,
     /// The leader of the highest term seen.
@@ -19,36 +19,40 @@ pub(super) struct Follow {
 
 /// A change of leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Turn {
+pub(crate) enum LeaderChange {
     /// The leader of this term is reachable: register with it.
     Connected(Term),
     /// No leader is reachable.
     Disconnected,
 }
 
-impl Follow {
+impl LeaderTracker {
     /// The link to the leader.
     pub(super) fn current(&self) -> Option<Peer> {
         self.current.map(|(peer, _)| peer)
     }
 
-    pub(super) fn up(&mut self, peer: Peer, coordinator: Option<CoordinatorId>) -> Option<Turn> {
+    pub(super) fn up(
+        &mut self,
+        peer: Peer,
+        coordinator: Option<CoordinatorId>,
+    ) -> Option<LeaderChange> {
         self.up.insert(peer, coordinator);
         // A link that came up again is another link: the registration went with the old one.
         self.current = self.current.filter(|(current, _)| *current != peer);
         self.choose()
     }
 
-    pub(super) fn down(&mut self, peer: Peer) -> Option<Turn> {
+    pub(super) fn down(&mut self, peer: Peer) -> Option<LeaderChange> {
         self.up.remove(&peer);
         if self.current() != Some(peer) {
             return None;
         }
         self.current = None;
-        Some(Turn::Disconnected)
+        Some(LeaderChange::Disconnected)
     }
 
-    pub(super) fn leader(&mut self, term: Term, leader: CoordinatorId) -> Option<Turn> {
+    pub(super) fn leader(&mut self, term: Term, leader: CoordinatorId) -> Option<LeaderChange> {
         if self.leader.is_some_and(|(known, _)| term <= known) {
             return None;
         }
@@ -56,7 +60,7 @@ impl Follow {
         self.choose()
     }
 
-    fn choose(&mut self) -> Option<Turn> {
+    fn choose(&mut self) -> Option<LeaderChange> {
         let (term, leader) = self.leader?;
         let is_it = |coordinator: &Option<CoordinatorId>| coordinator.is_none_or(|id| id == leader);
         let chosen = self.up.iter().find(|(_, coordinator)| is_it(coordinator));
@@ -66,8 +70,8 @@ impl Follow {
         }
         let had = std::mem::replace(&mut self.current, chosen);
         match chosen {
-            Some(_) => Some(Turn::Connected(term)),
-            None => had.map(|_| Turn::Disconnected),
+            Some(_) => Some(LeaderChange::Connected(term)),
+            None => had.map(|_| LeaderChange::Disconnected),
         }
     }
 }
@@ -82,41 +86,49 @@ mod tests {
 
     #[test]
     fn it_registers_with_the_leader_of_the_highest_term() {
-        let mut follow = Follow::default();
-        assert_eq!(follow.up(Peer(0), Some(id(1))), None);
-        assert_eq!(follow.leader(Term(3), id(2)), None, "no link to it yet");
-        assert_eq!(follow.up(Peer(1), Some(id(2))), Some(Turn::Connected(Term(3))));
-        assert_eq!(follow.leader(Term(2), id(1)), None, "old news");
-        assert_eq!(follow.leader(Term(4), id(1)), Some(Turn::Connected(Term(4))));
-        assert_eq!(follow.current(), Some(Peer(0)));
-        assert_eq!(follow.leader(Term(5), id(1)), Some(Turn::Connected(Term(5))), "a new term");
+        let mut tracker = LeaderTracker::default();
+        assert_eq!(tracker.up(Peer(0), Some(id(1))), None);
+        assert_eq!(tracker.leader(Term(3), id(2)), None, "no link to it yet");
+        assert_eq!(tracker.up(Peer(1), Some(id(2))), Some(LeaderChange::Connected(Term(3))));
+        assert_eq!(tracker.leader(Term(2), id(1)), None, "old news");
+        assert_eq!(tracker.leader(Term(4), id(1)), Some(LeaderChange::Connected(Term(4))));
+        assert_eq!(tracker.current(), Some(Peer(0)));
+        assert_eq!(
+            tracker.leader(Term(5), id(1)),
+            Some(LeaderChange::Connected(Term(5))),
+            "a new term"
+        );
     }
 
     #[test]
     fn a_lost_link_is_noticed_and_a_new_one_taken() {
-        let mut follow = Follow::default();
-        follow.up(Peer(0), Some(id(1)));
-        follow.up(Peer(1), Some(id(2)));
-        follow.leader(Term(1), id(1));
-        assert_eq!(follow.down(Peer(1)), None);
-        assert_eq!(follow.down(Peer(0)), Some(Turn::Disconnected));
-        assert_eq!(follow.current(), None);
-        assert_eq!(follow.up(Peer(0), Some(id(1))), Some(Turn::Connected(Term(1))));
-        assert_eq!(follow.up(Peer(0), Some(id(1))), Some(Turn::Connected(Term(1))), "again");
+        let mut tracker = LeaderTracker::default();
+        tracker.up(Peer(0), Some(id(1)));
+        tracker.up(Peer(1), Some(id(2)));
+        tracker.leader(Term(1), id(1));
+        assert_eq!(tracker.down(Peer(1)), None);
+        assert_eq!(tracker.down(Peer(0)), Some(LeaderChange::Disconnected));
+        assert_eq!(tracker.current(), None);
+        assert_eq!(tracker.up(Peer(0), Some(id(1))), Some(LeaderChange::Connected(Term(1))));
+        assert_eq!(
+            tracker.up(Peer(0), Some(id(1))),
+            Some(LeaderChange::Connected(Term(1))),
+            "again"
+        );
     }
 
     #[test]
     fn a_leader_that_cannot_be_reached_is_no_reason_to_keep_the_old_one() {
-        let mut follow = Follow::default();
-        follow.up(Peer(0), Some(id(1)));
-        follow.leader(Term(1), id(1));
-        assert_eq!(follow.leader(Term(2), id(2)), Some(Turn::Disconnected));
+        let mut tracker = LeaderTracker::default();
+        tracker.up(Peer(0), Some(id(1)));
+        tracker.leader(Term(1), id(1));
+        assert_eq!(tracker.leader(Term(2), id(2)), Some(LeaderChange::Disconnected));
     }
 
     #[test]
     fn in_one_process_whoever_leads_is_at_the_other_end() {
-        let mut follow = Follow::default();
-        follow.up(Peer(0), None);
-        assert_eq!(follow.leader(Term(1), id(1)), Some(Turn::Connected(Term(1))));
+        let mut tracker = LeaderTracker::default();
+        tracker.up(Peer(0), None);
+        assert_eq!(tracker.leader(Term(1), id(1)), Some(LeaderChange::Connected(Term(1))));
     }
 }

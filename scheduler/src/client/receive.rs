@@ -7,10 +7,10 @@ use allhands_common::failure::Failed;
 use allhands_common::id::{BatchId, CoordinatorId, RequestId, SessionId, Term};
 use allhands_common::wire::client::{Appended, FromClient, ToClient};
 
-use super::{Action, Client, End, Peer, Step};
+use super::{Action, Client, End, Peer, SendState};
 
 impl Client {
-    pub(super) fn hear(&mut self, peer: Peer, message: ToClient, out: &mut Vec<Action>) {
+    pub(super) fn receive(&mut self, peer: Peer, message: ToClient, out: &mut Vec<Action>) {
         match message {
             ToClient::Attached { term, batches, slots } => {
                 if term < self.term {
@@ -18,11 +18,11 @@ impl Client {
                 }
                 self.term = term;
                 self.leader = Some(peer);
-                self.renamed_on = None;
+                self.expired_by = None;
                 self.count_slots(slots, out);
                 if let Some(lease) = self.config.lease {
                     let ms = u32::try_from(lease.as_millis()).unwrap_or(u32::MAX);
-                    self.say(peer, FromClient::Lease(ms), out);
+                    self.send(peer, FromClient::Lease(ms), out);
                 }
                 self.offer_program(peer, out);
                 self.resume(&batches.into_iter().collect(), peer, out);
@@ -107,7 +107,7 @@ impl Client {
             ToClient::Recalled { batch, range, segment } => {
                 out.push(Action::Recalled { batch, range, segment: segment.bytes });
             }
-            ToClient::CacheSays { request, answer } => self.cache_says(request, answer, out),
+            ToClient::CacheSays { request, answer } => self.cache_answered(request, answer, out),
             ToClient::Lost { blob } => self.lost(blob, out),
             ToClient::Entrusted(news) => self.placed(news, out),
             ToClient::Hold(blobs) => self.hold(blobs, true, out),
@@ -122,8 +122,8 @@ impl Client {
     }
 
     fn count_slots(&mut self, slots: u32, out: &mut Vec<Action>) {
-        self.workless_since = match slots {
-            0 => self.workless_since.or(Some(self.now)),
+        self.no_workers_since = match slots {
+            0 => self.no_workers_since.or(Some(self.now)),
             _ => None,
         };
         out.push(Action::Slots(slots));
@@ -134,10 +134,10 @@ impl Client {
         let Some(batch) = self.batches.get_mut(&id) else {
             return;
         };
-        self.said_bytes -= batch.outbox.commit(tasks);
-        batch.outbox.opening = Step::Done;
+        self.sent_bytes -= batch.outbox.commit(tasks);
+        batch.outbox.opening = SendState::Done;
         if sealed {
-            batch.outbox.sealing = Step::Done;
+            batch.outbox.sealing = SendState::Done;
         }
         out.push(Action::Committed { batch: id, tasks });
         self.ask_of(id, out);
@@ -163,10 +163,10 @@ impl Client {
         };
         let received = batch.inbox.received;
         if let Some(rest) = batch.inbox.ends_now() {
-            self.said_bytes -= batch.outbox.said_bytes();
-            self.open_batches -= usize::from(!batch.kept && batch.outbox.was_said);
+            self.sent_bytes -= batch.outbox.sent_bytes();
+            self.open_batches -= usize::from(!batch.kept && batch.outbox.was_sent);
             batch.outbox.held.clear();
-            batch.outbox.said = 0;
+            batch.outbox.sent = 0;
             if batch.cancelled.is_none() {
                 out.push(Action::End { batch: id, end: End::Complete { rest } });
             }
@@ -189,7 +189,7 @@ impl Client {
         let Some(batch) = self.batches.get(&id) else {
             return;
         };
-        if batch.outbox.opening != Step::Done {
+        if batch.outbox.opening != SendState::Done {
             return self.end(id, end, out);
         }
         if batch.is_wanted() {
@@ -203,7 +203,7 @@ impl Client {
         let Some(batch) = self.batches.remove(&id) else {
             return;
         };
-        self.said_bytes -= batch.outbox.said_bytes();
+        self.sent_bytes -= batch.outbox.sent_bytes();
         self.open_batches -= usize::from(!batch.kept && batch.is_open());
         if batch.cancelled.is_none() && !batch.inbox.over {
             out.push(Action::End { batch: id, end });
@@ -218,12 +218,12 @@ impl Client {
     /// Handles an expired lease: ends all batches, and starts a new session with a new id.
     fn expire(&mut self, peer: Peer, out: &mut Vec<Action>) {
         // The leader repeats `SessionExpired` for each message that was already on its way.
-        if self.renamed_on.replace(peer) == Some(peer) {
+        if self.expired_by.replace(peer) == Some(peer) {
             return;
         }
         self.end_all(&End::Expired, out);
         self.finished.clear();
-        self.revoked.clear();
+        self.cancels.clear();
         let renewed = blake3::derive_key("allhands 2026 next session", &self.config.session.0);
         self.config.session = SessionId::from_hash(renewed.into());
         out.push(Action::Renamed(self.config.session));

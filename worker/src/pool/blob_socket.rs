@@ -32,11 +32,11 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::seat::{Seat, Suspended};
-use crate::blobs::{Blobs, Lent, Maker};
+use super::handle::{ExecutorHandle, StartedTask};
+use crate::blobs::{Blobs, Lent, Producer};
 
 /// Requests in progress: one per lane, since each lane waits for its answer.
-const APPLICATIONS_MAX: usize = LANES_MAX as usize;
+const REQUESTS_MAX: usize = LANES_MAX as usize;
 
 /// Arrays that one executor may write at a time, including those being abandoned. Each occupies a thread until it is written.
 const POURS_MAX: usize = 2 * WRITERS_MAX;
@@ -62,24 +62,24 @@ impl LentFiles {
 /// # Errors
 /// The socket or a request is damaged. The executor must then be killed.
 pub(super) async fn serve(
-    counter: OwnedFd,
+    blob_socket: OwnedFd,
     blobs: Blobs,
-    seat: &Rc<Seat>,
+    handle: &Rc<ExecutorHandle>,
     events: &Events,
 ) -> io::Result<()> {
-    rustix::io::ioctl_fionbio(&counter, true)?;
+    rustix::io::ioctl_fionbio(&blob_socket, true)?;
     #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
-    let counter = AsyncFd::with_interest(counter, Interest::READABLE)?;
-    let (mut applications, mut pours) = (JoinSet::new(), JoinSet::new());
+    let blob_socket = AsyncFd::with_interest(blob_socket, Interest::READABLE)?;
+    let (mut requests, mut pours) = (JoinSet::new(), JoinSet::new());
     let mut crowded = blobs.crowded();
     loop {
-        let receiving = counter
+        let receiving = blob_socket
             .async_io(Interest::READABLE, |socket| passing::receive(socket, COUNTER_BYTES_MAX));
         let received = tokio::select! {
             received = receiving => received,
             Ok(()) = crowded.changed() => {
                 // If the send fails, the previous notice is still unread, which is enough.
-                _ = passing::send_now(&counter, CROWDED, &[]);
+                _ = passing::send_now(&blob_socket, CROWDED, &[]);
                 continue;
             }
         };
@@ -95,50 +95,56 @@ pub(super) async fn serve(
         if message.is_empty() {
             return Ok(());
         }
-        let application: Application = codec::decode(&message).map_err(io::Error::other)?;
+        let request: Application = codec::decode(&message).map_err(io::Error::other)?;
         let mut files = files.into_iter();
         let Some(reply) = files.next() else {
             return Err(io::Error::other("no socket for the answer came with an application"));
         };
         let file = files.next();
-        let others = match application {
+        let others = match request {
             Application::Pour { .. } => {
                 while pours.try_join_next().is_some() {}
                 if pours.len() >= POURS_MAX {
-                    _ = say(&reply, &Reply::Refused(too_many_pours()), None);
+                    _ = send_reply(&reply, &Reply::Refused(too_many_pours()), None);
                     continue;
                 }
                 &mut pours
             }
             Application::Borrow { .. } | Application::Deposit { .. } => {
-                if applications.len() >= APPLICATIONS_MAX {
-                    applications.join_next().await;
+                if requests.len() >= REQUESTS_MAX {
+                    requests.join_next().await;
                 }
-                while applications.try_join_next().is_some() {}
-                &mut applications
+                while requests.try_join_next().is_some() {}
+                &mut requests
             }
         };
-        let (blobs, seat, events) = (blobs.clone(), Rc::clone(seat), events.clone());
+        let (blobs, handle, events) = (blobs.clone(), Rc::clone(handle), events.clone());
         others.spawn_local(async move {
-            let (answer, file) = match application {
+            let (answer, file) = match request {
                 Application::Borrow { content, start, end } => {
-                    lend(blobs, content, start..end, &seat, &events).await
+                    lend(blobs, content, start..end, &handle, &events).await
                 }
                 Application::Deposit { task, bytes } => {
                     let keep =
                         move |(of, file)| spawn_blocking(move || blobs.keep(of, file, bytes));
-                    (kept(left(seat.find(task), file).map(keep)).await, None)
+                    (
+                        reply_when_stored(check_deposit(handle.find(task), file).map(keep)).await,
+                        None,
+                    )
                 }
                 Application::Pour { task } => {
                     let pour = move |(of, file)| on_a_thread(move || blobs.pour(of, file));
-                    (kept(left(seat.find(task), file).map(pour)).await, None)
+                    (
+                        reply_when_stored(check_deposit(handle.find(task), file).map(pour)).await,
+                        None,
+                    )
                 }
             };
             if let Reply::Lent { in_place: Some(file), .. } = &answer {
-                seat.lent.0.borrow_mut().insert(*file);
+                handle.lent.0.borrow_mut().insert(*file);
             }
             // An executor that has gone wants no answer.
-            _ = say(&reply, &answer, file.as_ref());
+            _ = send_reply(&reply, &answer, file.as_ref());
         });
     }
 }
@@ -147,7 +153,7 @@ async fn lend(
     blobs: Blobs,
     content: Content,
     range: Range<u64>,
-    seat: &Seat,
+    handle: &ExecutorHandle,
     events: &Events,
 ) -> (Reply, Option<OwnedFd>) {
     let asked = Instant::now();
@@ -157,12 +163,12 @@ async fn lend(
         Err(cause) => return (Reply::Refused(cause), None),
     };
     if asked.elapsed() >= FETCH_NOTED
-        && let Some(load) = seat.loads.borrow().first()
+        && let Some(load) = handle.loads.borrow().first()
     {
         let us = asked.elapsed().as_micros() as u64;
         let fetch = ExecutorEvent::Observed(load.attempt, Observation::Fetch { us });
         // The task does not wait for the history.
-        _ = events.try_send((seat.executor, fetch));
+        _ = events.try_send((handle.executor, fetch));
     }
     let lent = spawn_blocking(move || (blobs.lend(content, range), held)).await;
     match lent {
@@ -176,15 +182,18 @@ async fn lend(
 }
 
 /// Checks that a deposit has a running task and a file.
-fn left(by: Option<Suspended>, file: Option<OwnedFd>) -> Result<(Maker, OwnedFd), Cause> {
+fn check_deposit(
+    by: Option<StartedTask>,
+    file: Option<OwnedFd>,
+) -> Result<(Producer, OwnedFd), Cause> {
     let bad = |message: &str| Cause::BadResult { message: message.into() };
-    let Suspended { attempt, task, .. } = by.ok_or_else(|| bad("its task has ended"))?;
+    let StartedTask { attempt, task, .. } = by.ok_or_else(|| bad("its task has ended"))?;
     let file = file.ok_or_else(|| bad("it did not come with its announcement"))?;
-    Ok((Maker { attempt, task }, file))
+    Ok((Producer { attempt, task }, file))
 }
 
 /// Waits until a deposit is stored, and builds the reply.
-async fn kept<E: Display>(
+async fn reply_when_stored<E: Display>(
     storing: Result<impl Future<Output = Result<Result<BlobRef, Cause>, E>>, Cause>,
 ) -> Reply {
     let stored = match storing {
@@ -213,7 +222,7 @@ fn too_many_pours() -> Cause {
     Cause::BadResult { message }
 }
 
-fn say(to: &OwnedFd, reply: &Reply, file: Option<&OwnedFd>) -> io::Result<()> {
+fn send_reply(to: &OwnedFd, reply: &Reply, file: Option<&OwnedFd>) -> io::Result<()> {
     let mut message = Vec::new();
     codec::encode(reply, &mut message).map_err(io::Error::other)?;
     let files: Vec<_> = file.into_iter().map(AsFd::as_fd).collect();

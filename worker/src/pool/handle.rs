@@ -12,13 +12,13 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::counter::LentFiles;
+use super::blob_socket::LentFiles;
 use super::outbox::Outbox;
 use allhands_scheduler::{Load, Share, Spawn};
 
 /// The shared state of one executor.
 #[derive(Debug)]
-pub(super) struct Seat {
+pub(super) struct ExecutorHandle {
     pub(super) executor: ExecutorId,
     pub(super) cell: allhands_store::cell::Cell,
     pub(super) lanes: u32,
@@ -29,10 +29,10 @@ pub(super) struct Seat {
     pub(super) stop_by: Cell<Option<Instant>>,
     /// Wakes the supervisor to recompute its deadlines.
     pub(super) changed: Notify,
-    pub(super) doom: RefCell<Option<Doom>>,
+    pub(super) kill_reason: RefCell<Option<KillReason>>,
     pub(super) loads: RefCell<Vec<Outstanding>>,
     /// Unfinished tasks that have blocked at least once. They are in no load.
-    pub(super) begun: RefCell<BTreeMap<Begun, Suspended>>,
+    pub(super) begun: RefCell<BTreeMap<Begun, StartedTask>>,
     pub(super) lent: LentFiles,
     /// Whether its cluster has a history: an embedded one has none.
     has_history: bool,
@@ -57,7 +57,7 @@ pub(super) struct Outstanding {
 
 /// A task that the executor has started and not finished.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Suspended {
+pub(super) struct StartedTask {
     pub(super) attempt: AttemptId,
     pub(super) task: TaskId,
     pub(super) timeout_ms: Option<u64>,
@@ -65,16 +65,16 @@ pub(super) struct Suspended {
 
 /// Why an executor is being killed.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Doom {
+pub(super) enum KillReason {
     /// The worker's loop asked for it.
-    Told,
+    Requested,
     /// Tasks (sequence and index in the load) ran longer than this limit.
     TimedOut { culprits: Vec<(u32, u32)>, limit_ms: u64 },
     /// It failed to start, or broke the protocol.
     Broken(String),
 }
 
-impl Seat {
+impl ExecutorHandle {
     pub(super) fn new(spawn: &Spawn, has_history: bool) -> Result<Self, CellError> {
         let lanes = u32::from(spawn.threads).clamp(1, LANES_MAX);
         Ok(Self {
@@ -85,7 +85,7 @@ impl Seat {
             process: Cell::default(),
             stop_by: Cell::default(),
             changed: Notify::new(),
-            doom: RefCell::default(),
+            kill_reason: RefCell::default(),
             loads: RefCell::default(),
             begun: RefCell::default(),
             lent: LentFiles::default(),
@@ -97,7 +97,7 @@ impl Seat {
 
     pub(super) fn send(&self, message: &mut ToExecutor) {
         if let Err(error) = self.outbox.push(message) {
-            self.kill(Doom::Broken(format!("a message to it cannot be encoded: {error}")));
+            self.kill(KillReason::Broken(format!("a message to it cannot be encoded: {error}")));
         }
     }
 
@@ -189,11 +189,11 @@ impl Seat {
 
     /// Kills the executor and its process group; the first reason counts. No task can start after this call, so any task found
     /// running afterwards had started before.
-    pub(super) fn kill(&self, doom: Doom) {
-        if self.is_doomed() {
+    pub(super) fn kill(&self, kill_reason: KillReason) {
+        if self.is_killed() {
             return;
         }
-        self.doom.replace(Some(doom));
+        self.kill_reason.replace(Some(kill_reason));
         for load in self.loads.borrow().iter() {
             self.cell.lower(load.sequence, |next, _| next);
         }
@@ -201,8 +201,8 @@ impl Seat {
         self.changed.notify_one();
     }
 
-    pub(super) fn is_doomed(&self) -> bool {
-        self.doom.borrow().is_some()
+    pub(super) fn is_killed(&self) -> bool {
+        self.kill_reason.borrow().is_some()
     }
 
     /// Kills the process group. Its id cannot be reused until the process has been reaped.
@@ -213,7 +213,7 @@ impl Seat {
     }
 
     /// Looks up a started task that has not ended.
-    pub(super) fn find(&self, task: Begun) -> Option<Suspended> {
+    pub(super) fn find(&self, task: Begun) -> Option<StartedTask> {
         if let Some(known) = self.begun.borrow().get(&task) {
             return Some(*known);
         }
@@ -221,7 +221,7 @@ impl Seat {
         let load = loads.iter().find(|load| load.sequence == task.sequence)?;
         let index = load.range.start.checked_add(task.place)?;
         let there = load.range.contains(index) && !load.ended.contains(index);
-        there.then_some(Suspended {
+        there.then_some(StartedTask {
             attempt: load.attempt,
             task: TaskId { batch: load.batch, index },
             timeout_ms: load.timeout_ms,
@@ -229,7 +229,7 @@ impl Seat {
     }
 
     /// The task that output is attributed to: a running one, or else the last one started.
-    pub(super) fn speaker(&self) -> Option<Suspended> {
+    pub(super) fn current_task(&self) -> Option<StartedTask> {
         let running = self.cell.running(self.lanes);
         let running = running.map(|task| Begun { sequence: task.sequence, place: task.index });
         let loads = self.loads.borrow();

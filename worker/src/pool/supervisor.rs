@@ -35,14 +35,14 @@ use tokio::sync::mpsc;
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep_until, timeout};
 
-use super::command::start_patience;
-use super::counter;
+use super::blob_socket;
+use super::command::start_timeout;
 use super::echo::{self, Echo};
+use super::handle::{ExecutorHandle, KillReason, StartedTask};
 use super::inbox::{Inbox, Read};
 use super::output::{self, Stream, Tail, Written};
-use super::seat::{Doom, Seat, Suspended};
 use super::spawner::Spawner;
-use super::timeouts::{self, Look};
+use super::timeouts::{self, TimeoutCheck};
 use super::{PoolConfig, escaped, postmortem};
 use allhands_common::id::ExecutorId;
 use allhands_scheduler::{ExecutorEvent, Spawn};
@@ -51,11 +51,11 @@ use allhands_scheduler::{ExecutorEvent, Spawn};
 const EXIT_GRACE: Duration = Duration::from_secs(1);
 
 /// How long to wait for the end of a dead executor's standard error. Another process may hold it open.
-const LAST_WORDS_MAX: Duration = Duration::from_millis(100);
+const STDERR_WAIT_MAX: Duration = Duration::from_millis(100);
 
 /// The task that owns an executor.
-pub(super) struct Keeper {
-    pub(super) seat: Rc<Seat>,
+pub(super) struct Supervisor {
+    pub(super) handle: Rc<ExecutorHandle>,
     /// Forwarders of its output, if its program asks for that.
     pub(super) echoes: RefCell<Vec<Rc<Echo>>>,
     pub(super) spawner: Spawner,
@@ -72,7 +72,7 @@ struct Process {
     stderr: Option<JoinHandle<()>>,
 }
 
-/// A [`Process`] without its handle.
+/// The fields of a [`Process`] except `child`.
 type Watch = (AsyncFd<OwnedFd>, Rc<RefCell<Tail>>, Option<JoinHandle<()>>);
 
 /// What woke the supervisor.
@@ -84,30 +84,30 @@ enum Woken {
     Time,
 }
 
-impl Keeper {
+impl Supervisor {
     /// Supervises the executor from start to end, then reports `Died`.
-    pub(super) async fn keep(self, spawn: Spawn) {
-        let name = self.config.directory.join(format!("x{}", self.seat.executor));
+    pub(super) async fn run(self, spawn: Spawn) {
+        let name = self.config.directory.join(format!("x{}", self.handle.executor));
         let shared = matches!(self.config.launch, super::Launch::Stored(_));
         let scratch = Directory::make(name, shared);
-        let (status, was_ready, last_words) = match &scratch {
+        let (status, was_ready, stderr_tail) = match &scratch {
             Err(error) => {
-                self.refuse(format!("its scratch directory cannot be made: {error}"));
+                self.kill_as_broken(format!("its scratch directory cannot be made: {error}"));
                 (None, false, String::new())
             }
-            Ok(scratch) => self.live(&spawn, scratch.path()).await,
+            Ok(scratch) => self.run_process(&spawn, scratch.path()).await,
         };
-        let (running, culprit) = postmortem::running(&self.seat);
-        let doom = self.seat.doom.take();
-        let told = doom == Some(Doom::Told);
-        let changed = || self.seat.lent.changed(&self.config.blobs);
-        let cause = postmortem::cause(doom, status, was_ready, last_words, changed);
+        let (running, culprit) = postmortem::running(&self.handle);
+        let kill_reason = self.handle.kill_reason.take();
+        let told = kill_reason == Some(KillReason::Requested);
+        let changed = || self.handle.lent.changed(&self.config.blobs);
+        let cause = postmortem::cause(kill_reason, status, was_ready, stderr_tail, changed);
         if was_ready || told {
-            tracing::debug!(executor = %self.seat.executor, %cause, "an executor has ended");
+            tracing::debug!(executor = %self.handle.executor, %cause, "an executor has ended");
         } else {
-            tracing::warn!(executor = %self.seat.executor, %cause, "an executor did not start");
+            tracing::warn!(executor = %self.handle.executor, %cause, "an executor did not start");
         }
-        self.tell(ExecutorEvent::Died { running, culprit, cause }).await;
+        self.emit(ExecutorEvent::Died { running, culprit, cause }).await;
         // Removing a large scratch directory takes time.
         tokio::task::spawn_blocking(move || {
             if let Ok(scratch) = scratch {
@@ -116,34 +116,38 @@ impl Keeper {
         });
     }
 
-    async fn live(&self, spawn: &Spawn, scratch: &Path) -> (Option<ExitStatus>, bool, String) {
+    async fn run_process(
+        &self,
+        spawn: &Spawn,
+        scratch: &Path,
+    ) -> (Option<ExitStatus>, bool, String) {
         let socket = scratch.join("socket");
         let (listener, mut process) = match self.start(spawn, scratch, &socket).await {
             Ok(started) => started,
             Err(error) => {
                 let why = open_files::explain(&error);
-                self.refuse(format!("{} cannot be started: {why}", spawn.program.name));
+                self.kill_as_broken(format!("{} cannot be started: {why}", spawn.program.name));
                 return (None, false, String::new());
             }
         };
-        if self.seat.is_doomed() {
-            self.seat.kill_group();
+        if self.handle.is_killed() {
+            self.handle.kill_group();
         }
         let mut was_ready = false;
-        if let Some(mut stream) = self.greet(&listener, &process, start_patience(spawn)).await {
+        if let Some(mut stream) = self.handshake(&listener, &process, start_timeout(spawn)).await {
             drop(listener);
             _ = std::fs::remove_file(&socket);
             was_ready = self.serve(&mut stream, &process.exit).await;
         }
-        self.seat.kill_group();
+        self.handle.kill_group();
         _ = process.exit.readable().await;
         let status = process.child.wait().ok();
-        self.seat.process.set(None);
+        self.handle.process.set(None);
         if let Some(stderr) = process.stderr.take() {
-            _ = timeout(LAST_WORDS_MAX, stderr).await;
+            _ = timeout(STDERR_WAIT_MAX, stderr).await;
         }
-        let last_words = process.tail.borrow().text();
-        (status, was_ready, last_words)
+        let stderr_tail = process.tail.borrow().text();
+        (status, was_ready, stderr_tail)
     }
 
     /// Starts the process.
@@ -163,13 +167,13 @@ impl Keeper {
         }
         let command = self.config.launch.command(spawn, socket, scratch);
         let mut child = self.spawner.spawn(command).await?;
-        self.seat.process.set(Some(Pid::from_child(&child)));
+        self.handle.process.set(Some(Pid::from_child(&child)));
         match self.watch(&mut child, echo::is_wanted(&spawn.env)) {
             Ok((exit, tail, stderr)) => Ok((listener, Process { child, exit, tail, stderr })),
             Err(error) => {
                 // No descriptor is left to watch the process with. Kill and reap it, or it would stay a zombie.
-                self.seat.kill_group();
-                self.seat.process.set(None);
+                self.handle.kill_group();
+                self.handle.process.set(None);
                 tokio::task::spawn_blocking(move || child.wait());
                 Err(error)
             }
@@ -201,18 +205,18 @@ impl Keeper {
         tail: Option<Rc<RefCell<Tail>>>,
         echoes: bool,
     ) -> io::Result<JoinHandle<()>> {
-        let seat = Rc::clone(&self.seat);
+        let handle = Rc::clone(&self.handle);
         if echoes {
-            let echo = Rc::new(Echo::new(pipe, stream, seat, tail)?);
+            let echo = Rc::new(Echo::new(pipe, stream, handle, tail)?);
             self.echoes.borrow_mut().push(Rc::clone(&echo));
-            let (executor, events) = (self.seat.executor, self.events.clone());
+            let (executor, events) = (self.handle.executor, self.events.clone());
             return Ok(tokio::task::spawn_local(async move {
-                echo.listen(async |notes| say(&events, executor, notes).await).await;
+                echo.listen(async |notes| send_notes(&events, executor, notes).await).await;
             }));
         }
         let pipe = pipe::Receiver::from_owned_fd(pipe)?;
         let written = move |lines| {
-            let (executor, batch) = (seat.executor, seat.batch());
+            let (executor, batch) = (handle.executor, handle.batch());
             Written { executor, batch, stream, lines }
         };
         let sink = self.config.output.clone();
@@ -220,11 +224,11 @@ impl Keeper {
     }
 
     /// Waits for the program to connect, and sends it the cell. Returns `None` if that fails.
-    async fn greet(
+    async fn handshake(
         &self,
         listener: &UnixListener,
         process: &Process,
-        patience: Duration,
+        start_timeout: Duration,
     ) -> Option<OwnedReadHalf> {
         let arrival = async {
             loop {
@@ -237,14 +241,14 @@ impl Keeper {
         };
         let arrived = tokio::select! {
             biased;
-            arrived = timeout(patience, arrival) => arrived,
+            arrived = timeout(start_timeout, arrival) => arrived,
             _ = process.exit.readable() => return None,
         };
         let refused = match arrived {
             Ok(Ok(stream)) => match self.welcome(&stream) {
                 Ok(()) => {
                     let (reading, writing) = stream.into_split();
-                    self.seat.outbox.connect(writing);
+                    self.handle.outbox.connect(writing);
                     return Some(reading);
                 }
                 Err(error) => format!("it cannot be welcomed: {}", open_files::explain(&error)),
@@ -255,35 +259,37 @@ impl Keeper {
             Err(_) => format!(
                 "it did not enter the executor within {} s: call allhands::init() first in main, \
                  before anything that takes long",
-                patience.as_secs()
+                start_timeout.as_secs()
             ),
         };
-        self.refuse(refused);
+        self.kill_as_broken(refused);
         None
     }
 
     fn is_ours(&self, stream: &UnixStream) -> bool {
         let peer = stream.peer_cred().ok().and_then(|peer| peer.pid()).and_then(Pid::from_raw);
-        peer.is_some() && peer == self.seat.process.get()
+        peer.is_some() && peer == self.handle.process.get()
     }
 
     /// Sends the first frame, with the descriptors of the cell and the blob socket, and starts serving the blob socket. A fresh
     /// socket accepts the whole frame.
     fn welcome(&self, stream: &UnixStream) -> io::Result<()> {
         let (mut head, mut bulk) = (Vec::new(), Vec::new());
-        let (worker, lanes) = (self.config.worker, self.seat.lanes);
+        let (worker, lanes) = (self.config.worker, self.handle.lanes);
         let mut message = ToExecutor::Welcome { version: VERSION, worker, lanes };
         write_frame(&mut message, &mut head, &mut bulk).map_err(io::Error::other)?;
-        let (counter, theirs) = passing::pair()?;
-        let files = [self.seat.cell.as_fd(), theirs.as_fd()];
+        let (blob_socket, theirs) = passing::pair()?;
+        let files = [self.handle.cell.as_fd(), theirs.as_fd()];
         if passing::send(stream, &head, &files)? != head.len() {
             return Err(io::ErrorKind::WriteZero.into());
         }
-        let (seat, blobs) = (Rc::clone(&self.seat), self.config.blobs.clone());
+        let (handle, blobs) = (Rc::clone(&self.handle), self.config.blobs.clone());
         let events = self.events.clone();
         tokio::task::spawn_local(async move {
-            if let Err(error) = counter::serve(counter, blobs, &seat, &events).await {
-                seat.kill(Doom::Broken(format!("what it asks to borrow is damaged: {error}")));
+            if let Err(error) = blob_socket::serve(blob_socket, blobs, &handle, &events).await {
+                handle.kill(KillReason::Broken(format!(
+                    "what it asks to borrow is damaged: {error}"
+                )));
             }
         });
         Ok(())
@@ -294,20 +300,20 @@ impl Keeper {
         let mut inbox = Inbox::default();
         let (mut ready, mut closed) = (false, false);
         loop {
-            let look = if self.seat.is_doomed() {
-                Look::Untimed
+            let check = if self.handle.is_killed() {
+                TimeoutCheck::Untimed
             } else {
-                timeouts::look(&self.seat, monotonic_us())
+                timeouts::check(&self.handle, monotonic_us())
             };
-            let next = match look {
-                Look::Overdue(doom) => {
-                    self.seat.kill(doom);
+            let next = match check {
+                TimeoutCheck::Overdue(kill_reason) => {
+                    self.handle.kill(kill_reason);
                     None
                 }
-                Look::In(left) => Some(Instant::now() + left),
-                Look::Untimed => None,
+                TimeoutCheck::In(left) => Some(Instant::now() + left),
+                TimeoutCheck::Untimed => None,
             };
-            let next = next.into_iter().chain(self.seat.stop_by.get()).min();
+            let next = next.into_iter().chain(self.handle.stop_by.get()).min();
             let woken = tokio::select! {
                 biased;
                 message = inbox.next(stream), if !closed => match message {
@@ -316,42 +322,42 @@ impl Keeper {
                     Err(error) => Woken::Damaged(format!("it sent damage: {error}")),
                 },
                 _ = exit.readable() => Woken::Exited,
-                () = self.seat.outbox.drain() => Woken::Time,
-                () = self.seat.changed.notified() => Woken::Time,
+                () = self.handle.outbox.drain() => Woken::Time,
+                () = self.handle.changed.notified() => Woken::Time,
                 () = sleep_until(next.unwrap_or_else(Instant::now)), if next.is_some() => Woken::Time,
             };
             match woken {
                 Woken::Message(message) => {
-                    if let Err(words) = self.hear(message, &mut ready).await {
-                        self.refuse(words);
+                    if let Err(why) = self.receive(message, &mut ready).await {
+                        self.kill_as_broken(why);
                     }
                 }
                 Woken::SocketClosed => {
                     closed = true;
-                    self.seat.stop_by.set(Some(Instant::now() + EXIT_GRACE));
+                    self.handle.stop_by.set(Some(Instant::now() + EXIT_GRACE));
                 }
-                Woken::Damaged(words) => {
+                Woken::Damaged(why) => {
                     closed = true;
-                    self.refuse(words);
+                    self.kill_as_broken(why);
                 }
                 Woken::Exited => break,
                 Woken::Time => {
-                    if self.seat.stop_by.get().is_some_and(|by| by <= Instant::now()) {
-                        self.seat.stop_by.set(None);
-                        self.refuse("it did not exit in time".to_owned());
+                    if self.handle.stop_by.get().is_some_and(|by| by <= Instant::now()) {
+                        self.handle.stop_by.set(None);
+                        self.kill_as_broken("it did not exit in time".to_owned());
                     }
                 }
             }
         }
-        self.salvage(&mut inbox, stream, &mut ready).await;
+        self.read_remaining(&mut inbox, stream, &mut ready).await;
         ready
     }
 
     /// Handles the complete frames that a dead executor left in its socket.
-    async fn salvage(&self, inbox: &mut Inbox, stream: &OwnedReadHalf, ready: &mut bool) {
+    async fn read_remaining(&self, inbox: &mut Inbox, stream: &OwnedReadHalf, ready: &mut bool) {
         loop {
             while let Ok(Some(message)) = inbox.take() {
-                if self.hear(message, ready).await.is_err() {
+                if self.receive(message, ready).await.is_err() {
                     return;
                 }
             }
@@ -364,7 +370,7 @@ impl Keeper {
 
     /// # Errors
     /// The message violates the protocol.
-    async fn hear(&self, message: FromExecutor, ready: &mut bool) -> Result<(), String> {
+    async fn receive(&self, message: FromExecutor, ready: &mut bool) -> Result<(), String> {
         match message {
             FromExecutor::Hello { version, release } => {
                 if version < OLDEST_VERSION {
@@ -374,46 +380,48 @@ impl Keeper {
                     ));
                 }
                 *ready = true;
-                self.tell(ExecutorEvent::Ready).await;
+                self.emit(ExecutorEvent::Ready).await;
             }
             FromExecutor::Outcomes(loads) => {
                 let printed: Vec<Vec<Note>> =
                     self.echoes.borrow().iter().map(|echo| echo.take()).collect();
                 // One message per stream: both together may exceed a message's limit.
                 for notes in printed {
-                    say(&self.events, self.seat.executor, notes).await;
+                    send_notes(&self.events, self.handle.executor, notes).await;
                 }
                 for Outcomes { sequence, parts, finished } in loads {
-                    let (batch, attempt, returned) = self.note(sequence, &parts, finished)?;
+                    let (batch, attempt, returned) =
+                        self.record_outcomes(sequence, &parts, finished)?;
                     for part in parts {
-                        self.tell(self.outcomes((batch, attempt), part)).await;
+                        self.emit(self.outcomes((batch, attempt), part)).await;
                     }
                     if !returned.is_empty() {
-                        self.tell(ExecutorEvent::Taken { attempt, range: returned }).await;
+                        self.emit(ExecutorEvent::Taken { attempt, range: returned }).await;
                     }
                     if finished {
-                        self.tell(ExecutorEvent::Finished { attempt }).await;
+                        self.emit(ExecutorEvent::Finished { attempt }).await;
                     }
                 }
             }
             FromExecutor::Blocked { task, on, run_us } => {
                 let event = self.block(task, on, run_us)?;
-                self.tell(event).await;
+                self.emit(event).await;
             }
             FromExecutor::Resumed { task } => {
-                let Suspended { attempt, task, .. } = self.begun(task)?;
-                self.tell(ExecutorEvent::Resumed { attempt, index: task.index }).await;
+                let StartedTask { attempt, task, .. } = self.begun(task)?;
+                self.emit(ExecutorEvent::Resumed { attempt, index: task.index }).await;
                 // The resumed task may have a timeout.
-                self.seat.changed.notify_one();
+                self.handle.changed.notify_one();
             }
             FromExecutor::Late { task, part } => {
-                let Suspended { attempt, task: TaskId { batch, index }, .. } = self.begun(task)?;
+                let StartedTask { attempt, task: TaskId { batch, index }, .. } =
+                    self.begun(task)?;
                 let tasks = Segment::parse(part.segment.bytes.clone()).map(|part| part.tasks());
                 if part.range != TaskRange::new(index, index + 1) || tasks != Ok(1) {
                     return Err(format!("it sent an outcome that is not that of task {index}"));
                 }
-                self.seat.begun.borrow_mut().remove(&task);
-                self.tell(self.outcomes((batch, attempt), part)).await;
+                self.handle.begun.borrow_mut().remove(&task);
+                self.emit(self.outcomes((batch, attempt), part)).await;
             }
             FromExecutor::Said(said) => {
                 let fits = |said: &TaskMessage| match said {
@@ -422,38 +430,39 @@ impl Keeper {
                 };
                 let said = said.into_iter().filter(|(_, said)| fits(said));
                 let notes = said.filter_map(|(task, said)| {
-                    let Suspended { attempt, task, .. } = self.seat.find(task)?;
+                    let StartedTask { attempt, task, .. } = self.handle.find(task)?;
                     Some(Note { task, attempt, said })
                 });
-                say(&self.events, self.seat.executor, notes.take(NOTES_MAX).collect()).await;
+                send_notes(&self.events, self.handle.executor, notes.take(NOTES_MAX).collect())
+                    .await;
             }
             FromExecutor::Watch { task, of } => {
                 if of.len() > WATCHED_MAX {
                     return Err(format!("a task of it watches {} outcomes at once", of.len()));
                 }
                 // The watch of a task that has ended is ignored.
-                if let Some(Suspended { attempt, task: TaskId { index, .. }, .. }) =
-                    self.seat.find(task)
+                if let Some(StartedTask { attempt, task: TaskId { index, .. }, .. }) =
+                    self.handle.find(task)
                 {
-                    self.tell(ExecutorEvent::Watches { attempt, index, of }).await;
+                    self.emit(ExecutorEvent::Watches { attempt, index, of }).await;
                 }
             }
             FromExecutor::Begins { task, text } => {
-                if let Some(Suspended { attempt, task, .. }) = self.seat.find(task) {
+                if let Some(StartedTask { attempt, task, .. }) = self.handle.find(task) {
                     let call = Observation::Call { task, text: kept(&text) };
-                    self.tell(ExecutorEvent::Observed(attempt, call)).await;
+                    self.emit(ExecutorEvent::Observed(attempt, call)).await;
                 }
             }
-            FromExecutor::Hears => self.tell(ExecutorEvent::Hears).await,
-            FromExecutor::Look { of } => self.tell(ExecutorEvent::Looks { of }).await,
+            FromExecutor::Hears => self.emit(ExecutorEvent::Hears).await,
+            FromExecutor::Look { of } => self.emit(ExecutorEvent::Looks { of }).await,
             FromExecutor::CancelJob { by, group, reason } => {
                 // A thread left behind by an ended task may send this. Its job is then unknown.
-                if let Some(Suspended { attempt, .. }) = self.seat.find(by) {
-                    self.tell(ExecutorEvent::CancelsJob { attempt, group, reason }).await;
+                if let Some(StartedTask { attempt, .. }) = self.handle.find(by) {
+                    self.emit(ExecutorEvent::CancelsJob { attempt, group, reason }).await;
                 }
             }
             FromExecutor::Cancel { batch, tasks } => {
-                self.tell(ExecutorEvent::Cancels { batch, tasks }).await;
+                self.emit(ExecutorEvent::Cancels { batch, tasks }).await;
             }
             FromExecutor::Submit(submitted) => {
                 let Submitted {
@@ -467,8 +476,8 @@ impl Keeper {
                     mentions,
                     arrays,
                 } = *submitted;
-                let Suspended { attempt, task: parent, .. } = self
-                    .seat
+                let StartedTask { attempt, task: parent, .. } = self
+                    .handle
                     .find(parent)
                     .ok_or("it sent a call of a task that it does not run")?;
                 let parsed = Segment::parse(segment.bytes.clone()).map(|segment| segment.tasks());
@@ -490,7 +499,7 @@ impl Keeper {
                     mentions,
                     arrays,
                 };
-                self.tell(ExecutorEvent::Called(child)).await;
+                self.emit(ExecutorEvent::Called(child)).await;
             }
         }
         Ok(())
@@ -506,15 +515,15 @@ impl Keeper {
         if on.len() > BLOCKED_ON_MAX {
             return Err(format!("a task of it names {} outcomes for which it waits", on.len()));
         }
-        let words = || format!("it sent word of a task {} that it does not run", task.place);
-        let known = self.seat.find(task).ok_or_else(words)?;
-        let Suspended { attempt, task: TaskId { index, .. }, .. } = known;
+        let why = || format!("it sent word of a task {} that it does not run", task.place);
+        let known = self.handle.find(task).ok_or_else(why)?;
+        let StartedTask { attempt, task: TaskId { index, .. }, .. } = known;
         let mut returned = TaskRange::default();
-        if self.seat.begun.borrow_mut().insert(task, known).is_none() {
-            let mut loads = self.seat.loads.borrow_mut();
+        if self.handle.begun.borrow_mut().insert(task, known).is_none() {
+            let mut loads = self.handle.loads.borrow_mut();
             if let Some(load) = loads.iter_mut().find(|load| load.sequence == task.sequence) {
                 load.ended.insert(TaskRange::new(index, index + 1));
-                let (_, limit) = self.seat.cell.taken(task.sequence);
+                let (_, limit) = self.handle.cell.taken(task.sequence);
                 let (start, window) = (load.range.start, load.window.get());
                 returned = TaskRange::new(start + limit.min(window), start + window);
                 load.window.set(limit.min(window));
@@ -524,20 +533,20 @@ impl Keeper {
     }
 
     /// Looks up an unfinished task that has blocked before.
-    fn begun(&self, task: Begun) -> Result<Suspended, String> {
-        let known = self.seat.begun.borrow().get(&task).copied();
+    fn begun(&self, task: Begun) -> Result<StartedTask, String> {
+        let known = self.handle.begun.borrow().get(&task).copied();
         known.ok_or_else(|| format!("it sent word of a task {} that did not wait", task.place))
     }
 
     /// Checks outcomes against their load, and records them. Returns the batch, the attempt and, if the load is finished, the
     /// tasks that the executor did not start.
-    fn note(
+    fn record_outcomes(
         &self,
         sequence: u32,
         parts: &[Part],
         finished: bool,
     ) -> Result<(BatchId, AttemptId, TaskRange), String> {
-        let mut loads = self.seat.loads.borrow_mut();
+        let mut loads = self.handle.loads.borrow_mut();
         let at = loads.iter().position(|load| load.sequence == sequence).ok_or_else(|| {
             format!("it sent outcomes of a load {sequence} that it does not have")
         })?;
@@ -553,7 +562,7 @@ impl Keeper {
         let (batch, attempt) = (load.batch, load.attempt);
         let mut returned = TaskRange::default();
         if finished {
-            let (taken, limit) = self.seat.cell.taken(sequence);
+            let (taken, limit) = self.handle.cell.taken(sequence);
             let whole = TaskRange::new(load.range.start, load.range.start.saturating_add(limit));
             if taken != limit || !load.ended.covers(whole) {
                 return Err(format!("it ended a load of tasks {whole} with some of them missing"));
@@ -575,24 +584,24 @@ impl Keeper {
         ExecutorEvent::Outcomes { attempt, range, segment, run_us, mentions }
     }
 
-    fn refuse(&self, words: String) {
-        self.seat.kill(Doom::Broken(words));
+    fn kill_as_broken(&self, why: String) {
+        self.handle.kill(KillReason::Broken(why));
     }
 
-    async fn tell(&self, event: ExecutorEvent) {
+    async fn emit(&self, event: ExecutorEvent) {
         // This fails only if the worker's loop has ended, and then the executor is being killed.
-        _ = self.events.send((self.seat.executor, event)).await;
+        _ = self.events.send((self.handle.executor, event)).await;
     }
 }
 
 /// Forwards tasks' notes to the worker's loop.
-async fn say(
+async fn send_notes(
     events: &mpsc::Sender<(ExecutorId, ExecutorEvent)>,
     executor: ExecutorId,
     notes: Vec<Note>,
 ) {
     if !notes.is_empty() {
-        // As for `Supervisor::tell`.
+        // As for `Supervisor::emit`.
         _ = events.send((executor, ExecutorEvent::Said(notes))).await;
     }
 }
