@@ -284,7 +284,7 @@ impl Client {
             }
             Event::Said { peer, message } => self.receive(peer, message, out),
             Event::Open { batch, sequence, call, spec, context, kept } => {
-                self.open(batch, (sequence, call), spec, context, kept);
+                self.open(batch, sequence, call, spec, context, kept);
             }
             Event::Append { batch, tasks, segment, mentions, needs } => {
                 let order = self.given;
@@ -339,7 +339,8 @@ impl Client {
     fn open(
         &mut self,
         batch: BatchId,
-        (sequence, call): (u32, u32),
+        sequence: u32,
+        call: u32,
         spec: Arc<BatchSpec>,
         context: Bytes,
         kept: bool,

@@ -55,6 +55,8 @@ pub(crate) use summaries::error;
 pub use trust::Trust;
 
 use crate::{Command, Effect, Entry};
+use apply::{FirstTasks, NewBatch, NewJob};
+use cached::RunInfo;
 use ended_calls::EndedCalls;
 use links::Callees;
 use summaries::Summaries;
@@ -219,7 +221,7 @@ impl State {
             Command::OpenSession { session, owner } => self.open_session(session, owner, out),
             Command::CloseSession { session } => self.close_session(session, out),
             Command::OpenJob { session, request, low, program, name, detached } => {
-                self.open_job(session, (request, low), program, name, detached, out);
+                self.open_job(session, request, low, NewJob { program, name, detached }, out);
             }
             Command::AttachJob { session, request, job } => {
                 self.attach_job(session, request, job, out);
@@ -239,11 +241,12 @@ impl State {
                 kept,
                 mentions,
             } => {
-                let numbers = (sequence, call);
-                if self.open_batch(session, batch, numbers, job, (spec, kept), context.bytes, out) {
-                    self.begin_batch(batch, tasks, segment.bytes, (sealed, &mentions), out);
+                let new = NewBatch { sequence, call, job, spec, kept, context: context.bytes };
+                let first = FirstTasks { tasks, bytes: segment.bytes, sealed, mentions: &mentions };
+                if self.open_batch(session, batch, new, out) {
+                    self.begin_batch(batch, first, out);
                 } else {
-                    self.open_again(session, batch, tasks, segment.bytes, (sealed, &mentions), out);
+                    self.open_again(session, batch, first, out);
                 }
             }
             Command::Append { batch, first, tasks, segment, mentions } => {
@@ -269,16 +272,16 @@ impl State {
                 is_held,
             } => {
                 if is_held {
-                    let founded = (&mentions[..], attempt);
-                    self.publish(batch, range, &segment.bytes, founded, (task_us, at_ms), out);
+                    let run = RunInfo { attempt, task_us, at_ms };
+                    self.publish(batch, range, &segment.bytes, &mentions, run, out);
                 }
                 let by = Callees::Of(attempt);
-                self.finish(batch, range, segment.bytes, (&mentions, by), out);
+                self.finish(batch, range, segment.bytes, &mentions, by, out);
                 self.settle(batch, attempt, worker, range, out);
             }
             Command::Fail { batch, range, failed } => self.fail(batch, range, &failed, out),
             Command::Charge { batch, index, attempt, charge, not_before } => {
-                self.charge(batch, (index, attempt), charge, not_before, out);
+                self.charge(batch, index, attempt, charge, not_before, out);
             }
             Command::Start { batch, attempt, worker, range } => {
                 self.start(batch, Started { attempt, worker, range }, out);
@@ -300,7 +303,7 @@ impl State {
             }
             Command::Recall { batch, range, segment } => {
                 self.count_cached(batch, |state| {
-                    state.finish(batch, range, segment.bytes, (&[], Callees::All), out);
+                    state.finish(batch, range, segment.bytes, &[], Callees::All, out);
                 });
             }
             Command::ReduceCache { owner, which, room, asked } => {

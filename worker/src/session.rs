@@ -129,8 +129,8 @@ impl Session {
     /// The next event, or `None` once all links have ended for good. Cancel-safe.
     pub(crate) async fn next(&mut self) -> Option<SessionEvent> {
         loop {
-            let event = self.events.recv().await?;
-            if let Some(news) = self.handle_link_event(event) {
+            let (peer, event) = self.events.recv().await?;
+            if let Some(news) = self.handle_link_event(peer, event) {
                 return Some(news);
             }
         }
@@ -139,8 +139,8 @@ impl Session {
     /// The next event, if one is ready.
     pub(crate) fn try_next(&mut self) -> Option<SessionEvent> {
         loop {
-            let event = self.events.try_recv().ok()?;
-            if let Some(news) = self.handle_link_event(event) {
+            let (peer, event) = self.events.try_recv().ok()?;
+            if let Some(news) = self.handle_link_event(peer, event) {
                 return Some(news);
             }
         }
@@ -167,7 +167,11 @@ impl Session {
         _ = timeout(END_MAX, async { while tasks.join_next().await.is_some() {} }).await;
     }
 
-    fn handle_link_event(&mut self, (peer, event): LinkEvent) -> Option<SessionEvent> {
+    fn handle_link_event(
+        &mut self,
+        peer: Peer,
+        event: Event<FromWorker, ToWorker>,
+    ) -> Option<SessionEvent> {
         // A late event of a removed link.
         if self.remotes.as_ref().is_some_and(|remotes| !remotes.roster.has(peer.0)) {
             return None;

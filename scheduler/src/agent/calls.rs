@@ -15,7 +15,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::worker::{Blocked, ChildCall, Ended, FromWorker, How};
 use bytes::Bytes;
 
-use super::executors::Executor;
+use super::executors::{Executor, TaskKey};
 use super::holdings::Owed;
 use super::suspended::Wait;
 use super::{Agent, AgentAction};
@@ -172,7 +172,8 @@ impl Agent {
     pub(super) fn cancel_tasks(
         &mut self,
         executor: ExecutorId,
-        (batch, tasks): (BatchId, TaskRange),
+        batch: BatchId,
+        tasks: TaskRange,
         out: &mut Vec<AgentAction>,
     ) {
         let Some(owner) = self.executors.get(&executor).map(|known| known.kind.owner.clone())
@@ -246,7 +247,7 @@ impl Agent {
         while let Some(key) = next
             && let Some(owed) = self.deferred.remove(&key)
         {
-            self.owe_or_defer(key.0, owed.range, owed.segment, (owed.run_us, owed.mentions));
+            self.owe_or_defer(key.0, owed.range, owed.segment, owed.run_us, owed.mentions);
             // Also release the later outcomes of a chain that waited only for this one.
             let behind = !self.deferred.contains_key(&key) && self.is_chained(attempt);
             let rest = self.deferred.range(key..=(attempt, u32::MAX)).next();
@@ -271,7 +272,8 @@ impl Agent {
         id: AttemptId,
         range: TaskRange,
         segment: Bytes,
-        (run_us, mentions): (u64, Vec<Mention>),
+        run_us: u64,
+        mentions: Vec<Mention>,
     ) {
         let Some(attempt) = self.attempts.get(&id) else { return };
         let owed = Owed { batch: attempt.batch, range, segment, run_us, mentions };
@@ -287,21 +289,23 @@ impl Agent {
     pub(super) fn block(
         &mut self,
         executor: ExecutorId,
-        (attempt, index): (AttemptId, u32),
-        (on, run_us): (Vec<Awaited>, Option<u64>),
+        task: TaskKey,
+        on: Vec<Awaited>,
+        run_us: Option<u64>,
         returned: TaskRange,
         now: Instant,
     ) {
+        let (attempt, index) = task;
         let one = TaskRange::new(index, index + 1);
         let batch = self.attempts.get(&attempt).and_then(|known| self.batches.get(&known.batch));
         let runs_once = batch.is_some_and(|batch| !batch.shared.spec.policy.idempotent);
         let Some(known) = self.executors.get_mut(&executor) else { return };
         known.take_out(attempt, one);
         known.take_out(attempt, returned);
-        known.resumed.remove(&(attempt, index));
-        known.suspended.insert((attempt, index), &on, now);
+        known.resumed.remove(&task);
+        known.suspended.insert(task, &on, now);
         if runs_once {
-            known.suspended.runs_once((attempt, index));
+            known.suspended.runs_once(task);
         }
         self.release_if_idle(executor);
         let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
@@ -317,7 +321,7 @@ impl Agent {
     }
 
     /// Resumes a blocked task, even if no resources are free.
-    pub(super) fn resume(&mut self, executor: ExecutorId, (attempt, index): (AttemptId, u32)) {
+    pub(super) fn resume(&mut self, executor: ExecutorId, attempt: AttemptId, index: u32) {
         let Some(known) = self.executors.get_mut(&executor) else { return };
         if !known.suspended.remove((attempt, index)) {
             return;

@@ -227,15 +227,15 @@ impl Agent {
                 if let Some(known) = self.attempts.get(&attempt) {
                     mentions.extend(known.chain_mentions(range));
                 }
-                self.owe_or_defer(attempt, range, segment, (run_us, mentions));
+                self.owe_or_defer(attempt, range, segment, run_us, mentions);
             }
             ExecutorEvent::Blocked { attempt, index, on, returned, run_us } => {
                 if let Some(executor) = self.executors.get_mut(&id) {
                     executor.is_notified = true;
                 }
-                self.block(id, (attempt, index), (on, run_us), returned, now);
+                self.block(id, (attempt, index), on, run_us, returned, now);
             }
-            ExecutorEvent::Resumed { attempt, index } => self.resume(id, (attempt, index)),
+            ExecutorEvent::Resumed { attempt, index } => self.resume(id, attempt, index),
             ExecutorEvent::Called(child) => self.call(id, child),
             ExecutorEvent::Said(notes) => {
                 // Without a leader, notes are dropped: they are not important enough to keep.
@@ -253,7 +253,7 @@ impl Agent {
             }
             ExecutorEvent::Looks { of } => self.look(id, of, out),
             ExecutorEvent::Cancels { batch, tasks } => {
-                self.cancel_tasks(id, (batch, tasks), out);
+                self.cancel_tasks(id, batch, tasks, out);
             }
             ExecutorEvent::CancelsJob { attempt, group, reason } => {
                 let batch = self.attempts.get(&attempt).map(|attempt| attempt.batch);
@@ -356,13 +356,13 @@ impl Agent {
             _ => None,
         });
         for Loaded { piece, open, .. } in &executor.loads {
-            self.salvage(piece.attempt, open, (running, culprit), cause, false);
+            self.salvage(piece.attempt, open, running, culprit, cause, false);
         }
         // Resumed and blocked tasks are in no load.
         let begun = executor.resumed.iter().chain(executor.suspended.tasks());
         for (attempt, index) in begun {
             let open = RangeSet::of(TaskRange::new(*index, *index + 1));
-            self.salvage(*attempt, &open, (running, culprit), cause, true);
+            self.salvage(*attempt, &open, running, culprit, cause, true);
         }
         self.drain_rest();
     }
@@ -372,7 +372,8 @@ impl Agent {
         &mut self,
         id: AttemptId,
         open: &RangeSet,
-        (running, culprit): (&[TaskKey], Option<TaskKey>),
+        running: &[TaskKey],
+        culprit: Option<TaskKey>,
         cause: &Cause,
         waited: bool,
     ) {

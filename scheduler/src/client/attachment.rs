@@ -214,14 +214,16 @@ impl Client {
     /// Handles the answer to `AttachJob`. If `more` is set, further batches follow in another message.
     pub(super) fn job_attached(
         &mut self,
-        (request, job): (RequestId, JobId),
-        (name, batches, more): (String, Vec<JobBatch>, bool),
+        request: RequestId,
+        answer: AttachedJob,
+        more: bool,
         peer: Peer,
         out: &mut Vec<Action>,
     ) {
         if !self.has_asked(request) {
             return;
         }
+        let AttachedJob { job, name, batches } = answer;
         self.attachment.named.extend(batches);
         if more {
             return;

@@ -7,7 +7,7 @@ use allhands_common::failure::Failed;
 use allhands_common::id::{BatchId, CoordinatorId, RequestId, SessionId, Term};
 use allhands_common::wire::client::{Appended, FromClient, ToClient};
 
-use super::{Action, Client, End, Peer, SendState};
+use super::{Action, AttachedJob, Client, End, Peer, SendState};
 
 impl Client {
     pub(super) fn receive(&mut self, peer: Peer, message: ToClient, out: &mut Vec<Action>) {
@@ -34,7 +34,7 @@ impl Client {
                 self.job_opened(request, job, out);
             }
             ToClient::JobAttached { request, job, name, batches, more } => {
-                self.job_attached((request, job), (name, batches, more), peer, out);
+                self.job_attached(request, AttachedJob { job, name, batches }, more, peer, out);
             }
             ToClient::HasProgram(program) => self.program_held(peer, program, out),
             ToClient::JobSeen(summary) => {

@@ -22,6 +22,32 @@ use crate::{Charge, Effect};
 /// Specifications that a job remembers: calls in a loop have equal ones.
 const SPECS_REMEMBERED: usize = 8;
 
+/// The fields of a `Command::OpenJob` that describe the job.
+pub(super) struct NewJob {
+    pub(super) program: Program,
+    pub(super) name: String,
+    pub(super) detached: Option<u64>,
+}
+
+/// The fields of a `Command::OpenBatch` that describe the batch.
+pub(super) struct NewBatch {
+    pub(super) sequence: u32,
+    pub(super) call: u32,
+    pub(super) job: JobId,
+    pub(super) spec: Arc<BatchSpec>,
+    pub(super) kept: bool,
+    pub(super) context: Bytes,
+}
+
+/// The tasks that a `Command::OpenBatch` carries.
+pub(super) struct FirstTasks<'a> {
+    pub(super) tasks: u32,
+    /// Their argument segment.
+    pub(super) bytes: Bytes,
+    pub(super) sealed: bool,
+    pub(super) mentions: &'a [Mention],
+}
+
 impl State {
     pub(super) fn open_session(
         &mut self,
@@ -36,12 +62,12 @@ impl State {
     pub(super) fn open_job(
         &mut self,
         session: SessionId,
-        (request, low): (RequestId, RequestId),
-        program: Program,
-        name: String,
-        detached: Option<u64>,
+        request: RequestId,
+        low: RequestId,
+        new: NewJob,
         out: &mut Vec<Effect>,
     ) {
+        let NewJob { program, name, detached } = new;
         let Some(known) = self.sessions.get_mut(&session) else { return };
         known.replies = known.replies.split_off(&low);
         if let Some(job) = known.replies.get(&request) {
@@ -72,17 +98,14 @@ impl State {
     }
 
     /// Opens an empty batch. Returns `false` if it was opened before, or is refused.
-    #[expect(clippy::too_many_arguments, reason = "the fields of one command")]
     pub(super) fn open_batch(
         &mut self,
         session: SessionId,
         batch: BatchId,
-        (sequence, call): (u32, u32),
-        job: JobId,
-        (spec, kept): (Arc<BatchSpec>, bool),
-        context: Bytes,
+        new: NewBatch,
         out: &mut Vec<Effect>,
     ) -> bool {
+        let NewBatch { sequence, call, job, spec, kept, context } = new;
         let Some(known) = self.sessions.get_mut(&session) else { return false };
         if known.opened.contains(sequence) && !crate::planted("batch_opened_twice") {
             out.push(Effect::Repeated { batch });
@@ -133,11 +156,10 @@ impl State {
     pub(super) fn begin_batch(
         &mut self,
         batch: BatchId,
-        tasks: u32,
-        bytes: Bytes,
-        (sealed, mentions): (bool, &[Mention]),
+        first: FirstTasks<'_>,
         out: &mut Vec<Effect>,
     ) {
+        let FirstTasks { tasks, bytes, sealed, mentions } = first;
         let segment = self.next_segment;
         let Some(known) = self.batches.get_mut(&batch) else { return };
         if tasks > 0 {
@@ -165,11 +187,10 @@ impl State {
         &mut self,
         session: SessionId,
         batch: BatchId,
-        tasks: u32,
-        bytes: Bytes,
-        (sealed, mentions): (bool, &[Mention]),
+        first: FirstTasks<'_>,
         out: &mut Vec<Effect>,
     ) {
+        let FirstTasks { tasks, bytes, sealed, mentions } = first;
         let job = self.batches.get(&batch).and_then(|known| self.job_of(known));
         if job.is_none_or(|job| job.session != session) {
             return;
@@ -225,7 +246,8 @@ impl State {
     pub(super) fn charge(
         &mut self,
         batch: BatchId,
-        (index, attempt): (u32, AttemptId),
+        index: u32,
+        attempt: AttemptId,
         charge: Charge,
         not_before: ClusterTime,
         out: &mut Vec<Effect>,

@@ -19,7 +19,8 @@ impl State {
     /// its caller may have recreated them.
     pub(super) fn call_with(
         &mut self,
-        (batch, new): (BatchId, bool),
+        batch: BatchId,
+        new: bool,
         worker: WorkerId,
         mut arrays: Vec<(BlobRef, bool)>,
         out: &mut Vec<Effect>,

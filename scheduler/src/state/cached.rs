@@ -12,6 +12,14 @@ use bytes::Bytes;
 use super::State;
 use crate::Effect;
 
+/// The run that produced outcomes, as `Command::Finish` describes it.
+#[derive(Clone, Copy)]
+pub(super) struct RunInfo {
+    pub(super) attempt: AttemptId,
+    pub(super) task_us: u32,
+    pub(super) at_ms: u64,
+}
+
 impl State {
     /// Emits `Publish` for cacheable outcomes of tasks that have no outcome yet. Must be called before the outcomes are
     /// accepted, because that drops the arguments, which hold the keys.
@@ -20,10 +28,11 @@ impl State {
         batch: BatchId,
         range: TaskRange,
         outcomes: &Bytes,
-        (mentions, attempt): (&[Mention], AttemptId),
-        (task_us, at_ms): (u32, u64),
+        mentions: &[Mention],
+        run: RunInfo,
         out: &mut Vec<Effect>,
     ) {
+        let RunInfo { attempt, task_us, at_ms } = run;
         let Some(known) = self.batches.get(&batch) else { return };
         if known.spec.policy.caching.is_none() || known.stopped().is_some() {
             return;

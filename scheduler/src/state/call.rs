@@ -42,7 +42,7 @@ impl State {
             if let Some(newest) = newest {
                 newest.attempt = newest.attempt.max(attempt);
             }
-            self.call_with((batch, false), worker, arrays, out);
+            self.call_with(batch, false, worker, arrays, out);
             return out.push(called);
         }
         if self.ended_calls.contains(&batch) && !crate::planted("shrunk_call_runs_again") {
@@ -82,7 +82,7 @@ impl State {
         self.link(batch, range, &mentions);
         self.count(batch, |counts| counts.tasks += u64::from(tasks));
         // This must precede `Called`: once its worker has that confirmation, the caller may end.
-        self.call_with((batch, true), worker, arrays, out);
+        self.call_with(batch, true, worker, arrays, out);
         out.push(Effect::Keep { segment: name, bytes: segment.bytes.clone() });
         if let Effect::Called { new, .. } = &mut called {
             *new = true;

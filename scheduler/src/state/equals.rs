@@ -145,7 +145,7 @@ impl State {
         let one = TaskRange::new(index, index + 1);
         let outcome = SegmentBuilder::repeated(0, SAME, &[&as_.to_bytes()], 1);
         let mention = Mention { index, on: as_, need: Need::Handle };
-        self.finish(batch, one, outcome, (&[mention], Callees::All), out);
+        self.finish(batch, one, outcome, &[mention], Callees::All, out);
     }
 
     /// The task that `task` was merged into. Usually `task` itself.

@@ -23,7 +23,8 @@ impl State {
         batch: BatchId,
         range: TaskRange,
         bytes: Bytes,
-        (mentions, by): (&[Mention], Callees),
+        mentions: &[Mention],
+        by: Callees,
         out: &mut Vec<Effect>,
     ) {
         let segment = self.next_segment;
@@ -50,7 +51,7 @@ impl State {
         // Only attached clients must read outcomes. Those of tasks' calls and of detached jobs are read on request.
         let goes_on = self.jobs.get(&known.job).is_some_and(|job| job.detached.is_some());
         let is_read = !goes_on && known.depth() == 0;
-        known.record((segment, attempt), range, &accepted, &outcomes, is_read);
+        known.record(segment, attempt, range, &accepted, &outcomes, is_read);
         self.next_segment.0 += 1;
         out.push(Effect::Keep { segment, bytes });
         let kept = known.kept;
@@ -89,7 +90,7 @@ impl State {
         let parts: Vec<TaskRange> = known.unfinished(range).iter().collect();
         for part in parts {
             let outcomes = SegmentBuilder::repeated(0, ERROR, &[&text], part.len());
-            self.finish(batch, part, outcomes, (&[], callees(&failed.cause)), out);
+            self.finish(batch, part, outcomes, &[], callees(&failed.cause), out);
         }
     }
 
@@ -286,7 +287,8 @@ impl Batch {
     /// Records the outcomes of the `accepted` tasks of `range`.
     fn record(
         &mut self,
-        (segment, attempt): (SegmentId, AttemptId),
+        segment: SegmentId,
+        attempt: AttemptId,
         range: TaskRange,
         accepted: &RangeSet,
         outcomes: &Segment,

@@ -393,7 +393,7 @@ impl Supervisor {
                     let (batch, attempt, returned) =
                         self.record_outcomes(sequence, &parts, finished)?;
                     for part in parts {
-                        self.emit(self.outcomes((batch, attempt), part)).await;
+                        self.emit(self.outcomes(batch, attempt, part)).await;
                     }
                     if !returned.is_empty() {
                         self.emit(ExecutorEvent::Taken { attempt, range: returned }).await;
@@ -421,7 +421,7 @@ impl Supervisor {
                     return Err(format!("it sent an outcome that is not that of task {index}"));
                 }
                 self.handle.begun.borrow_mut().remove(&task);
-                self.emit(self.outcomes((batch, attempt), part)).await;
+                self.emit(self.outcomes(batch, attempt, part)).await;
             }
             FromExecutor::Said(said) => {
                 let fits = |said: &TaskMessage| match said {
@@ -574,7 +574,7 @@ impl Supervisor {
     }
 
     /// Builds the `Outcomes` event for `part`, after securing the blobs that the outcomes refer to.
-    fn outcomes(&self, (batch, attempt): (BatchId, AttemptId), part: Part) -> ExecutorEvent {
+    fn outcomes(&self, batch: BatchId, attempt: AttemptId, part: Part) -> ExecutorEvent {
         let Part { range, segment, run_us, mentions } = part;
         let segment = segment.bytes;
         if let Ok(outcomes) = Segment::parse(segment.clone()) {
