@@ -19,14 +19,9 @@ use bytes::Bytes;
 #[derive(Debug, Clone, PartialEq)]
 pub enum Effect {
     /// Store this segment: the state refers to it from now on.
-    Keep {
-        segment: SegmentId,
-        bytes: Bytes,
-    },
+    Keep { segment: SegmentId, bytes: Bytes },
     /// Delete this segment: the state no longer refers to it.
-    Drop {
-        segment: SegmentId,
-    },
+    Drop { segment: SegmentId },
     /// Tasks with caching have ended: add their values to the cache.
     Publish {
         batch: BatchId,
@@ -52,25 +47,14 @@ pub enum Effect {
         /// Calls made after this command have their arguments in this segment or later ones.
         since: SegmentId,
     },
-    SessionOpened {
-        session: SessionId,
-    },
+    /// A session is open. Repeated if the command is.
+    SessionOpened { session: SessionId },
     /// A session is forgotten, with its batches.
-    SessionClosed {
-        session: SessionId,
-    },
+    SessionClosed { session: SessionId },
     /// A job is open. Repeated if the request is.
-    JobOpened {
-        session: SessionId,
-        request: RequestId,
-        job: JobId,
-    },
+    JobOpened { session: SessionId, request: RequestId, job: JobId },
     /// A client is attached to a detached job. Repeated if the request is.
-    JobAttached {
-        session: SessionId,
-        request: RequestId,
-        job: JobId,
-    },
+    JobAttached { session: SessionId, request: RequestId, job: JobId },
     /// A job has left the state: every coordinator writes this to its history.
     JobOver(Box<Summary>),
     /// A client's request or batch was refused.
@@ -83,61 +67,30 @@ pub enum Effect {
         reason: String,
     },
     /// A batch was opened with its first `tasks` tasks.
-    BatchOpened {
-        batch: BatchId,
-        tasks: u32,
-    },
+    BatchOpened { batch: BatchId, tasks: u32 },
     /// A batch has grown by `range`.
-    Appended {
-        batch: BatchId,
-        range: TaskRange,
-    },
+    Appended { batch: BatchId, range: TaskRange },
     /// A batch has all its tasks.
-    Sealed {
-        batch: BatchId,
-    },
+    Sealed { batch: BatchId },
     /// An `OpenBatch`, `Append` or `Seal` changed nothing, usually because it was a duplicate. The client can go on.
-    Repeated {
-        batch: BatchId,
-    },
+    Repeated { batch: BatchId },
     /// These tasks have ended for good, in any way. The accepted part of `range` is in the batch's outcome segments.
-    Ended {
-        batch: BatchId,
-        range: TaskRange,
-    },
+    Ended { batch: BatchId, range: TaskRange },
     /// Tasks that attempts may hold were cancelled.
-    CalledOff {
-        batch: BatchId,
-        range: TaskRange,
-    },
+    CalledOff { batch: BatchId, range: TaskRange },
     /// An attempt's report on `range` is decided, whether it was accepted or not.
-    Settled {
-        worker: WorkerId,
-        attempt: AttemptId,
-        batch: BatchId,
-        range: TaskRange,
-    },
+    Settled { worker: WorkerId, attempt: AttemptId, batch: BatchId, range: TaskRange },
     /// A task was charged and waits to be tried again.
-    Charged {
-        batch: BatchId,
-        index: u32,
-    },
+    Charged { batch: BatchId, index: u32 },
     /// A newer equal call was made while this deferred call was unfinished.
     Superseded {
         /// The older call.
         task: TaskId,
     },
     /// A deferred call was not forwarded after all, and waits again.
-    NotForwarded {
-        task: TaskId,
-    },
+    NotForwarded { task: TaskId },
     /// A range that must not run twice may be sent to its worker now.
-    Started {
-        batch: BatchId,
-        attempt: AttemptId,
-        worker: WorkerId,
-        range: TaskRange,
-    },
+    Started { batch: BatchId, attempt: AttemptId, worker: WorkerId, range: TaskRange },
     /// A task's call is decided: it became a batch, was one already, or was dropped.
     Called {
         /// The batch to schedule, if it exists.
@@ -167,9 +120,7 @@ pub enum Effect {
         arrays: Vec<BlobId>,
     },
     /// All tasks of a batch have ended, or it was stopped.
-    BatchOver {
-        batch: BatchId,
-    },
+    BatchOver { batch: BatchId },
     /// A finished call of a task was shrunk: the state keeps only where its value is.
     Shrunk {
         batch: BatchId,
@@ -180,9 +131,7 @@ pub enum Effect {
         call: u32,
     },
     /// The client has consumed outcomes.
-    Acknowledged {
-        batch: BatchId,
-    },
+    Acknowledged { batch: BatchId },
     /// The blobs that workers must keep for a detached job have changed.
     JobBlobs {
         job: JobId,
@@ -190,11 +139,7 @@ pub enum Effect {
         blobs: Vec<BlobId>,
     },
     /// Like `JobBlobs`, but requested by the job's client, which wants to know when workers keep the blobs.
-    Entrusted {
-        session: SessionId,
-        job: JobId,
-        blobs: Vec<BlobId>,
-    },
+    Entrusted { session: SessionId, job: JobId, blobs: Vec<BlobId> },
     /// A batch has left the state.
     BatchForgotten {
         batch: BatchId,
