@@ -1,11 +1,11 @@
 //! The program's half of the protocol. The shell around it, in the crate `allhands-session`, owns links and clocks.
 //!
-//! Everything that is not known to be committed is kept, and said again to each new leader. Saying it twice is the same
-//! as saying it once, because a batch is named by its id and an append by its place. Outcomes are numbered for each
-//! batch: what was handed on is never handed on again, and what comes early waits.
+//! Everything not known to be committed is kept and resent to each new leader. Resending is idempotent, because a batch is
+//! identified by its id and an append by its position. Each batch's outcome segments are numbered: duplicates are dropped, and
+//! early ones wait.
 //!
-//! `hear` is what coordinators say, `speak` what is said to them. Nothing here survives the process: the calls of a
-//! program that dies are cancelled when its lease runs out.
+//! `receive` handles messages from coordinators, and `send` produces messages to them. Nothing here survives the process: the
+//! calls of a program that dies are cancelled when its lease runs out.
 
 mod attachment;
 mod awaits;
@@ -14,11 +14,11 @@ mod cache;
 mod cancels;
 mod entrust;
 mod event;
-mod hear;
 mod keeps;
 mod names;
 mod offers;
-mod speak;
+mod receive;
+mod send;
 mod wants;
 
 pub use attachment::{AttachedJob, Purpose};
@@ -47,39 +47,39 @@ use allhands_common::wire::client::{Entrusted, FromClient, Offer};
 use bytes::Bytes;
 
 use attachment::Attachment;
-use batch::{Batch, Held, Inbox, Outbox, Step};
-use cancels::Revoked;
-use keeps::Guarded;
+use batch::{Batch, Inbox, Outbox, PendingSegment, SendState};
+use cancels::PendingCancel;
+use keeps::CountedKeep;
 
-/// Something is said to the leader at least so often.
+/// The longest silence towards the leader.
 const HEARTBEAT: Duration = Duration::from_millis(HEARTBEAT_MS);
 
-/// Last acknowledgements are said again to the next leader, unless one has had them for so long: it has committed them.
-const REMEMBER: Duration = Duration::from_secs(10);
+/// A leader is assumed to have committed final acknowledgements and cancels after this long. Until then, a new
+/// leader gets them again.
+const RESEND_WINDOW: Duration = Duration::from_secs(10);
 
-/// Calls wait so long for a first worker before the user is told: a cluster that just starts needs less.
-const WORKLESS: Duration = Duration::from_secs(2);
+/// How long calls wait for a first worker before the user is told. A cluster that is just starting needs less.
+const NO_WORKERS_DELAY: Duration = Duration::from_secs(2);
 
-/// A leader is told of at most so many batches at a time, and of so many kept ones: an attach, which names them all
-/// with at most 21 bytes each, fits a frame's head of 6 MiB.
+/// The most batches open at a leader at a time, besides [`KEPT_BATCHES_MAX`] kept ones. An attach lists them all, with at most
+/// 21 bytes each, and must fit a frame's head of 6 MiB.
 pub const BATCHES_MAX: usize = (1 << 18) - KEPT_BATCHES_MAX;
 pub const KEPT_BATCHES_MAX: usize = 1 << 16;
 
-/// Who speaks and for what.
+/// The identity and settings of a session.
 #[derive(Debug, Clone)]
 pub struct Config {
     pub cluster: ClusterId,
     pub session: SessionId,
     pub program: Program,
-    /// Of the job, for people.
+    /// The job's name, shown to users.
     pub name: String,
-    /// What the job is.
     pub purpose: Purpose,
     /// How long a call waits for a leader.
     pub patience: Duration,
-    /// How long the cluster keeps the calls of a session that is away, where the program says it.
+    /// How long the cluster keeps the calls of a disconnected session. `None` for the cluster's default.
     pub lease: Option<Duration>,
-    /// How many batches a leader is told of at a time: [`BATCHES_MAX`], but for tests.
+    /// The most batches open at a leader at a time: [`BATCHES_MAX`], except in tests.
     pub batches_max: usize,
 }
 
@@ -88,83 +88,82 @@ pub struct Config {
 pub struct Client {
     config: Config,
     now: Instant,
-    /// Links that are there.
+    /// Connected links.
     peers: BTreeMap<Peer, Option<CoordinatorId>>,
     /// The highest term heard of.
     term: Term,
-    /// Who leads in that term and has taken the session.
+    /// The leader of that term, once it has accepted the session.
     leader: Option<Peer>,
     leaderless_since: Instant,
-    /// Who has said that the last stay has expired, and has not greeted this one yet.
-    renamed_on: Option<Peer>,
-    job: Job,
-    /// Why its caller has ended the job: said to each leader.
+    /// The peer that reported the previous session as expired, until a leader accepts the new one.
+    expired_by: Option<Peer>,
+    job: JobState,
+    /// The reason, if the caller has cancelled the job. Sent to each leader.
     ended_job: Option<String>,
     attachment: Attachment,
     /// Number of the request that opens the job, or attaches to it.
     request: RequestId,
-    /// Requests of this stay below are answered.
+    /// All requests of this session below this number are answered.
     low: RequestId,
     batches: BTreeMap<BatchId, Batch>,
-    /// Segments that were given.
+    /// The number of argument segments received from callers.
     given: u64,
-    /// Who has something to say, in order.
+    /// Batches with something to send, in order.
     queue: VecDeque<Turn>,
-    /// Batches that were said and are not over, kept ones aside, whose number their callers bound: what an attach
-    /// names.
+    /// Batches that were sent and are not over, which an attach must list. Kept batches do not count: callers limit those.
     open_batches: usize,
-    /// Batches that are said when others are over, in order.
+    /// Batches held back by `batches_max`, in order.
     waiting: VecDeque<BatchId>,
-    /// Argument bytes said to the leader and not known to be committed.
-    said_bytes: usize,
+    /// Argument bytes sent to the leader and not known to be committed.
+    sent_bytes: usize,
     to_acknowledge: Vec<BatchId>,
     acknowledge_bytes: usize,
     finished: VecDeque<(Instant, BatchId, u32)>,
-    /// What of others' batches is not wanted any more.
-    revoked: VecDeque<Revoked>,
-    /// Blobs that this process gives to whoever wants them.
+    /// Recent cancels of groups and of batches that the session does not track.
+    cancels: VecDeque<PendingCancel>,
+    /// Blobs that this process serves to others.
     offered: BTreeMap<BlobId, Offer>,
-    /// Blobs that workers are to keep for a job that goes on, and do not yet.
+    /// Blobs that workers must keep for a detached job, and do not keep yet.
     entrusted: BTreeMap<BlobId, Entrusted>,
-    /// Results that this process has asked the leader about, and how long they are.
+    /// Results whose holders this process has asked for, with their lengths.
     wanted: BTreeMap<BlobId, u64>,
-    /// Questions to the result cache that have no answer.
+    /// Unanswered questions to the result cache.
     cache_asked: BTreeMap<u64, CacheQuestion>,
-    /// Outcomes that the leader was asked for, ...
+    /// Awaited outcomes that the leader was asked for.
     asked: BTreeSet<Awaited>,
-    /// ... and those that it is to be.
+    /// Awaited outcomes that the leader was not asked for yet.
     to_ask: BTreeSet<Awaited>,
     /// Results that workers are to keep.
-    kept: BTreeMap<BlobId, Guarded>,
-    /// Whether there ever was one.
+    kept: BTreeMap<BlobId, CountedKeep>,
+    /// Whether `kept` ever had an entry.
     has_kept: bool,
-    /// Tasks whose results are here, or kept, and whose workers were not told.
+    /// Tasks whose results were fetched or kept, not yet reported to their workers.
     fetched: BTreeMap<BatchId, RangeSet>,
-    said_at: Instant,
-    /// Since when the cluster has no slot.
-    workless_since: Option<Instant>,
-    /// The user was told of that; once is enough.
-    workless_told: bool,
+    sent_at: Instant,
+    /// Since when the cluster has had no slots.
+    no_workers_since: Option<Instant>,
+    /// Whether the user was told that there are no workers. That happens only once.
+    no_workers_reported: bool,
 }
 
-/// The session's one job.
+/// The state of the session's one job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Job {
+enum JobState {
     Idle,
     Asked,
     Open(JobId),
-    /// It cannot be had.
+    /// The job was refused or is lost.
     Refused,
 }
 
-/// What a batch says when its turn comes.
+/// An entry of the send queue: which part of a batch to send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Turn {
-    /// Everything; not of a kept one.
+    /// Everything of a batch that is not kept.
     All(BatchId),
-    /// Of a kept one, the segment of this order.
+    /// One segment of a kept batch, by its `order`.
     Segment(BatchId, u64),
-    /// Of a kept one, what is not a segment.
+    /// Everything of a kept batch except its segments.
     Rest(BatchId),
 }
 
@@ -185,8 +184,8 @@ impl Client {
             term: Term(0),
             leader: None,
             leaderless_since: now,
-            renamed_on: None,
-            job: Job::Idle,
+            expired_by: None,
+            job: JobState::Idle,
             ended_job: None,
             attachment: Attachment::default(),
             request: RequestId(0),
@@ -196,11 +195,11 @@ impl Client {
             queue: VecDeque::new(),
             open_batches: 0,
             waiting: VecDeque::new(),
-            said_bytes: 0,
+            sent_bytes: 0,
             to_acknowledge: Vec::new(),
             acknowledge_bytes: 0,
             finished: VecDeque::new(),
-            revoked: VecDeque::new(),
+            cancels: VecDeque::new(),
             offered: BTreeMap::new(),
             entrusted: BTreeMap::new(),
             wanted: BTreeMap::new(),
@@ -210,18 +209,18 @@ impl Client {
             kept: BTreeMap::new(),
             has_kept: false,
             fetched: BTreeMap::new(),
-            said_at: now,
-            workless_since: None,
-            workless_told: false,
+            sent_at: now,
+            no_workers_since: None,
+            no_workers_reported: false,
         }
     }
 
-    /// Whether somebody leads whom the session can talk to.
+    /// Whether the session is attached to a leader.
     pub const fn has_leader(&self) -> bool {
         self.leader.is_some()
     }
 
-    /// What the tasks of a batch share: its specification and its context.
+    /// A batch's specification and context.
     pub fn shared_by(&self, batch: &BatchId) -> Option<(Arc<BatchSpec>, Bytes)> {
         let batch = self.batches.get(batch)?;
         Some((Arc::clone(&batch.spec), batch.context.clone()))
@@ -230,22 +229,22 @@ impl Client {
     /// When a [`Event::Tick`] is due.
     pub fn next_deadline(&self) -> Option<Instant> {
         match self.leader {
-            Some(_) => Some(self.said_at + HEARTBEAT),
+            Some(_) => Some(self.sent_at + HEARTBEAT),
             None => {
                 let waiting = self.batches.values().filter(|batch| batch.is_wanted());
-                let patience = waiting.map(|batch| self.patient_until(batch));
-                patience.chain(self.attach_patient_until()).min()
+                let patience = waiting.map(|batch| self.gives_up_at(batch));
+                patience.chain(self.attachment_gives_up_at()).min()
             }
         }
     }
 
-    /// Until when a batch waits for a leader: its deadline is kept here while there is none to keep it.
-    fn patient_until(&self, batch: &Batch) -> Instant {
+    /// When a batch stops waiting for a leader. Without a leader, the client also enforces the batch's deadline.
+    fn gives_up_at(&self, batch: &Batch) -> Instant {
         let patience = batch.since.max(self.leaderless_since) + self.config.patience;
         batch.deadline().map_or(patience, |deadline| deadline.min(patience))
     }
 
-    /// One step: what has happened, then what there is to say about it.
+    /// One step: handles the events, then sends the messages that are due.
     pub fn handle(
         &mut self,
         now: Instant,
@@ -257,9 +256,9 @@ impl Client {
             if matches!(event, Event::Detach) {
                 return self.detach(out);
             }
-            self.take(event, out);
+            self.handle_event(event, out);
         }
-        self.speak(out);
+        self.send_due(out);
     }
 
     fn detach(&self, out: &mut Vec<Action>) {
@@ -269,7 +268,7 @@ impl Client {
         out.extend(peers.into_iter().map(detach));
     }
 
-    fn take(&mut self, event: Event, out: &mut Vec<Action>) {
+    fn handle_event(&mut self, event: Event, out: &mut Vec<Action>) {
         match event {
             Event::LinkUp { peer, coordinator } => {
                 self.peers.insert(peer, coordinator);
@@ -278,23 +277,26 @@ impl Client {
             }
             Event::LinkDown { peer } => {
                 self.peers.remove(&peer);
-                self.renamed_on.take_if(|on| *on == peer);
+                self.expired_by.take_if(|on| *on == peer);
                 if self.leader == Some(peer) {
                     self.lose_leader();
                 }
             }
-            Event::Said { peer, message } => self.hear(peer, message, out),
+            Event::Said { peer, message } => self.receive(peer, message, out),
             Event::Open { batch, sequence, call, spec, context, kept } => {
-                self.open(batch, (sequence, call), spec, context, kept);
+                self.open(batch, sequence, call, spec, context, kept);
             }
             Event::Append { batch, tasks, segment, mentions, needs } => {
                 let order = self.given;
-                self.append(batch, Held { first: 0, tasks, segment, mentions, needs, order });
+                self.append(
+                    batch,
+                    PendingSegment { first: 0, tasks, segment, mentions, needs, order },
+                );
             }
             Event::Release { batch } => self.release(batch),
             Event::Await(outcomes) => self.await_outcomes(outcomes, out),
             Event::Unawait(outcomes) => self.unawait(outcomes, out),
-            Event::Seal { batch } => self.change(batch, |outbox| outbox.sealing = Step::Due),
+            Event::Seal { batch } => self.change(batch, |outbox| outbox.sealing = SendState::Due),
             Event::Consumed { batch, segments } => match self.batches.contains_key(&batch) {
                 true => self.consume(batch, segments),
                 false => self.consume_attached(batch, segments, out),
@@ -305,11 +307,13 @@ impl Client {
                     outbox.unwanted.insert(range);
                     outbox.unwanted_due.insert(range);
                 }),
-                // A task's call, or one that has ended and returned another.
-                Some(_) | None => self.revoke(FromClient::CancelTasks { batch, range }, out),
+                // The batch was called by a task, or has ended and forwarded to another execution.
+                Some(_) | None => self.send_cancel(FromClient::CancelTasks { batch, range }, out),
             },
-            // The session's own are cancelled one by one as well.
-            Event::CancelGroup { group } => self.revoke(FromClient::CancelGroup { group }, out),
+            // The session's own batches are also cancelled one by one.
+            Event::CancelGroup { group } => {
+                self.send_cancel(FromClient::CancelGroup { group }, out)
+            }
             Event::Offer { blobs } => self.offer(blobs, out),
             Event::Withdraw { blobs } => self.withdraw(blobs, out),
             Event::Entrust { blobs } => self.entrust(blobs, out),
@@ -325,7 +329,7 @@ impl Client {
             Event::LookAtJob => self.want_look(out),
             Event::CancelJob { reason } => {
                 self.ended_job.get_or_insert(reason);
-                self.say_job_ended(out);
+                self.send_job_cancel(out);
             }
             Event::Tick => self.tick(out),
             Event::Detach => self.detach(out),
@@ -335,12 +339,13 @@ impl Client {
     fn open(
         &mut self,
         batch: BatchId,
-        (sequence, call): (u32, u32),
+        sequence: u32,
+        call: u32,
         spec: Arc<BatchSpec>,
         context: Bytes,
         kept: bool,
     ) {
-        let outbox = Outbox { opening: Step::Due, queued: !kept, ..Outbox::default() };
+        let outbox = Outbox { opening: SendState::Due, queued: !kept, ..Outbox::default() };
         let opened = Batch {
             sequence,
             call,
@@ -352,16 +357,16 @@ impl Client {
             kept,
             held: kept,
             cancelled: None,
-            doubted: None,
+            unknown_since: None,
         };
         self.batches.insert(batch, opened);
-        // A kept one is said with its first segment.
+        // A kept batch is opened with its first segment.
         if !kept {
             self.queue.push_back(Turn::All(batch));
         }
     }
 
-    fn append(&mut self, id: BatchId, held: Held) {
+    fn append(&mut self, id: BatchId, held: PendingSegment) {
         let order = held.order;
         self.given += 1;
         match self.batches.get_mut(&id) {
@@ -381,7 +386,7 @@ impl Client {
         }
     }
 
-    /// Changes what a batch has to say, unless nobody listens any more.
+    /// Changes a batch's outbox and queues the batch, unless it is over.
     fn change(&mut self, id: BatchId, change: impl FnOnce(&mut Outbox)) {
         let Some(batch) = self.batches.get_mut(&id).filter(|batch| !batch.inbox.over) else {
             return;
@@ -400,19 +405,19 @@ impl Client {
         let Some(batch) = self.batches.get_mut(&id) else {
             return;
         };
-        if !batch.outbox.was_said {
+        if !batch.outbox.was_sent {
             self.batches.remove(&id);
             return;
         }
         if batch.cancelled.is_some() {
             return;
         }
-        self.said_bytes -= batch.outbox.said_bytes();
+        self.sent_bytes -= batch.outbox.sent_bytes();
         batch.outbox.held.clear();
-        batch.outbox.said = 0;
+        batch.outbox.sent = 0;
         batch.cancelled = Some(reason);
         let segments = batch.inbox.received;
-        self.change(id, |outbox| outbox.cancelling = Step::Due);
+        self.change(id, |outbox| outbox.cancelling = SendState::Due);
         self.consume(id, segments);
     }
 
@@ -434,21 +439,21 @@ impl Client {
     fn tick(&mut self, out: &mut Vec<Action>) {
         let now = self.now;
         if let Some(peer) = self.leader {
-            while self.finished.front().is_some_and(|(at, ..)| now - *at >= REMEMBER) {
+            while self.finished.front().is_some_and(|(at, ..)| now - *at >= RESEND_WINDOW) {
                 self.finished.pop_front();
             }
-            if now - self.said_at >= HEARTBEAT && !self.acknowledge(peer, out) {
-                self.say(peer, FromClient::Alive, out);
+            if now - self.sent_at >= HEARTBEAT && !self.acknowledge(peer, out) {
+                self.send(peer, FromClient::Alive, out);
             }
-            if self.batches.values().any(|batch| batch.doubted.is_some()) {
+            if self.batches.values().any(|batch| batch.unknown_since.is_some()) {
                 self.attach(peer, out);
             }
-            self.miss_workers(out);
-            self.forget_revoked();
+            self.report_no_workers(out);
+            self.forget_cancels();
             return;
         }
         self.give_up_attachment(out);
-        let impatient = |batch: &Batch| batch.is_wanted() && self.patient_until(batch) <= now;
+        let impatient = |batch: &Batch| batch.is_wanted() && self.gives_up_at(batch) <= now;
         let lost: Vec<(BatchId, End)> = self
             .batches
             .iter()
@@ -461,11 +466,11 @@ impl Client {
         }
     }
 
-    /// The end of a batch that has waited for a leader for as long as it may.
+    /// The end of a batch that has waited too long for a leader.
     fn given_up(&self, batch: &Batch) -> End {
         let limit_ms = batch.spec.policy.deadline_ms;
         match limit_ms.filter(|_| batch.deadline().is_some_and(|deadline| deadline <= self.now)) {
-            // In the words of the leader that is not there.
+            // The same failure that a leader would report.
             Some(limit_ms) => {
                 let cause = Cause::DeadlinePassed { limit_ms };
                 let rest = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
@@ -479,15 +484,16 @@ impl Client {
         }
     }
 
-    /// Says once that calls have been waiting for a worker.
-    fn miss_workers(&mut self, out: &mut Vec<Action>) {
-        let Some(since) = self.workless_since.filter(|_| !self.workless_told) else {
+    /// Tells the user, once, that calls are waiting for a worker.
+    fn report_no_workers(&mut self, out: &mut Vec<Action>) {
+        let Some(since) = self.no_workers_since.filter(|_| !self.no_workers_reported) else {
             return;
         };
-        let waits =
-            |batch: &Batch| batch.is_wanted() && self.now - batch.since.max(since) >= WORKLESS;
+        let waits = |batch: &Batch| {
+            batch.is_wanted() && self.now - batch.since.max(since) >= NO_WORKERS_DELAY
+        };
         if self.batches.values().any(waits) {
-            self.workless_told = true;
+            self.no_workers_reported = true;
             out.push(Action::NoWorkers);
         }
     }

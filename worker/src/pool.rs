@@ -1,30 +1,29 @@
 //! The executor pool: processes of users' programs, started, fed, watched and ended.
 //!
-//! The worker's loop calls [`Pool`]'s methods, none of which waits, and hears back through one
-//! bounded channel. Each executor has a *seat* (what both sides of the pool know of it) and a
-//! *keeper*, a task on the loop's own thread that owns its process and socket. All of it runs on one
-//! thread: no lock, and a load is on the socket when [`Pool::load`] returns.
+//! The worker's loop calls [`Pool`]'s methods, none of which waits, and gets events through one bounded channel. Each executor
+//! has a *supervisor*, a task that owns its process and socket, and a *handle*, the state that pool and supervisor share.
+//! Everything runs on the loop's thread, so there are no locks. [`Pool::flush`] writes queued messages to the sockets.
 //!
-//! * `spawner` is the one thread that starts processes, `command` says how, `output` takes what they print.
-//! * `counter` is where executors borrow what they map.
+//! * `spawner` is the one thread that starts processes, `command` builds their command, `output` reads what they print.
+//! * `blob_socket` lends executors the data that they map, and stores their long results.
 //! * `outbox` and `inbox` are the two directions of the socket.
-//! * `escaped` ends what a task has started and that has left its process group.
+//! * `escaped` kills processes that a task started and that left its process group.
 //! * `timeouts` reads the cell to find tasks that run too long.
 //!
 //! Nothing survives a crash of the worker: executors notice it and end themselves.
 
+mod blob_socket;
 mod command;
-mod counter;
 mod echo;
 mod escaped;
 mod gpus;
+mod handle;
 mod inbox;
-mod keeper;
 mod outbox;
 pub mod output;
 mod postmortem;
-mod seat;
 mod spawner;
+mod supervisor;
 mod timeouts;
 
 use std::cell::RefCell;
@@ -44,11 +43,11 @@ use tokio::sync::mpsc;
 
 use crate::blobs::Blobs;
 pub use command::{Environment, ExecutorCommand, Launch, Stored};
-use seat::Seat;
+use handle::ExecutorHandle;
 use spawner::Spawner;
 
-/// Events that may wait for the worker's loop. Beyond that the keepers wait, then the sockets fill,
-/// then the executors: a slow loop slows its own executors and nobody else.
+/// Events that may wait for the worker's loop. Beyond that the supervisors wait, then the sockets fill, then the executors
+/// block: a slow loop slows only its own executors.
 pub const EVENTS_MAX: usize = 1024;
 
 const _: () =
@@ -57,16 +56,15 @@ const _: () =
 /// How long an executor that was told to stop may take before it is killed.
 const STOP_GRACE: Duration = Duration::from_secs(2);
 
-/// What a pool needs to know.
 #[derive(Debug)]
 pub struct PoolConfig {
-    /// Whose executors they are, for failures.
+    /// This worker's id, for failure reports.
     pub worker: WorkerId,
     /// How a program is started.
     pub launch: Launch,
-    /// Where sockets and scratch directories lie. Short: a socket's path has at most 107 bytes.
+    /// The directory for sockets and scratch directories. Keep it short: a socket's path has at most 107 bytes.
     pub directory: PathBuf,
-    /// Who takes what executors print.
+    /// Receives what executors print.
     pub output: mpsc::Sender<output::Written>,
     /// What executors may borrow.
     pub blobs: Blobs,
@@ -77,12 +75,12 @@ pub struct PoolConfig {
 pub struct Pool {
     config: Rc<PoolConfig>,
     spawner: Spawner,
-    seats: BTreeMap<ExecutorId, Rc<Seat>>,
+    handles: BTreeMap<ExecutorId, Rc<ExecutorHandle>>,
     events: mpsc::Sender<(ExecutorId, ExecutorEvent)>,
 }
 
 impl Pool {
-    /// A pool without executors, and where it tells what happens in it.
+    /// An empty pool, and the channel of its events.
     ///
     /// # Errors
     /// When the spawner's thread cannot be started or the directory cannot be made.
@@ -92,7 +90,7 @@ impl Pool {
         std::fs::create_dir_all(&config.directory)?;
         let (events, receiver) = mpsc::channel(EVENTS_MAX);
         let spawner = Spawner::start()?;
-        let pool = Self { config: Rc::new(config), spawner, seats: BTreeMap::new(), events };
+        let pool = Self { config: Rc::new(config), spawner, handles: BTreeMap::new(), events };
         Ok((pool, receiver))
     }
 
@@ -100,8 +98,8 @@ impl Pool {
     pub fn spawn(&mut self, spawn: Spawn) {
         let executor = spawn.executor;
         let has_history = matches!(self.config.launch, Launch::Stored(_));
-        let seat = match Seat::new(&spawn, has_history) {
-            Ok(seat) => Rc::new(seat),
+        let handle = match ExecutorHandle::new(&spawn, has_history) {
+            Ok(handle) => Rc::new(handle),
             Err(error) => {
                 let stderr_tail = open_files::explain(&error);
                 tracing::warn!(%executor, cause = stderr_tail, "an executor did not start");
@@ -115,118 +113,116 @@ impl Pool {
                 return;
             }
         };
-        self.seats.insert(executor, Rc::clone(&seat));
-        let keeper = keeper::Keeper {
-            seat,
+        self.handles.insert(executor, Rc::clone(&handle));
+        let supervisor = supervisor::Supervisor {
+            handle,
             echoes: RefCell::default(),
             spawner: self.spawner.clone(),
             config: Rc::clone(&self.config),
             events: self.events.clone(),
         };
-        tokio::task::spawn_local(keeper.keep(spawn));
+        tokio::task::spawn_local(supervisor.run(spawn));
     }
 
-    /// Gives an executor a load, with the next [`Pool::flush`]. At most [`PIECES_MAX`] are outstanding.
-    /// The load of an executor that has died meanwhile is dropped: `Died` is on its way.
+    /// Gives an executor a load, with the next [`Pool::flush`]. At most [`PIECES_MAX`] are outstanding. A load for a dead
+    /// executor is dropped: `Died` is on its way.
     pub fn load(&mut self, executor: ExecutorId, load: Load) {
-        if let Some(seat) = self.seats.get(&executor) {
-            seat.load(load);
+        if let Some(handle) = self.handles.get(&executor) {
+            handle.load(load);
         }
     }
 
-    /// Sends the loads that were given since the last time.
+    /// Sends the queued messages to all executors.
     pub fn flush(&self) {
-        self.seats.values().for_each(|seat| seat.outbox.flush());
+        self.handles.values().for_each(|handle| handle.outbox.flush());
     }
 
-    /// Takes back unstarted tasks from the end of a load, and says which, maybe none.
+    /// Takes back unstarted tasks from the end of a load. Returns `Taken` with their range, which may be empty.
     pub fn take(
         &mut self,
         executor: ExecutorId,
         attempt: AttemptId,
         share: Share,
     ) -> ExecutorEvent {
-        let seat = self.seats.get(&executor);
-        let range = seat.and_then(|seat| seat.take(attempt, share)).unwrap_or_default();
+        let handle = self.handles.get(&executor);
+        let range = handle.and_then(|handle| handle.take(attempt, share)).unwrap_or_default();
         ExecutorEvent::Taken { attempt, range }
     }
 
     /// No load of `batch` will follow on any executor.
     pub fn forget(&mut self, batch: BatchId) {
-        self.seats.values().for_each(|seat| seat.forget(batch));
+        self.handles.values().for_each(|handle| handle.forget(batch));
         self.config.blobs.forget(batch);
     }
 
-    /// Batches of whose tasks there are long results here.
+    /// The batches that have long results here.
     pub fn results(&self) -> Vec<BatchId> {
         self.config.blobs.batches()
     }
 
     /// Kills an executor and everything that it has started. `Died` follows.
     pub fn kill(&mut self, executor: ExecutorId) {
-        if let Some(seat) = self.seats.get(&executor) {
-            seat.kill(seat::Doom::Told);
+        if let Some(handle) = self.handles.get(&executor) {
+            handle.kill(handle::KillReason::Requested);
         }
     }
 
-    /// Gives an executor an outcome that tasks of it wait for, with the next [`Pool::flush`].
+    /// Gives an executor an outcome that its tasks wait for, with the next [`Pool::flush`].
     pub fn give(&mut self, executor: ExecutorId, given: Given) {
-        self.say(executor, ToExecutor::Give(given));
+        self.send(executor, ToExecutor::Give(given));
     }
 
-    /// Tells an executor that an outcome is not there that tasks of it look for, with the next [`Pool::flush`].
+    /// Tells an executor that a polled outcome does not exist yet, with the next [`Pool::flush`].
     pub fn not_yet(&mut self, executor: ExecutorId, of: Awaited) {
-        self.say(executor, ToExecutor::NotYet { of });
+        self.send(executor, ToExecutor::NotYet { of });
     }
 
-    /// Tells an executor that so many of the batches that its tasks have called are committed, with the next
-    /// [`Pool::flush`].
+    /// Tells an executor that this many more of its tasks' calls are committed, with the next [`Pool::flush`].
     pub fn opened(&mut self, executor: ExecutorId, batches: u32) {
-        self.say(executor, ToExecutor::Opened { batches });
+        self.send(executor, ToExecutor::Opened { batches });
     }
 
-    /// Tells the tasks of an attempt that an executor has begun that they are cancelled, with the next
-    /// [`Pool::flush`].
+    /// Notifies an attempt's started tasks on an executor that they are cancelled, with the next [`Pool::flush`].
     pub fn cancel(&mut self, executor: ExecutorId, attempt: AttemptId) {
-        let begun = self.seats.get(&executor).map(|seat| seat.begun_of(attempt));
+        let begun = self.handles.get(&executor).map(|handle| handle.begun_of(attempt));
         for task in begun.unwrap_or_default() {
-            self.say(executor, ToExecutor::Cancel { task });
+            self.send(executor, ToExecutor::Cancel { task });
         }
     }
 
-    fn say(&self, executor: ExecutorId, mut message: ToExecutor) {
-        if let Some(seat) = self.seats.get(&executor) {
-            seat.send(&mut message);
+    fn send(&self, executor: ExecutorId, mut message: ToExecutor) {
+        if let Some(handle) = self.handles.get(&executor) {
+            handle.send(&mut message);
         }
     }
 
     /// Asks an idle executor to exit; kills it if it does not. `Died` follows, with nothing running.
     pub fn stop(&mut self, executor: ExecutorId) {
-        if let Some(seat) = self.seats.get(&executor) {
-            seat.stop_by.set(Some(tokio::time::Instant::now() + STOP_GRACE));
-            seat.send(&mut ToExecutor::Stop);
-            seat.changed.notify_one();
+        if let Some(handle) = self.handles.get(&executor) {
+            handle.stop_by.set(Some(tokio::time::Instant::now() + STOP_GRACE));
+            handle.send(&mut ToExecutor::Stop);
+            handle.changed.notify_one();
         }
     }
 
     /// Kills all executors; a `Died` of each follows.
     pub fn end(&mut self) {
-        self.seats.values().for_each(|seat| seat.kill(seat::Doom::Told));
+        self.handles.values().for_each(|handle| handle.kill(handle::KillReason::Requested));
     }
 
     /// How many executors there are.
     pub fn len(&self) -> usize {
-        self.seats.len()
+        self.handles.len()
     }
 
     /// Whether there is no executor.
     pub fn is_empty(&self) -> bool {
-        self.seats.is_empty()
+        self.handles.is_empty()
     }
 
-    /// To be called for each `Died`: its seat is free.
+    /// Removes a dead executor. Must be called for each `Died`.
     pub fn bury(&mut self, executor: ExecutorId) {
-        self.seats.remove(&executor);
+        self.handles.remove(&executor);
     }
 }
 

@@ -1,8 +1,8 @@
-//! The program store: executables by their names, which are the hashes of their chunks.
+//! The program store: executables by id, which is a hash over their chunks.
 //!
-//! A program comes from the leader piece by piece: first what it consists of, then the chunks that no earlier program
-//! here has as well ([`program`](allhands_store::program)). What takes long, to look through those and to sync the file, is
-//! done where blocking is allowed ([`Job`]).
+//! A program is fetched from the leader piece by piece: first its manifest, then the chunks that no earlier program here
+//! contains ([`program`](allhands_store::program)). Searching those programs and syncing the file are slow, and run on a
+//! blocking thread ([`BlockingJob`]).
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,7 +14,7 @@ use allhands_common::program::{Piece, Platform, Program, ProgramId};
 use allhands_store::program::{Assembly, AssemblyError};
 use bytes::Bytes;
 
-/// Where `program` lies once it is whole.
+/// The path of a completely fetched program.
 pub(crate) fn file(directory: &Path, program: ProgramId) -> PathBuf {
     directory.join(program.to_string())
 }
@@ -26,23 +26,23 @@ pub(crate) struct Programs {
     directory: Option<PathBuf>,
     /// What this machine can run.
     platform: Platform,
-    coming: BTreeMap<ProgramId, Coming>,
+    downloads: BTreeMap<ProgramId, Download>,
 }
 
 /// A program that is being fetched.
 #[derive(Debug)]
-struct Coming {
+struct Download {
     program: Program,
     stage: Stage,
-    /// Whether a piece has come damaged before.
+    /// Whether a damaged piece has arrived before.
     again: bool,
 }
 
 #[derive(Debug)]
 enum Stage {
-    /// What it consists of is not known.
+    /// The manifest has not arrived.
     Unknown,
-    /// A job has it.
+    /// A blocking job is working on it.
     Busy,
     /// Chunks are missing.
     Open(Assembly),
@@ -51,35 +51,34 @@ enum Stage {
 /// What is to be done next for a program.
 #[derive(Debug)]
 pub(crate) enum Step {
-    /// Nothing.
     Nothing,
     /// Ask the leader for this piece.
     Want(ProgramId, Piece),
-    /// It is there.
+    /// The program is in the store.
     Ready(ProgramId),
-    /// It cannot be had.
+    /// The program cannot be fetched, or cannot run here.
     Failed(ProgramId, Cause),
-    /// This is to be done, where blocking is allowed.
-    Do(ProgramId, Job),
+    /// Run this job on a blocking thread.
+    Do(ProgramId, BlockingJob),
 }
 
-/// What blocks.
+/// Work on a program that blocks on the disk.
 #[derive(Debug)]
-pub(crate) enum Job {
-    /// Begin a program of which this is the manifest.
+pub(crate) enum BlockingJob {
+    /// Start assembling a program from its manifest.
     Begin { directory: PathBuf, program: ProgramId, manifest: Bytes, bytes: u64 },
-    /// All its chunks are there.
+    /// Finish a program whose chunks are all there.
     Finish(Assembly),
 }
 
-/// What came of it.
+/// The result of a [`BlockingJob`].
 #[derive(Debug)]
 pub(crate) enum Done {
     Begun(Assembly),
     Finished,
 }
 
-impl Job {
+impl BlockingJob {
     pub(crate) fn run(self) -> Result<Done, AssemblyError> {
         match self {
             Self::Begin { directory, program, manifest, bytes } => {
@@ -94,15 +93,15 @@ impl Job {
 }
 
 impl Programs {
-    /// The store in `directory`, which is made; without one, every program is this process's own.
+    /// Opens the store, and creates `directory`. Without a directory, every program is this process's own.
     pub(crate) fn open(directory: Option<PathBuf>, platform: Platform) -> io::Result<Self> {
         if let Some(directory) = &directory {
             std::fs::create_dir_all(directory)?;
         }
-        Ok(Self { directory, platform, coming: BTreeMap::new() })
+        Ok(Self { directory, platform, downloads: BTreeMap::new() })
     }
 
-    /// Has `program` in the store.
+    /// Starts fetching `program`, unless it is in the store.
     pub(crate) fn fetch(&mut self, program: Program) -> Step {
         let id = program.id;
         let Some(directory) = &self.directory else {
@@ -115,50 +114,54 @@ impl Programs {
         if std::fs::metadata(file(directory, id)).is_ok_and(|file| file.len() == program.bytes) {
             return Step::Ready(id);
         }
-        self.coming.insert(id, Coming { program, stage: Stage::Unknown, again: false });
+        self.downloads.insert(id, Download { program, stage: Stage::Unknown, again: false });
         Step::Want(id, Piece::Manifest)
     }
 
     /// Takes a piece of a program.
     pub(crate) fn take(&mut self, id: ProgramId, piece: Piece, bytes: Bytes) -> Step {
-        let (Some(coming), Some(directory)) = (self.coming.get_mut(&id), &self.directory) else {
+        let (Some(download), Some(directory)) = (self.downloads.get_mut(&id), &self.directory)
+        else {
             return Step::Nothing;
         };
-        match (&mut coming.stage, piece) {
+        match (&mut download.stage, piece) {
             (stage @ Stage::Unknown, Piece::Manifest) => {
                 *stage = Stage::Busy;
-                let (directory, length) = (directory.clone(), coming.program.bytes);
-                Step::Do(id, Job::Begin { directory, program: id, manifest: bytes, bytes: length })
+                let (directory, length) = (directory.clone(), download.program.bytes);
+                Step::Do(
+                    id,
+                    BlockingJob::Begin { directory, program: id, manifest: bytes, bytes: length },
+                )
             }
             (Stage::Open(assembly), Piece::Chunk(chunk)) => match assembly.take(chunk, &bytes) {
                 Ok(()) => self.next(id),
                 Err(error) => self.failed(id, &error),
             },
-            // The answer to a question that was asked again over another connection.
+            // A duplicate: the question was repeated over another connection.
             (Stage::Unknown | Stage::Busy | Stage::Open(_), _) => Step::Nothing,
         }
     }
 
-    /// No coordinator has it.
+    /// Gives up on a program that no coordinator has.
     pub(crate) fn unknown(&mut self, id: ProgramId) -> Step {
         self.give_up(id, "no coordinator has it any more: submit the call again from its client")
     }
 
-    /// The questions to ask a leader that has just taken this worker: earlier ones may be lost.
+    /// The pieces to ask a new leader for: earlier requests may be lost.
     pub(crate) fn wanted(&self) -> impl Iterator<Item = (ProgramId, Piece)> + '_ {
-        self.coming.iter().filter_map(|(id, coming)| Some((*id, coming.lacks()?)))
+        self.downloads.iter().filter_map(|(id, download)| Some((*id, download.next_missing()?)))
     }
 
-    /// What blocks was done.
+    /// Handles the result of a blocking job.
     pub(crate) fn done(&mut self, id: ProgramId, done: Result<Done, AssemblyError>) -> Step {
-        let Some(coming) = self.coming.get_mut(&id) else { return Step::Nothing };
+        let Some(download) = self.downloads.get_mut(&id) else { return Step::Nothing };
         match done {
             Ok(Done::Begun(assembly)) => {
-                coming.stage = Stage::Open(assembly);
+                download.stage = Stage::Open(assembly);
                 self.next(id)
             }
             Ok(Done::Finished) => {
-                self.coming.remove(&id);
+                self.downloads.remove(&id);
                 Step::Ready(id)
             }
             Err(error) => self.failed(id, &error),
@@ -166,26 +169,26 @@ impl Programs {
     }
 
     fn next(&mut self, id: ProgramId) -> Step {
-        let Some(coming) = self.coming.get_mut(&id) else { return Step::Nothing };
-        if let Some(piece) = coming.lacks() {
+        let Some(download) = self.downloads.get_mut(&id) else { return Step::Nothing };
+        if let Some(piece) = download.next_missing() {
             return Step::Want(id, piece);
         }
-        match std::mem::replace(&mut coming.stage, Stage::Busy) {
-            Stage::Open(assembly) => Step::Do(id, Job::Finish(assembly)),
+        match std::mem::replace(&mut download.stage, Stage::Busy) {
+            Stage::Open(assembly) => Step::Do(id, BlockingJob::Finish(assembly)),
             Stage::Unknown | Stage::Busy => Step::Nothing,
         }
     }
 
-    /// A piece is not what it should be, and is asked for once more; or nothing can be kept.
+    /// Asks again after the first damaged piece. Gives up on any other error.
     fn failed(&mut self, id: ProgramId, error: &AssemblyError) -> Step {
-        let Some(coming) = self.coming.get_mut(&id) else { return Step::Nothing };
+        let Some(download) = self.downloads.get_mut(&id) else { return Step::Nothing };
         let was_damaged = match error {
             AssemblyError::OtherManifest | AssemblyError::Damaged { .. } => true,
             AssemblyError::TooLong { .. } | AssemblyError::Io(_) => false,
         };
-        if was_damaged && !std::mem::replace(&mut coming.again, true) {
-            if matches!(coming.stage, Stage::Busy) {
-                coming.stage = Stage::Unknown;
+        if was_damaged && !std::mem::replace(&mut download.again, true) {
+            if matches!(download.stage, Stage::Busy) {
+                download.stage = Stage::Unknown;
             }
             return self.next(id);
         }
@@ -193,15 +196,17 @@ impl Programs {
     }
 
     fn give_up(&mut self, id: ProgramId, why: &str) -> Step {
-        let Some(Coming { program, .. }) = self.coming.remove(&id) else { return Step::Nothing };
+        let Some(Download { program, .. }) = self.downloads.remove(&id) else {
+            return Step::Nothing;
+        };
         let message = format!("{} cannot be had by this worker: {why}", program.name);
         Step::Failed(id, Cause::Program { message })
     }
 }
 
-impl Coming {
-    /// The piece that it lacks next.
-    fn lacks(&self) -> Option<Piece> {
+impl Download {
+    /// The next missing piece.
+    fn next_missing(&self) -> Option<Piece> {
         match &self.stage {
             Stage::Unknown => Some(Piece::Manifest),
             Stage::Busy => None,

@@ -1,10 +1,10 @@
 //! Links to the coordinators, and which of them leads.
 //!
-//! A worker keeps one link to *every* coordinator, so that news of a leader comes at once over
-//! whichever still stands: waiting until a dead one's connection times out would take longer than
-//! the cluster may stand still. It registers with the leader of the highest term alone.
+//! A worker keeps a link to *every* coordinator, so that any live one can announce a new leader at once.
+//! Waiting for a dead leader's connection to time out would stall the cluster for too long. The worker
+//! registers only with the leader of the highest term.
 
-mod follow;
+mod leader;
 mod link;
 
 use std::collections::BTreeMap;
@@ -23,13 +23,13 @@ use tokio::sync::mpsc::{self, UnboundedSender};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::timeout;
 
-use follow::{Follow, Turn};
+use leader::{LeaderChange, LeaderTracker};
 use link::LinkEvent;
 
-/// News from links that may wait for the worker's loop; beyond it the links wait.
-const NEWS_MAX: usize = 256;
+/// Link events that may wait for the worker's loop. Beyond that the links wait.
+const EVENTS_MAX: usize = 256;
 
-/// How long links may take to end in order.
+/// How long links may take to close gracefully.
 const END_MAX: Duration = Duration::from_secs(1);
 
 /// The worker's end of a link.
@@ -38,118 +38,118 @@ pub type WorkerLink = Link<FromWorker, ToWorker>;
 /// Where the coordinators are.
 #[derive(Debug)]
 pub enum Coordinators {
-    /// Out there.
+    /// In other processes.
     Remote {
         /// The endpoint of this worker.
         endpoint: Endpoint,
-        /// All of them.
+        /// The addresses of all coordinators.
         places: Vec<Place>,
     },
-    /// In this process: a cluster of one.
+    /// In this process: an embedded cluster.
     Embedded(WorkerLink),
 }
 
-/// One of the links, by its place in the configuration.
+/// One of the links, by its index in the configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Peer(pub(crate) usize);
 
-/// All links.
+/// A worker's links to all coordinators.
 #[derive(Debug)]
 pub(crate) struct Session {
-    follow: Follow,
-    /// What is put in is sent. Unbounded, but what a worker says is bounded by what the leader has
-    /// given it: heartbeats, and one report for each outcome that it still keeps.
+    tracker: LeaderTracker,
+    /// The send queue of each link. Unbounded, but a worker's messages are limited by the work that it was given: heartbeats,
+    /// and one report for each outcome that it still keeps.
     outs: BTreeMap<Peer, UnboundedSender<FromWorker>>,
     events: mpsc::Receiver<LinkEvent>,
-    /// Whom it dials; `None` in one process.
-    dialled: Option<Dialled>,
-    /// Coordinators that do not take this worker, and will not if they are asked again: why.
+    /// `None` in an embedded cluster.
+    remotes: Option<Remotes>,
+    /// Coordinators that refuse this worker for good, with their reasons.
     refusals: BTreeMap<Peer, String>,
-    /// The links' tasks, which are aborted with this.
+    /// The links' tasks, aborted on drop.
     tasks: JoinSet<()>,
 }
 
-/// The coordinators out there, and what a link to another one needs.
+/// The remote coordinators, and the means to dial further ones.
 #[derive(Debug)]
-struct Dialled {
+struct Remotes {
     roster: Roster,
     endpoint: Endpoint,
     news: mpsc::Sender<LinkEvent>,
-    /// By the links' numbers.
-    keepers: Vec<AbortHandle>,
+    /// The links' tasks, by link number.
+    link_tasks: Vec<AbortHandle>,
 }
 
-impl Dialled {
+impl Remotes {
     fn keep(&mut self, number: usize, place: Place, tasks: &mut JoinSet<()>) {
         let (endpoint, news) = (self.endpoint.clone(), self.news.clone());
-        self.keepers.push(tasks.spawn(link::keep(Peer(number), endpoint, place, news)));
+        self.link_tasks.push(tasks.spawn(link::keep(Peer(number), endpoint, place, news)));
     }
 }
 
 /// What the session tells the worker's loop.
 #[derive(Debug)]
-pub(crate) enum News {
+pub(crate) enum SessionEvent {
     /// There is a leader to register with, or not any more.
-    Turn(Turn),
-    /// The leader said this.
+    Leader(LeaderChange),
+    /// A message from the leader.
     Said(ToWorker),
-    /// No coordinator takes this worker, for these reasons, and to go on trying cannot help.
+    /// All coordinators refuse this worker for good, for these reasons.
     Refused(Vec<String>),
 }
 
 impl Session {
     /// Starts the links.
     pub(crate) fn start(coordinators: Coordinators) -> Self {
-        let (news, events) = mpsc::channel(NEWS_MAX);
+        let (news, events) = mpsc::channel(EVENTS_MAX);
         let mut tasks = JoinSet::new();
-        let dialled = match coordinators {
+        let remotes = match coordinators {
             Coordinators::Embedded(own) => {
                 tasks.spawn(link::serve(Peer(0), own, news));
                 None
             }
             Coordinators::Remote { endpoint, places } => {
                 let roster = Roster::new(&places);
-                let mut dialled = Dialled { roster, endpoint, news, keepers: Vec::new() };
+                let mut remotes = Remotes { roster, endpoint, news, link_tasks: Vec::new() };
                 for (number, place) in places.into_iter().enumerate() {
-                    dialled.keep(number, place, &mut tasks);
+                    remotes.keep(number, place, &mut tasks);
                 }
-                Some(dialled)
+                Some(remotes)
             }
         };
         Self {
-            follow: Follow::default(),
+            tracker: LeaderTracker::default(),
             outs: BTreeMap::new(),
             events,
-            dialled,
+            remotes,
             refusals: BTreeMap::new(),
             tasks,
         }
     }
 
-    /// What happens next; `None` once all links have ended for good. May be dropped while it waits.
-    pub(crate) async fn next(&mut self) -> Option<News> {
+    /// The next event, or `None` once all links have ended for good. Cancel-safe.
+    pub(crate) async fn next(&mut self) -> Option<SessionEvent> {
         loop {
-            let event = self.events.recv().await?;
-            if let Some(news) = self.hear(event) {
+            let (peer, event) = self.events.recv().await?;
+            if let Some(news) = self.handle_link_event(peer, event) {
                 return Some(news);
             }
         }
     }
 
-    /// What has happened already, if anything has.
-    pub(crate) fn try_next(&mut self) -> Option<News> {
+    /// The next event, if one is ready.
+    pub(crate) fn try_next(&mut self) -> Option<SessionEvent> {
         loop {
-            let event = self.events.try_recv().ok()?;
-            if let Some(news) = self.hear(event) {
+            let (peer, event) = self.events.try_recv().ok()?;
+            if let Some(news) = self.handle_link_event(peer, event) {
                 return Some(news);
             }
         }
     }
 
-    /// Says `message` to the leader. Without one it is lost: everything of weight is said again to
-    /// the next, in its registration or after it.
+    /// Sends `message` to the leader. Without a leader it is dropped: everything important is resent to the next one, with the
+    /// registration or after it.
     pub(crate) fn send(&self, message: FromWorker) {
-        let out = self.follow.current().and_then(|peer| self.outs.get(&peer));
+        let out = self.tracker.current().and_then(|peer| self.outs.get(&peer));
         if out.is_some_and(|out| out.send(message).is_err()) {
             tracing::debug!("the link to the leader is ending");
         }
@@ -157,32 +157,36 @@ impl Session {
 
     /// Whether there is a leader to talk to.
     pub(crate) fn has_leader(&self) -> bool {
-        self.follow.current().is_some()
+        self.tracker.current().is_some()
     }
 
-    /// Ends the links in order: what was said still arrives, where somebody reads it.
+    /// Closes the links gracefully, so that queued messages still arrive.
     pub(crate) async fn end(self) {
         let Self { outs, events, mut tasks, .. } = self;
         drop((outs, events));
         _ = timeout(END_MAX, async { while tasks.join_next().await.is_some() {} }).await;
     }
 
-    fn hear(&mut self, (peer, event): LinkEvent) -> Option<News> {
-        // The last of a link that was ended.
-        if self.dialled.as_ref().is_some_and(|dialled| !dialled.roster.has(peer.0)) {
+    fn handle_link_event(
+        &mut self,
+        peer: Peer,
+        event: Event<FromWorker, ToWorker>,
+    ) -> Option<SessionEvent> {
+        // A late event of a removed link.
+        if self.remotes.as_ref().is_some_and(|remotes| !remotes.roster.has(peer.0)) {
             return None;
         }
-        let turn = match event {
+        let change = match event {
             Event::Up { coordinator, out } => {
-                let dialled = self.dialled.as_mut().zip(coordinator);
-                let double = dialled.and_then(|(dialled, id)| dialled.roster.met(peer.0, id));
+                let remotes = self.remotes.as_mut().zip(coordinator);
+                let double = remotes.and_then(|(remotes, id)| remotes.roster.met(peer.0, id));
                 if double == Some(peer.0) {
-                    return self.end_link(peer).map(News::Turn);
+                    return self.end_link(peer).map(SessionEvent::Leader);
                 }
                 self.refusals.remove(&peer);
                 self.outs.insert(peer, out);
-                let turn = self.follow.up(peer, coordinator);
-                double.and_then(|double| self.end_link(Peer(double))).or(turn)
+                let change = self.tracker.up(peer, coordinator);
+                double.and_then(|double| self.end_link(Peer(double))).or(change)
             }
             Event::Down(down) => {
                 self.outs.remove(&peer);
@@ -191,49 +195,50 @@ impl Session {
                 } else {
                     self.refusals.insert(peer, chain(&down));
                 }
-                let links = self.dialled.as_ref().map_or(1, |dialled| dialled.roster.count());
+                let links = self.remotes.as_ref().map_or(1, |remotes| remotes.roster.count());
                 if self.refusals.len() == links {
-                    return Some(News::Refused(self.refusals.values().cloned().collect()));
+                    return Some(SessionEvent::Refused(self.refusals.values().cloned().collect()));
                 }
-                self.follow.down(peer)
+                self.tracker.down(peer)
             }
-            Event::Said(ToWorker::Leader { term, leader }) => self.follow.leader(term, leader),
+            Event::Said(ToWorker::Leader { term, leader }) => self.tracker.leader(term, leader),
             Event::Said(ToWorker::Members(members)) => self.learn(&members),
             Event::Said(message) => {
-                return (self.follow.current() == Some(peer)).then_some(News::Said(message));
+                return (self.tracker.current() == Some(peer))
+                    .then_some(SessionEvent::Said(message));
             }
         };
-        turn.map(News::Turn)
+        change.map(SessionEvent::Leader)
     }
 }
 
 impl Session {
-    /// Dials coordinators that came later, and lets go of those that were removed.
-    fn learn(&mut self, members: &Members) -> Option<Turn> {
-        let dialled = self.dialled.as_mut()?;
-        let Turnover { come, gone } = dialled.roster.learn(members);
+    /// Dials new coordinators, and drops the links to removed ones.
+    fn learn(&mut self, members: &Members) -> Option<LeaderChange> {
+        let remotes = self.remotes.as_mut()?;
+        let Turnover { come, gone } = remotes.roster.learn(members);
         for (number, place) in come {
-            dialled.keep(number, place, &mut self.tasks);
+            remotes.keep(number, place, &mut self.tasks);
         }
         gone.into_iter().filter_map(|number| self.end_link(Peer(number))).last()
     }
 
-    fn end_link(&mut self, peer: Peer) -> Option<Turn> {
-        if let Some(keeper) = self.dialled.as_ref().and_then(|dialled| dialled.keepers.get(peer.0))
+    fn end_link(&mut self, peer: Peer) -> Option<LeaderChange> {
+        if let Some(task) = self.remotes.as_ref().and_then(|remotes| remotes.link_tasks.get(peer.0))
         {
-            keeper.abort();
+            task.abort();
         }
         self.outs.remove(&peer);
         self.refusals.remove(&peer);
-        self.follow.down(peer)
+        self.tracker.down(peer)
     }
 }
 
-impl From<Turn> for AgentEvent {
-    fn from(turn: Turn) -> Self {
-        match turn {
-            Turn::Connected(term) => Self::Connected { term },
-            Turn::Disconnected => Self::Disconnected,
+impl From<LeaderChange> for AgentEvent {
+    fn from(change: LeaderChange) -> Self {
+        match change {
+            LeaderChange::Connected(term) => Self::Connected { term },
+            LeaderChange::Disconnected => Self::Disconnected,
         }
     }
 }

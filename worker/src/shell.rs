@@ -1,8 +1,8 @@
-//! The worker's one loop: an event from a link, an executor, the program store or the clock goes into
-//! the agent, and the actions that come out are carried out, in order, before the next.
+//! The worker's loop. Events from links, executors, the program store and the clock go into the agent. The resulting actions
+//! are carried out, in order, before the next events.
 //!
-//! Nothing here survives a crash, and needs to: what runs dies with the worker, what it owed is run
-//! again elsewhere. Only the program store stays.
+//! Nothing here needs to survive a crash: running tasks die with the worker, and owed outcomes are recomputed elsewhere. Only
+//! the program store stays.
 
 use std::fmt;
 use std::io;
@@ -27,46 +27,45 @@ use crate::fetch::Plane;
 use crate::pool::output::Written;
 use crate::pool::{Launch, Pool, PoolConfig};
 use crate::programs::{Done, Programs, Step};
-use crate::session::{Coordinators, News, Session};
+use crate::session::{Coordinators, Session, SessionEvent};
 use crate::standing::Standing;
 
 /// Events taken in one step: they share a report and a write to each executor.
 const EVENTS_PER_STEP_MAX: usize = 256;
 
-/// How long executors may take to be gone once they were killed, at the end.
+/// How long shutdown waits for killed executors to exit.
 const END_MAX: Duration = Duration::from_secs(2);
 
-/// Files that a worker has open for each executor: its cell, socket and counter, what it prints, and what tells of its end. And
-/// for all else: links, blobs, what the program around it has.
+/// Open files per executor: its cell, two sockets, two output pipes and a pidfd. `FILES_OF_REST` covers links, blobs and the
+/// surrounding program.
 const FILES_OF_EXECUTOR: u64 = 6;
 const FILES_OF_REST: u64 = 400;
 
-/// What a worker needs to know.
 #[derive(Debug)]
 pub struct Config {
-    /// Who it is, and what it has.
+    /// The worker's identity and capacity.
     pub agent: AgentConfig,
     /// How programs are started. [`Launch::Stored`] names the program store.
     pub launch: Launch,
     /// Where executors' sockets and scratch directories lie; see [`PoolConfig::directory`].
     pub scratch: PathBuf,
-    /// Who takes what executors print.
+    /// Receives what executors print.
     pub output: mpsc::Sender<Written>,
-    /// What tasks map.
+    /// The data that tasks map.
     pub blobs: Blobs,
-    /// How it gets blobs of other machines; see [`fetch::start`](crate::fetch::start). None: in a cluster of
-    /// one process, where all blobs are here.
+    /// The connection to the fetcher; see [`fetch::start`](crate::fetch::start). `None` in an embedded cluster,
+    /// where all blobs are local.
     pub plane: Option<Plane>,
-    /// How long it looks for a leader that takes what it owes, once it was asked to end.
+    /// How long a draining worker without a leader waits for one to take its outcomes.
     pub alone_max: Duration,
-    /// Asks how it stands; its loop answers.
+    /// Requests for the worker's status, which the loop answers.
     pub looks: mpsc::Receiver<oneshot::Sender<Standing>>,
 }
 
-/// A worker that cannot be started.
+/// Why a worker cannot run.
 #[derive(Debug, thiserror::Error)]
 pub enum RunError {
-    /// Its executors cannot be.
+    /// The executor pool cannot be created.
     #[error("executors cannot be started with {directory} for their scratch files")]
     Pool {
         directory: PathBuf,
@@ -82,15 +81,15 @@ pub enum RunError {
     /// Its program store cannot be opened.
     #[error("the program store cannot be opened")]
     Programs(#[source] io::Error),
-    /// To go on trying is of no use: the identity is of another cluster, say, or out of date.
+    /// All coordinators refuse the worker for good, for example because its identity has expired or is of another cluster.
     #[error("no coordinator takes this worker, and trying again cannot help{}", Lines(causes))]
     Refused {
-        /// What each of them says.
+        /// Each coordinator's reason.
         causes: Vec<String>,
     },
 }
 
-/// Each on a line of its own.
+/// Displays each string on its own line.
 struct Lines<'a>(&'a [String]);
 
 impl fmt::Display for Lines<'_> {
@@ -99,8 +98,8 @@ impl fmt::Display for Lines<'_> {
     }
 }
 
-/// Runs a worker until it has drained after `shutdown`, or all its links have ended for good, which
-/// only that of an embedded cluster does. To be awaited where `spawn_local` works.
+/// Runs a worker until it has drained after `shutdown`, or until all its links have ended for good, which happens only in an
+/// embedded cluster. Must be awaited where `spawn_local` works.
 ///
 /// # Errors
 /// When it cannot be started, or no coordinator will ever take it.
@@ -162,23 +161,23 @@ struct Shell {
     blobs: Blobs,
     plane: Option<Plane>,
     alone_max: Duration,
-    /// Until when it looks for a leader, if there is none and it was asked to end.
+    /// When a draining worker without a leader gives up.
     alone_until: Option<tokio::time::Instant>,
     looks: mpsc::Receiver<oneshot::Sender<Standing>>,
-    /// What is done for programs beside the loop.
+    /// Blocking jobs of the program store.
     jobs: JoinSet<(ProgramId, Result<Done, AssemblyError>)>,
     began: tokio::time::Instant,
-    /// When what an earlier leader has said is to be kept need not be any more.
+    /// When the previous leader's list of blobs to keep expires.
     keep_until: Option<tokio::time::Instant>,
-    /// Until when others may come for what only this worker has: it has drained.
+    /// Until when a drained worker waits for others to fetch its blobs.
     leave_by: Option<tokio::time::Instant>,
-    /// What had been sent to others when that was looked at last.
+    /// Bytes sent to other nodes, at the last check.
     sent_bytes: u64,
-    /// Whether a leader has ever taken it.
+    /// Whether a leader has ever accepted this worker.
     joined: bool,
-    /// Whether it was asked to end.
+    /// Whether the worker was asked to stop.
     drains: bool,
-    /// Why no coordinator will ever take it.
+    /// The reasons, if all coordinators refuse the worker for good.
     refusals: Vec<String>,
 }
 
@@ -186,7 +185,7 @@ impl Shell {
     async fn run(mut self, shutdown: impl Future<Output = ()>) -> Result<(), RunError> {
         let mut shutdown = std::pin::pin!(shutdown);
         loop {
-            if self.is_left_alone() {
+            if self.has_given_up_on_leader() {
                 break;
             }
             let deadline = self.agent.next_deadline();
@@ -194,26 +193,26 @@ impl Shell {
             let deadlines = [deadline, self.keep_until, self.leave_by, self.alone_until];
             let deadline = deadlines.into_iter().flatten().min();
             let event = tokio::select! {
-                Some((executor, event)) = self.executors.recv() => self.hear_executor(executor, event),
+                Some((executor, event)) = self.executors.recv() => self.handle_executor_event(executor, event),
                 news = self.session.next() => match news {
-                    Some(news) => self.hear(news),
+                    Some(news) => self.handle_session_event(news),
                     None => break,
                 },
                 Some(Ok((program, done))) = self.jobs.join_next() => {
                     let step = self.programs.done(program, done);
                     self.step(step)
                 }
-                word = next_word(&mut self.plane) => {
-                    let lost = match &word {
+                message = next_fetch_message(&mut self.plane) => {
+                    let lost = match &message {
                         FromWorker::HaveBlobs { gone, .. } => self.blobs.gone(gone),
                         _ => Vec::new(),
                     };
-                    self.session.send(word);
+                    self.session.send(message);
                     lost.into_iter().for_each(|lost| self.session.send(lost));
                     None
                 }
                 Some(answer) = self.looks.recv() => {
-                    // Who has asked may be gone.
+                    // The requester may be gone.
                     _ = answer.send(self.standing());
                     None
                 }
@@ -240,8 +239,8 @@ impl Shell {
         if causes.is_empty() { Ok(()) } else { Err(RunError::Refused { causes }) }
     }
 
-    /// Whether it was asked to end, and has waited long enough for a leader that takes what it owes.
-    fn is_left_alone(&mut self) -> bool {
+    /// Whether a draining worker has waited long enough for a leader to take its outcomes.
+    fn has_given_up_on_leader(&mut self) -> bool {
         let now = tokio::time::Instant::now();
         let until = self.alone_until.or_else(|| now.checked_add(self.alone_max));
         self.alone_until = until.filter(|_| self.drains && !self.session.has_leader());
@@ -266,13 +265,13 @@ impl Shell {
         }
     }
 
-    /// Adds what else has happened already: one step for all of it.
+    /// Adds the events that are already waiting, so that one step handles them all.
     fn gather(&mut self, events: &mut Vec<AgentEvent>) {
         for _ in 0..EVENTS_PER_STEP_MAX {
             let event = match self.executors.try_recv() {
-                Ok((executor, event)) => self.hear_executor(executor, event),
+                Ok((executor, event)) => self.handle_executor_event(executor, event),
                 Err(_) => match self.session.try_next() {
-                    Some(news) => self.hear(news),
+                    Some(news) => self.handle_session_event(news),
                     None => return,
                 },
             };
@@ -280,7 +279,7 @@ impl Shell {
         }
     }
 
-    /// Hands events to the agent, and carries out what it says, with what follows from that.
+    /// Passes events to the agent and carries out its actions, until those cause no further events.
     fn handle(&mut self, mut events: Vec<AgentEvent>) -> ControlFlow<()> {
         let mut actions = Vec::new();
         while !events.is_empty() {
@@ -297,7 +296,7 @@ impl Shell {
         ControlFlow::Continue(())
     }
 
-    /// Whether nobody need come any more for what only this worker has: it is elsewhere, or was waited for.
+    /// Whether a drained worker may exit: its blobs are no longer needed, there is no leader, or it has waited long enough.
     fn may_leave(&mut self) -> bool {
         if !self.blobs.is_awaited() || !self.session.has_leader() {
             return true;
@@ -308,7 +307,7 @@ impl Shell {
         if self.leave_by.is_none() {
             tracing::info!("has drained, and waits until its results are elsewhere");
         }
-        // Who still fetches them is waited for.
+        // Extend the wait while others are still fetching.
         let moves = std::mem::replace(&mut self.sent_bytes, sent) != sent;
         let left = *self.leave_by.insert(match self.leave_by {
             Some(left) if !moves => left,
@@ -320,7 +319,7 @@ impl Shell {
         left <= now
     }
 
-    /// Carries out one action; what it is answered with at once.
+    /// Carries out one action. Returns its immediate answer, if any.
     fn act(&mut self, action: AgentAction) -> Option<AgentEvent> {
         match action {
             AgentAction::Send(message) => self.send(message),
@@ -357,53 +356,57 @@ impl Shell {
         self.session.send(message);
     }
 
-    fn hear_executor(&mut self, executor: ExecutorId, event: ExecutorEvent) -> Option<AgentEvent> {
+    fn handle_executor_event(
+        &mut self,
+        executor: ExecutorId,
+        event: ExecutorEvent,
+    ) -> Option<AgentEvent> {
         if let ExecutorEvent::Died { .. } = &event {
             self.pool.bury(executor);
         }
         Some(AgentEvent::Executor(executor, event))
     }
 
-    fn hear(&mut self, news: News) -> Option<AgentEvent> {
+    fn handle_session_event(&mut self, news: SessionEvent) -> Option<AgentEvent> {
         match news {
-            News::Turn(turn) => Some(turn.into()),
-            News::Refused(causes) => {
+            SessionEvent::Leader(turn) => Some(turn.into()),
+            SessionEvent::Refused(causes) => {
                 self.refusals = causes;
                 None
             }
-            News::Said(ToWorker::ProgramPiece { program, piece, bytes }) => {
+            SessionEvent::Said(ToWorker::ProgramPiece { program, piece, bytes }) => {
                 let step = self.programs.take(program, piece, bytes.bytes);
                 self.step(step)
             }
-            News::Said(ToWorker::ProgramUnknown { program }) => {
+            SessionEvent::Said(ToWorker::ProgramUnknown { program }) => {
                 let step = self.programs.unknown(program);
                 self.step(step)
             }
-            News::Said(ToWorker::Holders { blob, holders }) => {
+            SessionEvent::Said(ToWorker::Holders { blob, holders }) => {
                 if let Some(plane) = &self.plane {
-                    plane.heard(blob, holders);
+                    plane.answered(blob, holders);
                 }
                 None
             }
-            News::Said(ToWorker::SourceChanged { blob, path }) => {
+            SessionEvent::Said(ToWorker::SourceChanged { blob, path }) => {
                 if let Some(plane) = &self.plane {
                     plane.source_changed(blob, path);
                 }
                 None
             }
-            News::Said(ToWorker::Revoked(names)) => {
+            SessionEvent::Said(ToWorker::Revoked(names)) => {
                 if let Some(plane) = &self.plane {
                     plane.distrust(names);
                 }
                 None
             }
-            News::Said(ToWorker::Wanted { by }) => {
+            SessionEvent::Said(ToWorker::Wanted { by }) => {
                 if let Some(plane) = &self.plane {
                     plane.dial(by);
                 }
                 None
             }
-            News::Said(message) => {
+            SessionEvent::Said(message) => {
                 match &message {
                     ToWorker::Registered { .. } => {
                         if !std::mem::replace(&mut self.joined, true) {
@@ -415,7 +418,7 @@ impl Shell {
                         self.keep_until = Some(tokio::time::Instant::now() + grace);
                     }
                     ToWorker::Orders { orders, .. } => {
-                        orders.iter().for_each(|order| self.look_at_data(order));
+                        orders.iter().for_each(|order| self.apply_to_blobs(order));
                     }
                     ToWorker::Leader { .. }
                     | ToWorker::ProgramPiece { .. }
@@ -431,8 +434,8 @@ impl Shell {
         }
     }
 
-    /// What an order means for the data that is here: the rest of it is the agent's.
-    fn look_at_data(&mut self, order: &Order) {
+    /// Carries out the part of an order that concerns blobs. The agent handles the rest.
+    fn apply_to_blobs(&mut self, order: &Order) {
         match order {
             Order::Forget { batch } => self.pool.forget(*batch),
             Order::Keep { blobs, needed_by } => self.blobs.keep_all(blobs.clone(), *needed_by),
@@ -449,13 +452,13 @@ impl Shell {
         }
     }
 
-    /// Questions that an earlier leader has not answered.
+    /// Repeats the questions that an earlier leader has not answered.
     fn ask_again(&self) {
         for (program, piece) in self.programs.wanted() {
             self.session.send(FromWorker::WantProgram { program, piece });
         }
         let wanted = self.plane.as_ref().map(Plane::registered);
-        wanted.into_iter().flatten().for_each(|word| self.session.send(word));
+        wanted.into_iter().flatten().for_each(|message| self.session.send(message));
     }
 
     fn step(&mut self, step: Step) -> Option<AgentEvent> {
@@ -490,13 +493,13 @@ impl Shell {
         if tokio::time::timeout(END_MAX, gone).await.is_err() {
             tracing::warn!("executors are still there after they were killed");
         }
-        // Who asks this worker for chunks learns that it is gone, while the links end.
+        // Close the transfer endpoint first, so that peers notice while the links are closing.
         drop(self.plane.take());
         self.session.end().await;
     }
 }
 
-async fn next_word(plane: &mut Option<Plane>) -> FromWorker {
+async fn next_fetch_message(plane: &mut Option<Plane>) -> FromWorker {
     match plane {
         Some(plane) => plane.next().await,
         None => std::future::pending().await,

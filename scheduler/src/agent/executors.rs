@@ -1,4 +1,4 @@
-//! Executors: what each has, and what becomes of it when it ends.
+//! The agent's record of each executor, its events, and what happens to its tasks when it dies.
 
 use alloc::collections::{BTreeSet, VecDeque};
 use alloc::string::String;
@@ -14,70 +14,69 @@ use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{FromWorker, How};
 
-use super::balance::PATIENCE;
+use super::balance::STEAL_DELAY;
 use super::holdings::Piece;
 use super::suspended::Suspended;
 use super::{Agent, AgentAction, ExecutorEvent};
 
-/// Starts of a program that may fail in a row before it counts as unable to run here.
+/// Failed starts in a row after which a program counts as unable to run here.
 const FAILED_STARTS_MAX: u8 = 2;
 
-/// How long an executor may have nothing to do before it is let go.
+/// How long an executor may be idle before it is stopped.
 const IDLE: Duration = Duration::from_secs(300);
 
 /// A process that runs a program.
 #[derive(Debug)]
 pub(super) struct Executor {
-    pub(super) kind: Kind,
+    pub(super) kind: ExecutorKind,
     pub(super) ready: bool,
-    /// Whether its tasks hear of it when they are cancelled: several that run beside each other do, one alone only if it
-    /// has waited, or asked.
-    pub(super) hears: bool,
-    /// The GPUs that it sees.
+    /// Whether its tasks are notified of cancellation: always with several threads, otherwise once a task has blocked or asked.
+    pub(super) is_notified: bool,
+    /// Indices of the GPUs that it sees.
     pub(super) gpus: Vec<u32>,
-    /// What it works on, and what comes next.
+    /// The current piece, then the queued ones.
     loads: VecDeque<Loaded>,
-    /// How long all of it is expected to take.
+    /// Expected run time of all its pieces.
     expected_ns: u64,
-    /// Tasks that it has begun and that wait.
+    /// Started tasks that are blocked.
     pub(super) suspended: Suspended,
-    /// Outcomes that tasks want to be told of whatever they do, and up to which of them the leader was asked again.
+    /// Outcomes that tasks watch without blocking. `repeated` is the last one for which the leader was asked again.
     pub(super) watching: Suspended,
     pub(super) repeated: Option<Awaited>,
-    /// Tasks that have waited and go on.
-    pub(super) resumed: BTreeSet<Begun>,
-    /// What it occupies while it has work.
+    /// Tasks that were blocked and run again.
+    pub(super) resumed: BTreeSet<TaskKey>,
+    /// Resources that it needs while it has work.
     pub(super) need: Resources,
-    /// What is taken off what is free for it: not all of that if it went on when nothing was; custom resources also
-    /// while a task that needs them waits.
+    /// Resources subtracted from `Agent::free` for it. Less than `need` if a task resumed while too little was free. Custom
+    /// resources stay taken while a task is blocked.
     pub(super) taken: Resources,
-    /// Since when it has what it has, or nothing.
+    /// When its work last changed, or it became idle.
     pub(super) since: Instant,
-    /// Nothing is taken from it before this: the last time there was nothing to take.
-    pub(super) spare_until: Instant,
-    /// Whether it was told to end.
+    /// Nothing is stolen from it before this time, because the last steal got nothing.
+    pub(super) no_steal_until: Instant,
+    /// Whether it was told to stop.
     pub(super) ending: bool,
 }
 
-/// A piece that an executor has.
+/// A piece that was given to an executor.
 #[derive(Debug)]
 pub(super) struct Loaded {
     pub(super) piece: Piece,
-    /// What of it has no outcome.
+    /// The piece's tasks that have no outcome yet.
     pub(super) open: RangeSet,
-    /// How long it was expected to take when it was loaded; at most [`LONG_NS`], so that sums are exact.
+    /// Expected run time when it was loaded. At most [`LONG_NS`], so that sums are exact.
     expected_ns: u64,
 }
 
-/// A task that was begun.
-pub(super) type Begun = (AttemptId, u32);
+/// A task of an attempt, by its index in the batch.
+pub(super) type TaskKey = (AttemptId, u32);
 
-/// Longer than anything that is short.
+/// Stands for a long or unknown run time.
 const LONG_NS: u64 = 1 << 40;
 
-/// What makes two executors interchangeable.
+/// Executors of equal kind are interchangeable.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Kind {
+pub(super) struct ExecutorKind {
     pub(super) program: ProgramId,
     pub(super) owner: String,
     pub(super) threads: u16,
@@ -88,11 +87,10 @@ pub(super) struct Kind {
 }
 
 impl Executor {
-    /// One that was just started.
-    pub(super) fn new(kind: Kind, gpus: Vec<u32>, now: Instant) -> Self {
+    pub(super) fn new(kind: ExecutorKind, gpus: Vec<u32>, now: Instant) -> Self {
         Self {
             ready: false,
-            hears: kind.threads > 1,
+            is_notified: kind.threads > 1,
             kind,
             gpus,
             loads: VecDeque::new(),
@@ -104,7 +102,7 @@ impl Executor {
             need: Resources::cpus(0),
             taken: Resources::cpus(0),
             since: now,
-            spare_until: now,
+            no_steal_until: now,
             ending: false,
         }
     }
@@ -121,13 +119,12 @@ impl Executor {
         self.place_of(attempt).is_some()
     }
 
-    /// Whether it has anything of an attempt: to run, running or waiting.
+    /// Whether it has queued, running or blocked tasks of an attempt.
     pub(super) fn has_any(&self, attempt: AttemptId) -> bool {
         self.works_on(attempt) || self.has_waited(attempt)
     }
 
-    /// Whether it has begun with an attempt. It takes loads in their order: the ones behind the first are what comes
-    /// next.
+    /// Whether it has started an attempt. It runs its loads in order, so only the first counts as started.
     pub(super) fn has_begun(&self, attempt: AttemptId) -> bool {
         self.loads.front().is_some_and(|loaded| loaded.piece.attempt == attempt)
             || self.has_waited(attempt)
@@ -138,17 +135,17 @@ impl Executor {
             || self.resumed.range((attempt, 0)..=(attempt, u32::MAX)).next().is_some()
     }
 
-    /// Whether it has any work.
+    /// Whether it has a load or a resumed task.
     pub(super) fn is_busy(&self) -> bool {
         !self.loads.is_empty() || !self.resumed.is_empty()
     }
 
-    /// Whether it may be given work: with custom resources in hand it is left to the task that has them.
+    /// Whether it is free for new work. While it holds custom resources, it is reserved for the blocked task that has them.
     pub(super) fn is_idle(&self) -> bool {
         !self.is_busy() && !self.ending && self.taken.custom.is_empty()
     }
 
-    /// Whether nothing is lost if it ends.
+    /// Whether it can be stopped without losing a task.
     pub(super) fn is_spare(&self) -> bool {
         self.is_idle() && self.suspended.is_empty()
     }
@@ -157,14 +154,14 @@ impl Executor {
         self.loads.iter().position(|loaded| loaded.piece.attempt == attempt)
     }
 
-    /// It gets a piece, which is expected to take so long, if anything is known of it.
+    /// Queues a piece, with its expected run time if that is known.
     pub(super) fn push(&mut self, piece: Piece, expected_ns: Option<u64>) {
         let expected_ns = expected_ns.map_or(LONG_NS, |ns| ns.min(LONG_NS));
         self.expected_ns += expected_ns;
         self.loads.push_back(Loaded { piece, open: RangeSet::of(piece.range), expected_ns });
     }
 
-    /// Tasks of its piece of an attempt are not its to run (any more).
+    /// Removes `range` from its piece of an attempt.
     pub(super) fn take_out(&mut self, attempt: AttemptId, range: TaskRange) {
         for Loaded { piece, open, .. } in &mut self.loads {
             if piece.attempt == attempt {
@@ -179,21 +176,21 @@ impl Executor {
         }
     }
 
-    /// Its piece of an attempt is over, or is taken from it.
+    /// Removes its piece of an attempt.
     fn pop(&mut self, attempt: AttemptId) -> Option<Piece> {
         let gone = self.loads.remove(self.place_of(attempt)?)?;
         self.expected_ns -= gone.expected_ns;
         Some(gone.piece)
     }
 
-    /// What its expected time has to be.
+    /// Recomputes `expected_ns`, for the invariant check.
     pub(super) fn sum_ns(&self) -> u64 {
         self.loads.iter().map(|loaded| loaded.expected_ns).sum()
     }
 }
 
 impl Agent {
-    pub(super) fn hear(
+    pub(super) fn handle_executor_event(
         &mut self,
         now: Instant,
         id: ExecutorId,
@@ -211,7 +208,7 @@ impl Agent {
             }
             ExecutorEvent::Hears => {
                 if let Some(executor) = self.executors.get_mut(&id) {
-                    executor.hears = true;
+                    executor.is_notified = true;
                 }
             }
             ExecutorEvent::Outcomes { attempt, range, segment, run_us, mentions } => {
@@ -224,24 +221,24 @@ impl Agent {
                     executor.suspended.remove_all(attempt, range);
                     executor.watching.remove_all(attempt, range);
                 }
-                self.settle_need(id);
+                self.release_if_idle(id);
                 self.measure(attempt, range.len(), run_us);
                 let mut mentions = mentions;
                 if let Some(known) = self.attempts.get(&attempt) {
-                    mentions.extend(known.made_of(range));
+                    mentions.extend(known.chain_mentions(range));
                 }
-                self.owe_or_defer(attempt, range, segment, (run_us, mentions));
+                self.owe_or_defer(attempt, range, segment, run_us, mentions);
             }
             ExecutorEvent::Blocked { attempt, index, on, returned, run_us } => {
                 if let Some(executor) = self.executors.get_mut(&id) {
-                    executor.hears = true;
+                    executor.is_notified = true;
                 }
-                self.block(id, (attempt, index), (on, run_us), returned, now);
+                self.block(id, (attempt, index), on, run_us, returned, now);
             }
-            ExecutorEvent::Resumed { attempt, index } => self.resume(id, (attempt, index)),
+            ExecutorEvent::Resumed { attempt, index } => self.resume(id, attempt, index),
             ExecutorEvent::Called(child) => self.call(id, child),
             ExecutorEvent::Said(notes) => {
-                // Nobody else would hear it, and it does not matter so much that it waits.
+                // Without a leader, notes are dropped: they are not important enough to keep.
                 if self.registered {
                     out.push(AgentAction::Send(FromWorker::Said(notes)));
                 }
@@ -256,13 +253,13 @@ impl Agent {
             }
             ExecutorEvent::Looks { of } => self.look(id, of, out),
             ExecutorEvent::Cancels { batch, tasks } => {
-                self.want_cancelled(id, (batch, tasks), out);
+                self.cancel_tasks(id, batch, tasks, out);
             }
             ExecutorEvent::CancelsJob { attempt, group, reason } => {
                 let batch = self.attempts.get(&attempt).map(|attempt| attempt.batch);
                 if let Some(known) = batch.and_then(|batch| self.batches.get(&batch)) {
                     let job = known.shared.job;
-                    self.say_cancel(FromWorker::CancelJob { job, group, reason }, out);
+                    self.send_cancel(FromWorker::CancelJob { job, group, reason }, out);
                 }
             }
             ExecutorEvent::Finished { attempt } => self.finished(now, id, attempt),
@@ -273,19 +270,19 @@ impl Agent {
         }
     }
 
-    /// An executor has nothing left of a load.
+    /// Removes a finished load from its executor.
     fn finished(&mut self, now: Instant, id: ExecutorId, attempt: AttemptId) {
         let Some(executor) = self.executors.get_mut(&id) else { return };
         if executor.pop(attempt).is_none() {
             return;
         }
         executor.since = now;
-        self.settle_need(id);
+        self.release_if_idle(id);
     }
 
-    /// What an executor without work occupied is free, but for custom resources that a task of it has which waits. Of
-    /// memory the leader gives out no more than such tasks leave, unless they wait for it.
-    pub(super) fn settle_need(&mut self, id: ExecutorId) {
+    /// Frees the resources of an executor without work, except the custom resources of its blocked tasks. The leader accounts
+    /// for blocked tasks' memory: it hands out only the rest, except to the tasks that they wait for.
+    pub(super) fn release_if_idle(&mut self, id: ExecutorId) {
         let Some(executor) = self.executors.get_mut(&id).filter(|known| !known.is_busy()) else {
             return;
         };
@@ -296,14 +293,14 @@ impl Agent {
         self.free.add(&before);
     }
 
-    /// Tasks came back from an executor unstarted.
+    /// Handles unstarted tasks that were taken back from an executor.
     fn taken(&mut self, now: Instant, id: ExecutorId, attempt: AttemptId, range: TaskRange) {
         if range.is_empty() {
-            // It has begun with all of it, and the news is on its way.
+            // The executor has started all of them, and its report is on the way.
             if let Some(executor) = self.executors.get_mut(&id) {
-                executor.spare_until = now + PATIENCE;
+                executor.no_steal_until = now + STEAL_DELAY;
             }
-            return self.want_no_more(attempt);
+            return self.end_retraction(attempt);
         }
         if let Some(executor) = self.executors.get_mut(&id) {
             for Loaded { piece, open, .. } in &mut executor.loads {
@@ -320,15 +317,15 @@ impl Agent {
                 self.waiting.push_front(Piece { attempt, range });
                 if wanted {
                     self.give_back_waiting(attempt);
-                    self.want_no_more(attempt);
+                    self.end_retraction(attempt);
                 }
             }
             None => {}
         }
     }
 
-    /// An executor is gone. Exactly one task is charged where exactly one ran; where several ran,
-    /// nobody knows; what was not started is run here, by another.
+    /// Handles an executor's death. If exactly one task ran, that task is charged; if several ran, the culprit is unknown.
+    /// Unstarted tasks go to another executor of this worker.
     fn died(
         &mut self,
         id: ExecutorId,
@@ -348,34 +345,35 @@ impl Agent {
                 return self.program_failed(executor.kind.program, &Cause::Program { message });
             }
         }
-        // Where a task was to be stopped with its executor, no other is the reason.
+        // If the executor was killed to stop a cancelled task, no other task is to blame.
         let cancelled = |id: &AttemptId| self.attempts.get(id).is_some_and(|a| a.cancelled);
         let begun = executor.suspended.tasks().chain(&executor.resumed);
         let stopped = running.iter().chain(begun).find(|(id, _)| cancelled(id)).copied();
-        // Who ran too long may have ended in the last moment, and another have begun.
+        // The task that timed out may have ended at the last moment, and another may have started.
         let is_late = matches!(cause, Cause::TimedOut { .. });
         let culprit = culprit.or(stopped).or(match running {
             [only] if !is_late => Some(*only),
             _ => None,
         });
         for Loaded { piece, open, .. } in &executor.loads {
-            self.salvage(piece.attempt, open, (running, culprit), cause, false);
+            self.salvage(piece.attempt, open, running, culprit, cause, false);
         }
-        // What went on is in no load; what waited did not run.
+        // Resumed and blocked tasks are in no load.
         let begun = executor.resumed.iter().chain(executor.suspended.tasks());
         for (attempt, index) in begun {
             let open = RangeSet::of(TaskRange::new(*index, *index + 1));
-            self.salvage(*attempt, &open, (running, culprit), cause, true);
+            self.salvage(*attempt, &open, running, culprit, cause, true);
         }
         self.drain_rest();
     }
 
-    /// Decides on the tasks of a dead executor's piece that have no outcome.
+    /// Reports or requeues the tasks of a dead executor's piece that have no outcome.
     fn salvage(
         &mut self,
         id: AttemptId,
         open: &RangeSet,
-        (running, culprit): (&[Begun], Option<Begun>),
+        running: &[TaskKey],
+        culprit: Option<TaskKey>,
         cause: &Cause,
         waited: bool,
     ) {
@@ -411,14 +409,14 @@ impl Agent {
             if !unbegun.is_empty() {
                 self.waiting.push_front(Piece { attempt: id, range: unbegun });
             }
-            // The next try is another attempt, which its leader names.
+            // The next try is a new attempt, which the leader must number.
             if !begun.is_empty() {
                 self.end(id, begun, if idempotent { How::Interrupted } else { How::Bystander });
             }
         }
     }
 
-    /// What of an attempt waits for an executor to start waits without one.
+    /// Moves an attempt's pieces from executors that are still starting back to the waiting queue.
     pub(super) fn unload(&mut self, id: AttemptId) {
         let mut unready = Vec::new();
         for (number, executor) in self.executors.iter_mut().filter(|(_, known)| !known.ready) {
@@ -427,7 +425,7 @@ impl Agent {
                 unready.push(*number);
             }
         }
-        unready.into_iter().for_each(|executor| self.settle_need(executor));
+        unready.into_iter().for_each(|executor| self.release_if_idle(executor));
     }
 
     pub(super) fn idle_deadline(&self) -> Option<Instant> {

@@ -1,5 +1,5 @@
-//! Outcomes of tasks that are of no batch of this session, or are followed to where they were forwarded: asked for
-//! once, and of each new leader. A task of an own batch is asked about once the cluster knows it.
+//! Outcomes that must be asked for: those of other sessions' or tasks' batches, and forwarded ones. Each leader is asked once.
+//! A task of the session's own batch is asked for only after it is committed.
 
 use alloc::vec::Vec;
 
@@ -19,7 +19,7 @@ impl Client {
     pub(super) fn unawait(&mut self, mut gone: Vec<Awaited>, out: &mut Vec<Action>) {
         gone.retain(|one| !self.to_ask.remove(one) && self.asked.remove(one));
         if let Some(peer) = self.leader.filter(|_| !gone.is_empty()) {
-            self.say(peer, FromClient::Unawait(gone), out);
+            self.send(peer, FromClient::Unawait(gone), out);
         }
     }
 
@@ -31,28 +31,28 @@ impl Client {
         self.ask_more(out);
     }
 
-    /// The cluster has learned of tasks of a batch.
+    /// Asks for awaited outcomes of a batch, after more of its tasks were committed.
     pub(super) fn ask_of(&mut self, batch: BatchId, out: &mut Vec<Action>) {
         if self.to_ask.iter().any(|one| one.task.batch == batch) {
             self.ask_more(out);
         }
     }
 
-    /// A leader that has taken the session has been asked nothing.
+    /// Repeats all questions for a new leader.
     pub(super) fn ask_all(&mut self, peer: Peer, out: &mut Vec<Action>) {
         if !self.asked.is_empty() {
             let all = self.asked.iter().copied().collect();
-            self.say(peer, FromClient::Await(all), out);
+            self.send(peer, FromClient::Await(all), out);
         }
         self.ask_more(out);
     }
 
-    /// Asks what there is room for.
+    /// Asks for more outcomes, up to `AWAITED_MAX` at a time.
     fn ask_more(&mut self, out: &mut Vec<Action>) {
         let Some(peer) = self.leader.filter(|_| !self.to_ask.is_empty()) else { return };
         let is_known = |one: &&Awaited| {
             let own = self.batches.get(&one.task.batch);
-            // Of a batch that is over the cluster has all tasks, and may not have said so.
+            // If the batch is over, all its tasks are committed, even if no confirmation came.
             own.is_none_or(|own| own.inbox.over || own.outbox.committed > one.task.index)
         };
         let room = AWAITED_MAX - self.asked.len();
@@ -64,6 +64,6 @@ impl Client {
             self.to_ask.remove(one);
             self.asked.insert(*one);
         }
-        self.say(peer, FromClient::Await(ask), out);
+        self.send(peer, FromClient::Await(ask), out);
     }
 }

@@ -1,5 +1,4 @@
-//! Long results that this process lacks: who has them is asked once, again when that did not help, and of each new
-//! leader.
+//! Long results that this process needs. Their holders are asked for once, again if fetching fails, and from each new leader.
 
 use alloc::vec::Vec;
 
@@ -12,7 +11,7 @@ impl Client {
     pub(super) fn want(&mut self, blob: BlobRef, pass_on: bool, out: &mut Vec<Action>) {
         self.wanted.insert(blob.id, blob.bytes);
         if let Some(peer) = self.leader {
-            self.say(peer, FromClient::WantBlob { blob, pass_on }, out);
+            self.send(peer, FromClient::WantBlob { blob, pass_on }, out);
         }
     }
 
@@ -20,11 +19,11 @@ impl Client {
         if self.wanted.remove(&blob).is_some()
             && let Some(peer) = self.leader
         {
-            self.say(peer, FromClient::UnwantBlob { blob }, out);
+            self.send(peer, FromClient::UnwantBlob { blob }, out);
         }
     }
 
-    /// A leader that has taken the session has been asked nothing.
+    /// Repeats all questions for a new leader.
     pub(super) fn want_all(&mut self, peer: Peer, out: &mut Vec<Action>) {
         let blobs = self.wanted.iter().map(|(id, bytes)| BlobRef { id: *id, bytes: *bytes });
         let blobs: Vec<BlobRef> = blobs.collect();
@@ -32,7 +31,7 @@ impl Client {
             out.push(Action::AskedAnew);
         }
         for blob in blobs {
-            self.say(peer, FromClient::WantBlob { blob, pass_on: false }, out);
+            self.send(peer, FromClient::WantBlob { blob, pass_on: false }, out);
         }
     }
 }

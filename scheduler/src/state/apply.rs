@@ -1,4 +1,4 @@
-//! Sessions, jobs and batches: how they come and grow.
+//! Commands that open and extend sessions, jobs and batches, and that record tries of tasks.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -22,6 +22,32 @@ use crate::{Charge, Effect};
 /// Specifications that a job remembers: calls in a loop have equal ones.
 const SPECS_REMEMBERED: usize = 8;
 
+/// The fields of a `Command::OpenJob` that describe the job.
+pub(super) struct NewJob {
+    pub(super) program: Program,
+    pub(super) name: String,
+    pub(super) detached: Option<u64>,
+}
+
+/// The fields of a `Command::OpenBatch` that describe the batch.
+pub(super) struct NewBatch {
+    pub(super) sequence: u32,
+    pub(super) call: u32,
+    pub(super) job: JobId,
+    pub(super) spec: Arc<BatchSpec>,
+    pub(super) kept: bool,
+    pub(super) context: Bytes,
+}
+
+/// The tasks that a `Command::OpenBatch` carries.
+pub(super) struct FirstTasks<'a> {
+    pub(super) tasks: u32,
+    /// Their argument segment.
+    pub(super) bytes: Bytes,
+    pub(super) sealed: bool,
+    pub(super) mentions: &'a [Mention],
+}
+
 impl State {
     pub(super) fn open_session(
         &mut self,
@@ -36,12 +62,12 @@ impl State {
     pub(super) fn open_job(
         &mut self,
         session: SessionId,
-        (request, low): (RequestId, RequestId),
-        program: Program,
-        name: String,
-        detached: Option<u64>,
+        request: RequestId,
+        low: RequestId,
+        new: NewJob,
         out: &mut Vec<Effect>,
     ) {
+        let NewJob { program, name, detached } = new;
         let Some(known) = self.sessions.get_mut(&session) else { return };
         known.replies = known.replies.split_off(&low);
         if let Some(job) = known.replies.get(&request) {
@@ -71,18 +97,15 @@ impl State {
         out.push(Effect::JobOpened { session, request, job });
     }
 
-    /// Opens a batch; whether it was not open before.
-    #[expect(clippy::too_many_arguments, reason = "the fields of one command")]
+    /// Opens an empty batch. Returns `false` if it was opened before, or is refused.
     pub(super) fn open_batch(
         &mut self,
         session: SessionId,
         batch: BatchId,
-        (sequence, call): (u32, u32),
-        job: JobId,
-        (spec, kept): (Arc<BatchSpec>, bool),
-        context: Bytes,
+        new: NewBatch,
         out: &mut Vec<Effect>,
     ) -> bool {
+        let NewBatch { sequence, call, job, spec, kept, context } = new;
         let Some(known) = self.sessions.get_mut(&session) else { return false };
         if known.opened.contains(sequence) && !crate::planted("batch_opened_twice") {
             out.push(Effect::Repeated { batch });
@@ -93,7 +116,7 @@ impl State {
             out.push(Effect::Refused { session, batch: Some(batch), request: None, reason });
             return false;
         };
-        // Ids are made by clients: one that is taken is somebody else's batch, or a mistake.
+        // Clients choose the ids. A taken id belongs to another client's batch, or is a mistake.
         let is_taken = self.batches.contains_key(&batch) || self.ended_calls.contains(&batch);
         if is_taken && !crate::planted("batch_opened_twice") {
             let reason =
@@ -101,7 +124,7 @@ impl State {
             out.push(Effect::Refused { session, batch: Some(batch), request: None, reason });
             return false;
         }
-        // Who opens a batch of a job has heard of the job.
+        // A client that opens a batch has received its job's id, so that reply can go.
         known.replies.remove(&owner.request);
         known.opened.insert(TaskRange::new(sequence, sequence.saturating_add(1)));
         let spec = owner.share_spec(spec);
@@ -129,15 +152,14 @@ impl State {
         true
     }
 
-    /// Gives a batch that was just opened what it begins with.
+    /// Adds the first tasks to a batch that was just opened.
     pub(super) fn begin_batch(
         &mut self,
         batch: BatchId,
-        tasks: u32,
-        bytes: Bytes,
-        (sealed, mentions): (bool, &[Mention]),
+        first: FirstTasks<'_>,
         out: &mut Vec<Effect>,
     ) {
+        let FirstTasks { tasks, bytes, sealed, mentions } = first;
         let segment = self.next_segment;
         let Some(known) = self.batches.get_mut(&batch) else { return };
         if tasks > 0 {
@@ -156,21 +178,19 @@ impl State {
         let job = self.batches.get(&batch).and_then(|known| self.job_of(known));
         match job.and_then(|job| job.cancelled.clone()) {
             Some(rest) => self.stop(batch, rest, out),
-            None => self.meet_equals(batch, TaskRange::new(0, tasks), bytes, out),
+            None => self.merge_equal_calls(batch, TaskRange::new(0, tasks), bytes, out),
         }
     }
 
-    /// A batch that is open is opened again, perhaps with more than the first time: its client did not
-    /// hear of that.
+    /// Handles a repeated `OpenBatch` from a client that missed the answer. It may carry more than the first one.
     pub(super) fn open_again(
         &mut self,
         session: SessionId,
         batch: BatchId,
-        tasks: u32,
-        bytes: Bytes,
-        (sealed, mentions): (bool, &[Mention]),
+        first: FirstTasks<'_>,
         out: &mut Vec<Effect>,
     ) {
+        let FirstTasks { tasks, bytes, sealed, mentions } = first;
         let job = self.batches.get(&batch).and_then(|known| self.job_of(known));
         if job.is_none_or(|job| job.session != session) {
             return;
@@ -206,7 +226,7 @@ impl State {
         self.count(batch, |counts| counts.tasks += u64::from(tasks));
         out.push(Effect::Keep { segment, bytes: bytes.clone() });
         out.push(Effect::Appended { batch, range });
-        self.meet_equals(batch, range, bytes, out);
+        self.merge_equal_calls(batch, range, bytes, out);
     }
 
     pub(super) fn seal(&mut self, batch: BatchId, tasks: u32, out: &mut Vec<Effect>) {
@@ -226,7 +246,8 @@ impl State {
     pub(super) fn charge(
         &mut self,
         batch: BatchId,
-        (index, attempt): (u32, AttemptId),
+        index: u32,
+        attempt: AttemptId,
         charge: Charge,
         not_before: ClusterTime,
         out: &mut Vec<Effect>,
@@ -253,9 +274,9 @@ impl State {
         exception.not_before = exception.not_before.max(not_before);
         known.unstart(index);
         if charge == Charge::Round && news {
-            // What it has called in this round is not what it calls in the next.
+            // The calls of this round are not those of the next.
             let one = TaskRange::new(index, index + 1);
-            self.let_go_of_children(batch, one, Callees::Of(attempt));
+            self.release_children(batch, one, Callees::Of(attempt));
         }
         if news && matches!(charge, Charge::Failure | Charge::Death | Charge::Loss) {
             self.count(batch, |counts| counts.retries += 1);
@@ -275,7 +296,7 @@ impl State {
 }
 
 impl Job {
-    /// `spec`, or an equal one that is there already.
+    /// Interns `spec`: returns an equal recent specification, or remembers this one.
     pub(super) fn share_spec(&mut self, spec: Arc<BatchSpec>) -> Arc<BatchSpec> {
         if let Some(equal) = self.specs.iter().find(|known| **known == spec) {
             return equal.clone();
@@ -306,7 +327,7 @@ impl Batch {
         });
     }
 
-    /// A task that was given out as one that must not run twice is not with its worker any more.
+    /// Removes a task that must not run twice from the ranges that are with a worker.
     fn unstart(&mut self, index: u32) {
         let Some(progress) = self.progress.as_deref_mut() else { return };
         let one = TaskRange::new(index, index + 1);

@@ -1,7 +1,7 @@
-//! Blobs that somebody here waits for, and what the leader has said of who has them.
+//! Blobs that this worker waits for, and the leader's answers about their holders.
 //!
-//! Those who want the same blob share one question. It is asked when the first of them comes, of each new
-//! leader, and again when those who were named did not help.
+//! All waiters for one blob share one question. It is asked for the first waiter, of each new leader, and again
+//! if the named holders fail.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -14,55 +14,59 @@ use allhands_transfer::obtain::Asks;
 use tokio::sync::{mpsc, watch};
 
 use super::error::FetchError;
-use super::survey::Survey;
+use super::reporter::BlobReporter;
 
-/// Questions of this worker.
+/// This worker's open questions about holders.
 #[derive(Debug, Clone)]
 pub(super) struct Wants {
-    open: Arc<Mutex<BTreeMap<BlobId, Open>>>,
-    say: mpsc::Sender<FromWorker>,
+    open: Arc<Mutex<BTreeMap<BlobId, OpenQuestion>>>,
+    to_leader: mpsc::Sender<FromWorker>,
 }
 
 #[derive(Debug, Default)]
-struct Open {
-    /// How long it is, by the handle of the first who waits.
+struct OpenQuestion {
+    /// The blob's length, according to the first waiter's handle.
     bytes: u64,
-    /// How many wait.
+    /// The number of waiters.
     waiting: usize,
     inquiry: Inquiry,
-    /// It was this file, which was changed.
+    /// Set to the path of the blob's source file, if that has changed.
     changed: watch::Sender<Option<String>>,
 }
 
-/// One who waits for a blob.
+/// One waiter for a blob.
 #[derive(Debug)]
 pub(super) struct Want {
     blob: BlobRef,
     wants: Wants,
-    survey: Survey,
+    reporter: BlobReporter,
     answers: Answers,
     changed: watch::Receiver<Option<String>>,
 }
 
 impl Wants {
-    pub(super) fn new(say: mpsc::Sender<FromWorker>) -> Self {
-        Self { open: Arc::default(), say }
+    pub(super) fn new(to_leader: mpsc::Sender<FromWorker>) -> Self {
+        Self { open: Arc::default(), to_leader }
     }
 
-    fn open(&self) -> MutexGuard<'_, BTreeMap<BlobId, Open>> {
+    fn open(&self) -> MutexGuard<'_, BTreeMap<BlobId, OpenQuestion>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Wants a blob, and asks who has it if nobody here has asked.
-    pub(super) async fn want(&self, blob: BlobRef, survey: &Survey) -> Result<Want, FetchError> {
+    /// Adds a waiter for a blob. The first waiter asks the leader for its holders.
+    pub(super) async fn want(
+        &self,
+        blob: BlobRef,
+        reporter: &BlobReporter,
+    ) -> Result<Want, FetchError> {
         let (mut want, first) = {
             let mut open = self.open();
-            let new = || Open { bytes: blob.bytes, ..Open::default() };
+            let new = || OpenQuestion { bytes: blob.bytes, ..OpenQuestion::default() };
             let entry = open.entry(blob.id).or_insert_with(new);
             entry.waiting += 1;
             let (answers, changed) = (entry.inquiry.answers(), entry.changed.subscribe());
-            let (wants, survey) = (self.clone(), survey.clone());
-            let want = Want { blob, wants, survey, answers, changed };
+            let (wants, reporter) = (self.clone(), reporter.clone());
+            let want = Want { blob, wants, reporter, answers, changed };
             (want, entry.waiting == 1)
         };
         if first {
@@ -71,17 +75,17 @@ impl Wants {
         Ok(want)
     }
 
-    /// Says something else to the leader.
-    pub(super) async fn say(
+    /// Queues any other message to the leader.
+    pub(super) async fn send(
         &self,
-        word: FromWorker,
+        message: FromWorker,
     ) -> Result<(), mpsc::error::SendError<FromWorker>> {
-        self.say.send(word).await
+        self.to_leader.send(message).await
     }
 
-    /// All questions, for a leader that has not heard them.
+    /// All open questions, for a new leader.
     pub(super) fn all_again(&self) -> Vec<FromWorker> {
-        let again = |(blob, open): (&BlobId, &Open)| {
+        let again = |(blob, open): (&BlobId, &OpenQuestion)| {
             open.inquiry.asked_anew();
             let blob = BlobRef { id: *blob, bytes: open.bytes };
             FromWorker::WantBlob { blob, pass_on: false }
@@ -104,14 +108,14 @@ impl Wants {
 }
 
 impl Want {
-    /// Waits until it is known that the blob was a file which was changed: a fetch of it ends then, wherever it stands.
+    /// Resolves when the blob's source file is known to have changed. That ends the fetch at any stage.
     pub(super) fn changed(&self) -> impl Future<Output = FetchError> + use<> {
         let (blob, mut changed) = (self.blob.id, self.changed.clone());
         async move {
             let path = changed.wait_for(Option::is_some).await.ok().and_then(|path| path.clone());
             match path {
                 Some(path) => FetchError::SourceChanged { blob, path },
-                // Nobody speaks with the leader any more: the fetch learns that as well.
+                // The worker's loop has ended. The fetch notices that by itself.
                 None => std::future::pending().await,
             }
         }
@@ -122,9 +126,9 @@ impl Asks for Want {
     type Error = FetchError;
 
     async fn ask(&mut self, pass_on: bool) -> Result<(), FetchError> {
-        let word = FromWorker::WantBlob { blob: self.blob, pass_on };
+        let message = FromWorker::WantBlob { blob: self.blob, pass_on };
         let stopped = |_| FetchError::Stopped { blob: self.blob.id };
-        self.wants.say.send(word).await.map_err(stopped)
+        self.wants.to_leader.send(message).await.map_err(stopped)
     }
 
     fn answers(&mut self) -> &mut Answers {
@@ -148,8 +152,8 @@ impl Drop for Want {
             entry.waiting -= 1;
             if entry.waiting == 0 {
                 open.remove(&self.blob.id);
-                // The leader learns what became of it: that it is here, or that nobody waits any more.
-                self.survey.look_at(self.blob.id);
+                // Tell the leader the result: the blob is here, or is no longer wanted.
+                self.reporter.report_now(self.blob.id);
             }
         }
     }

@@ -1,40 +1,39 @@
-//! Tasks that run longer than they may. The cell says since when each runs; nobody sends anything.
+//! Finds tasks that exceed their timeout. The cell records when each task started, so no messages are needed.
 
 use std::time::Duration;
 
 use allhands_common::wire::executor::Begun;
 
-use super::seat::{Doom, Seat};
+use super::handle::{ExecutorHandle, KillReason};
 
-/// What a look at the cell shows.
+/// The result of checking the cell for overdue tasks.
 #[derive(Debug, PartialEq)]
-pub(super) enum Look {
+pub(super) enum TimeoutCheck {
     /// Nothing has a timeout.
     Untimed,
-    /// All is well; nothing can be overdue before this time has passed.
+    /// No task can be overdue before this time has passed.
     In(Duration),
     /// Tasks are overdue.
-    Overdue(Doom),
+    Overdue(KillReason),
 }
 
-/// Looks at what `seat`'s executor runs at the moment `now_us` of the cell's clock.
-pub(super) fn look(seat: &Seat, now_us: u64) -> Look {
+/// Checks the executor's running tasks at the time `now_us` of the cell's clock.
+pub(super) fn check(handle: &ExecutorHandle, now_us: u64) -> TimeoutCheck {
     let mut next = None;
-    let loads = seat.loads.borrow();
+    let loads = handle.loads.borrow();
     let loads = loads.iter().filter_map(|load| Some((load.sequence, load.timeout_ms?)));
-    // What has waited is in no load, and its load may be over. While it waits it is in no lane, and that it goes on is
-    // said.
-    let begun = seat.begun.borrow();
-    let begun = seat.cell.running(seat.lanes).filter_map(|task| {
+    // A resumed task is in no load, and its load may be over. A blocked task is in no lane; its `Resumed` triggers a check.
+    let begun = handle.begun.borrow();
+    let begun = handle.cell.running(handle.lanes).filter_map(|task| {
         let known = begun.get(&Begun { sequence: task.sequence, place: task.index })?;
         Some((task.sequence, known.timeout_ms?))
     });
     for (sequence, limit_ms) in loads.chain(begun) {
         let limit = Duration::from_millis(limit_ms);
-        // A task that starts after this look is overdue one whole limit later at the earliest.
+        // A task that starts after this check is overdue one whole limit later at the earliest.
         let mut soonest = limit;
         let mut culprits = Vec::new();
-        let lanes = seat.cell.running(seat.lanes);
+        let lanes = handle.cell.running(handle.lanes);
         for task in lanes.filter(|task| task.sequence == sequence) {
             let runs = Duration::from_micros(now_us.saturating_sub(task.started_us));
             match limit.checked_sub(runs) {
@@ -43,9 +42,9 @@ pub(super) fn look(seat: &Seat, now_us: u64) -> Look {
             }
         }
         if !culprits.is_empty() {
-            return Look::Overdue(Doom::TimedOut { culprits, limit_ms });
+            return TimeoutCheck::Overdue(KillReason::TimedOut { culprits, limit_ms });
         }
         next = next.map_or(Some(soonest), |before: Duration| Some(before.min(soonest)));
     }
-    next.map_or(Look::Untimed, Look::In)
+    next.map_or(TimeoutCheck::Untimed, TimeoutCheck::In)
 }

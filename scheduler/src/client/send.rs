@@ -1,4 +1,4 @@
-//! What is said to the leader, as far as the credit goes; and all of it again to a new one.
+//! Sends messages to the leader, within the send credit, and resends them to a new leader.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -10,25 +10,25 @@ use allhands_common::limit::{DELIVER_BYTES_MAX, SEGMENT_BYTES_MAX, SUBMIT_BYTES_
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
 use bytes::Bytes;
 
-use super::batch::Held;
-use super::{Action, Batch, Client, End, Job, Peer, Purpose, Step, Turn};
+use super::batch::PendingSegment;
+use super::{Action, Batch, Client, End, JobState, Peer, Purpose, SendState, Turn};
 
-/// Acknowledgements wait for company, but not beyond this many batches (a frame's worth), ...
+/// Acknowledgements wait for another message to travel with, up to this many batches (a frame's worth).
 const ACKNOWLEDGEMENTS_MAX: usize = 64;
 
-/// ... nor beyond this many consumed bytes: an eighth of what may be on its way keeps it flowing.
+/// Acknowledgements stop waiting at this many consumed bytes. An eighth of the delivery window keeps outcomes flowing.
 const ACKNOWLEDGE_BYTES: usize = DELIVER_BYTES_MAX / 8;
 
 /// Batches of one message: 16 bytes and a number each, in a command of the log.
 const ACKNOWLEDGED_MAX: usize = 1024;
 
-/// A leader that does not know a batch which was committed is asked again, for so long: an answer may
-/// be older than the batch, or have come twice, but none is on its way for that long.
-pub(super) const DOUBT: Duration = Duration::from_secs(10);
+/// How long a leader that does not know a committed batch is asked again. Its answer may predate the batch or be a duplicate,
+/// but no answer travels for this long.
+pub(super) const UNKNOWN_BATCH_GRACE: Duration = Duration::from_secs(10);
 
 impl Client {
-    /// Says what there is to say, as far as the credit goes.
-    pub(super) fn speak(&mut self, out: &mut Vec<Action>) {
+    /// Sends the messages that are due, within the send credit.
+    pub(super) fn send_due(&mut self, out: &mut Vec<Action>) {
         let Some(peer) = self.leader else { return };
         let before = out.len();
         if self.config.purpose != Purpose::Own {
@@ -36,23 +36,23 @@ impl Client {
             self.end_refused(out);
         }
         let mut early = 0;
-        while let Some(turn) = self.next_to_speak() {
+        while let Some(turn) = self.next_turn() {
             let Some(batch) = self.batches.get(&turn.batch()) else {
                 self.queue.pop_front();
                 continue;
             };
-            let Job::Open(job) = self.job else {
+            let JobState::Open(job) = self.job else {
                 self.ask_for_job(peer, out);
                 break;
             };
-            let is_new = !batch.kept && !batch.outbox.was_said;
+            let is_new = !batch.kept && !batch.outbox.was_sent;
             if is_new && self.open_batches >= self.config.batches_max {
                 self.queue.pop_front();
                 self.waiting.push_back(turn.batch());
                 continue;
             }
             if self.is_early(batch) {
-                // Some of them may be behind it.
+                // The tasks that it mentions may be further back in the queue.
                 self.queue.rotate_left(1);
                 early += 1;
                 if early >= self.queue.len() {
@@ -60,25 +60,25 @@ impl Client {
                 }
                 continue;
             }
-            if !self.speak_of(turn, job, peer, out) {
+            if !self.send_turn(turn, job, peer, out) {
                 break;
             }
             early = 0;
             self.queue.pop_front();
         }
-        self.say_fetched(peer, out);
-        let said = out.len() > before;
-        if said
+        self.send_fetched(peer, out);
+        let sent = out.len() > before;
+        if sent
             || self.to_acknowledge.len() >= ACKNOWLEDGEMENTS_MAX
             || self.acknowledge_bytes >= ACKNOWLEDGE_BYTES
         {
-            self.said_at = self.now;
+            self.sent_at = self.now;
             self.acknowledge(peer, out);
         }
     }
 
-    /// Who speaks next: one that had to wait until others were over, before those that came after it.
-    fn next_to_speak(&mut self) -> Option<Turn> {
+    /// The next queue entry. A batch held back by `batches_max` goes before later ones.
+    fn next_turn(&mut self) -> Option<Turn> {
         if self.open_batches < self.config.batches_max
             && let Some(id) = self.waiting.pop_front()
         {
@@ -87,63 +87,64 @@ impl Client {
         self.queue.front().copied()
     }
 
-    /// Whether what a batch has to say names tasks of this session of which nothing was said. Kept batches are
-    /// said in order, so that theirs were.
+    /// Whether a batch's unsent segments mention unsent tasks of this session. Never true of kept batches,
+    /// which are sent in order.
     fn is_early(&self, batch: &Batch) -> bool {
-        let unsaid = batch.outbox.held.iter().skip(batch.outbox.said);
-        let is_unsaid = |mention: &Mention| {
+        let unsent = batch.outbox.held.iter().skip(batch.outbox.sent);
+        let is_unsent = |mention: &Mention| {
             let named = self.batches.get(&mention.on.batch);
-            named.is_some_and(|named| !named.outbox.has_said(mention.on.index))
+            named.is_some_and(|named| !named.outbox.has_sent(mention.on.index))
         };
-        !batch.kept && unsaid.flat_map(|held| &held.mentions).any(is_unsaid)
+        !batch.kept && unsent.flat_map(|held| &held.mentions).any(is_unsent)
     }
 
-    /// Says what a batch has to say; `false` when the credit ended before.
-    fn speak_of(&mut self, turn: Turn, job: JobId, peer: Peer, out: &mut Vec<Action>) -> bool {
+    /// Sends one queue entry. Returns `false` if the credit ran out first.
+    fn send_turn(&mut self, turn: Turn, job: JobId, peer: Peer, out: &mut Vec<Action>) -> bool {
         let id = turn.batch();
         let Some(batch) = self.batches.get_mut(&id) else {
             return true;
         };
         let Batch { sequence, call, spec, context, outbox, cancelled, kept, .. } = batch;
-        // It is opened with its first segment: opened without, it could be named before it has any.
+        // A kept batch opens with its first segment. Opened empty, it could be mentioned before it has a task.
         if *kept && cancelled.is_none() && outbox.is_untouched() {
             outbox.queued = false;
             return true;
         }
-        // A segment that was committed meanwhile needs no turn, nor do others take it.
-        let has_turn = |held: &Held| match turn {
+        // If this entry's segment was committed meanwhile, no other segment takes its turn.
+        let has_turn = |held: &PendingSegment| match turn {
             Turn::All(_) => true,
             Turn::Segment(_, order) => held.order == order,
             Turn::Rest(_) => false,
         };
-        let mut say = |message| out.push(Action::Send { peer, message });
-        // Also of one that is cancelled: an earlier word of it may still be on its way to this leader.
-        let has_room =
-            |said: usize, held: &Held| said == 0 || said + held.cost() <= SUBMIT_BYTES_MAX;
-        if outbox.opening == Step::Due {
-            let first = outbox.held.get(outbox.said);
+        let mut send = |message| out.push(Action::Send { peer, message });
+        // Even a cancelled batch is opened: an earlier message about it may still be on its way to this leader.
+        let has_room = |sent: usize, held: &PendingSegment| {
+            sent == 0 || sent + held.cost() <= SUBMIT_BYTES_MAX
+        };
+        if outbox.opening == SendState::Due {
+            let first = outbox.held.get(outbox.sent);
             let first = first.filter(|held| cancelled.is_none() && has_turn(held));
-            if first.is_some_and(|held| !has_room(self.said_bytes, held)) {
+            if first.is_some_and(|held| !has_room(self.sent_bytes, held)) {
                 return false;
             }
-            self.open_batches += usize::from(!*kept && !outbox.was_said);
-            (outbox.opening, outbox.was_said) = (Step::Said, true);
+            self.open_batches += usize::from(!*kept && !outbox.was_sent);
+            (outbox.opening, outbox.was_sent) = (SendState::Sent, true);
             let first =
                 first.filter(|held| context.len() + held.segment.len() <= SEGMENT_BYTES_MAX);
             let (mut tasks, mut segment, mut mentions) = (0, Bytes::new(), Vec::new());
             if let Some(held) = first {
                 (tasks, segment) = (held.tasks, held.segment.clone());
                 mentions = held.mentions.clone();
-                held.needs_of(id).into_iter().for_each(&mut say);
-                self.said_bytes += held.cost();
-                outbox.said += 1;
+                held.needs_of(id).into_iter().for_each(&mut send);
+                self.sent_bytes += held.cost();
+                outbox.sent += 1;
             }
             let sealed =
-                outbox.sealing == Step::Due && tasks == outbox.given && cancelled.is_none();
+                outbox.sealing == SendState::Due && tasks == outbox.given && cancelled.is_none();
             if sealed {
-                outbox.sealing = Step::Said;
+                outbox.sealing = SendState::Sent;
             }
-            say(FromClient::OpenBatch {
+            send(FromClient::OpenBatch {
                 batch: id,
                 sequence: *sequence,
                 call: *call,
@@ -158,21 +159,21 @@ impl Client {
             });
         }
         if let Some(reason) = cancelled {
-            if outbox.cancelling == Step::Due {
-                outbox.cancelling = Step::Said;
-                say(FromClient::Cancel { batch: id, reason: reason.clone() });
+            if outbox.cancelling == SendState::Due {
+                outbox.cancelling = SendState::Sent;
+                send(FromClient::Cancel { batch: id, reason: reason.clone() });
             }
             outbox.queued = false;
             return true;
         }
-        while let Some(held) = outbox.held.get(outbox.said).filter(|held| has_turn(held)) {
-            if !has_room(self.said_bytes, held) {
+        while let Some(held) = outbox.held.get(outbox.sent).filter(|held| has_turn(held)) {
+            if !has_room(self.sent_bytes, held) {
                 return false;
             }
-            self.said_bytes += held.cost();
-            outbox.said += 1;
-            held.needs_of(id).into_iter().for_each(&mut say);
-            say(FromClient::Append {
+            self.sent_bytes += held.cost();
+            outbox.sent += 1;
+            held.needs_of(id).into_iter().for_each(&mut send);
+            send(FromClient::Append {
                 batch: id,
                 first: held.first,
                 tasks: held.tasks,
@@ -180,27 +181,27 @@ impl Client {
                 mentions: held.mentions.clone(),
             });
         }
-        // What else there is to say comes behind the last of them, whosever turn it is then.
+        // Task cancels and the seal follow the last segment, whichever queue entry sends that.
         outbox.queued &= matches!(turn, Turn::Segment(..));
-        if outbox.said < outbox.held.len() {
+        if outbox.sent < outbox.held.len() {
             return true;
         }
         for range in core::mem::take(&mut outbox.unwanted_due).iter() {
-            say(FromClient::CancelTasks { batch: id, range });
+            send(FromClient::CancelTasks { batch: id, range });
         }
-        if outbox.sealing == Step::Due {
-            outbox.sealing = Step::Said;
-            say(FromClient::Seal { batch: id, tasks: outbox.given });
+        if outbox.sealing == SendState::Due {
+            outbox.sealing = SendState::Sent;
+            send(FromClient::Seal { batch: id, tasks: outbox.given });
         }
         true
     }
 
-    pub(super) fn say(&mut self, peer: Peer, message: FromClient, out: &mut Vec<Action>) {
-        self.said_at = self.now;
+    pub(super) fn send(&mut self, peer: Peer, message: FromClient, out: &mut Vec<Action>) {
+        self.sent_at = self.now;
         out.push(Action::Send { peer, message });
     }
 
-    /// Says which outcomes were consumed; whether there was anything to say.
+    /// Acknowledges consumed outcomes. Returns whether anything was sent.
     pub(super) fn acknowledge(&mut self, peer: Peer, out: &mut Vec<Action>) -> bool {
         let due = core::mem::take(&mut self.to_acknowledge);
         self.acknowledge_bytes = 0;
@@ -222,7 +223,7 @@ impl Client {
             }
         }
         for some in acknowledged.chunks(ACKNOWLEDGED_MAX) {
-            self.say(peer, FromClient::Acknowledge(some.to_vec()), out);
+            self.send(peer, FromClient::Acknowledge(some.to_vec()), out);
         }
         !acknowledged.is_empty()
     }
@@ -237,15 +238,15 @@ impl Client {
         out.push(Action::Send { peer, message });
     }
 
-    /// A leader has said what it knows: everything else is to be said again.
+    /// Resynchronises with a leader that has listed the batches it knows: everything else is resent.
     pub(super) fn resume(
         &mut self,
         known: &BTreeMap<BatchId, u32>,
         peer: Peer,
         out: &mut Vec<Action>,
     ) {
-        if self.job == Job::Asked {
-            self.job = Job::Idle;
+        if self.job == JobState::Asked {
+            self.job = JobState::Idle;
         }
         let mut forgotten = Vec::new();
         self.queue.clear();
@@ -254,32 +255,32 @@ impl Client {
             batch.outbox.again();
             if let Some(tasks) = known.get(id) {
                 batch.outbox.commit(*tasks);
-                batch.outbox.opening = Step::Done;
-                batch.doubted = None;
+                batch.outbox.opening = SendState::Done;
+                batch.unknown_since = None;
                 out.push(Action::Committed { batch: *id, tasks: *tasks });
-            } else if batch.outbox.opening == Step::Done && !batch.inbox.over {
-                // It may be the answer to an attach of before the batch.
-                let since = *batch.doubted.get_or_insert(self.now);
-                if self.now - since >= DOUBT {
+            } else if batch.outbox.opening == SendState::Done && !batch.inbox.over {
+                // The answer may belong to an attach that predates the batch.
+                let since = *batch.unknown_since.get_or_insert(self.now);
+                if self.now - since >= UNKNOWN_BATCH_GRACE {
                     forgotten.push(*id);
                 }
             }
             batch.outbox.queued = true;
         }
         self.queue = turns(&self.batches);
-        self.said_bytes = 0;
+        self.sent_bytes = 0;
         self.offer_all(peer, out);
         self.entrust_all(peer, out);
         self.keep_all(peer, out);
         self.want_all(peer, out);
         self.ask_cache_again(peer, out);
         self.ask_all(peer, out);
-        self.revoke_again(peer, out);
+        self.resend_cancels(peer, out);
         self.attach_again(peer, out);
         forgotten.into_iter().for_each(|id| self.end(id, End::Forgotten, out));
         let mut again = Vec::with_capacity(self.finished.len());
-        for (said, batch, segments) in &mut self.finished {
-            *said = self.now;
+        for (sent, batch, segments) in &mut self.finished {
+            *sent = self.now;
             again.push((*batch, *segments));
         }
         for some in again.chunks(ACKNOWLEDGED_MAX) {
@@ -288,8 +289,7 @@ impl Client {
     }
 }
 
-/// Everybody's turn with a leader that knows no more than what is committed: first segments of kept batches, in
-/// order.
+/// The send queue for a new leader: first the segments of kept batches, in their original order, then all the rest.
 fn turns(batches: &BTreeMap<BatchId, Batch>) -> VecDeque<Turn> {
     let kept = batches.iter().filter(|(_, batch)| batch.kept);
     let segments =

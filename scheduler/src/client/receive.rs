@@ -1,4 +1,4 @@
-//! What coordinators say, and who of them leads.
+//! Handles messages from coordinators, and tracks which of them leads.
 
 use alloc::format;
 use alloc::vec::Vec;
@@ -7,10 +7,10 @@ use allhands_common::failure::Failed;
 use allhands_common::id::{BatchId, CoordinatorId, RequestId, SessionId, Term};
 use allhands_common::wire::client::{Appended, FromClient, ToClient};
 
-use super::{Action, Client, End, Peer, Step};
+use super::{Action, AttachedJob, Client, End, Peer, SendState};
 
 impl Client {
-    pub(super) fn hear(&mut self, peer: Peer, message: ToClient, out: &mut Vec<Action>) {
+    pub(super) fn receive(&mut self, peer: Peer, message: ToClient, out: &mut Vec<Action>) {
         match message {
             ToClient::Attached { term, batches, slots } => {
                 if term < self.term {
@@ -18,23 +18,23 @@ impl Client {
                 }
                 self.term = term;
                 self.leader = Some(peer);
-                self.renamed_on = None;
+                self.expired_by = None;
                 self.count_slots(slots, out);
                 if let Some(lease) = self.config.lease {
                     let ms = u32::try_from(lease.as_millis()).unwrap_or(u32::MAX);
-                    self.say(peer, FromClient::Lease(ms), out);
+                    self.send(peer, FromClient::Lease(ms), out);
                 }
                 self.offer_program(peer, out);
                 self.resume(&batches.into_iter().collect(), peer, out);
             }
             ToClient::Leader { term, leader } => self.follow(term, leader, out),
-            // Of those who keep the links.
+            // The shell handles this: it owns the links.
             ToClient::Members(_) => {}
             ToClient::JobOpened { request, job } => {
                 self.job_opened(request, job, out);
             }
             ToClient::JobAttached { request, job, name, batches, more } => {
-                self.job_attached((request, job), (name, batches, more), peer, out);
+                self.job_attached(request, AttachedJob { job, name, batches }, more, peer, out);
             }
             ToClient::HasProgram(program) => self.program_held(peer, program, out),
             ToClient::JobSeen(summary) => {
@@ -107,7 +107,7 @@ impl Client {
             ToClient::Recalled { batch, range, segment } => {
                 out.push(Action::Recalled { batch, range, segment: segment.bytes });
             }
-            ToClient::CacheSays { request, answer } => self.cache_says(request, answer, out),
+            ToClient::CacheSays { request, answer } => self.cache_answered(request, answer, out),
             ToClient::Lost { blob } => self.lost(blob, out),
             ToClient::Entrusted(news) => self.placed(news, out),
             ToClient::Hold(blobs) => self.hold(blobs, true, out),
@@ -122,8 +122,8 @@ impl Client {
     }
 
     fn count_slots(&mut self, slots: u32, out: &mut Vec<Action>) {
-        self.workless_since = match slots {
-            0 => self.workless_since.or(Some(self.now)),
+        self.no_workers_since = match slots {
+            0 => self.no_workers_since.or(Some(self.now)),
             _ => None,
         };
         out.push(Action::Slots(slots));
@@ -134,10 +134,10 @@ impl Client {
         let Some(batch) = self.batches.get_mut(&id) else {
             return;
         };
-        self.said_bytes -= batch.outbox.commit(tasks);
-        batch.outbox.opening = Step::Done;
+        self.sent_bytes -= batch.outbox.commit(tasks);
+        batch.outbox.opening = SendState::Done;
         if sealed {
-            batch.outbox.sealing = Step::Done;
+            batch.outbox.sealing = SendState::Done;
         }
         out.push(Action::Committed { batch: id, tasks });
         self.ask_of(id, out);
@@ -156,17 +156,17 @@ impl Client {
         self.settle(id, out);
     }
 
-    /// Hands on the end of a batch, if this is it.
+    /// Reports the end of a batch, once all its segments have arrived.
     fn settle(&mut self, id: BatchId, out: &mut Vec<Action>) {
         let Some(batch) = self.batches.get_mut(&id) else {
             return;
         };
         let received = batch.inbox.received;
         if let Some(rest) = batch.inbox.ends_now() {
-            self.said_bytes -= batch.outbox.said_bytes();
-            self.open_batches -= usize::from(!batch.kept && batch.outbox.was_said);
+            self.sent_bytes -= batch.outbox.sent_bytes();
+            self.open_batches -= usize::from(!batch.kept && batch.outbox.was_sent);
             batch.outbox.held.clear();
-            batch.outbox.said = 0;
+            batch.outbox.sent = 0;
             if batch.cancelled.is_none() {
                 out.push(Action::End { batch: id, end: End::Complete { rest } });
             }
@@ -183,13 +183,13 @@ impl Client {
         }
     }
 
-    /// The cluster does not take a batch. If it has some of it, as when it is an append that was refused,
-    /// it would keep the batch open and run what it has: that is cancelled.
+    /// Handles the refusal of a batch. If part of it is committed, as when an append is refused, the batch is cancelled.
+    /// Otherwise the cluster would keep it open and run that part.
     fn refused(&mut self, id: BatchId, end: End, out: &mut Vec<Action>) {
         let Some(batch) = self.batches.get(&id) else {
             return;
         };
-        if batch.outbox.opening != Step::Done {
+        if batch.outbox.opening != SendState::Done {
             return self.end(id, end, out);
         }
         if batch.is_wanted() {
@@ -198,12 +198,12 @@ impl Client {
         }
     }
 
-    /// A batch that the cluster does not have (any more).
+    /// Ends and removes a batch that the cluster does not have.
     pub(super) fn end(&mut self, id: BatchId, end: End, out: &mut Vec<Action>) {
         let Some(batch) = self.batches.remove(&id) else {
             return;
         };
-        self.said_bytes -= batch.outbox.said_bytes();
+        self.sent_bytes -= batch.outbox.sent_bytes();
         self.open_batches -= usize::from(!batch.kept && batch.is_open());
         if batch.cancelled.is_none() && !batch.inbox.over {
             out.push(Action::End { batch: id, end });
@@ -215,26 +215,26 @@ impl Client {
         ids.into_iter().for_each(|id| self.end(id, end.clone(), out));
     }
 
-    /// The lease had run out while nobody could be reached: a new stay begins, of another name.
+    /// Handles an expired lease: ends all batches, and starts a new session with a new id.
     fn expire(&mut self, peer: Peer, out: &mut Vec<Action>) {
-        // The leader says it of each message that it had not read yet when it first did.
-        if self.renamed_on.replace(peer) == Some(peer) {
+        // The leader repeats `SessionExpired` for each message that was already on its way.
+        if self.expired_by.replace(peer) == Some(peer) {
             return;
         }
         self.end_all(&End::Expired, out);
         self.finished.clear();
-        self.revoked.clear();
+        self.cancels.clear();
         let renewed = blake3::derive_key("allhands 2026 next session", &self.config.session.0);
         self.config.session = SessionId::from_hash(renewed.into());
         out.push(Action::Renamed(self.config.session));
-        // A stay of which no leader knows has had no answer: one that names any has expired.
+        // Reset `low`: a leader treats an unknown session that claims answered requests as expired.
         self.low = RequestId(0);
         self.job_expired(out);
         self.lose_leader();
         self.attach(peer, out);
     }
 
-    /// A coordinator knows of a leader.
+    /// Attaches to the leader that a coordinator has named.
     fn follow(&mut self, term: Term, leader: CoordinatorId, out: &mut Vec<Action>) {
         if term < self.term {
             return;

@@ -1,8 +1,8 @@
-//! The counter of one executor: the socket at which its threads borrow what they map, and leave long results and the
-//! arrays that they write. It learns there when what it keeps mapped is in the way.
+//! An executor's blob socket, which the wire protocol calls its *counter*. Over it the executor's threads borrow data to map,
+//! and hand in long results and arrays. The worker also uses it to ask the executor to drop cached maps.
 //!
-//! Each application comes with a socket for its answer, so that one which has to wait for the disk, or for
-//! other machines, delays no other. The task ends with the executor.
+//! Each request (`Application`) carries its own reply socket, so one that waits for the disk or the network delays no other.
+//! The serving task ends with the executor.
 
 use std::cell::RefCell;
 use std::collections::BTreeSet;
@@ -32,61 +32,60 @@ use tokio::io::unix::AsyncFd;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::seat::{Seat, Suspended};
-use crate::blobs::{Blobs, Lent, Maker};
+use super::handle::{ExecutorHandle, StartedTask};
+use crate::blobs::{Blobs, Lent, Producer};
 
-/// Applications that are being seen to: one a lane, as each waits for its answer.
-const APPLICATIONS_MAX: usize = LANES_MAX as usize;
+/// Requests in progress: one per lane, since each lane waits for its answer.
+const REQUESTS_MAX: usize = LANES_MAX as usize;
 
-/// Arrays that one executor may write at a time, with those that are just being given up: each holds a thread for as
-/// long as its task takes to write it.
+/// Arrays that one executor may write at a time, including those being abandoned. Each occupies a thread until it is written.
 const POURS_MAX: usize = 2 * WRITERS_MAX;
 
-/// A shorter wait for data is not told to the history.
+/// Shorter waits for data are not recorded in the history.
 const FETCH_NOTED: Duration = Duration::from_millis(10);
 
 type Events = mpsc::Sender<(ExecutorId, ExecutorEvent)>;
 
-/// Files in place of which an executor has been lent something.
+/// The files in place that an executor has borrowed from.
 #[derive(Debug, Default)]
 pub(super) struct LentFiles(RefCell<BTreeSet<FileRef>>);
 
 impl LentFiles {
-    /// One of them that is not what it was.
+    /// The path of one such file that has been modified, if any.
     pub(super) fn changed(&self, blobs: &Blobs) -> Option<PathBuf> {
         self.0.borrow().iter().find_map(|file| blobs.changed(file))
     }
 }
 
-/// Answers what comes over `counter` from the executor of `seat`, until its other end is gone.
+/// Answers an executor's requests on `blob_socket` until the executor closes it.
 ///
 /// # Errors
-/// The socket is damaged, or an application is: its executor is to be ended.
+/// The socket or a request is damaged. The executor must then be killed.
 pub(super) async fn serve(
-    counter: OwnedFd,
+    blob_socket: OwnedFd,
     blobs: Blobs,
-    seat: &Rc<Seat>,
+    handle: &Rc<ExecutorHandle>,
     events: &Events,
 ) -> io::Result<()> {
-    rustix::io::ioctl_fionbio(&counter, true)?;
+    rustix::io::ioctl_fionbio(&blob_socket, true)?;
     #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
-    let counter = AsyncFd::with_interest(counter, Interest::READABLE)?;
-    let (mut applications, mut pours) = (JoinSet::new(), JoinSet::new());
+    let blob_socket = AsyncFd::with_interest(blob_socket, Interest::READABLE)?;
+    let (mut requests, mut pours) = (JoinSet::new(), JoinSet::new());
     let mut crowded = blobs.crowded();
     loop {
-        let receiving = counter
+        let receiving = blob_socket
             .async_io(Interest::READABLE, |socket| passing::receive(socket, COUNTER_BYTES_MAX));
         let received = tokio::select! {
             received = receiving => received,
             Ok(()) = crowded.changed() => {
-                // Who has not read the last one yet needs no other.
-                _ = passing::send_now(&counter, CROWDED, &[]);
+                // If the send fails, the previous notice is still unread, which is enough.
+                _ = passing::send_now(&blob_socket, CROWDED, &[]);
                 continue;
             }
         };
         let (message, files) = match received {
             Ok(received) => received,
-            // The socket for the answer is lost, and closed with that: whoever applied learns of it.
+            // The reply socket could not be received, and was closed. The requester notices that.
             Err(error) if error.kind() == io::ErrorKind::QuotaExceeded => {
                 tracing::warn!(%error, "an executor cannot be served");
                 continue;
@@ -96,50 +95,56 @@ pub(super) async fn serve(
         if message.is_empty() {
             return Ok(());
         }
-        let application: Application = codec::decode(&message).map_err(io::Error::other)?;
+        let request: Application = codec::decode(&message).map_err(io::Error::other)?;
         let mut files = files.into_iter();
         let Some(reply) = files.next() else {
             return Err(io::Error::other("no socket for the answer came with an application"));
         };
         let file = files.next();
-        let others = match application {
+        let others = match request {
             Application::Pour { .. } => {
                 while pours.try_join_next().is_some() {}
                 if pours.len() >= POURS_MAX {
-                    _ = say(&reply, &Reply::Refused(too_many_pours()), None);
+                    _ = send_reply(&reply, &Reply::Refused(too_many_pours()), None);
                     continue;
                 }
                 &mut pours
             }
             Application::Borrow { .. } | Application::Deposit { .. } => {
-                if applications.len() >= APPLICATIONS_MAX {
-                    applications.join_next().await;
+                if requests.len() >= REQUESTS_MAX {
+                    requests.join_next().await;
                 }
-                while applications.try_join_next().is_some() {}
-                &mut applications
+                while requests.try_join_next().is_some() {}
+                &mut requests
             }
         };
-        let (blobs, seat, events) = (blobs.clone(), Rc::clone(seat), events.clone());
+        let (blobs, handle, events) = (blobs.clone(), Rc::clone(handle), events.clone());
         others.spawn_local(async move {
-            let (answer, file) = match application {
+            let (answer, file) = match request {
                 Application::Borrow { content, start, end } => {
-                    lend(blobs, content, start..end, &seat, &events).await
+                    lend(blobs, content, start..end, &handle, &events).await
                 }
                 Application::Deposit { task, bytes } => {
                     let keep =
                         move |(of, file)| spawn_blocking(move || blobs.keep(of, file, bytes));
-                    (kept(left(seat.find(task), file).map(keep)).await, None)
+                    (
+                        reply_when_stored(check_deposit(handle.find(task), file).map(keep)).await,
+                        None,
+                    )
                 }
                 Application::Pour { task } => {
                     let pour = move |(of, file)| on_a_thread(move || blobs.pour(of, file));
-                    (kept(left(seat.find(task), file).map(pour)).await, None)
+                    (
+                        reply_when_stored(check_deposit(handle.find(task), file).map(pour)).await,
+                        None,
+                    )
                 }
             };
             if let Reply::Lent { in_place: Some(file), .. } = &answer {
-                seat.lent.0.borrow_mut().insert(*file);
+                handle.lent.0.borrow_mut().insert(*file);
             }
             // An executor that has gone wants no answer.
-            _ = say(&reply, &answer, file.as_ref());
+            _ = send_reply(&reply, &answer, file.as_ref());
         });
     }
 }
@@ -148,22 +153,22 @@ async fn lend(
     blobs: Blobs,
     content: Content,
     range: Range<u64>,
-    seat: &Seat,
+    handle: &ExecutorHandle,
     events: &Events,
 ) -> (Reply, Option<OwnedFd>) {
     let asked = Instant::now();
-    // What came from elsewhere is held until it is lent.
+    // Fetched chunks are held until they are lent.
     let held = match blobs.fetch(content, range.clone()).await {
         Ok(held) => held,
         Err(cause) => return (Reply::Refused(cause), None),
     };
     if asked.elapsed() >= FETCH_NOTED
-        && let Some(load) = seat.loads.borrow().first()
+        && let Some(load) = handle.loads.borrow().first()
     {
         let us = asked.elapsed().as_micros() as u64;
         let fetch = ExecutorEvent::Observed(load.attempt, Observation::Fetch { us });
         // The task does not wait for the history.
-        _ = events.try_send((seat.executor, fetch));
+        _ = events.try_send((handle.executor, fetch));
     }
     let lent = spawn_blocking(move || (blobs.lend(content, range), held)).await;
     match lent {
@@ -176,16 +181,19 @@ async fn lend(
     }
 }
 
-/// Whose it is, and what was left.
-fn left(by: Option<Suspended>, file: Option<OwnedFd>) -> Result<(Maker, OwnedFd), Cause> {
+/// Checks that a deposit has a running task and a file.
+fn check_deposit(
+    by: Option<StartedTask>,
+    file: Option<OwnedFd>,
+) -> Result<(Producer, OwnedFd), Cause> {
     let bad = |message: &str| Cause::BadResult { message: message.into() };
-    let Suspended { attempt, task, .. } = by.ok_or_else(|| bad("its task has ended"))?;
+    let StartedTask { attempt, task, .. } = by.ok_or_else(|| bad("its task has ended"))?;
     let file = file.ok_or_else(|| bad("it did not come with its announcement"))?;
-    Ok((Maker { attempt, task }, file))
+    Ok((Producer { attempt, task }, file))
 }
 
-/// What to say when it is stored.
-async fn kept<E: Display>(
+/// Waits until a deposit is stored, and builds the reply.
+async fn reply_when_stored<E: Display>(
     storing: Result<impl Future<Output = Result<Result<BlobRef, Cause>, E>>, Cause>,
 ) -> Reply {
     let stored = match storing {
@@ -198,8 +206,7 @@ async fn kept<E: Display>(
     stored.map_or_else(Reply::Refused, Reply::Kept)
 }
 
-/// Does what takes as long as a task likes on a thread of its own: those for what blocks are some hundred, and others wait
-/// for them.
+/// Runs `job` on its own thread. A task decides how long it takes, so it must not occupy tokio's limited blocking pool.
 async fn on_a_thread<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
     let (tell, told) = oneshot::channel();
     // An executor that has gone wants no answer.
@@ -215,7 +222,7 @@ fn too_many_pours() -> Cause {
     Cause::BadResult { message }
 }
 
-fn say(to: &OwnedFd, reply: &Reply, file: Option<&OwnedFd>) -> io::Result<()> {
+fn send_reply(to: &OwnedFd, reply: &Reply, file: Option<&OwnedFd>) -> io::Result<()> {
     let mut message = Vec::new();
     codec::encode(reply, &mut message).map_err(io::Error::other)?;
     let files: Vec<_> = file.into_iter().map(AsFd::as_fd).collect();

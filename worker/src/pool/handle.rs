@@ -1,4 +1,4 @@
-//! What both sides of the pool know of an executor: its cell, its loads, what is to be sent to it.
+//! An executor's state as the pool and its supervisor share it: its cell, its loads, and its outgoing messages.
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,32 +12,32 @@ use rustix::process::{Pid, Signal, kill_process_group};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::counter::LentFiles;
+use super::blob_socket::LentFiles;
 use super::outbox::Outbox;
 use allhands_scheduler::{Load, Share, Spawn};
 
-/// An executor's place in the pool.
+/// The shared state of one executor.
 #[derive(Debug)]
-pub(super) struct Seat {
+pub(super) struct ExecutorHandle {
     pub(super) executor: ExecutorId,
     pub(super) cell: allhands_store::cell::Cell,
     pub(super) lanes: u32,
     pub(super) outbox: Outbox,
-    /// While it lives; its number is also that of its process group.
+    /// The process id while the executor lives. It is also the id of its process group.
     pub(super) process: Cell<Option<Pid>>,
     /// When it is killed if it has not exited.
     pub(super) stop_by: Cell<Option<Instant>>,
-    /// Tells the keeper to look at the times again.
+    /// Wakes the supervisor to recompute its deadlines.
     pub(super) changed: Notify,
-    pub(super) doom: RefCell<Option<Doom>>,
+    pub(super) kill_reason: RefCell<Option<KillReason>>,
     pub(super) loads: RefCell<Vec<Outstanding>>,
-    /// Tasks that have waited for others, and have not ended: they are in no load.
-    pub(super) begun: RefCell<BTreeMap<Begun, Suspended>>,
+    /// Unfinished tasks that have blocked at least once. They are in no load.
+    pub(super) begun: RefCell<BTreeMap<Begun, StartedTask>>,
     pub(super) lent: LentFiles,
     /// Whether its cluster has a history: an embedded one has none.
     has_history: bool,
     sequence: Cell<u32>,
-    /// Batches whose common part it has.
+    /// Batches whose common part was sent to the executor.
     batches: RefCell<BTreeSet<BatchId>>,
 }
 
@@ -49,15 +49,15 @@ pub(super) struct Outstanding {
     pub(super) batch: BatchId,
     pub(super) range: TaskRange,
     pub(super) timeout_ms: Option<u64>,
-    /// How many of its tasks the executor may take, as far as the loop was told.
+    /// How many of its tasks the executor may take, as last reported to the agent.
     pub(super) window: Cell<u32>,
-    /// Tasks whose outcome has come, or that wait for others.
+    /// Tasks whose outcome has arrived, or that have blocked.
     pub(super) ended: RangeSet,
 }
 
-/// A task that has waited for others.
+/// A task that the executor has started and not finished.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Suspended {
+pub(super) struct StartedTask {
     pub(super) attempt: AttemptId,
     pub(super) task: TaskId,
     pub(super) timeout_ms: Option<u64>,
@@ -65,16 +65,16 @@ pub(super) struct Suspended {
 
 /// Why an executor is being killed.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) enum Doom {
-    /// The loop said so.
-    Told,
+pub(super) enum KillReason {
+    /// The worker's loop asked for it.
+    Requested,
     /// Tasks (sequence and index in the load) ran longer than this limit.
     TimedOut { culprits: Vec<(u32, u32)>, limit_ms: u64 },
-    /// It does not behave.
+    /// It failed to start, or broke the protocol.
     Broken(String),
 }
 
-impl Seat {
+impl ExecutorHandle {
     pub(super) fn new(spawn: &Spawn, has_history: bool) -> Result<Self, CellError> {
         let lanes = u32::from(spawn.threads).clamp(1, LANES_MAX);
         Ok(Self {
@@ -85,7 +85,7 @@ impl Seat {
             process: Cell::default(),
             stop_by: Cell::default(),
             changed: Notify::new(),
-            doom: RefCell::default(),
+            kill_reason: RefCell::default(),
             loads: RefCell::default(),
             begun: RefCell::default(),
             lent: LentFiles::default(),
@@ -97,7 +97,7 @@ impl Seat {
 
     pub(super) fn send(&self, message: &mut ToExecutor) {
         if let Err(error) = self.outbox.push(message) {
-            self.kill(Doom::Broken(format!("a message to it cannot be encoded: {error}")));
+            self.kill(KillReason::Broken(format!("a message to it cannot be encoded: {error}")));
         }
     }
 
@@ -146,8 +146,7 @@ impl Seat {
         }
     }
 
-    /// The next number whose slot in the cell is free: with several lanes a later load may have ended
-    /// before an earlier one.
+    /// The next sequence number whose slot in the cell is free. With several lanes, loads can end out of order.
     fn free_sequence(&self) -> u32 {
         let loads = self.loads.borrow();
         debug_assert!(loads.len() < SLOTS, "too many loads for {}", self.executor);
@@ -164,8 +163,7 @@ impl Seat {
         next
     }
 
-    /// Takes back unstarted tasks of `attempt`. Where several loads are of that attempt, of the latest one
-    /// first, as its tasks would start later.
+    /// Takes back unstarted tasks of `attempt`. With several loads of that attempt, the latest goes first: it would start last.
     pub(super) fn take(&self, attempt: AttemptId, share: Share) -> Option<TaskRange> {
         let loads = self.loads.borrow();
         let theirs = loads.iter().rev().filter(|load| load.attempt == attempt);
@@ -174,7 +172,7 @@ impl Seat {
                 Share::All => next,
                 Share::Half => next + limit.saturating_sub(next) / 2,
             });
-            // What the executor has closed itself it has said, or will say.
+            // If the executor closed the load itself, it reports the returned tasks itself.
             if from < to {
                 load.window.set(from);
             }
@@ -189,13 +187,13 @@ impl Seat {
         }
     }
 
-    /// Ends it and everything in its process group; the first reason counts. No task can start any
-    /// more once this has been called: whoever is named afterwards was running already.
-    pub(super) fn kill(&self, doom: Doom) {
-        if self.is_doomed() {
+    /// Kills the executor and its process group; the first reason counts. No task can start after this call, so any task found
+    /// running afterwards had started before.
+    pub(super) fn kill(&self, kill_reason: KillReason) {
+        if self.is_killed() {
             return;
         }
-        self.doom.replace(Some(doom));
+        self.kill_reason.replace(Some(kill_reason));
         for load in self.loads.borrow().iter() {
             self.cell.lower(load.sequence, |next, _| next);
         }
@@ -203,19 +201,19 @@ impl Seat {
         self.changed.notify_one();
     }
 
-    pub(super) fn is_doomed(&self) -> bool {
-        self.doom.borrow().is_some()
+    pub(super) fn is_killed(&self) -> bool {
+        self.kill_reason.borrow().is_some()
     }
 
-    /// Kills its process group. The number is its own as long as it has not been waited for.
+    /// Kills the process group. Its id cannot be reused until the process has been reaped.
     pub(super) fn kill_group(&self) {
         if let Some(process) = self.process.get() {
             _ = kill_process_group(process, Signal::KILL);
         }
     }
 
-    /// What is known of a task that it has begun and that has not ended.
-    pub(super) fn find(&self, task: Begun) -> Option<Suspended> {
+    /// Looks up a started task that has not ended.
+    pub(super) fn find(&self, task: Begun) -> Option<StartedTask> {
         if let Some(known) = self.begun.borrow().get(&task) {
             return Some(*known);
         }
@@ -223,15 +221,15 @@ impl Seat {
         let load = loads.iter().find(|load| load.sequence == task.sequence)?;
         let index = load.range.start.checked_add(task.place)?;
         let there = load.range.contains(index) && !load.ended.contains(index);
-        there.then_some(Suspended {
+        there.then_some(StartedTask {
             attempt: load.attempt,
             task: TaskId { batch: load.batch, index },
             timeout_ms: load.timeout_ms,
         })
     }
 
-    /// Who says what comes out of the process: a task that runs, or else the last one that has run.
-    pub(super) fn speaker(&self) -> Option<Suspended> {
+    /// The task that output is attributed to: a running one, or else the last one started.
+    pub(super) fn current_task(&self) -> Option<StartedTask> {
         let running = self.cell.running(self.lanes);
         let running = running.map(|task| Begun { sequence: task.sequence, place: task.index });
         let loads = self.loads.borrow();
@@ -242,7 +240,7 @@ impl Seat {
         running.chain(last).find_map(|task| self.find(task))
     }
 
-    /// The tasks of an attempt that it has begun and that have not ended.
+    /// The started, unfinished tasks of an attempt.
     pub(super) fn begun_of(&self, attempt: AttemptId) -> Vec<Begun> {
         let running = self
             .cell
@@ -256,7 +254,7 @@ impl Seat {
         all
     }
 
-    /// The batch that it is working on, as far as anybody can tell.
+    /// The batch of the oldest load, which the executor is probably working on.
     pub(super) fn batch(&self) -> Option<BatchId> {
         self.loads.borrow().first().map(|load| load.batch)
     }
