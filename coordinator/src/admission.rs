@@ -1,17 +1,18 @@
-//! Whether this coordinator may take part in the log: a cluster is founded once, and who has forgotten does not vote.
+//! Decides whether this coordinator may take part in the log. A cluster is founded only once, and a coordinator that has lost
+//! its data must not vote.
 //!
-//! A coordinator whose log is empty is new, or has lost its directory. It asks all the others, and answers no call
-//! about the log until it knows which:
+//! A coordinator with an empty log is either new or has lost its directory. It asks all the others, and refuses raft calls
+//! until it knows which:
 //!
-//! | the others | it |
+//! | the others | this coordinator |
 //! |---|---|
-//! | are all as new | founds the cluster with them |
+//! | are all new too | founds the cluster with them |
 //! | have a cluster without it | waits until an operator adds it |
-//! | have a leader | copies what that has, and votes once it has all of it |
+//! | have a leader | copies the leader's log, and votes once it has all of it |
 //! | do not all answer, or have no leader | waits |
 //!
-//! `docs/decisions/0019-a-lost-directory.md` says why nothing can be lost or decided twice that way, and
-//! `0021-members-come-and-go.md` who all the others are once that has changed.
+//! `docs/decisions/0019-a-lost-directory.md` explains why this cannot lose an entry or decide twice.
+//! `0021-members-come-and-go.md` defines "all the others" after the membership has changed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -32,27 +33,27 @@ use crate::raft::node::Node;
 use crate::raft::standing::Standing;
 use crate::raft::types::{Member, NodeId};
 
-/// Between two rounds of questions, and two looks at how far the copy is.
+/// Pause between two rounds of questions, and between two checks of the copy's progress.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// Between two rounds of somebody who waits for an operator: each has the leader ask a majority.
+/// Pause between two rounds while waiting for an operator. Longer, because each round makes the leader ask a majority.
 const KNOCK: Duration = Duration::from_millis(250);
 
-/// How this coordinator takes part.
+/// How far this coordinator is admitted to the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Admission {
-    /// Not at all: its log is empty, and it has not heard from all coordinators.
+    /// Not admitted: its log is empty, and it has not heard from all coordinators.
     Waits {
-        /// How many answer, itself included.
+        /// Number of coordinators that answer, itself included.
         answering: usize,
-        /// Of how many.
+        /// Number of coordinators that must answer.
         of: usize,
     },
-    /// Not at all: it is new, and was not added to the cluster yet.
+    /// Not admitted: it is new, and no operator has added it to the cluster yet.
     Knocks,
-    /// It copies what the others have, and does not vote.
+    /// It copies the log, and does not vote.
     Copies,
-    /// As any other.
+    /// It takes part fully.
     Whole,
 }
 
@@ -69,7 +70,7 @@ impl Admission {
     }
 }
 
-/// What follows from the answers.
+/// The next step, given the others' answers.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     Wait {
@@ -77,19 +78,19 @@ enum Step {
         of: usize,
     },
     Found,
-    /// There is a cluster, and this coordinator is none of it yet.
+    /// A cluster exists, and this coordinator is not a member yet.
     Knock,
-    /// Copy the log of the leader of this term, up to here at least.
+    /// Copy the log of the leader of `term`, at least up to index `to`.
     Copy {
         term: u64,
         to: u64,
     },
 }
 
-/// What each other coordinator says of its log; `None`: it does not answer.
+/// The log status of each other coordinator; `None` if it does not answer.
 type Standings = BTreeMap<NodeId, Option<Standing>>;
 
-/// `members` is what the one knows who knows most, if anybody has a log.
+/// Decides the next step. `members` comes from the best-informed coordinator, and is `None` if none has reported any.
 fn step(own: NodeId, standings: &Standings, members: Option<&Members>) -> Step {
     let heard = |id: &NodeId| standings.get(id).copied().flatten();
     let Some(members) = members else {
@@ -105,7 +106,7 @@ fn step(own: NodeId, standings: &Standings, members: Option<&Members>) -> Step {
     let others: Vec<Option<Standing>> = others.map(|one| heard(&one.coordinator.0)).collect();
     let heard: Vec<Standing> = others.iter().copied().flatten().collect();
     let wait = Step::Wait { answering: 1 + heard.len(), of: 1 + others.len() };
-    // Who does not answer may have been told a vote that is forgotten here. Who never had one has told none.
+    // A silent coordinator may have received a vote that this one has forgotten. A learner has never voted.
     if here.votes && heard.len() < others.len() {
         return wait;
     }
@@ -114,32 +115,32 @@ fn step(own: NodeId, standings: &Standings, members: Option<&Members>) -> Step {
     leads.filter_map(|leader| leader.leads_to).next().map_or(wait, |to| Step::Copy { term, to })
 }
 
-/// Why a coordinator does not come to take part.
+/// Why a coordinator cannot be admitted.
 #[derive(Debug, thiserror::Error)]
 pub enum AdmissionError {
-    /// The members make no cluster, or the log has stopped.
+    /// The members do not form a valid cluster, or the log has stopped.
     #[error("the cluster cannot be founded")]
     Members(#[from] MembershipError),
     /// The log has stopped.
     #[error(transparent)]
     Stopped(#[from] StoppedError),
-    /// What it must remember cannot be written.
+    /// Its data directory cannot be written.
     #[error("the data directory cannot be written")]
     Directory(#[from] std::io::Error),
 }
 
-/// What a coordinator needs to be let in.
+/// The task that gets this coordinator admitted.
 #[derive(Debug)]
 pub(crate) struct Entering {
     pub(crate) node: Node,
     pub(crate) peers: Arc<QuicPeers>,
-    /// Where all coordinators are that it was started with, this one included.
+    /// The addresses of all coordinators given at start, this one included.
     pub(crate) places: BTreeMap<NodeId, Place>,
     pub(crate) directory: Directory,
 }
 
 impl Entering {
-    /// Takes part as soon as that is safe, and tells how far that is.
+    /// Runs until this coordinator is fully admitted, and reports progress to `told`.
     pub(crate) async fn enter(
         mut self,
         told: &watch::Sender<Admission>,
@@ -147,7 +148,7 @@ impl Entering {
         let own = self.node.id();
         let mut others: BTreeSet<NodeId> = self.places.keys().copied().collect();
         others.remove(&own);
-        // Who copies goes on with that while a leader is away.
+        // Once copying has begun, keep that status while there is no leader.
         let wait = |now: Admission| {
             told.send_if_modified(|known| {
                 let waits = *known != Admission::Copies && *known != now;
@@ -186,13 +187,13 @@ impl Entering {
                 }
             }
         }
-        // Also where it was whole before: the first release left no mark.
+        // Also if the log was complete before: the first release wrote no mark.
         self.directory.advance(Log::Whole)?;
         told.send_replace(Admission::Whole);
         Ok(())
     }
 
-    /// The first members, as the log is to have them.
+    /// The initial membership.
     async fn founders(&self) -> BTreeMap<NodeId, Member> {
         let members =
             self.places.iter().map(async |(node, place)| (*node, Member::at(place).await));
@@ -204,17 +205,17 @@ impl Entering {
         join_all(asked).await.into_iter().collect()
     }
 
-    /// Who the coordinators are, by the leader, or by who else has a log.
+    /// The members according to the leader, or else to another coordinator that has a log.
     async fn members_by(&self, standings: &Standings) -> Option<Members> {
         let heard = standings.iter().filter_map(|(node, standing)| Some((*node, (*standing)?)));
         let old = heard.filter(|(_, standing)| !standing.is_new);
         let (knows_most, _) = old.max_by_key(|(_, one)| (one.leads_to.is_some(), one.term))?;
         let members = self.peers.members(knows_most).await;
-        // It may not know what is committed yet.
+        // That coordinator may not know yet what is committed.
         members.filter(|members| !members.all.is_empty())
     }
 
-    /// Waits for the entries up to `to`; `false` if another leads before they are here, whose log may lack some.
+    /// Waits until the entries up to `to` are applied. Returns `false` if a new leader comes first, whose log may lack some.
     async fn copied(&self, term: u64, to: u64) -> Result<bool, StoppedError> {
         loop {
             let leader = *self.node.leader().borrow();
@@ -242,7 +243,7 @@ mod tests {
         Some(Standing { is_new: false, term, leads_to })
     }
 
-    /// What coordinator 3 does when the others, from 1 on, say this; with an asterisk: who votes.
+    /// The step of coordinator 3, given the others' standings from 1 on. An asterisk in `members` marks a voter.
     fn step_of_3(standings: &[Option<Standing>], members: &str) -> Step {
         let ids = [1, 2, 4, 5];
         let standings = ids.into_iter().zip(standings.iter().copied()).collect();

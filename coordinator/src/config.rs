@@ -9,7 +9,7 @@ use allhands_common::net::place::Place;
 use allhands_history::Retention;
 use allhands_server::Durability;
 
-/// Release of this coordinator, for the other side's log.
+/// This coordinator's release, for the logs of its peers.
 pub(crate) const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 
 /// A coordinator of a cluster.
@@ -18,21 +18,21 @@ pub struct Config {
     pub id: CoordinatorId,
     /// Its certificate.
     pub identity: Identity,
-    /// The folder of that, which names the directory that was used last.
+    /// The folder of the identity. It also records which data directory was used last.
     pub identity_dir: PathBuf,
     /// Where it listens.
     pub listen: SocketAddr,
-    /// Where it passes on the data of those who cannot reach each other; port 0 is any.
+    /// The address of the relay, for nodes that cannot reach each other; port 0 is any.
     pub data_listen: SocketAddr,
     /// Log, segments, snapshots, programs.
     pub dir: PathBuf,
-    /// What it had in another directory is lost for good: an empty one will do.
+    /// Accept an empty `dir`, because the previous data directory is lost for good.
     pub data_lost: bool,
-    /// All coordinators, itself included: where each is reached. They found the cluster together.
+    /// The addresses of all coordinators, itself included. They found the cluster together.
     pub members: Vec<(CoordinatorId, Place)>,
-    /// What cached results may take on its disk, in bytes.
+    /// Size limit for cached results on its disk, in bytes.
     pub cache_bytes: u64,
-    /// What those of one namespace may take of that, in bytes; `None`: as much as all.
+    /// Size limit for the cached results of one namespace, in bytes; `None` means `cache_bytes`.
     pub cache_namespace_bytes: Option<u64>,
     /// How much of past jobs is kept.
     pub history: Retention,

@@ -1,4 +1,4 @@
-//! What other coordinators ask, answered: about the log, for pieces of programs, for cached results, for the history.
+//! Answers the requests of other coordinators: raft calls, pieces of programs, cached results and history.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -19,13 +19,13 @@ use crate::peers::{PeerFrame, PeerFrameBack};
 use crate::raft::message::{PeerReply, Refusal};
 use crate::raft::node::Node;
 
-/// What the calls of other coordinators are answered with.
+/// Serves the links of other coordinators.
 #[derive(Debug, Clone)]
 pub(crate) struct Desk {
     pub(crate) node: Node,
     /// The directory of its programs.
     pub(crate) programs: Arc<Path>,
-    /// The loop, which has its results.
+    /// The core loop, which has the cached results.
     pub(crate) entrance: Entrance,
     pub(crate) observer: Observer,
     /// Whether it takes part in the log.
@@ -57,7 +57,7 @@ impl Desk {
                 PeerFrame::Program { program, piece } => {
                     let dir = Arc::clone(&self.programs);
                     let read = spawn_blocking(move || piece_of_program(&dir, program, piece));
-                    // Whoever asks asks another one if this fails.
+                    // If this fails, the caller asks another coordinator.
                     PeerFrameBack::Program(read.await.ok().flatten().map(Bulk::from))
                 }
                 PeerFrame::Results { from } => {
@@ -81,7 +81,7 @@ impl Desk {
                     let tail = self.observer.history.tail(file, offset).await;
                     PeerFrameBack::HistoryTail(Bytes::from(tail).into())
                 }
-                // A login is for whoever has shown a certificate here.
+                // Logins are only for operators that have shown their certificate to this coordinator.
                 PeerFrame::Ask { question: Question::Dashboard { login: true }, .. } => return,
                 PeerFrame::Ask { name, question } => {
                     match self.observer.answer(name, question).await {

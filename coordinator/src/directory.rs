@@ -1,9 +1,9 @@
-//! Which directory a coordinator used last. The votes and entries that it has given its word for are in that one alone:
-//! with an empty one, or an earlier copy, it would give its word twice.
+//! Checks that a coordinator starts with the directory that it used last. Only that one holds the votes and entries that it has
+//! acknowledged. With an empty directory or an older copy, it could vote twice or forget entries.
 //!
 //! ```text
-//! DIR/incarnation    16 random digits, made with the directory; how its log came to be, see `Log`
-//! IDENTITY/data      the digits of the directory that was used last, and where it is
+//! DIR/incarnation    16 random digits, made with the directory, and the `LogStatus`
+//! IDENTITY/data      the digits and the path of the directory that was used last
 //! ```
 
 use std::fs::{self, File};
@@ -13,17 +13,17 @@ use std::path::{Path, PathBuf};
 use allhands_common::net::random;
 
 const INCARNATION: &str = "incarnation";
-/// The mark beside a coordinator's identity.
+/// The file in the identity's folder that names the last directory.
 const MARK: &str = "data";
 
 /// How far the log in a directory may be relied on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Log {
-    /// Nothing was promised of it.
+    /// The coordinator has not acknowledged anything with it.
     New,
     /// It is being copied from the other coordinators.
     Copying,
-    /// It has all that was promised.
+    /// It has everything that the coordinator has acknowledged.
     Whole,
 }
 
@@ -42,30 +42,28 @@ impl Log {
 /// The directory is not the one that was used last.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
-    /// Nothing is in it.
+    /// The directory is empty.
     #[error(
         "{dir} is empty, but this coordinator has its data in {last}. If a disk is not mounted there, mount it and \
          start again. If that data is lost for good, start with --data-lost: the coordinator then copies what the \
          others have, while all of them run; what none of them has is gone"
     )]
     Empty {
-        /// The directory.
         dir: PathBuf,
-        /// That which was used last.
+        /// The directory that was used last.
         last: String,
     },
-    /// It has data, but not the latest.
+    /// The directory has data, but not the latest.
     #[error(
         "{dir} has data of this coordinator that is out of date: it has used {last} since. Start it with that. If \
          that is lost for good, move what is in {dir} away and start with --data-lost"
     )]
     Outdated {
-        /// The directory.
         dir: PathBuf,
-        /// That which was used last.
+        /// The directory that was used last.
         last: String,
     },
-    /// A file that says so cannot be read or written.
+    /// The incarnation file or the mark cannot be read or written.
     #[error("{path} cannot be used")]
     Io { path: PathBuf, source: io::Error },
 }
@@ -80,8 +78,7 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// Opens `dir` if it is what the coordinator with the identity in `identity` used last. With `is_lost` an empty one
-    /// will do.
+    /// Opens `dir` if the mark in the folder `identity` names it, or if there is no mark. `is_lost` also allows an empty `dir`.
     pub(crate) fn open(dir: &Path, identity: &Path, is_lost: bool) -> Result<Self, DirectoryError> {
         let (path, mark) = (dir.join(INCARNATION), identity.join(MARK));
         let known = read(&path)?.and_then(|text| parse(&text));
@@ -116,7 +113,7 @@ impl Directory {
         self.log
     }
 
-    /// Notes what may be relied on from now on: before anything is promised of it.
+    /// Records the log's new status, and marks this directory as the last one. Call it before acknowledging anything.
     pub(crate) fn advance(&mut self, log: Log) -> io::Result<()> {
         self.log = log;
         self.save()?;
@@ -124,7 +121,7 @@ impl Directory {
         if fs::read_to_string(&self.mark).is_ok_and(|known| known == marked) {
             return Ok(());
         }
-        // The other coordinators are asked as well, so that it can do without.
+        // The mark is not essential: admission also asks the other coordinators.
         if let Err(error) = write(&self.mark, &marked) {
             tracing::warn!(
                 path = %self.mark.display(), %error,
@@ -150,7 +147,7 @@ fn failed(path: &Path) -> impl Fn(io::Error) -> DirectoryError {
     move |source| DirectoryError::Io { path: path.to_owned(), source }
 }
 
-/// What a small file says, without the last line's end; `None` if there is none.
+/// Reads a small file without its trailing newline; `None` if it does not exist.
 fn read(path: &Path) -> Result<Option<String>, DirectoryError> {
     match fs::read_to_string(path) {
         Ok(text) => Ok(Some(text.trim_end().to_owned())),
@@ -159,7 +156,7 @@ fn read(path: &Path) -> Result<Option<String>, DirectoryError> {
     }
 }
 
-/// Replaces a small file, so that it is there whole after a power loss.
+/// Replaces a small file atomically and durably.
 fn write(path: &Path, text: &str) -> io::Result<()> {
     let new = path.with_extension("new");
     let mut file = File::create(&new)?;
@@ -173,7 +170,7 @@ fn write(path: &Path, text: &str) -> io::Result<()> {
 mod tests {
     use super::*;
 
-    /// Two directories and that of an identity.
+    /// Two data directories and an identity's folder.
     fn directories() -> (tempfile::TempDir, [PathBuf; 3]) {
         let root = tempfile::tempdir().unwrap();
         let all = ["first", "second", "identity"].map(|name| root.path().join(name));

@@ -1,5 +1,5 @@
-//! Keeps this coordinator's history like that of the others: it copies what their files have more. That is all the replication there is,
-//! also for a coordinator that is new or was away.
+//! Replicates the history by copying whatever the other coordinators' files have beyond the local ones. This is the only
+//! mechanism, also for a coordinator that is new or was away.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -13,10 +13,10 @@ use crate::peers::{PeerFrame, PeerFrameBack, QuicPeers};
 use crate::raft::node::Node;
 use crate::raft::types::NodeId;
 
-/// Between two looks at a coordinator's files.
+/// Pause between two checks of the others' files.
 const LOOK: Duration = Duration::from_millis(500);
 
-/// The history, as the core loop wants it.
+/// Adapts the history to the core loop's [`Recorder`].
 #[derive(Debug)]
 pub(crate) struct Writer(pub(crate) History);
 
@@ -39,12 +39,12 @@ pub(crate) async fn follow(history: History, node: Node, peers: Arc<QuicPeers>) 
         for other in others {
             copy(&history, &peers, other).await;
         }
-        // Any request makes it remove what is too old.
+        // Any request makes the history remove expired files.
         history.list().await;
     }
 }
 
-/// Copies what `other` has more, as far as it answers.
+/// Copies the frames that `other` has and this coordinator lacks. Stops if `other` does not answer.
 pub(crate) async fn copy(history: &History, peers: &QuicPeers, other: NodeId) {
     let Some(PeerFrameBack::HistoryFiles(mut files)) =
         peers.aside(other, PeerFrame::HistoryFiles).await
@@ -53,7 +53,7 @@ pub(crate) async fn copy(history: &History, peers: &QuicPeers, other: NodeId) {
     };
     let mut last = None;
     while let Some((theirs, offset)) = history.missing(files.clone()).await {
-        // Nothing whole has come: the file is gone or damaged there.
+        // No complete frame came: the file is gone or damaged there.
         if last.replace((theirs, offset)) == Some((theirs, offset)) {
             files.retain(|one| *one != theirs);
             continue;

@@ -1,10 +1,10 @@
 //! The coordinator: one member of the replicated log, and, while it leads, the scheduler.
 //!
-//! The core loop, which serves clients and workers, is the crate `allhands-server`; a program's own cluster is that alone.
-//! Here is what makes several machines one cluster: [`raft`] keeps the log, `peers` has the links between coordinators, `desk`
-//! answers what comes over them, `admission` says who may vote, and `members` changes who they are. `recovery` founds a cluster
-//! again from what one of them has, and `protocol` sees to it that the log has nothing that an older release cannot read.
-//! `history` copies what the others know of past jobs.
+//! The core loop, which serves clients and workers, is in the crate `allhands-server`; an embedded cluster needs only that.
+//! This crate makes several machines one cluster. [`raft`] keeps the log. `peers` calls other coordinators, and `peer_service`
+//! answers their calls. `admission` decides who may vote, and `members` changes the membership. `recovery` founds a cluster
+//! again from one coordinator's data. `protocol` keeps entries that an older release cannot read out of the log. `history`
+//! copies the others' records of past jobs.
 
 mod admission;
 pub mod config;

@@ -1,4 +1,4 @@
-//! Who comes over the network, and where he is led: to the core loop, to the desk for other coordinators, or out.
+//! Accepts connections, and routes each link to the core loop or to the service for other coordinators, or refuses it.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
@@ -21,22 +21,22 @@ use crate::desk::Desk;
 use crate::members::Registrar;
 use crate::peers::{PeerFrame, PeerFrameBack};
 
-/// Takes connections.
+/// Accepts connections and serves their links.
 #[derive(Debug, Clone)]
 pub(crate) struct Porter {
     entrance: Entrance,
     desk: Desk,
     registrar: Registrar,
-    /// Renews the certificates of workers, if it is there.
+    /// Renews the certificates of workers, if this coordinator can.
     issuing: Option<Arc<Issuing>>,
     refusals: Arc<Mutex<Refusals>>,
 }
 
-/// Who is not let in tries again, many times a second.
+/// Rate limit for logging refusals: a refused peer retries many times a second.
 #[derive(Debug, Default)]
 struct Refusals {
     complaint: Complaint,
-    /// How many were refused since the last word about it.
+    /// Refusals since the last log line.
     unsaid: u64,
 }
 
@@ -50,9 +50,9 @@ impl Porter {
         Self { entrance, desk, registrar, issuing, refusals: Arc::default() }
     }
 
-    /// Says why somebody was not let in; the same cause once in a while.
+    /// Logs why a peer was refused. The same cause is logged only once in a while.
     fn log_refusal(&self, error: &(dyn std::error::Error + 'static)) {
-        // Its first words name an address, whose port is another each time.
+        // Compare the source: the error itself names a port, which differs each time.
         let cause = error.source().unwrap_or(error).to_string();
         let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
         if refusals.complaint.is_due(&cause, Instant::now()) {
@@ -85,7 +85,7 @@ impl Porter {
         }
     }
 
-    /// Takes connections, and on them links, until the endpoint is closed.
+    /// Accepts connections and their links until the endpoint is closed.
     pub(crate) async fn serve(self, endpoint: Endpoint) {
         while let Some(arriving) = endpoint.accept().await {
             let porter = self.clone();
@@ -95,7 +95,7 @@ impl Porter {
                         porter.serve_connection(connection).await;
                     }
                     Ok(Arrived::Joiner(joiner)) => porter.let_join(joiner).await,
-                    // It dials all coordinators, and another one was faster.
+                    // The peer dials all coordinators, and another one was faster.
                     Err(AcceptError::Failed { source, .. }) if source.in_order() => {}
                     Err(error) => porter.log_refusal(&error),
                 }
@@ -103,7 +103,7 @@ impl Porter {
         }
     }
 
-    /// Somebody without a certificate gets one, or is told why not.
+    /// Answers a request to trade a token for a certificate.
     async fn let_join(self, joiner: Joiner) {
         let answer = async |request: JoinRequest| {
             let leads_no_more = JoinReply::Refused(JoinRefusal::NotLeader { leader: None });

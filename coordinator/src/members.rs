@@ -1,8 +1,7 @@
-//! Changes of who the coordinators are, one after the other, while the cluster works.
+//! Adds, removes and replaces coordinators, one change at a time, while the cluster runs.
 //!
-//! Whoever leads takes one step each time that it is asked, by what the log says then: so it does not matter who led before,
-//! or whether the operator has given the same order already. After each step the cluster goes on whatever happens to one
-//! coordinator, as far as it did before.
+//! The leader takes one step per request, based only on the membership in its log. So it does not matter who led before, or
+//! whether the operator repeats an order. After each step the cluster tolerates the loss of one coordinator, if it did before.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -24,32 +23,32 @@ use crate::raft::node::{Node, SILENT};
 use crate::raft::transport::PeerError;
 use crate::raft::types::{Member, Membership, NodeId};
 
-/// How long a step may take: less than an operator waits for an answer.
+/// Timeout of a step: shorter than the operator's wait for an answer.
 const STEP_MAX: Duration = Duration::from_secs(4);
 
-/// A leader that was just elected has heard nobody yet, and one that is busy hears somebody late.
+/// How long to wait for followers to be heard. A new leader has heard none yet, and a busy one hears them late.
 const HEARING: Duration = Duration::from_secs(2);
 
-/// Between two looks at who is heard.
+/// Pause between two checks of which followers are heard.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// Entries that a newcomer may lack when it gets its vote: under load it always lacks the last ones.
+/// Entries that a newcomer may lack when it becomes a voter. Under load it always lacks the last ones.
 const LACKS_MAX: u64 = 1000;
 
-/// What is next.
+/// The next step of a change.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
-    /// Send the log to the newcomer, which has no vote.
+    /// Start sending the log to the newcomer, without a vote.
     Teach,
-    /// Give it a vote once it has the log.
+    /// Wait until the newcomer has the log.
     Await,
     /// Let another coordinator lead.
     HandOver,
-    /// These vote, and nobody else.
+    /// Make exactly these coordinators the voters.
     Vote(BTreeSet<NodeId>),
-    /// Send no more log to one that never had a vote.
+    /// Stop sending the log to a coordinator that never had a vote.
     Dismiss(NodeId),
-    /// Nothing: it is as it was ordered.
+    /// The membership is as ordered.
     Done,
 }
 
@@ -73,12 +72,12 @@ enum Refusal {
     Majority { all: BTreeSet<NodeId>, silent: BTreeSet<NodeId> },
 }
 
-/// Numbers for people.
+/// Formats ids for a message.
 fn list(ids: &BTreeSet<NodeId>) -> String {
     ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ")
 }
 
-/// The next step of `change` as coordinator `own` sees it, which leads and hears those `heard`.
+/// The next step of `change` for the leader `own`, which hears the coordinators in `heard`.
 fn next(
     own: NodeId,
     change: &MemberChange,
@@ -93,7 +92,7 @@ fn next(
     if let Some(other) = membership.learner_ids().find(|id| !is_concerned(id)) {
         return Err(Refusal::OneAtATime(other));
     }
-    // A leader has ended between the two halves of a change.
+    // A joint configuration: a leader was lost between the two halves of a change.
     if configs.next().is_some() {
         return Ok(Step::Vote(voters));
     }
@@ -131,12 +130,12 @@ fn next(
     if remove != Some(own) {
         return Ok(Step::Vote(target));
     }
-    // Who leads alone has nobody yet to hand over to.
+    // A sole voter has nobody to hand over to yet.
     target.insert(own);
     Ok(if voters.len() == 1 { Step::Vote(target) } else { Step::HandOver })
 }
 
-/// Makes the changes.
+/// Carries out membership changes.
 #[derive(Debug, Clone)]
 pub(crate) struct Registrar {
     pub(crate) node: Node,
@@ -215,7 +214,7 @@ impl Registrar {
         }
     }
 
-    /// Who was heard a moment ago, this coordinator included; a newcomer only if it has the log.
+    /// The coordinators heard recently, this one included. A newcomer counts only if it has the log.
     async fn heard(&self, change: &MemberChange) -> BTreeSet<NodeId> {
         let followers = self.node.followers();
         let is_heard = |heard: Option<Duration>| heard.is_some_and(|heard| heard < SILENT);
@@ -232,7 +231,7 @@ impl Registrar {
         heard
     }
 
-    /// Begins to send the log to a newcomer, if it is one.
+    /// Checks that a newcomer is really new, and starts sending it the log.
     async fn teach(&self, id: CoordinatorId, at: &str) -> Result<Answer, MembershipError> {
         let refused = |why: String| Ok(Answer::Refused(why));
         let Ok(place) = Place::new(at) else { return refused(format!("{at} is no HOST:PORT")) };
@@ -255,7 +254,7 @@ impl Registrar {
         }
     }
 
-    /// How far a newcomer is.
+    /// Reports a newcomer's progress.
     async fn copies(&self, id: CoordinatorId, at: &str) -> Answer {
         if let Err(error) = self.peers.own(id.0).await {
             return does_not_answer(id, at, &error);
@@ -268,14 +267,14 @@ impl Registrar {
         ))
     }
 
-    /// Sees to it that who was removed does not come back, and says who the coordinators are.
+    /// Revokes a removed coordinator, so that it cannot return, and reports the new membership.
     async fn finish(
         &self,
         operator: &str,
         change: &MemberChange,
         membership: &Membership,
     ) -> Result<Answer, MembershipError> {
-        // The end of the log says so, which another leader may cut off as long as it is not committed.
+        // The membership is from the end of the log. Until it is committed, another leader may truncate it.
         let at_end = self.node.members_at_end().await.map_err(|_| MembershipError::Unknown)?;
         if *self.node.members().borrow() != at_end {
             return Err(MembershipError::Busy);
@@ -300,7 +299,7 @@ fn does_not_answer(id: CoordinatorId, at: &str, error: &PeerError) -> Answer {
     ))
 }
 
-/// Who the coordinators are, as --members has it, and whether one of them is of no use.
+/// Lists the coordinators in the format of --members, with advice if their number is even.
 fn summary(all: &BTreeMap<NodeId, String>) -> String {
     let members: Vec<String> = all.iter().map(|(id, at)| format!("{id}={at}")).collect();
     let count = all.len();
@@ -319,7 +318,7 @@ fn summary(all: &BTreeMap<NodeId, String>) -> String {
 mod tests {
     use super::*;
 
-    /// As in `1 2 3 | 1 3 4, 5`: two sets of voters, and one that learns.
+    /// Parses text like `1 2 3 | 1 3 4, 5`: two sets of voters, and a learner.
     fn membership(text: &str) -> Membership {
         let (voters, learners) = text.split_once(',').unwrap_or((text, ""));
         let ids = |text: &str| text.split_whitespace().map(|id| id.parse().unwrap()).collect();
@@ -330,7 +329,7 @@ mod tests {
         Membership::new(configs, all.into_iter().map(member).collect::<BTreeMap<_, _>>()).unwrap()
     }
 
-    /// What coordinator 1 does to add and remove these, if it hears these.
+    /// The step of coordinator 1 to add and remove these ids (0 for none), if it hears `heard`.
     fn step(add: u64, remove: u64, members: &str, heard: &[u64]) -> Result<Step, Refusal> {
         let some = |id: u64| (id > 0).then_some(CoordinatorId(id));
         let add = some(add).map(|id| (id, format!("c{id}:1")));

@@ -1,4 +1,4 @@
-//! What a coordinator says of itself and of the cluster: to operators, and to the pages in its own process.
+//! Answers questions about this coordinator and the cluster, for operators and for the dashboard in this process.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -18,10 +18,10 @@ use crate::raft::node::Node;
 use crate::raft::types::leader_of;
 use crate::secrets::Secrets;
 
-/// How long a link for a login is good.
+/// How long a login link is valid.
 const TICKET_LIFE: Duration = Duration::from_mins(5);
 
-/// Looks at a coordinator that runs.
+/// A handle for inspecting a running coordinator.
 #[derive(Debug, Clone)]
 pub struct Observer {
     pub(crate) node: Node,
@@ -29,28 +29,28 @@ pub struct Observer {
     pub(crate) admission: watch::Receiver<Admission>,
     pub(crate) peers: Arc<QuicPeers>,
     pub(crate) history: History,
-    /// Where its pages are served, if they are.
+    /// The URL of its dashboard, if it serves one.
     pub(crate) url: Arc<OnceLock<String>>,
     pub(crate) tickets: Arc<Secrets>,
 }
 
-/// How a coordinator takes part in the log.
+/// A coordinator's raft status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Part {
     /// The term of the leader that it knows, 0 without one.
     pub term: u64,
-    /// Who leads, as far as it knows.
+    /// The leader, as far as it knows.
     pub leader: Option<CoordinatorId>,
     /// Whether it leads.
     pub leads: bool,
     /// The last entry that it has applied.
     pub applied: u64,
-    /// The last entry that is not in its log any more: who lacks it needs a snapshot.
+    /// The last entry purged from its log. A follower that lacks it needs a snapshot.
     pub purged: u64,
 }
 
 impl Observer {
-    /// How it takes part in the log.
+    /// This coordinator's raft status.
     pub fn part(&self) -> Part {
         let (leadership, progress) = (*self.node.leader().borrow(), self.node.progress());
         Part {
@@ -62,15 +62,15 @@ impl Observer {
         }
     }
 
-    /// Whether it knows a leader and keeps up with the log; else what is wrong.
+    /// Checks that this coordinator hears a leader and keeps up with the log.
     ///
     /// # Errors
-    /// It does not.
+    /// A description of what is wrong.
     pub async fn health(&self) -> Result<(), &'static str> {
         const NO_LEADER: &str = "it hears no leader: is a majority of the coordinators running, with their data, and can they be reached?";
         let is_heard = self.node.heard_leader().await.is_some();
         let leadership = *self.node.leader().borrow();
-        // The first entry of each leader stands behind all that was committed before.
+        // A leader's first entry follows everything that was committed before it.
         let applied = self.node.progress().applied.map(|entry| leader_of(entry.leader_id));
         match is_heard {
             false => Err(NO_LEADER),
@@ -81,7 +81,7 @@ impl Observer {
         }
     }
 
-    /// Whether its loop still takes a step; waits for that.
+    /// Waits for the core loop to answer a question. Returns `false` if it has ended.
     pub async fn is_turning(&self) -> bool {
         self.ask(Question::Job(JobId(0))).await.is_some()
     }
@@ -91,7 +91,7 @@ impl Observer {
         self.answer(String::new(), question).await
     }
 
-    /// What any coordinator answers to somebody of this name; `None` if it does not.
+    /// Asks coordinator `at` on behalf of `name`; `None` if it does not answer.
     pub async fn ask_at(
         &self,
         at: CoordinatorId,
@@ -108,7 +108,7 @@ impl Observer {
         }
     }
 
-    /// The same of the leader.
+    /// Asks the leader on behalf of `name`; `None` if no leader answers.
     pub async fn ask_leader(&self, name: &str, question: Question) -> Option<Answer> {
         let answer =
             self.ask_at(CoordinatorId(self.node.heard_leader().await?), name, question).await;
@@ -119,7 +119,7 @@ impl Observer {
         CoordinatorId(self.node.id())
     }
 
-    /// Who the coordinators are, as this one knows it.
+    /// The members, as far as this coordinator knows.
     pub fn members(&self) -> Members {
         self.node.members().borrow().clone()
     }
@@ -128,7 +128,7 @@ impl Observer {
         &self.history
     }
 
-    /// Copies what the leader's history has more.
+    /// Copies the history that the leader has and this coordinator lacks.
     pub async fn catch_up(&self) {
         if let Some(leader) = self.node.heard_leader().await.filter(|id| *id != self.node.id()) {
             history::copy(&self.history, &self.peers, leader).await;
@@ -140,7 +140,7 @@ impl Observer {
         _ = self.url.set(url);
     }
 
-    /// The operator whose link has this ticket. It is worthless afterwards.
+    /// Redeems the ticket of a login link, and returns its operator. A ticket works once.
     pub fn redeem(&self, ticket: &str) -> Option<String> {
         self.tickets.redeem(ticket)
     }
@@ -167,7 +167,7 @@ impl Observer {
         })
     }
 
-    /// What the leader says of a task; of one that it has forgotten, what the history does.
+    /// Explains a task. Falls back to the history if the leader has forgotten the task.
     pub(crate) async fn explain(&self, task: TaskId) -> Option<Answer> {
         let answer = self.ask(Question::Explain(task)).await?;
         let Answer::Unknown(_) = answer else { return Some(answer) };
@@ -178,7 +178,7 @@ impl Observer {
         Some(lines.map_or(answer, Answer::Explanation))
     }
 
-    /// How this coordinator takes part.
+    /// This coordinator's view of its own status.
     pub(crate) async fn own(&self) -> OwnView {
         OwnView {
             coordinator: self.id(),

@@ -1,5 +1,5 @@
-//! Coordinator to coordinator over QUIC: three connections a peer, so that bulk never delays a
-//! heartbeat, and on each as many links as there are calls in flight, one call a link at a time.
+//! Calls to other coordinators over QUIC. Each peer has three connections, so that bulk data never delays a heartbeat. A link
+//! carries one call at a time, so a connection has as many links as calls in flight.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -44,41 +44,41 @@ mod tests;
 /// Longest wait for a connection to another coordinator.
 const CONNECT_DEADLINE: Duration = Duration::from_millis(500);
 
-/// How long an answer is taken that comes too late for its call.
+/// How long to keep reading the answer of a timed-out call, so that its link can be reused.
 const LATE_MAX: Duration = Duration::from_secs(1);
 
-/// How long a piece of a program may take: for the first, all of it is hashed.
+/// Timeout for a piece of a program. For the first piece, the peer hashes the whole program.
 const PROGRAM_DEADLINE: Duration = Duration::from_secs(5);
 
-/// How long a page of cached results may take: who is asked may have much to write first.
+/// Timeout for a page of cached results. The peer may have much to write first.
 const RESULTS_DEADLINE: Duration = Duration::from_secs(5);
 
-/// How long a coordinator may take to say how its log stands: one that leads asks a majority.
+/// Timeout for a peer's log status. A leader asks a majority first.
 const STANDING_DEADLINE: Duration = Duration::from_secs(2);
 
-/// How long a question for the history or the pages may take.
+/// Timeout for requests of the history and the dashboard.
 const ASIDE_DEADLINE: Duration = Duration::from_secs(2);
 
-/// What one coordinator asks of another.
+/// A request from one coordinator to another.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum PeerFrame {
-    /// About the log.
+    /// A raft call.
     Log { request: PeerRequest, bulk: Bulk },
     /// A piece of a program.
     Program { program: ProgramId, piece: Piece },
-    /// Cached results behind a key.
+    /// Cached results after a key.
     Results { from: Bound<CacheKey> },
-    /// Its log is empty: how does the other's stand?
+    /// The receiver's log status. Asked by a coordinator whose log is empty.
     Standing,
-    /// Who the coordinators are, as the other one knows it.
+    /// The members, as far as the receiver knows.
     Members,
-    /// How the other one takes part.
+    /// The receiver's view of its own status.
     Own,
-    /// The files of its history.
+    /// The list of the receiver's history files.
     HistoryFiles,
-    /// The next bytes of one of them.
+    /// The bytes of a history file from `offset` on.
     HistoryTail { file: FileId, offset: u64 },
-    /// What somebody of this name asks on the pages of the asking coordinator.
+    /// A question of the user `name` on the sender's dashboard.
     Ask { name: String, question: Question },
 }
 
@@ -86,9 +86,9 @@ pub(crate) enum PeerFrame {
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) enum PeerFrameBack {
     Log(PeerReply),
-    /// The piece; or it is not here.
+    /// The piece; `None` if it is not here.
     Program(Option<Bulk>),
-    /// A page of them, and the last entry that was applied; or they cannot be read.
+    /// The last applied entry and a page of results; `None` if they cannot be read.
     Results(Option<(LogIndex, Bulk)>),
     Standing(Standing),
     Members(Members),
@@ -148,26 +148,25 @@ pub(crate) struct QuicPeers {
     endpoint: Endpoint,
     /// Where this process listens, and dials from.
     listen: IpAddr,
-    /// Where those are that this process was started with. What people say at a start is newer than what they said when they
-    /// founded the cluster.
+    /// Addresses given at start. They take precedence, because they are newer than those recorded when the cluster was founded.
     given: BTreeMap<NodeId, Place>,
-    /// Where the others are, by the log.
+    /// Addresses learned from the log.
     learned: Mutex<BTreeMap<NodeId, Place>>,
     /// Whether another coordinator has said that this one was removed.
     removed: watch::Sender<bool>,
     lanes: Arc<Lanes>,
-    /// What each other one spoke on the last link.
+    /// The protocol version of the latest link to each peer.
     protocols: Arc<Mutex<BTreeMap<NodeId, u16>>>,
-    /// Who does not answer: openraft asks ten times a second, and is not asked to log it.
+    /// Rate limit for logging silent peers. openraft calls them ten times a second, and its own logging is off.
     silence: Mutex<Silence>,
 }
 
-/// A connection that is there or on its way; clones wait for the same one. Or why there is none.
+/// A connection attempt, pending or finished. Clones share the result.
 type Dialling = Shared<BoxFuture<'static, Result<Connection, Arc<str>>>>;
 
 type Lanes = Mutex<BTreeMap<(NodeId, Lane), Way>>;
 
-/// The connection of one lane, and its links that no call uses.
+/// The connection of one lane, and its idle links.
 #[derive(Debug)]
 struct Way {
     connection: Dialling,
@@ -188,7 +187,7 @@ impl QuicPeers {
         }
     }
 
-    /// Where a coordinator is that this process may not have been started with.
+    /// Records the address of a coordinator that may not have been given at start.
     pub(crate) fn learn_place(&self, node: NodeId, place: &str) {
         let mut learned = self.learned.lock().unwrap_or_else(PoisonError::into_inner);
         if learned.get(&node).is_none_or(|known| known.name() != place)
@@ -198,7 +197,7 @@ impl QuicPeers {
         }
     }
 
-    /// Learns where the coordinators are that come later, as long as the log speaks of them.
+    /// Learns addresses from membership changes, until the log stops.
     pub(crate) async fn follow(&self, mut members: watch::Receiver<Members>) {
         loop {
             let known = members.borrow_and_update().clone();
@@ -217,16 +216,16 @@ impl QuicPeers {
 
     /// Waits until another coordinator says that this one was removed from the cluster.
     pub(crate) async fn removed(&self) {
-        // The sender is here.
+        // This cannot fail: `self` holds the sender.
         _ = self.removed.subscribe().wait_for(|removed| *removed).await;
     }
 
-    /// The newest protocol that this coordinator and `node` speak; `None` if they have not spoken yet.
+    /// The newest protocol that this coordinator and `node` share; `None` if they have had no link yet.
     pub(crate) fn protocol(&self, node: NodeId) -> Option<u16> {
         self.protocols.lock().unwrap_or_else(PoisonError::into_inner).get(&node).copied()
     }
 
-    /// Logs who does not answer, from time to time, and who does again.
+    /// Logs, at a limited rate, when a peer stops or resumes answering.
     fn note(&self, node: NodeId, lane: Lane, answered: Result<(), &PeerError>) {
         let mut silence = self.silence.lock().unwrap_or_else(PoisonError::into_inner);
         let now = Instant::now();
@@ -244,10 +243,10 @@ impl QuicPeers {
         }
     }
 
-    /// The connection of a lane, and a link on it that no call uses, if there is one.
+    /// The connection of a lane, and an idle link on it if there is one.
     fn way(&self, node: NodeId, lane: Lane) -> (Dialling, Option<PeerLink>) {
         let mut lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner);
-        // One that has failed, or has ended, is dialled again.
+        // Drop failed and closed connections, so that they are dialled again.
         lanes.retain(|_, way| match way.connection.peek() {
             Some(Ok(connection)) => {
                 let closed = connection.close_cause();
@@ -263,8 +262,7 @@ impl QuicPeers {
         (way.connection.clone(), way.idle.pop())
     }
 
-    /// Dials, whatever becomes of the call that needs it: a name server, or a long way, may take longer than a heartbeat
-    /// waits.
+    /// Dials in a task that outlives the call: name resolution or a distant peer may take longer than a heartbeat's timeout.
     fn dial(&self, node: NodeId) -> Way {
         let (endpoint, place, listen) = (self.endpoint.clone(), self.place(node), self.listen);
         let dialling = async move {
@@ -310,7 +308,7 @@ impl Peers for QuicPeers {
 }
 
 impl QuicPeers {
-    /// How the log of `node` stands; `None` if it does not answer.
+    /// The log status of `node`; `None` if it does not answer.
     pub(crate) async fn standing(&self, node: NodeId) -> Option<Standing> {
         let asking = self.exchange(node, Lane::Snapshot, PeerFrame::Standing, STANDING_DEADLINE);
         match asking.await {
@@ -319,7 +317,7 @@ impl QuicPeers {
         }
     }
 
-    /// Who the coordinators are, as `node` knows it; `None` if it does not answer.
+    /// The members, as far as `node` knows; `None` if it does not answer.
     pub(crate) async fn members(&self, node: NodeId) -> Option<Members> {
         let asking = self.exchange(node, Lane::Snapshot, PeerFrame::Members, STANDING_DEADLINE);
         match asking.await {
@@ -328,7 +326,7 @@ impl QuicPeers {
         }
     }
 
-    /// How `node` takes part.
+    /// The view that `node` has of its own status.
     ///
     /// # Errors
     /// It does not answer.
@@ -340,12 +338,12 @@ impl QuicPeers {
         }
     }
 
-    /// Asks something that only people wait for: that `node` does not answer is not worth a line of the log.
+    /// Makes a request that only people wait for. A missing answer is not logged.
     pub(crate) async fn aside(&self, node: NodeId, frame: PeerFrame) -> Option<PeerFrameBack> {
         self.ask(node, Lane::Snapshot, frame, ASIDE_DEADLINE).await.ok()
     }
 
-    /// Says something, waits for the reply, and notes whether it came.
+    /// Makes a request, and notes whether the peer answered.
     async fn exchange(
         &self,
         node: NodeId,
@@ -404,7 +402,7 @@ impl QuicPeers {
         match tokio::time::timeout(ttl, &mut exchange).await {
             Ok(answered) => answered,
             Err(_) => {
-                // Its link is free when the answer has come. Over a long way a heartbeat has no time to open another.
+                // Let the late answer free the link. With a distant peer, a heartbeat has no time to open a new one.
                 tokio::spawn(tokio::time::timeout(LATE_MAX, exchange));
                 Err(no_answer(format!("nothing within {} ms", ttl.as_millis())))
             }

@@ -1,4 +1,4 @@
-//! Raises the protocol of the log: to the newest that every coordinator speaks, once all of them are there.
+//! Raises the log's protocol to the newest that all coordinators speak, once all of them have been reached.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,10 +10,10 @@ use tokio::time::sleep;
 use crate::peers::QuicPeers;
 use crate::raft::node::Node;
 
-/// Between two looks at who leads, and at what the others speak.
+/// Pause between two checks of the leader and of the others' protocols.
 const LOOK: Duration = Duration::from_secs(1);
 
-/// Does so whenever this coordinator leads.
+/// Raises the protocol whenever this coordinator leads.
 pub(crate) async fn follow(node: Node, peers: Arc<QuicPeers>, entrance: Entrance) {
     loop {
         sleep(LOOK).await;
@@ -22,7 +22,7 @@ pub(crate) async fn follow(node: Node, peers: Arc<QuicPeers>, entrance: Entrance
         }
         let members = node.members().borrow().clone();
         let others = members.all.iter().map(|one| one.coordinator.0).filter(|id| *id != node.id());
-        // None is less than any: of whom nothing was heard may be of an older release.
+        // `None` is the minimum: a coordinator that was never reached may run an older release.
         let common = others.map(|id| peers.protocol(id)).chain([Some(newest())]).min().flatten();
         if let Some(protocol) = common {
             entrance.raise(protocol).await;

@@ -1,9 +1,9 @@
 //! The replicated log: openraft with our log store, snapshots and network. It knows nothing of commands; an entry is
 //! opaque bytes ([`types::Proposal`]).
 //!
-//! [`node::Node`] is the whole of it to the rest of the coordinator. The core loop proposes through it and is driven
-//! by it ([`allhands_server::log::CoreRequest`]); the links drive [`node::Node::serve`] and implement [`transport::PeerTransport`].
-//! What survives a crash is the data directory: identity, `log/`, `snapshots/`, and the segment files beside them.
+//! The rest of the coordinator uses it through [`node::Node`]. The core loop proposes through the node and is driven by it
+//! ([`allhands_server::log::CoreRequest`]). The links call [`node::Node::serve`] and implement [`transport::PeerTransport`].
+//! The data directory survives a crash: identity, `log/`, `snapshots/`, and the segment files next to them.
 
 mod bytes_in;
 mod compaction;

@@ -1,7 +1,7 @@
-//! Founds a cluster again from what one coordinator has, when a majority is lost for good.
+//! Founds a cluster again from one coordinator's data, when a majority is lost for good.
 //!
-//! Its log gets two entries more, as if a leader had written them that all had elected: that the others are revoked, and that
-//! it alone votes. So it leads as soon as it is started, and whoever comes back is refused, as one that was removed.
+//! Two entries are appended to its log, as if by an elected leader. One revokes the other coordinators, and one makes this one
+//! the only voter. It then leads as soon as it starts, and refuses any old coordinator that returns.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -27,48 +27,45 @@ use crate::raft::types::{
     members_of,
 };
 
-/// More elections than the others can have had since: a leader of now must not have the term of one that is lost, whom workers
-/// and programs may still know.
+/// More elections than the others can have held since. The new leader must not reuse the term of a lost one, which workers and
+/// programs may still know.
 const TERMS_LOST_MAX: u64 = 1 << 20;
 
 /// Why a cluster is not founded again.
 #[derive(Debug, thiserror::Error)]
 pub enum RecoveryError {
-    /// The directory has no log, or one in which nothing stands.
+    /// The directory has no log, or an empty one.
     #[error("{dir} has no log of a coordinator: name the --dir that it was started with")]
-    Empty {
-        /// The directory.
-        dir: PathBuf,
-    },
-    /// The identity is somebody else's.
+    Empty { dir: PathBuf },
+    /// The identity is not a coordinator's.
     #[error(
         "the identity is of `{name}`: give the folder of the coordinator that had this directory"
     )]
     Identity {
-        /// Whose it is.
+        /// The identity's name.
         name: String,
     },
-    /// It has no part in the cluster.
+    /// The coordinator is no longer a member.
     #[error("{name} was removed from the cluster: take the directory of another coordinator")]
     Removed {
-        /// Who it is.
+        /// The coordinator's name.
         name: String,
     },
-    /// It is not what the coordinator used last.
+    /// The directory is not the one that the coordinator used last.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
-    /// It cannot be opened.
+    /// The directory cannot be locked, or its log cannot be opened.
     #[error("the replicated log cannot be opened")]
     Open(#[from] StartError),
     /// The log cannot be read or written.
     #[error("the replicated log cannot be used")]
     Io(#[from] io::Error),
-    /// A word of it is too long.
+    /// A name in the new entries is too long.
     #[error("the new entries cannot be made")]
     Encode(#[from] EncodeError),
 }
 
-/// What one coordinator has. Nobody else uses it meanwhile.
+/// The data of a surviving coordinator, locked against other processes.
 #[derive(Debug)]
 pub struct Survivor {
     id: CoordinatorId,
@@ -80,10 +77,10 @@ pub struct Survivor {
 }
 
 impl Survivor {
-    /// Opens what the coordinator of `identity`, which is in `identity_dir`, has in `dir`.
+    /// Opens the data in `dir` of the coordinator `identity`, whose folder is `identity_dir`.
     ///
     /// # Errors
-    /// When it has nothing there, or has used another directory since.
+    /// The coordinator has no data there, or has used another directory since.
     pub async fn open(
         dir: &Path,
         identity_dir: &Path,
@@ -122,12 +119,11 @@ impl Survivor {
         Ok(Self { id, directory, log, membership, last, _claim: claim })
     }
 
-    /// Which coordinator it is.
     pub const fn id(&self) -> CoordinatorId {
         self.id
     }
 
-    /// Where the others were reached.
+    /// The addresses of the other coordinators.
     pub fn others(&self) -> BTreeMap<CoordinatorId, String> {
         let all = members_of(&self.membership).all.into_iter();
         all.filter(|one| one.coordinator != self.id)
@@ -135,20 +131,20 @@ impl Survivor {
             .collect()
     }
 
-    /// How many coordinators had to agree.
+    /// The size of a majority in the old cluster.
     pub fn majority(&self) -> usize {
         self.membership.membership().voter_ids().count() / 2 + 1
     }
 
-    /// Term and number of the last entry that it has.
+    /// Term and index of its last entry.
     pub const fn last(&self) -> (u64, u64) {
         (self.last.leader_id.term, self.last.index)
     }
 
-    /// Makes it the whole cluster.
+    /// Makes this coordinator the only member of the cluster.
     ///
     /// # Errors
-    /// When that cannot be written: it is as it was then, or needs this once more.
+    /// The log cannot be written. The data is then unchanged, or needs this call again.
     pub async fn found_again(mut self) -> Result<(), RecoveryError> {
         let own: NodeId = self.id.0;
         let voted = self.log.get_log_reader().await.read_vote().await?;

@@ -1,4 +1,4 @@
-//! Secrets that stand for an operator for a time: the ticket of a link, the cookie of a browser. This process alone knows them.
+//! Temporary secrets that identify an operator: tickets of login links, and browser cookies. Only this process knows them.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -7,10 +7,10 @@ use std::time::{Duration, Instant};
 use allhands_common::id::TokenSecret;
 use allhands_common::net::random;
 
-/// The oldest goes beyond it.
+/// Limit on valid secrets. Beyond it the oldest is dropped.
 const SECRETS_MAX: usize = 1024;
 
-/// The secrets of one kind that were issued.
+/// The issued secrets of one kind.
 #[derive(Debug, Default)]
 pub struct Secrets(Mutex<VecDeque<Issued>>);
 
@@ -33,13 +33,13 @@ impl Secrets {
         Some(secret)
     }
 
-    /// Whom a secret stands for.
+    /// The operator that a valid secret identifies.
     pub fn name(&self, secret: &str) -> Option<String> {
         let hash = blake3::hash(secret.as_bytes());
         self.valid().iter().find(|one| one.hash == hash).map(|one| one.name.clone())
     }
 
-    /// The same, and the secret is worthless afterwards.
+    /// Like [`Self::name`], and invalidates the secret.
     pub fn redeem(&self, secret: &str) -> Option<String> {
         let (hash, mut valid) = (blake3::hash(secret.as_bytes()), self.valid());
         let place = valid.iter().position(|one| one.hash == hash)?;

@@ -1,7 +1,7 @@
-//! Who of the other coordinators does not answer, and when that is worth a word.
+//! Decides when to log that another coordinator does not answer.
 //!
-//! Heartbeats are given 75 ms and come ten times a second: on a busy machine one is late now and then, and
-//! while a cluster starts somebody is always not there yet. That is no silence.
+//! Heartbeats are sent ten times a second, with a timeout of 75 ms. On a busy machine one is late now and then, and while a
+//! cluster starts some coordinator is always missing. Neither counts as silence.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -11,24 +11,24 @@ use allhands_common::net::complaint::Complaint;
 use crate::raft::transport::Lane;
 use crate::raft::types::NodeId;
 
-/// Who has not answered for so long is said to be silent: longer than an election, shorter than anybody looks.
+/// A coordinator is silent after this long without an answer: longer than an election, but before anybody looks.
 const PATIENCE: Duration = Duration::from_secs(1);
 
-/// Who has not failed to answer for so long is there again.
+/// A silent coordinator counts as back after this long without a failed call.
 const CALM: Duration = Duration::from_secs(2);
 
-/// What is known of the others' silence.
+/// Tracks which coordinators do not answer.
 #[derive(Debug, Default)]
 pub(crate) struct Silence {
-    /// Since when nothing was answered on a lane.
+    /// The first of the current run of failed calls, for each lane.
     since: BTreeMap<(NodeId, Lane), Instant>,
-    /// Who was complained of, and when he last failed to answer. Each lane has its own words for the same
-    /// silence.
+    /// Coordinators reported as silent, with the time of their last failed call. One report covers all lanes, although their
+    /// errors differ.
     told: BTreeMap<NodeId, (Complaint, Instant)>,
 }
 
 impl Silence {
-    /// A call was answered; whether that is news.
+    /// Notes an answered call. Returns `true` if the end of a silence should be logged.
     pub(crate) fn answered(&mut self, node: NodeId, lane: Lane, now: Instant) -> bool {
         self.since.remove(&(node, lane));
         match self.told.get(&node) {
@@ -37,7 +37,7 @@ impl Silence {
         }
     }
 
-    /// A call was not answered; whether that is to be said.
+    /// Notes an unanswered call. Returns `true` if the silence should be logged.
     pub(crate) fn failed(&mut self, node: NodeId, lane: Lane, now: Instant) -> bool {
         let since = *self.since.entry((node, lane)).or_insert(now);
         if let Some((_, failed)) = self.told.get_mut(&node) {

@@ -37,7 +37,7 @@ use crate::raft::config::{Compaction, Config as RaftConfig};
 use crate::raft::error::{StartError, StoppedError};
 use crate::raft::node::Node;
 
-/// How long another coordinator may take to lead: an election takes longer.
+/// How long a hand-over of leadership may take. An election takes longer.
 const HAND_OVER: Duration = Duration::from_secs(1);
 
 /// Why a coordinator does not run, or runs no more.
@@ -49,9 +49,9 @@ pub enum RunError {
     /// The certificate is another coordinator's.
     #[error("the identity is of `{name}`, this is {expected}: give it the folder of {expected}")]
     Identity {
-        /// Whose certificate it is.
+        /// The name in the certificate.
         name: String,
-        /// Whose it should be.
+        /// The name that it should have.
         expected: String,
     },
     /// Its segments or its programs cannot be opened.
@@ -66,22 +66,22 @@ pub enum RunError {
     /// Its directory is not the one that it used last.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
-    /// It cannot come to take part.
+    /// It cannot be admitted to the cluster.
     #[error("the coordinator cannot take part")]
     Admission(#[from] AdmissionError),
     /// It had to stop.
     #[error("the coordinator had to stop. What it acknowledged is in {dir}{}", advice(source))]
     Stopped {
-        /// Its data.
+        /// Its data directory.
         dir: PathBuf,
         /// Why it stopped.
         source: StoppedError,
     },
 }
 
-/// What to do after a stop, where that is known.
+/// Advice for the operator after a stop, if there is any.
 fn advice(source: &StoppedError) -> &'static str {
-    // What openraft passes on is text.
+    // openraft passes the error on as text.
     let is_full =
         |errno: Errno| source.cause.contains(&format!("(os error {})", errno.raw_os_error()));
     if [Errno::NOSPC, Errno::DQUOT, Errno::FBIG].into_iter().any(is_full) {
@@ -91,7 +91,7 @@ fn advice(source: &StoppedError) -> &'static str {
     }
 }
 
-/// A coordinator that runs.
+/// A running coordinator.
 #[derive(Debug)]
 pub struct Coordinator {
     endpoint: Endpoint,
@@ -167,7 +167,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     let (entrance, core_loop) = allhands_server::clustered(parts, core_requests, is_up)?;
     let core_loop = tokio::spawn(core_loop);
     let node = Node::start(raft, segments.clone(), Arc::clone(&peers), core).await?;
-    // Whoever does not wait for it has stopped, which `Coordinator::stopped` tells.
+    // If the loop no longer waits for this, it has stopped, which `Coordinator::stopped` reports.
     let _ = up.send(Arc::new(node.clone()));
     let (told, admission) = watch::channel(Admission::Waits { answering: 1, of: places.len() });
     let copying = tokio::spawn(history::follow(history.clone(), node.clone(), Arc::clone(&peers)));
@@ -220,7 +220,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     })
 }
 
-/// Where others reach this machine: the address of its own name, if that is known by now.
+/// The address at which others reach this machine: what its own member name resolves to, or else the listening address.
 async fn reached_at(config: &Config) -> IpAddr {
     let own = config.members.iter().find(|(id, _)| *id == config.id);
     let Some((_, place)) = own else { return config.listen.ip() };
@@ -235,27 +235,27 @@ impl Coordinator {
         self.address
     }
 
-    /// Who looks at it from inside this process.
+    /// A handle for inspecting it from this process.
     pub fn observer(&self) -> Observer {
         self.observer.clone()
     }
 
-    /// Who leads, as far as it knows.
+    /// The current leader, as far as it knows.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.node.leader()
     }
 
-    /// How it takes part. Ends when it does so as any other, or never will.
+    /// Its admission status. The channel closes when it is fully admitted, or never will be.
     pub fn admission(&self) -> watch::Receiver<Admission> {
         self.admission.clone()
     }
 
-    /// Waits until it takes part as any other.
+    /// Waits until it is fully admitted.
     ///
     /// # Errors
-    /// It never will.
+    /// Admission has failed for good.
     pub async fn admitted(&self) -> Result<(), RunError> {
-        // Whoever tells has ended then.
+        // The channel closes when the admission task ends.
         let mut admission = self.admission.clone();
         while admission.changed().await.is_ok() {}
         let mut entering = self.entering.lock().await;
@@ -282,15 +282,15 @@ impl Coordinator {
         self.peers.removed().await;
     }
 
-    /// Waits until it has to stop of itself, and tells whoever is connected why.
+    /// Waits until it stops on a failure, and tells all connected peers why.
     pub async fn stopped(&self) -> RunError {
         let error = RunError::Stopped { source: self.node.stopped().await, dir: self.dir.clone() };
         self.endpoint.fail(&chain(&error)).await;
         error
     }
 
-    /// Ends it. What it acknowledged is on disk already. One that leads hands over first: programs wait for a moment then,
-    /// and not for an election.
+    /// Stops it. Everything that it acknowledged is on disk already. A leader hands over first, so programs wait only for a
+    /// moment, not for an election.
     pub async fn stop(self) {
         if timeout(HAND_OVER, self.node.hand_over()).await.is_err() {
             tracing::warn!("no other coordinator has taken the lead: the others elect one");
@@ -299,9 +299,9 @@ impl Coordinator {
         self.entering.into_inner().abort();
         self.node.stop().await;
         self.tasks.iter().for_each(JoinHandle::abort);
-        // It answers when it has written what it was given.
+        // The history answers only after it has written all earlier requests.
         _ = timeout(HAND_OVER, self.observer.history.list()).await;
-        // The log has them too, so that nothing is lost if it fails: the next start has less to do.
+        // A failure loses nothing, because the log has the segments too. Syncing saves work at the next start.
         _ = spawn_blocking(move || self.segments.sync()).await;
     }
 }

@@ -1,7 +1,7 @@
-//! Who may look, and who may cancel.
+//! Access control: who may view pages, and who may cancel.
 //!
-//! A port of loopback shows everything to everybody, and cancels nothing for them. Any other needs TLS and a login: a link from
-//! `allhands dashboard`, or a certificate of the cluster.
+//! On a loopback address, everybody may view everything, but cancelling needs a login. Any other address needs TLS and a login:
+//! a link from `allhands dashboard`, or a certificate of the cluster.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ use crate::site::{Site, Viewer};
 
 const LOGIN_LIFE: Duration = Duration::from_hours(12);
 
-/// Lets through what comes by a way that nobody else can read, and not at the bidding of another site.
+/// Passes only requests that come over loopback or TLS, and that no other site has triggered.
 pub(crate) async fn check_origin(
     State(site): State<Arc<Site>>,
     ConnectInfo(peer): ConnectInfo<Peer>,
@@ -31,7 +31,7 @@ pub(crate) async fn check_origin(
     let host = text(&request, &header::HOST).and_then(|host| host.parse::<Authority>().ok());
     let host = host.ok_or_else(|| Problem::forbidden("The request names no host."))?;
     if site.address.ip().is_loopback() {
-        // Any site can have its own name lead to loopback.
+        // DNS rebinding: any site can point its own name at loopback.
         let name = host.host().trim_matches(['[', ']']);
         if name != "localhost" && !name.parse().is_ok_and(|ip: IpAddr| ip.is_loopback()) {
             return Err(Problem::forbidden(
@@ -85,7 +85,7 @@ pub(crate) async fn log_in(
     Ok(([(header::SET_COOKIE, cookie)], Redirect::to("/")))
 }
 
-/// Has the browser run and load nothing but what is ours, should a text ever get out of its place.
+/// Sets headers that let the browser run and load only this site's own resources, in case a text is ever not escaped.
 pub(crate) async fn protect(mut response: Response) -> Response {
     const POLICY: &str =
         "default-src 'self'; base-uri 'none'; form-action 'self'; frame-ancestors 'none'";
@@ -101,7 +101,7 @@ pub(crate) async fn protect(mut response: Response) -> Response {
     response
 }
 
-/// Browsers share cookies between the ports of a host.
+/// The cookie's name, with `=`. It includes the port, because browsers share cookies between the ports of a host.
 fn cookie(site: &Site) -> String {
     format!("allhands-{}=", site.address.port())
 }

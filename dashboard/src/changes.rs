@@ -1,5 +1,5 @@
-//! The stream that all tabs of a browser share: once a second, how far the log is and whether a leader is heard. Pages decide by it when
-//! to fetch themselves again. The leader does nothing for a stream.
+//! The event stream that all tabs of a browser share. Once a second it reports the applied log index, and whether a leader is
+//! heard. Pages use it to decide when to reload. A stream causes no work for the leader.
 
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::site::Site;
 
 const EVERY: Duration = Duration::from_secs(1);
 
-/// Events of one connection. The browser opens the next by itself, is admitted anew, and hears of other coordinators anew.
+/// Events per connection. The browser then reconnects, which checks its access again and updates the other coordinators' URLs.
 const EVENTS_MAX: u32 = 60;
 
 pub(crate) async fn stream(
@@ -36,7 +36,7 @@ pub(crate) async fn stream(
     }))
 }
 
-/// Where a browser can go on if this coordinator ends.
+/// The dashboard URLs of the other coordinators, which a browser can switch to if this one stops.
 async fn other_pages(site: &Site) -> Vec<String> {
     let mut others = site.observer.members().all;
     others.retain(|one| one.coordinator != site.observer.id());

@@ -64,7 +64,7 @@ impl IntoResponse for Page {
     }
 }
 
-/// Why there is no page, and what to do.
+/// An error page: what went wrong, and what to do.
 #[derive(Debug, Clone)]
 pub(crate) struct Problem {
     pub(crate) status: StatusCode,
@@ -105,7 +105,7 @@ pub(crate) fn task_link(job: JobId, task: TaskId) -> String {
     format!("/jobs/{job}/tasks/{task}")
 }
 
-/// A table; a heading that begins with `#` is that of numbers.
+/// A table. A heading that begins with `#` marks a column of numbers.
 pub(crate) fn table(headings: &[&str], rows: Markup) -> Markup {
     html! {
         div.scrolls tabindex="0" {
@@ -133,7 +133,7 @@ pub(crate) fn is_found(search: &str, text: impl FnOnce() -> String) -> bool {
     }
 }
 
-/// In UTC; the script writes it in the browser's zone.
+/// A time in UTC. The script converts it to the browser's zone.
 pub(crate) fn time(ms: u64) -> Markup {
     let text = humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms));
     html! { time datetime=(text) { (text) } }
@@ -155,7 +155,7 @@ pub(crate) fn progress(counts: &Counts) -> Markup {
     }
 }
 
-/// How long a job took; of one that runs also what is left at its pace so far.
+/// A job's duration. For a running job, also the remaining time at its pace so far.
 pub(crate) fn took(job: &Summary) -> Markup {
     let (us, left) = (job.took_ms(now_ms()) * 1000, job.counts.unfinished());
     let ended = job.counts.tasks - left;

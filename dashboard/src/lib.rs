@@ -1,12 +1,12 @@
 //! The pages that every coordinator serves: jobs as they run and afterwards, workers, data, coordinators.
 //!
-//! All HTML and SVG is made here, by `maud`, which escapes whatever it is given. One short script (`assets/page.js`) fetches a page
-//! again when the stream of `changes` says so. All that a page shows is in its URL.
+//! All HTML and SVG is rendered here by `maud`, which escapes all input. One short script (`assets/page.js`) reloads a page
+//! when the stream of `changes` says so. A page's whole view state is in its URL.
 //!
 //! | | |
 //! |---|---|
 //! | `listener`, `access` | plain HTTP and TLS on one port; who may look, and who may cancel |
-//! | `site` | where pages get their data: the leader for what runs, this coordinator's history for the rest |
+//! | `site` | the data of pages: from the leader for running jobs, and from this coordinator's history for the rest |
 //! | `pages` | a file for each page |
 //! | `draw` | timelines and graphs |
 //! | `layout` | what all pages have in common |
@@ -42,11 +42,11 @@ use site::Site;
 #[derive(Debug)]
 pub struct Config {
     pub listener: TcpListener,
-    /// The coordinator's.
+    /// The coordinator's identity.
     pub identity: Identity,
-    /// By which browsers reach this machine, where the listener has all its addresses.
+    /// The host name in links, if the listener is bound to all addresses.
     pub host: String,
-    /// PEM files of a certificate and its key, shown in place of the identity's.
+    /// PEM files of a certificate and its key, presented in place of the identity's.
     pub certificate: Option<(PathBuf, PathBuf)>,
 }
 
@@ -61,7 +61,7 @@ pub enum ServeError {
     Io(#[from] io::Error),
 }
 
-/// Serves the pages until the process ends, and `open` to whoever asks.
+/// Serves the pages until the process ends. The routes in `open` need no login.
 ///
 /// # Errors
 /// The certificate cannot be used.

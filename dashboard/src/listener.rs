@@ -1,4 +1,4 @@
-//! Plain HTTP and TLS on one port, told apart by the first byte: Prometheus goes on asking in plain where pages need TLS.
+//! Plain HTTP and TLS on one port, told apart by the first byte. Prometheus can keep using plain HTTP where pages need TLS.
 
 use std::io;
 use std::time::Duration;
@@ -16,19 +16,19 @@ use tokio_util::either::Either;
 /// The first byte of a TLS handshake. No method of HTTP begins with it.
 const HANDSHAKE: u8 = 0x16;
 
-/// How long a connection may take until its first request begins.
+/// Timeout for a connection's first byte and its TLS handshake.
 const GREETING: Duration = Duration::from_secs(10);
 
-/// Connections that have not come so far. More wait in the kernel.
+/// Limit on connections in that stage. More wait in the kernel.
 const GREETINGS_MAX: usize = 512;
 
 type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// What a connection says of its other end.
+/// What is known about the other end of a connection.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Peer {
     pub(crate) is_encrypted: bool,
-    /// A certificate of the cluster that it has shown.
+    /// The identity in the cluster certificate that it has presented, if any.
     pub(crate) identity: Option<PeerIdentity>,
 }
 

@@ -1,4 +1,4 @@
-//! Which path is which page.
+//! The routes of the pages.
 
 mod cluster;
 mod errors;

@@ -1,4 +1,4 @@
-//! What all requests share, and how they get at a run.
+//! The state that all requests share, and the loading of runs.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use tokio::time::timeout;
 
 use crate::layout::Problem;
 
-/// Runs that are read at once. The longest takes 200 MB, and a core for a second.
+/// Limit on runs loaded at once. The longest takes 200 MB, and a core for a second.
 const RUNS_MAX: usize = 2;
 
-/// How long a page waits for the newest of the history.
+/// How long a page waits for the history to catch up with the leader's.
 const CATCH_UP: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub(crate) struct Site {
     readers: Arc<Semaphore>,
 }
 
-/// Who asks.
+/// The user behind a request.
 #[derive(Debug, Clone)]
 pub(crate) enum Viewer {
     /// Anybody on this machine: sees all, cancels nothing.
@@ -55,7 +55,7 @@ impl Viewer {
         !matches!(self, Self::Owner(name) if *name != job.owner)
     }
 
-    /// Whether what is seen may be cancelled.
+    /// Whether this viewer may cancel the jobs that it sees.
     pub(crate) const fn cancels(&self) -> bool {
         !matches!(self, Self::Local)
     }
@@ -67,17 +67,18 @@ impl Site {
         Self { observer, identity, address, logins: Secrets::default(), readers }
     }
 
-    /// The leader's answer.
+    /// Asks the leader on behalf of `viewer`.
     pub(crate) async fn ask(&self, viewer: &Viewer, question: Question) -> Result<Answer, Problem> {
         self.observer.ask_leader(viewer.name(), question).await.ok_or_else(Problem::no_leader)
     }
 
-    /// To be called after the leader was asked: what it has no more is in the history then.
+    /// Copies the leader's newest history. Call it after asking the leader, so that the history has what the leader has
+    /// dropped.
     pub(crate) async fn catch_up(&self) {
         _ = timeout(CATCH_UP, self.observer.catch_up()).await;
     }
 
-    /// Makes something of a run, on another thread than the core loop's.
+    /// Loads a run and calls `make` on it, on a blocking thread, so that the core loop is not delayed.
     pub(crate) async fn with_run<T: Send + 'static>(
         &self,
         viewer: Viewer,

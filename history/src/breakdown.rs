@@ -1,4 +1,4 @@
-//! Why a job took as long as it did: each moment of each slot of the cluster is counted for one cause.
+//! Explains a job's duration by attributing each moment of each slot of the cluster to one cause.
 //!
 //! A slot that has a task counts for what that task does. An idle slot counts for the first reason that holds at that moment, in the
 //! order of [`Cause`].
@@ -70,7 +70,7 @@ pub fn breakdown(run: &Run, lanes: &Lanes<'_>) -> Vec<(Cause, f64)> {
         }
         *now.entry(cause).or_default() += change;
     }
-    // Where attempts are missing, nobody knows whether a slot was idle.
+    // If attempts are missing from the record, it is unknown whether a slot was idle.
     sums.retain(|cause, _| !run.is_cut || *cause < Cause::Tail);
     let all: f64 = sums.values().sum();
     let mut shares: Vec<_> = sums.into_iter().map(|(cause, sum)| (cause, sum / all)).collect();
@@ -79,12 +79,12 @@ pub fn breakdown(run: &Run, lanes: &Lanes<'_>) -> Vec<(Cause, f64)> {
     shares
 }
 
-/// Whether tasks could start. If none could, idle slots wait for those that are slow.
+/// Whether any tasks are ready to start. If none are, idle slots wait for the slow tasks.
 fn is_queued(now: &BTreeMap<Cause, i64>) -> bool {
     now.range(Cause::Unread..=Cause::Queue).any(|(_, count)| *count > 0)
 }
 
-/// When which cause holds. One that takes slots is there once for each.
+/// The intervals during which each cause holds. A cause that occupies slots has one interval per slot.
 fn intervals(run: &Run, lanes: &Lanes<'_>) -> Vec<(Cause, Range<u64>)> {
     let mut all: Vec<(Cause, Range<u64>)> = Vec::new();
     for bar in lanes.waits.values().flatten() {
@@ -158,7 +158,7 @@ impl Cause {
         }
     }
 
-    /// Who is concerned, and what would help.
+    /// A text that names the tasks or workers concerned, and what would help.
     pub fn detail(self, run: &Run, lanes: &Lanes<'_>) -> String {
         let bars = || lanes.slots.iter().flat_map(|lane| &lane.bars);
         let us = |bar: &Bar<'_>| bar.during.end - bar.during.start;

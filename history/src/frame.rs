@@ -4,8 +4,8 @@
 //! checksum u64 | kind u32 | payload bytes u32 | job u64 | milliseconds since 1970 u64 | payload
 //! ```
 //!
-//! Integers are little-endian. The checksum is XXH3 of all that follows it. A payload never changes its layout: a new one gets a new
-//! kind, which older releases copy and do not read.
+//! Integers are little-endian. The checksum is XXH3 of all that follows it. A payload's layout never changes. A new layout gets
+//! a new kind, which older releases copy but do not read.
 
 use allhands_common::codec::{self, EncodeError};
 use allhands_common::id::JobId;
@@ -28,7 +28,7 @@ pub(crate) struct Frame<'a> {
 }
 
 impl<'a> Frame<'a> {
-    /// The frame that `bytes` begin with, if it is whole.
+    /// Reads the frame at the start of `bytes`, if it is complete and intact.
     pub(crate) fn read(bytes: &'a [u8]) -> Option<Self> {
         let (checksum, checked) = bytes.split_first_chunk()?;
         let (kind, rest) = checked.split_first_chunk()?;
@@ -45,7 +45,7 @@ impl<'a> Frame<'a> {
         (found == u64::from_le_bytes(*checksum)).then_some(frame)
     }
 
-    /// The frames of `bytes`, up to the first that is not whole.
+    /// The frames of `bytes`, up to the first incomplete or damaged one.
     pub(crate) fn all(mut bytes: &'a [u8]) -> impl Iterator<Item = Self> {
         std::iter::from_fn(move || Self::read(bytes).inspect(|one| bytes = &bytes[one.bytes()..]))
     }

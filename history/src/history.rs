@@ -1,5 +1,5 @@
-//! The handle on a coordinator's history. One thread has the journal and does what it is asked, in order: a reader finds all that
-//! was handed over before it asked.
+//! The handle on a coordinator's history. One thread owns the journal and serves requests in order, so a reader sees everything
+//! that was added before its request.
 
 use std::io;
 use std::path::PathBuf;
@@ -18,19 +18,19 @@ use crate::frame::{DETAILS, Frame, SUMMARY};
 use crate::journal::{Extent, FileId, Journal, Listed, Retention};
 use crate::run::Run;
 
-/// Requests that wait for the thread: a start tells the ends of all jobs of the log at once.
+/// Capacity of the request queue. A restart replays the ends of all jobs in the log at once.
 const REQUESTS_MAX: usize = 16_384;
 
-/// Details that wait, of 256 KiB at most and mostly far less.
+/// Limit on queued details. Each has at most 256 KiB, and usually far less.
 const DETAILS_MAX: usize = 1024;
 
-/// With one more frame it is what a reply holds.
+/// An excerpt ends after this many bytes. With one more frame it still fits into a reply.
 const EXCERPT_BYTES: u64 = 384 << 10;
 
-/// How long files are searched for a batch: whoever asks waits for five seconds.
+/// Time limit on searching the files for a batch. The requester waits for five seconds.
 const SEARCH: Duration = Duration::from_secs(3);
 
-/// How often it is logged that the history cannot be written.
+/// Minimum time between two warnings that the history cannot be written.
 const COMPLAINT_EVERY: Duration = Duration::from_mins(10);
 
 type Request = Box<dyn FnOnce(&mut Journal) -> io::Result<()> + Send>;
@@ -81,7 +81,7 @@ impl History {
         }));
     }
 
-    /// The newest `count` jobs that are over and `wanted`.
+    /// The newest `count` finished jobs that are `wanted`.
     pub async fn over(
         &self,
         count: usize,
@@ -97,7 +97,7 @@ impl History {
         .await
     }
 
-    /// Where all of a job is.
+    /// Locates all frames of a job.
     pub async fn stored(&self, job: JobId) -> Stored {
         self.ask(move |journal| Stored {
             summary: journal.frames(job, SUMMARY).pop(),
@@ -106,7 +106,8 @@ impl History {
         .await
     }
 
-    /// The job of a batch. Only those of first errors are in the index: for others the newest jobs are read first, for a few seconds.
+    /// Finds the job of a batch. The index has only batches with a job's first error. For others, jobs are read newest first,
+    /// for a few seconds.
     pub async fn job_of(&self, batch: BatchId) -> Option<JobId> {
         let has_error =
             move |job: &Summary| job.first_error.iter().any(|one| one.task.batch == batch);
@@ -124,23 +125,23 @@ impl History {
         None
     }
 
-    /// The files that are here.
+    /// The local files.
     pub async fn list(&self) -> Vec<Listed> {
         self.ask(|journal| journal.list()).await
     }
 
-    /// Of another coordinator's files the first that has more than is here, and from where on.
+    /// The first of another coordinator's files that is longer than the local copy, and the offset to copy from.
     pub async fn missing(&self, theirs: Vec<Listed>) -> Option<(Listed, u64)> {
         self.ask(|journal| theirs.into_iter().find_map(|one| Some((one, journal.missing(one)?))))
             .await
     }
 
-    /// The next bytes of a file; none if it is gone.
+    /// The bytes of a file from `offset` on, up to a limit. Empty if the file is gone.
     pub async fn tail(&self, file: FileId, offset: u64) -> Vec<u8> {
         self.ask(move |journal| journal.tail(file, offset)?.read().ok()).await.unwrap_or_default()
     }
 
-    /// Takes what another coordinator's [`Self::tail`] has given.
+    /// Appends bytes from another coordinator's [`Self::tail`].
     pub async fn extend(
         &self,
         theirs: Listed,
@@ -157,7 +158,7 @@ impl History {
     ) -> T {
         let (tell, told) = oneshot::channel();
         let request = |journal: &mut Journal| {
-            // Whoever asked may have given up.
+            // The requester may have given up.
             _ = tell.send(question(journal));
             Ok(())
         };
@@ -166,7 +167,7 @@ impl History {
     }
 }
 
-/// The frames of a job. Its methods read the disk, and leave out what has been removed meanwhile.
+/// The locations of a job's frames. Its methods read the disk, and skip frames that were removed meanwhile.
 #[derive(Debug, Default)]
 pub struct Stored {
     summary: Option<Extent>,
@@ -174,13 +175,13 @@ pub struct Stored {
 }
 
 impl Stored {
-    /// The run, if it is over or the leader has it.
+    /// Builds the run. Returns `None` unless the job has a stored summary or is `live`.
     pub fn run(&self, live: Option<Live>) -> Option<Run> {
         let summary = live.as_ref().map(|live| live.summary.clone()).or_else(|| self.summary())?;
         Some(Run::new(summary, self.details.iter().filter_map(decode).collect(), live))
     }
 
-    /// As much as a reply holds, from the `from`-th details on.
+    /// As many details as fit into a reply, starting with number `from`.
     pub fn excerpt(&self, from: u64) -> Excerpt {
         let mut excerpt = Excerpt { summary: self.summary(), details: Vec::new(), next: None };
         let mut bytes = 0;

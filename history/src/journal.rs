@@ -1,7 +1,7 @@
 //! The files of the history, and an index of them in memory.
 //!
-//! A file is a row of [frames](crate::frame). One process writes it and the other coordinators copy it, so of two copies the longer
-//! has all that the shorter has. A file is removed as a whole, the one first that was written to longest ago.
+//! A file is a sequence of [frames](crate::frame). One process writes it and the other coordinators copy it, so the shorter of
+//! two copies is a prefix of the longer. Files are removed whole, least recently written first.
 //!
 //! Nothing is synced. After a crash a file counts up to its first damaged frame, and the rest is copied from the others.
 
@@ -19,22 +19,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::frame::{self, DETAILS, Frame, SUMMARY};
 
-/// Details of one job, so that it does not push all others out: some 300,000 attempts.
+/// Limit on the details of one job, so that it cannot evict all others: some 300,000 attempts.
 const JOB_BYTES_MAX: u64 = 32 << 20;
 
-/// Jobs of the index, of some 600 bytes each.
+/// Limit on the jobs in the index, of some 600 bytes each.
 const JOBS_MAX: usize = 100_000;
 
-/// So many files share the room and the time.
+/// The retention limits, in bytes and in time, are spread over this many files.
 const FILES: u64 = 32;
 
-/// A file is read as a whole at the start.
+/// Limit on a file's size: it is read whole at start.
 const FILE_BYTES_MAX: u64 = 32 << 20;
 
-/// What is copied at a time: more than any frame.
+/// Bytes copied per request: more than any frame.
 const COPIED_BYTES_MAX: u64 = 2 << 20;
 
-/// The last room of a disk is the replicated log's.
+/// Free disk space that is left to the replicated log.
 const DISK_BYTES_SPARED: u64 = 128 << 20;
 
 /// How much history is kept.
@@ -50,7 +50,7 @@ impl Default for Retention {
     }
 }
 
-/// A file, by the same name on all coordinators.
+/// Identifies a file. It has the same name on all coordinators.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct FileId {
     created_ms: u64,
@@ -105,7 +105,7 @@ pub(crate) struct Journal {
     jobs: BTreeMap<JobId, Job>,
     /// The file that this process writes.
     writing: Option<FileId>,
-    /// Files that were last written before this had no room, and are not copied again.
+    /// Files last written up to this time were evicted for space, and are not copied again.
     evicted_ms: u64,
     now_ms: u64,
 }
@@ -116,7 +116,7 @@ impl Journal {
         Self { dir, own, retention, files, jobs, writing: None, evicted_ms: 0, now_ms: 0 }
     }
 
-    /// Reads the files that are there.
+    /// Indexes the existing files.
     pub(crate) fn load(&mut self) -> io::Result<()> {
         fs::create_dir_all(&self.dir)?;
         let names = fs::read_dir(&self.dir)?.flatten().map(|entry| entry.file_name());
@@ -125,13 +125,13 @@ impl Journal {
             Some(FileId { created_ms: created_ms.parse().ok()?, writer: writer.parse().ok()? })
         });
         for file in files {
-            // One that cannot be read is as good as empty.
+            // An unreadable file counts as empty.
             self.index(file, &fs::read(self.path(file)).unwrap_or_default());
         }
         Ok(())
     }
 
-    /// Takes the time, and removes what is too old or too much.
+    /// Sets the time, and removes files beyond the retention limits.
     pub(crate) fn advance(&mut self, now_ms: u64) {
         self.now_ms = now_ms;
         while let Some(&oldest) = self.files.values().min_by_key(|one| one.written_ms) {
@@ -140,7 +140,7 @@ impl Journal {
             } else if self.is_kept(oldest.written_ms) {
                 return;
             }
-            // What cannot be removed is found again at the next start.
+            // A file that cannot be removed is found again at the next start.
             _ = fs::remove_file(self.path(oldest.file));
             self.files.remove(&oldest.file);
             self.jobs.retain(|_, job| {
@@ -167,7 +167,7 @@ impl Journal {
         if taken(self) >= room || !self.is_kept(self.now_ms) {
             return Ok(());
         }
-        // Log lines leave the second half to attempts and errors.
+        // The second half of a job's room is reserved for attempts and errors.
         if taken(self) >= room / 2 {
             let lines =
                 details.events.extract_if(.., |(_, one)| matches!(one, Event::Logged { .. }));
@@ -184,7 +184,7 @@ impl Journal {
         Ok(())
     }
 
-    /// The jobs that are over, the newest first.
+    /// The finished jobs, newest first.
     pub(crate) fn over(&self) -> impl Iterator<Item = &Summary> {
         self.jobs
             .values()
@@ -198,7 +198,7 @@ impl Journal {
         self.jobs.range(..job).next_back().map(|(id, _)| *id)
     }
 
-    /// Where the frames of a job are, of one kind.
+    /// The locations of a job's frames of one kind.
     pub(crate) fn frames(&self, job: JobId, kind: u32) -> Vec<Extent> {
         let job = self.jobs.get(&job).filter(|job| self.is_shown(job));
         let frames = job.into_iter().flat_map(|job| &job.frames).filter(|one| one.kind == kind);
@@ -216,7 +216,7 @@ impl Journal {
         self.files.values().rev().copied().collect()
     }
 
-    /// From where on a file that another coordinator has is missing here, if it is wanted.
+    /// The offset from which to copy another coordinator's file; `None` if it has nothing new, or is not wanted.
     pub(crate) fn missing(&self, theirs: Listed) -> Option<u64> {
         let here = self.files.get(&theirs.file).map_or(0, |known| known.bytes);
         let is_wanted = theirs.written_ms > self.evicted_ms && self.is_kept(theirs.written_ms);
@@ -229,7 +229,8 @@ impl Journal {
         Some(Extent { path: self.path(file), offset, bytes })
     }
 
-    /// Takes the whole frames of what another coordinator has at `offset` of a file, unless they have come meanwhile.
+    /// Appends the complete frames in `bytes`, copied from `offset` of another coordinator's file, unless they are here
+    /// already.
     pub(crate) fn extend(&mut self, theirs: Listed, offset: u64, bytes: &[u8]) -> io::Result<()> {
         if self.missing(theirs) == Some(offset) {
             let whole = Frame::all(bytes).map(|frame| frame.bytes()).sum();
@@ -247,7 +248,7 @@ impl Journal {
                 && age < self.retention.time / FILES as u32
         });
         let file = open.map(|open| open.file).unwrap_or_else(|| {
-            // Behind all others, whatever the clock says: no name is used twice.
+            // Later than all other files, whatever the clock says, so that no name is used twice.
             let newest = self.files.keys().next_back().map_or(0, |file| file.created_ms);
             FileId { created_ms: self.now_ms.max(newest.saturating_add(1)), writer: self.own }
         });
@@ -264,7 +265,7 @@ impl Journal {
         Ok(self.index(file, frames))
     }
 
-    /// These frames are at the end of a file.
+    /// Indexes frames that were appended to a file.
     fn index(&mut self, file: FileId, frames: &[u8]) -> &mut Listed {
         let listed = self.files.entry(file).or_insert(Listed { file, bytes: 0, written_ms: 0 });
         for frame in Frame::all(frames) {

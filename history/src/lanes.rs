@@ -1,4 +1,4 @@
-//! What each slot of each worker did. Workers do not say in which slot a task ran, so tasks are dealt to lanes here.
+//! What each slot of each worker did. Workers do not report in which slot a task ran, so this module assigns tasks to lanes.
 
 use std::collections::BTreeMap;
 
@@ -8,10 +8,10 @@ use allhands_common::wire::record::End;
 use crate::phase::{Bar, Phase, bars};
 use crate::run::Run;
 
-/// Outcomes are reported together and up to so many microseconds late: tasks that overlap by less ran one after the other.
+/// Outcomes are reported in groups, up to this many microseconds late. Tasks that overlap by less ran one after the other.
 const LATE_US: u64 = 50_000;
 
-/// Lanes of one worker: threads may be more than its slots.
+/// Limit on the lanes of one worker, which may run more threads than it has slots.
 const LANES_MAX: usize = 1024;
 
 /// One slot of a worker.
@@ -64,13 +64,13 @@ fn deal(bars: Vec<Bar<'_>>, slots: usize) -> Vec<Vec<Bar<'_>>> {
     for bar in bars {
         let (start, stretch) = (bar.during.start, &bar.span.stretch);
         for _ in 0..(bar.span.slots as usize).clamp(1, slots) {
-            // The lane that is free first; of those that are free, the one that the span has had.
+            // Choose the lane that is free first. Among free lanes, prefer the one that this span used last.
             let choices = lanes.iter().enumerate().map(|(place, lane)| {
                 let is_own = lane.last().is_some_and(|last| std::ptr::eq(last.span, bar.span));
                 (lane.last().map_or(0, |last| last.during.end).max(start), !is_own, place)
             });
             let Some((free, _, place)) = choices.min() else { break };
-            // Only of tasks that ran to their end is the start exact.
+            // The start is exact only for tasks that ran to their end.
             if free - start > LATE_US && stretch.end == Some(End::Ran) && lanes.len() < LANES_MAX {
                 lanes.push(vec![bar.clone()]);
             } else {

@@ -6,8 +6,8 @@
 //!                                        └──► Run ──► lanes, breakdown, trace
 //! ```
 //!
-//! [`History`] keeps what the core loop hands it, on a thread of its own. Nothing waits for it: what it cannot take is left out.
-//! A [`Run`] is all that is known of one job, put together for pictures.
+//! [`History`] stores what the core loop hands it, on its own thread. The loop never waits for it: records that it cannot take
+//! are dropped. A [`Run`] is everything known about one job, assembled for display.
 
 pub mod breakdown;
 mod frame;

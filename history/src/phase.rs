@@ -1,4 +1,4 @@
-//! What the tasks of a span did from when until when.
+//! Splits the lifetime of a span into phases.
 
 use std::ops::Range;
 
@@ -7,7 +7,7 @@ use allhands_common::wire::record::{End, Moment};
 
 use crate::run::Run;
 
-/// What tasks do for a time.
+/// The state of a span's tasks during an interval.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Phase {
     Runs,
@@ -20,7 +20,7 @@ pub enum Phase {
     /// Their worker fetches data that they need.
     Fetches,
     Queued(QueuedFor),
-    /// They are with a worker, and wait for a slot or for the program there.
+    /// They are assigned to a worker, and wait there for a slot or for the program.
     Assigned,
     /// They have not begun, and wait for other tasks.
     Waits,
@@ -64,7 +64,7 @@ pub struct Bar<'a> {
 }
 
 impl Bar<'_> {
-    /// What happens in it, with the names of the tasks that it waits for.
+    /// Describes the phase, with the names of the tasks that it waits for.
     pub fn text(&self, run: &Run) -> String {
         let stretch = &self.span.stretch;
         let pause = stretch.pauses.iter().rfind(|pause| pause.since.0 <= self.during.start);
@@ -110,7 +110,7 @@ pub fn bars<'a>(run: &Run, span: &'a Span) -> Vec<Bar<'a>> {
     };
     let has_begun = stretch.end == Some(End::Killed) || !stretch.pauses.is_empty();
     let started = stretch.started.or_else(|| stretch.assigned.filter(|_| has_begun));
-    // The links of a chain are given out together, and wait for each other on their worker.
+    // The tasks of a chain are assigned together, and wait for each other on their worker.
     let is_link =
         stretch.ready.is_none() && stretch.edges.iter().any(|edge| edge.on.batch == stretch.batch);
     until(if depends && is_link { Phase::Waits } else { Phase::Assigned }, started);

@@ -1,4 +1,4 @@
-//! All that is known of one job, put together from what its leaders have observed.
+//! Everything known about one job, assembled from its leaders' observations.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +12,7 @@ use allhands_common::wire::record::{End, Moment, Stretch};
 
 use crate::words::{count, duration, short};
 
-/// Errors that a group shows.
+/// Limit on the examples in a group of errors.
 const EXAMPLES_MAX: usize = 12;
 
 /// One job. All its moments are microseconds since it began.
@@ -23,18 +23,18 @@ pub struct Run {
     pub end: u64,
     /// The most slots that the cluster had.
     pub slots: u32,
-    /// The functions that its spans count.
+    /// The function names that spans refer to by index.
     pub functions: Vec<String>,
     pub workers: BTreeMap<WorkerId, Worker>,
     /// In the order of their tasks.
     pub spans: Vec<Span>,
     /// In order, without observations.
     pub events: Vec<(Moment, Event)>,
-    /// When each leader but the first observed something first.
+    /// For each leader after the first, the time of its first finished span.
     pub leader_changes: Vec<u64>,
     /// When attempts waited for data.
     pub fetches: BTreeMap<AttemptId, Vec<Range<u64>>>,
-    /// Whether there was more than is here.
+    /// Whether parts of the record are missing.
     pub is_cut: bool,
     calls: BTreeMap<TaskId, String>,
     /// For each span, the highest end of the ranges of its batch up to it.
@@ -52,12 +52,12 @@ pub struct Worker {
 #[derive(Debug, Default)]
 pub struct ErrorGroup<'a> {
     pub count: u64,
-    /// Those of the first few tasks; at least one.
+    /// The errors of the first few tasks; at least one.
     pub examples: Vec<&'a Error>,
 }
 
 impl Run {
-    /// Puts together what the history has, and what the leader adds.
+    /// Assembles a run from the stored history and the leader's `live` data.
     pub fn new(summary: Summary, mut details: Vec<Details>, live: Option<Live>) -> Self {
         let now_ms = live.as_ref().map_or(0, |live| live.details.clock_ms + live.now.0 / 1000);
         let mut run = Self { end: summary.took_ms(now_ms) * 1000, summary, ..Self::default() };
@@ -81,7 +81,7 @@ impl Run {
                 run.end = run.end.max(at);
             }
         }
-        // Details may have gone without a trace: with an old file, a full disk or a leader.
+        // Details can be lost without notice: with an expired file, a full disk or a lost leader.
         let Counts { done, failed, cached, .. } = run.summary.counts;
         let recorded: u64 = run.spans.iter().map(|span| u64::from(span.stretch.range.len())).sum();
         run.is_cut |= recorded < (done + failed).saturating_sub(cached) * 9 / 10;
@@ -100,7 +100,7 @@ impl Run {
         run
     }
 
-    /// The spans that a task is in, the newest last. Tasks that were given back unstarted have had no try.
+    /// The spans that contain a task, newest last. A span that was given back unstarted is not a try.
     pub fn tries(&self, task: TaskId) -> Vec<&Span> {
         let end = self.spans.partition_point(|span| span.stretch.first() <= task);
         let before = self.spans[..end].iter().zip(&self.reach).rev();
@@ -122,7 +122,7 @@ impl Run {
         self.calls.get(&task).map(|call| short(call))
     }
 
-    /// What people call a span.
+    /// The display name of a span.
     pub fn title(&self, span: &Span) -> String {
         match span.stretch.range.len() {
             1 => self.call(span.stretch.first()).unwrap_or_else(|| self.function(span)).into(),
@@ -130,7 +130,7 @@ impl Run {
         }
     }
 
-    /// What people call a task.
+    /// The display name of a task.
     pub fn task_title(&self, task: TaskId) -> &str {
         let function = || Some(self.function(self.tries(task).pop()?));
         self.call(task).or_else(function).unwrap_or("a task")
@@ -140,7 +140,7 @@ impl Run {
         self.workers.get(&worker).map_or_else(|| worker.to_string(), |known| known.name.clone())
     }
 
-    /// Each failed try that was kept, and how many it stands for.
+    /// Each recorded error, with the number of failed tries that it stands for.
     pub fn errors(&self) -> impl DoubleEndedIterator<Item = (&Error, u64)> {
         self.events.iter().filter_map(|(_, event)| match event {
             Event::Failed { error, count } => Some((error, *count)),
@@ -214,7 +214,7 @@ impl Run {
         Some(lines)
     }
 
-    /// A call names the executions among its arguments by their ids, which say nothing to people.
+    /// Replaces the execution ids among a call's arguments with function names, which mean more to users.
     fn with_function_names(&self, call: &str) -> String {
         let ids = call.split("execution ").skip(1).filter_map(|rest| rest.split([',', ')']).next());
         ids.fold(call.to_owned(), |call, id| {

@@ -41,7 +41,7 @@ pub(crate) fn details(spans: Vec<Span>) -> Details {
     Details { slots: 2, functions: vec!["f".into()], workers, spans, ..Details::default() }
 }
 
-/// It took ten seconds.
+/// A run that took ten seconds.
 pub(crate) fn run(details: Details) -> Run {
     Run::new(Summary { ended_ms: Some(10_000), ..Summary::default() }, vec![details], None)
 }

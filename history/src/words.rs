@@ -1,6 +1,6 @@
-//! Numbers and names as people read them.
+//! Formats numbers and names for people.
 
-/// Microseconds, to about three digits.
+/// Formats microseconds to about three digits.
 pub fn duration(us: u64) -> String {
     let digits = |value: f64, unit: &str| {
         let scale = if value < 10.0 {
@@ -21,7 +21,7 @@ pub fn duration(us: u64) -> String {
     }
 }
 
-/// With commas between the thousands.
+/// Formats a number with commas between the thousands.
 pub fn count(number: u64) -> String {
     match number {
         0..1000 => number.to_string(),
@@ -29,7 +29,7 @@ pub fn count(number: u64) -> String {
     }
 }
 
-/// A function or a call without the modules before it. A type keeps its method, and a function its closure.
+/// Strips the module path from a function or a call. A method keeps its type, and a closure its function.
 pub fn short(name: &str) -> &str {
     let is_module =
         |text: &str| text.chars().all(|c| c.is_lowercase() || c.is_numeric() || c == '_');

@@ -5,16 +5,16 @@
 //!     ▲                                │
 //!     └──────────── answers ◄──────────┘
 //! ```
-//! Which results there are follows from the log: each coordinator publishes what the entries say to a table of its own,
-//! and so does a leader that follows another. The leader looks results up before it gives their tasks out. All of it is
-//! done by a thread beside the loop, which is started when it is first asked: the loop never waits for a disk.
+//! The log determines which results exist: every coordinator publishes the results of applied entries to its own table, so a
+//! new leader has them too. The leader looks results up before it assigns their tasks. A service thread, started on first use,
+//! does all of this work, so the loop never waits for a disk.
 //!
-//! What was published moments before a crash may be missing afterwards: then it is computed again. What was published while
-//! this coordinator was not there is copied from another (`server/src/shell/catch_up.rs`).
+//! Results published just before a crash may be lost, and are then computed again. Results published while this coordinator was
+//! away are copied from another one (`server/src/shell/catch_up.rs`).
 //!
-//! Of a long result, and of arrays that a result holds handles on, the table has the names. Their bytes lie with workers,
-//! which keep them as long as it does (`Answer::Needed`); those of an embedded cluster in files beside the table, because
-//! its worker's store goes with the program.
+//! For long results, and for arrays that a result refers to, the table stores only blob ids. Workers keep the bytes as long as
+//! the table needs them (`Answer::Needed`). An embedded cluster keeps them in files next to the table, because its worker's
+//! store ends with the program.
 
 mod anew;
 mod count;
@@ -59,36 +59,36 @@ pub(crate) use table::{Page, Table};
 /// A page of another coordinator's results.
 #[derive(Debug)]
 pub(crate) struct Copied {
-    /// Behind which key they are.
+    /// The page starts after this key.
     pub(crate) from: Bound<CacheKey>,
-    /// The last entry that the other had applied.
+    /// The last entry that the sender had applied.
     pub(crate) applied: LogIndex,
     pub(crate) page: Page,
 }
 
-/// Where results are kept, and how many.
+/// Location and size limits of the cache.
 #[derive(Debug, Clone)]
 pub struct Config {
     /// The directory of the table.
     pub directory: PathBuf,
-    /// What all of them may take, in bytes.
+    /// Size limit for all results, in bytes.
     pub bytes_max: u64,
-    /// What those of one namespace may take, in bytes.
+    /// Size limit for the results of one namespace, in bytes.
     pub namespace_bytes_max: u64,
-    /// The worker of an embedded cluster.
+    /// The worker's store, in an embedded cluster.
     pub beside: Option<Beside>,
 }
 
-/// The store of a worker in this process, where tasks leave what is long. It is opened when it is first needed.
+/// The store of the worker in this process, where tasks leave long results. Opened on first use.
 #[derive(Clone)]
 pub struct Beside {
     open: Arc<dyn Fn() -> Option<Store> + Send + Sync>,
-    /// What its program is not to read from the table.
+    /// Keys that the program must not read from the table yet.
     unwritten: Arc<Unwritten>,
 }
 
 impl Beside {
-    /// The one that `open` gives.
+    /// Uses `open` to get the store.
     pub fn new(open: impl Fn() -> Option<Store> + Send + Sync + 'static) -> Self {
         Self { open: Arc::new(open), unwritten: Arc::default() }
     }
@@ -104,18 +104,18 @@ impl std::fmt::Debug for Beside {
     }
 }
 
-/// Whose results they are: a part of each key in the table, so that nobody finds those of others.
+/// The owner of results. It is part of every key in the table, so owners cannot find each other's results.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Owner([u8; 8]);
 
 impl Owner {
-    /// The holder of certificates with this name.
+    /// The owner with this certificate name.
     pub(crate) fn of(name: &str) -> Self {
         let [a, b, c, d, e, f, g, h, ..] = *blake3::hash(name.as_bytes()).as_bytes();
         Self([a, b, c, d, e, f, g, h])
     }
 
-    /// A key of his as the table has it.
+    /// Converts the owner's key to the key in the table.
     pub(crate) fn key(self, key: &CacheKey) -> CacheKey {
         let mut own = *key;
         own.0[..8].copy_from_slice(&self.0);
@@ -123,46 +123,46 @@ impl Owner {
     }
 }
 
-/// So much the clocks of two machines may differ, in milliseconds, or one that is set right.
+/// Tolerated clock skew between machines, or after a clock correction, in milliseconds.
 const SKEW_MS: u64 = 10_000;
 
-/// Now by the machine's clock, in milliseconds: the results outlive the cluster, and with it the cluster's time.
+/// Wall-clock time in milliseconds. Results outlive the cluster, so they cannot use the cluster's time.
 #[expect(clippy::disallowed_methods, reason = "nothing else outlives a restart")]
 pub(crate) fn machine_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// Whether a result is young enough. One of the future is not: a clock was set back, and nobody knows its age.
+/// Whether a result is within `max_age_ms`. A result from the future is not: a clock was set back, so its age is unknown.
 fn is_good(caching: &Caching, head: &Head, now_ms: u64) -> bool {
     let is_known = head.at_ms <= now_ms.saturating_add(SKEW_MS);
     let age = now_ms.saturating_sub(head.at_ms);
     caching.max_age_ms.is_none_or(|most| is_known && age <= most)
 }
 
-/// Rows of a segment, which are of tasks side by side.
+/// Rows of a segment that belong to consecutive tasks.
 #[derive(Debug, Clone)]
 pub(crate) struct Rows {
     pub(crate) segment: Segment,
     pub(crate) rows: TaskRange,
-    /// The task that the first of them is of.
+    /// The task of the first row.
     pub(crate) first: u32,
 }
 
-/// What the service is asked for.
+/// A request to the service thread.
 #[derive(Debug)]
 pub(crate) enum Request {
-    /// Find what there is for the tasks `range`.
+    /// Look up results for the tasks in `range`.
     LookUp {
         batch: BatchId,
         range: TaskRange,
-        /// Their arguments, as far as they are there: those of tasks that have ended may be gone.
+        /// The arguments that still exist. Those of finished tasks may be gone.
         arguments: Vec<Rows>,
         owner: String,
         caching: Caching,
         now_ms: u64,
     },
-    /// Tell a client at once what there is for tasks that it has submitted and that are not committed.
+    /// Send a client the cached results of tasks that it has submitted, without waiting for the commit.
     Glance {
         batch: BatchId,
         range: TaskRange,
@@ -171,29 +171,28 @@ pub(crate) enum Request {
         caching: Caching,
         now_ms: u64,
         client: answers::UnboundedSender<ToClient>,
-        /// Whether there was something for all tasks the last time, and now.
+        /// Whether all tasks of the previous peek were hits. Updated by this one.
         finds: Arc<AtomicBool>,
     },
-    /// Keep what tasks ended with.
+    /// Store the outcomes of tasks.
     Publish {
         arguments: Rows,
         outcomes: Rows,
-        /// What they need of the store beside this.
+        /// Blobs that the outcomes need, held in the embedded worker's store.
         held: Vec<Blob>,
-        /// If there may be older ones.
+        /// Set if the table may have older results for these keys.
         anew: Option<Arc<Anew>>,
         owner: String,
         caching: Caching,
-        /// In which segment their arguments came.
+        /// The segment of the arguments, which orders calls in time.
         made: SegmentId,
         at_ms: u64,
         task_us: u32,
     },
-    /// Take these out, and keep none of calls whose arguments came before the segment `made`: what was computed anew was
-    /// lost on its way.
+    /// Remove these keys, and reject results of calls with arguments before segment `made`. Replaces a dropped `Publish`.
     Outdate { keys: Vec<CacheKey>, made: SegmentId, anew: Option<Arc<Anew>> },
-    /// Take results out until there is `room`, and say how many went. Calls that were made `since` have their arguments in
-    /// this segment and later ones.
+    /// Remove results until the rest fits `room`, and report how many were removed. Calls made after this request have their
+    /// arguments in segment `since` or later.
     Reduce {
         owner: Option<String>,
         which: CacheSelection,
@@ -202,21 +201,21 @@ pub(crate) enum Request {
         since: SegmentId,
         say: Option<Say>,
     },
-    /// Say which blobs results need.
+    /// Report the blobs that results need.
     Needed,
-    /// Say what is counted.
+    /// Report the statistics of functions.
     Count { owner: Option<String>, now_ms: u64, say: Say },
-    /// Say whether there are results.
+    /// Report which keys have results.
     Find { owner: String, keys: Vec<CacheKey>, now_ms: u64, say: Say },
-    /// Say what other coordinators have that is not here. Where entries were `missed`, what is here goes first.
+    /// Report what remains to be copied from other coordinators. If entries were `missed`, clear the table first.
     CatchUp { missed: bool },
-    /// Take what another coordinator has.
+    /// Store a page from another coordinator.
     Copy(Copied),
-    /// Show another coordinator the table as it is once all is written that entries up to `applied` have left.
+    /// Write everything up to entry `applied`, then hand out the table for another coordinator to copy.
     Show { applied: LogIndex, to: oneshot::Sender<(LogIndex, Arc<Table>)> },
 }
 
-/// Whoever is to have an answer.
+/// A callback that takes the answer to a request.
 pub(crate) struct Say(Box<dyn FnOnce(CacheAnswer) + Send>);
 
 impl Say {
@@ -235,68 +234,65 @@ impl std::fmt::Debug for Say {
     }
 }
 
-/// What the service says of itself.
+/// A message from the service thread to the loop.
 #[derive(Debug)]
 pub(crate) enum Answer {
-    /// To a [`Request::LookUp`].
+    /// Answers a [`Request::LookUp`].
     LookedUp(LookedUp),
-    /// Results need these blobs, and those no more.
+    /// Results need `blobs`, and no longer need `no_more`.
     Needed { blobs: Vec<BlobRef>, no_more: Vec<BlobId> },
-    /// Other coordinators have results behind this key that are not here.
+    /// Results after this key remain to be copied from other coordinators.
     Lacks(Bound<CacheKey>),
-    /// To a [`Request::Glance`] of somebody whose last calls had results: this has none.
+    /// A [`Request::Peek`] had a miss, although the client's previous one had only hits.
     Missed,
 }
 
-/// What was found of the tasks of a [`Request::LookUp`].
+/// The answer to a [`Request::LookUp`].
 #[derive(Debug)]
 pub(crate) struct LookedUp {
     pub(crate) batch: BatchId,
-    /// The first of them, ...
+    /// The tasks that were looked up: a prefix of the requested range.
     pub(crate) range: TaskRange,
-    /// ... and those that are still to be looked for.
+    /// The tasks that remain to be looked up.
     pub(crate) rest: TaskRange,
-    /// The keys of all of them, of those that have one.
+    /// The key of each task in `range`, if it has one.
     pub(crate) keys: Vec<Option<CacheKey>>,
     pub(crate) found: RangeSet,
-    /// What they end with.
+    /// Outcome segments of the hits.
     pub(crate) outcomes: Vec<(TaskRange, Bytes)>,
-    /// Tasks whose results need blobs that workers are to have.
+    /// Hits that need blobs from workers.
     pub(crate) needs: Vec<(u32, Vec<BlobId>)>,
-    /// What results need, in the store beside this. To be held until the batch is forgotten.
+    /// Blobs that the hits need, in the embedded worker's store. Held until the batch is forgotten.
     pub(crate) lent: Vec<Blob>,
 }
 
-/// Questions that the service may be asked before it has answered: with what it finds at once, 64 MiB of answers may
-/// wait for the loop.
+/// Limit on unanswered lookups. At 1 MiB of hits each, up to 64 MiB of answers may wait for the loop.
 const ASKED_MAX: usize = 64;
 
-/// Outcomes that may wait to be published, in bytes: where the disk is slower than those who compute, the others are not
-/// cached.
+/// Limit on outcomes waiting to be published, in bytes. If the disk cannot keep up, further outcomes are not cached.
 const UNPUBLISHED_BYTES_MAX: usize = 256 << 20;
 
-/// The loop's end of the cache.
+/// The loop's handle on the cache.
 #[derive(Debug)]
 pub(crate) struct Cache {
     config: Config,
     service: Option<(mpsc::Sender<Request>, JoinHandle<()>)>,
-    /// Outcomes that he was given and has not looked at, in bytes.
+    /// Bytes of outcomes that the service has not processed yet.
     unpublished: Arc<AtomicUsize>,
-    /// No longer than [`ASKED_MAX`] and what he says of himself.
+    /// Holds at most [`ASKED_MAX`] lookup answers, plus the service's other messages.
     answers: answers::UnboundedReceiver<Answer>,
     answer: answers::UnboundedSender<Answer>,
-    /// Tasks for which he is to look later, ...
+    /// Ranges waiting to be looked up.
     later: VecDeque<(BatchId, TaskRange)>,
-    /// ... and how many questions he has not answered.
+    /// Number of unanswered lookups.
     asked: usize,
-    /// What batches have been given of the store beside this.
+    /// Blobs held for each batch in the embedded worker's store.
     lent: BTreeMap<BatchId, Vec<Blob>>,
-    /// Who wants to know what came of an entry that makes the cache smaller, by its number.
+    /// Callers waiting for the result of a `ReduceCache` entry, by its number.
     pub(crate) waiting: BTreeMap<u64, Say>,
-    /// How many such entries this coordinator has proposed.
+    /// Number of `ReduceCache` entries that this coordinator has proposed.
     pub(crate) numbered: u64,
-    /// Calls of the step that is being taken whose clients most likely have the results before they are committed, by the first
-    /// task that came.
+    /// Calls of the current step whose clients will probably get cache hits before the commit, by batch and first task.
     pub(crate) found_soon: BTreeSet<(BatchId, u32)>,
 }
 
@@ -318,7 +314,7 @@ impl Cache {
         }
     }
 
-    /// These are to be looked for when there is room: those of a question that was answered in part `first`.
+    /// Queues a range for lookup. The rest of a partly answered lookup goes `first`.
     pub(crate) fn look_later(&mut self, batch: BatchId, range: TaskRange, first: bool) {
         match first {
             true => self.later.push_front((batch, range)),
@@ -326,7 +322,7 @@ impl Cache {
         }
     }
 
-    /// The next to be looked for, if there is room.
+    /// The next queued range, unless too many lookups are unanswered.
     pub(crate) fn next_to_look_for(&mut self) -> Option<(BatchId, TaskRange)> {
         if self.asked >= ASKED_MAX {
             return None;
@@ -334,17 +330,17 @@ impl Cache {
         self.later.pop_front()
     }
 
-    /// This node leads no more: the next leader asks for all of it.
+    /// Drops queued lookups when this node steps down. The next leader repeats them.
     pub(crate) fn stop_looking(&mut self) {
         self.later.clear();
     }
 
-    /// Whether there may be results of an earlier time.
+    /// Whether results may exist: the service runs, or its directory exists.
     pub(crate) fn is_begun(&self) -> bool {
         self.service.is_some() || self.config.directory.exists()
     }
 
-    /// What these outcomes need of the store beside this: it may be gone from there a moment later.
+    /// Holds the blobs that these outcomes need in the embedded worker's store, which might otherwise drop them.
     pub(crate) fn hold(&self, outcomes: &Rows) -> Vec<Blob> {
         let Some(beside) = &self.config.beside else { return Vec::new() };
         let Rows { segment, rows, .. } = outcomes;
@@ -358,14 +354,14 @@ impl Cache {
             blobs_of(tag, &strings[..arity])
         });
         let needs: Vec<BlobRef> = needs.flatten().collect();
-        // Its store is opened by who has something long.
+        // Do not open the store unless there is a long result.
         let store = if needs.is_empty() { None } else { beside.store() };
         let hold = |store: Store| needs.iter().filter_map(|blob| store.hold(&blob.id)).collect();
         store.map(hold).unwrap_or_default()
     }
 
-    /// Notes that results come of these calls where there may be older ones: until they are written, the program beside this
-    /// is not to read those.
+    /// Marks the keys of these calls as being refreshed, if older results may exist. The embedded program does not read those
+    /// until the new ones are written.
     pub(crate) fn note_anew(
         &self,
         arguments: &Rows,
@@ -384,12 +380,12 @@ impl Cache {
         }
     }
 
-    /// A batch is forgotten.
+    /// Releases the blobs held for a batch.
     pub(crate) fn forget(&mut self, batch: &BatchId) {
         drop(self.lent.remove(batch));
     }
 
-    /// Asks the service, which is started for that if it was never asked before.
+    /// Sends a request to the service, and starts its thread on first use.
     pub(crate) fn ask(&mut self, request: Request) {
         self.asked += usize::from(matches!(request, Request::LookUp { .. }));
         if self.service.is_none() {
@@ -410,13 +406,13 @@ impl Cache {
         }
         let request = self.unless_too_much(request);
         if let Some((requests, _)) = &self.service {
-            // He ends only with this handle.
+            // The thread runs until this sender is dropped.
             _ = requests.send(request);
         }
     }
 
-    /// A request as it is made: where too much waits to be published, results are not kept, and those that were there go if
-    /// somebody wanted others.
+    /// Turns a `Publish` into an `Outdate` if too much waits to be published. The results are then not stored, and a refresh
+    /// removes the old ones.
     fn unless_too_much(&self, request: Request) -> Request {
         let Request::Publish { outcomes, arguments, owner, caching, made, .. } = &request else {
             return request;
@@ -445,7 +441,7 @@ impl Cache {
 }
 
 impl Drop for Cache {
-    /// Waits until what was published is written: another process may ask for it at once.
+    /// Waits until published results are written: another process may look them up at once.
     fn drop(&mut self) {
         if let Some((requests, thread)) = self.service.take() {
             drop(requests);
@@ -454,23 +450,23 @@ impl Drop for Cache {
     }
 }
 
-/// The keys of calls, as the table has them.
+/// The table keys of these calls.
 fn keys_for(owner: &str, arguments: &Rows) -> Vec<CacheKey> {
     let whose = Owner::of(owner);
     service::keys_of(arguments).map(|(_, key)| whose.key(&key)).collect()
 }
 
-/// Whether there are results in a directory, be it none.
+/// Whether `directory` has a table of results, even an empty one.
 pub fn has_results(directory: &Path) -> bool {
     Table::place(directory).is_dir()
 }
 
-/// Asks the results in a directory themselves, of all owners: those of programs without a cluster, which may run meanwhile.
+/// Answers a question directly from the table in `directory`, for all owners. Embedded programs may use it meanwhile.
 ///
 /// # Errors
-/// They cannot be opened.
+/// The table cannot be opened.
 pub fn ask_directory(directory: &Path, question: CacheQuestion) -> Result<CacheAnswer, OpenError> {
-    // Held, so that the service has it too.
+    // Kept open, so that the service shares this handle.
     let _table = Table::open(directory)?;
     let (bytes_max, namespace_bytes_max) = (u64::MAX, u64::MAX);
     let beside = Some(Beside::new(|| None));
@@ -485,7 +481,7 @@ pub fn ask_directory(directory: &Path, question: CacheQuestion) -> Result<CacheA
             let (since, say) = (SegmentId(0), Some(say));
             cache.ask(Request::Reduce { owner: None, which, room, now_ms, since, say });
         }
-        // Keys are somebody's.
+        // Keys need an owner.
         CacheQuestion::Find(_) => {}
     }
     drop(cache);

@@ -1,4 +1,4 @@
-//! When a write is acknowledged: of the log, and of the segments that it names.
+//! When writes to the log and to its segments are acknowledged.
 
 /// When a write is acknowledged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

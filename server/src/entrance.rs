@@ -1,4 +1,4 @@
-//! From links to the loop and back: a reader and a writer each, so that the loop waits for nobody.
+//! Connects links to the loop. Each link has its own reader and writer, so the loop never waits for a peer.
 
 use std::ops::Bound;
 use std::sync::Arc;
@@ -23,7 +23,7 @@ use tokio::task::spawn_blocking;
 use crate::shell::News;
 use crate::shell::seats::SeatId;
 
-/// The way in: hands links and questions to the loop.
+/// A handle that passes links and questions to the loop.
 #[derive(Debug, Clone)]
 pub struct Entrance {
     news: mpsc::Sender<News>,
@@ -45,7 +45,7 @@ impl Entrance {
         self.serve_seat(link, news).await;
     }
 
-    /// Serves the worker of this name until its link ends. One of this process has none.
+    /// Serves the worker named `node` until its link ends. The embedded worker has no name.
     pub async fn worker(self, node: &str, link: Link<ToWorker, FromWorker>) {
         let news = |seat, event| match event {
             Event::Up { out, .. } => News::WorkerUp { seat, node: node.to_owned(), out },
@@ -67,11 +67,11 @@ impl Entrance {
         };
         let down = match dial::serve(link, None, tell).await {
             Some(down) => down,
-            // The loop has let the seat go.
+            // The loop has dropped the link.
             None => Down::Ended,
         };
         match &down {
-            // One that is closed here need not be tried again, and was readable.
+            // A `Lost` link that cannot be retried was closed on this side. Its messages were readable.
             Down::Lost(error)
                 if !error.retry_can_help() && !matches!(error, LinkError::Lost { .. }) =>
             {
@@ -82,31 +82,31 @@ impl Entrance {
             }
             _ => tracing::debug!(cause = chain(&down), "a link ended"),
         }
-        // The loop is gone when this fails, and with it the seat.
+        // This fails only if the loop is gone, and its record of the link with it.
         tell(Event::Down(down)).await;
     }
 
-    /// The answer to an operator of this name; `None` if the loop has ended.
+    /// Answers a question of the operator `name`; `None` if the loop has ended.
     pub async fn ask(&self, name: String, question: Question) -> Option<Answer> {
         let (answer, reply) = oneshot::channel();
         self.news.send(News::Ask { name, question, answer }).await.ok()?;
         reply.await.ok()
     }
 
-    /// Somebody without a certificate has a token: the certificate, or why there is none; `None` if the loop has ended.
+    /// Trades a token for a certificate, or refuses it; `None` if the loop has ended.
     pub async fn join(&self, request: JoinRequest) -> Option<JoinReply> {
         let (answer, reply) = oneshot::channel();
         self.news.send(News::Join { request, answer }).await.ok()?;
         reply.await.ok()
     }
 
-    /// All coordinators speak this protocol: the log may have what came with it, if this one leads.
+    /// Reports that all coordinators speak `protocol`. If this one leads, it raises the log's protocol to that.
     pub async fn raise(&self, protocol: u16) {
         // The loop may have ended.
         _ = self.news.send(News::Raise { protocol }).await;
     }
 
-    /// Cached results behind a key, encoded, and the last entry that was applied before; `None` if they cannot be read.
+    /// An encoded page of cached results after `from`, with the last entry applied before it; `None` if it cannot be read.
     pub async fn results(&self, from: Bound<CacheKey>) -> Option<(LogIndex, Bytes)> {
         let (to, table) = oneshot::channel();
         self.news.send(News::Copy { to }).await.ok()?;

@@ -1,5 +1,4 @@
-//! What serves clients and workers: the one loop that owns the replicated state, the dispatcher and the seats of everybody
-//! who is connected.
+//! Serves clients and workers. One loop owns the replicated state, the dispatcher and the links of all connected peers.
 //!
 //! ```text
 //! clients, workers, operators ─► entrance ─► core loop ─► actions ─► links
@@ -8,12 +7,12 @@
 //!                                             log (replicated, or direct)
 //! ```
 //!
-//! `shell` is the loop; what it does is beside it, in `shell/`. [`segments`] has the bytes that the state names, [`cache`]
-//! results for the whole cluster. A program's own cluster is this alone ([`embedded`]). A coordinator puts a
-//! [replicated log](log::ReplicatedLog) under it ([`clustered`]).
+//! `shell` is the loop, and `shell/` has its parts. [`segments`] stores the bytes that the state refers to, and [`cache`] the
+//! cluster's cached results. An embedded cluster is this crate alone ([`embedded`]). A coordinator runs it on a [replicated
+//! log](log::ReplicatedLog) ([`clustered`]).
 //!
-//! What survives a crash is on disk: segments here, the log with the coordinator. Everything else in the loop but the state
-//! is soft and is said again by those who connect.
+//! Segments and the coordinator's log are on disk, and survive a crash. Apart from the replicated state, the loop holds only
+//! soft state, which peers send again when they reconnect.
 
 pub mod cache;
 mod durability;

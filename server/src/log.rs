@@ -14,11 +14,10 @@ use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use tokio::sync::{oneshot, watch};
 
-/// Who leads, and since which election. In one term several may lead, one after the other, in their order.
+/// A leader and its term. One term may have several leaders in succession, in the order of their ids.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Leader {
     pub term: u64,
-    /// Which coordinator it is.
     pub id: CoordinatorId,
 }
 
@@ -28,13 +27,13 @@ impl fmt::Display for Leader {
     }
 }
 
-/// Who leads, as far as this coordinator knows.
+/// The current leader, as far as this coordinator knows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Leadership {
     /// The fence for proposals. `None` during an election.
     pub leader: Option<Leader>,
-    /// This coordinator leads and has heard a quorum within an election timeout. Without a quorum a leader says that it is
-    /// none; hearing it again within its term makes it one again.
+    /// This coordinator leads, and has heard from a quorum within an election timeout. Turns `false` while the quorum is
+    /// silent, and `true` again if it returns within the term.
     pub am_leader: bool,
 }
 
@@ -46,15 +45,15 @@ impl Leadership {
 /// Why a proposal was not accepted, for the log file.
 pub type ProposalError = Box<dyn Error + Send + Sync>;
 
-/// Ends when a proposal is committed and applied, or never will be. To drop it does not take the proposal back.
+/// Resolves when a proposal is committed and applied, or never will be. Dropping it does not withdraw the proposal.
 pub type Decision = BoxFuture<'static, Result<(), ProposalError>>;
 
 /// What the core loop asks of the replicated log.
 pub trait ReplicatedLog: Debug + Send + Sync {
-    /// Who leads. Changes as soon as this coordinator learns of it.
+    /// The current leader. Changes as soon as this coordinator learns of a new one.
     fn leadership(&self) -> watch::Receiver<Leadership>;
 
-    /// Puts an encoded entry on its way, behind those proposed before, if `fence` still leads.
+    /// Proposes an encoded entry, after all earlier proposals, if `fence` still leads.
     fn propose(
         &self,
         entry: Bytes,
@@ -64,18 +63,18 @@ pub trait ReplicatedLog: Debug + Send + Sync {
     /// All members, as this coordinator sees them while it leads.
     fn coordinators(&self) -> Vec<CoordinatorView>;
 
-    /// Who they are, by the entries that are applied here.
+    /// The members, according to the entries applied here.
     fn members(&self) -> watch::Receiver<Members>;
 }
 
 /// One applied entry.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Applied {
-    /// Its place in the log.
+    /// Its index in the log.
     pub index: u64,
-    /// The leader that wrote it. The first entry of a leader says that all entries of those before it are applied.
+    /// The leader that wrote it. Once a leader's first entry is applied, all entries of earlier leaders are too.
     pub leader: Leader,
-    /// What was proposed; `None` in a leader's first entry, and where the log speaks of its members.
+    /// The proposed bytes; `None` for a leader's first entry and for membership changes.
     pub proposal: Option<Bytes>,
 }
 
@@ -95,7 +94,7 @@ pub enum CoreRequest {
     Apply {
         /// At most [`APPLY_BYTES_MAX`] or one entry.
         entries: Vec<Applied>,
-        /// Told when the state and the segments contain them.
+        /// Signalled when the state and the segments contain the entries.
         done: oneshot::Sender<()>,
     },
     /// Encode the state as it is now.
@@ -109,9 +108,9 @@ pub enum CoreRequest {
         image: SnapshotImage,
         /// The leader that wrote its last applied entry.
         leader: Option<Leader>,
-        /// Whether a leader has sent it, so that entries before it were never applied here.
+        /// Whether a leader sent the snapshot. If so, some entries before it were never applied here.
         is_sent: bool,
-        /// Told when it is in place.
+        /// Signalled when the state is replaced.
         done: oneshot::Sender<()>,
     },
 }
@@ -120,5 +119,5 @@ pub enum CoreRequest {
 pub const APPLY_BYTES_MAX: usize = 8 << 20;
 /// Entries of one `Apply`.
 pub const APPLY_ENTRIES_MAX: usize = 256;
-/// Requests waiting: the log sends one at a time, the second is a snapshot's.
+/// Capacity of the request channel: one for the log's current request, and one for a snapshot's.
 pub const CORE_REQUESTS_MAX: usize = 2;

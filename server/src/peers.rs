@@ -1,4 +1,4 @@
-//! What the core loop asks of the other coordinators of its cluster, beside the log.
+//! Requests of the core loop to other coordinators, outside the log.
 
 use std::error::Error;
 use std::fmt::Debug;
@@ -11,22 +11,22 @@ use allhands_common::program::{Piece, ProgramId};
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 
-/// An answer, or why there is none; `None`: the other does not have it.
+/// The future answer of another coordinator; `None` if it does not have the item.
 pub type Asked<'a, T> = BoxFuture<'a, Result<Option<T>, Box<dyn Error + Send + Sync>>>;
 
 /// The links to the other coordinators.
 pub trait Peers: Debug + Send + Sync {
-    /// A piece of a program.
+    /// Fetches a piece of a program.
     fn program(&self, of: CoordinatorId, program: ProgramId, piece: Piece) -> Asked<'_, Bytes>;
 
-    /// Cached results behind a key, as [`Entrance::results`](crate::Entrance::results) gives them there.
+    /// Fetches cached results after a key, from the other's [`Entrance::results`](crate::Entrance::results).
     fn results(&self, of: CoordinatorId, from: Bound<CacheKey>) -> Asked<'_, (LogIndex, Bytes)>;
 }
 
 /// The other coordinators of a cluster.
 #[derive(Debug, Clone)]
 pub struct Others {
-    /// How they are asked.
+    /// The links to them.
     pub peers: Arc<dyn Peers>,
     pub ids: Vec<CoordinatorId>,
 }
@@ -36,7 +36,7 @@ pub fn name_of(id: CoordinatorId) -> String {
     format!("coordinator-{}", id.0)
 }
 
-/// Whose certificate has this name.
+/// The coordinator with this certificate name.
 pub fn named(name: &str) -> Option<CoordinatorId> {
     name.strip_prefix("coordinator-")?.parse().ok().map(CoordinatorId)
 }

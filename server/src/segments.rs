@@ -1,17 +1,16 @@
 //! Segment files: the bytes of argument and outcome segments, append-only, beside the log.
 //!
-//! The core loop appends what an applied entry carries, reads what it sends, discards what the state dropped. The raft
-//! layer syncs the files before it purges the log entries that carried the segments, links them into snapshots and
-//! moves live segments out of files that are mostly dead. An embedded cluster uses a temporary directory and
+//! The core loop appends the segments of applied entries, reads those that it sends, and discards those that the state drops.
+//! The raft layer syncs the files before it purges the log entries that carried the segments. It also links files into
+//! snapshots, and moves live segments out of mostly dead files. An embedded cluster uses a temporary directory and
 //! [`Durability::Process`].
 //!
-//! In RAM a segment costs where it is, about 20 bytes; short ones are read from their file each time, whose end is in
-//! RAM and whose rest is in the kernel's cache while it matters.
+//! In RAM, a segment costs about 20 bytes for its location. Short segments are read from their file every time: the file's tail
+//! is in RAM, and recent pages are in the kernel's cache.
 //!
-//! After a crash: what was synced is there. What was not may be torn; such a segment is either cut, skipped or noticed
-//! when it is read, and the log, replayed, appends it again ([`Segments::append`] checks what it finds). Discards are
-//! not written down: segments that the state no longer knows come back and go with [`Segments::retain`] once the log
-//! is replayed.
+//! Synced segments survive a crash. An unsynced segment may be torn. It is then cut off, skipped, or detected on reading, and
+//! the replayed log appends it again ([`Segments::append`] checks an existing copy). Discards are not recorded: discarded
+//! segments reappear, and [`Segments::retain`] removes them once the log is replayed.
 
 mod cache;
 mod disk;
@@ -40,7 +39,7 @@ use cache::Cache;
 
 /// A file is closed at this size.
 pub const FILE_BYTES: u64 = 64 << 20;
-/// The design's budget of segment bytes in RAM.
+/// Default budget for segment bytes in RAM.
 pub const CACHE_BYTES: usize = 256 << 20;
 /// Longest segment: it arrives in one entry of the log. Above 1 MiB the core makes it a blob.
 pub const SEGMENT_BYTES_MAX: usize = allhands_common::limit::ENTRY_BYTES_MAX;
@@ -92,13 +91,12 @@ impl Segments {
         let state = State { index, cache: Cache::new(cache_bytes), latched: false };
         let dir = dir.to_owned();
         let state = Mutex::new(state);
-        // The index counts places in a file in 32 bits.
+        // The index stores offsets in 32 bits.
         let file_bytes = file_bytes.min(u64::from(u32::MAX));
         Ok(Self { shared: Arc::new(Shared { dir, disk, durability, file_bytes, state }) })
     }
 
-    /// Stores a segment, in RAM and the page cache; durable after [`Segments::sync`]. Storing it again is storing it
-    /// once.
+    /// Stores a segment in RAM and the page cache. It is durable after [`Segments::sync`]. Idempotent.
     pub fn append(&self, id: SegmentId, bytes: &Bytes) -> Result<(), AppendError> {
         let length = bytes.len();
         if length > SEGMENT_BYTES_MAX {
@@ -110,7 +108,7 @@ impl Segments {
             return Err(AppendError::Latched);
         }
         if let Some(known) = state.index.get(id) {
-            // Found by the scan at start: what is in the file may be torn. Keep it only if it is whole.
+            // A copy found by the scan at start may be torn. Keep it only if it is intact.
             let stored = match known.proven {
                 true => self.head(&state, id, known).map(|place| place.head),
                 false => self.read_known(&state, id, known).map(|(head, _)| head),
@@ -189,7 +187,7 @@ impl Segments {
         let Some(empty) = state.index.remove(id) else {
             return;
         };
-        // A name that cannot be removed costs space until the next start finds the file empty.
+        // A file that cannot be removed wastes space until the next start finds it empty.
         let path = format::file_path(&self.shared.dir, empty);
         if let Err(error) = self.shared.disk.remove(&path) {
             tracing::warn!(?path, %error, "an empty segment file cannot be removed");
@@ -216,13 +214,13 @@ impl Segments {
         source.read(&self.shared.dir, id, known)
     }
 
-    /// `None` after a panic inside the lock: what is in the files is then unknown.
+    /// `None` after a panic under the lock: the contents of the files are then unknown.
     fn lock(&self) -> Option<MutexGuard<'_, State>> {
         self.shared.state.lock().ok()
     }
 }
 
-/// Reads a segment out of the copy of its file in `dir`: a snapshot's.
+/// Reads a segment from the linked copy of its file in a snapshot's `dir`.
 pub fn read_linked(dir: &Path, place: SegmentPlace) -> Result<Bytes, ReadError> {
     let path = format::file_path(dir, place.file);
     let SegmentPlace { head, offset, .. } = place;

@@ -1,4 +1,4 @@
-//! The core loop: select, one event, step, run the actions. Nothing else changes any of this.
+//! The core loop: it waits for an event, steps the dispatcher, and runs the actions. Nothing else changes the loop's state.
 //!
 //! The loop owns the replicated state, so entries are applied here and nowhere else, whether they come
 //! from raft or, in the embedded cluster, straight from the proposals.
@@ -47,31 +47,31 @@ use relay::Relay;
 use seats::{SeatId, Seats};
 use trust::{Door, Waits};
 
-/// News from the links that may wait; a full queue slows their readers.
+/// Capacity of the channel from the links. A full channel slows their readers.
 pub(crate) const NEWS_MAX: usize = 1024;
 
-/// News taken in one step: they share an entry and a message to each worker.
+/// Messages handled in one step. They share a log entry, and one message to each worker.
 const NEWS_PER_STEP_MAX: usize = 256;
 
-/// Room for the actions of a step that is kept for the next.
+/// Capacity of the action buffer that is kept between steps.
 const ACTIONS_KEPT: usize = 1024;
 
-/// What the links tell the loop.
+/// A message from a link to the loop.
 #[derive(Debug)]
 pub(crate) enum News {
-    /// A client's link stands.
+    /// A client has connected.
     ClientUp { seat: SeatId, owner: String, out: mpsc::UnboundedSender<ToClient> },
-    /// A client said something.
+    /// A message of a client.
     Client { seat: SeatId, message: FromClient },
-    /// A worker's link stands.
+    /// A worker has connected.
     WorkerUp { seat: SeatId, node: String, out: mpsc::UnboundedSender<ToWorker> },
-    /// A worker said something.
+    /// A message of a worker.
     Worker { seat: SeatId, message: FromWorker },
     /// A link is gone.
     Down { seat: SeatId },
-    /// An operator asks.
+    /// A question of an operator.
     Ask { name: String, question: Question, answer: oneshot::Sender<Answer> },
-    /// Somebody without a certificate has a token.
+    /// A request to trade a token for a certificate.
     Join { request: JoinRequest, answer: oneshot::Sender<JoinReply> },
     /// All coordinators speak this protocol.
     Raise { protocol: u16 },
@@ -79,53 +79,53 @@ pub(crate) enum News {
     Copy { to: oneshot::Sender<(LogIndex, Arc<Table>)> },
 }
 
-/// How entries come to be applied.
+/// How proposals become applied entries.
 #[derive(Debug)]
 pub(crate) enum Log {
-    /// Through a majority.
+    /// A majority commits them.
     Replicated(Arc<dyn ReplicatedLog>),
-    /// At once: a cluster in one process, which ends with it.
+    /// They are applied at once. For the embedded cluster, which ends with its process.
     Direct,
 }
 
-/// The loop's own.
+/// The state of the core loop.
 #[derive(Debug)]
 pub(crate) struct Shell {
     pub(crate) id: CoordinatorId,
     pub(crate) state: State,
-    /// There while this node leads.
+    /// Present while this node leads.
     pub(crate) dispatcher: Option<Dispatcher>,
     pub(crate) segments: Segments,
     pub(crate) programs: Programs,
     pub(crate) cache: Cache,
     pub(crate) recording: Recording,
-    /// Not in a cluster of one process.
+    /// `None` in an embedded cluster.
     pub(crate) relay: Option<Relay>,
-    /// The same.
+    /// `None` in an embedded cluster.
     pub(crate) catch_up: Option<CatchUp>,
-    /// The same.
+    /// `None` in an embedded cluster.
     pub(crate) door: Option<Door>,
-    /// Changes of who may come in that are on their way.
+    /// Proposed changes of trust, each with the requester that waits for it.
     pub(crate) trust_waits: Vec<(Change, Waits)>,
     pub(crate) seats: Seats,
     pub(crate) proposals: Proposals,
     pub(crate) log: Log,
-    /// Who leads, as far as this node knows.
+    /// The current leader, as far as this node knows.
     pub(crate) leadership: Leadership,
-    /// Who the coordinators are; nobody, in a cluster of one process.
+    /// The coordinators. Empty in an embedded cluster.
     pub(crate) members: Members,
     /// The leader whose entries were last applied.
     applied_leader: Option<Leader>,
     in_flight: FuturesUnordered<InFlight>,
-    /// Last term in which this node led, and the attempts that it gave: no number is given twice.
+    /// The last term in which this node led, and its next attempt number, so that no number is used twice.
     attempts_given: (Term, u64),
-    /// What has happened in the step that is being taken.
+    /// Events collected for the current step.
     pub(crate) events: Vec<Event>,
     actions: Vec<Action>,
     started: Clock,
 }
 
-/// An entry on its way.
+/// A proposed entry that is not decided yet.
 struct InFlight(Decision);
 
 impl std::fmt::Debug for InFlight {
@@ -145,7 +145,7 @@ impl Future for InFlight {
     }
 }
 
-/// Where the loop hears from.
+/// The channels that the loop receives from.
 #[derive(Debug)]
 pub(crate) struct Ears {
     pub(crate) news: mpsc::Receiver<News>,
@@ -188,7 +188,7 @@ impl Shell {
         }
     }
 
-    /// Leads from now on, without asking anybody. Results that nobody has read may take so many bytes.
+    /// Makes this node the leader without an election. Unread results may take up to `unread_bytes_max`.
     pub(crate) fn lead_alone(&mut self, unread_bytes_max: u64) {
         let now = self.now();
         let mut config = CoreConfig::new(self.id, Term(1));
@@ -200,15 +200,15 @@ impl Shell {
         Instant(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX))
     }
 
-    /// Runs until nobody can tell it anything any more.
+    /// Runs until all senders of incoming messages are dropped, or a request of the log fails.
     ///
     /// # Errors
-    /// A segment was not stored, in a cluster of one process: with a log it is the log that stops.
+    /// An embedded cluster failed to store a segment. With a replicated log, the log stops instead.
     pub(crate) async fn run(mut self, mut ears: Ears) -> Result<(), AppendError> {
         loop {
             let deadline = self.dispatcher.as_ref().and_then(Dispatcher::next_deadline);
-            // While no entry has room, what is due waits for one to be decided and not for the clock: a
-            // moment that has passed would keep this loop from sleeping.
+            // While too many entries are in flight, due proposals wait for a decision, not for the clock. A deadline in the
+            // past would keep this loop from sleeping.
             let due = self.proposals.due().filter(|_| self.has_room());
             let deadline = deadline.into_iter().chain(due).chain(self.recording.due).min();
             let wait = deadline.map(|at| at.since(self.now()));
@@ -241,14 +241,14 @@ impl Shell {
                         }
                     }
                 }
-                // The step below looks at what is due.
+                // The step below handles expired deadlines.
                 () = sleep(wait) => {}
             }
             self.take_lead();
             loop {
                 self.step();
                 self.settle().await?;
-                // There may be room for it now.
+                // Proposing may have made room for more cache lookups.
                 if !self.look_for_more() {
                     break;
                 }
@@ -257,7 +257,7 @@ impl Shell {
         }
     }
 
-    /// Runs in a coordinator of a cluster: first only the log speaks, which restores the state; once it is up, everybody.
+    /// Runs the loop of a coordinator. Serves only the log, which restores the state, until the log is `up`.
     pub(crate) async fn run_in_cluster(
         mut self,
         mut core: mpsc::Receiver<CoreRequest>,
@@ -293,14 +293,13 @@ impl Shell {
         }
     }
 
-    /// Takes what has happened through the dispatcher and carries out what it asks for. Where nothing has, and no
-    /// deadline has passed, there is nothing to ask for: half of the loop's turns are so, because the log speaks of each
-    /// entry twice.
+    /// Feeds the collected events to the dispatcher, and runs its actions. Returns early if there is no event and no expired
+    /// deadline. That is half of all turns, because the log wakes the loop twice for each entry.
     pub(crate) fn step(&mut self) {
         loop {
             let now = self.now();
             let Some(dispatcher) = &mut self.dispatcher else { return self.events.clear() };
-            // What was asked for may have been answered at once.
+            // Actions may have produced new events.
             if self.events.is_empty() && dispatcher.next_deadline().is_none_or(|at| at > now) {
                 return;
             }
@@ -321,12 +320,12 @@ impl Shell {
         self.step();
     }
 
-    /// Whether another entry may be on its way.
+    /// Whether another entry may be in flight.
     fn has_room(&self) -> bool {
         self.in_flight.len() < ENTRIES_IN_FLIGHT_MAX
     }
 
-    /// Puts what was proposed on its way.
+    /// Turns waiting commands into entries, and proposes them or applies them directly.
     async fn settle(&mut self) -> Result<(), AppendError> {
         loop {
             if !self.has_room() || !self.proposals.pressing(self.now()) {
@@ -366,8 +365,8 @@ impl Shell {
         }
     }
 
-    /// A proposal's outcome. What was applied came through the log already; what failed did because
-    /// this node leads no more, and whoever asked asks the next leader again.
+    /// Handles a proposal's outcome. An accepted entry has already come through the log. A failure means that this node no
+    /// longer leads, and peers repeat their requests to the next leader.
     fn decided(&mut self, outcome: Result<(), ProposalError>) {
         if let Err(error) = outcome {
             tracing::debug!(%error, "a proposal was not accepted");
@@ -392,7 +391,7 @@ impl Shell {
         }
     }
 
-    /// Tells everybody who the coordinators are. Before the log says it, they are those that this one was started with.
+    /// Tells all peers who the coordinators are. Until the log names any, those given at start remain in use.
     fn members_changed(&mut self, members: Members) {
         if members.all.is_empty() {
             return;
@@ -414,7 +413,7 @@ impl Shell {
         self.members = members;
     }
 
-    /// Tells everybody who leads, and takes the lead or lays it down.
+    /// Tells all peers who leads, and takes the lead or steps down.
     fn leadership_changed(&mut self) {
         if let Some(leader) = self.leadership.leader {
             let (term, leader) = (term_of(leader), leader.id);
@@ -432,8 +431,7 @@ impl Shell {
         self.take_lead();
     }
 
-    /// Leads once everything that earlier leaders committed is applied: the first entry of this
-    /// leader's own term says so.
+    /// Starts to lead once all entries of earlier leaders are applied, which the first entry of this leader's term proves.
     fn take_lead(&mut self) {
         let Some(leader) = self.leadership.leader.filter(|_| self.leadership.am_leader) else {
             return;
@@ -464,7 +462,7 @@ impl Shell {
             self.attempts_given = (dispatcher.term(), dispatcher.next_attempt());
         }
         self.proposals.clear();
-        // Whoever waits asks the next leader.
+        // The requesters ask the next leader.
         self.trust_waits.clear();
         self.events.clear();
         self.cache.waiting.clear();
@@ -472,8 +470,8 @@ impl Shell {
         self.seats.dismiss_attached();
     }
 
-    /// Does what the log asks. `Break`: nothing may be skipped, so that this is the end; the node stops
-    /// because the request has no answer.
+    /// Serves a request of the log. Returns `Break` if it cannot, since no entry may be skipped. The unanswered request then
+    /// stops the node.
     fn serve_log(&mut self, request: CoreRequest) -> ControlFlow<()> {
         match request {
             CoreRequest::Apply { entries, done } => {
@@ -536,8 +534,8 @@ impl Shell {
         }
     }
 
-    /// Applies an entry to the state, and its effects on the segments. After a failed write the state
-    /// names bytes that are nowhere: whoever applies must stop.
+    /// Applies an entry to the state, and carries out its effects. After a failed write the state refers to bytes that do not
+    /// exist, so the caller must stop.
     fn apply(
         &mut self,
         index: LogIndex,
@@ -572,12 +570,11 @@ impl Shell {
     }
 }
 
-/// Bits of a core's term that say which coordinator leads.
+/// Low bits of a dispatcher's term that hold the leader's id.
 const LEADER_BITS: u32 = 16;
 
-/// The core's term of a leader. In one term of the log several may lead, one after the other (its
-/// vote orders them by term, then by coordinator); the core's attempts, and the workers' and clients' idea of
-/// who leads now, need one leader a term. The order is that of the log.
+/// The dispatcher's term for a leader. One raft term may have several leaders in succession (votes are ordered by term, then by
+/// coordinator). Attempt numbers, workers and clients need one leader per term. The order is that of the log.
 fn term_of(leader: Leader) -> Term {
     Term(leader.term << LEADER_BITS | leader.id.0)
 }

@@ -1,4 +1,4 @@
-//! Puts the loop together, for a program's own cluster and for a coordinator.
+//! Builds the loop, for an embedded cluster or for a coordinator.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -32,17 +32,17 @@ pub enum StartError {
     /// Its segment files cannot be opened.
     #[error("cannot open the segment files")]
     Segments(#[from] OpenSegmentsError),
-    /// Its programs cannot be looked at.
+    /// Its folder of programs cannot be read.
     #[error("cannot open the folder of programs {dir}")]
     Programs { dir: PathBuf, source: std::io::Error },
-    /// What an entry carries was not stored.
+    /// A segment of an entry was not stored.
     #[error("the coordinator cannot go on")]
     Store(#[from] AppendError),
 }
 
-/// The cluster of one process: alone, without a disk to survive on, with links that
-/// stay inside. Its loop is the future that is returned, which ends of itself only when it cannot go on;
-/// `scratch` holds what does not fit into memory and is the caller's to remove. Its `cache` outlives it.
+/// Builds the loop of an embedded cluster: one coordinator, nothing durable, and links inside the process. The returned future
+/// is the loop, which ends by itself only on failure. `scratch` holds what does not fit into memory, and the caller removes it.
+/// The `cache` outlives the cluster.
 ///
 /// # Errors
 /// When `scratch` cannot be written.
@@ -51,7 +51,7 @@ pub fn embedded(
     cache: cache::Config,
 ) -> Result<(Entrance, impl Future<Output = Result<(), StartError>> + Send + use<>), StartError> {
     let unusable = |source| StartError::Programs { dir: scratch.to_owned(), source };
-    // Long results may take as much as this leaves: the log has a share of a small disk, too.
+    // Long results may take all but this reserve, so that segments have a share of a small disk too.
     let room = reserved_bytes(scratch).map_err(unusable)?;
     let file_bytes = FILE_BYTES.min(room / 4);
     let disk = Arc::new(RealDisk);
@@ -68,22 +68,21 @@ pub fn embedded(
     Ok((Entrance::new(news), async { Ok(shell.run(ears).await?) }))
 }
 
-/// What a coordinator of a cluster has.
+/// The components and settings of a coordinator's loop.
 #[derive(Debug)]
 pub struct Parts {
-    /// Which one it is.
     pub id: CoordinatorId,
-    /// The bytes that its log names.
+    /// The bytes that its log refers to.
     pub segments: Segments,
     /// The folder of its programs.
     pub programs: PathBuf,
     /// The other coordinators.
     pub others: Others,
-    /// Of all its endpoints.
+    /// The identity of all its endpoints.
     pub identity: Identity,
-    /// Who joins gets his certificate from it, if it is there.
+    /// Issues certificates to joining nodes, if this coordinator can.
     pub issuing: Option<Arc<Issuing>>,
-    /// Where it passes on the data of those who cannot reach each other; port 0 is any.
+    /// The address of the relay; port 0 is any.
     pub data_listen: SocketAddr,
     /// Where others reach this machine.
     pub reached_at: IpAddr,
@@ -93,8 +92,8 @@ pub struct Parts {
     pub recorder: Box<dyn Recorder>,
 }
 
-/// The loop of a coordinator of a cluster, which is the future that is returned. First only the log speaks, over `core`,
-/// which restores the state; once it is `up`, everybody.
+/// Builds the loop of a coordinator. The returned future is the loop. It serves only `core`, over which the log restores the
+/// state, until the log is `up`.
 ///
 /// # Errors
 /// The folder of programs cannot be read.

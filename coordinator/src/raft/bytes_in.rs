@@ -1,4 +1,4 @@
-//! Reads little-endian fields off a byte slice; what is short or too long is an error, never a panic.
+//! Reads little-endian fields from a byte slice. Input that is too short or too long is an error, never a panic.
 //!
 //! Shared by the log's records and the snapshot files. Nothing here touches a disk.
 
@@ -42,7 +42,7 @@ impl<'a> BytesIn<'a> {
         Ok(u64::from_le_bytes(self.array()?))
     }
 
-    /// Refuses what is left over.
+    /// Fails if bytes are left over.
     pub(crate) fn end(&self) -> io::Result<()> {
         match self.0.len() {
             0 => Ok(()),

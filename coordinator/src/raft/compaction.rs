@@ -1,5 +1,5 @@
-//! Keeps the log short: takes a snapshot after so much log, then purges what lies behind the one before; moves live
-//! segments out of mostly dead files. All soft: whatever was not done before a crash is done after it.
+//! Keeps the log short. Takes a snapshot after a fixed amount of log, then purges the log up to the previous snapshot. Also
+//! moves live segments out of mostly dead files. Work interrupted by a crash is done after the restart.
 
 use std::io;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use allhands_server::segments::Segments;
 
 type Raft = openraft::Raft<TypeConfig, Machine>;
 
-/// How often the sizes are looked at: at 1 GiB/s of log, a snapshot is late by a fifth of its distance.
+/// How often sizes are checked. At 1 GiB/s of log, a snapshot is late by about a fifth of its distance.
 const LOOK: Duration = Duration::from_millis(50);
 
 pub(crate) struct Compactor {
@@ -33,7 +33,7 @@ impl Compactor {
     pub(crate) async fn run(self) {
         let mut tick = interval(LOOK);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        // What was asked for last: openraft is asked once for each.
+        // The last requested snapshot and purge, so that each is requested only once.
         let (mut asked, mut purged) = (None, None);
         // A file that cannot be rewritten stays as it is until the next start.
         let mut rewriting = true;
@@ -68,7 +68,7 @@ impl Compactor {
             *asked = Some(applied);
             self.raft.trigger().snapshot().await.map_err(io::Error::other)?;
         }
-        // The log behind the snapshot before the newest stays: with both, a damaged newest one costs nothing.
+        // Keep the log after the previous snapshot: the two together replace a damaged newest snapshot.
         if let Some(upto) = self.snapshots.before_newest()
             && Some(upto) > *purged
         {
@@ -78,7 +78,7 @@ impl Compactor {
         Ok(())
     }
 
-    /// Whether it is worth going on.
+    /// Rewrites one mostly dead file. Returns `false` on failure.
     async fn rewrite(&self) -> bool {
         let segments = self.segments.clone();
         let done = spawn_blocking(move || segments.rewrite().and_then(|()| segments.sync())).await;

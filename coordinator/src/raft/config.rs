@@ -8,7 +8,7 @@ use openraft::SnapshotPolicy;
 use super::types::NodeId;
 pub use allhands_server::Durability;
 
-/// The leader says that it lives this often.
+/// Interval of the leader's heartbeats.
 pub const HEARTBEAT_MS: u64 = 100;
 /// An election starts between these two; the second is also the leader's lease. Measured: failover p99 1.2 s, max
 /// 1.5 s; twice as long comes too near the promised 2 s.
@@ -16,9 +16,10 @@ pub const ELECTION_MS: (u64, u64) = (300, 600);
 /// A leader that hears no quorum for this long starts to probe: at least twice the lease. Without it a partition
 /// with a bridge, or a one-way loss, never heals.
 const QUORUM_LOSS_PROBE_MS: u64 = 1200;
-/// One message of a snapshot transfer, whatever the disk of the receiver does.
+/// Timeout for one message of a snapshot transfer, including the receiver's disk time.
 const SNAPSHOT_MESSAGE_MS: u64 = 120_000;
-/// A snapshot is taken after this much log, in bytes or in entries: what a restart replays. As much again is kept behind it.
+/// A snapshot is taken after this much log, in bytes or in entries. That bounds what a restart replays. The same amount of log
+/// is kept before the snapshot.
 pub const SNAPSHOT_LOG_BYTES: u64 = 128 << 20;
 /// See [`SNAPSHOT_LOG_BYTES`].
 pub const SNAPSHOT_LOG_ENTRIES: u64 = 50_000;
@@ -34,9 +35,9 @@ pub struct Config {
     pub dir: PathBuf,
     /// When a write is acknowledged.
     pub durability: Durability,
-    /// When snapshots are taken and how much log stays. The defaults are the design's.
+    /// When snapshots are taken, and how much log is kept.
     pub compaction: Compaction,
-    /// Whether the node may stand for election from the start: not while its log is a part of what was promised.
+    /// Whether the node may stand for election from the start. `false` while it is still copying the log.
     pub may_stand: bool,
 }
 

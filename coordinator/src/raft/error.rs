@@ -11,10 +11,10 @@ use super::types::NodeId;
 /// Why a node did not start.
 #[derive(Debug, thiserror::Error)]
 pub enum StartError {
-    /// The directory is not ours.
+    /// The directory belongs to another process or node.
     #[error("the data directory cannot be used")]
     Claim(#[from] ClaimError),
-    /// The log is not whole.
+    /// The log is damaged or cannot be opened.
     #[error("the log cannot be used")]
     Log(#[from] OpenLogError),
     /// The snapshots cannot be read or made.
@@ -25,7 +25,7 @@ pub enum StartError {
     Raft { cause: String },
 }
 
-/// What became of a proposal that has no index.
+/// Why a proposal did not get an index.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
     /// Certainly not appended: propose it to the leader, or again when there is one.
@@ -34,7 +34,7 @@ pub enum ProposeError {
         /// Who leads, if known. May be this node, under another term than the proposal's fence.
         leader: Option<NodeId>,
     },
-    /// Appended by a leader that was deposed: it may still be committed. Whoever asked must ask again with the same id.
+    /// Appended by a leader that was deposed, so it may still be committed. The requester must ask again with the same id.
     #[error("outcome unknown: the leader {fence} was deposed before the entry was committed")]
     Unknown {
         /// The fence it was proposed with.
@@ -42,11 +42,7 @@ pub enum ProposeError {
     },
     /// Longer than an entry may be. Trying again cannot help.
     #[error("an entry of {bytes} bytes, the most is {max}")]
-    TooLarge {
-        bytes: usize,
-        /// The bound.
-        max: usize,
-    },
+    TooLarge { bytes: usize, max: usize },
     /// This node has stopped; the outcome of a proposal in flight is unknown.
     #[error("this node has stopped: {cause}")]
     Stopped { cause: String },

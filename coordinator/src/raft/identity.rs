@@ -1,4 +1,4 @@
-//! Whose directory this is: an exclusive lock, and a stamp with cluster and node that is checked at every start.
+//! Ownership of the data directory: an exclusive lock, and a stamp with cluster and node that is checked at every start.
 //!
 //! The stamp is written once, before the first vote, and synced with its directory; the lock dies with the process.
 //! Starting with another node's directory would vote twice, so it is refused.
@@ -16,39 +16,30 @@ const STAMP: &str = "identity";
 const LOCK: &str = "lock";
 const FIRST_LINE: &str = "allhands coordinator directory 1";
 
-/// Why a directory is not ours to use.
+/// Why this node may not use a directory.
 #[derive(Debug, thiserror::Error)]
 pub enum ClaimError {
-    /// Another process has it. Ends when that process does.
+    /// Another process holds the lock, until it ends.
     #[error("{dir} is in use by another process")]
-    InUse {
-        /// The directory.
-        dir: PathBuf,
-    },
+    InUse { dir: PathBuf },
     /// It belongs to another node or cluster.
     #[error(
         "{dir} belongs to {found}, this is {expected}: give this coordinator a directory of its own"
     )]
     NotOurs {
-        /// The directory.
         dir: PathBuf,
         /// The coordinator that the directory belongs to.
         found: String,
-        /// The coordinator that was to use it.
+        /// The coordinator that tried to use it.
         expected: String,
     },
-    /// Files without a stamp, or a stamp that nobody wrote.
+    /// The directory has files but no stamp, or an unrecognised stamp.
     #[error("{dir} is neither empty nor stamped as a coordinator's directory: refusing to use it")]
-    Unknown {
-        /// The directory.
-        dir: PathBuf,
-    },
-    /// The system refused.
+    Unknown { dir: PathBuf },
+    /// An I/O error.
     #[error("{dir} cannot be claimed")]
     Io {
-        /// The directory.
         dir: PathBuf,
-        /// What it said.
         #[source]
         source: io::Error,
     },
@@ -62,7 +53,7 @@ pub struct Claim {
 
 impl Drop for Claim {
     fn drop(&mut self) {
-        // To close the file is not enough while a process is being started that has it too.
+        // Closing the file is not enough: a child process that is being started may share the descriptor.
         let _ = flock(&self.lock, FlockOperation::Unlock);
     }
 }

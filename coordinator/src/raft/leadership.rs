@@ -1,5 +1,5 @@
-//! Who leads, for everybody in the process who has to know: the core loop, the sessions that push it to workers and
-//! clients, the operator. Soft: derived from openraft's metrics, gone with the process.
+//! Publishes the current leader to the rest of the process: the core loop, which tells workers and clients, and the operator's
+//! views. Derived from openraft's metrics, and never stored.
 
 use std::time::Duration;
 
@@ -16,9 +16,9 @@ use super::types::{TypeConfig, leader_of};
 
 type Raft = openraft::Raft<TypeConfig, Machine>;
 
-/// What openraft knows now, and whether it leads and only has to hear its quorum.
+/// The current leadership, and whether this node leads but has yet to hear from its quorum.
 fn now(raft: &Raft) -> (Leadership, bool) {
-    // In this order: openraft publishes in the other one.
+    // Read in this order: openraft publishes in the opposite one.
     let server = raft.server_metrics().borrow_watched().clone();
     let acked = raft.data_metrics().borrow_watched().last_quorum_acked;
     // A committed vote is a leader that a quorum has elected.
@@ -32,9 +32,9 @@ fn now(raft: &Raft) -> (Leadership, bool) {
     (Leadership { leader, am_leader: leads && heard }, leads && !heard)
 }
 
-/// Keeps `leadership` true until openraft stops.
+/// Keeps `leadership` up to date until openraft stops.
 pub(crate) async fn follow(raft: Raft, leadership: watch::Sender<Leadership>) {
-    // Not `metrics`, which are published, changed or not, at each turn of openraft's loop.
+    // Not `metrics`: openraft publishes those at each turn of its loop, changed or not.
     let (mut server, mut data) = (raft.server_metrics(), raft.data_metrics());
     // A quorum that falls silent changes no metric.
     let mut tick = interval(Duration::from_millis(HEARTBEAT_MS));

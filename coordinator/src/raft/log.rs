@@ -4,9 +4,9 @@
 //! order to one writer thread, which batches them and calls back after `fdatasync`; reads come from its cache
 //! (4 MiB, or what the open chunk has) or from the chunk files.
 //!
-//! After a crash: everything whose callback was called is there; a torn last record is cut; damage anywhere else
-//! refuses to open, because a node that forgets committed entries can lose them for the whole cluster. A failed
-//! write or sync stops the node and is never retried (the kernel may have dropped the pages).
+//! After a crash, every write whose callback was called is there, and a torn last record is cut off. Any other damage prevents
+//! opening, because a node that forgets committed entries can lose them for the whole cluster. A failed write or sync stops the
+//! node and is never retried (the kernel may have dropped the pages).
 
 mod reader;
 mod record;
@@ -41,9 +41,8 @@ const CACHE_ENTRIES_MAX: usize = 100_000;
 const QUEUE_BYTES_MAX: usize = 64 << 20;
 /// Buffer for the sequential read at start.
 const REPLAY_BYTES: usize = 1 << 20;
-/// How long the writer looks for company before a sync: time to take what is queued already, and too short to go to
-/// sleep, from which the system's timers would wake it some 50 µs late. (With zero it would not look.) Company comes
-/// while the sync before is under way.
+/// How long the writer waits for more writes before a sync. Enough to take what is queued, but too short to sleep, since timers
+/// would wake it some 50 µs late. With zero it would not check the queue. Batches form during the previous sync.
 const BATCH_WAIT: Duration = Duration::from_nanos(50);
 
 /// Why the log in a directory cannot be used.
@@ -55,7 +54,6 @@ pub enum OpenLogError {
         /// Where the log is.
         dir: PathBuf,
         #[source]
-        /// What the system said.
         source: io::Error,
     },
     /// Something other than a torn tail. Trying again cannot help.
@@ -67,7 +65,6 @@ pub enum OpenLogError {
         /// Where the log is.
         dir: PathBuf,
         #[source]
-        /// What was found.
         source: io::Error,
     },
 }
@@ -131,7 +128,7 @@ impl LogStore {
         Ok(Self { shared: Arc::new(Shared { held, durability, failure }) })
     }
 
-    /// Bytes of the entries after `from` up to and with `to`.
+    /// Bytes of the entries after `from`, up to and including `to`.
     pub fn bytes_between(&self, from: Option<u64>, to: u64) -> io::Result<u64> {
         let start = from.map_or(0, |index| index + 1);
         Ok(self.shared.read()?.sizes.between(start, to.saturating_add(1)))
@@ -155,13 +152,13 @@ impl Shared {
         self.held.write().map_err(poisoned)
     }
 
-    /// Has what was written reach the disk, and `waiting` learn of that.
+    /// Starts a flush. `waiting` is notified when it is done.
     fn flush(&self, log: &mut RaftLog<Records>, waiting: Waiting) -> io::Result<()> {
         let synced = Synced { waiting, failure: Arc::clone(&self.failure) };
         log.flush(self.durability.syncs(), Some(synced)).map_err(|error| self.cause_of(error))
     }
 
-    /// Why a write fails: an earlier one has, if the writer is gone.
+    /// Replaces `error` with the first write failure, if there was one: that failure ended the writer.
     fn cause_of(&self, error: io::Error) -> io::Error {
         match self.failure.get() {
             Some((kind, cause)) => io::Error::new(*kind, cause.clone()),
@@ -236,7 +233,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         {
             let mut held = self.shared.write()?;
             let first_gone = last.map_or(0, |id| id.index + 1);
-            // `raft-log` wants to keep an entry that it has; behind the last one there is nothing to do.
+            // `raft-log` can only truncate at an entry that it has. Past the last one there is nothing to do.
             if held.log.log_state().last().is_none_or(|last| first_gone > last.0.index) {
                 return Ok(());
             }
@@ -246,7 +243,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         self.flush().await
     }
 
-    /// Chunk files are unlinked only behind a sync, so a purge always syncs, whatever the durability.
+    /// Chunk files are unlinked only after a sync, so a purge always syncs, whatever the durability.
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
         let mut held = self.shared.write()?;
         held.log.purge(RecordId(upto))?;

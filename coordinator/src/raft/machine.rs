@@ -1,8 +1,8 @@
 //! openraft's view of the replicated state: forwards what is committed to the core loop, and turns the core's images
 //! into snapshots.
 //!
-//! Keeps nothing but the place in the log. After a restart openraft installs the last snapshot through here and applies
-//! the committed entries behind it.
+//! Keeps only the log position and the membership. After a restart, openraft installs the last snapshot through this adapter,
+//! and applies the committed entries after it.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -37,7 +37,7 @@ pub struct Machine {
     snapshots: Snapshots,
     applied: Option<LogId>,
     membership: StoredMembership,
-    /// The same, for whoever has to know.
+    /// Publishes the membership to the rest of the coordinator.
     told: watch::Sender<Members>,
 }
 
@@ -61,7 +61,7 @@ impl Machine {
         Self { core, segments, snapshots, applied: None, membership, told }
     }
 
-    /// Who the coordinators are, by what is applied.
+    /// The members, according to the applied entries.
     pub(crate) fn members(&self) -> watch::Receiver<Members> {
         self.told.subscribe()
     }
@@ -96,7 +96,7 @@ impl Machine {
     }
 }
 
-/// Entries on their way to the core.
+/// Entries collected for one `Apply` request to the core loop.
 #[derive(Default)]
 struct Part {
     entries: Vec<Applied>,
@@ -187,7 +187,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
         let is_sent = !ours;
         self.ask(|done| CoreRequest::Install { image, leader, is_sent, done }).await?;
         if !ours {
-            // At start the log behind the snapshot still needs what it has appended; the core retains when it is done.
+            // Not at start: the log after the snapshot still needs the segments that it has appended.
             let segments = self.segments.clone();
             blocking(move || segments.retain(&live).map_err(io::Error::other)).await?;
         }
@@ -201,7 +201,7 @@ impl RaftStateMachine<TypeConfig> for Machine {
     }
 }
 
-/// A snapshot on its way to the disk, beside the entries that are applied meanwhile.
+/// Writes a snapshot to disk, while further entries are applied.
 #[derive(Debug)]
 pub struct Builder {
     meta: SnapshotMeta,
@@ -242,7 +242,7 @@ fn stage(segments: &Segments, snapshots: &Snapshots, image: &SnapshotImage) -> i
     Ok(Staged { state: image.state.clone(), scratch, linked })
 }
 
-/// Brings a snapshot's segments into the store and, if it is not ours, the snapshot among ours; all synced.
+/// Copies a snapshot's missing segments into the store. A leader's snapshot is also synced and published as a local one.
 fn import(
     segments: &Segments,
     snapshots: &Snapshots,

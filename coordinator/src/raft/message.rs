@@ -1,4 +1,4 @@
-//! What coordinators say to each other to keep the log: one request, one reply.
+//! The raft messages between coordinators: one request, one reply.
 //!
 //! Requests and replies are small and go through the wire codec; the bytes of entries, snapshots and segments follow as
 //! `bulk`, in the order of their heads, and are never decoded on the way.
@@ -23,13 +23,12 @@ pub const MISSING_SEGMENTS_MAX: usize = 4096;
 /// A call from one coordinator to another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerRequest {
-    /// Whose log this is about.
+    /// The cluster of the log.
     pub cluster: ClusterId,
-    /// Who asks. The link checks it against the certificate.
+    /// The sender. The link checks it against the certificate.
     pub from: NodeId,
-    /// Who is meant: an address may have been given to another node.
+    /// The intended receiver. Its address may have been given to another node.
     pub to: NodeId,
-    /// What is asked.
     pub call: PeerCall,
 }
 
@@ -42,11 +41,11 @@ pub enum PeerCall {
     Vote(VoteRequest<TypeConfig>),
     /// A node asks whether it would get one.
     PreVote(VoteRequest<TypeConfig>),
-    /// The leader asks its successor to stand.
+    /// The leader asks its successor to stand for election.
     TransferLeader(TransferLeaderRequest<TypeConfig>),
-    /// A snapshot's state file follows, this long. Ends any earlier transfer to this node.
+    /// Announces a snapshot's state file. Ends any earlier transfer to this node.
     SnapshotBegin {
-        /// Number of this transfer, the sender's.
+        /// The sender's number for this transfer.
         transfer: u64,
         /// Length of the file.
         file_bytes: u64,
@@ -54,7 +53,7 @@ pub enum PeerCall {
     /// A part of the state file; its bytes are the bulk.
     SnapshotPart {
         transfer: u64,
-        /// Where in the file.
+        /// Offset in the file.
         offset: u64,
     },
     /// The file is complete: which of its segments are missing?
@@ -62,7 +61,7 @@ pub enum PeerCall {
     /// Segments; their bytes are the bulk, in this order.
     SnapshotSegments {
         transfer: u64,
-        /// What the bulk consists of.
+        /// The segments in the bulk.
         heads: Vec<SegmentHead>,
     },
     /// Everything is there: sync it and install it.
@@ -73,10 +72,10 @@ pub enum PeerCall {
     },
 }
 
-/// Entries to append behind `previous`.
+/// Entries to append after `previous`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Append {
-    /// Where in a pipeline this request stands; `None` for heartbeats, which stand alone.
+    /// The position of this request in a pipeline; `None` for heartbeats, which are not pipelined.
     pub turn: Option<Turn>,
     /// The leader's vote.
     pub vote: Vote,
@@ -84,14 +83,14 @@ pub struct Append {
     pub previous: Option<LogId>,
     /// Committed in the cluster.
     pub committed: Option<LogId>,
-    /// The entries; what they carry is the bulk.
+    /// The entries, whose payloads are the bulk.
     pub entries: Vec<EntryHead>,
 }
 
-/// The place of an append among those in flight: links may let them overtake each other.
+/// The position of an append among those in flight, which may arrive out of order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Turn {
-    /// The sender's process: another one numbers its pipelines anew.
+    /// Identifies the sender's process. Each process numbers its pipelines anew.
     pub boot: u64,
     /// A pipeline of that process; a later one has a higher number.
     pub pipeline: u64,
@@ -102,9 +101,7 @@ pub struct Turn {
 /// An entry without its bytes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EntryHead {
-    /// Where it stands.
     pub id: LogId,
-    /// What it is.
     pub kind: EntryKind,
 }
 
@@ -122,11 +119,11 @@ pub enum EntryKind {
 /// The answer to a [`PeerCall`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PeerReply {
-    /// To an append: up to where the logs agree, or why they do not.
+    /// Answers an append: the last matching entry, or why the logs do not match.
     Append(Result<Option<LogId>, StreamAppendError<TypeConfig>>),
-    /// To a vote or a pre-vote.
+    /// Answers a vote or a pre-vote.
     Vote(VoteResponse<TypeConfig>),
-    /// To a transfer of leadership.
+    /// Answers a transfer of leadership.
     TransferLeader(TransferLeaderResponse<TypeConfig>),
     /// The part of the snapshot is stored.
     Stored,
@@ -150,10 +147,7 @@ pub enum Refusal {
     },
     /// Bulk and heads do not fit together, or a part is out of place.
     #[error("malformed: {what}")]
-    Malformed {
-        /// What is wrong.
-        what: String,
-    },
+    Malformed { what: String },
     /// A later pipeline or transfer has taken over, or an earlier turn never came.
     #[error("overtaken: {what}")]
     Overtaken { what: String },
@@ -185,7 +179,7 @@ pub(crate) fn pack(entries: Vec<Entry>) -> (Vec<EntryHead>, Bytes) {
     (heads, join(proposals))
 }
 
-/// One buffer of many; a single one is not copied.
+/// Concatenates buffers. A single one is not copied.
 pub(crate) fn join(mut parts: Vec<Bytes>) -> Bytes {
     match parts.len() {
         0 => Bytes::new(),
@@ -194,7 +188,7 @@ pub(crate) fn join(mut parts: Vec<Bytes>) -> Bytes {
     }
 }
 
-/// The entries of heads and bulk; they share the bulk's buffer.
+/// Rebuilds entries from heads and bulk. They share the bulk's buffer.
 pub(crate) fn unpack(heads: Vec<EntryHead>, mut bulk: Bytes) -> Result<Vec<Entry>, Refusal> {
     let mut entries = Vec::with_capacity(heads.len());
     for EntryHead { id, kind } in heads {

@@ -38,11 +38,11 @@ pub const APPENDS_IN_FLIGHT_MAX: usize = 4;
 /// openraft's ttl for appends is the heartbeat interval, which is for empty ones. Entries also wait for the
 /// receiver's disk and for the appends before them: a slow disk must not make the leader send everything again.
 const APPEND_DISK_TIME: Duration = Duration::from_millis(500);
-/// How long a follower may wait to hear that entries are committed, if no append comes that says so as well. Only what
-/// it has applied depends on it, which matters when it becomes the leader. openraft would send each such news at once:
-/// half of all messages between coordinators, at the moment when the leader has just been told to act on the entry.
+/// How long a commit notice may wait for an append to carry it. It only affects what the follower has applied, which matters
+/// when it becomes the leader. openraft would send each notice at once: half of all messages between coordinators, just when
+/// the leader has to act on the entry.
 const COMMIT_PATIENCE: Duration = Duration::from_millis(10);
-/// What a slow link carries per second, for the ttl of an append.
+/// Assumed throughput of a slow link, for the ttl of an append.
 const LINK_BYTES_PER_SECOND: u64 = 8 << 20;
 
 /// Makes clients for peers.
@@ -62,7 +62,7 @@ pub(crate) struct Numbers {
 }
 
 impl Numbers {
-    /// Differ from those of any other process of this node; order does not matter.
+    /// Starts at a random number, to differ from other processes of this node. Their order does not matter.
     pub(crate) fn new() -> io::Result<Self> {
         let [a, b, c, d, e, f, g, h, ..] = nonce()?;
         let boot = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
@@ -169,7 +169,7 @@ impl<T: PeerTransport> Peer<T> {
         call: PeerCall,
         ttl: Duration,
     ) -> Result<VoteResponse<TypeConfig>, RPCError<TypeConfig>> {
-        // Votes go beside the heartbeats, whatever lane openraft made this client for.
+        // Votes use the heartbeat lane, whatever lane openraft made this client for.
         match self.call(Lane::Heartbeat, call, Bytes::new(), ttl).await.map_err(rpc_error)? {
             PeerReply::Vote(response) => Ok(response),
             other => Err(unexpected(&other)),
@@ -262,7 +262,7 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
     }
 }
 
-/// Appends on their way to one peer. Answers come out in the order of the requests.
+/// The appends in flight to one peer. Answers come out in the order of the requests.
 struct Pipeline<'s, T, S> {
     peer: &'s Peer<T>,
     turn: Option<Turn>,
@@ -273,7 +273,7 @@ struct Pipeline<'s, T, S> {
     ends: VecDeque<Option<LogId>>,
     /// A request of this pipeline was accepted, so the logs agree up to its end.
     agreed: bool,
-    /// News of a commit that waits for an append to take it along, and when it goes alone.
+    /// A commit notice waiting for an append to carry it, and the deadline for sending it alone.
     late: Option<(AppendEntriesRequest<TypeConfig>, Instant)>,
 }
 
@@ -300,7 +300,7 @@ where
                         this.late = Some((request, due));
                     }
                     Some(request) => {
-                        // It says how far the log is committed as well.
+                        // This request carries the commit index too.
                         this.late = None;
                         this.send(request);
                     }
@@ -314,8 +314,8 @@ where
         }
     }
 
-    /// Whether `request` only tells of a commit. openraft takes the answer to a later request for this one's, too.
-    /// Heartbeats and probes look the same, but are asked for their answer.
+    /// Whether `request` is only a commit notice. openraft accepts the answer to a later request in place of its answer.
+    /// Heartbeats and probes look the same, but need their own answers.
     fn may_wait(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
         self.turn.is_some() && self.agreed && request.entries.is_empty()
     }
@@ -336,7 +336,7 @@ where
         }
     }
 
-    /// What openraft is told, and whether the pipeline goes on: not after an error, nor after a partial success.
+    /// The answer for openraft, and the pipeline if it continues. An error or a partial success ends it.
     fn answered(mut self, answer: Answer) -> (Answer, Option<Self>) {
         let end = self.ends.pop_front().flatten();
         match answer {
@@ -345,8 +345,8 @@ where
                 let goes_on = matching == end;
                 (Ok(Ok(matching)), goes_on.then_some(self))
             }
-            // Behind an accepted request a conflict can only be an answer out of turn. openraft would take it for a
-            // follower that lost its log.
+            // After an accepted request, a conflict can only be an answer out of turn. openraft would take it for a follower
+            // that lost its log.
             Ok(Err(StreamAppendError::Conflict(at))) if self.agreed => {
                 let cause = format!("a conflict at {at} behind an accepted append");
                 (Err(RPCError::Network(NetworkError::from_string(cause))), None)

@@ -50,13 +50,13 @@ use allhands_server::segments::Segments;
 type Raft = openraft::Raft<TypeConfig, Machine>;
 type RaftState = openraft::RaftState<TypeConfig>;
 
-/// A follower answers ten times a second.
+/// A follower is silent after this long without an answer. It normally answers ten times a second.
 pub(crate) const SILENT: Duration = Duration::from_secs(1);
 
-/// A leader of which nothing is heard for so long is none: it speaks ten times a second, and an election takes a second.
+/// A leader counts as gone after this long. It sends ten heartbeats a second, and an election takes a second.
 const LEADER_SILENT: Duration = Duration::from_secs(2);
 
-/// How often it is looked how far another leader is.
+/// How often a hand-over checks the new leader's progress.
 const LOOK: Duration = Duration::from_millis(5);
 
 /// A running node; clones share it. [`Node::stop`] ends it.
@@ -69,7 +69,7 @@ pub struct Node {
     _life: Arc<Life>,
 }
 
-/// What lives as long as a clone of the node does.
+/// Tasks and the directory lock, kept as long as a clone of the node lives.
 #[derive(Debug)]
 struct Life {
     _tasks: [AbortOnDropHandle<()>; 2],
@@ -85,7 +85,7 @@ pub struct Follower {
     pub last_index: Option<u64>,
 }
 
-/// How far a node is; for the operator's view.
+/// A node's positions in the log, for operators.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Progress {
     /// Last entry in the log.
@@ -96,7 +96,7 @@ pub struct Progress {
     pub snapshot: Option<LogId>,
     /// Last entry no longer in the log.
     pub purged: Option<LogId>,
-    /// Who votes and learns.
+    /// The voters and learners.
     pub membership: Membership,
 }
 
@@ -156,7 +156,7 @@ impl Node {
         Ok(node)
     }
 
-    /// Nobody else can lead a single voter: it does not wait for its election timeout.
+    /// Starts an election at once if this node is the only voter, without waiting for the election timeout.
     async fn elect_if_alone(&self) -> Result<(), StartError> {
         let failed = |fatal: Fatal<TypeConfig>| StartError::Raft { cause: fatal.to_string() };
         // Not from the metrics: they are empty until the first event.
@@ -169,8 +169,8 @@ impl Node {
         Ok(())
     }
 
-    /// Puts an encoded entry on its way, behind those proposed before, if `fence` still leads. The outcome comes from
-    /// the future that is returned; dropping that does not take the proposal back.
+    /// Proposes an encoded entry, after all earlier proposals, if `fence` still leads. The returned future gives the outcome.
+    /// Dropping it does not withdraw the proposal.
     pub async fn propose(
         &self,
         entry: Bytes,
@@ -199,8 +199,8 @@ impl Node {
         })
     }
 
-    /// Waits until all that was committed before the call is applied here, and says up to where. One call serves all
-    /// readers that wait for it. Asks a quorum; no clock is trusted.
+    /// Waits until everything committed before the call is applied here, and returns that index. One call can serve all waiting
+    /// readers. Asks a quorum, and trusts no clock.
     pub async fn read_index(&self) -> Result<u64, ReadIndexError> {
         match self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await {
             Ok(read) => Ok(read.log_id().index),
@@ -216,17 +216,16 @@ impl Node {
         }
     }
 
-    /// Who leads. Changes as soon as this node learns of it.
+    /// The current leader. Changes as soon as this node learns of a new one.
     pub fn leader(&self) -> watch::Receiver<Leadership> {
         self.leadership.clone()
     }
 
-    /// Who the coordinators are, by the entries that are applied here.
+    /// The members, according to the entries applied here.
     pub fn members(&self) -> watch::Receiver<Members> {
         self.members.clone()
     }
 
-    /// Which node this is.
     pub(crate) fn id(&self) -> NodeId {
         *self.raft.node_id()
     }
@@ -247,25 +246,26 @@ impl Node {
         Ok(!self.raft.is_initialized().await.map_err(stopped)?)
     }
 
-    /// Whether this node may stand for election from now on.
+    /// Allows or forbids this node to stand for election.
     pub(crate) fn may_stand(&self, yes: bool) {
         self.raft.runtime_config().elect(yes);
     }
 
-    /// What this node says of itself to `asks`, whose log is empty. One that leads sends its log to `asks` from the
-    /// beginning then, even if it had sent it before.
+    /// This node's log status, for the node `asks`, whose log is empty. A leader then resends its log to `asks` from the
+    /// beginning, even if it has sent it before.
     pub(crate) async fn standing(&self, asks: NodeId) -> Result<Standing, StoppedError> {
         let seen = |state: &RaftState| {
             let last = state.log_ids.last();
             (last.map_or(0, |last| last.index), state.vote_ref().leader_id.term)
         };
-        // The first entry is who the members are; the second is of a leader that a majority has elected.
+        // Entry 0 is only the initial membership. Entry 1 is from a leader that a majority has elected.
         let (last, term) = self.raft.with_raft_state(seen).await.map_err(stopped)?;
         let mut standing = Standing { is_new: last == 0, term, leads_to: None };
         if !standing.is_new && self.read_index().await.is_ok() {
             let allowed = self.raft.trigger().allow_next_revert(&asks, true).await;
             if allowed.map_err(stopped)?.is_ok() {
-                // Not as far as is committed: `asks` may have acknowledged what this node is about to commit.
+                // The end of the log, not the commit index: `asks` may have acknowledged entries that are about to be
+                // committed.
                 let (last, term) = self.raft.with_raft_state(seen).await.map_err(stopped)?;
                 standing = Standing { is_new: false, term, leads_to: Some(last) };
             }
@@ -289,13 +289,13 @@ impl Node {
         }
     }
 
-    /// The same by the end of the log, which may not be committed: there as soon as the node is.
+    /// The members according to the end of the log, which may not be committed. Available as soon as the node starts.
     pub async fn members_at_end(&self) -> Result<Members, StoppedError> {
         let known = |state: &RaftState| members_of(state.membership_state.effective());
         self.raft.with_raft_state(known).await.map_err(stopped)
     }
 
-    /// Who votes and learns.
+    /// The voters and learners.
     pub async fn membership(&self) -> Result<Membership, StoppedError> {
         // Not from the metrics: they are empty until the first event.
         let known = |state: &RaftState| state.membership_state.effective().membership().clone();
@@ -307,13 +307,13 @@ impl Node {
         changed(self.raft.add_learner(node, member, false).await)
     }
 
-    /// Sends the log no more to one that has no vote.
+    /// Stops sending the log to a learner.
     pub(crate) async fn remove_learner(&self, node: NodeId) -> Result<(), MembershipError> {
         let change = ChangeMembers::RemoveNodes(BTreeSet::from([node]));
         changed(self.raft.change_membership(change, false).await)
     }
 
-    /// Makes exactly these the voters; those that go stay learners if `retain`.
+    /// Makes exactly these nodes the voters. Former voters stay as learners if `retain` is set.
     pub async fn change_membership(
         &self,
         voters: BTreeSet<NodeId>,
@@ -330,7 +330,7 @@ impl Node {
 
     /// Hands leadership to another voter, as before a planned stop. Watch [`Node::leader`] for the outcome.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), StoppedError> {
-        // openraft would take a transfer to itself for a reason to stop leading.
+        // openraft would step down on a transfer to itself.
         if to == *self.raft.node_id() {
             return Ok(());
         }
@@ -342,7 +342,7 @@ impl Node {
         self.raft.trigger().snapshot().await.map_err(stopped)
     }
 
-    /// How far this node is.
+    /// This node's positions in the log.
     pub fn progress(&self) -> Progress {
         let metrics = self.raft.metrics().borrow_watched().clone();
         Progress {
@@ -366,7 +366,7 @@ impl Node {
         replication.into_iter().map(follower).collect()
     }
 
-    /// Has another coordinator lead, if this one does, and waits until it can commit.
+    /// If this node leads, transfers leadership to another voter, and waits until that one can commit.
     pub async fn hand_over(&self) {
         let mut leadership = self.leader();
         if !leadership.borrow().am_leader {
@@ -376,7 +376,7 @@ impl Node {
         let followers = self.followers().into_iter();
         let able =
             followers.filter(|(node, _)| voters.contains(node) && node != self.raft.node_id());
-        // Who was silent for long is most likely gone.
+        // A follower that has been silent for long is probably gone.
         let heard = able.filter(|(_, one)| one.heard.is_some_and(|heard| heard < SILENT));
         let Some((to, _)) = heard.max_by_key(|(_, one)| one.last_index) else { return };
         if self.transfer_leader(to).await.is_err() {
@@ -385,7 +385,7 @@ impl Node {
         let led = leadership
             .wait_for(|now| now.leader.is_some_and(|leader| leader.id == CoordinatorId(to)));
         let Ok(Some(leader)) = led.await.map(|now| now.leader) else { return };
-        // Its first entry was committed when this node applies it.
+        // Once this node applies the new leader's first entry, that entry is committed.
         while self
             .progress()
             .applied
@@ -397,8 +397,8 @@ impl Node {
 
     /// Waits until this node stops, and says why.
     pub async fn stopped(&self) -> StoppedError {
-        // Not by the metrics: each turn of openraft's loop would wake whoever waits. Who follows the leadership ends
-        // with openraft.
+        // Do not watch the metrics, which would wake this task at each turn of openraft's loop. The leadership channel closes
+        // when openraft stops.
         let mut leadership = self.leadership.clone();
         while leadership.changed().await.is_ok() {}
         match &self.raft.metrics().borrow_watched().running_state {

@@ -1,4 +1,4 @@
-//! Bytes that nobody has drawn before: they tell one process, or one file, from any other. The system's, not a clock's.
+//! Random bytes that distinguish a process or a file from all others. They come from the operating system, not a clock.
 
 use std::io;
 

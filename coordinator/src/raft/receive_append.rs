@@ -1,7 +1,7 @@
-//! Puts the appends of a leader's pipeline in order and keeps several of them before the disk at once.
+//! Puts the appends of a leader's pipeline in order, so that several can wait for the disk at once.
 //!
-//! One task per pipeline: it holds what came early, feeds openraft's `stream_append` in turn, and hands out the answers,
-//! which openraft gives in the same order. A later pipeline of the same peer ends the one before; an idle one ends
+//! Each pipeline has a task. It holds appends that arrive early, feeds openraft's `stream_append` in order, and hands out the
+//! answers, which come in the same order. A later pipeline of the same peer ends the previous one, and an idle one ends by
 //! itself. Nothing survives a crash.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -84,7 +84,7 @@ impl Pipelines {
     }
 }
 
-/// The life of one pipeline.
+/// Serves one pipeline until it ends.
 async fn run(raft: Raft, mut turns: mpsc::Receiver<Waiting>) {
     let (requests, input) = mpsc::channel::<Request>(APPENDS_IN_FLIGHT_MAX);
     let input =
@@ -110,7 +110,7 @@ async fn run(raft: Raft, mut turns: mpsc::Receiver<Waiting>) {
             }
             waiting = tokio::time::timeout(IDLE, turns.recv()) => {
                 let Ok(Some(Waiting { number, request, answer })) = waiting else { return };
-                // A sender has no more in flight; more is a faulty one, and a turn that is over is a repeated one.
+                // Refuse a repeated turn, and a faulty sender that has too many appends in flight.
                 if number < next || early.len() >= APPENDS_IN_FLIGHT_MAX {
                     drop(answer.send(overtaken("another append in its turn")));
                     continue;

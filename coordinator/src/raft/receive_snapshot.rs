@@ -47,7 +47,7 @@ struct Transfer {
 
 impl Drop for Transfer {
     fn drop(&mut self) {
-        // After a restart nothing unpublished is left either; until then it only costs space.
+        // The next start removes unpublished directories too. Until then this only costs space.
         if let Err(error) = fs::remove_dir_all(&self.scratch) {
             tracing::warn!(scratch = ?self.scratch, %error, "a snapshot transfer leaves its files");
         }
@@ -181,7 +181,7 @@ impl Receiver {
         if current.as_ref().is_some_and(is_it) { Ok(current) } else { Err(overtaken()) }
     }
 
-    /// What the complete file says; it is checked and gets its final name.
+    /// The segment heads in the complete state file. The first call checks the file and gives it its final name.
     async fn heads(&self, transfer: &mut Transfer) -> Result<Arc<Vec<SegmentHead>>, Refusal> {
         if let Some(heads) = &transfer.heads {
             return Ok(Arc::clone(heads));

@@ -1,4 +1,4 @@
-//! A node as the core loop uses it.
+//! Implements the core loop's `ReplicatedLog` for a node.
 
 use allhands_common::id::CoordinatorId;
 use allhands_common::wire::admin::CoordinatorView;

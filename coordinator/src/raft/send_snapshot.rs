@@ -1,6 +1,6 @@
-//! The leader's side of a snapshot transfer: the state file in parts, then whatever segments the follower misses, then
-//! the order to install. Every message is small enough to be answered within its ttl; a lost one fails the transfer and
-//! openraft begins again, where the follower then misses less.
+//! The leader's side of a snapshot transfer: the state file in parts, then the segments that the follower lacks, then the order
+//! to install. Every message is small enough to be answered within its ttl. A lost message fails the transfer. openraft then
+//! starts again, and the follower lacks fewer segments.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -35,7 +35,7 @@ pub(crate) async fn send<T: PeerTransport>(
 ) -> Result<SnapshotResponse<TypeConfig>, Failed> {
     let transfer = peer.next_number();
     let places = send_file(peer, transfer, snapshot, ttl).await?;
-    // A follower that names what it has just stored would be asked for ever.
+    // Bound the rounds: a follower that keeps reporting stored segments as missing would be asked for ever.
     let rounds_max = places.len() / message::MISSING_SEGMENTS_MAX + 2;
     for round in 1.. {
         if round > rounds_max {
@@ -61,7 +61,7 @@ pub(crate) async fn send<T: PeerTransport>(
 
 type Places = BTreeMap<SegmentId, SegmentPlace>;
 
-/// The segments by message; `None` when one is not of this snapshot.
+/// Groups the missing segments into messages; `None` if one is not in this snapshot.
 fn batches(places: &Places, missing: &[SegmentId]) -> Option<Vec<Vec<SegmentPlace>>> {
     let mut batches: Vec<Vec<SegmentPlace>> = Vec::new();
     let mut bytes = usize::MAX;
@@ -154,7 +154,8 @@ fn retry(cause: &str) -> Failed {
     StreamingError::Network(NetworkError::from_string(cause))
 }
 
-/// A snapshot that is gone was followed by two others: begin again. Otherwise the disk has failed: the node stops.
+/// A missing file means that two newer snapshots replaced this one: retry. Any other error is a disk failure, and stops the
+/// node.
 fn read_failed(error: io::Error) -> Failed {
     if error.kind() == io::ErrorKind::NotFound {
         return retry("the snapshot was replaced while it was sent");

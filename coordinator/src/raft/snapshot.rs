@@ -29,7 +29,7 @@ use allhands_server::segments::SegmentPlace;
 const KEPT: usize = 2;
 const STATE: &str = "state";
 
-/// A snapshot as openraft hands it around: where it is. Its files do not change as long as it is one of the last two.
+/// The location of a snapshot, as openraft passes it around. Its files do not change while it is one of the last two.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotHandle {
     pub(crate) dir: PathBuf,
@@ -57,7 +57,7 @@ pub(crate) struct Snapshots {
 #[derive(Debug)]
 struct Latest {
     newest: Option<(SnapshotMeta, SnapshotHandle)>,
-    /// The last entry in the one before, if there is one.
+    /// The last entry in the previous snapshot, if there is one.
     before: Option<u64>,
     next: u64,
 }
@@ -88,7 +88,7 @@ impl Snapshots {
                 }
                 Err(error) => {
                     tracing::error!(?handle, %error, "passing over a damaged snapshot");
-                    // Not to count as one of those that are kept. The next start removes it.
+                    // Rename it, so that it does not count as a kept snapshot. The next start removes it.
                     fs::rename(&handle.dir, root.join(format!("damaged-{sequence}")))?;
                 }
             }
@@ -161,7 +161,7 @@ impl Snapshots {
         Ok(())
     }
 
-    /// Whether a handle is one of ours, published.
+    /// Whether `handle` is a published snapshot of this node.
     pub(crate) fn owns(&self, handle: &SnapshotHandle) -> bool {
         handle.dir.parent() == Some(&self.root)
             && handle.dir.file_name().and_then(|name| name.to_str()).and_then(parse_name).is_some()
@@ -196,7 +196,7 @@ mod tests {
         snapshots.newest().and_then(|(meta, _)| Some(meta.last_log_id?.index))
     }
 
-    /// The power goes at each byte of its state, and between any two of the steps that publish it.
+    /// Simulates a power loss at each byte of the state file, and between any two steps of publishing.
     #[test]
     fn a_snapshot_is_there_whole_or_not_at_all_wherever_the_power_goes() {
         let dir = tempfile::tempdir().unwrap();

@@ -1,14 +1,14 @@
-//! How a coordinator's log stands, as another one hears it.
+//! The log status that coordinators exchange during admission.
 
 use serde::{Deserialize, Serialize};
 
-/// What a coordinator says of itself to one whose log is empty.
+/// A coordinator's log status, as it reports it to one whose log is empty.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Standing {
-    /// Its log has nothing, or only who the members are.
+    /// Its log is empty, or has only the initial membership.
     pub(crate) is_new: bool,
     /// The latest term that it knows.
     pub(crate) term: u64,
-    /// Where its log ends, if it leads and a majority has just said so.
+    /// Its last log index, if it leads and a majority has just confirmed that.
     pub(crate) leads_to: Option<u64>,
 }

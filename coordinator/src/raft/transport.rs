@@ -1,5 +1,5 @@
-//! What the raft layer asks of the links between coordinators. Production wires three QUIC connections per peer; tests
-//! call in process, with partitions. Calls may be lost, repeated, and overtake each other.
+//! The transport that the raft layer needs between coordinators. Production uses three QUIC connections per peer. Tests call in
+//! process, with partitions. Calls may be lost, repeated or reordered.
 
 use std::future::Future;
 use std::time::Duration;
@@ -33,7 +33,7 @@ pub enum PeerError {
 
 /// The links to the other coordinators.
 pub trait PeerTransport: Send + Sync + 'static {
-    /// The log says where a coordinator is that is called soon.
+    /// Gives the address, from the log, of a coordinator that will be called soon.
     fn learn(&self, _node: NodeId, _member: &Member) {}
 
     /// Sends `request` with its `bulk` to `target` and waits at most `ttl` for the answer.

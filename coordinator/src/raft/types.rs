@@ -1,4 +1,4 @@
-//! The types that openraft is parametrised with, and the words the rest of the crate uses for them.
+//! The types that openraft is parametrised with, and this crate's aliases for them.
 //!
 //! This layer replicates opaque bytes: a [`Proposal`] is an encoded entry that only the core can read.
 //! All of them are plain data; the log store and the snapshots own their layout on disk.
@@ -14,7 +14,7 @@ use allhands_server::log::Leader;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// A coordinator's number. Never given twice: who was removed does not come back.
+/// A coordinator's number. Never reused: a removed coordinator does not come back.
 pub type NodeId = u64;
 
 /// Longest encoded entry that may be proposed, in bytes. Larger payloads are segments or blobs.
@@ -31,12 +31,12 @@ openraft::declare_raft_types!(
 
 /// The leader of a term, and the fence that every proposal carries.
 pub type LeaderId = openraft::alias::LeaderIdOf<TypeConfig>;
-/// The same, as the core loop has it.
+/// Converts openraft's leader id to the core loop's.
 pub(crate) const fn leader_of(id: LeaderId) -> Leader {
     Leader { term: id.term, id: CoordinatorId(id.node_id) }
 }
 
-/// The same, as openraft has it.
+/// Converts the core loop's leader id to openraft's.
 pub(crate) const fn leader_id_of(leader: Leader) -> LeaderId {
     LeaderId { term: leader.term, node_id: leader.id.0 }
 }
@@ -45,7 +45,7 @@ pub(crate) const fn leader_id_of(leader: Leader) -> LeaderId {
 pub type LogId = openraft::alias::LogIdOf<TypeConfig>;
 /// A vote given, or (when committed) a leader recognised.
 pub type Vote = openraft::alias::VoteOf<TypeConfig>;
-/// Who votes, who learns, and where they are.
+/// The voters and learners, with their addresses.
 pub type Membership = openraft::Membership<NodeId, Member>;
 pub(crate) type StoredMembership = openraft::alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type Entry = openraft::alias::EntryOf<TypeConfig>;
@@ -68,19 +68,19 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// Answer to a proposal once it is committed and applied: where it stands in the log.
+/// The answer to a proposal, once it is committed and applied.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Written {
     /// Index of the entry.
     pub index: u64,
 }
 
-/// What the membership says of a coordinator.
+/// A coordinator's address in the membership.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Where it is reached, `HOST:PORT`, as people wrote it. The first release wrote `coordinator-N`.
+    /// `HOST:PORT`, as the operator wrote it. The first release wrote `coordinator-N`.
     pub name: String,
-    /// What that meant when it was written.
+    /// The addresses that `name` resolved to at that time.
     pub addresses: Vec<SocketAddr>,
 }
 
@@ -91,7 +91,7 @@ impl Member {
         Self { name: place.name().to_owned(), addresses }
     }
 
-    /// Where it is reached.
+    /// The address to dial: `name`, or the first address if `name` is not `HOST:PORT`.
     pub(crate) fn place(&self) -> String {
         match self.addresses.first() {
             Some(address) if place::check(&self.name).is_err() => address.to_string(),
@@ -100,7 +100,7 @@ impl Member {
     }
 }
 
-/// The same as others are told it.
+/// Converts a membership to the form that is sent to peers.
 pub(crate) fn members_of(stored: &StoredMembership) -> Members {
     let voters: BTreeSet<NodeId> = stored.membership().voter_ids().collect();
     let member = |(id, member): (&NodeId, &Member)| members::Member {

@@ -10,13 +10,13 @@ use dagre::layout::types::{GraphLabel, LabelPos, Point};
 use dagre::{EdgeLabel, LayoutOptions, NodeLabel, RankDir};
 use maud::{Markup, html};
 
-/// Arrows that are drawn, those of the most tasks: nobody follows more.
+/// Limit on arrows: more are unreadable. Those with the most tasks are drawn.
 const EDGES_MAX: usize = 120;
 
-/// Letters of a title.
+/// Limit on the characters of a title.
 const TITLE_MAX: usize = 32;
 
-/// In pixels, of the monospaced font.
+/// Width of a character of the monospaced font, in pixels.
 const LETTER: f64 = 7.9;
 const SMALL_LETTER: f64 = 6.7;
 const LINE: f64 = 15.0;
@@ -38,7 +38,7 @@ pub(crate) enum Relation {
 }
 
 impl Relation {
-    /// Its class, its word, and what that means.
+    /// Its CSS class, its label, and its explanation in the legend.
     const fn names(self) -> [&'static str; 3] {
         match self {
             Self::Child => ["child", "calls", "a task submits another"],
@@ -48,10 +48,10 @@ impl Relation {
     }
 }
 
-/// From which node to which, and how many tasks are related in which way.
+/// For each pair of nodes (from, to), the number of tasks in each relation.
 pub(crate) type Edges = BTreeMap<(usize, usize), BTreeMap<Relation, u64>>;
 
-/// What a node does to itself is a line in its box.
+/// Draws the graph. An edge from a node to itself becomes a line of text in its box.
 pub(crate) fn draw(nodes: &[Option<Node>], edges: &Edges) -> Markup {
     let lines = |from: usize, to: usize| -> Vec<String> {
         let itself = if from == to { " itself" } else { "" };
@@ -154,7 +154,7 @@ fn curve(points: &[Point]) -> String {
     let mut path =
         points.first().map(|first| format!("M{} {}", first.x, first.y)).unwrap_or_default();
     for (number, [from, to]) in points.array_windows().enumerate() {
-        // Level at the columns; towards the boxes as it comes.
+        // The curve is horizontal at the inner points, and meets the boxes at any angle.
         let middle = f64::midpoint(from.x, to.x);
         _ = match number {
             0 => write!(path, "Q{middle} {0} {1} {0}", to.y, to.x),

@@ -15,19 +15,19 @@ use maud::{Markup, html};
 
 use crate::layout::{percent, task_link};
 
-/// Shapes of a picture, and of a row, about.
+/// Approximate limit on the shapes of a picture. `ROW_SHAPES` is that of a row.
 const SHAPES: usize = 3000;
 const ROW_SHAPES: usize = 250;
 
-/// So few bars of a row are drawn one by one, however narrow.
+/// In a row with at most this many bars, narrow bars are not merged.
 const FEW_BARS: usize = 30;
 
-/// The share of the width from which a bar has its text in it.
+/// A bar gets a label if it takes at least this share of the width.
 const LABELLED: f64 = 0.06;
 
 pub(crate) struct Row<'r, 'a> {
     pub(crate) label: Markup,
-    /// Whose lane it is.
+    /// The worker, if the row is one of its lanes.
     pub(crate) worker: Option<WorkerId>,
     /// In the order of their starts.
     pub(crate) bars: Cow<'r, [Bar<'a>]>,
@@ -136,7 +136,7 @@ impl Shape<'_, '_> {
     }
 }
 
-/// A bar joins the last shape of its phase if it overlaps that, or is narrow and near it.
+/// Merges bars into shapes. A bar joins the last shape of its phase if it overlaps that shape, or is narrow and near it.
 fn shapes<'r, 'a>(bars: &'r [Bar<'a>], window: &Range<u64>, narrow: u64) -> Vec<Shape<'r, 'a>> {
     let mut shapes: Vec<Shape<'r, 'a>> = Vec::new();
     for bar in
@@ -164,7 +164,7 @@ fn shapes<'r, 'a>(bars: &'r [Bar<'a>], window: &Range<u64>, narrow: u64) -> Vec<
     shapes
 }
 
-/// Up to eight round moments, with their texts.
+/// Up to eight ticks at round times, with their labels.
 fn ticks(window: &Range<u64>) -> Vec<(u64, String)> {
     const UNITS: [(u64, &str); 5] =
         [(3_600_000_000, "h"), (60_000_000, "min"), (1_000_000, "s"), (1000, "ms"), (1, "µs")];

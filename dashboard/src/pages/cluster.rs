@@ -99,7 +99,7 @@ pub(super) async fn data(
     Ok(page("Data", "/data", &body))
 }
 
-/// It needs no leader: that is when it is wanted most.
+/// This page works without a leader, which is when it is needed most.
 pub(super) async fn coordinators(
     State(site): State<Arc<Site>>,
     Extension(viewer): Extension<Viewer>,

@@ -1,4 +1,4 @@
-//! The shape of a run: a box for each function, which a click opens into its tasks, a few at a time.
+//! The graph of a run: one box per function. A click expands a box into its tasks, a few at a time.
 
 use std::collections::BTreeMap;
 
@@ -13,18 +13,18 @@ use super::task::state;
 use crate::draw::graph::{Edges, Node, Relation, draw};
 use crate::layout::{task_link, with};
 
-/// Boxes of an open function.
+/// Limit on the boxes of an expanded function.
 const OPEN_MAX: usize = 12;
 
-/// Functions with a box. The last stands for all others.
+/// Limit on functions with a box. The last box stands for all the rest.
 const FUNCTIONS_MAX: usize = 48;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Asked {
-    /// The function that is open.
+    /// The expanded function.
     open: Option<String>,
-    /// Its spans before those that are shown.
+    /// The number of its spans to skip.
     skip: usize,
 }
 
@@ -110,11 +110,11 @@ pub(super) fn body(run: &Run, asked: Asked) -> Markup {
     }
 }
 
-/// What joins the tasks of a run, counted between their boxes.
+/// Counts the relations between the tasks of a run, by pair of boxes.
 fn edges(run: &Run, node: impl Fn(TaskId) -> Option<usize>) -> Edges {
     let mut joined: Vec<(TaskId, TaskId, Relation, u32)> = Vec::new();
     for spans in run.spans.chunk_by(|one, next| one.stretch.batch == next.stretch.batch) {
-        // Tasks before this one are counted, however often they were tried.
+        // Tasks below this index are counted already. A task counts once, however often it was tried.
         let mut counted = 0;
         for Span { stretch, parent, .. } in spans.iter().filter(|span| span.stretch.is_try()) {
             let task = |index| TaskId { batch: stretch.batch, index };

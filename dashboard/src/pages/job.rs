@@ -17,7 +17,7 @@ use serde::de::DeserializeOwned;
 use crate::layout::{Page, Problem, Refresh, badge, progress, time, took};
 use crate::site::{Site, Viewer};
 
-/// Name, path and key.
+/// Name, path and shortcut key of each tab.
 const TABS: [(&str, &str, &str); 5] = [
     ("Overview", "", "o"),
     ("Timeline", "/timeline", "t"),
@@ -29,7 +29,7 @@ const TABS: [(&str, &str, &str); 5] = [
 /// How long after its end the last attempts of a job may be reported.
 const SETTLED_MS: u64 = 3000;
 
-/// The route of a tab, whose `body` is made of the run and of the query.
+/// The route of a tab. `body` renders it from the run and the query.
 pub(super) fn tab<Q: DeserializeOwned + Send + 'static>(
     name: &'static str,
     body: fn(&Run, Q) -> Markup,

@@ -1,4 +1,4 @@
-//! The list of jobs: those that run, then those that are over.
+//! The list of jobs: running jobs first, then finished ones.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use crate::layout::{Page, Refresh, badge, is_found, progress, search, table, time, took, with};
 use crate::site::{Site, Viewer};
 
-/// Jobs that are over, on one page.
+/// Finished jobs per page.
 const ROWS: usize = 100;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

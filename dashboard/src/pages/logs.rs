@@ -25,7 +25,7 @@ pub(super) fn body(run: &Run, Asked { q }: Asked) -> Markup {
     }
 }
 
-/// The last lines that are wanted.
+/// A table of the last log lines that `is_wanted` selects.
 pub(super) fn lines(run: &Run, is_wanted: impl Fn(TaskId, &Line) -> bool) -> Markup {
     let lines = run.events.iter().filter_map(|(at, event)| match event {
         Event::Logged { task, line, .. } if is_wanted(*task, line) => Some((at.0, *task, line)),

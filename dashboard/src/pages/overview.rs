@@ -10,10 +10,10 @@ use serde::de::IgnoredAny;
 use crate::draw::timeline::{draw, lane_rows};
 use crate::layout::{percent, progress, table, task_link};
 
-/// A smaller share explains nothing.
+/// Causes with a smaller share are not shown.
 const SHARE_MIN: f64 = 0.07;
 
-/// Rows of the timeline here.
+/// Limit on the timeline rows in the overview.
 const ROWS: usize = 24;
 
 pub(super) fn body(run: &Run, _: IgnoredAny) -> Markup {
@@ -52,7 +52,7 @@ pub(super) fn body(run: &Run, _: IgnoredAny) -> Markup {
     }
 }
 
-/// How long a task of a function ran, of those for which that is known.
+/// The mean run time of a function's tasks, among those with a known time.
 fn mean_us(run: &Run, function: &str) -> Option<u64> {
     let function = run.functions.iter().position(|name| name == function)? as u32;
     let timed =
@@ -63,7 +63,7 @@ fn mean_us(run: &Run, function: &str) -> Option<u64> {
     (tasks > 0).then(|| us.div_ceil(tasks))
 }
 
-/// The colour that the timeline has for it.
+/// The CSS class of a cause, matching the timeline's colours.
 const fn class(cause: Cause) -> &'static str {
     match cause {
         Cause::Work => "runs",

@@ -1,4 +1,4 @@
-//! One task: its arguments, how it stands, its attempts, errors and lines.
+//! One task: its arguments, state, attempts, errors and log lines.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ pub(super) async fn page(
     let task = task.parse().map_err(|_| unknown())?;
     let said = site.ask(&viewer, Question::Explain(task)).await;
     let page = site.with_run(viewer, job, move |run, viewer| {
-        // What the leader says counts only for a task of this job: another may not be the viewer's.
+        // Use the leader's answer only for a task of this job: the viewer may not be allowed to see others.
         let recorded = run.explain(task).ok_or_else(unknown)?;
         let is_open = run.tries(task).last().is_some_and(|last| last.stretch.end.is_none());
         let explanation = match said {
@@ -107,7 +107,7 @@ pub(super) async fn cancel(
     Ok(Redirect::to(&task_link(job, task)))
 }
 
-/// How the tasks of a span stand.
+/// The state of a span's tasks, in a word or two.
 pub(super) fn state(span: &Span) -> String {
     let stretch = &span.stretch;
     let word = match stretch.end {

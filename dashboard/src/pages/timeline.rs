@@ -25,7 +25,7 @@ const DEPTH_MAX: usize = 8;
 #[serde(default)]
 pub(super) struct Asked {
     by: By,
-    /// The task whose calls are shown; else those of the program.
+    /// The task whose calls are shown; `None` for the program's calls.
     under: Option<String>,
     /// In microseconds.
     from: Option<u64>,
@@ -104,11 +104,11 @@ fn zoom_buttons(run: &Run, window: &Range<u64>, asked: &Asked) -> Markup {
     }
 }
 
-/// Who has called whom.
+/// The call tree of a run.
 struct Tree<'a> {
     run: &'a Run,
     window: &'a Range<u64>,
-    /// In the order in which they were called.
+    /// The spans that each task has called, by start time. `None` is the program.
     calls: BTreeMap<Option<TaskId>, Vec<&'a Span>>,
 }
 
@@ -125,7 +125,7 @@ impl<'a> Tree<'a> {
         for span in run.spans.iter().filter(|span| span.stretch.is_try()) {
             calls.entry(span.parent).or_default().push(span);
         }
-        // What was called by a task that is not recorded stands at the top.
+        // Calls of an unrecorded task go to the top level.
         let is_unknown =
             |task: &Option<TaskId>| task.is_some_and(|task| run.tries(task).is_empty());
         let orphans: Vec<_> = calls.extract_if(.., |task, _| is_unknown(task)).collect();
@@ -136,7 +136,7 @@ impl<'a> Tree<'a> {
         Self { run, window, calls }
     }
 
-    /// The calls of the span of a task, or of the program, with as many levels below them as fit on a page.
+    /// The calls of `under`'s span, or of the program, with as many levels below them as fit on a page.
     fn opened(&self, under: Option<TaskId>) -> Vec<Node<'a>> {
         let closed = |span, depth| Node { span, depth, is_open: false };
         let top = match under.and_then(|task| self.run.tries(task).pop()) {
@@ -168,7 +168,7 @@ impl<'a> Tree<'a> {
         theirs.flat_map(|(_, spans)| spans).copied()
     }
 
-    /// A caller may have ended long before its calls.
+    /// Whether a span is shown in the window. A caller stays visible after its end, because its calls may end much later.
     fn is_shown(&self, span: &Span) -> bool {
         let stretch = &span.stretch;
         let is_over = stretch.finished.is_some_and(|at| at.0 < self.window.start);

@@ -1,12 +1,12 @@
-//! Results that were computed anew, though the cache may have older ones, and are not written yet. A program beside the
-//! coordinator reads the table itself: it is not to take what was there before.
+//! Tracks recomputed results that are not written yet. An embedded program reads the table directly, and must not get the older
+//! result meanwhile.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use allhands_common::caching::CacheKey;
 
-/// Keys of such results, each with how many are on their way.
+/// Keys of unwritten results, with the number of pending writes for each.
 #[derive(Debug, Default)]
 pub(super) struct Unwritten(Mutex<HashMap<CacheKey, u32>>);
 
@@ -15,14 +15,14 @@ impl Unwritten {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the table may have an older result of this key. To be asked before that is looked at.
+    /// Whether the table may have an outdated result for `key`. Call this before reading the table.
     pub(super) fn has(&self, key: &CacheKey) -> bool {
         let keys = self.keys();
         !keys.is_empty() && keys.contains_key(key)
     }
 }
 
-/// Some such results: whoever is to write them keeps this until that is done, or will never be.
+/// Keeps keys in [`Unwritten`]. The writer holds this guard until the results are written or given up.
 #[derive(Debug)]
 pub(crate) struct Anew {
     keys: Vec<CacheKey>,

@@ -1,11 +1,11 @@
-//! What is counted, as people are told it.
+//! Statistics of the cache, as shown to users.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use allhands_common::caching::{CacheAnswer, CachedFunction, CachedNamespace, FUNCTIONS_SHOWN_MAX};
 
-/// Of these functions the first ones, and of their namespaces: each has what all of its functions have.
+/// Lists the largest functions and namespaces. A namespace's totals include all of its functions.
 pub(super) fn answer(functions: impl Iterator<Item = CachedFunction>, now_ms: u64) -> CacheAnswer {
     let (mut listed, mut spaces) = (Vec::new(), BTreeMap::new());
     for function in functions {
@@ -19,7 +19,7 @@ pub(super) fn answer(functions: impl Iterator<Item = CachedFunction>, now_ms: u6
         space.hits += function.hits;
         space.misses += function.misses;
         space.saved_us = space.saved_us.saturating_add(function.saved_us);
-        // One without a name stands for those of which nothing is left.
+        // A function without a name holds the totals of functions that have no results left.
         if !function.function.is_empty() {
             space.functions += 1;
             listed.push(function);
@@ -32,7 +32,7 @@ pub(super) fn answer(functions: impl Iterator<Item = CachedFunction>, now_ms: u6
     CacheAnswer::Functions { functions: listed, more, namespaces, more_namespaces, now_ms }
 }
 
-/// Leaves as many as are shown; how many more there were.
+/// Truncates a list to the length that is shown. Returns how many items were cut.
 fn first<T>(all: &mut Vec<T>) -> u64 {
     let more = all.len().saturating_sub(FUNCTIONS_SHOWN_MAX);
     all.truncate(FUNCTIONS_SHOWN_MAX);

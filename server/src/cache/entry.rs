@@ -3,60 +3,59 @@
 //! ```text
 //! at u64 | function u64 | used u32 | task_us u32 | check u32 | names u32 | tag u16 | codec u8 | zero u8 | names... | value...
 //! ```
-//! Integers are little-endian. `names` is how long what the result names is. `check` is the start of a blake3 over the key
-//! and all that follows: what a disk has spoilt is no result.
+//! Integers are little-endian. `names` is the length of the names. `check` is the start of a blake3 over the key and all that
+//! follows `check`, so a corrupted result counts as a miss.
 
 use allhands_common::blob::BlobRef;
 use allhands_common::caching::CacheKey;
 use allhands_common::names::blobs_of;
 use allhands_common::segment::SegmentBuilder;
 
-/// Bytes before the names and the value, ...
+/// Bytes before the names and the value.
 const HEAD_BYTES: usize = 36;
 
-/// ... and those of them that change when it is used.
+/// Leading bytes that the check does not cover. They include `used`, which changes.
 const UNCHECKED_BYTES: usize = 28;
 
-/// How long an hour is, in milliseconds.
 const HOUR_MS: u64 = 3_600_000;
 
-/// What is known of a result besides its value.
+/// Metadata of a result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Head {
     /// When it was computed, in milliseconds of the cache's clock.
     pub(super) at_ms: u64,
-    /// Of which function: a hash of its names.
+    /// A hash of the function's names.
     pub(super) function: u64,
-    /// When it was used last, in hours of the same clock: coarse, so that a use is rarely a write.
+    /// When it was last used, in hours of the same clock. Coarse, so that a use rarely causes a write.
     pub(super) used_h: u32,
     /// How long computing it took, in microseconds.
     pub(super) task_us: u32,
 }
 
-/// What a task has returned: a row of an outcome segment.
+/// The return value of a task: a row of an outcome segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Outcome<'a> {
     pub(super) tag: u16,
     pub(super) codec: u8,
     pub(super) value: &'a [u8],
-    /// What it holds handles on, if it does; a long one that lies elsewhere says so, too.
+    /// The blobs that the value refers to, if any. A long result, stored as a blob, has names too.
     pub(super) names: &'a [u8],
 }
 
 impl Outcome<'_> {
-    /// As a row has them.
+    /// Appends the outcome to `segment` as a row.
     pub(super) fn push_to(self, segment: &mut SegmentBuilder) {
         let strings = [self.value, self.names];
         let arity = 1 + usize::from(!self.names.is_empty());
         segment.push(self.tag, strings[..arity].iter().copied());
     }
 
-    /// How long its strings are.
+    /// Length of value and names, without blobs.
     pub(super) const fn short_bytes(self) -> u64 {
         (self.value.len() + self.names.len()) as u64
     }
 
-    /// The blobs without which it is none; `None` if it is none anyway.
+    /// The blobs that the outcome needs; `None` if it cannot be cached.
     pub(super) fn blobs(self) -> Option<Vec<BlobRef>> {
         match self.names {
             [] => blobs_of(self.tag, &[self.value]),
@@ -65,12 +64,12 @@ impl Outcome<'_> {
     }
 }
 
-/// The hour of a moment.
+/// Converts milliseconds to whole hours.
 pub(super) fn hour_of(at_ms: u64) -> u32 {
     u32::try_from(at_ms / HOUR_MS).unwrap_or(u32::MAX)
 }
 
-/// One result as it is written.
+/// Encodes a result for the table.
 pub(super) fn encode(key: &CacheKey, head: &Head, outcome: Outcome<'_>) -> Vec<u8> {
     let Outcome { tag, codec, value, names } = outcome;
     let mut bytes = Vec::with_capacity(HEAD_BYTES + names.len() + value.len());
@@ -79,7 +78,7 @@ pub(super) fn encode(key: &CacheKey, head: &Head, outcome: Outcome<'_>) -> Vec<u
     bytes.extend_from_slice(&head.used_h.to_le_bytes());
     bytes.extend_from_slice(&head.task_us.to_le_bytes());
     bytes.extend_from_slice(&[0; 4]);
-    // It is a part of a segment.
+    // The length fits: the names come from a segment.
     bytes.extend_from_slice(&u32::try_from(names.len()).unwrap_or(u32::MAX).to_le_bytes());
     bytes.extend_from_slice(&tag.to_le_bytes());
     bytes.extend_from_slice(&[codec, 0]);
@@ -90,7 +89,7 @@ pub(super) fn encode(key: &CacheKey, head: &Head, outcome: Outcome<'_>) -> Vec<u
     bytes
 }
 
-/// The same result, last used in this hour.
+/// Copies an encoded result, with `hour` as its last use.
 pub(super) fn used(bytes: &[u8], hour: u32) -> Vec<u8> {
     let mut bytes = bytes.to_vec();
     if let Some(used) = bytes.get_mut(16..20) {
@@ -99,13 +98,13 @@ pub(super) fn used(bytes: &[u8], hour: u32) -> Vec<u8> {
     bytes
 }
 
-/// The head and the outcome of a result, if its bytes are what was written.
+/// Decodes a result; `None` if the check fails.
 pub(super) fn decode<'a>(key: &CacheKey, bytes: &'a [u8]) -> Option<(Head, Outcome<'a>)> {
     let (head, outcome) = (head(bytes)?, outcome(bytes)?);
     (bytes[UNCHECKED_BYTES - 4..UNCHECKED_BYTES] == check(key, bytes)).then_some((head, outcome))
 }
 
-/// The head alone, which is not checked.
+/// Decodes only the head, without the check.
 pub(super) fn head(bytes: &[u8]) -> Option<Head> {
     let (head, _) = bytes.split_first_chunk::<HEAD_BYTES>()?;
     let [a, b, c, d, e, f, g, h, rest @ ..] = head;
@@ -119,7 +118,7 @@ pub(super) fn head(bytes: &[u8]) -> Option<Head> {
     })
 }
 
-/// The outcome alone, which is not checked.
+/// Decodes only the outcome, without the check.
 pub(super) fn outcome(bytes: &[u8]) -> Option<Outcome<'_>> {
     let (head, rest) = bytes.split_first_chunk::<HEAD_BYTES>()?;
     let [a, b, c, d, e, f, codec, _] = *head.last_chunk::<8>()?;

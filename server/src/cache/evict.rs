@@ -1,7 +1,7 @@
-//! Which results stay when there are too many: those that were used last.
+//! Eviction: the most recently used results stay.
 //!
-//! The use of a result is known to the hour. So the hours are counted first, and then each result is judged by its own,
-//! without a list of all that there are.
+//! Last use is recorded by the hour. A first pass sums up each hour, and a second pass judges each result by its hour. No list
+//! of all results is needed.
 
 use std::collections::BTreeMap;
 
@@ -13,17 +13,16 @@ use super::Config;
 use super::entry::Head;
 use super::table::Table;
 
-/// When there is too much, so much of what there may be stays, in percent: or each new result would be an occasion to
-/// look at all.
+/// Eviction goes down to this percentage of the limit. Otherwise every new result would cause a full scan.
 const STAYS_PERCENT: u64 = 90;
 
-/// How much one result may take: a longer one would go as it comes, with all others.
+/// Size limit for one result. A longer one would be evicted at once, along with all others.
 pub(super) fn room_for_one(config: &Config) -> u64 {
     config.bytes_max.min(config.namespace_bytes_max) / 100 * STAYS_PERCENT
 }
 
-/// Takes out what was used longest ago, of a namespace that has too much, and of all. Blobs that no result needs any
-/// more. `between` is called every few milliseconds.
+/// Evicts the least recently used results from namespaces over their limit, then from the whole cache. Returns the blobs that
+/// are no longer needed. Calls `between` every few milliseconds.
 pub(super) fn make_room(
     table: &Table,
     config: &Config,
@@ -54,30 +53,30 @@ pub(super) fn make_room(
     Ok(gone)
 }
 
-/// What was used last in each hour.
+/// Number and bytes of results, by hour of last use.
 #[derive(Debug, Default)]
 pub(super) struct Hours(BTreeMap<u32, (u64, u64)>);
 
-/// What stays.
+/// Decides which results stay.
 #[derive(Debug)]
 pub(super) struct Plan {
-    /// Older results go.
+    /// Results computed before this time are evicted.
     oldest_ms: u64,
-    /// What was used after this hour stays, what was used before it goes.
+    /// Results last used after this hour stay. Those used before it are evicted.
     hour: u32,
-    /// Of this hour so many results and bytes stay.
+    /// Remaining budget for results last used in `hour`, in results and in bytes.
     results: u64,
     bytes: u64,
 }
 
 impl Hours {
-    /// Counts a result that takes so many bytes.
+    /// Counts a result of this size.
     pub(super) fn add(&mut self, head: &Head, bytes: u64) {
         let hour = self.0.entry(head.used_h).or_default();
         *hour = (hour.0 + 1, hour.1 + bytes);
     }
 
-    /// What of them stays in `room`.
+    /// Plans which results stay within `room`.
     pub(super) fn plan(self, room: CacheLimits, now_ms: u64) -> Plan {
         let mut plan = Plan {
             oldest_ms: room.age_ms.map_or(0, |age| now_ms.saturating_sub(age)),

@@ -1,14 +1,14 @@
-//! Long results of embedded clusters, and the arrays that results hold handles on: files beside the table, which all
-//! programs map that share it.
+//! Blobs of an embedded cluster's cache: long results, and arrays that results refer to. They are files next to the table,
+//! mapped by all programs that share it.
 //!
 //! ```text
 //! results/         the table: which blobs there are, and of which chunks
 //! blobs/BLOB       the bytes of one: durable before the table names it, never written again
-//! allhands-P-N/    of a process while it lives: what it brings in, and links to what it uses
+//! allhands-P-N/    private to a running process: files being imported, and links to blobs in use
 //! ```
-//! Names in `blobs/` come and go only within transactions of the table, and there is one of these at a time, of whichever
-//! process. So a file that is there is whole; a crash may leave some that the table does not know, which the next process
-//! that brings one in removes. Who uses a blob has a link of its own: what is evicted meanwhile stays for it.
+//! Files in `blobs/` are added and removed only inside a write transaction of the table, and only one runs at a time across all
+//! processes. So every file there is complete. A crash may leave files that the table does not know; the next process that
+//! imports a blob removes them. Each user of a blob has its own hard link, which survives eviction.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -19,11 +19,11 @@ use allhands_common::id::BlobId;
 use allhands_store::blobs::link_or_copy;
 use allhands_store::scratch::Directory;
 
-/// The files beside one table.
+/// The blob files of one table.
 #[derive(Debug)]
 pub(super) struct Files {
     root: PathBuf,
-    /// This process's own.
+    /// This process's private directory, created on first use.
     own: Mutex<Option<Directory>>,
     named: AtomicU64,
 }
@@ -41,7 +41,7 @@ impl Files {
         self.blobs().join(blob.to_string())
     }
 
-    /// A name that nobody has, in the directory of this process.
+    /// An unused path in this process's directory.
     pub(super) fn new_name(&self) -> io::Result<PathBuf> {
         let mut own = self.own.lock().unwrap_or_else(PoisonError::into_inner);
         let own = match &*own {
@@ -51,18 +51,18 @@ impl Files {
         Ok(own.path().join(self.named.fetch_add(1, Ordering::Relaxed).to_string()))
     }
 
-    /// Whether there is a file of a blob that is so long: somebody may have cut or removed it.
+    /// Whether the blob's file exists with this length. Somebody may have truncated or removed it.
     pub(super) fn has(&self, blob: &BlobId, bytes: u64) -> bool {
         std::fs::metadata(self.place(blob)).is_ok_and(|file| file.len() == bytes)
     }
 
-    /// Gives a file that was brought in its name.
+    /// Moves an imported file into `blobs/`.
     pub(super) fn put(&self, blob: &BlobId, from: &Path) -> io::Result<()> {
         std::fs::create_dir_all(self.blobs())?;
         std::fs::rename(from, self.place(blob))
     }
 
-    /// The file of a blob under a name of this process.
+    /// Links a blob's file into this process's directory.
     pub(super) fn link(&self, blob: &BlobId) -> io::Result<PathBuf> {
         let name = self.new_name()?;
         link_or_copy(&self.place(blob), &name)?;
@@ -78,7 +78,7 @@ impl Files {
         }
     }
 
-    /// All blobs that there are files of.
+    /// All blobs that have a file.
     pub(super) fn list(&self) -> Vec<BlobId> {
         let entries = std::fs::read_dir(self.blobs()).into_iter().flatten().flatten();
         entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok()).collect()

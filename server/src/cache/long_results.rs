@@ -1,5 +1,5 @@
-//! The thread that brings long results of an embedded cluster into its cache: to have them on disk takes longer than
-//! others can wait for the service. Until they are there they are found where their tasks have left them.
+//! The thread that imports long results of an embedded cluster into its cache. Writing them would block the service for too
+//! long. Until they are written, lookups find them in the worker's store.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::mpsc::{self, Sender};
@@ -14,40 +14,40 @@ use super::anew::Anew;
 use super::table::{Changes, Table};
 use super::{Config, evict};
 
-/// So much may be on its way: the store of the program has to have room for all of it. Where results come faster than the
-/// disk of the cache takes them, the others are not kept.
+/// Limit on pending bytes, which must all fit into the program's store. If the cache's disk cannot keep up, further results are
+/// not cached.
 const COMING_BYTES_MAX: u64 = 1 << 30;
 
-/// A result on its way into the table.
+/// A long result waiting to be written.
 #[derive(Debug, Clone)]
 pub(super) struct Coming {
-    /// As it is written.
+    /// The encoded result.
     pub(super) bytes: Vec<u8>,
-    /// What it needs, held in the store of its program.
+    /// The blobs that it needs, held in the program's store.
     pub(super) blobs: Vec<Blob>,
-    /// If the table may have an older one: until it is written.
+    /// Hides an older result in the table until this one is written.
     pub(super) _anew: Option<Arc<Anew>>,
 }
 
 type ByKey = HashMap<CacheKey, Coming>;
 
-/// Results on their way, and who sees to them while there are any.
+/// The pending long results, and the thread that writes them.
 #[derive(Debug, Default)]
 pub(super) struct LongResults {
     coming: Arc<Mutex<ByKey>>,
     running: Option<(Sender<Job>, JoinHandle<()>)>,
 }
 
-/// One result to be brought in, with its function.
+/// One result to import, with its function.
 type Job = (CacheKey, Coming, (u64, CachedFunction));
 
 impl LongResults {
-    /// What is on its way.
+    /// Locks the pending results.
     pub(super) fn coming(&self) -> MutexGuard<'_, ByKey> {
         lock(&self.coming)
     }
 
-    /// Brings a result in; `false` if there is no room for it.
+    /// Queues a result for import. Returns `false` if too much is pending, or no thread can be started.
     pub(super) fn bring(
         &mut self,
         (table, config): (&Arc<Table>, &Config),
@@ -87,13 +87,13 @@ impl LongResults {
             }
         }
         if let Some((jobs, _)) = &self.running {
-            // He ends only with this handle.
+            // The thread runs until this sender is dropped.
             _ = jobs.send((key, result, function));
         }
         true
     }
 
-    /// Waits until all that was to be brought in is there.
+    /// Waits until all pending results are written.
     pub(super) fn finish(&mut self) {
         if let Some((jobs, thread)) = self.running.take() {
             drop(jobs);
@@ -106,7 +106,7 @@ fn lock(coming: &Mutex<ByKey>) -> MutexGuard<'_, ByKey> {
     coming.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Writes a result with its blobs; whether it is there.
+/// Writes a result with its blobs. Returns whether that succeeded.
 fn keep(
     table: &Table,
     key: &CacheKey,
@@ -139,12 +139,12 @@ fn keep(
 
 fn archive(table: &Table, config: &Config, coming: &Mutex<ByKey>, (key, result, function): Job) {
     if !keep(table, &key, &result, function)
-        // What it was to take the place of is not right any more.
+        // The result that it should have replaced is outdated.
         && let Err(error) = table.remove(&[key])
     {
         tracing::warn!(%error, "what is out of date in the result cache cannot be removed");
     }
-    // Unless a newer one has taken its place.
+    // Remove the pending result, unless a newer one has replaced it.
     let is_it = |of: &CacheKey, coming: &mut Coming| *of == key && coming.bytes == result.bytes;
     lock(coming).extract_if(is_it).for_each(drop);
     drop(result);

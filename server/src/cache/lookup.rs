@@ -1,4 +1,4 @@
-//! Results as a program beside the coordinator reads them: in the caller's own thread, without a word to anybody.
+//! Direct lookups by an embedded program: it reads the table on the caller's thread, without any message.
 
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -20,31 +20,31 @@ pub struct Lookup {
     directory: PathBuf,
     owner: Owner,
     beside: Beside,
-    /// Opened when something is first looked for; or why it cannot be.
+    /// The table, opened on the first lookup, or the reason why that failed.
     table: OnceLock<Result<Arc<Table>, String>>,
-    /// Whether that was said.
+    /// Whether that failure was reported.
     has_said: AtomicBool,
-    /// Uses of what was found, which are not written.
+    /// Hits that are not written to the table yet.
     used: Mutex<Changes>,
-    /// In which hour they were written last. By the hour it is known what was used.
+    /// The hour in which hits were last written. Eviction needs them only by the hour.
     written_h: AtomicU32,
 }
 
-/// A result that was found: the outcome of a task.
+/// A cache hit: the outcome of a task.
 #[derive(Debug)]
 pub struct Found {
-    /// What it is.
+    /// The kind of outcome.
     pub tag: u16,
-    /// What it is encoded in.
+    /// The codec of the value.
     pub codec: u8,
-    /// Its value, or the name of it.
+    /// The value, or a reference to its blob.
     pub value: Bytes,
-    /// What it needs, itself if it is long, held in the store beside this.
+    /// The blobs that it needs, held in the embedded worker's store. Includes the value itself, if that is long.
     pub blobs: Vec<Blob>,
 }
 
 impl Lookup {
-    /// Those of `owner` in `directory`, for a cluster with this worker.
+    /// Looks up results of `owner` in `directory`. Their blobs go to the store `beside`.
     pub fn new(directory: PathBuf, owner: &str, beside: Beside) -> Self {
         let (owner, used) = (Owner::of(owner), Mutex::default());
         Self {
@@ -58,7 +58,7 @@ impl Lookup {
         }
     }
 
-    /// A result. One that was computed a moment ago may not be written yet.
+    /// Looks up a result. One that was just computed may not be written yet.
     pub fn find(&self, caching: &Caching, key: &CacheKey) -> Option<Found> {
         let open = || Table::open(&self.directory).map_err(|error| chain(&error));
         let table = self.table.get_or_init(open);
@@ -81,7 +81,7 @@ impl Lookup {
         Some(Found { tag: outcome.tag, codec: outcome.codec, value, blobs })
     }
 
-    /// Why nothing is ever found: for people, and so only once.
+    /// Why the table cannot be opened. Meant for the user, so it is returned only once.
     pub fn refusal(&self) -> Option<&str> {
         let why = self.table.get()?.as_ref().err()?;
         (!self.has_said.swap(true, Ordering::Relaxed)).then_some(why)
@@ -99,7 +99,7 @@ impl Lookup {
         }
     }
 
-    /// Writes which results were used, for whoever looks at what is counted, or makes room.
+    /// Writes the recorded hits to the table, for statistics and eviction.
     pub fn count(&self) {
         let used = std::mem::take(&mut *self.used.lock().unwrap_or_else(PoisonError::into_inner));
         if let Some(Ok(table)) = self.table.get()

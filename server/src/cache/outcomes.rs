@@ -1,4 +1,4 @@
-//! What the service finds, as an answer.
+//! Builds the answer to a lookup.
 
 use allhands_common::caching::CacheKey;
 use allhands_common::id::{BatchId, BlobId};
@@ -10,11 +10,11 @@ use allhands_store::blobs::Blob;
 use super::LookedUp;
 use super::entry::Outcome;
 
-/// Outcomes of what was found, in as few segments as can be.
+/// The outcomes of hits, packed into as few segments as possible.
 #[derive(Default)]
 pub(super) struct Outcomes {
     found: RangeSet,
-    /// The tasks of the segment that is open, and it.
+    /// The segment being built, with its tasks.
     open: Option<(TaskRange, SegmentBuilder)>,
     done: Vec<(TaskRange, bytes::Bytes)>,
     pub(super) bytes: usize,
@@ -23,7 +23,7 @@ pub(super) struct Outcomes {
 }
 
 impl Outcomes {
-    /// The task `index`, which stands behind the others, has this outcome.
+    /// Adds the outcome of task `index`. Indexes must ascend.
     pub(super) fn push(&mut self, index: u32, outcome: Outcome<'_>) {
         let bytes = outcome.short_bytes() as usize;
         self.bytes += bytes;
@@ -56,7 +56,7 @@ impl Outcomes {
     ) -> LookedUp {
         self.cut();
         let Self { found, done: outcomes, needs, lent, .. } = self;
-        // One for each task that was looked at.
+        // `keys` has one item for each task that was looked up.
         let until = range.start + keys.len() as u32;
         let rest = TaskRange::new(until, range.end);
         let range = TaskRange::new(range.start, until);

@@ -1,5 +1,5 @@
-//! The thread that reads and writes the table: one request after the other, so that what was published is found by whoever
-//! asks next, also before it is written.
+//! The thread that reads and writes the table. It handles requests in order, so a lookup finds every result published before
+//! it, even one that is not written yet.
 
 mod copy;
 
@@ -34,39 +34,39 @@ use super::stale::Stale;
 use super::table::{Changes, Gone, Reader, Table, function_id};
 use super::{Answer, Config, Owner, Request, Rows, count, evict, is_good};
 
-/// What was published is written when nobody has asked for so long, ...
+/// Published results are written after this long without a request.
 const QUIET: Duration = Duration::from_millis(5);
-/// ... or when it has waited for so long, ...
+/// Published results are written after this long at the latest.
 const LATEST: Duration = Duration::from_millis(100);
-/// ... or when it is so much: writing it takes some ten milliseconds, for which others wait.
+/// Published results are written once there are this many, or `BYTES_MAX` of them. That blocks requests for some 10 ms.
 const RESULTS_MAX: usize = 2048;
 const BYTES_MAX: usize = 4 << 20;
 
-/// So much is found at once, and the rest when that is on its way: it lies in memory until it is in the log.
+/// A lookup stops after this many bytes of hits, and resumes later. Hits stay in memory until they are in the log.
 const FOUND_BYTES_MAX: usize = 1 << 20;
 
-/// Counts alone are written that rarely: a hit costs no write.
+/// Statistics alone are written this rarely, so that a hit costs no write.
 const COUNTS_LATEST: Duration = Duration::from_mins(1);
 
-/// The thread's own.
+/// The state of the service thread.
 pub(super) struct Service {
     config: Config,
     requests: Receiver<Request>,
-    /// One that waits until he has taken results out.
+    /// A request deferred until the running eviction ends.
     next: Option<Request>,
     takes_out: bool,
-    /// `None` until it is needed; or why it cannot be had.
+    /// `None` until first use. Then the table, or the reason why it cannot be opened.
     table: Option<Result<Arc<Table>, String>>,
-    /// What is not written yet.
+    /// Changes that are not written yet.
     fresh: Changes,
     fresh_bytes: usize,
-    /// Kept until that is written.
+    /// Guards held until `fresh` is written.
     anew: Vec<Arc<Anew>>,
-    /// Since when there are results among it, ...
+    /// When the oldest result in `fresh` was added.
     since: Option<Instant>,
-    /// ... or anything.
+    /// When the oldest statistics in `fresh` were added.
     counted_since: Option<Instant>,
-    /// Functions that this process has met.
+    /// Functions that this process has seen, by id.
     names: BTreeMap<u64, CachedFunction>,
     /// Calls whose results are not kept.
     stale: Stale,
@@ -111,13 +111,13 @@ impl Service {
         }
     }
 
-    /// Works until nobody can ask any more; then everything is written.
+    /// Serves requests until the handle is dropped, then writes everything.
     pub(super) fn run(mut self) {
         loop {
             let wait = match (self.since, self.counted_since) {
                 (Some(since), _) => LATEST.saturating_sub(since.elapsed()).min(QUIET),
                 (None, Some(since)) => COUNTS_LATEST.saturating_sub(since.elapsed()),
-                // Nothing is to be done until somebody asks.
+                // Nothing to write: wait for a request.
                 (None, None) => Duration::MAX,
             };
             let next = self.next.take().map(Ok);
@@ -141,8 +141,8 @@ impl Service {
         self.since.is_some() && is_much
     }
 
-    /// Between two steps of taking results out, which may take minutes: does what tasks wait for, in the order in which it
-    /// was asked for, until somebody wants something else.
+    /// Runs between two steps of an eviction, which may take minutes. Serves the requests that tasks wait for, in order, and
+    /// stops at the first request of another kind.
     fn answer_meanwhile(&mut self) {
         while self.next.is_none()
             && let Ok(request) = self.requests.try_recv()
@@ -163,13 +163,13 @@ impl Service {
         }
     }
 
-    /// Does what is asked for. If it panics over that, it is as if there were no results: tasks wait for an answer.
+    /// Handles a request. After a panic, a lookup is answered without hits, because tasks wait for the answer.
     fn take_or_answer(&mut self, request: Request) {
         let asked = match &request {
             Request::LookUp { batch, range, .. } => Some((*batch, *range)),
             _ => None,
         };
-        // What is half done then is of a cache.
+        // Half-done work is acceptable in a cache.
         if catch_unwind(AssertUnwindSafe(|| self.take(request))).is_err() {
             tracing::error!("the result cache has panicked over a question, and goes on");
             self.takes_out = false;
@@ -179,15 +179,15 @@ impl Service {
         }
     }
 
-    /// The table, if it can be had.
+    /// The table, or `None` if it cannot be opened.
     fn table(&mut self) -> Option<Arc<Table>> {
         self.opened().ok()
     }
 
-    /// The table, opened when it is first needed.
+    /// The table, opened on first use.
     ///
     /// # Errors
-    /// Why it cannot be had.
+    /// The table cannot be opened.
     fn opened(&mut self) -> Result<Arc<Table>, String> {
         let open = || {
             Table::open(&self.config.directory).map_err(|error| {
@@ -207,11 +207,11 @@ impl Service {
             Request::LookUp { batch, range, arguments, owner, caching, now_ms } => {
                 let (keys, found) =
                     self.look_up((range, true), &arguments, &owner, &caching, now_ms);
-                // Whoever asked may lead no more.
+                // The loop may be gone.
                 _ = self.answers.send(Answer::LookedUp(found.finish(batch, range, keys)));
             }
             Request::Glance { batch, range, arguments, owner, caching, now_ms, client, finds } => {
-                // They are counted when they are looked up again.
+                // Do not count these hits: the regular lookup counts them.
                 let counts = std::mem::take(&mut self.fresh.counts);
                 let (_, found) =
                     self.look_up((range, false), &[arguments], &owner, &caching, now_ms);
@@ -222,7 +222,7 @@ impl Service {
                     _ = self.answers.send(Answer::Missed);
                 }
                 for (range, segment) in found.outcomes {
-                    // One that is gone hears it when it comes back.
+                    // A disconnected client gets the outcomes when it reconnects.
                     _ = client.send(ToClient::Recalled { batch, range, segment: segment.into() });
                 }
             }
@@ -301,7 +301,7 @@ impl Service {
             Request::CatchUp { missed } => {
                 if missed {
                     self.note_lacks(Some(Bound::Unbounded));
-                    // It says itself what is wrong.
+                    // `reduce` logs its own errors.
                     _ = self.reduce(None, &CacheSelection::All, CacheLimits::NONE, 0);
                 }
                 self.tell_lacks();
@@ -310,14 +310,14 @@ impl Service {
             Request::Show { applied, to } => {
                 self.write();
                 if let Some(table) = self.table() {
-                    // Whoever has asked may be gone.
+                    // The requester may be gone.
                     _ = to.send((applied, table));
                 }
             }
         }
     }
 
-    /// A result, written or not.
+    /// Finds a result, whether it is written yet or not.
     fn find<'a>(
         &'a self,
         (reader, coming): (Option<&'a Reader<'_>>, &'a HashMap<CacheKey, Coming>),
@@ -344,7 +344,7 @@ impl Service {
         id
     }
 
-    /// What there is for the tasks `range`, `long` results too.
+    /// Looks up the tasks in `range`. Results that need blobs are hits only if `long` is set.
     fn look_up(
         &mut self,
         (range, long): (TaskRange, bool),
@@ -398,7 +398,7 @@ impl Service {
         (keys, found)
     }
 
-    /// Has the blobs that the result of a task needs where its caller looks for them; `false` if they are gone.
+    /// Makes the blobs of a hit available to its caller. Returns `false` if they are gone.
     fn provide(
         &self,
         reader: Option<&Reader<'_>>,
@@ -407,7 +407,7 @@ impl Service {
         found: &mut Outcomes,
     ) -> bool {
         let Some(beside) = &self.config.beside else {
-            // The leader knows who has them.
+            // The leader knows which workers have them.
             found.needs.push((index, needs.into_iter().map(|blob| blob.id).collect()));
             return true;
         };
@@ -433,7 +433,7 @@ impl Service {
             let Some((tag, arity)) = outcomes.segment.row(row, &mut strings) else { continue };
             let (value, names) = (strings[0], if arity == 2 { strings[1] } else { &[] });
             let outcome = Outcome { tag, codec, value, names };
-            // A value, and none that names what only its program has.
+            // Cache only values, and none that refer to data that only their program has.
             let Some(needs) = outcome.blobs() else { continue };
             let key = whose.key(&key);
             if self.stale.has(&key, made) {
@@ -468,11 +468,10 @@ impl Service {
         self.tell_needed(needed, Vec::new());
     }
 
-    /// A result is to be written. If there is none, because what was computed cannot be kept, what is there goes: it is not
-    /// right any more.
+    /// Queues a result for writing. `None` removes the old result, which is outdated if the new one cannot be stored.
     fn add(&mut self, key: CacheKey, bytes: Option<Vec<u8>>) {
         if self.long_results.coming().contains_key(&key) {
-            // An older one is on its way, and would take the place of this.
+            // An older long result is pending, and would overwrite this one.
             self.long_results.finish();
         }
         self.fresh_bytes += bytes.as_ref().map_or(0, Vec::len);
@@ -480,7 +479,7 @@ impl Service {
         self.since.get_or_insert_with(Instant::now);
     }
 
-    /// A long result of an embedded cluster is to be written; `false` if that cannot be.
+    /// Queues a long result of an embedded cluster for import. Returns `false` if it cannot be stored.
     fn bring(
         &mut self,
         key: CacheKey,
@@ -495,28 +494,28 @@ impl Service {
         let (Some(table), Some(function)) = (self.table(), function) else { return false };
         if self.fresh.results.contains_key(&key) {
             self.write_fresh();
-            // If the disk has refused it: this is newer.
+            // If that write failed, the older result is still in `fresh`.
             self.fresh.results.remove(&key);
         }
         let result = Coming { bytes, blobs, _anew: anew };
         self.long_results.bring((&table, &self.config), key, result, function)
     }
 
-    /// Workers are to keep blobs, or need not any more.
+    /// Tells the loop which blobs workers must keep, and which they no longer need to keep.
     fn tell_needed(&self, blobs: Vec<BlobRef>, no_more: Vec<BlobId>) {
         if self.config.beside.is_none() && !(blobs.is_empty() && no_more.is_empty()) {
-            // Who does not lead does not listen.
+            // Only a leader uses this.
             _ = self.answers.send(Answer::Needed { blobs, no_more });
         }
     }
 
-    /// Writes all that there is.
+    /// Writes everything, including pending long results.
     fn finish(&mut self) {
         self.write();
         self.long_results.finish();
     }
 
-    /// Writes what is fresh, and makes room if there is too much then.
+    /// Writes `fresh`, then evicts if the cache is over its limits.
     fn write(&mut self) {
         let is_new = !self.fresh.results.is_empty();
         self.write_fresh();
@@ -539,7 +538,7 @@ impl Service {
         let Some(table) = self.table() else { return self.forget() };
         let written = table.write(&self.fresh, &self.names).or_else(|error| {
             tracing::warn!(%error, results = self.fresh.results.len(), "results were not written to the cache: they will be computed again");
-            // What they were to take the place of is not right any more.
+            // The results that they should have replaced are outdated.
             self.fresh.results.values_mut().for_each(|bytes| *bytes = None);
             table.write(&self.fresh, &self.names)
         });
@@ -552,7 +551,7 @@ impl Service {
         }
     }
 
-    /// The disk refuses everything. What is there and should not be is not found, until it goes with what is written next.
+    /// Handles a disk that refuses all writes. Outdated results stay hidden in `fresh` until a later write removes them.
     fn hide_outdated(&mut self, table: &Table, error: &str) {
         tracing::warn!(error, "what is out of date in the result cache cannot be removed");
         let reader = table.read();
@@ -569,10 +568,10 @@ impl Service {
         self.anew.clear();
     }
 
-    /// Takes results out. How many went.
+    /// Removes results, and returns how many.
     ///
     /// # Errors
-    /// What the disk says: some may still be there.
+    /// The disk failed. Some of the results may remain.
     fn reduce(
         &mut self,
         owner: Option<&str>,
@@ -607,17 +606,17 @@ impl Service {
     }
 }
 
-/// What a result names, without who has made it: whoever is to keep it has it.
+/// Re-encodes a result's names without the worker that made it. Other workers keep its blobs from now on.
 fn of_nobody(names: &[u8]) -> Vec<u8> {
     let mut string = Vec::new();
     if let Ok(names) = Names::read(names) {
-        // Numbers, which nothing refuses.
+        // Encoding numbers cannot fail.
         _ = codec::encode(&Names { worker: None, ..names }, &mut string);
     }
     string
 }
 
-/// The tasks that have keys, and these, by their arguments.
+/// Index and key of each task whose arguments have a key.
 pub(super) fn keys_of(rows: &Rows) -> impl Iterator<Item = (u32, CacheKey)> + '_ {
     (rows.first..).zip(rows.rows.start..rows.rows.end).filter_map(|(index, row)| {
         let mut strings = [&[][..]; ARITY_MAX];

@@ -1,24 +1,24 @@
-//! Results that come too late: of calls that were made before their key was forgotten, or before the call whose result took
-//! the place of what was there. What they return may be what is not right any more.
+//! Rejects results that come too late. A call is stale if it was made before its key was forgotten, or before the call that
+//! refreshed the key. Its result may be outdated.
 
 use std::collections::{HashMap, VecDeque};
 
 use allhands_common::caching::CacheKey;
 use allhands_common::id::SegmentId;
 
-/// Keys that are known at most: of the first of more, a call that takes as long as that many others may still be kept.
+/// Limit on remembered keys. Beyond it the oldest key is dropped, so a very slow stale call may still be cached.
 const KEYS_MAX: usize = 1 << 16;
 
-/// Since when calls count, by key. Arguments have segments in the order in which they came.
+/// The first valid argument segment for each key. Segment ids ascend in the order of calls.
 #[derive(Debug, Default)]
 pub(super) struct Stale {
     since: HashMap<CacheKey, SegmentId>,
-    /// The same, as it was said.
+    /// The insertions into `since`, oldest first.
     said: VecDeque<(CacheKey, SegmentId)>,
 }
 
 impl Stale {
-    /// Of calls with this key only those count whose arguments are in the segment `since` or a later one.
+    /// Marks calls with this key as stale if their arguments are in a segment before `since`.
     pub(super) fn note(&mut self, key: CacheKey, since: SegmentId) {
         self.since.insert(key, since);
         self.said.push_back((key, since));
@@ -30,7 +30,7 @@ impl Stale {
         }
     }
 
-    /// Whether a call counts no more.
+    /// Whether a call with arguments in segment `made` is stale.
     pub(super) fn has(&self, key: &CacheKey, made: SegmentId) -> bool {
         self.since.get(key).is_some_and(|since| made < *since)
     }

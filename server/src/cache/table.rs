@@ -1,9 +1,9 @@
-//! The results on disk, and what is counted of them.
+//! The results on disk, and their statistics.
 //!
-//! Four tables in one directory: results by key, functions by the hash of their names, the blobs that results need, with
-//! how many do, and what the table notes of itself. One handle a process, however many clusters it embeds; several
-//! processes share a directory, and one of them writes at a time. What was committed survives a crash; a table that cannot
-//! be read is set aside, and a new one begun: it is a cache.
+//! One directory holds four tables: results by key, functions by the hash of their names, blobs with their reference counts,
+//! and notes about the table itself. A process has one handle, however many clusters it embeds. Several processes may share a
+//! directory, and one writes at a time. Committed changes survive a crash. An unreadable table is moved aside and replaced by
+//! an empty one, since it is only a cache.
 
 use std::collections::{BTreeMap, HashMap};
 use std::ops::Bound;
@@ -30,24 +30,24 @@ mod copy;
 
 pub(crate) use copy::Page;
 
-/// What a result takes besides its bytes, about: its key, and its share of the pages above it.
+/// Approximate overhead of a result: its key, and its share of the branch pages.
 const OVERHEAD_BYTES: u64 = 64;
 
-/// LMDB gives a value of so many bytes pages of its own, which begin with a head.
+/// From this length on, LMDB gives a value its own overflow pages, which begin with a header.
 const APART_BYTES: u64 = 1_999;
 const PAGE_BYTES: u64 = 4096;
 const PAGE_HEAD_BYTES: u64 = 16;
 
-/// Results that are taken out at once: a list of them is kept for that.
+/// Results removed in one transaction. Their keys are collected in memory.
 const EVICTED_AT_ONCE: usize = 4096;
 
-/// Results that are looked at, one after the other, before somebody else may do something: a few milliseconds.
+/// Results scanned before other work gets a turn: a few milliseconds.
 const LOOKED_AT_ONCE: usize = if cfg!(test) { 16 } else { 1 << 14 };
 
-/// How long the last handle of another thread may take to close.
+/// How long to wait for another thread to close the last handle.
 const CLOSING: Duration = Duration::from_secs(2);
 
-/// The tables of this process.
+/// The open tables of this process.
 static OPEN: Mutex<BTreeMap<PathBuf, Weak<Table>>> = Mutex::new(BTreeMap::new());
 
 /// Results by key.
@@ -56,16 +56,16 @@ pub(crate) struct Table {
     env: Env,
     results: Database<Bytes, Bytes>,
     functions: Database<Bytes, Bytes>,
-    /// By id: how many results need it, u64, how long it is, u64, and, where its file is here, the ids of its chunks.
+    /// By blob id: reference count (u64), length (u64), and, if its file is here, the ids of its chunks.
     blobs: Database<Bytes, Bytes>,
     notes: Database<Bytes, Bytes>,
     files: Files,
-    /// How often the disk is to refuse.
+    /// Number of writes that must still fail.
     #[cfg(test)]
     pub(super) refuses: std::sync::atomic::AtomicU32,
 }
 
-/// Which function of whom, in all its versions apart.
+/// The id of a function. It differs by owner, namespace and version.
 pub(super) fn function_id(owner: &str, caching: &Caching) -> u64 {
     id_of([owner, &caching.namespace, &caching.function, &caching.version])
 }
@@ -79,14 +79,14 @@ fn id_of(names: [&str; 4]) -> u64 {
     u64::from_le_bytes([a, b, c, d, e, f, g, h])
 }
 
-/// What is to be written at once.
+/// Changes that are written in one transaction.
 #[derive(Debug, Default)]
 pub(super) struct Changes {
-    /// New results, encoded; `None` takes away what is there.
+    /// New results, encoded. `None` removes a result.
     pub(super) results: HashMap<CacheKey, Option<Vec<u8>>>,
     /// Results that were used, and the hour.
     pub(super) used: HashMap<CacheKey, u32>,
-    /// What happened to functions.
+    /// Changes to the statistics, by function id.
     pub(super) counts: BTreeMap<u64, Count>,
 }
 
@@ -96,7 +96,7 @@ impl Changes {
     }
 }
 
-/// What happened to a function's results.
+/// A change to a function's statistics.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Count {
     pub(super) hits: u64,
@@ -108,7 +108,7 @@ pub(super) struct Count {
 }
 
 impl Count {
-    /// A result of so many encoded bytes has come, or gone.
+    /// Counts an encoded result as added (`sign` 1) or removed (-1).
     fn hold(&mut self, bytes: &[u8], sign: i64) {
         self.results += sign;
         self.bytes += sign * i64::try_from(taken(bytes)).unwrap_or(i64::MAX);
@@ -124,7 +124,7 @@ impl Count {
     }
 }
 
-/// What a result takes that is written as `bytes`: a blob counts for each that needs it.
+/// The space that an encoded result takes. A blob counts in full for every result that needs it.
 fn taken(bytes: &[u8]) -> u64 {
     let blobs: u64 = blobs_of(bytes).iter().map(|blob| blob.bytes).sum();
     let bytes = bytes.len() as u64;
@@ -135,31 +135,31 @@ fn taken(bytes: &[u8]) -> u64 {
     written + OVERHEAD_BYTES + blobs
 }
 
-/// The blobs that a result needs which is written as `bytes`.
+/// The blobs that an encoded result needs.
 fn blobs_of(bytes: &[u8]) -> Vec<BlobRef> {
     entry::outcome(bytes).and_then(Outcome::blobs).unwrap_or_default()
 }
 
-/// By how much more, or fewer, results a blob is needed.
+/// Changes to the reference counts of blobs.
 type Needs = BTreeMap<BlobRef, i64>;
 
-/// What was taken out of the table.
+/// What a removal took out of the table.
 #[derive(Debug, Default)]
 pub(super) struct Gone {
-    /// How many results.
+    /// Number of results.
     pub(super) results: u64,
-    /// Blobs that none needs any more.
+    /// Blobs that no result needs any more.
     pub(super) blobs: Vec<BlobId>,
 }
 
-/// A blob whose file was brought in.
+/// A blob saved in this process's directory, ready to be moved into `blobs/`.
 #[derive(Debug)]
 pub(super) struct Brought {
     manifest: Arc<Manifest>,
     path: PathBuf,
 }
 
-/// The table as it was at one moment.
+/// A read transaction: a consistent view of the table.
 pub(super) struct Reader<'a> {
     table: &'a Table,
     txn: RoTxn<'a, WithTls>,
@@ -172,13 +172,13 @@ impl std::fmt::Debug for Reader<'_> {
 }
 
 impl Reader<'_> {
-    /// A result, if it is there and whole.
+    /// A result, if it exists and passes its check.
     pub(super) fn get(&self, key: &CacheKey) -> Option<(Head, Outcome<'_>)> {
         let bytes = self.table.results.get(&self.txn, &key.0).ok()??;
         entry::decode(key, bytes)
     }
 
-    /// These blobs in `store`, if all of them are there, or have files here.
+    /// Gets these blobs from `store`, and links missing ones into it from the cache's files. `None` if any is in neither.
     pub(super) fn lend(&self, blobs: &[BlobRef], store: &Store) -> Option<Vec<Blob>> {
         let lend = |blob: &BlobRef| {
             let there = store.get(&blob.id).filter(Blob::is_complete);
@@ -193,15 +193,15 @@ impl Reader<'_> {
 }
 
 impl Table {
-    /// Its own directory in that of the cache: what is set aside is nothing else.
+    /// The table's subdirectory in the cache's directory. Only this is moved aside when the table is damaged.
     pub(super) fn place(directory: &Path) -> PathBuf {
         directory.join("results")
     }
 
-    /// The table in `directory`, which is made if there is none.
+    /// Opens the table in `directory`, or creates it.
     ///
     /// # Errors
-    /// It can be neither opened nor made.
+    /// The table can be neither opened nor created.
     pub(super) fn open(directory: &Path) -> Result<Arc<Self>, OpenError> {
         let failed = |source| OpenError { directory: directory.to_owned(), source };
         std::fs::create_dir_all(directory).map_err(|error| failed(heed::Error::Io(error)))?;
@@ -212,7 +212,7 @@ impl Table {
         if let Some(known) = open.get(&place).and_then(Weak::upgrade) {
             return Ok(known);
         }
-        // Whoever drops the last handle may not be done with it.
+        // Another thread may still be closing the last handle.
         if let Some(closing) = heed::env_closing_event(&place) {
             closing.wait_timeout(CLOSING);
         }
@@ -251,7 +251,7 @@ impl Table {
             txn.commit()?;
             Ok((results, functions, blobs, notes))
         };
-        // Processes that were killed while they read keep old pages from being used again.
+        // Readers that were killed prevent old pages from being reused.
         env.clear_stale_readers().map_err(failed)?;
         let (results, functions, blobs, notes) = make().map_err(failed)?;
         let files = Files::new(place.parent().unwrap_or(place).to_owned());
@@ -267,15 +267,15 @@ impl Table {
         })
     }
 
-    /// The table as it is now. To be dropped soon: what is written meanwhile cannot take the place of what it sees.
+    /// Begins a read transaction. Drop it soon: writers cannot reuse the pages that it sees.
     ///
     /// # Errors
-    /// Too many look at it at the same time.
+    /// There are too many concurrent readers.
     pub(super) fn read(&self) -> Result<Reader<'_>, heed::Error> {
         Ok(Reader { table: self, txn: self.env.read_txn()? })
     }
 
-    /// Begins to write: whoever else wants to waits.
+    /// Begins a write transaction. Other writers wait until it ends.
     fn write_txn(&self) -> Result<RwTxn<'_>, heed::Error> {
         #[cfg(test)]
         if self.refuses.try_update(Relaxed, Relaxed, |times| times.checked_sub(1)).is_ok() {
@@ -284,8 +284,7 @@ impl Table {
         self.env.write_txn()
     }
 
-    /// Writes all of `changes`, or nothing. `names` has the functions that may be new. Blobs that no result needs any
-    /// more.
+    /// Writes `changes` atomically. `names` has the functions that may be new. Returns the blobs that are no longer needed.
     pub(super) fn write(
         &self,
         changes: &Changes,
@@ -304,7 +303,7 @@ impl Table {
         names: &BTreeMap<u64, CachedFunction>,
     ) -> Result<Vec<BlobId>, heed::Error> {
         let (mut counts, mut needs) = (changes.counts.clone(), Needs::new());
-        // In order of their keys: neighbours lie on one page.
+        // Write in key order: neighbours share a page.
         let mut results: Vec<_> = changes.results.iter().collect();
         results.sort_unstable_by_key(|(key, _)| **key);
         for (key, bytes) in results {
@@ -329,7 +328,7 @@ impl Table {
         self.need(txn, needs)
     }
 
-    /// A result is replaced or removed: it counts no more.
+    /// Subtracts the result at `key` from `counts` and `needs`, before it is replaced or removed.
     fn take_off(
         &self,
         txn: &RwTxn<'_>,
@@ -345,7 +344,7 @@ impl Table {
         Ok(())
     }
 
-    /// Counts who needs which blobs. Those that nobody needs any more go, with their files.
+    /// Updates the reference counts of blobs. Removes and returns those that reach zero, and deletes their files.
     fn need(&self, txn: &mut RwTxn<'_>, needs: Needs) -> Result<Vec<BlobId>, heed::Error> {
         let mut gone = Vec::new();
         for (blob, change) in needs {
@@ -391,13 +390,13 @@ impl Table {
         function: &CachedFunction,
     ) -> Result<(), heed::Error> {
         let mut bytes = Vec::new();
-        // Words and numbers: nothing in it can refuse.
+        // Encoding strings and numbers cannot fail.
         _ = codec::encode(function, &mut bytes);
         self.functions.put(txn, &id.to_le_bytes(), &bytes)
     }
 
-    /// Functions `theirs` of which no result is left are known no more: what was counted of them is that of a function
-    /// without a name, of which there is one a namespace.
+    /// Removes the functions selected by `theirs` that have no results left. Their statistics move to the unnamed function of
+    /// their namespace.
     fn drop_empty(&self, theirs: impl Fn(u64) -> bool) -> Result<(), heed::Error> {
         let mut txn = self.write_txn()?;
         let mut empty = Vec::new();
@@ -422,7 +421,7 @@ impl Table {
         txn.commit()
     }
 
-    /// What is counted of each function.
+    /// The statistics of all functions, by id.
     pub(super) fn functions(&self) -> Result<BTreeMap<u64, CachedFunction>, heed::Error> {
         let txn = self.env.read_txn()?;
         let mut all = BTreeMap::new();
@@ -435,8 +434,8 @@ impl Table {
         Ok(all)
     }
 
-    /// Takes results out until those that are left of the functions `theirs` have `room`. How many went. Where there are
-    /// many that takes long: `between` is called every few milliseconds.
+    /// Removes results of the functions selected by `theirs` until the rest fits `room`. This can take long, so it calls
+    /// `between` every few milliseconds.
     pub(super) fn reduce(
         &self,
         theirs: impl Fn(u64) -> bool,
@@ -480,8 +479,8 @@ impl Table {
         Ok(gone)
     }
 
-    /// Shows results in the order of their keys, with what each takes, for as long as `show` wants more. The last
-    /// one, if there may be others.
+    /// Calls `show` with each result and its size, in key order, until it returns `false`. Returns the key at which it stopped,
+    /// or `None` at the end of the table.
     fn each(
         &self,
         from: Bound<CacheKey>,
@@ -499,7 +498,7 @@ impl Table {
         Ok(None)
     }
 
-    /// Takes these results out.
+    /// Removes these results.
     pub(super) fn remove(&self, keys: &[CacheKey]) -> Result<Gone, heed::Error> {
         if keys.is_empty() {
             return Ok(Gone::default());
@@ -521,13 +520,13 @@ fn read_function(bytes: &[u8]) -> Option<CachedFunction> {
     codec::decode(bytes).ok()
 }
 
-/// The files of blobs, in the cache of an embedded cluster: in others they lie with workers.
+/// Blob files, which only the cache of an embedded cluster has. In other clusters, workers keep the blobs.
 impl Table {
-    /// Brings in the bytes of those blobs that are not there, for the result of `key`. Where that is there, and needs them
-    /// too, it was computed anew: the disk may have spoilt them.
+    /// Saves the blobs for the result of `key` that the cache lacks. Blobs of an existing result for `key` are saved again:
+    /// that result was recomputed, perhaps because their files are corrupt.
     ///
     /// # Errors
-    /// They cannot be read, or the disk refuses.
+    /// A blob cannot be read or written.
     pub(super) fn bring(&self, key: &CacheKey, blobs: &[Blob]) -> Result<Vec<Brought>, ReadError> {
         let before = || {
             let txn = self.env.read_txn().ok()?;
@@ -549,8 +548,7 @@ impl Table {
         bring.collect()
     }
 
-    /// [Writes](Self::write) results with what was brought in for them. Whether all that they need is there: else nothing
-    /// is written.
+    /// [Writes](Self::write) results along with their imported blobs. Writes nothing and returns `false` if a blob is missing.
     pub(super) fn keep(
         &self,
         changes: &Changes,
@@ -560,7 +558,7 @@ impl Table {
         let mut txn = self.write_txn()?;
         for Brought { manifest, path } in brought {
             let id = manifest.id();
-            // In place of one that somebody has removed, that a crash has left, or that a disk may have spoilt.
+            // May replace a file that was removed, left by a crash, or corrupted.
             self.files.put(&id, &path).map_err(heed::Error::Io)?;
             let uses = self.blobs.get(&txn, &id.0)?.and_then(<[u8]>::first_chunk);
             let uses = uses.copied().unwrap_or_default();
@@ -569,7 +567,7 @@ impl Table {
             self.blobs.put(&mut txn, &id.0, &row)?;
         }
         for blob in changes.results.values().flatten().flat_map(|bytes| blobs_of(bytes)) {
-            // Another process may have removed what need not have been brought a moment ago.
+            // Another process may have removed a blob that was still there during the import.
             if !self.has(&txn, &blob.id)? {
                 return Ok(false);
             }
@@ -579,9 +577,9 @@ impl Table {
         Ok(true)
     }
 
-    /// Removes files that the table does not know: a crash has left them.
+    /// Removes files left by a crash, which the table does not know.
     pub(super) fn tidy(&self) -> Result<(), heed::Error> {
-        // Nobody else may be about to make one known.
+        // The transaction keeps other processes from adding a file meanwhile.
         let txn = self.write_txn()?;
         for blob in self.files.list() {
             if self.blobs.get(&txn, &blob.0)?.is_none() {
@@ -610,13 +608,13 @@ impl Table {
     }
 }
 
-/// How long a blob is, by its row.
+/// Reads a blob's length from its row.
 fn length_of(row: &[u8]) -> Option<u64> {
     let (length, _) = row.get(8..)?.split_first_chunk()?;
     Some(u64::from_le_bytes(*length))
 }
 
-/// What a blob consists of, by its row.
+/// Reads a blob's manifest from its row.
 fn manifest_of(row: &[u8]) -> Option<Manifest> {
     let (chunks, _) = row.get(16..)?.as_chunks();
     Manifest::new(length_of(row)?, chunks.iter().map(|chunk| ChunkId(*chunk)).collect()).ok()

@@ -1,6 +1,6 @@
 //! The segments last written or read, up to a budget of bytes. In RAM only.
 //!
-//! Short ones are not kept: an entry here costs about 150 bytes, and the kernel has their page.
+//! Short segments are not cached: an entry costs about 150 bytes, and the kernel caches their page.
 
 use std::collections::BTreeMap;
 
@@ -10,8 +10,8 @@ use bytes::Bytes;
 /// Shortest segment that is kept: a page.
 const KEPT_BYTES_MIN: usize = 4096;
 
-/// Least recently used goes first. Holds buffers of its own, so that a small segment never keeps the whole
-/// message alive that it arrived in: the budget is what is in RAM.
+/// An LRU cache. It owns its buffers, so a small segment never keeps alive the whole message that it arrived in, and the budget
+/// is the real RAM use.
 #[derive(Debug)]
 pub(super) struct Cache {
     budget_bytes: usize,

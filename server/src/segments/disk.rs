@@ -1,4 +1,4 @@
-//! The few things that the segment files ask of a disk, so that tests can own one that fails.
+//! The disk operations that segment files need, as traits, so that tests can inject failures.
 //!
 //! [`RealDisk`] is the file system. Positions are explicit: a file has no cursor that two threads could share.
 
@@ -15,7 +15,7 @@ pub trait DiskFile: Debug + Send + Sync {
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
     /// Fills `bytes` from `offset`; a shorter file is `UnexpectedEof`.
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
-    /// Hands what was written to the system, where it survives this process.
+    /// Hands buffered writes to the operating system, where they survive this process.
     fn flush(&self) -> io::Result<()> {
         Ok(())
     }
@@ -27,11 +27,11 @@ pub trait DiskFile: Debug + Send + Sync {
     fn length(&self) -> io::Result<u64>;
 }
 
-/// Where files are.
+/// A file system.
 pub trait Disk: Debug + Send + Sync {
     /// Makes a new, empty file.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
-    /// Opens a file that is there.
+    /// Opens an existing file.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
     /// Removes a name; links to the same file stay.
     fn remove(&self, path: &Path) -> io::Result<()>;

@@ -10,12 +10,7 @@ use allhands_common::id::SegmentId;
 pub enum AppendError {
     /// Larger than a segment may be: it should have been a blob. Trying again cannot help.
     #[error("segment {id} has {bytes} bytes, the most is {max}")]
-    TooLarge {
-        id: SegmentId,
-        bytes: usize,
-        /// The bound.
-        max: usize,
-    },
+    TooLarge { id: SegmentId, bytes: usize, max: usize },
     /// The id is taken by other bytes: two entries of the log gave the same id. Trying again cannot help.
     #[error("segment {id} is stored already with other bytes")]
     Conflict { id: SegmentId },
@@ -28,9 +23,7 @@ pub enum AppendError {
     )]
     Io {
         id: SegmentId,
-        /// The file.
         path: PathBuf,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
@@ -46,25 +39,22 @@ pub enum ReadError {
     #[error("segment {id} is damaged: {path} at {offset}")]
     Mismatch {
         id: SegmentId,
-        /// The file.
         path: PathBuf,
         /// Where its bytes begin.
         offset: u64,
     },
-    /// The system refused.
+    /// An I/O error.
     #[error("segment {id} cannot be read from {path}")]
     Io {
         id: SegmentId,
-        /// The file.
         path: PathBuf,
-        /// What it said.
         #[source]
         source: io::Error,
     },
 }
 
 impl ReadError {
-    /// As the trait of another crate wants it; the kind says whether the file is gone or damaged.
+    /// Converts to an `io::Error`, for other crates' traits. The kind tells a missing file from a damaged one.
     pub fn into_io(self) -> io::Error {
         let kind = match &self {
             Self::Unknown { .. } => io::ErrorKind::NotFound,
@@ -84,14 +74,12 @@ pub enum MaintainError {
     /// The state refers to a segment that is not here.
     #[error("segment {id} is referred to by the state but not stored here")]
     Missing { id: SegmentId },
-    /// The system refused.
+    /// An I/O error.
     #[error("segment files in {dir}: {what} failed")]
     Io {
-        /// The directory.
         dir: PathBuf,
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
-        /// What it said.
         #[source]
         source: io::Error,
     },

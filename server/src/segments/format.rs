@@ -20,24 +20,24 @@ pub(super) const MAGIC: [u8; 4] = *b"AHSG";
 const FILE_CHECKED_BYTES: usize = 32;
 const CHECKED_BYTES: usize = 48;
 
-/// A segment by name and content.
+/// The id, length and hash of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct SegmentHead {
     pub id: SegmentId,
-    /// Bytes of it.
+    /// Length in bytes.
     pub length: u32,
-    /// Their blake3.
+    /// The blake3 of the bytes.
     pub digest: [u8; 32],
 }
 
 impl SegmentHead {
-    /// The head of these bytes.
+    /// Computes the head of `bytes`.
     pub fn of(id: SegmentId, bytes: &[u8]) -> Self {
         let length = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
         Self { id, length, digest: *blake3::hash(bytes).as_bytes() }
     }
 
-    /// Whether these are its bytes.
+    /// Whether `bytes` have this length and hash.
     pub fn matches(&self, bytes: &[u8]) -> bool {
         bytes.len() == self.length as usize && blake3::hash(bytes) == self.digest
     }
@@ -49,7 +49,7 @@ pub struct SegmentPlace {
     pub head: SegmentHead,
     /// Number of the file.
     pub file: u64,
-    /// Where its bytes begin in it.
+    /// Offset of the segment's bytes in the file.
     pub offset: u64,
 }
 
@@ -86,7 +86,7 @@ pub(super) fn parse_file_header(number: u64, header: &[u8; FILE_HEADER_BYTES]) -
     (*header == file_header(number, Salt(salt))).then_some(Salt(salt))
 }
 
-/// The header of a segment that stands at `offset`.
+/// The header of a segment at `offset`.
 pub(super) fn header(salt: Salt, offset: u64, head: &SegmentHead) -> [u8; HEADER_BYTES] {
     let mut header = [0; HEADER_BYTES];
     header[..4].copy_from_slice(&MAGIC);

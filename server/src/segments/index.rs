@@ -1,6 +1,6 @@
-//! Which segment is where, and which file is how much alive. In RAM; rebuilt from the headers at start.
+//! The location of each segment, and the live bytes of each file. In RAM; rebuilt from the headers at start.
 //!
-//! What a segment's header says is not repeated here: a coordinator has as many segments as batches.
+//! Headers are not kept here, to save memory: a coordinator has as many segments as batches.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -18,14 +18,14 @@ use super::format::{self, FILE_HEADER_BYTES, HEADER_BYTES, Salt, SegmentHead, Se
 use super::scan::{OpenSegmentsError, scan};
 use super::tail::Tailed;
 
-/// Where a segment's bytes are: 16 bytes.
+/// The location of a segment. Takes 16 bytes.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Location {
     file: u32,
-    /// Where its bytes begin; its header stands before them.
+    /// Offset of the segment's bytes, just after its header.
     offset: u32,
     length: u32,
-    /// Written or verified by this process; what the scan found is not.
+    /// Written or verified by this process. `false` for segments that the scan found.
     pub(super) proven: bool,
 }
 
@@ -48,7 +48,7 @@ pub(super) struct Source {
 }
 
 impl Source {
-    /// What the header of a segment says, if it is a whole one.
+    /// Reads and checks the header of a segment.
     pub(super) fn head(
         &self,
         dir: &Path,
@@ -81,7 +81,7 @@ impl Source {
         Ok((head, bytes))
     }
 
-    /// Hands what was written to the system.
+    /// Hands buffered writes to the operating system.
     pub(super) fn flush(&self) -> io::Result<()> {
         self.file.flush()
     }
@@ -136,7 +136,7 @@ struct SegmentFile {
 pub(super) struct Index {
     segments: Paged<Location>,
     files: BTreeMap<u64, SegmentFile>,
-    /// The file that is written; all others only shrink.
+    /// The file being appended to. All others only lose segments.
     active: Option<u64>,
     next_file: u64,
     names_unsynced: bool,
@@ -164,7 +164,7 @@ impl Index {
             };
             let (salt, length) = (found.salt, found.length);
             let file: Arc<dyn DiskFile> = Arc::new(Tailed::new(found.file));
-            // Not known to be synced: the process before may have died before it did.
+            // The previous process may have died before it synced the file.
             let entry =
                 SegmentFile { file, salt, length, live_bytes: 0, unsynced: true, moved: false };
             index.files.insert(number, entry);
@@ -204,7 +204,7 @@ impl Index {
             .fold((0, 0), |(all, live), file| (all + file.length, live + file.live_bytes))
     }
 
-    /// Writes a segment behind the last one; on failure says which file it was.
+    /// Appends a segment. An error comes with the number of the file.
     pub(super) fn write(
         &mut self,
         disk: &dyn Disk,
@@ -284,7 +284,7 @@ impl Index {
         }
     }
 
-    /// Forgets a segment; gives the number of a closed file that thereby became empty and was forgotten too.
+    /// Forgets a segment. If that empties a closed file, forgets the file too and returns its number.
     pub(super) fn remove(&mut self, id: SegmentId) -> Option<u64> {
         let known = self.segments.remove(id.0)?;
         self.shrink(known);
@@ -325,7 +325,7 @@ impl Index {
         of_file.map(|(id, _)| SegmentId(id)).collect()
     }
 
-    /// What a sync has to reach: the files written since the last one, and whether names are new.
+    /// Takes the files written since the last sync, and whether the directory needs a sync too.
     pub(super) fn take_unsynced(&mut self) -> (Vec<Arc<dyn DiskFile>>, bool) {
         let mut files = Vec::new();
         for file in self.files.values_mut() {

@@ -12,12 +12,12 @@ use super::format::{self, SegmentHead, SegmentPlace};
 use super::index::{Location, Source};
 use super::{Segments, State};
 
-/// How sure [`Segments::missing`] is.
+/// How thoroughly [`Segments::missing`] checks a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Check {
-    /// The header says so: enough for what was synced before a snapshot named it.
+    /// Check only the header. Enough for segments that were synced before a snapshot named them.
     Header,
-    /// The bytes match; those that this process has not written itself are read.
+    /// Check the bytes too. Reads the segments that this process has not written or verified.
     Bytes,
 }
 
@@ -30,7 +30,7 @@ pub struct Linked {
 }
 
 impl Linked {
-    /// Where the segments are and what they are. Reads every header: beside the log, not in its order.
+    /// The heads and locations of the segments. Reads every header, but need not run in log order.
     pub fn places(&self) -> Result<Vec<SegmentPlace>, ReadError> {
         let place = |(id, known): &(SegmentId, Location)| {
             let source = self.files.get(&known.file()).ok_or(ReadError::Unknown { id: *id })?;
@@ -41,8 +41,8 @@ impl Linked {
 }
 
 impl Segments {
-    /// Makes everything appended so far durable, then unlinks the files that a move has emptied. Blocks on the disk,
-    /// not the appends beside it. A failure latches the store.
+    /// Makes all appended segments durable, then unlinks the files that a move has emptied. Blocks on the disk, but does not
+    /// block appends. After a failure the store refuses all writes.
     pub fn sync(&self) -> Result<(), MaintainError> {
         let (files, names, empty) = {
             let mut state = self.writable()?;
@@ -70,8 +70,8 @@ impl Segments {
         Ok(())
     }
 
-    /// Links the files of these segments into `dir`. Call it while no segment can be discarded: in the order of the
-    /// log. Where in them the segments are can be asked later.
+    /// Links the files of these segments into `dir`. Call it in log order, while no segment can be discarded.
+    /// [`Linked::places`] can be called later.
     pub fn link_into(&self, dir: &Path, ids: &[SegmentId]) -> Result<Linked, MaintainError> {
         let state = self.writable()?;
         let mut segments = Vec::with_capacity(ids.len());
@@ -82,7 +82,7 @@ impl Segments {
             segments.push((*id, known));
             if let Entry::Vacant(entry) = files.entry(known.file()) {
                 let source = state.index.source(known).ok_or_else(missing)?;
-                // Who reads the link reads the file.
+                // Readers of the link do not see the buffered tail.
                 source
                     .flush()
                     .map_err(|error| self.failed("writing a file to be linked", error))?;
@@ -97,7 +97,7 @@ impl Segments {
         Ok(Linked { dir: dir.to_owned(), files, segments })
     }
 
-    /// Those of `wanted` that are not here.
+    /// The segments of `wanted` that are not here.
     pub fn missing(
         &self,
         wanted: &[SegmentHead],
@@ -124,8 +124,7 @@ impl Segments {
         Ok(missing)
     }
 
-    /// Discards all but `live`, and names those of them that are not here: the state has just been replayed or
-    /// replaced, and a node that misses one must fetch it or stop.
+    /// Discards all segments but `live`, and returns the live ones that are missing. Called after the state was replaced. A node that misses a segment must fetch it or stop.
     pub fn retain(&self, live: &BTreeSet<SegmentId>) -> Result<Vec<SegmentId>, MaintainError> {
         let mut state = self.writable()?;
         let dead: Vec<_> = state.index.ids().filter(|id| !live.contains(id)).collect();

@@ -1,8 +1,8 @@
 //! Finds the segments of one file when a directory is opened.
 //!
-//! Only headers are checked here; bytes are checked when they are read. What does not parse is skipped up to the next
-//! header that belongs to this place of this file. When there is none, it is the torn tail of the last write and is
-//! cut. Skipped segments are simply not there: the log still has them, or `Segments::retain` names them as missing.
+//! Only headers are checked here; bytes are checked when they are read. Unparsable data is skipped up to the next header that
+//! is valid for its file and offset. If there is none, the data is the torn tail of the last write, and is cut off. Skipped
+//! segments count as absent: the log still has them, or `Segments::retain` reports them as missing.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -13,28 +13,26 @@ use super::format::{
     self, FILE_HEADER_BYTES, HEADER_BYTES, MAGIC, Salt, SegmentHead, parse_header,
 };
 
-/// Read at once while looking for the next header.
+/// Bytes read at once while searching for the next header.
 const SEARCH_BYTES: usize = 1 << 20;
 
-/// What is in one file.
+/// The result of scanning one file.
 #[derive(Debug)]
 pub(super) struct Scanned {
     pub(super) file: Arc<dyn DiskFile>,
     pub(super) salt: Salt,
     pub(super) length: u64,
-    /// What stands in it, and where the bytes of each begin.
+    /// The segments, each with the offset of its bytes.
     pub(super) segments: Vec<(SegmentHead, u64)>,
 }
 
 /// Why a directory of segments cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenSegmentsError {
-    /// The system refused. Trying again may help.
+    /// An I/O error. Trying again may help.
     #[error("the segment files in {dir} cannot be opened")]
     Io {
-        /// The directory.
         dir: PathBuf,
-        /// What it said.
         #[source]
         source: io::Error,
     },
@@ -43,13 +41,10 @@ pub enum OpenSegmentsError {
         "{path} does not begin as a segment file: move this coordinator's data directory away, and start it \
          with --data-lost. It then copies what the other coordinators have"
     )]
-    Header {
-        /// The file.
-        path: PathBuf,
-    },
+    Header { path: PathBuf },
 }
 
-/// Reads one file; `None` when it holds nothing, not even its header: it is removed.
+/// Scans one file. If it does not even have a header, removes it and returns `None`.
 pub(super) fn scan(
     disk: &dyn Disk,
     dir: &Path,
@@ -117,7 +112,7 @@ fn header_at(
     Ok(head.filter(|head| offset + HEADER_BYTES as u64 + u64::from(head.length) <= length))
 }
 
-/// The first place from `from` on where a whole segment begins.
+/// The first offset from `from` on at which a complete segment begins.
 fn next_header(
     file: &dyn DiskFile,
     salt: Salt,

@@ -1,28 +1,27 @@
-//! A file whose last bytes wait in RAM, so that short segments do not cost a call to the system each, and
-//! are read from where they are.
+//! A write buffer for the end of a file. Short segments then cost no system call each, and are read back from RAM.
 //!
-//! What waits is lost with the process. That costs nothing: a segment is durable only once its file is
-//! synced, and until then the log has it and says it again.
+//! The buffer is lost with the process. That is safe: a segment is durable only once its file is synced, and until then the log
+//! can replay it.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use super::disk::DiskFile;
 
-/// Bytes that are written at once.
+/// Size of the buffer.
 const TAIL_BYTES: usize = 128 << 10;
 
-/// The file.
+/// A file with a buffered tail.
 #[derive(Debug)]
 pub(super) struct Tailed {
     file: Arc<dyn DiskFile>,
     tail: Mutex<Tail>,
 }
 
-/// What is not in the file.
+/// The bytes that are not in the file yet.
 #[derive(Debug, Default)]
 struct Tail {
-    /// Where it begins.
+    /// Their offset in the file.
     start: u64,
     bytes: Vec<u8>,
 }

@@ -80,7 +80,7 @@ impl Shell {
         }
     }
 
-    /// Says that a worker is lost, or has left as it was told to.
+    /// Logs that a worker is lost, or has left as it was told to.
     fn log_loss(&self, id: WorkerId) {
         let name = self.state.workers.get(&id).map_or("", |worker| &worker.name);
         let loss = self.dispatcher.as_ref().and_then(|known| known.loss_of(self.now(), id));
@@ -95,7 +95,7 @@ impl Shell {
         }
     }
 
-    /// A command that no entry can hold: whoever asked is told, instead of an entry that never passes.
+    /// Refuses a command that is too long for a log entry, and tells its sender.
     fn refuse(&mut self, Oversized { command, bytes }: Oversized) {
         let reason = |what: &str| {
             format!(
@@ -114,12 +114,12 @@ impl Shell {
                 let known = self.state.batches.get(&batch);
                 let job = known.and_then(|known| self.state.job_of(known));
                 let (Some(known), Some(job)) = (known, job) else {
-                    // It is being opened, and its client is told when it is stopped. This is short.
+                    // The batch is still being opened. Stopping it informs its client, and that command is short.
                     let stop = Command::Stop { batch, rest: cancelled(reason) };
                     _ = self.proposals.push(self.now(), stop, true);
                     return;
                 };
-                // So that it knows that there is something to cancel.
+                // Tells the client that the batch exists, so that it can cancel it.
                 let appended = Appended { batch, tasks: known.tasks, sealed: known.sealed };
                 self.seats.tell(job.session, ToClient::Appended(vec![appended]));
                 let message = ToClient::Refused { batch: Some(batch), request: None, reason };
@@ -144,7 +144,7 @@ impl Shell {
         }
     }
 
-    /// Puts the bytes into an order.
+    /// Fills an order with the bytes of the segments that it refers to.
     fn fill(&self, order: &mut Order) {
         match order {
             Order::Run(run) => {
@@ -153,7 +153,7 @@ impl Shell {
                         Ok(bytes) => run.segments.push(bytes.into()),
                         Err(error) => {
                             tracing::error!(%segment, error, "arguments cannot be read");
-                            // Which is no segment: the worker refuses the range.
+                            // An invalid segment makes the worker refuse the range.
                             run.segments.push(Bytes::new().into());
                         }
                     }
@@ -188,7 +188,7 @@ impl Shell {
         }
     }
 
-    /// The outcomes that a question is for; what went wrong, if they are not there.
+    /// The awaited outcomes, or an error outcome if they are not available.
     fn given(&self, of: Awaited, owner: Option<&str>) -> Given {
         let read = match self.state.locate(of, owner) {
             Located::Row { segment, row } => self
@@ -242,10 +242,10 @@ impl Shell {
     }
 }
 
-/// The outcome of one task that has no value.
+/// An outcome segment with one failed task.
 fn error(failed: &Failed) -> Bytes {
     let mut text = Vec::new();
-    // Words and numbers: nothing in it can refuse.
+    // Encoding strings and numbers cannot fail.
     _ = codec::encode(failed, &mut text);
     SegmentBuilder::repeated(0, ERROR, &[&text], 1)
 }

@@ -9,12 +9,12 @@ use crate::shell::{Log, Shell};
 
 impl Shell {
     pub(crate) fn answer(&mut self, name: String, question: Question) -> Answer {
-        // Whoever asks may read the history next.
+        // The caller may read the history next.
         if let Question::Live(_) | Question::Explain(_) = question {
             self.record();
         }
         let Some(dispatcher) = &self.dispatcher else {
-            // One that names itself has lost its majority, and leads nobody.
+            // A node that still names itself as leader has lost its majority.
             let leader = self.leadership.leader.map(|leader| leader.id);
             return Answer::NotLeader { leader: leader.filter(|leader| *leader != self.id) };
         };
@@ -23,7 +23,7 @@ impl Shell {
             Question::Status => {
                 let mut status = dispatcher.status(self.now(), state);
                 if let Log::Replicated(log) = &self.log {
-                    // As the log has it, for people.
+                    // Show operators the raft term.
                     status.term = self.leadership.leader.map_or(status.term, |l| Term(l.term));
                     status.coordinators = log.coordinators();
                 }
@@ -60,11 +60,11 @@ impl Shell {
                 Answer::Tokens(tokens.map(|(id, token)| (*id, token.clone())).collect())
             }
             Question::Identities => Answer::Identities(self.identities()),
-            // Whoever leads has the log decide (`trust.rs`).
+            // A leader handles this in `trust.rs`.
             Question::Trust(_) => Answer::NotLeader { leader: None },
-            // Whoever leads has its cache answer (`recall.rs`).
+            // A leader handles this in `recall.rs`.
             Question::Cache(_) => Answer::NotLeader { leader: None },
-            // The link answers these itself.
+            // The coordinator answers these before they reach the loop.
             Question::Own
             | Question::Members
             | Question::ChangeMembers(_)
@@ -76,7 +76,7 @@ impl Shell {
                 if let Some(cancelled) = &job.cancelled {
                     return Answer::Done(format!("job {id} is over: {}", cancelled.cause));
                 }
-                // A client that is there may submit more.
+                // An attached client may submit more.
                 if !state.is_attached(job) && state.batches_of(*id).all(|(_, batch)| batch.over()) {
                     return Answer::Done(format!(
                         "nothing of job {id} is left to cancel: all its batches are over"
@@ -148,10 +148,10 @@ impl Shell {
     }
 }
 
-/// Executions that one may look at in this list.
+/// Limit on the executions that a list names.
 const LISTED_MAX: usize = 8;
 
-/// Some executions for people.
+/// Formats a list of executions for users.
 fn list(tasks: &[TaskId]) -> String {
     let shown: Vec<String> =
         tasks.iter().take(LISTED_MAX).map(|task| format!("execution {task}")).collect();

@@ -1,12 +1,12 @@
-//! Results that were published while this coordinator was not there: it copies them from another one, page by page.
+//! Copies cached results that this coordinator has missed from another one, page by page.
 //!
 //! ```text
 //! service ─── lacks what is behind KEY ───► loop ── asks, beside the log's links ──► another coordinator
 //!     ▲                                      │                                         its service writes what is
 //!     └──────────────── page ────────────────┴◄──────────── page ──────────────────── fresh, a thread reads the table
 //! ```
-//! What came through the log stays: it is newer than what a page has of it. And what the log has removed must not come
-//! back: a page counts only if whoever sent it had applied the last entry that removed results here.
+//! Results that came through the log are newer than a page's, and stay. Results that the log has removed must not return: a
+//! page counts only if its sender had applied the last entry that removed results here.
 
 use std::ops::Bound;
 use std::time::Duration;
@@ -22,16 +22,16 @@ use crate::cache::{Copied, Page, Request};
 use crate::peers::Others;
 use crate::shell::Shell;
 
-/// How long to wait where nobody has an answer.
+/// Pause before the next round, if no coordinator has answered.
 const PAUSE: Duration = Duration::from_secs(1);
 
-/// Where results are copied from, and since when what is there can be believed.
+/// The state of copying results from other coordinators.
 #[derive(Debug)]
 pub(crate) struct CatchUp {
     pub(super) others: Others,
-    /// The page that is on its way.
+    /// The page being fetched.
     coming: JoinSet<Copied>,
-    /// The last entry that has removed results, or that was never applied here.
+    /// The last entry that removed results or was never applied here. A page's sender must have applied it.
     since: LogIndex,
 }
 
@@ -40,16 +40,16 @@ impl CatchUp {
         Self { others, coming: JoinSet::new(), since: LogIndex(0) }
     }
 
-    /// An entry has removed results.
+    /// Notes that entry `index` has removed results.
     pub(crate) fn removed(&mut self, index: LogIndex) {
         self.since = index;
     }
 }
 
-/// The page that was asked for; `None` while none is. May be dropped while it waits.
+/// Waits for the requested page; `None` if none is requested. Cancel-safe.
 pub(crate) async fn copied(catch_up: &mut Option<CatchUp>) -> Option<Copied> {
     let coming = &mut catch_up.as_mut()?.coming;
-    // One that was given up has none.
+    // Skip aborted requests.
     while let Some(asked) = coming.join_next().await {
         if let Ok(copied) = asked {
             return Some(copied);
@@ -59,8 +59,8 @@ pub(crate) async fn copied(catch_up: &mut Option<CatchUp>) -> Option<Copied> {
 }
 
 impl Shell {
-    /// Copies what the cache lacks, if it does. `missed` says that entries were never applied here: then nothing that is there
-    /// can be believed, because somebody may have removed it.
+    /// Starts to copy the results that the cache lacks. If entries were `missed`, they may have removed results, so the whole
+    /// table is discarded first.
     pub(crate) fn catch_up(&mut self, missed: bool) {
         let applied = self.state.applied;
         if let Some(catch_up) = self.catch_up.as_mut().filter(|known| !known.others.ids.is_empty())
@@ -70,7 +70,7 @@ impl Shell {
         }
     }
 
-    /// Asks for results behind `from`: the leader first, who has applied most.
+    /// Requests the results after `from`. Asks the leader first, which has applied the most.
     pub(crate) fn copy(&mut self, from: Bound<CacheKey>) {
         let Some(catch_up) = &mut self.catch_up else { return };
         let leader = self.leadership.leader.map(|leader| leader.id);
@@ -80,7 +80,7 @@ impl Shell {
         catch_up.coming.spawn(ask(others, from, catch_up.since));
     }
 
-    /// Gives the cache a page that has come.
+    /// Passes a received page to the cache, or requests it again if it is outdated.
     pub(crate) fn take_page(&mut self, copied: Copied) {
         match &self.catch_up {
             Some(catch_up) if copied.applied < catch_up.since => self.copy(copied.from),
@@ -89,7 +89,7 @@ impl Shell {
     }
 }
 
-/// Asks one after the other until there is an answer of `since` or later: of one who has all results, if there is any.
+/// Asks the coordinators in turn until one that has applied `since` answers. Prefers one with a complete table.
 async fn ask(others: Others, from: Bound<CacheKey>, since: LogIndex) -> Copied {
     loop {
         let mut second_best = None;

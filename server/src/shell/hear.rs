@@ -1,4 +1,4 @@
-//! What links and operators say to the loop, and who sits where because of it.
+//! Handles messages from links and operators, and attaches sessions and workers to their links.
 
 use std::sync::Arc;
 
@@ -55,13 +55,13 @@ impl Shell {
             News::Join { request, answer } => self.join(&request, answer),
             News::Raise { protocol } => {
                 if self.dispatcher.is_some() && protocol > self.state.protocol {
-                    // It is short, and said again until it is done.
+                    // The command is short, and the request is repeated until it takes effect.
                     _ = self.proposals.push(self.now(), Command::Raise { protocol }, true);
                 }
             }
             News::Ask { name, question, answer } => {
                 let reply = self.answer(name, question);
-                // Whoever asked may have given up.
+                // The operator may have given up.
                 let _ = answer.send(reply);
             }
             News::Copy { to } => {
@@ -83,7 +83,7 @@ impl Shell {
             self.glance(&owner, &message, (&out, finds));
         }
         match &message {
-            // Programs are taken whoever leads.
+            // Followers accept programs too.
             FromClient::ProgramPiece { program, piece, bytes } => {
                 return self.take_piece(id, *program, *piece, bytes.bytes.clone());
             }
@@ -132,7 +132,7 @@ impl Shell {
         }
     }
 
-    /// Takes a client's seat, if this node leads; else its `Attach` waits.
+    /// Attaches a client if this node leads. Otherwise its `Attach` waits.
     pub(super) fn attach_client(&mut self, id: SeatId) {
         let Some(term) = self.term() else { return };
         let Some(seat) = self.seats.clients.get_mut(&id) else { return };
@@ -147,7 +147,7 @@ impl Shell {
         let Some(seat) = self.seats.workers.get_mut(&id) else { return };
         let Some(mut message) = message.joined(&mut seat.held) else { return };
         if let FromWorker::Register(registration) = &mut message {
-            // Others dial it as the holder of its certificate, not of a name that it likes.
+            // Others dial the worker by the name in its certificate, not by a name that it chooses.
             registration.depot.node = seat.node.clone();
             seat.worker = Some(registration.worker);
             seat.register = Some(message);

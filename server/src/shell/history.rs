@@ -10,18 +10,18 @@ use allhands_scheduler::{Command, Dispatcher};
 use crate::cache::machine_ms;
 use crate::shell::Shell;
 
-/// How long the leader collects what it observes: so much is lost with it.
+/// How long the leader collects details before it records them. That much is lost with the leader.
 const EVERY: Duration = Duration::from_millis(250);
 
-/// How far the machine's clock may be from the one in the log.
+/// Tolerated difference between the machine's clock and the clock in the log.
 const DRIFT_MS_MAX: u64 = 1000;
 
-/// Takes what is to be kept of jobs. It never waits.
+/// Receives the history of jobs. It never blocks.
 pub trait Recorder: Debug + Send + Sync {
-    /// A job is over. It may be told again after a restart.
+    /// Records a finished job. May be called again for the same job after a restart.
     fn summary(&self, summary: Summary);
 
-    /// The leader has observed this.
+    /// Records details that the leader has observed.
     fn details(&self, details: Vec<Details>);
 }
 
@@ -30,21 +30,21 @@ pub trait Recorder: Debug + Send + Sync {
 pub(crate) struct Recording {
     /// An embedded cluster has none.
     pub(crate) recorder: Option<Box<dyn Recorder>>,
-    /// What this leader has proposed as the clock.
+    /// The clock offset that this leader has proposed: wall-clock time minus cluster time.
     pub(super) clock_ms: u64,
-    /// When the dispatcher's details are taken.
+    /// When the dispatcher's details are recorded next.
     pub(super) due: Option<Instant>,
 }
 
 impl Shell {
-    /// This coordinator leads from now on.
+    /// Starts to record, when this coordinator becomes the leader.
     pub(super) fn begin_recording(&mut self) {
         self.dispatcher.iter_mut().for_each(Dispatcher::observe);
         self.recording.clock_ms = 0;
         self.check_clock();
     }
 
-    /// Proposes the clock if the log's is not this machine's: the cluster's time stands still between two leaders.
+    /// Proposes a new clock offset if the last one has drifted. The cluster's time stands still between two leaders.
     pub(super) fn check_clock(&mut self) {
         let dispatcher = self.dispatcher.as_ref().filter(|_| self.recording.recorder.is_some());
         let Some(dispatcher) = dispatcher else { return };
@@ -56,7 +56,7 @@ impl Shell {
         }
     }
 
-    /// After each step.
+    /// Records details if they are due. Called after each step.
     pub(super) fn record_if_due(&mut self) {
         if self.dispatcher.as_ref().is_some_and(Dispatcher::has_details) {
             let now = self.now();

@@ -1,10 +1,10 @@
-//! Programs on their way from a client to the workers.
+//! Moves programs from clients to workers.
 //!
-//! The leader asks the client for a program that it lacks, piece by piece: first what it consists of, then the chunks that
-//! no earlier program here has as well. It keeps it by its name in its [`store`], and workers ask it in the same way. A
-//! new leader asks again, or [fetches](fetch) it from another coordinator: the client of a job that goes on without it
-//! gives its program to all of them. What takes long, to read earlier programs, to sync a file and to hash one, is done
-//! beside the loop; who wants the program meanwhile waits.
+//! The leader asks the client for a program that it lacks, piece by piece: first the manifest, then the chunks that no stored
+//! program shares. It keeps the program in its [`store`], and workers request it in the same way. A new leader asks the client
+//! again, or [fetches](fetch) the program from another coordinator: the client of a detached job gives its program to all of
+//! them. Slow work (reading earlier programs, syncing, hashing) runs outside the loop, and requests for the program wait
+//! meanwhile.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -37,17 +37,17 @@ const PROGRAM_BYTES_MAX: u64 = 2 << 30;
 /// The programs of this coordinator.
 #[derive(Debug)]
 pub(crate) struct Programs {
-    /// `None` for a cluster in one process, whose worker has the program itself.
+    /// `None` in an embedded cluster, whose worker has the program already.
     store: Option<Store>,
     coming: BTreeMap<ProgramId, Coming>,
-    /// Files that are being synced or hashed, and of which programs they are.
+    /// Background work on files. `busy` has the programs that it concerns.
     work: JoinSet<Done>,
     busy: BTreeSet<ProgramId>,
-    /// Workers that asked for what was not there: which piece.
+    /// Workers waiting for a program, with the piece that each has requested.
     waiting: BTreeMap<ProgramId, BTreeMap<WorkerId, Piece>>,
-    /// Clients that are to be told when a program is there.
+    /// Clients to notify when a program is stored.
     telling: BTreeMap<ProgramId, BTreeSet<SeatId>>,
-    /// The other coordinators, of a cluster of several.
+    /// `None` in an embedded cluster.
     pub(super) others: Option<Arc<Others>>,
 }
 
@@ -55,22 +55,22 @@ pub(crate) struct Programs {
 #[derive(Debug)]
 struct Coming {
     program: Program,
-    /// The link over which it comes.
+    /// The link that sends it.
     from: SeatId,
-    /// What is there of it, once it is known what it consists of.
+    /// The chunks received so far; `None` until the manifest is processed.
     assembly: Option<Assembly>,
 }
 
-/// What was done beside the loop.
+/// The result of background work.
 #[derive(Debug)]
 pub(crate) enum Done {
-    /// It was looked what of a program is here.
+    /// A manifest was compared with the stored programs.
     Begun { id: ProgramId, result: Result<Assembly, AssemblyError> },
     /// A program was stored.
     Stored { id: ProgramId, from: SeatId, result: io::Result<Arc<Manifest>> },
-    /// Another coordinator was asked for a program: what it consists of, if one had it.
+    /// Other coordinators were asked for a program. The result is its manifest, if one had it.
     Fetched { id: ProgramId, result: io::Result<Option<Arc<Manifest>>> },
-    /// A file was hashed: what it consists of, if it is the program.
+    /// A file was hashed. The result is its manifest, if the file is the program.
     Checked { id: ProgramId, result: io::Result<Option<Arc<Manifest>>> },
 }
 
@@ -88,9 +88,9 @@ impl Programs {
         })
     }
 
-    /// What was done beside the loop; `None` while nothing is. May be dropped while it waits.
+    /// Waits for background work to finish; `None` if there is none. Cancel-safe.
     pub(crate) async fn done(&mut self) -> Option<Done> {
-        // Neither piece of work panics.
+        // The work does not panic.
         self.work.join_next().await?.ok()
     }
 
@@ -101,7 +101,7 @@ impl Programs {
 }
 
 impl Shell {
-    /// A client has a program, and wants to know when it is here as well.
+    /// Handles a client's offer of a program. The client is notified once the program is stored here.
     pub(crate) fn offered_program(&mut self, seat: SeatId, program: Program) {
         let Some(store) = &mut self.programs.store else { return };
         let id = program.id;
@@ -120,7 +120,7 @@ impl Shell {
         }
     }
 
-    /// A client opens a job for `program`: its bytes are asked for, unless they are here.
+    /// Requests `program` from a client, unless it is here or already being received.
     pub(crate) fn want_program(&mut self, seat: SeatId, program: Program) {
         let Some(store) = &self.programs.store else { return };
         let id = program.id;
@@ -145,7 +145,7 @@ impl Shell {
         self.seats.say(seat, ToClient::WantProgram { program, piece });
     }
 
-    /// A program will not come from this client: it is told why, and the workers that it will not.
+    /// Gives up receiving a program. Tells the client why, and tells waiting workers that it will not come.
     fn refuse_program(&mut self, seat: SeatId, id: ProgramId, cause: &str) {
         self.programs.coming.remove(&id);
         let reason = format!("the program cannot be stored on coordinator {}: {cause}", self.id);
@@ -162,11 +162,11 @@ impl Shell {
         }
     }
 
-    /// A piece of a program has come from a client.
+    /// Handles a piece of a program from a client.
     pub(crate) fn take_piece(&mut self, seat: SeatId, id: ProgramId, piece: Piece, bytes: Bytes) {
         let Some(store) = &self.programs.store else { return };
         let Some(coming) = self.programs.coming.get_mut(&id) else { return };
-        // Another client may have the same program, but what it says was not asked for.
+        // Another client may have the same program, but its pieces were not requested.
         if coming.from != seat || self.programs.busy.contains(&id) {
             return;
         }
@@ -198,7 +198,7 @@ impl Shell {
         self.programs.start(id, move || Done::Stored { id, from, result: assembly.finish() });
     }
 
-    /// It is known what of a program is here.
+    /// Continues after a manifest was compared with the stored programs.
     fn begun(&mut self, id: ProgramId, result: Result<Assembly, AssemblyError>) {
         let Some(coming) = self.programs.coming.get(&id) else { return };
         let (from, is_there) = (coming.from, self.seats.clients.contains_key(&coming.from));
@@ -224,7 +224,7 @@ impl Shell {
         }
     }
 
-    /// A worker wants a piece of a program.
+    /// Sends a worker a piece of a program, or lets it wait until the program is available.
     pub(crate) fn serve_program(&mut self, worker: WorkerId, program: ProgramId, piece: Piece) {
         if !self.registered_worker(worker) {
             return;
@@ -246,14 +246,14 @@ impl Shell {
             return;
         }
         match self.source_of(program) {
-            // It was here before the start.
+            // The file is from before this process started, and is not checked yet.
             _ if checked.is_some() => self.check_program(program),
             Some((seat, program)) => self.want_program(seat, program),
             None => self.fetch_program(program),
         }
     }
 
-    /// Looks whether what was here before the start is the program.
+    /// Checks in the background that a file found at start is the program.
     fn check_program(&mut self, id: ProgramId) {
         let Some(store) = &self.programs.store else { return };
         let place = store.place(id);
@@ -276,18 +276,18 @@ impl Shell {
         });
     }
 
-    /// The client that has a program.
+    /// A connected client that has the program.
     fn source_of(&self, program: ProgramId) -> Option<(SeatId, Program)> {
         let mut jobs = self.state.jobs.values().filter(|job| job.program.id == program);
         jobs.find_map(|job| {
-            // Who has attached to another's job has not its program.
+            // A client that has attached to another's job does not have its program.
             let opener = !job.was_attached();
             let seat = self.seats.sessions.get(&job.session).filter(|_| opener)?;
             Some((*seat, job.program.clone()))
         })
     }
 
-    /// Something was done beside the loop.
+    /// Handles the result of background work.
     pub(crate) fn program_done(&mut self, done: Done) {
         let Some(store) = &mut self.programs.store else { return };
         let id = match done {
@@ -343,7 +343,7 @@ impl Shell {
         }
     }
 
-    /// Makes room for a program that has come.
+    /// Evicts unused programs after a new one was stored.
     fn evict_programs(&mut self, id: ProgramId) {
         let live = self.state.jobs.values().map(|job| job.program.id).chain([id]).collect();
         if let Some(store) = &mut self.programs.store {

@@ -1,7 +1,7 @@
 //! From commands to log entries: everything that arrives while entries are in flight becomes the next
 //! one, within the bounds of `common::limit`.
 //!
-//! What nobody waits for, as an acknowledgement, goes along with whatever comes next, or after a while.
+//! Commands that nobody waits for, such as acknowledgements, go with the next entry or after a short delay.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -14,25 +14,25 @@ use allhands_common::time::{ClusterTime, Instant};
 use allhands_scheduler::{Command, Entry};
 use bytes::{BufMut, Bytes, BytesMut};
 
-/// What a command of ids and numbers costs in an entry besides its bulk, at most.
+/// Upper bound on the size of a command of ids and numbers, without its bulk.
 const COMMAND_BYTES: usize = 64;
 
-/// What a batch costs in an acknowledgement: its id and a number.
+/// Size of a batch in an acknowledgement: its id and a number.
 const ACKNOWLEDGED_BYTES: usize = 24;
 
-/// A blob that workers are to keep: its id, its length and a number.
+/// Size of a blob that workers must keep: its id, its length and a number.
 const ENTRUSTED_BYTES: usize = 48;
 
-/// A mention: two ids and a need.
+/// Size of a mention: two ids and a need.
 const MENTION_BYTES: usize = 32;
 
-/// What an opened batch costs besides words: ids, policy, counts.
+/// Size of an opened batch without its strings: ids, policy, counts.
 const SPEC_BYTES: usize = 256;
 
-/// What an entry costs besides its commands.
+/// Size of an entry without its commands.
 const ENTRY_HEAD_BYTES: usize = 64;
 
-/// Bytes that are no entry of this version.
+/// Why bytes cannot be decoded as an entry of this version.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum EntryError {
     /// The entry is shorter than it says.
@@ -46,26 +46,26 @@ pub(crate) enum EntryError {
     Bulk(#[from] bulk::BulkMismatch),
 }
 
-/// How long commands that nobody waits for may wait for company.
+/// How long a command that nobody waits for may be delayed.
 const PATIENCE: Duration = Duration::from_millis(20);
 
 /// Commands that wait for their entry.
 #[derive(Debug, Default)]
 pub(crate) struct Proposals {
     waiting: VecDeque<(Command, usize)>,
-    /// How many bytes they are.
+    /// Total size of the waiting commands.
     bytes: usize,
     /// Whether somebody waits for one of them.
     awaited: bool,
-    /// When they go all the same.
+    /// When they are proposed even if nobody waits for them.
     due: Option<Instant>,
 }
 
 impl Proposals {
-    /// Puts a command behind the others; whether somebody waits for it.
+    /// Queues a command. `is_awaited` says that somebody waits for its commit.
     ///
     /// # Errors
-    /// The command, when no entry can hold it.
+    /// Returns the command if it is too long for an entry.
     pub(crate) fn push(
         &mut self,
         now: Instant,
@@ -84,12 +84,12 @@ impl Proposals {
         Ok(())
     }
 
-    /// Somebody waits for what is here after all.
+    /// Marks the queued commands as awaited.
     pub(crate) fn hurry(&mut self) {
         self.awaited = !self.waiting.is_empty();
     }
 
-    /// How many bytes wait.
+    /// Total size of the waiting commands.
     pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }
@@ -110,7 +110,7 @@ impl Proposals {
         *self = Self::default();
     }
 
-    /// The next entry, as much as fits into one.
+    /// Takes as many commands as fit into one entry.
     pub(crate) fn take(&mut self, at: ClusterTime) -> Option<Entry> {
         let (mut commands, mut bytes) = (Vec::new(), 0);
         while let Some((_, more)) = self.waiting.front() {
@@ -126,7 +126,7 @@ impl Proposals {
         }
         if self.waiting.is_empty() {
             (self.awaited, self.due) = (false, None);
-            // After a burst the room is worth more than what waits here in a quiet hour.
+            // Free the capacity that a burst has left.
             self.waiting.shrink_to(ENTRY_COMMANDS_MAX / 4);
         }
         (!commands.is_empty()).then_some(Entry { at, commands })
@@ -137,12 +137,11 @@ impl Proposals {
 #[derive(Debug)]
 pub(crate) struct Oversized {
     pub(crate) command: Box<Command>,
-    /// How long it is.
+    /// Its size in an entry.
     pub(crate) bytes: usize,
 }
 
-/// What a command costs in an entry besides its bulk, at most. Where somebody's words are in it and it is
-/// rare, it is encoded to know.
+/// Upper bound on the size of a command without its bulk. Rare commands with arbitrary strings are encoded to measure them.
 fn head_bytes(command: &Command) -> usize {
     match command {
         Command::Acknowledge(batches) => COMMAND_BYTES + ACKNOWLEDGED_BYTES * batches.len(),
@@ -182,7 +181,7 @@ fn head_bytes(command: &Command) -> usize {
     }
 }
 
-/// What a command costs that brings a specification, at most.
+/// Upper bound on the size of a command that carries `spec`.
 fn spec_bytes(spec: &BatchSpec) -> usize {
     let functions: usize = spec.functions.iter().map(|f| 16 + f.label.len()).sum();
     let env: usize = spec.env.iter().map(|(name, value)| 8 + name.len() + value.len()).sum();
@@ -191,7 +190,7 @@ fn spec_bytes(spec: &BatchSpec) -> usize {
     SPEC_BYTES + group + spec.name.len() + functions + env + custom.sum::<usize>()
 }
 
-/// An entry as the log has it: length of the head, head, bulk.
+/// Encodes an entry for the log: length of the head, head, bulk.
 pub(crate) fn encode(mut entry: Entry) -> Result<Bytes, EncodeError> {
     let mut parts = Vec::new();
     entry.each_bulk(&mut |bulk| parts.push(bulk.bytes.clone()));
@@ -205,7 +204,7 @@ pub(crate) fn encode(mut entry: Entry) -> Result<Bytes, EncodeError> {
     Ok(bytes.freeze())
 }
 
-/// The entry that `bytes` hold; its bulk shares them.
+/// Decodes an entry. Its bulk shares the buffer of `bytes`.
 pub(crate) fn decode(mut bytes: Bytes) -> Result<Entry, EntryError> {
     let whole = bytes.len();
     let Some(length) = bytes.get(..4).and_then(|four| four.try_into().ok()) else {

@@ -1,4 +1,4 @@
-//! What the loop asks its cache, and what becomes of the answers.
+//! The loop's requests to the result cache, and the handling of the answers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,15 +19,15 @@ use tokio::sync::mpsc::UnboundedSender;
 use crate::cache::{Answer, LookedUp, Owner, Request, Rows, Say, machine_ms};
 use crate::shell::Shell;
 
-/// While so much waits for the log, nothing more is looked for in the cache.
+/// No further lookups start while this many bytes wait for the log.
 const RECALLED_BYTES_MAX: usize = 64 << 20;
 
-/// Tasks of a message that are worth a look of their own: of many that come together nobody waits for one.
+/// Longest message that is peeked at, in tasks. With more tasks, nobody waits for a single one.
 const GLANCED_MAX: u32 = 64;
 
 impl Shell {
-    /// Has the cache tell a client at once what it has for executions that are on their way to the log: whoever waits
-    /// for one does not wait for that. Where its last calls had results, nor does the log hurry.
+    /// Has the cache send a client its hits for new executions at once, before they are committed. If the client's previous
+    /// calls were hits, the commit is not hurried either.
     pub(crate) fn glance(
         &mut self,
         owner: &str,
@@ -51,7 +51,7 @@ impl Shell {
         if tasks == 0 || tasks > GLANCED_MAX {
             return;
         }
-        // Nobody has looked at what the client says yet.
+        // The client's message is not validated yet.
         let Some(end) = first.checked_add(tasks) else { return };
         let arguments = Rows { segment, rows: TaskRange::new(0, tasks), first };
         let (batch, range) = (*batch, TaskRange::new(first, end));
@@ -71,7 +71,7 @@ impl Shell {
         });
     }
 
-    /// Whether somebody waits for a command to be committed: who has most likely what it leads to does not.
+    /// Whether somebody waits for a command's commit. A client that will probably get cache hits does not.
     pub(crate) fn is_awaited(&mut self, command: &Command) -> bool {
         match command {
             Command::Acknowledge(_) => false,
@@ -83,13 +83,13 @@ impl Shell {
         }
     }
 
-    /// Has the cache look for results of tasks, as soon as there is room for what it may find.
+    /// Queues a cache lookup. It starts as soon as there is room for its hits.
     pub(crate) fn look_up(&mut self, batch: BatchId, range: TaskRange) {
         self.cache.look_later(batch, range, false);
         self.look_for_more();
     }
 
-    /// Has the cache look for what it is to look for, if there is room; whether there was anything.
+    /// Starts queued lookups while there is room. Returns whether it started any.
     pub(crate) fn look_for_more(&mut self) -> bool {
         let mut any = false;
         while self.proposals.bytes() < RECALLED_BYTES_MAX
@@ -101,10 +101,10 @@ impl Shell {
         any
     }
 
-    /// Their arguments are read here: they may be gone when the cache gets to them.
+    /// Starts one lookup. The arguments are read here, because they may be gone when the service gets to them.
     fn look_for(&mut self, batch: BatchId, range: TaskRange) {
         let Some((owner, caching)) = self.cached(batch) else {
-            // Nobody wants them any more; but whoever asks counts on an answer.
+            // The batch is gone, but the dispatcher expects an answer.
             let (keys, found) = (vec![None; range.len() as usize], RangeSet::new());
             return self.events.push(Event::LookedUp { batch, range, keys, found });
         };
@@ -118,7 +118,7 @@ impl Shell {
         self.cache.ask(Request::LookUp { batch, range, arguments, owner, caching, now_ms });
     }
 
-    /// Whose batch it is, and how its results are cached, if they are.
+    /// The owner and the cache settings of a batch, if it is cached.
     fn cached(&self, batch: BatchId) -> Option<(String, Caching)> {
         let known = self.state.batches.get(&batch)?;
         let caching = known.spec.policy.caching.clone()?;
@@ -136,14 +136,14 @@ impl Shell {
         }
     }
 
-    /// The cache has answered: what it has goes to the log.
+    /// Proposes the hits of a lookup as outcomes.
     fn looked_up(&mut self, answer: LookedUp) {
         let LookedUp { batch, range, rest, keys, mut found, outcomes, needs, lent } = answer;
         let Some(dispatcher) = &self.dispatcher else { return };
         if !rest.is_empty() {
             self.cache.look_later(batch, rest, true);
         }
-        // What nobody has any more is computed again, and takes the place of what the cache says of it.
+        // A result whose blobs no worker has is computed again, and replaces the cached one.
         for (index, _) in needs.iter().filter(|(_, blobs)| !dispatcher.has_all(blobs)) {
             found.remove(TaskRange::new(*index, *index + 1));
         }
@@ -168,7 +168,7 @@ impl Shell {
         self.events.push(Event::LookedUp { batch, range, keys, found });
     }
 
-    /// Gives the cache what tasks ended with. Said of each entry, whoever leads.
+    /// Passes the outcomes of tasks to the cache. Every coordinator does this when it applies their entry.
     pub(crate) fn publish(
         &mut self,
         batch: BatchId,
@@ -198,14 +198,14 @@ impl Shell {
         });
     }
 
-    /// What a stored segment that begins with the task `of` has of `tasks`.
+    /// The rows for `tasks` in a stored segment whose first task is `of`.
     fn rows(&self, segment: SegmentId, of: u32, tasks: TaskRange) -> Option<Rows> {
         let segment = Segment::parse(self.segments.read(segment).ok()?).ok()?;
         let rows = TaskRange::new(tasks.start - of, tasks.end - of);
         Some(Rows { segment, rows, first: tasks.start })
     }
 
-    /// Lets tasks end as another has that has the same key; those of one batch that stand side by side together.
+    /// Gives the tasks `with` the outcome of the task `of`, which has the same key. Consecutive tasks share one command.
     pub(crate) fn share(&mut self, of: TaskId, mut with: Vec<TaskId>) {
         let (outcome, timeout_ms) = match self.shared(of) {
             Ok(outcome) => outcome,
@@ -217,7 +217,7 @@ impl Shell {
         let (segment, row) = (&outcome.segment, outcome.rows.start);
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(row, &mut strings).unwrap_or_default();
-        // A failure is none for those who may try it themselves, nor is a timeout for those who have more time.
+        // Do not share a failure with tasks that have retries left, or a timeout with tasks that have a longer one.
         let tries = |task: &mut TaskId| {
             let known = self.state.batches.get(&task.batch);
             known.is_some_and(|known| {
@@ -230,7 +230,7 @@ impl Shell {
             DONE | STORED => Vec::new(),
             _ => with.extract_if(.., tries).collect(),
         };
-        // Where many wait for what is long, the others have it from the cache, a few at a time.
+        // If many tasks wait for a long result, the rest get it from the cache, a few at a time.
         let bytes: usize = strings[..arity].iter().map(|string| string.len()).sum();
         let most = (RECALLED_BYTES_MAX / bytes.max(1)).max(1);
         others.extend(with.drain(most.min(with.len())..));
@@ -247,17 +247,19 @@ impl Shell {
         }
     }
 
-    /// What others with the same key may end with as well: a value, or what its function did; with its timeout, if it took
-    /// longer than that. Else, whether that was its own affair: what its caller did, or its worker, is no concern of
-    /// theirs. A result that names what only its program has is none for others, and neither would the next one's be.
+    /// The outcome of `of`, if tasks with the same key may share it: a value, or a failure caused by the function. A timeout
+    /// comes with its limit.
+    ///
+    /// `Err(true)`: the outcome is specific to this task, for example caused by its caller or its worker. `Err(false)`: the
+    /// result refers to data that only its program has, and so would the next task's.
     fn shared(&self, of: TaskId) -> Result<(Rows, Option<u64>), bool> {
         let known = self.state.batches.get(&of.batch);
         if known.and_then(|known| known.links()).is_some_and(|links| !links.holds.is_empty()) {
-            // It may be among those that hold handles on executions.
+            // The result may be one of those that hold handles on executions.
             return Err(false);
         }
         let outcome = || {
-            // It has ended just now.
+            // The task has just ended, so search from the back.
             let outcomes = known.and_then(|known| known.progress()).map(|known| &known.outcomes);
             let has_it = |outcome: &&OutcomeSegment| outcome.tasks.contains(of.index);
             let outcome = outcomes.and_then(|all| all.iter().rev().find(has_it)).copied();
@@ -285,8 +287,8 @@ impl Shell {
         Ok((Rows { segment, rows, first: of.index }, timeout_ms))
     }
 
-    /// Asks the cache for somebody: for a client, who sees the results of its identity, or for an operator. What changes
-    /// it goes through the log, to all coordinators, and is answered when it comes back.
+    /// Answers a question about the cache. A client (`owner`) sees only its own results, and an operator sees all. Changes go
+    /// through the log to all coordinators, and are answered when they are applied.
     pub(crate) fn ask_cache(&mut self, owner: Option<String>, question: CacheQuestion, say: Say) {
         let now_ms = machine_ms();
         match (question, owner) {
@@ -301,7 +303,7 @@ impl Shell {
                 if let (CacheSelection::Call { key, .. }, Some(owner)) = (&mut which, &owner) {
                     *key = Owner::of(owner).key(key);
                 }
-                // No other coordinator takes it for one of its own.
+                // The id in the high bits makes the number unique among coordinators.
                 let asked = self.id.0 << 48 | self.cache.numbered;
                 self.cache.numbered += 1;
                 self.cache.waiting.insert(asked, say);
@@ -310,7 +312,7 @@ impl Shell {
         }
     }
 
-    /// Results leave the cache, on every coordinator.
+    /// Applies a `ReduceCache` entry. Every coordinator does this.
     pub(crate) fn reduce_cache(
         &mut self,
         owner: Option<String>,
@@ -322,7 +324,7 @@ impl Shell {
         self.cache.ask(Request::Reduce { owner, which, room, now_ms, since, say });
     }
 
-    /// Has something of the cache in the log.
+    /// Proposes a command on behalf of the cache.
     fn recall(&mut self, command: Command) {
         if self.proposals.push(self.now(), command, true).is_err() {
             tracing::error!("a result that came through the log is too long for it");

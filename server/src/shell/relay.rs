@@ -1,11 +1,10 @@
-//! The relay: chunks on their way between two who cannot reach each other, and can reach this coordinator.
+//! The relay: forwards chunks between nodes that can reach this coordinator, but not each other.
 //!
 //! ```text
-//! who has it ◄── asked ── relay: a few chunks in memory ◄── asks ── who needs it
+//! holder ◄── request ── relay: a few chunks in memory ◄── request ── node that needs the blob
 //! ```
-//! A chunk comes when somebody asks for it, is verified, and goes on; what nobody asks for does not travel, and nothing
-//! is written. All of it is done by a thread of its own with a socket of its own, started when it is first needed: the log
-//! never waits for bulk.
+//! A chunk is fetched only on request, then verified and forwarded. Nothing is written to disk. The relay has its own thread
+//! and socket, started on first use, so the log never waits for bulk data.
 
 mod cache;
 mod passing;
@@ -46,13 +45,13 @@ pub(crate) struct Relay {
 #[derive(Debug)]
 struct Running {
     sources: Arc<Sources>,
-    /// Whom those dial who need something, and those who have it and may not be dialled.
+    /// The relay's address. Nodes that need a blob dial it, and so do holders that cannot be dialled.
     holder: Holder,
-    /// The thread ends with this.
+    /// Dropping this ends the thread.
     _stop: oneshot::Sender<()>,
 }
 
-/// Why nothing can be passed on.
+/// Why the relay cannot start.
 #[derive(Debug, thiserror::Error)]
 enum RelayError {
     #[error("no thread can be started for it")]
@@ -91,7 +90,7 @@ impl Relay {
                     .and_then(|endpoint| Ok((endpoint.local_address()?, endpoint)));
                 match bound {
                     Ok((address, endpoint)) => {
-                        // Whoever has started this waits for it.
+                        // `start` waits for this message.
                         _ = begun.send(Ok(address));
                         serve(endpoint, address, theirs, stopped).await;
                     }
@@ -106,7 +105,7 @@ impl Relay {
     }
 }
 
-/// Another process may have the port: then any will do, but a firewall may not let it through.
+/// Falls back to any port if `listen` cannot be bound. A firewall may block that port.
 fn bind(identity: Identity, listen: SocketAddr) -> Result<Endpoint, BindError> {
     Endpoint::bind_bulk(identity.clone(), listen).or_else(|error| {
         tracing::warn!(
@@ -117,7 +116,7 @@ fn bind(identity: Identity, listen: SocketAddr) -> Result<Endpoint, BindError> {
     })
 }
 
-/// Passes on what is asked for until it is stopped.
+/// Forwards requested chunks until the relay is stopped.
 async fn serve(
     endpoint: Endpoint,
     address: SocketAddr,
@@ -126,18 +125,18 @@ async fn serve(
 ) {
     let cache = Arc::new(Cache::default());
     let passing = Arc::new(Passing::new(Arc::clone(&cache), sources, Handle::current()));
-    // Nobody is sent to others: those who are here cannot reach them.
+    // Never redirect: nodes use the relay because they cannot reach the others.
     let config = Config { redirect: Duration::ZERO, ..Config::default() };
     let options = Options { addresses: vec![address], config };
-    // What the reports say, the log says too.
+    // The reports are not needed: failures are logged too.
     let (node, _) = Transfer::start_giving(endpoint, (cache, Arc::clone(&passing) as _), options);
     passing.begin(node);
-    // An error says that the coordinator has ended, too.
+    // An error also means that the coordinator has ended.
     _ = stopped.await;
 }
 
 impl Shell {
-    /// Somebody cannot reach those who have a blob: this coordinator passes it on.
+    /// Relays a blob to a node that cannot reach its holders.
     pub(crate) fn pass_on(
         &mut self,
         to: Asker,
@@ -148,7 +147,7 @@ impl Shell {
         let running = self.relay.as_mut().map(Relay::running);
         let holders = match running {
             Some(Ok(running)) => {
-                // Whether they can be dialled from here or not.
+                // Ask the holders to dial the relay, whether or not it can dial them.
                 let by = || running.holder.clone();
                 let mut sources = Vec::new();
                 for (worker, holder, whole) in from {
@@ -166,7 +165,7 @@ impl Shell {
                 tracing::error!(error = chain(&error), "chunks cannot be passed on");
                 Vec::new()
             }
-            // In a cluster of one process everybody is here.
+            // An embedded cluster has no relay, and needs none.
             None => Vec::new(),
         };
         match to {

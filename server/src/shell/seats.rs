@@ -1,4 +1,4 @@
-//! Who is connected: one seat a link, and what the loop knows of whoever sits there.
+//! The links of connected clients and workers, and what the loop knows about each peer.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -9,7 +9,7 @@ use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::worker::{FromWorker, Held, ToWorker};
 use tokio::sync::mpsc::UnboundedSender;
 
-/// A link of this process, in the order of their coming.
+/// Identifies a link in this process. Ids ascend in the order of connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct SeatId(pub(crate) u64);
 
@@ -18,16 +18,16 @@ pub(crate) struct SeatId(pub(crate) u64);
 pub(crate) struct ClientSeat {
     /// The name in its certificate.
     pub(crate) owner: String,
-    /// What is sent to it. Not bounded by count: deliveries keep within the credit of their batch,
-    /// and answers within what the client itself may have under way.
+    /// The outgoing queue. It needs no bound: deliveries are limited by their batch's credit, and answers by the number of
+    /// requests that the client may have in flight.
     pub(crate) out: UnboundedSender<ToClient>,
     /// Its last `Attach`: kept for a leader that is not ready yet.
     pub(crate) attach: Option<FromClient>,
-    /// Whose seat it is, once it has attached.
+    /// The client's session, once it has sent `Attach`.
     pub(crate) session: Option<SessionId>,
-    /// The term in which the leader took it; what it says counts in that term alone.
+    /// The term in which the leader attached it. Its messages count only in that term.
     pub(crate) term: Option<Term>,
-    /// Whether the results of its last cached calls were all there.
+    /// Whether its last cached calls were all hits.
     pub(crate) finds: Arc<AtomicBool>,
 }
 
@@ -36,30 +36,30 @@ pub(crate) struct ClientSeat {
 pub(crate) struct WorkerSeat {
     /// The name in its certificate.
     pub(crate) node: String,
-    /// What is sent to it: orders keep within the ranges that it has room for.
+    /// The outgoing queue. Orders are limited by the number of ranges that the worker has room for.
     pub(crate) out: UnboundedSender<ToWorker>,
-    /// What it has said of an inventory that is not complete.
+    /// The parts received so far of an incomplete inventory.
     pub(crate) held: Vec<Held>,
     /// Its last `Register`.
     pub(crate) register: Option<FromWorker>,
-    /// Who it is, once it has registered.
+    /// The worker's id, once it has sent `Register`.
     pub(crate) worker: Option<WorkerId>,
-    /// As in a client's seat.
+    /// The term in which the leader registered it. Its messages count only in that term.
     pub(crate) term: Option<Term>,
 }
 
-/// Everybody who is connected.
+/// The links of all connected clients and workers.
 #[derive(Debug, Default)]
 pub(crate) struct Seats {
     pub(crate) clients: BTreeMap<SeatId, ClientSeat>,
     pub(crate) workers: BTreeMap<SeatId, WorkerSeat>,
-    /// The seat through which each session, and each worker, is attached in this term.
+    /// The link of each session attached in this term. `registered` is the same for workers.
     pub(crate) sessions: BTreeMap<SessionId, SeatId>,
     pub(crate) registered: BTreeMap<WorkerId, SeatId>,
 }
 
 impl Seats {
-    /// Ends the links of all who were attached: they come back and attach anew, here or elsewhere.
+    /// Closes the links of all attached peers. They reconnect and attach again, here or elsewhere.
     pub(crate) fn dismiss_attached(&mut self) {
         self.sessions.clear();
         self.registered.clear();
@@ -67,7 +67,7 @@ impl Seats {
         self.workers.retain(|_, seat| seat.term.is_none());
     }
 
-    /// Sends to an attached client; nothing where there is none: it will ask again.
+    /// Sends to an attached client. Drops the message if there is none: the client will ask again.
     pub(crate) fn tell(&self, session: SessionId, message: ToClient) {
         if let Some(seat) = self.sessions.get(&session).and_then(|seat| self.clients.get(seat)) {
             // A closed link is noticed by its reader.
@@ -75,14 +75,14 @@ impl Seats {
         }
     }
 
-    /// Sends over a client's link, whoever leads.
+    /// Sends over a client's link, whether or not this node leads.
     pub(crate) fn say(&self, seat: SeatId, message: ToClient) {
         if let Some(seat) = self.clients.get(&seat) {
             let _ = seat.out.send(message);
         }
     }
 
-    /// Sends to a registered worker; nothing where there is none: its inventory will tell.
+    /// Sends to a registered worker. Drops the message if there is none: its next inventory shows what it missed.
     pub(crate) fn order(&self, worker: WorkerId, message: ToWorker) {
         if let Some(seat) = self.registered.get(&worker).and_then(|seat| self.workers.get(seat)) {
             let _ = seat.out.send(message);

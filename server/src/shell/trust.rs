@@ -1,7 +1,7 @@
-//! Who may come in, and who may not come back: what operators change of it, and those who come with a token.
+//! Tokens and revocations: operators' changes to them, and nodes that join with a token.
 //!
-//! The log decides, so that a token is used once whoever leads. Whoever waits for a change finds it again by what it is:
-//! to ask for the same twice is to ask for it once.
+//! Every change goes through the log, so a token is used once even across leaders. Waiters are matched to changes by value, so
+//! a repeated request has the effect of one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,19 +28,19 @@ use crate::cache::machine_ms;
 use crate::peers::named;
 use crate::shell::{Shell, proposals};
 
-/// How far the clock of a newcomer may be off: half of what a certificate allows for, because others are off as well.
+/// Tolerated clock skew of a joining node: half of what a certificate allows, because other clocks are off too.
 const CLOCKS_APART_MAX: Duration = Duration::from_secs(30 * 60);
 
-/// What this coordinator lets others in with, and keeps them out.
+/// The identity and issuer with which this coordinator admits and rejects peers.
 #[derive(Debug)]
 pub(crate) struct Door {
-    /// Of all its endpoints.
+    /// The identity of all its endpoints.
     pub(crate) identity: Identity,
-    /// Who joins gets his certificate from it, if it is there.
+    /// Issues certificates to joining nodes, if this coordinator can.
     pub(crate) issuing: Option<Arc<Issuing>>,
 }
 
-/// Who waits until a change is committed, and what he is told then.
+/// A requester waiting for a change to be committed, with the reply that it gets on success.
 #[derive(Debug)]
 pub(crate) enum Waits {
     Operator(oneshot::Sender<Answer>, String),
@@ -48,7 +48,7 @@ pub(crate) enum Waits {
 }
 
 impl Waits {
-    /// Whoever has asked may have gone.
+    /// Sends the reply or the refusal. The requester may be gone.
     fn tell(self, refused: Option<TrustError>) {
         match (self, refused) {
             (Self::Operator(to, done), None) => _ = to.send(Answer::Done(done)),
@@ -61,7 +61,7 @@ impl Waits {
     }
 }
 
-/// An entry of the log after which nobody of these names comes in any more.
+/// Encodes a log entry that revokes these names.
 ///
 /// # Errors
 /// When a name is too long.
@@ -75,7 +75,7 @@ fn now() -> UnixSeconds {
 }
 
 impl Shell {
-    /// An operator wants a change.
+    /// Proposes an operator's change, or refuses it.
     pub(crate) fn change_trust(
         &mut self,
         operator: &str,
@@ -89,7 +89,7 @@ impl Shell {
         }
     }
 
-    /// What an operator is told when the change is made; or why it cannot be.
+    /// Validates a change. Returns the operator's message for success, or the reason for a refusal.
     fn done(&self, operator: &str, change: &Change) -> Result<String, String> {
         self.state.trust.check(change).map_err(|error| error.to_string())?;
         match change {
@@ -118,7 +118,7 @@ impl Shell {
                 Ok("the token can be used".into())
             }
             Change::RemoveToken { id } => Ok(format!("token {id} is good for nothing any more")),
-            // Nobody gets an identity by an operator's word.
+            // Operators cannot issue identities on behalf of others.
             Change::Issue { .. } => Err("identities are issued to those who ask themselves".into()),
             Change::Revoke { name } if name == operator => Err(format!(
                 "{name} is who asks: another admin can revoke it, and `allhands init DIR --add admin:NAME` makes one"
@@ -161,14 +161,13 @@ impl Shell {
         }
     }
 
-    /// Everybody who is connected here, by the names in their certificates. Whoever uses a cluster is connected to all
-    /// coordinators.
+    /// The certificate names of all connected clients and workers. Each of them is connected to all coordinators.
     fn connected(&self) -> BTreeMap<&String, Role> {
         let workers = self.seats.workers.values().map(|seat| (&seat.node, Role::Worker));
         workers.chain(self.seats.clients.values().map(|seat| (&seat.owner, Role::Client))).collect()
     }
 
-    /// Somebody without a certificate has a token.
+    /// Handles a request to trade a token for a certificate.
     pub(crate) fn join(&mut self, request: &JoinRequest, answer: oneshot::Sender<JoinReply>) {
         match self.certify(request) {
             Ok((change, reply)) => self.propose_trust(change, Waits::Joiner(answer, reply)),
@@ -176,7 +175,7 @@ impl Shell {
         }
     }
 
-    /// What he gets if the log agrees: until then the certificate stays here.
+    /// Issues a certificate. It must not be sent until the log has accepted the returned change.
     fn certify(&self, request: &JoinRequest) -> Result<(Change, JoinReply), JoinRefusal> {
         let door = self.door.as_ref().filter(|_| self.dispatcher.is_some());
         let Some(door) = door else {
@@ -224,12 +223,12 @@ impl Shell {
         let command = Command::Trust(change.clone());
         match self.proposals.push(self.now(), command, true) {
             Ok(()) => self.trust_waits.push((change, waits)),
-            // It is short, so this does not happen; whoever waits asks again.
+            // The command is short, so this does not happen. The requester would ask again.
             Err(_) => drop(waits),
         }
     }
 
-    /// The log has decided.
+    /// Applies a decided change, and answers its waiters.
     pub(crate) fn trust_changed(&mut self, change: &Change, refused: Option<&TrustError>) {
         let revoked = self.state.trust.revoked_by(change).filter(|_| refused.is_none());
         if let (Some(revoked), Some(door)) = (revoked, &self.door) {
@@ -245,14 +244,14 @@ impl Shell {
         decided.for_each(|(_, waits)| waits.tell(refused.cloned()));
     }
 
-    /// The state is another one: everybody whom it does not trust goes.
+    /// Rejects all revoked identities, after a snapshot has replaced the state.
     pub(crate) fn distrust_all(&self) {
         if let Some(door) = &self.door {
             door.identity.distrust(self.state.trust.revoked());
         }
     }
 
-    /// Everybody of whom the leader knows.
+    /// All identities that the leader knows.
     pub(crate) fn identities(&self) -> Identities {
         let trust = &self.state.trust;
         let view = |name: &String| IdentityView {
@@ -279,7 +278,7 @@ impl Shell {
     }
 }
 
-/// Whoever asks for a change has a clock of his own.
+/// Converts a token's times from the requester's clock to this machine's.
 fn by_this_clock(mut change: Change) -> Change {
     if let Change::AddToken { token, at, .. } = &mut change {
         let now = now();

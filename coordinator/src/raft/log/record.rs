@@ -11,7 +11,7 @@
 //! ends before its length says, and must only do that where the file itself ends.
 //!
 //! Driven by the log store, on the caller's thread when encoding, on the opening thread when replaying.
-//! A record is on disk when its [`Synced`] was told so; not before.
+//! A record is on disk only once its [`Synced`] callback has run.
 
 use std::io::{self, Read, Write};
 use std::sync::{Arc, OnceLock};
@@ -34,7 +34,7 @@ pub(crate) struct RecordId(pub(crate) LogId);
 #[derive(Debug, Clone, PartialEq, PartialOrd)]
 pub(crate) struct RecordVote(pub(crate) Vote);
 
-/// `PartialEq` of a vote is total; `raft-log` wants it said.
+/// A vote's `PartialEq` is total, and `raft-log` requires `Eq`.
 impl Eq for RecordVote {}
 
 #[derive(Debug, Clone)]
@@ -44,16 +44,16 @@ pub(crate) struct Body(pub(crate) Payload);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Nothing;
 
-/// Whom to tell that a write has reached the disk, or that it failed.
+/// The party to notify when a write has reached the disk, or has failed.
 pub(crate) enum Waiting {
     Raft(IOFlushed<TypeConfig>),
     Waiter(oneshot::Sender<io::Result<()>>),
 }
 
-/// The first failed write: after it the writer is gone, and all that others learn is that it is.
+/// The first failed write. It ends the writer, so later writes would only report that the writer is gone.
 pub(crate) type FirstFailure = Arc<OnceLock<(io::ErrorKind, String)>>;
 
-/// What becomes of a write.
+/// The callback of a flush.
 pub(crate) struct Synced {
     pub(crate) waiting: Waiting,
     pub(crate) failure: FirstFailure,

@@ -12,7 +12,7 @@ pub(crate) struct Sizes {
 }
 
 impl Sizes {
-    /// Notes an entry; a gap (after a snapshot was installed) or an overwrite starts anew from there.
+    /// Records an entry. A gap (after a snapshot was installed) or an overwrite restarts from that index.
     pub(crate) fn append(&mut self, index: u64, bytes: u64) {
         if index != self.next() {
             if index > self.next() || index < self.first {
@@ -31,7 +31,7 @@ impl Sizes {
             .truncate(usize::try_from(index.saturating_sub(self.first)).unwrap_or(usize::MAX));
     }
 
-    /// Forgets all entries up to and with `index`.
+    /// Forgets all entries up to and including `index`.
     pub(crate) fn purge(&mut self, index: u64) {
         while self.first <= index && self.bytes.pop_front().is_some() {
             self.first += 1;

@@ -1,4 +1,4 @@
-//! How a coordinator gets the results that others have and it has not.
+//! The service's part in copying results from other coordinators.
 
 use std::ops::Bound;
 
@@ -9,10 +9,10 @@ use crate::cache::table::Page;
 use crate::cache::{Answer, Copied, entry, evict};
 
 impl Service {
-    /// Takes what another coordinator has and this one has not.
+    /// Stores those results of a page that are missing here.
     pub(super) fn copy(&mut self, Copied { from, page, .. }: Copied) {
         let Some(table) = self.table() else { return };
-        // Another copy may have begun since this was asked for.
+        // Another copy may have started since this page was requested.
         if table.lacks().ok().flatten() != Some(from) {
             return;
         }
@@ -20,7 +20,7 @@ impl Service {
         functions.into_iter().for_each(|(id, known)| _ = self.names.entry(id).or_insert(known));
         let last = results.last().map(|(key, _)| *key);
         let (mut needed, most) = (Vec::new(), evict::room_for_one(&self.config));
-        // What is here came through the log since.
+        // Local results came through the log, and are newer than the page's.
         self.write();
         let Ok(reader) = table.read() else { return };
         for (key, bytes) in results {
@@ -48,7 +48,7 @@ impl Service {
         }
     }
 
-    /// Says what others have that is not here.
+    /// Tells the loop where copying must continue, if it is not complete.
     pub(super) fn tell_lacks(&mut self) {
         if let Some(Ok(Some(from))) = self.table().map(|table| table.lacks()) {
             _ = self.answers.send(Answer::Lacks(from));

@@ -1,6 +1,6 @@
-//! How a table gets what another one has: page by page, in the order of the keys.
+//! Copies results between tables, page by page, in key order.
 //!
-//! How far it is stands in the table itself, so that it goes on after a restart.
+//! The table records its progress, so a copy resumes after a restart.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -14,26 +14,26 @@ use serde::{Deserialize, Serialize};
 use super::super::entry;
 use super::{Table, read_function};
 
-/// What a page has, about: to read it takes a few milliseconds, and so does writing it.
+/// Approximate size of a page. Reading or writing one takes a few milliseconds.
 const PAGE_BYTES: usize = 1 << 20;
 
-/// Up to where the table has what others have: a key, or nothing if it has all of it. No row: it has none of that.
+/// The note that records the progress: the last copied key, or empty when complete. It is absent before the first page.
 const COPIED: &[u8] = b"copied";
 
-/// Some results, as they are written.
+/// A page of encoded results.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(crate) struct Page {
     pub(crate) results: Vec<(CacheKey, Bytes)>,
-    /// Their functions, with what is counted of them besides results.
+    /// Their functions, with all statistics except the number and size of results.
     pub(crate) functions: BTreeMap<u64, CachedFunction>,
-    /// Whether there are results behind them.
+    /// Whether more results follow.
     pub(crate) more: bool,
-    /// Whether the table that they are from has all that it should have.
+    /// Whether the source table is complete itself.
     pub(crate) is_whole: bool,
 }
 
 impl Table {
-    /// Results behind `from`.
+    /// The page of results after `from`.
     ///
     /// # Errors
     /// The table cannot be read.
@@ -52,7 +52,7 @@ impl Table {
             if let Entry::Vacant(unknown) = functions.entry(head.function) {
                 let function = self.functions.get(&txn, &head.function.to_le_bytes())?;
                 let Some(function) = function.and_then(read_function) else { continue };
-                // These are counted where they are written.
+                // The receiver counts these when it writes the results.
                 let function = CachedFunction { results: 0, bytes: 0, ..function };
                 unknown.insert(function);
             }
@@ -63,7 +63,7 @@ impl Table {
         Ok(Page { results, functions, more, is_whole: self.lacks()?.is_none() })
     }
 
-    /// Behind which key it lacks what others have, if it does.
+    /// The key after which results remain to be copied; `None` if the table is complete.
     ///
     /// # Errors
     /// The table cannot be read.
@@ -78,10 +78,10 @@ impl Table {
         })
     }
 
-    /// Notes what it [lacks](Self::lacks).
+    /// Records what the table [lacks](Self::lacks).
     ///
     /// # Errors
-    /// The disk refuses.
+    /// The write fails.
     pub(in super::super) fn set_lacks(
         &self,
         lacks: Option<Bound<CacheKey>>,

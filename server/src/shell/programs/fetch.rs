@@ -16,10 +16,11 @@ use super::PROGRAM_BYTES_MAX;
 use crate::peers::Others;
 
 impl Others {
-    /// Gets a program from the first that has it into `dir`; what it consists of, or `None` if nobody has it who answers.
+    /// Fetches a program into `dir` from the first coordinator that has it. Returns its manifest, or `None` if no reachable
+    /// coordinator has it.
     ///
     /// # Errors
-    /// It cannot be stored.
+    /// The program cannot be stored.
     pub(super) async fn fetch(
         &self,
         id: ProgramId,
@@ -73,6 +74,6 @@ impl Others {
 async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> Result<T, AssemblyError> + Send + 'static,
 ) -> Result<T, AssemblyError> {
-    // It does not panic, and is not aborted.
+    // The work does not panic, and is not aborted.
     spawn_blocking(work).await.map_err(io::Error::other)?
 }

@@ -1,7 +1,7 @@
 //! The files of programs, each named by the hash of its chunks.
 //!
-//! A file gets its name when it is on the disk, and a name that was there at the start is believed once
-//! the bytes have been hashed: whatever crashed, and whoever touched them, nothing else is served.
+//! A file gets its name only after it is synced. A file found at start is served only after its hash was checked, so neither a
+//! crash nor an outside change can make the store serve wrong bytes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -14,10 +14,10 @@ use allhands_common::program::{Piece, ProgramId};
 use allhands_store::program::{self, id_of, manifest_of};
 use bytes::Bytes;
 
-/// Programs that no job uses are kept up to so many bytes, with those that one does.
+/// Unused programs are evicted while all programs together take more than this.
 pub(super) const STORE_BYTES_MAX: u64 = 8 << 30;
 
-/// The programs that are here.
+/// The programs stored on this coordinator.
 #[derive(Debug)]
 pub(super) struct Store {
     dir: PathBuf,
@@ -32,12 +32,12 @@ struct StoredProgram {
     bytes: u64,
     /// When it was last used, by the store's clock.
     used: u64,
-    /// What it consists of, once its bytes were seen to be right since the start.
+    /// Set once this process has written or verified the file.
     manifest: Option<Arc<Manifest>>,
 }
 
 impl Store {
-    /// The programs in `dir`, not checked. What had come of others before a crash comes anew.
+    /// Lists the programs in `dir` without checking them. Removes partial files left by a crash.
     pub(super) fn open(dir: PathBuf, bytes_max: u64) -> io::Result<Self> {
         fs::create_dir_all(&dir)?;
         let mut found = Vec::new();
@@ -52,7 +52,7 @@ impl Store {
                 None => fs::remove_file(entry.path())?,
             }
         }
-        // Of uses before the start no more is known than the order in which they came.
+        // The order of arrival stands in for the order of use before the start.
         found.sort();
         let mut store = Self { dir, bytes_max, known: BTreeMap::new(), clock: 0 };
         for (_, id, bytes) in found {
@@ -65,12 +65,12 @@ impl Store {
         &self.dir
     }
 
-    /// Where a program is.
+    /// The path of a program's file.
     pub(super) fn place(&self, id: ProgramId) -> PathBuf {
         self.dir.join(id.to_string())
     }
 
-    /// A program was stored, or its bytes were seen to be right.
+    /// Records a program that was stored or verified.
     pub(super) fn add(&mut self, manifest: Arc<Manifest>) {
         self.insert(id_of(&manifest), manifest.bytes(), Some(manifest));
     }
@@ -84,7 +84,7 @@ impl Store {
         self.known.contains_key(&id)
     }
 
-    /// Whether a program that is here was checked. To ask is to use it.
+    /// Whether a program is verified; `None` if it is not here. Counts as a use.
     pub(super) fn is_checked(&mut self, id: ProgramId) -> Option<bool> {
         self.clock += 1;
         let known = self.known.get_mut(&id)?;
@@ -92,21 +92,21 @@ impl Store {
         Some(known.manifest.is_some())
     }
 
-    /// A piece of a program that was checked.
+    /// Reads a piece of a verified program.
     pub(super) fn read(&self, id: ProgramId, piece: Piece) -> io::Result<Bytes> {
         let known = self.known.get(&id).and_then(|known| known.manifest.as_ref());
         let manifest = known.ok_or(io::ErrorKind::NotFound)?;
         program::read(&File::open(self.place(id))?, manifest, piece)
     }
 
-    /// Lets go of a program whose file is of no use.
+    /// Removes a program and its file.
     pub(super) fn remove(&mut self, id: ProgramId) {
         self.known.remove(&id);
-        // A file that stays is looked at again after the next start.
+        // A file that cannot be removed is found again at the next start.
         _ = fs::remove_file(self.place(id));
     }
 
-    /// Lets go of those that were not used for longest, until the rest fits; never of one that is `live`.
+    /// Removes the least recently used programs until the rest fits. Never removes a `live` one.
     pub(super) fn evict(&mut self, live: &BTreeSet<ProgramId>) {
         let mut total: u64 = self.known.values().map(|known| known.bytes).sum();
         while total > self.bytes_max {
@@ -120,9 +120,9 @@ impl Store {
     }
 }
 
-/// A piece of a program in `dir`, for another coordinator, which checks it; `None` if it is not there. Blocks.
+/// Reads a piece of a program in `dir` for another coordinator, which verifies it; `None` if it is not there. Blocks.
 pub fn serve(dir: &Path, id: ProgramId, piece: Piece) -> Option<Bytes> {
-    // It has this name once it is whole and synced.
+    // A file has this name only once it is complete and synced.
     let file = File::open(dir.join(id.to_string())).ok()?;
     let piece = match piece {
         Piece::Manifest => manifest_of(&file).and_then(|manifest| program::encoded(&manifest)),
@@ -131,7 +131,7 @@ pub fn serve(dir: &Path, id: ProgramId, piece: Piece) -> Option<Bytes> {
     piece.ok()
 }
 
-/// What the file at `place` consists of, if it is the program `id`. Blocks.
+/// The manifest of the file at `path`, if that file is the program `id`. Blocks.
 pub(super) fn check(place: &Path, id: ProgramId) -> io::Result<Option<Arc<Manifest>>> {
     let manifest = manifest_of(&File::open(place)?)?;
     Ok((id_of(&manifest) == id).then(|| Arc::new(manifest)))

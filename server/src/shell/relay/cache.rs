@@ -1,4 +1,4 @@
-//! What the relay has in memory: the last chunks that came, for whoever else asks for them soon.
+//! The relay's memory: the most recent chunks, kept for other nodes that request them soon.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -9,10 +9,10 @@ use allhands_common::wire::data::{ChunkRange, ChunkSet};
 use allhands_transfer::store::{ChunkStore, Found, Hold, StoreError, Verified};
 use bytes::Bytes;
 
-/// Chunks that are kept, at most: 128 MiB, twice what may be on its way.
+/// Limit on cached chunks: 128 MiB, twice what may be in flight.
 const CHUNKS_MAX: usize = 128;
 
-/// Blobs of which it is known what they consist of; 32 bytes a MiB of each.
+/// Limit on cached manifests. Each takes 32 bytes per MiB of its blob.
 const MANIFESTS_MAX: usize = 256;
 
 #[derive(Debug, Default)]
@@ -22,7 +22,7 @@ pub(super) struct Cache(Mutex<Contents>);
 struct Contents {
     manifests: BTreeMap<BlobId, Arc<Manifest>>,
     chunks: BTreeMap<(BlobId, u32), Bytes>,
-    /// By age.
+    /// The cached chunks, oldest first.
     order: VecDeque<(BlobId, u32)>,
 }
 

@@ -1,4 +1,4 @@
-//! The relay as whoever asks it sees it: a store that has all of each blob, because it gets each chunk when it is asked for.
+//! The store that the relay serves from. It appears to have every blob in full, and fetches each chunk on request.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -13,17 +13,17 @@ use tokio::runtime::Handle;
 
 use super::cache::Cache;
 
-/// Blobs that are passed on, at most; of one beyond it the leader is asked again.
+/// Limit on blobs with known holders. For a dropped blob, the leader is asked again.
 const SOURCES_MAX: usize = 4096;
 
-/// How long one chunk may take: whoever asked has given it up by then.
+/// Timeout for one chunk. The requester has given up by then.
 const WITHIN: Duration = Duration::from_secs(30);
 
-/// Where blobs are to be had.
+/// The holders of the relayed blobs.
 #[derive(Debug, Default)]
 pub(super) struct Sources(Mutex<BTreeMap<BlobId, Source>>);
 
-/// How long a blob is, and who has it.
+/// A blob's length and holders.
 type Source = (u64, Vec<(Holder, bool)>);
 
 impl Sources {
@@ -44,7 +44,7 @@ impl Sources {
 pub(super) struct Passing {
     cache: Arc<Cache>,
     sources: Arc<Sources>,
-    /// The node that serves this, which takes as well.
+    /// The transfer node that serves this store, and also fetches for it.
     node: OnceLock<Transfer>,
     runtime: Handle,
 }
@@ -54,12 +54,12 @@ impl Passing {
         Self { cache, sources, node: OnceLock::new(), runtime }
     }
 
-    /// From now on it gets what it is asked for.
+    /// Sets the node that fetches requested chunks.
     pub(super) fn begin(&self, node: Transfer) {
         self.node.get_or_init(|| node);
     }
 
-    /// Gets these bytes of a blob, and what it consists of. Blocks until they are here.
+    /// Fetches a byte range of a blob into the cache, and returns the manifest. Blocks.
     fn take(&self, blob: BlobId, bytes: Range<u64>) -> Option<Arc<Manifest>> {
         let (length, holders) = self.sources.of(blob)?;
         let fetch = Fetch { blob, length, bytes: Some(bytes), holders, within: WITHIN };
@@ -113,7 +113,7 @@ impl ChunkStore for Passing {
     }
 }
 
-/// What is fetched is kept elsewhere.
+/// The error for writes to this store. Fetched chunks go to the cache instead.
 fn keeps_nothing() -> StoreError {
     StoreError { what: "a relay keeps nothing".into(), retry_can_help: false, source: None }
 }
