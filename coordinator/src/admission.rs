@@ -25,7 +25,7 @@ use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::directory::{Directory, Log};
+use crate::directory::{Directory, LogStatus};
 use crate::peers::QuicPeers;
 use crate::raft::error::{MembershipError, StoppedError};
 use crate::raft::message::PeerCall;
@@ -34,10 +34,10 @@ use crate::raft::standing::Standing;
 use crate::raft::types::{Member, NodeId};
 
 /// Pause between two rounds of questions, and between two checks of the copy's progress.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Pause between two rounds while waiting for an operator. Longer, because each round makes the leader ask a majority.
-const KNOCK: Duration = Duration::from_millis(250);
+const UNADDED_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// How far this coordinator is admitted to the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -79,7 +79,7 @@ enum Step {
     },
     Found,
     /// A cluster exists, and this coordinator is not a member yet.
-    Knock,
+    AwaitOperator,
     /// Copy the log of the leader of `term`, at least up to index `to`.
     Copy {
         term: u64,
@@ -101,7 +101,7 @@ fn step(own: NodeId, standings: &Standings, members: Option<&Members>) -> Step {
             false => Step::Wait { answering: 1 + answers.len(), of: 1 + standings.len() },
         };
     };
-    let Some(here) = members.get(CoordinatorId(own)) else { return Step::Knock };
+    let Some(here) = members.get(CoordinatorId(own)) else { return Step::AwaitOperator };
     let others = members.all.iter().filter(|one| one.votes && one.coordinator != here.coordinator);
     let others: Vec<Option<Standing>> = others.map(|one| heard(&one.coordinator.0)).collect();
     let heard: Vec<Standing> = others.iter().copied().flatten().collect();
@@ -131,7 +131,7 @@ pub enum AdmissionError {
 
 /// The task that gets this coordinator admitted.
 #[derive(Debug)]
-pub(crate) struct Entering {
+pub(crate) struct AdmissionTask {
     pub(crate) node: Node,
     pub(crate) peers: Arc<QuicPeers>,
     /// The addresses of all coordinators given at start, this one included.
@@ -139,7 +139,7 @@ pub(crate) struct Entering {
     pub(crate) directory: Directory,
 }
 
-impl Entering {
+impl AdmissionTask {
     /// Runs until this coordinator is fully admitted, and reports progress to `told`.
     pub(crate) async fn enter(
         mut self,
@@ -155,7 +155,7 @@ impl Entering {
                 waits.then(|| *known = now).is_some()
             })
         };
-        while self.directory.log() != Log::Whole || self.node.is_new().await? {
+        while self.directory.log() != LogStatus::Whole || self.node.is_new().await? {
             let standings = self.ask(&others).await;
             let members = self.members_by(&standings).await;
             for one in members.iter().flat_map(|members| &members.all) {
@@ -166,29 +166,29 @@ impl Entering {
             match step(own, &standings, members.as_ref()) {
                 Step::Wait { answering, of } => {
                     wait(Admission::Waits { answering, of });
-                    sleep(LOOK).await;
+                    sleep(POLL_INTERVAL).await;
                 }
-                Step::Knock => {
+                Step::AwaitOperator => {
                     wait(Admission::Knocks);
-                    sleep(KNOCK).await;
+                    sleep(UNADDED_POLL_INTERVAL).await;
                 }
                 Step::Found => {
-                    self.directory.advance(Log::Whole)?;
+                    self.directory.advance(LogStatus::Whole)?;
                     self.node.initialize(self.founders().await).await?;
                 }
                 Step::Copy { term, to } => {
-                    self.directory.advance(Log::Copying)?;
+                    self.directory.advance(LogStatus::Copying)?;
                     self.node.may_stand(false);
                     told.send_replace(Admission::Copies);
                     if self.copied(term, to).await? {
-                        self.directory.advance(Log::Whole)?;
+                        self.directory.advance(LogStatus::Whole)?;
                         self.node.may_stand(true);
                     }
                 }
             }
         }
         // Also if the log was complete before: the first release wrote no mark.
-        self.directory.advance(Log::Whole)?;
+        self.directory.advance(LogStatus::Whole)?;
         told.send_replace(Admission::Whole);
         Ok(())
     }
@@ -226,7 +226,7 @@ impl Entering {
                 return Ok(false);
             }
             self.node.membership().await?;
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 }
@@ -289,7 +289,7 @@ mod tests {
     #[test]
     fn who_is_new_to_a_cluster_is_added_first_and_then_needs_its_leader_alone() {
         let one_is_lost = [old(7, Some(90)), None];
-        assert_eq!(step_of_3(&one_is_lost, "1* 2*"), Step::Knock);
+        assert_eq!(step_of_3(&one_is_lost, "1* 2*"), Step::AwaitOperator);
         assert_eq!(step_of_3(&one_is_lost, "1* 2* 3"), Step::Copy { term: 7, to: 90 });
     }
 }

@@ -18,7 +18,7 @@ const MARK: &str = "data";
 
 /// How far the log in a directory may be relied on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Log {
+pub(crate) enum LogStatus {
     /// The coordinator has not acknowledged anything with it.
     New,
     /// It is being copied from the other coordinators.
@@ -27,7 +27,7 @@ pub(crate) enum Log {
     Whole,
 }
 
-impl Log {
+impl LogStatus {
     const ALL: [Self; 3] = [Self::New, Self::Copying, Self::Whole];
 
     const fn word(self) -> &'static str {
@@ -74,7 +74,7 @@ pub(crate) struct Directory {
     dir: PathBuf,
     mark: PathBuf,
     incarnation: String,
-    log: Log,
+    log: LogStatus,
 }
 
 impl Directory {
@@ -87,7 +87,8 @@ impl Directory {
             None => {
                 let random = random::bytes().map_err(failed(&path))?;
                 // The first release wrote no such file.
-                let log = if dir.join("raft/log").exists() { Log::Whole } else { Log::New };
+                let log =
+                    if dir.join("raft/log").exists() { LogStatus::Whole } else { LogStatus::New };
                 (format!("{:016x}", u64::from_le_bytes(random)), log)
             }
         };
@@ -96,9 +97,11 @@ impl Directory {
             if latest != incarnation {
                 let (dir, last) = (dir.to_owned(), last.to_owned());
                 match log {
-                    Log::New if is_lost => tracing::warn!(%last, "the data is given up as lost"),
-                    Log::New => return Err(DirectoryError::Empty { dir, last }),
-                    Log::Copying | Log::Whole => {
+                    LogStatus::New if is_lost => {
+                        tracing::warn!(%last, "the data is given up as lost")
+                    }
+                    LogStatus::New => return Err(DirectoryError::Empty { dir, last }),
+                    LogStatus::Copying | LogStatus::Whole => {
                         return Err(DirectoryError::Outdated { dir, last });
                     }
                 }
@@ -109,12 +112,12 @@ impl Directory {
         Ok(directory)
     }
 
-    pub(crate) const fn log(&self) -> Log {
+    pub(crate) const fn log(&self) -> LogStatus {
         self.log
     }
 
     /// Records the log's new status, and marks this directory as the last one. Call it before acknowledging anything.
-    pub(crate) fn advance(&mut self, log: Log) -> io::Result<()> {
+    pub(crate) fn advance(&mut self, log: LogStatus) -> io::Result<()> {
         self.log = log;
         self.save()?;
         let marked = format!("{}\n{}\n", self.incarnation, self.dir.display());
@@ -137,9 +140,9 @@ impl Directory {
     }
 }
 
-fn parse(text: &str) -> Option<(String, Log)> {
+fn parse(text: &str) -> Option<(String, LogStatus)> {
     let (incarnation, word) = text.split_once(' ')?;
-    let log = Log::ALL.into_iter().find(|log| log.word() == word)?;
+    let log = LogStatus::ALL.into_iter().find(|log| log.word() == word)?;
     Some((incarnation.to_owned(), log))
 }
 
@@ -179,7 +182,7 @@ mod tests {
     }
 
     fn used(dir: &Path, identity: &Path, is_lost: bool) -> Result<(), DirectoryError> {
-        Directory::open(dir, identity, is_lost)?.advance(Log::Whole).unwrap();
+        Directory::open(dir, identity, is_lost)?.advance(LogStatus::Whole).unwrap();
         Ok(())
     }
 

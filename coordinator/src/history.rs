@@ -14,7 +14,7 @@ use crate::raft::node::Node;
 use crate::raft::types::NodeId;
 
 /// Pause between two checks of the others' files.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Adapts the history to the core loop's [`Recorder`].
 #[derive(Debug)]
@@ -33,7 +33,7 @@ impl Recorder for Writer {
 /// Copies for as long as the coordinator runs.
 pub(crate) async fn follow(history: History, node: Node, peers: Arc<QuicPeers>) {
     loop {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
         let members = node.members().borrow().clone();
         let others = members.all.iter().map(|one| one.coordinator.0).filter(|id| *id != node.id());
         for other in others {
@@ -47,7 +47,7 @@ pub(crate) async fn follow(history: History, node: Node, peers: Arc<QuicPeers>) 
 /// Copies the frames that `other` has and this coordinator lacks. Stops if `other` does not answer.
 pub(crate) async fn copy(history: &History, peers: &QuicPeers, other: NodeId) {
     let Some(PeerFrameBack::HistoryFiles(mut files)) =
-        peers.aside(other, PeerFrame::HistoryFiles).await
+        peers.ask_quietly(other, PeerFrame::HistoryFiles).await
     else {
         return;
     };
@@ -58,7 +58,7 @@ pub(crate) async fn copy(history: &History, peers: &QuicPeers, other: NodeId) {
             files.retain(|one| *one != theirs);
             continue;
         }
-        let asked = peers.aside(other, PeerFrame::HistoryTail { file: theirs.file, offset });
+        let asked = peers.ask_quietly(other, PeerFrame::HistoryTail { file: theirs.file, offset });
         let Some(PeerFrameBack::HistoryTail(tail)) = asked.await else { return };
         history.extend(theirs, offset, tail.bytes).await;
     }

@@ -8,12 +8,12 @@
 
 mod admission;
 pub mod config;
-mod desk;
 mod directory;
 mod history;
 mod links;
 mod members;
 mod observer;
+mod peer_service;
 mod peers;
 mod protocol;
 pub mod raft;

@@ -17,16 +17,16 @@ use allhands_common::wire::admin::{Answer, Question};
 use allhands_server::Entrance;
 
 use crate::config::BUILD;
-use crate::desk::Desk;
-use crate::members::Registrar;
+use crate::members::MembershipChanger;
+use crate::peer_service::PeerService;
 use crate::peers::{PeerFrame, PeerFrameBack};
 
 /// Accepts connections and serves their links.
 #[derive(Debug, Clone)]
-pub(crate) struct Porter {
+pub(crate) struct Acceptor {
     entrance: Entrance,
-    desk: Desk,
-    registrar: Registrar,
+    peer_service: PeerService,
+    changer: MembershipChanger,
     /// Renews the certificates of workers, if this coordinator can.
     issuing: Option<Arc<Issuing>>,
     refusals: Arc<Mutex<Refusals>>,
@@ -40,14 +40,14 @@ struct Refusals {
     unsaid: u64,
 }
 
-impl Porter {
+impl Acceptor {
     pub(crate) fn new(
         entrance: Entrance,
-        desk: Desk,
-        registrar: Registrar,
+        peer_service: PeerService,
+        changer: MembershipChanger,
         issuing: Option<Arc<Issuing>>,
     ) -> Self {
-        Self { entrance, desk, registrar, issuing, refusals: Arc::default() }
+        Self { entrance, peer_service, changer, issuing, refusals: Arc::default() }
     }
 
     /// Logs why a peer was refused. The same cause is logged only once in a while.
@@ -68,13 +68,13 @@ impl Porter {
         let (mut sender, mut receiver) = link.split();
         while let Ok(Some(question)) = receiver.hear().await {
             let answer = match question {
-                Question::Members => Answer::Members(self.desk.observer.members()),
-                Question::ChangeMembers(change) => self.registrar.change(&name, &change).await,
-                Question::Explain(task) => match self.desk.observer.explain(task).await {
+                Question::Members => Answer::Members(self.peer_service.observer.members()),
+                Question::ChangeMembers(change) => self.changer.change(&name, &change).await,
+                Question::Explain(task) => match self.peer_service.observer.explain(task).await {
                     Some(answer) => answer,
                     None => return,
                 },
-                question => match self.desk.observer.answer(name.clone(), question).await {
+                question => match self.peer_service.observer.answer(name.clone(), question).await {
                     Some(answer) => answer,
                     None => return,
                 },
@@ -88,16 +88,16 @@ impl Porter {
     /// Accepts connections and their links until the endpoint is closed.
     pub(crate) async fn serve(self, endpoint: Endpoint) {
         while let Some(arriving) = endpoint.accept().await {
-            let porter = self.clone();
+            let acceptor = self.clone();
             tokio::spawn(async move {
                 match arriving.greet().await {
                     Ok(Arrived::Peer(connection)) => {
-                        porter.serve_connection(connection).await;
+                        acceptor.serve_connection(connection).await;
                     }
-                    Ok(Arrived::Joiner(joiner)) => porter.let_join(joiner).await,
+                    Ok(Arrived::Joiner(joiner)) => acceptor.let_join(joiner).await,
                     // The peer dials all coordinators, and another one was faster.
                     Err(AcceptError::Failed { source, .. }) if source.in_order() => {}
-                    Err(error) => porter.log_refusal(&error),
+                    Err(error) => acceptor.log_refusal(&error),
                 }
             });
         }
@@ -159,14 +159,14 @@ impl Porter {
             },
             Purpose::Peer => match applicant.welcome::<PeerFrameBack, PeerFrame>(BUILD).await {
                 Ok(link) => {
-                    self.desk.answer(link, &peer.name).await;
+                    self.peer_service.answer(link, &peer.name).await;
                     Ok(())
                 }
                 Err(error) => Err(error),
             },
             Purpose::Renewal => match applicant.welcome(BUILD).await {
                 Ok(link) => {
-                    let own = &self.registrar.identity.own().name;
+                    let own = &self.changer.identity.own().name;
                     renewal::serve(link, &peer, own, self.issuing.as_deref()).await;
                     Ok(())
                 }

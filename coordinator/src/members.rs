@@ -30,7 +30,7 @@ const STEP_MAX: Duration = Duration::from_secs(4);
 const HEARING: Duration = Duration::from_secs(2);
 
 /// Pause between two checks of which followers are heard.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Entries that a newcomer may lack when it becomes a voter. Under load it always lacks the last ones.
 const LACKS_MAX: u64 = 1000;
@@ -39,7 +39,7 @@ const LACKS_MAX: u64 = 1000;
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     /// Start sending the log to the newcomer, without a vote.
-    Teach,
+    AddLearner,
     /// Wait until the newcomer has the log.
     Await,
     /// Let another coordinator lead.
@@ -47,7 +47,7 @@ enum Step {
     /// Make exactly these coordinators the voters.
     Vote(BTreeSet<NodeId>),
     /// Stop sending the log to a coordinator that never had a vote.
-    Dismiss(NodeId),
+    RemoveLearner(NodeId),
     /// The membership is as ordered.
     Done,
 }
@@ -112,7 +112,7 @@ fn next(
     target.retain(|id| Some(*id) != remove);
     if target == voters {
         let learns = remove.filter(|id| membership.get_node(id).is_some());
-        return Ok(learns.map_or(Step::Done, Step::Dismiss));
+        return Ok(learns.map_or(Step::Done, Step::RemoveLearner));
     }
     if target.is_empty() {
         return Err(Refusal::Last(own));
@@ -123,7 +123,7 @@ fn next(
         return Err(Refusal::Majority { all: target, silent });
     }
     match newcomer.filter(|id| !voters.contains(id)) {
-        Some(_) if known.is_none() => return Ok(Step::Teach),
+        Some(_) if known.is_none() => return Ok(Step::AddLearner),
         Some(id) if !heard.contains(&id) => return Ok(Step::Await),
         _ => {}
     }
@@ -137,21 +137,21 @@ fn next(
 
 /// Carries out membership changes.
 #[derive(Debug, Clone)]
-pub(crate) struct Registrar {
+pub(crate) struct MembershipChanger {
     pub(crate) node: Node,
     pub(crate) peers: Arc<QuicPeers>,
     pub(crate) entrance: Entrance,
     pub(crate) identity: Identity,
     /// Held during a step.
-    pub(crate) one: Arc<Mutex<()>>,
+    pub(crate) step_lock: Arc<Mutex<()>>,
 }
 
-impl Registrar {
+impl MembershipChanger {
     /// Takes the next step of a change that `operator` wants.
     pub(crate) async fn change(&self, operator: &str, change: &MemberChange) -> Answer {
         let deadline = Instant::now() + STEP_MAX;
         let step = async {
-            let _one = self.one.lock().await;
+            let _guard = self.step_lock.lock().await;
             self.step(operator, change).await
         };
         match timeout_at(deadline, step).await {
@@ -185,7 +185,9 @@ impl Registrar {
             let membership = self.node.membership().await;
             let membership = membership.map_err(|_| MembershipError::Unknown)?;
             match next(self.node.id(), change, &membership, &self.heard(change).await) {
-                Err(Refusal::Majority { .. }) if Instant::now() < hearing => sleep(LOOK).await,
+                Err(Refusal::Majority { .. }) if Instant::now() < hearing => {
+                    sleep(POLL_INTERVAL).await
+                }
                 Err(refusal) => return Ok(Answer::Refused(refusal.to_string())),
                 Ok(step) => break (membership, step),
             }
@@ -193,9 +195,9 @@ impl Registrar {
         tracing::debug!(?step, ?change, "the coordinators change");
         let underway = |what: String| Ok(Answer::Underway(what));
         match (step, &change.add) {
-            (Step::Teach, Some((id, at))) => self.teach(*id, at).await,
+            (Step::AddLearner, Some((id, at))) => self.add_learner(*id, at).await,
             (Step::Await, Some((id, at))) => Ok(self.copies(*id, at).await),
-            (Step::Teach | Step::Await, None) => Err(MembershipError::Unknown),
+            (Step::AddLearner | Step::Await, None) => Err(MembershipError::Unknown),
             (Step::HandOver, _) => {
                 self.node.hand_over().await;
                 Err(MembershipError::NotLeader { leader: None })
@@ -206,7 +208,7 @@ impl Registrar {
                 tracing::info!("{text}");
                 underway(text)
             }
-            (Step::Dismiss(id), _) => {
+            (Step::RemoveLearner(id), _) => {
                 self.node.remove_learner(id).await?;
                 underway(format!("coordinator {id} gets the log no more"))
             }
@@ -232,7 +234,7 @@ impl Registrar {
     }
 
     /// Checks that a newcomer is really new, and starts sending it the log.
-    async fn teach(&self, id: CoordinatorId, at: &str) -> Result<Answer, MembershipError> {
+    async fn add_learner(&self, id: CoordinatorId, at: &str) -> Result<Answer, MembershipError> {
         let refused = |why: String| Ok(Answer::Refused(why));
         let Ok(place) = Place::new(at) else { return refused(format!("{at} is no HOST:PORT")) };
         if self.identity.is_revoked(&name_of(id)) {
@@ -343,7 +345,7 @@ mod tests {
 
     #[test]
     fn a_newcomer_votes_when_it_has_the_log() {
-        assert_eq!(step(4, 0, "1 2 3", &[1, 2, 3]), Ok(Step::Teach));
+        assert_eq!(step(4, 0, "1 2 3", &[1, 2, 3]), Ok(Step::AddLearner));
         assert_eq!(step(4, 0, "1 2 3, 4", &[1, 2, 3]), Ok(Step::Await));
         assert_eq!(step(4, 0, "1 2 3, 4", &[1, 2, 3, 4]), vote(&[1, 2, 3, 4]));
         assert_eq!(step(4, 0, "1 2 3 4", &[1, 2, 3, 4]), Ok(Step::Done));
@@ -351,7 +353,7 @@ mod tests {
 
     #[test]
     fn who_is_gone_for_good_is_replaced_in_one_step() {
-        assert_eq!(step(4, 2, "1 2 3", &[1, 3]), Ok(Step::Teach));
+        assert_eq!(step(4, 2, "1 2 3", &[1, 3]), Ok(Step::AddLearner));
         assert_eq!(step(4, 2, "1 2 3, 4", &[1, 3, 4]), vote(&[1, 3, 4]));
         assert_eq!(step(4, 2, "1 3 4", &[1, 3, 4]), Ok(Step::Done));
         assert!(matches!(step(4, 7, "1 2 3", &[1, 2, 3]), Err(Refusal::Nobody { .. })));
@@ -373,7 +375,7 @@ mod tests {
         };
         assert_eq!(step(0, 2, "1 2 3", &[1, 2]), silent(&[1, 3], &[3]));
         assert_eq!(step(0, 3, "1 2 3", &[1, 2]), vote(&[1, 2]), "it is the one that is gone");
-        assert_eq!(step(4, 0, "1 2 3", &[1, 2]), Ok(Step::Teach));
+        assert_eq!(step(4, 0, "1 2 3", &[1, 2]), Ok(Step::AddLearner));
         assert_eq!(step(0, 2, "1 2 3 4 5", &[1, 2, 3]), silent(&[1, 3, 4, 5], &[4, 5]));
     }
 
@@ -381,7 +383,7 @@ mod tests {
     fn a_change_that_was_interrupted_is_finished_first() {
         assert_eq!(step(5, 0, "1 2 3 | 1 3 4", &[1, 3, 4]), vote(&[1, 3, 4]));
         assert_eq!(step(5, 0, "1 2 3, 4", &[1, 2, 3]), Err(Refusal::OneAtATime(4)));
-        assert_eq!(step(0, 4, "1 2 3, 4", &[1, 2, 3]), Ok(Step::Dismiss(4)));
+        assert_eq!(step(0, 4, "1 2 3, 4", &[1, 2, 3]), Ok(Step::RemoveLearner(4)));
         assert_eq!(step(0, 4, "1 2 3", &[1, 2, 3]), Ok(Step::Done));
     }
 

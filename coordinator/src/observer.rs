@@ -102,7 +102,7 @@ impl Observer {
         if at == self.id() {
             return self.answer(name, question).await;
         }
-        match self.peers.aside(at.0, PeerFrame::Ask { name, question }).await? {
+        match self.peers.ask_quietly(at.0, PeerFrame::Ask { name, question }).await? {
             PeerFrameBack::Answer(answer) => Some(answer),
             _ => None,
         }

@@ -57,7 +57,7 @@ const RESULTS_DEADLINE: Duration = Duration::from_secs(5);
 const STANDING_DEADLINE: Duration = Duration::from_secs(2);
 
 /// Timeout for requests of the history and the dashboard.
-const ASIDE_DEADLINE: Duration = Duration::from_secs(2);
+const QUIET_DEADLINE: Duration = Duration::from_secs(2);
 
 /// A request from one coordinator to another.
 #[derive(Debug, Serialize, Deserialize)]
@@ -164,11 +164,11 @@ pub(crate) struct QuicPeers {
 /// A connection attempt, pending or finished. Clones share the result.
 type Dialling = Shared<BoxFuture<'static, Result<Connection, Arc<str>>>>;
 
-type Lanes = Mutex<BTreeMap<(NodeId, Lane), Way>>;
+type Lanes = Mutex<BTreeMap<(NodeId, Lane), LaneConnection>>;
 
 /// The connection of one lane, and its idle links.
 #[derive(Debug)]
-struct Way {
+struct LaneConnection {
     connection: Dialling,
     idle: Vec<PeerLink>,
 }
@@ -244,10 +244,10 @@ impl QuicPeers {
     }
 
     /// The connection of a lane, and an idle link on it if there is one.
-    fn way(&self, node: NodeId, lane: Lane) -> (Dialling, Option<PeerLink>) {
+    fn lane_connection(&self, node: NodeId, lane: Lane) -> (Dialling, Option<PeerLink>) {
         let mut lanes = self.lanes.lock().unwrap_or_else(PoisonError::into_inner);
         // Drop failed and closed connections, so that they are dialled again.
-        lanes.retain(|_, way| match way.connection.peek() {
+        lanes.retain(|_, lane_connection| match lane_connection.connection.peek() {
             Some(Ok(connection)) => {
                 let closed = connection.close_cause();
                 if closed.as_ref().is_some_and(Cause::is_revocation) {
@@ -258,12 +258,12 @@ impl QuicPeers {
             Some(Err(_)) => false,
             None => true,
         });
-        let way = lanes.entry((node, lane)).or_insert_with(|| self.dial(node));
-        (way.connection.clone(), way.idle.pop())
+        let lane_connection = lanes.entry((node, lane)).or_insert_with(|| self.dial(node));
+        (lane_connection.connection.clone(), lane_connection.idle.pop())
     }
 
     /// Dials in a task that outlives the call: name resolution or a distant peer may take longer than a heartbeat's timeout.
-    fn dial(&self, node: NodeId) -> Way {
+    fn dial(&self, node: NodeId) -> LaneConnection {
         let (endpoint, place, listen) = (self.endpoint.clone(), self.place(node), self.listen);
         let dialling = async move {
             let place = place.ok_or("no address is known")?;
@@ -277,7 +277,7 @@ impl QuicPeers {
         };
         let connection = dialling.boxed().shared();
         tokio::spawn(connection.clone());
-        Way { connection, idle: Vec::new() }
+        LaneConnection { connection, idle: Vec::new() }
     }
 }
 
@@ -287,7 +287,7 @@ impl Peers for QuicPeers {
             let frame = PeerFrame::Program { program, piece };
             match self.exchange(of.0, Lane::Snapshot, frame, PROGRAM_DEADLINE).await? {
                 PeerFrameBack::Program(piece) => Ok(piece.map(|piece| piece.bytes)),
-                _ => Err(unlike(of.0).into()),
+                _ => Err(wrong_answer(of.0).into()),
             }
         };
         asked.boxed()
@@ -300,7 +300,7 @@ impl Peers for QuicPeers {
                 PeerFrameBack::Results(results) => {
                     Ok(results.map(|(applied, page)| (applied, page.bytes)))
                 }
-                _ => Err(unlike(of.0).into()),
+                _ => Err(wrong_answer(of.0).into()),
             }
         };
         asked.boxed()
@@ -334,13 +334,17 @@ impl QuicPeers {
         let asking = self.exchange(node, Lane::Snapshot, PeerFrame::Own, STANDING_DEADLINE);
         match asking.await? {
             PeerFrameBack::Own(own) => Ok(own),
-            _ => Err(unlike(node)),
+            _ => Err(wrong_answer(node)),
         }
     }
 
     /// Makes a request that only people wait for. A missing answer is not logged.
-    pub(crate) async fn aside(&self, node: NodeId, frame: PeerFrame) -> Option<PeerFrameBack> {
-        self.ask(node, Lane::Snapshot, frame, ASIDE_DEADLINE).await.ok()
+    pub(crate) async fn ask_quietly(
+        &self,
+        node: NodeId,
+        frame: PeerFrame,
+    ) -> Option<PeerFrameBack> {
+        self.ask(node, Lane::Snapshot, frame, QUIET_DEADLINE).await.ok()
     }
 
     /// Makes a request, and notes whether the peer answered.
@@ -366,7 +370,7 @@ impl QuicPeers {
         let no_answer = move |cause: String| PeerError::NoAnswer { node, cause };
         let unreachable =
             move |cause: &str| PeerError::Unreachable { node, cause: cause.to_owned() };
-        let (dialling, idle) = self.way(node, lane);
+        let (dialling, idle) = self.lane_connection(node, lane);
         let (lanes, protocols) = (Arc::clone(&self.lanes), Arc::clone(&self.protocols));
         let exchange = async move {
             let connection = dialling.await.map_err(|cause| unreachable(&cause))?;
@@ -389,8 +393,8 @@ impl QuicPeers {
             match said.await {
                 Ok(Some(reply)) => {
                     let mut lanes = lanes.lock().unwrap_or_else(PoisonError::into_inner);
-                    if let Some(way) = lanes.get_mut(&(node, lane)) {
-                        way.idle.push(Link::join(sender, receiver));
+                    if let Some(lane_connection) = lanes.get_mut(&(node, lane)) {
+                        lane_connection.idle.push(Link::join(sender, receiver));
                     }
                     Ok(reply)
                 }
@@ -410,7 +414,7 @@ impl QuicPeers {
     }
 }
 
-fn unlike(node: NodeId) -> PeerError {
+fn wrong_answer(node: NodeId) -> PeerError {
     PeerError::NoAnswer { node, cause: "it answers another question".into() }
 }
 
@@ -430,7 +434,7 @@ impl PeerTransport for QuicPeers {
         let frame = PeerFrame::Log { request, bulk: bulk.into() };
         match self.exchange(node, lane, frame, ttl).await? {
             PeerFrameBack::Log(reply) => Ok(reply),
-            _ => Err(unlike(node)),
+            _ => Err(wrong_answer(node)),
         }
     }
 }

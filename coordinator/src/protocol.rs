@@ -11,12 +11,12 @@ use crate::peers::QuicPeers;
 use crate::raft::node::Node;
 
 /// Pause between two checks of the leader and of the others' protocols.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Raises the protocol whenever this coordinator leads.
 pub(crate) async fn follow(node: Node, peers: Arc<QuicPeers>, entrance: Entrance) {
     loop {
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
         if !node.leader().borrow().am_leader {
             continue;
         }

@@ -17,7 +17,7 @@ use futures_util::StreamExt as _;
 use openraft::RaftLogReader as _;
 use openraft::storage::{IOFlushed, RaftLogStorage as _};
 
-use crate::directory::{Directory, DirectoryError, Log};
+use crate::directory::{Directory, DirectoryError, LogStatus};
 use crate::raft::error::StartError;
 use crate::raft::identity::Claim;
 use crate::raft::log::LogStore;
@@ -160,7 +160,7 @@ impl Survivor {
         self.log.save_vote(&Vote { leader_id, committed: false }).await?;
         self.log.append(entries, IOFlushed::noop()).await?;
         self.log.flush().await?;
-        self.directory.advance(Log::Whole)?;
+        self.directory.advance(LogStatus::Whole)?;
         Ok(())
     }
 }

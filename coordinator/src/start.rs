@@ -23,14 +23,14 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 
-use crate::admission::{Admission, AdmissionError, Entering};
+use crate::admission::{Admission, AdmissionError, AdmissionTask};
 use crate::config::Config;
-use crate::desk::Desk;
 use crate::directory::{self, Directory, DirectoryError};
 use crate::history;
-use crate::links::Porter;
-use crate::members::Registrar;
+use crate::links::Acceptor;
+use crate::members::MembershipChanger;
 use crate::observer::Observer;
+use crate::peer_service::PeerService;
 use crate::peers::QuicPeers;
 use crate::protocol;
 use crate::raft::config::{Compaction, Config as RaftConfig};
@@ -100,7 +100,7 @@ pub struct Coordinator {
     segments: Segments,
     observer: Observer,
     admission: watch::Receiver<Admission>,
-    entering: Mutex<JoinHandle<Result<(), AdmissionError>>>,
+    admission_task: Mutex<JoinHandle<Result<(), AdmissionError>>>,
     tasks: Vec<JoinHandle<()>>,
     address: SocketAddr,
     dir: PathBuf,
@@ -140,7 +140,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
         dir: config.dir.join("raft"),
         durability: config.durability,
         compaction: Compaction::default(),
-        may_stand: directory.log() != directory::Log::Copying,
+        may_stand: directory.log() != directory::LogStatus::Copying,
     };
     // The log is restored through the loop, so the loop starts first and gets the log when it is up.
     let (up, is_up) = tokio::sync::oneshot::channel();
@@ -180,29 +180,29 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
         url: Arc::default(),
         tickets: Arc::default(),
     };
-    let desk = Desk {
+    let peer_service = PeerService {
         observer: observer.clone(),
         node: node.clone(),
         programs: programs_dir.into(),
         entrance: entrance.clone(),
         admission: admission.clone(),
     };
-    let registrar = Registrar {
+    let changer = MembershipChanger {
         node: node.clone(),
         peers: Arc::clone(&peers),
         entrance: entrance.clone(),
         identity: config.identity.clone(),
-        one: Arc::default(),
+        step_lock: Arc::default(),
     };
     let raising = protocol::follow(node.clone(), Arc::clone(&peers), entrance.clone());
     let raising = tokio::spawn(raising);
-    let porter = Porter::new(entrance, desk, registrar, issuing);
-    let accepting = tokio::spawn(porter.serve(endpoint.clone()));
+    let acceptor = Acceptor::new(entrance, peer_service, changer, issuing);
+    let accepting = tokio::spawn(acceptor.serve(endpoint.clone()));
     let (others, members) = (Arc::clone(&peers), node.members());
     let following = tokio::spawn(async move { others.follow(members).await });
     let removal = Arc::clone(&peers);
-    let entering = Entering { node: node.clone(), peers, places, directory };
-    let entering = Mutex::new(tokio::spawn(async move { entering.enter(&told).await }));
+    let admission_task = AdmissionTask { node: node.clone(), peers, places, directory };
+    let admission_task = Mutex::new(tokio::spawn(async move { admission_task.enter(&told).await }));
     let renewing = tokio::spawn(renewal::keep(config.identity, Vec::new()));
     let (tasks, dir) =
         (vec![core_loop, accepting, following, raising, renewing, copying], config.dir);
@@ -213,7 +213,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
         segments,
         observer,
         admission,
-        entering,
+        admission_task,
         tasks,
         address,
         dir,
@@ -258,11 +258,11 @@ impl Coordinator {
         // The channel closes when the admission task ends.
         let mut admission = self.admission.clone();
         while admission.changed().await.is_ok() {}
-        let mut entering = self.entering.lock().await;
+        let mut admission_task = self.admission_task.lock().await;
         if *self.admission.borrow() == Admission::Whole {
             return Ok(());
         }
-        match (&mut *entering).await {
+        match (&mut *admission_task).await {
             Ok(entered) => Ok(entered?),
             Err(_) => Err(self.stopped().await),
         }
@@ -296,7 +296,7 @@ impl Coordinator {
             tracing::warn!("no other coordinator has taken the lead: the others elect one");
         }
         self.endpoint.close("the coordinator is shutting down").await;
-        self.entering.into_inner().abort();
+        self.admission_task.into_inner().abort();
         self.node.stop().await;
         self.tasks.iter().for_each(JoinHandle::abort);
         // The history answers only after it has written all earlier requests.

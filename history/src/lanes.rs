@@ -47,7 +47,7 @@ impl<'a> Lanes<'a> {
         }
         for (worker, bars) in workers {
             let slots = run.workers.get(&worker).map_or(1, |known| known.slots as usize);
-            let lanes = (1..).zip(deal(bars, slots.clamp(1, LANES_MAX)));
+            let lanes = (1..).zip(assign_lanes(bars, slots.clamp(1, LANES_MAX)));
             all.slots.extend(lanes.map(|(number, bars)| Lane { worker, number, bars }));
         }
         // By length first, so that `w10` comes after `w9`.
@@ -59,7 +59,7 @@ impl<'a> Lanes<'a> {
     }
 }
 
-fn deal(bars: Vec<Bar<'_>>, slots: usize) -> Vec<Vec<Bar<'_>>> {
+fn assign_lanes(bars: Vec<Bar<'_>>, slots: usize) -> Vec<Vec<Bar<'_>>> {
     let mut lanes: Vec<Vec<Bar<'_>>> = vec![Vec::new(); slots];
     for bar in bars {
         let (start, stretch) = (bar.during.start, &bar.span.stretch);

@@ -16,7 +16,6 @@
 //! the table needs them (`Answer::Needed`). An embedded cluster keeps them in files next to the table, because its worker's
 //! store ends with the program.
 
-mod anew;
 mod count;
 mod entry;
 mod evict;
@@ -24,6 +23,7 @@ mod files;
 mod long_results;
 mod lookup;
 mod outcomes;
+mod refresh;
 mod service;
 mod stale;
 mod table;
@@ -50,15 +50,15 @@ use allhands_store::table::OpenError;
 use bytes::Bytes;
 use tokio::sync::{mpsc as answers, oneshot};
 
-use anew::{Anew, Unwritten};
 use entry::Head;
 pub use lookup::{Found, Lookup};
+use refresh::{PendingRefresh, Unwritten};
 use service::Service;
 pub(crate) use table::{Page, Table};
 
 /// A page of another coordinator's results.
 #[derive(Debug)]
-pub(crate) struct Copied {
+pub(crate) struct CopiedPage {
     /// The page starts after this key.
     pub(crate) from: Bound<CacheKey>,
     /// The last entry that the sender had applied.
@@ -134,7 +134,7 @@ pub(crate) fn machine_ms() -> u64 {
 }
 
 /// Whether a result is within `max_age_ms`. A result from the future is not: a clock was set back, so its age is unknown.
-fn is_good(caching: &Caching, head: &Head, now_ms: u64) -> bool {
+fn is_young_enough(caching: &Caching, head: &Head, now_ms: u64) -> bool {
     let is_known = head.at_ms <= now_ms.saturating_add(SKEW_MS);
     let age = now_ms.saturating_sub(head.at_ms);
     caching.max_age_ms.is_none_or(|most| is_known && age <= most)
@@ -163,7 +163,7 @@ pub(crate) enum Request {
         now_ms: u64,
     },
     /// Send a client the cached results of tasks that it has submitted, without waiting for the commit.
-    Glance {
+    Peek {
         batch: BatchId,
         range: TaskRange,
         arguments: Rows,
@@ -172,7 +172,7 @@ pub(crate) enum Request {
         now_ms: u64,
         client: answers::UnboundedSender<ToClient>,
         /// Whether all tasks of the previous peek were hits. Updated by this one.
-        finds: Arc<AtomicBool>,
+        all_hits: Arc<AtomicBool>,
     },
     /// Store the outcomes of tasks.
     Publish {
@@ -181,7 +181,7 @@ pub(crate) enum Request {
         /// Blobs that the outcomes need, held in the embedded worker's store.
         held: Vec<Blob>,
         /// Set if the table may have older results for these keys.
-        anew: Option<Arc<Anew>>,
+        pending_refresh: Option<Arc<PendingRefresh>>,
         owner: String,
         caching: Caching,
         /// The segment of the arguments, which orders calls in time.
@@ -190,7 +190,7 @@ pub(crate) enum Request {
         task_us: u32,
     },
     /// Remove these keys, and reject results of calls with arguments before segment `made`. Replaces a dropped `Publish`.
-    Outdate { keys: Vec<CacheKey>, made: SegmentId, anew: Option<Arc<Anew>> },
+    Outdate { keys: Vec<CacheKey>, made: SegmentId, pending_refresh: Option<Arc<PendingRefresh>> },
     /// Remove results until the rest fits `room`, and report how many were removed. Calls made after this request have their
     /// arguments in segment `since` or later.
     Reduce {
@@ -199,28 +199,28 @@ pub(crate) enum Request {
         room: CacheLimits,
         now_ms: u64,
         since: SegmentId,
-        say: Option<Say>,
+        responder: Option<Responder>,
     },
     /// Report the blobs that results need.
     Needed,
     /// Report the statistics of functions.
-    Count { owner: Option<String>, now_ms: u64, say: Say },
+    Count { owner: Option<String>, now_ms: u64, responder: Responder },
     /// Report which keys have results.
-    Find { owner: String, keys: Vec<CacheKey>, now_ms: u64, say: Say },
+    Find { owner: String, keys: Vec<CacheKey>, now_ms: u64, responder: Responder },
     /// Report what remains to be copied from other coordinators. If entries were `missed`, clear the table first.
     CatchUp { missed: bool },
     /// Store a page from another coordinator.
-    Copy(Copied),
+    Copy(CopiedPage),
     /// Write everything up to entry `applied`, then hand out the table for another coordinator to copy.
     Show { applied: LogIndex, to: oneshot::Sender<(LogIndex, Arc<Table>)> },
 }
 
 /// A callback that takes the answer to a request.
-pub(crate) struct Say(Box<dyn FnOnce(CacheAnswer) + Send>);
+pub(crate) struct Responder(Box<dyn FnOnce(CacheAnswer) + Send>);
 
-impl Say {
-    pub(crate) fn new(say: impl FnOnce(CacheAnswer) + Send + 'static) -> Self {
-        Self(Box::new(say))
+impl Responder {
+    pub(crate) fn new(responder: impl FnOnce(CacheAnswer) + Send + 'static) -> Self {
+        Self(Box::new(responder))
     }
 
     pub(crate) fn answer(self, answer: CacheAnswer) {
@@ -228,7 +228,7 @@ impl Say {
     }
 }
 
-impl std::fmt::Debug for Say {
+impl std::fmt::Debug for Responder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("Say")
     }
@@ -289,7 +289,7 @@ pub(crate) struct Cache {
     /// Blobs held for each batch in the embedded worker's store.
     lent: BTreeMap<BatchId, Vec<Blob>>,
     /// Callers waiting for the result of a `ReduceCache` entry, by its number.
-    pub(crate) waiting: BTreeMap<u64, Say>,
+    pub(crate) waiting: BTreeMap<u64, Responder>,
     /// Number of `ReduceCache` entries that this coordinator has proposed.
     pub(crate) numbered: u64,
     /// Calls of the current step whose clients will probably get cache hits before the commit, by batch and first task.
@@ -362,15 +362,16 @@ impl Cache {
 
     /// Marks the keys of these calls as being refreshed, if older results may exist. The embedded program does not read those
     /// until the new ones are written.
-    pub(crate) fn note_anew(
+    pub(crate) fn note_refresh(
         &self,
         arguments: &Rows,
         owner: &str,
         caching: &Caching,
-    ) -> Option<Arc<Anew>> {
+    ) -> Option<Arc<PendingRefresh>> {
         let beside = self.config.beside.as_ref()?;
         let may_be_there = caching.refresh || caching.max_age_ms.is_some();
-        may_be_there.then(|| Arc::new(Anew::new(keys_for(owner, arguments), &beside.unwritten)))
+        may_be_there
+            .then(|| Arc::new(PendingRefresh::new(keys_for(owner, arguments), &beside.unwritten)))
     }
 
     /// Holds blobs until `batch` is forgotten.
@@ -427,7 +428,9 @@ impl Cache {
         let keys = if caching.refresh { keys_for(owner, arguments) } else { Vec::new() };
         let made = *made;
         match request {
-            Request::Publish { anew, .. } => Request::Outdate { keys, made, anew },
+            Request::Publish { pending_refresh, .. } => {
+                Request::Outdate { keys, made, pending_refresh }
+            }
             other => other,
         }
     }
@@ -458,7 +461,7 @@ fn keys_for(owner: &str, arguments: &Rows) -> Vec<CacheKey> {
 
 /// Whether `directory` has a table of results, even an empty one.
 pub fn has_results(directory: &Path) -> bool {
-    Table::place(directory).is_dir()
+    Table::path(directory).is_dir()
 }
 
 /// Answers a question directly from the table in `directory`, for all owners. Embedded programs may use it meanwhile.
@@ -473,13 +476,13 @@ pub fn ask_directory(directory: &Path, question: CacheQuestion) -> Result<CacheA
     let directory = directory.to_owned();
     let mut cache = Cache::new(Config { directory, bytes_max, namespace_bytes_max, beside });
     let (answer, answered) = mpsc::channel();
-    let say = Say::new(move |said| _ = answer.send(said));
+    let responder = Responder::new(move |said| _ = answer.send(said));
     let now_ms = machine_ms();
     match question {
-        CacheQuestion::Functions => cache.ask(Request::Count { owner: None, now_ms, say }),
+        CacheQuestion::Functions => cache.ask(Request::Count { owner: None, now_ms, responder }),
         CacheQuestion::Reduce { which, room } => {
-            let (since, say) = (SegmentId(0), Some(say));
-            cache.ask(Request::Reduce { owner: None, which, room, now_ms, since, say });
+            let (since, responder) = (SegmentId(0), Some(responder));
+            cache.ask(Request::Reduce { owner: None, which, room, now_ms, since, responder });
         }
         // Keys need an owner.
         CacheQuestion::Find(_) => {}

@@ -20,50 +20,50 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_blocking;
 
-use crate::shell::News;
-use crate::shell::seats::SeatId;
+use crate::shell::LinkEvent;
+use crate::shell::links::LinkId;
 
 /// A handle that passes links and questions to the loop.
 #[derive(Debug, Clone)]
 pub struct Entrance {
-    news: mpsc::Sender<News>,
-    seats: Arc<AtomicU64>,
+    link_events: mpsc::Sender<LinkEvent>,
+    next_link: Arc<AtomicU64>,
 }
 
 impl Entrance {
-    pub(crate) fn new(news: mpsc::Sender<News>) -> Self {
-        Self { news, seats: Arc::default() }
+    pub(crate) fn new(link_events: mpsc::Sender<LinkEvent>) -> Self {
+        Self { link_events, next_link: Arc::default() }
     }
 
     /// Serves a client until its link ends.
     pub async fn client(self, owner: String, link: Link<ToClient, FromClient>) {
-        let news = |seat, event| match event {
-            Event::Up { out, .. } => News::ClientUp { seat, owner: owner.clone(), out },
-            Event::Said(message) => News::Client { seat, message },
-            Event::Down(_) => News::Down { seat },
+        let convert = |link, event| match event {
+            Event::Up { out, .. } => LinkEvent::ClientUp { link, owner: owner.clone(), out },
+            Event::Said(message) => LinkEvent::Client { link, message },
+            Event::Down(_) => LinkEvent::Down { link },
         };
-        self.serve_seat(link, news).await;
+        self.serve_link(link, convert).await;
     }
 
     /// Serves the worker named `node` until its link ends. The embedded worker has no name.
     pub async fn worker(self, node: &str, link: Link<ToWorker, FromWorker>) {
-        let news = |seat, event| match event {
-            Event::Up { out, .. } => News::WorkerUp { seat, node: node.to_owned(), out },
-            Event::Said(message) => News::Worker { seat, message },
-            Event::Down(_) => News::Down { seat },
+        let convert = |link, event| match event {
+            Event::Up { out, .. } => LinkEvent::WorkerUp { link, node: node.to_owned(), out },
+            Event::Said(message) => LinkEvent::Worker { link, message },
+            Event::Down(_) => LinkEvent::Down { link },
         };
-        self.serve_seat(link, news).await;
+        self.serve_link(link, convert).await;
     }
 
-    async fn serve_seat<Out: Message + Carries, In: Message + Carries>(
+    async fn serve_link<Out: Message + Carries, In: Message + Carries>(
         &self,
         link: Link<Out, In>,
-        news: impl Fn(SeatId, Event<Out, In>) -> News,
+        convert: impl Fn(LinkId, Event<Out, In>) -> LinkEvent,
     ) {
-        let seat = SeatId(self.seats.fetch_add(1, Ordering::Relaxed));
+        let id = LinkId(self.next_link.fetch_add(1, Ordering::Relaxed));
         let tell = |event| {
-            let news = news(seat, event);
-            async { self.news.send(news).await.is_ok() }
+            let event = convert(id, event);
+            async { self.link_events.send(event).await.is_ok() }
         };
         let down = match dial::serve(link, None, tell).await {
             Some(down) => down,
@@ -89,27 +89,27 @@ impl Entrance {
     /// Answers a question of the operator `name`; `None` if the loop has ended.
     pub async fn ask(&self, name: String, question: Question) -> Option<Answer> {
         let (answer, reply) = oneshot::channel();
-        self.news.send(News::Ask { name, question, answer }).await.ok()?;
+        self.link_events.send(LinkEvent::Ask { name, question, answer }).await.ok()?;
         reply.await.ok()
     }
 
     /// Trades a token for a certificate, or refuses it; `None` if the loop has ended.
     pub async fn join(&self, request: JoinRequest) -> Option<JoinReply> {
         let (answer, reply) = oneshot::channel();
-        self.news.send(News::Join { request, answer }).await.ok()?;
+        self.link_events.send(LinkEvent::Join { request, answer }).await.ok()?;
         reply.await.ok()
     }
 
     /// Reports that all coordinators speak `protocol`. If this one leads, it raises the log's protocol to that.
     pub async fn raise(&self, protocol: u16) {
         // The loop may have ended.
-        _ = self.news.send(News::Raise { protocol }).await;
+        _ = self.link_events.send(LinkEvent::Raise { protocol }).await;
     }
 
     /// An encoded page of cached results after `from`, with the last entry applied before it; `None` if it cannot be read.
     pub async fn results(&self, from: Bound<CacheKey>) -> Option<(LogIndex, Bytes)> {
         let (to, table) = oneshot::channel();
-        self.news.send(News::Copy { to }).await.ok()?;
+        self.link_events.send(LinkEvent::Copy { to }).await.ok()?;
         let (applied, table) = table.await.ok()?;
         let read = move || {
             let page = table.page(from).ok()?;

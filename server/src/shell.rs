@@ -6,13 +6,13 @@
 mod act;
 mod admin;
 pub(crate) mod catch_up;
-mod hear;
 pub(crate) mod history;
+mod link_events;
+pub(crate) mod links;
 pub(crate) mod programs;
 mod proposals;
 mod recall;
 pub(crate) mod relay;
-pub(crate) mod seats;
 pub(crate) mod trust;
 
 use std::ops::ControlFlow;
@@ -41,34 +41,34 @@ use crate::segments::{AppendError, Segments};
 
 use catch_up::CatchUp;
 use history::Recording;
+use links::{LinkId, LinkTable};
 use programs::Programs;
 use proposals::Proposals;
 use relay::Relay;
-use seats::{SeatId, Seats};
-use trust::{Door, Waits};
+use trust::{Credentials, TrustWaiter};
 
 /// Capacity of the channel from the links. A full channel slows their readers.
-pub(crate) const NEWS_MAX: usize = 1024;
+pub(crate) const LINK_EVENTS_MAX: usize = 1024;
 
 /// Messages handled in one step. They share a log entry, and one message to each worker.
-const NEWS_PER_STEP_MAX: usize = 256;
+const LINK_EVENTS_PER_STEP_MAX: usize = 256;
 
 /// Capacity of the action buffer that is kept between steps.
 const ACTIONS_KEPT: usize = 1024;
 
 /// A message from a link to the loop.
 #[derive(Debug)]
-pub(crate) enum News {
+pub(crate) enum LinkEvent {
     /// A client has connected.
-    ClientUp { seat: SeatId, owner: String, out: mpsc::UnboundedSender<ToClient> },
+    ClientUp { link: LinkId, owner: String, out: mpsc::UnboundedSender<ToClient> },
     /// A message of a client.
-    Client { seat: SeatId, message: FromClient },
+    Client { link: LinkId, message: FromClient },
     /// A worker has connected.
-    WorkerUp { seat: SeatId, node: String, out: mpsc::UnboundedSender<ToWorker> },
+    WorkerUp { link: LinkId, node: String, out: mpsc::UnboundedSender<ToWorker> },
     /// A message of a worker.
-    Worker { seat: SeatId, message: FromWorker },
+    Worker { link: LinkId, message: FromWorker },
     /// A link is gone.
-    Down { seat: SeatId },
+    Down { link: LinkId },
     /// A question of an operator.
     Ask { name: String, question: Question, answer: oneshot::Sender<Answer> },
     /// A request to trade a token for a certificate.
@@ -104,10 +104,10 @@ pub(crate) struct Shell {
     /// `None` in an embedded cluster.
     pub(crate) catch_up: Option<CatchUp>,
     /// `None` in an embedded cluster.
-    pub(crate) door: Option<Door>,
+    pub(crate) credentials: Option<Credentials>,
     /// Proposed changes of trust, each with the requester that waits for it.
-    pub(crate) trust_waits: Vec<(Change, Waits)>,
-    pub(crate) seats: Seats,
+    pub(crate) trust_waiters: Vec<(Change, TrustWaiter)>,
+    pub(crate) links: LinkTable,
     pub(crate) proposals: Proposals,
     pub(crate) log: Log,
     /// The current leader, as far as this node knows.
@@ -147,8 +147,8 @@ impl Future for InFlight {
 
 /// The channels that the loop receives from.
 #[derive(Debug)]
-pub(crate) struct Ears {
-    pub(crate) news: mpsc::Receiver<News>,
+pub(crate) struct Channels {
+    pub(crate) link_events: mpsc::Receiver<LinkEvent>,
     pub(crate) core: mpsc::Receiver<CoreRequest>,
     pub(crate) leadership: watch::Receiver<Leadership>,
     pub(crate) members: watch::Receiver<Members>,
@@ -172,9 +172,9 @@ impl Shell {
             relay: None,
             recording: Recording::default(),
             catch_up: None,
-            door: None,
-            trust_waits: Vec::new(),
-            seats: Seats::default(),
+            credentials: None,
+            trust_waiters: Vec::new(),
+            links: LinkTable::default(),
             proposals: Proposals::default(),
             log,
             leadership: Leadership::NONE,
@@ -204,7 +204,7 @@ impl Shell {
     ///
     /// # Errors
     /// An embedded cluster failed to store a segment. With a replicated log, the log stops instead.
-    pub(crate) async fn run(mut self, mut ears: Ears) -> Result<(), AppendError> {
+    pub(crate) async fn run(mut self, mut channels: Channels) -> Result<(), AppendError> {
         loop {
             let deadline = self.dispatcher.as_ref().and_then(Dispatcher::next_deadline);
             // While too many entries are in flight, due proposals wait for a decision, not for the clock. A deadline in the
@@ -214,29 +214,29 @@ impl Shell {
             let wait = deadline.map(|at| at.since(self.now()));
             tokio::select! {
                 biased;
-                Some(request) = ears.core.recv() => {
+                Some(request) = channels.core.recv() => {
                     if self.serve_log(request).is_break() {
                         return Ok(());
                     }
                 }
-                Ok(()) = ears.leadership.changed() => {
-                    self.leadership = *ears.leadership.borrow_and_update();
+                Ok(()) = channels.leadership.changed() => {
+                    self.leadership = *channels.leadership.borrow_and_update();
                     self.leadership_changed();
                 }
-                Ok(()) = ears.members.changed() => {
-                    let members = ears.members.borrow_and_update().clone();
+                Ok(()) = channels.members.changed() => {
+                    let members = channels.members.borrow_and_update().clone();
                     self.members_changed(members);
                 }
                 Some(outcome) = self.in_flight.next() => self.decided(outcome),
                 Some(done) = self.programs.done() => self.program_done(done),
-                Some(answer) = self.cache.answer() => self.cache_says(answer),
+                Some(answer) = self.cache.answer() => self.handle_cache_answer(answer),
                 Some(copied) = catch_up::copied(&mut self.catch_up) => self.take_page(copied),
-                news = ears.news.recv() => {
-                    let Some(news) = news else { return Ok(()) };
-                    self.hear(news);
-                    for _ in 1..NEWS_PER_STEP_MAX {
-                        match ears.news.try_recv() {
-                            Ok(news) => self.hear(news),
+                event = channels.link_events.recv() => {
+                    let Some(event) = event else { return Ok(()) };
+                    self.handle_link_event(event);
+                    for _ in 1..LINK_EVENTS_PER_STEP_MAX {
+                        match channels.link_events.try_recv() {
+                            Ok(event) => self.handle_link_event(event),
                             Err(_) => break,
                         }
                     }
@@ -247,7 +247,7 @@ impl Shell {
             self.take_lead();
             loop {
                 self.step();
-                self.settle().await?;
+                self.propose_waiting().await?;
                 // Proposing may have made room for more cache lookups.
                 if !self.look_for_more() {
                     break;
@@ -261,7 +261,7 @@ impl Shell {
     pub(crate) async fn run_in_cluster(
         mut self,
         mut core: mpsc::Receiver<CoreRequest>,
-        news: mpsc::Receiver<News>,
+        link_events: mpsc::Receiver<LinkEvent>,
         mut up: oneshot::Receiver<Arc<dyn ReplicatedLog>>,
     ) {
         let log = loop {
@@ -288,7 +288,7 @@ impl Shell {
         self.log = Log::Replicated(log);
         self.leadership_changed();
         self.catch_up(false);
-        if let Err(error) = self.run(Ears { news, core, leadership, members }).await {
+        if let Err(error) = self.run(Channels { link_events, core, leadership, members }).await {
             tracing::error!(error = chain(&error), "this coordinator stops");
         }
     }
@@ -326,7 +326,7 @@ impl Shell {
     }
 
     /// Turns waiting commands into entries, and proposes them or applies them directly.
-    async fn settle(&mut self) -> Result<(), AppendError> {
+    async fn propose_waiting(&mut self) -> Result<(), AppendError> {
         loop {
             if !self.has_room() || !self.proposals.pressing(self.now()) {
                 return Ok(());
@@ -404,11 +404,11 @@ impl Shell {
         if let Some(others) = &mut self.programs.others {
             Arc::make_mut(others).ids = ids;
         }
-        for seat in self.seats.clients.values() {
-            let _ = seat.out.send(ToClient::Members(members.clone()));
+        for link in self.links.clients.values() {
+            let _ = link.out.send(ToClient::Members(members.clone()));
         }
-        for seat in self.seats.workers.values() {
-            let _ = seat.out.send(ToWorker::Members(members.clone()));
+        for link in self.links.workers.values() {
+            let _ = link.out.send(ToWorker::Members(members.clone()));
         }
         self.members = members;
     }
@@ -417,11 +417,11 @@ impl Shell {
     fn leadership_changed(&mut self) {
         if let Some(leader) = self.leadership.leader {
             let (term, leader) = (term_of(leader), leader.id);
-            for seat in self.seats.clients.values() {
-                let _ = seat.out.send(ToClient::Leader { term, leader });
+            for link in self.links.clients.values() {
+                let _ = link.out.send(ToClient::Leader { term, leader });
             }
-            for seat in self.seats.workers.values() {
-                let _ = seat.out.send(ToWorker::Leader { term, leader });
+            for link in self.links.workers.values() {
+                let _ = link.out.send(ToWorker::Leader { term, leader });
             }
         }
         let leads = self.leadership.leader.filter(|_| self.leadership.am_leader);
@@ -446,10 +446,10 @@ impl Shell {
         }
         self.dispatcher = Some(Dispatcher::resume(config, self.now(), &self.state));
         self.begin_recording();
-        let workers: Vec<SeatId> = self.seats.workers.keys().copied().collect();
-        workers.into_iter().for_each(|seat| self.register_worker(seat));
-        let clients: Vec<SeatId> = self.seats.clients.keys().copied().collect();
-        clients.into_iter().for_each(|seat| self.attach_client(seat));
+        let workers: Vec<LinkId> = self.links.workers.keys().copied().collect();
+        workers.into_iter().for_each(|link| self.register_worker(link));
+        let clients: Vec<LinkId> = self.links.clients.keys().copied().collect();
+        clients.into_iter().for_each(|link| self.attach_client(link));
         if self.cache.is_begun() {
             self.cache.ask(Request::Needed);
         }
@@ -463,11 +463,11 @@ impl Shell {
         }
         self.proposals.clear();
         // The requesters ask the next leader.
-        self.trust_waits.clear();
+        self.trust_waiters.clear();
         self.events.clear();
         self.cache.waiting.clear();
         self.cache.stop_looking();
-        self.seats.dismiss_attached();
+        self.links.dismiss_attached();
     }
 
     /// Serves a request of the log. Returns `Break` if it cannot, since no entry may be skipped. The unanswered request then
@@ -566,7 +566,7 @@ impl Shell {
     }
 
     pub(crate) fn registered_worker(&self, worker: WorkerId) -> bool {
-        self.seats.registered.contains_key(&worker)
+        self.links.registered.contains_key(&worker)
     }
 }
 

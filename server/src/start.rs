@@ -23,8 +23,8 @@ use crate::shell::catch_up::CatchUp;
 use crate::shell::history::Recorder;
 use crate::shell::programs::Programs;
 use crate::shell::relay::Relay;
-use crate::shell::trust::Door;
-use crate::shell::{Ears, Log, NEWS_MAX, Shell};
+use crate::shell::trust::Credentials;
+use crate::shell::{Channels, LINK_EVENTS_MAX, Log, Shell};
 
 /// Why the loop does not start, or does not go on.
 #[derive(Debug, thiserror::Error)]
@@ -57,15 +57,15 @@ pub fn embedded(
     let disk = Arc::new(RealDisk);
     let segments = Segments::open_on(disk, scratch, Durability::Process, CACHE_BYTES, file_bytes)?;
     let programs = Programs::open(None, None).map_err(unusable)?;
-    let (news, news_received) = mpsc::channel(NEWS_MAX);
+    let (link_events, link_events_received) = mpsc::channel(LINK_EVENTS_MAX);
     let (_, core) = mpsc::channel(1);
     let (_, leadership) = watch::channel(Leadership::NONE);
     let (_, members) = watch::channel(Members::default());
     let mut shell =
         Shell::new(CoordinatorId(1), segments, programs, Cache::new(cache), Log::Direct);
     shell.lead_alone(room / 4);
-    let ears = Ears { news: news_received, core, leadership, members };
-    Ok((Entrance::new(news), async { Ok(shell.run(ears).await?) }))
+    let channels = Channels { link_events: link_events_received, core, leadership, members };
+    Ok((Entrance::new(link_events), async { Ok(shell.run(channels).await?) }))
 }
 
 /// The components and settings of a coordinator's loop.
@@ -109,7 +109,7 @@ pub fn clustered(
     shell.relay = Some(Relay::new(identity.clone(), parts.data_listen, parts.reached_at));
     shell.catch_up = Some(CatchUp::new(others));
     shell.recording.recorder = Some(parts.recorder);
-    shell.door = Some(Door { identity, issuing });
-    let (news, news_received) = mpsc::channel(NEWS_MAX);
-    Ok((Entrance::new(news), shell.run_in_cluster(core, news_received, up)))
+    shell.credentials = Some(Credentials { identity, issuing });
+    let (link_events, link_events_received) = mpsc::channel(LINK_EVENTS_MAX);
+    Ok((Entrance::new(link_events), shell.run_in_cluster(core, link_events_received, up)))
 }

@@ -18,7 +18,7 @@ use allhands_server::segments::Segments;
 type Raft = openraft::Raft<TypeConfig, Machine>;
 
 /// How often sizes are checked. At 1 GiB/s of log, a snapshot is late by about a fifth of its distance.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 pub(crate) struct Compactor {
     pub(crate) raft: Raft,
@@ -31,7 +31,7 @@ pub(crate) struct Compactor {
 impl Compactor {
     /// Runs until openraft stops.
     pub(crate) async fn run(self) {
-        let mut tick = interval(LOOK);
+        let mut tick = interval(POLL_INTERVAL);
         tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
         // The last requested snapshot and purge, so that each is requested only once.
         let (mut asked, mut purged) = (None, None);

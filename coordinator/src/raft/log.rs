@@ -77,13 +77,13 @@ pub struct LogStore {
 
 #[derive(Debug)]
 struct Shared {
-    held: RwLock<Held>,
+    inner: RwLock<Inner>,
     durability: Durability,
     failure: FirstFailure,
 }
 
 #[derive(Debug)]
-struct Held {
+struct Inner {
     log: RaftLog<Records>,
     sizes: Sizes,
 }
@@ -124,8 +124,8 @@ impl LogStore {
             let (id, Body(payload)) = entry.map_err(failed)?;
             sizes.append(id.0.index, record::body_bytes(&payload));
         }
-        let (held, failure) = (RwLock::new(Held { log, sizes }), FirstFailure::default());
-        Ok(Self { shared: Arc::new(Shared { held, durability, failure }) })
+        let (inner, failure) = (RwLock::new(Inner { log, sizes }), FirstFailure::default());
+        Ok(Self { shared: Arc::new(Shared { inner, durability, failure }) })
     }
 
     /// Bytes of the entries after `from`, up to and including `to`.
@@ -144,12 +144,12 @@ impl LogStore {
 }
 
 impl Shared {
-    fn read(&self) -> io::Result<RwLockReadGuard<'_, Held>> {
-        self.held.read().map_err(poisoned)
+    fn read(&self) -> io::Result<RwLockReadGuard<'_, Inner>> {
+        self.inner.read().map_err(poisoned)
     }
 
-    fn write(&self) -> io::Result<RwLockWriteGuard<'_, Held>> {
-        self.held.write().map_err(poisoned)
+    fn write(&self) -> io::Result<RwLockWriteGuard<'_, Inner>> {
+        self.inner.write().map_err(poisoned)
     }
 
     /// Starts a flush. `waiting` is notified when it is done.
@@ -176,8 +176,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = LogReader;
 
     async fn get_log_state(&mut self) -> io::Result<LogState<TypeConfig>> {
-        let held = self.shared.read()?;
-        let state = held.log.log_state();
+        let inner = self.shared.read()?;
+        let state = inner.log.log_state();
         Ok(LogState {
             last_purged_log_id: state.purged().map(|id| id.0),
             last_log_id: state.last().map(|id| id.0),
@@ -197,15 +197,15 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     /// Goes to the writer with the next append, because waking it for this alone would delay the entry that is about
     /// to be applied. Losing it only makes the next start wait for the leader.
     async fn save_committed(&mut self, committed: Option<LogId>) -> io::Result<()> {
-        let mut held = self.shared.write()?;
-        let state = held.log.log_state();
+        let mut inner = self.shared.write()?;
+        let state = inner.log.log_state();
         let known = state.committed().map(|id| id.0);
         let last = state.last().map(|id| id.0);
         // After a snapshot was installed the mark may lie beyond the log; the snapshot then covers it.
         let Some(committed) = committed.filter(|id| Some(*id) > known && Some(*id) <= last) else {
             return Ok(());
         };
-        held.log.commit(RecordId(committed))?;
+        inner.log.commit(RecordId(committed))?;
         Ok(())
     }
 
@@ -218,8 +218,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        let mut held = self.shared.write()?;
-        let Held { log, sizes } = &mut *held;
+        let mut inner = self.shared.write()?;
+        let Inner { log, sizes } = &mut *inner;
         for entry in entries {
             let (index, bytes) = (entry.log_id.index, record::body_bytes(&entry.payload));
             let record = (RecordId(entry.log_id), Body(entry.payload));
@@ -231,23 +231,23 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn truncate_after(&mut self, last: Option<LogId>) -> io::Result<()> {
         {
-            let mut held = self.shared.write()?;
+            let mut inner = self.shared.write()?;
             let first_gone = last.map_or(0, |id| id.index + 1);
             // `raft-log` can only truncate at an entry that it has. Past the last one there is nothing to do.
-            if held.log.log_state().last().is_none_or(|last| first_gone > last.0.index) {
+            if inner.log.log_state().last().is_none_or(|last| first_gone > last.0.index) {
                 return Ok(());
             }
-            held.log.truncate(first_gone)?;
-            held.sizes.truncate(first_gone);
+            inner.log.truncate(first_gone)?;
+            inner.sizes.truncate(first_gone);
         }
         self.flush().await
     }
 
     /// Chunk files are unlinked only after a sync, so a purge always syncs, whatever the durability.
     async fn purge(&mut self, upto: LogId) -> io::Result<()> {
-        let mut held = self.shared.write()?;
-        held.log.purge(RecordId(upto))?;
-        held.sizes.purge(upto.index);
-        held.log.flush(true, None)
+        let mut inner = self.shared.write()?;
+        inner.log.purge(RecordId(upto))?;
+        inner.sizes.purge(upto.index);
+        inner.log.flush(true, None)
     }
 }

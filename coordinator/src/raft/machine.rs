@@ -81,8 +81,8 @@ impl Machine {
         answer.await.map_err(|_| stopped())
     }
 
-    async fn apply_part(&mut self, part: &mut Part) -> io::Result<()> {
-        let Part { entries, responders, last, membership, .. } = std::mem::take(part);
+    async fn apply_buffer(&mut self, buffer: &mut ApplyBuffer) -> io::Result<()> {
+        let ApplyBuffer { entries, responders, last, membership, .. } = std::mem::take(buffer);
         let Some(last) = last else { return Ok(()) };
         self.ask(|done| CoreRequest::Apply { entries, done }).await?;
         self.applied = Some(last);
@@ -98,7 +98,7 @@ impl Machine {
 
 /// Entries collected for one `Apply` request to the core loop.
 #[derive(Default)]
-struct Part {
+struct ApplyBuffer {
     entries: Vec<Applied>,
     responders: Vec<(u64, ApplyResponder<TypeConfig>)>,
     bytes: usize,
@@ -106,7 +106,7 @@ struct Part {
     membership: Option<StoredMembership>,
 }
 
-impl Part {
+impl ApplyBuffer {
     fn push(&mut self, entry: Entry, responder: Option<ApplyResponder<TypeConfig>>) {
         let id = entry.log_id;
         let proposal = match entry.payload {
@@ -143,15 +143,15 @@ impl RaftStateMachine<TypeConfig> for Machine {
     where
         Strm: Stream<Item = io::Result<EntryResponder<TypeConfig>>> + Unpin + OptionalSend,
     {
-        let mut part = Part::default();
+        let mut buffer = ApplyBuffer::default();
         while let Some(item) = entries.next().await {
             let (entry, responder) = item?;
-            part.push(entry, responder);
-            if part.is_full() {
-                self.apply_part(&mut part).await?;
+            buffer.push(entry, responder);
+            if buffer.is_full() {
+                self.apply_buffer(&mut buffer).await?;
             }
         }
-        self.apply_part(&mut part).await
+        self.apply_buffer(&mut buffer).await
     }
 
     /// Takes the image and links its segments before the next entry is applied; the rest is the builder's.

@@ -57,7 +57,7 @@ pub(crate) const SILENT: Duration = Duration::from_secs(1);
 const LEADER_SILENT: Duration = Duration::from_secs(2);
 
 /// How often a hand-over checks the new leader's progress.
-const LOOK: Duration = Duration::from_millis(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A running node; clones share it. [`Node::stop`] ends it.
 #[derive(Debug, Clone)]
@@ -66,12 +66,12 @@ pub struct Node {
     server: Arc<Server>,
     leadership: watch::Receiver<Leadership>,
     members: watch::Receiver<Members>,
-    _life: Arc<Life>,
+    _guards: Arc<NodeGuards>,
 }
 
 /// Tasks and the directory lock, kept as long as a clone of the node lives.
 #[derive(Debug)]
-struct Life {
+struct NodeGuards {
     _tasks: [AbortOnDropHandle<()>; 2],
     _claim: Claim,
 }
@@ -149,9 +149,9 @@ impl Node {
             pipelines: Pipelines::default(),
             receiver: Receiver::new(segments, snapshots),
         };
-        let life = Life { _tasks: tasks, _claim: claim };
+        let guards = NodeGuards { _tasks: tasks, _claim: claim };
         let node =
-            Self { raft, server: Arc::new(server), leadership, members, _life: Arc::new(life) };
+            Self { raft, server: Arc::new(server), leadership, members, _guards: Arc::new(guards) };
         node.elect_if_alone().await?;
         Ok(node)
     }
@@ -391,7 +391,7 @@ impl Node {
             .applied
             .is_none_or(|applied| applied.leader_id != leader_id_of(leader))
         {
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 

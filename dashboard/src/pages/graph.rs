@@ -21,14 +21,14 @@ const FUNCTIONS_MAX: usize = 48;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Asked {
+pub(super) struct Params {
     /// The expanded function.
     open: Option<String>,
     /// The number of its spans to skip.
     skip: usize,
 }
 
-pub(super) fn body(run: &Run, asked: Asked) -> Markup {
+pub(super) fn body(run: &Run, params: Params) -> Markup {
     let job = &run.summary;
     let functions = &job.functions[..job.functions.len().min(FUNCTIONS_MAX)];
     if functions.is_empty() {
@@ -52,7 +52,7 @@ pub(super) fn body(run: &Run, asked: Asked) -> Markup {
                     count(counts.tasks),
                     if counts.tasks == 1 { "" } else { "s" }
                 ),
-                link: with(&Asked { open: Some(name.clone()), skip: 0 }),
+                link: with(&Params { open: Some(name.clone()), skip: 0 }),
                 is_group: counts.tasks > 1,
                 has_failed: counts.failed > 0,
             })
@@ -65,7 +65,7 @@ pub(super) fn body(run: &Run, asked: Asked) -> Markup {
     let places: Vec<_> =
         run.functions.iter().map(|name| place(name).unwrap_or(nodes.len() - 1)).collect();
     let node_of = |span: &Span| places.get(span.function as usize).copied();
-    let open = asked.open.as_ref().and_then(place);
+    let open = params.open.as_ref().and_then(place);
     let mut opened: Vec<&Span> = Vec::new();
     if let Some(open) = open {
         opened.extend(
@@ -73,12 +73,12 @@ pub(super) fn body(run: &Run, asked: Asked) -> Markup {
         );
         opened.sort_by_key(|span| span.stretch.submitted);
         let all = opened.len();
-        opened = opened.into_iter().skip(asked.skip).take(OPEN_MAX).collect();
+        opened = opened.into_iter().skip(params.skip).take(OPEN_MAX).collect();
         let skip =
-            Some(asked.skip.saturating_add(OPEN_MAX)).filter(|next| *next < all).unwrap_or(0);
+            Some(params.skip.saturating_add(OPEN_MAX)).filter(|next| *next < all).unwrap_or(0);
         nodes[open] = nodes[open].take().filter(|_| opened.len() < all).map(|node| Node {
             text: format!("{} more", count((all - opened.len()) as u64)),
-            link: with(&Asked { skip, ..asked }),
+            link: with(&Params { skip, ..params }),
             ..node
         });
     }

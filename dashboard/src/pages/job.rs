@@ -34,8 +34,8 @@ pub(super) fn tab<Q: DeserializeOwned + Send + 'static>(
     name: &'static str,
     body: fn(&Run, Q) -> Markup,
 ) -> MethodRouter<Arc<Site>> {
-    get(move |site: State<Arc<Site>>, Extension(viewer), Path(job), Query(asked)| async move {
-        site.with_run(viewer, job, move |run, viewer| frame(run, viewer, name, &body(run, asked)))
+    get(move |site: State<Arc<Site>>, Extension(viewer), Path(job), Query(params)| async move {
+        site.with_run(viewer, job, move |run, viewer| frame(run, viewer, name, &body(run, params)))
             .await
     })
 }

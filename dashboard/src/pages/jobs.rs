@@ -19,12 +19,12 @@ const ROWS: usize = 100;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Asked {
+pub(super) struct Params {
     q: String,
     before: Option<u64>,
 }
 
-impl Asked {
+impl Params {
     fn wants(&self, job: &Summary) -> bool {
         let text = || {
             let error = job.first_error.as_ref().map_or("", |error| &error.cause);
@@ -38,7 +38,7 @@ impl Asked {
 pub(super) async fn page(
     State(site): State<Arc<Site>>,
     Extension(viewer): Extension<Viewer>,
-    Query(asked): Query<Asked>,
+    Query(params): Query<Params>,
 ) -> Page {
     let (mut jobs, problem) = match site.ask(&viewer, Question::Running).await {
         Ok(Answer::Summaries(running)) => {
@@ -47,8 +47,8 @@ pub(super) async fn page(
         }
         other => (Vec::new(), other.err().map(|problem| problem.text)),
     };
-    let q = asked.q.clone();
-    let wanted = move |job: &Summary| viewer.sees(job) && asked.wants(job);
+    let q = params.q.clone();
+    let wanted = move |job: &Summary| viewer.sees(job) && params.wants(job);
     let over = site.observer.history().over(ROWS, wanted.clone()).await;
     jobs.retain(|job| wanted(job) && over.jobs.iter().all(|ended| ended.job != job.job));
     let before = over.jobs.last().filter(|_| over.more > 0).map(|last| last.job.0);
@@ -63,7 +63,7 @@ pub(super) async fn page(
         } @else {
             (table(&["Job", "State", "Progress", "#Tasks", "#Failed", "Time", "Started", "Owner"], html! { @for job in &jobs { (row(job)) } }))
         }
-        @if before.is_some() { p { a href=(with(&Asked { q, before })) { (count(over.more)) " older jobs" } } }
+        @if before.is_some() { p { a href=(with(&Params { q, before })) { (count(over.more)) " older jobs" } } }
     };
     let refresh = if is_still { Refresh::OnChange } else { Refresh::Always };
     Page { title: "Jobs".into(), section: "/", refresh, body }

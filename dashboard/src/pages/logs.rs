@@ -14,11 +14,11 @@ const LINES_MAX: usize = 500;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Asked {
+pub(super) struct Params {
     q: String,
 }
 
-pub(super) fn body(run: &Run, Asked { q }: Asked) -> Markup {
+pub(super) fn body(run: &Run, Params { q }: Params) -> Markup {
     html! {
         div.heading { (search(&q, "Search by level, task or text")) }
         (lines(run, |task, line| is_found(&q, || format!("{} {} {line}", line.level, run.task_title(task)))))

@@ -23,7 +23,7 @@ const DEPTH_MAX: usize = 8;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Asked {
+pub(super) struct Params {
     by: By,
     /// The task whose calls are shown; `None` for the program's calls.
     under: Option<String>,
@@ -41,50 +41,50 @@ enum By {
     Calls,
 }
 
-pub(super) fn body(run: &Run, asked: Asked) -> Markup {
-    let from = asked.from.unwrap_or(0).min(run.end - 1);
-    let window = from..asked.to.unwrap_or(run.end).clamp(from + 1, run.end);
-    let under = asked.under.as_ref().and_then(|task| task.parse().ok());
-    let first = asked.page.saturating_mul(ROWS);
-    let (all, chart) = match asked.by {
+pub(super) fn body(run: &Run, params: Params) -> Markup {
+    let from = params.from.unwrap_or(0).min(run.end - 1);
+    let window = from..params.to.unwrap_or(run.end).clamp(from + 1, run.end);
+    let under = params.under.as_ref().and_then(|task| task.parse().ok());
+    let first = params.page.saturating_mul(ROWS);
+    let (all, chart) = match params.by {
         By::Workers => {
             let lanes = Lanes::of(run);
             let rows = lane_rows(run, &lanes);
-            (rows.len(), draw(run, rows.chunks(ROWS).nth(asked.page).unwrap_or_default(), &window))
+            (rows.len(), draw(run, rows.chunks(ROWS).nth(params.page).unwrap_or_default(), &window))
         }
         By::Calls => {
             let tree = Tree::new(run, &window);
             let nodes = tree.opened(under);
-            let rows = nodes.iter().skip(first).take(ROWS).map(|node| tree.row(*node, &asked));
+            let rows = nodes.iter().skip(first).take(ROWS).map(|node| tree.row(*node, &params));
             (nodes.len(), draw(run, &rows.collect::<Vec<_>>(), &window))
         }
     };
-    let by = |by| with(&Asked { by, under: None, page: 0, ..asked.clone() });
-    let page = |page| with(&Asked { page, ..asked.clone() });
+    let by = |by| with(&Params { by, under: None, page: 0, ..params.clone() });
+    let page = |page| with(&Params { page, ..params.clone() });
     html! {
         div.heading {
             div.buttons {
                 @for (name, which, key) in [("Workers", By::Workers, "w"), ("Calls", By::Calls, "c")] {
-                    a.button href=(by(which)) data-key=(key) title={ "Key: " (key) } aria-current=[(which == asked.by).then_some("true")] { (name) }
+                    a.button href=(by(which)) data-key=(key) title={ "Key: " (key) } aria-current=[(which == params.by).then_some("true")] { (name) }
                 }
                 @if let Some(caller) = under.and_then(|task| run.tries(task).pop()) {
                     span { "called by " a href=(task_link(run.summary.job, caller.stretch.first())) { (run.title(caller)) } }
                 }
             }
-            (zoom_buttons(run, &window, &asked))
+            (zoom_buttons(run, &window, &params))
         }
         (chart)
         @if all > ROWS {
             p.buttons {
-                @if asked.page > 0 { a.button href=(page(asked.page - 1)) data-key="p" { "Previous" } }
-                span.quiet { "Page " (asked.page.saturating_add(1)) " of " (count(all.div_ceil(ROWS) as u64)) }
-                @if first < all - ROWS { a.button href=(page(asked.page + 1)) data-key="n" { "Next" } }
+                @if params.page > 0 { a.button href=(page(params.page - 1)) data-key="p" { "Previous" } }
+                span.quiet { "Page " (params.page.saturating_add(1)) " of " (count(all.div_ceil(ROWS) as u64)) }
+                @if first < all - ROWS { a.button href=(page(params.page + 1)) data-key="n" { "Next" } }
             }
         }
     }
 }
 
-fn zoom_buttons(run: &Run, window: &Range<u64>, asked: &Asked) -> Markup {
+fn zoom_buttons(run: &Run, window: &Range<u64>, params: &Params) -> Markup {
     let (start, width) = (window.start, window.end - window.start);
     let moves = [
         ("Earlier", "[", start.saturating_sub(width / 2), width),
@@ -97,7 +97,7 @@ fn zoom_buttons(run: &Run, window: &Range<u64>, asked: &Asked) -> Markup {
         div.buttons {
             @for (name, key, from, width) in moves {
                 @let from = (width < run.end).then(|| from.min(run.end - width));
-                @let link = with(&Asked { from, to: from.map(|from| from + width), page: 0, ..asked.clone() });
+                @let link = with(&Params { from, to: from.map(|from| from + width), page: 0, ..params.clone() });
                 a.button href=(link) data-key=(key) title={ "Key: " (key) } { (name) }
             }
         }
@@ -175,14 +175,14 @@ impl<'a> Tree<'a> {
         stretch.submitted.0 <= self.window.end && (!is_over || self.children(span).next().is_some())
     }
 
-    fn row(&self, Node { span, depth, is_open }: Node<'a>, asked: &Asked) -> Row<'a, 'a> {
+    fn row(&self, Node { span, depth, is_open }: Node<'a>, params: &Params) -> Row<'a, 'a> {
         let title = self.run.title(span);
         let caller = self.children(span).next().and_then(|child| child.parent).filter(|_| !is_open);
         let label = html! {
             span.indent { ("\u{2003}".repeat(depth)) }
             a href=(task_link(self.run.summary.job, span.stretch.first())) title=(title) { (title) }
             @if let Some(task) = caller {
-                a.more href=(with(&Asked { under: Some(task.to_string()), page: 0, ..asked.clone() })) title="Show its calls" {
+                a.more href=(with(&Params { under: Some(task.to_string()), page: 0, ..params.clone() })) title="Show its calls" {
                     "+" (count(self.children(span).count() as u64))
                 }
             }

@@ -37,7 +37,7 @@ impl Files {
         self.root.join("blobs")
     }
 
-    fn place(&self, blob: &BlobId) -> PathBuf {
+    fn path(&self, blob: &BlobId) -> PathBuf {
         self.blobs().join(blob.to_string())
     }
 
@@ -53,24 +53,24 @@ impl Files {
 
     /// Whether the blob's file exists with this length. Somebody may have truncated or removed it.
     pub(super) fn has(&self, blob: &BlobId, bytes: u64) -> bool {
-        std::fs::metadata(self.place(blob)).is_ok_and(|file| file.len() == bytes)
+        std::fs::metadata(self.path(blob)).is_ok_and(|file| file.len() == bytes)
     }
 
     /// Moves an imported file into `blobs/`.
     pub(super) fn put(&self, blob: &BlobId, from: &Path) -> io::Result<()> {
         std::fs::create_dir_all(self.blobs())?;
-        std::fs::rename(from, self.place(blob))
+        std::fs::rename(from, self.path(blob))
     }
 
     /// Links a blob's file into this process's directory.
     pub(super) fn link(&self, blob: &BlobId) -> io::Result<PathBuf> {
         let name = self.new_name()?;
-        link_or_copy(&self.place(blob), &name)?;
+        link_or_copy(&self.path(blob), &name)?;
         Ok(name)
     }
 
     pub(super) fn remove(&self, blob: &BlobId) {
-        match std::fs::remove_file(self.place(blob)) {
+        match std::fs::remove_file(self.path(blob)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 tracing::warn!(%blob, %error, "the file of a cached result cannot be removed");
             }

@@ -10,55 +10,56 @@ use allhands_common::caching::{CacheKey, CachedFunction};
 use allhands_common::chain::chain;
 use allhands_store::blobs::Blob;
 
-use super::anew::Anew;
+use super::refresh::PendingRefresh;
 use super::table::{Changes, Table};
 use super::{Config, evict};
 
 /// Limit on pending bytes, which must all fit into the program's store. If the cache's disk cannot keep up, further results are
 /// not cached.
-const COMING_BYTES_MAX: u64 = 1 << 30;
+const PENDING_BYTES_MAX: u64 = 1 << 30;
 
 /// A long result waiting to be written.
 #[derive(Debug, Clone)]
-pub(super) struct Coming {
+pub(super) struct PendingResult {
     /// The encoded result.
     pub(super) bytes: Vec<u8>,
     /// The blobs that it needs, held in the program's store.
     pub(super) blobs: Vec<Blob>,
     /// Hides an older result in the table until this one is written.
-    pub(super) _anew: Option<Arc<Anew>>,
+    pub(super) _pending_refresh: Option<Arc<PendingRefresh>>,
 }
 
-type ByKey = HashMap<CacheKey, Coming>;
+type ByKey = HashMap<CacheKey, PendingResult>;
 
 /// The pending long results, and the thread that writes them.
 #[derive(Debug, Default)]
 pub(super) struct LongResults {
-    coming: Arc<Mutex<ByKey>>,
+    pending: Arc<Mutex<ByKey>>,
     running: Option<(Sender<Job>, JoinHandle<()>)>,
 }
 
 /// One result to import, with its function.
-type Job = (CacheKey, Coming, (u64, CachedFunction));
+type Job = (CacheKey, PendingResult, (u64, CachedFunction));
 
 impl LongResults {
     /// Locks the pending results.
-    pub(super) fn coming(&self) -> MutexGuard<'_, ByKey> {
-        lock(&self.coming)
+    pub(super) fn pending(&self) -> MutexGuard<'_, ByKey> {
+        lock(&self.pending)
     }
 
     /// Queues a result for import. Returns `false` if too much is pending, or no thread can be started.
-    pub(super) fn bring(
+    pub(super) fn import(
         &mut self,
         (table, config): (&Arc<Table>, &Config),
         key: CacheKey,
-        result: Coming,
+        result: PendingResult,
         function: (u64, CachedFunction),
     ) -> bool {
-        let bytes =
-            |coming: &Coming| coming.blobs.iter().map(|blob| blob.manifest().bytes()).sum::<u64>();
-        let coming: u64 = self.coming().values().map(bytes).sum();
-        if coming > 0 && coming + bytes(&result) > COMING_BYTES_MAX {
+        let bytes = |pending: &PendingResult| {
+            pending.blobs.iter().map(|blob| blob.manifest().bytes()).sum::<u64>()
+        };
+        let pending: u64 = self.pending().values().map(bytes).sum();
+        if pending > 0 && pending + bytes(&result) > PENDING_BYTES_MAX {
             tracing::warn!(
                 function = function.1.function,
                 bytes = bytes(&result),
@@ -66,22 +67,22 @@ impl LongResults {
             );
             return false;
         }
-        self.coming().insert(key, result.clone());
+        self.pending().insert(key, result.clone());
         if self.running.is_none() {
             let (jobs, taken) = mpsc::channel::<Job>();
-            let (table, config, coming) =
-                (Arc::clone(table), config.clone(), Arc::clone(&self.coming));
+            let (table, config, pending) =
+                (Arc::clone(table), config.clone(), Arc::clone(&self.pending));
             let work = move || {
                 if let Err(error) = table.tidy() {
                     tracing::debug!(%error, "files that a crash may have left in the cache stay there");
                 }
-                taken.iter().for_each(|job| archive(&table, &config, &coming, job));
+                taken.iter().for_each(|job| archive(&table, &config, &pending, job));
             };
             match thread::Builder::new().name("allhands-archive".into()).spawn(work) {
                 Ok(thread) => self.running = Some((jobs, thread)),
                 Err(error) => {
                     tracing::warn!(%error, "no thread for the result cache: a long result is not kept");
-                    drop(self.coming().remove(&key));
+                    drop(self.pending().remove(&key));
                     return false;
                 }
             }
@@ -102,19 +103,19 @@ impl LongResults {
     }
 }
 
-fn lock(coming: &Mutex<ByKey>) -> MutexGuard<'_, ByKey> {
-    coming.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock(pending: &Mutex<ByKey>) -> MutexGuard<'_, ByKey> {
+    pending.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Writes a result with its blobs. Returns whether that succeeded.
 fn keep(
     table: &Table,
     key: &CacheKey,
-    Coming { bytes, blobs, .. }: &Coming,
+    PendingResult { bytes, blobs, .. }: &PendingResult,
     function: (u64, CachedFunction),
 ) -> bool {
-    let brought = match table.bring(key, blobs) {
-        Ok(brought) => brought,
+    let imported = match table.import(key, blobs) {
+        Ok(imported) => imported,
         Err(error) => {
             let error = chain(&error);
             tracing::warn!(
@@ -126,7 +127,7 @@ fn keep(
     };
     let results = HashMap::from([(*key, Some(bytes.clone()))]);
     let changes = Changes { results, ..Changes::default() };
-    let kept = table.keep(&changes, &BTreeMap::from([function]), brought);
+    let kept = table.keep(&changes, &BTreeMap::from([function]), imported);
     match &kept {
         Ok(true) => {}
         Ok(false) => tracing::debug!("a long result is not kept: others have made room"),
@@ -137,7 +138,7 @@ fn keep(
     kept.unwrap_or(false)
 }
 
-fn archive(table: &Table, config: &Config, coming: &Mutex<ByKey>, (key, result, function): Job) {
+fn archive(table: &Table, config: &Config, pending: &Mutex<ByKey>, (key, result, function): Job) {
     if !keep(table, &key, &result, function)
         // The result that it should have replaced is outdated.
         && let Err(error) = table.remove(&[key])
@@ -145,8 +146,9 @@ fn archive(table: &Table, config: &Config, coming: &Mutex<ByKey>, (key, result, 
         tracing::warn!(%error, "what is out of date in the result cache cannot be removed");
     }
     // Remove the pending result, unless a newer one has replaced it.
-    let is_it = |of: &CacheKey, coming: &mut Coming| *of == key && coming.bytes == result.bytes;
-    lock(coming).extract_if(is_it).for_each(drop);
+    let is_it =
+        |of: &CacheKey, pending: &mut PendingResult| *of == key && pending.bytes == result.bytes;
+    lock(pending).extract_if(is_it).for_each(drop);
     drop(result);
     if let Err(error) = evict::make_room(table, config, &mut || {}) {
         tracing::warn!(%error, "the result cache cannot be made smaller");

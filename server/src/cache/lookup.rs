@@ -12,7 +12,7 @@ use bytes::Bytes;
 
 use super::entry::{Head, hour_of};
 use super::table::{Changes, Table};
-use super::{Beside, Owner, is_good, machine_ms};
+use super::{Beside, Owner, is_young_enough, machine_ms};
 
 /// The results of one owner in a directory.
 #[derive(Debug)]
@@ -71,7 +71,7 @@ impl Lookup {
         }
         let reader = table.as_ref().ok()?.read().ok()?;
         let (head, outcome) =
-            reader.get(&key).filter(|(head, _)| is_good(caching, head, now_ms))?;
+            reader.get(&key).filter(|(head, _)| is_young_enough(caching, head, now_ms))?;
         let blobs = match &*outcome.blobs()? {
             [] => Vec::new(),
             needs => reader.lend(needs, &self.beside.store()?)?,

@@ -26,13 +26,13 @@ use allhands_common::wire::client::ToClient;
 use allhands_store::blobs::Blob;
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::anew::Anew;
 use super::entry::{self, Head, Outcome, hour_of};
-use super::long_results::{Coming, LongResults};
+use super::long_results::{LongResults, PendingResult};
 use super::outcomes::Outcomes;
+use super::refresh::PendingRefresh;
 use super::stale::Stale;
-use super::table::{Changes, Gone, Reader, Table, function_id};
-use super::{Answer, Config, Owner, Request, Rows, count, evict, is_good};
+use super::table::{Changes, Reader, Removal, Table, function_id};
+use super::{Answer, Config, Owner, Request, Rows, count, evict, is_young_enough};
 
 /// Published results are written after this long without a request.
 const QUIET: Duration = Duration::from_millis(5);
@@ -54,14 +54,14 @@ pub(super) struct Service {
     requests: Receiver<Request>,
     /// A request deferred until the running eviction ends.
     next: Option<Request>,
-    takes_out: bool,
+    is_evicting: bool,
     /// `None` until first use. Then the table, or the reason why it cannot be opened.
     table: Option<Result<Arc<Table>, String>>,
     /// Changes that are not written yet.
     fresh: Changes,
     fresh_bytes: usize,
     /// Guards held until `fresh` is written.
-    anew: Vec<Arc<Anew>>,
+    pending_refresh: Vec<Arc<PendingRefresh>>,
     /// When the oldest result in `fresh` was added.
     since: Option<Instant>,
     /// When the oldest statistics in `fresh` were added.
@@ -96,11 +96,11 @@ impl Service {
             config,
             requests,
             next: None,
-            takes_out: false,
+            is_evicting: false,
             table: None,
             fresh: Changes::default(),
             fresh_bytes: 0,
-            anew: Vec::new(),
+            pending_refresh: Vec::new(),
             since: None,
             counted_since: None,
             names: BTreeMap::new(),
@@ -149,7 +149,7 @@ impl Service {
         {
             match request {
                 Request::LookUp { .. }
-                | Request::Glance { .. }
+                | Request::Peek { .. }
                 | Request::Publish { .. }
                 | Request::Outdate { .. }
                 | Request::Find { .. } => {
@@ -172,7 +172,7 @@ impl Service {
         // Half-done work is acceptable in a cache.
         if catch_unwind(AssertUnwindSafe(|| self.take(request))).is_err() {
             tracing::error!("the result cache has panicked over a question, and goes on");
-            self.takes_out = false;
+            self.is_evicting = false;
             if let Some((batch, range)) = asked {
                 answer_nothing((batch, range), &self.answers);
             }
@@ -210,7 +210,7 @@ impl Service {
                 // The loop may be gone.
                 _ = self.answers.send(Answer::LookedUp(found.finish(batch, range, keys)));
             }
-            Request::Glance { batch, range, arguments, owner, caching, now_ms, client, finds } => {
+            Request::Peek { batch, range, arguments, owner, caching, now_ms, client, all_hits } => {
                 // Do not count these hits: the regular lookup counts them.
                 let counts = std::mem::take(&mut self.fresh.counts);
                 let (_, found) =
@@ -218,7 +218,7 @@ impl Service {
                 self.fresh.counts = counts;
                 let found = found.finish(batch, range, Vec::new());
                 let all = found.found.covers(range);
-                if finds.swap(all, Ordering::Relaxed) && !all {
+                if all_hits.swap(all, Ordering::Relaxed) && !all {
                     _ = self.answers.send(Answer::Missed);
                 }
                 for (range, segment) in found.outcomes {
@@ -230,7 +230,7 @@ impl Service {
                 arguments,
                 outcomes,
                 held,
-                anew,
+                pending_refresh,
                 owner,
                 caching,
                 made,
@@ -238,53 +238,59 @@ impl Service {
                 task_us,
             } => {
                 let when = (made, at_ms, task_us);
-                self.publish((&arguments, &outcomes, &held), anew.as_ref(), &owner, &caching, when);
+                self.publish(
+                    (&arguments, &outcomes, &held),
+                    pending_refresh.as_ref(),
+                    &owner,
+                    &caching,
+                    when,
+                );
                 if !self.fresh.results.is_empty() {
-                    self.anew.extend(anew);
+                    self.pending_refresh.extend(pending_refresh);
                 }
                 let bytes = outcomes.segment.bytes().len();
                 self.unpublished.fetch_sub(bytes, Ordering::Relaxed);
             }
-            Request::Outdate { keys, made, anew } => {
+            Request::Outdate { keys, made, pending_refresh } => {
                 for key in keys {
                     if !self.stale.has(&key, made) {
                         self.stale.note(key, made);
                         self.add(key, None);
                     }
                 }
-                self.anew.extend(anew);
+                self.pending_refresh.extend(pending_refresh);
             }
             Request::Needed => {
                 self.write();
                 let needed = self.table().map(|table| table.needed().unwrap_or_default());
                 self.tell_needed(needed.unwrap_or_default(), Vec::new());
             }
-            Request::Reduce { owner, which, room, now_ms, since, say } => {
+            Request::Reduce { owner, which, room, now_ms, since, responder } => {
                 if let CacheSelection::Call { key, .. } = &which {
                     self.stale.note(*key, since);
                 }
                 let gone = self.reduce(owner.as_deref(), &which, room, now_ms);
-                if let Some(say) = say {
+                if let Some(responder) = responder {
                     let failed = |cause| CacheAnswer::Failed { cause };
-                    say.answer(gone.map_or_else(failed, CacheAnswer::Gone));
+                    responder.answer(gone.map_or_else(failed, CacheAnswer::Gone));
                 }
             }
-            Request::Count { owner, now_ms, say } => {
+            Request::Count { owner, now_ms, responder } => {
                 self.finish();
                 let read = |table: Arc<Table>| table.functions().map_err(|error| chain(&error));
                 let is_theirs = |of: &CachedFunction| owner.as_ref().is_none_or(|o| *o == of.owner);
-                say.answer(match self.opened().and_then(read) {
+                responder.answer(match self.opened().and_then(read) {
                     Ok(all) => count::answer(all.into_values().filter(is_theirs), now_ms),
                     Err(cause) => CacheAnswer::Failed { cause },
                 });
             }
-            Request::Find { owner, keys, now_ms, say } => {
+            Request::Find { owner, keys, now_ms, responder } => {
                 let whose = Owner::of(&owner);
                 let table = self.table();
                 let reader = table.as_ref().and_then(|table| table.read().ok());
-                let coming = self.long_results.coming();
+                let pending = self.long_results.pending();
                 let find = |key| {
-                    let found = self.find((reader.as_ref(), &coming), &whose.key(key));
+                    let found = self.find((reader.as_ref(), &pending), &whose.key(key));
                     let (head, outcome) = found?;
                     let blobs = outcome.blobs().unwrap_or_default();
                     Some(CachedResult {
@@ -295,8 +301,8 @@ impl Service {
                     })
                 };
                 let found = keys.iter().map(find).collect();
-                drop(coming);
-                say.answer(CacheAnswer::Found(found));
+                drop(pending);
+                responder.answer(CacheAnswer::Found(found));
             }
             Request::CatchUp { missed } => {
                 if missed {
@@ -320,14 +326,14 @@ impl Service {
     /// Finds a result, whether it is written yet or not.
     fn find<'a>(
         &'a self,
-        (reader, coming): (Option<&'a Reader<'_>>, &'a HashMap<CacheKey, Coming>),
+        (reader, pending): (Option<&'a Reader<'_>>, &'a HashMap<CacheKey, PendingResult>),
         key: &CacheKey,
     ) -> Option<(Head, Outcome<'a>)> {
         if let Some(fresh) = self.fresh.results.get(key) {
             return entry::decode(key, fresh.as_ref()?);
         }
-        match coming.get(key) {
-            Some(Coming { bytes, .. }) => entry::decode(key, bytes),
+        match pending.get(key) {
+            Some(PendingResult { bytes, .. }) => entry::decode(key, bytes),
             None => reader?.get(key),
         }
     }
@@ -356,7 +362,7 @@ impl Service {
         let id = self.name(owner, caching);
         let table = self.table();
         let reader = table.as_ref().and_then(|table| table.read().ok());
-        let coming = self.long_results.coming();
+        let pending = self.long_results.pending();
         let whose = Owner::of(owner);
         let mut keys = vec![None; range.len() as usize];
         let (mut found, mut used) = (Outcomes::default(), Vec::new());
@@ -370,8 +376,8 @@ impl Service {
             if let Some(known) = keys.get_mut((index - range.start) as usize) {
                 *known = Some(key);
             }
-            let result = self.find((reader.as_ref(), &coming), &key);
-            let result = result.filter(|(head, _)| is_good(caching, head, now_ms));
+            let result = self.find((reader.as_ref(), &pending), &key);
+            let result = result.filter(|(head, _)| is_young_enough(caching, head, now_ms));
             let needs = result.and_then(|(_, outcome)| outcome.blobs());
             let is_there = needs.is_some_and(|needs| {
                 needs.is_empty() || long && self.provide(reader.as_ref(), needs, index, &mut found)
@@ -387,7 +393,7 @@ impl Service {
                 used.push(key);
             }
         }
-        drop(coming);
+        drop(pending);
         let count = self.fresh.counts.entry(id).or_default();
         count.hits += hits;
         count.misses += misses;
@@ -418,7 +424,7 @@ impl Service {
     fn publish(
         &mut self,
         (arguments, outcomes, held): (&Rows, &Rows, &[Blob]),
-        anew: Option<&Arc<Anew>>,
+        pending_refresh: Option<&Arc<PendingRefresh>>,
         owner: &str,
         caching: &Caching,
         (made, at_ms, task_us): (SegmentId, u64, u32),
@@ -456,12 +462,12 @@ impl Service {
                 self.add(key, None);
                 continue;
             }
-            let names = of_nobody(names);
+            let names = without_worker(names);
             let bytes = entry::encode(&key, &head, Outcome { names: &names, ..outcome });
             if self.config.beside.is_none() {
                 self.add(key, Some(bytes));
                 needed.extend(needs);
-            } else if !self.bring(key, (bytes, anew.cloned()), &needs, held) {
+            } else if !self.import(key, (bytes, pending_refresh.cloned()), &needs, held) {
                 self.add(key, None);
             }
         }
@@ -470,7 +476,7 @@ impl Service {
 
     /// Queues a result for writing. `None` removes the old result, which is outdated if the new one cannot be stored.
     fn add(&mut self, key: CacheKey, bytes: Option<Vec<u8>>) {
-        if self.long_results.coming().contains_key(&key) {
+        if self.long_results.pending().contains_key(&key) {
             // An older long result is pending, and would overwrite this one.
             self.long_results.finish();
         }
@@ -480,10 +486,10 @@ impl Service {
     }
 
     /// Queues a long result of an embedded cluster for import. Returns `false` if it cannot be stored.
-    fn bring(
+    fn import(
         &mut self,
         key: CacheKey,
-        (bytes, anew): (Vec<u8>, Option<Arc<Anew>>),
+        (bytes, pending_refresh): (Vec<u8>, Option<Arc<PendingRefresh>>),
         needs: &[BlobRef],
         held: &[Blob],
     ) -> bool {
@@ -497,8 +503,8 @@ impl Service {
             // If that write failed, the older result is still in `fresh`.
             self.fresh.results.remove(&key);
         }
-        let result = Coming { bytes, blobs, _anew: anew };
-        self.long_results.bring((&table, &self.config), key, result, function)
+        let result = PendingResult { bytes, blobs, _pending_refresh: pending_refresh };
+        self.long_results.import((&table, &self.config), key, result, function)
     }
 
     /// Tells the loop which blobs workers must keep, and which they no longer need to keep.
@@ -519,14 +525,14 @@ impl Service {
     fn write(&mut self) {
         let is_new = !self.fresh.results.is_empty();
         self.write_fresh();
-        if let Some(table) = self.table().filter(|_| is_new && !self.takes_out) {
+        if let Some(table) = self.table().filter(|_| is_new && !self.is_evicting) {
             let config = self.config.clone();
-            self.takes_out = true;
+            self.is_evicting = true;
             match evict::make_room(&table, &config, &mut || self.answer_meanwhile()) {
                 Ok(gone) => self.tell_needed(Vec::new(), gone),
                 Err(error) => tracing::warn!(%error, "the result cache cannot be made smaller"),
             }
-            self.takes_out = false;
+            self.is_evicting = false;
         }
     }
 
@@ -565,7 +571,7 @@ impl Service {
     fn forget(&mut self) {
         self.fresh = Changes::default();
         self.fresh_bytes = 0;
-        self.anew.clear();
+        self.pending_refresh.clear();
     }
 
     /// Removes results, and returns how many.
@@ -590,13 +596,13 @@ impl Service {
                             && which.includes(&function.namespace, &function.function)
                     })
                 };
-                self.takes_out = true;
+                self.is_evicting = true;
                 let gone = table.reduce(theirs, room, now_ms, &mut || self.answer_meanwhile());
-                self.takes_out = false;
+                self.is_evicting = false;
                 gone
             }),
         };
-        let Gone { results, blobs } = gone.map_err(|error| {
+        let Removal { results, blobs } = gone.map_err(|error| {
             let error = chain(&error);
             tracing::warn!(error, "results cannot be taken out of the cache");
             error
@@ -607,7 +613,7 @@ impl Service {
 }
 
 /// Re-encodes a result's names without the worker that made it. Other workers keep its blobs from now on.
-fn of_nobody(names: &[u8]) -> Vec<u8> {
+fn without_worker(names: &[u8]) -> Vec<u8> {
     let mut string = Vec::new();
     if let Ok(names) = Names::read(names) {
         // Encoding numbers cannot fail.

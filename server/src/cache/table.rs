@@ -145,7 +145,7 @@ type Needs = BTreeMap<BlobRef, i64>;
 
 /// What a removal took out of the table.
 #[derive(Debug, Default)]
-pub(super) struct Gone {
+pub(super) struct Removal {
     /// Number of results.
     pub(super) results: u64,
     /// Blobs that no result needs any more.
@@ -154,7 +154,7 @@ pub(super) struct Gone {
 
 /// A blob saved in this process's directory, ready to be moved into `blobs/`.
 #[derive(Debug)]
-pub(super) struct Brought {
+pub(super) struct ImportedBlob {
     manifest: Arc<Manifest>,
     path: PathBuf,
 }
@@ -194,7 +194,7 @@ impl Reader<'_> {
 
 impl Table {
     /// The table's subdirectory in the cache's directory. Only this is moved aside when the table is damaged.
-    pub(super) fn place(directory: &Path) -> PathBuf {
+    pub(super) fn path(directory: &Path) -> PathBuf {
         directory.join("results")
     }
 
@@ -206,7 +206,7 @@ impl Table {
         let failed = |source| OpenError { directory: directory.to_owned(), source };
         std::fs::create_dir_all(directory).map_err(|error| failed(heed::Error::Io(error)))?;
         let place = directory.canonicalize().map_err(|error| failed(heed::Error::Io(error)))?;
-        let place = Self::place(&place);
+        let place = Self::path(&place);
         let mut open = OPEN.lock().unwrap_or_else(PoisonError::into_inner);
         open.retain(|_, table| table.strong_count() > 0);
         if let Some(known) = open.get(&place).and_then(Weak::upgrade) {
@@ -307,7 +307,7 @@ impl Table {
         let mut results: Vec<_> = changes.results.iter().collect();
         results.sort_unstable_by_key(|(key, _)| **key);
         for (key, bytes) in results {
-            self.take_off(txn, (&mut counts, &mut needs), key)?;
+            self.subtract(txn, (&mut counts, &mut needs), key)?;
             let Some(bytes) = bytes else {
                 self.results.delete(txn, &key.0)?;
                 continue;
@@ -329,7 +329,7 @@ impl Table {
     }
 
     /// Subtracts the result at `key` from `counts` and `needs`, before it is replaced or removed.
-    fn take_off(
+    fn subtract(
         &self,
         txn: &RwTxn<'_>,
         (counts, needs): (&mut BTreeMap<u64, Count>, &mut Needs),
@@ -442,7 +442,7 @@ impl Table {
         room: CacheLimits,
         now_ms: u64,
         between: &mut dyn FnMut(),
-    ) -> Result<Gone, heed::Error> {
+    ) -> Result<Removal, heed::Error> {
         let (mut hours, mut from) = (Hours::default(), Bound::Unbounded);
         loop {
             let mut seen = 0;
@@ -458,7 +458,7 @@ impl Table {
             between();
         }
         let mut plan = hours.plan(room, now_ms);
-        let (mut from, mut gone) = (Bound::Unbounded, Gone::default());
+        let (mut from, mut gone) = (Bound::Unbounded, Removal::default());
         loop {
             let (mut going, mut seen) = (Vec::new(), 0);
             let last = self.each(from, |key, head, bytes| {
@@ -499,20 +499,20 @@ impl Table {
     }
 
     /// Removes these results.
-    pub(super) fn remove(&self, keys: &[CacheKey]) -> Result<Gone, heed::Error> {
+    pub(super) fn remove(&self, keys: &[CacheKey]) -> Result<Removal, heed::Error> {
         if keys.is_empty() {
-            return Ok(Gone::default());
+            return Ok(Removal::default());
         }
         let mut txn = self.write_txn()?;
         let (mut counts, mut needs, mut results) = (BTreeMap::new(), Needs::new(), 0);
         for key in keys {
-            self.take_off(&txn, (&mut counts, &mut needs), key)?;
+            self.subtract(&txn, (&mut counts, &mut needs), key)?;
             results += u64::from(self.results.delete(&mut txn, &key.0)?);
         }
         self.count(&mut txn, counts, &BTreeMap::new())?;
         let blobs = self.need(&mut txn, needs)?;
         txn.commit()?;
-        Ok(Gone { results, blobs })
+        Ok(Removal { results, blobs })
     }
 }
 
@@ -527,7 +527,11 @@ impl Table {
     ///
     /// # Errors
     /// A blob cannot be read or written.
-    pub(super) fn bring(&self, key: &CacheKey, blobs: &[Blob]) -> Result<Vec<Brought>, ReadError> {
+    pub(super) fn import(
+        &self,
+        key: &CacheKey,
+        blobs: &[Blob],
+    ) -> Result<Vec<ImportedBlob>, ReadError> {
         let before = || {
             let txn = self.env.read_txn().ok()?;
             Some(blobs_of(self.results.get(&txn, &key.0).ok()??))
@@ -539,13 +543,13 @@ impl Table {
             txn.is_some_and(|txn| self.has(&txn, &blob.id()).unwrap_or(false))
         };
         let missing = blobs.iter().filter(|blob| !is_there(blob));
-        let bring = missing.map(|blob| {
+        let import = missing.map(|blob| {
             let io = |source| ReadError::Io { id: blob.id(), path: PathBuf::new(), source };
             let path = self.files.new_name().map_err(io)?;
             blob.save(&path)?;
-            Ok(Brought { manifest: Arc::clone(blob.manifest()), path })
+            Ok(ImportedBlob { manifest: Arc::clone(blob.manifest()), path })
         });
-        bring.collect()
+        import.collect()
     }
 
     /// [Writes](Self::write) results along with their imported blobs. Writes nothing and returns `false` if a blob is missing.
@@ -553,10 +557,10 @@ impl Table {
         &self,
         changes: &Changes,
         names: &BTreeMap<u64, CachedFunction>,
-        brought: Vec<Brought>,
+        imported: Vec<ImportedBlob>,
     ) -> Result<bool, heed::Error> {
         let mut txn = self.write_txn()?;
-        for Brought { manifest, path } in brought {
+        for ImportedBlob { manifest, path } in imported {
             let id = manifest.id();
             // May replace a file that was removed, left by a crash, or corrupted.
             self.files.put(&id, &path).map_err(heed::Error::Io)?;

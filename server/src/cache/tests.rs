@@ -70,7 +70,7 @@ fn publish(cache: &mut Cache, owner: &str, numbers: &[u32], bytes: usize, at_ms:
         arguments,
         outcomes,
         held,
-        anew: None,
+        pending_refresh: None,
         owner,
         caching,
         made: SegmentId(0),
@@ -106,14 +106,14 @@ fn look_up(
     found
 }
 
-fn ask(cache: &mut Cache, request: impl FnOnce(Say) -> Request) -> CacheAnswer {
-    let (say, said) = mpsc::channel();
-    cache.ask(request(Say::new(move |answer| say.send(answer).unwrap())));
+fn ask(cache: &mut Cache, request: impl FnOnce(Responder) -> Request) -> CacheAnswer {
+    let (responder, said) = mpsc::channel();
+    cache.ask(request(Responder::new(move |answer| responder.send(answer).unwrap())));
     said.recv().unwrap()
 }
 
 fn functions(cache: &mut Cache) -> Vec<CachedFunction> {
-    match ask(cache, |say| Request::Count { owner: None, now_ms: 0, say }) {
+    match ask(cache, |responder| Request::Count { owner: None, now_ms: 0, responder }) {
         CacheAnswer::Functions { functions, .. } => functions,
         other => panic!("{other:?}"),
     }
@@ -204,7 +204,7 @@ fn only_values_are_published() {
         arguments,
         outcomes,
         held: Vec::new(),
-        anew: None,
+        pending_refresh: None,
         owner,
         caching: caching_of,
         made: SegmentId(0),
@@ -251,7 +251,7 @@ fn workers_keep_long_results_as_long_as_they_are_there() {
             arguments,
             outcomes,
             held,
-            anew: None,
+            pending_refresh: None,
             owner,
             caching,
             made: SegmentId(0),
@@ -311,13 +311,13 @@ fn results_leave_as_asked() {
     publish(&mut cache, "ann", &[1, 2, 3], 1, 0);
     publish(&mut cache, "bob", &[1], 1, 0);
     let reduce = |which, room| {
-        move |say| Request::Reduce {
+        move |responder| Request::Reduce {
             owner: Some("ann".into()),
             which,
             room,
             now_ms: 0,
             since: SegmentId(1),
-            say: Some(say),
+            responder: Some(responder),
         }
     };
     let (namespace, function) = (String::new(), "f".to_owned());
@@ -348,12 +348,12 @@ fn refresh(cache: &mut Cache, number: u32, tag: u16, strings: &[&[u8]]) {
     builder.push(tag, strings.iter().copied());
     let (arguments, outcomes) = (arguments(&[number]), rows(&mut builder));
     let (owner, caching) = ("ann".to_owned(), Caching { refresh: true, ..caching("f") });
-    let anew = cache.note_anew(&arguments, &owner, &caching);
+    let pending_refresh = cache.note_refresh(&arguments, &owner, &caching);
     cache.ask(Request::Publish {
         arguments,
         outcomes,
         held: Vec::new(),
-        anew,
+        pending_refresh,
         owner,
         caching,
         made: SegmentId(1),
@@ -374,9 +374,9 @@ fn a_program_reads_nothing_older_than_what_is_about_to_be_written() {
     functions(&mut cache);
     assert_eq!(find(), Some(vec![1]));
     let caching = Caching { refresh: true, ..caching("f") };
-    let anew = cache.note_anew(&arguments(&[1, 2]), "ann", &caching);
+    let pending_refresh = cache.note_refresh(&arguments(&[1, 2]), "ann", &caching);
     assert_eq!(find(), None);
-    drop(anew);
+    drop(pending_refresh);
     assert_eq!(find(), Some(vec![1]), "nothing came of it");
     refresh(&mut cache, 1, DONE, &[&[9]]);
     assert_ne!(find(), Some(vec![1]));
@@ -422,13 +422,13 @@ fn what_the_disk_does_not_remove_is_no_success() {
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1], 1, 0);
     functions(&mut cache);
-    let clear = |say| Request::Reduce {
+    let clear = |responder| Request::Reduce {
         owner: Some("ann".into()),
         which: CacheSelection::All,
         room: CacheLimits::NONE,
         now_ms: 0,
         since: SegmentId(1),
-        say: Some(say),
+        responder: Some(responder),
     };
     Table::open(dir.path()).unwrap().refuses.store(1, Ordering::Relaxed);
     let CacheAnswer::Failed { cause } = ask(&mut cache, clear) else { panic!("it was refused") };
@@ -444,17 +444,24 @@ fn who_looks_for_results_does_not_wait_while_others_leave() {
     publish(&mut cache, "ann", &(0..100).collect::<Vec<_>>(), 1, 0);
     // Both questions are there before he takes the first.
     let (gate, wait) = mpsc::channel::<()>();
-    let say = Say::new(move |_| _ = wait.recv());
-    cache.ask(Request::Count { owner: None, now_ms: 0, say });
+    let responder = Responder::new(move |_| _ = wait.recv());
+    cache.ask(Request::Count { owner: None, now_ms: 0, responder });
     let (told, tells) = mpsc::channel();
-    let say = || {
+    let responder = || {
         let told = told.clone();
-        Say::new(move |answer| told.send(answer).unwrap())
+        Responder::new(move |answer| told.send(answer).unwrap())
     };
     let (which, room, since, now_ms) = (CacheSelection::All, CacheLimits::NONE, SegmentId(0), 0);
-    cache.ask(Request::Reduce { owner: None, which, room, now_ms, since, say: Some(say()) });
+    cache.ask(Request::Reduce {
+        owner: None,
+        which,
+        room,
+        now_ms,
+        since,
+        responder: Some(responder()),
+    });
     let (owner, keys) = ("ann".to_owned(), vec![key(1)]);
-    cache.ask(Request::Find { owner, keys, now_ms, say: say() });
+    cache.ask(Request::Find { owner, keys, now_ms, responder: responder() });
     drop(gate);
     assert!(matches!(tells.recv().unwrap(), CacheAnswer::Found(_)));
     assert_eq!(tells.recv().unwrap(), CacheAnswer::Gone(100));
@@ -471,10 +478,10 @@ fn namespaces_have_what_all_their_functions_have() {
         assert_eq!(look_up(&mut cache, "ann", &[number as u32], caching, 0), []);
     }
     publish(&mut cache, "ann", &[1, 2], 1, 0);
-    let count = |cache: &mut Cache| match ask(cache, |say| Request::Count {
+    let count = |cache: &mut Cache| match ask(cache, |responder| Request::Count {
         owner: None,
         now_ms: 0,
-        say,
+        responder,
     }) {
         CacheAnswer::Functions { functions, more, namespaces, .. } => {
             (functions.len(), more, namespaces)
@@ -486,8 +493,14 @@ fn namespaces_have_what_all_their_functions_have() {
     let all = &namespaces[0];
     assert_eq!((all.functions, all.results, all.misses), (FUNCTIONS + 1, 2, FUNCTIONS));
     let (which, room, since) = (CacheSelection::All, CacheLimits::NONE, SegmentId(0));
-    let clear =
-        |say| Request::Reduce { owner: None, which, room, now_ms: 0, since, say: Some(say) };
+    let clear = |responder| Request::Reduce {
+        owner: None,
+        which,
+        room,
+        now_ms: 0,
+        since,
+        responder: Some(responder),
+    };
     assert_eq!(ask(&mut cache, clear), CacheAnswer::Gone(2));
     // Nothing is left to be listed, and what was counted stays.
     let (listed, _, namespaces) = count(&mut cache);
@@ -499,8 +512,8 @@ fn a_fault_ends_no_more_than_its_question() {
     let dir = tempfile::tempdir().unwrap();
     let mut cache = Cache::new(config(dir.path(), u64::MAX));
     publish(&mut cache, "ann", &[1], 1, 0);
-    let say = Say::new(|_| panic!("a fault of the test"));
-    cache.ask(Request::Count { owner: None, now_ms: 0, say });
+    let responder = Responder::new(|_| panic!("a fault of the test"));
+    cache.ask(Request::Count { owner: None, now_ms: 0, responder });
     assert_eq!(look_up(&mut cache, "ann", &[1, 2], caching("f"), 0), [(0, 1)]);
 }
 
@@ -517,7 +530,7 @@ fn copy(source: &mut Cache, to: &mut Cache, from: Bound<CacheKey>) {
     let (show, shown) = oneshot::channel();
     source.ask(Request::Show { applied: LogIndex(7), to: show });
     let (applied, table) = shown.blocking_recv().unwrap();
-    to.ask(Request::Copy(Copied { from, applied, page: table.page(from).unwrap() }));
+    to.ask(Request::Copy(CopiedPage { from, applied, page: table.page(from).unwrap() }));
 }
 
 #[test]

@@ -37,30 +37,30 @@ impl Shell {
             }
             Action::Welcome { worker } => {
                 let Some(term) = self.dispatcher.as_ref().map(|d| d.term()) else { return };
-                self.seats.order(worker, ToWorker::Registered { term });
+                self.links.send_to_worker(worker, ToWorker::Registered { term });
                 let revoked: Vec<_> = self.state.trust.revoked().collect();
                 if !revoked.is_empty() {
-                    self.seats.order(worker, ToWorker::Revoked(revoked));
+                    self.links.send_to_worker(worker, ToWorker::Revoked(revoked));
                 }
             }
             Action::Order { worker, number, mut orders } => {
                 let Some(term) = self.dispatcher.as_ref().map(|d| d.term()) else { return };
                 orders.iter_mut().for_each(|order| self.fill(order));
-                self.seats.order(worker, ToWorker::Orders { term, number, orders });
+                self.links.send_to_worker(worker, ToWorker::Orders { term, number, orders });
             }
             Action::Holders { worker, blob, holders } => {
-                self.seats.order(worker, ToWorker::Holders { blob, holders });
+                self.links.send_to_worker(worker, ToWorker::Holders { blob, holders });
             }
             Action::SourceChanged { worker, blob, path } => {
-                self.seats.order(worker, ToWorker::SourceChanged { blob, path });
+                self.links.send_to_worker(worker, ToWorker::SourceChanged { blob, path });
             }
             Action::PassOn { to, blob, from, clients } => self.pass_on(to, blob, from, clients),
             Action::Give { session, of } => {
                 let owner = self.state.sessions.get(&session).map(|known| known.owner.as_str());
                 let given = of.into_iter().map(|of| self.given(of, owner)).collect();
-                self.seats.tell(session, ToClient::Given(given));
+                self.links.send_to_session(session, ToClient::Given(given));
             }
-            Action::Tell { session, message } => self.seats.tell(session, message),
+            Action::Tell { session, message } => self.links.send_to_session(session, message),
             Action::LookUp { batch, range } => self.look_up(batch, range),
             Action::Share { of, with } => self.share(of, with),
             Action::Deliver { session, batch, sequence, outcome, last } => {
@@ -75,7 +75,7 @@ impl Shell {
                         ToClient::SegmentUnreadable { batch, segment, reason }
                     }
                 };
-                self.seats.tell(session, message);
+                self.links.send_to_session(session, message);
             }
         }
     }
@@ -107,7 +107,7 @@ impl Shell {
             Command::OpenBatch { session, batch, .. } => {
                 let reason = reason("a call's context, environment and names");
                 let message = ToClient::Refused { batch: Some(batch), request: None, reason };
-                self.seats.tell(session, message);
+                self.links.send_to_session(session, message);
             }
             Command::Append { batch, .. } => {
                 let reason = reason("the arguments of one message");
@@ -121,14 +121,14 @@ impl Shell {
                 };
                 // Tells the client that the batch exists, so that it can cancel it.
                 let appended = Appended { batch, tasks: known.tasks, sealed: known.sealed };
-                self.seats.tell(job.session, ToClient::Appended(vec![appended]));
+                self.links.send_to_session(job.session, ToClient::Appended(vec![appended]));
                 let message = ToClient::Refused { batch: Some(batch), request: None, reason };
-                self.seats.tell(job.session, message);
+                self.links.send_to_session(job.session, message);
             }
             Command::OpenJob { session, request, .. } => {
                 let reason = reason("a program's names");
                 let message = ToClient::Refused { batch: None, request: Some(request), reason };
-                self.seats.tell(session, message);
+                self.links.send_to_session(session, message);
             }
             Command::Finish { batch, attempt, worker, range, .. } => {
                 let cause = Cause::Program { message: reason("the results of one message") };

@@ -83,7 +83,7 @@ impl Shell {
                     ));
                 }
                 let text = format!("job {id} is being cancelled");
-                self.hear_operator(name, question);
+                self.handle_operator(name, question);
                 Answer::Done(text)
             }
             Question::CancelGroup(id, group) => {
@@ -98,7 +98,7 @@ impl Shell {
                     ));
                 }
                 let text = format!("group {group} of job {id} is being cancelled");
-                self.hear_operator(name, question);
+                self.handle_operator(name, question);
                 Answer::Done(text)
             }
             Question::CancelTask(task) => {
@@ -117,7 +117,7 @@ impl Shell {
                     return nothing_left(*task);
                 }
                 let text = format!("execution {task} is being cancelled");
-                self.hear_operator(name, question);
+                self.handle_operator(name, question);
                 Answer::Done(text)
             }
             Question::CancelBatch(id) => {
@@ -133,7 +133,7 @@ impl Shell {
                     return Answer::Done(format!("batch {id} is over: {how}"));
                 }
                 let text = format!("batch {id} is being cancelled");
-                self.hear_operator(name, question);
+                self.handle_operator(name, question);
                 Answer::Done(text)
             }
         }

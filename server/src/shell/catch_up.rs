@@ -18,7 +18,7 @@ use allhands_common::id::LogIndex;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::cache::{Copied, Page, Request};
+use crate::cache::{CopiedPage, Page, Request};
 use crate::peers::Others;
 use crate::shell::Shell;
 
@@ -30,7 +30,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub(crate) struct CatchUp {
     pub(super) others: Others,
     /// The page being fetched.
-    coming: JoinSet<Copied>,
+    coming: JoinSet<CopiedPage>,
     /// The last entry that removed results or was never applied here. A page's sender must have applied it.
     since: LogIndex,
 }
@@ -47,7 +47,7 @@ impl CatchUp {
 }
 
 /// Waits for the requested page; `None` if none is requested. Cancel-safe.
-pub(crate) async fn copied(catch_up: &mut Option<CatchUp>) -> Option<Copied> {
+pub(crate) async fn copied(catch_up: &mut Option<CatchUp>) -> Option<CopiedPage> {
     let coming = &mut catch_up.as_mut()?.coming;
     // Skip aborted requests.
     while let Some(asked) = coming.join_next().await {
@@ -81,7 +81,7 @@ impl Shell {
     }
 
     /// Passes a received page to the cache, or requests it again if it is outdated.
-    pub(crate) fn take_page(&mut self, copied: Copied) {
+    pub(crate) fn take_page(&mut self, copied: CopiedPage) {
         match &self.catch_up {
             Some(catch_up) if copied.applied < catch_up.since => self.copy(copied.from),
             _ => self.cache.ask(Request::Copy(copied)),
@@ -90,7 +90,7 @@ impl Shell {
 }
 
 /// Asks the coordinators in turn until one that has applied `since` answers. Prefers one with a complete table.
-async fn ask(others: Others, from: Bound<CacheKey>, since: LogIndex) -> Copied {
+async fn ask(others: Others, from: Bound<CacheKey>, since: LogIndex) -> CopiedPage {
     loop {
         let mut second_best = None;
         for other in &others.ids {
@@ -105,7 +105,7 @@ async fn ask(others: Others, from: Bound<CacheKey>, since: LogIndex) -> Copied {
                         }
                     };
                     let is_whole = page.is_whole;
-                    let copied = Copied { from, applied, page };
+                    let copied = CopiedPage { from, applied, page };
                     if is_whole {
                         return copied;
                     }

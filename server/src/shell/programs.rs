@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 
 use crate::peers::Others;
 use crate::shell::Shell;
-use crate::shell::seats::SeatId;
+use crate::shell::links::LinkId;
 
 mod fetch;
 mod store;
@@ -39,35 +39,35 @@ const PROGRAM_BYTES_MAX: u64 = 2 << 30;
 pub(crate) struct Programs {
     /// `None` in an embedded cluster, whose worker has the program already.
     store: Option<Store>,
-    coming: BTreeMap<ProgramId, Coming>,
+    uploads: BTreeMap<ProgramId, Upload>,
     /// Background work on files. `busy` has the programs that it concerns.
-    work: JoinSet<Done>,
+    work: JoinSet<WorkDone>,
     busy: BTreeSet<ProgramId>,
     /// Workers waiting for a program, with the piece that each has requested.
     waiting: BTreeMap<ProgramId, BTreeMap<WorkerId, Piece>>,
     /// Clients to notify when a program is stored.
-    telling: BTreeMap<ProgramId, BTreeSet<SeatId>>,
+    subscribers: BTreeMap<ProgramId, BTreeSet<LinkId>>,
     /// `None` in an embedded cluster.
     pub(super) others: Option<Arc<Others>>,
 }
 
 /// A program that is being received.
 #[derive(Debug)]
-struct Coming {
+struct Upload {
     program: Program,
     /// The link that sends it.
-    from: SeatId,
+    from: LinkId,
     /// The chunks received so far; `None` until the manifest is processed.
     assembly: Option<Assembly>,
 }
 
 /// The result of background work.
 #[derive(Debug)]
-pub(crate) enum Done {
+pub(crate) enum WorkDone {
     /// A manifest was compared with the stored programs.
     Begun { id: ProgramId, result: Result<Assembly, AssemblyError> },
     /// A program was stored.
-    Stored { id: ProgramId, from: SeatId, result: io::Result<Arc<Manifest>> },
+    Stored { id: ProgramId, from: LinkId, result: io::Result<Arc<Manifest>> },
     /// Other coordinators were asked for a program. The result is its manifest, if one had it.
     Fetched { id: ProgramId, result: io::Result<Option<Arc<Manifest>>> },
     /// A file was hashed. The result is its manifest, if the file is the program.
@@ -79,22 +79,22 @@ impl Programs {
     pub(crate) fn open(dir: Option<PathBuf>, others: Option<Others>) -> io::Result<Self> {
         Ok(Self {
             store: dir.map(|dir| Store::open(dir, STORE_BYTES_MAX)).transpose()?,
-            coming: BTreeMap::new(),
+            uploads: BTreeMap::new(),
             work: JoinSet::new(),
             busy: BTreeSet::new(),
             waiting: BTreeMap::new(),
-            telling: BTreeMap::new(),
+            subscribers: BTreeMap::new(),
             others: others.map(Arc::new),
         })
     }
 
     /// Waits for background work to finish; `None` if there is none. Cancel-safe.
-    pub(crate) async fn done(&mut self) -> Option<Done> {
+    pub(crate) async fn done(&mut self) -> Option<WorkDone> {
         // The work does not panic.
         self.work.join_next().await?.ok()
     }
 
-    fn start(&mut self, id: ProgramId, work: impl FnOnce() -> Done + Send + 'static) {
+    fn start(&mut self, id: ProgramId, work: impl FnOnce() -> WorkDone + Send + 'static) {
         self.busy.insert(id);
         self.work.spawn_blocking(work);
     }
@@ -102,31 +102,31 @@ impl Programs {
 
 impl Shell {
     /// Handles a client's offer of a program. The client is notified once the program is stored here.
-    pub(crate) fn offered_program(&mut self, seat: SeatId, program: Program) {
+    pub(crate) fn offered_program(&mut self, link: LinkId, program: Program) {
         let Some(store) = &mut self.programs.store else { return };
         let id = program.id;
-        self.programs.telling.entry(id).or_default().insert(seat);
+        self.programs.subscribers.entry(id).or_default().insert(link);
         match store.is_checked(id) {
             Some(true) => self.tell_holders(id),
             Some(false) if !self.programs.busy.contains(&id) => self.check_program(id),
             Some(false) => {}
-            None => self.want_program(seat, program),
+            None => self.want_program(link, program),
         }
     }
 
     fn tell_holders(&mut self, id: ProgramId) {
-        for seat in self.programs.telling.remove(&id).unwrap_or_default() {
-            self.seats.say(seat, ToClient::HasProgram(id));
+        for link in self.programs.subscribers.remove(&id).unwrap_or_default() {
+            self.links.send_to_client(link, ToClient::HasProgram(id));
         }
     }
 
     /// Requests `program` from a client, unless it is here or already being received.
-    pub(crate) fn want_program(&mut self, seat: SeatId, program: Program) {
+    pub(crate) fn want_program(&mut self, link: LinkId, program: Program) {
         let Some(store) = &self.programs.store else { return };
         let id = program.id;
-        let coming = self.programs.coming.get(&id);
-        let still_coming = coming.is_some_and(|c| self.seats.clients.contains_key(&c.from));
-        if store.has(id) || still_coming || self.programs.busy.contains(&id) {
+        let upload = self.programs.uploads.get(&id);
+        let is_uploading = upload.is_some_and(|c| self.links.clients.contains_key(&c.from));
+        if store.has(id) || is_uploading || self.programs.busy.contains(&id) {
             return;
         }
         if program.bytes > PROGRAM_BYTES_MAX {
@@ -135,52 +135,52 @@ impl Shell {
                 "it has {bytes} bytes, and a program may have {PROGRAM_BYTES_MAX}: strip it of its \
                  debug information, or read large data from files"
             );
-            return self.refuse_program(seat, id, &cause);
+            return self.refuse_program(link, id, &cause);
         }
-        self.programs.coming.insert(id, Coming { program, from: seat, assembly: None });
-        self.ask(seat, id, Piece::Manifest);
+        self.programs.uploads.insert(id, Upload { program, from: link, assembly: None });
+        self.ask(link, id, Piece::Manifest);
     }
 
-    fn ask(&self, seat: SeatId, program: ProgramId, piece: Piece) {
-        self.seats.say(seat, ToClient::WantProgram { program, piece });
+    fn ask(&self, link: LinkId, program: ProgramId, piece: Piece) {
+        self.links.send_to_client(link, ToClient::WantProgram { program, piece });
     }
 
     /// Gives up receiving a program. Tells the client why, and tells waiting workers that it will not come.
-    fn refuse_program(&mut self, seat: SeatId, id: ProgramId, cause: &str) {
-        self.programs.coming.remove(&id);
+    fn refuse_program(&mut self, link: LinkId, id: ProgramId, cause: &str) {
+        self.programs.uploads.remove(&id);
         let reason = format!("the program cannot be stored on coordinator {}: {cause}", self.id);
         let message = ToClient::Refused { batch: None, request: None, reason };
-        self.seats.say(seat, message);
-        self.programs.telling.remove(&id);
+        self.links.send_to_client(link, message);
+        self.programs.subscribers.remove(&id);
         self.unknown_program(id);
     }
 
     /// Workers that wait for a program are told that nobody has it.
     fn unknown_program(&mut self, id: ProgramId) {
         for worker in self.programs.waiting.remove(&id).unwrap_or_default().into_keys() {
-            self.seats.order(worker, ToWorker::ProgramUnknown { program: id });
+            self.links.send_to_worker(worker, ToWorker::ProgramUnknown { program: id });
         }
     }
 
     /// Handles a piece of a program from a client.
-    pub(crate) fn take_piece(&mut self, seat: SeatId, id: ProgramId, piece: Piece, bytes: Bytes) {
+    pub(crate) fn take_piece(&mut self, link: LinkId, id: ProgramId, piece: Piece, bytes: Bytes) {
         let Some(store) = &self.programs.store else { return };
-        let Some(coming) = self.programs.coming.get_mut(&id) else { return };
+        let Some(upload) = self.programs.uploads.get_mut(&id) else { return };
         // Another client may have the same program, but its pieces were not requested.
-        if coming.from != seat || self.programs.busy.contains(&id) {
+        if upload.from != link || self.programs.busy.contains(&id) {
             return;
         }
-        match (&mut coming.assembly, piece) {
+        match (&mut upload.assembly, piece) {
             (None, Piece::Manifest) => {
-                let (dir, length) = (store.dir().to_owned(), coming.program.bytes);
+                let (dir, length) = (store.dir().to_owned(), upload.program.bytes);
                 self.programs.start(id, move || {
                     let result = Assembly::begin(&dir, id, &bytes, length);
-                    Done::Begun { id, result }
+                    WorkDone::Begun { id, result }
                 });
             }
             (Some(assembly), Piece::Chunk(chunk)) => match assembly.take(chunk, &bytes) {
                 Ok(()) => self.go_on(id),
-                Err(error) => self.refuse_program(seat, id, &chain(&error)),
+                Err(error) => self.refuse_program(link, id, &chain(&error)),
             },
             (None | Some(_), _) => {}
         }
@@ -188,35 +188,35 @@ impl Shell {
 
     /// Asks for the next chunk of a program, or stores it.
     fn go_on(&mut self, id: ProgramId) {
-        let Some(coming) = self.programs.coming.get(&id) else { return };
-        let from = coming.from;
-        if let Some(chunk) = coming.assembly.as_ref().and_then(Assembly::next) {
+        let Some(upload) = self.programs.uploads.get(&id) else { return };
+        let from = upload.from;
+        if let Some(chunk) = upload.assembly.as_ref().and_then(Assembly::next) {
             return self.ask(from, id, Piece::Chunk(chunk));
         }
-        let coming = self.programs.coming.remove(&id);
-        let Some(assembly) = coming.and_then(|coming| coming.assembly) else { return };
-        self.programs.start(id, move || Done::Stored { id, from, result: assembly.finish() });
+        let upload = self.programs.uploads.remove(&id);
+        let Some(assembly) = upload.and_then(|upload| upload.assembly) else { return };
+        self.programs.start(id, move || WorkDone::Stored { id, from, result: assembly.finish() });
     }
 
     /// Continues after a manifest was compared with the stored programs.
     fn begun(&mut self, id: ProgramId, result: Result<Assembly, AssemblyError>) {
-        let Some(coming) = self.programs.coming.get(&id) else { return };
-        let (from, is_there) = (coming.from, self.seats.clients.contains_key(&coming.from));
+        let Some(upload) = self.programs.uploads.get(&id) else { return };
+        let (from, is_there) = (upload.from, self.links.clients.contains_key(&upload.from));
         if !is_there {
             // Its client may have come back over another link meanwhile.
-            let program = self.programs.coming.remove(&id).map(|coming| coming.program);
-            let offers = self.programs.telling.get(&id).into_iter().flatten();
-            let mut offers = offers.filter(|seat| self.seats.clients.contains_key(seat));
-            let seat = offers.next().copied().or_else(|| Some(self.source_of(id)?.0));
-            return match (seat, program) {
-                (Some(seat), Some(program)) => self.want_program(seat, program),
+            let program = self.programs.uploads.remove(&id).map(|upload| upload.program);
+            let offers = self.programs.subscribers.get(&id).into_iter().flatten();
+            let mut offers = offers.filter(|link| self.links.clients.contains_key(link));
+            let link = offers.next().copied().or_else(|| Some(self.source_of(id)?.0));
+            return match (link, program) {
+                (Some(link), Some(program)) => self.want_program(link, program),
                 _ => self.unknown_program(id),
             };
         }
         match result {
             Ok(assembly) => {
-                if let Some(coming) = self.programs.coming.get_mut(&id) {
-                    coming.assembly = Some(assembly);
+                if let Some(upload) = self.programs.uploads.get_mut(&id) {
+                    upload.assembly = Some(assembly);
                 }
                 self.go_on(id);
             }
@@ -239,7 +239,7 @@ impl Shell {
                     ToWorker::ProgramUnknown { program }
                 }
             };
-            return self.seats.order(worker, message);
+            return self.links.send_to_worker(worker, message);
         }
         self.programs.waiting.entry(program).or_default().insert(worker, piece);
         if self.programs.busy.contains(&program) {
@@ -248,7 +248,7 @@ impl Shell {
         match self.source_of(program) {
             // The file is from before this process started, and is not checked yet.
             _ if checked.is_some() => self.check_program(program),
-            Some((seat, program)) => self.want_program(seat, program),
+            Some((link, program)) => self.want_program(link, program),
             None => self.fetch_program(program),
         }
     }
@@ -256,10 +256,10 @@ impl Shell {
     /// Checks in the background that a file found at start is the program.
     fn check_program(&mut self, id: ProgramId) {
         let Some(store) = &self.programs.store else { return };
-        let place = store.place(id);
+        let path = store.path(id);
         self.programs.start(id, move || {
-            let result = store::check(&place, id);
-            Done::Checked { id, result }
+            let result = store::check(&path, id);
+            WorkDone::Checked { id, result }
         });
     }
 
@@ -272,30 +272,30 @@ impl Shell {
         self.programs.busy.insert(id);
         self.programs.work.spawn(async move {
             let result = others.fetch(id, dir).await;
-            Done::Fetched { id, result }
+            WorkDone::Fetched { id, result }
         });
     }
 
     /// A connected client that has the program.
-    fn source_of(&self, program: ProgramId) -> Option<(SeatId, Program)> {
+    fn source_of(&self, program: ProgramId) -> Option<(LinkId, Program)> {
         let mut jobs = self.state.jobs.values().filter(|job| job.program.id == program);
         jobs.find_map(|job| {
             // A client that has attached to another's job does not have its program.
             let opener = !job.was_attached();
-            let seat = self.seats.sessions.get(&job.session).filter(|_| opener)?;
-            Some((*seat, job.program.clone()))
+            let link = self.links.sessions.get(&job.session).filter(|_| opener)?;
+            Some((*link, job.program.clone()))
         })
     }
 
     /// Handles the result of background work.
-    pub(crate) fn program_done(&mut self, done: Done) {
+    pub(crate) fn program_done(&mut self, done: WorkDone) {
         let Some(store) = &mut self.programs.store else { return };
         let id = match done {
-            Done::Begun { id, result } => {
+            WorkDone::Begun { id, result } => {
                 self.programs.busy.remove(&id);
                 return self.begun(id, result);
             }
-            Done::Stored { id, from, result } => {
+            WorkDone::Stored { id, from, result } => {
                 self.programs.busy.remove(&id);
                 match result {
                     Ok(manifest) => store.add(manifest),
@@ -304,7 +304,7 @@ impl Shell {
                 self.evict_programs(id);
                 id
             }
-            Done::Fetched { id, result } => {
+            WorkDone::Fetched { id, result } => {
                 self.programs.busy.remove(&id);
                 match result {
                     Ok(Some(manifest)) => {
@@ -319,7 +319,7 @@ impl Shell {
                 }
                 id
             }
-            Done::Checked { id, result } => {
+            WorkDone::Checked { id, result } => {
                 self.programs.busy.remove(&id);
                 match result {
                     Ok(Some(manifest)) => store.add(manifest),

@@ -16,23 +16,23 @@ use allhands_scheduler::{Command, Event, OutcomeSegment};
 use bytes::Bytes;
 use tokio::sync::mpsc::UnboundedSender;
 
-use crate::cache::{Answer, LookedUp, Owner, Request, Rows, Say, machine_ms};
+use crate::cache::{Answer, LookedUp, Owner, Request, Responder, Rows, machine_ms};
 use crate::shell::Shell;
 
 /// No further lookups start while this many bytes wait for the log.
 const RECALLED_BYTES_MAX: usize = 64 << 20;
 
 /// Longest message that is peeked at, in tasks. With more tasks, nobody waits for a single one.
-const GLANCED_MAX: u32 = 64;
+const PEEKED_MAX: u32 = 64;
 
 impl Shell {
     /// Has the cache send a client its hits for new executions at once, before they are committed. If the client's previous
     /// calls were hits, the commit is not hurried either.
-    pub(crate) fn glance(
+    pub(crate) fn peek(
         &mut self,
         owner: &str,
         message: &FromClient,
-        (client, finds): (&UnboundedSender<ToClient>, Arc<AtomicBool>),
+        (client, all_hits): (&UnboundedSender<ToClient>, Arc<AtomicBool>),
     ) {
         let known = |batch: &BatchId| self.state.batches.get(batch).filter(|known| known.kept);
         let (batch, first, segment, spec) = match message {
@@ -48,7 +48,7 @@ impl Shell {
         let Some(caching) = caching.filter(|caching| !caching.refresh) else { return };
         let Ok(segment) = Segment::parse(segment.bytes.clone()) else { return };
         let tasks = segment.tasks();
-        if tasks == 0 || tasks > GLANCED_MAX {
+        if tasks == 0 || tasks > PEEKED_MAX {
             return;
         }
         // The client's message is not validated yet.
@@ -56,10 +56,10 @@ impl Shell {
         let arguments = Rows { segment, rows: TaskRange::new(0, tasks), first };
         let (batch, range) = (*batch, TaskRange::new(first, end));
         let (owner, now_ms, client) = (owner.to_owned(), machine_ms(), client.clone());
-        if finds.load(Ordering::Relaxed) {
+        if all_hits.load(Ordering::Relaxed) {
             self.cache.found_soon.insert((batch, first));
         }
-        self.cache.ask(Request::Glance {
+        self.cache.ask(Request::Peek {
             batch,
             range,
             arguments,
@@ -67,7 +67,7 @@ impl Shell {
             caching,
             now_ms,
             client,
-            finds,
+            all_hits,
         });
     }
 
@@ -125,7 +125,7 @@ impl Shell {
         Some((self.state.job_of(known)?.owner.clone(), caching))
     }
 
-    pub(crate) fn cache_says(&mut self, answer: Answer) {
+    pub(crate) fn handle_cache_answer(&mut self, answer: Answer) {
         match answer {
             Answer::LookedUp(found) => self.looked_up(found),
             Answer::Needed { blobs, no_more } => {
@@ -184,12 +184,12 @@ impl Shell {
         let rows = TaskRange::new(tasks.start - first, tasks.end - first);
         let outcomes = Rows { segment, rows, first: tasks.start };
         let held = self.cache.hold(&outcomes);
-        let anew = self.cache.note_anew(&arguments, &owner, &caching);
+        let pending_refresh = self.cache.note_refresh(&arguments, &owner, &caching);
         self.cache.ask(Request::Publish {
             arguments,
             outcomes,
             held,
-            anew,
+            pending_refresh,
             owner,
             caching,
             made,
@@ -289,16 +289,21 @@ impl Shell {
 
     /// Answers a question about the cache. A client (`owner`) sees only its own results, and an operator sees all. Changes go
     /// through the log to all coordinators, and are answered when they are applied.
-    pub(crate) fn ask_cache(&mut self, owner: Option<String>, question: CacheQuestion, say: Say) {
+    pub(crate) fn ask_cache(
+        &mut self,
+        owner: Option<String>,
+        question: CacheQuestion,
+        responder: Responder,
+    ) {
         let now_ms = machine_ms();
         match (question, owner) {
             (CacheQuestion::Functions, owner) => {
-                self.cache.ask(Request::Count { owner, now_ms, say });
+                self.cache.ask(Request::Count { owner, now_ms, responder });
             }
             (CacheQuestion::Find(keys), Some(owner)) => {
-                self.cache.ask(Request::Find { owner, keys, now_ms, say });
+                self.cache.ask(Request::Find { owner, keys, now_ms, responder });
             }
-            (CacheQuestion::Find(_), None) => say.answer(CacheAnswer::Found(Vec::new())),
+            (CacheQuestion::Find(_), None) => responder.answer(CacheAnswer::Found(Vec::new())),
             (CacheQuestion::Reduce { mut which, room }, owner) => {
                 if let (CacheSelection::Call { key, .. }, Some(owner)) = (&mut which, &owner) {
                     *key = Owner::of(owner).key(key);
@@ -306,7 +311,7 @@ impl Shell {
                 // The id in the high bits makes the number unique among coordinators.
                 let asked = self.id.0 << 48 | self.cache.numbered;
                 self.cache.numbered += 1;
-                self.cache.waiting.insert(asked, say);
+                self.cache.waiting.insert(asked, responder);
                 self.recall(Command::ReduceCache { owner, which, room, asked });
             }
         }
@@ -320,8 +325,8 @@ impl Shell {
         room: CacheLimits,
         (asked, since): (u64, SegmentId),
     ) {
-        let (now_ms, say) = (machine_ms(), self.cache.waiting.remove(&asked));
-        self.cache.ask(Request::Reduce { owner, which, room, now_ms, since, say });
+        let (now_ms, responder) = (machine_ms(), self.cache.waiting.remove(&asked));
+        self.cache.ask(Request::Reduce { owner, which, room, now_ms, since, responder });
     }
 
     /// Proposes a command on behalf of the cache.

@@ -7,7 +7,7 @@
 //! and socket, started on first use, so the log never waits for bulk data.
 
 mod cache;
-mod passing;
+mod pass_through;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, mpsc};
@@ -28,7 +28,7 @@ use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
 use self::cache::Cache;
-use self::passing::{Passing, Sources};
+use self::pass_through::{PassThrough, Sources};
 use crate::shell::Shell;
 
 /// The relay of a coordinator.
@@ -124,13 +124,14 @@ async fn serve(
     stopped: oneshot::Receiver<()>,
 ) {
     let cache = Arc::new(Cache::default());
-    let passing = Arc::new(Passing::new(Arc::clone(&cache), sources, Handle::current()));
+    let pass_through = Arc::new(PassThrough::new(Arc::clone(&cache), sources, Handle::current()));
     // Never redirect: nodes use the relay because they cannot reach the others.
     let config = Config { redirect: Duration::ZERO, ..Config::default() };
     let options = Options { addresses: vec![address], config };
     // The reports are not needed: failures are logged too.
-    let (node, _) = Transfer::start_giving(endpoint, (cache, Arc::clone(&passing) as _), options);
-    passing.begin(node);
+    let (node, _) =
+        Transfer::start_giving(endpoint, (cache, Arc::clone(&pass_through) as _), options);
+    pass_through.begin(node);
     // An error also means that the coordinator has ended.
     _ = stopped.await;
 }
@@ -151,11 +152,12 @@ impl Shell {
                 let by = || running.holder.clone();
                 let mut sources = Vec::new();
                 for (worker, holder, whole) in from {
-                    self.seats.order(worker, ToWorker::Wanted { by: by() });
+                    self.links.send_to_worker(worker, ToWorker::Wanted { by: by() });
                     sources.push((holder, whole));
                 }
                 for (session, client) in clients {
-                    self.seats.tell(session, ToClient::Wanted { blob: blob.id, by: by() });
+                    self.links
+                        .send_to_session(session, ToClient::Wanted { blob: blob.id, by: by() });
                     sources.push((client, true));
                 }
                 running.sources.learn(blob, sources);
@@ -170,10 +172,10 @@ impl Shell {
         };
         match to {
             Asker::Worker(worker) => {
-                self.seats.order(worker, ToWorker::Holders { blob: blob.id, holders });
+                self.links.send_to_worker(worker, ToWorker::Holders { blob: blob.id, holders });
             }
             Asker::Session(session) => {
-                self.seats.tell(session, ToClient::Holders { blob: blob.id, holders });
+                self.links.send_to_session(session, ToClient::Holders { blob: blob.id, holders });
             }
         }
     }

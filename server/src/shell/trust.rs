@@ -33,7 +33,7 @@ const CLOCKS_APART_MAX: Duration = Duration::from_secs(30 * 60);
 
 /// The identity and issuer with which this coordinator admits and rejects peers.
 #[derive(Debug)]
-pub(crate) struct Door {
+pub(crate) struct Credentials {
     /// The identity of all its endpoints.
     pub(crate) identity: Identity,
     /// Issues certificates to joining nodes, if this coordinator can.
@@ -42,12 +42,12 @@ pub(crate) struct Door {
 
 /// A requester waiting for a change to be committed, with the reply that it gets on success.
 #[derive(Debug)]
-pub(crate) enum Waits {
+pub(crate) enum TrustWaiter {
     Operator(oneshot::Sender<Answer>, String),
     Joiner(oneshot::Sender<JoinReply>, JoinReply),
 }
 
-impl Waits {
+impl TrustWaiter {
     /// Sends the reply or the refusal. The requester may be gone.
     fn tell(self, refused: Option<TrustError>) {
         match (self, refused) {
@@ -84,7 +84,7 @@ impl Shell {
     ) {
         let change = by_this_clock(change);
         match self.done(operator, &change) {
-            Ok(done) => self.propose_trust(change, Waits::Operator(answer, done)),
+            Ok(done) => self.propose_trust(change, TrustWaiter::Operator(answer, done)),
             Err(why) => _ = answer.send(Answer::Refused(why)),
         }
     }
@@ -94,9 +94,11 @@ impl Shell {
         self.state.trust.check(change).map_err(|error| error.to_string())?;
         match change {
             Change::AddToken { token, .. } => {
-                let Some(door) = &self.door else { return Err("nobody can join here".into()) };
-                if door.issuing.is_none() {
-                    let coordinator = door.identity.own().name.clone();
+                let Some(credentials) = &self.credentials else {
+                    return Err("nobody can join here".into());
+                };
+                if credentials.issuing.is_none() {
+                    let coordinator = credentials.identity.own().name.clone();
                     return Err(JoinRefusal::NoIssuer { coordinator }.to_string());
                 }
                 if !JOINING.contains(&token.role) {
@@ -134,14 +136,14 @@ impl Shell {
             Change::Revoke { name } => {
                 let known = self.state.trust.identities.contains_key(name)
                     || self.connected().contains_key(name);
-                let machine = self.seats.workers.values().find(|seat| {
-                    let record = seat.worker.and_then(|worker| self.state.workers.get(&worker));
+                let machine = self.links.workers.values().find(|link| {
+                    let record = link.worker.and_then(|worker| self.state.workers.get(&worker));
                     record.is_some_and(|record| record.name == *name)
                 });
-                if let (false, Some(seat)) = (known, machine) {
+                if let (false, Some(link)) = (known, machine) {
                     return Err(format!(
                         "{name} is what a machine is called, and {0} its identity: `allhands identity revoke {0}` keeps it out",
-                        seat.node
+                        link.node
                     ));
                 }
                 let unheard = "; nobody of that name is connected, or has joined with a token";
@@ -163,32 +165,32 @@ impl Shell {
 
     /// The certificate names of all connected clients and workers. Each of them is connected to all coordinators.
     fn connected(&self) -> BTreeMap<&String, Role> {
-        let workers = self.seats.workers.values().map(|seat| (&seat.node, Role::Worker));
-        workers.chain(self.seats.clients.values().map(|seat| (&seat.owner, Role::Client))).collect()
+        let workers = self.links.workers.values().map(|link| (&link.node, Role::Worker));
+        workers.chain(self.links.clients.values().map(|link| (&link.owner, Role::Client))).collect()
     }
 
     /// Handles a request to trade a token for a certificate.
     pub(crate) fn join(&mut self, request: &JoinRequest, answer: oneshot::Sender<JoinReply>) {
         match self.certify(request) {
-            Ok((change, reply)) => self.propose_trust(change, Waits::Joiner(answer, reply)),
+            Ok((change, reply)) => self.propose_trust(change, TrustWaiter::Joiner(answer, reply)),
             Err(refusal) => _ = answer.send(JoinReply::Refused(refusal)),
         }
     }
 
     /// Issues a certificate. It must not be sent until the log has accepted the returned change.
     fn certify(&self, request: &JoinRequest) -> Result<(Change, JoinReply), JoinRefusal> {
-        let door = self.door.as_ref().filter(|_| self.dispatcher.is_some());
-        let Some(door) = door else {
+        let credentials = self.credentials.as_ref().filter(|_| self.dispatcher.is_some());
+        let Some(credentials) = credentials else {
             let leader = self.leadership.leader.map(|leader| leader.id);
             return Err(JoinRefusal::NotLeader { leader: leader.filter(|one| *one != self.id) });
         };
-        let coordinator = || door.identity.own().name.clone();
+        let coordinator = || credentials.identity.own().name.clone();
         let at = now();
         let seconds = at.0.abs_diff(request.clock.0);
         if seconds > CLOCKS_APART_MAX.as_secs() {
             return Err(JoinRefusal::Clocks { coordinator: coordinator(), seconds });
         }
-        let issuing = door.issuing.as_ref();
+        let issuing = credentials.issuing.as_ref();
         let issuing =
             issuing.ok_or_else(|| JoinRefusal::NoIssuer { coordinator: coordinator() })?;
         let id = request.token();
@@ -215,39 +217,39 @@ impl Shell {
             return Err(JoinRefusal::Trust(TrustError::Taken { name, role: *role }));
         }
         let (chain_pem, authority_pem) =
-            (certified.chain_pem, door.identity.authority_pem().to_vec());
+            (certified.chain_pem, credentials.identity.authority_pem().to_vec());
         Ok((change, JoinReply::Certified { chain_pem, authority_pem }))
     }
 
-    fn propose_trust(&mut self, change: Change, waits: Waits) {
+    fn propose_trust(&mut self, change: Change, waiter: TrustWaiter) {
         let command = Command::Trust(change.clone());
         match self.proposals.push(self.now(), command, true) {
-            Ok(()) => self.trust_waits.push((change, waits)),
+            Ok(()) => self.trust_waiters.push((change, waiter)),
             // The command is short, so this does not happen. The requester would ask again.
-            Err(_) => drop(waits),
+            Err(_) => drop(waiter),
         }
     }
 
     /// Applies a decided change, and answers its waiters.
     pub(crate) fn trust_changed(&mut self, change: &Change, refused: Option<&TrustError>) {
         let revoked = self.state.trust.revoked_by(change).filter(|_| refused.is_none());
-        if let (Some(revoked), Some(door)) = (revoked, &self.door) {
-            door.identity.distrust([revoked.clone()]);
-            for worker in self.seats.registered.keys() {
-                self.seats.order(*worker, ToWorker::Revoked(vec![revoked.clone()]));
+        if let (Some(revoked), Some(credentials)) = (revoked, &self.credentials) {
+            credentials.identity.distrust([revoked.clone()]);
+            for worker in self.links.registered.keys() {
+                self.links.send_to_worker(*worker, ToWorker::Revoked(vec![revoked.clone()]));
             }
         }
         if let (Change::Issue { id, name, issued, .. }, None) = (change, refused) {
             tracing::info!(%name, role = %issued.role, token = %id, "has joined with a token");
         }
-        let decided = self.trust_waits.extract_if(.., |(waited, _)| waited == change);
-        decided.for_each(|(_, waits)| waits.tell(refused.cloned()));
+        let decided = self.trust_waiters.extract_if(.., |(waited, _)| waited == change);
+        decided.for_each(|(_, waiter)| waiter.tell(refused.cloned()));
     }
 
     /// Rejects all revoked identities, after a snapshot has replaced the state.
     pub(crate) fn distrust_all(&self) {
-        if let Some(door) = &self.door {
-            door.identity.distrust(self.state.trust.revoked());
+        if let Some(credentials) = &self.credentials {
+            credentials.identity.distrust(self.state.trust.revoked());
         }
     }
 

@@ -10,7 +10,7 @@ use futures_util::{Stream, stream};
 use openraft::{OptionalSend, RaftLogReader};
 
 use super::record::Body;
-use super::{Held, Shared};
+use super::{Inner, Shared};
 use crate::raft::types::{ENTRY_BYTES_MAX, Entry, TypeConfig, Vote};
 
 /// One append message, and one step of every longer read: an entry of the longest kind with its head still fits.
@@ -29,8 +29,8 @@ impl LogReader {
 
     /// The entries `start..end`, as many as fit one read; at least one where there is one.
     fn some(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let held = self.shared.read()?;
-        let Held { log, sizes } = &*held;
+        let inner = self.shared.read()?;
+        let Inner { log, sizes } = &*inner;
         log.read(start, sizes.run(start, end, READ_BYTES_MAX))
             .map(|entry| {
                 let (id, Body(payload)) = entry?;
@@ -41,8 +41,8 @@ impl LogReader {
 
     /// The part of `range` that the log holds.
     fn clamp(&self, range: &impl RangeBounds<u64>) -> io::Result<(u64, u64)> {
-        let held = self.shared.read()?;
-        let state = held.log.log_state();
+        let inner = self.shared.read()?;
+        let state = inner.log.log_state();
         let first = state.purged().map_or(0, |id| id.0.index + 1);
         let next = state.last().map_or(0, |id| id.0.index + 1);
         let start = match range.start_bound() {

@@ -6,11 +6,11 @@ use allhands_common::caching::CacheKey;
 
 use super::Service;
 use crate::cache::table::Page;
-use crate::cache::{Answer, Copied, entry, evict};
+use crate::cache::{Answer, CopiedPage, entry, evict};
 
 impl Service {
     /// Stores those results of a page that are missing here.
-    pub(super) fn copy(&mut self, Copied { from, page, .. }: Copied) {
+    pub(super) fn copy(&mut self, CopiedPage { from, page, .. }: CopiedPage) {
         let Some(table) = self.table() else { return };
         // Another copy may have started since this page was requested.
         if table.lacks().ok().flatten() != Some(from) {

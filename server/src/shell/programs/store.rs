@@ -66,7 +66,7 @@ impl Store {
     }
 
     /// The path of a program's file.
-    pub(super) fn place(&self, id: ProgramId) -> PathBuf {
+    pub(super) fn path(&self, id: ProgramId) -> PathBuf {
         self.dir.join(id.to_string())
     }
 
@@ -96,14 +96,14 @@ impl Store {
     pub(super) fn read(&self, id: ProgramId, piece: Piece) -> io::Result<Bytes> {
         let known = self.known.get(&id).and_then(|known| known.manifest.as_ref());
         let manifest = known.ok_or(io::ErrorKind::NotFound)?;
-        program::read(&File::open(self.place(id))?, manifest, piece)
+        program::read(&File::open(self.path(id))?, manifest, piece)
     }
 
     /// Removes a program and its file.
     pub(super) fn remove(&mut self, id: ProgramId) {
         self.known.remove(&id);
         // A file that cannot be removed is found again at the next start.
-        _ = fs::remove_file(self.place(id));
+        _ = fs::remove_file(self.path(id));
     }
 
     /// Removes the least recently used programs until the rest fits. Never removes a `live` one.
@@ -132,7 +132,7 @@ pub fn serve(dir: &Path, id: ProgramId, piece: Piece) -> Option<Bytes> {
 }
 
 /// The manifest of the file at `path`, if that file is the program `id`. Blocks.
-pub(super) fn check(place: &Path, id: ProgramId) -> io::Result<Option<Arc<Manifest>>> {
-    let manifest = manifest_of(&File::open(place)?)?;
+pub(super) fn check(path: &Path, id: ProgramId) -> io::Result<Option<Arc<Manifest>>> {
+    let manifest = manifest_of(&File::open(path)?)?;
     Ok((id_of(&manifest) == id).then(|| Arc::new(manifest)))
 }

@@ -15,13 +15,13 @@ use crate::cache::{self, Cache};
 use crate::durability::Durability;
 use crate::segments::Segments;
 use crate::shell::Log;
-use crate::shell::seats::{ClientSeat, WorkerSeat};
+use crate::shell::links::{ConnectedClient, ConnectedWorker};
 
 const BYTES: &[u8] = b"#!/bin/sh\n";
 pub(crate) const CLIENT: SessionId = SessionId([1; 16]);
 /// Links of clients.
-const FIRST: SeatId = SeatId(1);
-const OTHER: SeatId = SeatId(2);
+const FIRST: LinkId = LinkId(1);
+const OTHER: LinkId = LinkId(2);
 const WORKER: WorkerId = WorkerId(7);
 
 const CHUNK: usize = CHUNK_BYTES as usize;
@@ -73,26 +73,26 @@ fn rig_in(dir: TempDir) -> Rig {
     let mut shell = Shell::new(CoordinatorId(1), segments, store, cache, Log::Direct);
     shell.lead_alone(u64::MAX);
     let (out, client) = unbounded_channel();
-    for (seat_id, session) in [(FIRST, CLIENT), (OTHER, SessionId([2; 16]))] {
+    for (link_id, session) in [(FIRST, CLIENT), (OTHER, SessionId([2; 16]))] {
         let (out, owner) = (out.clone(), String::new());
-        let finds = Arc::default();
+        let all_hits = Arc::default();
         let (attach, term) = (None, None);
-        let seat = ClientSeat { owner, out, attach, session: Some(session), term, finds };
-        shell.seats.clients.insert(seat_id, seat);
-        shell.seats.sessions.insert(session, seat_id);
+        let link = ConnectedClient { owner, out, attach, session: Some(session), term, all_hits };
+        shell.links.clients.insert(link_id, link);
+        shell.links.sessions.insert(session, link_id);
     }
     let (out, worker) = unbounded_channel();
     let node = "worker-1".to_owned();
     let (held, register, term) = (Vec::new(), None, None);
-    let seat = WorkerSeat { node, out, held, register, worker: Some(WORKER), term };
-    shell.seats.workers.insert(SeatId(3), seat);
-    shell.seats.registered.insert(WORKER, SeatId(3));
+    let link = ConnectedWorker { node, out, held, register, worker: Some(WORKER), term };
+    shell.links.workers.insert(LinkId(3), link);
+    shell.links.registered.insert(WORKER, LinkId(3));
     Rig { shell, client, worker, dir }
 }
 
 impl Rig {
     /// A client says a piece of its program.
-    fn say(&mut self, from: SeatId, bytes: &[u8], piece: Piece) {
+    fn say(&mut self, from: LinkId, bytes: &[u8], piece: Piece) {
         self.shell.take_piece(from, id_of(bytes), piece, piece_of(bytes, piece));
     }
 
@@ -187,14 +187,14 @@ async fn who_comes_back_over_another_link_is_asked_again() {
             rig.work().await;
             assert_eq!(rig.asked(), Some(Piece::Chunk(0)));
         }
-        let seat = rig.shell.seats.clients.remove(&SeatId(1)).unwrap();
-        rig.shell.seats.clients.insert(SeatId(9), seat);
-        rig.shell.seats.sessions.insert(CLIENT, SeatId(9));
+        let link = rig.shell.links.clients.remove(&LinkId(1)).unwrap();
+        rig.shell.links.clients.insert(LinkId(9), link);
+        rig.shell.links.sessions.insert(CLIENT, LinkId(9));
         // Said again over each link.
-        rig.shell.offered_program(SeatId(9), program(BYTES));
+        rig.shell.offered_program(LinkId(9), program(BYTES));
         rig.work().await;
         assert_eq!(rig.asked(), Some(Piece::Manifest));
-        assert_eq!(rig.shell.programs.coming[&id_of(BYTES)].from, SeatId(9));
+        assert_eq!(rig.shell.programs.uploads[&id_of(BYTES)].from, LinkId(9));
     }
 }
 
@@ -242,14 +242,14 @@ fn what_was_not_used_for_longest_makes_room_unless_a_job_uses_it() {
     let ids = [1, 2, 3, 4].map(|n| {
         let manifest = Manifest::of(&[n; 10]).unwrap();
         let id = name_of(&manifest);
-        fs::write(store.place(id), [n; 10]).unwrap();
+        fs::write(store.path(id), [n; 10]).unwrap();
         store.add(Arc::new(manifest));
         id
     });
     store.is_checked(ids[0]);
     store.evict(&BTreeSet::from([ids[1]]));
     assert_eq!(ids.map(|id| store.has(id)), [true, true, false, false]);
-    assert_eq!(ids.map(|id| store.place(id).exists()), [true, true, false, false]);
+    assert_eq!(ids.map(|id| store.path(id).exists()), [true, true, false, false]);
     store.evict(&ids.into());
     assert!(store.has(ids[0]), "what fits stays");
 }

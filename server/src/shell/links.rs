@@ -11,11 +11,11 @@ use tokio::sync::mpsc::UnboundedSender;
 
 /// Identifies a link in this process. Ids ascend in the order of connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct SeatId(pub(crate) u64);
+pub(crate) struct LinkId(pub(crate) u64);
 
 /// A client's link.
 #[derive(Debug)]
-pub(crate) struct ClientSeat {
+pub(crate) struct ConnectedClient {
     /// The name in its certificate.
     pub(crate) owner: String,
     /// The outgoing queue. It needs no bound: deliveries are limited by their batch's credit, and answers by the number of
@@ -28,12 +28,12 @@ pub(crate) struct ClientSeat {
     /// The term in which the leader attached it. Its messages count only in that term.
     pub(crate) term: Option<Term>,
     /// Whether its last cached calls were all hits.
-    pub(crate) finds: Arc<AtomicBool>,
+    pub(crate) all_hits: Arc<AtomicBool>,
 }
 
 /// A worker's link.
 #[derive(Debug)]
-pub(crate) struct WorkerSeat {
+pub(crate) struct ConnectedWorker {
     /// The name in its certificate.
     pub(crate) node: String,
     /// The outgoing queue. Orders are limited by the number of ranges that the worker has room for.
@@ -50,42 +50,42 @@ pub(crate) struct WorkerSeat {
 
 /// The links of all connected clients and workers.
 #[derive(Debug, Default)]
-pub(crate) struct Seats {
-    pub(crate) clients: BTreeMap<SeatId, ClientSeat>,
-    pub(crate) workers: BTreeMap<SeatId, WorkerSeat>,
+pub(crate) struct LinkTable {
+    pub(crate) clients: BTreeMap<LinkId, ConnectedClient>,
+    pub(crate) workers: BTreeMap<LinkId, ConnectedWorker>,
     /// The link of each session attached in this term. `registered` is the same for workers.
-    pub(crate) sessions: BTreeMap<SessionId, SeatId>,
-    pub(crate) registered: BTreeMap<WorkerId, SeatId>,
+    pub(crate) sessions: BTreeMap<SessionId, LinkId>,
+    pub(crate) registered: BTreeMap<WorkerId, LinkId>,
 }
 
-impl Seats {
+impl LinkTable {
     /// Closes the links of all attached peers. They reconnect and attach again, here or elsewhere.
     pub(crate) fn dismiss_attached(&mut self) {
         self.sessions.clear();
         self.registered.clear();
-        self.clients.retain(|_, seat| seat.term.is_none());
-        self.workers.retain(|_, seat| seat.term.is_none());
+        self.clients.retain(|_, link| link.term.is_none());
+        self.workers.retain(|_, link| link.term.is_none());
     }
 
     /// Sends to an attached client. Drops the message if there is none: the client will ask again.
-    pub(crate) fn tell(&self, session: SessionId, message: ToClient) {
-        if let Some(seat) = self.sessions.get(&session).and_then(|seat| self.clients.get(seat)) {
+    pub(crate) fn send_to_session(&self, session: SessionId, message: ToClient) {
+        if let Some(link) = self.sessions.get(&session).and_then(|link| self.clients.get(link)) {
             // A closed link is noticed by its reader.
-            let _ = seat.out.send(message);
+            let _ = link.out.send(message);
         }
     }
 
     /// Sends over a client's link, whether or not this node leads.
-    pub(crate) fn say(&self, seat: SeatId, message: ToClient) {
-        if let Some(seat) = self.clients.get(&seat) {
-            let _ = seat.out.send(message);
+    pub(crate) fn send_to_client(&self, link: LinkId, message: ToClient) {
+        if let Some(link) = self.clients.get(&link) {
+            let _ = link.out.send(message);
         }
     }
 
     /// Sends to a registered worker. Drops the message if there is none: its next inventory shows what it missed.
-    pub(crate) fn order(&self, worker: WorkerId, message: ToWorker) {
-        if let Some(seat) = self.registered.get(&worker).and_then(|seat| self.workers.get(seat)) {
-            let _ = seat.out.send(message);
+    pub(crate) fn send_to_worker(&self, worker: WorkerId, message: ToWorker) {
+        if let Some(link) = self.registered.get(&worker).and_then(|link| self.workers.get(link)) {
+            let _ = link.out.send(message);
         }
     }
 }

@@ -41,7 +41,7 @@ impl Sources {
 }
 
 #[derive(Debug)]
-pub(super) struct Passing {
+pub(super) struct PassThrough {
     cache: Arc<Cache>,
     sources: Arc<Sources>,
     /// The transfer node that serves this store, and also fetches for it.
@@ -49,7 +49,7 @@ pub(super) struct Passing {
     runtime: Handle,
 }
 
-impl Passing {
+impl PassThrough {
     pub(super) const fn new(cache: Arc<Cache>, sources: Arc<Sources>, runtime: Handle) -> Self {
         Self { cache, sources, node: OnceLock::new(), runtime }
     }
@@ -74,7 +74,7 @@ impl Passing {
     }
 }
 
-impl ChunkStore for Passing {
+impl ChunkStore for PassThrough {
     fn manifest(&self, blob: BlobId) -> Result<Option<Arc<Manifest>>, StoreError> {
         Ok(self.cache.manifest(blob)?.or_else(|| self.take(blob, 0..0)))
     }

@@ -7,32 +7,39 @@ use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use allhands_scheduler::{Command, Event};
 
-use super::{News, Shell};
-use crate::cache::{Request, Say};
-use crate::shell::seats::{ClientSeat, SeatId, WorkerSeat};
+use super::{LinkEvent, Shell};
+use crate::cache::{Request, Responder};
+use crate::shell::links::{ConnectedClient, ConnectedWorker, LinkId};
 
 impl Shell {
-    pub(super) fn hear(&mut self, news: News) {
-        match news {
-            News::ClientUp { seat, owner, out } => {
+    pub(super) fn handle_link_event(&mut self, event: LinkEvent) {
+        match event {
+            LinkEvent::ClientUp { link, owner, out } => {
                 self.introduce_leader(|term, leader| {
                     let _ = out.send(ToClient::Leader { term, leader });
                 });
                 if !self.members.all.is_empty() {
                     let _ = out.send(ToClient::Members(self.members.clone()));
                 }
-                let finds = Arc::default();
-                let new = ClientSeat { owner, out, attach: None, session: None, term: None, finds };
-                self.seats.clients.insert(seat, new);
+                let all_hits = Arc::default();
+                let new = ConnectedClient {
+                    owner,
+                    out,
+                    attach: None,
+                    session: None,
+                    term: None,
+                    all_hits,
+                };
+                self.links.clients.insert(link, new);
             }
-            News::WorkerUp { seat, node, out } => {
+            LinkEvent::WorkerUp { link, node, out } => {
                 self.introduce_leader(|term, leader| {
                     let _ = out.send(ToWorker::Leader { term, leader });
                 });
                 if !self.members.all.is_empty() {
                     let _ = out.send(ToWorker::Members(self.members.clone()));
                 }
-                let new = WorkerSeat {
+                let new = ConnectedWorker {
                     node,
                     out,
                     held: Vec::new(),
@@ -40,47 +47,47 @@ impl Shell {
                     worker: None,
                     term: None,
                 };
-                self.seats.workers.insert(seat, new);
+                self.links.workers.insert(link, new);
             }
-            News::Client { seat, message } => self.hear_client(seat, message),
-            News::Worker { seat, message } => self.hear_worker(seat, message),
-            News::Down { seat } => self.leave(seat),
-            News::Ask { question: Question::Cache(question), answer, .. } if self.leads() => {
-                let say = Say::new(move |says| _ = answer.send(Answer::Cache(says)));
-                self.ask_cache(None, question, say);
+            LinkEvent::Client { link, message } => self.handle_client(link, message),
+            LinkEvent::Worker { link, message } => self.handle_worker(link, message),
+            LinkEvent::Down { link } => self.leave(link),
+            LinkEvent::Ask { question: Question::Cache(question), answer, .. } if self.leads() => {
+                let responder = Responder::new(move |says| _ = answer.send(Answer::Cache(says)));
+                self.ask_cache(None, question, responder);
             }
-            News::Ask { name, question: Question::Trust(change), answer } if self.leads() => {
+            LinkEvent::Ask { name, question: Question::Trust(change), answer } if self.leads() => {
                 self.change_trust(&name, change, answer);
             }
-            News::Join { request, answer } => self.join(&request, answer),
-            News::Raise { protocol } => {
+            LinkEvent::Join { request, answer } => self.join(&request, answer),
+            LinkEvent::Raise { protocol } => {
                 if self.dispatcher.is_some() && protocol > self.state.protocol {
                     // The command is short, and the request is repeated until it takes effect.
                     _ = self.proposals.push(self.now(), Command::Raise { protocol }, true);
                 }
             }
-            News::Ask { name, question, answer } => {
+            LinkEvent::Ask { name, question, answer } => {
                 let reply = self.answer(name, question);
                 // The operator may have given up.
                 let _ = answer.send(reply);
             }
-            News::Copy { to } => {
+            LinkEvent::Copy { to } => {
                 self.cache.ask(Request::Show { applied: self.state.applied, to });
             }
         }
     }
 
-    fn hear_client(&mut self, id: SeatId, message: FromClient) {
-        let Some(seat) = self.seats.clients.get_mut(&id) else { return };
+    fn handle_client(&mut self, id: LinkId, message: FromClient) {
+        let Some(link) = self.links.clients.get_mut(&id) else { return };
         if let FromClient::Attach { session, .. } = &message {
-            seat.session = Some(*session);
-            seat.attach = Some(message);
+            link.session = Some(*session);
+            link.attach = Some(message);
             return self.attach_client(id);
         }
-        let (session, term, owner) = (seat.session, seat.term, seat.owner.clone());
-        let (out, finds) = (seat.out.clone(), Arc::clone(&seat.finds));
+        let (session, term, owner) = (link.session, link.term, link.owner.clone());
+        let (out, all_hits) = (link.out.clone(), Arc::clone(&link.all_hits));
         if term.is_some() {
-            self.glance(&owner, &message, (&out, finds));
+            self.peek(&owner, &message, (&out, all_hits));
         }
         match &message {
             // Followers accept programs too.
@@ -94,10 +101,10 @@ impl Shell {
             FromClient::OpenJob { .. } => {}
             FromClient::AskCache { request, question } if term.is_some() => {
                 let request = *request;
-                let say = Say::new(move |answer| {
+                let responder = Responder::new(move |answer| {
                     _ = out.send(ToClient::CacheSays { request, answer });
                 });
-                return self.ask_cache(Some(owner), question.clone(), say);
+                return self.ask_cache(Some(owner), question.clone(), responder);
             }
             FromClient::AskCache { .. } => {}
             FromClient::Attach { .. }
@@ -133,37 +140,37 @@ impl Shell {
     }
 
     /// Attaches a client if this node leads. Otherwise its `Attach` waits.
-    pub(super) fn attach_client(&mut self, id: SeatId) {
+    pub(super) fn attach_client(&mut self, id: LinkId) {
         let Some(term) = self.term() else { return };
-        let Some(seat) = self.seats.clients.get_mut(&id) else { return };
-        let (Some(session), Some(message)) = (seat.session, seat.attach.clone()) else { return };
-        seat.term = Some(term);
-        let owner = seat.owner.clone();
-        self.seats.sessions.insert(session, id);
+        let Some(link) = self.links.clients.get_mut(&id) else { return };
+        let (Some(session), Some(message)) = (link.session, link.attach.clone()) else { return };
+        link.term = Some(term);
+        let owner = link.owner.clone();
+        self.links.sessions.insert(session, id);
         self.events.push(Event::Client { session, owner, message });
     }
 
-    fn hear_worker(&mut self, id: SeatId, message: FromWorker) {
-        let Some(seat) = self.seats.workers.get_mut(&id) else { return };
-        let Some(mut message) = message.joined(&mut seat.held) else { return };
+    fn handle_worker(&mut self, id: LinkId, message: FromWorker) {
+        let Some(link) = self.links.workers.get_mut(&id) else { return };
+        let Some(mut message) = message.joined(&mut link.held) else { return };
         if let FromWorker::Register(registration) = &mut message {
             // Others dial the worker by the name in its certificate, not by a name that it chooses.
-            registration.depot.node = seat.node.clone();
-            seat.worker = Some(registration.worker);
-            seat.register = Some(message);
+            registration.depot.node = link.node.clone();
+            link.worker = Some(registration.worker);
+            link.register = Some(message);
             return self.register_worker(id);
         }
-        let (Some(worker), Some(_)) = (seat.worker, seat.term) else { return };
+        let (Some(worker), Some(_)) = (link.worker, link.term) else { return };
         if let FromWorker::WantProgram { program, piece } = message {
             return self.serve_program(worker, program, piece);
         }
         self.events.push(Event::Worker { worker, message });
     }
 
-    pub(super) fn register_worker(&mut self, id: SeatId) {
+    pub(super) fn register_worker(&mut self, id: LinkId) {
         let Some(term) = self.term() else { return };
-        let Some(seat) = self.seats.workers.get_mut(&id) else { return };
-        let (Some(worker), Some(message)) = (seat.worker, seat.register.take()) else { return };
+        let Some(link) = self.links.workers.get_mut(&id) else { return };
+        let (Some(worker), Some(message)) = (link.worker, link.register.take()) else { return };
         let is_replaced =
             |boot| self.dispatcher.as_ref().is_some_and(|d| d.is_replaced(worker, boot));
         if let FromWorker::Register(registration) = &message
@@ -171,32 +178,32 @@ impl Shell {
         {
             let name = &registration.name;
             tracing::warn!(%worker, name, "is refused: another process of this worker has registered since");
-            self.seats.workers.remove(&id);
+            self.links.workers.remove(&id);
             return;
         }
-        seat.term = Some(term);
-        self.seats.registered.insert(worker, id);
+        link.term = Some(term);
+        self.links.registered.insert(worker, id);
         self.events.push(Event::Worker { worker, message });
     }
 
-    fn leave(&mut self, id: SeatId) {
-        if let Some(seat) = self.seats.clients.remove(&id)
-            && let Some(session) = seat.session
-            && self.seats.sessions.get(&session) == Some(&id)
+    fn leave(&mut self, id: LinkId) {
+        if let Some(link) = self.links.clients.remove(&id)
+            && let Some(session) = link.session
+            && self.links.sessions.get(&session) == Some(&id)
         {
-            self.seats.sessions.remove(&session);
+            self.links.sessions.remove(&session);
             self.events.push(Event::ClientGone { session });
         }
-        if let Some(seat) = self.seats.workers.remove(&id)
-            && let Some(worker) = seat.worker
-            && self.seats.registered.get(&worker) == Some(&id)
+        if let Some(link) = self.links.workers.remove(&id)
+            && let Some(worker) = link.worker
+            && self.links.registered.get(&worker) == Some(&id)
         {
-            self.seats.registered.remove(&worker);
+            self.links.registered.remove(&worker);
             self.events.push(Event::WorkerGone { worker });
         }
     }
 
-    pub(crate) fn hear_operator(&mut self, name: String, question: Question) {
+    pub(crate) fn handle_operator(&mut self, name: String, question: Question) {
         self.events.push(Event::Operator { name, question });
     }
 }

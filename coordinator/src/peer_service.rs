@@ -21,7 +21,7 @@ use crate::raft::node::Node;
 
 /// Serves the links of other coordinators.
 #[derive(Debug, Clone)]
-pub(crate) struct Desk {
+pub(crate) struct PeerService {
     pub(crate) node: Node,
     /// The directory of its programs.
     pub(crate) programs: Arc<Path>,
@@ -32,7 +32,7 @@ pub(crate) struct Desk {
     pub(crate) admission: watch::Receiver<Admission>,
 }
 
-impl Desk {
+impl PeerService {
     /// Answers the calls of coordinator `peer` until its link ends.
     pub(crate) async fn answer(&self, link: Link<PeerFrameBack, PeerFrame>, peer: &str) {
         let (mut sender, mut receiver) = link.split();

@@ -24,12 +24,12 @@ impl Unwritten {
 
 /// Keeps keys in [`Unwritten`]. The writer holds this guard until the results are written or given up.
 #[derive(Debug)]
-pub(crate) struct Anew {
+pub(crate) struct PendingRefresh {
     keys: Vec<CacheKey>,
     known_to: Arc<Unwritten>,
 }
 
-impl Anew {
+impl PendingRefresh {
     pub(super) fn new(keys: Vec<CacheKey>, known_to: &Arc<Unwritten>) -> Self {
         let mut known = known_to.keys();
         keys.iter().for_each(|key| *known.entry(*key).or_default() += 1);
@@ -38,7 +38,7 @@ impl Anew {
     }
 }
 
-impl Drop for Anew {
+impl Drop for PendingRefresh {
     fn drop(&mut self) {
         let mut known = self.known_to.keys();
         for key in &self.keys {
