@@ -67,7 +67,8 @@ pub enum ServeError {
 /// The certificate cannot be used.
 pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(), ServeError> {
     let Config { listener, identity, host, certificate } = config;
-    let tls = tls::https(&identity, certificate.map(read_certificate).transpose()?)?;
+    let certificate = certificate.map(|(chain, key)| read_certificate(chain, key));
+    let tls = tls::https(&identity, certificate.transpose()?)?;
     let address = listener.local_addr()?;
     observer.announce_pages(match address.ip() {
         ip if ip.is_loopback() => format!("http://{address}"),
@@ -93,7 +94,8 @@ pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(
 }
 
 fn read_certificate(
-    (chain, key): (PathBuf, PathBuf),
+    chain: PathBuf,
+    key: PathBuf,
 ) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), ServeError> {
     let read = CertificateDer::pem_file_iter(&chain).and_then(Iterator::collect);
     Ok((

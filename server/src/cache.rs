@@ -399,7 +399,7 @@ impl Cache {
                 Err(error) => {
                     tracing::warn!(%error, "no thread for the result cache: nothing is found in it");
                     if let Request::LookUp { batch, range, .. } = request {
-                        service::answer_nothing((batch, range), &self.answer);
+                        service::answer_nothing(batch, range, &self.answer);
                     }
                     return;
                 }

@@ -44,6 +44,7 @@ use history::Recording;
 use links::{LinkId, LinkTable};
 use programs::Programs;
 use proposals::Proposals;
+use recall::FinishedTasks;
 use relay::Relay;
 use trust::{Credentials, TrustWaiter};
 
@@ -548,10 +549,17 @@ impl Shell {
                 Effect::Keep { segment, bytes } => self.segments.append(*segment, bytes)?,
                 Effect::Drop { segment } => self.segments.discard(*segment),
                 Effect::Publish { batch, tasks, arguments, outcomes, task_us, at_ms } => {
-                    self.publish(*batch, *tasks, *arguments, outcomes, (*task_us, *at_ms));
+                    self.publish(FinishedTasks {
+                        batch: *batch,
+                        tasks: *tasks,
+                        arguments: *arguments,
+                        outcomes,
+                        task_us: *task_us,
+                        at_ms: *at_ms,
+                    });
                 }
                 Effect::ReduceCache { owner, which, room, asked, since } => {
-                    self.reduce_cache(owner.clone(), which.clone(), *room, (*asked, *since));
+                    self.reduce_cache(owner.clone(), which.clone(), *room, *asked, *since);
                     if let Some(catch_up) = &mut self.catch_up {
                         catch_up.removed(index);
                     }

@@ -35,11 +35,15 @@ type ByKey = HashMap<CacheKey, PendingResult>;
 #[derive(Debug, Default)]
 pub(super) struct LongResults {
     pending: Arc<Mutex<ByKey>>,
-    running: Option<(Sender<Job>, JoinHandle<()>)>,
+    running: Option<(Sender<Import>, JoinHandle<()>)>,
 }
 
 /// One result to import, with its function.
-type Job = (CacheKey, PendingResult, (u64, CachedFunction));
+struct Import {
+    key: CacheKey,
+    result: PendingResult,
+    function: (u64, CachedFunction),
+}
 
 impl LongResults {
     /// Locks the pending results.
@@ -50,7 +54,8 @@ impl LongResults {
     /// Queues a result for import. Returns `false` if too much is pending, or no thread can be started.
     pub(super) fn import(
         &mut self,
-        (table, config): (&Arc<Table>, &Config),
+        table: &Arc<Table>,
+        config: &Config,
         key: CacheKey,
         result: PendingResult,
         function: (u64, CachedFunction),
@@ -69,7 +74,7 @@ impl LongResults {
         }
         self.pending().insert(key, result.clone());
         if self.running.is_none() {
-            let (jobs, taken) = mpsc::channel::<Job>();
+            let (jobs, taken) = mpsc::channel::<Import>();
             let (table, config, pending) =
                 (Arc::clone(table), config.clone(), Arc::clone(&self.pending));
             let work = move || {
@@ -89,7 +94,7 @@ impl LongResults {
         }
         if let Some((jobs, _)) = &self.running {
             // The thread runs until this sender is dropped.
-            _ = jobs.send((key, result, function));
+            _ = jobs.send(Import { key, result, function });
         }
         true
     }
@@ -138,7 +143,8 @@ fn keep(
     kept.unwrap_or(false)
 }
 
-fn archive(table: &Table, config: &Config, pending: &Mutex<ByKey>, (key, result, function): Job) {
+fn archive(table: &Table, config: &Config, pending: &Mutex<ByKey>, job: Import) {
+    let Import { key, result, function } = job;
     if !keep(table, &key, &result, function)
         // The result that it should have replaced is outdated.
         && let Err(error) = table.remove(&[key])

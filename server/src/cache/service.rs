@@ -76,11 +76,19 @@ pub(super) struct Service {
     answers: UnboundedSender<Answer>,
 }
 
+/// The results in a [`Request::Publish`]. The fields are described there.
+#[derive(Clone, Copy)]
+struct Publication<'a> {
+    arguments: &'a Rows,
+    outcomes: &'a Rows,
+    held: &'a [Blob],
+    made: SegmentId,
+    at_ms: u64,
+    task_us: u32,
+}
+
 /// Answers for the tasks of a [`Request::LookUp`] as if there were no results.
-pub(super) fn answer_nothing(
-    (batch, range): (BatchId, TaskRange),
-    answers: &UnboundedSender<Answer>,
-) {
+pub(super) fn answer_nothing(batch: BatchId, range: TaskRange, answers: &UnboundedSender<Answer>) {
     let (keys, found) = (vec![None; range.len() as usize], Outcomes::default());
     _ = answers.send(Answer::LookedUp(found.finish(batch, range, keys)));
 }
@@ -174,7 +182,7 @@ impl Service {
             tracing::error!("the result cache has panicked over a question, and goes on");
             self.is_evicting = false;
             if let Some((batch, range)) = asked {
-                answer_nothing((batch, range), &self.answers);
+                answer_nothing(batch, range, &self.answers);
             }
         }
     }
@@ -205,16 +213,14 @@ impl Service {
     fn take(&mut self, request: Request) {
         match request {
             Request::LookUp { batch, range, arguments, owner, caching, now_ms } => {
-                let (keys, found) =
-                    self.look_up((range, true), &arguments, &owner, &caching, now_ms);
+                let (keys, found) = self.look_up(range, true, &arguments, &owner, &caching, now_ms);
                 // The loop may be gone.
                 _ = self.answers.send(Answer::LookedUp(found.finish(batch, range, keys)));
             }
             Request::Peek { batch, range, arguments, owner, caching, now_ms, client, all_hits } => {
                 // Do not count these hits: the regular lookup counts them.
                 let counts = std::mem::take(&mut self.fresh.counts);
-                let (_, found) =
-                    self.look_up((range, false), &[arguments], &owner, &caching, now_ms);
+                let (_, found) = self.look_up(range, false, &[arguments], &owner, &caching, now_ms);
                 self.fresh.counts = counts;
                 let found = found.finish(batch, range, Vec::new());
                 let all = found.found.covers(range);
@@ -237,14 +243,15 @@ impl Service {
                 at_ms,
                 task_us,
             } => {
-                let when = (made, at_ms, task_us);
-                self.publish(
-                    (&arguments, &outcomes, &held),
-                    pending_refresh.as_ref(),
-                    &owner,
-                    &caching,
-                    when,
-                );
+                let publication = Publication {
+                    arguments: &arguments,
+                    outcomes: &outcomes,
+                    held: &held,
+                    made,
+                    at_ms,
+                    task_us,
+                };
+                self.publish(publication, pending_refresh.as_ref(), &owner, &caching);
                 if !self.fresh.results.is_empty() {
                     self.pending_refresh.extend(pending_refresh);
                 }
@@ -290,7 +297,7 @@ impl Service {
                 let reader = table.as_ref().and_then(|table| table.read().ok());
                 let pending = self.long_results.pending();
                 let find = |key| {
-                    let found = self.find((reader.as_ref(), &pending), &whose.key(key));
+                    let found = self.find(reader.as_ref(), &pending, &whose.key(key));
                     let (head, outcome) = found?;
                     let blobs = outcome.blobs().unwrap_or_default();
                     Some(CachedResult {
@@ -326,7 +333,8 @@ impl Service {
     /// Finds a result, whether it is written yet or not.
     fn find<'a>(
         &'a self,
-        (reader, pending): (Option<&'a Reader<'_>>, &'a HashMap<CacheKey, PendingResult>),
+        reader: Option<&'a Reader<'_>>,
+        pending: &'a HashMap<CacheKey, PendingResult>,
         key: &CacheKey,
     ) -> Option<(Head, Outcome<'a>)> {
         if let Some(fresh) = self.fresh.results.get(key) {
@@ -353,7 +361,8 @@ impl Service {
     /// Looks up the tasks in `range`. Results that need blobs are hits only if `long` is set.
     fn look_up(
         &mut self,
-        (range, long): (TaskRange, bool),
+        range: TaskRange,
+        long: bool,
         arguments: &[Rows],
         owner: &str,
         caching: &Caching,
@@ -376,7 +385,7 @@ impl Service {
             if let Some(known) = keys.get_mut((index - range.start) as usize) {
                 *known = Some(key);
             }
-            let result = self.find((reader.as_ref(), &pending), &key);
+            let result = self.find(reader.as_ref(), &pending, &key);
             let result = result.filter(|(head, _)| is_young_enough(caching, head, now_ms));
             let needs = result.and_then(|(_, outcome)| outcome.blobs());
             let is_there = needs.is_some_and(|needs| {
@@ -423,12 +432,12 @@ impl Service {
 
     fn publish(
         &mut self,
-        (arguments, outcomes, held): (&Rows, &Rows, &[Blob]),
+        publication: Publication<'_>,
         pending_refresh: Option<&Arc<PendingRefresh>>,
         owner: &str,
         caching: &Caching,
-        (made, at_ms, task_us): (SegmentId, u64, u32),
     ) {
+        let Publication { arguments, outcomes, held, made, at_ms, task_us } = publication;
         let function = self.name(owner, caching);
         let codec = outcomes.segment.codec();
         let head = Head { at_ms, function, used_h: hour_of(at_ms), task_us };
@@ -467,7 +476,7 @@ impl Service {
             if self.config.beside.is_none() {
                 self.add(key, Some(bytes));
                 needed.extend(needs);
-            } else if !self.import(key, (bytes, pending_refresh.cloned()), &needs, held) {
+            } else if !self.import(key, bytes, pending_refresh.cloned(), &needs, held) {
                 self.add(key, None);
             }
         }
@@ -489,7 +498,8 @@ impl Service {
     fn import(
         &mut self,
         key: CacheKey,
-        (bytes, pending_refresh): (Vec<u8>, Option<Arc<PendingRefresh>>),
+        bytes: Vec<u8>,
+        pending_refresh: Option<Arc<PendingRefresh>>,
         needs: &[BlobRef],
         held: &[Blob],
     ) -> bool {
@@ -504,7 +514,7 @@ impl Service {
             self.fresh.results.remove(&key);
         }
         let result = PendingResult { bytes, blobs, _pending_refresh: pending_refresh };
-        self.long_results.import((&table, &self.config), key, result, function)
+        self.long_results.import(&table, &self.config, key, result, function)
     }
 
     /// Tells the loop which blobs workers must keep, and which they no longer need to keep.

@@ -307,7 +307,7 @@ impl Table {
         let mut results: Vec<_> = changes.results.iter().collect();
         results.sort_unstable_by_key(|(key, _)| **key);
         for (key, bytes) in results {
-            self.subtract(txn, (&mut counts, &mut needs), key)?;
+            self.subtract(txn, &mut counts, &mut needs, key)?;
             let Some(bytes) = bytes else {
                 self.results.delete(txn, &key.0)?;
                 continue;
@@ -332,7 +332,8 @@ impl Table {
     fn subtract(
         &self,
         txn: &RwTxn<'_>,
-        (counts, needs): (&mut BTreeMap<u64, Count>, &mut Needs),
+        counts: &mut BTreeMap<u64, Count>,
+        needs: &mut Needs,
         key: &CacheKey,
     ) -> Result<(), heed::Error> {
         if let Some(old) = self.results.get(txn, &key.0)?
@@ -506,7 +507,7 @@ impl Table {
         let mut txn = self.write_txn()?;
         let (mut counts, mut needs, mut results) = (BTreeMap::new(), Needs::new(), 0);
         for key in keys {
-            self.subtract(&txn, (&mut counts, &mut needs), key)?;
+            self.subtract(&txn, &mut counts, &mut needs, key)?;
             results += u64::from(self.results.delete(&mut txn, &key.0)?);
         }
         self.count(&mut txn, counts, &BTreeMap::new())?;

@@ -87,7 +87,7 @@ impl Shell {
         let (session, term, owner) = (link.session, link.term, link.owner.clone());
         let (out, all_hits) = (link.out.clone(), Arc::clone(&link.all_hits));
         if term.is_some() {
-            self.peek(&owner, &message, (&out, all_hits));
+            self.peek(&owner, &message, &out, all_hits);
         }
         match &message {
             // Followers accept programs too.

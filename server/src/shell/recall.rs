@@ -25,6 +25,19 @@ const RECALLED_BYTES_MAX: usize = 64 << 20;
 /// Longest message that is peeked at, in tasks. With more tasks, nobody waits for a single one.
 const PEEKED_MAX: u32 = 64;
 
+/// Cached tasks that have ended, as an `Effect::Publish` reports them.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FinishedTasks<'a> {
+    pub(crate) batch: BatchId,
+    pub(crate) tasks: TaskRange,
+    /// The segment of their arguments, and the task of its first row.
+    pub(crate) arguments: (SegmentId, u32),
+    /// The segment of their outcomes, and the task of its first row.
+    pub(crate) outcomes: &'a (Bytes, u32),
+    pub(crate) task_us: u32,
+    pub(crate) at_ms: u64,
+}
+
 impl Shell {
     /// Has the cache send a client its hits for new executions at once, before they are committed. If the client's previous
     /// calls were hits, the commit is not hurried either.
@@ -32,7 +45,8 @@ impl Shell {
         &mut self,
         owner: &str,
         message: &FromClient,
-        (client, all_hits): (&UnboundedSender<ToClient>, Arc<AtomicBool>),
+        client: &UnboundedSender<ToClient>,
+        all_hits: Arc<AtomicBool>,
     ) {
         let known = |batch: &BatchId| self.state.batches.get(batch).filter(|known| known.kept);
         let (batch, first, segment, spec) = match message {
@@ -169,14 +183,15 @@ impl Shell {
     }
 
     /// Passes the outcomes of tasks to the cache. Every coordinator does this when it applies their entry.
-    pub(crate) fn publish(
-        &mut self,
-        batch: BatchId,
-        tasks: TaskRange,
-        (arguments, of): (SegmentId, u32),
-        (outcomes, first): &(Bytes, u32),
-        (task_us, at_ms): (u32, u64),
-    ) {
+    pub(crate) fn publish(&mut self, finished: FinishedTasks<'_>) {
+        let FinishedTasks {
+            batch,
+            tasks,
+            arguments: (arguments, of),
+            outcomes: (outcomes, first),
+            task_us,
+            at_ms,
+        } = finished;
         let Some((owner, caching)) = self.cached(batch) else { return };
         let made = arguments;
         let Some(arguments) = self.rows(arguments, of, tasks) else { return };
@@ -323,7 +338,8 @@ impl Shell {
         owner: Option<String>,
         which: CacheSelection,
         room: CacheLimits,
-        (asked, since): (u64, SegmentId),
+        asked: u64,
+        since: SegmentId,
     ) {
         let (now_ms, responder) = (machine_ms(), self.cache.waiting.remove(&asked));
         self.cache.ask(Request::Reduce { owner, which, room, now_ms, since, responder });
