@@ -157,7 +157,7 @@ pub(crate) struct QuicPeers {
     lanes: Arc<Lanes>,
     /// The protocol version of the latest link to each peer.
     protocols: Arc<Mutex<BTreeMap<NodeId, u16>>>,
-    /// Rate limit for logging silent peers. openraft calls them ten times a second, and its own logging is off.
+    /// Rate limit for logging silent peers. openraft calls them ten times a second, and its own warnings are filtered out.
     silence: Mutex<Silence>,
 }
 

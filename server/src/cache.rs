@@ -230,7 +230,7 @@ impl Responder {
 
 impl std::fmt::Debug for Responder {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Say")
+        f.write_str("Responder")
     }
 }
 

@@ -65,7 +65,8 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
         div.heading {
             div.buttons {
                 @for (name, which, key) in [("Workers", By::Workers, "w"), ("Calls", By::Calls, "c")] {
-                    a.button href=(by(which)) data-key=(key) title={ "Key: " (key) } aria-current=[(which == params.by).then_some("true")] { (name) }
+                    a.button href=(by(which)) data-key=(key) title={ "Key: " (key) }
+                        aria-current=[(which == params.by).then_some("true")] { (name) }
                 }
                 @if let Some(caller) = under.and_then(|task| run.tries(task).pop()) {
                     span { "called by " a href=(task_link(run.summary.job, caller.stretch.first())) { (run.title(caller)) } }

@@ -124,7 +124,8 @@ impl Segments {
         Ok(missing)
     }
 
-    /// Discards all segments but `live`, and returns the live ones that are missing. Called after the state was replaced. A node that misses a segment must fetch it or stop.
+    /// Discards all segments but `live`, and returns the live ones that are missing. Called after the state was replaced.
+    /// A node that misses a segment must fetch it or stop.
     pub fn retain(&self, live: &BTreeSet<SegmentId>) -> Result<Vec<SegmentId>, MaintainError> {
         let mut state = self.writable()?;
         let dead: Vec<_> = state.index.ids().filter(|id| !live.contains(id)).collect();
