@@ -23,21 +23,21 @@ use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 
-use crate::admission::{Admission, AdmissionError, Entering};
+use crate::admission::{Admission, AdmissionError, AdmissionTask};
 use crate::config::Config;
-use crate::desk::Desk;
 use crate::directory::{self, Directory, DirectoryError};
 use crate::history;
-use crate::links::Porter;
-use crate::members::Registrar;
+use crate::links::Acceptor;
+use crate::members::MembershipChanger;
 use crate::observer::Observer;
+use crate::peer_service::PeerService;
 use crate::peers::QuicPeers;
 use crate::protocol;
 use crate::raft::config::{Compaction, Config as RaftConfig};
 use crate::raft::error::{StartError, StoppedError};
 use crate::raft::node::Node;
 
-/// How long another coordinator may take to lead: an election takes longer.
+/// How long a hand-over of leadership may take. An election takes longer.
 const HAND_OVER: Duration = Duration::from_secs(1);
 
 /// Why a coordinator does not run, or runs no more.
@@ -49,9 +49,9 @@ pub enum RunError {
     /// The certificate is another coordinator's.
     #[error("the identity is of `{name}`, this is {expected}: give it the folder of {expected}")]
     Identity {
-        /// Whose certificate it is.
+        /// The name in the certificate.
         name: String,
-        /// Whose it should be.
+        /// The name that it should have.
         expected: String,
     },
     /// Its segments or its programs cannot be opened.
@@ -66,22 +66,22 @@ pub enum RunError {
     /// Its directory is not the one that it used last.
     #[error(transparent)]
     Directory(#[from] DirectoryError),
-    /// It cannot come to take part.
+    /// It cannot be admitted to the cluster.
     #[error("the coordinator cannot take part")]
     Admission(#[from] AdmissionError),
     /// It had to stop.
     #[error("the coordinator had to stop. What it acknowledged is in {dir}{}", advice(source))]
     Stopped {
-        /// Its data.
+        /// Its data directory.
         dir: PathBuf,
         /// Why it stopped.
         source: StoppedError,
     },
 }
 
-/// What to do after a stop, where that is known.
+/// Advice for the operator after a stop, if there is any.
 fn advice(source: &StoppedError) -> &'static str {
-    // What openraft passes on is text.
+    // openraft passes the error on as text.
     let is_full =
         |errno: Errno| source.cause.contains(&format!("(os error {})", errno.raw_os_error()));
     if [Errno::NOSPC, Errno::DQUOT, Errno::FBIG].into_iter().any(is_full) {
@@ -91,7 +91,7 @@ fn advice(source: &StoppedError) -> &'static str {
     }
 }
 
-/// A coordinator that runs.
+/// A running coordinator.
 #[derive(Debug)]
 pub struct Coordinator {
     endpoint: Endpoint,
@@ -100,7 +100,7 @@ pub struct Coordinator {
     segments: Segments,
     observer: Observer,
     admission: watch::Receiver<Admission>,
-    entering: Mutex<JoinHandle<Result<(), AdmissionError>>>,
+    admission_task: Mutex<JoinHandle<Result<(), AdmissionError>>>,
     tasks: Vec<JoinHandle<()>>,
     address: SocketAddr,
     dir: PathBuf,
@@ -140,7 +140,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
         dir: config.dir.join("raft"),
         durability: config.durability,
         compaction: Compaction::default(),
-        may_stand: directory.log() != directory::Log::Copying,
+        may_stand: directory.log() != directory::LogStatus::Copying,
     };
     // The log is restored through the loop, so the loop starts first and gets the log when it is up.
     let (up, is_up) = tokio::sync::oneshot::channel();
@@ -167,7 +167,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     let (entrance, core_loop) = allhands_server::clustered(parts, core_requests, is_up)?;
     let core_loop = tokio::spawn(core_loop);
     let node = Node::start(raft, segments.clone(), Arc::clone(&peers), core).await?;
-    // Whoever does not wait for it has stopped, which `Coordinator::stopped` tells.
+    // If the loop no longer waits for this, it has stopped, which `Coordinator::stopped` reports.
     let _ = up.send(Arc::new(node.clone()));
     let (told, admission) = watch::channel(Admission::Waits { answering: 1, of: places.len() });
     let copying = tokio::spawn(history::follow(history.clone(), node.clone(), Arc::clone(&peers)));
@@ -180,29 +180,29 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
         url: Arc::default(),
         tickets: Arc::default(),
     };
-    let desk = Desk {
+    let peer_service = PeerService {
         observer: observer.clone(),
         node: node.clone(),
         programs: programs_dir.into(),
         entrance: entrance.clone(),
         admission: admission.clone(),
     };
-    let registrar = Registrar {
+    let changer = MembershipChanger {
         node: node.clone(),
         peers: Arc::clone(&peers),
         entrance: entrance.clone(),
         identity: config.identity.clone(),
-        one: Arc::default(),
+        step_lock: Arc::default(),
     };
     let raising = protocol::follow(node.clone(), Arc::clone(&peers), entrance.clone());
     let raising = tokio::spawn(raising);
-    let porter = Porter::new(entrance, desk, registrar, issuing);
-    let accepting = tokio::spawn(porter.serve(endpoint.clone()));
+    let acceptor = Acceptor::new(entrance, peer_service, changer, issuing);
+    let accepting = tokio::spawn(acceptor.serve(endpoint.clone()));
     let (others, members) = (Arc::clone(&peers), node.members());
     let following = tokio::spawn(async move { others.follow(members).await });
     let removal = Arc::clone(&peers);
-    let entering = Entering { node: node.clone(), peers, places, directory };
-    let entering = Mutex::new(tokio::spawn(async move { entering.enter(&told).await }));
+    let admission_task = AdmissionTask { node: node.clone(), peers, places, directory };
+    let admission_task = Mutex::new(tokio::spawn(async move { admission_task.enter(&told).await }));
     let renewing = tokio::spawn(renewal::keep(config.identity, Vec::new()));
     let (tasks, dir) =
         (vec![core_loop, accepting, following, raising, renewing, copying], config.dir);
@@ -213,14 +213,14 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
         segments,
         observer,
         admission,
-        entering,
+        admission_task,
         tasks,
         address,
         dir,
     })
 }
 
-/// Where others reach this machine: the address of its own name, if that is known by now.
+/// The address at which others reach this machine: what its own member name resolves to, or else the listening address.
 async fn reached_at(config: &Config) -> IpAddr {
     let own = config.members.iter().find(|(id, _)| *id == config.id);
     let Some((_, place)) = own else { return config.listen.ip() };
@@ -235,34 +235,34 @@ impl Coordinator {
         self.address
     }
 
-    /// Who looks at it from inside this process.
+    /// A handle for inspecting it from this process.
     pub fn observer(&self) -> Observer {
         self.observer.clone()
     }
 
-    /// Who leads, as far as it knows.
+    /// The current leader, as far as it knows.
     pub fn leadership(&self) -> watch::Receiver<Leadership> {
         self.node.leader()
     }
 
-    /// How it takes part. Ends when it does so as any other, or never will.
+    /// Its admission status. The channel closes when it is fully admitted, or never will be.
     pub fn admission(&self) -> watch::Receiver<Admission> {
         self.admission.clone()
     }
 
-    /// Waits until it takes part as any other.
+    /// Waits until it is fully admitted.
     ///
     /// # Errors
-    /// It never will.
+    /// Admission has failed for good.
     pub async fn admitted(&self) -> Result<(), RunError> {
-        // Whoever tells has ended then.
+        // The channel closes when the admission task ends.
         let mut admission = self.admission.clone();
         while admission.changed().await.is_ok() {}
-        let mut entering = self.entering.lock().await;
+        let mut admission_task = self.admission_task.lock().await;
         if *self.admission.borrow() == Admission::Whole {
             return Ok(());
         }
-        match (&mut *entering).await {
+        match (&mut *admission_task).await {
             Ok(entered) => Ok(entered?),
             Err(_) => Err(self.stopped().await),
         }
@@ -282,26 +282,26 @@ impl Coordinator {
         self.peers.removed().await;
     }
 
-    /// Waits until it has to stop of itself, and tells whoever is connected why.
+    /// Waits until it stops on a failure, and tells all connected peers why.
     pub async fn stopped(&self) -> RunError {
         let error = RunError::Stopped { source: self.node.stopped().await, dir: self.dir.clone() };
         self.endpoint.fail(&chain(&error)).await;
         error
     }
 
-    /// Ends it. What it acknowledged is on disk already. One that leads hands over first: programs wait for a moment then,
-    /// and not for an election.
+    /// Stops it. Everything that it acknowledged is on disk already. A leader hands over first, so programs wait only for a
+    /// moment, not for an election.
     pub async fn stop(self) {
         if timeout(HAND_OVER, self.node.hand_over()).await.is_err() {
             tracing::warn!("no other coordinator has taken the lead: the others elect one");
         }
         self.endpoint.close("the coordinator is shutting down").await;
-        self.entering.into_inner().abort();
+        self.admission_task.into_inner().abort();
         self.node.stop().await;
         self.tasks.iter().for_each(JoinHandle::abort);
-        // It answers when it has written what it was given.
+        // The history answers only after it has written all earlier requests.
         _ = timeout(HAND_OVER, self.observer.history.list()).await;
-        // The log has them too, so that nothing is lost if it fails: the next start has less to do.
+        // A failure loses nothing, because the log has the segments too. Syncing saves work at the next start.
         _ = spawn_blocking(move || self.segments.sync()).await;
     }
 }

@@ -1,4 +1,4 @@
-//! The shape of a run: a box for each function, which a click opens into its tasks, a few at a time.
+//! The graph of a run: one box per function. A click expands a box into its tasks, a few at a time.
 
 use std::collections::BTreeMap;
 
@@ -13,22 +13,22 @@ use super::task::state;
 use crate::draw::graph::{Edges, Node, Relation, draw};
 use crate::layout::{task_link, with};
 
-/// Boxes of an open function.
+/// Limit on the boxes of an expanded function.
 const OPEN_MAX: usize = 12;
 
-/// Functions with a box. The last stands for all others.
+/// Limit on functions with a box. The last box stands for all the rest.
 const FUNCTIONS_MAX: usize = 48;
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(super) struct Asked {
-    /// The function that is open.
+pub(super) struct Params {
+    /// The expanded function.
     open: Option<String>,
-    /// Its spans before those that are shown.
+    /// The number of its spans to skip.
     skip: usize,
 }
 
-pub(super) fn body(run: &Run, asked: Asked) -> Markup {
+pub(super) fn body(run: &Run, params: Params) -> Markup {
     let job = &run.summary;
     let functions = &job.functions[..job.functions.len().min(FUNCTIONS_MAX)];
     if functions.is_empty() {
@@ -52,7 +52,7 @@ pub(super) fn body(run: &Run, asked: Asked) -> Markup {
                     count(counts.tasks),
                     if counts.tasks == 1 { "" } else { "s" }
                 ),
-                link: with(&Asked { open: Some(name.clone()), skip: 0 }),
+                link: with(&Params { open: Some(name.clone()), skip: 0 }),
                 is_group: counts.tasks > 1,
                 has_failed: counts.failed > 0,
             })
@@ -65,7 +65,7 @@ pub(super) fn body(run: &Run, asked: Asked) -> Markup {
     let places: Vec<_> =
         run.functions.iter().map(|name| place(name).unwrap_or(nodes.len() - 1)).collect();
     let node_of = |span: &Span| places.get(span.function as usize).copied();
-    let open = asked.open.as_ref().and_then(place);
+    let open = params.open.as_ref().and_then(place);
     let mut opened: Vec<&Span> = Vec::new();
     if let Some(open) = open {
         opened.extend(
@@ -73,12 +73,12 @@ pub(super) fn body(run: &Run, asked: Asked) -> Markup {
         );
         opened.sort_by_key(|span| span.stretch.submitted);
         let all = opened.len();
-        opened = opened.into_iter().skip(asked.skip).take(OPEN_MAX).collect();
+        opened = opened.into_iter().skip(params.skip).take(OPEN_MAX).collect();
         let skip =
-            Some(asked.skip.saturating_add(OPEN_MAX)).filter(|next| *next < all).unwrap_or(0);
+            Some(params.skip.saturating_add(OPEN_MAX)).filter(|next| *next < all).unwrap_or(0);
         nodes[open] = nodes[open].take().filter(|_| opened.len() < all).map(|node| Node {
             text: format!("{} more", count((all - opened.len()) as u64)),
-            link: with(&Asked { skip, ..asked }),
+            link: with(&Params { skip, ..params }),
             ..node
         });
     }
@@ -110,11 +110,11 @@ pub(super) fn body(run: &Run, asked: Asked) -> Markup {
     }
 }
 
-/// What joins the tasks of a run, counted between their boxes.
+/// Counts the relations between the tasks of a run, by pair of boxes.
 fn edges(run: &Run, node: impl Fn(TaskId) -> Option<usize>) -> Edges {
     let mut joined: Vec<(TaskId, TaskId, Relation, u32)> = Vec::new();
     for spans in run.spans.chunk_by(|one, next| one.stretch.batch == next.stretch.batch) {
-        // Tasks before this one are counted, however often they were tried.
+        // Tasks below this index are counted already. A task counts once, however often it was tried.
         let mut counted = 0;
         for Span { stretch, parent, .. } in spans.iter().filter(|span| span.stretch.is_try()) {
             let task = |index| TaskId { batch: stretch.batch, index };

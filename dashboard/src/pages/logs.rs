@@ -14,18 +14,18 @@ const LINES_MAX: usize = 500;
 
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
-pub(super) struct Asked {
+pub(super) struct Params {
     q: String,
 }
 
-pub(super) fn body(run: &Run, Asked { q }: Asked) -> Markup {
+pub(super) fn body(run: &Run, Params { q }: Params) -> Markup {
     html! {
         div.heading { (search(&q, "Search by level, task or text")) }
         (lines(run, |task, line| is_found(&q, || format!("{} {} {line}", line.level, run.task_title(task)))))
     }
 }
 
-/// The last lines that are wanted.
+/// A table of the last log lines that `is_wanted` selects.
 pub(super) fn lines(run: &Run, is_wanted: impl Fn(TaskId, &Line) -> bool) -> Markup {
     let lines = run.events.iter().filter_map(|(at, event)| match event {
         Event::Logged { task, line, .. } if is_wanted(*task, line) => Some((at.0, *task, line)),

@@ -1,5 +1,5 @@
-//! The thread that reads and writes the table: one request after the other, so that what was published is found by whoever
-//! asks next, also before it is written.
+//! The thread that reads and writes the table. It handles requests in order, so a lookup finds every result published before
+//! it, even one that is not written yet.
 
 mod copy;
 
@@ -26,47 +26,47 @@ use allhands_common::wire::client::ToClient;
 use allhands_store::blobs::Blob;
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::anew::Anew;
 use super::entry::{self, Head, Outcome, hour_of};
-use super::long_results::{Coming, LongResults};
+use super::long_results::{LongResults, PendingResult};
 use super::outcomes::Outcomes;
+use super::refresh::PendingRefresh;
 use super::stale::Stale;
-use super::table::{Changes, Gone, Reader, Table, function_id};
-use super::{Answer, Config, Owner, Request, Rows, count, evict, is_good};
+use super::table::{Changes, Reader, Removal, Table, function_id};
+use super::{Answer, Config, Owner, Request, Rows, count, evict, is_young_enough};
 
-/// What was published is written when nobody has asked for so long, ...
+/// Published results are written after this long without a request.
 const QUIET: Duration = Duration::from_millis(5);
-/// ... or when it has waited for so long, ...
+/// Published results are written after this long at the latest.
 const LATEST: Duration = Duration::from_millis(100);
-/// ... or when it is so much: writing it takes some ten milliseconds, for which others wait.
+/// Published results are written once there are this many, or `BYTES_MAX` of them. That blocks requests for some 10 ms.
 const RESULTS_MAX: usize = 2048;
 const BYTES_MAX: usize = 4 << 20;
 
-/// So much is found at once, and the rest when that is on its way: it lies in memory until it is in the log.
+/// A lookup stops after this many bytes of hits, and resumes later. Hits stay in memory until they are in the log.
 const FOUND_BYTES_MAX: usize = 1 << 20;
 
-/// Counts alone are written that rarely: a hit costs no write.
+/// Statistics alone are written this rarely, so that a hit costs no write.
 const COUNTS_LATEST: Duration = Duration::from_mins(1);
 
-/// The thread's own.
+/// The state of the service thread.
 pub(super) struct Service {
     config: Config,
     requests: Receiver<Request>,
-    /// One that waits until he has taken results out.
+    /// A request deferred until the running eviction ends.
     next: Option<Request>,
-    takes_out: bool,
-    /// `None` until it is needed; or why it cannot be had.
+    is_evicting: bool,
+    /// `None` until first use. Then the table, or the reason why it cannot be opened.
     table: Option<Result<Arc<Table>, String>>,
-    /// What is not written yet.
+    /// Changes that are not written yet.
     fresh: Changes,
     fresh_bytes: usize,
-    /// Kept until that is written.
-    anew: Vec<Arc<Anew>>,
-    /// Since when there are results among it, ...
+    /// Guards held until `fresh` is written.
+    pending_refresh: Vec<Arc<PendingRefresh>>,
+    /// When the oldest result in `fresh` was added.
     since: Option<Instant>,
-    /// ... or anything.
+    /// When the oldest statistics in `fresh` were added.
     counted_since: Option<Instant>,
-    /// Functions that this process has met.
+    /// Functions that this process has seen, by id.
     names: BTreeMap<u64, CachedFunction>,
     /// Calls whose results are not kept.
     stale: Stale,
@@ -76,11 +76,19 @@ pub(super) struct Service {
     answers: UnboundedSender<Answer>,
 }
 
+/// The results in a [`Request::Publish`]. The fields are described there.
+#[derive(Clone, Copy)]
+struct Publication<'a> {
+    arguments: &'a Rows,
+    outcomes: &'a Rows,
+    held: &'a [Blob],
+    made: SegmentId,
+    at_ms: u64,
+    task_us: u32,
+}
+
 /// Answers for the tasks of a [`Request::LookUp`] as if there were no results.
-pub(super) fn answer_nothing(
-    (batch, range): (BatchId, TaskRange),
-    answers: &UnboundedSender<Answer>,
-) {
+pub(super) fn answer_nothing(batch: BatchId, range: TaskRange, answers: &UnboundedSender<Answer>) {
     let (keys, found) = (vec![None; range.len() as usize], Outcomes::default());
     _ = answers.send(Answer::LookedUp(found.finish(batch, range, keys)));
 }
@@ -96,11 +104,11 @@ impl Service {
             config,
             requests,
             next: None,
-            takes_out: false,
+            is_evicting: false,
             table: None,
             fresh: Changes::default(),
             fresh_bytes: 0,
-            anew: Vec::new(),
+            pending_refresh: Vec::new(),
             since: None,
             counted_since: None,
             names: BTreeMap::new(),
@@ -111,13 +119,13 @@ impl Service {
         }
     }
 
-    /// Works until nobody can ask any more; then everything is written.
+    /// Serves requests until the handle is dropped, then writes everything.
     pub(super) fn run(mut self) {
         loop {
             let wait = match (self.since, self.counted_since) {
                 (Some(since), _) => LATEST.saturating_sub(since.elapsed()).min(QUIET),
                 (None, Some(since)) => COUNTS_LATEST.saturating_sub(since.elapsed()),
-                // Nothing is to be done until somebody asks.
+                // Nothing to write: wait for a request.
                 (None, None) => Duration::MAX,
             };
             let next = self.next.take().map(Ok);
@@ -141,15 +149,15 @@ impl Service {
         self.since.is_some() && is_much
     }
 
-    /// Between two steps of taking results out, which may take minutes: does what tasks wait for, in the order in which it
-    /// was asked for, until somebody wants something else.
+    /// Runs between two steps of an eviction, which may take minutes. Serves the requests that tasks wait for, in order, and
+    /// stops at the first request of another kind.
     fn answer_meanwhile(&mut self) {
         while self.next.is_none()
             && let Ok(request) = self.requests.try_recv()
         {
             match request {
                 Request::LookUp { .. }
-                | Request::Glance { .. }
+                | Request::Peek { .. }
                 | Request::Publish { .. }
                 | Request::Outdate { .. }
                 | Request::Find { .. } => {
@@ -163,31 +171,31 @@ impl Service {
         }
     }
 
-    /// Does what is asked for. If it panics over that, it is as if there were no results: tasks wait for an answer.
+    /// Handles a request. After a panic, a lookup is answered without hits, because tasks wait for the answer.
     fn take_or_answer(&mut self, request: Request) {
         let asked = match &request {
             Request::LookUp { batch, range, .. } => Some((*batch, *range)),
             _ => None,
         };
-        // What is half done then is of a cache.
+        // Half-done work is acceptable in a cache.
         if catch_unwind(AssertUnwindSafe(|| self.take(request))).is_err() {
             tracing::error!("the result cache has panicked over a question, and goes on");
-            self.takes_out = false;
+            self.is_evicting = false;
             if let Some((batch, range)) = asked {
-                answer_nothing((batch, range), &self.answers);
+                answer_nothing(batch, range, &self.answers);
             }
         }
     }
 
-    /// The table, if it can be had.
+    /// The table, or `None` if it cannot be opened.
     fn table(&mut self) -> Option<Arc<Table>> {
         self.opened().ok()
     }
 
-    /// The table, opened when it is first needed.
+    /// The table, opened on first use.
     ///
     /// # Errors
-    /// Why it cannot be had.
+    /// The table cannot be opened.
     fn opened(&mut self) -> Result<Arc<Table>, String> {
         let open = || {
             Table::open(&self.config.directory).map_err(|error| {
@@ -205,24 +213,22 @@ impl Service {
     fn take(&mut self, request: Request) {
         match request {
             Request::LookUp { batch, range, arguments, owner, caching, now_ms } => {
-                let (keys, found) =
-                    self.look_up((range, true), &arguments, &owner, &caching, now_ms);
-                // Whoever asked may lead no more.
+                let (keys, found) = self.look_up(range, true, &arguments, &owner, &caching, now_ms);
+                // The loop may be gone.
                 _ = self.answers.send(Answer::LookedUp(found.finish(batch, range, keys)));
             }
-            Request::Glance { batch, range, arguments, owner, caching, now_ms, client, finds } => {
-                // They are counted when they are looked up again.
+            Request::Peek { batch, range, arguments, owner, caching, now_ms, client, all_hits } => {
+                // Do not count these hits: the regular lookup counts them.
                 let counts = std::mem::take(&mut self.fresh.counts);
-                let (_, found) =
-                    self.look_up((range, false), &[arguments], &owner, &caching, now_ms);
+                let (_, found) = self.look_up(range, false, &[arguments], &owner, &caching, now_ms);
                 self.fresh.counts = counts;
                 let found = found.finish(batch, range, Vec::new());
                 let all = found.found.covers(range);
-                if finds.swap(all, Ordering::Relaxed) && !all {
+                if all_hits.swap(all, Ordering::Relaxed) && !all {
                     _ = self.answers.send(Answer::Missed);
                 }
                 for (range, segment) in found.outcomes {
-                    // One that is gone hears it when it comes back.
+                    // A disconnected client gets the outcomes when it reconnects.
                     _ = client.send(ToClient::Recalled { batch, range, segment: segment.into() });
                 }
             }
@@ -230,61 +236,68 @@ impl Service {
                 arguments,
                 outcomes,
                 held,
-                anew,
+                pending_refresh,
                 owner,
                 caching,
                 made,
                 at_ms,
                 task_us,
             } => {
-                let when = (made, at_ms, task_us);
-                self.publish((&arguments, &outcomes, &held), anew.as_ref(), &owner, &caching, when);
+                let publication = Publication {
+                    arguments: &arguments,
+                    outcomes: &outcomes,
+                    held: &held,
+                    made,
+                    at_ms,
+                    task_us,
+                };
+                self.publish(publication, pending_refresh.as_ref(), &owner, &caching);
                 if !self.fresh.results.is_empty() {
-                    self.anew.extend(anew);
+                    self.pending_refresh.extend(pending_refresh);
                 }
                 let bytes = outcomes.segment.bytes().len();
                 self.unpublished.fetch_sub(bytes, Ordering::Relaxed);
             }
-            Request::Outdate { keys, made, anew } => {
+            Request::Outdate { keys, made, pending_refresh } => {
                 for key in keys {
                     if !self.stale.has(&key, made) {
                         self.stale.note(key, made);
                         self.add(key, None);
                     }
                 }
-                self.anew.extend(anew);
+                self.pending_refresh.extend(pending_refresh);
             }
             Request::Needed => {
                 self.write();
                 let needed = self.table().map(|table| table.needed().unwrap_or_default());
                 self.tell_needed(needed.unwrap_or_default(), Vec::new());
             }
-            Request::Reduce { owner, which, room, now_ms, since, say } => {
+            Request::Reduce { owner, which, room, now_ms, since, responder } => {
                 if let CacheSelection::Call { key, .. } = &which {
                     self.stale.note(*key, since);
                 }
                 let gone = self.reduce(owner.as_deref(), &which, room, now_ms);
-                if let Some(say) = say {
+                if let Some(responder) = responder {
                     let failed = |cause| CacheAnswer::Failed { cause };
-                    say.answer(gone.map_or_else(failed, CacheAnswer::Gone));
+                    responder.answer(gone.map_or_else(failed, CacheAnswer::Gone));
                 }
             }
-            Request::Count { owner, now_ms, say } => {
+            Request::Count { owner, now_ms, responder } => {
                 self.finish();
                 let read = |table: Arc<Table>| table.functions().map_err(|error| chain(&error));
                 let is_theirs = |of: &CachedFunction| owner.as_ref().is_none_or(|o| *o == of.owner);
-                say.answer(match self.opened().and_then(read) {
+                responder.answer(match self.opened().and_then(read) {
                     Ok(all) => count::answer(all.into_values().filter(is_theirs), now_ms),
                     Err(cause) => CacheAnswer::Failed { cause },
                 });
             }
-            Request::Find { owner, keys, now_ms, say } => {
+            Request::Find { owner, keys, now_ms, responder } => {
                 let whose = Owner::of(&owner);
                 let table = self.table();
                 let reader = table.as_ref().and_then(|table| table.read().ok());
-                let coming = self.long_results.coming();
+                let pending = self.long_results.pending();
                 let find = |key| {
-                    let found = self.find((reader.as_ref(), &coming), &whose.key(key));
+                    let found = self.find(reader.as_ref(), &pending, &whose.key(key));
                     let (head, outcome) = found?;
                     let blobs = outcome.blobs().unwrap_or_default();
                     Some(CachedResult {
@@ -295,13 +308,13 @@ impl Service {
                     })
                 };
                 let found = keys.iter().map(find).collect();
-                drop(coming);
-                say.answer(CacheAnswer::Found(found));
+                drop(pending);
+                responder.answer(CacheAnswer::Found(found));
             }
             Request::CatchUp { missed } => {
                 if missed {
                     self.note_lacks(Some(Bound::Unbounded));
-                    // It says itself what is wrong.
+                    // `reduce` logs its own errors.
                     _ = self.reduce(None, &CacheSelection::All, CacheLimits::NONE, 0);
                 }
                 self.tell_lacks();
@@ -310,24 +323,25 @@ impl Service {
             Request::Show { applied, to } => {
                 self.write();
                 if let Some(table) = self.table() {
-                    // Whoever has asked may be gone.
+                    // The requester may be gone.
                     _ = to.send((applied, table));
                 }
             }
         }
     }
 
-    /// A result, written or not.
+    /// Finds a result, whether it is written yet or not.
     fn find<'a>(
         &'a self,
-        (reader, coming): (Option<&'a Reader<'_>>, &'a HashMap<CacheKey, Coming>),
+        reader: Option<&'a Reader<'_>>,
+        pending: &'a HashMap<CacheKey, PendingResult>,
         key: &CacheKey,
     ) -> Option<(Head, Outcome<'a>)> {
         if let Some(fresh) = self.fresh.results.get(key) {
             return entry::decode(key, fresh.as_ref()?);
         }
-        match coming.get(key) {
-            Some(Coming { bytes, .. }) => entry::decode(key, bytes),
+        match pending.get(key) {
+            Some(PendingResult { bytes, .. }) => entry::decode(key, bytes),
             None => reader?.get(key),
         }
     }
@@ -344,10 +358,11 @@ impl Service {
         id
     }
 
-    /// What there is for the tasks `range`, `long` results too.
+    /// Looks up the tasks in `range`. Results that need blobs are hits only if `long` is set.
     fn look_up(
         &mut self,
-        (range, long): (TaskRange, bool),
+        range: TaskRange,
+        long: bool,
         arguments: &[Rows],
         owner: &str,
         caching: &Caching,
@@ -356,7 +371,7 @@ impl Service {
         let id = self.name(owner, caching);
         let table = self.table();
         let reader = table.as_ref().and_then(|table| table.read().ok());
-        let coming = self.long_results.coming();
+        let pending = self.long_results.pending();
         let whose = Owner::of(owner);
         let mut keys = vec![None; range.len() as usize];
         let (mut found, mut used) = (Outcomes::default(), Vec::new());
@@ -370,8 +385,8 @@ impl Service {
             if let Some(known) = keys.get_mut((index - range.start) as usize) {
                 *known = Some(key);
             }
-            let result = self.find((reader.as_ref(), &coming), &key);
-            let result = result.filter(|(head, _)| is_good(caching, head, now_ms));
+            let result = self.find(reader.as_ref(), &pending, &key);
+            let result = result.filter(|(head, _)| is_young_enough(caching, head, now_ms));
             let needs = result.and_then(|(_, outcome)| outcome.blobs());
             let is_there = needs.is_some_and(|needs| {
                 needs.is_empty() || long && self.provide(reader.as_ref(), needs, index, &mut found)
@@ -387,7 +402,7 @@ impl Service {
                 used.push(key);
             }
         }
-        drop(coming);
+        drop(pending);
         let count = self.fresh.counts.entry(id).or_default();
         count.hits += hits;
         count.misses += misses;
@@ -398,7 +413,7 @@ impl Service {
         (keys, found)
     }
 
-    /// Has the blobs that the result of a task needs where its caller looks for them; `false` if they are gone.
+    /// Makes the blobs of a hit available to its caller. Returns `false` if they are gone.
     fn provide(
         &self,
         reader: Option<&Reader<'_>>,
@@ -407,7 +422,7 @@ impl Service {
         found: &mut Outcomes,
     ) -> bool {
         let Some(beside) = &self.config.beside else {
-            // The leader knows who has them.
+            // The leader knows which workers have them.
             found.needs.push((index, needs.into_iter().map(|blob| blob.id).collect()));
             return true;
         };
@@ -417,12 +432,12 @@ impl Service {
 
     fn publish(
         &mut self,
-        (arguments, outcomes, held): (&Rows, &Rows, &[Blob]),
-        anew: Option<&Arc<Anew>>,
+        publication: Publication<'_>,
+        pending_refresh: Option<&Arc<PendingRefresh>>,
         owner: &str,
         caching: &Caching,
-        (made, at_ms, task_us): (SegmentId, u64, u32),
     ) {
+        let Publication { arguments, outcomes, held, made, at_ms, task_us } = publication;
         let function = self.name(owner, caching);
         let codec = outcomes.segment.codec();
         let head = Head { at_ms, function, used_h: hour_of(at_ms), task_us };
@@ -433,7 +448,7 @@ impl Service {
             let Some((tag, arity)) = outcomes.segment.row(row, &mut strings) else { continue };
             let (value, names) = (strings[0], if arity == 2 { strings[1] } else { &[] });
             let outcome = Outcome { tag, codec, value, names };
-            // A value, and none that names what only its program has.
+            // Cache only values, and none that refer to data that only their program has.
             let Some(needs) = outcome.blobs() else { continue };
             let key = whose.key(&key);
             if self.stale.has(&key, made) {
@@ -456,23 +471,22 @@ impl Service {
                 self.add(key, None);
                 continue;
             }
-            let names = of_nobody(names);
+            let names = without_worker(names);
             let bytes = entry::encode(&key, &head, Outcome { names: &names, ..outcome });
             if self.config.beside.is_none() {
                 self.add(key, Some(bytes));
                 needed.extend(needs);
-            } else if !self.bring(key, (bytes, anew.cloned()), &needs, held) {
+            } else if !self.import(key, bytes, pending_refresh.cloned(), &needs, held) {
                 self.add(key, None);
             }
         }
         self.tell_needed(needed, Vec::new());
     }
 
-    /// A result is to be written. If there is none, because what was computed cannot be kept, what is there goes: it is not
-    /// right any more.
+    /// Queues a result for writing. `None` removes the old result, which is outdated if the new one cannot be stored.
     fn add(&mut self, key: CacheKey, bytes: Option<Vec<u8>>) {
-        if self.long_results.coming().contains_key(&key) {
-            // An older one is on its way, and would take the place of this.
+        if self.long_results.pending().contains_key(&key) {
+            // An older long result is pending, and would overwrite this one.
             self.long_results.finish();
         }
         self.fresh_bytes += bytes.as_ref().map_or(0, Vec::len);
@@ -480,11 +494,12 @@ impl Service {
         self.since.get_or_insert_with(Instant::now);
     }
 
-    /// A long result of an embedded cluster is to be written; `false` if that cannot be.
-    fn bring(
+    /// Queues a long result of an embedded cluster for import. Returns `false` if it cannot be stored.
+    fn import(
         &mut self,
         key: CacheKey,
-        (bytes, anew): (Vec<u8>, Option<Arc<Anew>>),
+        bytes: Vec<u8>,
+        pending_refresh: Option<Arc<PendingRefresh>>,
         needs: &[BlobRef],
         held: &[Blob],
     ) -> bool {
@@ -495,39 +510,39 @@ impl Service {
         let (Some(table), Some(function)) = (self.table(), function) else { return false };
         if self.fresh.results.contains_key(&key) {
             self.write_fresh();
-            // If the disk has refused it: this is newer.
+            // If that write failed, the older result is still in `fresh`.
             self.fresh.results.remove(&key);
         }
-        let result = Coming { bytes, blobs, _anew: anew };
-        self.long_results.bring((&table, &self.config), key, result, function)
+        let result = PendingResult { bytes, blobs, _pending_refresh: pending_refresh };
+        self.long_results.import(&table, &self.config, key, result, function)
     }
 
-    /// Workers are to keep blobs, or need not any more.
+    /// Tells the loop which blobs workers must keep, and which they no longer need to keep.
     fn tell_needed(&self, blobs: Vec<BlobRef>, no_more: Vec<BlobId>) {
         if self.config.beside.is_none() && !(blobs.is_empty() && no_more.is_empty()) {
-            // Who does not lead does not listen.
+            // Only a leader uses this.
             _ = self.answers.send(Answer::Needed { blobs, no_more });
         }
     }
 
-    /// Writes all that there is.
+    /// Writes everything, including pending long results.
     fn finish(&mut self) {
         self.write();
         self.long_results.finish();
     }
 
-    /// Writes what is fresh, and makes room if there is too much then.
+    /// Writes `fresh`, then evicts if the cache is over its limits.
     fn write(&mut self) {
         let is_new = !self.fresh.results.is_empty();
         self.write_fresh();
-        if let Some(table) = self.table().filter(|_| is_new && !self.takes_out) {
+        if let Some(table) = self.table().filter(|_| is_new && !self.is_evicting) {
             let config = self.config.clone();
-            self.takes_out = true;
+            self.is_evicting = true;
             match evict::make_room(&table, &config, &mut || self.answer_meanwhile()) {
                 Ok(gone) => self.tell_needed(Vec::new(), gone),
                 Err(error) => tracing::warn!(%error, "the result cache cannot be made smaller"),
             }
-            self.takes_out = false;
+            self.is_evicting = false;
         }
     }
 
@@ -539,7 +554,7 @@ impl Service {
         let Some(table) = self.table() else { return self.forget() };
         let written = table.write(&self.fresh, &self.names).or_else(|error| {
             tracing::warn!(%error, results = self.fresh.results.len(), "results were not written to the cache: they will be computed again");
-            // What they were to take the place of is not right any more.
+            // The results that they should have replaced are outdated.
             self.fresh.results.values_mut().for_each(|bytes| *bytes = None);
             table.write(&self.fresh, &self.names)
         });
@@ -552,7 +567,7 @@ impl Service {
         }
     }
 
-    /// The disk refuses everything. What is there and should not be is not found, until it goes with what is written next.
+    /// Handles a disk that refuses all writes. Outdated results stay hidden in `fresh` until a later write removes them.
     fn hide_outdated(&mut self, table: &Table, error: &str) {
         tracing::warn!(error, "what is out of date in the result cache cannot be removed");
         let reader = table.read();
@@ -566,13 +581,13 @@ impl Service {
     fn forget(&mut self) {
         self.fresh = Changes::default();
         self.fresh_bytes = 0;
-        self.anew.clear();
+        self.pending_refresh.clear();
     }
 
-    /// Takes results out. How many went.
+    /// Removes results, and returns how many.
     ///
     /// # Errors
-    /// What the disk says: some may still be there.
+    /// The disk failed. Some of the results may remain.
     fn reduce(
         &mut self,
         owner: Option<&str>,
@@ -591,13 +606,13 @@ impl Service {
                             && which.includes(&function.namespace, &function.function)
                     })
                 };
-                self.takes_out = true;
+                self.is_evicting = true;
                 let gone = table.reduce(theirs, room, now_ms, &mut || self.answer_meanwhile());
-                self.takes_out = false;
+                self.is_evicting = false;
                 gone
             }),
         };
-        let Gone { results, blobs } = gone.map_err(|error| {
+        let Removal { results, blobs } = gone.map_err(|error| {
             let error = chain(&error);
             tracing::warn!(error, "results cannot be taken out of the cache");
             error
@@ -607,17 +622,17 @@ impl Service {
     }
 }
 
-/// What a result names, without who has made it: whoever is to keep it has it.
-fn of_nobody(names: &[u8]) -> Vec<u8> {
+/// Re-encodes a result's names without the worker that made it. Other workers keep its blobs from now on.
+fn without_worker(names: &[u8]) -> Vec<u8> {
     let mut string = Vec::new();
     if let Ok(names) = Names::read(names) {
-        // Numbers, which nothing refuses.
+        // Encoding numbers cannot fail.
         _ = codec::encode(&Names { worker: None, ..names }, &mut string);
     }
     string
 }
 
-/// The tasks that have keys, and these, by their arguments.
+/// Index and key of each task whose arguments have a key.
 pub(super) fn keys_of(rows: &Rows) -> impl Iterator<Item = (u32, CacheKey)> + '_ {
     (rows.first..).zip(rows.rows.start..rows.rows.end).filter_map(|(index, row)| {
         let mut strings = [&[][..]; ARITY_MAX];

@@ -1,4 +1,4 @@
-//! What the loop asks its cache, and what becomes of the answers.
+//! The loop's requests to the result cache, and the handling of the answers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,23 +16,37 @@ use allhands_scheduler::{Command, Event, OutcomeSegment};
 use bytes::Bytes;
 use tokio::sync::mpsc::UnboundedSender;
 
-use crate::cache::{Answer, LookedUp, Owner, Request, Rows, Say, machine_ms};
+use crate::cache::{Answer, LookedUp, Owner, Request, Responder, Rows, machine_ms};
 use crate::shell::Shell;
 
-/// While so much waits for the log, nothing more is looked for in the cache.
+/// No further lookups start while this many bytes wait for the log.
 const RECALLED_BYTES_MAX: usize = 64 << 20;
 
-/// Tasks of a message that are worth a look of their own: of many that come together nobody waits for one.
-const GLANCED_MAX: u32 = 64;
+/// Longest message that is peeked at, in tasks. With more tasks, nobody waits for a single one.
+const PEEKED_MAX: u32 = 64;
+
+/// Cached tasks that have ended, as an `Effect::Publish` reports them.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FinishedTasks<'a> {
+    pub(crate) batch: BatchId,
+    pub(crate) tasks: TaskRange,
+    /// The segment of their arguments, and the task of its first row.
+    pub(crate) arguments: (SegmentId, u32),
+    /// The segment of their outcomes, and the task of its first row.
+    pub(crate) outcomes: &'a (Bytes, u32),
+    pub(crate) task_us: u32,
+    pub(crate) at_ms: u64,
+}
 
 impl Shell {
-    /// Has the cache tell a client at once what it has for executions that are on their way to the log: whoever waits
-    /// for one does not wait for that. Where its last calls had results, nor does the log hurry.
-    pub(crate) fn glance(
+    /// Has the cache send a client its hits for new executions at once, before they are committed. If the client's previous
+    /// calls were hits, the commit is not hurried either.
+    pub(crate) fn peek(
         &mut self,
         owner: &str,
         message: &FromClient,
-        (client, finds): (&UnboundedSender<ToClient>, Arc<AtomicBool>),
+        client: &UnboundedSender<ToClient>,
+        all_hits: Arc<AtomicBool>,
     ) {
         let known = |batch: &BatchId| self.state.batches.get(batch).filter(|known| known.kept);
         let (batch, first, segment, spec) = match message {
@@ -48,18 +62,18 @@ impl Shell {
         let Some(caching) = caching.filter(|caching| !caching.refresh) else { return };
         let Ok(segment) = Segment::parse(segment.bytes.clone()) else { return };
         let tasks = segment.tasks();
-        if tasks == 0 || tasks > GLANCED_MAX {
+        if tasks == 0 || tasks > PEEKED_MAX {
             return;
         }
-        // Nobody has looked at what the client says yet.
+        // The client's message is not validated yet.
         let Some(end) = first.checked_add(tasks) else { return };
         let arguments = Rows { segment, rows: TaskRange::new(0, tasks), first };
         let (batch, range) = (*batch, TaskRange::new(first, end));
         let (owner, now_ms, client) = (owner.to_owned(), machine_ms(), client.clone());
-        if finds.load(Ordering::Relaxed) {
+        if all_hits.load(Ordering::Relaxed) {
             self.cache.found_soon.insert((batch, first));
         }
-        self.cache.ask(Request::Glance {
+        self.cache.ask(Request::Peek {
             batch,
             range,
             arguments,
@@ -67,11 +81,11 @@ impl Shell {
             caching,
             now_ms,
             client,
-            finds,
+            all_hits,
         });
     }
 
-    /// Whether somebody waits for a command to be committed: who has most likely what it leads to does not.
+    /// Whether somebody waits for a command's commit. A client that will probably get cache hits does not.
     pub(crate) fn is_awaited(&mut self, command: &Command) -> bool {
         match command {
             Command::Acknowledge(_) => false,
@@ -83,13 +97,13 @@ impl Shell {
         }
     }
 
-    /// Has the cache look for results of tasks, as soon as there is room for what it may find.
+    /// Queues a cache lookup. It starts as soon as there is room for its hits.
     pub(crate) fn look_up(&mut self, batch: BatchId, range: TaskRange) {
         self.cache.look_later(batch, range, false);
         self.look_for_more();
     }
 
-    /// Has the cache look for what it is to look for, if there is room; whether there was anything.
+    /// Starts queued lookups while there is room. Returns whether it started any.
     pub(crate) fn look_for_more(&mut self) -> bool {
         let mut any = false;
         while self.proposals.bytes() < RECALLED_BYTES_MAX
@@ -101,10 +115,10 @@ impl Shell {
         any
     }
 
-    /// Their arguments are read here: they may be gone when the cache gets to them.
+    /// Starts one lookup. The arguments are read here, because they may be gone when the service gets to them.
     fn look_for(&mut self, batch: BatchId, range: TaskRange) {
         let Some((owner, caching)) = self.cached(batch) else {
-            // Nobody wants them any more; but whoever asks counts on an answer.
+            // The batch is gone, but the dispatcher expects an answer.
             let (keys, found) = (vec![None; range.len() as usize], RangeSet::new());
             return self.events.push(Event::LookedUp { batch, range, keys, found });
         };
@@ -118,14 +132,14 @@ impl Shell {
         self.cache.ask(Request::LookUp { batch, range, arguments, owner, caching, now_ms });
     }
 
-    /// Whose batch it is, and how its results are cached, if they are.
+    /// The owner and the cache settings of a batch, if it is cached.
     fn cached(&self, batch: BatchId) -> Option<(String, Caching)> {
         let known = self.state.batches.get(&batch)?;
         let caching = known.spec.policy.caching.clone()?;
         Some((self.state.job_of(known)?.owner.clone(), caching))
     }
 
-    pub(crate) fn cache_says(&mut self, answer: Answer) {
+    pub(crate) fn handle_cache_answer(&mut self, answer: Answer) {
         match answer {
             Answer::LookedUp(found) => self.looked_up(found),
             Answer::Needed { blobs, no_more } => {
@@ -136,14 +150,14 @@ impl Shell {
         }
     }
 
-    /// The cache has answered: what it has goes to the log.
+    /// Proposes the hits of a lookup as outcomes.
     fn looked_up(&mut self, answer: LookedUp) {
         let LookedUp { batch, range, rest, keys, mut found, outcomes, needs, lent } = answer;
         let Some(dispatcher) = &self.dispatcher else { return };
         if !rest.is_empty() {
             self.cache.look_later(batch, rest, true);
         }
-        // What nobody has any more is computed again, and takes the place of what the cache says of it.
+        // A result whose blobs no worker has is computed again, and replaces the cached one.
         for (index, _) in needs.iter().filter(|(_, blobs)| !dispatcher.has_all(blobs)) {
             found.remove(TaskRange::new(*index, *index + 1));
         }
@@ -168,15 +182,16 @@ impl Shell {
         self.events.push(Event::LookedUp { batch, range, keys, found });
     }
 
-    /// Gives the cache what tasks ended with. Said of each entry, whoever leads.
-    pub(crate) fn publish(
-        &mut self,
-        batch: BatchId,
-        tasks: TaskRange,
-        (arguments, of): (SegmentId, u32),
-        (outcomes, first): &(Bytes, u32),
-        (task_us, at_ms): (u32, u64),
-    ) {
+    /// Passes the outcomes of tasks to the cache. Every coordinator does this when it applies their entry.
+    pub(crate) fn publish(&mut self, finished: FinishedTasks<'_>) {
+        let FinishedTasks {
+            batch,
+            tasks,
+            arguments: (arguments, of),
+            outcomes: (outcomes, first),
+            task_us,
+            at_ms,
+        } = finished;
         let Some((owner, caching)) = self.cached(batch) else { return };
         let made = arguments;
         let Some(arguments) = self.rows(arguments, of, tasks) else { return };
@@ -184,12 +199,12 @@ impl Shell {
         let rows = TaskRange::new(tasks.start - first, tasks.end - first);
         let outcomes = Rows { segment, rows, first: tasks.start };
         let held = self.cache.hold(&outcomes);
-        let anew = self.cache.note_anew(&arguments, &owner, &caching);
+        let pending_refresh = self.cache.note_refresh(&arguments, &owner, &caching);
         self.cache.ask(Request::Publish {
             arguments,
             outcomes,
             held,
-            anew,
+            pending_refresh,
             owner,
             caching,
             made,
@@ -198,14 +213,14 @@ impl Shell {
         });
     }
 
-    /// What a stored segment that begins with the task `of` has of `tasks`.
+    /// The rows for `tasks` in a stored segment whose first task is `of`.
     fn rows(&self, segment: SegmentId, of: u32, tasks: TaskRange) -> Option<Rows> {
         let segment = Segment::parse(self.segments.read(segment).ok()?).ok()?;
         let rows = TaskRange::new(tasks.start - of, tasks.end - of);
         Some(Rows { segment, rows, first: tasks.start })
     }
 
-    /// Lets tasks end as another has that has the same key; those of one batch that stand side by side together.
+    /// Gives the tasks `with` the outcome of the task `of`, which has the same key. Consecutive tasks share one command.
     pub(crate) fn share(&mut self, of: TaskId, mut with: Vec<TaskId>) {
         let (outcome, timeout_ms) = match self.shared(of) {
             Ok(outcome) => outcome,
@@ -217,7 +232,7 @@ impl Shell {
         let (segment, row) = (&outcome.segment, outcome.rows.start);
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(row, &mut strings).unwrap_or_default();
-        // A failure is none for those who may try it themselves, nor is a timeout for those who have more time.
+        // Do not share a failure with tasks that have retries left, or a timeout with tasks that have a longer one.
         let tries = |task: &mut TaskId| {
             let known = self.state.batches.get(&task.batch);
             known.is_some_and(|known| {
@@ -230,7 +245,7 @@ impl Shell {
             DONE | STORED => Vec::new(),
             _ => with.extract_if(.., tries).collect(),
         };
-        // Where many wait for what is long, the others have it from the cache, a few at a time.
+        // If many tasks wait for a long result, the rest get it from the cache, a few at a time.
         let bytes: usize = strings[..arity].iter().map(|string| string.len()).sum();
         let most = (RECALLED_BYTES_MAX / bytes.max(1)).max(1);
         others.extend(with.drain(most.min(with.len())..));
@@ -247,17 +262,19 @@ impl Shell {
         }
     }
 
-    /// What others with the same key may end with as well: a value, or what its function did; with its timeout, if it took
-    /// longer than that. Else, whether that was its own affair: what its caller did, or its worker, is no concern of
-    /// theirs. A result that names what only its program has is none for others, and neither would the next one's be.
+    /// The outcome of `of`, if tasks with the same key may share it: a value, or a failure caused by the function. A timeout
+    /// comes with its limit.
+    ///
+    /// `Err(true)`: the outcome is specific to this task, for example caused by its caller or its worker. `Err(false)`: the
+    /// result refers to data that only its program has, and so would the next task's.
     fn shared(&self, of: TaskId) -> Result<(Rows, Option<u64>), bool> {
         let known = self.state.batches.get(&of.batch);
         if known.and_then(|known| known.links()).is_some_and(|links| !links.holds.is_empty()) {
-            // It may be among those that hold handles on executions.
+            // The result may be one of those that hold handles on executions.
             return Err(false);
         }
         let outcome = || {
-            // It has ended just now.
+            // The task has just ended, so search from the back.
             let outcomes = known.and_then(|known| known.progress()).map(|known| &known.outcomes);
             let has_it = |outcome: &&OutcomeSegment| outcome.tasks.contains(of.index);
             let outcome = outcomes.and_then(|all| all.iter().rev().find(has_it)).copied();
@@ -285,44 +302,50 @@ impl Shell {
         Ok((Rows { segment, rows, first: of.index }, timeout_ms))
     }
 
-    /// Asks the cache for somebody: for a client, who sees the results of its identity, or for an operator. What changes
-    /// it goes through the log, to all coordinators, and is answered when it comes back.
-    pub(crate) fn ask_cache(&mut self, owner: Option<String>, question: CacheQuestion, say: Say) {
+    /// Answers a question about the cache. A client (`owner`) sees only its own results, and an operator sees all. Changes go
+    /// through the log to all coordinators, and are answered when they are applied.
+    pub(crate) fn ask_cache(
+        &mut self,
+        owner: Option<String>,
+        question: CacheQuestion,
+        responder: Responder,
+    ) {
         let now_ms = machine_ms();
         match (question, owner) {
             (CacheQuestion::Functions, owner) => {
-                self.cache.ask(Request::Count { owner, now_ms, say });
+                self.cache.ask(Request::Count { owner, now_ms, responder });
             }
             (CacheQuestion::Find(keys), Some(owner)) => {
-                self.cache.ask(Request::Find { owner, keys, now_ms, say });
+                self.cache.ask(Request::Find { owner, keys, now_ms, responder });
             }
-            (CacheQuestion::Find(_), None) => say.answer(CacheAnswer::Found(Vec::new())),
+            (CacheQuestion::Find(_), None) => responder.answer(CacheAnswer::Found(Vec::new())),
             (CacheQuestion::Reduce { mut which, room }, owner) => {
                 if let (CacheSelection::Call { key, .. }, Some(owner)) = (&mut which, &owner) {
                     *key = Owner::of(owner).key(key);
                 }
-                // No other coordinator takes it for one of its own.
+                // The id in the high bits makes the number unique among coordinators.
                 let asked = self.id.0 << 48 | self.cache.numbered;
                 self.cache.numbered += 1;
-                self.cache.waiting.insert(asked, say);
+                self.cache.waiting.insert(asked, responder);
                 self.recall(Command::ReduceCache { owner, which, room, asked });
             }
         }
     }
 
-    /// Results leave the cache, on every coordinator.
+    /// Applies a `ReduceCache` entry. Every coordinator does this.
     pub(crate) fn reduce_cache(
         &mut self,
         owner: Option<String>,
         which: CacheSelection,
         room: CacheLimits,
-        (asked, since): (u64, SegmentId),
+        asked: u64,
+        since: SegmentId,
     ) {
-        let (now_ms, say) = (machine_ms(), self.cache.waiting.remove(&asked));
-        self.cache.ask(Request::Reduce { owner, which, room, now_ms, since, say });
+        let (now_ms, responder) = (machine_ms(), self.cache.waiting.remove(&asked));
+        self.cache.ask(Request::Reduce { owner, which, room, now_ms, since, responder });
     }
 
-    /// Has something of the cache in the log.
+    /// Proposes a command on behalf of the cache.
     fn recall(&mut self, command: Command) {
         if self.proposals.push(self.now(), command, true).is_err() {
             tracing::error!("a result that came through the log is too long for it");

@@ -1,7 +1,7 @@
-//! Who may come in, and who may not come back: what operators change of it, and those who come with a token.
+//! Tokens and revocations: operators' changes to them, and nodes that join with a token.
 //!
-//! The log decides, so that a token is used once whoever leads. Whoever waits for a change finds it again by what it is:
-//! to ask for the same twice is to ask for it once.
+//! Every change goes through the log, so a token is used once even across leaders. Waiters are matched to changes by value, so
+//! a repeated request has the effect of one.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -28,27 +28,27 @@ use crate::cache::machine_ms;
 use crate::peers::named;
 use crate::shell::{Shell, proposals};
 
-/// How far the clock of a newcomer may be off: half of what a certificate allows for, because others are off as well.
+/// Tolerated clock skew of a joining node: half of what a certificate allows, because other clocks are off too.
 const CLOCKS_APART_MAX: Duration = Duration::from_secs(30 * 60);
 
-/// What this coordinator lets others in with, and keeps them out.
+/// The identity and issuer with which this coordinator admits and rejects peers.
 #[derive(Debug)]
-pub(crate) struct Door {
-    /// Of all its endpoints.
+pub(crate) struct Credentials {
+    /// The identity of all its endpoints.
     pub(crate) identity: Identity,
-    /// Who joins gets his certificate from it, if it is there.
+    /// Issues certificates to joining nodes, if this coordinator can.
     pub(crate) issuing: Option<Arc<Issuing>>,
 }
 
-/// Who waits until a change is committed, and what he is told then.
+/// A requester waiting for a change to be committed, with the reply that it gets on success.
 #[derive(Debug)]
-pub(crate) enum Waits {
+pub(crate) enum TrustWaiter {
     Operator(oneshot::Sender<Answer>, String),
     Joiner(oneshot::Sender<JoinReply>, JoinReply),
 }
 
-impl Waits {
-    /// Whoever has asked may have gone.
+impl TrustWaiter {
+    /// Sends the reply or the refusal. The requester may be gone.
     fn tell(self, refused: Option<TrustError>) {
         match (self, refused) {
             (Self::Operator(to, done), None) => _ = to.send(Answer::Done(done)),
@@ -61,7 +61,7 @@ impl Waits {
     }
 }
 
-/// An entry of the log after which nobody of these names comes in any more.
+/// Encodes a log entry that revokes these names.
 ///
 /// # Errors
 /// When a name is too long.
@@ -75,7 +75,7 @@ fn now() -> UnixSeconds {
 }
 
 impl Shell {
-    /// An operator wants a change.
+    /// Proposes an operator's change, or refuses it.
     pub(crate) fn change_trust(
         &mut self,
         operator: &str,
@@ -84,19 +84,21 @@ impl Shell {
     ) {
         let change = by_this_clock(change);
         match self.done(operator, &change) {
-            Ok(done) => self.propose_trust(change, Waits::Operator(answer, done)),
+            Ok(done) => self.propose_trust(change, TrustWaiter::Operator(answer, done)),
             Err(why) => _ = answer.send(Answer::Refused(why)),
         }
     }
 
-    /// What an operator is told when the change is made; or why it cannot be.
+    /// Validates a change. Returns the operator's message for success, or the reason for a refusal.
     fn done(&self, operator: &str, change: &Change) -> Result<String, String> {
         self.state.trust.check(change).map_err(|error| error.to_string())?;
         match change {
             Change::AddToken { token, .. } => {
-                let Some(door) = &self.door else { return Err("nobody can join here".into()) };
-                if door.issuing.is_none() {
-                    let coordinator = door.identity.own().name.clone();
+                let Some(credentials) = &self.credentials else {
+                    return Err("nobody can join here".into());
+                };
+                if credentials.issuing.is_none() {
+                    let coordinator = credentials.identity.own().name.clone();
                     return Err(JoinRefusal::NoIssuer { coordinator }.to_string());
                 }
                 if !JOINING.contains(&token.role) {
@@ -118,7 +120,7 @@ impl Shell {
                 Ok("the token can be used".into())
             }
             Change::RemoveToken { id } => Ok(format!("token {id} is good for nothing any more")),
-            // Nobody gets an identity by an operator's word.
+            // Operators cannot issue identities on behalf of others.
             Change::Issue { .. } => Err("identities are issued to those who ask themselves".into()),
             Change::Revoke { name } if name == operator => Err(format!(
                 "{name} is who asks: another admin can revoke it, and `allhands init DIR --add admin:NAME` makes one"
@@ -134,14 +136,14 @@ impl Shell {
             Change::Revoke { name } => {
                 let known = self.state.trust.identities.contains_key(name)
                     || self.connected().contains_key(name);
-                let machine = self.seats.workers.values().find(|seat| {
-                    let record = seat.worker.and_then(|worker| self.state.workers.get(&worker));
+                let machine = self.links.workers.values().find(|link| {
+                    let record = link.worker.and_then(|worker| self.state.workers.get(&worker));
                     record.is_some_and(|record| record.name == *name)
                 });
-                if let (false, Some(seat)) = (known, machine) {
+                if let (false, Some(link)) = (known, machine) {
                     return Err(format!(
                         "{name} is what a machine is called, and {0} its identity: `allhands identity revoke {0}` keeps it out",
-                        seat.node
+                        link.node
                     ));
                 }
                 let unheard = "; nobody of that name is connected, or has joined with a token";
@@ -161,35 +163,34 @@ impl Shell {
         }
     }
 
-    /// Everybody who is connected here, by the names in their certificates. Whoever uses a cluster is connected to all
-    /// coordinators.
+    /// The certificate names of all connected clients and workers. Each of them is connected to all coordinators.
     fn connected(&self) -> BTreeMap<&String, Role> {
-        let workers = self.seats.workers.values().map(|seat| (&seat.node, Role::Worker));
-        workers.chain(self.seats.clients.values().map(|seat| (&seat.owner, Role::Client))).collect()
+        let workers = self.links.workers.values().map(|link| (&link.node, Role::Worker));
+        workers.chain(self.links.clients.values().map(|link| (&link.owner, Role::Client))).collect()
     }
 
-    /// Somebody without a certificate has a token.
+    /// Handles a request to trade a token for a certificate.
     pub(crate) fn join(&mut self, request: &JoinRequest, answer: oneshot::Sender<JoinReply>) {
         match self.certify(request) {
-            Ok((change, reply)) => self.propose_trust(change, Waits::Joiner(answer, reply)),
+            Ok((change, reply)) => self.propose_trust(change, TrustWaiter::Joiner(answer, reply)),
             Err(refusal) => _ = answer.send(JoinReply::Refused(refusal)),
         }
     }
 
-    /// What he gets if the log agrees: until then the certificate stays here.
+    /// Issues a certificate. It must not be sent until the log has accepted the returned change.
     fn certify(&self, request: &JoinRequest) -> Result<(Change, JoinReply), JoinRefusal> {
-        let door = self.door.as_ref().filter(|_| self.dispatcher.is_some());
-        let Some(door) = door else {
+        let credentials = self.credentials.as_ref().filter(|_| self.dispatcher.is_some());
+        let Some(credentials) = credentials else {
             let leader = self.leadership.leader.map(|leader| leader.id);
             return Err(JoinRefusal::NotLeader { leader: leader.filter(|one| *one != self.id) });
         };
-        let coordinator = || door.identity.own().name.clone();
+        let coordinator = || credentials.identity.own().name.clone();
         let at = now();
         let seconds = at.0.abs_diff(request.clock.0);
         if seconds > CLOCKS_APART_MAX.as_secs() {
             return Err(JoinRefusal::Clocks { coordinator: coordinator(), seconds });
         }
-        let issuing = door.issuing.as_ref();
+        let issuing = credentials.issuing.as_ref();
         let issuing =
             issuing.ok_or_else(|| JoinRefusal::NoIssuer { coordinator: coordinator() })?;
         let id = request.token();
@@ -216,43 +217,43 @@ impl Shell {
             return Err(JoinRefusal::Trust(TrustError::Taken { name, role: *role }));
         }
         let (chain_pem, authority_pem) =
-            (certified.chain_pem, door.identity.authority_pem().to_vec());
+            (certified.chain_pem, credentials.identity.authority_pem().to_vec());
         Ok((change, JoinReply::Certified { chain_pem, authority_pem }))
     }
 
-    fn propose_trust(&mut self, change: Change, waits: Waits) {
+    fn propose_trust(&mut self, change: Change, waiter: TrustWaiter) {
         let command = Command::Trust(change.clone());
         match self.proposals.push(self.now(), command, true) {
-            Ok(()) => self.trust_waits.push((change, waits)),
-            // It is short, so this does not happen; whoever waits asks again.
-            Err(_) => drop(waits),
+            Ok(()) => self.trust_waiters.push((change, waiter)),
+            // The command is short, so this does not happen. The requester would ask again.
+            Err(_) => drop(waiter),
         }
     }
 
-    /// The log has decided.
+    /// Applies a decided change, and answers its waiters.
     pub(crate) fn trust_changed(&mut self, change: &Change, refused: Option<&TrustError>) {
         let revoked = self.state.trust.revoked_by(change).filter(|_| refused.is_none());
-        if let (Some(revoked), Some(door)) = (revoked, &self.door) {
-            door.identity.distrust([revoked.clone()]);
-            for worker in self.seats.registered.keys() {
-                self.seats.order(*worker, ToWorker::Revoked(vec![revoked.clone()]));
+        if let (Some(revoked), Some(credentials)) = (revoked, &self.credentials) {
+            credentials.identity.distrust([revoked.clone()]);
+            for worker in self.links.registered.keys() {
+                self.links.send_to_worker(*worker, ToWorker::Revoked(vec![revoked.clone()]));
             }
         }
         if let (Change::Issue { id, name, issued, .. }, None) = (change, refused) {
             tracing::info!(%name, role = %issued.role, token = %id, "has joined with a token");
         }
-        let decided = self.trust_waits.extract_if(.., |(waited, _)| waited == change);
-        decided.for_each(|(_, waits)| waits.tell(refused.cloned()));
+        let decided = self.trust_waiters.extract_if(.., |(waited, _)| waited == change);
+        decided.for_each(|(_, waiter)| waiter.tell(refused.cloned()));
     }
 
-    /// The state is another one: everybody whom it does not trust goes.
+    /// Rejects all revoked identities, after a snapshot has replaced the state.
     pub(crate) fn distrust_all(&self) {
-        if let Some(door) = &self.door {
-            door.identity.distrust(self.state.trust.revoked());
+        if let Some(credentials) = &self.credentials {
+            credentials.identity.distrust(self.state.trust.revoked());
         }
     }
 
-    /// Everybody of whom the leader knows.
+    /// All identities that the leader knows.
     pub(crate) fn identities(&self) -> Identities {
         let trust = &self.state.trust;
         let view = |name: &String| IdentityView {
@@ -279,7 +280,7 @@ impl Shell {
     }
 }
 
-/// Whoever asks for a change has a clock of his own.
+/// Converts a token's times from the requester's clock to this machine's.
 fn by_this_clock(mut change: Change) -> Change {
     if let Change::AddToken { token, at, .. } = &mut change {
         let now = now();

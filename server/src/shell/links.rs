@@ -1,0 +1,91 @@
+//! The links of connected clients and workers, and what the loop knows about each peer.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use allhands_common::id::{SessionId, Term, WorkerId};
+use allhands_common::wire::client::{FromClient, ToClient};
+use allhands_common::wire::worker::{FromWorker, Held, ToWorker};
+use tokio::sync::mpsc::UnboundedSender;
+
+/// Identifies a link in this process. Ids ascend in the order of connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct LinkId(pub(crate) u64);
+
+/// A client's link.
+#[derive(Debug)]
+pub(crate) struct ConnectedClient {
+    /// The name in its certificate.
+    pub(crate) owner: String,
+    /// The outgoing queue. It needs no bound: deliveries are limited by their batch's credit, and answers by the number of
+    /// requests that the client may have in flight.
+    pub(crate) out: UnboundedSender<ToClient>,
+    /// Its last `Attach`: kept for a leader that is not ready yet.
+    pub(crate) attach: Option<FromClient>,
+    /// The client's session, once it has sent `Attach`.
+    pub(crate) session: Option<SessionId>,
+    /// The term in which the leader attached it. Its messages count only in that term.
+    pub(crate) term: Option<Term>,
+    /// Whether its last cached calls were all hits.
+    pub(crate) all_hits: Arc<AtomicBool>,
+}
+
+/// A worker's link.
+#[derive(Debug)]
+pub(crate) struct ConnectedWorker {
+    /// The name in its certificate.
+    pub(crate) node: String,
+    /// The outgoing queue. Orders are limited by the number of ranges that the worker has room for.
+    pub(crate) out: UnboundedSender<ToWorker>,
+    /// The parts received so far of an incomplete inventory.
+    pub(crate) held: Vec<Held>,
+    /// Its last `Register`.
+    pub(crate) register: Option<FromWorker>,
+    /// The worker's id, once it has sent `Register`.
+    pub(crate) worker: Option<WorkerId>,
+    /// The term in which the leader registered it. Its messages count only in that term.
+    pub(crate) term: Option<Term>,
+}
+
+/// The links of all connected clients and workers.
+#[derive(Debug, Default)]
+pub(crate) struct LinkTable {
+    pub(crate) clients: BTreeMap<LinkId, ConnectedClient>,
+    pub(crate) workers: BTreeMap<LinkId, ConnectedWorker>,
+    /// The link of each session attached in this term. `registered` is the same for workers.
+    pub(crate) sessions: BTreeMap<SessionId, LinkId>,
+    pub(crate) registered: BTreeMap<WorkerId, LinkId>,
+}
+
+impl LinkTable {
+    /// Closes the links of all attached peers. They reconnect and attach again, here or elsewhere.
+    pub(crate) fn dismiss_attached(&mut self) {
+        self.sessions.clear();
+        self.registered.clear();
+        self.clients.retain(|_, link| link.term.is_none());
+        self.workers.retain(|_, link| link.term.is_none());
+    }
+
+    /// Sends to an attached client. Drops the message if there is none: the client will ask again.
+    pub(crate) fn send_to_session(&self, session: SessionId, message: ToClient) {
+        if let Some(link) = self.sessions.get(&session).and_then(|link| self.clients.get(link)) {
+            // A closed link is noticed by its reader.
+            let _ = link.out.send(message);
+        }
+    }
+
+    /// Sends over a client's link, whether or not this node leads.
+    pub(crate) fn send_to_client(&self, link: LinkId, message: ToClient) {
+        if let Some(link) = self.clients.get(&link) {
+            let _ = link.out.send(message);
+        }
+    }
+
+    /// Sends to a registered worker. Drops the message if there is none: its next inventory shows what it missed.
+    pub(crate) fn send_to_worker(&self, worker: WorkerId, message: ToWorker) {
+        if let Some(link) = self.registered.get(&worker).and_then(|link| self.workers.get(link)) {
+            let _ = link.out.send(message);
+        }
+    }
+}
