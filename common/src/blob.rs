@@ -1,8 +1,8 @@
-//! Blobs: immutable bytes of any length, named by what they hold.
+//! Blobs: immutable bytes of any length, named by their hash.
 //!
-//! A blob is a sequence of chunks of 1 MiB, of which the last may be shorter; an empty blob has none.
-//! Chunks are hashed each for itself, so that they can be verified, fetched and shared one by one, and
-//! an array that was edited in one place has all but one of its chunks in common with what it was.
+//! A blob is a sequence of chunks of 1 MiB. The last may be shorter, and an empty blob has none. Each chunk is hashed
+//! separately, so chunks can be verified, fetched and shared one by one. An array edited in one place shares all other
+//! chunks with its earlier version.
 //!
 //! ```text
 //! chunk id = blake3(chunk's bytes)
@@ -17,50 +17,47 @@ use serde::{Deserialize, Serialize};
 
 pub use crate::id::{BlobId, ChunkId};
 
-/// Bytes of a chunk: long enough that its id and its request (some 100 bytes) vanish beside it, short
-/// enough that a broadcast is passed on while it still comes in.
+/// The chunk size. Large enough that an id and a request (about 100 bytes) are negligible, small enough that a
+/// broadcast can be forwarded while it still arrives.
 pub const CHUNK_BYTES: u32 = 1 << 20;
 
-/// Chunks of a blob, at most: 16 TiB, whose manifest is 512 MiB.
+/// Most chunks of a blob: 16 TiB, with a manifest of 512 MiB.
 pub const CHUNKS_MAX: u32 = 1 << 24;
 
 impl ChunkId {
-    /// The id of a chunk of these bytes.
+    /// Hashes a chunk.
     pub fn of(bytes: &[u8]) -> Self {
         Self(blake3::hash(bytes).into())
     }
 }
 
-/// What a blob consists of: enough to verify each chunk for itself.
+/// A blob's length and chunk ids: enough to verify each chunk separately.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
     bytes: u64,
     chunks: Vec<ChunkId>,
 }
 
-/// Chunks that cannot be a blob of that length.
+/// Why a length and a list of chunks are not a valid manifest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ManifestError {
-    /// Their number is wrong.
+    /// The number of chunks does not match the length.
     #[error("a blob of {bytes} bytes has {wanted} chunks, not {chunks}")]
     Chunks {
-        /// The length.
         bytes: u64,
-        /// How many it has to have.
         wanted: u64,
-        /// How many there are.
         chunks: usize,
     },
-    /// It is longer than a blob may be.
+    /// The blob exceeds [`CHUNKS_MAX`] chunks.
     #[error("a blob of {0} bytes is too long: at most {max} bytes", max = u64::from(CHUNKS_MAX) * u64::from(CHUNK_BYTES))]
     TooLong(u64),
 }
 
 impl Manifest {
-    /// The blob of these chunks, `bytes` bytes long.
+    /// Makes the manifest of a blob with this length and these chunks.
     ///
     /// # Errors
-    /// A blob of that length has another number of chunks, or is too long.
+    /// The number of chunks does not match the length, or the blob is too long.
     pub fn new(bytes: u64, chunks: Vec<ChunkId>) -> Result<Self, ManifestError> {
         let wanted = bytes.div_ceil(CHUNK_BYTES.into());
         if wanted > CHUNKS_MAX.into() {
@@ -72,16 +69,16 @@ impl Manifest {
         Ok(Self { bytes, chunks })
     }
 
-    /// The blob of bytes that are all here.
+    /// Hashes a blob that is in memory.
     ///
     /// # Errors
-    /// They are longer than a blob may be.
+    /// The blob is too long.
     pub fn of(bytes: &[u8]) -> Result<Self, ManifestError> {
         let chunks = bytes.chunks(CHUNK_BYTES as usize).map(ChunkId::of).collect();
         Self::new(bytes.len() as u64, chunks)
     }
 
-    /// Its name.
+    /// Computes the blob's id.
     pub fn id(&self) -> BlobId {
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 blob");
         hasher.update(&self.bytes.to_le_bytes());
@@ -91,7 +88,7 @@ impl Manifest {
         BlobId(hasher.finalize().into())
     }
 
-    /// How long it is, in bytes.
+    /// The blob's length.
     pub const fn bytes(&self) -> u64 {
         self.bytes
     }
@@ -101,24 +98,22 @@ impl Manifest {
         &self.chunks
     }
 
-    /// Where chunk `index` lies in the blob, in bytes; `None` beyond its end.
+    /// The byte range of chunk `index`; `None` beyond the blob's end.
     pub fn range_of(&self, index: u32) -> Option<Range<u64>> {
         let start = u64::from(index) * u64::from(CHUNK_BYTES);
         (start < self.bytes).then(|| start..self.bytes.min(start + u64::from(CHUNK_BYTES)))
     }
 
-    /// The chunks that hold these bytes, none for an empty range; what lies beyond the end has none.
+    /// The chunks that hold a byte range, clamped to the blob's length.
     pub fn chunks_of(&self, bytes: Range<u64>) -> Range<u32> {
         chunks_of(bytes.start.min(self.bytes)..bytes.end.min(self.bytes))
     }
 }
 
-/// Which file, in which state: another identity is another file, or the same after a change.
+/// Identifies a file and its version. A different value means another file, or a changed one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct FileRef {
-    /// The file system.
     pub device: u64,
-    /// The file in it.
     pub inode: u64,
     pub bytes: u64,
     /// When it was last written, in nanoseconds since 1970.
@@ -128,7 +123,7 @@ pub struct FileRef {
 }
 
 impl FileRef {
-    /// By what it goes where only blobs have names. No blob has that name.
+    /// A pseudo blob id for the file, for places that accept only blobs. It never equals a real blob's id.
     pub fn name(&self) -> BlobRef {
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 file in place");
         [self.device, self.inode, self.bytes].iter().for_each(|number| {
@@ -141,21 +136,20 @@ impl FileRef {
     }
 }
 
-/// What bytes that are mapped belong to.
+/// The source of mapped bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Content {
-    /// A blob.
     Blob {
         id: BlobId,
-        /// Its length: whoever has only the id need not trust a stranger about it.
+        /// The length, so that a receiver need not trust a holder about it.
         bytes: u64,
     },
-    /// A file that is used where it is, and has no blob id as long as nobody needs one.
+    /// A file used in place. It gets a blob id only when one is needed.
     File(FileRef),
 }
 
 impl Content {
-    /// How long it is, in bytes.
+    /// The length.
     pub const fn bytes(&self) -> u64 {
         match self {
             Self::Blob { bytes, .. } => *bytes,
@@ -175,19 +169,17 @@ impl fmt::Display for Content {
     }
 }
 
-/// A blob in place of a byte string: an argument or a result that is too long to be sent with its task.
+/// A blob's id and length. Replaces an argument or result that is too long to travel with its task.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BlobRef {
     pub id: BlobId,
-    /// How long it is, and the string.
     pub bytes: u64,
 }
 
 impl BlobRef {
-    /// Length of the bytes that stand for it: the id, then the length in little-endian.
+    /// The encoded length: the id, then the blob's length in little-endian.
     pub const LEN: usize = 40;
 
-    /// The bytes that stand for it.
     pub fn to_bytes(self) -> [u8; Self::LEN] {
         let mut bytes = [0; Self::LEN];
         bytes[..32].copy_from_slice(&self.id.0);
@@ -195,19 +187,18 @@ impl BlobRef {
         bytes
     }
 
-    /// What these bytes stand for; `None` if their number is wrong.
+    /// The inverse of [`Self::to_bytes`]. Returns `None` if the length is wrong.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (id, length) = bytes.split_first_chunk::<32>()?;
         Some(Self { id: BlobId(*id), bytes: u64::from_le_bytes(length.try_into().ok()?) })
     }
 
-    /// The blob, all of which is the string.
     pub const fn content(self) -> Content {
         Content::Blob { id: self.id, bytes: self.bytes }
     }
 }
 
-/// The chunks that hold the bytes `range` of a blob that is at least so long.
+/// The chunks that hold a byte range, which must be within the blob.
 pub fn chunks_of(range: Range<u64>) -> Range<u32> {
     if range.is_empty() {
         return 0..0;

@@ -1,8 +1,8 @@
-//! Bulk bytes of a message: segments, contexts, chunks. They ride behind the encoded message and
-//! never pass through the codec, which only sees their length.
+//! The bulk of a message: segments, contexts and chunks. These bytes follow the encoded message, and the codec sees
+//! only their length.
 //!
-//! A type that has [`Bulk`] fields says where they are ([`Carries`]); [`gather`] collects their bytes
-//! for the frame in that order and [`attach`] hands them out again on the other side.
+//! A type lists its [`Bulk`] fields by implementing [`Carries`]. [`gather`] collects their bytes for the frame in that
+//! order, and [`attach`] puts them back on the receiving side.
 
 use alloc::vec::Vec;
 
@@ -37,13 +37,13 @@ impl<'de> Deserialize<'de> for Bulk {
 }
 
 impl Bulk {
-    /// How many bytes travel behind its message.
+    /// The length announced in the decoded message.
     pub const fn announced(&self) -> usize {
         self.announced as usize
     }
 }
 
-/// A message that knows its bulk.
+/// A message that can list its bulk fields.
 pub trait Carries {
     /// Visits every [`Bulk`] of the value, always in the same order.
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk));
@@ -57,7 +57,7 @@ pub struct BulkMismatch {
     carried: usize,
 }
 
-/// All bulk of `message`, one after the other. Copies only where there is more than one.
+/// Concatenates the bulk of `message`. Copies only if more than one field is non-empty.
 pub fn gather<T: Carries>(message: &mut T) -> Bytes {
     let mut parts: Vec<Bytes> = Vec::new();
     message.each_bulk(&mut |bulk| {
@@ -73,7 +73,7 @@ pub fn gather<T: Carries>(message: &mut T) -> Bytes {
     whole.freeze()
 }
 
-/// Hands `bulk` out to the fields of a decoded `message`.
+/// Distributes `bulk` over the fields of a decoded `message`.
 ///
 /// # Errors
 /// When the announced lengths do not add up to the bytes that came.
@@ -92,10 +92,10 @@ pub fn attach<T: Carries>(message: &mut T, mut bulk: Bytes) -> Result<(), BulkMi
     Ok(())
 }
 
-/// Whether a decoded `message` announces the `carried` bytes that came with it, before they are handed out.
+/// Checks that a decoded `message` announces exactly `carried` bytes of bulk.
 ///
 /// # Errors
-/// When it does not.
+/// The lengths differ.
 pub fn check<T: Carries>(message: &mut T, carried: usize) -> Result<(), BulkMismatch> {
     let mut announced = 0usize;
     message.each_bulk(&mut |field| announced = announced.saturating_add(field.announced as usize));

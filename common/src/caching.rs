@@ -1,8 +1,8 @@
-//! What the cluster's result cache is told of a call: whose result it is, and how long it is good for.
+//! Types of the result cache: settings of a batch, requests and statistics.
 //!
-//! The tasks of a batch with [`Caching`] are of one function. Each has one string more than the function has
-//! parameters, the last: its [`CacheKey`], or nothing where it has none. Whoever made the call computed it, from
-//! values whose types only it knows; to everybody else it is 32 bytes.
+//! All tasks of a batch with [`Caching`] call the same function. Each task has one extra byte string after its
+//! arguments: its [`CacheKey`], or an empty string if it has none. The caller computes the key, because only it knows
+//! the arguments' types. To everybody else the key is 32 opaque bytes.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -14,48 +14,47 @@ pub use crate::id::CacheKey;
 /// How the results of a batch are cached.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Caching {
-    /// Of which function: by this name people see its results, and clear them.
+    /// The name under which users see and clear the function's results.
     pub function: String,
-    /// Of which version of it: the digest of its source, or what its author says.
+    /// A digest of the function's source, or a version given by its author.
     pub version: String,
     /// Results of another namespace are never used.
     pub namespace: String,
-    /// An older result is computed anew, in milliseconds.
+    /// Older results are recomputed.
     pub max_age_ms: Option<u64>,
-    /// What is there is not used: it is computed anew, and kept.
+    /// Whether to ignore existing results, and compute and store new ones.
     pub refresh: bool,
 }
 
-/// The key among the strings of a task whose batch has [`Caching`], if it has one.
+/// Extracts the key from the strings of a task whose batch has [`Caching`].
 pub fn key_of(strings: &[&[u8]]) -> Option<CacheKey> {
     let key = strings.last()?;
     Some(CacheKey((*key).try_into().ok()?))
 }
 
-/// Which results of the cache somebody means.
+/// A selection of cached results.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CacheSelection {
-    /// All that he may see.
+    /// All that the requester may see.
     All,
     /// Those of a namespace.
     Namespace(String),
     /// Those of a function, in all its versions.
     Function {
         namespace: String,
-        /// Its name.
         function: String,
     },
     /// That of one call.
     Call {
         namespace: String,
         function: String,
-        /// Its key; in the log that which it has for its owner.
+        /// The call's key. In the log, this is the key scoped to the owner.
         key: CacheKey,
     },
 }
 
 impl CacheSelection {
-    /// Whether results of this function in this namespace may be among them.
+    /// Whether the selection may contain results of this function in this namespace.
     pub fn includes(&self, of_namespace: &str, of_function: &str) -> bool {
         match self {
             Self::All => true,
@@ -67,119 +66,111 @@ impl CacheSelection {
     }
 }
 
-/// How much may stay in the cache; `None`: as much as there is.
+/// Limits on what stays in the cache. `None` means no limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CacheLimits {
-    /// So many results.
+    /// Number of results.
     pub results: Option<u64>,
-    /// So many bytes.
+    /// Total size.
     pub bytes: Option<u64>,
-    /// Results that are no older, in milliseconds.
+    /// Maximum age.
     pub age_ms: Option<u64>,
 }
 
 impl CacheLimits {
-    /// None.
+    /// Keeps no result.
     pub const NONE: Self = Self { results: Some(0), bytes: None, age_ms: None };
 }
 
-/// What is counted of a function whose results are cached, in one of its versions.
+/// Cache statistics of one version of a function.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CachedFunction {
-    /// The name in the certificate of those whose results they are.
+    /// The certificate name of the results' owner.
     pub owner: String,
     pub namespace: String,
-    /// Its name.
     pub function: String,
     pub version: String,
-    /// Results that are there, ...
+    /// Number of stored results.
     pub results: u64,
-    /// ... and what they take.
+    /// Their total size.
     pub bytes: u64,
-    /// Calls that had a result.
     pub hits: u64,
-    /// Calls that had none.
     pub misses: u64,
-    /// How long computing the hits would have taken, in microseconds.
+    /// The computing time that hits have saved.
     pub saved_us: u64,
     /// When a result was last used or computed, in milliseconds of the cache's clock.
     pub used_ms: u64,
 }
 
-/// What is counted of all functions of a namespace, those too whose results have all gone.
+/// Cache statistics of a namespace. Includes functions that have no results left.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct CachedNamespace {
-    /// The name in the certificate of those whose results they are.
+    /// The certificate name of the results' owner.
     pub owner: String,
-    /// Its name.
     pub namespace: String,
-    /// Functions that have results, or had calls since they had some, each version apart.
+    /// Number of function versions that have results, or were called since they last had some.
     pub functions: u64,
-    /// Results that are there, ...
+    /// Number of stored results.
     pub results: u64,
-    /// ... and what they take.
+    /// Their total size.
     pub bytes: u64,
-    /// Calls that had a result.
     pub hits: u64,
-    /// Calls that had none.
     pub misses: u64,
-    /// How long computing the hits would have taken, in microseconds.
+    /// The computing time that hits have saved.
     pub saved_us: u64,
 }
 
-/// What somebody asks of the cache: a client for the results of its own identity, an operator for all.
+/// A request to the cache. A client's request covers its own results, an operator's covers all.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CacheQuestion {
-    /// What is counted of each function.
+    /// Statistics per function.
     Functions,
-    /// Whether there are results. For clients.
+    /// Looks up keys. Only for clients.
     Find(Vec<CacheKey>),
-    /// Take results out until there is room, those first that were used longest ago.
+    /// Evicts results, least recently used first, until the limits are met.
     Reduce {
-        /// Results that may be taken out.
+        /// The results that may be evicted.
         which: CacheSelection,
-        /// How much of them may stay.
+        /// How much of that selection may stay.
         room: CacheLimits,
     },
 }
 
-/// The answer.
+/// The reply to a [`CacheQuestion`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum CacheAnswer {
-    /// To [`CacheQuestion::Functions`]: at most [`FUNCTIONS_SHOWN_MAX`], those that take most first.
+    /// To [`CacheQuestion::Functions`].
     Functions {
-        /// They.
+        /// Largest first; at most [`FUNCTIONS_SHOWN_MAX`].
         functions: Vec<CachedFunction>,
-        /// How many more there are.
+        /// Number of functions left out.
         more: u64,
-        /// What all of them have together, by owner and namespace: at most as many, those that take most first.
+        /// Totals by owner and namespace. Same order and limit as `functions`.
         namespaces: Vec<CachedNamespace>,
-        /// How many more of these there are.
+        /// Number of namespaces left out.
         more_namespaces: u64,
         /// Now, by the cache's clock, in milliseconds.
         now_ms: u64,
     },
-    /// To [`CacheQuestion::Find`]: to each key what there is.
+    /// To [`CacheQuestion::Find`]: one entry per key.
     Found(Vec<Option<CachedResult>>),
-    /// To [`CacheQuestion::Reduce`]: how many results have gone.
+    /// To [`CacheQuestion::Reduce`]: the number of evicted results.
     Gone(u64),
-    /// The disk refuses: nobody knows what there is, or what was to go may still be there.
+    /// A disk error. The contents are unknown, or results that should be evicted may remain.
     Failed {
-        /// What it says.
         cause: String,
     },
 }
 
-/// Functions in one answer: of a few hundred bytes each that is a fifth of a message.
+/// Most functions in one answer. At a few hundred bytes each, they fill a fifth of a message.
 pub const FUNCTIONS_SHOWN_MAX: usize = 1000;
 
-/// What is known of a result without reading it.
+/// Metadata of a cached result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CachedResult {
-    /// How old it is, in milliseconds.
     pub age_ms: u64,
-    /// How long computing it took, in microseconds.
+    /// How long it took to compute.
     pub task_us: u64,
-    /// How long its encoded value is.
+    /// The length of its encoded value.
     pub bytes: u64,
 }

@@ -1,4 +1,4 @@
-//! An error with its causes, as people read it.
+//! Formats an error with its causes.
 
 use alloc::string::{String, ToString};
 use core::error::Error;

@@ -1,11 +1,11 @@
 //! The one bincode module: every message, log entry and snapshot is encoded here.
 //!
-//! bincode 2.0.1 is unmaintained (RUSTSEC-2025-0141) and each of these four rules answers a way in
-//! which hostile bytes abort or spin a process that decodes with its defaults (measured, see
-//! `docs/decisions/`): always a limit; no recursive types; no zero-sized element types; trailing
-//! bytes are refused. Bulk bytes never pass through it: see [`crate::bulk`].
+//! bincode 2.0.1 is unmaintained (RUSTSEC-2025-0141). With its defaults, hostile bytes can abort or spin the decoding
+//! process (measured, see `docs/decisions/`). Four rules prevent that: always set a limit, use no recursive types, use
+//! no zero-sized element types, and refuse trailing bytes. Bulk bytes never pass through the codec: see
+//! [`crate::bulk`].
 //!
-//! Integers are variable length: messages are small numbers for the most part.
+//! Integers have variable length, because messages consist mostly of small numbers.
 
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
@@ -17,8 +17,8 @@ use serde::de::DeserializeOwned;
 /// A frame's head is at most 1 MiB on the wire; eight-byte numbers of one byte each grow eightfold.
 pub const DECODE_BYTES_MAX: usize = 16 << 20;
 
-/// Snapshots of the replicated state are made by ourselves and checked by a digest before they are
-/// decoded, but the limit rule has no exception: 4 GiB.
+/// The limit for snapshots of the replicated state. They are our own and a digest is checked before decoding, but the
+/// rule to set a limit has no exception.
 pub const SNAPSHOT_BYTES_MAX: usize = 4 << 30;
 
 /// A value that cannot be encoded.
@@ -29,8 +29,7 @@ pub struct EncodeError {
     reason: String,
 }
 
-/// Bytes that are not the value they should be. Trying again cannot help: the sender is of another
-/// version, or the bytes were damaged.
+/// Bytes that do not decode. Retrying cannot help: the sender has another version, or the bytes were damaged.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("cannot decode {what}: {reason}")]
 pub struct DecodeError {
@@ -63,10 +62,10 @@ pub fn encode<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<(), EncodeEr
     )
 }
 
-/// The value that `bytes` hold, all of them.
+/// Decodes a value that takes up all of `bytes`.
 ///
 /// # Errors
-/// When the bytes are not a `T`, ask for more than [`DECODE_BYTES_MAX`], or go on after it.
+/// When the bytes are not a `T`, need more than [`DECODE_BYTES_MAX`], or have trailing bytes.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     decode_within::<T, DECODE_BYTES_MAX>(bytes)
 }

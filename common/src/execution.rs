@@ -1,5 +1,4 @@
-//! How tasks speak of each other's outcomes: what an argument waits for, what a task may ask for, and
-//! what comes back.
+//! References between tasks: dependencies, requests for outcomes, and the answers.
 
 use alloc::vec::Vec;
 
@@ -10,38 +9,36 @@ use crate::bulk::Bulk;
 use crate::function::FunctionName;
 use crate::id::{BatchId, TaskId};
 
-/// A task of a segment names another task: its outcome stays for as long as the one that names it has not
-/// ended.
+/// A reference from one task to another. The outcome of `on` is kept until the referring task has ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Mention {
-    /// Who, by its place in the batch.
+    /// The referring task's index in its batch.
     pub index: u32,
     pub on: TaskId,
-    /// What for.
     pub need: Need,
 }
 
 impl Mention {
-    /// The most that it takes in the head of a message.
+    /// An upper bound of its encoded size.
     pub const BYTES: usize = 5 + Awaited::BYTES;
 }
 
-/// What a task needs of one that it names.
+/// The kind of a [`Mention`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Need {
-    /// A value, in place of an argument. It starts once that is there; without one it ends as
-    /// [`Cause::DependencyFailed`](crate::failure::Cause::DependencyFailed), and does not run.
+    /// The task takes the other's value as an argument, and starts once that exists. If there is no value, the task
+    /// does not run and ends as [`Cause::DependencyFailed`](crate::failure::Cause::DependencyFailed).
     Value,
-    /// The same, and the function's own `Err` is a value too.
+    /// Like `Value`, but an `Err` returned by the function counts as a value.
     Returned,
-    /// That it has ended, in whatever way: it starts after that.
+    /// The task starts after the other has ended in any way.
     End,
-    /// Nothing before it starts: it may ask while it runs.
+    /// The task starts without waiting, and may ask for the outcome while it runs.
     Handle,
 }
 
 impl Need {
-    /// Whether a task has to wait for one that it needs so.
+    /// Whether the task must wait for the other before it starts.
     pub const fn waits(self) -> bool {
         match self {
             Self::Value | Self::Returned | Self::End => true,
@@ -49,7 +46,7 @@ impl Need {
         }
     }
 
-    /// Whether the outcome has to come along with the task.
+    /// Whether the outcome must be sent with the task.
     pub const fn takes(self) -> bool {
         match self {
             Self::Value | Self::Returned => true,
@@ -58,74 +55,74 @@ impl Need {
     }
 }
 
-/// What a task that is tried again has to know of its earlier tries. What it has called in them it finds, but for this.
+/// What a task needs to know of its earlier tries. Repeating a call of an earlier try finds the same batch, except as
+/// these fields say.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Earlier {
-    /// Which task, by its place in the batch.
+    /// The task's index in its batch.
     pub index: u32,
-    /// A number that is another one in each of its rounds; 0 in the first.
+    /// Differs in each round of a recurring task; 0 in the first.
     pub round: u32,
-    /// What it has called that ended without a value, in the order of ids: it is called anew.
+    /// Its earlier calls that ended without a value, sorted by id. These are submitted as new batches.
     pub failed: Vec<BatchId>,
 }
 
-/// A question for an outcome.
+/// A request for an outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Awaited {
     pub task: TaskId,
-    /// Whether one that was forwarded is followed to where it leads.
+    /// Whether to follow a forwarded outcome to its final target.
     pub follow: bool,
 }
 
 impl Awaited {
-    /// The most that it takes in the head of a message.
+    /// An upper bound of its encoded size.
     pub const BYTES: usize = 16 + 5 + 1;
 
-    /// The question of a task that has called many others as one batch: for the `number`-th stretch of its tasks that
-    /// ended together, from 0. So it learns of all of them, in the order in which they end, at a cost by the stretch.
+    /// Requests the `number`-th stretch of a batch, from 0. A stretch is a run of tasks that ended together. A task
+    /// that has called many others as one batch reads their outcomes this way, in order of completion, at one request
+    /// per stretch.
     pub const fn stretch(batch: BatchId, number: u32) -> Self {
         Self { task: TaskId { batch, index: STRETCHES + number }, follow: false }
     }
 }
 
-/// No task of a batch has this place or a higher one: what is asked for there are stretches ([`Awaited::stretch`]).
+/// Task indices are below this value. Indices from here on denote stretches ([`Awaited::stretch`]).
 pub const STRETCHES: u32 = 1 << 31;
 
-/// The answer.
+/// The answer to an [`Awaited`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Given {
-    /// To which question.
     pub of: Awaited,
-    /// The place in its batch of the task that the first row is of. Beyond all tasks, if a stretch was asked for that will
-    /// never be: then the row is the error of those that have no outcome.
+    /// The index in the batch of the first row's task. If the requested stretch will never exist, this is beyond all
+    /// tasks, and the row is the error of the tasks without an outcome.
     pub first: u32,
-    /// An outcome segment of one task, or of a stretch. Of a task that is not known (any more), an error that says so.
+    /// The outcome segment of one task or one stretch. For an unknown or forgotten task, it holds an error that says so.
     pub outcome: Bulk,
 }
 
-/// What stands in a segment in place of an argument's own bytes; the segment's tag says for which
-/// arguments ([`crate::segment::argument_tag`]).
+/// A placeholder for an argument's bytes in a segment. The tag says which arguments are placeholders
+/// ([`crate::segment::argument_tag`]).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum StandIn {
-    /// They are in a blob.
+    /// The argument is in a blob.
     Blob(BlobRef),
-    /// They are made of outcomes, which come along with the task ([`Need::Value`]).
+    /// The argument is built from outcomes, which are sent with the task ([`Need::Value`]).
     Outcomes(Filling),
 }
 
-/// How an argument is made of outcomes.
+/// How an argument is built from outcomes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Filling {
-    /// The program's function that makes it, of one string an outcome: a byte that says its codec, and the
-    /// outcome's own bytes.
+    /// The program's function that builds it. It gets one string per outcome: a codec byte, then the outcome's bytes.
     pub made_by: FunctionName,
-    /// Whether the one outcome's bytes are the argument as they are, where both are of one codec.
+    /// Whether the single outcome's bytes can be used as the argument unchanged, if both have the same codec.
     pub plain: bool,
-    /// Of which tasks, in order; each once for each place that it takes.
+    /// The tasks, in order. A task that is used several times appears several times.
     pub of: Vec<TaskId>,
 }
 
-/// What a task's id is as bytes.
+/// The encoded length of a task id.
 pub const TASK_ID_BYTES: usize = 20;
 
 /// First byte of a blob's stand-in.
@@ -136,12 +133,12 @@ const OUTCOMES: u8 = 1;
 const FILLING_HEAD_BYTES: usize = 1 + 2 + 8 + 1;
 
 impl TaskId {
-    /// Which stretch of its batch is meant, if it is no task.
+    /// The stretch number, if this id denotes a stretch and not a task.
     pub const fn stretch(self) -> Option<u32> {
         self.index.checked_sub(STRETCHES)
     }
 
-    /// The bytes that stand for it: the batch, then the index in little-endian.
+    /// Encodes the id: the batch, then the index in little-endian.
     pub fn to_bytes(self) -> [u8; TASK_ID_BYTES] {
         let mut bytes = [0; TASK_ID_BYTES];
         bytes[..16].copy_from_slice(&self.batch.0);
@@ -149,7 +146,7 @@ impl TaskId {
         bytes
     }
 
-    /// What these bytes stand for.
+    /// The inverse of [`Self::to_bytes`].
     pub fn from_bytes(bytes: [u8; TASK_ID_BYTES]) -> Self {
         let (batch, index) = bytes.split_at(16);
         let mut id = ([0; 16], [0; 4]);
@@ -160,7 +157,7 @@ impl TaskId {
 }
 
 impl StandIn {
-    /// The bytes that stand in the segment.
+    /// Encodes the placeholder for a segment.
     pub fn to_bytes(&self) -> Vec<u8> {
         match self {
             Self::Blob(blob) => [&[BLOB][..], &blob.to_bytes()].concat(),
@@ -178,7 +175,7 @@ impl StandIn {
         }
     }
 
-    /// What these bytes stand for; `None` if they are not those of a stand-in.
+    /// The inverse of [`Self::to_bytes`]. Returns `None` for invalid bytes.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (kind, rest) = bytes.split_first()?;
         if *kind == BLOB {

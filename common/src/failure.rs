@@ -1,4 +1,4 @@
-//! Why a task has no value: what travels, and what a user's `TaskError` is made of.
+//! Why a task has no value. This is the wire form, from which the user's `TaskError` is built.
 
 use alloc::string::String;
 use core::fmt;
@@ -10,11 +10,10 @@ use crate::id::{AttemptId, BlobId, TaskId, WorkerId};
 /// The end of a task without a value: what happened, where, and at which try.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failed {
-    /// What happened.
     pub cause: Cause,
-    /// The worker where it happened, if it had come to one.
+    /// The worker where it happened, if the task had reached one.
     pub worker: Option<WorkerId>,
-    /// The attempt that ended so, if there was one.
+    /// The failed attempt, if there was one.
     pub attempt: Option<AttemptId>,
     /// Which try it was, from 1; 0 when it never started.
     pub tries: u32,
@@ -40,7 +39,7 @@ pub enum Cause {
         exit: Option<i32>,
         /// The last lines that it wrote to its standard error.
         stderr_tail: String,
-        /// How many executors died of it.
+        /// How many executors the task has killed.
         deaths: u8,
     },
     /// It ran longer than its `timeout`.
@@ -71,26 +70,26 @@ pub enum Cause {
     BadArgument {
         /// Which, from 0.
         position: u8,
-        /// Both types, and what the codec said.
+        /// Both types, and the codec's error.
         message: String,
     },
     /// The function's result cannot be encoded.
     BadResult {
-        /// What the codec said.
+        /// The codec's error.
         message: String,
     },
-    /// The program cannot run there, or has no such function.
+    /// The program cannot run on the worker, or has no such function.
     Program { message: String },
     /// No worker can ever hold it.
     Unplaceable {
-        /// What it needs and what there is.
+        /// The resources needed and available.
         message: String,
     },
-    /// Data that it uses is nowhere any more.
+    /// No copy is left of data that it uses.
     BlobLost {
-        /// Which, and who was asked.
+        /// Which data, and which nodes were asked.
         message: String,
-        /// Its name, where nobody has it: whoever knows how it was made may have that done again.
+        /// Set if no node has the blob. A session that knows its lineage may recompute it.
         blob: Option<BlobId>,
     },
     /// A file that it used in place was changed.
@@ -98,44 +97,42 @@ pub enum Cause {
         /// The file's path, where it was opened.
         path: String,
     },
-    /// Its worker could not provide data that it uses: the chunk store is full, say.
+    /// Its worker could not provide data that it uses, for example because the store is full.
     Unlent {
-        /// What, and why not.
         message: String,
     },
-    /// It returned, and the worker that kept its result does not give it (any more).
+    /// It returned, but the worker that stored its result does not deliver it.
     ResultLost {
-        /// Which, and why not.
         message: String,
     },
-    /// It was to take the value of an execution that ended without one; it did not run.
+    /// It did not run, because an execution whose value it takes ended without one.
     DependencyFailed {
-        /// The task at the root of that, which may lie several executions away.
+        /// The task that failed first, possibly several dependencies away.
         root: TaskId,
-        /// What the root ended of.
+        /// Why the root failed.
         message: String,
     },
-    /// The outcome is not there any more: of an execution that was forgotten, or of another cluster.
+    /// The outcome is unavailable: its execution was forgotten, or belongs to another cluster.
     Expired {
-        /// Which, and what to do.
+        /// Which outcome, and what to do.
         message: String,
     },
     /// It would wait for itself.
     Cycle {
-        /// Along which executions.
+        /// The executions that form the cycle.
         message: String,
     },
-    /// It needs what only tasks hold that wait for it, directly or by way of others.
+    /// It needs a resource that is held only by tasks that wait for it, directly or indirectly.
     ResourceDeadlock {
-        /// How much of what: `1 gpu`.
+        /// The amount and the resource, such as `1 gpu`.
         need: String,
-        /// Who holds it and waits: functions, executions and workers.
+        /// The waiting holders: functions, executions and workers.
         holders: String,
     },
 }
 
 impl Cause {
-    /// Whether the same call, submitted again, might end otherwise.
+    /// Whether submitting the same call again might end differently.
     pub const fn retry_can_help(&self) -> bool {
         match self {
             Self::Panicked { .. }
@@ -161,7 +158,7 @@ impl Cause {
         }
     }
 
-    /// Whether the user's `retries` apply: what the function itself did, not what was done to it.
+    /// Whether the user's `retries` apply. They cover only failures of the function itself.
     pub const fn is_users(&self) -> bool {
         match self {
             Self::Panicked { .. } | Self::TimedOut { .. } => true,

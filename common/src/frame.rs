@@ -18,18 +18,21 @@
 //!
 //! # Releases that run together
 //!
-//! Every header names the newest protocol that its sender speaks. On a link counts the lower one of both sides, and whoever
-//! does not speak that any more refuses. So machines can be upgraded one after the other, if a message is added like this:
+//! Every header names the newest protocol version of its sender. A link uses the lower version of its two sides, and a
+//! side that no longer supports that version refuses. So machines can be upgraded one at a time, if messages are added
+//! like this:
 //!
-//! 1. What there is stays as it is, since the codec writes neither the names of fields nor of variants. A new message, and a new
-//!    command of the log, is a new variant *at the end* of its enum; a new part of the replicated state stands at the end of that.
+//! 1. Existing types stay as they are, since the codec writes no names of fields or variants. A new message or log
+//!    command is a new variant *at the end* of its enum. A new part of the replicated state goes at the end of the
+//!    state.
 //! 2. [`PROTOCOL_VERSION`] is one more than in the last release, and [`OLDEST_VERSION`] is that of the last release.
-//! 3. The message is sent only over a link whose `version` has reached the new number. The command is proposed, and the new part of
-//!    the state written into snapshots, only when the state's `protocol` has: the leader raises that once all
-//!    coordinators speak it.
+//! 3. The message is sent only over a link whose `version` has reached the new number. The command is proposed, and the
+//!    new state written into snapshots, only once the state's `protocol` has reached it. The leader raises `protocol`
+//!    when all coordinators support the new version.
 //!
-//! What opens a link ([`Kind::Hello`] to [`Kind::Refused`]) and what joins a cluster never changes, but for new purposes of links: who does
-//! not know one hangs up. If something else has to change, [`OLDEST_VERSION`] becomes the new number, and clusters have to stop once.
+//! The handshake messages ([`Kind::Hello`] to [`Kind::Refused`]) and the join messages never change, except for new
+//! link purposes. A peer that does not know a purpose closes the connection. If anything else must change,
+//! [`OLDEST_VERSION`] becomes the new number, and clusters have to stop once.
 
 use serde::{Serialize, de::DeserializeOwned};
 
@@ -39,10 +42,10 @@ pub const MAGIC: [u8; 4] = *b"AHND";
 /// The newest protocol that this build speaks.
 pub const PROTOCOL_VERSION: u16 = 16;
 
-/// The oldest one. It was the first that two releases could agree on.
+/// The oldest supported protocol. It was the first that two releases could agree on.
 pub const OLDEST_VERSION: u16 = 16;
 
-/// The newest protocol that this process speaks. A test may have it claim a later one, which is the same in all but its number.
+/// The newest protocol that this process speaks. A test can make it claim a later one, which differs only in its number.
 pub fn newest() -> u16 {
     #[cfg(all(debug_assertions, feature = "net"))]
     {
@@ -62,16 +65,16 @@ pub const HEADER_BYTES: usize = 16;
 /// bundle of both, and bounds what one peer can make us allocate for one frame.
 const BULK_BYTES_MAX: u32 = 8 << 20;
 
-/// Bulk cap of a worker's link. A bundle of ranges or outcomes is cut at 4 MiB; a range by itself has up to
-/// 4 MiB of arguments by what its tasks take on average, and may lie in segments of 4 MiB at both ends,
-/// where one task is nearly all.
+/// Bulk cap of a worker's link. A bundle of ranges or outcomes is cut at 4 MiB. But a single range has up to 4 MiB of
+/// arguments, estimated from the average task size. At each of its ends it may also reach into a 4 MiB segment in which
+/// one task takes nearly all bytes.
 const WORKER_BULK_BYTES_MAX: u32 = 16 << 20;
 
 /// Head cap of every working link: control messages are bundles of ranges and ids, measured in kilobytes.
 const HEAD_BYTES_MAX: u32 = 1 << 20;
 
-/// Head cap of a worker's link. A bundle is cut where its head has 1 MiB. But what one task names or waits for is not cut,
-/// up to 2 MiB, and an inventory lists what all blocked tasks wait for.
+/// Head cap of a worker's link. A bundle is cut when its head reaches 1 MiB. But the references of a single task, up to
+/// 2 MiB, are never split, and an inventory lists the awaited outcomes of all blocked tasks.
 const WORKER_HEAD_BYTES_MAX: u32 = 16 << 20;
 
 /// Head cap of a client's link: it names all open batches of a session when it attaches, 21 bytes each.
@@ -80,7 +83,7 @@ const CLIENT_HEAD_BYTES_MAX: u32 = 6 << 20;
 /// Head cap while the peer's purpose is not yet known.
 const GREETING_BYTES_MAX: u32 = 16 << 10;
 
-/// What a frame carries and in which direction: one per link direction.
+/// The type of a frame's message. There is one kind for each direction of each link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 #[repr(u16)]
 pub enum Kind {
@@ -94,17 +97,17 @@ pub enum Kind {
     CoordinatorToClient = 5,
     WorkerToCoordinator = 6,
     CoordinatorToWorker = 7,
-    /// Coordinator to coordinator: Raft and what goes with it.
+    /// Coordinator to coordinator: Raft and related messages.
     PeerRequest = 8,
     PeerReply = 9,
     AdminRequest = 10,
     AdminReply = 11,
     ChunkRequest = 12,
     ChunkReply = 13,
-    /// Of a machine that has no certificate yet: never on a link.
+    /// From a machine that has no certificate yet. Never sent on a link.
     JoinRequest = 14,
     JoinReply = 15,
-    /// Of a worker whose certificate is to be renewed.
+    /// From a worker that renews its certificate.
     RenewalRequest = 16,
     RenewalReply = 17,
 }
@@ -185,7 +188,7 @@ impl Kind {
     }
 }
 
-/// The messages of one link direction: what may stand in the head of a frame of `KIND`.
+/// The message type of one link direction: the head of a frame of kind `KIND`.
 pub trait Message: Serialize + DeserializeOwned + Send + 'static {
     const KIND: Kind;
 }
@@ -276,7 +279,7 @@ fn within(bytes: u64, max: u32) -> Result<u32, u32> {
     u32::try_from(bytes).ok().filter(|bytes| *bytes <= max).ok_or(max)
 }
 
-/// Why 16 bytes are not the header of a frame that may be read, or sent.
+/// Why a frame header is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     #[error("not a frame of this protocol: it starts with {magic:02x?} instead of \"AHND\"")]

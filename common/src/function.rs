@@ -2,11 +2,11 @@
 
 use serde::{Deserialize, Serialize};
 
-/// A function of a program: where its entry record lies. Code addresses never travel.
+/// Identifies a function by the location of its entry record. Code addresses are never sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct FunctionName {
     /// Which module of the process: 0 is the executable, 1 the extension of an interpreter.
     pub module: u16,
-    /// Offset of the record from the module's ELF header, in bytes. In an extension, its place in a list.
+    /// The record's byte offset from the module's ELF header. In an extension, its index in a list.
     pub offset: u64,
 }

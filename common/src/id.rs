@@ -1,12 +1,12 @@
-//! Identifiers. One macro for the counted ones, one for those that are random or derived from what they
-//! name, so that two `u64` never stand side by side as arguments and every id prints alike.
+//! Identifiers. Each is a type of its own, so ids cannot be mixed up, and all print alike. One macro defines counted
+//! ids, the other random and hashed ones.
 
 use core::fmt;
 use core::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// An id text that is not one.
+/// A string that is not a valid id.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("not {what}: expected {expected}")]
 pub struct ParseIdError {
@@ -14,7 +14,7 @@ pub struct ParseIdError {
     expected: &'static str,
 }
 
-/// A counted id: a `u64` (or smaller) that somebody hands out in order.
+/// Defines an id that wraps an integer, usually a counter.
 macro_rules! counted_id {
     ($(#[$meta:meta])* $name:ident($int:ty), $what:literal) => {
         $(#[$meta])*
@@ -41,7 +41,7 @@ macro_rules! counted_id {
     };
 }
 
-/// An id of so many hexadecimal digits: random bits, or (the start of) a blake3.
+/// Defines an id that prints as `$digits` hexadecimal digits: random bits, or a prefix of a blake3 hash.
 macro_rules! hex_id {
     ($(#[$meta:meta])* $name:ident($digits:literal), $what:literal) => {
         $(#[$meta])*
@@ -51,7 +51,7 @@ macro_rules! hex_id {
         pub struct $name(pub [u8; $digits / 2]);
 
         impl $name {
-            /// The first bytes of a blake3, as many as there are.
+            /// Takes as many leading bytes of the hash as fit.
             pub fn from_hash(hash: blake3::Hash) -> Self {
                 let mut bytes = [0; $digits / 2];
                 bytes.copy_from_slice(&hash.as_bytes()[..$digits / 2]);
@@ -87,12 +87,11 @@ hex_id! {
     ClusterId(32), "a cluster id"
 }
 hex_id! {
-    /// One client process's stay: 128 random bits, given by the client.
+    /// One session: 128 random bits, chosen by the client.
     SessionId(32), "a session id"
 }
 hex_id! {
-    /// One batch, named by its submitter before anything is sent, so that submitting it again is
-    /// submitting it once.
+    /// One batch. The submitter chooses the id before sending anything, which makes submitting idempotent.
     BatchId(32), "a batch id"
 }
 hex_id! {
@@ -101,11 +100,11 @@ hex_id! {
 }
 
 hex_id! {
-    /// A token that lets somebody join: the start of a hash of its secret, which the cluster does not have.
+    /// A join token: a prefix of the hash of its secret. The cluster does not store the secret.
     TokenId(32), "a token id"
 }
 hex_id! {
-    /// What a token is worth: whoever has it may join.
+    /// The secret of a join token. Knowing it is enough to join.
     TokenSecret(32), "the secret of a token"
 }
 hex_id! {
@@ -113,7 +112,7 @@ hex_id! {
     AuthorityHash(64), "the hash of an authority"
 }
 hex_id! {
-    /// A user's executable: the name of the [blob](crate::blob) of its bytes.
+    /// A user's executable: the id of the [blob](crate::blob) of its bytes.
     ProgramId(64), "a program id"
 }
 hex_id! {
@@ -134,12 +133,12 @@ counted_id! {
     CoordinatorId(u64), "a coordinator id"
 }
 counted_id! {
-    /// One worker, for as long as its directory lives: 63 random bits, given by itself.
+    /// One worker, for the life of its directory: 63 random bits, chosen by the worker.
     WorkerId(u64), "a worker id"
 }
 counted_id! {
-    /// One job: a counter in the replicated state, never reused. Below the counter and absent means
-    /// expired, above it unknown.
+    /// One job: a counter in the replicated state, never reused. An absent id is expired if it is below the counter,
+    /// and unknown otherwise.
     JobId(u64), "a job id"
 }
 counted_id! {
@@ -151,7 +150,7 @@ counted_id! {
     SegmentId(u64), "a segment id"
 }
 counted_id! {
-    /// A request of a session that is not named by what it makes (a batch names itself).
+    /// A session's request that has no other id to deduplicate it, as a batch has.
     RequestId(u64), "a request id"
 }
 counted_id! {
@@ -159,11 +158,11 @@ counted_id! {
     Term(u64), "a term"
 }
 counted_id! {
-    /// The place of an entry in the log.
+    /// The index of an entry in the log.
     LogIndex(u64), "a log index"
 }
 counted_id! {
-    /// Whose work it is: interned name of a tenant.
+    /// The interned name of a tenant.
     NamespaceId(u32), "a namespace id"
 }
 
@@ -177,8 +176,8 @@ impl BatchId {
         Self::from_hash(hasher.finalize())
     }
 
-    /// The id of the `number`-th of the equal calls that the task `parent` submits; `call` is the hash of
-    /// functions and arguments. A task that is run again and makes the same calls names the same batches.
+    /// The id of the `number`-th identical call that the task `parent` submits. `call` is the hash of functions and
+    /// arguments. A task that runs again and makes the same calls gets the same ids.
     pub fn of_task(parent: TaskId, call: &[u8; 32], number: u32) -> Self {
         let mut hasher = blake3::Hasher::new_derive_key("allhands 2026 batch of a task");
         hasher.update(&parent.to_bytes());
@@ -192,7 +191,7 @@ impl BatchId {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct TaskId {
     pub batch: BatchId,
-    /// Its place there, from 0.
+    /// From 0.
     pub index: u32,
 }
 
@@ -218,8 +217,8 @@ impl FromStr for TaskId {
     }
 }
 
-/// One try to run a range of tasks. The term is in it, so no two leaders can give the same one, and
-/// a later attempt is always the greater one.
+/// One attempt to run a range of tasks. The id contains the term, so no two leaders issue the same one, and a later
+/// attempt always compares greater.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]

@@ -1,10 +1,10 @@
-//! The cluster's words: what two or more of the crates must agree on.
+//! The types and protocols that two or more crates must agree on.
 //!
 //! The default half is `no_std` and pure: ids, task ranges, columnar segments, policies, failures,
 //! messages and their codec. The feature `net` adds the half that has a socket: identities, mutual
 //! TLS, QUIC endpoints and links.
 //!
-//! What belongs to one crate alone does not belong here.
+//! Code that only one crate uses does not belong here.
 #![cfg_attr(not(any(feature = "net", test)), no_std)]
 #![forbid(unsafe_code)]
 

@@ -1,22 +1,19 @@
-//! The cluster's bounds that two crates must agree on: unit last in the name, and why that number.
+//! Limits that several crates must agree on. Each name ends with its unit, and each comment says why that number.
 
-/// Bytes that cached results may take on the disk of a coordinator, or of a machine with embedded clusters, if nobody
-/// says more.
+/// Default disk space for cached results, on a coordinator or on a machine with embedded clusters.
 pub const CACHE_BYTES_DEFAULT: u64 = 10 << 30;
 
-/// Longest log entry, in bytes: one replicated in a few milliseconds, and four of them in flight fit
-/// a control connection's window.
+/// Longest log entry. One replicates in a few milliseconds, and four in flight fit a control connection's window.
 pub const ENTRY_BYTES_MAX: usize = 4 << 20;
 
-/// Most commands in one entry: what one apply step may cost.
+/// Most commands in one entry. Bounds the cost of one apply step.
 pub const ENTRY_COMMANDS_MAX: usize = 4096;
 
-/// Entries of the leader that may wait for their quorum at once: one on the wire, one on each disk,
-/// one being made, one to spare.
+/// Most entries that may wait for their quorum at once: one on the wire, one on each disk, one being built, one spare.
 pub const ENTRIES_IN_FLIGHT_MAX: usize = 4;
 
-/// A client cuts its argument segments about here. Small enough that the first tasks of a batch start
-/// while the rest is still encoded, large enough that a segment's own cost (~1 µs) vanishes.
+/// The size at which a client cuts argument segments. Small enough that a batch's first tasks start while the rest is
+/// being encoded, large enough that the cost per segment (~1 µs) is negligible.
 pub const SEGMENT_BYTES_TARGET: usize = 256 << 10;
 
 /// Longest segment that travels inside a log entry: an entry, less room for its commands.
@@ -25,7 +22,7 @@ pub const SEGMENT_BYTES_MAX: usize = ENTRY_BYTES_MAX - (64 << 10);
 /// Most tasks of a segment.
 pub const SEGMENT_TASKS_MAX: u32 = 1 << 20;
 
-/// Submitted and not yet committed bytes of one session: what a leader holds for a client in memory.
+/// Most submitted but uncommitted bytes of one session. The leader holds them in memory.
 pub const SUBMIT_BYTES_MAX: usize = 16 << 20;
 
 /// Outcome bytes that are delivered to a client and not yet acknowledged, per batch.
@@ -34,8 +31,8 @@ pub const DELIVER_BYTES_MAX: usize = 16 << 20;
 /// Outcome bytes of a batch that its client has not read; above it no new range is dispatched.
 pub const UNREAD_BYTES_MAX: u64 = 256 << 20;
 
-/// Bytes of arguments or outcomes of one message between a coordinator and a worker, as a rule: what is
-/// made of several is cut here. One that is longer by itself goes alone.
+/// The size at which a message of several ranges or outcomes between coordinator and worker is cut. A longer item is
+/// sent alone.
 pub const BUNDLE_BYTES_MAX: usize = 4 << 20;
 
 /// Remembered replies of a session above its low-water mark.
@@ -47,7 +44,7 @@ pub const CLIENT_LEASE_MS: u64 = 15_000;
 /// How long a worker may be silent before its attempts count as lost, in milliseconds.
 pub const WORKER_LOST_MS: u64 = 2_000;
 
-/// How often a worker says what it holds, in milliseconds.
+/// The interval between heartbeats.
 pub const HEARTBEAT_MS: u64 = 250;
 
 /// Attempts that a range may lose to dying workers before its tasks fail as lost.
@@ -56,86 +53,86 @@ pub const SYSTEM_RETRIES: u8 = 3;
 /// Executors that a task may kill before it fails alone.
 pub const EXECUTOR_DEATHS_MAX: u8 = 3;
 
-/// Kept end of an executor's standard error, in bytes, for the error of a task that killed it.
+/// The length of an executor's stderr tail that is kept for the error of the task that killed it.
 pub const STDERR_TAIL_BYTES_MAX: usize = 4 << 10;
 
-/// Blobs that a worker says it holds, those that are pinned first, then those last used: 33 bytes each in its
-/// registration, which has room for 1 MiB. What is beyond it is found by nobody, and fetched from where it came from.
+/// Most blobs that a worker reports: pinned ones first, then the most recently used. Each takes 33 bytes of its
+/// registration, which has room for 1 MiB. Other nodes cannot find further blobs there, and fetch them from their
+/// origin.
 pub const WORKER_BLOBS_MAX: usize = 8192;
 
-/// Blobs in one message that says what has come, gone, is offered or withdrawn: some 40 KiB.
+/// Most blobs in one message that adds, removes, offers or withdraws blobs: about 40 KiB.
 pub const BLOB_NEWS_MAX: usize = 1024;
 
-/// Bytes of the path of a file that is said to have changed, at most: what is longer is cut.
+/// The path of a changed file is truncated to this length.
 pub const CHANGED_PATH_BYTES_MAX: usize = 1024;
 
-/// Blobs that a session may offer at a time: with those of all its messages, 2 MiB at the leader.
+/// Most blobs that a session may offer at a time: 2 MiB at the leader.
 pub const SESSION_OFFERS_MAX: usize = 1 << 16;
 
-/// Holders of one blob that a worker is told of: more than it asks at once, with two or three to spare.
+/// Most holders of one blob that a worker is told of: two or three more than it asks at once.
 pub const HOLDERS_NAMED_MAX: usize = 8;
 
-/// Blobs that one worker may want at a time; those beyond are asked for again.
+/// Most blobs that one worker may want at a time. It asks again for further ones.
 pub const WORKER_WANTS_MAX: usize = 1024;
 
-/// Blobs that one session may want at a time: sixteen times what it fetches at once.
+/// Most blobs that one session may want at a time: sixteen times the number that it fetches at once.
 pub const SESSION_WANTS_MAX: usize = 1024;
 
-/// Batches of whose tasks a worker says in its registration that it keeps results: 16 bytes each.
+/// Most batches with stored results that a worker lists in its registration: 16 bytes each.
 pub const WORKER_RESULTS_MAX: usize = 8192;
 
-/// Results of tasks that one session may have kept for it at a time, by its handles: with those of all its messages,
-/// some 6 MiB at the leader.
+/// Most blobs that workers keep for one session's handles: about 6 MiB at the leader.
 pub const SESSION_KEEPS_MAX: usize = 1 << 16;
 
-/// Blobs that workers keep for cached results: what others need may be evicted by the workers' stores, and is computed
-/// again then.
+/// Most blobs that workers keep for cached results. Further ones may be evicted by the workers' stores, and are then
+/// recomputed.
 pub const CACHE_KEEPS_MAX: usize = 1 << 16;
 
-/// Blobs that workers keep for one job that goes on without its client: in the log, 45 bytes each in every snapshot. What
-/// its results name beyond that has one holder.
+/// Most blobs that workers keep for one detached job. They are in the log, and take 45 bytes each in every snapshot.
+/// Further blobs of its results have a single holder.
 pub const JOB_BLOBS_MAX: usize = 1 << 16;
 
-/// Workers that keep each of them, if nobody says another number: one of them may be lost.
+/// Default number of copies of a detached job's blobs. It survives the loss of one worker.
 pub const JOB_REPLICAS: u8 = 2;
 
-/// Bytes of a worker's words why it cannot keep a blob, at most: what is longer is cut.
+/// A worker's reason for not keeping a blob is truncated to this length.
 pub const REFUSAL_BYTES_MAX: usize = 1024;
 
-/// Workers that may be asked to keep one blob: more copies than anybody needs.
+/// Most copies of one blob that can be requested: more than anybody needs.
 pub const REPLICAS_MAX: u8 = 8;
 
-/// How long a worker keeps, in milliseconds, what an earlier leader has told it to keep and this one has not: longer
-/// than a client may take to come back and say so.
+/// How long a worker keeps a blob that an earlier leader told it to keep and the current leader has not confirmed.
+/// Longer than a client may take to reconnect and ask again.
 pub const KEEP_GRACE_MS: u64 = CLIENT_LEASE_MS + 5_000;
 
-/// Bytes of long results of one batch that its client has not fetched; above it no new range is dispatched. They lie
-/// in the stores of the workers that made them.
+/// Most bytes of a batch's long results that its client has not fetched; above it no new range is dispatched. These
+/// results are in the stores of the workers that computed them.
 pub const UNFETCHED_BYTES_MAX: u64 = 1 << 30;
 
-/// How long a worker that was told to stop waits, in milliseconds, for somebody to fetch more of what only it has.
+/// How long a draining worker waits for other nodes to fetch more of the blobs that only it has.
 pub const DRAIN_MOVES_MS: u64 = 30_000;
 
-/// How long a worker waits for somebody to have a blob that nobody has, in milliseconds: what makes one known
-/// (an offer, a worker that registers again with a new leader) is on its way for less than a second.
+/// How long a worker waits for a holder of a blob that nobody has. An offer, or a registration with a new leader, takes
+/// less than a second to arrive.
 pub const BLOB_PATIENCE_MS: u64 = 5_000;
 
-/// Other tasks that those of one segment name, at most: 25 bytes each, in a command of the log.
+/// Most references from one segment's tasks to other tasks: 25 bytes each in a log command.
 pub const MENTIONS_MAX: usize = 1 << 16;
 
-/// Batches of another's job that a client reads at a time: each may have [`DELIVER_BYTES_MAX`] on its way.
+/// Most batches of an attached job that a client reads at a time. Each may have [`DELIVER_BYTES_MAX`] in flight.
 pub const READING_MAX: usize = 16;
 
-/// Outcomes that one client waits for at a time: 21 bytes each.
+/// Most outcomes that one client awaits at a time: 21 bytes each.
 pub const AWAITED_MAX: usize = 1 << 16;
 
-/// Outcomes that a task names when it blocks, at most: they are in each inventory. What it waits for besides, it watches.
+/// Most outcomes that a task lists when it blocks, since every inventory repeats them. It watches further ones.
 pub const BLOCKED_ON_MAX: usize = 64;
 
-/// Outcomes in one message that says what tasks watch: 84 KiB.
+/// Most outcomes in one `Watch` message: 84 KiB.
 pub const WATCHED_MAX: usize = 1 << 12;
 
-/// Executions that a forwarded one is followed through before it counts as one without an end.
+/// Longest chain of forwarded executions. A longer one counts as endless.
 pub const FORWARDS_MAX: usize = 1 << 20;
 
 const _: () = assert!(SEGMENT_BYTES_TARGET < SEGMENT_BYTES_MAX);

@@ -1,8 +1,8 @@
-//! What a task's result holds handles on: said beside the result, so that whoever passes it on can keep what it names
-//! without reading it.
+//! The list of arrays that a task's result has handles on. It travels beside the result, so that nodes on the way can
+//! keep those arrays without decoding the result.
 //!
-//! An outcome that names something has a second string, these [`Names`] through the codec; so has one
-//! that is itself too long to travel, and stays with its worker.
+//! An outcome that has handles carries the encoded [`Names`] as its second string. So does an outcome that is too long
+//! to travel and stays on its worker.
 
 use alloc::vec::Vec;
 
@@ -13,22 +13,23 @@ use crate::codec::{self, DecodeError};
 use crate::id::WorkerId;
 use crate::segment::{DONE, STORED};
 
-/// Handles in one result, at most: some 700 KiB of names, which fit a log entry beside a result of 1 MiB.
+/// Most handles in one result: about 700 KiB, which fit a log entry beside a result of 1 MiB.
 pub const NAMES_MAX: usize = 1 << 14;
 
-/// What one result names.
+/// The arrays that one result refers to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Names {
-    /// Who ran the task, and has what was made there. Nobody for a result that was cached: whoever has it, has it.
+    /// The worker that ran the task and holds the blobs that it made. `None` for a cached result, whose blobs may be
+    /// anywhere.
     pub worker: Option<WorkerId>,
     /// Each content once, and whether the task's worker has stored it as a result.
     pub contents: Vec<(Content, bool)>,
-    /// Whether the task has called others: run again, it would call them again.
+    /// Whether the task has called other tasks. Running it again would repeat those calls.
     pub has_called: bool,
 }
 
 impl Names {
-    /// Reads what an outcome says.
+    /// Decodes an outcome's second string.
     ///
     /// # Errors
     /// It was damaged, or comes from another release.
@@ -37,8 +38,8 @@ impl Names {
     }
 }
 
-/// The blobs without which an outcome of these strings is none: itself, where it is long, and what it holds handles on.
-/// `None` of an outcome without a value, and of one that lives only as long as its program: it names a file in place.
+/// The blobs that an outcome depends on: those that it has handles on, and its own if it is stored. Returns `None` for
+/// an outcome without a value, and for one that refers to a file used in place and so cannot outlive its program.
 pub fn blobs_of(tag: u16, strings: &[&[u8]]) -> Option<Vec<BlobRef>> {
     let (value, names) = match (tag, strings) {
         (DONE, [_]) => return Some(Vec::new()),
@@ -59,7 +60,8 @@ pub fn blobs_of(tag: u16, strings: &[&[u8]]) -> Option<Vec<BlobRef>> {
     Some(blobs)
 }
 
-/// All that an outcome of these strings names, however it ended, and itself where it is long. Nothing of a damaged one.
+/// Everything that an outcome refers to, with or without a value, and its own blob if it is stored. Damaged parts are
+/// skipped.
 pub fn contents_of(tag: u16, strings: &[&[u8]]) -> Vec<Content> {
     let [value, names] = strings else { return Vec::new() };
     let long = if tag == STORED { BlobRef::from_bytes(value) } else { None };

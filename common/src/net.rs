@@ -1,19 +1,19 @@
-//! The half of `common` that has a socket: who a process is, and how two processes talk.
+//! The networking half of `common`: the identity of a process, and connections between processes.
 //!
 //! From the bottom up:
 //!
 //! * [`authority`] makes certificates (`allhands init`), [`identity`] loads one, [`peer`] reads the other
 //!   side's. A certificate carries cluster, role and name.
-//! * [`join`] gets a certificate for a machine that has a token and no certificate yet; [`issuing`] is the
-//!   authority that coordinators have for that.
-//! * [`endpoint`] is the one UDP socket of a process, [`connection`] one authenticated QUIC connection on
-//!   it, [`cause`] the plain sentence for each way in which that fails.
+//! * [`join`] gets a certificate for a machine that has only a token. [`issuing`] is the intermediate authority with
+//!   which coordinators sign it.
+//! * [`endpoint`] is the UDP socket of a process, and [`connection`] one authenticated QUIC connection on it. [`cause`]
+//!   explains in plain words why a connection failed.
 //! * [`link`] carries frames of one [`Message`](crate::frame::Message) type each way, over a QUIC stream or,
 //!   in the embedded cluster, over a channel in the process.
 //! * [`handshake`] turns a fresh stream into a link after [`access`] has said that this role may open it.
-//! * [`place`] is where a cluster is, as people write it; [`dial`] keeps links to it, [`roster`] says to whom, and
-//!   [`complaint`] says from time to time that there is none. [`random`] has the system's random bytes, [`local`] a thread's
-//!   own runtime.
+//! * [`place`] parses and resolves the coordinators' addresses. [`dial`] keeps links to them, [`roster`] tracks which
+//!   links should exist, and [`complaint`] rate-limits warnings about missing ones.
+//! * [`random`] reads the system's random bytes, and [`local`] runs a single-threaded runtime.
 //!
 //! **There is no insecure mode.** An [`endpoint::Endpoint`] cannot be made without an
 //! [`identity::Identity`], so a process without certificates has no address on any network, not even on

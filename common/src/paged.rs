@@ -1,48 +1,46 @@
 //! A map from counted ids to small values, for ids that come in order and mostly go in order.
 //!
-//! A B-tree whose keys only ever come at its end is half empty, and each of its entries carries its key.
-//! Here sixteen neighbours share a key and a heap object.
+//! A B-tree that only grows at its end is half empty, and stores a key for each entry. Here sixteen consecutive ids
+//! share one key and one allocation.
 
 use alloc::boxed::Box;
 use alloc::collections::BTreeMap;
 
 const PAGE: u64 = 16;
 
-/// The map. What a full page costs beside its values is two bytes a value.
+/// The map. A full page has an overhead of two bytes per value.
 #[derive(Debug, Clone, Default)]
 pub struct Paged<T> {
     pages: BTreeMap<u64, Box<Page<T>>>,
 }
 
-/// The values of `PAGE` neighbours.
+/// The values of `PAGE` consecutive keys.
 #[derive(Debug, Clone, Default)]
 struct Page<T> {
-    /// Bit by bit, which of them are there.
+    /// One bit per slot.
     present: u16,
     values: [T; PAGE as usize],
 }
 
 impl<T: Copy + Default> Paged<T> {
-    /// Without a value.
+    /// An empty map.
     pub const fn new() -> Self {
         Self { pages: BTreeMap::new() }
     }
 
-    /// The value of `key`.
     pub fn get(&self, key: u64) -> Option<&T> {
         let (slot, bit) = place(key);
         let page = self.pages.get(&(key / PAGE))?;
         (page.present & bit != 0).then(|| &page.values[slot])
     }
 
-    /// The value of `key`, to be changed.
     pub fn get_mut(&mut self, key: u64) -> Option<&mut T> {
         let (slot, bit) = place(key);
         let page = self.pages.get_mut(&(key / PAGE))?;
         (page.present & bit != 0).then(|| &mut page.values[slot])
     }
 
-    /// Sets the value of `key`; gives the one before.
+    /// Sets the value of `key`, and returns the previous one.
     pub fn insert(&mut self, key: u64, value: T) -> Option<T> {
         let (slot, bit) = place(key);
         let page = self.pages.entry(key / PAGE).or_default();
@@ -52,7 +50,7 @@ impl<T: Copy + Default> Paged<T> {
         before
     }
 
-    /// Takes the value of `key` out; a page goes with its last one.
+    /// Removes the value of `key`. A page is freed with its last value.
     pub fn remove(&mut self, key: u64) -> Option<T> {
         let (slot, bit) = place(key);
         let page = self.pages.get_mut(&(key / PAGE))?;
@@ -67,7 +65,7 @@ impl<T: Copy + Default> Paged<T> {
         Some(value)
     }
 
-    /// All of them, by key.
+    /// All entries, sorted by key.
     pub fn iter(&self) -> impl Iterator<Item = (u64, &T)> + '_ {
         self.pages.iter().flat_map(|(number, page)| {
             let there = (0..PAGE).filter(|slot| page.present >> slot & 1 != 0);
@@ -76,7 +74,7 @@ impl<T: Copy + Default> Paged<T> {
     }
 }
 
-/// Where `key` is within its page, and the bit that says so.
+/// The slot of `key` within its page, and the slot's bit in `present`.
 const fn place(key: u64) -> (usize, u16) {
     let slot = key % PAGE;
     (slot as usize, 1 << slot)

@@ -1,4 +1,4 @@
-//! What a user asks of the cluster besides the calls themselves.
+//! The settings of a batch: how its tasks are to be run.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -10,7 +10,7 @@ use crate::function::FunctionName;
 use crate::id::TaskId;
 use crate::resources::Resources;
 
-/// Longest name of a group, in bytes: as much as is shown of a batch's.
+/// Longest name of a group. Equals the displayed length of a batch's name.
 pub const GROUP_BYTES_MAX: usize = 128;
 
 /// How the tasks of a batch are to be run. Times are milliseconds.
@@ -18,31 +18,32 @@ pub const GROUP_BYTES_MAX: usize = 128;
 pub struct Policy {
     /// How often a task that panicked, timed out or returned `Err` is run again.
     pub retries: u32,
-    /// How long to wait before that.
+    /// The delay before a retry.
     pub backoff: Backoff,
-    /// The program's function that says of an `Err` or a panic whether it is tried again; without one it is.
+    /// The program's function that decides whether an `Err` or a panic is retried. Without one, all are.
     pub retry_when: Option<FunctionName>,
-    /// The program's function that makes of a result what counts as one, or says that there is none yet: then the task
-    /// is run again after its delay, however often. Such rounds are no retries.
+    /// Makes the task recurring: the program's function that turns a result into the final one, or says that there is
+    /// none yet. In that case the task runs another *round* after its delay, without limit. Rounds do not count as
+    /// retries.
     pub recurs: Option<FunctionName>,
-    /// For people, and to cancel them together: what its tasks are part of. At most [`GROUP_BYTES_MAX`].
+    /// A label for display, and for cancelling tasks together. At most [`GROUP_BYTES_MAX`].
     pub group: Option<String>,
-    /// Whether a task that another has called goes on when that is cancelled, or runs out of time.
+    /// Whether a task continues when the task that called it is cancelled or runs out of time.
     pub detached: bool,
-    /// What becomes of calls of a job that are equal, if anything does. Of kept batches only.
+    /// How equal calls of a job are merged, if at all. Only for kept batches.
     pub equal_calls: Option<EqualCalls>,
     /// How its results are cached, if they are.
     pub caching: Option<Caching>,
-    /// How long after its submit a task is begun at the earliest.
+    /// The minimum time between a task's submission and its start.
     pub delay_ms: Option<u64>,
     /// How long a task may run, from its start on the executor.
     pub timeout_ms: Option<u64>,
-    /// How long a task may wait for a slot, from when it could start: from its submit, or when its delay is over and
-    /// those are there that it waits for.
+    /// How long a task may wait for a slot. Counts from when it is ready: it is submitted, its delay is over, and its
+    /// dependencies have ended.
     pub queue_timeout_ms: Option<u64>,
     /// How long the whole batch may take, from its opening.
     pub deadline_ms: Option<u64>,
-    /// How long each task may take, from its submit, with all its waits, tries and rounds.
+    /// How long each task may take from its submission, including all waits, tries and rounds.
     pub task_deadline_ms: Option<u64>,
     /// Higher first.
     pub priority: i16,
@@ -55,13 +56,13 @@ pub struct Policy {
     /// Cap on tasks that run at once: positive as it is; -1 all slots of the cluster, -2 all but one,
     /// and so on, never below 1.
     pub n_jobs: i32,
-    /// Tasks of a range: this many exactly, or adaptive.
+    /// A fixed number of tasks per range; `None` adapts it.
     pub batch_size: Option<u32>,
     /// Cancel the rest once this many tasks ended without a value; `None` = never.
     pub fail_after: Option<u32>,
     /// Whether a function's own `Err` counts for `fail_after`.
     pub errors_count: bool,
-    /// Whether the leader records when what happened to the tasks.
+    /// Whether the leader records the tasks' attempts and times.
     pub record: bool,
 }
 
@@ -94,8 +95,7 @@ impl Default for Policy {
     }
 }
 
-/// How long a task that is run again and has no delay waits for its next round, in milliseconds: a loop without a pause
-/// is nobody's wish.
+/// The pause between rounds of a recurring task that has no delay. It prevents a busy loop.
 const ROUND_WAIT_MS: u64 = 100;
 
 impl Policy {
@@ -113,12 +113,12 @@ impl Policy {
     }
 }
 
-/// What becomes of equal calls of a job.
+/// How equal calls of a job are merged.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum EqualCalls {
-    /// Those of the same function and arguments are one call, the first that does not fail.
+    /// Calls with the same function and arguments share the first one that does not fail.
     Memo,
-    /// Those of the same function and key that were not begun are one call, the newest.
+    /// Unstarted calls with the same function and key share the newest one.
     Defer {
         /// A hash of the key; `None`: the arguments.
         key: Option<[u8; 16]>,
@@ -137,9 +137,9 @@ pub enum Prefer {
 /// How long to wait before a task is run again: doubling from `first_ms` up to `max_ms`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backoff {
-    /// Before the second try.
+    /// The delay before the second try.
     pub first_ms: u64,
-    /// Never longer.
+    /// The longest delay.
     pub max_ms: u64,
 }
 
@@ -156,11 +156,11 @@ impl Backoff {
         self.first_ms.saturating_mul(1 << doublings).min(self.max_ms)
     }
 
-    /// The same, up to a quarter longer, and that differs from task to task: those that failed together, of the same cause,
-    /// are not tried again together.
+    /// Like [`Self::after`], with a jitter of up to a quarter that depends on the task. Tasks that failed together are
+    /// then not retried together.
     pub fn spread(self, failures: u32, task: TaskId) -> u64 {
         let wait = self.after(failures);
-        // A call of a task is a batch of its own.
+        // Mix in the batch id: each call made by a task is a batch of its own.
         let [a, b, c, d, e, f, g, h, ..] = task.batch.0;
         let number = u64::from_le_bytes([a, b, c, d, e, f, g, h]) ^ u64::from(task.index);
         let share = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56;
@@ -171,18 +171,18 @@ impl Backoff {
 /// What all tasks of a batch share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BatchSpec {
-    /// For people: of the call, or of its function.
+    /// Display name: that of the call, or of its function.
     pub name: String,
-    /// The functions that its argument segments' tags count.
+    /// The function table. The tags of argument segments index it.
     pub functions: Vec<Function>,
     /// How to run them.
     pub policy: Policy,
-    /// Environment variables that its executors get in addition.
+    /// Extra environment variables of its executors.
     pub env: Vec<(String, String)>,
 }
 
 impl BatchSpec {
-    /// What people call its function; of a batch with several, the call.
+    /// The function's label, or the call's name if the batch has several functions. Truncated for display.
     pub fn label(&self) -> &str {
         let label = match self.functions.as_slice() {
             [only] => &only.label,
@@ -192,19 +192,19 @@ impl BatchSpec {
     }
 }
 
-/// What is shown of a function's name, in bytes.
+/// Longest displayed label.
 const LABEL_BYTES_MAX: usize = 128;
 
 /// A function of a batch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Function {
-    /// Where the program has it.
+    /// Its location in the program.
     pub name: FunctionName,
-    /// What people call it.
+    /// Display name.
     pub label: String,
-    /// The name of the type that it returns, for those who read its results with another program.
+    /// The name of its return type, for other programs that read its results.
     pub returns: String,
-    /// What that type is made of, as a hash; 0 where no other program reads them.
+    /// A hash of that type's structure; 0 if no other program reads the results.
     pub shape: u64,
 }
 

@@ -18,10 +18,10 @@ pub struct Program {
     pub name: String,
 }
 
-/// What of a program travels at a time.
+/// The unit in which a program is transferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Piece {
-    /// The encoded [`Manifest`](crate::blob::Manifest): first, because whoever has some of the chunks lacks only the others.
+    /// The encoded [`Manifest`](crate::blob::Manifest). Sent first, so that the receiver can skip chunks that it has.
     Manifest,
     /// One chunk.
     Chunk(u32),

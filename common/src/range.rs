@@ -42,7 +42,7 @@ impl TaskRange {
         other.is_empty() || (self.start <= other.start && other.end <= self.end)
     }
 
-    /// What both have.
+    /// The tasks that are in both ranges.
     pub fn intersection(self, other: Self) -> Self {
         Self::new(self.start.max(other.start), self.end.min(other.end))
     }
@@ -77,7 +77,7 @@ impl RangeSet {
         self.0.is_empty()
     }
 
-    /// How many tasks. One step a run.
+    /// The number of tasks. Linear in the number of runs.
     pub fn len(&self) -> u32 {
         self.0.iter().map(|range| range.len()).sum()
     }

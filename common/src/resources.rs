@@ -1,4 +1,4 @@
-//! What a task needs besides time, and what a worker has of it.
+//! Resources that a task needs and a worker has.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -29,7 +29,7 @@ impl Resources {
         Self { cpus, memory_bytes: 0, custom: BTreeMap::new() }
     }
 
-    /// Adds `count` of the thing called `name`.
+    /// Sets the amount of a custom resource.
     #[must_use]
     pub fn with(mut self, name: impl Into<String>, count: u32) -> Self {
         self.custom.insert(name.into(), count);
@@ -43,23 +43,23 @@ impl Resources {
         self
     }
 
-    /// Whether it is of slots alone.
+    /// Whether it has only slots.
     pub fn is_plain(&self) -> bool {
         self.memory_bytes == 0 && self.custom.is_empty()
     }
 
-    /// What a task of this need keeps while it waits for others: all but its slots.
+    /// The part that a task keeps while it waits for other tasks: everything except slots.
     #[must_use]
     pub fn kept(&self) -> Self {
         Self { cpus: 0, ..self.clone() }
     }
 
-    /// Whether something of this size ever fits into `whole`.
+    /// Whether `whole` has enough of every resource.
     pub fn fits(&self, whole: &Self) -> bool {
         self.missing(whole).is_none()
     }
 
-    /// The first thing that `whole` has too little of: its name, what is needed, what is there.
+    /// The first resource that `whole` has too little of: `(name, needed, available)`.
     pub fn missing<'a>(&'a self, whole: &Self) -> Option<(&'a str, u64, u64)> {
         if self.cpus > whole.cpus {
             return Some(("cpus", self.cpus.into(), whole.cpus.into()));

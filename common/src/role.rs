@@ -1,4 +1,4 @@
-//! Roles: what somebody may be in a cluster. Who may open which link is in `net::access`.
+//! The roles in a cluster. `net::access` says which role may open which link.
 
 use alloc::string::String;
 use core::fmt;
@@ -6,7 +6,7 @@ use core::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-/// What a certificate says its holder is.
+/// The role named in a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Role {
     /// A Raft node. Its key is full power over the cluster.

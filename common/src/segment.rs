@@ -1,11 +1,10 @@
 //! Columnar segments: the bytes of a task range, arguments or outcomes.
 //!
-//! A segment is a row of *runs*. All tasks of a run have the same tag (which function; or how the
-//! task ended) and the same number of byte strings (one per argument; or the one value). Where all
-//! tasks of a run have strings of the same lengths, the lengths stand once; else each string's end
-//! is a column of four bytes. So a million `fn(u64) -> u64` calls cost eight bytes each and a header.
-//! Where all tasks of a run have the very same strings (the error of a million tasks that waited too
-//! long), these stand once.
+//! A segment is a sequence of *runs*. All tasks of a run have the same tag (the function, or how the task ended) and
+//! the same number of byte strings (one per argument, or the value). If the strings have the same lengths in all tasks
+//! of a run, the lengths are stored once. Otherwise a column stores each string's end in four bytes. So a million
+//! `fn(u64) -> u64` calls cost eight bytes each, plus a header. If all tasks of a run have identical strings (such as
+//! the error of a million tasks that waited too long), the strings are stored once.
 //!
 //! ```text
 //! segment   version u8 = 1 | codec u8 | zero u16 | tasks u32 | runs u32 | run...
@@ -34,7 +33,7 @@ const RUN_HEADER_BYTES: usize = 12;
 /// Most strings of one task: eight arguments, and the key of a cached result.
 pub const ARITY_MAX: usize = 9;
 
-/// How the strings of a run lie.
+/// How a run stores its strings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 enum Layout {
@@ -63,9 +62,9 @@ pub enum SegmentError {
     /// The bytes end before the segment does.
     #[error("a segment of {bytes} bytes ends inside its {part}")]
     Truncated {
-        /// Bytes there are.
+        /// The actual length.
         bytes: usize,
-        /// What should have come.
+        /// The part that is cut off.
         part: &'static str,
     },
     /// Bytes follow the segment's end.
@@ -96,7 +95,7 @@ struct Run {
     tag: u16,
     arity: u8,
     tasks: u32,
-    /// Lengths that all tasks so far share, or nothing once two differed.
+    /// The string lengths shared by all tasks so far; `None` once two differ.
     lengths: Option<[u32; ARITY_MAX]>,
     /// Ends of the strings, once lengths differ.
     ends: Vec<u32>,
@@ -119,7 +118,7 @@ impl SegmentBuilder {
         self.codec
     }
 
-    /// Bytes so far, about.
+    /// The approximate size so far.
     pub fn bytes(&self) -> usize {
         self.done.len() + self.open.payload.len() + 4 * self.open.ends.len()
     }
@@ -158,7 +157,7 @@ impl SegmentBuilder {
         bytes.into()
     }
 
-    /// A segment of `tasks` tasks that all have these strings, at most [`ARITY_MAX`], which stand in it once.
+    /// Builds a segment of `tasks` tasks with identical strings, which are stored once. At most [`ARITY_MAX`] strings.
     pub fn repeated(codec: u8, tag: u16, strings: &[&[u8]], tasks: u32) -> Bytes {
         debug_assert!(strings.len() <= ARITY_MAX);
         let payload: usize = strings.iter().map(|string| string.len()).sum();
@@ -200,7 +199,7 @@ impl SegmentBuilder {
             run.lengths = Some(*lengths);
             return;
         }
-        // One by one: they are one or two as a rule, and a comparison of all is a call.
+        // Compare one by one: there are usually only one or two, and comparing the arrays costs a function call.
         let mut shared = run.lengths.iter().flatten().zip(lengths).take(arity);
         if run.lengths.is_some() && shared.all(|(shared, length)| shared == length) {
             return;
@@ -260,8 +259,7 @@ fn write_run_header(
     out.extend_from_slice(&short(payload).to_le_bytes());
 }
 
-/// A parsed segment. Parsing costs a step a run, not a task; a string's bounds are checked when it is
-/// asked for.
+/// A parsed segment. Parsing is linear in runs, not in tasks. A string's bounds are checked when it is read.
 #[derive(Debug, Clone)]
 pub struct Segment {
     bytes: Bytes,
@@ -270,7 +268,7 @@ pub struct Segment {
     runs: Vec<RunAt>,
 }
 
-/// Where a run lies.
+/// The position of a run within a segment's bytes.
 #[derive(Debug, Clone, Copy)]
 struct RunAt {
     tag: u16,
@@ -286,7 +284,7 @@ impl Segment {
     /// Reads the headers of `bytes`.
     ///
     /// # Errors
-    /// When they are not a segment, whole.
+    /// When they are not exactly one segment.
     pub fn parse(bytes: Bytes) -> Result<Self, SegmentError> {
         let truncated = |part| SegmentError::Truncated { bytes: bytes.len(), part };
         let header = bytes.get(..HEADER_BYTES).ok_or_else(|| truncated("header"))?;
@@ -366,8 +364,8 @@ impl Segment {
         self.runs.iter().map(|run| (run.tag, run.tasks))
     }
 
-    /// The tag of the `index`-th task and its strings, written to `strings` as far as these have room: how many there are.
-    /// `None` when there is no such task or its column lies.
+    /// Writes the strings of task `index` to `strings`, as many as fit, and returns the task's tag and number of
+    /// strings. Returns `None` if there is no such task or its column is corrupt.
     #[inline]
     pub fn row<'a>(&'a self, index: u32, strings: &mut [&'a [u8]]) -> Option<(u16, usize)> {
         let at = match self.runs.as_slice() {
@@ -406,8 +404,7 @@ impl Segment {
         }
     }
 
-    /// Which tasks of a segment of outcomes have a second string: [`Names`](crate::names::Names) of what the first
-    /// one holds handles on.
+    /// The tasks of an outcome segment that have [`Names`](crate::names::Names) as a second string.
     pub fn naming(&self) -> impl Iterator<Item = TaskRange> + '_ {
         self.runs.iter().filter(|run| run.arity == 2).map(|run| run.tasks)
     }
@@ -421,8 +418,8 @@ impl Segment {
         }
     }
 
-    /// What the `index`-th task of a segment of outcomes says to people, if it has no value and others may depend on it,
-    /// or a history wants it: its third string. The first line is the call, the rest the error that its function returned.
+    /// The third string of an outcome: the call in the first line, then the error that the function returned. An
+    /// outcome has one if it has no value, and other tasks may depend on it or the history records it.
     pub fn said(&self, index: u32) -> Option<&str> {
         let mut strings = [&[][..]; 3];
         match self.row(index, &mut strings)? {
@@ -431,11 +428,11 @@ impl Segment {
         }
     }
 
-    /// A segment of the tasks `range`, counted from this one's first. Copies headers, and the strings
-    /// of those tasks; the whole segment is handed out as it is.
+    /// Builds a segment of the tasks in `range`, counted from this segment's first. Copies their headers and strings,
+    /// unless the range is the whole segment.
     ///
     /// # Errors
-    /// When the range is not within the segment, or a column lies.
+    /// When the range is not within the segment, or a column is corrupt.
     pub fn slice(&self, range: TaskRange) -> Result<Bytes, SegmentError> {
         let whole = TaskRange::new(0, self.tasks);
         if range == whole {

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 pub struct Instant(pub u64);
 
 impl Instant {
-    /// How long after `earlier`; nothing when it is not after.
+    /// The time since `earlier`, or zero if `earlier` is later.
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
     }

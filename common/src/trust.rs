@@ -1,8 +1,7 @@
-//! Who may come into a cluster that exists, and who may not come back: tokens, the identities that were had for them,
-//! and names that are revoked.
+//! Admission to a running cluster: join tokens, the identities issued for them, and revoked names.
 //!
-//! Wall clocks count here, as they do in certificates: a token that is to last an hour does not last a week because the
-//! cluster was switched off.
+//! Times here are wall-clock times, as in certificates. A token for one hour must not last a week because the cluster
+//! was switched off.
 
 use alloc::string::String;
 use core::fmt;
@@ -12,20 +11,20 @@ use serde::{Deserialize, Serialize};
 use crate::id::TokenId;
 use crate::role::Role;
 
-/// Tokens that a cluster knows at a time.
+/// Most tokens in a cluster at a time.
 pub const TOKENS_MAX: usize = 1024;
 
-/// Identities that were had for tokens and are in date: 100 bytes each in every snapshot.
+/// Most unexpired identities issued for tokens: 100 bytes each in every snapshot.
 pub const IDENTITIES_MAX: usize = 1 << 16;
 
-/// Names that are revoked: all of them are told to each worker, in one message of some 2 MiB.
+/// Most revoked names. Each worker receives all of them in one message of about 2 MiB.
 pub const REVOKED_MAX: usize = 1 << 14;
 
-/// Identities in one answer to an operator: half of what a message may have.
+/// Most identities in one answer to an operator: half a message.
 pub const IDENTITIES_SHOWN_MAX: usize = 4096;
 
-/// Who can get an identity for a token. Operators and coordinators have theirs from `allhands init`: they are the
-/// cluster.
+/// The roles that can join with a token. Operators and coordinators control the cluster, so their identities come only
+/// from `allhands init`.
 pub const JOINING: [Role; 2] = [Role::Worker, Role::Client];
 
 /// Serial number of a certificate, unique within a cluster.
@@ -42,62 +41,57 @@ impl fmt::Display for Serial {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct UnixSeconds(pub u64);
 
-/// What a token is good for.
+/// The terms of a join token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Token {
-    /// What its users become.
+    /// The role of the identities that it issues.
     pub role: Role,
-    /// What they are called; else they say it themselves.
+    /// Their name. If `None`, the joiner chooses it.
     pub name: Option<String>,
-    /// How often it may still be used.
+    /// Remaining uses.
     pub uses: u32,
-    /// Until when.
+    /// When the token expires.
     pub until: UnixSeconds,
     /// For how many days the identities are valid.
     pub days: u32,
 }
 
-/// An identity that was had for a token.
+/// An identity that was issued for a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Issued {
-    /// What its holder is.
     pub role: Role,
-    /// Its certificate.
     pub serial: Serial,
-    /// Until when that is valid.
+    /// When the certificate expires.
     pub until: UnixSeconds,
 }
 
-/// A change of who may come in.
+/// A change to the tokens or identities.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Change {
-    /// There is another token.
+    /// Adds a token.
     AddToken {
         id: TokenId,
-        /// What it is good for.
         token: Token,
-        /// When it was made.
+        /// When it was created.
         at: UnixSeconds,
     },
-    /// A token is good for nothing any more.
+    /// Invalidates a token.
     RemoveToken { id: TokenId },
-    /// Somebody gets an identity for a token.
+    /// Issues an identity for a token.
     Issue {
         id: TokenId,
-        /// What he is called.
         name: String,
-        /// What he gets.
         issued: Issued,
         at: UnixSeconds,
     },
-    /// Certificates of this name are not believed any more, whoever has issued them.
+    /// Revokes all certificates of this name, whichever authority issued them.
     Revoke { name: String },
 }
 
-/// A name that was revoked, and the certificate of that name that was issued since and is good.
+/// A revoked name, and the one certificate of that name that was issued later and is valid.
 pub type Revoked = (String, Option<Serial>);
 
-/// Why a change is not made, or somebody does not get in.
+/// Why a change or a join request was refused.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TrustError {
     #[error(
@@ -118,9 +112,9 @@ pub enum TrustError {
         "the token is for a {theirs}, not for a {ours}; use the line that `allhands token create` printed"
     )]
     OtherRole {
-        /// What it is good for.
+        /// The token's role.
         theirs: Role,
-        /// What was asked for.
+        /// The requested role.
         ours: Role,
     },
     #[error(
@@ -139,7 +133,7 @@ pub enum TrustError {
 /// Longest name: it becomes a folder and part of a URI; 63 bytes is what a host name's label may have.
 pub const NAME_BYTES_MAX: usize = 63;
 
-/// Whether an identity can be called so.
+/// Whether `name` is a valid name for an identity.
 pub fn is_name(name: &str) -> bool {
     let plain = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     let fits = (1..=NAME_BYTES_MAX).contains(&name.len());

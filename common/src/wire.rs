@@ -1,6 +1,5 @@
-//! The messages of each link, one enum a direction. A link is opened by a handshake
-//! (`net::handshake`); then only its two enums travel on it, so that what a peer may say follows from
-//! what its certificate let it open.
+//! The protocol's messages: one enum for each direction of each link. A handshake (`net::handshake`) opens a link.
+//! After it, only the link's two enums travel on it, so a peer's certificate decides which messages the peer can send.
 //!
 //! Variants and fields are only appended, never edited: their order is the encoding.
 
@@ -16,7 +15,7 @@ pub mod record;
 pub mod worker;
 
 mod kinds {
-    //! Which frame carries which enum.
+    //! The frame kind of each message enum.
 
     use crate::frame::{Kind, Message};
     use crate::wire::{admin, client, data, worker};

@@ -1,26 +1,27 @@
-//! The chunk store: blobs of one machine, on disk, content-addressed, mapped read-only.
+//! The chunk store: one machine's blobs, on disk, content-addressed and mapped read-only.
 //!
-//! A worker, coordinator or client opens one, reserves space for what it will receive, writes chunks in any
-//! order as they come ([`Blob::write_chunk`]), or puts whole streams ([`Store::put`]), and reads, maps or
-//! gives away what is there. All calls block on the disk and belong on a thread that may; a [`Store`] is
-//! shared by cloning it.
+//! A worker, coordinator or client opens a [`Store`]. It either reserves space and writes chunks in any order as they
+//! arrive ([`Blob::write_chunk`]), or stores a whole stream ([`Store::put`]). It can then read chunks, map them, or
+//! pass descriptors to other processes. All calls block on the disk. Clone a [`Store`] to share it.
 //!
-//! A blob is one file that has its length from the beginning, and space for those of its chunks that somebody wants
-//! ([`Store::reserve`], [`Store::reserve_part`] and [`Blob::reserve`] are where a full disk shows), and an entry beside it
-//! (`blobs/layout.rs`, `blobs/entry.rs`). No byte is handed out before its chunk's hash was seen to be right. After that a
-//! checksum (`blobs/checksums.rs`) shows what the disk has spoilt: of chunks that are read, each time; of chunks that are
-//! mapped, if they were not looked at within the last ten minutes. Guests (`blobs/guest.rs`) are proven by whoever brings them. What a disk
-//! spoils under a map that somebody has already is seen by nobody.
+//! A blob is one sparse file of its full length, plus an *entry* file with its metadata (`blobs/layout.rs`,
+//! `blobs/entry.rs`). Space is allocated only for wanted chunks, so a full disk shows in [`Store::reserve`],
+//! [`Store::reserve_part`] and [`Blob::reserve`].
 //!
-//! **A crash of the process** loses nothing that was written, but leases. **A crash of the machine** loses what
-//! was not made durable ([`Store::make_durable`]): no write waits for the disk for its own sake, what is left is
-//! found and checked afterwards. Partial blobs stay and are completed.
+//! **Integrity.** No byte is handed out before its chunk's hash was verified. After that a checksum
+//! (`blobs/checksums.rs`) detects disk corruption: on every read, and before mapping a chunk that was not checked in
+//! the last ten minutes. Guests (`blobs/guest.rs`) are trusted without hashing. Corruption under an existing map is not
+//! detected.
 //!
-//! **Space.** A blob stays while an owner pins it or somebody has a [`Blob`] handle on it. Others go, those not
-//! used for longest first, when room is needed, and after them those that only the result cache pins; but chunks that
-//! somebody may have mapped stay, and count, until the last map is dropped, in whatever process (`mapped.rs`). Of a blob
-//! that is here for its parts' sake only what is [in use](InUse) stays. Whoever needs room that others use waits for them,
-//! for a while.
+//! **A crash of the process** loses no written data, only the pins of leases and of the cache. **A crash of the
+//! machine** can lose anything that was not made durable ([`Store::make_durable`]), because writes are not synced.
+//! Whatever survives is found and checked later. Partial blobs stay and can be completed.
+//!
+//! **Space.** A blob stays while an owner pins it or a [`Blob`] handle exists. When room is needed, other blobs are
+//! evicted, least recently used first, and then those that only the result cache pins. Chunks that any process may have
+//! mapped stay, and count, until the last map is dropped (`mapped.rs`). A *partial handle* ([`Store::reserve_part`])
+//! keeps only the chunks that are [in use](InUse). A caller that needs room which others are using waits for a limited
+//! time.
 
 use std::fmt;
 use std::io;
@@ -68,7 +69,7 @@ use layout::Layout;
 pub use owner::{Owner, ParseOwnerError};
 pub use verified::Verified;
 
-/// The blobs in one directory, which belongs to this process while a clone of this or a [`Blob`] is there.
+/// The blobs in one directory. The directory stays locked while a clone of this or a [`Blob`] exists.
 #[derive(Debug, Clone)]
 pub struct Store {
     shared: Arc<Shared>,
@@ -79,26 +80,26 @@ struct Shared {
     disk: Arc<dyn Disk>,
     layout: Layout,
     index: Mutex<Index>,
-    /// Names what comes in without one.
+    /// Numbers the files in `incoming/`.
     incoming: AtomicU64,
-    /// Whether blobs go with their last handle.
+    /// Whether an unpinned blob is removed with its last handle.
     collects: AtomicBool,
     when_full: WhenFull,
     /// Held, not read.
     _lock: std::fs::File,
 }
 
-/// Who knows what to do about that.
+/// Callbacks for a full store.
 #[derive(Default)]
 struct WhenFull {
-    /// Is told that maps are in the way.
+    /// Called while maps prevent eviction.
     tell: OnceLock<Box<dyn Fn() + Send + Sync>>,
-    /// Says whether handles that are will be gone soon.
+    /// Returns whether handles that prevent eviction will soon be dropped.
     may_wait: OnceLock<Box<dyn Fn() -> bool + Send + Sync>>,
 }
 
 impl WhenFull {
-    /// Whether there is somebody who was told.
+    /// Calls `tell`. Returns whether it is set.
     fn call(&self) -> bool {
         self.tell.get().inspect(|tell| tell()).is_some()
     }
@@ -121,15 +122,15 @@ pub struct BlobInfo {
     pub bytes: u64,
     /// Its chunks that are here.
     pub present: Vec<Range<u32>>,
-    /// What it takes of the disk, with its entry.
+    /// Its disk usage, including its entry.
     pub disk_bytes: u64,
-    /// Those for whom it is pinned.
+    /// The owners that pin it.
     pub owners: Vec<Owner>,
-    /// The greater, the later it was used.
+    /// A counter: greater means more recently used.
     pub used: u64,
 }
 
-/// A blob that is gone. Its space is given back when this is dropped, which may take its time.
+/// A removed blob. Dropping this frees its space, which may be slow.
 #[derive(Debug)]
 pub struct Removed {
     store: Store,
@@ -145,11 +146,11 @@ impl Drop for Removed {
 }
 
 impl Store {
-    /// Opens or makes the store of `cluster` in `dir`, which may take `quota_bytes`. What a crash has left is
-    /// put in order; what is beyond the quota is evicted.
+    /// Opens or creates the store of `cluster` in `dir`, with a quota of `quota_bytes`. Cleans up after a crash, and
+    /// evicts blobs beyond the quota.
     ///
     /// # Errors
-    /// Another process has it, it belongs to another cluster or version, or the system refuses.
+    /// Another process has it open, it belongs to another cluster or version, or an I/O error occurs.
     pub fn open(dir: &Path, cluster: ClusterId, quota_bytes: u64) -> Result<Self, OpenStoreError> {
         Self::open_on(Arc::new(RealDisk), dir, cluster, quota_bytes)
     }
@@ -167,47 +168,47 @@ impl Store {
         open::open(disk, dir, cluster, quota_bytes)
     }
 
-    /// From now on a blob that nobody pins goes with the last handle on it, instead of when room is needed: for
-    /// a store of things that are of use to those who have a handle only.
+    /// From now on, removes an unpinned blob with its last handle instead of when room is needed. For a store whose
+    /// blobs are useful only to the holders of handles.
     pub fn collect_what_nobody_holds(&self) {
         self.shared.collects.store(true, Ordering::Relaxed);
     }
 
-    /// Has `tell` called, now and then, while somebody waits for room that is taken by what others have mapped: who keeps
-    /// maps for later should let go of them. The first `tell` stays.
+    /// Sets a callback that is called repeatedly while a caller waits for room that maps occupy. It should drop maps
+    /// that are only kept for later use. Only the first callback is kept.
     pub fn when_full(&self, tell: impl Fn() + Send + Sync + 'static) {
         _ = self.shared.when_full.tell.set(Box::new(tell));
     }
 
-    /// Has `may_wait` say, where handles and pins leave no room, whether some of these will be gone soon by themselves: then
-    /// that is waited for, as maps are. The first one stays.
+    /// Sets a callback that is asked when handles and pins leave no room. It returns whether some will soon be
+    /// released, in which case the store waits as it does for maps. Only the first callback is kept.
     pub fn when_held(&self, may_wait: impl Fn() -> bool + Send + Sync + 'static) {
         _ = self.shared.when_full.may_wait.set(Box::new(may_wait));
     }
 
-    /// A handle on a blob that is here, complete or not. To ask for it is to use it.
+    /// Returns a handle on a blob, complete or not. Counts as a use for the eviction order.
     pub fn get(&self, id: &BlobId) -> Option<Blob> {
         self.find(id, false)
     }
 
-    /// [`Store::get`] for the sake of parts of it, as [`Store::reserve_part`] gives it.
+    /// As [`Store::get`], but returns a partial handle, like [`Store::reserve_part`].
     pub fn get_part(&self, id: &BlobId) -> Option<Blob> {
         self.find(id, true)
     }
 
-    /// Whether all of a blob is here. No use of it, nor does it keep the blob from going.
+    /// Whether a blob is complete. Does not count as a use, and does not prevent eviction.
     pub fn has_all(&self, id: &BlobId) -> bool {
         let body = self.lock().get(id).map(|held| Arc::clone(&held.body));
         body.is_some_and(|body| body.is_complete())
     }
 
-    /// [`Store::get`] that is no use of it: it keeps the blob from going, and counts for nothing else.
+    /// As [`Store::get`], but does not count as a use.
     pub fn hold(&self, id: &BlobId) -> Option<Blob> {
         let body = self.lock().hold(id, false)?;
         Some(self.handle(body, None, false))
     }
 
-    /// Other blobs than `but` that have a chunk, a few of them, and where in them it is.
+    /// A few blobs other than `but` whose manifests contain `chunk`, and its index in each.
     fn holding(&self, chunk: &ChunkId, but: &BlobId) -> Vec<(Blob, u32)> {
         let mut index = self.lock();
         let places = index.places_of(chunk, but);
@@ -217,10 +218,10 @@ impl Store {
         held.into_iter().map(|(body, at)| (self.handle(body, None, false), at)).collect()
     }
 
-    /// Keeps a blob from being evicted until `owner` releases it. Pinning it again is pinning it once.
+    /// Keeps a blob from being evicted until `owner` releases it. Idempotent.
     ///
     /// # Errors
-    /// It is not here, or the pin cannot be written down.
+    /// The blob is not here, or the pin's file cannot be created.
     pub fn pin(&self, id: &BlobId, owner: Owner) -> Result<(), PinError> {
         let mut index = self.lock();
         let held = index.get(id).ok_or(PinError::Unknown { id: *id })?;
@@ -228,7 +229,7 @@ impl Store {
             let path = self.shared.layout.pin(owner, id);
             match self.shared.disk.create(&path) {
                 Ok(_) => {}
-                // A release that could not remove the name left it.
+                // Left by a release that failed to remove the file.
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {}
                 Err(source) => return Err(PinError::Io { id: *id, path, source }),
             }
@@ -237,9 +238,9 @@ impl Store {
         Ok(())
     }
 
-    /// Ends a pin. Whether there was one.
+    /// Removes a pin. Returns whether it existed.
     pub fn release(&self, id: &BlobId, owner: Owner) -> bool {
-        // Where blobs go with their last handle, one that only the pin has kept goes with this.
+        // If blobs are removed with their last handle, dropping this removes one that only the pin has kept.
         let _last = self.hold(id);
         let mut index = self.lock();
         let released = index.release(id, owner);
@@ -249,8 +250,8 @@ impl Store {
         released
     }
 
-    /// Makes a complete blob durable, with the pins that were set before: when this returns they survive a
-    /// crash of the machine. What was there at the start and was not used since is checked first.
+    /// Makes a complete blob and its current job pins survive a crash of the machine. First verifies chunks that were
+    /// not checked since the store was opened.
     ///
     /// # Errors
     /// The blob is not complete, or the disk fails.
@@ -271,7 +272,7 @@ impl Store {
         if is_shortage(&source) {
             return Err(SyncError::NotNow { id: *id, path, source });
         }
-        // The kernel may have dropped what it could not write, and would say so only once.
+        // The kernel may have dropped pages that it could not write, and reports that only once.
         let mut index = self.lock();
         let lost = if index.has(&blob.body) { self.take_out(&mut index, id) } else { None };
         drop(index);
@@ -279,10 +280,10 @@ impl Store {
         Err(SyncError::Lost { id: *id, path, source })
     }
 
-    /// Lets go of a blob that nobody pins, if it is here. Handles on it find it gone, maps stay.
+    /// Removes an unpinned blob, if it is here. Existing handles then fail, and existing maps stay valid.
     ///
     /// # Errors
-    /// Somebody pins it.
+    /// The blob is pinned.
     pub fn remove(&self, id: &BlobId) -> Result<Option<Removed>, PinError> {
         let mut index = self.lock();
         let Some(held) = index.get(id) else { return Ok(None) };
@@ -293,7 +294,7 @@ impl Store {
         Ok(self.take_out(&mut index, id))
     }
 
-    /// [`Store::remove`], if nobody has a handle on it either.
+    /// As [`Store::remove`], but only if the blob has no handle either.
     pub fn remove_unused(&self, id: &BlobId) -> Option<Removed> {
         let mut index = self.lock();
         let body = Arc::clone(&index.get(id)?.body);
@@ -320,12 +321,12 @@ impl Store {
         all.into_iter().map(info).collect()
     }
 
-    /// What it may take of its disk.
+    /// The most disk space that the store may use.
     pub fn quota_bytes(&self) -> u64 {
         self.lock().quota_bytes()
     }
 
-    /// What it has taken of its disk.
+    /// The disk space in use.
     pub fn usage(&self) -> Usage {
         self.lock().usage()
     }
@@ -337,8 +338,8 @@ impl Store {
         Some(self.handle(body, used, loose))
     }
 
-    /// A name that stays is a pin that comes back at the next start: its owner releases it again, or never
-    /// knew it.
+    /// If the file cannot be removed, the pin comes back at the next start. Its owner then releases it again, or never
+    /// learns of it.
     fn remove_pin(&self, id: &BlobId, owner: Owner) {
         let path = self.shared.layout.pin(owner, id);
         if let Err(error) = self.shared.disk.remove(&path) {
@@ -346,7 +347,7 @@ impl Store {
         }
     }
 
-    /// A handle is gone, and perhaps its blob with it.
+    /// Notes that a handle was dropped, and removes the blob if it is to go with its last handle.
     fn let_go(&self, body: &Arc<Body>, loose: bool) -> Option<Removed> {
         let mut index = self.lock();
         let last = index.let_go(body, loose);
@@ -354,7 +355,7 @@ impl Store {
         if goes { self.take_out(&mut index, &body.id) } else { None }
     }
 
-    /// Takes a blob out with its pins. What is returned must be dropped when the index is not locked any more.
+    /// Removes a blob and its pins. Drop the result only after unlocking the index.
     fn take_out(&self, index: &mut Index, id: &BlobId) -> Option<Removed> {
         let held = index.remove(id)?;
         for owner in held.owners.iter().filter(|owner| owner.lasts()) {
@@ -364,7 +365,7 @@ impl Store {
         Some(Removed { store: self.clone(), file: held.body.remove(), bytes: held.disk_bytes })
     }
 
-    /// Not called while the index is locked: a blob that is being renewed is locked for long.
+    /// With `used`, must not be called while the index is locked: it locks the blob, which can take long during a renewal.
     fn handle(&self, body: Arc<Body>, used: Option<u64>, loose: bool) -> Blob {
         if let Some(used) = used {
             body.note_used(used);
@@ -372,13 +373,12 @@ impl Store {
         Blob::new(self.clone(), body, loose)
     }
 
-    /// What is noted under the lock is whole after each call of the index, so a panic there leaves nothing
-    /// half done.
+    /// Ignores poisoning: the index is consistent after each of its methods.
     fn lock(&self) -> MutexGuard<'_, Index> {
         self.shared.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A body whose files are here.
+    /// Makes the `Body` of a blob in this store's directory.
     fn body(&self, id: BlobId, manifest: Manifest, chunks: Vec<Chunk>) -> Arc<Body> {
         let Shared { disk, layout, .. } = &*self.shared;
         Arc::new(Body::new(disk.clone(), layout.blob(&id), id, manifest, chunks))

@@ -1,10 +1,11 @@
-//! Memory for chunks on their way from or to a disk or another machine: used again and again, and at the start of a page.
+//! Pooled, page-aligned buffers for chunks on their way to or from a disk or the network.
 //!
-//! A mebibyte that the system gives anew is cleared first, page by page, which takes as long as hashing it. And a long vector
-//! begins 16 bytes behind the start of a page, where AMD's processors copy badly: their `rep movsb`, with which Linux fills
-//! what is read, takes five times as long where the target lies less than 64 bytes further into its page than the source
-//! does into its own. Chunks lie at the start of pages in their files. (Read from the page cache, on an EPYC of 2022: 580 µs
-//! a mebibyte instead of 120.)
+//! They are pooled because the kernel zeroes fresh memory page by page, which takes as long as hashing it.
+//!
+//! They are aligned because a long `Vec` begins 16 bytes into a page, where AMD's processors copy slowly. Linux fills
+//! read buffers with `rep movsb`, which takes five times as long if the target is less than 64 bytes further into its
+//! page than the source. Chunks are page-aligned in their files. (Reading from the page cache on an EPYC of 2022: 580
+//! µs per mebibyte instead of 120.)
 
 use std::io::{self, Read};
 use std::ops::{Deref, DerefMut};
@@ -13,7 +14,7 @@ use std::sync::{Mutex, PoisonError};
 use allhands_common::blob::CHUNK_BYTES;
 use bytes::Bytes;
 
-/// Buffers that are kept for the next chunks: as many as a node has on their way to two peers.
+/// Most pooled buffers: as many as a node has in flight to two peers.
 const KEPT_MAX: usize = 16;
 
 /// The smallest page of any machine.
@@ -21,7 +22,7 @@ const PAGE_BYTES: usize = 4096;
 
 static KEPT: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
 
-/// Room for a chunk, and how much of it is used.
+/// A buffer of up to one chunk.
 #[derive(Debug)]
 pub(crate) struct Buffer {
     memory: Vec<u8>,
@@ -30,22 +31,22 @@ pub(crate) struct Buffer {
 }
 
 impl Buffer {
-    /// An empty one.
+    /// Takes an empty buffer from the pool, or allocates one.
     pub(crate) fn take() -> Self {
         let kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner).pop();
         let memory = kept.unwrap_or_else(|| vec![0; CHUNK_BYTES as usize + PAGE_BYTES]);
-        // Where it cannot be said it is only slow.
+        // If the offset cannot be computed, the buffer is merely slow.
         let start = memory.as_ptr().align_offset(PAGE_BYTES).min(PAGE_BYTES);
         Self { memory, start, bytes: 0 }
     }
 
-    /// Makes it so long, and gives all of it, with whatever was there. Not longer than a chunk.
+    /// Sets the length, at most a chunk, and returns the bytes. They are not cleared.
     pub(crate) fn sized(&mut self, bytes: u64) -> &mut [u8] {
         self.bytes = usize::try_from(bytes).unwrap_or(usize::MAX).min(CHUNK_BYTES as usize);
         self
     }
 
-    /// Fills it with what `source` gives, until there is a chunk of it or it ends.
+    /// Reads from `source` until the buffer holds a whole chunk or the source ends.
     pub(crate) fn fill(&mut self, source: &mut impl Read) -> io::Result<()> {
         let (mut filled, whole) = (0, self.sized(CHUNK_BYTES.into()));
         while filled < whole.len() {
@@ -60,7 +61,7 @@ impl Buffer {
         Ok(())
     }
 
-    /// What is in it now. The buffer comes back with the last of it.
+    /// Converts to `Bytes`. The buffer returns to the pool when the last clone is dropped.
     pub(crate) fn freeze(self) -> Bytes {
         Bytes::from_owner(self)
     }

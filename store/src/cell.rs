@@ -11,15 +11,14 @@
 //!  2112  lane 0: current u64 = sequence u32 << 32 | (index + 1) u32 | started_us u64 | zero
 //!  2176  lane 1 ...                                                   (272 lanes, 64 bytes each)
 //! ```
-//! An executor holds at most 32 loads, the current one and the next. The worker numbers them; load
-//! `sequence` uses slot `sequence % 32`, which the worker arms again once that slot's load has
-//! finished. `index` counts from the load's first task. A lane is a thread of the executor that runs tasks: of an
-//! executor with n lanes the first n + 16, the ones beyond n for tasks that have waited and go on.
+//! A *load* is a range of tasks given to the executor, which holds at most 32. The worker numbers them. Load `sequence`
+//! uses slot `sequence % 32`, which the worker arms again once that slot's load has finished. `index` counts from the
+//! load's first task. A *lane* is a thread of the executor that runs tasks. An executor with n lanes uses the first n +
+//! 16 entries. The extra ones are for tasks that resume after waiting.
 //!
-//! Both numbers of a slot are one atomic word: a task is taken (`next` raised, below `limit`) or
-//! given back (`limit` lowered, not below `next`) by one compare-and-swap, so each task is either
-//! run or given back, never both. What an executor writes here is believed only as far as its own
-//! tasks go: user code can overwrite it.
+//! Both numbers of a slot are one atomic word. One compare-and-swap either takes a task (raises `next`, below `limit`)
+//! or gives tasks back (lowers `limit`, not below `next`). So each task is run or given back, never both. User code can
+//! overwrite the cell, so the worker trusts it only about that executor's own tasks.
 
 use std::fmt;
 use std::io;
@@ -29,15 +28,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use memmap2::MmapRaw;
 use rustix::fs::{MemfdFlags, SealFlags};
 
-/// Threads of one executor, at most: what a process of waiting tasks may be asked to hold; its lanes
-/// are 16 KiB.
+/// Most task threads of one executor, as for tasks that mostly wait. Their lanes take 16 KiB of the cell.
 pub const LANES_MAX: u32 = 256;
 
-/// Lanes of each executor beyond those in which tasks are begun: for tasks that have waited for others and go on while all
-/// lanes are taken. More of them at a time wait for one another.
+/// Extra lanes of each executor, for tasks that resume while all regular lanes are busy. Further such tasks wait for
+/// one of them.
 pub const LANES_BEYOND: u32 = 16;
 
-/// Loads of one executor, at most: short ones queue, so that it need not wait for a message each.
+/// Most loads of one executor. Short loads queue, so the executor need not wait for a message after each.
 pub const SLOTS: usize = 32;
 
 const MAGIC: u64 = u64::from_le_bytes(*b"AH cell3");
@@ -46,10 +44,10 @@ const CELL_BYTES: usize = size_of::<Layout>();
 /// A cell that cannot be made or mapped.
 #[derive(Debug, thiserror::Error)]
 pub enum CellError {
-    /// The system refused.
+    /// A system call failed.
     #[error("cannot {0} the cell of an executor")]
     System(&'static str, #[source] io::Error),
-    /// The descriptor is of something else.
+    /// The descriptor is not that of a cell.
     #[error(
         "the descriptor that came from the worker is not a cell: {0}; run the same release of allhands on both sides"
     )]
@@ -79,13 +77,13 @@ struct Lane {
     started_us: AtomicU64,
 }
 
-/// What a lane runs.
+/// The task that a lane runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Running {
     pub sequence: u32,
-    /// Which of its tasks, from 0.
+    /// The task's index in the load, from 0.
     pub index: u32,
-    /// Since when, on [`monotonic_us`]; 0 where the load has no timeout.
+    /// The start time, on [`monotonic_us`]; 0 if the load has no timeout.
     pub started_us: u64,
 }
 
@@ -96,7 +94,7 @@ pub struct Cell {
 }
 
 impl Cell {
-    /// A fresh cell, of which nothing can be taken.
+    /// Creates a cell in which no slot is armed.
     ///
     /// # Errors
     /// When there is no memory or no descriptor left.
@@ -115,7 +113,7 @@ impl Cell {
     /// The cell behind a descriptor that the worker sent.
     ///
     /// # Errors
-    /// When it is not one of this version, or may be cut short under the map.
+    /// When it is not a cell of this version, or is not sealed against shrinking.
     pub fn open(memory: OwnedFd) -> Result<Self, CellError> {
         let seals = rustix::fs::fcntl_get_seals(&memory)
             .map_err(|_| CellError::NotACell("it has no seals"))?;
@@ -142,8 +140,8 @@ impl Cell {
         self.window(sequence).store(u64::from(tasks) << 32, Ordering::Release);
     }
 
-    /// Takes the next task of load `sequence` for `lane`, or `None` when none is left. With `timed`
-    /// the moment is noted, for the worker's timeout. Executor only.
+    /// Takes the next task of load `sequence` for `lane`; `None` if none is left. With `timed`, records the start time
+    /// for the worker's timeout. Executor only.
     ///
     /// # Panics
     /// When there is no such lane.
@@ -169,20 +167,20 @@ impl Cell {
 
     /// Notes that `lane` runs nothing. Executor only, when its load has no task left for it.
     pub fn rest(&self, lane: u32) {
-        // Since when it ran stays: the worker may be looking at it.
+        // Keep the start time: the worker may be reading it.
         self.lane(lane).current.store(0, Ordering::Release);
     }
 
-    /// Notes that the task in `lane` has its value: what is still done for it is not its time. Executor only.
+    /// Notes that the task in `lane` has returned, so the remaining work does not count towards its timeout. Executor only.
     ///
     /// # Panics
     /// When there is no such lane.
     pub fn returned(&self, lane: u32) {
-        // It seems to have begun in this moment, whenever that is asked.
+        // A start in the future makes the elapsed time zero.
         self.lane(lane).started_us.store(u64::MAX, Ordering::Release);
     }
 
-    /// Since when the task in `lane` counts as running; 0 where its load has no timeout.
+    /// The start time of the task in `lane`; 0 if its load has no timeout.
     ///
     /// # Panics
     /// When there is no such lane.
@@ -190,8 +188,7 @@ impl Cell {
         self.lane(lane).started_us.load(Ordering::Relaxed)
     }
 
-    /// Notes that `lane` goes on with a task that had been taken before, and counts as begun at `started_us`.
-    /// Executor only.
+    /// Notes that `lane` runs a task that was already taken, with the start time `started_us`. Executor only.
     ///
     /// # Panics
     /// When there is no such lane.
@@ -202,9 +199,9 @@ impl Cell {
         lane.current.store(u64::from(sequence) << 32 | u64::from(index + 1), Ordering::Release);
     }
 
-    /// Takes back the end of load `sequence`, as far as nobody has taken it: `keep` is asked for the
-    /// new limit, given how many tasks are taken and what the limit is. The first task that was taken
-    /// back and the one after the last. The worker, and an executor one of whose tasks waits for others.
+    /// Takes back untaken tasks from the end of load `sequence`. `keep(taken, limit)` returns the new limit. Returns
+    /// the start and end of the range taken back. Called by the worker, and by an executor when one of its tasks
+    /// blocks.
     pub fn lower(&self, sequence: u32, keep: impl Fn(u32, u32) -> u32) -> (u32, u32) {
         let window = self.window(sequence);
         let mut seen = window.load(Ordering::Acquire);
@@ -219,19 +216,18 @@ impl Cell {
         }
     }
 
-    /// How many tasks of load `sequence` were taken, and the index below which they may be.
+    /// Returns the number of taken tasks of load `sequence`, and its limit.
     pub fn taken(&self, sequence: u32) -> (u32, u32) {
         let seen = self.window(sequence).load(Ordering::Acquire);
         (seen as u32, (seen >> 32) as u32)
     }
 
-    /// What each lane of an executor with `lanes` of them runs, where it runs something. One that is just going on to
-    /// another task may be left out.
+    /// The running tasks of an executor with `lanes` lanes. A lane that is just switching tasks may be left out.
     pub fn running(&self, lanes: u32) -> impl Iterator<Item = Running> + '_ {
         self.layout().lanes.iter().take((lanes + LANES_BEYOND) as usize).filter_map(|lane| {
             let current = lane.current.load(Ordering::Acquire);
             let started_us = lane.started_us.load(Ordering::Acquire);
-            // Else that may be since when another task runs, and this one would seem to be overdue.
+            // Otherwise `started_us` may belong to another task, and this one could seem overdue.
             let is_of_it = lane.current.load(Ordering::Relaxed) == current;
             let index = (current as u32).checked_sub(1).filter(|_| is_of_it)?;
             Some(Running { sequence: (current >> 32) as u32, index, started_us })

@@ -1,4 +1,4 @@
-//! The few things that the chunk store asks of a disk, so that tests can own one that fails.
+//! The disk operations of the chunk store, as traits, so that tests can inject failures.
 //!
 //! [`RealDisk`] is the file system. Positions are explicit: a file has no cursor that two threads could
 //! share. All calls block.
@@ -20,35 +20,33 @@ use rustix::io::{Errno, retry_on_intr};
 /// What a file is opened for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Access {
-    /// Reading only: such a descriptor may be given away.
+    /// Reading only. Such a descriptor may be passed to other processes.
     Read,
     /// Reading and writing.
     Write,
 }
 
-/// One open file. Its descriptor is what maps are made of.
+/// An open file. Its descriptor can be mapped.
 pub trait DiskFile: AsFd + Debug + Send + Sync {
-    /// Takes space for these bytes, which the file has from then on. Fails where there is not so much; never
-    /// later, when they are written.
+    /// Allocates space for this range, extending the file if necessary. A full disk fails here, and not in later writes.
     fn allocate(&self, bytes: Range<u64>) -> io::Result<()>;
-    /// Gives back the space of these bytes, which the file goes on to have, as zeros. Only of what nobody has mapped.
+    /// Punches a hole: frees this range, which then reads as zeros. The range must not be mapped.
     fn free(&self, bytes: Range<u64>) -> io::Result<()>;
-    /// Makes it so long: what is new takes no space, what lies beyond is given back. Only for files that nobody else
-    /// has seen.
+    /// Sets the length. Growing allocates nothing, shrinking frees space. Only for files that were never handed out.
     fn set_length(&self, bytes: u64) -> io::Result<()>;
     /// Writes all of `bytes` at `offset`.
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
-    /// Writes two pieces that follow each other from `offset` on. What is written two mebibytes at a time, Linux also keeps
-    /// and maps in huge pages (ext4 since 6.16, XFS, tmpfs): who reads it has fewer faults, and finds it faster.
+    /// Writes two consecutive pieces from `offset` on. Linux caches and maps data that is written two mebibytes at a
+    /// time in huge pages (ext4 since 6.16, XFS, tmpfs), so readers have fewer page faults and faster lookups.
     fn write_both_at(&self, [first, second]: [&[u8]; 2], offset: u64) -> io::Result<()> {
         self.write_at(first, offset)?;
         self.write_at(second, offset + first.len() as u64)
     }
     /// Fills `bytes` from `offset`; a shorter file is `UnexpectedEof`.
     fn read_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
-    /// Takes away the right to open the file for writing.
+    /// Removes the file's write permission.
     fn seal(&self) -> io::Result<()>;
-    /// Gives it back.
+    /// Restores the write permission.
     fn unseal(&self) -> io::Result<()>;
     /// Makes what was written durable.
     fn sync(&self) -> io::Result<()>;
@@ -56,19 +54,19 @@ pub trait DiskFile: AsFd + Debug + Send + Sync {
     fn length(&self) -> io::Result<u64>;
 }
 
-/// Where files are.
+/// A file system.
 pub trait Disk: Debug + Send + Sync {
     /// Makes a new, empty file.
     fn create(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>>;
     /// Opens a file that is there.
     fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn DiskFile>>;
-    /// Removes a name; who has the file open or mapped keeps it.
+    /// Unlinks a file. Open descriptors and maps stay valid.
     fn remove(&self, path: &Path) -> io::Result<()>;
-    /// Gives a file another name, in place of a file that has it.
+    /// Renames a file, replacing any file at `to`.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Gives an open file, of this disk and with a name, another name beside that.
+    /// Makes a hard link to an open file, which must be on this disk and not unlinked.
     fn link(&self, file: BorrowedFd<'_>, to: &Path) -> io::Result<()>;
-    /// Makes a directory that only its owner may enter, and what is missing above it.
+    /// Creates a directory that only its owner may enter, and any missing parents.
     fn make_directory(&self, path: &Path) -> io::Result<()>;
     /// The names in a directory.
     fn list(&self, path: &Path) -> io::Result<Vec<String>>;
@@ -100,7 +98,7 @@ impl Disk for RealDisk {
     }
 
     fn link(&self, file: BorrowedFd<'_>, to: &Path) -> io::Result<()> {
-        // Without privileges the system gives names only to what has a path.
+        // Without privileges, `linkat` needs a path and not a descriptor.
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
         Ok(rustix::fs::linkat(CWD, path, CWD, to, AtFlags::SYMLINK_FOLLOW)?)
     }
@@ -112,7 +110,7 @@ impl Disk for RealDisk {
     fn list(&self, path: &Path) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
         for entry in fs::read_dir(path)? {
-            // A name that is not text is none of ours.
+            // A name that is not UTF-8 is not ours.
             names.extend(entry?.file_name().into_string().ok());
         }
         Ok(names)
@@ -149,7 +147,7 @@ impl DiskFile for File {
     fn write_both_at(&self, [first, second]: [&[u8]; 2], offset: u64) -> io::Result<()> {
         let both = [IoSlice::new(first), IoSlice::new(second)];
         let written = retry_on_intr(|| rustix::io::pwritev(self, &both, offset))?;
-        // It may have been interrupted, or have come to the end of a disk.
+        // The write may be short, because of a signal or a full disk.
         let (first, rest) = (first.get(written..), written.saturating_sub(first.len()));
         let offset = offset + written as u64;
         let first = first.unwrap_or_default();
@@ -178,24 +176,24 @@ impl DiskFile for File {
     }
 }
 
-/// Space is taken in steps: a signal may interrupt the system, which then has taken nothing, and would never come to the
-/// end of a long file in a program that is profiled.
+/// Space is allocated in steps. A signal undoes an interrupted `fallocate`, so under a profiler one call for a long
+/// file would never finish.
 const ALLOCATED_AT_ONCE: u64 = 16 << 20;
 
 fn fallocate(file: &File, flags: FallocateFlags, bytes: Range<u64>) -> io::Result<()> {
     match bytes.end.saturating_sub(bytes.start) {
-        // The system refuses to do it for none.
+        // `fallocate` rejects a length of 0.
         0 => Ok(()),
         length => Ok(retry_on_intr(|| rustix::fs::fallocate(file, flags, bytes.start, length))?),
     }
 }
 
-/// Whether there is no room: the disk is full, or this user may not take more of it.
+/// Whether the disk is full, or the user's disk quota is exceeded.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
 }
 
-/// Whether the system says that it lacks the means to do something, and nothing of the disk.
+/// Whether the error is a shortage of descriptors or memory, or an interruption, and so no fault of the disk.
 pub(crate) fn is_shortage(error: &io::Error) -> bool {
     let errno = error.raw_os_error().map(Errno::from_raw_os_error);
     matches!(errno, Some(Errno::MFILE | Errno::NFILE | Errno::NOMEM | Errno::INTR))

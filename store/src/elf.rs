@@ -1,4 +1,4 @@
-//! Reads from an ELF file which versions of glibc it asks for, or (of `libc.so.6`) has.
+//! Reads the glibc version that an ELF file needs, or that `libc.so.6` provides.
 //!
 //! Pure parsing of bytes that may be damaged or hostile: every offset is checked, every loop bounded
 //! by the file's length. It goes by the program headers, which the system loader needs as well; the
@@ -27,7 +27,7 @@ const DT_STRTAB: u64 = 5;
 const DT_VERDEF: u64 = 0x6fff_fffc;
 const DT_VERNEED: u64 = 0x6fff_fffe;
 
-/// Steps through a chain of records, at most: no file comes near, and a chain may be a circle.
+/// Most steps through a chain of records. No real file comes near it, but a chain may be circular.
 const RECORDS_MAX: usize = 10_000;
 
 /// The newest glibc version that the program in `file` asks for; `None` where it asks for none, as
@@ -89,7 +89,7 @@ struct Dynamic<'a> {
     strings: usize,
 }
 
-/// A piece of the file that is mapped.
+/// A loadable segment (`PT_LOAD`).
 struct Load {
     address: u64,
     offset: u64,
@@ -127,7 +127,7 @@ impl<'a> Dynamic<'a> {
         Ok(Some(this))
     }
 
-    /// Where in the file the table of the dynamic entry `tag` lies.
+    /// The file offset of the table that the dynamic entry `tag` points to.
     fn offset(&self, tag: u64) -> Result<Option<usize>, ElfError> {
         for number in 0..self.count {
             let entry = self.entries + 16 * number;
@@ -146,7 +146,7 @@ impl<'a> Dynamic<'a> {
         self.place((address - load.address).saturating_add(load.offset))
     }
 
-    /// An offset that lies in the file, so that adding a few records to it cannot overflow.
+    /// Checks that an offset is within the file, so that adding a few records to it cannot overflow.
     fn place(&self, offset: u64) -> Result<usize, ElfError> {
         let inside = usize::try_from(offset).ok().filter(|offset| *offset < self.file.len());
         inside.ok_or(ElfError::Damaged("table"))

@@ -1,11 +1,10 @@
-//! Whether other machines may use a directory at the same time. They do not see the locks that are held on it here.
+//! Detects directories that other machines may use at the same time. Those machines do not see this machine's locks.
 
 use std::path::Path;
 
 use rustix::fs::statfs;
 
-/// File systems that come over the network, or out of another program that may have them from there, by what `statfs` calls
-/// them.
+/// The `statfs` magic numbers of network file systems, and of FUSE and VM shares, which may be backed by a network.
 const SHARED: [u32; 19] = [
     0x6969,      // NFS
     0x517b,      // SMB
@@ -28,7 +27,7 @@ const SHARED: [u32; 19] = [
     0x786f_4256, // VirtualBox's
 ];
 
-/// Whether other machines may use `directory`. Who does not say what it is, is taken to be of this one.
+/// Whether other machines may use `directory`. If `statfs` fails, it counts as local.
 pub(crate) fn is_shared(directory: &Path) -> bool {
     statfs(directory).is_ok_and(|system| SHARED.contains(&(system.f_type as u32)))
 }

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 
 use crate::elf::{self, Version};
 
-/// Where distributions keep it, where no process of ours has it mapped.
+/// Where distributions keep it. Searched if this process has none mapped.
 const DIRECTORIES: [&str; 6] =
     ["/lib/x86_64-linux-gnu", "/lib/aarch64-linux-gnu", "/lib64", "/usr/lib64", "/usr/lib", "/lib"];
 
@@ -20,7 +20,7 @@ pub fn of_this_machine() -> Option<Version> {
         .find_map(|path| elf::glibc_defined(&std::fs::read(path).ok()?).ok()?)
 }
 
-/// The one that this process runs with, if it is dynamically linked.
+/// The glibc that this process has mapped, if it is dynamically linked.
 fn mapped() -> Option<PathBuf> {
     let maps = std::fs::read_to_string("/proc/self/maps").ok()?;
     maps.lines().find_map(|line| {

@@ -1,14 +1,13 @@
-//! Files that stay where they are: mapped, and hashed only when somebody needs it.
+//! Files used in place: mapped where they are, and hashed only on demand.
 //!
-//! A client opens one for `Shared::open`, and gives its descriptor to a worker of the same machine, which
-//! maps it. Nothing is copied and nothing is written down.
+//! A client opens one for `Shared::open` and passes its descriptor to a worker on the same machine, which maps it.
+//! Nothing is copied or persisted.
 //!
-//! Such a file belongs to its user. It may be written or cut under a map: then the map shows other bytes, and
-//! a page beyond the new end ends the process by SIGBUS. What is promised is less than for blobs: a change is
-//! *noticed* ([`FileInPlace::check`], before and after each use), and what was computed from it is not
-//! accepted. An executor that ends is replaced; a program that reads its own map ends, and says why
-//! ([`crate::map::say_when_cut`]). Two writes within a tick of the file system's clock (4 ms or less) that leave the length as it
-//! was look like one.
+//! The file belongs to its user, who may write or truncate it while it is mapped. The map then shows other bytes, and
+//! reading a page beyond the new end raises SIGBUS. So the guarantee is weaker than for blobs: a change is *detected*
+//! ([`FileInPlace::check`], before and after each use), and results computed from it are rejected. An executor that
+//! dies is replaced. A program that reads its own map dies with an explanation ([`crate::map::say_when_cut`]). Two
+//! writes within one tick of the file system's clock (4 ms or less) that keep the length look like one.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -34,20 +33,20 @@ mod error;
 
 pub use error::InPlaceError;
 
-/// Manifests that are remembered, at most: of 1,024 files of 1 GiB they are 32 MiB.
+/// Most cached manifests. For 1,024 files of 1 GiB they take 32 MiB.
 const REMEMBERED_FILES_MAX: usize = 1024;
-/// A file that was changed so shortly before it was hashed may change again without showing it: a tick of the
-/// slowest file system clock, twice. One that was changed in the future, as a clock was set back since, shows it as well.
+/// Two ticks of the slowest file system clock. A file that changed this shortly before it was hashed could change again
+/// with the same timestamp. A timestamp further in the future, after the clock was set back, is safe too.
 const TICK_NS: i128 = 20_000_000;
 
-/// A file that is used where it is.
+/// A file used in place.
 #[derive(Debug)]
 pub struct FileInPlace {
     file: File,
     /// Only for messages.
     path: PathBuf,
     identity: FileRef,
-    /// What blob it is, once it was hashed and quiet: the process remembers that of so many files only.
+    /// Set once the file was hashed at least `TICK_NS` after its last change. Outlasts the bounded process-wide cache.
     manifest: OnceLock<Arc<Manifest>>,
 }
 
@@ -83,15 +82,15 @@ impl FileInPlace {
         &self.path
     }
 
-    /// Which file, in which state.
+    /// The file's identity when it was opened.
     pub const fn identity(&self) -> FileRef {
         self.identity
     }
 
-    /// Whether the file is still what was opened.
+    /// Checks that the file is unchanged since it was opened.
     ///
     /// # Errors
-    /// It is not, or the system does not say.
+    /// The file has changed, or `statx` fails.
     pub fn check(&self) -> Result<(), InPlaceError> {
         match identity_of(&stat(&self.file, &self.path)?) == self.identity {
             true => Ok(()),
@@ -99,7 +98,7 @@ impl FileInPlace {
         }
     }
 
-    /// Maps the bytes `range`, if the file is what it was. Check it again when they were used.
+    /// Maps the bytes `range`, if the file is unchanged. Call [`Self::check`] again after using them.
     ///
     /// # Errors
     /// It was changed, is shorter, or the system refuses.
@@ -120,12 +119,12 @@ impl FileInPlace {
         Ok(FileRange { file: file.into(), offset: range.start, bytes })
     }
 
-    /// All of it, read and not mapped: a file that was cut ends early.
+    /// A reader of the whole file. It does not map, so a truncated file just ends early.
     pub const fn reader(&self) -> impl Read + Send + '_ {
         Reader { file: &self.file, at: 0 }
     }
 
-    /// What blob the file is: hashed the first time, remembered by its identity in this process.
+    /// The file's manifest. Hashes the file the first time, and caches the result in this process by the file's identity.
     ///
     /// # Errors
     /// It was changed, cannot be read, or is too long.
@@ -142,12 +141,12 @@ impl FileInPlace {
         self.check()?;
         let manifest = Arc::new(self.hash()?);
         self.check()?;
-        // Anybody can give a file another time of modification, but nobody one of change.
+        // Uses ctime, because anybody can set mtime.
         let since_ns = nanoseconds(now.tv_sec, now.tv_nsec) - self.identity.changed_ns;
         if since_ns.abs() >= TICK_NS {
             let mut remembered = remembered();
             if remembered.len() >= REMEMBERED_FILES_MAX {
-                // Any: to hash a file again costs a second a few gigabytes.
+                // Evict any one: hashing a file again costs only a second per few gigabytes.
                 remembered.pop_first();
             }
             remembered.insert(self.identity, manifest.clone());
@@ -157,7 +156,7 @@ impl FileInPlace {
         Ok(manifest)
     }
 
-    /// The bytes of chunk `index`, if they are what the manifest says.
+    /// Reads chunk `index`, and verifies it against the manifest.
     ///
     /// # Errors
     /// The file was changed, or cannot be read.
@@ -214,7 +213,7 @@ impl FileInPlace {
         }
     }
 
-    /// How long a range of this file is, if the file is what it was.
+    /// Checks that the file is unchanged and contains `range`. Returns the range's length.
     fn check_range(&self, range: &Range<u64>) -> Result<u64, InPlaceError> {
         self.check()?;
         let (bytes, at) = (self.identity.bytes, range.start.max(range.end));
@@ -233,7 +232,7 @@ impl FileInPlace {
     }
 }
 
-/// Reads from a place of its own, whoever else reads the file.
+/// A reader with its own position, independent of other readers of the file.
 struct Reader<'f> {
     file: &'f File,
     at: u64,
@@ -258,7 +257,7 @@ fn identity_of(stat: &Statx) -> FileRef {
     }
 }
 
-/// The state of a file. One on another machine is asked for: what this one remembers may be a minute old.
+/// Forces a sync with the server of a network file system, since cached attributes may be a minute old.
 fn stat(file: &File, path: &Path) -> Result<Statx, InPlaceError> {
     let how = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
     rustix::fs::statx(file, c"", how, StatxFlags::BASIC_STATS).map_err(|error| InPlaceError::Io {
@@ -277,7 +276,7 @@ fn now() -> Timespec {
     rustix::time::clock_gettime(ClockId::RealtimeCoarse)
 }
 
-/// The manifests of this process.
+/// The process-wide cache of manifests.
 fn remembered() -> MutexGuard<'static, BTreeMap<FileRef, Arc<Manifest>>> {
     static REMEMBERED: Mutex<BTreeMap<FileRef, Arc<Manifest>>> = Mutex::new(BTreeMap::new());
     REMEMBERED.lock().unwrap_or_else(PoisonError::into_inner)

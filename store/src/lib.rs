@@ -1,12 +1,14 @@
-//! Memory shared between processes of one machine, and the little that a worker reads from ELF files.
+//! Storage and shared memory on one machine.
 //!
-//! [`cell`] is the page that a worker and one executor share: which task runs, which may be taken;
-//! [`passing`] hands it, and other open files, from one to the other.
-//! [`blobs`] is the chunk store: blobs on disk, verified chunk by chunk, mapped read-only by whoever needs
-//! them, [`pieces`] how an array comes that is still being written. [`in_place`] is for files that stay where they are,
-//! [`open_files`] says how many a process may have, [`program`] is for programs, which are files too, [`scratch`] for directories that do not outlive their process, [`lock`] keeps others out of one,
-//! [`table`] for small things by key, and [`machine`] says what this process may use. `cell.rs`, `map.rs`, `mapped.rs`, `room.rs` and `table.rs` are this crate's only files that say
-//! `unsafe`.
+//! * [`blobs`] is the chunk store: blobs on disk, verified chunk by chunk and mapped read-only ([`map`]). It reaches
+//!   the file system through [`disk`]. [`pieces`] frames an array that is streamed while it is written.
+//! * [`in_place`] maps a user's files without copying them, and [`program`] stores executables.
+//! * [`cell`] is the memory that a worker shares with one executor. [`passing`] sends its descriptor, and others,
+//!   between processes.
+//! * [`table`] opens key-value tables, [`scratch`] makes temporary directories, and [`lock`] locks a directory.
+//! * [`machine`] and [`open_files`] report this process's limits. [`elf`] and [`glibc`] read glibc versions.
+//!
+//! Only `cell.rs`, `map.rs`, `mapped.rs`, `room.rs` and `table.rs` use `unsafe`.
 
 pub mod blobs;
 mod buffer;

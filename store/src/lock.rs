@@ -1,14 +1,14 @@
-//! Locks on files, by which a process keeps others out of its directory.
+//! File locks, with which a process keeps others out of its directory.
 
 use std::fs::{File, TryLockError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// A lock may outlast its holder by so much: a process that was killed keeps what was open until its memory has been
-/// given back, and each process that was being started at that moment has a copy until it runs its program.
+/// How long a lock may outlast its holder. A killed process keeps its files open until its memory is freed, and a child
+/// that is being started has a copy of them until `exec`.
 const LET_GO: Duration = Duration::from_secs(2);
 
-/// Locks `file` until it is closed. Somebody else has it if it is still locked after a short wait.
+/// Locks `file` until it is closed. Fails if another holder still has the lock after a short wait.
 #[expect(clippy::disallowed_methods, reason = "nobody tells when a lock is free")]
 pub fn exclusive(file: &File) -> Result<(), TryLockError> {
     let start = Instant::now();

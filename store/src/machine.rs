@@ -1,7 +1,7 @@
-//! What this process may use of its machine: cores and memory.
+//! The cores and memory that this process may use.
 //!
-//! Control groups set limits, each of those that it is in, and the kernel ends who takes more. Slurm may leave it at saying in
-//! variables what a job was given.
+//! Every control group that contains the process sets limits, which the kernel enforces. Slurm may only announce a
+//! job's allocation in environment variables.
 
 use std::path::{Path, PathBuf};
 
@@ -20,13 +20,13 @@ pub fn memory_bytes() -> u64 {
     let all = machine.totalram.saturating_mul(machine.mem_unit.into());
     let read = |file: &str| std::fs::read_to_string(file).unwrap_or_default();
     let files = limits(&read("/proc/self/cgroup"), &read("/proc/self/mountinfo"));
-    // One without a limit says so, or has a number that is larger than any machine.
+    // A group without a limit has `max`, or a number larger than any machine's memory.
     let limits =
         files.iter().filter_map(|file| std::fs::read_to_string(file).ok()?.trim().parse().ok());
     limits.chain(Allocation::of(variable).memory_bytes).fold(all, u64::min)
 }
 
-/// What Slurm has given the job that this process is of.
+/// The allocation of this process's Slurm job.
 #[derive(Debug, PartialEq)]
 struct Allocation {
     cores: Option<u32>,
@@ -45,13 +45,12 @@ impl Allocation {
     }
 }
 
-/// A number from 1 on: to Slurm 0 is all that there is.
+/// Reads a positive number. To Slurm, 0 means everything.
 fn variable(name: &str) -> Option<u64> {
     std::env::var(name).ok()?.parse().ok().filter(|number| *number > 0)
 }
 
-/// The files with the limits of the control groups that a process is in, and of those around them, by its `cgroup` and
-/// `mountinfo` in `/proc`.
+/// The memory limit files of a process's control groups and their ancestors, from its `cgroup` and `mountinfo` in `/proc`.
 fn limits(groups: &str, mounts: &str) -> Vec<PathBuf> {
     let mut files = Vec::new();
     for group in groups.lines() {
@@ -67,7 +66,7 @@ fn limits(groups: &str, mounts: &str) -> Vec<PathBuf> {
                 && (controllers.is_empty() || mount.options.contains(controllers))
         });
         let Some(mount) = mount else { continue };
-        // What is around the mount cannot be seen from here.
+        // Groups above the mount's root are not visible.
         let inner = Path::new(path).strip_prefix(mount.root).ok();
         let inner = inner.filter(|inner| !inner.starts_with("..")).unwrap_or_else(|| Path::new(""));
         files.extend(inner.ancestors().map(|group| Path::new(mount.at).join(group).join(file)));
@@ -77,7 +76,7 @@ fn limits(groups: &str, mounts: &str) -> Vec<PathBuf> {
 
 /// A line of `mountinfo`.
 struct Mount<'a> {
-    /// Which directory of the file system is seen.
+    /// The directory of the file system that is mounted.
     root: &'a str,
     at: &'a str,
     system: &'a str,

@@ -1,13 +1,12 @@
-//! Read-only maps of files, and what a process sends to another so that it maps the same pages.
+//! Read-only maps of files, and the file ranges that another process can map.
 //!
-//! The worker asks the store for a [`FileRange`], hands it to an executor over a Unix socket, and the
-//! executor maps it with the same code as the worker would. A map keeps its file alive, also when the store
-//! has let go of it; nothing of it survives its process.
+//! The worker asks the store for a [`FileRange`] and passes it to an executor over a Unix socket. The executor maps it
+//! with the same code as the worker would. A map keeps its file alive, even after the store has removed it.
 //!
-//! For blobs of the store a map never changes and never ends early: their files have all their space from
-//! the beginning, are never cut, and a chunk that was handed out is never written again. What remains is the
-//! machine itself: a disk that cannot read a page under a map ends the process by SIGBUS. For files in place
-//! ([`crate::in_place`]) none of this can be promised: whoever owns the file may write it or cut it.
+//! A map of a stored blob never changes and never shrinks: the file has its full length from the start, is never
+//! truncated, and a chunk that was handed out is never overwritten. Only a disk that cannot read a mapped page still
+//! ends the process with SIGBUS. None of this holds for files in place ([`crate::in_place`]), whose owner may write or
+//! truncate them.
 
 use std::fmt;
 use std::io;
@@ -25,31 +24,27 @@ pub enum MapError {
     /// The file ends before the range does: it is not the file that the range was made for.
     #[error("a map of the bytes {offset}..{end} needs a file that long; it has {bytes} bytes")]
     Short {
-        /// Where the range begins.
         offset: u64,
-        /// Where it ends.
         end: u64,
         /// The file's length.
         bytes: u64,
     },
-    /// The system refused. Trying again can help where it had no memory for another map.
+    /// A system call failed. Trying again can help if memory was short.
     #[error("{bytes} bytes of a file cannot be mapped")]
     System {
         bytes: u64,
-        /// What it said.
         #[source]
         source: io::Error,
     },
 }
 
-/// Bytes of an open file: what is sent to a process that is to map them.
+/// A byte range of an open file, to be sent to a process that maps it.
 #[derive(Debug)]
 pub struct FileRange {
     /// The file, open for reading.
     pub file: OwnedFd,
-    /// Where the bytes begin in it.
     pub offset: u64,
-    /// How many there are.
+    /// The range's length.
     pub bytes: u64,
 }
 
@@ -62,8 +57,7 @@ impl FileRange {
         map(self.file.as_fd(), self.offset, self.bytes)
     }
 
-    /// Maps the bytes for this process to write to: a page that is written becomes its own, and the file and
-    /// other maps never see it.
+    /// Maps the bytes copy-on-write. Writes are never visible in the file or in other maps.
     ///
     /// # Errors
     /// As [`FileRange::map`].
@@ -72,10 +66,9 @@ impl FileRange {
     }
 }
 
-/// Bytes of a file, as a slice. Byte 0 of a blob is at the start of a page, so its alignment is that of its
-/// offset.
+/// Mapped bytes of a file. Byte 0 of a blob is page-aligned, so the slice is aligned as its offset is.
 pub struct Map {
-    /// `None` where there is nothing to map: the system refuses that.
+    /// `None` for an empty range, which `mmap` rejects.
     pages: Option<Mmap>,
 }
 
@@ -99,7 +92,7 @@ impl fmt::Debug for Map {
     }
 }
 
-/// Bytes of a file as they were, and what this process has made of them.
+/// A copy-on-write map of a file.
 pub struct PrivateMap {
     /// `None` where there is nothing to map.
     pages: Option<MmapMut>,
@@ -125,42 +118,42 @@ impl fmt::Debug for PrivateMap {
     }
 }
 
-/// What a process says that reads where a mapped file has no bytes any more.
+/// The message printed on SIGBUS.
 const CUT: &str = "allhands: this program has read where a mapped file has no bytes any more, and the system ends it for that \
 (SIGBUS). A file that it uses in place was cut meanwhile, or a disk has failed. Write files that are in use under another name.\n";
 
-/// What SIGBUS did before this process was to say why it ends.
+/// The SIGBUS action before [`say_when_cut`] replaced it.
 static BEFORE: OnceLock<libc::sigaction> = OnceLock::new();
 
-/// From now on this process says why, if it ends because a file in place was cut under a map. Nobody can keep it from
-/// ending: there are no bytes that the map could show.
+/// Installs a SIGBUS handler that explains the crash if a mapped file was truncated. The process still dies, because
+/// the map has no bytes to show.
 #[expect(unsafe_code, reason = "signals are the system's only way to say it")]
 pub fn say_when_cut() {
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
         let mut before = MaybeUninit::uninit();
-        // SAFETY: there is room for what the system writes, and nothing is changed.
+        // SAFETY: `before` has room for the current action, and a null action changes nothing.
         if unsafe { libc::sigaction(libc::SIGBUS, ptr::null(), before.as_mut_ptr()) } != 0 {
             return;
         }
-        // SAFETY: the system has filled it in, as it has returned 0.
+        // SAFETY: `sigaction` returned 0, so it has initialised `before`.
         let before = BEFORE.get_or_init(|| unsafe { before.assume_init() });
         let mut action = *before;
         action.sa_sigaction = say_cut as *const () as usize;
         action.sa_flags |= libc::SA_SIGINFO;
-        // SAFETY: the handler is of the kind that the flag says, and does nothing but what a handler may do: it writes, and
-        // gives the signal back.
+        // SAFETY: the handler has the signature that SA_SIGINFO requires. It only calls `write` and `sigaction`, which
+        // are async-signal-safe.
         unsafe { libc::sigaction(libc::SIGBUS, &raw const action, ptr::null_mut()) };
     });
 }
 
-/// Handles SIGBUS: what was read is read again, and ends the process as it would have without this.
+/// Prints the message and restores the previous action. The faulting read is then repeated, and ends the process as usual.
 #[expect(unsafe_code, reason = "signals are the system's only way to say it")]
 extern "C" fn say_cut(_: libc::c_int, _: *mut libc::siginfo_t, _: *mut libc::c_void) {
-    // SAFETY: so many bytes are there.
+    // SAFETY: the pointer and length are those of a static string.
     unsafe { libc::write(libc::STDERR_FILENO, CUT.as_ptr().cast(), CUT.len()) };
     if let Some(before) = BEFORE.get() {
-        // SAFETY: the action is what the system had given.
+        // SAFETY: the action is the one that `sigaction` returned.
         unsafe { libc::sigaction(libc::SIGBUS, before, ptr::null_mut()) };
     }
 }
@@ -187,7 +180,7 @@ fn map_private(file: BorrowedFd<'_>, offset: u64, bytes: u64) -> Result<PrivateM
     Ok(PrivateMap { pages: Some(pages.map_err(|source| MapError::System { bytes, source })?) })
 }
 
-/// What is to be mapped, if it lies within the file; `None` where there is nothing.
+/// Checks that the range is within the file. Returns `None` for an empty range.
 fn options(file: BorrowedFd<'_>, offset: u64, bytes: u64) -> Result<Option<MmapOptions>, MapError> {
     if bytes == 0 {
         return Ok(None);

@@ -1,14 +1,14 @@
-//! Which bytes of a file somebody may have mapped, in whatever process.
+//! Tracks which bytes of a file any process may have mapped.
 //!
-//! The system keeps the list: each descriptor that is handed out has a read lock on its bytes. Such a lock is of the open
-//! file, not of a process: it goes where the descriptor is sent, and ends when all copies of that are closed and all that
-//! was mapped by it is unmapped, also where its process is killed. Nobody has to say that he is done.
+//! The kernel keeps the list: each descriptor that is handed out holds a read lock on its bytes. This is an open file
+//! description (OFD) lock, so it travels with the descriptor. It ends when all copies are closed and all maps made from
+//! it are gone, even if their process is killed. No explicit release is needed.
 
 use std::io;
 use std::ops::Range;
 use std::os::fd::{AsRawFd, BorrowedFd};
 
-/// Notes that who has `file`, opened for this alone, may map `bytes` of it.
+/// Marks `bytes` as possibly mapped through `file`, which must have been opened for this purpose alone.
 ///
 /// # Errors
 /// The file system has no locks.
@@ -19,7 +19,7 @@ pub(crate) fn note(file: BorrowedFd<'_>, bytes: &Range<u64>) -> io::Result<()> {
     ask(file, libc::F_OFD_SETLK, libc::F_RDLCK, bytes).map(drop)
 }
 
-/// Those of `bytes` that may be mapped by others than who has `file`; in no order, and some maybe twice.
+/// The parts of `bytes` that are marked through other open files than `file`. Unordered, and possibly repeated.
 ///
 /// # Errors
 /// The file system has no locks.
@@ -29,13 +29,13 @@ pub(crate) fn among(file: BorrowedFd<'_>, bytes: Range<u64>) -> io::Result<Vec<R
         if part.is_empty() {
             continue;
         }
-        // It names any of those that are in the way of a write.
+        // Returns any one lock that would block a write.
         let lock = ask(file, libc::F_OFD_GETLK, libc::F_WRLCK, &part)?;
         if libc::c_int::from(lock.l_type) == libc::F_UNLCK {
             continue;
         }
         let (start, length) = (lock.l_start.unsigned_abs(), lock.l_len.unsigned_abs());
-        // A length of zero is one that goes on for ever.
+        // A length of zero means to the end of the file.
         let end = if length == 0 { part.end } else { part.end.min(start + length) };
         let start = part.start.max(start);
         open.extend([part.start..start, end..part.end]);
@@ -44,7 +44,7 @@ pub(crate) fn among(file: BorrowedFd<'_>, bytes: Range<u64>) -> io::Result<Vec<R
     Ok(found)
 }
 
-/// Sets a lock, or asks for one that is in the way.
+/// Sets a lock, or queries for a conflicting one.
 #[expect(unsafe_code, reason = "locks of open files have no other interface")]
 fn ask(
     file: BorrowedFd<'_>,

@@ -1,8 +1,8 @@
-//! How many files this process may have open.
+//! The limit on this process's open files.
 //!
-//! A worker has six for each executor, and the limit is usually 1,024, because `select()` cannot take more. A process may raise
-//! it, and hands it on to those that it starts: so an executor, in which anything may run, takes back what its worker was
-//! started with.
+//! A worker has six files per executor, and the limit is usually 1,024, because `select()` cannot take more. A process
+//! may raise it, and its children inherit that. An executor may run any code, so it restores the limit that its worker
+//! was started with.
 
 use std::error::Error;
 use std::io;
@@ -17,13 +17,13 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 /// Tells an executor the limit that its worker was started with.
 const VARIABLE: &str = "ALLHANDS_OPEN_FILES";
 
-/// What a program may have open that shares arrays: each is a file. More than this would slow down those that close all that
-/// may be open.
+/// The limit for a program that shares arrays, each of which is a file. A higher one would slow down code that closes
+/// every possible descriptor.
 pub const OF_PROGRAM: u64 = 1 << 16;
 
 static STARTED_WITH: OnceLock<u64> = OnceLock::new();
 
-/// Lets this process have `wanted` files open, or as many as it may; how many that are.
+/// Raises the limit to `wanted`, or as far as allowed. Returns the resulting limit.
 pub fn allow(wanted: u64) -> u64 {
     let (now, limit) = limits();
     let more = wanted.min(limit.maximum.unwrap_or(u64::MAX));
@@ -35,7 +35,7 @@ pub fn allow(wanted: u64) -> u64 {
     more
 }
 
-/// Has `command` start an executor that can [`take_back`] the limit.
+/// Passes the original limit to an executor, for [`take_back`].
 pub fn hand_on(command: &mut Command) {
     match STARTED_WITH.get() {
         Some(limit) => command.env(VARIABLE, limit.to_string()),
@@ -43,16 +43,16 @@ pub fn hand_on(command: &mut Command) {
     };
 }
 
-/// In an executor: takes back the limit that its worker was started with.
+/// In an executor: restores the limit that its worker was started with.
 pub fn take_back() {
     let limit = std::env::var(VARIABLE).ok().and_then(|limit| limit.parse().ok());
     if let Some(limit) = limit {
-        // What is lower than it may be is never refused.
+        // Lowering the limit never fails.
         _ = setrlimit(Resource::Nofile, Rlimit { current: Some(limit), ..limits().1 });
     }
 }
 
-/// An error with its causes, and with what to do if too many files are open.
+/// Formats an error with its causes, and adds advice if too many files are open.
 pub fn explain(error: &(dyn Error + 'static)) -> String {
     let mut causes = successors(Some(error), |error| (**error).source());
     let is_limit = causes.any(|cause| {
@@ -65,10 +65,10 @@ pub fn explain(error: &(dyn Error + 'static)) -> String {
     }
 }
 
-/// How to have more.
+/// Advice on raising the limit.
 pub const RAISE: &str = "`ulimit -Hn`, or LimitNOFILE= of a service, raises that";
 
-/// The limit that counts, and both of them.
+/// The soft limit, and the pair of soft and hard limit.
 fn limits() -> (u64, Rlimit) {
     let limit = getrlimit(Resource::Nofile);
     (limit.current.unwrap_or(u64::MAX), limit)

@@ -1,7 +1,7 @@
-//! Messages between processes of one machine, with open files beside them.
+//! Messages with file descriptors, between processes of one machine.
 //!
-//! A worker hands an executor its cell and its counter with the first bytes of their socket, and later, over
-//! sockets of whole messages ([`pair`]), the files that it is to map.
+//! A worker passes an executor its cell and its counter socket with the first bytes on their connection. Later it
+//! passes the files to map over message-oriented sockets ([`pair`]).
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
@@ -13,30 +13,29 @@ use rustix::net::{
     sendmsg, socketpair,
 };
 
-/// Files beside one message, at most.
+/// Most descriptors in one message.
 pub const FILES_MAX: usize = 2;
 
-/// Two ends of a socket that keeps messages whole.
+/// Creates a connected pair of message-oriented (`SEQPACKET`) sockets.
 ///
 /// # Errors
-/// The system refuses: too many files are open.
+/// Too many files are open.
 pub fn pair() -> io::Result<(OwnedFd, OwnedFd)> {
     Ok(socketpair(AddressFamily::UNIX, SocketType::SEQPACKET, SocketFlags::CLOEXEC, None)?)
 }
 
-/// Sends `message`, and `files` beside it; how many of its bytes were taken, all of them on a socket of
-/// whole messages.
+/// Sends `message` with `files`. Returns the bytes sent, which is all of them on a message-oriented socket.
 ///
 /// # Errors
-/// Nobody has the other end, or the system refuses; files beyond [`FILES_MAX`].
+/// The other end is closed, there are more than [`FILES_MAX`] files, or the system call fails.
 pub fn send(socket: impl AsFd, message: &[u8], files: &[BorrowedFd<'_>]) -> io::Result<usize> {
     send_with(socket, message, files, SendFlags::NOSIGNAL)
 }
 
-/// [`send`], to somebody who may never read: what finds no room at once is not sent.
+/// As [`send`], but never blocks. For a peer that may never read.
 ///
 /// # Errors
-/// As [`send`]; also if there is no room.
+/// As [`send`], or the socket's buffer is full.
 pub fn send_now(socket: impl AsFd, message: &[u8], files: &[BorrowedFd<'_>]) -> io::Result<usize> {
     send_with(socket, message, files, SendFlags::NOSIGNAL | SendFlags::DONTWAIT)
 }
@@ -64,12 +63,11 @@ fn send_with(
     }
 }
 
-/// Waits for the next bytes, at most `bytes_max`, and the files beside them; no bytes once nobody has the
-/// other end.
+/// Waits for the next bytes, at most `bytes_max`, and their files. Returns no bytes once the other end is closed.
 ///
 /// # Errors
-/// The system refuses; a message was longer (`InvalidData`); or this process has too many files open, and those
-/// beside the message are lost (`QuotaExceeded`).
+/// The system call fails, a message is too long (`InvalidData`), or its files were lost because this process has too
+/// many open (`QuotaExceeded`).
 pub fn receive(socket: impl AsFd, bytes_max: usize) -> io::Result<(Vec<u8>, Vec<OwnedFd>)> {
     let mut bytes = vec![0; bytes_max];
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FILES_MAX))];
@@ -133,7 +131,7 @@ mod tests {
         assert!(receive(&other, 64).is_err());
         let three = [one.as_fd(), one.as_fd(), one.as_fd()];
         assert_eq!(send(&one, b"x", &three).unwrap_err().kind(), io::ErrorKind::InvalidInput);
-        // Nobody reads: what is sent to him who may never read comes to an end.
+        // Without a reader, `send_now` eventually fails instead of blocking.
         let mut sent = 0;
         while send_now(&one, &[7; 64], &[]).is_ok() {
             sent += 1;

@@ -1,36 +1,35 @@
-//! A stream that knows its end: pieces with their lengths, and a last word without which all of it is nothing.
+//! A stream with an explicit end: length-prefixed pieces, then an end marker.
 //!
 //! ```text
 //! piece   length u32, not 0 | bytes          end   0 u32
 //! ```
-//! Integers are little-endian. A task pours an array through a pipe to whoever stores it. A pipe says no more than
-//! that its writer is gone; only the end says that the array is complete.
+//! Integers are little-endian. A task streams an array through a pipe to the process that stores it. A closed pipe only
+//! shows that its writer is gone. The end marker shows that the array is complete.
 
 use std::io::{self, ErrorKind, Read, Write};
 
-/// Bytes of a piece, as a rule: a chunk, as it will be hashed and written.
+/// The usual length of a piece: one chunk, the unit of hashing and writing.
 const PIECE_BYTES: usize = 1 << 20;
 
 /// Writes pieces.
 #[derive(Debug)]
 pub struct PiecesWriter<W> {
     out: W,
-    /// What is not written yet, behind room for its length.
+    /// Room for the length prefix, then the buffered bytes.
     piece: Vec<u8>,
 }
 
 const LENGTH_BYTES: usize = 4;
 
 impl<W: Write> PiecesWriter<W> {
-    /// Nothing is written yet.
     pub fn new(out: W) -> Self {
         Self { out, piece: vec![0; LENGTH_BYTES] }
     }
 
-    /// The next bytes; some of them stay here until a piece is full.
+    /// Appends bytes. They are buffered until a piece is full.
     ///
     /// # Errors
-    /// Whoever reads is gone, or the system refuses.
+    /// The reader is gone, or the write fails.
     pub fn push(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while !bytes.is_empty() {
             let room = LENGTH_BYTES + PIECE_BYTES - self.piece.len();
@@ -44,7 +43,7 @@ impl<W: Write> PiecesWriter<W> {
         Ok(())
     }
 
-    /// Writes what is here, and the end.
+    /// Writes the buffered bytes and the end marker.
     ///
     /// # Errors
     /// As [`push`](Self::push).
@@ -52,7 +51,7 @@ impl<W: Write> PiecesWriter<W> {
         if self.piece.len() > LENGTH_BYTES {
             self.send()?;
         }
-        // A length of nothing.
+        // An empty piece is the end marker.
         self.send()
     }
 
@@ -65,17 +64,17 @@ impl<W: Write> PiecesWriter<W> {
     }
 }
 
-/// Reads the bytes in pieces. A stream that stops before its end is an error.
+/// Reads the bytes of a stream of pieces. A missing end marker is an error.
 #[derive(Debug)]
 pub struct Pieces<R> {
     source: R,
-    /// What is left of the piece.
+    /// The unread bytes of the current piece.
     left: u32,
     ended: bool,
 }
 
 impl<R: Read> Pieces<R> {
-    /// From the beginning.
+    /// `source` must be at the start of a stream.
     pub const fn new(source: R) -> Self {
         Self { source, left: 0, ended: false }
     }

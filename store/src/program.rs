@@ -1,8 +1,8 @@
-//! Programs as files, and how one is put together of its chunks.
+//! Programs as files, and their assembly from chunks.
 //!
-//! A program is named as the blob of its bytes is. So each chunk can be verified for itself, and those that an earlier
-//! program in the same directory has as well are copied from there: of a program that was built again only what has
-//! changed travels.
+//! A program's id is the blob id of its bytes, so each chunk can be verified separately. Chunks that an earlier program
+//! in the same directory also has are copied from there. So only the changed chunks of a rebuilt program are
+//! transferred.
 //!
 //! ```text
 //! DIR/ID        a program, executable; it has this name once it is on the disk
@@ -21,15 +21,15 @@ use allhands_common::codec;
 use allhands_common::program::{Piece, ProgramId};
 use bytes::Bytes;
 
-/// Earlier programs that are looked at for equal chunks: the newest ones. Each is read and hashed for that.
+/// How many of the newest programs are searched for equal chunks. Each is read and hashed for that.
 const EARLIER_MAX: usize = 4;
 
-/// The name of a program that consists of these chunks.
+/// The id of the program with this manifest.
 pub fn id_of(manifest: &Manifest) -> ProgramId {
     ProgramId(manifest.id().0)
 }
 
-/// What the file consists of. Blocks: all of it is read.
+/// Computes a file's manifest. Blocks while it reads the whole file.
 ///
 /// # Errors
 /// It cannot be read.
@@ -42,7 +42,7 @@ pub fn manifest_of(file: &File) -> io::Result<Manifest> {
     Manifest::new(bytes, chunks).map_err(io::Error::other)
 }
 
-/// A piece of the program in a file that consists of these chunks. Blocks.
+/// Reads a piece of the program in `file`. Blocks.
 ///
 /// # Errors
 /// It cannot be read, or has no such piece.
@@ -53,10 +53,10 @@ pub fn read(file: &File, manifest: &Manifest, piece: Piece) -> io::Result<Bytes>
     }
 }
 
-/// A manifest, as it travels.
+/// Encodes a manifest for transfer.
 ///
 /// # Errors
-/// None: it has no field that could refuse.
+/// Never in practice: encoding a manifest cannot fail.
 pub fn encoded(manifest: &Manifest) -> io::Result<Bytes> {
     let mut bytes = Vec::new();
     codec::encode(manifest, &mut bytes).map_err(io::Error::other)?;
@@ -77,7 +77,7 @@ pub fn chunk_of(file: &File, chunk: u32) -> io::Result<Bytes> {
     Ok(bytes.into())
 }
 
-/// A program that is being put together.
+/// A program that is being assembled from chunks.
 #[derive(Debug)]
 pub struct Assembly {
     part: PathBuf,
@@ -86,36 +86,34 @@ pub struct Assembly {
     missing: VecDeque<u32>,
 }
 
-/// Why a program is not put together.
+/// Why assembling a program failed.
 #[derive(Debug, thiserror::Error)]
 pub enum AssemblyError {
-    /// What came is not its manifest.
+    /// The received manifest is not that of the program.
     #[error(
         "what was sent as the list of its chunks is that of another program, or was damaged on the way"
     )]
     OtherManifest,
-    /// A chunk is not what its id says.
+    /// A chunk does not match its hash.
     #[error("chunk {chunk} was damaged on the way, or is spoilt where it came from")]
     Damaged { chunk: u32 },
-    /// It is longer than was said.
+    /// The program is longer than announced.
     #[error("it has {bytes} bytes, and {bytes_max} were announced")]
     TooLong {
-        /// How long it is.
         bytes: u64,
-        /// How long it may be.
         bytes_max: u64,
     },
-    /// It cannot be kept.
+    /// An I/O error.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
 
 impl Assembly {
-    /// Begins `program` in `directory`, of which this is the [manifest](Piece::Manifest); it may be `bytes_max` long. Takes
-    /// what is there already. Blocks: earlier programs are read.
+    /// Starts assembling `program` in `directory` from its encoded [manifest](Piece::Manifest). The program may be up
+    /// to `bytes_max` long. Reuses chunks that are already in the directory, and blocks while it reads them.
     ///
     /// # Errors
-    /// It is no manifest of that program, or there is no room for the file.
+    /// The manifest is not that of the program, the program is too long, or an I/O error occurs.
     pub fn begin(
         directory: &Path,
         program: ProgramId,
@@ -137,7 +135,7 @@ impl Assembly {
         for (index, id) in (0..).zip(manifest.chunks()) {
             wanted.entry(*id).or_default().push(index);
         }
-        // What came before a crash first: it lies where it belongs.
+        // First the chunks written before a crash, which are already in place.
         copy_equal(&file, &file, &mut wanted)?;
         for earlier in earlier_programs(directory)? {
             if !wanted.is_empty() {
@@ -150,15 +148,15 @@ impl Assembly {
         Ok(Self { part, file, manifest, missing: missing.into() })
     }
 
-    /// A chunk that is missing.
+    /// The next missing chunk.
     pub fn next(&self) -> Option<u32> {
         self.missing.front().copied()
     }
 
-    /// Puts the [next](Self::next) chunk in its place. Any other one was not asked for, and is dropped.
+    /// Writes the [next](Self::next) chunk. Any other chunk was not asked for, and is ignored.
     ///
     /// # Errors
-    /// It is not what its id says, or cannot be written.
+    /// The chunk does not match its hash, or cannot be written.
     pub fn take(&mut self, chunk: u32, bytes: &[u8]) -> Result<(), AssemblyError> {
         if self.next() != Some(chunk) {
             return Ok(());
@@ -171,7 +169,7 @@ impl Assembly {
         Ok(())
     }
 
-    /// Gives it its name, now that nothing is missing; what it consists of. Blocks on the disk.
+    /// Syncs the complete file and renames it to its id. Returns its manifest. Blocks on the disk.
     ///
     /// # Errors
     /// It cannot be written.
@@ -191,7 +189,7 @@ fn offset_of(chunk: u32) -> u64 {
     u64::from(chunk) * u64::from(CHUNK_BYTES)
 }
 
-/// The newest programs of a directory. One that cannot be opened is none: it may have been removed just now.
+/// The newest programs of a directory. Skips those that cannot be opened, which may just have been removed.
 fn earlier_programs(directory: &Path) -> io::Result<Vec<File>> {
     let mut found = Vec::new();
     for entry in fs::read_dir(directory)? {
@@ -208,7 +206,7 @@ fn earlier_programs(directory: &Path) -> io::Result<Vec<File>> {
     Ok(newest.take(EARLIER_MAX).collect())
 }
 
-/// Writes the chunks of `from` that are wanted to where they belong; they are not wanted any more then.
+/// Copies the wanted chunks that `from` has to their positions in `to`, and removes them from `wanted`.
 fn copy_equal(from: &File, to: &File, wanted: &mut BTreeMap<ChunkId, Vec<u32>>) -> io::Result<()> {
     each_chunk(from, |chunk| {
         for index in wanted.remove(&ChunkId::of(chunk)).unwrap_or_default() {
@@ -219,7 +217,7 @@ fn copy_equal(from: &File, to: &File, wanted: &mut BTreeMap<ChunkId, Vec<u32>>) 
     Ok(())
 }
 
-/// Reads a file chunk by chunk, until `each` wants no more; how many bytes that were.
+/// Reads a file chunk by chunk, until `each` returns false. Returns the bytes read.
 fn each_chunk(file: &File, mut each: impl FnMut(&[u8]) -> io::Result<bool>) -> io::Result<u64> {
     let mut buffer = vec![0; CHUNK_BYTES as usize];
     let mut at = 0;
@@ -232,7 +230,7 @@ fn each_chunk(file: &File, mut each: impl FnMut(&[u8]) -> io::Result<bool>) -> i
     }
 }
 
-/// Reads as much as fits, or is there; how much that was.
+/// Reads until the buffer is full or the file ends. Returns the bytes read.
 fn read_up_to(file: &File, buffer: &mut [u8], at: u64) -> io::Result<usize> {
     let mut have = 0;
     while have < buffer.len() {

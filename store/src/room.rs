@@ -1,10 +1,10 @@
-//! Room for what is long and about to be written.
+//! Allocation of large buffers that are about to be filled.
 
-/// A buffer of so many bytes gets its pages two mebibytes at a time.
+/// Buffers of at least this size use huge pages.
 const HUGE_BYTES_MIN: usize = 4 << 20;
 
-/// An empty buffer with room for so many bytes, which are about to be written. Where there are many its pages come two mebibytes
-/// at a time: one by one they take several times as long as to copy what goes there.
+/// Returns an empty buffer with capacity for `bytes`. A large one asks for huge pages, because faulting in small pages
+/// takes several times as long as copying the data.
 #[expect(unsafe_code, reason = "how pages are given is said by their address")]
 pub fn room_for(bytes: usize) -> Vec<u8> {
     let mut room: Vec<u8> = Vec::with_capacity(bytes);
@@ -14,12 +14,12 @@ pub fn room_for(bytes: usize) -> Vec<u8> {
         let before = all.as_ptr().align_offset(page).min(all.len());
         let pages = &mut all[before..];
         let whole = pages.len() / page * page;
-        // SAFETY: these are whole pages of the buffer that was just allocated, which nobody else sees. The advice says how they
-        // are given, and nothing of what is in them.
+        // SAFETY: these are whole pages of the buffer that was just allocated, which nobody else sees. The advice
+        // affects the page size, not the contents.
         let advised = unsafe {
             rustix::mm::madvise(pages.as_mut_ptr().cast(), whole, rustix::mm::Advice::LinuxHugepage)
         };
-        // A system without them gives small ones.
+        // A system without huge pages uses small ones.
         _ = advised;
     }
     room

@@ -1,10 +1,8 @@
-//! Temporary directories that go away with whoever made them: for what executors write, and for the blobs of a
-//! program.
+//! Temporary directories that are removed when their process ends: for executors' files, and for a program's blobs.
 //!
-//! Each holds a lock on itself while its owner lives. What is not locked was left by a process that was
-//! killed, together with its remover. A lock also speaks for an owner in another PID namespace that shares the
-//! temporary files, where a process id would not. It does not speak for one on another machine: where machines share
-//! the temporary files, each looks only at what it has made itself, since its last start.
+//! Each directory is locked while its owner lives. An unlocked one was left by a process that was killed together with
+//! its remover. Unlike a process id, a lock also works for an owner in another PID namespace. It does not work across
+//! machines, so on a shared file system each machine considers only the directories that it made since its last boot.
 
 mod remover;
 
@@ -23,16 +21,16 @@ use crate::file_system;
 
 const PREFIX: &str = "allhands-";
 
-/// The start of this machine, by some of the digits that its kernel has drawn for it.
+/// The first digits of the kernel's random boot id.
 static START: LazyLock<String> = LazyLock::new(|| {
     let drawn = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     drawn.chars().take(8).collect()
 });
 
-/// Longest path of a pool's directory: what a socket's path leaves, which has at most 107 bytes.
+/// Longest path of a pool's directory. Leaves room for a socket's name, since a socket's path has at most 107 bytes.
 const PATH_BYTES_MAX: usize = 80;
 
-/// For this user alone, and for others to pass through to what they are told of.
+/// Modes: for this user only, and traversable by others who know a name inside.
 const OWN: u32 = 0o700;
 const PASSABLE: u32 = 0o711;
 
@@ -49,7 +47,7 @@ impl Directory {
     /// Makes `path`, for this user alone or, with `shared`, for others to pass through.
     ///
     /// # Errors
-    /// When it cannot be made, or is there.
+    /// When it cannot be made, or exists already.
     pub fn make(path: PathBuf, shared: bool) -> io::Result<Self> {
         let mode = if shared { PASSABLE } else { OWN };
         std::fs::DirBuilder::new().mode(mode).create(&path)?;
@@ -65,8 +63,7 @@ impl Directory {
         Self::within(&std::env::temp_dir())
     }
 
-    /// [`Directory::temporary`] for sockets, whose paths have to be short: where those of the temporary files are
-    /// not, it lies in `/tmp`.
+    /// As [`Directory::temporary`], for sockets, whose paths must be short. Uses `/tmp` if `TMPDIR` is too long.
     ///
     /// # Errors
     /// When it cannot be made.
@@ -74,7 +71,7 @@ impl Directory {
         Self::within(&short(std::env::temp_dir()))
     }
 
-    /// [`Directory::temporary`] in `parent`, which is there.
+    /// As [`Directory::temporary`], in the existing directory `parent`.
     ///
     /// # Errors
     /// When it cannot be made.
@@ -92,7 +89,7 @@ impl Directory {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
                 answer => answer?,
             }
-            // Somebody who sweeps may have been quicker: then the next number has more luck.
+            // Another process's sweep may have taken it first. Then try the next number.
             if let Some(lock) = lock(&path)? {
                 let remover = Remover::start(&path);
                 return Ok(Self { path, _lock: Some(lock), remover });
@@ -100,7 +97,7 @@ impl Directory {
         }
     }
 
-    /// Lets other users pass through it: executors that run as another user than the worker.
+    /// Lets other users traverse it, for executors that run as another user than the worker.
     ///
     /// # Errors
     /// When the system refuses.
@@ -108,33 +105,32 @@ impl Directory {
         std::fs::set_permissions(&self.path, Permissions::from_mode(PASSABLE))
     }
 
-    /// Where it is.
     pub fn path(&self) -> &Path {
         &self.path
     }
 }
 
-/// What a store among the temporary files leaves free there for others, its cluster's log above all, in bytes; half of a small
-/// disk.
+/// The space that a temporary store leaves free for others, above all for its cluster's log. On a small disk it leaves
+/// half.
 const RESERVED_BYTES: u64 = 512 << 20;
 
-/// What is free where the temporary files are, in bytes.
+/// The free space of the file system at `path`, or at its nearest existing ancestor.
 fn free_bytes(path: &Path) -> io::Result<u64> {
     let there = path.ancestors().find(|place| place.exists()).unwrap_or(path);
     let disk = statvfs(there)?;
     Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
 }
 
-/// What a store among the temporary files leaves free, in bytes: a tenth at least.
+/// The space that a temporary store leaves free: at least a tenth of what is free now.
 ///
 /// # Errors
-/// The system does not say what is free.
+/// The free space cannot be determined.
 pub fn reserved_bytes(path: &Path) -> io::Result<u64> {
     let free = free_bytes(path)?;
     Ok((free / 10).max(RESERVED_BYTES.min(free / 2)))
 }
 
-/// What such a store may take, in bytes.
+/// The space that a temporary store may use.
 ///
 /// # Errors
 /// As [`reserved_bytes`].
@@ -142,7 +138,7 @@ pub fn room_bytes(path: &Path) -> io::Result<u64> {
     Ok(free_bytes(path)?.saturating_sub(reserved_bytes(path)?))
 }
 
-/// The files `name` in directories that other processes of this user have beside `own`.
+/// The existing files called `name` in this user's other temporary directories beside `own`.
 pub fn beside(own: &Path, name: &str) -> Vec<PathBuf> {
     let ours = own.parent().map(|parent| ours(parent, file_system::is_shared(parent)));
     let others = ours.into_iter().flatten().filter(|other| other != own);
@@ -158,13 +154,13 @@ fn short(parent: PathBuf) -> PathBuf {
 
 impl Drop for Directory {
     fn drop(&mut self) {
-        // First: somebody else may give a directory this name once it is free.
+        // Stop the remover first: once the name is free, another process may reuse it.
         self.remover = None;
         _ = std::fs::remove_dir_all(&self.path);
     }
 }
 
-/// Locks the directory; `None` when somebody else has it, or has removed it.
+/// Locks the directory. Returns `None` if another process holds the lock or has removed it.
 fn lock(path: &Path) -> io::Result<Option<File>> {
     let directory = match File::open(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
@@ -181,7 +177,7 @@ fn lock(path: &Path) -> io::Result<Option<File>> {
     Ok(still_there.then_some(directory))
 }
 
-/// Removes directories of processes that are no more.
+/// Removes the directories of dead processes.
 fn sweep(parent: &Path) {
     for path in ours(parent, file_system::is_shared(parent)) {
         if let Ok(Some(_lock)) = lock(&path) {
@@ -190,7 +186,8 @@ fn sweep(parent: &Path) {
     }
 }
 
-/// The directories in `parent` of processes of this user, on this machine; `is_shared` says that there may be others.
+/// The directories in `parent` that this user's processes made on this machine. `is_shared`: other machines may use
+/// `parent`.
 fn ours(parent: &Path, is_shared: bool) -> Vec<PathBuf> {
     let entries = std::fs::read_dir(parent).into_iter().flatten().flatten();
     let ours = entries.filter(|entry| is_ours(entry, is_shared));
@@ -203,8 +200,8 @@ fn is_ours(entry: &DirEntry, is_shared: bool) -> bool {
     start.is_some_and(|is_this| is_this || !is_shared) && entry.metadata().is_ok_and(is_own)
 }
 
-/// Which start of a machine made a directory, if [`Directory::temporary`] gives such names: another program's may begin alike.
-/// Earlier releases have not said it.
+/// The boot id in a name made by [`Directory::temporary`]; empty for names of earlier releases. Returns `None` for
+/// other names, which may have the same prefix.
 fn start_in(name: &str) -> Option<&str> {
     let mut parts = name.strip_prefix(PREFIX)?.splitn(3, '-');
     let mut number = || parts.next()?.parse::<u32>().ok();

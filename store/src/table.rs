@@ -1,7 +1,7 @@
-//! Tables on disk that any number of processes read in place while one writes: LMDB, by way of `heed`.
+//! Key-value tables on disk, with one writer and any number of reading processes: LMDB, through `heed`.
 //!
-//! What was committed is there after a crash at any point; what was not is gone as a whole. There is no daemon and no
-//! log: a reader looks at the pages of the file as they were when it began.
+//! Transactions are atomic and survive a crash at any point once committed. There is no daemon and no log: a reader
+//! sees the file's pages as they were when its transaction began.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,19 +12,19 @@ use rustix::io::Errno;
 
 use crate::file_system;
 
-/// Addresses that a table may take: the file grows with what is in it, and no further.
+/// Map sizes to try, largest first. They only reserve addresses: the file grows with its contents.
 const ADDRESSES: [usize; 3] = [1 << 40, 1 << 36, 1 << 32];
 
-/// Tables of one directory, and threads that read them at the same time, of all processes.
+/// Most tables in one directory, and most concurrent readers across all processes.
 const TABLES_MAX: u32 = 4;
 const READERS_MAX: u32 = 1024;
 
-/// Why there can be no table on a disk that others may use: processes of several machines do not see each other's locks there,
-/// and would spoil one another's tables.
+/// The error for a shared file system. Processes of different machines do not see each other's locks there, and would
+/// corrupt the tables.
 const REFUSAL: &str = "it is on a file system of the network, which others may use at the same time: name one on a disk \
                        of this machine";
 
-/// Why this process can read none: readers are known by the numbers of their processes, which containers give twice.
+/// The error for a process id collision. LMDB identifies readers by process id, and two containers can have the same one.
 const TAKEN: &str = "a process of another container uses it that has the same number as this one: give each container a \
                      directory of its own (ALLHANDS_CACHE)";
 
@@ -43,12 +43,12 @@ fn is_held(error: &io::Error) -> bool {
     matches!(code, Some(Errno::AGAIN | Errno::ACCESS))
 }
 
-/// Opens the tables in `directory`, which is made if it is not there. It must be on a disk of this machine, not on one
-/// that the network brings: the locks are memory that its processes share.
+/// Opens the tables in `directory`, creating it if necessary. It must be on a local disk, because the locks are in
+/// shared memory.
 ///
 /// # Errors
-/// It cannot be made or mapped, is open in this process already, holds something else, or is on a file system of the network; or
-/// another process that uses it has the same number, in another container.
+/// It cannot be created or mapped, is already open in this process, holds something else, or is on a network file
+/// system. Or a process in another container uses it and has the same process id.
 #[expect(unsafe_code, reason = "a file's pages are seen through a pointer")]
 pub fn open(directory: &Path) -> Result<Env, OpenError> {
     let failed = |source| OpenError { directory: directory.to_owned(), source };
@@ -70,7 +70,7 @@ pub fn open(directory: &Path) -> Result<Env, OpenError> {
                     Ok(()) | Err(_) => Ok(env),
                 };
             }
-            // Fewer addresses may be had where a limit is set on them.
+            // The address space may be limited, so try a smaller size.
             Err(heed::Error::Io(error)) if error.kind() == io::ErrorKind::OutOfMemory => {
                 refused = heed::Error::Io(error);
             }
@@ -96,7 +96,7 @@ mod tests {
         if let Some(closing) = heed::env_closing_event(dir.path().canonicalize().unwrap()) {
             closing.wait();
         }
-        // As that one does: LMDB locks the byte that its process's number names.
+        // Imitate that process: LMDB locks the byte whose offset is the process id.
         let locks = File::open(dir.path().join("lock.mdb")).unwrap();
         let number = u64::from(std::process::id());
         crate::mapped::note(locks.as_fd(), &(number..number + 1)).unwrap();

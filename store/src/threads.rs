@@ -1,14 +1,14 @@
-//! The same work on several threads of this process: hashing and copying take a core each.
+//! Runs the same work on several threads, since hashing and copying are CPU-bound.
 
 use std::num::NonZero;
 use std::sync::Mutex;
 use std::thread;
 
-/// Threads that work on one blob, at most: four cores hash and copy faster than a network or a disk gives.
+/// Most threads for one blob. Four cores hash and copy faster than a network or disk delivers.
 pub(crate) const THREADS_MAX: usize = 4;
 
-/// Runs `work` on this thread and on others, as many as there are cores but not more than `parts`, until all have
-/// returned. The first error that was noted.
+/// Runs `work` on this thread and others: one per core, but at most `parts` and [`THREADS_MAX`]. Waits for all of them,
+/// and returns the first error.
 pub(crate) fn run<E: Send>(parts: usize, work: impl Fn() -> Result<(), E> + Sync) -> Result<(), E> {
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
     let others = cores.min(THREADS_MAX).min(parts).saturating_sub(1);
@@ -25,7 +25,7 @@ pub(crate) fn run<E: Send>(parts: usize, work: impl Fn() -> Result<(), E> + Sync
     };
     thread::scope(|scope| {
         for _ in 0..others {
-            // A thread that cannot be had is one fewer.
+            // If a thread cannot be spawned, the others do its share.
             _ = thread::Builder::new().spawn_scoped(scope, || note(work()));
         }
         note(work());

@@ -1,4 +1,4 @@
-//! Who may open what: the one table of roles, purposes and frame kinds.
+//! Access control: the table of roles, link purposes and frame kinds.
 //!
 //! It is consulted once per link, when the accepting side has read the [`Hello`](super::handshake::Hello).
 //! A link carries only the two kinds of its purpose, so nothing needs to be checked per message.
@@ -23,7 +23,7 @@ pub enum Purpose {
     Peer,
     /// Ask for chunks.
     Chunks,
-    /// Renew the certificate that is shown.
+    /// Renew the presented certificate.
     Renewal,
 }
 
@@ -32,7 +32,7 @@ impl Purpose {
     pub const ALL: [Self; 6] =
         [Self::Client, Self::Admin, Self::Worker, Self::Peer, Self::Chunks, Self::Renewal];
 
-    /// What the opener sends, and what it receives.
+    /// The frame kinds that the opener sends and receives.
     pub const fn kinds(self) -> (Kind, Kind) {
         match self {
             Self::Client => (Kind::ClientToCoordinator, Kind::CoordinatorToClient),

@@ -1,4 +1,4 @@
-//! The cluster's certificate authority: what `allhands init DIR` makes and later adds identities with.
+//! The cluster's certificate authority. `allhands init DIR` creates it, and later uses it to add identities.
 //!
 //! ```text
 //! DIR/ca.pem        the authority's certificate, 10 years
@@ -40,13 +40,13 @@ const DAY: Duration = Duration::from_secs(24 * 60 * 60);
 /// How far a machine's clock may lag when it gets a fresh certificate.
 const CLOCK_LAG: Duration = Duration::from_secs(60 * 60);
 
-/// Life of an authority.
+/// Lifetime of an authority.
 pub const AUTHORITY_DAYS: u32 = 3652;
 
-/// Default life of an identity.
+/// Default lifetime of an identity.
 pub const IDENTITY_DAYS: u32 = 365;
 
-/// From when until when a certificate is believed.
+/// The validity period of a certificate.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Validity {
     pub not_before: SystemTime,
@@ -54,23 +54,23 @@ pub struct Validity {
 }
 
 impl Validity {
-    /// `days` from `now` on, at most those of an authority.
+    /// Valid for `days` from `now`, at most [`AUTHORITY_DAYS`].
     pub fn days(now: SystemTime, days: u32) -> Self {
         Self::lasting(now, DAY * days.min(AUTHORITY_DAYS))
     }
 
-    /// So long from `now` on, and an hour back for clocks that lag.
+    /// Valid for `life` from `now`, and backdated by an hour for clocks that lag.
     pub fn lasting(now: SystemTime, life: Duration) -> Self {
         Self { not_before: now - CLOCK_LAG, not_after: now + life }
     }
 
-    /// How long that is, from when it was issued.
+    /// The lifetime without the backdating.
     pub(super) fn life(&self) -> Duration {
         let whole = self.not_after.duration_since(self.not_before).unwrap_or_default();
         whole.saturating_sub(CLOCK_LAG)
     }
 
-    /// When two thirds of that are over.
+    /// The time at which two thirds of the lifetime have passed.
     pub(super) fn renewal_due(&self) -> SystemTime {
         self.not_after - self.life() / 3
     }
@@ -97,7 +97,7 @@ impl Authority {
             &format!("allhands {cluster}"),
             Validity::days(SystemTime::now(), AUTHORITY_DAYS),
         );
-        // One of its own, and what that issues. The first release said 0: of a root nobody asks.
+        // Allows one intermediate authority. The first release wrote 0, which works too: a root's limit is not checked.
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         let key = KeyPair::generate().map_err(AuthorityError::generating)?;
@@ -148,7 +148,7 @@ impl Authority {
         self.cluster
     }
 
-    /// A new identity, to be used as it is or saved: [`IdentityFiles::save`] makes the folder `place`.
+    /// Issues an identity. It can be used directly, or written to the folder `place` with [`IdentityFiles::save`].
     ///
     /// The certificate serves as client and as server, names the role's host name and carries role and
     /// name as a URI. Key and `reset.key` are drawn afresh.
@@ -173,13 +173,13 @@ impl Authority {
         })
     }
 
-    /// An authority of its own for those who join with a token.
+    /// Creates the intermediate authority for machines that join with a token.
     pub fn delegate(&self) -> Result<Issuing, AuthorityError> {
         Issuing::create(self.cluster, &self.issuer)
     }
 }
 
-/// What the certificate of a process says.
+/// The parameters of a process's certificate.
 pub(super) fn leaf(
     cluster: ClusterId,
     role: Role,
@@ -209,7 +209,7 @@ pub(super) fn reset_key() -> Result<[u8; 32], AuthorityError> {
     Ok(reset_key)
 }
 
-/// rcgen's default dates are 1975 to 4096: they are always set.
+/// Always sets the dates, because rcgen's defaults are 1975 to 4096.
 pub(super) fn params(common_name: &str, validity: Validity) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();

@@ -1,8 +1,8 @@
-//! Why a connection could not be made, or ended: one plain sentence for each thing that happens.
+//! Why a connection failed or ended, with one plain message for each case.
 //!
-//! QUIC reports a wrong certificate as alert 48 inside a transport error inside a connection error, on
-//! either side. Who noticed matters: what *we* refuse is the peer's fault, what the *peer* refuses is ours.
-//! A dialler may learn the latter only after its own handshake has succeeded, when it opens the first link.
+//! QUIC reports a wrong certificate as alert 48 inside a transport error inside a connection error, on both sides. It
+//! matters which side noticed: if *we* refuse, the peer's certificate is wrong, and if the *peer* refuses, ours is. A
+//! dialler may learn of the latter only after its own handshake has succeeded, when it opens the first link.
 
 use core::fmt;
 
@@ -11,17 +11,17 @@ use quinn::{ConnectionError, VarInt};
 /// Why one side closes a connection on purpose.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CloseCode {
-    /// All is said.
+    /// The connection is no longer needed.
     Done,
     /// The process ends.
     ShuttingDown,
     /// The other side broke the protocol.
     Protocol,
-    /// The holder of the certificate has no business here.
+    /// The certificate's holder is not allowed here.
     Refused,
-    /// The process cannot go on, and says why.
+    /// The process has a fatal error, which is given as the reason.
     Failed,
-    /// The cluster believes certificates of this name no more.
+    /// The certificate's name is revoked.
     Revoked,
 }
 
@@ -47,7 +47,7 @@ impl CloseCode {
     }
 }
 
-/// Why a connection is not there, or no longer.
+/// Why a connection failed or ended.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Cause {
     #[error(
@@ -135,7 +135,7 @@ const CERTIFICATE_EXPIRED: u64 = 0x100 + 45;
 const UNKNOWN_CA: u64 = 0x100 + 48;
 const CERTIFICATE_REQUIRED: u64 = 0x100 + 116;
 const NO_APPLICATION_PROTOCOL: u64 = 0x100 + 120;
-/// Stands for the code of whoever closes a connection in its handshake, which would tell too much.
+/// QUIC sends this instead of the application's close code during the handshake, so that the code does not leak.
 const APPLICATION_ERROR: u64 = 0x0c;
 const ALERTS: core::ops::RangeInclusive<u64> = 0x100..=0x1ff;
 
@@ -188,7 +188,7 @@ impl Cause {
         }
     }
 
-    /// Whether connecting again can succeed without anybody's doing.
+    /// Whether reconnecting can succeed without intervention.
     pub const fn retry_can_help(&self) -> bool {
         match self {
             Self::NoAnswer | Self::Silent | Self::Restarted | Self::Quic { .. } => true,
@@ -213,7 +213,7 @@ impl Cause {
         matches!(self, Self::ClosedByPeer { code: PeerCode::Known(CloseCode::Revoked), .. })
     }
 
-    /// What the peer has said, if it could not go on.
+    /// The reason that the peer gave, if it closed because of a fatal error.
     pub fn last_words(&self) -> Option<&str> {
         match self {
             Self::ClosedByPeer { code: PeerCode::Known(CloseCode::Failed), reason } => Some(reason),
@@ -221,7 +221,7 @@ impl Cause {
         }
     }
 
-    /// Whether the connection ended because one side said that all is said.
+    /// Whether the connection was closed deliberately: by this process, or by the peer without an error.
     pub const fn in_order(&self) -> bool {
         matches!(
             self,

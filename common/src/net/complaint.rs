@@ -1,16 +1,16 @@
-//! What goes wrong again and again is said when it is new, and then from time to time.
+//! Rate-limits the logging of a recurring error: once when it is new, then at intervals.
 
 use std::time::{Duration, Instant};
 
-/// After so long the same is said again: whoever looks at a log that has been cut off sees it.
+/// The interval at which the same error is logged again, so that a truncated log still shows it.
 const AGAIN: Duration = Duration::from_secs(30);
 
-/// What was last complained of.
+/// The last logged error, and when it was logged.
 #[derive(Debug, Default)]
 pub struct Complaint(Option<(String, Instant)>);
 
 impl Complaint {
-    /// Whether `cause` is to be said now: it is another than before, or was not said for a while.
+    /// Whether to log `cause` now: it differs from the last one, or was not logged recently.
     pub fn is_due(&mut self, cause: &str, now: Instant) -> bool {
         let known = |(said, at): &(String, Instant)| said == cause && now - *at < AGAIN;
         if self.0.as_ref().is_some_and(known) {
@@ -20,7 +20,7 @@ impl Complaint {
         true
     }
 
-    /// All is well again; whether there had been a complaint.
+    /// Clears the error. Returns whether there was one.
     pub fn settle(&mut self) -> bool {
         self.0.take().is_some()
     }

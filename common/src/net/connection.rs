@@ -1,4 +1,4 @@
-//! One authenticated connection: whoever holds it knows who is on the other side.
+//! An authenticated connection, with the identity of its peer.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -29,7 +29,7 @@ impl Parts {
         &self.peer
     }
 
-    /// Ends the connection because of who the peer is.
+    /// Closes the connection because of the peer's identity.
     pub(super) fn refuse(&self, why: &PeerIdentityError) {
         let code = match why {
             PeerIdentityError::Revoked { .. } => CloseCode::Revoked,
@@ -40,7 +40,7 @@ impl Parts {
 }
 
 impl Connection {
-    /// Reads who the peer is. A connection whose peer is nobody is closed.
+    /// Reads the peer's identity. Closes the connection if that is invalid, of another cluster, or revoked.
     pub(super) fn identify(
         quinn: quinn::Connection,
         own: &Identity,
@@ -91,7 +91,7 @@ impl Connection {
         self.0.quinn.close(code.wire(), reason.as_bytes());
     }
 
-    /// The bare connection, for measurements: what is said on it past the links is checked by nobody.
+    /// The raw connection, for measurements. Data sent on it outside links is not checked.
     pub fn quinn(&self) -> &quinn::Connection {
         &self.0.quinn
     }

@@ -1,8 +1,7 @@
-//! Links to coordinators, dialled again and again, and any link served by a reader and a writer.
+//! Dials coordinators and redials them, and drives any link with a reader and a writer.
 //!
-//! Whoever uses a link is told what happens on it, and puts what it says into a channel, so that its loop
-//! never waits for a peer: two ends that both wait to be read would wait for ever. What may pile up before
-//! the writer is the user's to bound.
+//! The user of a link receives [`Event`]s and sends messages through a channel, so its loop never waits for a peer. Two
+//! ends that both wait to be read would deadlock. The channel is unbounded: the user must limit what it queues.
 
 use std::future::{Future, pending};
 use std::net::SocketAddr;
@@ -30,21 +29,21 @@ const CONNECT_DEADLINE: Duration = Duration::from_secs(2);
 /// Waits between attempts: short at first, for a coordinator that is just starting.
 const RETRY: (Duration, Duration) = (Duration::from_millis(50), Duration::from_secs(1));
 
-/// How long a link may take to send its last words.
+/// How long a closing link may take to send its remaining messages.
 const FINISH_DEADLINE: Duration = Duration::from_millis(500);
 
 /// What happens on a link.
 #[derive(Debug)]
 pub enum Event<Out, In> {
-    /// It stands; what is put into `out` is sent.
+    /// The link is up. Messages put into `out` are sent.
     Up {
-        /// Whom it was dialled to, if his certificate says it.
+        /// The dialled coordinator, if its certificate names an id.
         coordinator: Option<CoordinatorId>,
         out: UnboundedSender<Out>,
     },
     /// A message has come.
     Said(In),
-    /// There is none, or no longer.
+    /// The link could not be opened, or has ended.
     Down(Down),
 }
 
@@ -62,17 +61,17 @@ pub enum Down {
 }
 
 impl Down {
-    /// Whether a link to the same place may come to stand without anybody's doing.
+    /// Whether dialling the same address again can succeed without intervention.
     pub const fn retry_can_help(&self) -> bool {
         match self {
-            // It stood before.
+            // The link was up before.
             Self::Ended | Self::Lost(_) => true,
             Self::Connect(error) => error.retry_can_help(),
             Self::Open(error) => error.retry_can_help(),
         }
     }
 
-    /// What a process has said that could not go on.
+    /// The reason that the peer gave, if it closed because of a fatal error.
     pub fn last_words(&self) -> Option<&str> {
         match self {
             Self::Lost(LinkError::Lost { source, .. }) => source.last_words(),
@@ -95,7 +94,7 @@ impl Dialler {
     /// One attempt. `Out` and `In` must be the messages of the purpose.
     ///
     /// # Errors
-    /// Nobody answers in time, or somebody else, or the link is refused.
+    /// No answer in time, the wrong peer answers, or the link is refused.
     pub async fn dial<Out: Message, In: Message>(
         &self,
     ) -> Result<(Link<Out, In>, Connection), Down> {
@@ -106,8 +105,7 @@ impl Dialler {
         Ok((link, connection))
     }
 
-    /// Keeps a link for as long as somebody listens: `tell` says whether. Logs that there is none when
-    /// that is new, see [`Complaint`], and when there is one again.
+    /// Keeps a link up until `tell` returns false. Logs outages, rate-limited by [`Complaint`], and recoveries.
     pub async fn keep<Out, In, Told>(&self, tell: impl Fn(Event<Out, In>) -> Told)
     where
         Out: Message + Carries,
@@ -134,7 +132,7 @@ impl Dialler {
                 Err(down) => down,
             };
             let cause = chain(&down);
-            // A leader that lays its office down ends its links, and takes new ones at once.
+            // A leader that steps down ends its links, and accepts new ones at once.
             let has_ended = matches!(down, Down::Ended);
             if !tell(Event::Down(down)).await {
                 return;
@@ -150,10 +148,10 @@ impl Dialler {
     }
 }
 
-/// Connects to who is expected at one of `addresses`, all of them dialled at once.
+/// Dials all `addresses` at once, and returns the first connection to the expected peer.
 ///
 /// # Errors
-/// Nobody answers in time, or somebody else. Who answers and is not wanted says more than who is silent.
+/// No answer in time, or the wrong peer answers. A wrong peer is reported in preference to silence.
 pub async fn connect(
     endpoint: &Endpoint,
     addresses: &[SocketAddr],
@@ -180,7 +178,7 @@ pub async fn connect(
     };
     let mut failed: Option<ConnectError> = None;
     while let Some(dialled) = dialling.join_next().await {
-        // An attempt that panicked is one that has failed.
+        // A panicked attempt counts as failed.
         let Ok(dialled) = dialled else { continue };
         match dialled {
             Ok(connection) => return Ok(connection),
@@ -195,8 +193,8 @@ pub async fn connect(
     Err(failed.unwrap_or(ConnectError::Nowhere))
 }
 
-/// Reads and writes until the link has ended, and says why; `None` once nobody listens, and nothing can be
-/// put in, any more: who stops to listen also drops what he puts into.
+/// Reads and writes until the link ends, and returns why. Returns `None` once the user has dropped the sender of
+/// [`Event::Up`]. A user whose `tell` returns false must drop that sender too.
 pub async fn serve<Out, In, Told>(
     link: Link<Out, In>,
     coordinator: Option<CoordinatorId>,
@@ -217,7 +215,7 @@ where
             match receiver.hear().await {
                 Ok(Some(message)) => {
                     if !tell(Event::Said(message)).await {
-                        // What was put in before is still sent.
+                        // Queued messages are still sent.
                         pending::<()>().await;
                     }
                 }
@@ -232,7 +230,7 @@ where
     }
 }
 
-/// Sends what is put in, many messages to a flush, until nothing can be put in any more.
+/// Sends queued messages, many per flush, until the channel is closed.
 async fn write<Out: Message + Carries>(
     mut sender: LinkSender<Out>,
     mut outgoing: UnboundedReceiver<Out>,
@@ -244,11 +242,11 @@ async fn write<Out: Message + Carries>(
         }
         sender.flush().await?;
     }
-    // A peer that does not read must not keep us.
+    // A peer that does not read must not block us.
     timeout(FINISH_DEADLINE, sender.finish()).await.unwrap_or(Ok(()))
 }
 
-/// The coordinator's id, in which its certificate's name ends: `coordinator-2`, or `2`.
+/// Parses the coordinator's id from the end of its certificate name: `coordinator-2`, or `2`.
 fn coordinator_of(name: &str) -> Option<CoordinatorId> {
     let digits = name.rsplit(|letter: char| !letter.is_ascii_digit()).next()?;
     digits.parse().ok()

@@ -28,8 +28,8 @@ mod error;
 pub use super::tls::TlsError;
 pub use error::{AcceptError, BindError, ConnectError};
 
-/// Asked for, both ways; the kernel gives what its limits allow. The default of 208 KiB drops packets as
-/// soon as two peers send a bundle at once.
+/// Requested size of both socket buffers; the kernel may grant less. The default of 208 KiB drops packets as soon as
+/// two peers send a bundle at once.
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
 /// Handshakes in progress. Beyond it newcomers are refused at once, at the price of one packet.
@@ -45,7 +45,7 @@ const INCOMING_BYTES_MAX: u64 = 1 << 20;
 /// A handshake that takes longer is given up.
 pub(super) const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(5);
 
-/// Stateless resets are at least so far apart: a restarted coordinator has thousands of peers to tell.
+/// Minimum interval between stateless resets. Short, because a restarted coordinator has thousands of peers to tell.
 const RESET_INTERVAL: Duration = Duration::from_millis(1);
 
 /// Accepts and dials connections. Cheap to clone.
@@ -59,12 +59,12 @@ pub struct Endpoint {
     handshakes: Arc<Semaphore>,
 }
 
-/// Whom a dialler expects.
+/// The peer that a dialler expects.
 #[derive(Clone, Copy, Debug)]
 pub struct Expected<'a> {
     /// The role, checked in the TLS handshake.
     pub role: Role,
-    /// The very peer, where it matters which (a Raft node, a holder of chunks).
+    /// The peer's name, if a specific one is needed (a Raft node, a holder of chunks).
     pub name: Option<&'a str>,
 }
 
@@ -76,8 +76,7 @@ impl Endpoint {
         Self::bind_for(Traffic::Control, identity, address)
     }
 
-    /// As [`Self::bind`], for chunks: larger windows, and a socket of its own, so that bulk never delays
-    /// what keeps a cluster alive.
+    /// As [`Self::bind`], for chunks. It has larger windows and its own socket, so that bulk never delays control traffic.
     pub fn bind_bulk(identity: Identity, address: SocketAddr) -> Result<Self, BindError> {
         Self::bind_for(Traffic::Bulk, identity, address)
     }
@@ -106,22 +105,21 @@ impl Endpoint {
         Self { quinn, identity, traffic, idle, is_open, handshakes }.configured()
     }
 
-    /// Has silent peers taken for dead after `idle` and not after 1.5 s, if they are as patient: for a
-    /// machine that stalls for longer, as one may that runs many tests. To be called before the endpoint is
-    /// used or cloned.
+    /// Sets the idle timeout, by default 1.5 s, for machines that stall for longer, as under many tests. The peer's
+    /// timeout applies if it is shorter. Call it before the endpoint is used or cloned.
     ///
     /// # Errors
-    /// The identity is none that TLS can use.
+    /// TLS cannot use the identity.
     pub fn with_idle_timeout(mut self, idle: Duration) -> Result<Self, BindError> {
         self.idle = idle;
         self.configured()
     }
 
-    /// Lets those knock as well who have no certificate and want to [join](super::join): [`Arriving::greet`] tells them
-    /// from peers. To be called before the endpoint is used or cloned, and not for chunks.
+    /// Also accepts machines without a certificate that want to [join](super::join). [`Arriving::greet`] tells them
+    /// from peers. Call it before the endpoint is used or cloned, and not on an endpoint for chunks.
     ///
     /// # Errors
-    /// The identity is none that TLS can use.
+    /// TLS cannot use the identity.
     pub fn open_to_joiners(mut self) -> Result<Self, BindError> {
         self.is_open = true;
         self.configured()
@@ -148,13 +146,13 @@ impl Endpoint {
         Ok(self)
     }
 
-    /// Binds any port, to dial `places`: for both families, if one of them may have an address of IPv6 and this
-    /// machine speaks it. Must be called inside a tokio runtime.
+    /// Binds any port, for dialling `places`. The socket is dual-stack if one of them may be an IPv6 address and this
+    /// machine supports IPv6. Must be called inside a tokio runtime.
     pub fn bind_to_dial(identity: Identity, places: &[Place]) -> Result<Self, BindError> {
         Self::bind_to_dial_for(Traffic::Control, identity, places)
     }
 
-    /// As [`Self::bind_to_dial`], for chunks: to dial those who are where `places` are.
+    /// As [`Self::bind_to_dial`], for chunks: for dialling nodes in the same network as `places`.
     pub fn bind_bulk_to_dial(identity: Identity, places: &[Place]) -> Result<Self, BindError> {
         Self::bind_to_dial_for(Traffic::Bulk, identity, places)
     }
@@ -174,7 +172,7 @@ impl Endpoint {
         Self::bind_for(traffic, identity, (Ipv4Addr::UNSPECIFIED, 0).into())
     }
 
-    /// Who this process is.
+    /// The identity of this process.
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
@@ -221,7 +219,7 @@ impl Endpoint {
         Ok(connection)
     }
 
-    /// The next peer that knocks; `None` once the endpoint is closed.
+    /// The next incoming connection; `None` once the endpoint is closed.
     ///
     /// Run [`Arriving::establish`] in a task of its own, so that a slow handshake delays nobody.
     pub async fn accept(&self) -> Option<Arriving> {
@@ -249,7 +247,7 @@ impl Endpoint {
         self.close_as(CloseCode::ShuttingDown, reason).await;
     }
 
-    /// The same for a process that cannot go on: its peers are told why.
+    /// As [`Self::close`], for a process with a fatal error.
     pub async fn fail(&self, reason: &str) {
         self.close_as(CloseCode::Failed, reason).await;
     }
@@ -260,7 +258,7 @@ impl Endpoint {
     }
 }
 
-/// A peer that has knocked and not yet shown who it is.
+/// An incoming connection before its handshake.
 #[derive(Debug)]
 pub struct Arriving {
     incoming: quinn::Incoming,
@@ -269,12 +267,12 @@ pub struct Arriving {
     permit: OwnedSemaphorePermit,
 }
 
-/// A connection that somebody has opened to this endpoint.
+/// An incoming connection after its handshake.
 #[derive(Debug)]
 pub enum Arrived {
-    /// Somebody with a certificate.
+    /// A peer with a certificate.
     Peer(Connection),
-    /// Somebody who wants one.
+    /// A machine that wants a certificate.
     Joiner(Joiner),
 }
 
@@ -291,7 +289,7 @@ impl Arriving {
         }
     }
 
-    /// The same, where those who want to join are let in as well.
+    /// As [`Self::establish`], but also accepts joiners.
     pub async fn greet(self) -> Result<Arrived, AcceptError> {
         let address = self.incoming.remote_address();
         let quinn = tokio::time::timeout(HANDSHAKE_DEADLINE, self.incoming)
@@ -311,7 +309,7 @@ impl Arriving {
     }
 }
 
-/// Whether this is the protocol of those who join.
+/// Whether the connection uses the join protocol.
 fn joins(connection: &quinn::Connection) -> bool {
     let known = connection.handshake_data().and_then(|any| any.downcast::<HandshakeData>().ok());
     known.and_then(|known| known.protocol).is_some_and(|name| name == tls::JOIN_ALPN)

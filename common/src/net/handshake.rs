@@ -1,10 +1,9 @@
 //! How a fresh stream becomes a link.
 //!
-//! The opener says [`Hello`]: which cluster, what for. The other side compares version, cluster and
-//! [`access`](super::access) table, and answers [`Welcome`] or [`Refused`]; from then on the stream carries
-//! the two kinds of the purpose. The protocol version is not in the messages but in each frame's header,
-//! whose layout never changes: it is the first thing that either side checks. These messages never change either, see
-//! [`frame`](crate::frame).
+//! The opener sends [`Hello`] with the cluster and the link's purpose. The acceptor checks version, cluster and the
+//! [`access`](super::access) table, and answers [`Welcome`] or [`Refused`]. From then on the stream carries the
+//! purpose's two frame kinds. The protocol version is in each frame's header, whose layout never changes, and each side
+//! checks it first. These messages never change either, see [`frame`](crate::frame).
 
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -45,7 +44,7 @@ impl Message for Welcome {
     const KIND: Kind = Kind::Welcome;
 }
 
-/// The answer that ends it.
+/// The answer that refuses the link.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Refused {
     pub reason: Refusal,
@@ -55,7 +54,7 @@ impl Message for Refused {
     const KIND: Kind = Kind::Refused;
 }
 
-/// Why a link was refused, in the words of the side that refused it.
+/// Why a link was refused, from the acceptor's point of view.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum Refusal {
     #[error(
@@ -74,7 +73,7 @@ pub enum Refusal {
 }
 
 impl Refusal {
-    /// Whether opening the same link again can succeed without anybody's doing.
+    /// Whether opening the same link again can succeed without intervention.
     pub const fn retry_can_help(&self) -> bool {
         matches!(self, Self::Busy)
     }
@@ -200,7 +199,7 @@ impl Applicant {
     }
 }
 
-/// Tells the opener why, waits until it knows or the deadline passes, and gives the error for the log.
+/// Sends the refusal, waits for its acknowledgement or the deadline, and returns the error for the log.
 async fn refuse(mut writer: FrameWriter, connection: &Connection, reason: Refusal) -> AdmitError {
     let peer = connection.label().clone();
     let told = async {

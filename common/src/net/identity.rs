@@ -1,4 +1,4 @@
-//! Who this process is: one folder that can be copied to a machine on its own.
+//! The identity of this process: one self-contained folder that can be copied to a machine.
 //!
 //! ```text
 //! NAME/cert.pem    certificate: cluster, role, name, dates
@@ -9,9 +9,9 @@
 //!
 //! A coordinator has two more, see [`issuing`](super::issuing).
 //!
-//! [`Identity::load`] checks all that can be checked without a peer, so that a wrong, expired or
-//! mixed-up folder is an error at start and not a puzzle at the first connection. A process looks there again each time that it
-//! shows its certificate, so that a new one counts without a restart.
+//! [`Identity::load`] checks everything that can be checked without a peer, so that a wrong, expired or mixed-up folder
+//! fails at start and not at the first connection. The process rereads the certificate each time it presents it, so a
+//! new one takes effect without a restart.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -39,8 +39,7 @@ pub use error::IdentityError;
 pub use files::IdentityFiles;
 pub(super) use files::write_new;
 
-/// A verified certificate with its key, the authority that it trusts, and whom it does not trust all the same. Cheap to
-/// clone.
+/// A verified certificate with its key, the trusted authority, and the revoked names. Cheap to clone.
 #[derive(Clone)]
 pub struct Identity(Arc<Parts>);
 
@@ -54,13 +53,13 @@ struct Parts {
     revocations: Revocations,
 }
 
-/// What this process shows of itself.
+/// The certificate that this process currently presents.
 struct Shown {
-    /// As the folder had it.
+    /// The file's contents, to detect a change.
     cert_pem: Vec<u8>,
     certified: Arc<CertifiedKey>,
     validity: Validity,
-    /// What is wrong with that which the folder has by now.
+    /// Rate-limits warnings about an unusable new certificate in the folder.
     complaint: Complaint,
 }
 
@@ -82,7 +81,7 @@ impl Identity {
         Ok(Self(Arc::new(Parts::verify(files, now)?)))
     }
 
-    /// Whether a chain leads to the same authority, as of `now`.
+    /// Verifies a certificate chain against this identity's authority, as of `now`.
     pub(super) fn believes(&self, chain_pem: &[u8], now: SystemTime) -> Result<(), rustls::Error> {
         let general = |error: &dyn core::error::Error| rustls::Error::General(error.to_string());
         let chain = CertificateDer::pem_slice_iter(chain_pem).collect::<Result<Vec<_>, _>>();
@@ -92,7 +91,7 @@ impl Identity {
         verifier.verify_client_cert(leaf, above, unix_time(now)).map(|_| ())
     }
 
-    /// The authority's certificate, as whoever joins needs it.
+    /// The authority's certificate, as sent to joiners.
     pub fn authority_pem(&self) -> &[u8] {
         &self.0.authority_pem
     }
@@ -102,13 +101,12 @@ impl Identity {
         &self.0.own
     }
 
-    /// Closes the connections of those who are revoked, and makes none to them any more: on all endpoints of this
-    /// identity, for as long as the process lives.
+    /// Closes connections to revoked peers and refuses new ones, on all endpoints of this identity, until the process ends.
     pub fn distrust(&self, revoked: impl IntoIterator<Item = Revoked>) {
         self.0.revocations.learn(revoked);
     }
 
-    /// Whether somebody was revoked, as far as this process has heard.
+    /// Whether this process knows the name to be revoked.
     pub fn is_revoked(&self, name: &str) -> bool {
         self.0.revocations.has(name)
     }
@@ -117,12 +115,12 @@ impl Identity {
         &self.0.revocations
     }
 
-    /// What is shown to somebody who asks now.
+    /// The current certificate and key.
     pub(super) fn certified(&self) -> Arc<CertifiedKey> {
         Arc::clone(&self.0.shown().certified)
     }
 
-    /// From when until when that is believed.
+    /// The validity of the current certificate.
     pub(super) fn validity(&self) -> Validity {
         self.0.shown().validity
     }
@@ -194,12 +192,12 @@ impl Parts {
         })
     }
 
-    /// What the folder has if that is another certificate than the `known` one.
+    /// Loads the folder's certificate if it differs from `known`.
     #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
     fn look(&self, known: &[u8]) -> Result<Option<Shown>, IdentityError> {
         match fs::read(self.place.join(files::CERT)) {
             Ok(cert_pem) if cert_pem != known => {}
-            // Who has no folder any more goes on with what he has.
+            // If the folder is gone, keep the old certificate.
             Ok(_) | Err(_) => return Ok(None),
         }
         let new = Self::verify(&IdentityFiles::load(&self.place)?, SystemTime::now())?;
@@ -215,7 +213,7 @@ impl Parts {
         Ok(Some(new.shown.into_inner().unwrap_or_else(PoisonError::into_inner)))
     }
 
-    /// What is shown from now on.
+    /// The current certificate, reloaded if the folder has a new one.
     fn shown(&self) -> MutexGuard<'_, Shown> {
         let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
         match self.look(&shown.cert_pem) {
@@ -224,7 +222,7 @@ impl Parts {
                 tracing::info!(folder = %self.place.display(), "has a new certificate, which is used now");
                 *shown = new;
             }
-            // Somebody may be copying it.
+            // The folder may be in the middle of being copied.
             Err(error) => {
                 let cause = chain(&error);
                 if shown.complaint.is_due(&cause, Instant::now()) {
@@ -236,7 +234,7 @@ impl Parts {
     }
 }
 
-/// TLS checks the leaf's dates too, but never the root's, and says less.
+/// TLS also checks the leaf's dates, but never the root's, and its errors are less specific.
 fn check_dates(
     path: &Path,
     certificate: &CertificateDer<'_>,

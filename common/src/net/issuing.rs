@@ -1,5 +1,5 @@
-//! The authority that certifies whoever joins with a token. The root's key stays off the network; this one lies beside
-//! the identity of each coordinator, and is believed for workers and clients alone.
+//! The intermediate authority that certifies machines that join with a token. The root's key stays off the network.
+//! This key is stored with each coordinator's identity, and is trusted only for workers and clients.
 //!
 //! ```text
 //! issuer.pem    its certificate, by the root: limited to the host names of these roles
@@ -25,10 +25,10 @@ use crate::trust::{JOINING, Serial};
 const CERTIFICATE: &str = "issuer.pem";
 const KEY: &str = "issuer.key";
 
-/// What a coordinator has more in its folder than others.
+/// The extra files in a coordinator's identity folder.
 pub const FILES: [&str; 2] = [CERTIFICATE, KEY];
 
-/// An authority for those who join, with its private key.
+/// The intermediate authority, with its private key.
 pub struct Issuing {
     cluster: ClusterId,
     certificate_pem: String,
@@ -41,10 +41,10 @@ impl core::fmt::Debug for Issuing {
     }
 }
 
-/// What somebody gets who joins.
+/// A certificate issued to a joiner.
 #[derive(Debug)]
 pub struct Certified {
-    /// His certificate and the issuer's.
+    /// The joiner's certificate, then the issuer's.
     pub chain_pem: String,
     pub serial: Serial,
 }
@@ -89,7 +89,7 @@ impl Issuing {
         Ok(())
     }
 
-    /// Loads what lies beside a coordinator's identity, if it is there: what it issues must be believed in that cluster.
+    /// Loads the issuer from a coordinator's identity folder, if present. Checks that the cluster trusts what it issues.
     #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
     pub fn load(folder: &Path, identity: &Identity) -> Result<Option<Self>, AuthorityError> {
         let read = |name: &str| {
@@ -120,7 +120,7 @@ impl Issuing {
         Ok(Some(issuing))
     }
 
-    /// Certifies the key of a certificate request. What else that says counts for nothing.
+    /// Certifies the key of a certificate request. Everything else in the request is ignored.
     pub fn certify(
         &self,
         request: &[u8],
@@ -139,7 +139,7 @@ impl Issuing {
         Ok(Certified { chain_pem, serial: own.serial })
     }
 
-    /// Certifies once more who shows a certificate, for as long as that was issued for.
+    /// Renews a peer's certificate, with the same key and lifetime.
     pub(super) fn renew(
         &self,
         request: &[u8],
@@ -159,7 +159,7 @@ pub(super) fn new_key() -> Result<KeyPair, AuthorityError> {
     KeyPair::generate().map_err(AuthorityError::generating)
 }
 
-/// Asks for a certificate for this key.
+/// Builds a certificate request for this key.
 pub(super) fn request(key: &KeyPair) -> Result<Vec<u8>, AuthorityError> {
     let request = CertificateParams::default().serialize_request(key);
     Ok(request.map_err(AuthorityError::generating)?.der().to_vec())

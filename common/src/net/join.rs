@@ -7,8 +7,8 @@
 //!        ── secret, name, a request for its new key ──►
 //!        ◄── a certificate, or why not ──
 //! ```
-//! The key never leaves the machine, and nothing is said to anybody who is not a coordinator of that cluster. The
-//! coordinator takes no more than this one message of somebody without a certificate.
+//! The key never leaves the machine, and the joiner sends nothing to a peer that is not a coordinator of that cluster.
+//! A coordinator accepts only this one message from a peer without a certificate.
 
 use core::fmt;
 use core::str::FromStr;
@@ -42,19 +42,19 @@ mod error;
 
 pub use error::{JoinError, ServeError};
 
-/// How long a coordinator may take to answer: the log has to agree.
+/// How long a coordinator may take to answer, which includes a commit to the log.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
 
-/// How long it may take to say that all is said.
+/// How long to wait for the connection's close to be delivered.
 const FAREWELL: Duration = Duration::from_millis(50);
 
-/// Between two rounds of questions.
+/// The pause before all coordinators are asked again.
 const PAUSE: Duration = Duration::from_millis(200);
 
-/// What the other side of TLS is asked for: who answers is known by his certificate.
+/// A placeholder TLS server name. The server is identified by its certificate.
 const ANYBODY: &str = "join.allhands";
 
-/// What is typed to join.
+/// The token that a user passes to join.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct JoinToken {
     secret: TokenSecret,
@@ -62,19 +62,19 @@ pub struct JoinToken {
 }
 
 impl JoinToken {
-    /// A new one for the cluster of `identity`, which does not know it yet.
+    /// Generates a token for the cluster of `identity`. The cluster does not know it yet.
     pub fn draw(identity: &Identity) -> io::Result<Self> {
         let authority = tls::hash(identity.authority());
         Ok(Self { secret: TokenSecret(random::bytes()?), authority })
     }
 
-    /// By what the cluster knows it.
+    /// The id under which the cluster knows the token.
     pub fn id(&self) -> TokenId {
         id_of(self.secret)
     }
 }
 
-/// The token of a secret, which does not say the secret.
+/// Derives a token's id, which does not reveal the secret.
 fn id_of(secret: TokenSecret) -> TokenId {
     TokenId::from_hash(blake3::hash(&secret.0))
 }
@@ -85,7 +85,7 @@ impl fmt::Display for JoinToken {
     }
 }
 
-/// Not the secret: this may come into a log.
+/// Omits the secret, since this may be logged.
 impl fmt::Debug for JoinToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "JoinToken({})", self.id())
@@ -101,22 +101,22 @@ impl FromStr for JoinToken {
     }
 }
 
-/// What somebody says who wants to join.
+/// A joiner's request.
 #[derive(Serialize, Deserialize)]
 pub struct JoinRequest {
     secret: TokenSecret,
-    /// What he wants to be.
+    /// The requested role.
     pub role: Role,
-    /// What he calls himself.
+    /// The requested name.
     pub name: String,
     /// A request for a certificate (PKCS #10).
     pub request: Vec<u8>,
-    /// What time it is there.
+    /// The joiner's wall clock.
     pub clock: UnixSeconds,
 }
 
 impl JoinRequest {
-    /// Which token he has.
+    /// The id of the joiner's token.
     pub fn token(&self) -> TokenId {
         id_of(self.secret)
     }
@@ -132,13 +132,13 @@ impl Message for JoinRequest {
     const KIND: Kind = Kind::JoinRequest;
 }
 
-/// The answer.
+/// The reply to a [`JoinRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum JoinReply {
     Certified {
-        /// His certificate, and that of who has issued it.
+        /// The joiner's certificate, then the issuer's.
         chain_pem: String,
-        /// That of the authority, which has the hash that he knows.
+        /// The root authority's certificate, whose hash is in the token.
         authority_pem: Vec<u8>,
     },
     Refused(JoinRefusal),
@@ -148,7 +148,7 @@ impl Message for JoinReply {
     const KIND: Kind = Kind::JoinReply;
 }
 
-/// Why somebody does not get a certificate, in the words of the coordinator.
+/// Why a coordinator refuses to issue a certificate.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum JoinRefusal {
     #[error(transparent)]
@@ -173,7 +173,7 @@ pub enum JoinRefusal {
 }
 
 impl JoinRefusal {
-    /// Whether another coordinator, or the same one later, may say something else.
+    /// Whether another coordinator, or the same one later, may answer differently.
     const fn retry_can_help(&self) -> bool {
         matches!(self, Self::NotLeader { .. })
     }
@@ -197,11 +197,11 @@ const fn bytes_max(kind: Kind) -> usize {
     HEADER_BYTES + kind.head_bytes_max() as usize
 }
 
-/// Somebody without a certificate. He can ask for one, once, and nothing else.
+/// The connection of a machine without a certificate. It can request one certificate and do nothing else.
 #[derive(Debug)]
 pub struct Joiner {
     connection: quinn::Connection,
-    /// He counts as one whose handshake is not over.
+    /// A joiner counts as a handshake in progress.
     _permit: OwnedSemaphorePermit,
 }
 
@@ -214,10 +214,10 @@ impl Joiner {
         self.connection.remote_address()
     }
 
-    /// Reads the request, and sends what `answer` makes of it.
+    /// Reads the request, and sends the reply that `answer` returns.
     ///
     /// # Errors
-    /// He says nothing in time, or something else, or has gone.
+    /// The joiner sends nothing in time, sends an invalid request, or disconnects.
     pub async fn serve<Answer: Future<Output = JoinReply>>(
         self,
         answer: impl FnOnce(JoinRequest) -> Answer,
@@ -239,7 +239,7 @@ impl Joiner {
                 self.connection.closed().await;
             }
         };
-        // Whether he has heard it is his business.
+        // It is the joiner's problem if the reply does not arrive.
         _ = timeout(HANDSHAKE_DEADLINE, told).await;
         read
     }
@@ -251,18 +251,18 @@ impl Drop for Joiner {
     }
 }
 
-/// Who wants to join.
+/// The joining side.
 #[derive(Clone, Debug)]
 pub struct Newcomer {
     pub token: JoinToken,
     pub role: Role,
-    /// What he is to be called, if the token does not say it.
+    /// The name to request. A name in the token takes precedence.
     pub name: String,
 }
 
 impl Newcomer {
-    /// Asks the coordinators at `places` until the leader answers, and gives the identity, which is to be saved at `place`.
-    /// Nothing is written. Must be called inside a tokio runtime.
+    /// Asks the coordinators at `places` until the leader answers. Returns an identity for the folder `place`, without
+    /// writing it. Must be called inside a tokio runtime.
     ///
     /// # Errors
     /// The leader refuses, or none answers within `patience`.
@@ -308,7 +308,7 @@ impl Newcomer {
         }
     }
 
-    /// Asks the coordinator at a place: the chain, and the authority.
+    /// Asks one coordinator. Returns the certificate chain and the authority's certificate.
     async fn ask(
         &self,
         at: &Place,
@@ -351,12 +351,12 @@ impl Newcomer {
         };
         let (mut send, mut receive) = connection.open_bi().await?;
         send.write_all(&encode(&asked)?).await?;
-        // An error says that the other side has gone, as reading does.
+        // If the peer is gone, the read below reports it.
         _ = send.finish();
         decode(&receive.read_to_end(bytes_max(Kind::JoinReply)).await?)
     }
 
-    /// Whether this is the authority that the token names: from now on this machine believes it.
+    /// Checks that this is the authority named by the token, since this machine trusts it from now on.
     fn check(&self, authority_pem: &[u8]) -> Result<(), JoinError> {
         let authority = CertificateDer::from_pem_slice(authority_pem);
         let is_it = authority.is_ok_and(|one| tls::hash(&one) == self.token.authority);

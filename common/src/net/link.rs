@@ -3,9 +3,8 @@
 //! The same type runs over a QUIC stream between processes and over a bounded channel inside one (the
 //! embedded cluster), where a message is moved and never encoded. Whoever drives a link cannot tell which.
 //!
-//! Every method is cancel-safe, so that both halves can stand in a `select!`: a `recv` that is dropped
-//! goes on where it was, a `feed` that is dropped has queued its frame or not, a `flush` that is dropped is
-//! continued by the next. A message is never torn.
+//! Every method is cancel-safe, so both halves can be used in a `select!`. After a dropped `recv` or `flush`, the next
+//! call continues where it stopped. A dropped `feed` has queued its whole frame or nothing. A message is never torn.
 //!
 //! A sender that is dropped without [`LinkSender::finish`] is *abandoned*: its peer gets an error, not the
 //! orderly end, because frames may be missing.
@@ -76,7 +75,7 @@ impl<Out: Message, In: Message> Link<Out, In> {
         }
     }
 
-    /// The protocol that both ends speak: what is newer is not to be said here.
+    /// The protocol version that both ends speak. Newer messages must not be sent on this link.
     pub fn version(&self) -> u16 {
         match &self.receiver.0 {
             ReceiverKind::Quic(reader) => newest().min(reader.version()),

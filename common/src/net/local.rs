@@ -8,12 +8,12 @@ use tokio::runtime::{Builder, LocalOptions};
 
 /// Runs `future` to its end on this thread, as one task among those that it spawns with `spawn_local`.
 ///
-/// Neither as what the runtime blocks on, nor in a `LocalSet`: who is woken there by a task of the same
-/// thread, or by its sockets, is woken through the runtime's event descriptor, a write and another round
-/// of its loop each time. A call on an embedded cluster has a handful of such wakes.
+/// The future is neither passed to `block_on` nor run in a `LocalSet`. There, each wake by a task or socket of the same
+/// thread goes through the runtime's event descriptor, which costs a write and another turn of the loop. A call on an
+/// embedded cluster has a handful of such wakes.
 ///
 /// # Errors
-/// The system gives no runtime: it has no descriptors left, most likely.
+/// The runtime cannot be created, most likely for lack of descriptors.
 pub fn run<F: Future + 'static>(future: F) -> io::Result<F::Output> {
     let runtime = Builder::new_current_thread().enable_all().build_local(LocalOptions::default())?;
     let task = runtime.spawn_local(future);

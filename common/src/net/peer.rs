@@ -1,8 +1,8 @@
-//! Who is on the other side: what a certificate of ours says about its holder.
+//! The identity in a peer's certificate.
 //!
-//! TLS has checked the signature, the dates and (when dialling) the host name; it knows nothing of roles.
-//! They stand in the certificate as a URI, `allhands://<cluster>/role/<role>/<name>`. The host name beside it says the
-//! role as well: what an authority may issue is limited by host names.
+//! TLS has checked the signature, the dates and (when dialling) the host name, but knows nothing of roles. The role is
+//! in a URI of the certificate, `allhands://<cluster>/role/<role>/<name>`. The host name contains the role as well,
+//! because an authority's name constraints apply to host names.
 
 use core::fmt;
 use std::time::{Duration, UNIX_EPOCH};
@@ -35,7 +35,7 @@ impl fmt::Display for PeerIdentity {
 }
 
 impl PeerIdentity {
-    /// Whether both are of the same holder.
+    /// Whether both have the same cluster, role and name.
     pub(super) fn is_like(&self, other: &Self) -> bool {
         (self.cluster, self.role, &self.name) == (other.cluster, other.role, &other.name)
     }
@@ -78,7 +78,7 @@ impl PeerIdentity {
         Self::from_certificate(chain.first().ok_or(PeerIdentityError::NoCertificate)?)
     }
 
-    /// One authority signs for one cluster; should its key ever have served two, they still stay apart.
+    /// Checks the cluster id. This keeps two clusters apart even if they should share an authority's key.
     pub(super) fn of_cluster(self, ours: ClusterId) -> Result<Self, PeerIdentityError> {
         if self.cluster == ours {
             Ok(self)
@@ -93,8 +93,8 @@ pub(super) fn role_uri(cluster: ClusterId, role: Role, name: &str) -> String {
     format!("{SCHEME}{cluster}/role/{role}/{name}")
 }
 
-/// The DNS name in a certificate, and what a dialler asks for: role and cluster, not the machine, so that
-/// addresses may change. Whoever cares which machine it is compares [`PeerIdentity::name`].
+/// The DNS name in a certificate, which a dialler asks for. It names role and cluster but not the machine, so addresses
+/// may change. To check the machine, compare [`PeerIdentity::name`].
 pub(super) fn host_name(cluster: ClusterId, role: Role) -> String {
     format!("{role}.{cluster}.allhands")
 }
@@ -109,7 +109,7 @@ fn parse_uri(uri: &str) -> Option<(ClusterId, Role, String)> {
     parts.next().is_none().then(|| (cluster, role, name.to_owned()))
 }
 
-/// A verified certificate that is nevertheless not one of `allhands init`.
+/// Why a certificate that TLS has verified is not accepted.
 #[derive(Debug, thiserror::Error)]
 pub enum PeerIdentityError {
     #[error("the peer showed no certificate")]

@@ -1,5 +1,4 @@
-//! Where a cluster is: addresses as people write them, and what the environment and a cluster's directory
-//! call them.
+//! The location of a cluster: address lists as users write them, and the related environment variables and file names.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, SocketAddrV4, ToSocketAddrs as _};
@@ -28,21 +27,21 @@ pub const CLIENT: &str = "client";
 /// The operator's identity in that directory, and its name.
 pub const ADMIN: &str = "admin";
 
-/// A name server that takes longer does not answer.
+/// The timeout of a name lookup.
 const LOOKUP_DEADLINE: Duration = Duration::from_secs(2);
 
-/// A process that can be dialled: `HOST:PORT`, as it was written. What that means is asked each time it is dialled, for a
-/// machine may come back at another address.
+/// An address to dial, `HOST:PORT`, as written. It is resolved at each dial, because a machine may come back at another
+/// address.
 #[derive(Clone, Debug)]
 pub struct Place {
     name: String,
-    /// What the name meant last: a cluster outlives its name server.
+    /// The last resolved addresses. They keep a cluster working while its name server is down.
     known: Arc<Mutex<Vec<SocketAddr>>>,
-    /// The command that has printed the name, and the how-manieth it was.
+    /// For `exec:COMMAND`: the command's listing, and this address's index in it.
     listed: Option<(Arc<Listing>, usize)>,
 }
 
-/// What is written is no address, or that of nobody.
+/// Why an address is invalid or cannot be resolved.
 #[derive(Debug, thiserror::Error)]
 pub enum PlaceError {
     #[error("{name:?} is not an address: HOST:PORT is expected, as in c1:7100 or [::1]:7100")]
@@ -57,8 +56,8 @@ pub enum PlaceError {
     Command { command: String, cause: String },
 }
 
-/// Where programs without a cluster keep the results of cached functions if they do not say it: what [`CACHE_VARIABLE`]
-/// names, else `allhands` in the user's cache folder.
+/// The default directory for cached results of programs without a cluster: [`CACHE_VARIABLE`] if set, else `allhands`
+/// in the user's cache folder.
 pub fn cache_directory() -> PathBuf {
     let named = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let of_user = || {
@@ -69,11 +68,10 @@ pub fn cache_directory() -> PathBuf {
     named(CACHE_VARIABLE).unwrap_or_else(folder)
 }
 
-/// The places of a list, `HOST:PORT,HOST:PORT,…`. Asks nobody what the names mean; but `exec:COMMAND` is run, and may take
-/// its time.
+/// Parses a list, `HOST:PORT,HOST:PORT,…`, without resolving names. `exec:COMMAND` is run, and may block.
 ///
 /// # Errors
-/// The list is empty, or something in it is no address, or the command fails.
+/// The list is empty, an entry is not an address, or the command fails.
 pub fn parse(list: &str) -> Result<Vec<Place>, PlaceError> {
     let Some(command) = command_of(list) else {
         return names(list)?.into_iter().map(Place::new).collect();
@@ -87,10 +85,10 @@ pub fn parse(list: &str) -> Result<Vec<Place>, PlaceError> {
     Ok(listing.seats().into_iter().enumerate().map(place).collect())
 }
 
-/// Whether [`parse`] can read a list. Runs nothing.
+/// Checks the syntax of a list for [`parse`], without running a command.
 ///
 /// # Errors
-/// It cannot.
+/// The list is empty, or an entry is not an address.
 pub fn check_list(list: &str) -> Result<(), PlaceError> {
     match command_of(list) {
         Some(command) if command.trim().is_empty() => Err(PlaceError::Nobody),
@@ -105,11 +103,10 @@ fn names(list: &str) -> Result<Vec<&str>, PlaceError> {
     if names.is_empty() { Err(PlaceError::Nobody) } else { Ok(names) }
 }
 
-/// As [`parse`], for a program that somebody waits for: one name at least must be known to this machine. That may take its
-/// time.
+/// As [`parse`], but at least one name must resolve. For interactive programs. May block.
 ///
 /// # Errors
-/// As [`parse`], or no name is known.
+/// As [`parse`], or no name resolves.
 pub fn resolve(list: &str) -> Result<Vec<Place>, PlaceError> {
     let places = parse(list)?;
     let mut unknown = None;
@@ -127,16 +124,16 @@ pub fn resolve(list: &str) -> Result<Vec<Place>, PlaceError> {
     Err(unknown.unwrap_or(PlaceError::Nobody))
 }
 
-/// A name that means nothing is not known.
+/// Treats an empty lookup result as an error.
 fn some(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<Vec<SocketAddr>> {
     let addresses: Vec<_> = addresses.collect();
     if addresses.is_empty() { Err(io::ErrorKind::NotFound.into()) } else { Ok(addresses) }
 }
 
-/// Host and port of `HOST:PORT`. Asks nobody.
+/// Splits `HOST:PORT`, without resolving it.
 ///
 /// # Errors
-/// It has not that form, or a port that nobody can listen on.
+/// The syntax is wrong, or the port is not in 1..=65535.
 pub fn check(name: &str) -> Result<(&str, u16), PlaceError> {
     let wrong = || PlaceError::Form { name: name.to_owned() };
     let (host, port) = name.rsplit_once(':').ok_or_else(wrong)?;
@@ -152,25 +149,25 @@ pub fn check(name: &str) -> Result<(&str, u16), PlaceError> {
 }
 
 impl Place {
-    /// The place of one `HOST:PORT`. Asks nobody what it means.
+    /// Parses one `HOST:PORT`, without resolving it.
     ///
     /// # Errors
-    /// It has not that form.
+    /// The syntax is wrong.
     pub fn new(name: &str) -> Result<Self, PlaceError> {
         check(name)?;
         Ok(Self { name: name.to_owned(), known: Arc::default(), listed: None })
     }
 
-    /// As it was written, or first printed.
+    /// The address as written, or as first printed by the command.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// What it means now: `localhost` is often two addresses, and a process may listen on either. Where no name server
-    /// answers, what it meant last.
+    /// Resolves the name. There may be several addresses: `localhost` often has two, and a process may listen on
+    /// either. If the lookup fails, returns the last known addresses.
     ///
     /// # Errors
-    /// This machine has never known it.
+    /// The name has never resolved.
     pub async fn addresses(&self) -> Result<Vec<SocketAddr>, PlaceError> {
         let listed = match &self.listed {
             Some((listing, seat)) => listing.address(*seat).await,
@@ -195,13 +192,13 @@ impl Place {
         *self.known.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
     }
 
-    /// Whether only a socket of IPv6 may reach it: it is no address of IPv4, or may be another one later.
+    /// Whether it may need an IPv6 socket: it is not an IPv4 literal, or may change later.
     pub(super) fn may_be_ipv6(&self) -> bool {
         self.listed.is_some() || self.name.parse::<SocketAddrV4>().is_err()
     }
 }
 
-/// Those of `addresses` that a socket which is bound to `own` can reach: one of IPv6 reaches both families.
+/// Filters `addresses` to those that a socket bound to `own` can reach. An IPv6 socket reaches both families.
 pub fn reached_from(own: IpAddr, mut addresses: Vec<SocketAddr>) -> Vec<SocketAddr> {
     addresses.retain(|address| own.is_ipv6() || address.is_ipv4());
     addresses

@@ -1,4 +1,4 @@
-//! Bytes that nobody has drawn before. The system's, not a clock's.
+//! Random bytes from the operating system.
 
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -6,7 +6,7 @@ use std::io::{self, Read as _};
 /// `N` random bytes.
 ///
 /// # Errors
-/// The system gives none.
+/// `/dev/urandom` cannot be read.
 pub fn bytes<const N: usize>() -> io::Result<[u8; N]> {
     let mut bytes = [0; N];
     File::open("/dev/urandom")?.read_exact(&mut bytes)?;

@@ -1,7 +1,7 @@
-//! How a worker gets a new certificate before the old one runs out: from any coordinator that can certify those who join.
+//! Renewal of a worker's certificate before it expires. Any coordinator that has the issuer can do it.
 //!
-//! The key stays, and with it the serial number, which is a hash of it. So the cluster need not be told: the new certificate is as
-//! good as the old one was, and revoked as well if that is.
+//! The key stays the same, and so does the serial number, which is a hash of the key. So the cluster need not record
+//! the renewal, and revoking the old certificate revokes the new one too.
 
 use std::io;
 use std::path::PathBuf;
@@ -25,20 +25,20 @@ use crate::bulk::{Bulk, Carries};
 use crate::chain::chain;
 use crate::frame::{Kind, Message};
 
-/// Between two looks at the wall clock, which may be set.
+/// The longest sleep before the wall clock is read again, since it may be reset.
 const LOOK: Duration = Duration::from_secs(3600);
 
-/// Between two attempts: an eighth of the time that is left, within these bounds.
+/// Bounds of the delay between attempts, which is an eighth of the remaining validity.
 const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(24 * 3600));
 
 /// How long a coordinator may take to answer.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
 
-/// A request for a certificate (PKCS #10) for the key that the worker has shown.
+/// A certificate request (PKCS #10) for the key that the worker has presented.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RenewalRequest(Vec<u8>);
 
-/// The certificate and that of who has issued it, or why there is none.
+/// The new certificate followed by the issuer's, or the refusal.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct RenewalReply(Result<String, JoinRefusal>);
 
@@ -58,7 +58,7 @@ impl Carries for RenewalReply {
     fn each_bulk(&mut self, _visit: &mut dyn FnMut(&mut Bulk)) {}
 }
 
-/// Answers `peer` until its link ends, for the coordinator of this name.
+/// Answers `peer` until its link ends. `coordinator` is this coordinator's name.
 pub async fn serve(
     link: Link<RenewalReply, RenewalRequest>,
     peer: &PeerIdentity,
@@ -82,7 +82,7 @@ pub async fn serve(
     }
 }
 
-/// Why a certificate is as old as it was.
+/// Why the certificate was not renewed.
 #[derive(Debug, thiserror::Error)]
 enum RenewalError {
     #[error(
@@ -102,7 +102,7 @@ enum RenewalError {
     Write { folder: PathBuf, source: io::Error },
 }
 
-/// Why one coordinator does not renew it.
+/// Why one coordinator did not renew the certificate.
 #[derive(Debug, thiserror::Error)]
 enum OneError {
     #[error(transparent)]
@@ -113,8 +113,7 @@ enum OneError {
     Refused(#[from] JoinRefusal),
 }
 
-/// Sees to it that the certificate of this process does not run out, for as long as it lives; warns where that is up to
-/// people.
+/// Renews this process's certificate whenever it is due, and never returns. Warns if it must be renewed by hand.
 pub async fn keep(identity: Identity, coordinators: Vec<Place>) {
     loop {
         let (now, validity) = (now(), identity.validity());

@@ -1,11 +1,10 @@
 //! How a restarted process tells its peers that their connections are gone.
 //!
-//! A peer keeps sending to a process that was killed and came back on the same port. QUIC answers such
-//! packets with a *stateless reset*, but the new process must take the connection id for one of its former
-//! life and sign with the key of that life. quinn's defaults draw a random key per endpoint for both, so
-//! that nobody ever recognises anything and the dead connection lingers until the idle timeout. Here the
-//! signing key is derived from the identity's `reset.key`, which lies on disk, and connection ids are
-//! plainly random: any id may be one of a former life.
+//! A peer keeps sending to a process that was killed and came back on the same port. QUIC answers such packets with a
+//! *stateless reset*. For that, the new process must accept the old connection id and sign with the old key. By default
+//! quinn draws a random key per endpoint for both, so the dead connection lingers until the idle timeout. Here the
+//! signing key is derived from the identity's `reset.key` on disk, and connection ids are purely random, so any id is
+//! accepted as an old one.
 
 use core::time::Duration;
 use std::sync::Arc;
@@ -37,10 +36,10 @@ impl HmacKey for TokenKey {
     }
 }
 
-/// Long enough that two ids never meet, short enough not to matter in each packet.
+/// Long enough that ids never collide, short enough to be negligible in each packet.
 const ID_BYTES: usize = 10;
 
-/// Connection ids that are nothing but random.
+/// Generates purely random connection ids.
 pub(super) struct RandomIds(pub(super) &'static dyn SecureRandom);
 
 impl ConnectionIdGenerator for RandomIds {

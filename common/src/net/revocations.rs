@@ -1,4 +1,4 @@
-//! Certificates that are in date and not believed: those of names that the cluster has revoked.
+//! Rejects unexpired certificates whose names the cluster has revoked.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -7,7 +7,7 @@ use super::connection::Parts;
 use super::peer::{PeerIdentity, PeerIdentityError};
 use crate::trust::{Revoked, Serial};
 
-/// What all endpoints of an identity share.
+/// The revoked names and open connections, shared by all endpoints of an identity.
 #[derive(Debug, Default)]
 pub(super) struct Revocations(Mutex<Watched>);
 
@@ -15,7 +15,7 @@ pub(super) struct Revocations(Mutex<Watched>);
 struct Watched {
     /// Revoked names, and the one certificate of each that was issued since.
     names: BTreeMap<String, Option<Serial>>,
-    /// Every connection that stands, and some that do not.
+    /// All open connections, and some closed ones that were not yet pruned.
     standing: Vec<Weak<Parts>>,
 }
 
@@ -32,11 +32,11 @@ impl Watched {
 }
 
 impl Revocations {
-    /// Lets a connection stand until its peer is revoked; closes it if he is already.
+    /// Tracks a connection, to close it when its peer is revoked. Closes it at once if the peer already is.
     pub(super) fn admit(&self, connection: &Arc<Parts>) -> Result<(), PeerIdentityError> {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         known.check(connection.peer()).inspect_err(|error| connection.refuse(error))?;
-        // Who has gone is looked for when there is no room, so that it costs nothing by and large.
+        // Prune only when the vector is full, so the cost is amortised.
         if known.standing.len() == known.standing.capacity() {
             known.standing.retain(|one| one.strong_count() > 0);
         }
@@ -44,16 +44,16 @@ impl Revocations {
         Ok(())
     }
 
-    /// Whether certificates of this name are not believed, but for one at most.
+    /// Whether the name is revoked. One later certificate of that name may still be valid.
     pub(super) fn has(&self, name: &str) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).names.contains_key(name)
     }
 
-    /// Closes the connections of those who are revoked now.
+    /// Adds revocations, and closes the connections of the revoked peers.
     pub(super) fn learn(&self, revoked: impl IntoIterator<Item = Revoked>) {
         let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         known.names.extend(revoked);
-        // The last one who holds a connection may be here, and not under the lock.
+        // These may be the last references to connections, and must not be dropped under the lock.
         let standing: Vec<_> = known.standing.iter().filter_map(Weak::upgrade).collect();
         let refused = standing.iter().filter_map(|one| Some((one, known.check(one.peer()).err()?)));
         let refused: Vec<_> = refused.collect();

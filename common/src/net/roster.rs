@@ -1,34 +1,34 @@
-//! Whom a worker or a program keeps links to: the coordinators that it was started with, and those that came later.
+//! The coordinators that a worker or program keeps links to: those that it was started with, and those added later.
 //!
-//! It cannot know beforehand which coordinator answers at which address. So a link that the cluster has named may turn out to
-//! lead where another one leads already, and is ended then.
+//! It is not known in advance which coordinator answers at which address. So a link to an address from the membership
+//! list may turn out to duplicate another link, and is then ended.
 
 use super::place::Place;
 use crate::id::{CoordinatorId, LogIndex, Term};
 use crate::wire::members::Members;
 
-/// The links, by their numbers.
+/// The links, identified by index.
 #[derive(Debug)]
 pub struct Roster {
     links: Vec<Seat>,
-    /// How many it was started with: these are never ended as doubles.
+    /// Number of initial links. These are never ended as duplicates.
     given: usize,
-    /// The entry of the last list that counted.
+    /// The log entry of the last applied membership list.
     since: Option<(Term, LogIndex)>,
 }
 
 #[derive(Debug)]
 struct Seat {
     place: String,
-    /// Who answers there, once somebody has.
+    /// The coordinator at that address, once it has answered.
     coordinator: Option<CoordinatorId>,
     has_ended: bool,
 }
 
-/// What a list of the coordinators changes.
+/// The changes caused by a new membership list.
 #[derive(Debug, Default)]
 pub struct Turnover {
-    /// Links to begin.
+    /// Links to open.
     pub come: Vec<(usize, Place)>,
     /// Links to end: their coordinators were removed.
     pub gone: Vec<usize>,
@@ -41,17 +41,17 @@ impl Roster {
         Self { links: places.iter().map(seat).collect(), given: places.len(), since: None }
     }
 
-    /// How many links there are to be.
+    /// The number of links that should exist.
     pub fn count(&self) -> usize {
         self.live().count()
     }
 
-    /// Whether a link is to be.
+    /// Whether this link should exist.
     pub fn has(&self, link: usize) -> bool {
         self.links.get(link).is_some_and(|seat| !seat.has_ended)
     }
 
-    /// A link stands: a link that is to end, because it leads to the same coordinator.
+    /// Records which coordinator answered on `link`. Returns a link to end, if two now lead to that coordinator.
     pub fn met(&mut self, link: usize, coordinator: CoordinatorId) -> Option<usize> {
         self.links.get_mut(link)?.coordinator = Some(coordinator);
         let same = |(_, seat): &(usize, &Seat)| seat.coordinator == Some(coordinator);
@@ -61,7 +61,7 @@ impl Roster {
         Some(double)
     }
 
-    /// A coordinator has said who they are. An older list than the last changes nothing.
+    /// Applies a membership list. A list that is not newer than the last one changes nothing.
     pub fn learn(&mut self, members: &Members) -> Turnover {
         if Some(members.since) <= self.since {
             return Turnover::default();

@@ -4,10 +4,10 @@
 //! expired or revoked certificate would live on, and 0-RTT data can be replayed. quinn's
 //! `ServerConfig::with_single_cert` is never used: it asks no client for a certificate and turns 0-RTT on.
 //!
-//! What is shown is asked of the identity in each handshake, since a certificate may be renewed while the process runs.
+//! Each handshake asks the identity for its certificate, since that may be renewed while the process runs.
 //!
-//! A server may also be open to those who [join](crate::net::join): they speak another application protocol, show nothing, and
-//! are shown the authority's certificate, because they know no more of it than its hash.
+//! A server may also accept machines that [join](crate::net::join). They use another application protocol and present
+//! no certificate. The server sends them the authority's certificate, because they know only its hash.
 
 use std::sync::Arc;
 
@@ -33,7 +33,7 @@ use crate::id::AuthorityHash;
 /// a refusal can name both versions.
 pub(super) const ALPN: &[u8] = b"allhands/1";
 
-/// That of those who join.
+/// The application protocol for joining.
 pub(super) const JOIN_ALPN: &[u8] = b"allhands-join/1";
 
 /// Why certificates that were loaded cannot be used.
@@ -74,18 +74,19 @@ pub(super) fn verifier(
         .map_err(|source| TlsError::Verifier { source })
 }
 
-/// For whoever has a certificate.
+/// A server that requires a client certificate.
 pub(super) fn server(identity: &Identity) -> Result<QuicServerConfig, TlsError> {
     serving(verifier(identity.authority())?, identity, &[ALPN])
 }
 
-/// The same, and for those who join. TLS asks nobody for more than he shows: whoever speaks [`ALPN`] and has shown nothing
-/// gets no [`Connection`](super::connection::Connection).
+/// A server that also accepts joiners. TLS then requires no client certificate, but a peer that speaks [`ALPN`] without
+/// one gets no [`Connection`](super::connection::Connection).
 pub(super) fn open_server(identity: &Identity) -> Result<QuicServerConfig, TlsError> {
     serving(open_verifier(identity)?, identity, &[ALPN, JOIN_ALPN])
 }
 
-/// For browsers, over TCP: they need not show a certificate. They are shown `own`, or else the identity's.
+/// A server for browsers, over TCP. A client certificate is optional. The server presents `own`, or else the identity's
+/// certificate.
 ///
 /// # Errors
 /// The key is not that of the certificate.
@@ -110,7 +111,7 @@ fn open_verifier(identity: &Identity) -> Result<Arc<dyn ClientCertVerifier>, Tls
         .map_err(|source| TlsError::Verifier { source })
 }
 
-/// Shows the certificate of an identity as it is by then.
+/// Presents an identity's current certificate.
 #[derive(Debug)]
 struct Shown(Identity);
 
@@ -172,7 +173,7 @@ pub(super) fn client(identity: &Identity) -> Result<QuicClientConfig, TlsError> 
     QuicClientConfig::try_from(config).map_err(|source| TlsError::Suite { source })
 }
 
-/// For somebody who has no certificate, and knows the authority by its hash.
+/// A client for a joiner, which has no certificate and knows only the authority's hash.
 pub(super) fn joining(authority: AuthorityHash) -> Result<QuicClientConfig, TlsError> {
     let pinned = Pinned { authority, provider: provider() };
     let mut config = rustls::ClientConfig::builder_with_provider(provider())
@@ -187,8 +188,8 @@ pub(super) fn joining(authority: AuthorityHash) -> Result<QuicClientConfig, TlsE
     QuicClientConfig::try_from(config).map_err(|source| TlsError::Suite { source })
 }
 
-/// Believes a coordinator whose chain ends at the authority of this hash, and nobody else: the handshake fails before
-/// anything is said.
+/// Accepts only a coordinator whose chain ends at the authority with this hash. With any other peer, the handshake
+/// fails before data is sent.
 #[derive(Debug)]
 struct Pinned {
     authority: AuthorityHash,
@@ -245,7 +246,7 @@ impl ServerCertVerifier for Pinned {
     }
 }
 
-/// By what a token knows an authority.
+/// The hash by which a token names an authority.
 pub(super) fn hash(certificate: &CertificateDer<'_>) -> AuthorityHash {
     AuthorityHash::from_hash(blake3::hash(certificate))
 }

@@ -12,8 +12,8 @@
 //! | the same with windows 16 / 32 / 32 MiB | 26–28 ms | 67–86 ms | 503–534 MiB/s | 0.41–0.58 s |
 //! | MTU up to 8,952 | 975 ms | connection lost | | |
 //!
-//! An acknowledgement every 10 packets instead of quinn's rule made fresh connections slower (60 against
-//! 31 ms for 8 MiB): every third it is, see `UNACKNOWLEDGED_PACKETS`. A small frame makes its round trip in
+//! An acknowledgement every 10 packets instead of quinn's rule made fresh connections slower (60 against 31 ms for 8
+//! MiB), so every third packet is acknowledged, see `UNACKNOWLEDGED_PACKETS`. A small frame makes its round trip in
 //! 75–110 µs (p99 150–180 µs).
 
 use core::time::Duration;
@@ -35,10 +35,10 @@ const INITIAL_RTT: Duration = Duration::from_millis(50);
 /// Received and unread bytes of one link: half of the largest frame keeps a sender busy, see above.
 const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 
-/// The same for all links of a connection: what one peer that is not read can cost us.
+/// The receive window for all links of a connection. Bounds the memory that one unread peer can cost.
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
-/// The same for somebody who has not shown who he is: more than he has to say.
+/// The receive window of an unauthenticated peer: more than a join request needs.
 const STRANGERS_WINDOW_BYTES: u32 = 64 << 10;
 
 /// Sent and unacknowledged bytes of a connection: one frame of the largest size.
@@ -47,10 +47,10 @@ const SEND_WINDOW_BYTES: u64 = 8 << 20;
 /// Enough for a bundle of a few thousand small tasks at once, and no more than a switch port can buffer.
 const CONGESTION_WINDOW_START_BYTES: u64 = 256 << 10;
 
-/// So many packets may be received without an acknowledgement of their own, one more than by quinn's rule. An
-/// exchange here is an order, its answer, and the news that the answer is settled: two packets in a row one way,
-/// of which the second would be acknowledged at once, before the order in it is looked at, and although the answer
-/// takes the acknowledgement along.
+/// Packets that may be received without a separate acknowledgement: one more than quinn's default. A typical exchange
+/// is an order, its answer, and the notice that the answer is committed, so two packets in a row go the same way. By
+/// default the second would be acknowledged at once, before its order is processed, although the answer could carry the
+/// acknowledgement.
 const UNACKNOWLEDGED_PACKETS: u32 = 2;
 
 /// A packet out of order is acknowledged at once, as by quinn's rule.
@@ -68,7 +68,7 @@ pub(super) const UDP_PAYLOAD_BYTES_MAX: u16 = 6_500;
 const QUINN_PACKETS_PER_SEND: u32 = 10;
 const _: () = assert!(UDP_PAYLOAD_BYTES_MAX as u32 * QUINN_PACKETS_PER_SEND <= 65_507);
 
-/// What a connection is for, and so how much may be on the way on it.
+/// The purpose of a connection, which determines its window sizes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Traffic {
     Control,
@@ -87,14 +87,14 @@ const BULK_CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 /// For chunks: as [`SEND_WINDOW_BYTES`]. 10 Gbit/s over 10 ms are 12 MiB.
 const BULK_SEND_WINDOW_BYTES: u64 = 16 << 20;
 
-/// For a server that is open to strangers: [`let_send`] gives everybody else the window of a peer.
+/// For a server that accepts joiners: starts with a small window, which [`let_send`] widens for authenticated peers.
 pub(super) fn guarded(idle: Duration) -> Arc<TransportConfig> {
     let mut config = config(Traffic::Control, idle);
     config.receive_window(VarInt::from_u32(STRANGERS_WINDOW_BYTES));
     Arc::new(config)
 }
 
-/// The peer has shown who he is.
+/// Gives an authenticated peer the full receive window.
 pub(super) fn let_send(connection: &quinn::Connection) {
     connection.set_receive_window(VarInt::from_u32(CONNECTION_WINDOW_BYTES));
 }

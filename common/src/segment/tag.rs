@@ -1,7 +1,7 @@
-//! What the tag of a run says: which function, or how its tasks ended.
+//! The tag of a run: the function for arguments, or the kind of outcome.
 
-/// The tag of arguments: its low byte is the function's number in its batch, which has at most 256; the bits of its high byte say
-/// which of the strings are [stand-ins](crate::execution::StandIn) for the arguments' own bytes.
+/// The tag of arguments. The low byte is the function's index in its batch, which has at most 256. The bits of the high
+/// byte mark the strings that are [stand-ins](crate::execution::StandIn).
 pub const fn argument_tag(function: u8, stand_ins: u8) -> u16 {
     u16::from_le_bytes([function, stand_ins])
 }
@@ -20,12 +20,12 @@ pub const FAILED: u16 = 1;
 /// [`BlobRef`](crate::blob::BlobRef).
 pub const STORED: u16 = 3;
 
-/// Tag of an outcome: the task returned an execution, whose outcome is its own. The string is that
-/// execution's [task](crate::id::TaskId::to_bytes), then the whole encoded result.
+/// Tag of an outcome: the task returned an execution, and takes over its outcome. The string is that execution's
+/// [task](crate::id::TaskId::to_bytes), then the whole encoded result.
 pub const FORWARDED: u16 = 4;
 
-/// Tag of an outcome: the call is the same as another, whose outcome is its own, whatever that is. The string is that
-/// other's [task](crate::id::TaskId::to_bytes).
+/// Tag of an outcome: the call was merged with an equal one, and shares its outcome. The string is the other call's
+/// [task](crate::id::TaskId::to_bytes).
 pub const SAME: u16 = 8;
 
 /// Whether a task with this tag has a value.
@@ -36,12 +36,12 @@ pub const fn is_value(tag: u16) -> bool {
 /// Tag of an outcome: there is no value; the string is an encoded [`crate::failure::Failed`].
 pub const ERROR: u16 = 2;
 
-/// Tag of an outcome on its way from a worker: as [`FAILED`], and the function's `when` says that it is not to be tried
-/// again. The leader makes it a [`FAILED`].
+/// Tag of an outcome from a worker: like [`FAILED`], but the function's `when` forbids a retry. The leader rewrites it
+/// to [`FAILED`].
 pub const FAILED_FOR_GOOD: u16 = 5;
 
-/// The same of an [`ERROR`].
+/// Like [`FAILED_FOR_GOOD`], for an [`ERROR`].
 pub const ERROR_FOR_GOOD: u16 = 6;
 
-/// Tag of an outcome on its way from a worker: none yet, the task is to be run again. The leader keeps it to itself.
+/// Tag of an outcome from a worker: a recurring task needs another round. The leader does not pass it on.
 pub const AGAIN: u16 = 7;

@@ -1,4 +1,4 @@
-//! Command line ↔ coordinator: questions, and the few orders of an operator. One request, one reply.
+//! Command line ↔ coordinator: an operator's queries and commands. Each request gets one reply.
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -17,7 +17,7 @@ use crate::wire::members::Members;
 use crate::wire::note::Note;
 use crate::wire::record::{Moment, Page};
 
-/// What an operator asks.
+/// An operator's request. Only the leader answers, unless a variant says otherwise.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Question {
     /// Coordinators, workers, totals.
@@ -26,69 +26,69 @@ pub enum Question {
     Jobs,
     /// One job with its batches.
     Job(JobId),
-    /// Why a task is not running, or what became of it.
+    /// Why a task is not running, or how it ended.
     Explain(TaskId),
-    /// End a job.
+    /// Cancels a job.
     CancelJob(JobId),
-    /// End a batch.
+    /// Cancels a batch.
     CancelBatch(BatchId),
-    /// End one task.
+    /// Cancels one task.
     CancelTask(TaskId),
-    /// End all tasks of a job that are of a group.
+    /// Cancels all tasks of a job that belong to the named group.
     CancelGroup(JobId, String),
-    /// Blobs of which the leader knows a holder.
+    /// The blobs that have a known holder.
     Blobs,
-    /// What has happened to the tasks of a job.
+    /// One page of a job's record of attempts.
     Record {
         job: JobId,
-        /// Where the page begins: 0, or what the page before says.
+        /// 0 for the first page, then [`Page::next`].
         from: u64,
     },
-    /// What the tasks of a job say: their last lines, and how far they are.
+    /// The latest log lines and the progress of a job's tasks.
     Said(JobId),
-    /// Of the result cache.
+    /// A request to the result cache.
     Cache(CacheQuestion),
-    /// How the coordinator that is asked takes part, whoever leads.
+    /// The status of the asked coordinator itself. Any coordinator answers.
     Own,
-    /// Change who may come in.
+    /// Adds or removes a token, or revokes an identity.
     Trust(Change),
-    /// Tokens for joining.
+    /// The join tokens.
     Tokens,
-    /// Who is connected, has joined with a token, or is revoked.
+    /// The identities that are connected, have joined with a token, or are revoked.
     Identities,
-    /// Who the coordinators are, as the one that is asked knows it, whoever leads.
+    /// The asked coordinator's list of members. Any coordinator answers.
     Members,
-    /// Take the next step of a change of the coordinators. To be asked again until it is done.
+    /// Takes the next step of a membership change. The caller repeats it until the change is done.
     ChangeMembers(MemberChange),
-    /// The jobs that the leader has, with all that they have done so far.
+    /// Summaries of the jobs that the leader still has.
     Running,
-    /// One of them. The leader hands what it has observed to the history first.
+    /// One of those jobs. The leader first passes its observations to the history.
     Live(JobId),
-    /// The jobs that are over.
+    /// Summaries of finished jobs.
     Over,
-    /// What the history has of a job.
+    /// One excerpt of a job's history.
     History {
         job: JobId,
-        /// Where the excerpt begins: 0, or what the one before says.
+        /// 0 for the first excerpt, then [`Excerpt::next`].
         from: u64,
     },
-    /// Where the coordinator that is asked serves its pages, whoever leads.
+    /// The URL of the asked coordinator's dashboard. Any coordinator answers.
     Dashboard {
-        /// Whether the link is to log in whoever asks, once.
+        /// Whether the URL should include a one-time login.
         login: bool,
     },
 }
 
-/// A change of who the coordinators are: one comes, one goes, or one takes the place of another.
+/// A membership change: adds a coordinator, removes one, or replaces one with another.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberChange {
-    /// Who comes, and where it is reached.
+    /// The coordinator to add, and its address.
     pub add: Option<(CoordinatorId, String)>,
-    /// Who goes.
+    /// The coordinator to remove.
     pub remove: Option<CoordinatorId>,
 }
 
-/// The answer.
+/// The reply to a [`Question`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Answer {
     /// To [`Question::Status`].
@@ -97,15 +97,15 @@ pub enum Answer {
     Jobs(Jobs),
     /// To [`Question::Job`].
     Job(JobView),
-    /// To [`Question::Explain`]: lines for people, from the general to the particular.
+    /// To [`Question::Explain`]: lines of text, the most general first.
     Explanation(Vec<String>),
-    /// Done, or already so.
+    /// The command was carried out, or had nothing to change.
     Done(String),
-    /// Not to be had: what and why.
+    /// The subject of the request was not found. The text says what and why.
     Unknown(String),
-    /// This coordinator does not lead; ask there.
+    /// This coordinator is not the leader.
     NotLeader {
-        /// The leader, where one is known.
+        /// The leader to ask instead, if known.
         leader: Option<CoordinatorId>,
     },
     /// To [`Question::Blobs`].
@@ -118,7 +118,7 @@ pub enum Answer {
     Cache(CacheAnswer),
     /// To [`Question::Own`].
     Own(OwnView),
-    /// It was understood, and is not done: why.
+    /// The request was understood and refused. The text says why.
     Refused(String),
     /// To [`Question::Tokens`].
     Tokens(Vec<(TokenId, Token)>),
@@ -126,9 +126,9 @@ pub enum Answer {
     Identities(Identities),
     /// To [`Question::Members`].
     Members(Members),
-    /// A step of what was asked for is taken, and more are to come: what is being done.
+    /// One step was taken and more remain. The text describes the step.
     Underway(String),
-    /// The next step needs somebody who does not answer: who, and what to do. He may be there in a moment.
+    /// The next step needs a node that does not answer yet. The text names it and says what to do.
     Awaits(String),
     /// To [`Question::Running`] and [`Question::Over`].
     Summaries(Summaries),
@@ -136,7 +136,7 @@ pub enum Answer {
     Live(Box<Live>),
     /// To [`Question::History`].
     History(Box<Excerpt>),
-    /// To [`Question::Dashboard`]: no link if it serves no pages.
+    /// To [`Question::Dashboard`]. `link` is `None` if the coordinator serves no dashboard.
     Dashboard { coordinator: CoordinatorId, link: Option<String> },
 }
 
@@ -150,94 +150,90 @@ impl Answer {
     }
 }
 
-/// Everybody of whom the leader knows.
+/// The identities known to the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Identities {
-    /// By their names; at most [`crate::trust::IDENTITIES_SHOWN_MAX`].
+    /// Sorted by name; at most [`crate::trust::IDENTITIES_SHOWN_MAX`].
     pub identities: Vec<IdentityView>,
-    /// How many more there are.
+    /// Number of identities left out.
     pub more: u64,
 }
 
-/// A name at a glance.
+/// One identity.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdentityView {
-    /// That in the certificates.
+    /// The name in its certificates.
     pub name: String,
-    /// What its holder is, if he is connected or has joined with a token.
+    /// Known only if it is connected or has joined with a token.
     pub role: Option<Role>,
-    /// What he has got for a token; `allhands init` tells nobody what it issues.
+    /// The certificate issued for a token. The cluster does not know those that `allhands init` issues.
     pub issued: Option<Issued>,
-    /// Whether he is there.
     pub is_connected: bool,
-    /// Whether he is not let in any more.
     pub is_revoked: bool,
 }
 
-/// What a coordinator says of itself.
+/// A coordinator's view of itself.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OwnView {
     pub coordinator: CoordinatorId,
-    /// Whom it hears as the leader, or that it leads itself.
+    /// The leader that it hears from; its own id if it leads.
     pub leader: Option<CoordinatorId>,
-    /// Whether its log has all that it has promised: one that lost its directory copies what the others have.
+    /// Whether its log has every entry that it ever acknowledged. False while it recovers from a lost directory.
     pub whole: bool,
 }
 
-/// How many tasks' progress is shown.
+/// Most tasks in [`SaidView::progress`].
 pub const PROGRESS_SHOWN_MAX: usize = 1000;
 
-/// What the tasks of a job say.
+/// Log lines and progress of a job's tasks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SaidView {
-    /// When this was asked.
+    /// The time of the request.
     pub now: Moment,
-    /// The last lines, oldest first, with when the leader heard each. Never progress.
+    /// The latest lines, oldest first, each with the time at which the leader received it. Contains no progress notes.
     pub lines: Vec<(Moment, Note)>,
-    /// How many older lines there were that are not known any more.
+    /// Number of older lines that were dropped.
     pub forgotten: u64,
-    /// Tasks that run and have said how far they are: how much is done of how much. At most
-    /// [`PROGRESS_SHOWN_MAX`].
+    /// `(task, done, total)` of running tasks that have reported progress. At most [`PROGRESS_SHOWN_MAX`].
     pub progress: Vec<(TaskId, u64, u64)>,
 }
 
-/// Blobs of which the leader knows a holder.
+/// The blobs that have a known holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blobs {
-    /// In the order of their ids; at most [`BLOBS_SHOWN_MAX`].
+    /// Sorted by id; at most [`BLOBS_SHOWN_MAX`].
     pub blobs: Vec<BlobView>,
-    /// How many more there are.
+    /// Number of blobs left out.
     pub more: u64,
 }
 
-/// Blobs in one [`Answer::Blobs`]: with 8 names of 32 bytes each, half of what a message may have.
+/// Most blobs in one [`Answer::Blobs`]. With 8 names of 32 bytes each, they fill half a message.
 pub const BLOBS_SHOWN_MAX: usize = 1024;
 
-/// Names of workers, and of clients, in one [`BlobView`].
+/// Most worker names, and most client names, in one [`BlobView`].
 pub const BLOB_NAMES_SHOWN_MAX: usize = 8;
 
-/// Bytes of such a name that are shown.
+/// Those names are truncated to this length.
 pub const BLOB_NAME_BYTES_MAX: usize = 48;
 
-/// A blob at a glance.
+/// One blob and its holders.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobView {
     pub blob: BlobId,
-    /// Workers that hold it, by the names in their certificates, and whether all of it; a few of them.
+    /// Some of the workers that hold it: the certificate name, and whether the copy is complete.
     pub workers: Vec<(String, bool)>,
     /// How many workers hold it.
     pub workers_count: u32,
-    /// Owners of the sessions that offer it; a few of them.
+    /// The owners of some of the sessions that offer it.
     pub clients: Vec<String>,
     /// How many sessions offer it.
     pub clients_count: u32,
     /// How many workers want it.
     pub wanted_by: u32,
-    /// How long it is.
     pub bytes: u64,
-    /// How many sessions have handles on it: they offer it, or workers keep it for them.
+    /// How many sessions have handles on it. Such a session offers it, or has workers keep it.
     pub handles: u32,
-    /// How many workers were told to keep it: for them, for a cached result, or for a job that goes on without its client.
+    /// How many workers were told to keep it, for a session, a cached result or a detached job.
     pub kept_by: u32,
 }
 
@@ -251,15 +247,15 @@ pub struct Status {
     pub coordinators: Vec<CoordinatorView>,
     /// All workers of the roster, and those that were lost lately.
     pub workers: Vec<WorkerView>,
-    /// Jobs that are not over.
+    /// Number of unfinished jobs.
     pub jobs: u32,
-    /// Tasks that wait.
+    /// Number of waiting tasks.
     pub pending: u64,
-    /// Tasks that are with a worker.
+    /// Number of tasks assigned to workers.
     pub running: u64,
-    /// Slots of workers that take tasks, with nothing in them.
+    /// Free slots on workers that accept tasks.
     pub idle_slots: u32,
-    /// The protocol that all coordinators speak.
+    /// The protocol version that all coordinators speak.
     pub protocol: u16,
 }
 
@@ -267,20 +263,19 @@ pub struct Status {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CoordinatorView {
     pub coordinator: CoordinatorId,
-    /// Where the cluster was told that it is.
+    /// Its address in the membership list.
     pub address: String,
-    /// How long ago the leader has heard it; `None` if it never did, or for the leader itself.
+    /// Time since the leader last heard from it. `None` if it never did, and for the leader itself.
     pub heard_ms: Option<u64>,
-    /// How many entries of the log it lacks; `None` if that is not known.
+    /// How many log entries it lacks, if known.
     pub behind: Option<u64>,
 }
 
 /// How a worker was lost.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
-    /// How long ago.
     pub ago_ms: u64,
-    /// Whether its connection stood, and it was silent all the same.
+    /// Whether it fell silent while its connection was still open.
     pub silent: bool,
 }
 
@@ -292,20 +287,20 @@ pub struct WorkerView {
     pub name: String,
     /// Whether it is registered with this leader.
     pub present: bool,
-    /// Whether it takes nothing new.
+    /// Whether it has stopped accepting tasks.
     pub draining: bool,
-    /// What it has.
+    /// Its total resources.
     pub resources: Resources,
-    /// Tasks that it holds.
+    /// Number of tasks assigned to it.
     pub tasks: u64,
-    /// Why there is a program that it could not run, a moment ago: its disk is full, say.
+    /// Why it recently could not run a program, such as a full disk.
     pub refuses: Option<String>,
-    /// That it was lost; what it held has gone to others.
+    /// Set if it was lost. Its tasks have then gone to other workers.
     pub lost: Option<Loss>,
 }
 
 impl WorkerView {
-    /// How it stands, in a word.
+    /// The worker's state as one word.
     pub const fn state(&self) -> &'static str {
         match (self.present, self.draining) {
             _ if self.lost.is_some() => "lost",
@@ -316,16 +311,16 @@ impl WorkerView {
     }
 }
 
-/// Jobs that [`Jobs`] names, the latest: of 300 bytes each that is a third of a reply.
+/// Most jobs in [`Jobs`]. At 300 bytes each, they fill a third of a reply.
 pub const JOBS_SHOWN_MAX: usize = 1000;
 
-/// Batches that [`JobView`] names: of 200 bytes each that is a fifth of a reply.
+/// Most batches in [`JobView`]. At 200 bytes each, they fill a fifth of a reply.
 pub const BATCHES_SHOWN_MAX: usize = 1000;
 
-/// What is shown of a name of a job, an owner or a batch, in bytes.
+/// Names of jobs, owners and batches are truncated to this length.
 pub const TEXT_SHOWN_BYTES_MAX: usize = 128;
 
-/// As much of such a name as is shown.
+/// Truncates a name to [`TEXT_SHOWN_BYTES_MAX`].
 pub fn shown(text: &str) -> String {
     text[..text.floor_char_boundary(TEXT_SHOWN_BYTES_MAX)].into()
 }
@@ -333,9 +328,9 @@ pub fn shown(text: &str) -> String {
 /// All jobs at a glance.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Jobs {
-    /// The latest, at most [`JOBS_SHOWN_MAX`], in the order of their ids.
+    /// The latest jobs, sorted by id; at most [`JOBS_SHOWN_MAX`].
     pub jobs: Vec<JobSummary>,
-    /// How many there are before them.
+    /// Number of older jobs left out.
     pub more: u64,
 }
 
@@ -343,32 +338,31 @@ pub struct Jobs {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct JobSummary {
     pub job: JobId,
-    /// For people.
+    /// Display name.
     pub name: String,
-    /// Whose certificate opened it.
+    /// The name in the certificate that opened it.
     pub owner: String,
-    /// Its batches that are not forgotten.
+    /// Number of its batches that are not yet forgotten.
     pub batches: u64,
-    /// Their tasks so far.
+    /// Tasks of those batches so far.
     pub tasks: u64,
-    /// Of these, how many ended.
+    /// Tasks that have ended.
     pub ended: u64,
-    /// Of these, without a value.
+    /// Tasks that have ended without a value.
     pub failed: u64,
-    /// Tasks that are with a worker.
+    /// Tasks assigned to workers.
     pub running: u64,
-    /// Executions, and calls of tasks, that have not ended.
+    /// Executions, and calls made by tasks, that have not ended.
     pub open: u64,
 }
 
 /// A job with its batches.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct JobView {
-    /// At a glance.
     pub summary: JobSummary,
-    /// At most [`BATCHES_SHOWN_MAX`], those that are not over first, then in the order of coming.
+    /// At most [`BATCHES_SHOWN_MAX`]: unfinished batches first, then in order of arrival.
     pub batches: Vec<BatchView>,
-    /// How many more there are.
+    /// Number of batches left out.
     pub more: u64,
 }
 
@@ -376,19 +370,19 @@ pub struct JobView {
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct BatchView {
     pub batch: BatchId,
-    /// For people.
+    /// Display name.
     pub name: String,
-    /// The group that its tasks are of.
+    /// The group of its tasks.
     pub group: Option<String>,
     /// Tasks so far.
     pub tasks: u32,
-    /// Whether that is all.
+    /// Whether `tasks` is final.
     pub sealed: bool,
     /// Tasks that ended.
     pub ended: u32,
-    /// Of these, without a value.
+    /// Tasks that ended without a value.
     pub failed: u32,
-    /// Tasks that are with a worker.
+    /// Tasks assigned to workers.
     pub running: u32,
     /// Whether it was cancelled or has failed.
     pub stopped: bool,

@@ -1,4 +1,7 @@
 //! Client ↔ coordinator.
+//!
+//! A client starts each connection with [`FromClient::Attach`]. After [`ToClient::Attached`] it resends whatever the
+//! leader lacks. A *detached* job is one that keeps running without its client.
 
 use alloc::string::String;
 use alloc::sync::Arc;
@@ -23,72 +26,67 @@ use crate::wire::members::Members;
 use crate::wire::needs::Needs;
 use crate::wire::note::Note;
 
-/// Acknowledges a batch as a whole: all its outcomes and [`ToClient::Ended`] were received, it can be
-/// forgotten. To be said again over the next connection, where it may have been lost. A mere count of outcomes may be complete before the end is known: it forgets nothing.
+/// In [`FromClient::Acknowledge`]: the client has all outcomes of the batch and its end ([`ToClient::Ended`]), so the
+/// cluster can forget the batch. Resent on the next connection if it may have been lost. An ordinary count never makes
+/// the cluster forget a batch, because it can be complete before the client knows of the end.
 pub const DONE_WITH_BATCH: u32 = u32::MAX;
 
-/// What a client says. Everything that changes the cluster names itself, so that saying it again (to
-/// the next leader) changes nothing: batches by id, appends by their place, requests by their number.
+/// A message from a client. Messages that change the cluster are idempotent, so they can be resent to the next leader:
+/// a batch is identified by its id, an append by its first task, and a request by its number.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum FromClient {
-    /// First on each connection: who speaks, and which outcomes it has of its batches.
+    /// Starts each connection: names the session and the outcomes that it already has.
     Attach {
-        /// The client's stay.
         session: SessionId,
-        /// Requests below are answered and known to be.
+        /// The low-water mark: the client has the answers to all requests below it.
         low: RequestId,
-        /// For each batch that is not over: how many outcome segments were received.
+        /// For each unfinished batch, the number of outcome segments received.
         batches: Vec<(BatchId, u32)>,
     },
-    /// Still here. Sent every [`crate::limit::HEARTBEAT_MS`] when nothing else is.
+    /// A heartbeat. Sent every [`crate::limit::HEARTBEAT_MS`] when nothing else is.
     Alive,
-    /// It has this program, and gives it to each coordinator that lacks it, whether it leads or not: a job that goes on
-    /// without its client is to outlive leaders as well. Answered by [`ToClient::HasProgram`]. Said over each
-    /// connection.
+    /// Offers the program to a coordinator, leader or not, so that a detached job survives a change of leader. Sent on
+    /// each connection. Answered by [`ToClient::HasProgram`].
     Program(Program),
-    /// Open a job for `program`.
+    /// Opens a job. Answered by [`ToClient::JobOpened`] or [`ToClient::Refused`].
     OpenJob {
-        /// Its dedup.
+        /// Deduplicates the request.
         request: RequestId,
-        /// What runs.
         program: Program,
-        /// For people.
+        /// Display name.
         name: String,
-        /// Whether it goes on without its client, and for how many milliseconds its outcomes stay once it is
-        /// over and nobody is attached to it.
+        /// Set for a detached job: how many milliseconds its outcomes are kept once it is over and no client is attached.
         detached: Option<u64>,
     },
-    /// Open a batch; it grows by `Append` until `Seal`. What is known of both at once comes along, so
-    /// that a call of one task is one message.
+    /// Opens a batch, which grows by `Append` until `Seal`. It can carry the first tasks and the seal, so a short call
+    /// is a single message.
     OpenBatch {
-        /// Its id: `BatchId::of_session` of the next field.
+        /// `BatchId::of_session` of `sequence`.
         batch: BatchId,
-        /// The session's how-manieth batch, from 0: its dedup, also when the batch is long forgotten.
+        /// The batch's number in the session, from 0. Deduplicates the batch, even after it was forgotten.
         sequence: u32,
-        /// The session's how-manieth batch is the first of the call that it is part of, itself as a rule:
-        /// `n_jobs` is the call's.
+        /// The `sequence` of the first batch of the same call, usually this one. `n_jobs` limits the call as a whole.
         call: u32,
         job: JobId,
-        /// What its tasks share.
         spec: Arc<BatchSpec>,
-        /// The context that its tasks share (`map_with`), encoded; empty when there is none.
+        /// The encoded context of `map_with`; empty if there is none.
         context: Bulk,
-        /// How many tasks it begins with.
+        /// Number of tasks in `segment`.
         tasks: u32,
-        /// Their argument segment; empty when there are none.
+        /// The arguments of the first tasks; empty if `tasks` is 0.
         segment: Bulk,
-        /// Whether that is all.
+        /// Whether no more tasks follow.
         sealed: bool,
-        /// Whether its outcomes stay until the batch is forgotten, consumed or not: others may ask for them.
+        /// Whether outcomes stay until the batch is forgotten, even if acknowledged, because others may ask for them.
         kept: bool,
-        /// Which of these tasks name which others, in order of the former; at most
+        /// References from these tasks to other tasks, sorted by the referring task. At most
         /// [`crate::limit::MENTIONS_MAX`].
         mentions: Vec<Mention>,
     },
-    /// The next tasks of a batch.
+    /// Adds tasks to a batch.
     Append {
         batch: BatchId,
-        /// Index of the segment's first task: its dedup.
+        /// Index of the segment's first task. Deduplicates the append.
         first: u32,
         tasks: u32,
         /// The argument segment.
@@ -96,127 +94,124 @@ pub enum FromClient {
         /// As in `OpenBatch`.
         mentions: Vec<Mention>,
     },
-    /// A batch is complete at this many tasks.
+    /// Closes a batch: no more tasks follow.
     Seal {
         batch: BatchId,
-        /// How many tasks it has.
+        /// The final number of tasks.
         tasks: u32,
     },
-    /// Of each of these batches, the first so many outcome segments, in order of commit, were
-    /// consumed; [`DONE_WITH_BATCH`] once its end was received as well.
+    /// For each batch, the number of outcome segments consumed, in commit order. [`DONE_WITH_BATCH`] once its end was
+    /// received as well.
     Acknowledge(Vec<(BatchId, u32)>),
-    /// End a batch: what has not ended becomes `Cancelled`.
+    /// Cancels a batch. Its unfinished tasks end as `Cancelled`.
     Cancel {
         batch: BatchId,
-        /// For people.
+        /// Shown to users.
         reason: String,
     },
-    /// A piece of the program that the coordinator asked for.
+    /// The answer to [`ToClient::WantProgram`].
     ProgramPiece { program: ProgramId, piece: Piece, bytes: Bulk },
-    /// The client is done: cancel what it left, forget it.
+    /// Ends the session: the cluster cancels the work that it leaves behind, and forgets it.
     Detach,
-    /// End these tasks of a batch: those that have not ended become `Cancelled`, the others go on.
+    /// Cancels the unfinished tasks in a range. The rest of the batch continues.
     CancelTasks { batch: BatchId, range: TaskRange },
-    /// The client has these blobs, whole, and serves them to whoever it is told wants them
-    /// ([`ToClient::Wanted`]). Said again after each attach; at most [`crate::limit::BLOB_NEWS_MAX`] at a
-    /// time, [`crate::limit::SESSION_OFFERS_MAX`] in all.
+    /// The client has complete copies of these blobs, and serves them on [`ToClient::Wanted`]. Resent after each
+    /// attach. At most [`crate::limit::BLOB_NEWS_MAX`] per message and [`crate::limit::SESSION_OFFERS_MAX`] in total.
     Offer { blobs: Vec<Offer> },
-    /// It does not offer these any more.
+    /// Undoes `Offer`.
     Withdraw { blobs: Vec<BlobId> },
-    /// It wants a blob that a task has left with its worker, and asks who has it: answered by
-    /// [`ToClient::Holders`], more than once if need be. Said again after each attach; at most
-    /// [`crate::limit::SESSION_WANTS_MAX`] at a time.
+    /// Asks who holds a blob that a task has left on its worker. Answered by [`ToClient::Holders`], possibly more than
+    /// once. Resent after each attach. At most [`crate::limit::SESSION_WANTS_MAX`] at a time.
     WantBlob {
         blob: BlobRef,
-        /// Whether those who were named cannot be reached: then a coordinator passes its chunks on.
+        /// Set if the named holders are unreachable. A coordinator then relays the chunks.
         pass_on: bool,
     },
-    /// It has this blob, or wants it no more.
+    /// Undoes `WantBlob`: the client has the blob, or no longer needs it.
     UnwantBlob { blob: BlobId },
-    /// It waits for the outcomes of these tasks, which are of no batch of its own: answered by
-    /// [`ToClient::Given`], each when it is there. Said again after each attach; at most
-    /// [`crate::limit::AWAITED_MAX`] at a time, and in all.
+    /// Asks for outcomes of tasks outside the client's own batches. Each comes in a [`ToClient::Given`] once it exists.
+    /// Resent after each attach. At most [`crate::limit::AWAITED_MAX`], per message and in total.
     Await(Vec<Awaited>),
-    /// It does not wait for these any more.
+    /// Undoes `Await`.
     Unawait(Vec<Awaited>),
-    /// It asks the result cache: answered by [`ToClient::CacheSays`]. Said again after each attach.
+    /// A request to the result cache. Answered by [`ToClient::CacheSays`]. Resent after each attach.
     AskCache {
-        /// By what it knows the answer.
+        /// Repeated in the answer.
         request: u64,
         question: CacheQuestion,
     },
-    /// Attach to a job that runs on without a client: answered by [`ToClient::JobAttached`], or refused.
+    /// Attaches to a detached job. Answered by [`ToClient::JobAttached`] or [`ToClient::Refused`].
     AttachJob {
-        /// Its dedup, of the same numbers as those of `OpenJob`.
+        /// Deduplicates the request. Shares its numbering with `OpenJob`.
         request: RequestId,
         job: JobId,
     },
-    /// It reads these batches of a job that it has attached to, each from this outcome segment on: they come as those
-    /// of its own batches do. Said again after each attach; at most [`crate::limit::READING_MAX`] in all.
+    /// Subscribes to batches of an attached job, each from the given outcome segment on. The outcomes arrive like those
+    /// of the client's own batches. Resent after each attach. At most [`crate::limit::READING_MAX`] in total.
     Read(Vec<(BatchId, u32)>),
-    /// It wants to see how far a job is that it has attached to: answered by [`ToClient::JobSeen`].
+    /// Asks for the progress of an attached job. Answered by [`ToClient::JobSeen`].
     LookAtJob(JobId),
-    /// End a job: what of it has not ended becomes `Cancelled`.
+    /// Cancels a job. Its unfinished tasks end as `Cancelled`.
     CancelJob {
         job: JobId,
-        /// For people.
+        /// Shown to users.
         reason: String,
     },
-    /// End all tasks of the session's jobs that are of a group, those that others have called too.
+    /// Cancels a group's tasks in all jobs of the session, including tasks called by other tasks.
     CancelGroup { group: String },
-    /// It has handles on these blobs: workers have to keep them. Said again after each attach; at most
-    /// [`crate::limit::BLOB_NEWS_MAX`] at a time, [`crate::limit::SESSION_KEEPS_MAX`] in all.
+    /// The client has handles on these blobs, so workers must keep them. Resent after each attach. At most
+    /// [`crate::limit::BLOB_NEWS_MAX`] per message and [`crate::limit::SESSION_KEEPS_MAX`] in total.
     Keep {
         blobs: Vec<Keep>,
-        /// Whether everything was said since the attach: what was not, it has let go.
+        /// Whether the list sent since the attach is now complete. The leader then releases every blob not in it.
         all: bool,
     },
-    /// It has no handle on these any more.
+    /// Undoes `Keep`: the client has no handle on these blobs any more.
     LetGo { blobs: Vec<BlobId> },
-    /// It has, or has had kept, all that the outcomes of these tasks name: their workers need not keep it for the
-    /// batch's sake.
+    /// The client has fetched, or sent `Keep` for, every blob that these tasks' outcomes refer to. Workers no longer
+    /// need to keep those blobs for the batch.
     Fetched { batch: BatchId, tasks: Vec<TaskRange> },
-    /// What the tasks map that `OpenBatch` or `Append` brings next: said right before it, and again with it.
+    /// The chunks that the tasks of the next `OpenBatch` or `Append` map. Sent, and resent, right before that message.
     Needs {
         batch: BatchId,
         /// Index of the first of these tasks.
         first: u32,
         needs: Needs,
     },
-    /// Calls of a job that goes on without the client name these: workers are to keep them for as long as the job needs
-    /// them. Answered by [`ToClient::Entrusted`], more than once if need be, and said again after each attach until all of
-    /// it is kept; at most [`crate::limit::BLOB_NEWS_MAX`] at a time, [`crate::limit::JOB_BLOBS_MAX`] in all.
+    /// Calls of a detached job refer to these blobs, so workers must keep them while the job needs them. Answered by
+    /// [`ToClient::Entrusted`], possibly more than once. Resent after each attach until all are kept. At most
+    /// [`crate::limit::BLOB_NEWS_MAX`] per message and [`crate::limit::JOB_BLOBS_MAX`] in total.
     Entrust { job: JobId, blobs: Vec<Entrusted> },
-    /// How long the session may be away before its jobs are cancelled, in milliseconds; else [`CLIENT_LEASE_MS`]. Said
-    /// after each attach.
+    /// How many milliseconds the session may be disconnected before its jobs are cancelled. The default is
+    /// [`CLIENT_LEASE_MS`]. Sent after each attach.
     ///
     /// [`CLIENT_LEASE_MS`]: crate::limit::CLIENT_LEASE_MS
     Lease(u32),
 }
 
-/// A blob that workers are to keep for a job that goes on without its client.
+/// A blob that workers must keep for a detached job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entrusted {
     pub blob: BlobRef,
-    /// How many of them: at most [`crate::limit::REPLICAS_MAX`].
+    /// Number of copies; at most [`crate::limit::REPLICAS_MAX`].
     pub replicas: u8,
 }
 
-/// How it stands with a blob that a client has entrusted to workers.
+/// The state of a blob named in [`FromClient::Entrust`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Placement {
-    /// As many workers have it as are wanted, or as can.
+    /// It has the requested number of copies, or as many as possible.
     Kept,
-    /// It is on its way to one.
+    /// A worker is fetching it.
     Coming,
-    /// There is no worker that could take it.
+    /// No worker is available to take it.
     NoWorker,
-    /// Every worker that was asked could not take it; why the last of them could not. At most
+    /// Every worker that was asked refused it. Carries the last one's reason, at most
     /// [`crate::limit::REFUSAL_BYTES_MAX`] long.
     Refused(String),
     /// Nobody has it.
     Lost,
-    /// The job needs more blobs than one may.
+    /// The job needs more than [`crate::limit::JOB_BLOBS_MAX`] blobs.
     TooMany,
 }
 
@@ -224,23 +219,22 @@ pub enum Placement {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Offer {
     pub blob: BlobRef,
-    /// The path of the file in place that it was, if that is not what it was any more: nobody can have it from this
-    /// client. At most [`crate::limit::CHANGED_PATH_BYTES_MAX`] long.
+    /// Set if the blob was a file used in place that has since changed, so the client can no longer serve it. The
+    /// file's path, at most [`crate::limit::CHANGED_PATH_BYTES_MAX`] long.
     pub changed: Option<String>,
     /// Whether a leader has told the client to hold it ([`ToClient::Hold`]).
     pub held: bool,
 }
 
-/// A blob that workers are to keep for a session.
+/// A blob that workers must keep for a session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Keep {
     pub blob: BlobRef,
-    /// How many of them: at most [`crate::limit::REPLICAS_MAX`].
+    /// Number of copies; at most [`crate::limit::REPLICAS_MAX`].
     pub replicas: u8,
-    /// Who has all of it, as far as the session knows.
+    /// A worker with a complete copy, as far as the session knows.
     pub at: Option<WorkerId>,
-    /// Whether the session can have it made again: then a task that finds it lost waits for that
-    /// ([`ToClient::Lost`]).
+    /// Whether the session can recompute it. If so, a task that finds it lost waits for that ([`ToClient::Lost`]).
     pub again: bool,
 }
 
@@ -285,136 +279,130 @@ impl Carries for FromClient {
     }
 }
 
-/// What a coordinator says to a client.
+/// A message from a coordinator to a client.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ToClient {
-    /// The leader has taken the session; what follows is its view of the batches that were named, and
-    /// everything that was sent and is not in it must be sent again.
+    /// The leader has accepted the session. The client must resend everything that `batches` does not cover.
     Attached {
         /// The leader's term.
         term: Term,
-        /// For each batch named in `Attach` that the cluster knows: its tasks so far.
+        /// For each batch named in `Attach` that the cluster knows, its number of tasks so far.
         batches: Vec<(BatchId, u32)>,
         /// Slots of the cluster.
         slots: u32,
     },
-    /// Who leads now. Sent by every coordinator, whenever it learns of a change.
+    /// Names the current leader. Every coordinator sends it when it learns of a change.
     Leader {
-        /// Since which term.
+        /// The leader's term.
         term: Term,
         leader: CoordinatorId,
     },
-    /// A job is open.
+    /// The answer to [`FromClient::OpenJob`].
     JobOpened {
-        /// The request.
         request: RequestId,
-        /// The job.
         job: JobId,
     },
-    /// What of these batches is committed.
+    /// How many tasks of these batches are committed.
     Appended(Vec<Appended>),
     /// The next outcomes of a batch.
     Outcomes {
         batch: BatchId,
-        /// Their place in the order of commit, from 0.
+        /// The segment's number within the batch, in commit order, from 0.
         sequence: u32,
-        /// The tasks.
         range: TaskRange,
-        /// The outcome segment of just these tasks.
+        /// The outcomes of exactly the tasks in `range`.
         segment: Bulk,
-        /// Whether the batch is over with this, every task having its outcome.
+        /// Whether this ends the batch, with an outcome for every task. No `Ended` follows then.
         last: bool,
     },
-    /// A batch is over and that was not said with its last outcomes: after `segments` outcome segments nothing follows.
+    /// A batch is over. Sent unless its last `Outcomes` had `last` set.
     Ended {
         batch: BatchId,
-        /// How many outcome segments it had.
+        /// The total number of its outcome segments.
         segments: u32,
-        /// Why tasks without an outcome have none; `None` when all have one.
+        /// The failure of all tasks that have no outcome; `None` if every task has one.
         rest: Option<Failed>,
     },
-    /// Send this piece of the program.
+    /// Asks for a [`FromClient::ProgramPiece`].
     WantProgram { program: ProgramId, piece: Piece },
-    /// A batch or job is not accepted; trying again cannot help.
+    /// A batch or request was refused. Retrying cannot help.
     Refused {
-        /// The batch, if it was one.
+        /// Set if a batch was refused.
         batch: Option<BatchId>,
-        /// The request, if it was one.
+        /// Set if a request was refused.
         request: Option<RequestId>,
         /// What is wrong and what to do.
         reason: String,
     },
-    /// The session's lease had run out: its batches are gone.
+    /// The session's lease has expired, and its batches are gone.
     SessionExpired,
-    /// Outcome segment `segment` of a batch cannot be read any more on this coordinator.
+    /// This coordinator can no longer read an outcome segment of a batch.
     SegmentUnreadable {
         batch: BatchId,
         segment: SegmentId,
-        /// What the disk said.
+        /// The storage error.
         reason: String,
     },
-    /// Slots of the cluster, when they change.
+    /// The cluster's number of slots has changed.
     Slots { slots: u32 },
-    /// Names of workers, for people: of all that there are after each `Attached`, then of those that join.
+    /// Display names of workers: all of them after each `Attached`, then those that join.
     Workers(Vec<(WorkerId, String)>),
-    /// A worker wants a blob that this client offers: dial its bulk endpoint, it will ask on that
-    /// connection.
+    /// A worker wants a blob that this client offers. The client dials the worker's bulk endpoint, and the worker
+    /// requests chunks over that connection.
     Wanted {
         blob: BlobId,
-        /// Who, and where to dial it.
+        /// The worker and its addresses.
         by: Holder,
     },
-    /// Which workers have chunks of a blob: the answer to [`FromClient::WantBlob`].
+    /// The answer to [`FromClient::WantBlob`].
     Holders {
         blob: BlobId,
-        /// Who, and whether they have all of it, as far as is known; at most
-        /// [`crate::limit::HOLDERS_NAMED_MAX`]. None: nobody has it.
+        /// Workers with chunks of the blob, and whether each is known to have all of it. Empty if nobody has it. At
+        /// most [`crate::limit::HOLDERS_NAMED_MAX`].
         holders: Vec<(Holder, bool)>,
     },
-    /// A task needs a blob that the client keeps, and nobody has it: make it again, or say with another
-    /// [`Keep`] that it cannot be. Said once for each try of such a task.
+    /// A task needs a blob that the client keeps, and no copy is left. The client recomputes it, or sends a [`Keep`]
+    /// without `again`. Sent once for each try of such a task.
     Lost { blob: BlobId },
-    /// The outcomes of tasks that the client awaits.
+    /// Outcomes requested with [`FromClient::Await`].
     Given(Vec<Given>),
-    /// The client is attached to a job that runs on without one. Its batches are the client's from now on: it may
-    /// [read](FromClient::Read) their outcomes.
+    /// The answer to [`FromClient::AttachJob`]. The client may now [read](FromClient::Read) the outcomes of the job's
+    /// batches.
     JobAttached {
-        /// The request.
         request: RequestId,
-        /// The job.
         job: JobId,
-        /// What it is called.
+        /// The job's display name.
         name: String,
-        /// Its batches, those that tasks have called left out; with `more`, others follow.
+        /// The job's batches, except those called by tasks.
         batches: Vec<JobBatch>,
-        /// Whether another message of the same request follows.
+        /// Whether another `JobAttached` follows with more batches.
         more: bool,
     },
-    /// How far a job is.
+    /// The answer to [`FromClient::LookAtJob`].
     JobSeen(JobSummary),
-    /// This coordinator has a program, durably.
+    /// This coordinator has stored the program durably.
     HasProgram(ProgramId),
-    /// What tasks of the client's jobs say, as far as it travels.
+    /// Log lines and progress of the client's tasks. Best effort.
     Said(Vec<Note>),
-    /// The result cache has outcomes of tasks that the client has just submitted. They come again once their arguments
-    /// and they are committed.
+    /// Cache hits for tasks that the client has just submitted, sent early. The same outcomes come again as `Outcomes`,
+    /// once the arguments and the outcomes are committed.
     Recalled {
-        /// Of which batch, a kept one.
+        /// A batch opened with `kept`.
         batch: BatchId,
         range: TaskRange,
-        /// They.
+        /// The outcomes.
         segment: Bulk,
     },
     /// The answer to [`FromClient::AskCache`].
     CacheSays { request: u64, answer: CacheAnswer },
-    /// How it stands with blobs that the client has entrusted to workers: said when it has changed.
+    /// The state of blobs named in [`FromClient::Entrust`]. Sent when it changes.
     Entrusted(Vec<(BlobId, Placement)>),
-    /// Calls that tasks have made need these blobs, which the client offers: it goes on offering them until
-    /// [`ToClient::LetGo`], whoever has handles on them. At most [`crate::limit::BLOB_NEWS_MAX`].
+    /// Calls made by tasks need these offered blobs. The client must keep offering them until [`ToClient::LetGo`], even
+    /// if it has no handle on them. At most [`crate::limit::BLOB_NEWS_MAX`].
     Hold(Vec<BlobId>),
-    /// No such call needs these any more.
+    /// Undoes `Hold`.
     LetGo(Vec<BlobId>),
-    /// Who the coordinators are. Sent by every coordinator, first and whenever that changes.
+    /// The list of coordinators. Every coordinator sends it first, and whenever it changes.
     Members(Members),
 }
 
@@ -422,22 +410,21 @@ pub enum ToClient {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JobBatch {
     pub batch: BatchId,
-    /// What it is called.
+    /// Display name.
     pub name: String,
-    /// The name of the type that its function returns; empty if it has several that return different ones.
+    /// The name of its function's return type; empty if its functions return different types.
     pub returns: String,
-    /// What that type is made of, as a hash; 0 where nobody has said.
+    /// A hash of that type's structure; 0 if unknown.
     pub shape: u64,
-    /// How many tasks it has.
     pub tasks: u32,
 }
 
-/// A batch has this many tasks, committed.
+/// The number of committed tasks of a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Appended {
     pub batch: BatchId,
     pub tasks: u32,
-    /// Whether that is all.
+    /// Whether `tasks` is final.
     pub sealed: bool,
 }
 

@@ -1,8 +1,8 @@
-//! Chunks: what somebody who lacks some says to somebody who has some, and back.
+//! The chunk protocol, between a node that lacks chunks and a node that has some.
 //!
-//! The opener of the link asks, the acceptor answers; two nodes that ask each other have a link each way,
-//! on the same connection. Requests are numbered by the asker and answered in any order. Chunks and the
-//! ids of a manifest are bulk: they never pass through the codec.
+//! The node that opens the link asks, and the other answers. Two nodes that ask each other have two links on one
+//! connection. The asker numbers its requests, and answers come in any order. Chunks and the ids of a manifest travel
+//! as bulk, outside the codec.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -15,31 +15,30 @@ use crate::bulk::{Bulk, Carries};
 use crate::id::BlobId;
 /// A set of chunks of one blob.
 pub use crate::range::RangeSet as ChunkSet;
-/// Neighbouring chunks of a blob: `start` is the first, `end` is behind the last.
+/// Consecutive chunks of a blob, `start..end`.
 pub use crate::range::TaskRange as ChunkRange;
 use crate::role::Role;
 
-/// Chunk ids in one [`Answer::Manifest`], at most: 1 MiB, enough for a blob of 32 GiB in one page.
+/// Most chunk ids in one [`Answer::Manifest`]: 1 MiB, which covers a blob of 32 GiB.
 pub const MANIFEST_PAGE_IDS_MAX: u32 = 1 << 15;
 
-/// Runs in one [`Answer::Have`], at most: what is beyond it is in the next one. 4,096 runs are some 30 KiB.
+/// Most ranges in one [`Answer::Have`], about 30 KiB. The rest goes into the next one.
 pub const HAVE_RUNS_MAX: usize = 1 << 12;
 
-/// Holders in one [`Answer::Have`], at most: more neighbours than anybody asks.
+/// Most nodes in one [`Answer::Have`]. This is more than a node asks at once.
 pub const HAVE_OTHERS_MAX: usize = 16;
 
-/// Holders that one [`Ask::Chunk`] may call failed.
+/// Most failed holders that one [`Ask::Chunk`] may list.
 pub const FAILED_MAX: usize = 8;
 
-/// Addresses of one node, at most.
+/// Most addresses of one node.
 pub const ADDRESSES_MAX: usize = 8;
 
-/// Who somebody is, as the certificate says.
+/// A node's identity, as in its certificate.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Node {
-    /// What it is.
     pub role: Role,
-    /// Its name, unique among those of its role.
+    /// Unique within the role.
     pub name: String,
 }
 
@@ -49,94 +48,84 @@ impl fmt::Display for Node {
     }
 }
 
-/// Somebody who has chunks, or will soon.
+/// A node that has chunks of a blob, or soon will.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Holder {
     pub node: Node,
-    /// Where its bulk endpoint may be dialled; the first that answers will do.
+    /// Addresses of its bulk endpoint. The first that answers is used.
     pub addresses: Vec<SocketAddr>,
 }
 
-/// What an asker says.
+/// A request to a holder.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Ask {
-    /// First on the link: where the asker itself may be dialled, so that others can be sent to it.
-    /// Nothing: nowhere.
+    /// First on the link: tells the holder where other nodes can be redirected to reach the asker.
     Here {
-        /// The addresses of its bulk endpoint.
+        /// The addresses of the asker's bulk endpoint; empty if it cannot be dialled.
         addresses: Vec<SocketAddr>,
     },
-    /// The ids of a blob's chunks, from `first` on.
+    /// Asks for a page of a blob's chunk ids.
     Manifest {
-        /// The asker's number for it.
         request: u64,
         blob: BlobId,
-        /// From which chunk on.
+        /// Index of the page's first chunk.
         first: u32,
     },
-    /// One chunk.
+    /// Asks for one chunk.
     Chunk {
-        /// The asker's number for it.
         request: u64,
         blob: BlobId,
         chunk: u32,
-        /// Who did not give it, so that the asker is not sent there again.
+        /// Holders that failed to deliver it. The asker is not redirected to them again.
         failed: Vec<Node>,
     },
-    /// This request needs no answer any more.
+    /// Withdraws a request.
     Cancel {
-        /// Its number.
         request: u64,
     },
-    /// Say which chunks of a blob are there, now and whenever more have come, and who else wants it.
+    /// Subscribes to [`Answer::Have`] for a blob: the holder's chunks, now and as more arrive, and other nodes that
+    /// want it.
     Follow { blob: BlobId },
-    /// Say no more about it.
+    /// Undoes `Follow`.
     Unfollow { blob: BlobId },
 }
 
-/// What a holder answers.
+/// A holder's message. `request` is the number of the [`Ask`] that it answers.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Answer {
-    /// Part of a manifest.
+    /// A page of a manifest.
     Manifest {
-        /// The asker's number.
         request: u64,
-        /// How long the blob is, in bytes.
+        /// The blob's length.
         bytes: u64,
-        /// The first chunk whose id is here.
+        /// Index of the first chunk in `ids`.
         first: u32,
         /// The ids, 32 bytes each.
         ids: Bulk,
     },
-    /// A chunk.
+    /// A whole chunk.
     Chunk {
-        /// The asker's number.
         request: u64,
-        /// All of it.
         bytes: Bulk,
     },
-    /// This holder has it, or will in a moment.
+    /// Ask `holder` instead, which has the chunk or soon will.
     Redirect {
-        /// The asker's number.
         request: u64,
-        /// Whom to ask instead.
         holder: Holder,
     },
-    /// It is not here and is not about to come.
+    /// The holder does not have it and does not expect it.
     NotHere {
-        /// The asker's number.
         request: u64,
     },
-    /// It may be here; too much is asked at the moment.
+    /// The holder may have it, but has too many requests now.
     Busy {
-        /// The asker's number.
         request: u64,
     },
-    /// These chunks are there too, and these nodes want the blob too. Only what was not said before.
+    /// An update after [`Ask::Follow`]. Lists only chunks and nodes that were not sent before.
     Have {
         blob: BlobId,
         chunks: Vec<ChunkRange>,
-        /// Nodes that want the blob too.
+        /// Other nodes that want the blob.
         others: Vec<Holder>,
     },
 }

@@ -1,22 +1,23 @@
 //! Worker ↔ executor, over a Unix socket of one machine.
 //!
-//! The executor connects and says [`FromExecutor::Hello`]; the worker answers
-//! [`ToExecutor::Welcome`], with the descriptor of the cell beside it. That the peer runs the program
-//! that it should is known by its process id: the worker started it. Then a batch's common part goes
-//! out once, before its first load, and outcomes come back, many to a frame. Which task runs, and
-//! which are taken back, is in the cell: no message a task.
+//! The executor connects and sends [`FromExecutor::Hello`]. The worker answers [`ToExecutor::Welcome`] and passes the
+//! cell's descriptor with it. The worker has started the executor, so it recognises it by its process id.
 //!
-//! Blobs and files are mapped by the executor itself. With the welcome comes the *counter*, a socket of
-//! whole messages on which it borrows them, and leaves long results, whichever of its threads has to: one
-//! message an [`Application`], with a socket for the [`Reply`] beside it, on which the descriptor comes. Both
-//! are one message through the codec.
+//! A *load* is a range of tasks for one executor. The data shared by a batch's tasks is sent once, before its first
+//! load. Outcomes come back many to a frame. The cell tracks which task runs and which are retracted, so there is no
+//! message per task.
+//!
+//! The executor maps blobs and files itself. The welcome also passes the *counter*, a message-oriented socket on which
+//! any of the executor's threads can request descriptors to map, or hand over long results. Each request is one
+//! [`Application`], sent with a socket on which the [`Reply`] and its descriptor come back. Both are encoded by the
+//! codec.
 //!
 //! ```text
 //! frame     head bytes u32 | bulk bytes u32 | head | bulk
 //! ```
-//! Integers are little-endian; the head is one message through the codec, the bulk its
-//! [`Bulk`] fields. Each side names its version in its first message. The lower one counts, and who
-//! does not speak that refuses: a program goes on while its worker is upgraded. For what may change, see [`frame`](crate::frame).
+//! Integers are little-endian. The head is one encoded message, and the bulk holds its [`Bulk`] fields. Each side names
+//! its version in its first message. The lower version is used, and a side that does not support it refuses. So a
+//! program keeps working when its worker is upgraded. For what may change, see [`frame`](crate::frame).
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -40,11 +41,11 @@ use crate::wire::note::TaskMessage;
 /// Version of these messages and of the cell.
 pub const VERSION: u16 = 10;
 
-/// The oldest one that is spoken as well.
+/// The oldest supported version.
 pub const OLDEST_VERSION: u16 = 10;
 
-/// Where an executor finds its worker: `PID:PATH`, the worker's process and the socket to connect to.
-/// A process is meant only if its parent is that process.
+/// The environment variable that tells an executor where its worker is: `PID:PATH`, the worker's process id and socket.
+/// It applies only to a process whose parent has that id.
 pub const SOCKET_VARIABLE: &str = "ALLHANDS_EXECUTOR";
 
 /// Length of a frame's header.
@@ -53,189 +54,185 @@ pub const HEADER_BYTES: usize = 8;
 /// Longest head: the function table and environment of a batch.
 pub const HEAD_BYTES_MAX: usize = 4 << 20;
 
-/// Longest bulk: a load's argument segments, or the outcomes of one flush. Memory for it is taken as
-/// it arrives, so a lying header costs nothing.
+/// Longest bulk: a load's argument segments, or the outcomes of one flush. Memory is allocated as the bytes arrive, so
+/// a false header costs nothing.
 pub const BULK_BYTES_MAX: usize = 1 << 30;
 
-/// What a worker says.
+/// A message from a worker to an executor.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ToExecutor {
-    /// First. The descriptors of the cell and of the counter come with its bytes, in this order.
+    /// The first message. The descriptors of the cell and of the counter are passed with it, in this order.
     Welcome {
         /// [`VERSION`] of the worker.
         version: u16,
-        /// Who it is, for failures.
+        /// Recorded in failures.
         worker: WorkerId,
-        /// Threads that run tasks.
+        /// Number of threads that run tasks.
         lanes: u32,
     },
-    /// Loads of this batch will follow: what they share.
+    /// The shared data of a batch. Precedes the batch's first load.
     Batch(Common),
     /// Run these tasks.
     Load(Load),
     /// No load of this batch will follow.
     Forget { batch: BatchId },
-    /// Exit; nothing is loaded.
+    /// Exit. Sent only when no load is outstanding.
     Stop,
     /// An outcome that tasks of this process wait for.
     Give(Given),
-    /// So many more of the batches that its tasks have submitted are committed.
+    /// This many more of the batches submitted by the executor's tasks are committed.
     Opened { batches: u32 },
-    /// A task that has begun was cancelled: it is to be told.
+    /// A started task was cancelled. The executor notifies the task.
     Cancel { task: Begun },
-    /// An outcome that tasks of this process look for is not there.
+    /// The answer to [`FromExecutor::Look`] if the outcome does not exist yet.
     NotYet { of: Awaited },
 }
 
-/// A task that an executor has begun.
+/// Identifies a task that an executor has started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Begun {
-    /// Of which load; known for as long as the task has not ended, also after the load.
+    /// The [`Load::sequence`] of its load. Valid until the task ends, even if the load is over.
     pub sequence: u32,
-    /// Its place in the load, from 0.
+    /// Its index in the load, from 0.
     pub place: u32,
 }
 
-/// What the loads of a batch share.
+/// The data shared by all loads of a batch.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Common {
     pub batch: BatchId,
     pub job: JobId,
     /// How long each task may run, in milliseconds.
     pub timeout_ms: Option<u64>,
-    /// The functions that its argument segments' tags count.
+    /// The function table. The tags of argument segments index it.
     pub functions: Vec<Function>,
-    /// The program's function that says what is tried again.
+    /// See [`Policy::retry_when`](crate::policy::Policy::retry_when).
     pub retry_when: Option<FunctionName>,
-    /// The program's function that says what is run again.
+    /// See [`Policy::recurs`](crate::policy::Policy::recurs).
     pub recurs: Option<FunctionName>,
-    /// Whether a task may be run again, so that outcomes may wait for one another.
+    /// Whether a task may run again. If so, outcomes may be buffered and sent together.
     pub idempotent: bool,
     /// The context of `map_with`; empty when there is none.
     pub context: Bulk,
-    /// Whether others may depend on its tasks: those without a value say of which call they are.
+    /// Whether other tasks may depend on these. If so, an outcome without a value includes the text of its call.
     pub kept: bool,
-    /// The environment that its executors have in addition: what its tasks call has it too.
+    /// Extra environment variables of its executors. Calls made by its tasks inherit them.
     pub env: Vec<(String, String)>,
-    /// Whether a history wants the text of its calls and errors.
+    /// Whether the history records the text of its calls and errors.
     pub recorded: bool,
 }
 
-/// Tasks to run. Which of them are left to take is in the cell.
+/// A range of tasks to run. The cell says which of them are not yet taken.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Load {
-    /// Greater with each load of an executor; outstanding ones have different slots in the cell.
+    /// Increases with each load of an executor. Outstanding loads use different slots of the cell.
     pub sequence: u32,
-    /// For failures.
+    /// Recorded in failures.
     pub attempt: AttemptId,
     pub batch: BatchId,
     pub range: TaskRange,
-    /// Argument segments that together hold just these tasks, in order.
+    /// Argument segments that together hold exactly these tasks, in order.
     pub segments: Vec<Bulk>,
-    /// Whether the moment at which each task starts is to be noted in the cell.
+    /// Whether the executor writes each task's start time into the cell.
     pub timed: bool,
-    /// Whether each of its tasks but the first takes the value of the one before it: where one has none, the rest is not
-    /// begun.
+    /// Whether each task after the first takes the previous task's value. If one has no value, the rest are not started.
     pub chained: bool,
-    /// The outcomes of which their arguments are made.
+    /// The outcomes that the tasks take as arguments.
     pub given: Vec<Given>,
-    /// Of its tasks, in order, what they have to know of their earlier tries.
+    /// What the tasks need to know of their earlier tries, sorted by task.
     pub earlier: Vec<Earlier>,
-    /// Where a deadline ends these tasks: from which task on in how many milliseconds, in order.
+    /// Deadlines, sorted by task: the first task that each applies to, and the milliseconds left.
     pub ends: Vec<(u32, u64)>,
 }
 
-/// What an executor says.
+/// A message from an executor to its worker.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum FromExecutor {
-    /// First.
+    /// The first message.
     Hello {
         /// [`VERSION`] of the program.
         version: u16,
-        /// Release of the library in it, for people.
+        /// The release of its library, for messages.
         release: String,
     },
     /// Tasks have ended.
     Outcomes(Vec<Outcomes>),
-    /// A task waits for the outcomes of others. All of its load that has ended was said before; what of the
-    /// load was not started is not started here any more, and the load is over but for this task.
+    /// A task waits for the outcomes of other tasks. All earlier outcomes of its load have been sent. The load's
+    /// unstarted tasks will not start here, so the load is over except for this task.
     Blocked {
         task: Begun,
-        /// For what, at most [`crate::limit::BLOCKED_ON_MAX`]: what it waits for besides, it watches.
+        /// The awaited outcomes, at most [`crate::limit::BLOCKED_ON_MAX`]. Further ones go in a `Watch`.
         on: Vec<Awaited>,
-        /// How long it ran before that, if it is known, in microseconds.
+        /// How long it ran before it blocked, if known.
         run_us: Option<u64>,
     },
-    /// A blocked task goes on, in this lane: its outcome comes in a [`FromExecutor::Late`].
+    /// A blocked task continues. Its outcome comes in a [`FromExecutor::Late`].
     Resumed { task: Begun },
-    /// A task has ended that had blocked.
+    /// A task that had blocked has ended.
     Late {
         task: Begun,
-        /// Its outcome, of its range in the batch.
+        /// Its outcome. The range counts tasks of the batch, not of the load.
         part: Part,
     },
-    /// A task has called others: a batch.
+    /// A task submits a batch.
     Submit(Box<Submitted>),
-    /// A task wants others ended.
+    /// A task cancels other tasks.
     Cancel { batch: BatchId, tasks: TaskRange },
-    /// A task wants its job ended, or what of it is of a group.
+    /// A task cancels its job, or one group of it.
     CancelJob {
         by: Begun,
         /// Only this group.
         group: Option<String>,
-        /// For people.
+        /// Shown to users.
         reason: String,
     },
-    /// What tasks say to people; of one that has ended meanwhile it is not heard.
+    /// Log lines and progress of tasks. Those of a task that has ended meanwhile are dropped.
     Said(Vec<(Begun, TaskMessage)>),
-    /// A task wants to be told of outcomes when they are there, whatever it does meanwhile, for as long as it has not ended:
-    /// each is answered by a [`ToExecutor::Give`].
+    /// Subscribes a task to outcomes without blocking it, until the task ends. Each comes in a [`ToExecutor::Give`]
+    /// once it exists.
     Watch {
         task: Begun,
-        /// Which outcomes, at most [`crate::limit::WATCHED_MAX`].
+        /// At most [`crate::limit::WATCHED_MAX`].
         of: Vec<Awaited>,
     },
-    /// From now on it reads while tasks run, so that they hear when they are cancelled.
+    /// From now on the executor reads its socket while tasks run, so they can be notified of cancellation.
     Hears,
-    /// A task looks whether an outcome is there, and goes on: answered by [`ToExecutor::Give`] or
-    /// [`ToExecutor::NotYet`], if at all.
+    /// A task polls for an outcome without blocking. Answered by [`ToExecutor::Give`] or [`ToExecutor::NotYet`], if at all.
     Look { of: Awaited },
-    /// A task of a [recorded](Common::recorded) batch begins: its function and arguments, as text.
+    /// A task of a [recorded](Common::recorded) batch starts. `text` is its function and arguments.
     Begins { task: Begun, text: String },
 }
 
-/// What a task has called at once.
+/// A batch submitted by a task.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Submitted {
     /// The calling task.
     pub parent: Begun,
-    /// The call's batch.
     pub batch: BatchId,
-    /// `n_jobs` is that of all batches of its parent that have the same number here.
+    /// Batches of one parent with the same number share one `n_jobs` limit.
     pub call: u32,
     /// Function, policy, environment.
     pub spec: BatchSpec,
-    /// The context of `map_with`, or nothing.
+    /// The context of `map_with`; empty if there is none.
     pub context: Bulk,
-    /// How many tasks it has.
     pub tasks: u32,
     /// The argument segment.
     pub segment: Bulk,
-    /// Which tasks it names.
+    /// References from its tasks to other tasks.
     pub mentions: Vec<Mention>,
-    /// Arrays on which its arguments and its context hold handles, each once; files in place by their
+    /// The arrays that its arguments and context have handles on, each once. Files used in place appear under their
     /// [names](FileRef::name).
     pub arrays: Vec<BlobRef>,
 }
 
-/// What of a load has ended.
+/// Finished tasks of one load.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Outcomes {
-    /// Of which load.
+    /// The [`Load::sequence`] of the load.
     pub sequence: u32,
-    /// What of it, in order.
+    /// Their outcomes, in order.
     pub parts: Vec<Part>,
-    /// Whether nothing of the load is left.
+    /// Whether the load is over.
     pub finished: bool,
 }
 
@@ -245,45 +242,41 @@ pub struct Part {
     pub range: TaskRange,
     /// Their outcome segment.
     pub segment: Bulk,
-    /// How long they ran, together, in microseconds.
+    /// Their total run time.
     pub run_us: u64,
-    /// Which of their results name which tasks.
+    /// References from their results to other tasks.
     pub mentions: Vec<Mention>,
 }
 
-/// Longest message at the counter, in bytes.
+/// Longest message on the counter socket.
 pub const COUNTER_BYTES_MAX: usize = 8 << 10;
 
-/// What a worker says at the counter of its own accord: its store needs the room of what the executor keeps mapped for
-/// tasks that may follow.
+/// The only unsolicited message of a worker on the counter socket: its store needs the space of the blobs that the
+/// executor keeps mapped for later tasks.
 pub const CROWDED: &[u8] = b"crowded";
 
-/// Arrays that the tasks of one executor may write at a time ([`Application::Pour`]).
+/// Most arrays that the tasks of one executor may write at a time ([`Application::Pour`]).
 pub const WRITERS_MAX: usize = 16;
 
-/// What an executor wants at the counter.
+/// An executor's request on the counter socket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Application {
-    /// To map these bytes.
+    /// Asks for a descriptor from which bytes `start..end` of `content` can be mapped.
     Borrow {
         content: Content,
-        /// The first one, ...
         start: u64,
-        /// ... and the one behind the last.
         end: u64,
     },
-    /// To leave a long result: `bytes` bytes of a sealed memory file, whose descriptor is behind that of the
-    /// socket for the answer.
+    /// Hands over a long result in a sealed memory file. Its descriptor follows that of the reply socket.
     Deposit {
-        /// Which task leaves it.
+        /// The task that returned it.
         task: Begun,
-        /// How long it is.
         bytes: u64,
     },
-    /// To leave an array of any length that is still to be written. It comes through the pipe whose descriptor is behind
-    /// that of the socket for the answer, in pieces and with an end of its own: see `allhands_store::pieces`.
+    /// Streams an array of unknown length through a pipe, whose descriptor follows that of the reply socket. For the
+    /// framing, see `allhands_store::pieces`.
     Pour {
-        /// Which task writes it.
+        /// The task that writes it.
         task: Begun,
     },
 }
@@ -291,21 +284,19 @@ pub enum Application {
 /// The answer to an [`Application`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
-    /// The descriptor beside this has the bytes that were asked for, and those around them that may be mapped
-    /// as well.
+    /// Comes with a descriptor from which bytes `start..end` of the content may be mapped. They include the requested
+    /// bytes.
     Lent {
-        /// The first byte of the content that may be mapped, ...
         start: u64,
-        /// ... the one behind the last, ...
         end: u64,
-        /// ... and where the first is in the descriptor's file.
+        /// The position of byte `start` in the descriptor's file.
         offset: u64,
-        /// Which file in place that is, if it is none of the store: to be looked at before and after each use.
+        /// Set if the descriptor is a file used in place. The executor checks it for changes before and after each use.
         in_place: Option<FileRef>,
     },
     /// The result is stored.
     Kept(BlobRef),
-    /// It cannot be.
+    /// The request failed.
     Refused(Cause),
 }
 
@@ -354,7 +345,7 @@ impl Carries for FromExecutor {
     }
 }
 
-/// A frame that cannot be read. The other side is damaged: it is to be ended.
+/// An unreadable frame. The sender is broken and must be terminated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum FrameError {
     /// Its header announces more than a frame may have.
@@ -375,10 +366,10 @@ pub enum FrameError {
     Bulk(#[from] BulkMismatch),
 }
 
-/// Lengths of a frame's head and bulk.
+/// Returns the lengths of a frame's head and bulk.
 ///
 /// # Errors
-/// When they are beyond the limits.
+/// A length exceeds its limit.
 pub fn read_header(header: [u8; HEADER_BYTES]) -> Result<(usize, usize), FrameError> {
     let [a, b, c, d, e, f, g, h] = header;
     let head = u32::from_le_bytes([a, b, c, d]) as usize;
@@ -389,8 +380,7 @@ pub fn read_header(header: [u8; HEADER_BYTES]) -> Result<(usize, usize), FrameEr
     Ok((head, bulk))
 }
 
-/// Appends header and head of `message`'s frame to `head`, and the pieces of its bulk, which follow
-/// in this order on the wire, to `bulk`.
+/// Appends the header and head of `message`'s frame to `head`, and its bulk pieces, in wire order, to `bulk`.
 ///
 /// # Errors
 /// When the message cannot be encoded.
@@ -416,10 +406,10 @@ pub fn write_frame<T: Serialize + Carries>(
     Ok(())
 }
 
-/// The message of a frame whose head and bulk these are.
+/// Decodes a message from a frame's head and bulk.
 ///
 /// # Errors
-/// When they are not one.
+/// The head does not decode, or the bulk does not match it.
 pub fn read_frame<T: DeserializeOwned + Carries>(
     head: &[u8],
     bulk: Bytes,

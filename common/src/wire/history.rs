@@ -1,7 +1,7 @@
-//! What the history keeps of a job, and what the leader adds while the job runs.
+//! A job's history, and the leader's live additions while the job runs.
 //!
-//! A [`Summary`] is counted from the log: it is exact, and the same on all coordinators. [`Details`] are what a leader has
-//! observed: they are bounded, and the last of them are lost with a leader that dies.
+//! A [`Summary`] is computed from the log, so it is exact and equal on all coordinators. [`Details`] are a leader's
+//! observations. They are bounded, and the latest ones are lost if the leader dies.
 //!
 //! Both are stored as they are encoded, so these types are a format on disk too.
 
@@ -14,10 +14,10 @@ use crate::id::{AttemptId, JobId, TaskId, Term, WorkerId};
 use crate::wire::note::Line;
 use crate::wire::record::{Moment, Stretch};
 
-/// What is kept of a call's text or of an error, in bytes.
+/// The text of a call or error is truncated to this length.
 pub const TEXT_BYTES_MAX: usize = 1024;
 
-/// As much of a text as is kept.
+/// Truncates a text to [`TEXT_BYTES_MAX`].
 pub fn kept(text: &str) -> String {
     text[..text.floor_char_boundary(TEXT_BYTES_MAX)].into()
 }
@@ -35,16 +35,16 @@ pub struct Summary {
     pub started_ms: u64,
     /// `None` while it runs.
     pub ended_ms: Option<u64>,
-    /// Whether somebody has cancelled all of it.
+    /// Whether the whole job was cancelled.
     pub is_cancelled: bool,
     pub counts: Counts,
-    /// The counts of each function. The last of many stands for all others.
+    /// Counts per function. If there are many functions, the last entry sums up the rest.
     pub functions: Vec<(String, Counts)>,
     pub first_error: Option<Error>,
 }
 
 impl Summary {
-    /// How it stands, in a word.
+    /// The job's state as one word.
     pub const fn state(&self) -> &'static str {
         match self.ended_ms {
             _ if self.is_cancelled => "cancelled",
@@ -60,7 +60,7 @@ impl Summary {
         self.ended_ms.unwrap_or(now_ms).saturating_sub(self.started_ms)
     }
 
-    /// As a list shows it: without its functions, and with the beginning of its error.
+    /// A short form for lists: no functions, and a truncated error.
     #[must_use]
     pub fn brief(&self) -> Self {
         let short = |text: &str| text[..text.floor_char_boundary(160)].into();
@@ -82,7 +82,7 @@ pub struct Counts {
     pub done: u64,
     pub failed: u64,
     pub cancelled: u64,
-    /// Of those that are done: the value came from the cache.
+    /// Of `done`, those whose value came from the cache.
     pub cached: u64,
     /// How often a task was tried again.
     pub retries: u64,
@@ -95,17 +95,17 @@ impl Counts {
     }
 }
 
-/// A try of a task that gave no value.
+/// A failed try of a task.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Error {
     pub task: TaskId,
-    /// Function and arguments; the function alone where they are not known.
+    /// Function and arguments, or only the function if the arguments are unknown.
     pub call: String,
     pub cause: String,
 }
 
 impl Error {
-    /// What errors with the same cause have in common: the function, and the first line without the words that have a digit.
+    /// A key that groups similar errors: the function, and the cause's first line without words that contain digits.
     pub fn kind(&self) -> String {
         let function = self.call.split('(').next();
         let words = self.cause.lines().take(1).flat_map(|line| line.split(' '));
@@ -114,56 +114,56 @@ impl Error {
     }
 }
 
-/// What a leader has observed of a job in a short time. It can be read by itself.
+/// A leader's observations of a job over a short period. Self-contained.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct Details {
     pub job: JobId,
     pub term: Term,
-    /// What makes milliseconds since 1970 of the cluster's time, in which all its moments are.
+    /// Added to the cluster time of its moments, gives milliseconds since 1970.
     pub clock_ms: u64,
     /// Slots of the cluster.
     pub slots: u32,
-    /// The functions that its spans count.
+    /// The names that [`Span::function`] indexes.
     pub functions: Vec<String>,
-    /// Name and slots of the workers that it names, if they are still there.
+    /// Name and slots of the workers that it refers to, if they are still known.
     pub workers: Vec<(WorkerId, String, u32)>,
     pub spans: Vec<Span>,
     pub events: Vec<(Moment, Event)>,
-    /// Whether there was more than is kept.
+    /// Whether observations were dropped because of a limit.
     pub is_cut: bool,
 }
 
-/// A stretch, and what else a picture of it needs.
+/// A stretch, with the extra data needed to draw it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Span {
     pub stretch: Stretch,
-    /// Its place among the functions.
+    /// Index into [`Details::functions`].
     pub function: u32,
-    /// The task that has called it.
+    /// The calling task.
     pub parent: Option<TaskId>,
     pub queued_for: QueuedFor,
     /// Slots that it occupies.
     pub slots: u32,
 }
 
-/// What tasks wait for that could start.
+/// Why ready tasks are queued.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum QueuedFor {
     Slot,
-    /// A worker's memory holds fewer of them than its slots do.
+    /// A worker has memory for fewer of them than it has slots for.
     Memory,
-    /// The same of a resource with a name.
+    /// Like `Memory`, for a custom resource.
     Resource,
     /// `n_jobs` allows fewer at once than there are slots.
     Cap,
-    /// The cache's answer, or the end of an equal call.
+    /// They wait for the cache's answer, or for an equal call to end.
     Cache,
 }
 
 /// Something that has happened to a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Event {
-    /// A try has failed, and so many in all of the same kind.
+    /// A try has failed. `count` is the total number of failures of the same [kind](Error::kind).
     Failed {
         error: Error,
         count: u64,
@@ -186,14 +186,14 @@ pub enum Event {
     WorkerLost {
         worker: WorkerId,
     },
-    /// No tasks are given out, because the program does not read the results.
+    /// Dispatch is paused because the program does not read its results.
     Unread,
 }
 
-/// What only a worker knows of an attempt.
+/// A worker's observation of an attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Observation {
-    /// A task begins: its function and arguments, as text.
+    /// A task starts. `text` is its function and arguments.
     Call { task: TaskId, text: String },
     /// The attempt has waited until now for data that its worker did not have.
     Fetch { us: u64 },
@@ -203,9 +203,9 @@ pub enum Observation {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Live {
     pub summary: Summary,
-    /// When this was asked, in the time of `details`.
+    /// The time of the request, on the clock of `details`.
     pub now: Moment,
-    /// Attempts that are not over, and tasks that wait.
+    /// Unfinished attempts and waiting tasks.
     pub details: Details,
 }
 
@@ -214,16 +214,16 @@ pub struct Live {
 pub struct Summaries {
     /// The newest first, each [brief](Summary::brief).
     pub jobs: Vec<Summary>,
-    /// How many older ones there are.
+    /// Number of older jobs left out.
     pub more: u64,
 }
 
-/// A part of all that is known of a job.
+/// One page of a job's history.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Excerpt {
-    /// Of a job that is over.
+    /// Set only for a finished job.
     pub summary: Option<Summary>,
     pub details: Vec<Details>,
-    /// Where the next part begins, if there is one.
+    /// The start of the next page, if there is one.
     pub next: Option<u64>,
 }

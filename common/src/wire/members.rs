@@ -1,4 +1,5 @@
-//! Who the coordinators are, as the log says it. Workers and programs are told, so that they find those who came later.
+//! The list of coordinators according to the log. Workers and programs receive it, so they can find coordinators added
+//! later.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -7,27 +8,27 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{CoordinatorId, LogIndex, Term};
 
-/// The coordinators from an entry of the log on.
+/// The coordinators as of one log entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Members {
-    /// That entry, and the term of the leader that wrote it: of two lists the later one counts. 0 is the founding.
+    /// The term and index of that entry; 0 for the founding members. Of two lists, the later one is valid.
     pub since: (Term, LogIndex),
-    /// In the order of their ids; none as long as the log is empty.
+    /// Sorted by id. Empty while the log is empty.
     pub all: Vec<Member>,
 }
 
-/// One of them.
+/// One coordinator.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
     pub coordinator: CoordinatorId,
-    /// Where it is reached, `HOST:PORT`.
+    /// Its address, `HOST:PORT`.
     pub place: String,
-    /// Whether it votes: one that is being added copies the log first.
+    /// False while a new member is still copying the log.
     pub votes: bool,
 }
 
 impl Members {
-    /// One of them, by its id.
+    /// Looks up a member by id.
     pub fn get(&self, coordinator: CoordinatorId) -> Option<&Member> {
         self.all.iter().find(|one| one.coordinator == coordinator)
     }

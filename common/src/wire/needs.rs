@@ -1,8 +1,7 @@
-//! Which chunks of blobs the tasks of a segment map: said beside their arguments, so that the leader can prefer
-//! machines that have them.
+//! The chunks that a segment's tasks map. Sent with the arguments, so that the leader can prefer workers that have them.
 //!
-//! Soft: nothing of it is in the log. A new leader does not know the needs of tasks that were committed before it,
-//! and places them as if they had none. So it costs a batch without blobs nothing, and the state never.
+//! This is soft state and never in the log. A new leader does not know the needs of tasks committed earlier, and places
+//! them as if they had none. So it costs nothing in the replicated state, and nothing for a batch without blobs.
 //!
 //! ```text
 //! runs    tasks 12  blob 0 chunks 0..8      consecutive tasks that map the same
@@ -17,48 +16,48 @@ use serde::{Deserialize, Serialize};
 use crate::id::BlobId;
 use crate::wire::data::ChunkRange;
 
-/// Runs of one [`Needs`], at most: a segment is given out in some 64 ranges or fewer, so finer ones would decide
-/// nothing. Neighbours are merged to stay below it.
+/// Most runs in one [`Needs`]; neighbours are merged to stay within it. A segment is dispatched in about 64 ranges or
+/// fewer, so finer runs would not change placement.
 pub const RUNS_MAX: usize = 64;
 
-/// Blobs of one run, at most: those of which it maps most.
+/// Most blobs in one run. Those with the most mapped chunks are kept.
 pub const PARTS_MAX: usize = 4;
 
-/// Bytes of a blob that is worth a word, at least: a shorter one has travelled before a message has.
+/// Shorter blobs are not listed: transferring one takes less time than a message about it.
 pub const BLOB_BYTES_MIN: u64 = 256 << 10;
 
-/// What the tasks of one segment map.
+/// The chunks that the tasks of one segment map.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Needs {
-    /// The blobs that `runs` name by their place here.
+    /// The table that [`BlobPart::blob`] indexes.
     pub blobs: Vec<BlobId>,
-    /// From the segment's first task on.
+    /// Consecutive, starting at the segment's first task.
     pub runs: Vec<Run>,
 }
 
-/// Consecutive tasks that map the same.
+/// Consecutive tasks that map the same chunks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Run {
     pub tasks: u32,
-    /// What: nothing, or so much of each of these blobs.
+    /// Empty if they map nothing.
     pub parts: Vec<BlobPart>,
 }
 
 /// Chunks of one blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BlobPart {
-    /// Its place among the blobs.
+    /// Index into [`Needs::blobs`].
     pub blob: u16,
     pub chunks: ChunkRange,
 }
 
 impl Needs {
-    /// Whether it says nothing.
+    /// Whether no task maps anything.
     pub fn is_empty(&self) -> bool {
         self.blobs.is_empty()
     }
 
-    /// Whether it is within the bounds and names only what it has.
+    /// Whether it is within the limits, has no empty run or part, and all blob indices are valid.
     pub fn is_valid(&self) -> bool {
         let part_is_valid =
             |part: &BlobPart| !part.chunks.is_empty() && usize::from(part.blob) < self.blobs.len();

@@ -1,5 +1,5 @@
-//! What tasks say while they run, for people: how far they are, and lines of a log. Best effort: nothing waits for
-//! it, and nothing of it is in the Raft log.
+//! Progress and log lines of running tasks. Delivery is best effort: nothing waits for them, and they are not in the
+//! Raft log.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -9,22 +9,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::id::{AttemptId, TaskId};
 
-/// Text of a line with its fields, in bytes: the rest is cut off.
+/// Longest line, fields included. The rest is cut off.
 pub const LINE_BYTES_MAX: usize = 4 << 10;
 
-/// Fields of a line: the rest is left out.
+/// Most fields of a line. The rest are dropped.
 pub const FIELDS_MAX: usize = 16;
 
-/// Notes of one message, at most: with lines as long as they may be that is half of what a message holds.
+/// Most notes in one message. With lines of maximum length, they fill half a message.
 pub const NOTES_MAX: usize = 128;
 
-/// The variable of a program's environment that says that what its tasks print is to appear where it prints itself.
+/// The environment variable that makes a program echo what its tasks print.
 pub const ECHO: &str = "ALLHANDS_ECHO";
 
-/// The field of a line that a task has printed: `stdout` or `stderr`.
+/// The field that marks a line as printed by a task. Its value is `stdout` or `stderr`.
 pub const PRINTED: &str = "printed";
 
-/// Something that a task says.
+/// A [`TaskMessage`] and its sender.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Note {
     pub task: TaskId,
@@ -32,50 +32,40 @@ pub struct Note {
     pub said: TaskMessage,
 }
 
-/// What a task says.
+/// A task's progress or log output.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum TaskMessage {
-    /// How far it is, in units of its own.
+    /// `done` out of `total`, in units that the task chooses.
     Progress {
-        /// How much is done.
         done: u64,
-        /// Of how much.
         total: u64,
     },
-    /// A line of a log.
     Line(Line),
-    /// So many lines were left out: there were more than travel.
+    /// This many lines were dropped because there were too many.
     Dropped(u32),
 }
 
-/// A line of a log.
+/// A log line.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Line {
-    /// How grave it is.
     pub level: Level,
-    /// For people.
     pub text: String,
-    /// For programs: names and values.
+    /// Structured data: names and values.
     pub fields: Vec<(String, String)>,
 }
 
-/// How grave a line is.
+/// The severity of a log line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub enum Level {
-    /// It is wrong, and somebody has to know.
     Error,
-    /// It may be wrong.
     Warn,
-    /// It is as it should be.
     Info,
-    /// For those who look closer.
     Debug,
-    /// For those who look very close.
     Trace,
 }
 
 impl Level {
-    /// In small letters.
+    /// The name in lower case.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Error => "error",
@@ -94,7 +84,7 @@ impl fmt::Display for Level {
 }
 
 impl Line {
-    /// A line that is cut to what may travel.
+    /// Makes a line, truncated to [`LINE_BYTES_MAX`] and [`FIELDS_MAX`].
     pub fn new(level: Level, text: &str, fields: &[(&str, &dyn fmt::Display)]) -> Self {
         let mut room = LINE_BYTES_MAX;
         let mut fit = |text: &str| {
@@ -108,12 +98,12 @@ impl Line {
         Self { level, text, fields: fields.collect() }
     }
 
-    /// Whether it is cut to what may travel: whoever runs other people's code looks.
+    /// Whether it is within the limits. Lines that come from user code must be checked.
     pub fn fits(&self) -> bool {
         self.bytes() <= LINE_BYTES_MAX && self.fields.len() <= FIELDS_MAX
     }
 
-    /// How many bytes it has.
+    /// The length of its text and fields.
     pub fn bytes(&self) -> usize {
         let fields = self.fields.iter().map(|(name, value)| name.len() + value.len());
         self.text.len() + fields.sum::<usize>()

@@ -1,8 +1,8 @@
-//! What has happened to the tasks of a job, as the leader tells it: stretches of attempts with their times.
+//! The leader's record of a job's tasks: stretches of attempts, with their times.
 //!
-//! All times are of the leader's monotonic clock. What a worker knows (how long tasks ran, how long one waits) it
-//! says as a duration, and the leader counts back from the moment at which it hears of it: no clock of another
-//! machine is read, and a time may be late by as long as a message travels.
+//! All times are on the leader's monotonic clock. A worker reports only durations (how long tasks ran, how long one has
+//! waited), and the leader subtracts them from the time of arrival. So no other machine's clock is read, and a time may
+//! be late by one message's latency.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -13,58 +13,58 @@ use crate::execution::Mention;
 use crate::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
 use crate::range::TaskRange;
 
-/// A moment, in microseconds of the cluster's time: each leader counts on from where the former one was.
+/// Cluster time in microseconds. Each leader continues from its predecessor's time.
 #[derive(
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
 pub struct Moment(pub u64);
 
 impl Moment {
-    /// So many microseconds before.
+    /// The moment `us` microseconds earlier.
     pub const fn before(self, us: u64) -> Self {
         Self(self.0.saturating_sub(us))
     }
 }
 
-/// Waits of one stretch that are told apart: the last one stands for all that follow.
+/// Most pauses of one stretch. The last one covers all later ones.
 pub const PAUSES_MAX: usize = 32;
 
-/// Tasks that one wait names: it may be for thousands.
+/// Most tasks listed in one pause, which may wait for thousands.
 pub const PAUSE_ON_MAX: usize = 16;
 
-/// Dependencies that one stretch names.
+/// Most dependencies listed in one stretch.
 pub const STRETCH_EDGES_MAX: usize = 1024;
 
-/// About what a page may have in its stretches, and in those that wait: a quarter of what a reply holds each.
+/// Approximate limit for each of a page's `stretches` and `waiting`: a quarter of a reply.
 pub const PAGE_BYTES_MAX: usize = 256 << 10;
 
-/// Stretches of a page that no attempt has: those that wait.
+/// Most stretches in [`Page::waiting`].
 pub const WAITING_SHOWN_MAX: usize = 1000;
 
-/// Part of what is recorded of a job.
+/// One page of a job's record.
 #[derive(Debug, Clone, PartialEq, Default, Serialize, Deserialize)]
 pub struct Page {
     pub job: JobId,
-    /// When this was asked.
+    /// The time of the request.
     pub now: Moment,
-    /// The stretches of attempts, in the order in which they were given out.
+    /// The stretches of attempts, in dispatch order.
     pub stretches: Vec<Stretch>,
-    /// With the last page: tasks that wait for others or for a slot, at most [`WAITING_SHOWN_MAX`] stretches.
+    /// Only on the last page: tasks waiting for other tasks or for a slot. At most [`WAITING_SHOWN_MAX`] stretches.
     pub waiting: Vec<Stretch>,
-    /// How many more of these there are.
+    /// Number of waiting stretches left out.
     pub more_waiting: u64,
-    /// The batches that these are of.
+    /// The batches that the stretches refer to.
     pub batches: Vec<Recorded>,
-    /// The workers that are named, by their names.
+    /// The names of the workers that the stretches refer to.
     pub workers: Vec<(WorkerId, String)>,
-    /// How many older stretches there were that are not known any more.
+    /// Number of older stretches that were dropped.
     pub forgotten: u64,
     /// Where the next page begins, if there is one.
     pub next: Option<u64>,
 }
 
 impl Page {
-    /// This page and the next one.
+    /// Merges the next page into this one.
     pub fn followed_by(mut self, next: Self) -> Self {
         self.stretches.extend(next.stretches);
         self.batches.extend(next.batches);
@@ -74,48 +74,47 @@ impl Page {
     }
 }
 
-/// A batch, as far as its stretches need it.
+/// The data of a batch that is needed to show its stretches.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recorded {
     pub batch: BatchId,
-    /// Its function; of one with several, what the call is named.
+    /// Its function's name, or the call's name if it has several functions.
     pub function: String,
-    /// The task that has called it, if one has.
+    /// The calling task, if any.
     pub parent: Option<TaskId>,
 }
 
-/// Tasks of an attempt that fared alike.
+/// Consecutive tasks of one attempt that share the same times and the same end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Stretch {
     pub batch: BatchId,
     pub range: TaskRange,
-    /// As which attempt, on which worker; `None` where none was made.
+    /// `None` if no attempt was made.
     pub attempt: Option<(AttemptId, WorkerId)>,
-    /// When the first of them came. To the millisecond.
+    /// When the first task was submitted, to the millisecond.
     pub submitted: Moment,
-    /// When they could have started, where that is not when they came: the last of what they wait for was
-    /// there, or an earlier attempt had ended.
+    /// When they became ready, if not at `submitted`: their last dependency arrived, or an earlier attempt ended.
     pub ready: Option<Moment>,
     /// When they were given to the worker.
     pub assigned: Option<Moment>,
-    /// When the first of them began.
+    /// When the first task started.
     pub started: Option<Moment>,
-    /// When the one task of it waited for others.
+    /// Waits for other tasks. Only a stretch of a single task has any.
     pub pauses: Vec<Pause>,
-    /// When the last of them ended, or was given up.
+    /// When the last task ended or was given up.
     pub finished: Option<Moment>,
     pub end: Option<End>,
-    /// When the last outcome of them was committed.
+    /// When the last outcome was committed.
     pub committed: Option<Moment>,
-    /// How many of them ran and ended without a value.
+    /// Number of tasks that ran and ended without a value.
     pub failed: u32,
-    /// How many of them had a round, and are to have another.
+    /// Number of recurring tasks that finished a round and will run again.
     pub rounds: u32,
-    /// How long they ran, together, in microseconds.
+    /// Their total run time.
     pub run_us: u64,
-    /// Which tasks they name; at most [`STRETCH_EDGES_MAX`].
+    /// Their references to other tasks; at most [`STRETCH_EDGES_MAX`].
     pub edges: Vec<Mention>,
-    /// How many more.
+    /// Number of references left out.
     pub more_edges: u32,
 }
 
@@ -125,22 +124,21 @@ impl Stretch {
         TaskId { batch: self.batch, index: self.range.start }
     }
 
-    /// Whether it says what became of its tasks: those that are given back unstarted go on in another stretch.
+    /// Whether it counts as a try. Tasks that were given back unstarted continue in another stretch.
     pub const fn is_try(&self) -> bool {
         !matches!(self.end, Some(End::Returned))
     }
 }
 
-/// A task had begun, and waited for others.
+/// A period in which a started task waited for other tasks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pause {
-    /// For whom; at most [`PAUSE_ON_MAX`].
+    /// The awaited tasks; at most [`PAUSE_ON_MAX`].
     pub on: Vec<TaskId>,
-    /// How many more.
+    /// Number of awaited tasks left out.
     pub more: u32,
-    /// Since when.
     pub since: Moment,
-    /// Until when, if it is over.
+    /// `None` while it lasts.
     pub until: Option<Moment>,
 }
 
@@ -151,7 +149,7 @@ pub enum End {
     Ran,
     /// They were given back unstarted.
     Returned,
-    /// They were stopped, as somebody wished.
+    /// They were cancelled.
     Cancelled,
     /// They killed their executor.
     Killed,
@@ -159,10 +157,10 @@ pub enum End {
     Bystander,
     /// They cannot run on that worker.
     Refused,
-    /// Nobody wanted them there any more: the worker was lost, or they ended in another way.
+    /// The leader gave up the attempt: the worker was lost, or the tasks ended in another way.
     GivenUp,
-    /// What they wait for will never come: there was no attempt.
+    /// A dependency will never have a value, so no attempt was made.
     Hopeless,
-    /// They ended while they waited for an attempt: they were cancelled, or an outcome came late.
+    /// They ended while queued: they were cancelled, or an outcome arrived late.
     NotRun,
 }

@@ -1,8 +1,8 @@
 //! Worker ↔ coordinator.
 //!
-//! Both sides number their messages within a registration. A heartbeat says up to which number the
-//! worker has processed and lists everything that it holds; of what the leader sent at or below that
-//! number, only what is in no list is lost.
+//! Within a registration, the leader numbers its [`ToWorker::Orders`] and the worker numbers its heartbeats. A
+//! heartbeat carries the last processed number and the worker's *inventory*: all ranges that it holds. The leader takes
+//! a range for lost only if it was sent at or below that number and is missing from the inventory.
 
 use alloc::boxed::Box;
 use alloc::string::String;
@@ -27,121 +27,118 @@ use crate::wire::history::Observation;
 use crate::wire::members::Members;
 use crate::wire::note::Note;
 
-/// What a worker says.
+/// A message from a worker to a coordinator.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum FromWorker {
-    /// First to each leader: who it is, what it has, what it holds.
+    /// The first message to each leader: the worker's identity, resources and inventory.
     Register(Registration),
-    /// Part of an inventory, where that is longer than a message should be: the next [`FromWorker::Register`] or
-    /// [`FromWorker::Heartbeat`] has the last part.
+    /// Part of an inventory that is too long for one message. The next [`FromWorker::Register`] or
+    /// [`FromWorker::Heartbeat`] carries the last part.
     Held(Vec<Held>),
-    /// What it holds, every [`crate::limit::HEARTBEAT_MS`].
+    /// Sent every [`crate::limit::HEARTBEAT_MS`].
     Heartbeat {
-        /// Counts up within a registration: one that arrives late is dropped.
+        /// Increases within a registration. A heartbeat that arrives out of order is dropped.
         number: u64,
-        /// Last number from the leader that is processed.
+        /// The number of the last `Orders` processed.
         processed: u64,
-        /// Everything it holds.
+        /// The inventory.
         held: Vec<Held>,
     },
-    /// What happened.
+    /// Reports tasks that have ended, blocked or resumed.
     Report {
-        /// Last number from the leader that is processed.
+        /// The number of the last `Orders` processed.
         processed: u64,
-        /// Outcomes, and ends without one.
         ended: Vec<Ended>,
     },
-    /// It lacks this piece of a program.
+    /// Asks for a [`ToWorker::ProgramPiece`].
     WantProgram { program: ProgramId, piece: Piece },
-    /// It takes nothing new: its daemon was told to stop.
+    /// The worker was told to stop, and accepts no new tasks.
     Draining,
-    /// It lacks chunks of a blob and asks who has some: answered by [`ToWorker::Holders`], more than once if
-    /// nobody has it yet. Said again to each new leader while it waits.
+    /// Asks who has chunks of a blob. Answered by [`ToWorker::Holders`], more than once if nobody has it yet. Resent to
+    /// each new leader while the worker waits.
     WantBlob {
         blob: BlobRef,
-        /// Whether those who were named cannot be reached: then a coordinator passes its chunks on.
+        /// Set if the named holders are unreachable. A coordinator then relays the chunks.
         pass_on: bool,
     },
-    /// What its store holds has changed; at most [`crate::limit::BLOB_NEWS_MAX`] blobs in all.
+    /// Changes in the worker's store. At most [`crate::limit::BLOB_NEWS_MAX`] blobs in both lists together.
     HaveBlobs {
-        /// Blobs that are there now, and whether all of each is: new ones, and those that have become whole.
+        /// Blobs that are new or have become complete, and whether each is complete.
         come: Vec<(BlobRef, bool)>,
-        /// Blobs that are not there any more, or that it has given up to want.
+        /// Blobs that it no longer has, or no longer wants.
         gone: Vec<BlobId>,
     },
-    /// Tasks that run here call others: answered by [`Order::Opened`]. Said again until that comes, and to
-    /// each new leader. The outcome of a task is not reported before all that it has submitted is known.
+    /// Batches submitted by tasks on this worker. Each is answered by [`Order::Opened`], and resent until then, also to
+    /// a new leader. A task's outcome is not reported before all its submissions are answered.
     Submit(Vec<ChildCall>),
-    /// A task that runs here wants others ended that it has called, or has a handle on.
+    /// A task cancels tasks that it has called or has handles on.
     Cancel {
-        /// Whose executor it is.
+        /// The owner of the task's executor.
         owner: String,
         batch: BatchId,
         tasks: TaskRange,
     },
-    /// A task that runs here wants its job ended, or what of it is of a group.
+    /// A task cancels its job, or one group of it.
     CancelJob {
         job: JobId,
         /// Only this group.
         group: Option<String>,
-        /// For people.
+        /// Shown to users.
         reason: String,
     },
-    /// It was told to keep a blob ([`Order::Keep`]), has not all of it, and cannot get it; or had it for the result cache,
-    /// and has let go of it.
+    /// The worker cannot complete a blob that it was told to keep ([`Order::Keep`]), or has evicted one that it kept
+    /// for the result cache.
     CannotKeep {
         blob: BlobId,
-        /// For people; at most [`crate::limit::REFUSAL_BYTES_MAX`] long.
+        /// Shown to users; at most [`crate::limit::REFUSAL_BYTES_MAX`] long.
         why: String,
     },
-    /// Somebody has sent other bytes than those of this blob. Said once for each fetch that notices.
+    /// A node has sent wrong bytes for this blob. Reported once by each fetch that notices.
     SentWrong { node: Node, blob: BlobId },
-    /// What tasks that run here say to people; at most [`crate::wire::note::NOTES_MAX`]. Not said again.
+    /// Log lines and progress of tasks; at most [`crate::wire::note::NOTES_MAX`]. Never resent.
     Said(Vec<Note>),
-    /// Tasks that run here want to be told of these outcomes when they are there, whatever they do meanwhile: answered by an
-    /// [`Order::Give`] each. At most [`crate::limit::WATCHED_MAX`]; said again until the answer has come.
+    /// Subscribes tasks to outcomes without blocking them. Each comes in an [`Order::Give`] once it exists. Resent
+    /// until answered. At most [`crate::limit::WATCHED_MAX`].
     Watch {
-        /// Whose executor it is.
+        /// The owner of the tasks' executor.
         owner: String,
         of: Vec<Awaited>,
     },
-    /// A task that runs here looks whether an outcome is there, and goes on: answered by [`Order::Give`] or
-    /// [`Order::NotYet`]. Not said again.
+    /// A task polls for an outcome without blocking. Answered by [`Order::Give`] or [`Order::NotYet`]. Never resent.
     Look {
-        /// Whose executor it is.
+        /// The owner of the task's executor.
         owner: String,
         of: Awaited,
     },
-    /// For the history. Not said again.
+    /// An observation for the history. Never resent.
     Observed(AttemptId, Observation),
 }
 
-/// What a task has called at once: a batch of one task, or of many that it alone reads.
+/// A batch submitted by a task: a single call, or many calls whose outcomes only that task reads.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct ChildCall {
     /// The calling task.
     pub parent: TaskId,
     pub attempt: AttemptId,
-    /// The id of the call's batch, which follows from its parent and itself.
+    /// Derived from the parent and the call ([`BatchId::of_task`]).
     pub batch: BatchId,
-    /// `n_jobs` is that of all batches of its parent that have the same number here.
+    /// Batches of one parent with the same number share one `n_jobs` limit.
     pub call: u32,
     /// Function, policy, environment.
     pub spec: Arc<BatchSpec>,
-    /// The context of `map_with`, or nothing.
+    /// The context of `map_with`; empty if there is none.
     pub context: Bulk,
-    /// How many tasks it has.
     pub tasks: u32,
     /// The argument segment.
     pub segment: Bulk,
-    /// Which tasks it names.
+    /// References from its tasks to other tasks.
     pub mentions: Vec<Mention>,
-    /// Arrays on which its arguments and its context hold handles, and whether the caller's worker has all of each.
+    /// The arrays that its arguments and context have handles on, and whether this worker has a complete copy of each.
     pub arrays: Vec<(BlobRef, bool)>,
 }
 
 impl ChildCall {
-    /// What its head takes in a message for each thing that it names, besides what all have.
+    /// The bytes that its mentions and arrays add to a message's head.
     pub const fn named_bytes(&self) -> usize {
         Mention::BYTES * self.mentions.len() + (BlobRef::LEN + 2) * self.arrays.len()
     }
@@ -154,72 +151,66 @@ impl Carries for ChildCall {
     }
 }
 
-/// A worker's introduction.
+/// The contents of [`FromWorker::Register`].
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Registration {
     pub worker: WorkerId,
-    /// This start of its daemon.
+    /// Changes with each start of the daemon.
     pub boot: BootId,
-    /// For people: the host's name.
+    /// The host name, for display.
     pub name: String,
-    /// What it has.
     pub resources: Resources,
-    /// What it can run.
     pub platform: Platform,
-    /// Whether it is draining.
     pub draining: bool,
-    /// Everything it holds.
+    /// The inventory.
     pub held: Vec<Held>,
-    /// Its chunk store.
     pub depot: Box<Depot>,
 }
 
-/// A worker's chunk store, as others need to know it. Empty: it has none that others could use.
+/// A description of a worker's blob store. Empty if the worker has no store that others can use.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Depot {
-    /// The name in the worker's certificate. The coordinator that takes the registration writes it in,
-    /// whatever stood there.
+    /// The name in the worker's certificate. The receiving coordinator overwrites it.
     pub node: String,
-    /// Where its bulk endpoint may be dialled: at most [`crate::wire::data::ADDRESSES_MAX`].
+    /// Addresses of its bulk endpoint; at most [`crate::wire::data::ADDRESSES_MAX`].
     pub addresses: Vec<SocketAddr>,
-    /// Which blobs it holds, and whether all of each: those last used first, at most
-    /// [`crate::limit::WORKER_BLOBS_MAX`].
+    /// Its blobs, and whether each is complete. Most recently used first; at most [`crate::limit::WORKER_BLOBS_MAX`].
     pub blobs: Vec<(BlobRef, bool)>,
-    /// Batches of whose tasks it keeps results: it is told of each when it is over ([`Order::Forget`]). At
-    /// most [`crate::limit::WORKER_RESULTS_MAX`].
+    /// The batches whose results it stores. The leader sends [`Order::Forget`] when one is over. At most
+    /// [`crate::limit::WORKER_RESULTS_MAX`].
     pub results: Vec<BatchId>,
 }
 
-/// A range that a worker holds, or part of one.
+/// An inventory entry: the tasks of one attempt that the worker still holds.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Held {
     pub attempt: AttemptId,
     pub batch: BatchId,
     /// Tasks that are waiting or running.
     pub open: Vec<TaskRange>,
-    /// Whether any of them is with an executor.
+    /// Whether an executor has any of the open tasks.
     pub running: bool,
-    /// Tasks whose outcome was reported and is not known to be committed.
+    /// Tasks whose outcomes were reported but are not yet known to be committed.
     pub owed: Vec<TaskRange>,
-    /// Of the open tasks, those that wait for the outcomes of others.
+    /// The open tasks that wait for other tasks' outcomes.
     pub blocked: Vec<Blocked>,
-    /// For how long it has held it, in microseconds; 0 where it only owes.
+    /// How long the worker has held the attempt; 0 if only `owed` tasks are left.
     pub since_us: u64,
 }
 
-/// A task that has begun and waits for the outcomes of others: it occupies no slot.
+/// A started task that waits for other tasks' outcomes. It occupies no slot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Blocked {
-    /// Its place in the batch.
+    /// Its index in the batch.
     pub index: u32,
-    /// For what it waits, at most [`crate::limit::BLOCKED_ON_MAX`]: each is answered by an [`Order::Give`], also if one
-    /// would do.
+    /// The awaited outcomes, at most [`crate::limit::BLOCKED_ON_MAX`]. Each is answered by an [`Order::Give`], even if
+    /// the task needs only one of them.
     pub on: Vec<Awaited>,
-    /// For how long it has waited, in microseconds.
+    /// How long it has waited.
     pub since_us: u64,
 }
 
-/// Part of an attempt is over.
+/// An entry of a report: what happened to a range of an attempt.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Ended {
     pub attempt: AttemptId,
@@ -235,39 +226,40 @@ pub enum How {
     Ran {
         /// Their outcome segment.
         segment: Bulk,
-        /// How long they ran, together, in microseconds.
+        /// Their total run time.
         run_us: u64,
-        /// Which of their results name which tasks.
+        /// References from their results to other tasks.
         mentions: Vec<Mention>,
     },
-    /// Not an end: the one task in `range` waits for the outcomes of others, and occupies nothing until it
-    /// says that it goes on. What was not started of its range comes back apart.
+    /// Not an end: the single task in `range` waits for other tasks' outcomes, and occupies no slot until `Resumed`.
+    /// Unstarted tasks of its attempt are given back separately.
     Blocked {
         on: Vec<Awaited>,
-        /// How long it ran before that, if it is known, in microseconds.
+        /// How long it ran before it blocked, if known.
         run_us: Option<u64>,
     },
-    /// Not an end: the one task in `range` goes on.
+    /// Not an end: the single task in `range` continues.
     Resumed,
     /// They were not started and are given back.
     Returned,
     /// They were cancelled, as the leader had asked.
     Cancelled,
-    /// The one task in `range` killed its executor.
+    /// The single task in `range` killed its executor.
     Killed {
         /// How the executor died.
         cause: Cause,
     },
-    /// They were with an executor that died, and did not kill it or nobody knows.
+    /// Their executor died. They did not kill it, or the culprit is unknown.
     Bystander,
-    /// They had begun in an executor that died of another task, and may run twice.
+    /// They had started in an executor that another task killed, and are idempotent.
     Interrupted,
     /// They cannot run on this worker.
     Refused { cause: Cause },
 }
 
 impl FromWorker {
-    /// Joins the parts of an inventory, in order, of which `parts` has those before; `None`: more will come.
+    /// Reassembles a split inventory. `parts` holds the entries received so far. Returns `None` for a
+    /// [`FromWorker::Held`], and any other message with its inventory complete.
     pub fn joined(mut self, parts: &mut Vec<Held>) -> Option<Self> {
         match &mut self {
             Self::Held(part) => {
@@ -285,7 +277,7 @@ impl FromWorker {
 }
 
 impl Held {
-    /// The most that it takes in a message.
+    /// An upper bound of its encoded size.
     pub fn bytes(&self) -> usize {
         let on: usize = self.blocked.iter().map(|blocked| blocked.on.len()).sum();
         let ranges = self.open.len() + self.owed.len() + 2 * self.blocked.len();
@@ -320,8 +312,8 @@ impl Carries for FromWorker {
 }
 
 impl Ended {
-    /// What it counts in a message: the bytes of outcomes, and four times those of the tasks that it names, because a
-    /// bundle's head may be a fourth of its bulk.
+    /// Its weight in a bundle: the bytes of its outcomes, plus four times the bytes of its task references. The factor
+    /// keeps a bundle's head within a quarter of the bulk limit.
     pub fn bytes(&self) -> usize {
         match &self.how {
             How::Ran { segment, mentions, .. } => {
@@ -355,17 +347,17 @@ impl Carries for Ended {
     }
 }
 
-/// What a coordinator says to a worker.
+/// A message from a coordinator to a worker.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ToWorker {
-    /// The leader of `term` has taken the registration.
+    /// The leader has accepted the registration.
     Registered {
-        /// Its term; a message of a lower one than the highest seen is refused.
+        /// The leader's term. The worker refuses messages with a term below the highest that it has seen.
         term: Term,
     },
-    /// Who leads now. Sent by every coordinator, whenever it learns of a change.
+    /// Names the current leader. Every coordinator sends it when it learns of a change.
     Leader {
-        /// Since which term.
+        /// The leader's term.
         term: Term,
         leader: CoordinatorId,
     },
@@ -373,144 +365,142 @@ pub enum ToWorker {
     Orders {
         /// The leader's term.
         term: Term,
-        /// Number of this message in the registration.
+        /// The number of this message within the registration.
         number: u64,
-        /// In order.
+        /// To be processed in order.
         orders: Vec<Order>,
     },
-    /// A piece of a program.
+    /// The answer to [`FromWorker::WantProgram`].
     ProgramPiece { program: ProgramId, piece: Piece, bytes: Bulk },
     /// No coordinator has this program's bytes any more.
     ProgramUnknown { program: ProgramId },
-    /// Somebody who cannot dial this worker wants what it has: dial it, it will ask on that connection.
+    /// A node that may be unable to dial this worker wants its chunks. The worker dials the node, which then requests
+    /// chunks over that connection.
     Wanted {
-        /// Who, and where it is.
+        /// The node and its addresses.
         by: Holder,
     },
-    /// Who has chunks of a blob, or will soon: the answer to [`FromWorker::WantBlob`].
+    /// The answer to [`FromWorker::WantBlob`].
     Holders {
         blob: BlobId,
-        /// Who, and whether they have all of it, as far as is known; at most
-        /// [`crate::limit::HOLDERS_NAMED_MAX`]. None: nobody has it.
+        /// Nodes that have chunks of the blob or soon will, and whether each is known to have all of it. Empty if
+        /// nobody has it. At most [`crate::limit::HOLDERS_NAMED_MAX`].
         holders: Vec<(Holder, bool)>,
     },
-    /// Nobody has all of this blob: it was a file in place, which was changed. Whoever lacks chunks of it waits in vain.
+    /// The blob was a file used in place, the file has changed, and no complete copy exists. Missing chunks will never
+    /// come.
     SourceChanged {
         blob: BlobId,
-        /// Where the file is, with its program.
+        /// The file's path on the program's machine.
         path: String,
     },
-    /// Whose certificates are not believed any more: all when it has registered, then each that is new.
+    /// Revoked identities: all of them after registration, then each new one.
     Revoked(Vec<Revoked>),
-    /// Who the coordinators are. Sent by every coordinator, first and whenever that changes.
+    /// The list of coordinators. Every coordinator sends it first, and whenever it changes.
     Members(Members),
 }
 
-/// In [`Order::Retract`]: everything that is not started, be the range of fixed length or not.
+/// In [`Order::Retract`]: all unstarted tasks, even of a range of fixed length.
 pub const ALL_TASKS: u32 = u32::MAX;
 
-/// One thing that a worker is to do.
+/// An instruction from the leader to a worker.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Order {
-    /// Ranges of this batch will follow: what they share.
+    /// The shared data of a batch. Precedes the batch's first range.
     Batch(Box<Shared>),
     /// Run these tasks.
     Run(Run),
-    /// Give back up to `tasks` tasks from the end of an attempt, of those not started.
+    /// Give back unstarted tasks from the end of an attempt.
     Retract {
         attempt: AttemptId,
-        /// At most how many, and never part of a range of fixed length; [`ALL_TASKS`]: whatever is not
-        /// started.
+        /// At most this many. A range of fixed length is not split, unless this is [`ALL_TASKS`].
         tasks: u32,
     },
-    /// Stop an attempt, the running task too.
+    /// Stop an attempt, including its running task.
     Cancel { attempt: AttemptId },
-    /// The outcome of these tasks is committed, or another attempt's was: they are owed no more.
+    /// Outcomes of these tasks are committed, from this attempt or another. The worker can drop its copies.
     Committed { attempt: AttemptId, range: TaskRange },
     /// No range of this batch will follow.
     Forget { batch: BatchId },
-    /// An outcome that blocked tasks wait for.
+    /// An outcome that tasks on this worker have asked for.
     Give {
-        /// Whose executors may have it; `None`: it says that nobody knows that task.
+        /// The owner whose executors may receive it. `None` if the answer is that the task is unknown.
         owner: Option<String>,
-        /// The answer.
         given: Given,
     },
-    /// This batch, which a task here has submitted, is committed, or never can be.
+    /// The answer to [`FromWorker::Submit`]: the batch is committed, or never can be.
     Opened {
         batch: BatchId,
-        /// In which attempt: another one that submits the same is answered for itself.
+        /// The submitting attempt. Another attempt that submits the same batch gets its own answer.
         attempt: AttemptId,
     },
-    /// Have all of these blobs, from others if need be, and keep them until [`Order::LetGo`]. Said again by each
-    /// leader and after each registration: what is not said again for [`crate::limit::KEEP_GRACE_MS`] may go. At
-    /// most [`crate::limit::BLOB_NEWS_MAX`] at a time.
+    /// Keep complete copies of these blobs until [`Order::LetGo`], fetching them if necessary. Resent by each leader
+    /// and after each registration. A blob that is not confirmed within [`crate::limit::KEEP_GRACE_MS`] may be evicted.
+    /// At most [`crate::limit::BLOB_NEWS_MAX`] per order.
     Keep {
         blobs: Vec<BlobRef>,
-        /// The last that is said counts.
+        /// Replaces the value of an earlier `Keep`.
         needed_by: NeededBy,
     },
-    /// These need not be kept any more.
+    /// Undoes `Keep`.
     LetGo { blobs: Vec<BlobId> },
-    /// Nobody will ask for the results of these tasks.
+    /// The stored results of these tasks are no longer needed.
     Fetched { batch: BatchId, tasks: Vec<TaskRange> },
-    /// An outcome that a task looks for is not there: [`FromWorker::Look`].
+    /// The answer to [`FromWorker::Look`] if the outcome does not exist yet.
     NotYet { of: Awaited },
 }
 
-/// For whom a worker keeps a blob.
+/// Why a worker keeps a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum NeededBy {
-    /// A program that is there, or calls of tasks.
+    /// For a connected program, or for calls made by tasks.
     Session,
-    /// A job that goes on without its program, perhaps among others: it is written through to the disk, and is kept
-    /// when the worker starts again.
+    /// For a detached job, and possibly others. The blob is synced to disk and kept across a restart of the worker.
     Job(JobId),
-    /// The result cache alone: it goes where the store has no other room ([`FromWorker::CannotKeep`]), and takes none
-    /// from others that do.
+    /// Only for the result cache. The blob is evicted if the store has no other room ([`FromWorker::CannotKeep`]), and
+    /// never displaces other cached blobs.
     Cache,
 }
 
-/// What the tasks of a batch share, as a worker needs it.
+/// The data shared by a batch's tasks, as a worker needs it.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Shared {
     pub batch: BatchId,
     pub job: JobId,
-    /// Whose it is: executors are never shared between owners.
+    /// The job's owner. Executors are never shared between owners.
     pub owner: String,
     pub program: Program,
     /// Functions, policy, environment.
     pub spec: Arc<BatchSpec>,
     /// The context of `map_with`; empty when there is none.
     pub context: Bulk,
-    /// Whether others may depend on its tasks: those without a value say of which call they are.
+    /// Whether other tasks may depend on these. If so, an outcome without a value includes the text of its call.
     pub kept: bool,
 }
 
-/// Tasks to run.
+/// A range of tasks to run.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Run {
-    /// As which attempt.
     pub attempt: AttemptId,
     pub batch: BatchId,
     pub range: TaskRange,
-    /// Argument segments that together hold just these tasks, in order.
+    /// Argument segments that together hold exactly these tasks, in order.
     pub segments: Vec<Bulk>,
-    /// Threads that take these tasks from one another: 1, or more where the batch prefers threads.
+    /// Number of threads that share these tasks. 1 unless the batch prefers threads.
     pub threads: u16,
-    /// Whether to run them in an executor of their own, one at a time: one of them is suspected of
-    /// having killed an executor that ran others at the same time.
+    /// Whether to run them one at a time in an executor of their own. Set if one of them is suspected of killing an
+    /// executor that ran several tasks at once.
     pub alone: bool,
-    /// Whether each of its tasks but the first takes the value of the one before it: they run one after the other in
-    /// one executor, as long as there are values.
+    /// Whether each task after the first takes the previous task's value. They run in order in one executor, until one
+    /// has no value.
     pub chained: bool,
-    /// Nanoseconds that one of these tasks is expected to take, if anything is known.
+    /// The expected run time of one task, if there is an estimate.
     pub task_ns: Option<u64>,
-    /// The outcomes of which their arguments are made.
+    /// The outcomes that the tasks take as arguments.
     pub given: Vec<Given>,
-    /// Of its tasks, in order, what they have to know of their earlier tries.
+    /// What the tasks need to know of their earlier tries, sorted by task.
     pub earlier: Vec<Earlier>,
-    /// Where a deadline ends these tasks: from which task on in how many milliseconds, in order.
+    /// Deadlines, sorted by task: the first task that each applies to, and the milliseconds left.
     pub ends: Vec<(u32, u64)>,
 }
 

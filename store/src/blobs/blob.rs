@@ -1,4 +1,4 @@
-//! A handle on one blob of the store: what of it is here, and its bytes.
+//! A handle on one blob of the store.
 
 use std::ops::Range;
 use std::os::fd::AsFd as _;
@@ -16,20 +16,20 @@ use super::verified::Verified;
 use crate::buffer::Buffer;
 use crate::map::{FileRange, Map, MapError};
 
-/// One blob of a store, complete or not. It is not evicted while a clone of this is there; what was mapped
-/// needs no handle. One of [`Store::reserve_part`] lets go of chunks that are not [in use](InUse).
+/// A handle on a blob, complete or not. The blob is not evicted while a clone of this exists, and maps stay valid
+/// without one. A partial handle ([`Store::reserve_part`]) protects only the chunks that are [in use](InUse).
 #[derive(Debug, Clone)]
 pub struct Blob {
     pub(super) body: Arc<Body>,
     hold: Arc<Hold>,
 }
 
-/// What is let go of with the last clone.
+/// Releases the handle when the last clone is dropped.
 #[derive(Debug)]
 struct Hold {
     store: Store,
     body: Arc<Body>,
-    /// It keeps what is in use, and no more.
+    /// Whether this is a partial handle.
     loose: bool,
 }
 
@@ -40,23 +40,20 @@ impl Drop for Hold {
 }
 
 impl Blob {
-    /// A handle that is counted already.
+    /// The index must already count this handle.
     pub(super) fn new(store: Store, body: Arc<Body>, loose: bool) -> Self {
         Self { body: body.clone(), hold: Arc::new(Hold { store, body, loose }) }
     }
 
-    /// Its name.
     pub fn id(&self) -> BlobId {
         self.body.id
     }
 
-    /// What it consists of.
     pub fn manifest(&self) -> &Arc<Manifest> {
         &self.body.manifest
     }
 
-    /// Whether all chunks are here, as far as is known: what was here at the start is believed until it is
-    /// first used.
+    /// Whether all chunks are here. Chunks found when the store was opened are assumed intact until their first use.
     pub fn is_complete(&self) -> bool {
         self.body.is_complete()
     }
@@ -71,12 +68,12 @@ impl Blob {
         runs(self.body.here(), false)
     }
 
-    /// Takes space for the chunks under the bytes `range`, where there is none yet: they can be written then,
-    /// however full the disk gets. They, and those that are here, stay as long as what is returned. What others use for a
-    /// while is waited for; who waits keeps nothing from them.
+    /// Allocates space for the chunks that cover the bytes `range`, so they can be written however full the disk gets.
+    /// These chunks stay while the result lives. Waits for a limited time for room that others use, and holds nothing
+    /// while it waits.
     ///
     /// # Errors
-    /// There is no room, also after all that may be evicted was.
+    /// There is no room, even after evicting everything possible.
     pub fn reserve(&self, range: Range<u64>) -> Result<InUse, ReserveError> {
         let chunks = self.manifest().chunks_of(range);
         let bytes = self.body.blocks_of(std::slice::from_ref(&chunks));
@@ -86,21 +83,20 @@ impl Blob {
         })
     }
 
-    /// Writes chunk `index`, unless it is here. Several threads may write chunks of one blob, also the same
-    /// one: that is then written once. Durable after [`Store::make_durable`].
+    /// Writes chunk `index`, unless it is here. Several threads may write chunks of one blob. If they write the same
+    /// chunk, it is written once. Durable after [`Store::make_durable`].
     ///
     /// # Errors
-    /// These are not its bytes, or the disk refuses.
+    /// The bytes do not match the chunk's hash, or the write fails.
     pub fn write_chunk(&self, index: u32, bytes: &[u8]) -> Result<Written, WriteError> {
         self.body.check_chunk(index, bytes)?;
         self.write_checked(index, bytes)
     }
 
-    /// [`Blob::write_chunk`] of bytes that were hashed already: the proof says which chunk they are, and it is
-    /// compared with what the blob has at `index`.
+    /// As [`Blob::write_chunk`], without hashing again: only compares the verified id with the manifest.
     ///
     /// # Errors
-    /// They are another chunk, or the disk refuses.
+    /// The id is not that of chunk `index`, or the write fails.
     pub fn write_verified(&self, index: u32, chunk: &Verified) -> Result<Written, WriteError> {
         self.body.check_verified(index, chunk)?;
         self.write_checked(index, chunk.bytes())
@@ -112,20 +108,20 @@ impl Blob {
         self.body.write_hashed(index, Hashed::of(bytes))
     }
 
-    /// The bytes of chunk `index`. What the disk has spoilt is noticed here, each time.
+    /// Reads chunk `index`. Every read checks it for corruption.
     ///
     /// # Errors
-    /// It is not here, or is damaged; then it counts as missing.
+    /// The chunk is missing or damaged. A damaged chunk counts as missing from then on.
     pub fn read_chunk(&self, index: u32) -> Result<Bytes, ReadError> {
         let mut bytes = Buffer::take();
         self.body.read_chunk(index, &mut bytes)?;
         Ok(bytes.freeze())
     }
 
-    /// Checks the hashes of all chunks that were here at the start and were not used since.
+    /// Checks all chunks that were not checked since the store was opened, or not recently.
     ///
     /// # Errors
-    /// One is missing, or is damaged; then it counts as missing.
+    /// A chunk is missing or damaged. A damaged chunk counts as missing from then on.
     pub fn verify(&self) -> Result<(), ReadError> {
         self.body.open_proven(0..self.manifest().chunks().len() as u32).map(drop)
     }
@@ -135,18 +131,17 @@ impl Blob {
         self.body.has(self.manifest().chunks_of(range))
     }
 
-    /// Whether the bytes `range` are here, and need not be looked at before they are handed out.
+    /// Whether the bytes `range` are here and need no check before they are handed out.
     pub fn has_proven(&self, range: Range<u64>) -> bool {
         self.body.has_proven(self.manifest().chunks_of(range))
     }
 
-    /// Keeps what is here under the bytes `range`, whatever else makes room.
+    /// Protects the chunks that cover the bytes `range` from eviction.
     pub fn keep(&self, range: Range<u64>) -> InUse {
         InUse::new(self, self.manifest().chunks_of(range))
     }
 
-    /// Maps the bytes `range`, whose chunks have to be here. Only they are looked at; other chunks may be
-    /// missing.
+    /// Maps the bytes `range`. Only the chunks that cover it must be here, and only they are checked.
     ///
     /// # Errors
     /// A chunk is not here or is damaged, the blob is shorter, or the system refuses.
@@ -156,7 +151,7 @@ impl Blob {
         crate::map::map(file.as_fd(), range.start, length).map_err(|source| self.unmapped(source))
     }
 
-    /// The bytes `range` as a descriptor that can only be read, for a process that maps them itself.
+    /// Returns the bytes `range` as a read-only descriptor, for another process to map.
     ///
     /// # Errors
     /// As [`Blob::map`].
@@ -174,7 +169,7 @@ impl Blob {
         &self.hold.store
     }
 
-    /// How long a range of this blob is.
+    /// Checks that `range` is within the blob, and returns its length.
     fn check(&self, range: &Range<u64>) -> Result<u64, ReadError> {
         let (id, bytes) = (self.id(), self.manifest().bytes());
         let at = range.start.max(range.end);
@@ -189,7 +184,7 @@ impl Blob {
     }
 }
 
-/// The runs of chunks whose `flags` are `wanted`.
+/// The ranges of indices at which `flags` equals `wanted`.
 pub(super) fn runs(flags: impl IntoIterator<Item = bool>, wanted: bool) -> Vec<Range<u32>> {
     let mut runs: Vec<Range<u32>> = Vec::new();
     for (index, flag) in (0..).zip(flags) {

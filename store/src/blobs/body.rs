@@ -1,14 +1,14 @@
-//! One blob: its files, and which of its [chunks](Chunk) are there.
+//! One blob's files, and the [state](Chunk) of each of its chunks.
 //!
-//! Only what is proven is handed out, and it is never written again in that file: somebody may have it
-//! mapped. A complete file is sealed and not written at all. A chunk that turns out to be damaged is written
-//! into a new file, to which what is still whole is copied.
+//! Only verified chunks are handed out. Such a chunk is never overwritten in that file, because it may be mapped. A
+//! complete file is sealed (made read-only). To repair a damaged chunk, the intact chunks are copied into a new file
+//! (`body/renewal.rs`).
 //!
-//! Where room is needed, a chunk that nobody uses or has mapped (`body/space.rs`) becomes `Bare` again.
+//! When room is needed, a chunk that is neither in use nor mapped becomes `Bare` again (`body/space.rs`).
 //!
-//! A claim is set after the chunk was written, and nothing is synced: after a crash some claims are wrong.
-//! They are checked when the chunk is first used, by its hash. What was proven longer than [`BELIEVED`] ago is looked at
-//! again, by its checksum: disks spoil what they have, and say nothing.
+//! A *claim* is the entry's bit that says a chunk is there. It is set after the chunk was written, and nothing is
+//! synced, so some claims are wrong after a crash. A claimed chunk is hashed at its first use. After [`BELIEVED`], a
+//! chunk is checked again by its checksum, because disks corrupt data silently.
 
 use std::io;
 use std::ops::Range;
@@ -38,9 +38,10 @@ pub(super) use chunks::Chunk;
 use chunks::Chunks;
 pub(super) use space::Going;
 
-/// How long a chunk is handed out without another look. To read a gibibyte again takes some 0.2 s of a core.
+/// How long a verified chunk is handed out without another check. Rereading a gibibyte takes about 0.2 s of a core.
 pub(super) const BELIEVED: Duration = Duration::from_secs(600);
 
+/// A blob's files and chunk states, shared by the index and all handles.
 #[derive(Debug)]
 pub(super) struct Body {
     pub(super) id: BlobId,
@@ -50,33 +51,33 @@ pub(super) struct Body {
     pub(super) is_guest: bool,
     disk: Arc<dyn Disk>,
     checksums: Checksums,
-    /// Held by who writes to the file: the system lets in one at a time, and has the others spin until then.
+    /// Held while writing to the file. The kernel admits one writer at a time, and makes the others spin.
     writing: Mutex<()>,
     state: Mutex<State>,
-    /// A chunk is not being written any more, or is gone, or the file is not being renewed.
+    /// Signalled when writing or freeing a chunk, or renewing the file, has finished.
     written: Condvar,
-    /// Held by who takes space for chunks.
+    /// Held while allocating space for chunks.
     pub(super) taking: Mutex<()>,
 }
 
 #[derive(Debug)]
 struct State {
     chunks: Chunks,
-    /// Counts the files that the blob has had: what was read from an earlier one says nothing of this one.
+    /// Increases when the file is renewed or chunks are evicted. A read from an earlier generation proves nothing.
     file: u64,
-    /// Since when what is proven is believed.
+    /// The start of the current [`BELIEVED`] period.
     believed_since: Instant,
-    /// A new file is being made in place of this one: nothing is written or let go of, and what is here is read.
+    /// The file is being replaced. Meanwhile chunks can be read, but not written or evicted.
     renewing: bool,
-    /// All of it was there: the file is not written any more.
+    /// The file became complete and was made read-only.
     sealed: bool,
-    /// The names are gone, or another blob's.
+    /// The files were unlinked. Their paths may now belong to another `Body`.
     removed: bool,
-    /// Chunks that may not go, once for each who uses them.
+    /// Chunks protected from eviction: one range per `InUse`.
     used: Vec<Range<u32>>,
 }
 
-/// What became of a chunk that was to be written.
+/// The result of writing a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Written {
     /// It was written.
@@ -86,7 +87,7 @@ pub enum Written {
 }
 
 impl Body {
-    /// A blob whose files are there, with what is known of its chunks.
+    /// The blob's files must exist.
     pub(super) fn new(
         disk: Arc<dyn Disk>,
         paths: Paths,
@@ -111,7 +112,7 @@ impl Body {
         Self { id, manifest, paths, is_guest, disk, checksums, writing, state, written, taking }
     }
 
-    /// The same without an entry.
+    /// Marks it as a guest, which has no entry.
     pub(super) fn into_guest(self) -> Self {
         Self { is_guest: true, ..self }
     }
@@ -130,7 +131,7 @@ impl Body {
         self.are_all(chunks, Chunk::is_here)
     }
 
-    /// Whether all of these chunks are here and need not be looked at before they are handed out.
+    /// Whether all of these chunks are here and need no check before they are handed out.
     pub(super) fn has_proven(&self, chunks: Range<u32>) -> bool {
         self.doubt(Instant::now());
         self.are_all(chunks, |chunk| chunk == Chunk::Proven)
@@ -142,7 +143,7 @@ impl Body {
         of.is_some_and(|of| of.iter().all(|chunk| so(*chunk)))
     }
 
-    /// Whether these are the bytes of a chunk.
+    /// Checks `bytes` against the length and hash of chunk `index`.
     pub(super) fn check_chunk(&self, index: u32, bytes: &[u8]) -> Result<(), WriteError> {
         self.check(index, bytes, || ChunkId::of(bytes))
     }
@@ -169,13 +170,13 @@ impl Body {
         }
     }
 
-    /// Whoever made the manifest may have hashed a chunk of another length.
+    /// The length needs its own check: the manifest's author may have hashed a chunk of another length.
     pub(super) fn has_length(&self, index: u32, bytes: &[u8]) -> bool {
         let range = self.manifest.range_of(index);
         range.is_some_and(|range| range.end - range.start == bytes.len() as u64)
     }
 
-    /// Writes a chunk, unless it is here. Waits while another thread writes it, or lets go of it.
+    /// Writes a chunk, unless it is here. Waits while another thread writes or frees it.
     pub(super) fn write_hashed(
         &self,
         index: u32,
@@ -200,12 +201,12 @@ impl Body {
                     match self.read_chunk(index, &mut Buffer::take()) {
                         Ok(()) => return Ok(Written::Before),
                         Err(ReadError::Io { source, .. }) => return Err(io(source)),
-                        // It is not here any more, or the blob is not.
+                        // The chunk or the blob is gone now.
                         Err(_) => state = self.lock(),
                     }
                 }
                 Chunk::Damaged => state = self.renew(state).map_err(io)?,
-                // Where no space was taken the system takes it now, or says that there is none.
+                // If no space was allocated, the write allocates it or fails.
                 Chunk::Bare | Chunk::Absent => match self
                     .disk
                     .open(&self.paths.bytes, Access::Write)
@@ -214,7 +215,7 @@ impl Body {
                         state.chunks.set(index, Chunk::Writing);
                         break file;
                     }
-                    // It was sealed before a crash that took some of the claims.
+                    // The file was sealed, and then a crash lost some of the claims.
                     Err(error) if error.kind() == io::ErrorKind::PermissionDenied && !denied => {
                         denied = true;
                         state.chunks.set(index, Chunk::Damaged);
@@ -227,13 +228,13 @@ impl Body {
         self.write(index, &[chunk], &*file).map(|()| Written::Now)
     }
 
-    /// [`Self::write_hashed`] of two chunks that follow each other, in one go where neither is here.
+    /// [`Self::write_hashed`] for two consecutive chunks, in one system call if neither is here.
     pub(super) fn write_pair(&self, first: u32, pair: [Hashed<'_>; 2]) -> Result<(), WriteError> {
         let mut state = self.lock();
         let is_free =
             |index: u32| matches!(state.chunks[index as usize], Chunk::Bare | Chunk::Absent);
         let are_free = is_free(first) && is_free(first + 1) && !state.renewing && !state.removed;
-        // Who writes them one by one says why it cannot be opened.
+        // If the file cannot be opened, `write_hashed` below reports the error.
         let file =
             are_free.then(|| self.disk.open(&self.paths.bytes, Access::Write).ok()).flatten();
         if let Some(file) = file {
@@ -245,7 +246,7 @@ impl Body {
         (first..).zip(pair).try_for_each(|(index, chunk)| self.write_hashed(index, chunk).map(drop))
     }
 
-    /// Writes one or two chunks that are this thread's to write.
+    /// Writes one or two chunks that this thread has marked `Writing`.
     fn write(
         &self,
         first: u32,
@@ -283,7 +284,7 @@ impl Body {
         Ok(())
     }
 
-    /// Reads a chunk into `bytes` if it is here and whole.
+    /// Reads a chunk into `bytes` if it is here and intact.
     pub(super) fn read_chunk(&self, index: u32, bytes: &mut Buffer) -> Result<(), ReadError> {
         let id = self.id;
         let (Some(range), Some(chunk)) = (self.manifest.range_of(index), self.chunk(index)) else {
@@ -299,7 +300,7 @@ impl Body {
             let file = self.open(&state)?;
             drop(state);
             let read = match file.read_at(bytes.sized(range.end - range.start), range.start) {
-                // That says nothing of the disk.
+                // A shortage of resources is no sign of damage.
                 Err(source) if is_shortage(&source) => return Err(self.unread(source)),
                 read => read,
             };
@@ -314,11 +315,11 @@ impl Body {
                 return Ok(());
             }
             if now != seen {
-                // Something else stands there by now.
+                // The chunk has changed meanwhile: read it again.
                 continue;
             }
             let spoilt = match seen.0 {
-                // Nobody was handed it by this process.
+                // This process never handed it out, so it can be overwritten in place.
                 Chunk::Claimed if !state.sealed => Chunk::Absent,
                 _ => Chunk::Damaged,
             };
@@ -329,8 +330,8 @@ impl Body {
         }
     }
 
-    /// Opens the file for reading, if these chunks are all here and whole. What was claimed is checked first. They stay
-    /// as long as the file is open, or mapped.
+    /// Opens the file for reading, if these chunks are all here and intact. Checks those that need it first. They are
+    /// protected from eviction while the file is open or mapped.
     pub(super) fn open_proven(&self, chunks: Range<u32>) -> Result<Arc<dyn DiskFile>, ReadError> {
         self.doubt(Instant::now());
         loop {
@@ -350,7 +351,7 @@ impl Body {
         }
     }
 
-    /// Opens the file for reading, if all chunks are here, looked at or not. They stay as long as it is open.
+    /// Opens the file for reading if all chunks are here, checked or not. They are protected while it is open.
     pub(super) fn open_whole(&self) -> Result<Option<Arc<dyn DiskFile>>, ReadError> {
         let state = self.lock();
         if !state.chunks.are_all_here() {
@@ -361,7 +362,7 @@ impl Body {
         noted.map(|()| Some(file)).map_err(|source| self.unread(source))
     }
 
-    /// Checks what is claimed of these chunks. One that turns out to be damaged counts as missing.
+    /// Checks those of these chunks that need it. A damaged chunk becomes missing, which is not an error.
     pub(super) fn prove_whole(&self, chunks: Range<u32>) -> Result<(), ReadError> {
         self.doubt(Instant::now());
         let state = self.lock();
@@ -381,7 +382,7 @@ impl Body {
         })
     }
 
-    /// What is proven is looked at again before it is next handed out, if it was believed for long.
+    /// If [`BELIEVED`] has passed, marks all verified chunks for another check.
     pub(super) fn doubt(&self, now: Instant) {
         let mut state = self.lock();
         if now.saturating_duration_since(state.believed_since) >= BELIEVED {
@@ -395,7 +396,7 @@ impl Body {
         threads::run(claimed.len(), || {
             let mut bytes = Buffer::take();
             while let Some(index) = claimed.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
-                // Somebody else may have looked at it meanwhile.
+                // Another thread may have checked it meanwhile.
                 if self.lock().chunks[*index as usize] != Chunk::Proven {
                     self.read_chunk(*index, &mut bytes)?;
                 }
@@ -404,8 +405,8 @@ impl Body {
         })
     }
 
-    /// Notes in the entry what is here of the eight chunks around `index`. A claim that is not written is a
-    /// chunk that is fetched again after a restart.
+    /// Writes the entry's claim bits for the group of eight chunks that contains `index`. If that fails, the chunk is
+    /// only fetched again after a restart.
     fn claim(&self, state: &State, index: u32) {
         if state.removed {
             return;
@@ -423,7 +424,7 @@ impl Body {
     pub(super) fn note_used(&self, used: u64) {
         let state = self.lock();
         if !state.removed {
-            // Last uses only order the evictions.
+            // A failure only affects the eviction order.
             _ = self.note(&used.to_le_bytes(), entry::USED_OFFSET);
         }
     }
@@ -436,21 +437,21 @@ impl Body {
         }
     }
 
-    /// Takes away the right to write the complete file.
+    /// Makes the complete file read-only.
     fn seal(&self, file: &dyn DiskFile) {
         if let Err(error) = file.seal() {
             tracing::warn!(blob = %self.id, %error, "a complete blob's file stays writable");
         }
     }
 
-    /// Syncs bytes and entry, of a blob that is complete. The file that could not be.
+    /// Syncs the bytes and entry of a complete blob. An error names the file that failed.
     pub(super) fn sync(&self) -> Result<(), (PathBuf, io::Error)> {
         let state = self.lock();
         if state.removed {
             return Err((self.paths.bytes.clone(), io::ErrorKind::NotFound.into()));
         }
         if self.is_guest {
-            // Whoever brought it has seen to that.
+            // The caller of `adopt` is responsible for that.
             return Ok(());
         }
         let open = |path: &Path| {
@@ -462,7 +463,7 @@ impl Body {
         entry.sync().map_err(|error| (self.paths.entry.clone(), error))
     }
 
-    /// Removes the names. The open file, whose space is given back when it is dropped: that may take its time.
+    /// Unlinks the files. Returns the open data file: dropping it frees the space, which may be slow.
     pub(super) fn remove(&self) -> Option<Arc<dyn DiskFile>> {
         let mut state = self.lock();
         state.removed = true;
@@ -492,12 +493,12 @@ impl Body {
         self.manifest.chunks().get(index as usize).copied()
     }
 
-    /// Until a chunk is written or gone, or the file renewed.
+    /// Waits until a chunk is written or freed, or the file is renewed.
     fn wait<'a>(&self, state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
         self.written.wait(state).unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is noted under the lock is whole after each statement, so a panic there leaves nothing half done.
+    /// Ignores poisoning: the state is consistent after each statement.
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

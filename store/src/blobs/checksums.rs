@@ -1,15 +1,15 @@
-//! What a blob's chunks look like, so that the disk is seen to have spoilt one without hashing it again.
+//! Checksums of a blob's chunks, to detect disk corruption without hashing again.
 //!
-//! A hash says that bytes are those that a blob's name stands for, whoever they come from. That was seen when they came
-//! here; since then only a disk can change them, and that a checksum shows in a fifth of the time. What a chunk consists of
-//! never changes, so neither does its checksum, whatever becomes of the file.
+//! The hash proves that bytes from any source belong to the blob, and is checked when they arrive. After that only the
+//! disk can change them, which a checksum detects in a fifth of the time. A chunk's content never changes, so its
+//! checksum stays valid whatever happens to the file.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use allhands_common::blob::ChunkId;
 use twox_hash::XxHash3_64;
 
-/// What some bytes look like.
+/// A fast, non-cryptographic checksum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Checksum(u64);
 
@@ -19,7 +19,7 @@ impl Checksum {
     }
 }
 
-/// A chunk whose hash was seen to be right.
+/// A chunk whose hash was verified, with its checksum.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Hashed<'b> {
     pub(super) bytes: &'b [u8],
@@ -36,7 +36,7 @@ impl<'b> Hashed<'b> {
 #[derive(Debug)]
 pub(super) struct Checksums(Box<[AtomicU64]>);
 
-/// Of a chunk that nobody has looked at yet. One whose checksum is this is hashed each time.
+/// Marks a chunk that was not checked yet. A chunk whose checksum really is 0 is hashed each time.
 const UNKNOWN: u64 = 0;
 
 impl Checksums {
@@ -44,14 +44,14 @@ impl Checksums {
         Self((0..chunks).map(|_| AtomicU64::new(UNKNOWN)).collect())
     }
 
-    /// Notes what a chunk looks like, whose hash was right.
+    /// Records the checksum of a verified chunk.
     pub(super) fn note(&self, index: u32, Checksum(looks): Checksum) {
         if let Some(known) = self.0.get(index as usize) {
             known.store(looks, Ordering::Relaxed);
         }
     }
 
-    /// Whether bytes that were read are the chunk `id`, which stands at `index`.
+    /// Whether `bytes` are the chunk `id` at `index`. Uses the checksum if it is known, else the hash.
     pub(super) fn are_whole(&self, index: u32, bytes: &[u8], id: &ChunkId) -> bool {
         match self.0.get(index as usize).map_or(UNKNOWN, |known| known.load(Ordering::Relaxed)) {
             UNKNOWN => {
@@ -78,7 +78,7 @@ mod tests {
         let id = ChunkId::of(&bytes);
         assert!(!checksums.are_whole(1, &spoilt, &id));
         assert!(checksums.are_whole(1, &bytes, &id));
-        // Another name shows that it is not hashed again.
+        // A wrong id shows that the chunk is not hashed again.
         let other = ChunkId::of(b"other");
         assert!(checksums.are_whole(1, &bytes, &other));
         assert!(!checksums.are_whole(1, &spoilt, &id));

@@ -1,14 +1,14 @@
-//! The bytes of an entry: what the store knows of one blob, in a file beside it.
+//! The format of an entry: a blob's metadata, in a file beside its bytes.
 //!
 //! ```text
 //!  0  "AHENTRY1" | blob's length u64 | last use u64 | zero u64
 //! 32  chunk ids, 32 bytes each
 //!  .  one bit a chunk: it was written; chunk i is bit i % 8 of byte i / 8
 //! ```
-//! Integers are little-endian. Length and chunk ids are written once and proven by the file's name, which is
-//! their hash. The rest is written in place and never synced for its own sake: last use only orders the
-//! evictions, and a bit is a claim that is checked by the chunk's hash before any byte of it is handed out.
-//! So no write here has to reach the disk before or after another.
+//! Integers are little-endian. Length and chunk ids are written once, and are verified by the file's name, which is
+//! their hash. The rest is updated in place without syncing. The last use only orders evictions, and a bit is only a
+//! claim: the chunk is hashed before any byte of it is handed out. So the order in which writes reach the disk does not
+//! matter.
 
 use std::io;
 
@@ -19,7 +19,7 @@ use crate::disk::DiskFile;
 const MAGIC: [u8; 8] = *b"AHENTRY1";
 const HEADER_BYTES: usize = 32;
 const CHUNK_ID_BYTES: usize = 32;
-/// Where the last use stands.
+/// The offset of the last use.
 pub(super) const USED_OFFSET: u64 = 16;
 
 /// An entry that was read.
@@ -31,7 +31,7 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    /// Whether chunk `index` is said to be there.
+    /// Whether the entry says that chunk `index` is there.
     pub(super) fn claims(&self, index: u32) -> bool {
         self.claims.get(index as usize / 8).is_some_and(|byte| byte >> (index % 8) & 1 == 1)
     }
@@ -43,7 +43,7 @@ pub(super) const fn entry_bytes(blob_bytes: u64) -> u64 {
     HEADER_BYTES as u64 + chunks * CHUNK_ID_BYTES as u64 + chunks.div_ceil(8)
 }
 
-/// Where the bit of chunk `index` stands, of a blob of `chunks` chunks.
+/// The offset of the byte with chunk `index`'s bit, in the entry of a blob of `chunks` chunks.
 pub(super) const fn claim_offset(chunks: usize, index: u32) -> u64 {
     (HEADER_BYTES + chunks * CHUNK_ID_BYTES) as u64 + index as u64 / 8
 }
@@ -64,7 +64,7 @@ pub(super) fn encode(manifest: &Manifest, used: u64, claimed: bool) -> Vec<u8> {
     bytes
 }
 
-/// Reads the entry of blob `id`; `None` when the file holds none: it was torn, or damaged.
+/// Reads the entry of blob `id`. Returns `None` if the file is torn or damaged.
 pub(super) fn read(file: &dyn DiskFile, id: &BlobId) -> io::Result<Option<Entry>> {
     let length = file.length()?;
     if length < HEADER_BYTES as u64

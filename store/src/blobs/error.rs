@@ -11,12 +11,11 @@ use crate::map::MapError;
 /// Why a store cannot be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenStoreError {
-    /// Another process has it. Trying again helps once that has ended.
+    /// Another process has it open. Trying again helps once that has ended.
     #[error(
         "the store in {dir} is in use by another process: stop that, or give this one a directory of its own"
     )]
     InUse {
-        /// The directory.
         dir: PathBuf,
     },
     /// It belongs to another cluster. Trying again cannot help.
@@ -24,31 +23,26 @@ pub enum OpenStoreError {
         "the store in {dir} belongs to cluster {found}, not to {wanted}: give each cluster a directory of its own"
     )]
     OtherCluster {
-        /// The directory.
         dir: PathBuf,
         /// The cluster that the store belongs to.
         found: ClusterId,
         /// The cluster that it was opened for.
         wanted: ClusterId,
     },
-    /// Another version wrote it, or something else did. Trying again cannot help.
+    /// Another version or another program wrote it. Trying again cannot help.
     #[error(
         "{path} is not the stamp of a store of this version: remove {dir}, what was in it is fetched again"
     )]
     Stamp {
-        /// The directory.
         dir: PathBuf,
-        /// The file.
         path: PathBuf,
     },
-    /// The system refused. Trying again may help.
+    /// An I/O error. Trying again may help.
     #[error("the store in {dir} cannot be opened: {what} failed")]
     Io {
-        /// The directory.
         dir: PathBuf,
-        /// What was tried.
+        /// The operation that failed.
         what: &'static str,
-        /// What the system said.
         #[source]
         source: io::Error,
     },
@@ -61,17 +55,16 @@ pub enum OpenStoreError {
      and {pinned_bytes} of these pinned or in use (a worker's: raise its --store-bytes, or wait for jobs to end)"
 )]
 pub struct StoreFull {
-    /// What was asked for, with what the file system adds.
+    /// The requested size, with the file system's overhead.
     pub needed_bytes: u64,
-    /// What the store may take.
     pub quota_bytes: u64,
-    /// What it has taken.
+    /// The space in use.
     pub held_bytes: u64,
-    /// What of that cannot be evicted.
+    /// The part of `held_bytes` that cannot be evicted.
     pub pinned_bytes: u64,
 }
 
-/// Why there is no space for a blob, or a part of it. What is here of it stays.
+/// Why no space was reserved. Chunks that are already here stay.
 #[derive(Debug, thiserror::Error)]
 pub enum ReserveError {
     /// The quota does not allow it.
@@ -85,27 +78,25 @@ pub enum ReserveError {
     )]
     DiskFull {
         id: BlobId,
-        /// How many more than it has.
+        /// The additional bytes needed.
         bytes: u64,
-        /// The store.
+        /// The store's directory.
         dir: PathBuf,
     },
-    /// The system refused. Trying again may help.
+    /// An I/O error. Trying again may help.
     #[error(
         "no space can be taken for blob {id} at {path}: a store needs a file system that can \
          preallocate (ext4, xfs, btrfs, tmpfs)"
     )]
     Io {
         id: BlobId,
-        /// The file.
         path: PathBuf,
-        /// What it said.
         #[source]
         source: io::Error,
     },
 }
 
-/// Why a chunk was not stored. The blob is as it was.
+/// Why a chunk was not stored. The blob is unchanged.
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
     /// The blob has no such chunk. Trying again cannot help.
@@ -113,10 +104,9 @@ pub enum WriteError {
     Beyond {
         id: BlobId,
         index: u32,
-        /// How many there are.
         chunks: u32,
     },
-    /// These are not the chunk's bytes: who sent them is wrong. Trying again with other bytes helps.
+    /// The sender sent wrong bytes. Trying again with other bytes helps.
     #[error("these {bytes} bytes are not chunk {index} of blob {id}: fetch it from another holder")]
     Mismatch {
         id: BlobId,
@@ -127,34 +117,32 @@ pub enum WriteError {
     /// The blob was removed meanwhile. Trying again helps after it is reserved again.
     #[error("blob {id} is not in the store any more")]
     Gone { id: BlobId },
-    /// There is no space for it, and none was taken before.
+    /// No space was reserved for the chunk, and there is none now.
     #[error(transparent)]
     NoSpace(ReserveError),
-    /// The system refused. Trying again may help.
+    /// An I/O error. Trying again may help.
     #[error("chunk {index} of blob {id} cannot be written to {path}")]
     Io {
         id: BlobId,
         index: u32,
-        /// The file.
         path: PathBuf,
-        /// What it said.
         #[source]
         source: io::Error,
     },
 }
 
-/// Why bytes of a blob are not handed out. What is missing can be fetched and written, then trying again helps.
+/// Why bytes of a blob cannot be read. Trying again helps once missing chunks are fetched and written.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// The blob ends before. Trying again cannot help.
+    /// The position is beyond the blob's end. Trying again cannot help.
     #[error("blob {id} has {bytes} bytes, none at {at}")]
     Beyond {
         id: BlobId,
         bytes: u64,
-        /// What was asked for.
+        /// The requested position.
         at: u64,
     },
-    /// Not all of it is here.
+    /// A needed chunk is not here.
     #[error("chunk {index} of blob {id} is not here")]
     Missing {
         id: BlobId,
@@ -166,7 +154,7 @@ pub enum ReadError {
     Damaged {
         id: BlobId,
         index: u32,
-        /// What the system said, where it could not read.
+        /// Set if the read itself failed.
         #[source]
         source: Option<io::Error>,
     },
@@ -177,9 +165,7 @@ pub enum ReadError {
     #[error("blob {id} cannot be read from {path}")]
     Io {
         id: BlobId,
-        /// The file.
         path: PathBuf,
-        /// What it said.
         #[source]
         source: io::Error,
     },
@@ -192,10 +178,10 @@ pub enum ReadError {
     },
 }
 
-/// Why bytes were not put into the store. Nothing is left of them.
+/// Why bytes were not stored.
 #[derive(Debug, thiserror::Error)]
 pub enum PutError {
-    /// The quota does not allow so many.
+    /// The quota does not allow it.
     #[error(transparent)]
     Full(StoreFull),
     /// The disk is full although the quota allows more, and nothing may be evicted. Trying again helps once
@@ -204,13 +190,13 @@ pub enum PutError {
         "the disk of {dir} is full after {bytes} bytes: free space there, or lower the store's quota"
     )]
     DiskFull {
-        /// How many were taken.
+        /// The bytes allocated so far.
         bytes: u64,
-        /// The store.
+        /// The store's directory.
         dir: PathBuf,
     },
-    /// They changed while they were stored: they are mapped from a file that somebody writes. Trying again helps when
-    /// that is done.
+    /// The bytes changed while they were stored, because they map a file that is being written. Trying again helps once
+    /// the writing is done.
     #[error(
         "the bytes changed while they were stored: they are those of a file that is being written"
     )]
@@ -221,19 +207,17 @@ pub enum PutError {
     /// The source of the bytes failed.
     #[error("what was to be stored cannot be read")]
     Source(#[source] io::Error),
-    /// The system refused. Trying again may help.
+    /// An I/O error. Trying again may help.
     #[error(
         "bytes cannot be written to {path}: a store needs a file system that can \
          preallocate (ext4, xfs, btrfs, tmpfs)"
     )]
     Io {
-        /// The file.
         path: PathBuf,
-        /// What it said.
         #[source]
         source: io::Error,
     },
-    /// A part of the blob was here before, and what is missing cannot be added to it. Trying again may help.
+    /// The blob was partly here, and the rest cannot be written. Trying again may help.
     #[error("the bytes are a blob that is here in part, and the rest cannot be added")]
     Rest(#[source] WriteError),
     /// The blob was here before, and cannot be checked. Trying again may help.
@@ -247,22 +231,20 @@ pub enum PinError {
     /// It is not here. Trying again helps after it is reserved.
     #[error("blob {id} is not in the store")]
     Unknown { id: BlobId },
-    /// Somebody pins it, so it is not removed. Trying again helps after it is released.
+    /// It is pinned and cannot be removed. Trying again helps after it is released.
     #[error("blob {id} is pinned by {owner} and {others} others")]
     Pinned {
         id: BlobId,
-        /// One that pins it.
+        /// One of its owners.
         owner: super::Owner,
-        /// How many more there are.
+        /// The number of other owners.
         others: usize,
     },
-    /// The system refused. Trying again may help.
+    /// An I/O error. Trying again may help.
     #[error("a pin of blob {id} cannot be changed: {path}")]
     Io {
         id: BlobId,
-        /// The file.
         path: PathBuf,
-        /// What it said.
         #[source]
         source: io::Error,
     },
@@ -271,36 +253,31 @@ pub enum PinError {
 /// Why a blob is not known to be durable.
 #[derive(Debug, thiserror::Error)]
 pub enum SyncError {
-    /// Not all of it is here and whole. Trying again helps after what is missing is written.
+    /// Chunks are missing or damaged. Trying again helps after they are written.
     #[error("blob {id} is not complete")]
     Incomplete {
         id: BlobId,
-        /// What is missing.
         #[source]
         source: ReadError,
     },
-    /// It cannot be opened now: the process has too many files open, there is no memory, or the disk refuses. Nothing is lost
-    /// by that, and trying again may help.
+    /// It cannot be opened or read now: too many open files, no memory, or a disk error. Nothing is lost, and trying
+    /// again may help.
     #[error("blob {id} cannot be made durable now: {path} cannot be synced")]
     NotNow {
         id: BlobId,
-        /// What was to be synced.
         path: PathBuf,
-        /// What it said.
         #[source]
         source: io::Error,
     },
-    /// The system could not write it all. It does not say what, so the blob was removed. Trying again helps
-    /// after it was fetched again.
+    /// The sync failed. It is unknown which data was lost, so the blob was removed. Trying again helps after it was
+    /// fetched again.
     #[error(
         "blob {id} cannot be made durable: {path} was not written by the disk, so the blob \
          was removed: look at the disk, and fetch it again"
     )]
     Lost {
         id: BlobId,
-        /// What was synced.
         path: PathBuf,
-        /// What it said.
         #[source]
         source: io::Error,
     },

@@ -1,8 +1,7 @@
-//! Finds out which chunks of a blob need not be fetched: those that are here, and those that other blobs have.
+//! Avoids fetching chunks that are already on this machine.
 //!
-//! An array that was edited in one place has all but one of its chunks in common with what it was. They are
-//! copied from there, each with its hash checked, so that they do not travel again. So are those that another process of
-//! this machine has in a file.
+//! An array that was edited in one place shares all other chunks with its earlier version. Those are copied from the
+//! other blob, and each is checked. Chunks can also be copied from a file of another process on this machine.
 
 use std::fs::File;
 use std::ops::Range;
@@ -15,13 +14,13 @@ use super::{Blob, InUse};
 use crate::buffer::Buffer;
 use crate::threads;
 
-/// Why a blob's chunks were not looked at. Trying again may help.
+/// Why gathering failed. Trying again may help.
 #[derive(Debug, thiserror::Error)]
 pub enum GatherError {
-    /// What is said to be here cannot be read.
+    /// A chunk that should be here cannot be checked.
     #[error("what is here of a blob cannot be checked")]
     Check(#[source] ReadError),
-    /// There is no space for what is missing.
+    /// There is no space for the missing chunks.
     #[error(transparent)]
     NoSpace(ReserveError),
     /// A chunk that another blob has cannot be written.
@@ -30,9 +29,9 @@ pub enum GatherError {
 }
 
 impl Blob {
-    /// Takes space for the chunks under the bytes `range`, as [`Blob::reserve`], checks those that are said to be here, and
-    /// copies those that other blobs of the store have. Those that are here and whole are in [`Blob::present`] afterwards;
-    /// a damaged one counts as missing.
+    /// Reserves the bytes `range` as [`Blob::reserve`] does, checks the chunks that should be here, and copies missing
+    /// ones from other blobs of the store. Afterwards [`Blob::present`] lists the intact chunks. A damaged one counts
+    /// as missing.
     ///
     /// # Errors
     /// There is no room, or the disk refuses.
@@ -40,8 +39,8 @@ impl Blob {
         self.gather_beside(range, None)
     }
 
-    /// [`Blob::gather`] beside a file that should have the same bytes as this blob: those chunks of it that are right are
-    /// copied as well.
+    /// As [`Blob::gather`], but also copies from `file`, which should hold the same bytes as this blob. Only chunks
+    /// with the right hash are copied.
     ///
     /// # Errors
     /// As [`Blob::gather`].
@@ -69,7 +68,7 @@ impl Blob {
         Ok(in_use)
     }
 
-    /// Copies a chunk, if it is in that file.
+    /// Copies a chunk from `file`, if the file has the right bytes there.
     fn copy_from(&self, file: &File, index: u32, bytes: &mut Buffer) -> Result<(), GatherError> {
         let Some(range) = self.manifest().range_of(index) else { return Ok(()) };
         let is_read = file.read_exact_at(bytes.sized(range.end - range.start), range.start).is_ok();
@@ -79,12 +78,12 @@ impl Blob {
         Ok(())
     }
 
-    /// Whether another blob had it.
+    /// Copies a chunk from another blob. Returns whether one had it.
     fn copy_from_others(&self, index: u32, bytes: &mut Buffer) -> Result<bool, GatherError> {
         let Some(chunk) = self.manifest().chunks().get(index as usize) else { return Ok(false) };
         for (other, at) in self.store().holding(chunk, &self.id()) {
-            // One that cannot be read is one that it has not got. And whoever has made one of the manifests may have given
-            // the chunk a place where it does not fit.
+            // An unreadable chunk counts as absent. The length is checked because a manifest may list a chunk at an
+            // index where it does not fit.
             if other.body.read_chunk(at, bytes).is_ok() && self.body.has_length(index, bytes) {
                 self.body.write_hashed(index, Hashed::of(bytes)).map_err(GatherError::Copy)?;
                 return Ok(true);

@@ -1,7 +1,7 @@
-//! Blobs that outlive a store: their files are saved elsewhere, and come back from there as *guests*.
+//! Blobs that outlive a store: their files are saved elsewhere, and come back as *guests*.
 //!
-//! The store of an embedded cluster goes with its program. What a cache keeps of it lies in the cache's own directory;
-//! a program that finds it there gives its store a link to the file. Nothing is copied or hashed for that.
+//! The store of an embedded cluster is deleted when its program ends. The result cache keeps blobs in its own
+//! directory. A program that finds one there gives its store a hard link to the file, without copying or hashing it.
 
 use std::fs::{self, File};
 use std::io;
@@ -18,8 +18,8 @@ use super::put::hash_chunks;
 use super::{Blob, Store};
 
 impl Blob {
-    /// Has all of its bytes in the file `path` as well, where nothing is yet: they outlive this store, and are durable when
-    /// this returns. On the same disk it is the same file, which nobody writes any more.
+    /// Saves the blob durably as the new file `path`, which outlives this store. On the same disk this is a hard link
+    /// to a file that is no longer written.
     ///
     /// # Errors
     /// The blob is not complete, or the disk fails.
@@ -36,16 +36,16 @@ impl Blob {
 }
 
 impl Store {
-    /// Takes in a blob all of whose bytes are in the file `path`, which is the store's from now on and goes with the blob.
-    /// It counts for nothing, and is not hashed: whoever brings it answers for its bytes. `None` if the file has another
-    /// length, or the store has the blob in part.
+    /// Adds the complete blob in the file `path` as a guest. The store owns the file from now on, and removes it with
+    /// the blob. A guest does not count towards the quota and is not hashed: the caller vouches for its bytes. Returns
+    /// `None` if the file has the wrong length, or the store has an incomplete copy.
     pub fn adopt(&self, manifest: Manifest, path: PathBuf) -> Option<Blob> {
         let id = manifest.id();
         let is_whole = fs::metadata(&path).is_ok_and(|file| file.len() == manifest.bytes());
         let mut index = self.lock();
         if !is_whole || index.get(&id).is_some() {
             drop(index);
-            // The next one who tidies up that directory finds it.
+            // If this fails, the next cleanup of that directory removes it.
             _ = fs::remove_file(path);
             return self.get(&id).filter(Blob::is_complete);
         }
@@ -63,8 +63,8 @@ impl Store {
 }
 
 impl Store {
-    /// Somebody puts a blob that may be here as a guest, which was not hashed when it came: one that the disk has spoilt makes
-    /// way.
+    /// Called before a put. If the blob is here as a guest, which was never hashed, hashes it and removes it if it is
+    /// corrupt.
     pub(super) fn check_guest(&self, id: &BlobId) {
         let Some(blob) = self.hold(id).filter(|blob| blob.body.is_guest) else { return };
         let found =
@@ -72,7 +72,7 @@ impl Store {
         if found.is_none_or(|(found, _)| found.id() != *id) {
             tracing::warn!(blob = %id, "the disk has spoilt it since it was saved: what is put now takes its place");
             let mut index = self.lock();
-            // Somebody else may have been faster, and put another in its place.
+            // Another thread may already have replaced it.
             let spoilt = if index.has(&blob.body) { self.take_out(&mut index, id) } else { None };
             drop(index);
             drop(spoilt);
@@ -80,10 +80,10 @@ impl Store {
     }
 }
 
-/// Has the file `from` under the name `to` as well; on another disk, or where there are no such names, a copy of it.
+/// Makes `to` a hard link to `from`, or a copy if linking fails, as it does across disks.
 ///
 /// # Errors
-/// There is something of that name, or the disk fails.
+/// `to` exists, or the disk fails.
 pub fn link_or_copy(from: &Path, to: &Path) -> io::Result<()> {
     match fs::hard_link(from, to) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Err(error),

@@ -1,8 +1,8 @@
-//! What of a blob may not go: it is being fetched, or is to be mapped in a moment.
+//! Protects chunks from eviction while they are being fetched or are about to be mapped.
 //!
-//! A worker's tasks may together need more than its store holds, one after the other. So a blob that is here for its parts'
-//! sake ([`Store::reserve_part`](super::Store::reserve_part)) makes room like one that nobody has a handle on; what stays
-//! are the chunks under an [`InUse`], and those that somebody may have mapped (`mapped.rs`).
+//! Over time, a worker's tasks may need more than its store holds. So a blob with only partial handles
+//! ([`Store::reserve_part`](super::Store::reserve_part)) is evicted like one without handles. Only the chunks under an
+//! [`InUse`] stay, and those that may be mapped (`mapped.rs`).
 
 use std::ops::Range;
 

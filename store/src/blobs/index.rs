@@ -1,6 +1,6 @@
-//! What the store holds, in RAM: who pins what, what was used when, and what that leaves room for.
+//! The store's in-memory index: pins, handles, order of use, and space accounting. It decides what is evicted.
 //!
-//! Pure: the store asks it, and does to the files what it says. Rebuilt from the names at each start.
+//! It changes no file: the store carries out its decisions. It is rebuilt from the file names at each start.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -12,18 +12,18 @@ use super::entry::entry_bytes;
 use super::error::StoreFull;
 use super::owner::Owner;
 
-/// What a file system gives space in.
+/// The file system's unit of allocation.
 const BLOCK_BYTES: u64 = 4096;
 
-/// Blobs that are tried for one chunk, at most: all zeros may be in thousands.
+/// Most blobs that are tried as the source of one chunk. A chunk of zeros may be in thousands.
 const PLACES_MAX: usize = 4;
 
-/// What so many bytes take on the disk.
+/// Rounds up to whole blocks.
 pub(super) fn in_blocks(bytes: u64) -> u64 {
     bytes.div_ceil(BLOCK_BYTES).saturating_mul(BLOCK_BYTES)
 }
 
-/// What all of a blob of so many bytes takes on the disk, with its entry.
+/// The disk usage of a complete blob of this length, including its entry.
 pub(super) fn disk_bytes(blob_bytes: u64) -> u64 {
     in_blocks(blob_bytes).saturating_add(in_blocks(entry_bytes(blob_bytes)))
 }
@@ -33,36 +33,37 @@ pub(super) struct Index {
     quota_bytes: u64,
     /// Taken by the blobs.
     held_bytes: u64,
-    /// Taken by what is coming in under no name yet.
+    /// Taken by streams that are being stored and have no id yet.
     incoming_bytes: u64,
-    /// Still taken by blobs that are gone: their space is being given back.
+    /// Taken by removed blobs whose space is still being freed.
     going_bytes: u64,
     /// Counts uses.
     clock: u64,
     held: BTreeMap<BlobId, Held>,
     /// The blobs, by their last use.
     by_use: BTreeMap<u64, BlobId>,
-    /// Which blob has which chunk in its manifest, here or not, and where first: some 100 bytes a mebibyte.
+    /// The first index of each chunk in each manifest, whether the chunk is here or not. About 100 bytes per mebibyte.
     by_chunk: BTreeMap<(ChunkId, BlobId), u32>,
 }
 
-/// What goes next, to make room.
+/// A candidate for eviction.
 #[derive(Debug)]
 pub(super) enum Victim {
-    /// This blob goes.
+    /// The whole blob.
     Whole(BlobId),
-    /// What nobody uses of it goes.
+    /// Only the blob's idle chunks.
     Idle(Arc<Body>),
 }
 
+/// The index's record of one blob.
 #[derive(Debug)]
 pub(super) struct Held {
     pub(super) body: Arc<Body>,
     pub(super) used: u64,
     pub(super) owners: BTreeSet<Owner>,
-    /// Handles on it.
+    /// Number of handles.
     handles: usize,
-    /// Those of them that keep what is in use, and no more.
+    /// How many of them are partial.
     loose: usize,
     pub(super) disk_bytes: u64,
 }
@@ -72,17 +73,17 @@ impl Held {
         self.owners.is_empty() && self.handles == 0
     }
 
-    /// Whether nobody but the result cache would miss it.
+    /// Whether it has no handle, and only the result cache pins it.
     fn is_cached_only(&self) -> bool {
         self.handles == 0 && self.owners.iter().eq([&Owner::Cache])
     }
 
-    /// Whether what nobody uses of it may go, if only for want of other room.
+    /// Whether its idle chunks may be evicted: all handles are partial, and at most the cache pins it.
     fn may_shed(&self) -> bool {
         self.handles == self.loose && self.owners.iter().all(|owner| *owner == Owner::Cache)
     }
 
-    /// What may go of it now, and the room that it takes.
+    /// The part that can be evicted now, and the bytes that this would free.
     fn as_victim(&self) -> (Victim, u64) {
         match self.handles == 0 && !self.body.is_mapped() {
             true => (Victim::Whole(self.body.id), self.disk_bytes),
@@ -117,13 +118,13 @@ impl Index {
         self.held.values()
     }
 
-    /// The next use's number.
+    /// Returns the number of the next use.
     pub(super) fn tick(&mut self) -> u64 {
         self.clock += 1;
         self.clock
     }
 
-    /// Adds a blob that is not there, last used at `used`: a number that [`Index::tick`] gave.
+    /// Adds a new blob. `used` comes from [`Index::tick`].
     pub(super) fn insert(&mut self, body: Arc<Body>, used: u64) {
         let disk_bytes = body.disk_bytes();
         self.held_bytes += disk_bytes;
@@ -136,7 +137,7 @@ impl Index {
         self.held.insert(id, held);
     }
 
-    /// This blob takes so much more of the disk than before.
+    /// Adds to a blob's disk usage.
     pub(super) fn grow(&mut self, id: &BlobId, disk_bytes: u64) {
         if let Some(held) = self.held.get_mut(id) {
             held.disk_bytes += disk_bytes;
@@ -144,7 +145,7 @@ impl Index {
         }
     }
 
-    /// Notes a use; its number where that has to be written down: nothing was used since it was.
+    /// Records a use. Returns the new number to write to the entry, or `None` if the blob is already the most recent.
     pub(super) fn touch(&mut self, id: &BlobId) -> Option<u64> {
         let held = self.held.get_mut(id)?;
         if held.used == self.clock {
@@ -157,7 +158,7 @@ impl Index {
         Some(self.clock)
     }
 
-    /// This blob takes so much less of the disk than before.
+    /// Subtracts from a blob's disk usage.
     pub(super) fn shrink(&mut self, id: &BlobId, disk_bytes: u64) {
         if let Some(held) = self.held.get_mut(id) {
             held.disk_bytes -= disk_bytes;
@@ -165,12 +166,12 @@ impl Index {
         }
     }
 
-    /// Whether it is this very blob that goes by its name.
+    /// Whether the index holds this very `Body`, and not a later one with the same id.
     pub(super) fn has(&self, body: &Arc<Body>) -> bool {
         self.held.get(&body.id).is_some_and(|held| Arc::ptr_eq(&held.body, body))
     }
 
-    /// One handle more on a blob; a loose one keeps what is in use, and no more.
+    /// Counts a new handle on a blob.
     pub(super) fn hold(&mut self, id: &BlobId, loose: bool) -> Option<Arc<Body>> {
         let held = self.held.get_mut(id)?;
         held.handles += 1;
@@ -178,8 +179,8 @@ impl Index {
         Some(held.body.clone())
     }
 
-    /// One handle fewer on this blob; another one of the same name, which came after it, is left alone. Whether
-    /// nobody has it any more, neither by a handle nor by a pin.
+    /// Counts a dropped handle, unless a later `Body` has replaced this one. Returns whether the blob now has neither
+    /// handles nor pins.
     pub(super) fn let_go(&mut self, body: &Arc<Body>, loose: bool) -> bool {
         match self.held.get_mut(&body.id) {
             Some(held) if Arc::ptr_eq(&held.body, body) => {
@@ -202,14 +203,14 @@ impl Index {
         self.held.get_mut(id).is_some_and(|held| held.owners.remove(&owner))
     }
 
-    /// Blobs other than `but` whose manifest has a chunk, a few of them, and where.
+    /// A few blobs other than `but` whose manifests contain `chunk`, and its index in each.
     pub(super) fn places_of(&self, chunk: &ChunkId, but: &BlobId) -> Vec<(BlobId, u32)> {
         let all = self.by_chunk.range((*chunk, BlobId([0; 32]))..=(*chunk, BlobId([0xff; 32])));
         let places = all.map(|((_, id), at)| (*id, *at)).filter(|(id, _)| id != but);
         places.take(PLACES_MAX).collect()
     }
 
-    /// Takes a blob out, whoever pins it.
+    /// Removes a blob, even if it is pinned.
     pub(super) fn remove(&mut self, id: &BlobId) -> Option<Held> {
         let held = self.held.remove(id)?;
         self.by_use.remove(&held.used);
@@ -220,15 +221,16 @@ impl Index {
         Some(held)
     }
 
-    /// Who has to go so that `needed_bytes` fit, those that are missed least first.
+    /// Chooses the victims to evict so that `needed_bytes` fit, the least valuable first.
     ///
     /// # Errors
-    /// All that may go would not be enough: then none should.
+    /// Evicting everything possible would not be enough, or space that is being freed will be. Nothing should be
+    /// evicted then.
     pub(super) fn make_room(&self, needed_bytes: u64) -> Result<Vec<Victim>, StoreFull> {
         let taken = self.held_bytes + self.incoming_bytes + self.going_bytes;
         let mut excess = taken.saturating_add(needed_bytes).saturating_sub(self.quota_bytes);
         if (1..=self.going_bytes).contains(&excess) {
-            // There will be room in a moment: nobody has to go for it.
+            // There will be room in a moment, without evicting anything.
             return Err(self.full(needed_bytes));
         }
         let mut victims = Vec::new();
@@ -241,18 +243,18 @@ impl Index {
         Ok(victims)
     }
 
-    /// Whether nobody has this very blob, by a handle or a pin.
+    /// Whether this very `Body` is in the index, without handles or pins.
     pub(super) fn is_free(&self, body: &Arc<Body>) -> bool {
         self.has(body) && self.held.get(&body.id).is_some_and(Held::may_go)
     }
 
-    /// Who goes after so many others.
+    /// The victim that follows the first `others`.
     pub(super) fn victim(&self, others: usize) -> Option<Victim> {
         self.victims().nth(others).map(|(victim, _)| victim)
     }
 
-    /// What may go, in this order: what nobody pins, and then what only the result cache does; of each what was not used
-    /// for longest first.
+    /// The victims in eviction order: unpinned blobs, then those that only the result cache pins. Within each group,
+    /// the least recently used come first.
     fn victims(&self) -> impl Iterator<Item = (Victim, u64)> + '_ {
         let may_shed = || {
             let by_use = self.by_use.values().filter_map(|id| self.held.get(id));
@@ -263,35 +265,35 @@ impl Index {
         free.chain(cached).map(Held::as_victim).filter(|(_, bytes)| *bytes > 0)
     }
 
-    /// Whether `bytes` would fit if nobody used anything: then it helps to wait.
+    /// Whether `bytes` would fit if no chunk were in use or mapped. If so, waiting can help.
     pub(super) fn could_fit(&self, bytes: u64) -> bool {
         let stays = self.held.values().filter(|held| !held.may_shed());
         let stays: u64 = stays.map(|held| held.disk_bytes).sum();
         stays.saturating_add(self.incoming_bytes).saturating_add(bytes) <= self.quota_bytes
     }
 
-    /// Why `needed_bytes` do not fit.
+    /// The error for `needed_bytes` that do not fit.
     pub(super) fn full(&self, needed_bytes: u64) -> StoreFull {
         let Usage { quota_bytes, held_bytes, pinned_bytes, .. } = self.usage();
         StoreFull { needed_bytes, quota_bytes, held_bytes, pinned_bytes }
     }
 
-    /// So many bytes are coming in under no name yet, or were.
+    /// Counts space for a stream that has no id yet.
     pub(super) fn charge(&mut self, bytes: u64) {
         self.incoming_bytes += bytes;
     }
 
-    /// So many of them are not any more.
+    /// Undoes [`Index::charge`].
     pub(super) fn discharge(&mut self, bytes: u64) {
         self.incoming_bytes -= bytes;
     }
 
-    /// This blob is gone, and takes its space until [`Index::freed`].
+    /// Counts a removed blob's space until [`Index::freed`].
     pub(super) fn going(&mut self, bytes: u64) {
         self.going_bytes += bytes;
     }
 
-    /// So many bytes of what is gone are free.
+    /// Undoes [`Index::going`].
     pub(super) fn freed(&mut self, bytes: u64) {
         self.going_bytes -= bytes;
     }
@@ -311,16 +313,15 @@ impl Index {
     }
 }
 
-/// What a store has taken of its disk.
+/// A store's disk usage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Usage {
-    /// What it may take, in bytes.
     pub quota_bytes: u64,
-    /// What it has taken: blobs with their entries, in whole blocks, and what is being put.
+    /// The space in use: blobs with their entries, in whole blocks, and streams being stored.
     pub held_bytes: u64,
-    /// What of that cannot be evicted: it is pinned, or somebody has a handle on it.
+    /// The part that cannot be evicted: it is pinned, or has a handle.
     pub pinned_bytes: u64,
-    /// What of that only the result cache pins: it is evicted last.
+    /// The part that only the result cache pins. It is evicted last.
     pub cached_bytes: u64,
     /// How many blobs it has, complete or not.
     pub blobs: usize,

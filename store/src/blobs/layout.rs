@@ -1,4 +1,4 @@
-//! What is where in the directory of a store.
+//! The layout of a store's directory.
 //!
 //! ```text
 //! lock                    locked by the process that has the store open
@@ -9,7 +9,8 @@
 //! pins/OWNER.BLOB         an empty file: this owner pins this blob
 //! incoming/NUMBER         bytes whose name is not known yet; nothing of it survives a start
 //! ```
-//! BLOB is the blob's id. The names are the index: a file system keeps them through a crash better than we would.
+//! BLOB is the blob's id. The file names serve as the persistent index, since the file system keeps them safe through a
+//! crash.
 
 use std::path::{Path, PathBuf};
 
@@ -34,7 +35,7 @@ pub(super) struct Paths {
     pub(super) renewed: PathBuf,
 }
 
-/// What a name in `blobs/` is.
+/// A parsed file name in `blobs/`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum BlobFile {
     Bytes(BlobId),
@@ -77,7 +78,7 @@ impl Layout {
     }
 }
 
-/// `None` for a name that is none of ours: such files are left alone.
+/// Returns `None` for a foreign name. Such files are left alone.
 pub(super) fn parse_blob(name: &str) -> Option<BlobFile> {
     match name.split_once('.')? {
         (id, "bytes") => id.parse().ok().map(BlobFile::Bytes),
@@ -87,7 +88,7 @@ pub(super) fn parse_blob(name: &str) -> Option<BlobFile> {
     }
 }
 
-/// `None` for a name that is none of ours.
+/// Returns `None` for a foreign name.
 pub(super) fn parse_pin(name: &str) -> Option<(Owner, BlobId)> {
     let (owner, id) = name.split_once('.')?;
     Some((owner.parse().ok()?, id.parse().ok()?))

@@ -1,9 +1,9 @@
-//! One file for two stores: a program, and the workers beside it, have a store each, and what one of them has whole need not
-//! be copied for the others.
+//! Shares one file between two stores of a machine. A program and the workers beside it each have a store, and a
+//! complete blob need not be copied between them.
 //!
-//! It is lent as an open file ([`Blob::lend`]), and gets a name in the other store as well ([`Store::share`]). Complete files
-//! are written by nobody, and one with several names gives nothing of its space back (`body/space.rs`); it goes with its last
-//! name, and counts in each store.
+//! One store lends an open file ([`Blob::lend`]), and the other hard-links it ([`Store::share`]). Complete files are
+//! never written, and no holes are punched into a file with several links (`body/space.rs`). The file goes with its
+//! last link, and counts towards each store's quota.
 
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::path::Path;
@@ -17,8 +17,8 @@ use super::error::{ReadError, ReserveError};
 use super::{Blob, Store};
 
 impl Blob {
-    /// All of its bytes as a file that can only be read, for another store of this machine; `None` if some are missing. All
-    /// of them stay as long as that is open.
+    /// Returns the blob as a read-only file, for another store of this machine; `None` if it is incomplete. No chunk is
+    /// evicted while the file is open.
     ///
     /// # Errors
     /// The blob is gone, or the system refuses.
@@ -33,11 +33,12 @@ impl Blob {
 }
 
 impl Store {
-    /// Takes in a blob that another store of this machine has lent. Nothing is copied; its chunks are checked when they are
-    /// first used. `None` if there is some of it here already, or the file cannot have a name here: it is on another disk.
+    /// Adds a blob that another store of this machine has lent, without copying it. Its chunks are checked at their
+    /// first use. Returns `None` if this store already has some of the blob, or cannot link the file, as on another
+    /// disk.
     ///
     /// # Errors
-    /// There is no room, also after all that may be evicted was.
+    /// There is no room, even after evicting everything possible.
     pub fn share(
         &self,
         manifest: &Manifest,
@@ -49,7 +50,7 @@ impl Store {
         if self.lock().get(&id).is_some() {
             return Ok(None);
         }
-        // First, so that nothing makes room in vain.
+        // Link first, so that nothing is evicted in vain.
         let number = self.shared.incoming.fetch_add(1, Ordering::Relaxed);
         let linked = self.shared.layout.incoming(number);
         if let Err(error) = self.shared.disk.link(file, &linked) {
@@ -58,13 +59,13 @@ impl Store {
         }
         let shared = self.take_in(manifest, body, &linked);
         if !matches!(shared, Ok(Some(_))) {
-            // What stays is collected at the next start.
+            // If this fails, the next start removes it.
             _ = self.shared.disk.remove(&linked);
         }
         shared
     }
 
-    /// Makes the complete file at `linked` the blob that `body` is to be, if there is none meanwhile.
+    /// Makes the complete file at `linked` the file of `body`, unless the blob was added meanwhile.
     fn take_in(
         &self,
         manifest: &Manifest,
@@ -76,7 +77,7 @@ impl Store {
             return Ok(None);
         }
         let used = index.tick();
-        // What had the names is no blob of this store.
+        // Files at these paths are leftovers.
         self.clear(&body.paths);
         let named = self.shared.disk.rename(linked, &body.paths.bytes);
         if let Err(error) = named.and_then(|()| self.write_entry(&body.paths, manifest, used, true))

@@ -1,9 +1,8 @@
-//! Opens a store: whose it is, what a crash has left, what is to be collected.
+//! Opens a store: checks its lock and stamp, and cleans up after a crash.
 //!
-//! Files without an entry, entries without a file of the right length, entries that are torn, pins of blobs
-//! that are not here and everything that was coming in are removed. Names that are none of ours are left
-//! alone. What an entry claims is believed until it is used (`body.rs`), so that opening a store reads its
-//! entries and none of its bytes.
+//! Opening removes data files without an entry, entries without a data file of the right length, torn entries, pins of
+//! absent blobs, and everything in `incoming/`. Foreign file names are left alone. An entry's claims are trusted until
+//! first use (`body.rs`), so opening reads only entries and no data.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, TryLockError};
@@ -63,7 +62,7 @@ pub(super) fn open(
     let store = Store { shared: Arc::new(shared) };
     store.fill(found);
     store.find_pins().map_err(io("listing the pins"))?;
-    // Where pinned blobs are more than the quota nothing else is taken in.
+    // If pinned blobs alone exceed the quota, the store opens but accepts nothing new.
     while store.usage().held_bytes > quota_bytes && store.evict_one() {}
     Ok(store)
 }
@@ -80,7 +79,7 @@ fn hold(layout: &Layout) -> Result<File, OpenStoreError> {
     }
 }
 
-/// Reads whose store it is, or writes it into a new one.
+/// Checks the stamp's version and cluster, or writes the stamp of a new store.
 fn stamp(disk: &dyn Disk, layout: &Layout, cluster: ClusterId) -> Result<(), OpenStoreError> {
     let (dir, path) = (layout.root.clone(), layout.stamp());
     let io = |source| OpenStoreError::Io { dir: dir.clone(), what: "reading the stamp", source };
@@ -112,10 +111,10 @@ fn stamp(disk: &dyn Disk, layout: &Layout, cluster: ClusterId) -> Result<(), Ope
     }
 }
 
-/// Written whole under another name first: a torn stamp would keep the store closed.
+/// Writes to a temporary name first, because a torn stamp would make the store impossible to open.
 fn write_stamp(disk: &dyn Disk, layout: &Layout, stamp: &[u8; STAMP_BYTES]) -> io::Result<()> {
     let new = layout.root.join("stamp.new");
-    // One that a crash has left.
+    // A crash may have left one.
     _ = disk.remove(&new);
     let file = disk.create(&new)?;
     file.write_at(stamp, 0)?;
@@ -123,7 +122,7 @@ fn write_stamp(disk: &dyn Disk, layout: &Layout, stamp: &[u8; STAMP_BYTES]) -> i
     disk.rename(&new, &layout.stamp())
 }
 
-/// The entries whose blobs are here. Everything else that is ours in `blobs/` is removed.
+/// Returns the valid entries, and removes the store's other files from `blobs/`.
 fn entries(disk: &dyn Disk, layout: &Layout) -> io::Result<Vec<(BlobId, Entry)>> {
     let (mut bytes, mut entries) = (BTreeSet::new(), BTreeSet::new());
     for name in disk.list(&layout.blobs)? {
@@ -140,7 +139,7 @@ fn entries(disk: &dyn Disk, layout: &Layout) -> io::Result<Vec<(BlobId, Entry)>>
             Ok(Some(entry)) if bytes.contains(id) => _ = found.insert(*id, entry),
             Ok(_) => {}
             Err(error) => {
-                // Left where it is: the next start may be luckier, and to store the blob again replaces it.
+                // Leave it: the next start may be able to read it, and storing the blob again replaces it.
                 tracing::error!(blob = %id, %error, "a blob cannot be read: it is not used");
                 bytes.remove(id);
                 continue;
@@ -156,7 +155,7 @@ fn entries(disk: &dyn Disk, layout: &Layout) -> io::Result<Vec<(BlobId, Entry)>>
     Ok(found.into_iter().collect())
 }
 
-/// The entry of a blob, if it is one and the file beside it has the right length.
+/// Reads a blob's entry. Returns `None` if it is invalid, or the data file is missing or has the wrong length.
 fn read(disk: &dyn Disk, layout: &Layout, id: &BlobId) -> io::Result<Option<Entry>> {
     let paths = layout.blob(id);
     let file = disk.open(&paths.entry, Access::Read)?;
@@ -176,7 +175,7 @@ fn collect(disk: &dyn Disk, path: &PathBuf) {
 }
 
 impl Store {
-    /// Notes what was found, in the order of its last uses, whose numbers begin anew.
+    /// Adds the found blobs to the index in order of last use, and renumbers the uses.
     fn fill(&self, mut found: Vec<(BlobId, Entry)>) {
         found.sort_by_key(|(_, entry)| entry.used);
         let mut index = self.lock();
@@ -188,7 +187,7 @@ impl Store {
             let chunks = (0..entry.manifest.chunks().len() as u32).map(chunk).collect();
             let used = index.tick();
             if used != entry.used {
-                // Else later uses could seem to be earlier than this one, after another start.
+                // Otherwise, after another start, later uses could seem earlier than this one.
                 self.body(id, entry.manifest.clone(), Vec::new()).note_used(used);
             }
             let body = self.body(id, entry.manifest, chunks);

@@ -1,20 +1,19 @@
-//! Who pins a blob, and how that is written into a name.
+//! The owners of pins, and their form in file names.
 
 use std::fmt;
 use std::str::FromStr;
 
 use allhands_common::id::JobId;
 
-/// What keeps a blob from being evicted. A blob may have any number of owners.
+/// The owner of a pin, which keeps a blob from being evicted. A blob may have any number of owners.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Owner {
     /// A job: until it ends.
     Job(JobId),
-    /// The result cache, which can have computed again what is gone: a blob that nobody else pins goes when there is no
-    /// other room. Forgotten as leases are.
+    /// The result cache. Its results can be recomputed, so a blob with no other pin is evicted when there is no other
+    /// room. Not persistent.
     Cache,
-    /// Somebody in or beside this process, by a number that the process gives. Forgotten when the store is opened
-    /// again: leases end with the process that gave them.
+    /// A user in or beside this process, under a number that the process assigns. Not persistent.
     Lease(u64),
 }
 

@@ -1,9 +1,8 @@
-//! Puts whole arrays and streams: hashing and writing take a core each, so several threads do both, chunk by
-//! chunk.
+//! Stores whole arrays and streams. Hashing and writing are CPU-bound, so several threads do both, chunk by chunk.
 //!
-//! Bytes in memory are hashed first, because often they are here already. A stream cannot be read twice: its
-//! bytes are written under no name while they are hashed, each thread with two chunks in its hands, and named
-//! at the end. So a put takes two mebibytes of memory a thread, however long it is.
+//! Bytes in memory are hashed first, because they are often here already. A stream cannot be read twice, so it is
+//! written to a temporary file while it is hashed, and renamed at the end. Each thread holds two chunks at a time, so a
+//! put takes two mebibytes of memory per thread, however long the stream is.
 
 use std::io::{self, Read};
 use std::ops::Range;
@@ -26,20 +25,19 @@ use crate::threads;
 const CHUNK: u64 = CHUNK_BYTES as u64;
 /// The longest blob.
 pub(super) const BLOB_BYTES_MAX: u64 = CHUNKS_MAX as u64 * CHUNK;
-/// Space is taken for so much at once, at most, of a source whose length is not known.
+/// Most space that is allocated ahead for a stream of unknown length.
 const STEP_BYTES_MAX: u64 = 256 << 20;
 
 impl Store {
-    /// Stores what `source` gives until it ends, and gives a handle on it. Not durable until
-    /// [`Store::make_durable`].
+    /// Stores all of `source`, and returns a handle. Not durable until [`Store::make_durable`].
     ///
     /// # Errors
-    /// There is no room, the source fails, or the disk does. Nothing is left of it then.
+    /// There is no room, the source fails, or the disk fails. Nothing is left behind then.
     pub fn put(&self, source: impl Read + Send) -> Result<Blob, PutError> {
         self.put_on(usize::MAX, source)
     }
 
-    /// [`Store::put`] of a source that may take its time: this thread alone waits for it.
+    /// As [`Store::put`], for a slow source: uses only the calling thread.
     ///
     /// # Errors
     /// As [`Store::put`].
@@ -72,11 +70,10 @@ impl Store {
         incoming.finish(hashed.into_iter().map(|(_, id)| id).collect())
     }
 
-    /// [`Store::put`] of bytes that are in memory. They are hashed first: what is here already is not written.
+    /// As [`Store::put`], for bytes in memory. They are hashed first, and chunks that are already here are not written.
     ///
     /// # Errors
-    /// There is no room, the disk fails, or the bytes are mapped from a file that is being written. What was written then
-    /// may be left, as of any blob that is here in part.
+    /// There is no room, the disk fails, or the bytes map a file that is being written. A partial blob may be left behind.
     pub fn put_bytes(&self, bytes: &[u8]) -> Result<Blob, PutError> {
         let (manifest, checksums) = hash_chunks(bytes)?;
         self.check_guest(&manifest.id());
@@ -112,14 +109,14 @@ fn no_space(error: ReserveError) -> PutError {
     }
 }
 
-/// What these bytes consist of, and what each chunk looks like.
+/// Computes the manifest of `bytes` and each chunk's checksum.
 pub(super) fn hash_chunks(bytes: &[u8]) -> Result<(Manifest, Vec<Checksum>), PutError> {
     let chunks = bytes.len().div_ceil(CHUNK_BYTES as usize);
     let unknown = vec![(ChunkId([0; 32]), Checksum::of(&[])); chunks];
     let (next, hashed) = (AtomicU32::new(0), Mutex::new(unknown));
     threads::run(chunks, || {
         while let Some((index, chunk)) = next_chunk(bytes, &next) {
-            // In this order: what changes between the two is seen when it is copied.
+            // Checksum first: a change between the two is then detected when the chunk is copied.
             let checksum = Checksum::of(chunk);
             let known = (ChunkId::of(chunk), checksum);
             hashed.lock().unwrap_or_else(PoisonError::into_inner)[index as usize] = known;
@@ -132,8 +129,8 @@ pub(super) fn hash_chunks(bytes: &[u8]) -> Result<(Manifest, Vec<Checksum>), Put
     Ok((manifest, checksums))
 }
 
-/// A chunk of these bytes, if there is one of that index. The copy is what was hashed, also if the memory is another process's
-/// as well.
+/// Copies chunk `index` of `bytes`, if there is one. Checks that the copy is what was hashed, since another process may
+/// share the memory.
 fn copy_of<'c>(
     bytes: &[u8],
     index: u32,
@@ -149,7 +146,7 @@ fn copy_of<'c>(
     }
 }
 
-/// The chunk that nobody has taken yet.
+/// Claims the next chunk for this thread.
 fn next_chunk<'b>(bytes: &'b [u8], next: &AtomicU32) -> Option<(u32, &'b [u8])> {
     let index = next.fetch_add(1, Ordering::Relaxed);
     chunk_at(bytes, index).map(|chunk| (index, chunk))
@@ -161,15 +158,15 @@ fn chunk_at(bytes: &[u8], index: u32) -> Option<&[u8]> {
     (!chunk.is_empty()).then_some(chunk)
 }
 
-/// The source, and how far it was taken.
+/// A stream, and the index of its next chunk.
 struct Feed<R> {
     source: R,
     next: u32,
     ended: bool,
 }
 
-/// Takes the next two chunks, and space for them: in order, one thread at a time. The second may be empty. `None` when there
-/// is none.
+/// Reads the next two chunks and allocates their space, one thread at a time. The second may be empty. Returns the
+/// first one's index, or `None` at the end.
 fn take(
     feed: &Mutex<Feed<impl Read>>,
     incoming: &Incoming<'_>,
@@ -179,7 +176,7 @@ fn take(
     if feed.ended {
         return Ok(None);
     }
-    // Until it is known to go on: when this fails, the other threads end.
+    // Reset below on success. If this fails, the other threads stop.
     feed.ended = true;
     one.fill(&mut feed.source).map_err(PutError::Source)?;
     two.sized(0);
@@ -200,7 +197,7 @@ fn take(
     Ok(Some(first))
 }
 
-/// A file that has no name yet. It goes when this is dropped, unless it got one.
+/// The temporary file of a stream. Removed on drop, unless it has become a blob.
 struct Incoming<'s> {
     store: &'s Store,
     path: PathBuf,
@@ -212,9 +209,9 @@ struct Incoming<'s> {
 struct Taken {
     /// The file's length.
     allocated: u64,
-    /// What of it is used.
+    /// The bytes in use.
     bytes: u64,
-    /// What the quota counts for it.
+    /// The bytes counted towards the quota.
     charged: u64,
     named: bool,
 }
@@ -229,7 +226,7 @@ impl<'s> Incoming<'s> {
         }
     }
 
-    /// Takes space for the first `bytes` bytes, and for some more that may follow.
+    /// Allocates space for the first `bytes` bytes, and some ahead if there is room.
     fn reach(&self, bytes: u64) -> Result<(), PutError> {
         let mut taken = self.lock();
         taken.bytes = bytes;
@@ -245,7 +242,7 @@ impl<'s> Incoming<'s> {
         }
     }
 
-    /// Makes the file `bytes` long; where it `waits`, as soon as others do not use what is in the way.
+    /// Extends the file to `bytes`. With `waits`, waits for room that others are using.
     fn grow(&self, taken: &mut Taken, bytes: u64, waits: bool) -> Result<(), PutError> {
         let more = disk_bytes(bytes).saturating_sub(taken.charged);
         let charge = || {
@@ -256,10 +253,10 @@ impl<'s> Incoming<'s> {
         room.map_err(no_space)?;
         let start = Instant::now();
         while let Err(source) = self.file.allocate(taken.allocated..bytes) {
-            // What was taken on the way is given back.
+            // Undo a partial allocation.
             _ = self.file.set_length(taken.allocated);
             let is_full = is_full(&source);
-            // Others have filled the disk: what the quota would still let stay has to go.
+            // Others have filled the disk, so evict even within the quota.
             if is_full && self.store.evict_one() {
                 continue;
             }
@@ -278,7 +275,7 @@ impl<'s> Incoming<'s> {
         Ok(())
     }
 
-    /// Gives the bytes their name, or adds them to the blob that has it.
+    /// Turns the file into a blob. If the blob exists already, completes it from the file.
     fn finish(self, chunks: Vec<ChunkId>) -> Result<Blob, PutError> {
         let bytes = self.lock().bytes;
         let manifest = Manifest::new(bytes, chunks).map_err(|_| PutError::TooLong)?;
@@ -288,7 +285,7 @@ impl<'s> Incoming<'s> {
         if let Some(blob) = known {
             return self.complete(blob);
         }
-        // Space was taken ahead.
+        // Space was allocated ahead.
         if self.file.length().map_err(|source| self.failed(source))? > bytes {
             self.file.set_length(bytes).map_err(|source| self.failed(source))?;
         }
@@ -299,12 +296,11 @@ impl<'s> Incoming<'s> {
         }
     }
 
-    /// Whether the blob that is there now is this file.
+    /// Renames the file to its blob's path. Returns the blob, and false if another thread added it first.
     fn publish(&self, id: BlobId, manifest: Manifest) -> Result<(Blob, bool), PutError> {
         let store = self.store;
         let mut index = store.lock();
         if let Some(body) = index.hold(&id, false) {
-            // Somebody else was faster.
             let used = index.touch(&id);
             drop(index);
             return Ok((store.handle(body, used, false), false));
@@ -323,7 +319,7 @@ impl<'s> Incoming<'s> {
         Ok((store.add(&mut index, store.body(id, manifest, proven), used, false), true))
     }
 
-    /// Writes what a blob lacks that is here in part, or was damaged.
+    /// Writes the missing or damaged chunks of an existing blob from this file.
     fn complete(&self, blob: Blob) -> Result<Blob, PutError> {
         let all = 0..blob.manifest().bytes();
         let _in_use = blob.reserve(all.clone()).map_err(no_space)?;

@@ -1,4 +1,4 @@
-//! Takes space for a blob: where a quota or a disk that is full shows, and nowhere later.
+//! Reserves space for blobs, and evicts others for it. A full quota or disk shows here, and never later.
 
 use std::io;
 use std::ops::Range;
@@ -16,33 +16,31 @@ use super::layout::Paths;
 use super::{Blob, Removed, Store, entry};
 use crate::disk::{DiskFile, is_full};
 
-/// How long a store waits for those who use what is in the way, at most: two who each use what the other one needs would
-/// wait for ever.
+/// Longest wait for room that others are using. Without a limit, two callers that each use what the other needs would
+/// deadlock.
 const PATIENCE: Duration = Duration::from_secs(30);
 
-/// How long it waits where the disk is full: what is gone takes its space until nobody has it mapped, and those who keep
-/// maps are told.
+/// Longest wait on a full disk. A removed blob takes space until it is unmapped, and the holders of maps are notified.
 const DISK_PATIENCE: Duration = Duration::from_secs(5);
 
-/// How long until it tries again there: each time takes what is left of the disk for a moment.
+/// The pause between tries on a full disk. Long, because each try briefly takes all remaining space.
 const DISK_PAUSE: Duration = Duration::from_millis(500);
 
-/// How long until it looks again: at first, and at most.
+/// The first and the longest pause between tries.
 const PAUSES: (Duration, Duration) = (Duration::from_millis(2), Duration::from_millis(100));
 
 impl Store {
-    /// A handle on the blob of this manifest, with all the space that it needs. Two that reserve one blob get the
-    /// same.
+    /// Returns a handle on the manifest's blob, with space for all of it. Concurrent callers get the same blob.
     ///
     /// # Errors
-    /// There is no room, also after all that may be evicted was.
+    /// There is no room, even after evicting everything possible.
     pub fn reserve(&self, manifest: &Manifest) -> Result<Blob, ReserveError> {
         let all = 0..manifest.bytes();
         self.patiently(disk_bytes(all.end), || self.reserve_now(manifest, all.clone(), false))
     }
 
-    /// A handle on the blob of this manifest for the sake of its parts, with the space that the chunks under the bytes
-    /// `range` need: what is here of it stays for as long as somebody [uses](super::InUse) it.
+    /// Returns a *partial handle* on the manifest's blob, with space for the chunks that cover the bytes `range`. A
+    /// partial handle protects only the chunks that are [in use](super::InUse).
     ///
     /// # Errors
     /// As [`Store::reserve`].
@@ -76,8 +74,7 @@ impl Store {
         }
     }
 
-    /// Makes the files of a blob that is not here, and room for them and for these chunks, whose space is still to be
-    /// taken.
+    /// Creates the files of a new blob. Makes room for them and for `chunks`, but does not allocate the chunks.
     fn make(
         &self,
         manifest: &Manifest,
@@ -90,7 +87,7 @@ impl Store {
         self.evicting(id, needed_bytes, || {
             let mut index = self.with_room(needed_bytes).map_err(ReserveError::Full)?;
             if let Some(body) = index.hold(&id, loose) {
-                // Somebody else was faster.
+                // Another thread was faster.
                 drop(index);
                 return Ok(self.handle(body, None, loose));
             }
@@ -101,7 +98,7 @@ impl Store {
         })
     }
 
-    /// Lets go of a blob for which there was no space, if nobody else has it and nothing of it is here.
+    /// After a failed reservation, removes the blob if it has no chunks, handles or pins.
     fn forget_bare(&self, blob: Blob) {
         let body = blob.body.clone();
         drop(blob);
@@ -113,7 +110,7 @@ impl Store {
         }
     }
 
-    /// Does what needs room for `bytes` bytes, as soon as those have done who use what is in the way.
+    /// Calls `take`, which needs room for `bytes`. Retries for a limited time while others use that room.
     #[expect(clippy::disallowed_methods, reason = "the system does not tell when a map is gone")]
     pub(super) fn patiently<T>(
         &self,
@@ -128,7 +125,7 @@ impl Store {
                 taken => return taken,
             };
             let could_fit = self.lock().could_fit(bytes);
-            // Whoever says that has locks of its own, under which it may use the store.
+            // Not under the index's lock: the callback has its own locks, under which it may use the store.
             let helps = could_fit || self.shared.when_full.may_wait();
             if start.elapsed() > PATIENCE || !helps {
                 return Err(ReserveError::Full(full));
@@ -139,8 +136,7 @@ impl Store {
         }
     }
 
-    /// Waits a moment, where the disk has been full since `start`, for those who keep maps of what is gone. Whether it helps to
-    /// try again.
+    /// On a disk that has been full since `start`, notifies the holders of maps and pauses. Returns whether to try again.
     #[expect(clippy::disallowed_methods, reason = "the system does not tell when a map is gone")]
     pub(super) fn disk_may_clear(&self, start: Instant) -> bool {
         let may = start.elapsed() < DISK_PATIENCE && self.shared.when_full.call();
@@ -150,7 +146,7 @@ impl Store {
         may
     }
 
-    /// Takes space for chunks that have none. A blob that is gone needs none.
+    /// Allocates space for chunks that have none. Does nothing for a removed blob.
     pub(super) fn take_space(
         &self,
         body: &Arc<Body>,
@@ -160,7 +156,7 @@ impl Store {
             return Ok(());
         }
         let _turn = body.taking.lock().unwrap_or_else(PoisonError::into_inner);
-        // Somebody else may have been faster.
+        // Another thread may have been faster.
         let bare = body.bare(chunks);
         if bare.is_empty() {
             return Ok(());
@@ -176,7 +172,8 @@ impl Store {
         self.evicting(body.id, bytes, take).inspect_err(|_| self.count_less(body, bytes))
     }
 
-    /// Does what takes space on the disk. Where others have filled that, what the quota would still let stay has to go.
+    /// Calls `take`, which allocates disk space. While others have filled the disk, evicts even within the quota and
+    /// retries.
     fn evicting<T>(
         &self,
         id: BlobId,
@@ -196,7 +193,7 @@ impl Store {
         }
     }
 
-    /// Notes a blob whose files are here, and gives a handle on it.
+    /// Adds a blob whose files exist to the index, and returns a handle.
     pub(super) fn add(&self, index: &mut Index, body: Arc<Body>, used: u64, loose: bool) -> Blob {
         index.insert(body.clone(), used);
         index.hold(&body.id, loose);
@@ -222,7 +219,7 @@ impl Store {
         file.write_at(&bytes, 0)
     }
 
-    /// A new file, in place of one that could not be removed or read before.
+    /// Creates a file, replacing a leftover that could not be removed or read earlier.
     fn create_new(&self, path: &Path) -> io::Result<Arc<dyn DiskFile>> {
         match self.shared.disk.create(path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
@@ -233,14 +230,14 @@ impl Store {
         }
     }
 
-    /// Removes what there is of a blob's files. What stays is an orphan, which the next start collects.
+    /// Removes a blob's files. If that fails, the next start removes them.
     pub(super) fn clear(&self, paths: &Paths) {
         _ = self.shared.disk.remove(&paths.entry);
         _ = self.shared.disk.remove(&paths.bytes);
     }
 
-    /// The index, when `needed_bytes` fit into the quota: others are evicted for that. Their space is given back while
-    /// nobody has to wait for the index.
+    /// Evicts until `needed_bytes` fit into the quota, and returns the locked index. The index is unlocked while space
+    /// is freed.
     pub(super) fn with_room(&self, needed_bytes: u64) -> Result<MutexGuard<'_, Index>, StoreFull> {
         loop {
             let mut index = self.lock();
@@ -251,16 +248,16 @@ impl Store {
             let evicted: Vec<_> =
                 victims.into_iter().map(|victim| self.evict(&mut index, victim)).collect();
             drop(index);
-            // Somebody may have begun to use some of it in this moment.
+            // Another thread may just have begun to use the victims.
             if evicted.into_iter().map(|evicted| self.give_back(evicted)).sum::<u64>() == 0 {
                 return Err(self.lock().full(needed_bytes));
             }
         }
     }
 
-    /// Evicts who was not used for longest, and of whom that makes room; whether there was one.
+    /// Evicts the first victim that frees any space. Returns whether there was one.
     pub(super) fn evict_one(&self) -> bool {
-        // What cannot be given back now stays a victim.
+        // A victim that frees nothing stays in the list, and is skipped.
         let mut vain = 0;
         loop {
             let mut index = self.lock();
@@ -291,7 +288,7 @@ impl Store {
         }
     }
 
-    /// Gives back the space of what was evicted, which may take its time. How many bytes that were.
+    /// Frees the space of an eviction, which may be slow. Returns the bytes freed.
     fn give_back(&self, evicted: Evicted) -> u64 {
         match evicted {
             Evicted::Nothing => 0,
@@ -304,7 +301,7 @@ impl Store {
         }
     }
 
-    /// This blob takes so much less of the disk than before.
+    /// Subtracts from a blob's disk usage, if it is still in the index.
     fn count_less(&self, body: &Arc<Body>, bytes: u64) {
         let mut index = self.lock();
         if index.has(body) {
@@ -313,12 +310,12 @@ impl Store {
     }
 }
 
-/// What was evicted, and still takes its space.
+/// An eviction whose space is not yet freed.
 enum Evicted {
     Nothing,
     /// A blob.
     Whole(Removed),
-    /// Chunks of one.
+    /// Chunks of a blob.
     Idle {
         body: Arc<Body>,
         going: Going,

@@ -1,11 +1,11 @@
-//! The proof that bytes are a chunk: whoever holds one need not hash them again.
+//! A chunk with a verified hash, which need not be hashed again.
 
 use allhands_common::blob::ChunkId;
 use bytes::Bytes;
 
 use crate::buffer::Buffer;
 
-/// Bytes whose hash was seen to be `id`. Only hashing them makes one, and nothing changes them afterwards.
+/// Bytes whose hash is `id`. Can only be made by hashing them, and is immutable.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Verified {
     id: ChunkId,
@@ -13,17 +13,17 @@ pub struct Verified {
 }
 
 impl Verified {
-    /// `None` if they are not the chunk `id`.
+    /// Returns `None` if the bytes are not the chunk `id`.
     pub fn check(bytes: Bytes, id: &ChunkId) -> Option<Self> {
         (ChunkId::of(&bytes) == *id).then_some(Self { id: *id, bytes })
     }
 
-    /// The same for bytes that lie in pieces, which are joined.
+    /// As [`Self::check`], for bytes in pieces, which it concatenates.
     pub fn join(pieces: &[Bytes], id: &ChunkId) -> Option<Self> {
         let (mut whole, bytes) = (Buffer::take(), pieces.iter().map(Bytes::len).sum::<usize>());
         let mut rest = whole.sized(bytes as u64);
         for piece in pieces {
-            // What is longer than a chunk is none.
+            // Fails if the pieces are longer than a chunk.
             let (next, behind) = rest.split_at_mut_checked(piece.len())?;
             next.copy_from_slice(piece);
             rest = behind;
@@ -31,12 +31,10 @@ impl Verified {
         Self::check(whole.freeze(), id)
     }
 
-    /// Which chunk they are.
     pub fn id(&self) -> ChunkId {
         self.id
     }
 
-    /// The bytes themselves.
     pub fn bytes(&self) -> &Bytes {
         &self.bytes
     }

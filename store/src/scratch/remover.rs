@@ -1,23 +1,23 @@
-//! Removes a temporary directory when its process has ended without doing so: Ctrl-C and signal 9 leave it no time.
+//! Removes a temporary directory if its process ends without doing so, as after Ctrl-C or SIGKILL.
 
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
-/// Its standard input ends with the process that has started it. Signals to all processes of a program do not end it before.
+/// Waits for its standard input to close, which happens when the parent ends. Ignores signals sent to the whole program.
 const SCRIPT: &str = r#"trap "" HUP INT TERM; read -r _; exec rm -rf -- "$1""#;
 
-/// A shell that waits for the end of this process. Ended when this is dropped, and nothing is removed then.
+/// A shell that waits for this process to end. Dropping this kills the shell, without removing anything.
 #[derive(Debug)]
 pub(super) struct Remover(Child);
 
 impl Remover {
-    /// None where there is no shell: the next program that starts here removes the directory.
+    /// Returns `None` if there is no shell. The next program that starts here then removes the directory.
     pub(super) fn start(directory: &Path) -> Option<Self> {
         let directory = std::path::absolute(directory).ok()?;
         let mut shell = Command::new("sh");
         shell.args(["-c", SCRIPT, "allhands-remover"]).arg(directory).current_dir("/");
-        // It keeps nobody waiting who reads what the program prints.
+        // Do not keep the program's output pipes open: their reader would wait.
         shell.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         shell.process_group(0).spawn().ok().map(Self)
     }

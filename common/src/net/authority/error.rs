@@ -1,4 +1,4 @@
-//! What can go wrong when certificates are made.
+//! Errors of the certificate authority.
 
 use std::io;
 use std::path::PathBuf;

@@ -1,4 +1,4 @@
-//! What can go wrong with the socket, with dialling and with accepting.
+//! Errors of binding, dialling and accepting.
 
 use std::io;
 use std::net::SocketAddr;
@@ -46,11 +46,11 @@ pub enum ConnectError {
 }
 
 impl ConnectError {
-    /// Whether dialling the same address again can succeed without anybody's doing.
+    /// Whether dialling the same address again can succeed without intervention.
     pub const fn retry_can_help(&self) -> bool {
         match self {
             Self::Failed { source, .. } => source.retry_can_help(),
-            // The name server may answer later, and know it.
+            // The name may resolve later.
             Self::Unknown(_) => true,
             Self::Nowhere
             | Self::Invalid { .. }
@@ -60,7 +60,7 @@ impl ConnectError {
     }
 }
 
-/// Why a peer that knocked was not let in. To be logged once; there is nobody to answer.
+/// Why an incoming connection was not accepted. It is only logged, since there is nobody to answer.
 #[derive(Debug, thiserror::Error)]
 pub enum AcceptError {
     #[error("the handshake with {address} failed")]
@@ -70,7 +70,7 @@ pub enum AcceptError {
 }
 
 impl AcceptError {
-    /// Whether the same peer may get in later without anybody's doing.
+    /// Whether the same peer may be accepted later without intervention.
     pub const fn retry_can_help(&self) -> bool {
         match self {
             Self::Failed { source, .. } => source.retry_can_help(),

@@ -1,4 +1,4 @@
-//! What can go wrong before a stream is a link.
+//! Errors of the link handshake.
 
 use std::sync::Arc;
 
@@ -60,7 +60,7 @@ impl AdmitError {
         matches!(self, Self::Gone { .. })
     }
 
-    /// Whether the peer may be admitted later without anybody's doing.
+    /// Whether the peer may be admitted later without intervention.
     pub const fn retry_can_help(&self) -> bool {
         match self {
             Self::Refused { source, .. } => source.retry_can_help(),

@@ -1,4 +1,4 @@
-//! What can be wrong with an identity's folder. No error here goes away by trying again.
+//! Errors in an identity's folder.
 
 use std::io;
 use std::path::PathBuf;

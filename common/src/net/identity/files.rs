@@ -1,4 +1,4 @@
-//! The four files of an identity, as bytes: read, written, not judged.
+//! Reads and writes the four files of an identity, without verifying them.
 
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write};
@@ -15,7 +15,7 @@ const RESET: &str = "reset.key";
 /// Contents of an identity's folder.
 #[derive(Clone)]
 pub struct IdentityFiles {
-    /// Where they lie or shall lie; error messages name it.
+    /// The folder, which error messages name.
     pub place: PathBuf,
     pub cert_pem: Vec<u8>,
     pub key_pem: Vec<u8>,
@@ -57,17 +57,17 @@ impl IdentityFiles {
         write_new(&self.place.join(RESET), &self.reset_key, 0o600)
     }
 
-    /// Puts the certificate, which was renewed, into the folder in the place of the old one.
+    /// Replaces the folder's certificate with a renewed one.
     pub(in crate::net) fn replace_certificate(&self) -> io::Result<()> {
         let new = self.place.join(NEW);
-        // Left by somebody who was ended in this moment.
+        // A process that was killed here may have left one.
         _ = fs::remove_file(&new);
         write_new(&new, &self.cert_pem, 0o644)?;
         fs::rename(new, self.place.join(CERT))
     }
 }
 
-/// What a new certificate is called until it takes the place of the old one.
+/// The temporary name of a renewed certificate.
 const NEW: &str = "cert.new";
 
 /// Creates a file that must not exist yet, and syncs it.

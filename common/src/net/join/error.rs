@@ -1,4 +1,4 @@
-//! What can go wrong when somebody joins, on either side.
+//! Errors of joining, on either side.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,7 +14,7 @@ use crate::net::identity::IdentityError;
 use crate::net::place::PlaceError;
 use crate::net::tls::TlsError;
 
-/// Why this machine has no identity after all.
+/// Why joining failed.
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     #[error(
@@ -55,7 +55,7 @@ impl From<JoinRefusal> for JoinError {
 }
 
 impl JoinError {
-    /// Whether asking the same coordinator again can succeed without anybody's doing.
+    /// Whether asking the same coordinator again can succeed without intervention.
     pub const fn retry_can_help(&self) -> bool {
         match self {
             Self::Refused(refusal) => refusal.retry_can_help(),
@@ -74,7 +74,7 @@ impl JoinError {
     }
 }
 
-/// Why request or answer did not come through.
+/// Why the request or the reply was not delivered.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
     #[error("the other side says nothing in time")]
@@ -102,7 +102,7 @@ impl From<ConnectionError> for ServeError {
 }
 
 impl ServeError {
-    /// Whether the same may come through later.
+    /// Whether a later attempt may succeed.
     pub const fn retry_can_help(&self) -> bool {
         match self {
             Self::Silent | Self::Read(_) | Self::Write(_) => true,

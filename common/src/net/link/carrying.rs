@@ -1,5 +1,5 @@
-//! Messages that know their bulk, on a link: over QUIC the bulk is taken out and rides behind the
-//! message, inside a process it stays where it is.
+//! Sends and receives messages that have bulk fields. Over QUIC the bulk follows the message in its frame. Inside a
+//! process it stays in the message.
 
 use bytes::Bytes;
 
@@ -35,7 +35,7 @@ impl<In: Message + Carries> LinkReceiver<In> {
         Ok(Some(message))
     }
 
-    /// How many bytes have come over a network, also of a message that is not all here. Inside a process: none.
+    /// Bytes received over the network, including incomplete messages. 0 inside a process.
     pub const fn received(&self) -> u64 {
         match &self.0 {
             ReceiverKind::Quic(reader) => reader.received(),
@@ -43,9 +43,9 @@ impl<In: Message + Carries> LinkReceiver<In> {
         }
     }
 
-    /// As [`Self::hear`], but bulk that came over a network stays in the pieces in which it came, one after
-    /// the other, uncopied. They keep whole receive buffers alive: join them soon, with [`bulk::attach`] or
-    /// otherwise. Inside a process, and without bulk, there are none.
+    /// As [`Self::hear`], but returns bulk from the network as the pieces in which it arrived, without copying. The
+    /// pieces keep whole receive buffers alive, so join them soon, for example with [`bulk::attach`]. There are no
+    /// pieces inside a process, or without bulk.
     ///
     /// # Errors
     /// As [`Self::hear`].

@@ -1,4 +1,4 @@
-//! What can go wrong on a link.
+//! Errors of a link.
 
 use std::sync::Arc;
 

@@ -9,7 +9,7 @@ use tokio::sync::mpsc;
 use super::LinkError;
 use crate::frame::{Header, Message};
 
-/// What travels: a frame, or the word that no more will come.
+/// A frame, or the marker of the orderly end.
 #[derive(Debug)]
 enum Parcel<T> {
     Frame(T, Bytes),

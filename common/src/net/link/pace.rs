@@ -1,11 +1,10 @@
 //! How many buffers a writer may hand to QUIC per round trip.
 //!
-//! quinn finds the bytes of every packet by walking the stream's unacknowledged buffers from the oldest
-//! one on (`SendBuffer::get` in quinn-proto 0.11.19), under the connection's lock. Ten thousand frames of
-//! twenty bytes, each flushed on its own, make each packet cost milliseconds, starve the acknowledgements
-//! that would shorten the list, and end in an idle timeout of a connection that is perfectly healthy
-//! (seen on loopback). So whoever flushes tiny frames one by one is held to a number of buffers per round
-//! trip; frames that are fed and flushed together share a buffer and never notice.
+//! quinn finds the bytes of every packet by walking the stream's unacknowledged buffers from the oldest one on
+//! (`SendBuffer::get` in quinn-proto 0.11.19), under the connection's lock. With ten thousand frames of twenty bytes,
+//! each flushed separately, each packet costs milliseconds. That starves the acknowledgements that would shorten the
+//! list, and a healthy connection ends in an idle timeout (seen on loopback). So a writer is limited to a number of
+//! buffers per round trip. Frames that are fed and flushed together share a buffer and are not affected.
 
 use std::time::Duration;
 

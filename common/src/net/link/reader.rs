@@ -1,13 +1,12 @@
 //! The receiving half of a QUIC stream.
 //!
-//! Heads are read out of the received packets where they lie. Bulk is copied once, into a buffer of exactly
-//! its length: a slice of a packet would keep the whole receive batch (up to 400 KiB) alive for as long as
-//! somebody keeps a hundred bytes of it. Whoever copies it anyhow, and soon, may have it in the pieces in
-//! which it came (`scattered`): a reader that copies is what limits the speed of chunks.
+//! Heads are decoded in place from the received packets. Bulk is copied once, into a buffer of exactly its length,
+//! because even a short slice of a packet would keep the whole receive batch (up to 400 KiB) alive. A caller that soon
+//! copies the bulk anyway can take it as uncopied pieces (`scattered`), since the reader's copy limits chunk
+//! throughput.
 //!
-//! A peer that sends what is not a frame of the link has broken the protocol: its connection is closed with
-//! that reason, here and nowhere else. Only a frame of another protocol version is no reason to hang up,
-//! because the answer must still reach the peer.
+//! An invalid frame is a protocol violation, and only this module closes connections for it. A frame of another
+//! protocol version does not close the connection, because the refusal must still reach the peer.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,7 +24,7 @@ use crate::net::connection::Connection;
 /// Packets taken from the stream under one lock.
 const READ_BATCH: usize = 32;
 
-/// How far the frame that is being received has come.
+/// The part of the frame that is being received.
 #[derive(Debug)]
 enum Stage {
     Header,
@@ -42,23 +41,23 @@ pub(in crate::net) struct FrameReader {
     /// The beginning of the piece that [`Self::take`] was asked for.
     partial: BytesMut,
     stage: Stage,
-    /// Bulk as it came in, where somebody else joins it.
+    /// The uncopied bulk pieces, if the caller joins them itself.
     scattered: Option<Box<Scattered>>,
-    /// Bytes that have come, whole frames or not.
+    /// Bytes received, including incomplete frames.
     received: u64,
-    /// The newest protocol that the other side speaks, once it has said anything.
+    /// The peer's newest protocol version; 0 before its first frame.
     version: u16,
     connection: Connection,
 }
 
-/// Pieces that are kept as they came, at most: a mebibyte has some 900. Each keeps its packet alive, however little of it
-/// is used, so whoever sends a byte at a time would fill the memory.
+/// Most uncopied pieces; a mebibyte has about 900. Each piece keeps its whole packet alive, so a peer that sends one
+/// byte at a time could otherwise fill the memory.
 const PIECES_MAX: usize = 1 << 12;
 
 #[derive(Debug, Default)]
 struct Scattered {
     pieces: Vec<Bytes>,
-    /// How many of them were joined, and are no packet's any more.
+    /// Number of leading pieces that are joined copies, and hold no packet.
     joined: usize,
     bytes: usize,
 }
@@ -114,7 +113,7 @@ impl FrameReader {
             .map_err(|source| self.hang_up(LinkError::Decode { peer: self.peer(), source }))
     }
 
-    /// Puts the bulk of a frame where its message says.
+    /// Distributes a frame's bulk over the fields of its message.
     pub(super) fn attach<T: Carries>(&self, message: &mut T, bulk: Bytes) -> Result<(), LinkError> {
         bulk::attach(message, bulk)
             .map_err(|source| self.hang_up(LinkError::Bulk { peer: self.peer(), source }))
@@ -166,7 +165,7 @@ impl FrameReader {
         let mut exact = [0; HEADER_BYTES];
         exact.copy_from_slice(bytes);
         let header = Header::decode(&exact)
-            // Of several kinds the first is the one to name.
+            // If several kinds are allowed, the error names the first.
             .and_then(|header| match kinds {
                 [expected, ..] if !kinds.contains(&header.kind()) => header.expect(*expected),
                 _ => Ok(header),
@@ -178,8 +177,8 @@ impl FrameReader {
         })
     }
 
-    /// Exactly `want` bytes; `None` if the stream ended in order before the first. With `copy` they are in a
-    /// buffer of their own. When dropped it loses nothing: the next call must ask for the same piece.
+    /// Reads exactly `want` bytes; `None` if the stream ended in order before the first. With `copy` they are in a
+    /// buffer of their own. Cancel-safe, if the next call asks for the same piece.
     async fn take(&mut self, want: usize, copy: bool) -> Result<Option<Bytes>, LinkError> {
         if want == 0 {
             return Ok(Some(Bytes::new()));

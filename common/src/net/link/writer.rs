@@ -13,15 +13,15 @@ use crate::codec;
 use crate::frame::{HEADER_BYTES, Header, Message};
 use crate::net::connection::Connection;
 
-/// What may wait in a writer before [`FrameWriter::flush_if_full`] waits: a quarter of what QUIC itself
-/// holds for a stream is enough to keep it busy.
+/// The queue size at which [`FrameWriter::flush_if_full`] waits. A quarter of QUIC's own stream buffer is enough to
+/// keep it busy.
 const QUEUE_BYTES_MAX: usize = 1 << 20;
 
 /// Bulk up to this size is copied behind its head rather than queued on its own: a copy of 4 KiB costs less
 /// than one more buffer through the stack.
 const INLINE_BULK_BYTES_MAX: usize = 4 << 10;
 
-/// On a stream that is given up; the number says nothing.
+/// The reset code of an abandoned stream. The number has no meaning.
 const GIVEN_UP: VarInt = VarInt::from_u32(0);
 
 /// The sending half of a stream. Dropping it without [`Self::finish`] resets the stream.
@@ -127,8 +127,8 @@ impl FrameWriter {
 
 impl Drop for FrameWriter {
     fn drop(&mut self) {
-        // An error says that the stream is finished or gone already. quinn's own drop would finish it, and
-        // the peer would take what is missing for the end.
+        // An error means that the stream is already finished or gone. quinn's own drop would finish it, and the peer
+        // would mistake the truncation for the orderly end.
         let _ = self.stream.reset(GIVEN_UP);
     }
 }

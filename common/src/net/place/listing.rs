@@ -1,7 +1,7 @@
-//! Addresses that a command prints: `exec:COMMAND`, as for machines that a cloud knows by a tag.
+//! Addresses printed by a command, `exec:COMMAND`, for example of cloud machines found by a tag.
 //!
-//! It is run by `sh`, and prints `HOST:PORT` of all coordinators, between commas, blanks or line ends. There are as many
-//! places as it prints first; later it says who is where.
+//! `sh` runs the command, which prints `HOST:PORT` of all coordinators, separated by commas, blanks or newlines. The
+//! first run fixes the number of addresses. Later runs only replace addresses.
 
 use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -12,14 +12,13 @@ use tokio::time::timeout;
 
 use super::{PlaceError, check};
 
-/// What a list begins with that is a command.
+/// The prefix that marks a list as a command.
 const PREFIX: &str = "exec:";
 
-/// What was printed holds for so long: a cloud's own tool takes a second, and everybody who is not there is dialled once a
-/// second.
+/// How long the output is reused. A cloud's tool takes a second, and unreachable coordinators are dialled once a second.
 const FRESH: Duration = Duration::from_secs(10);
 
-/// A command that takes longer says nothing new.
+/// How long to wait for the command before its previous output is used.
 const DEADLINE: Duration = Duration::from_secs(10);
 
 /// The command of a list, if it is one.
@@ -27,11 +26,11 @@ pub fn command_of(list: &str) -> Option<&str> {
     list.trim().strip_prefix(PREFIX)
 }
 
-/// A command, and what it has printed.
+/// A command and its current addresses.
 #[derive(Debug)]
 pub(super) struct Listing {
     command: String,
-    /// One address for each place.
+    /// One address for each `Place`.
     seats: Mutex<Vec<String>>,
     /// When it was last run; locked while it runs.
     ran: Mutex<Instant>,
@@ -49,15 +48,15 @@ impl Listing {
         self.seats.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// The address of a place, by what the command prints now; what it printed last, if it fails or takes too long.
+    /// The current address at `index`. Falls back to the previous one if the command fails or takes too long.
     pub(super) async fn address(self: &Arc<Self>, seat: usize) -> Option<String> {
         let (done, is_done) = oneshot::channel();
         let listing = Arc::clone(self);
-        // A thread that nobody waits for: the process can end while a command hangs.
+        // The thread is detached, so the process can exit while a command hangs.
         let looking = std::thread::Builder::new().name("allhands-listing".into());
         let look = move || {
             listing.look();
-            // Who waited may have given up.
+            // The caller may have timed out.
             _ = done.send(());
         };
         if looking.spawn(look).is_ok() {
@@ -103,8 +102,8 @@ fn run(command: &str) -> Result<Vec<String>, PlaceError> {
     if listed.is_empty() { Err(failed("it has printed nothing".into())) } else { Ok(listed) }
 }
 
-/// Who is listed still keeps its place, whatever the order, and the others are taken by those who are new: no coordinator
-/// is dialled twice.
+/// Addresses that are still listed keep their index, whatever the printed order. New addresses replace the others. So
+/// no coordinator is dialled twice.
 fn seat(seats: &mut [String], listed: &[String]) {
     let new: Vec<_> = listed.iter().filter(|name| !seats.contains(name)).cloned().collect();
     let left = seats.iter_mut().filter(|name| !listed.contains(name));

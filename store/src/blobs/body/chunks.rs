@@ -1,4 +1,4 @@
-//! What is known of each chunk of a blob.
+//! The state of each chunk of a blob.
 //!
 //! ```text
 //!    Bare ◄──────── its space is free ──────── Going ◄─── nobody uses it, and room is needed
@@ -15,29 +15,29 @@
 
 use std::ops::Deref;
 
-/// What is known of one.
+/// The state of one chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in super::super) enum Chunk {
-    /// Not here, and no space is taken for it.
+    /// Not here, and no space is allocated.
     Bare,
-    /// Not here; there is space for it.
+    /// Not here, but space is allocated.
     Absent,
     /// A thread writes it.
     Writing,
-    /// Not here any more; a thread gives its space back.
+    /// Evicted. A thread is freeing its space.
     Going,
-    /// Said to be here by the entry that was found when the store was opened.
+    /// Here according to the entry, but not yet verified.
     Claimed,
-    /// Here: this process has written it, or has seen that its hash is right.
+    /// Here and verified: this process has written it or checked it.
     Proven,
-    /// It was proven, a while ago.
+    /// Verified a while ago, and due for another check.
     Doubted,
-    /// It was here, and the disk gave back something else. Its place is not written again.
+    /// The disk returned wrong bytes. It is never overwritten in this file.
     Damaged,
 }
 
 impl Chunk {
-    /// Whether it counts as here and has to be looked at before it is handed out.
+    /// Whether it counts as here but must be checked before it is handed out.
     pub(super) const fn is_open(self) -> bool {
         self.is_here() && !matches!(self, Self::Proven)
     }
@@ -51,7 +51,8 @@ impl Chunk {
     }
 }
 
-/// All of a blob's, and how many are here: a long blob has a million, and each that is written may be the last.
+/// The states of all chunks of a blob. Counts those that are here, because completeness is tested after each write and
+/// a blob may have a million chunks.
 #[derive(Debug, Clone)]
 pub(super) struct Chunks {
     known: Vec<Chunk>,
@@ -75,7 +76,7 @@ impl Chunks {
         self.here == self.known.len()
     }
 
-    /// What is proven has to be looked at again.
+    /// Marks all verified chunks for another check.
     pub(super) fn doubt(&mut self) {
         let proven = self.known.iter_mut().filter(|chunk| **chunk == Chunk::Proven);
         proven.for_each(|chunk| *chunk = Chunk::Doubted);

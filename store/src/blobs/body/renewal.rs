@@ -1,7 +1,6 @@
-//! A new file in place of one with a damaged chunk, which somebody may have mapped and which is never written again.
+//! Replaces a file that has a damaged chunk. The old file may be mapped, so it is never overwritten.
 //!
-//! To copy a long blob takes a while. Meanwhile what is whole is read from the old file, and nobody who only wants to know
-//! what is here waits.
+//! Copying a long blob takes a while. Meanwhile intact chunks are read from the old file, and queries do not wait.
 
 use std::io;
 use std::path::Path;
@@ -13,8 +12,8 @@ use crate::buffer::Buffer;
 use crate::disk::{Access, DiskFile};
 
 impl Body {
-    /// Copies what is whole into a new file, which takes the place of this one, where a damaged chunk stands. The
-    /// quota does not count both: it is rare, and soon over.
+    /// Copies the intact chunks into a new file, which replaces the old one. The quota does not count both files,
+    /// because this is rare and brief.
     pub(super) fn renew<'a>(
         &'a self,
         mut state: MutexGuard<'a, State>,
@@ -38,7 +37,7 @@ impl Body {
             if state.removed {
                 return Err(io::ErrorKind::NotFound.into());
             }
-            // Space was taken for some in the meantime.
+            // Some chunks were allocated during the copy.
             let taken = before.iter().zip(state.chunks.iter());
             let taken = taken.map(|(before, now)| *before == Chunk::Bare && *now != Chunk::Bare);
             runs(taken, true).iter().try_for_each(|run| new.allocate(self.bytes_of(run)))?;
@@ -65,7 +64,7 @@ impl Body {
         Ok(state)
     }
 
-    /// The new file, and which chunks are whole, and in it.
+    /// Returns the new file, and which chunks were intact and copied.
     fn copy(&self, chunks: &[Chunk], path: &Path) -> io::Result<(Arc<dyn DiskFile>, Vec<bool>)> {
         let old = self.disk.open(&self.paths.bytes, Access::Read)?;
         let new = match self.disk.create(path) {
@@ -93,7 +92,7 @@ impl Body {
                 new.write_at(&bytes, range.start)?;
             }
         }
-        // What was durable of the old file has to be so of the new one, before it takes its name.
+        // The old file may have been durable, so the new one must be before it replaces it.
         new.sync()?;
         Ok((new, copied))
     }

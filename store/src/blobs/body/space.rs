@@ -1,7 +1,7 @@
-//! The space of a blob on the disk: it is taken for chunks that somebody wants, and not for the others.
+//! A blob's disk space, which is allocated only for wanted chunks.
 //!
-//! The file has its whole length from the beginning; where no space was taken it is a hole. So a slice of an array
-//! takes no more room than itself.
+//! The file has its full length from the start, with holes for the other chunks. So a slice of an array takes only its
+//! own size.
 
 use std::io;
 use std::ops::Range;
@@ -17,7 +17,7 @@ use super::{Body, Chunk, State};
 use crate::disk::{Access, DiskFile};
 use crate::mapped;
 
-/// Chunks that are not here any more, and whose space is still to be given back.
+/// Evicted chunks whose space is not yet freed.
 #[derive(Debug)]
 pub(in super::super) struct Going {
     file: Arc<dyn DiskFile>,
@@ -25,7 +25,7 @@ pub(in super::super) struct Going {
 }
 
 impl Body {
-    /// What it takes of the disk, with its entry. A guest counts for nothing.
+    /// Its disk usage, including its entry; 0 for a guest.
     pub(in super::super) fn disk_bytes(&self) -> u64 {
         if self.is_guest {
             return 0;
@@ -36,7 +36,7 @@ impl Body {
         in_blocks(entry_bytes(self.manifest.bytes())) + self.blocks_of(&taken)
     }
 
-    /// What these chunks take.
+    /// The disk usage of these chunks, in bytes rounded up to whole blocks.
     pub(in super::super) fn blocks_of(&self, runs: &[Range<u32>]) -> u64 {
         let bytes = runs.iter().map(|run| self.bytes_of(run));
         bytes.map(|bytes| in_blocks(bytes.end - bytes.start)).sum()
@@ -50,8 +50,8 @@ impl Body {
         }
     }
 
-    /// Those of these chunks for which no space is taken. Asked for each chunk that is written. Where some are just
-    /// going, it waits until they have.
+    /// Those of these chunks that have no space allocated. Called for each chunk that is written. Waits for chunks that
+    /// are being freed.
     pub(in super::super) fn bare(&self, chunks: Range<u32>) -> Vec<Range<u32>> {
         let at = chunks.start as usize..chunks.end as usize;
         let mut state = self.lock();
@@ -67,11 +67,11 @@ impl Body {
         bare
     }
 
-    /// Takes space for chunks that have none. One at a time does so.
+    /// Allocates space for chunks that have none. The caller holds `taking`.
     pub(in super::super) fn take_space(&self, bare: &[Range<u32>]) -> io::Result<()> {
         let state = self.lock();
         if state.removed {
-            // What has its name now is another's.
+            // The path may belong to another `Body` now.
             return Ok(());
         }
         let file = self.disk.open(&self.paths.bytes, Access::Write);
@@ -82,7 +82,8 @@ impl Body {
                 let taken = bytes.try_for_each(|bytes| file.allocate(bytes));
                 taken.inspect_err(|_| self.free_in(&*file, bare))?;
             }
-            // It was sealed before a crash that took some of the claims: they come into a new file, which has space.
+            // The file was sealed, and then a crash lost some claims. These chunks will go into a new file, which has
+            // space.
             Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {}
             Err(error) => return Err(error),
         }
@@ -95,12 +96,12 @@ impl Body {
         Ok(())
     }
 
-    /// Keeps these chunks from going, and their space.
+    /// Protects these chunks and their space from eviction.
     pub(in super::super) fn use_from_now(&self, chunks: Range<u32>) {
         self.lock().used.push(chunks);
     }
 
-    /// Ends one such use.
+    /// Undoes one [`Self::use_from_now`].
     pub(in super::super) fn use_no_more(&self, chunks: &Range<u32>) {
         let mut state = self.lock();
         if let Some(at) = state.used.iter().position(|used| used == chunks) {
@@ -108,7 +109,7 @@ impl Body {
         }
     }
 
-    /// Whether somebody may have some of it mapped. A file that cannot be opened is not mapped by asking for it.
+    /// Whether any part may be mapped. False if the file cannot be opened.
     pub(in super::super) fn is_mapped(&self) -> bool {
         let state = self.lock();
         self.open(&state).is_ok_and(|file| {
@@ -116,12 +117,12 @@ impl Body {
         })
     }
 
-    /// What would be free without the chunks that nobody uses.
+    /// The space that evicting the idle chunks would free.
     pub(in super::super) fn idle_bytes(&self) -> u64 {
         self.idle(&self.lock()).map_or(0, |idle| self.blocks_of(&idle))
     }
 
-    /// The chunks that take space, here or not, and that nobody uses.
+    /// The chunks that have space allocated, here or not, and are neither in use nor mapped.
     fn idle(&self, state: &State) -> io::Result<Vec<Range<u32>>> {
         if self.is_guest || state.removed || state.renewing {
             return Ok(Vec::new());
@@ -130,7 +131,7 @@ impl Body {
         let mut idle: Vec<bool> = state.chunks.iter().map(takes).collect();
         let file = self.disk.open(&self.paths.bytes, Access::Read)?;
         if fstat(file.as_fd())?.st_nlink > 1 {
-            // It is somebody else's as well (`guest.rs`, `lent.rs`).
+            // The file is shared through a hard link (`guest.rs`, `lent.rs`).
             return Ok(Vec::new());
         }
         let mapped = mapped::among(file.as_fd(), 0..self.manifest.bytes())?;
@@ -143,8 +144,7 @@ impl Body {
         Ok(runs(idle, true))
     }
 
-    /// Has the chunks go that nobody uses: they are not here any more, and their space is free when it is
-    /// [given back](Self::give_back). `None` if there are none.
+    /// Evicts the idle chunks; [`Self::give_back`] then frees their space. Returns `None` if there are none.
     pub(in super::super) fn let_idle_go(&self) -> io::Result<Option<Going>> {
         let mut state = self.lock();
         let chunks = self.idle(&state)?;
@@ -156,7 +156,7 @@ impl Body {
             state.sealed = false;
         }
         let file = self.disk.open(&self.paths.bytes, Access::Write)?;
-        // Whoever reads one of them in this moment looks again.
+        // Makes concurrent readers of these chunks check again.
         state.file += 1;
         for index in chunks.iter().cloned().flatten() {
             state.chunks.set(index, Chunk::Going);
@@ -167,7 +167,7 @@ impl Body {
         Ok(Some(Going { file, chunks }))
     }
 
-    /// Gives back the space of chunks that have gone, which may take its time. Returns how many bytes that were.
+    /// Frees the space of evicted chunks, which may be slow. Returns the bytes freed.
     pub(in super::super) fn give_back(&self, Going { file, chunks }: Going) -> u64 {
         let mut free_bytes = 0;
         for run in chunks {
@@ -185,7 +185,7 @@ impl Body {
         free_bytes
     }
 
-    /// Gives back what chunks take that are not here: a crash has left it, or there was no more.
+    /// Frees space that a crash has left allocated for chunks that are not here.
     pub(in super::super) fn free(&self, bare: &[Range<u32>]) {
         match self.disk.open(&self.paths.bytes, Access::Write) {
             Ok(file) => self.free_in(&*file, bare),
@@ -193,10 +193,10 @@ impl Body {
         }
     }
 
-    /// The same in a file that is open: its name may be another's by now.
+    /// As [`Self::free`], on an open file, whose path may belong to another `Body` by now.
     fn free_in(&self, file: &dyn DiskFile, bare: &[Range<u32>]) {
         let free = || {
-            // Somebody else's as well, who may have what is not here, and has mapped it.
+            // The file is shared through a hard link. The other store may have these chunks, and have them mapped.
             if fstat(file.as_fd())?.st_nlink > 1 {
                 return Ok(());
             }
