@@ -43,11 +43,7 @@ pub struct Manifest {
 pub enum ManifestError {
     /// The number of chunks does not match the length.
     #[error("a blob of {bytes} bytes has {wanted} chunks, not {chunks}")]
-    Chunks {
-        bytes: u64,
-        wanted: u64,
-        chunks: usize,
-    },
+    Chunks { bytes: u64, wanted: u64, chunks: usize },
     /// The blob exceeds [`CHUNKS_MAX`] chunks.
     #[error("a blob of {0} bytes is too long: at most {max} bytes", max = u64::from(CHUNKS_MAX) * u64::from(CHUNK_BYTES))]
     TooLong(u64),

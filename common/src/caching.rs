@@ -40,10 +40,7 @@ pub enum CacheSelection {
     /// Those of a namespace.
     Namespace(String),
     /// Those of a function, in all its versions.
-    Function {
-        namespace: String,
-        function: String,
-    },
+    Function { namespace: String, function: String },
     /// That of one call.
     Call {
         namespace: String,
@@ -157,9 +154,7 @@ pub enum CacheAnswer {
     /// To [`CacheQuestion::Reduce`]: the number of evicted results.
     Gone(u64),
     /// A disk error. The contents are unknown, or results that should be evicted may remain.
-    Failed {
-        cause: String,
-    },
+    Failed { cause: String },
 }
 
 /// Most functions in one answer. At a few hundred bytes each, they fill a fifth of a message.

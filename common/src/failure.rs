@@ -57,7 +57,7 @@ pub enum Cause {
         /// The limit, in milliseconds.
         limit_ms: u64,
     },
-    /// Somebody cancelled it.
+    /// It was cancelled.
     Cancelled {
         /// Who cancelled it, or why.
         reason: String,
@@ -98,13 +98,9 @@ pub enum Cause {
         path: String,
     },
     /// Its worker could not provide data that it uses, for example because the store is full.
-    Unlent {
-        message: String,
-    },
+    Unlent { message: String },
     /// It returned, but the worker that stored its result does not deliver it.
-    ResultLost {
-        message: String,
-    },
+    ResultLost { message: String },
     /// It did not run, because an execution whose value it takes ended without one.
     DependencyFailed {
         /// The task that failed first, possibly several dependencies away.

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! *head* is one message, encoded by the codec; *bulk* is raw bytes (segments, chunks) and never passes
-//! through the codec. The kind says who speaks to whom; the messages of that direction are a closed enum
+//! through the codec. The kind names the link and direction; the messages of that direction are a closed enum
 //! inside the head. Lengths are checked against the caps of the kind when the header is decoded, before
 //! anything else is read or allocated.
 //!

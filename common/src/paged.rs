@@ -29,20 +29,20 @@ impl<T: Copy + Default> Paged<T> {
     }
 
     pub fn get(&self, key: u64) -> Option<&T> {
-        let (slot, bit) = place(key);
+        let (slot, bit) = slot_and_bit(key);
         let page = self.pages.get(&(key / PAGE))?;
         (page.present & bit != 0).then(|| &page.values[slot])
     }
 
     pub fn get_mut(&mut self, key: u64) -> Option<&mut T> {
-        let (slot, bit) = place(key);
+        let (slot, bit) = slot_and_bit(key);
         let page = self.pages.get_mut(&(key / PAGE))?;
         (page.present & bit != 0).then(|| &mut page.values[slot])
     }
 
     /// Sets the value of `key`, and returns the previous one.
     pub fn insert(&mut self, key: u64, value: T) -> Option<T> {
-        let (slot, bit) = place(key);
+        let (slot, bit) = slot_and_bit(key);
         let page = self.pages.entry(key / PAGE).or_default();
         let before = (page.present & bit != 0).then_some(page.values[slot]);
         page.present |= bit;
@@ -52,7 +52,7 @@ impl<T: Copy + Default> Paged<T> {
 
     /// Removes the value of `key`. A page is freed with its last value.
     pub fn remove(&mut self, key: u64) -> Option<T> {
-        let (slot, bit) = place(key);
+        let (slot, bit) = slot_and_bit(key);
         let page = self.pages.get_mut(&(key / PAGE))?;
         if page.present & bit == 0 {
             return None;
@@ -75,7 +75,7 @@ impl<T: Copy + Default> Paged<T> {
 }
 
 /// The slot of `key` within its page, and the slot's bit in `present`.
-const fn place(key: u64) -> (usize, u16) {
+const fn slot_and_bit(key: u64) -> (usize, u16) {
     let slot = key % PAGE;
     (slot as usize, 1 << slot)
 }

@@ -130,7 +130,7 @@ impl SegmentBuilder {
         let mut lengths = [0; ARITY_MAX];
         for (length, string) in lengths.iter_mut().zip(strings) {
             self.open.payload.extend_from_slice(string);
-            *length = short(string.len());
+            *length = saturating_u32(string.len());
         }
         self.finish_task(arity, &lengths, start);
     }
@@ -140,7 +140,7 @@ impl SegmentBuilder {
         let start = self.begin(tag, 1);
         let answer = write(&mut self.open.payload);
         let mut lengths = [0; ARITY_MAX];
-        lengths[0] = short(self.open.payload.len() - start);
+        lengths[0] = saturating_u32(self.open.payload.len() - start);
         self.finish_task(1, &lengths, start);
         answer
     }
@@ -169,7 +169,7 @@ impl SegmentBuilder {
         if tasks > 0 {
             let arity = strings.len() as u8;
             write_run_header(&mut bytes, tag, arity, Layout::Repeated, tasks, payload);
-            let lengths = strings.iter().map(|string| short(string.len()).to_le_bytes());
+            let lengths = strings.iter().map(|string| saturating_u32(string.len()).to_le_bytes());
             lengths.for_each(|length| bytes.extend_from_slice(&length));
             strings.iter().for_each(|string| bytes.extend_from_slice(string));
         }
@@ -213,7 +213,7 @@ impl SegmentBuilder {
                 }
             }
         }
-        let mut end = short(start);
+        let mut end = saturating_u32(start);
         for length in &lengths[..arity] {
             end += length;
             run.ends.push(end);
@@ -241,7 +241,7 @@ impl SegmentBuilder {
     }
 }
 
-fn short(length: usize) -> u32 {
+fn saturating_u32(length: usize) -> u32 {
     u32::try_from(length).unwrap_or(u32::MAX)
 }
 
@@ -256,7 +256,7 @@ fn write_run_header(
     out.extend_from_slice(&tag.to_le_bytes());
     out.extend_from_slice(&[arity, layout as u8]);
     out.extend_from_slice(&tasks.to_le_bytes());
-    out.extend_from_slice(&short(payload).to_le_bytes());
+    out.extend_from_slice(&saturating_u32(payload).to_le_bytes());
 }
 
 /// A parsed segment. Parsing is linear in runs, not in tasks. A string's bounds are checked when it is read.

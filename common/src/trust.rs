@@ -78,12 +78,7 @@ pub enum Change {
     /// Invalidates a token.
     RemoveToken { id: TokenId },
     /// Issues an identity for a token.
-    Issue {
-        id: TokenId,
-        name: String,
-        issued: Issued,
-        at: UnixSeconds,
-    },
+    Issue { id: TokenId, name: String, issued: Issued, at: UnixSeconds },
     /// Revokes all certificates of this name, whichever authority issued them.
     Revoke { name: String },
 }

@@ -2,9 +2,9 @@
 //!
 //! ```text
 //! DIR/ca.pem        the authority's certificate, 10 years
-//! DIR/ca.key        its private key (mode 0600): whoever holds it is the cluster; keep it off the machines
+//! DIR/ca.key        its private key (mode 0600): it gives full control of the cluster; keep it off the machines
 //! DIR/cluster-id    32 hexadecimal digits
-//! DIR/issuer.*      an authority for those who join with a token, see [`issuing`](super::issuing)
+//! DIR/issuer.*      the intermediate authority for joining with a token, see [`issuing`](super::issuing)
 //! DIR/NAME/         one folder per identity, see [`identity`](super::identity)
 //! ```
 //!

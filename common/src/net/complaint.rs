@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 /// The interval at which the same error is logged again, so that a truncated log still shows it.
-const AGAIN: Duration = Duration::from_secs(30);
+const REPEAT_AFTER: Duration = Duration::from_secs(30);
 
 /// The last logged error, and when it was logged.
 #[derive(Debug, Default)]
@@ -12,7 +12,7 @@ pub struct Complaint(Option<(String, Instant)>);
 impl Complaint {
     /// Whether to log `cause` now: it differs from the last one, or was not logged recently.
     pub fn is_due(&mut self, cause: &str, now: Instant) -> bool {
-        let known = |(said, at): &(String, Instant)| said == cause && now - *at < AGAIN;
+        let known = |(said, at): &(String, Instant)| said == cause && now - *at < REPEAT_AFTER;
         if self.0.as_ref().is_some_and(known) {
             return false;
         }
@@ -37,7 +37,7 @@ mod tests {
         assert!(!complaint.settle());
         assert!(complaint.is_due("a", now) && !complaint.is_due("a", now));
         assert!(complaint.is_due("b", now) && complaint.is_due("a", now));
-        let later = now + AGAIN;
+        let later = now + REPEAT_AFTER;
         assert!(complaint.is_due("a", later) && !complaint.is_due("a", later));
         assert!(complaint.settle());
         assert!(complaint.is_due("a", later));

@@ -13,10 +13,10 @@ use crate::id::ClusterId;
 /// A QUIC connection whose peer has shown a certificate of this cluster. Cheap to clone; it closes when the
 /// last clone, and the last link on it, is dropped.
 #[derive(Clone, Debug)]
-pub struct Connection(Arc<Parts>);
+pub struct Connection(Arc<ConnectionInner>);
 
 #[derive(Debug)]
-pub(super) struct Parts {
+pub(super) struct ConnectionInner {
     quinn: quinn::Connection,
     peer: PeerIdentity,
     label: Arc<str>,
@@ -24,7 +24,7 @@ pub(super) struct Parts {
     role: Role,
 }
 
-impl Parts {
+impl ConnectionInner {
     pub(super) const fn peer(&self) -> &PeerIdentity {
         &self.peer
     }
@@ -52,9 +52,9 @@ impl Connection {
                 quinn.close(CloseCode::Refused.wire(), error.to_string().as_bytes());
             })?;
         let label = format!("{peer} at {}", quinn.remote_address()).into();
-        let parts = Arc::new(Parts { quinn, peer, label, cluster, role });
-        own.revocations().admit(&parts)?;
-        Ok(Self(parts))
+        let inner = Arc::new(ConnectionInner { quinn, peer, label, cluster, role });
+        own.revocations().admit(&inner)?;
+        Ok(Self(inner))
     }
 
     /// What the peer's certificate says.

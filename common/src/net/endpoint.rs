@@ -128,13 +128,13 @@ impl Endpoint {
     fn configured(mut self) -> Result<Self, BindError> {
         let unusable = |source| BindError::Tls { source };
         let transport = Arc::new(transport::config(self.traffic, self.idle));
-        let (crypto, guarded) = match self.is_open {
-            true => (tls::open_server(&self.identity), transport::guarded(self.idle)),
+        let (crypto, server_transport) = match self.is_open {
+            true => (tls::open_server(&self.identity), transport::config_for_joiners(self.idle)),
             false => (tls::server(&self.identity), Arc::clone(&transport)),
         };
         let mut server = ServerConfig::with_crypto(Arc::new(crypto.map_err(unusable)?));
         server
-            .transport_config(guarded)
+            .transport_config(server_transport)
             .migration(false)
             .max_incoming(INCOMING_MAX)
             .incoming_buffer_size_total(INCOMING_BYTES_MAX);
@@ -303,7 +303,7 @@ impl Arriving {
         let connection = Connection::identify(quinn, &self.identity)
             .map_err(|source| AcceptError::Stranger { address, source })?;
         if self.is_open {
-            transport::let_send(connection.quinn());
+            transport::widen_receive_window(connection.quinn());
         }
         Ok(Arrived::Peer(connection))
     }

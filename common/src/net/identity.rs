@@ -41,12 +41,12 @@ pub(super) use files::write_new;
 
 /// A verified certificate with its key, the trusted authority, and the revoked names. Cheap to clone.
 #[derive(Clone)]
-pub struct Identity(Arc<Parts>);
+pub struct Identity(Arc<IdentityInner>);
 
-struct Parts {
+struct IdentityInner {
     own: PeerIdentity,
     place: PathBuf,
-    shown: Mutex<Shown>,
+    current: Mutex<CurrentCertificate>,
     authority: CertificateDer<'static>,
     authority_pem: Vec<u8>,
     reset_key: [u8; 32],
@@ -54,7 +54,7 @@ struct Parts {
 }
 
 /// The certificate that this process currently presents.
-struct Shown {
+struct CurrentCertificate {
     /// The file's contents, to detect a change.
     cert_pem: Vec<u8>,
     certified: Arc<CertifiedKey>,
@@ -78,11 +78,15 @@ impl Identity {
 
     /// Verifies the contents of an identity's folder as of `now`.
     pub fn verify(files: &IdentityFiles, now: SystemTime) -> Result<Self, IdentityError> {
-        Ok(Self(Arc::new(Parts::verify(files, now)?)))
+        Ok(Self(Arc::new(IdentityInner::verify(files, now)?)))
     }
 
     /// Verifies a certificate chain against this identity's authority, as of `now`.
-    pub(super) fn believes(&self, chain_pem: &[u8], now: SystemTime) -> Result<(), rustls::Error> {
+    pub(super) fn verify_chain(
+        &self,
+        chain_pem: &[u8],
+        now: SystemTime,
+    ) -> Result<(), rustls::Error> {
         let general = |error: &dyn core::error::Error| rustls::Error::General(error.to_string());
         let chain = CertificateDer::pem_slice_iter(chain_pem).collect::<Result<Vec<_>, _>>();
         let chain = chain.map_err(|error| general(&error))?;
@@ -117,12 +121,12 @@ impl Identity {
 
     /// The current certificate and key.
     pub(super) fn certified(&self) -> Arc<CertifiedKey> {
-        Arc::clone(&self.0.shown().certified)
+        Arc::clone(&self.0.current().certified)
     }
 
     /// The validity of the current certificate.
     pub(super) fn validity(&self) -> Validity {
-        self.0.shown().validity
+        self.0.current().validity
     }
 
     /// Its folder.
@@ -140,7 +144,7 @@ impl Identity {
     }
 }
 
-impl Parts {
+impl IdentityInner {
     fn verify(files: &IdentityFiles, now: SystemTime) -> Result<Self, IdentityError> {
         let place = |name: &str| files.place.join(name);
         let chain = CertificateDer::pem_slice_iter(&files.cert_pem)
@@ -175,7 +179,7 @@ impl Parts {
                     source => IdentityError::Invalid { path: place(files::KEY), source },
                 },
             )?;
-        let shown = Shown {
+        let current = CurrentCertificate {
             cert_pem: files.cert_pem.clone(),
             certified: Arc::new(certified),
             validity: own.validity,
@@ -184,7 +188,7 @@ impl Parts {
         Ok(Self {
             own,
             place: files.place.clone(),
-            shown: Mutex::new(shown),
+            current: Mutex::new(current),
             authority,
             authority_pem: files.ca_pem.clone(),
             reset_key: files.reset_key,
@@ -194,14 +198,14 @@ impl Parts {
 
     /// Loads the folder's certificate if it differs from `known`.
     #[expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
-    fn look(&self, known: &[u8]) -> Result<Option<Shown>, IdentityError> {
+    fn reload(&self, known: &[u8]) -> Result<Option<CurrentCertificate>, IdentityError> {
         match fs::read(self.place.join(files::CERT)) {
             Ok(cert_pem) if cert_pem != known => {}
             // If the folder is gone, keep the old certificate.
             Ok(_) | Err(_) => return Ok(None),
         }
         let new = Self::verify(&IdentityFiles::load(&self.place)?, SystemTime::now())?;
-        let is_same = new.authority == self.authority && new.own.is_like(&self.own);
+        let is_same = new.authority == self.authority && new.own.has_same_holder(&self.own);
         let another = || IdentityError::Another {
             place: self.place.clone(),
             found: new.own.to_string(),
@@ -210,27 +214,27 @@ impl Parts {
         if !is_same {
             return Err(another());
         }
-        Ok(Some(new.shown.into_inner().unwrap_or_else(PoisonError::into_inner)))
+        Ok(Some(new.current.into_inner().unwrap_or_else(PoisonError::into_inner)))
     }
 
     /// The current certificate, reloaded if the folder has a new one.
-    fn shown(&self) -> MutexGuard<'_, Shown> {
-        let mut shown = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
-        match self.look(&shown.cert_pem) {
+    fn current(&self) -> MutexGuard<'_, CurrentCertificate> {
+        let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
+        match self.reload(&current.cert_pem) {
             Ok(None) => {}
             Ok(Some(new)) => {
                 tracing::info!(folder = %self.place.display(), "has a new certificate, which is used now");
-                *shown = new;
+                *current = new;
             }
             // The folder may be in the middle of being copied.
             Err(error) => {
                 let cause = chain(&error);
-                if shown.complaint.is_due(&cause, Instant::now()) {
+                if current.complaint.is_due(&cause, Instant::now()) {
                     tracing::warn!(cause, "the new certificate cannot be used");
                 }
             }
         }
-        shown
+        current
     }
 }
 

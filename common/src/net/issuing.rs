@@ -115,7 +115,7 @@ impl Issuing {
         let trial =
             issuing.certify(&request(&new_key()?)?, role, "trial", Validity::days(now, 1))?;
         identity
-            .believes(trial.chain_pem.as_bytes(), now)
+            .verify_chain(trial.chain_pem.as_bytes(), now)
             .map_err(|source| AuthorityError::Foreign { path: folder.join(CERTIFICATE), source })?;
         Ok(Some(issuing))
     }

@@ -46,13 +46,13 @@ pub use error::{JoinError, ServeError};
 const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
 
 /// How long to wait for the connection's close to be delivered.
-const FAREWELL: Duration = Duration::from_millis(50);
+const CLOSE_DEADLINE: Duration = Duration::from_millis(50);
 
 /// The pause before all coordinators are asked again.
 const PAUSE: Duration = Duration::from_millis(200);
 
 /// A placeholder TLS server name. The server is identified by its certificate.
-const ANYBODY: &str = "join.allhands";
+const PLACEHOLDER_SERVER_NAME: &str = "join.allhands";
 
 /// The token that a user passes to join.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -322,7 +322,7 @@ impl Newcomer {
                     let reply = timeout(ANSWER_DEADLINE, self.exchange(&connection, request));
                     let reply = reply.await.map_err(|_| ServeError::Silent)??;
                     connection.close(CloseCode::Done.wire(), b"");
-                    _ = timeout(FAREWELL, endpoint.wait_idle()).await;
+                    _ = timeout(CLOSE_DEADLINE, endpoint.wait_idle()).await;
                     return match reply {
                         JoinReply::Certified { chain_pem, authority_pem } => {
                             self.check(&authority_pem)?;
@@ -375,7 +375,7 @@ async fn connect(
     };
     let endpoint = Endpoint::client((any, 0).into())?;
     let connecting = endpoint
-        .connect_with(config.clone(), address, ANYBODY)
+        .connect_with(config.clone(), address, PLACEHOLDER_SERVER_NAME)
         .map_err(|source| JoinError::Invalid { address, source })?;
     let failed = |source| JoinError::Failed { address, source };
     let connected = timeout(HANDSHAKE_DEADLINE, connecting).await;

@@ -1,7 +1,7 @@
 //! A link: frames of one message type in each direction, in order, between two parties.
 //!
 //! The same type runs over a QUIC stream between processes and over a bounded channel inside one (the
-//! embedded cluster), where a message is moved and never encoded. Whoever drives a link cannot tell which.
+//! embedded cluster), where a message is moved and never encoded. The user of a link cannot tell which.
 //!
 //! Every method is cancel-safe, so both halves can be used in a `select!`. After a dropped `recv` or `flush`, the next
 //! call continues where it stopped. A dropped `feed` has queued its whole frame or nothing. A message is never torn.

@@ -36,7 +36,7 @@ impl fmt::Display for PeerIdentity {
 
 impl PeerIdentity {
     /// Whether both have the same cluster, role and name.
-    pub(super) fn is_like(&self, other: &Self) -> bool {
+    pub(super) fn has_same_holder(&self, other: &Self) -> bool {
         (self.cluster, self.role, &self.name) == (other.cluster, other.role, &other.name)
     }
 

@@ -36,7 +36,7 @@ const LOOKUP_DEADLINE: Duration = Duration::from_secs(2);
 pub struct Place {
     name: String,
     /// The last resolved addresses. They keep a cluster working while its name server is down.
-    known: Arc<Mutex<Vec<SocketAddr>>>,
+    last_resolved: Arc<Mutex<Vec<SocketAddr>>>,
     /// For `exec:COMMAND`: the command's listing, and this address's index in it.
     listed: Option<(Arc<Listing>, usize)>,
 }
@@ -77,12 +77,12 @@ pub fn parse(list: &str) -> Result<Vec<Place>, PlaceError> {
         return names(list)?.into_iter().map(Place::new).collect();
     };
     let listing = Listing::begin(command)?;
-    let place = |(seat, name): (usize, String)| Place {
+    let place = |(index, name): (usize, String)| Place {
         name,
-        known: Arc::default(),
-        listed: Some((Arc::clone(&listing), seat)),
+        last_resolved: Arc::default(),
+        listed: Some((Arc::clone(&listing), index)),
     };
-    Ok(listing.seats().into_iter().enumerate().map(place).collect())
+    Ok(listing.addresses().into_iter().enumerate().map(place).collect())
 }
 
 /// Checks the syntax of a list for [`parse`], without running a command.
@@ -111,7 +111,7 @@ pub fn resolve(list: &str) -> Result<Vec<Place>, PlaceError> {
     let places = parse(list)?;
     let mut unknown = None;
     for place in &places {
-        match place.name.to_socket_addrs().and_then(some) {
+        match place.name.to_socket_addrs().and_then(non_empty) {
             Ok(addresses) => {
                 place.learn(addresses);
                 return Ok(places);
@@ -125,7 +125,7 @@ pub fn resolve(list: &str) -> Result<Vec<Place>, PlaceError> {
 }
 
 /// Treats an empty lookup result as an error.
-fn some(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<Vec<SocketAddr>> {
+fn non_empty(addresses: impl Iterator<Item = SocketAddr>) -> io::Result<Vec<SocketAddr>> {
     let addresses: Vec<_> = addresses.collect();
     if addresses.is_empty() { Err(io::ErrorKind::NotFound.into()) } else { Ok(addresses) }
 }
@@ -155,7 +155,7 @@ impl Place {
     /// The syntax is wrong.
     pub fn new(name: &str) -> Result<Self, PlaceError> {
         check(name)?;
-        Ok(Self { name: name.to_owned(), known: Arc::default(), listed: None })
+        Ok(Self { name: name.to_owned(), last_resolved: Arc::default(), listed: None })
     }
 
     /// The address as written, or as first printed by the command.
@@ -170,26 +170,27 @@ impl Place {
     /// The name has never resolved.
     pub async fn addresses(&self) -> Result<Vec<SocketAddr>, PlaceError> {
         let listed = match &self.listed {
-            Some((listing, seat)) => listing.address(*seat).await,
+            Some((listing, index)) => listing.address(*index).await,
             None => None,
         };
         let name = listed.as_ref().unwrap_or(&self.name);
         let found = timeout(LOOKUP_DEADLINE, lookup_host(name)).await;
-        match found.map_err(io::Error::from).flatten().and_then(some) {
+        match found.map_err(io::Error::from).flatten().and_then(non_empty) {
             Ok(addresses) => {
                 self.learn(addresses.clone());
                 Ok(addresses)
             }
             Err(source) => {
-                let known = self.known.lock().unwrap_or_else(PoisonError::into_inner).clone();
+                let last_resolved =
+                    self.last_resolved.lock().unwrap_or_else(PoisonError::into_inner).clone();
                 let unknown = || PlaceError::Unknown { name: self.name.clone(), source };
-                if known.is_empty() { Err(unknown()) } else { Ok(known) }
+                if last_resolved.is_empty() { Err(unknown()) } else { Ok(last_resolved) }
             }
         }
     }
 
     fn learn(&self, addresses: Vec<SocketAddr>) {
-        *self.known.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
+        *self.last_resolved.lock().unwrap_or_else(PoisonError::into_inner) = addresses;
     }
 
     /// Whether it may need an IPv6 socket: it is not an IPv4 literal, or may change later.

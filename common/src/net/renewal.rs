@@ -26,10 +26,10 @@ use crate::chain::chain;
 use crate::frame::{Kind, Message};
 
 /// The longest sleep before the wall clock is read again, since it may be reset.
-const LOOK: Duration = Duration::from_secs(3600);
+const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Bounds of the delay between attempts, which is an eighth of the remaining validity.
-const AGAIN: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(24 * 3600));
+const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(24 * 3600));
 
 /// How long a coordinator may take to answer.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
@@ -104,7 +104,7 @@ enum RenewalError {
 
 /// Why one coordinator did not renew the certificate.
 #[derive(Debug, thiserror::Error)]
-enum OneError {
+enum RenewalRequestError {
     #[error(transparent)]
     Down(#[from] Down),
     #[error("it says nothing in time")]
@@ -119,7 +119,7 @@ pub async fn keep(identity: Identity, coordinators: Vec<Place>) {
         let (now, validity) = (now(), identity.validity());
         let wait = validity.renewal_due().duration_since(now).unwrap_or_default();
         if !wait.is_zero() {
-            sleep(wait.min(LOOK)).await;
+            sleep(wait.min(CLOCK_CHECK_INTERVAL)).await;
             continue;
         }
         let left = validity.not_after.duration_since(now).unwrap_or_default();
@@ -130,7 +130,7 @@ pub async fn keep(identity: Identity, coordinators: Vec<Place>) {
                 left.as_secs() / 3600
             );
         }
-        sleep((left / 8).clamp(AGAIN.0, AGAIN.1)).await;
+        sleep((left / 8).clamp(RETRY.0, RETRY.1)).await;
     }
 }
 
@@ -166,7 +166,7 @@ async fn renew(identity: &Identity, coordinators: &[Place]) -> Result<(), Renewa
     Err(RenewalError::Nobody { tried })
 }
 
-async fn ask(dialler: &Dialler, request: RenewalRequest) -> Result<String, OneError> {
+async fn ask(dialler: &Dialler, request: RenewalRequest) -> Result<String, RenewalRequestError> {
     let (link, _connection) = dialler.dial().await?;
     let (mut sender, mut receiver) = link.split();
     let exchange = async {
@@ -174,7 +174,8 @@ async fn ask(dialler: &Dialler, request: RenewalRequest) -> Result<String, OneEr
         sender.flush().await?;
         receiver.hear().await?.ok_or(Down::Ended)
     };
-    let answer = timeout(ANSWER_DEADLINE, exchange).await.map_err(|_| OneError::Silent)?;
+    let answer =
+        timeout(ANSWER_DEADLINE, exchange).await.map_err(|_| RenewalRequestError::Silent)?;
     let RenewalReply(certified) = answer?;
     Ok(certified?)
 }

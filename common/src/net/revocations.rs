@@ -3,23 +3,23 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use super::connection::Parts;
+use super::connection::ConnectionInner;
 use super::peer::{PeerIdentity, PeerIdentityError};
 use crate::trust::{Revoked, Serial};
 
 /// The revoked names and open connections, shared by all endpoints of an identity.
 #[derive(Debug, Default)]
-pub(super) struct Revocations(Mutex<Watched>);
+pub(super) struct Revocations(Mutex<RevocationState>);
 
 #[derive(Debug, Default)]
-struct Watched {
+struct RevocationState {
     /// Revoked names, and the one certificate of each that was issued since.
     names: BTreeMap<String, Option<Serial>>,
     /// All open connections, and some closed ones that were not yet pruned.
-    standing: Vec<Weak<Parts>>,
+    connections: Vec<Weak<ConnectionInner>>,
 }
 
-impl Watched {
+impl RevocationState {
     fn check(&self, peer: &PeerIdentity) -> Result<(), PeerIdentityError> {
         match self.names.get(&peer.name) {
             Some(good) if good.as_ref() != Some(&peer.serial) => Err(PeerIdentityError::Revoked {
@@ -33,14 +33,14 @@ impl Watched {
 
 impl Revocations {
     /// Tracks a connection, to close it when its peer is revoked. Closes it at once if the peer already is.
-    pub(super) fn admit(&self, connection: &Arc<Parts>) -> Result<(), PeerIdentityError> {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.check(connection.peer()).inspect_err(|error| connection.refuse(error))?;
+    pub(super) fn admit(&self, connection: &Arc<ConnectionInner>) -> Result<(), PeerIdentityError> {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        state.check(connection.peer()).inspect_err(|error| connection.refuse(error))?;
         // Prune only when the vector is full, so the cost is amortised.
-        if known.standing.len() == known.standing.capacity() {
-            known.standing.retain(|one| one.strong_count() > 0);
+        if state.connections.len() == state.connections.capacity() {
+            state.connections.retain(|one| one.strong_count() > 0);
         }
-        known.standing.push(Arc::downgrade(connection));
+        state.connections.push(Arc::downgrade(connection));
         Ok(())
     }
 
@@ -51,13 +51,14 @@ impl Revocations {
 
     /// Adds revocations, and closes the connections of the revoked peers.
     pub(super) fn learn(&self, revoked: impl IntoIterator<Item = Revoked>) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.names.extend(revoked);
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        state.names.extend(revoked);
         // These may be the last references to connections, and must not be dropped under the lock.
-        let standing: Vec<_> = known.standing.iter().filter_map(Weak::upgrade).collect();
-        let refused = standing.iter().filter_map(|one| Some((one, known.check(one.peer()).err()?)));
+        let connections: Vec<_> = state.connections.iter().filter_map(Weak::upgrade).collect();
+        let refused =
+            connections.iter().filter_map(|one| Some((one, state.check(one.peer()).err()?)));
         let refused: Vec<_> = refused.collect();
-        drop(known);
+        drop(state);
         refused.into_iter().for_each(|(connection, error)| connection.refuse(&error));
     }
 }

@@ -10,7 +10,7 @@ use crate::wire::members::Members;
 /// The links, identified by index.
 #[derive(Debug)]
 pub struct Roster {
-    links: Vec<Seat>,
+    links: Vec<RosterLink>,
     /// Number of initial links. These are never ended as duplicates.
     given: usize,
     /// The log entry of the last applied membership list.
@@ -18,7 +18,7 @@ pub struct Roster {
 }
 
 #[derive(Debug)]
-struct Seat {
+struct RosterLink {
     place: String,
     /// The coordinator at that address, once it has answered.
     coordinator: Option<CoordinatorId>,
@@ -37,8 +37,8 @@ pub struct Turnover {
 impl Roster {
     /// A link to each of `places`.
     pub fn new(places: &[Place]) -> Self {
-        let seat = |place: &Place| Seat::new(place.name());
-        Self { links: places.iter().map(seat).collect(), given: places.len(), since: None }
+        let entry = |place: &Place| RosterLink::new(place.name());
+        Self { links: places.iter().map(entry).collect(), given: places.len(), since: None }
     }
 
     /// The number of links that should exist.
@@ -48,13 +48,13 @@ impl Roster {
 
     /// Whether this link should exist.
     pub fn has(&self, link: usize) -> bool {
-        self.links.get(link).is_some_and(|seat| !seat.has_ended)
+        self.links.get(link).is_some_and(|entry| !entry.has_ended)
     }
 
     /// Records which coordinator answered on `link`. Returns a link to end, if two now lead to that coordinator.
     pub fn met(&mut self, link: usize, coordinator: CoordinatorId) -> Option<usize> {
         self.links.get_mut(link)?.coordinator = Some(coordinator);
-        let same = |(_, seat): &(usize, &Seat)| seat.coordinator == Some(coordinator);
+        let same = |(_, entry): &(usize, &RosterLink)| entry.coordinator == Some(coordinator);
         let theirs: Vec<usize> = self.live().filter(same).map(|(number, _)| number).collect();
         let double = theirs.into_iter().skip(1).find(|number| *number >= self.given)?;
         self.links[double].has_ended = true;
@@ -67,33 +67,34 @@ impl Roster {
             return Turnover::default();
         }
         self.since = Some(members.since);
-        let is_gone = |seat: &Seat| seat.coordinator.is_some_and(|id| members.get(id).is_none());
-        let gone = self.live().filter(|(_, seat)| is_gone(seat)).map(|(number, _)| number);
+        let is_gone =
+            |entry: &RosterLink| entry.coordinator.is_some_and(|id| members.get(id).is_none());
+        let gone = self.live().filter(|(_, entry)| is_gone(entry)).map(|(number, _)| number);
         let mut turnover = Turnover { gone: gone.collect(), come: Vec::new() };
         for number in &turnover.gone {
             self.links[*number].has_ended = true;
         }
         for one in &members.all {
-            let leads_there = |seat: &Seat| {
-                seat.coordinator.map_or(seat.place == one.place, |id| id == one.coordinator)
+            let leads_there = |entry: &RosterLink| {
+                entry.coordinator.map_or(entry.place == one.place, |id| id == one.coordinator)
             };
-            if self.live().any(|(_, seat)| leads_there(seat)) {
+            if self.live().any(|(_, entry)| leads_there(entry)) {
                 continue;
             }
             if let Ok(place) = Place::new(&one.place) {
                 turnover.come.push((self.links.len(), place));
-                self.links.push(Seat::new(&one.place));
+                self.links.push(RosterLink::new(&one.place));
             }
         }
         turnover
     }
 
-    fn live(&self) -> impl Iterator<Item = (usize, &Seat)> {
-        self.links.iter().enumerate().filter(|(_, seat)| !seat.has_ended)
+    fn live(&self) -> impl Iterator<Item = (usize, &RosterLink)> {
+        self.links.iter().enumerate().filter(|(_, entry)| !entry.has_ended)
     }
 }
 
-impl Seat {
+impl RosterLink {
     fn new(place: &str) -> Self {
         Self { place: place.to_owned(), coordinator: None, has_ended: false }
     }

@@ -94,14 +94,14 @@ pub fn https(
     identity: &Identity,
     own: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
 ) -> Result<rustls::ServerConfig, TlsError> {
-    let shown: Arc<dyn ResolvesServerCert> = match own {
-        None => Arc::new(Shown(identity.clone())),
+    let resolver: Arc<dyn ResolvesServerCert> = match own {
+        None => Arc::new(IdentityResolver(identity.clone())),
         Some((chain, key)) => {
             let certified = CertifiedKey::from_der(chain, key, &provider());
             Arc::new(SingleCertAndKey::from(certified.map_err(|source| TlsError::Key { source })?))
         }
     };
-    server_config(open_verifier(identity)?, shown, &[b"http/1.1"])
+    server_config(open_verifier(identity)?, resolver, &[b"http/1.1"])
 }
 
 fn open_verifier(identity: &Identity) -> Result<Arc<dyn ClientCertVerifier>, TlsError> {
@@ -113,9 +113,9 @@ fn open_verifier(identity: &Identity) -> Result<Arc<dyn ClientCertVerifier>, Tls
 
 /// Presents an identity's current certificate.
 #[derive(Debug)]
-struct Shown(Identity);
+struct IdentityResolver(Identity);
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for IdentityResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let mut certified = self.0.certified();
         if hello.alpn().is_some_and(|mut names| names.any(|name| name == JOIN_ALPN)) {
@@ -125,7 +125,7 @@ impl ResolvesServerCert for Shown {
     }
 }
 
-impl ResolvesClientCert for Shown {
+impl ResolvesClientCert for IdentityResolver {
     fn resolve(&self, _: &[&[u8]], _: &[SignatureScheme]) -> Option<Arc<CertifiedKey>> {
         Some(self.0.certified())
     }
@@ -140,20 +140,20 @@ fn serving(
     identity: &Identity,
     protocols: &[&[u8]],
 ) -> Result<QuicServerConfig, TlsError> {
-    let config = server_config(verifier, Arc::new(Shown(identity.clone())), protocols)?;
+    let config = server_config(verifier, Arc::new(IdentityResolver(identity.clone())), protocols)?;
     QuicServerConfig::try_from(config).map_err(|source| TlsError::Suite { source })
 }
 
 fn server_config(
     verifier: Arc<dyn ClientCertVerifier>,
-    shown: Arc<dyn ResolvesServerCert>,
+    resolver: Arc<dyn ResolvesServerCert>,
     protocols: &[&[u8]],
 ) -> Result<rustls::ServerConfig, TlsError> {
     let mut config = rustls::ServerConfig::builder_with_provider(provider())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|source| TlsError::Config { source })?
         .with_client_cert_verifier(verifier)
-        .with_cert_resolver(shown);
+        .with_cert_resolver(resolver);
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
@@ -166,7 +166,7 @@ pub(super) fn client(identity: &Identity) -> Result<QuicClientConfig, TlsError> 
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(|source| TlsError::Config { source })?
         .with_root_certificates(roots(identity.authority())?)
-        .with_client_cert_resolver(Arc::new(Shown(identity.clone())));
+        .with_client_cert_resolver(Arc::new(IdentityResolver(identity.clone())));
     config.alpn_protocols = vec![ALPN.to_vec()];
     config.resumption = Resumption::disabled();
     config.enable_early_data = false;

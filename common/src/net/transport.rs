@@ -39,7 +39,7 @@ const STREAM_WINDOW_BYTES: u32 = 4 << 20;
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 
 /// The receive window of an unauthenticated peer: more than a join request needs.
-const STRANGERS_WINDOW_BYTES: u32 = 64 << 10;
+const UNAUTHENTICATED_WINDOW_BYTES: u32 = 64 << 10;
 
 /// Sent and unacknowledged bytes of a connection: one frame of the largest size.
 const SEND_WINDOW_BYTES: u64 = 8 << 20;
@@ -87,15 +87,15 @@ const BULK_CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 /// For chunks: as [`SEND_WINDOW_BYTES`]. 10 Gbit/s over 10 ms are 12 MiB.
 const BULK_SEND_WINDOW_BYTES: u64 = 16 << 20;
 
-/// For a server that accepts joiners: starts with a small window, which [`let_send`] widens for authenticated peers.
-pub(super) fn guarded(idle: Duration) -> Arc<TransportConfig> {
+/// Starts with a small receive window. Authenticated peers then get [`widen_receive_window`].
+pub(super) fn config_for_joiners(idle: Duration) -> Arc<TransportConfig> {
     let mut config = config(Traffic::Control, idle);
-    config.receive_window(VarInt::from_u32(STRANGERS_WINDOW_BYTES));
+    config.receive_window(VarInt::from_u32(UNAUTHENTICATED_WINDOW_BYTES));
     Arc::new(config)
 }
 
 /// Gives an authenticated peer the full receive window.
-pub(super) fn let_send(connection: &quinn::Connection) {
+pub(super) fn widen_receive_window(connection: &quinn::Connection) {
     connection.set_receive_window(VarInt::from_u32(CONNECTION_WINDOW_BYTES));
 }
 

@@ -298,10 +298,7 @@ pub enum ToClient {
         leader: CoordinatorId,
     },
     /// The answer to [`FromClient::OpenJob`].
-    JobOpened {
-        request: RequestId,
-        job: JobId,
-    },
+    JobOpened { request: RequestId, job: JobId },
     /// How many tasks of these batches are committed.
     Appended(Vec<Appended>),
     /// The next outcomes of a batch.

@@ -80,9 +80,7 @@ pub enum Ask {
         failed: Vec<Node>,
     },
     /// Withdraws a request.
-    Cancel {
-        request: u64,
-    },
+    Cancel { request: u64 },
     /// Subscribes to [`Answer::Have`] for a blob: the holder's chunks, now and as more arrive, and other nodes that
     /// want it.
     Follow { blob: BlobId },
@@ -104,23 +102,13 @@ pub enum Answer {
         ids: Bulk,
     },
     /// A whole chunk.
-    Chunk {
-        request: u64,
-        bytes: Bulk,
-    },
+    Chunk { request: u64, bytes: Bulk },
     /// Ask `holder` instead, which has the chunk or soon will.
-    Redirect {
-        request: u64,
-        holder: Holder,
-    },
+    Redirect { request: u64, holder: Holder },
     /// The holder does not have it and does not expect it.
-    NotHere {
-        request: u64,
-    },
+    NotHere { request: u64 },
     /// The holder may have it, but has too many requests now.
-    Busy {
-        request: u64,
-    },
+    Busy { request: u64 },
     /// An update after [`Ask::Follow`]. Lists only chunks and nodes that were not sent before.
     Have {
         blob: BlobId,

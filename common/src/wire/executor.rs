@@ -262,11 +262,7 @@ pub const WRITERS_MAX: usize = 16;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Application {
     /// Asks for a descriptor from which bytes `start..end` of `content` can be mapped.
-    Borrow {
-        content: Content,
-        start: u64,
-        end: u64,
-    },
+    Borrow { content: Content, start: u64, end: u64 },
     /// Hands over a long result in a sealed memory file. Its descriptor follows that of the reply socket.
     Deposit {
         /// The task that returned it.

@@ -163,7 +163,7 @@ pub enum QueuedFor {
 /// Something that has happened to a job.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Event {
-    /// A try has failed. `count` is the total number of failures of the same [kind](Error::kind).
+    /// A try has failed. `count` is the number of failures of the same [kind](Error::kind) that this event stands for.
     Failed {
         error: Error,
         count: u64,

@@ -174,7 +174,7 @@ pub struct Depot {
     pub node: String,
     /// Addresses of its bulk endpoint; at most [`crate::wire::data::ADDRESSES_MAX`].
     pub addresses: Vec<SocketAddr>,
-    /// Its blobs, and whether each is complete. Most recently used first; at most [`crate::limit::WORKER_BLOBS_MAX`].
+    /// Its blobs, and whether each is complete. Pinned ones first, then the most recently used. At most [`crate::limit::WORKER_BLOBS_MAX`].
     pub blobs: Vec<(BlobRef, bool)>,
     /// The batches whose results it stores. The leader sends [`Order::Forget`] when one is over. At most
     /// [`crate::limit::WORKER_RESULTS_MAX`].

@@ -11,7 +11,7 @@ use crate::frame::{Header, Message};
 
 /// A frame, or the marker of the orderly end.
 #[derive(Debug)]
-enum Parcel<T> {
+enum ChannelItem<T> {
     Frame(T, Bytes),
     End,
 }
@@ -19,14 +19,14 @@ enum Parcel<T> {
 /// Frames fed and not yet flushed wait in `queue`, so that feeding is as cancel-safe as over QUIC.
 #[derive(Debug)]
 pub(super) struct Sender<T> {
-    channel: mpsc::Sender<Parcel<T>>,
+    channel: mpsc::Sender<ChannelItem<T>>,
     queue: VecDeque<(T, Bytes)>,
     peer: Arc<str>,
 }
 
 #[derive(Debug)]
 pub(super) struct Receiver<T> {
-    channel: mpsc::Receiver<Parcel<T>>,
+    channel: mpsc::Receiver<ChannelItem<T>>,
     ended: bool,
     peer: Arc<str>,
 }
@@ -61,7 +61,7 @@ impl<T: Message> Sender<T> {
                 .await
                 .map_err(|_| LinkError::Stopped { peer: Arc::clone(&self.peer) })?;
             if let Some((message, bulk)) = self.queue.pop_front() {
-                room.send(Parcel::Frame(message, bulk));
+                room.send(ChannelItem::Frame(message, bulk));
             }
         }
         Ok(())
@@ -70,7 +70,7 @@ impl<T: Message> Sender<T> {
     pub(super) async fn finish(mut self) -> Result<(), LinkError> {
         self.flush().await?;
         self.channel
-            .send(Parcel::End)
+            .send(ChannelItem::End)
             .await
             .map_err(|_| LinkError::Stopped { peer: Arc::clone(&self.peer) })
     }
@@ -82,8 +82,8 @@ impl<T: Message> Receiver<T> {
             return Ok(None);
         }
         match self.channel.recv().await {
-            Some(Parcel::Frame(message, bulk)) => Ok(Some((message, bulk))),
-            Some(Parcel::End) => {
+            Some(ChannelItem::Frame(message, bulk)) => Ok(Some((message, bulk))),
+            Some(ChannelItem::End) => {
                 self.ended = true;
                 Ok(None)
             }

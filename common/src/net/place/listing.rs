@@ -16,7 +16,7 @@ use super::{PlaceError, check};
 const PREFIX: &str = "exec:";
 
 /// How long the output is reused. A cloud's tool takes a second, and unreachable coordinators are dialled once a second.
-const FRESH: Duration = Duration::from_secs(10);
+const REFRESH_AFTER: Duration = Duration::from_secs(10);
 
 /// How long to wait for the command before its previous output is used.
 const DEADLINE: Duration = Duration::from_secs(10);
@@ -31,7 +31,7 @@ pub fn command_of(list: &str) -> Option<&str> {
 pub(super) struct Listing {
     command: String,
     /// One address for each `Place`.
-    seats: Mutex<Vec<String>>,
+    addresses: Mutex<Vec<String>>,
     /// When it was last run; locked while it runs.
     ran: Mutex<Instant>,
 }
@@ -40,39 +40,42 @@ impl Listing {
     /// Runs the command.
     pub(super) fn begin(command: &str) -> Result<Arc<Self>, PlaceError> {
         let (command, ran) = (command.to_owned(), Instant::now());
-        let seats = Mutex::new(run(&command)?);
-        Ok(Arc::new(Self { command, seats, ran: Mutex::new(ran) }))
+        let addresses = Mutex::new(run(&command)?);
+        Ok(Arc::new(Self { command, addresses, ran: Mutex::new(ran) }))
     }
 
-    pub(super) fn seats(&self) -> Vec<String> {
-        self.seats.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(super) fn addresses(&self) -> Vec<String> {
+        self.addresses.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
     /// The current address at `index`. Falls back to the previous one if the command fails or takes too long.
-    pub(super) async fn address(self: &Arc<Self>, seat: usize) -> Option<String> {
+    pub(super) async fn address(self: &Arc<Self>, index: usize) -> Option<String> {
         let (done, is_done) = oneshot::channel();
         let listing = Arc::clone(self);
         // The thread is detached, so the process can exit while a command hangs.
-        let looking = std::thread::Builder::new().name("allhands-listing".into());
-        let look = move || {
-            listing.look();
+        let thread = std::thread::Builder::new().name("allhands-listing".into());
+        let refresh = move || {
+            listing.refresh();
             // The caller may have timed out.
             _ = done.send(());
         };
-        if looking.spawn(look).is_ok() {
+        if thread.spawn(refresh).is_ok() {
             _ = timeout(DEADLINE, is_done).await;
         }
-        self.seats().get(seat).cloned()
+        self.addresses().get(index).cloned()
     }
 
-    fn look(&self) {
+    fn refresh(&self) {
         let mut ran = self.ran.lock().unwrap_or_else(PoisonError::into_inner);
-        if ran.elapsed() < FRESH {
+        if ran.elapsed() < REFRESH_AFTER {
             return;
         }
         match run(&self.command) {
             Ok(listed) => {
-                seat(&mut self.seats.lock().unwrap_or_else(PoisonError::into_inner), &listed);
+                reassign(
+                    &mut self.addresses.lock().unwrap_or_else(PoisonError::into_inner),
+                    &listed,
+                );
             }
             Err(error) => {
                 let error = crate::chain::chain(&error);
@@ -104,10 +107,10 @@ fn run(command: &str) -> Result<Vec<String>, PlaceError> {
 
 /// Addresses that are still listed keep their index, whatever the printed order. New addresses replace the others. So
 /// no coordinator is dialled twice.
-fn seat(seats: &mut [String], listed: &[String]) {
-    let new: Vec<_> = listed.iter().filter(|name| !seats.contains(name)).cloned().collect();
-    let left = seats.iter_mut().filter(|name| !listed.contains(name));
-    left.zip(new).for_each(|(seat, name)| *seat = name);
+fn reassign(addresses: &mut [String], listed: &[String]) {
+    let new: Vec<_> = listed.iter().filter(|name| !addresses.contains(name)).cloned().collect();
+    let left = addresses.iter_mut().filter(|name| !listed.contains(name));
+    left.zip(new).for_each(|(address, name)| *address = name);
 }
 
 #[cfg(test)]
@@ -120,11 +123,11 @@ mod tests {
 
     #[test]
     fn who_has_moved_is_found_at_its_place() {
-        let mut seats = names("a:1 b:1 c:1");
-        seat(&mut seats, &names("c:1 d:1 a:1"));
-        assert_eq!(seats, names("a:1 d:1 c:1"));
-        seat(&mut seats, &names("a:1"));
-        assert_eq!(seats, names("a:1 d:1 c:1"), "who is not listed may come back");
+        let mut addresses = names("a:1 b:1 c:1");
+        reassign(&mut addresses, &names("c:1 d:1 a:1"));
+        assert_eq!(addresses, names("a:1 d:1 c:1"));
+        reassign(&mut addresses, &names("a:1"));
+        assert_eq!(addresses, names("a:1 d:1 c:1"), "who is not listed may come back");
     }
 
     #[test]
