@@ -56,7 +56,7 @@ mod verified;
 
 pub use blob::Blob;
 pub use body::Written;
-use body::{Body, Chunk};
+use body::{Body, ChunkState};
 pub use error::{
     OpenStoreError, PinError, PutError, ReadError, ReserveError, StoreFull, SyncError, WriteError,
 };
@@ -64,7 +64,7 @@ pub use gather::GatherError;
 pub use guest::link_or_copy;
 pub use in_use::InUse;
 pub use index::Usage;
-use index::{Held, Index};
+use index::{Index, IndexedBlob};
 use layout::Layout;
 pub use owner::{Owner, ParseOwnerError};
 pub use verified::Verified;
@@ -274,7 +274,7 @@ impl Store {
         }
         // The kernel may have dropped pages that it could not write, and reports that only once.
         let mut index = self.lock();
-        let lost = if index.has(&blob.body) { self.take_out(&mut index, id) } else { None };
+        let lost = if index.has(&blob.body) { self.remove_locked(&mut index, id) } else { None };
         drop(index);
         drop(lost);
         Err(SyncError::Lost { id: *id, path, source })
@@ -291,20 +291,20 @@ impl Store {
             let others = held.owners.len() - 1;
             return Err(PinError::Pinned { id: *id, owner: *owner, others });
         }
-        Ok(self.take_out(&mut index, id))
+        Ok(self.remove_locked(&mut index, id))
     }
 
     /// As [`Store::remove`], but only if the blob has no handle either.
     pub fn remove_unused(&self, id: &BlobId) -> Option<Removed> {
         let mut index = self.lock();
         let body = Arc::clone(&index.get(id)?.body);
-        if index.is_free(&body) { self.take_out(&mut index, id) } else { None }
+        if index.is_free(&body) { self.remove_locked(&mut index, id) } else { None }
     }
 
     /// All blobs, in the order of their ids.
     pub fn list(&self) -> Vec<BlobInfo> {
         let index = self.lock();
-        let held = |held: &Held| {
+        let held = |held: &IndexedBlob| {
             let owners = held.owners.iter().copied().collect();
             (held.body.clone(), held.disk_bytes, owners, held.used)
         };
@@ -331,11 +331,11 @@ impl Store {
         self.lock().usage()
     }
 
-    fn find(&self, id: &BlobId, loose: bool) -> Option<Blob> {
+    fn find(&self, id: &BlobId, partial: bool) -> Option<Blob> {
         let mut index = self.lock();
-        let (body, used) = (index.hold(id, loose)?, index.touch(id));
+        let (body, used) = (index.hold(id, partial)?, index.touch(id));
         drop(index);
-        Some(self.handle(body, used, loose))
+        Some(self.handle(body, used, partial))
     }
 
     /// If the file cannot be removed, the pin comes back at the next start. Its owner then releases it again, or never
@@ -348,15 +348,15 @@ impl Store {
     }
 
     /// Notes that a handle was dropped, and removes the blob if it is to go with its last handle.
-    fn let_go(&self, body: &Arc<Body>, loose: bool) -> Option<Removed> {
+    fn let_go(&self, body: &Arc<Body>, partial: bool) -> Option<Removed> {
         let mut index = self.lock();
-        let last = index.let_go(body, loose);
+        let last = index.let_go(body, partial);
         let goes = last && self.shared.collects.load(Ordering::Relaxed);
-        if goes { self.take_out(&mut index, &body.id) } else { None }
+        if goes { self.remove_locked(&mut index, &body.id) } else { None }
     }
 
     /// Removes a blob and its pins. Drop the result only after unlocking the index.
-    fn take_out(&self, index: &mut Index, id: &BlobId) -> Option<Removed> {
+    fn remove_locked(&self, index: &mut Index, id: &BlobId) -> Option<Removed> {
         let held = index.remove(id)?;
         for owner in held.owners.iter().filter(|owner| owner.lasts()) {
             self.remove_pin(id, *owner);
@@ -366,11 +366,11 @@ impl Store {
     }
 
     /// With `used`, must not be called while the index is locked: it locks the blob, which can take long during a renewal.
-    fn handle(&self, body: Arc<Body>, used: Option<u64>, loose: bool) -> Blob {
+    fn handle(&self, body: Arc<Body>, used: Option<u64>, partial: bool) -> Blob {
         if let Some(used) = used {
             body.note_used(used);
         }
-        Blob::new(self.clone(), body, loose)
+        Blob::new(self.clone(), body, partial)
     }
 
     /// Ignores poisoning: the index is consistent after each of its methods.
@@ -379,7 +379,7 @@ impl Store {
     }
 
     /// Makes the `Body` of a blob in this store's directory.
-    fn body(&self, id: BlobId, manifest: Manifest, chunks: Vec<Chunk>) -> Arc<Body> {
+    fn body(&self, id: BlobId, manifest: Manifest, chunks: Vec<ChunkState>) -> Arc<Body> {
         let Shared { disk, layout, .. } = &*self.shared;
         Arc::new(Body::new(disk.clone(), layout.blob(&id), id, manifest, chunks))
     }

@@ -15,12 +15,12 @@ use allhands_common::blob::CHUNK_BYTES;
 use bytes::Bytes;
 
 /// Most pooled buffers: as many as a node has in flight to two peers.
-const KEPT_MAX: usize = 16;
+const POOLED_MAX: usize = 16;
 
 /// The smallest page of any machine.
 const PAGE_BYTES: usize = 4096;
 
-static KEPT: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
+static POOL: Mutex<Vec<Vec<u8>>> = Mutex::new(Vec::new());
 
 /// A buffer of up to one chunk.
 #[derive(Debug)]
@@ -33,7 +33,7 @@ pub(crate) struct Buffer {
 impl Buffer {
     /// Takes an empty buffer from the pool, or allocates one.
     pub(crate) fn take() -> Self {
-        let kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner).pop();
+        let kept = POOL.lock().unwrap_or_else(PoisonError::into_inner).pop();
         let memory = kept.unwrap_or_else(|| vec![0; CHUNK_BYTES as usize + PAGE_BYTES]);
         // If the offset cannot be computed, the buffer is merely slow.
         let start = memory.as_ptr().align_offset(PAGE_BYTES).min(PAGE_BYTES);
@@ -89,8 +89,8 @@ impl AsRef<[u8]> for Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        let mut kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
-        if kept.len() < KEPT_MAX {
+        let mut kept = POOL.lock().unwrap_or_else(PoisonError::into_inner);
+        if kept.len() < POOLED_MAX {
             kept.push(std::mem::take(&mut self.memory));
         }
     }

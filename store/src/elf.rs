@@ -83,14 +83,14 @@ pub fn glibc_defined(file: &[u8]) -> Result<Option<Version>, ElfError> {
 /// The dynamic section of a file.
 struct Dynamic<'a> {
     file: &'a [u8],
-    loads: Vec<Load>,
+    loads: Vec<LoadSegment>,
     entries: usize,
     count: usize,
     strings: usize,
 }
 
 /// A loadable segment (`PT_LOAD`).
-struct Load {
+struct LoadSegment {
     address: u64,
     offset: u64,
     bytes: u64,
@@ -105,16 +105,17 @@ impl<'a> Dynamic<'a> {
             return Err(ElfError::Unsupported);
         }
         let mut this = Self { file, loads: Vec::new(), entries: 0, count: 0, strings: 0 };
-        let (table, size) = (this.place(this.u64(32)?)?, usize::from(this.u16(54)?));
+        let (table, size) = (this.checked_offset(this.u64(32)?)?, usize::from(this.u16(54)?));
         for number in 0..usize::from(this.u16(56)?) {
             let header = table + number * size;
             let (offset, bytes) = (this.u64(header + 8)?, this.u64(header + 32)?);
             match this.u32(header)? {
                 PT_LOAD => {
-                    this.loads.push(Load { address: this.u64(header + 16)?, offset, bytes });
+                    this.loads.push(LoadSegment { address: this.u64(header + 16)?, offset, bytes });
                 }
                 PT_DYNAMIC => {
-                    (this.entries, this.count) = (this.place(offset)?, bytes as usize / 16);
+                    (this.entries, this.count) =
+                        (this.checked_offset(offset)?, bytes as usize / 16);
                 }
                 _ => {}
             }
@@ -139,15 +140,15 @@ impl<'a> Dynamic<'a> {
     }
 
     fn file_offset(&self, address: u64) -> Result<usize, ElfError> {
-        let within = |load: &&Load| {
+        let within = |load: &&LoadSegment| {
             address.checked_sub(load.address).is_some_and(|inside| inside < load.bytes)
         };
         let load = self.loads.iter().find(within).ok_or(ElfError::Damaged("dynamic table"))?;
-        self.place((address - load.address).saturating_add(load.offset))
+        self.checked_offset((address - load.address).saturating_add(load.offset))
     }
 
     /// Checks that an offset is within the file, so that adding a few records to it cannot overflow.
-    fn place(&self, offset: u64) -> Result<usize, ElfError> {
+    fn checked_offset(&self, offset: u64) -> Result<usize, ElfError> {
         let inside = usize::try_from(offset).ok().filter(|offset| *offset < self.file.len());
         inside.ok_or(ElfError::Damaged("table"))
     }

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 /// How long a lock may outlast its holder. A killed process keeps its files open until its memory is freed, and a child
 /// that is being started has a copy of them until `exec`.
-const LET_GO: Duration = Duration::from_secs(2);
+const RELEASE_WAIT: Duration = Duration::from_secs(2);
 
 /// Locks `file` until it is closed. Fails if another holder still has the lock after a short wait.
 #[expect(clippy::disallowed_methods, reason = "nobody tells when a lock is free")]
@@ -14,7 +14,7 @@ pub fn exclusive(file: &File) -> Result<(), TryLockError> {
     let start = Instant::now();
     loop {
         match file.try_lock() {
-            Err(TryLockError::WouldBlock) if start.elapsed() < LET_GO => {
+            Err(TryLockError::WouldBlock) if start.elapsed() < RELEASE_WAIT => {
                 thread::sleep(Duration::from_millis(5));
             }
             end => return end,

@@ -119,11 +119,12 @@ impl fmt::Debug for PrivateMap {
 }
 
 /// The message printed on SIGBUS.
-const CUT: &str = "allhands: this program has read where a mapped file has no bytes any more, and the system ends it for that \
-(SIGBUS). A file that it uses in place was cut meanwhile, or a disk has failed. Write files that are in use under another name.\n";
+const SIGBUS_MESSAGE: &str = "allhands: this program has read where a mapped file has no bytes any more, and the system \
+    ends it for that (SIGBUS). A file that it uses in place was cut meanwhile, or a disk has failed. \
+    Write files that are in use under another name.\n";
 
 /// The SIGBUS action before [`say_when_cut`] replaced it.
-static BEFORE: OnceLock<libc::sigaction> = OnceLock::new();
+static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();
 
 /// Installs a SIGBUS handler that explains the crash if a mapped file was truncated. The process still dies, because
 /// the map has no bytes to show.
@@ -137,9 +138,9 @@ pub fn say_when_cut() {
             return;
         }
         // SAFETY: `sigaction` returned 0, so it has initialised `before`.
-        let before = BEFORE.get_or_init(|| unsafe { before.assume_init() });
+        let before = PREVIOUS_ACTION.get_or_init(|| unsafe { before.assume_init() });
         let mut action = *before;
-        action.sa_sigaction = say_cut as *const () as usize;
+        action.sa_sigaction = on_sigbus as *const () as usize;
         action.sa_flags |= libc::SA_SIGINFO;
         // SAFETY: the handler has the signature that SA_SIGINFO requires. It only calls `write` and `sigaction`, which
         // are async-signal-safe.
@@ -149,10 +150,12 @@ pub fn say_when_cut() {
 
 /// Prints the message and restores the previous action. The faulting read is then repeated, and ends the process as usual.
 #[expect(unsafe_code, reason = "signals are the system's only way to say it")]
-extern "C" fn say_cut(_: libc::c_int, _: *mut libc::siginfo_t, _: *mut libc::c_void) {
+extern "C" fn on_sigbus(_: libc::c_int, _: *mut libc::siginfo_t, _: *mut libc::c_void) {
     // SAFETY: the pointer and length are those of a static string.
-    unsafe { libc::write(libc::STDERR_FILENO, CUT.as_ptr().cast(), CUT.len()) };
-    if let Some(before) = BEFORE.get() {
+    unsafe {
+        libc::write(libc::STDERR_FILENO, SIGBUS_MESSAGE.as_ptr().cast(), SIGBUS_MESSAGE.len())
+    };
+    if let Some(before) = PREVIOUS_ACTION.get() {
         // SAFETY: the action is the one that `sigaction` returned.
         unsafe { libc::sigaction(libc::SIGBUS, before, ptr::null_mut()) };
     }

@@ -12,25 +12,28 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 ///
 /// # Errors
 /// The file system has no locks.
-pub(crate) fn note(file: BorrowedFd<'_>, bytes: &Range<u64>) -> io::Result<()> {
+pub(crate) fn mark(file: BorrowedFd<'_>, bytes: &Range<u64>) -> io::Result<()> {
     if bytes.is_empty() {
         return Ok(());
     }
-    ask(file, libc::F_OFD_SETLK, libc::F_RDLCK, bytes).map(drop)
+    fcntl_lock(file, libc::F_OFD_SETLK, libc::F_RDLCK, bytes).map(drop)
 }
 
 /// The parts of `bytes` that are marked through other open files than `file`. Unordered, and possibly repeated.
 ///
 /// # Errors
 /// The file system has no locks.
-pub(crate) fn among(file: BorrowedFd<'_>, bytes: Range<u64>) -> io::Result<Vec<Range<u64>>> {
+pub(crate) fn marked_ranges(
+    file: BorrowedFd<'_>,
+    bytes: Range<u64>,
+) -> io::Result<Vec<Range<u64>>> {
     let (mut found, mut open) = (Vec::new(), vec![bytes]);
     while let Some(part) = open.pop() {
         if part.is_empty() {
             continue;
         }
         // Returns any one lock that would block a write.
-        let lock = ask(file, libc::F_OFD_GETLK, libc::F_WRLCK, &part)?;
+        let lock = fcntl_lock(file, libc::F_OFD_GETLK, libc::F_WRLCK, &part)?;
         if libc::c_int::from(lock.l_type) == libc::F_UNLCK {
             continue;
         }
@@ -46,7 +49,7 @@ pub(crate) fn among(file: BorrowedFd<'_>, bytes: Range<u64>) -> io::Result<Vec<R
 
 /// Sets a lock, or queries for a conflicting one.
 #[expect(unsafe_code, reason = "locks of open files have no other interface")]
-fn ask(
+fn fcntl_lock(
     file: BorrowedFd<'_>,
     command: libc::c_int,
     kind: libc::c_int,
@@ -77,7 +80,7 @@ mod tests {
     use crate::map::FileRange;
 
     fn sorted(file: &File, bytes: Range<u64>) -> Vec<Range<u64>> {
-        let mut found = among(file.as_fd(), bytes).unwrap();
+        let mut found = marked_ranges(file.as_fd(), bytes).unwrap();
         found.sort_by_key(|range| range.start);
         found
     }
@@ -91,7 +94,7 @@ mod tests {
         assert_eq!(sorted(&own, 0..5 * 4096), []);
         let lend = |bytes: Range<u64>| {
             let file = OwnedFd::from(File::open(&path).unwrap());
-            note(file.as_fd(), &bytes).unwrap();
+            mark(file.as_fd(), &bytes).unwrap();
             FileRange { file, offset: bytes.start, bytes: bytes.end - bytes.start }
         };
         let (one, two) = (lend(4096..8192), lend(12288..20480));

@@ -99,10 +99,7 @@ pub enum AssemblyError {
     Damaged { chunk: u32 },
     /// The program is longer than announced.
     #[error("it has {bytes} bytes, and {bytes_max} were announced")]
-    TooLong {
-        bytes: u64,
-        bytes_max: u64,
-    },
+    TooLong { bytes: u64, bytes_max: u64 },
     /// An I/O error.
     #[error(transparent)]
     Io(#[from] io::Error),

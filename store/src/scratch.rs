@@ -22,7 +22,7 @@ use crate::file_system;
 const PREFIX: &str = "allhands-";
 
 /// The first digits of the kernel's random boot id.
-static START: LazyLock<String> = LazyLock::new(|| {
+static BOOT_ID: LazyLock<String> = LazyLock::new(|| {
     let drawn = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default();
     drawn.chars().take(8).collect()
 });
@@ -84,7 +84,7 @@ impl Directory {
         static NUMBER: AtomicU32 = AtomicU32::new(0);
         loop {
             let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-            let path = parent.join(format!("{PREFIX}{}-{number}-{}", std::process::id(), *START));
+            let path = parent.join(format!("{PREFIX}{}-{number}-{}", std::process::id(), *BOOT_ID));
             match std::fs::DirBuilder::new().mode(OWN).create(&path) {
                 Err(error) if error.kind() == io::ErrorKind::AlreadyExists => continue,
                 answer => answer?,
@@ -196,13 +196,14 @@ fn ours(parent: &Path, is_shared: bool) -> Vec<PathBuf> {
 
 fn is_ours(entry: &DirEntry, is_shared: bool) -> bool {
     let is_own = |metadata: Metadata| metadata.is_dir() && metadata.uid() == geteuid().as_raw();
-    let start = start_in(&entry.file_name().to_string_lossy()).map(|start| start == *START);
-    start.is_some_and(|is_this| is_this || !is_shared) && entry.metadata().is_ok_and(is_own)
+    let boot_id =
+        boot_id_in(&entry.file_name().to_string_lossy()).map(|boot_id| boot_id == *BOOT_ID);
+    boot_id.is_some_and(|is_this| is_this || !is_shared) && entry.metadata().is_ok_and(is_own)
 }
 
 /// The boot id in a name made by [`Directory::temporary`]; empty for names of earlier releases. Returns `None` for
 /// other names, which may have the same prefix.
-fn start_in(name: &str) -> Option<&str> {
+fn boot_id_in(name: &str) -> Option<&str> {
     let mut parts = name.strip_prefix(PREFIX)?.splitn(3, '-');
     let mut number = || parts.next()?.parse::<u32>().ok();
     number().and_then(|_| number())?;

@@ -13,7 +13,7 @@ use rustix::io::Errno;
 use crate::file_system;
 
 /// Map sizes to try, largest first. They only reserve addresses: the file grows with its contents.
-const ADDRESSES: [usize; 3] = [1 << 40, 1 << 36, 1 << 32];
+const MAP_SIZES: [usize; 3] = [1 << 40, 1 << 36, 1 << 32];
 
 /// Most tables in one directory, and most concurrent readers across all processes.
 const TABLES_MAX: u32 = 4;
@@ -21,12 +21,12 @@ const READERS_MAX: u32 = 1024;
 
 /// The error for a shared file system. Processes of different machines do not see each other's locks there, and would
 /// corrupt the tables.
-const REFUSAL: &str = "it is on a file system of the network, which others may use at the same time: name one on a disk \
-                       of this machine";
+const ON_SHARED_FILE_SYSTEM: &str = "it is on a file system of the network, which others may use at the same time: \
+    name one on a disk of this machine";
 
 /// The error for a process id collision. LMDB identifies readers by process id, and two containers can have the same one.
-const TAKEN: &str = "a process of another container uses it that has the same number as this one: give each container a \
-                     directory of its own (ALLHANDS_CACHE)";
+const PROCESS_ID_TAKEN: &str = "a process of another container uses it that has the same number as this one: \
+    give each container a directory of its own (ALLHANDS_CACHE)";
 
 /// Tables that cannot be opened.
 #[derive(Debug, thiserror::Error)]
@@ -37,7 +37,7 @@ pub struct OpenError {
     pub source: heed::Error,
 }
 
-/// Whether somebody else holds a lock.
+/// Whether the error says that another process holds a lock.
 fn is_held(error: &io::Error) -> bool {
     let code = Errno::from_io_error(error);
     matches!(code, Some(Errno::AGAIN | Errno::ACCESS))
@@ -55,18 +55,20 @@ pub fn open(directory: &Path) -> Result<Env, OpenError> {
     std::fs::create_dir_all(directory).map_err(|error| failed(heed::Error::Io(error)))?;
     let refusal = |why| failed(heed::Error::Io(io::Error::new(io::ErrorKind::Unsupported, why)));
     if file_system::is_shared(directory) {
-        return Err(refusal(REFUSAL));
+        return Err(refusal(ON_SHARED_FILE_SYSTEM));
     }
     let mut refused = heed::Error::Io(io::ErrorKind::OutOfMemory.into());
-    for addresses in ADDRESSES {
+    for map_size in MAP_SIZES {
         let mut options = EnvOpenOptions::new();
-        options.map_size(addresses).max_dbs(TABLES_MAX).max_readers(READERS_MAX);
+        options.map_size(map_size).max_dbs(TABLES_MAX).max_readers(READERS_MAX);
         // SAFETY: the files are written only through LMDB, which changes no page that a reader can see and never cuts
         // them; its locks are in use, and none of its flags that give up a guarantee.
         match unsafe { options.open(directory) } {
             Ok(env) => {
                 return match env.read_txn().map(drop) {
-                    Err(heed::Error::Io(error)) if is_held(&error) => Err(refusal(TAKEN)),
+                    Err(heed::Error::Io(error)) if is_held(&error) => {
+                        Err(refusal(PROCESS_ID_TAKEN))
+                    }
                     Ok(()) | Err(_) => Ok(env),
                 };
             }
@@ -99,7 +101,7 @@ mod tests {
         // Imitate that process: LMDB locks the byte whose offset is the process id.
         let locks = File::open(dir.path().join("lock.mdb")).unwrap();
         let number = u64::from(std::process::id());
-        crate::mapped::note(locks.as_fd(), &(number..number + 1)).unwrap();
+        crate::mapped::mark(locks.as_fd(), &(number..number + 1)).unwrap();
         let error = chain(&open(dir.path()).unwrap_err());
         assert!(error.contains("another container"), "{error}");
         drop(locks);

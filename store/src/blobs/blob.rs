@@ -30,19 +30,19 @@ struct Hold {
     store: Store,
     body: Arc<Body>,
     /// Whether this is a partial handle.
-    loose: bool,
+    partial: bool,
 }
 
 impl Drop for Hold {
     fn drop(&mut self) {
-        drop(self.store.let_go(&self.body, self.loose));
+        drop(self.store.let_go(&self.body, self.partial));
     }
 }
 
 impl Blob {
     /// The index must already count this handle.
-    pub(super) fn new(store: Store, body: Arc<Body>, loose: bool) -> Self {
-        Self { body: body.clone(), hold: Arc::new(Hold { store, body, loose }) }
+    pub(super) fn new(store: Store, body: Arc<Body>, partial: bool) -> Self {
+        Self { body: body.clone(), hold: Arc::new(Hold { store, body, partial }) }
     }
 
     pub fn id(&self) -> BlobId {
@@ -77,7 +77,7 @@ impl Blob {
     pub fn reserve(&self, range: Range<u64>) -> Result<InUse, ReserveError> {
         let chunks = self.manifest().chunks_of(range);
         let bytes = self.body.blocks_of(std::slice::from_ref(&chunks));
-        self.store().patiently(bytes, || {
+        self.store().waiting_for_room(bytes, || {
             let in_use = InUse::new(self, chunks.clone());
             self.store().take_space(&self.body, chunks.clone()).map(|()| in_use)
         })

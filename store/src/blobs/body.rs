@@ -1,13 +1,13 @@
-//! One blob's files, and the [state](Chunk) of each of its chunks.
+//! One blob's files, and the [state](ChunkState) of each of its chunks.
 //!
 //! Only verified chunks are handed out. Such a chunk is never overwritten in that file, because it may be mapped. A
 //! complete file is sealed (made read-only). To repair a damaged chunk, the intact chunks are copied into a new file
 //! (`body/renewal.rs`).
 //!
-//! When room is needed, a chunk that is neither in use nor mapped becomes `Bare` again (`body/space.rs`).
+//! When room is needed, a chunk that is neither in use nor mapped becomes `Unallocated` again (`body/space.rs`).
 //!
 //! A *claim* is the entry's bit that says a chunk is there. It is set after the chunk was written, and nothing is
-//! synced, so some claims are wrong after a crash. A claimed chunk is hashed at its first use. After [`BELIEVED`], a
+//! synced, so some claims are wrong after a crash. A claimed chunk is hashed at its first use. After [`RECHECK_AFTER`], a
 //! chunk is checked again by its checksum, because disks corrupt data silently.
 
 use std::io;
@@ -34,12 +34,12 @@ mod chunks;
 mod renewal;
 mod space;
 
-pub(super) use chunks::Chunk;
-use chunks::Chunks;
-pub(super) use space::Going;
+pub(super) use chunks::ChunkState;
+use chunks::ChunkStates;
+pub(super) use space::EvictedChunks;
 
 /// How long a verified chunk is handed out without another check. Rereading a gibibyte takes about 0.2 s of a core.
-pub(super) const BELIEVED: Duration = Duration::from_secs(600);
+pub(super) const RECHECK_AFTER: Duration = Duration::from_secs(600);
 
 /// A blob's files and chunk states, shared by the index and all handles.
 #[derive(Debug)]
@@ -62,11 +62,11 @@ pub(super) struct Body {
 
 #[derive(Debug)]
 struct State {
-    chunks: Chunks,
+    chunks: ChunkStates,
     /// Increases when the file is renewed or chunks are evicted. A read from an earlier generation proves nothing.
-    file: u64,
-    /// The start of the current [`BELIEVED`] period.
-    believed_since: Instant,
+    generation: u64,
+    /// The start of the current [`RECHECK_AFTER`] period.
+    proven_since: Instant,
     /// The file is being replaced. Meanwhile chunks can be read, but not written or evicted.
     renewing: bool,
     /// The file became complete and was made read-only.
@@ -93,15 +93,15 @@ impl Body {
         paths: Paths,
         id: BlobId,
         manifest: Manifest,
-        chunks: Vec<Chunk>,
+        chunks: Vec<ChunkState>,
     ) -> Self {
-        let chunks = Chunks::new(chunks);
+        let chunks = ChunkStates::new(chunks);
         let sealed = chunks.are_all_here();
         let state = Mutex::new(State {
             chunks,
-            file: 0,
+            generation: 0,
             renewing: false,
-            believed_since: Instant::now(),
+            proven_since: Instant::now(),
             sealed,
             removed: false,
             used: Vec::new(),
@@ -128,16 +128,16 @@ impl Body {
 
     /// Whether all of these chunks are here.
     pub(super) fn has(&self, chunks: Range<u32>) -> bool {
-        self.are_all(chunks, Chunk::is_here)
+        self.are_all(chunks, ChunkState::is_here)
     }
 
     /// Whether all of these chunks are here and need no check before they are handed out.
     pub(super) fn has_proven(&self, chunks: Range<u32>) -> bool {
-        self.doubt(Instant::now());
-        self.are_all(chunks, |chunk| chunk == Chunk::Proven)
+        self.expire_proofs(Instant::now());
+        self.are_all(chunks, |chunk| chunk == ChunkState::Proven)
     }
 
-    fn are_all(&self, chunks: Range<u32>, so: impl Fn(Chunk) -> bool) -> bool {
+    fn are_all(&self, chunks: Range<u32>, so: impl Fn(ChunkState) -> bool) -> bool {
         let state = self.lock();
         let of = state.chunks.get(chunks.start as usize..chunks.end as usize);
         of.is_some_and(|of| of.iter().all(|chunk| so(*chunk)))
@@ -191,12 +191,14 @@ impl Body {
                 return Err(WriteError::Gone { id });
             }
             match state.chunks[index as usize] {
-                Chunk::Proven => return Ok(Written::Before),
-                Chunk::Writing | Chunk::Going => state = self.wait(state),
-                Chunk::Damaged | Chunk::Bare | Chunk::Absent if state.renewing => {
+                ChunkState::Proven => return Ok(Written::Before),
+                ChunkState::Writing | ChunkState::Freeing => state = self.wait(state),
+                ChunkState::Damaged | ChunkState::Unallocated | ChunkState::Absent
+                    if state.renewing =>
+                {
                     state = self.wait(state);
                 }
-                Chunk::Claimed | Chunk::Doubted => {
+                ChunkState::Claimed | ChunkState::Stale => {
                     drop(state);
                     match self.read_chunk(index, &mut Buffer::take()) {
                         Ok(()) => return Ok(Written::Before),
@@ -205,20 +207,20 @@ impl Body {
                         Err(_) => state = self.lock(),
                     }
                 }
-                Chunk::Damaged => state = self.renew(state).map_err(io)?,
+                ChunkState::Damaged => state = self.renew(state).map_err(io)?,
                 // If no space was allocated, the write allocates it or fails.
-                Chunk::Bare | Chunk::Absent => match self
+                ChunkState::Unallocated | ChunkState::Absent => match self
                     .disk
                     .open(&self.paths.bytes, Access::Write)
                 {
                     Ok(file) => {
-                        state.chunks.set(index, Chunk::Writing);
+                        state.chunks.set(index, ChunkState::Writing);
                         break file;
                     }
                     // The file was sealed, and then a crash lost some of the claims.
                     Err(error) if error.kind() == io::ErrorKind::PermissionDenied && !denied => {
                         denied = true;
-                        state.chunks.set(index, Chunk::Damaged);
+                        state.chunks.set(index, ChunkState::Damaged);
                     }
                     Err(error) => return Err(io(error)),
                 },
@@ -231,14 +233,15 @@ impl Body {
     /// [`Self::write_hashed`] for two consecutive chunks, in one system call if neither is here.
     pub(super) fn write_pair(&self, first: u32, pair: [Hashed<'_>; 2]) -> Result<(), WriteError> {
         let mut state = self.lock();
-        let is_free =
-            |index: u32| matches!(state.chunks[index as usize], Chunk::Bare | Chunk::Absent);
+        let is_free = |index: u32| {
+            matches!(state.chunks[index as usize], ChunkState::Unallocated | ChunkState::Absent)
+        };
         let are_free = is_free(first) && is_free(first + 1) && !state.renewing && !state.removed;
         // If the file cannot be opened, `write_hashed` below reports the error.
         let file =
             are_free.then(|| self.disk.open(&self.paths.bytes, Access::Write).ok()).flatten();
         if let Some(file) = file {
-            (first..first + 2).for_each(|index| state.chunks.set(index, Chunk::Writing));
+            (first..first + 2).for_each(|index| state.chunks.set(index, ChunkState::Writing));
             drop(state);
             return self.write(first, &pair, &*file);
         }
@@ -263,7 +266,7 @@ impl Body {
         };
         drop(turn);
         let mut state = self.lock();
-        let now = if written.is_ok() { Chunk::Proven } else { Chunk::Absent };
+        let now = if written.is_ok() { ChunkState::Proven } else { ChunkState::Absent };
         indices.clone().for_each(|index| state.chunks.set(index, now));
         self.written.notify_all();
         let id = self.id;
@@ -293,7 +296,7 @@ impl Body {
         };
         loop {
             let state = self.lock();
-            let seen = (state.chunks[index as usize], state.file);
+            let seen = (state.chunks[index as usize], state.generation);
             if !seen.0.is_here() {
                 return Err(ReadError::Missing { id, index });
             }
@@ -304,13 +307,13 @@ impl Body {
                 Err(source) if is_shortage(&source) => return Err(self.unread(source)),
                 read => read,
             };
-            let whole = read.is_ok() && self.checksums.are_whole(index, bytes, &chunk);
+            let whole = read.is_ok() && self.checksums.are_intact(index, bytes, &chunk);
 
             let mut state = self.lock();
-            let now = (state.chunks[index as usize], state.file);
+            let now = (state.chunks[index as usize], state.generation);
             if whole {
                 if now == seen {
-                    state.chunks.set(index, Chunk::Proven);
+                    state.chunks.set(index, ChunkState::Proven);
                 }
                 return Ok(());
             }
@@ -320,8 +323,8 @@ impl Body {
             }
             let spoilt = match seen.0 {
                 // This process never handed it out, so it can be overwritten in place.
-                Chunk::Claimed if !state.sealed => Chunk::Absent,
-                _ => Chunk::Damaged,
+                ChunkState::Claimed if !state.sealed => ChunkState::Absent,
+                _ => ChunkState::Damaged,
             };
             state.chunks.set(index, spoilt);
             tracing::warn!(blob = %id, chunk = index, "a chunk is damaged on disk: it counts as missing");
@@ -333,17 +336,17 @@ impl Body {
     /// Opens the file for reading, if these chunks are all here and intact. Checks those that need it first. They are
     /// protected from eviction while the file is open or mapped.
     pub(super) fn open_proven(&self, chunks: Range<u32>) -> Result<Arc<dyn DiskFile>, ReadError> {
-        self.doubt(Instant::now());
+        self.expire_proofs(Instant::now());
         loop {
             let state = self.lock();
             let of = |index: &u32| state.chunks[*index as usize];
             if let Some(index) = chunks.clone().find(|index| !of(index).is_here()) {
                 return Err(ReadError::Missing { id: self.id, index });
             }
-            let open: Vec<u32> = chunks.clone().filter(|index| of(index).is_open()).collect();
+            let open: Vec<u32> = chunks.clone().filter(|index| of(index).needs_check()).collect();
             if open.is_empty() {
                 let file = self.open(&state)?;
-                let noted = mapped::note(file.as_fd(), &self.bytes_of(&chunks));
+                let noted = mapped::mark(file.as_fd(), &self.bytes_of(&chunks));
                 return noted.map(|()| file).map_err(|source| self.unread(source));
             }
             drop(state);
@@ -358,16 +361,16 @@ impl Body {
             return Ok(None);
         }
         let file = self.open(&state)?;
-        let noted = mapped::note(file.as_fd(), &(0..self.manifest.bytes()));
+        let noted = mapped::mark(file.as_fd(), &(0..self.manifest.bytes()));
         noted.map(|()| Some(file)).map_err(|source| self.unread(source))
     }
 
     /// Checks those of these chunks that need it. A damaged chunk becomes missing, which is not an error.
     pub(super) fn prove_whole(&self, chunks: Range<u32>) -> Result<(), ReadError> {
-        self.doubt(Instant::now());
+        self.expire_proofs(Instant::now());
         let state = self.lock();
         let open: Vec<u32> =
-            chunks.filter(|index| state.chunks[*index as usize].is_open()).collect();
+            chunks.filter(|index| state.chunks[*index as usize].needs_check()).collect();
         drop(state);
         let next = AtomicU32::new(0);
         threads::run(open.len(), || {
@@ -382,12 +385,12 @@ impl Body {
         })
     }
 
-    /// If [`BELIEVED`] has passed, marks all verified chunks for another check.
-    pub(super) fn doubt(&self, now: Instant) {
+    /// If [`RECHECK_AFTER`] has passed, marks all verified chunks for another check.
+    pub(super) fn expire_proofs(&self, now: Instant) {
         let mut state = self.lock();
-        if now.saturating_duration_since(state.believed_since) >= BELIEVED {
-            state.believed_since = now;
-            state.chunks.doubt();
+        if now.saturating_duration_since(state.proven_since) >= RECHECK_AFTER {
+            state.proven_since = now;
+            state.chunks.expire_proofs();
         }
     }
 
@@ -397,7 +400,7 @@ impl Body {
             let mut bytes = Buffer::take();
             while let Some(index) = claimed.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
                 // Another thread may have checked it meanwhile.
-                if self.lock().chunks[*index as usize] != Chunk::Proven {
+                if self.lock().chunks[*index as usize] != ChunkState::Proven {
                     self.read_chunk(*index, &mut bytes)?;
                 }
             }

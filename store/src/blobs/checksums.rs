@@ -45,14 +45,14 @@ impl Checksums {
     }
 
     /// Records the checksum of a verified chunk.
-    pub(super) fn note(&self, index: u32, Checksum(looks): Checksum) {
+    pub(super) fn note(&self, index: u32, Checksum(checksum): Checksum) {
         if let Some(known) = self.0.get(index as usize) {
-            known.store(looks, Ordering::Relaxed);
+            known.store(checksum, Ordering::Relaxed);
         }
     }
 
     /// Whether `bytes` are the chunk `id` at `index`. Uses the checksum if it is known, else the hash.
-    pub(super) fn are_whole(&self, index: u32, bytes: &[u8], id: &ChunkId) -> bool {
+    pub(super) fn are_intact(&self, index: u32, bytes: &[u8], id: &ChunkId) -> bool {
         match self.0.get(index as usize).map_or(UNKNOWN, |known| known.load(Ordering::Relaxed)) {
             UNKNOWN => {
                 let whole = ChunkId::of(bytes) == *id;
@@ -76,12 +76,12 @@ mod tests {
         let mut spoilt = bytes.clone();
         spoilt[4321] ^= 1;
         let id = ChunkId::of(&bytes);
-        assert!(!checksums.are_whole(1, &spoilt, &id));
-        assert!(checksums.are_whole(1, &bytes, &id));
+        assert!(!checksums.are_intact(1, &spoilt, &id));
+        assert!(checksums.are_intact(1, &bytes, &id));
         // A wrong id shows that the chunk is not hashed again.
         let other = ChunkId::of(b"other");
-        assert!(checksums.are_whole(1, &bytes, &other));
-        assert!(!checksums.are_whole(1, &spoilt, &id));
-        assert!(!checksums.are_whole(0, &bytes, &other));
+        assert!(checksums.are_intact(1, &bytes, &other));
+        assert!(!checksums.are_intact(1, &spoilt, &id));
+        assert!(!checksums.are_intact(0, &bytes, &other));
     }
 }

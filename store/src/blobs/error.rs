@@ -15,9 +15,7 @@ pub enum OpenStoreError {
     #[error(
         "the store in {dir} is in use by another process: stop that, or give this one a directory of its own"
     )]
-    InUse {
-        dir: PathBuf,
-    },
+    InUse { dir: PathBuf },
     /// It belongs to another cluster. Trying again cannot help.
     #[error(
         "the store in {dir} belongs to cluster {found}, not to {wanted}: give each cluster a directory of its own"
@@ -33,10 +31,7 @@ pub enum OpenStoreError {
     #[error(
         "{path} is not the stamp of a store of this version: remove {dir}, what was in it is fetched again"
     )]
-    Stamp {
-        dir: PathBuf,
-        path: PathBuf,
-    },
+    Stamp { dir: PathBuf, path: PathBuf },
     /// An I/O error. Trying again may help.
     #[error("the store in {dir} cannot be opened: {what} failed")]
     Io {
@@ -101,11 +96,7 @@ pub enum ReserveError {
 pub enum WriteError {
     /// The blob has no such chunk. Trying again cannot help.
     #[error("blob {id} has {chunks} chunks, none with the index {index}")]
-    Beyond {
-        id: BlobId,
-        index: u32,
-        chunks: u32,
-    },
+    Beyond { id: BlobId, index: u32, chunks: u32 },
     /// The sender sent wrong bytes. Trying again with other bytes helps.
     #[error("these {bytes} bytes are not chunk {index} of blob {id}: fetch it from another holder")]
     Mismatch {

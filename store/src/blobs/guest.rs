@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use allhands_common::blob::{BlobId, Manifest};
 
-use super::body::{Body, Chunk};
+use super::body::{Body, ChunkState};
 use super::error::ReadError;
 use super::in_use::InUse;
 use super::layout::Paths;
@@ -51,7 +51,7 @@ impl Store {
         }
         let (renewed, entry) = (path.with_extension("renewed"), PathBuf::new());
         let paths = Paths { bytes: path, entry, renewed };
-        let chunks = vec![Chunk::Proven; manifest.chunks().len()];
+        let chunks = vec![ChunkState::Proven; manifest.chunks().len()];
         let body = Body::new(Arc::clone(&self.shared.disk), paths, id, manifest, chunks);
         let body = Arc::new(body.into_guest());
         let used = index.tick();
@@ -73,7 +73,8 @@ impl Store {
             tracing::warn!(blob = %id, "the disk has spoilt it since it was saved: what is put now takes its place");
             let mut index = self.lock();
             // Another thread may already have replaced it.
-            let spoilt = if index.has(&blob.body) { self.take_out(&mut index, id) } else { None };
+            let spoilt =
+                if index.has(&blob.body) { self.remove_locked(&mut index, id) } else { None };
             drop(index);
             drop(spoilt);
         }

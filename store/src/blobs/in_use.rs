@@ -17,7 +17,7 @@ pub struct InUse {
 
 impl InUse {
     pub(super) fn new(blob: &Blob, chunks: Range<u32>) -> Self {
-        blob.body.use_from_now(chunks.clone());
+        blob.body.begin_use(chunks.clone());
         Self { blob: blob.clone(), chunks }
     }
 
@@ -28,6 +28,6 @@ impl InUse {
 
 impl Drop for InUse {
     fn drop(&mut self) {
-        self.blob.body.use_no_more(&self.chunks);
+        self.blob.body.end_use(&self.chunks);
     }
 }

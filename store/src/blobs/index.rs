@@ -39,7 +39,7 @@ pub(super) struct Index {
     going_bytes: u64,
     /// Counts uses.
     clock: u64,
-    held: BTreeMap<BlobId, Held>,
+    held: BTreeMap<BlobId, IndexedBlob>,
     /// The blobs, by their last use.
     by_use: BTreeMap<u64, BlobId>,
     /// The first index of each chunk in each manifest, whether the chunk is here or not. About 100 bytes per mebibyte.
@@ -57,19 +57,19 @@ pub(super) enum Victim {
 
 /// The index's record of one blob.
 #[derive(Debug)]
-pub(super) struct Held {
+pub(super) struct IndexedBlob {
     pub(super) body: Arc<Body>,
     pub(super) used: u64,
     pub(super) owners: BTreeSet<Owner>,
     /// Number of handles.
     handles: usize,
     /// How many of them are partial.
-    loose: usize,
+    partial: usize,
     pub(super) disk_bytes: u64,
 }
 
-impl Held {
-    fn may_go(&self) -> bool {
+impl IndexedBlob {
+    fn is_unreferenced(&self) -> bool {
         self.owners.is_empty() && self.handles == 0
     }
 
@@ -79,8 +79,8 @@ impl Held {
     }
 
     /// Whether its idle chunks may be evicted: all handles are partial, and at most the cache pins it.
-    fn may_shed(&self) -> bool {
-        self.handles == self.loose && self.owners.iter().all(|owner| *owner == Owner::Cache)
+    fn may_evict_idle(&self) -> bool {
+        self.handles == self.partial && self.owners.iter().all(|owner| *owner == Owner::Cache)
     }
 
     /// The part that can be evicted now, and the bytes that this would free.
@@ -110,11 +110,11 @@ impl Index {
         self.quota_bytes
     }
 
-    pub(super) fn get(&self, id: &BlobId) -> Option<&Held> {
+    pub(super) fn get(&self, id: &BlobId) -> Option<&IndexedBlob> {
         self.held.get(id)
     }
 
-    pub(super) fn blobs(&self) -> impl Iterator<Item = &Held> {
+    pub(super) fn blobs(&self) -> impl Iterator<Item = &IndexedBlob> {
         self.held.values()
     }
 
@@ -133,7 +133,8 @@ impl Index {
         for (at, chunk) in (0..).zip(body.manifest.chunks()) {
             self.by_chunk.entry((*chunk, id)).or_insert(at);
         }
-        let held = Held { body, used, owners: BTreeSet::new(), handles: 0, loose: 0, disk_bytes };
+        let held =
+            IndexedBlob { body, used, owners: BTreeSet::new(), handles: 0, partial: 0, disk_bytes };
         self.held.insert(id, held);
     }
 
@@ -172,20 +173,20 @@ impl Index {
     }
 
     /// Counts a new handle on a blob.
-    pub(super) fn hold(&mut self, id: &BlobId, loose: bool) -> Option<Arc<Body>> {
+    pub(super) fn hold(&mut self, id: &BlobId, partial: bool) -> Option<Arc<Body>> {
         let held = self.held.get_mut(id)?;
         held.handles += 1;
-        held.loose += usize::from(loose);
+        held.partial += usize::from(partial);
         Some(held.body.clone())
     }
 
     /// Counts a dropped handle, unless a later `Body` has replaced this one. Returns whether the blob now has neither
     /// handles nor pins.
-    pub(super) fn let_go(&mut self, body: &Arc<Body>, loose: bool) -> bool {
+    pub(super) fn let_go(&mut self, body: &Arc<Body>, partial: bool) -> bool {
         match self.held.get_mut(&body.id) {
             Some(held) if Arc::ptr_eq(&held.body, body) => {
                 held.handles -= 1;
-                held.loose -= usize::from(loose);
+                held.partial -= usize::from(partial);
                 held.handles == 0 && held.owners.is_empty()
             }
             Some(_) | None => false,
@@ -211,7 +212,7 @@ impl Index {
     }
 
     /// Removes a blob, even if it is pinned.
-    pub(super) fn remove(&mut self, id: &BlobId) -> Option<Held> {
+    pub(super) fn remove(&mut self, id: &BlobId) -> Option<IndexedBlob> {
         let held = self.held.remove(id)?;
         self.by_use.remove(&held.used);
         self.held_bytes -= held.disk_bytes;
@@ -245,7 +246,7 @@ impl Index {
 
     /// Whether this very `Body` is in the index, without handles or pins.
     pub(super) fn is_free(&self, body: &Arc<Body>) -> bool {
-        self.has(body) && self.held.get(&body.id).is_some_and(Held::may_go)
+        self.has(body) && self.held.get(&body.id).is_some_and(IndexedBlob::is_unreferenced)
     }
 
     /// The victim that follows the first `others`.
@@ -256,18 +257,18 @@ impl Index {
     /// The victims in eviction order: unpinned blobs, then those that only the result cache pins. Within each group,
     /// the least recently used come first.
     fn victims(&self) -> impl Iterator<Item = (Victim, u64)> + '_ {
-        let may_shed = || {
+        let may_evict_idle = || {
             let by_use = self.by_use.values().filter_map(|id| self.held.get(id));
-            by_use.filter(|held| held.may_shed())
+            by_use.filter(|held| held.may_evict_idle())
         };
-        let free = may_shed().filter(|held| held.owners.is_empty());
-        let cached = may_shed().filter(|held| !held.owners.is_empty());
-        free.chain(cached).map(Held::as_victim).filter(|(_, bytes)| *bytes > 0)
+        let free = may_evict_idle().filter(|held| held.owners.is_empty());
+        let cached = may_evict_idle().filter(|held| !held.owners.is_empty());
+        free.chain(cached).map(IndexedBlob::as_victim).filter(|(_, bytes)| *bytes > 0)
     }
 
     /// Whether `bytes` would fit if no chunk were in use or mapped. If so, waiting can help.
     pub(super) fn could_fit(&self, bytes: u64) -> bool {
-        let stays = self.held.values().filter(|held| !held.may_shed());
+        let stays = self.held.values().filter(|held| !held.may_evict_idle());
         let stays: u64 = stays.map(|held| held.disk_bytes).sum();
         stays.saturating_add(self.incoming_bytes).saturating_add(bytes) <= self.quota_bytes
     }
@@ -299,10 +300,11 @@ impl Index {
     }
 
     pub(super) fn usage(&self) -> Usage {
-        let bytes = |of: fn(&Held) -> bool| -> u64 {
+        let bytes = |of: fn(&IndexedBlob) -> bool| -> u64 {
             self.held.values().filter(|held| of(held)).map(|held| held.disk_bytes).sum()
         };
-        let (free, cached) = (bytes(Held::may_go), bytes(Held::is_cached_only));
+        let (free, cached) =
+            (bytes(IndexedBlob::is_unreferenced), bytes(IndexedBlob::is_cached_only));
         Usage {
             quota_bytes: self.quota_bytes,
             held_bytes: self.held_bytes + self.incoming_bytes + self.going_bytes,

@@ -12,7 +12,7 @@ use std::sync::atomic::Ordering;
 
 use allhands_common::blob::Manifest;
 
-use super::body::{Body, Chunk};
+use super::body::{Body, ChunkState};
 use super::error::{ReadError, ReserveError};
 use super::{Blob, Store};
 
@@ -45,7 +45,7 @@ impl Store {
         file: BorrowedFd<'_>,
     ) -> Result<Option<Blob>, ReserveError> {
         let id = manifest.id();
-        let claimed = vec![Chunk::Claimed; manifest.chunks().len()];
+        let claimed = vec![ChunkState::Claimed; manifest.chunks().len()];
         let body = self.body(id, manifest.clone(), claimed);
         if self.lock().get(&id).is_some() {
             return Ok(None);

@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use allhands_common::blob::BlobId;
 use allhands_common::id::ClusterId;
 
-use super::body::Chunk;
+use super::body::ChunkState;
 use super::entry::{self, Entry};
 use super::error::OpenStoreError;
 use super::index::Index;
@@ -181,8 +181,8 @@ impl Store {
         let mut index = self.lock();
         for (id, entry) in found {
             let chunk = |index| match entry.claims(index) {
-                true => Chunk::Claimed,
-                false => Chunk::Bare,
+                true => ChunkState::Claimed,
+                false => ChunkState::Unallocated,
             };
             let chunks = (0..entry.manifest.chunks().len() as u32).map(chunk).collect();
             let used = index.tick();
@@ -191,9 +191,9 @@ impl Store {
                 self.body(id, entry.manifest.clone(), Vec::new()).note_used(used);
             }
             let body = self.body(id, entry.manifest, chunks);
-            let bare = body.bare(0..body.manifest.chunks().len() as u32);
-            if !bare.is_empty() {
-                body.free(&bare);
+            let unallocated = body.unallocated(0..body.manifest.chunks().len() as u32);
+            if !unallocated.is_empty() {
+                body.free(&unallocated);
             }
             index.insert(body, used);
         }

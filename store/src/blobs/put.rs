@@ -13,7 +13,7 @@ use std::time::Instant;
 
 use allhands_common::blob::{BlobId, CHUNK_BYTES, CHUNKS_MAX, ChunkId, Manifest};
 
-use super::body::Chunk;
+use super::body::ChunkState;
 use super::checksums::{Checksum, Hashed};
 use super::error::{PutError, ReserveError, WriteError};
 use super::index::disk_bytes;
@@ -47,16 +47,16 @@ impl Store {
 
     fn put_on(&self, threads: usize, source: impl Read + Send) -> Result<Blob, PutError> {
         let incoming = Incoming::new(self)?;
-        let feed = Mutex::new(Feed { source, next: 0, ended: false });
+        let cursor = Mutex::new(StreamCursor { source, next: 0, ended: false });
         let hashed = Mutex::new(Vec::new());
         threads::run(threads, || {
             let mut pair = [Buffer::take(), Buffer::take()];
-            while let Some(first) = take(&feed, &incoming, &mut pair)? {
+            while let Some(first) = take(&cursor, &incoming, &mut pair)? {
                 let offset = u64::from(first) * CHUNK;
                 let written = incoming.file.write_both_at([&pair[0], &pair[1]], offset);
                 written.map_err(|source| {
                     // The other threads need not go on to the end.
-                    feed.lock().unwrap_or_else(PoisonError::into_inner).ended = true;
+                    cursor.lock().unwrap_or_else(PoisonError::into_inner).ended = true;
                     incoming.failed(source)
                 })?;
                 let chunks = (first..).zip(&pair).filter(|(_, chunk)| !chunk.is_empty());
@@ -159,7 +159,7 @@ fn chunk_at(bytes: &[u8], index: u32) -> Option<&[u8]> {
 }
 
 /// A stream, and the index of its next chunk.
-struct Feed<R> {
+struct StreamCursor<R> {
     source: R,
     next: u32,
     ended: bool,
@@ -168,32 +168,32 @@ struct Feed<R> {
 /// Reads the next two chunks and allocates their space, one thread at a time. The second may be empty. Returns the
 /// first one's index, or `None` at the end.
 fn take(
-    feed: &Mutex<Feed<impl Read>>,
+    cursor: &Mutex<StreamCursor<impl Read>>,
     incoming: &Incoming<'_>,
     [one, two]: &mut [Buffer; 2],
 ) -> Result<Option<u32>, PutError> {
-    let mut feed = feed.lock().unwrap_or_else(PoisonError::into_inner);
-    if feed.ended {
+    let mut cursor = cursor.lock().unwrap_or_else(PoisonError::into_inner);
+    if cursor.ended {
         return Ok(None);
     }
     // Reset below on success. If this fails, the other threads stop.
-    feed.ended = true;
-    one.fill(&mut feed.source).map_err(PutError::Source)?;
+    cursor.ended = true;
+    one.fill(&mut cursor.source).map_err(PutError::Source)?;
     two.sized(0);
     if one.len() == CHUNK_BYTES as usize {
-        two.fill(&mut feed.source).map_err(PutError::Source)?;
+        two.fill(&mut cursor.source).map_err(PutError::Source)?;
     }
     if one.is_empty() {
         return Ok(None);
     }
-    let first = feed.next;
+    let first = cursor.next;
     let end = u64::from(first) * CHUNK + (one.len() + two.len()) as u64;
     if end > BLOB_BYTES_MAX {
         return Err(PutError::TooLong);
     }
     incoming.reach(end)?;
-    feed.next += 2;
-    feed.ended = two.len() < CHUNK_BYTES as usize;
+    cursor.next += 2;
+    cursor.ended = two.len() < CHUNK_BYTES as usize;
     Ok(Some(first))
 }
 
@@ -202,11 +202,11 @@ struct Incoming<'s> {
     store: &'s Store,
     path: PathBuf,
     file: Arc<dyn DiskFile>,
-    taken: Mutex<Taken>,
+    taken: Mutex<IncomingSpace>,
 }
 
 #[derive(Default)]
-struct Taken {
+struct IncomingSpace {
     /// The file's length.
     allocated: u64,
     /// The bytes in use.
@@ -243,13 +243,13 @@ impl<'s> Incoming<'s> {
     }
 
     /// Extends the file to `bytes`. With `waits`, waits for room that others are using.
-    fn grow(&self, taken: &mut Taken, bytes: u64, waits: bool) -> Result<(), PutError> {
+    fn grow(&self, taken: &mut IncomingSpace, bytes: u64, waits: bool) -> Result<(), PutError> {
         let more = disk_bytes(bytes).saturating_sub(taken.charged);
         let charge = || {
             let index = self.store.with_room(more).map_err(ReserveError::Full);
             index.map(|mut index| index.charge(more))
         };
-        let room = if waits { self.store.patiently(more, charge) } else { charge() };
+        let room = if waits { self.store.waiting_for_room(more, charge) } else { charge() };
         room.map_err(no_space)?;
         let start = Instant::now();
         while let Err(source) = self.file.allocate(taken.allocated..bytes) {
@@ -315,7 +315,7 @@ impl<'s> Incoming<'s> {
         let mut taken = self.lock();
         taken.named = true;
         index.discharge(std::mem::take(&mut taken.charged));
-        let proven = vec![Chunk::Proven; manifest.chunks().len()];
+        let proven = vec![ChunkState::Proven; manifest.chunks().len()];
         Ok((store.add(&mut index, store.body(id, manifest, proven), used, false), true))
     }
 
@@ -341,7 +341,7 @@ impl<'s> Incoming<'s> {
         PutError::Io { path: self.path.clone(), source }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Taken> {
+    fn lock(&self) -> MutexGuard<'_, IncomingSpace> {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

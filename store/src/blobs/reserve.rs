@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 use allhands_common::blob::{BlobId, Manifest};
 
-use super::body::{Body, Chunk, Going};
+use super::body::{Body, ChunkState, EvictedChunks};
 use super::error::{ReserveError, StoreFull};
 use super::index::{Index, Victim, disk_bytes};
 use super::layout::Paths;
@@ -18,10 +18,10 @@ use crate::disk::{DiskFile, is_full};
 
 /// Longest wait for room that others are using. Without a limit, two callers that each use what the other needs would
 /// deadlock.
-const PATIENCE: Duration = Duration::from_secs(30);
+const ROOM_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// Longest wait on a full disk. A removed blob takes space until it is unmapped, and the holders of maps are notified.
-const DISK_PATIENCE: Duration = Duration::from_secs(5);
+const DISK_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The pause between tries on a full disk. Long, because each try briefly takes all remaining space.
 const DISK_PAUSE: Duration = Duration::from_millis(500);
@@ -36,7 +36,9 @@ impl Store {
     /// There is no room, even after evicting everything possible.
     pub fn reserve(&self, manifest: &Manifest) -> Result<Blob, ReserveError> {
         let all = 0..manifest.bytes();
-        self.patiently(disk_bytes(all.end), || self.reserve_now(manifest, all.clone(), false))
+        self.waiting_for_room(disk_bytes(all.end), || {
+            self.reserve_now(manifest, all.clone(), false)
+        })
     }
 
     /// Returns a *partial handle* on the manifest's blob, with space for the chunks that cover the bytes `range`. A
@@ -50,25 +52,25 @@ impl Store {
         range: Range<u64>,
     ) -> Result<Blob, ReserveError> {
         let bytes = range.end.saturating_sub(range.start);
-        self.patiently(bytes, || self.reserve_now(manifest, range.clone(), true))
+        self.waiting_for_room(bytes, || self.reserve_now(manifest, range.clone(), true))
     }
 
     fn reserve_now(
         &self,
         manifest: &Manifest,
         range: Range<u64>,
-        loose: bool,
+        partial: bool,
     ) -> Result<Blob, ReserveError> {
         let chunks = manifest.chunks_of(range);
-        let blob = match self.find(&manifest.id(), loose) {
+        let blob = match self.find(&manifest.id(), partial) {
             Some(blob) => blob,
-            None => self.make(manifest, chunks.clone(), loose)?,
+            None => self.make(manifest, chunks.clone(), partial)?,
         };
         let taken = self.take_space(&blob.body, chunks);
         match taken {
             Ok(()) => Ok(blob),
             Err(error) => {
-                self.forget_bare(blob);
+                self.remove_if_empty(blob);
                 Err(error)
             }
         }
@@ -79,32 +81,33 @@ impl Store {
         &self,
         manifest: &Manifest,
         chunks: Range<u32>,
-        loose: bool,
+        partial: bool,
     ) -> Result<Blob, ReserveError> {
-        let (id, bare) = (manifest.id(), vec![Chunk::Bare; manifest.chunks().len()]);
-        let body = self.body(id, manifest.clone(), bare);
-        let needed_bytes = body.disk_bytes() + body.blocks_of(&body.bare(chunks));
+        let (id, unallocated) =
+            (manifest.id(), vec![ChunkState::Unallocated; manifest.chunks().len()]);
+        let body = self.body(id, manifest.clone(), unallocated);
+        let needed_bytes = body.disk_bytes() + body.blocks_of(&body.unallocated(chunks));
         self.evicting(id, needed_bytes, || {
             let mut index = self.with_room(needed_bytes).map_err(ReserveError::Full)?;
-            if let Some(body) = index.hold(&id, loose) {
+            if let Some(body) = index.hold(&id, partial) {
                 // Another thread was faster.
                 drop(index);
-                return Ok(self.handle(body, None, loose));
+                return Ok(self.handle(body, None, partial));
             }
             let used = index.tick();
             let made = self.create(&body.paths, manifest, used);
             made.inspect_err(|_| self.clear(&body.paths)).map_err(|error| refused(&body, error))?;
-            Ok(self.add(&mut index, body.clone(), used, loose))
+            Ok(self.add(&mut index, body.clone(), used, partial))
         })
     }
 
     /// After a failed reservation, removes the blob if it has no chunks, handles or pins.
-    fn forget_bare(&self, blob: Blob) {
+    fn remove_if_empty(&self, blob: Blob) {
         let body = blob.body.clone();
         drop(blob);
         let mut index = self.lock();
         if index.is_free(&body) && !body.here().contains(&true) {
-            let gone = self.take_out(&mut index, &body.id);
+            let gone = self.remove_locked(&mut index, &body.id);
             drop(index);
             drop(gone);
         }
@@ -112,7 +115,7 @@ impl Store {
 
     /// Calls `take`, which needs room for `bytes`. Retries for a limited time while others use that room.
     #[expect(clippy::disallowed_methods, reason = "the system does not tell when a map is gone")]
-    pub(super) fn patiently<T>(
+    pub(super) fn waiting_for_room<T>(
         &self,
         bytes: u64,
         mut take: impl FnMut() -> Result<T, ReserveError>,
@@ -127,7 +130,7 @@ impl Store {
             let could_fit = self.lock().could_fit(bytes);
             // Not under the index's lock: the callback has its own locks, under which it may use the store.
             let helps = could_fit || self.shared.when_full.may_wait();
-            if start.elapsed() > PATIENCE || !helps {
+            if start.elapsed() > ROOM_WAIT_MAX || !helps {
                 return Err(ReserveError::Full(full));
             }
             self.shared.when_full.call();
@@ -139,7 +142,7 @@ impl Store {
     /// On a disk that has been full since `start`, notifies the holders of maps and pauses. Returns whether to try again.
     #[expect(clippy::disallowed_methods, reason = "the system does not tell when a map is gone")]
     pub(super) fn disk_may_clear(&self, start: Instant) -> bool {
-        let may = start.elapsed() < DISK_PATIENCE && self.shared.when_full.call();
+        let may = start.elapsed() < DISK_WAIT_MAX && self.shared.when_full.call();
         if may {
             thread::sleep(DISK_PAUSE);
         }
@@ -152,24 +155,24 @@ impl Store {
         body: &Arc<Body>,
         chunks: Range<u32>,
     ) -> Result<(), ReserveError> {
-        if body.bare(chunks.clone()).is_empty() {
+        if body.unallocated(chunks.clone()).is_empty() {
             return Ok(());
         }
         let _turn = body.taking.lock().unwrap_or_else(PoisonError::into_inner);
         // Another thread may have been faster.
-        let bare = body.bare(chunks);
-        if bare.is_empty() {
+        let unallocated = body.unallocated(chunks);
+        if unallocated.is_empty() {
             return Ok(());
         }
-        let bytes = body.blocks_of(&bare);
+        let bytes = body.blocks_of(&unallocated);
         let mut index = self.with_room(bytes).map_err(ReserveError::Full)?;
         if !index.has(body) {
             return Ok(());
         }
         index.grow(&body.id, bytes);
         drop(index);
-        let take = || body.take_space(&bare).map_err(|error| refused(body, error));
-        self.evicting(body.id, bytes, take).inspect_err(|_| self.count_less(body, bytes))
+        let take = || body.take_space(&unallocated).map_err(|error| refused(body, error));
+        self.evicting(body.id, bytes, take).inspect_err(|_| self.shrink_usage(body, bytes))
     }
 
     /// Calls `take`, which allocates disk space. While others have filled the disk, evicts even within the quota and
@@ -194,10 +197,10 @@ impl Store {
     }
 
     /// Adds a blob whose files exist to the index, and returns a handle.
-    pub(super) fn add(&self, index: &mut Index, body: Arc<Body>, used: u64, loose: bool) -> Blob {
+    pub(super) fn add(&self, index: &mut Index, body: Arc<Body>, used: u64, partial: bool) -> Blob {
         index.insert(body.clone(), used);
-        index.hold(&body.id, loose);
-        self.handle(body, None, loose)
+        index.hold(&body.id, partial);
+        self.handle(body, None, partial)
     }
 
     fn create(&self, paths: &Paths, manifest: &Manifest, used: u64) -> io::Result<()> {
@@ -258,16 +261,16 @@ impl Store {
     /// Evicts the first victim that frees any space. Returns whether there was one.
     pub(super) fn evict_one(&self) -> bool {
         // A victim that frees nothing stays in the list, and is skipped.
-        let mut vain = 0;
+        let mut skipped = 0;
         loop {
             let mut index = self.lock();
-            let Some(victim) = index.victim(vain) else { return false };
+            let Some(victim) = index.victim(skipped) else { return false };
             let evicted = self.evict(&mut index, victim);
             drop(index);
             if self.give_back(evicted) > 0 {
                 return true;
             }
-            vain += 1;
+            skipped += 1;
         }
     }
 
@@ -275,11 +278,11 @@ impl Store {
         match victim {
             Victim::Whole(id) => {
                 tracing::info!(blob = %id, "a blob that nobody uses makes room");
-                self.take_out(index, &id).map_or(Evicted::Nothing, Evicted::Whole)
+                self.remove_locked(index, &id).map_or(Evicted::Nothing, Evicted::Whole)
             }
             Victim::Idle(body) => {
                 tracing::info!(blob = %body.id, "what nobody uses of a blob makes room");
-                let going = body.let_idle_go().unwrap_or_else(|error| {
+                let going = body.evict_idle().unwrap_or_else(|error| {
                     tracing::warn!(blob = %body.id, %error, "what nobody uses of a blob cannot go");
                     None
                 });
@@ -295,14 +298,14 @@ impl Store {
             Evicted::Whole(blob) => blob.bytes,
             Evicted::Idle { body, going } => {
                 let bytes = body.give_back(going);
-                self.count_less(&body, bytes);
+                self.shrink_usage(&body, bytes);
                 bytes
             }
         }
     }
 
     /// Subtracts from a blob's disk usage, if it is still in the index.
-    fn count_less(&self, body: &Arc<Body>, bytes: u64) {
+    fn shrink_usage(&self, body: &Arc<Body>, bytes: u64) {
         let mut index = self.lock();
         if index.has(body) {
             index.shrink(&body.id, bytes);
@@ -318,7 +321,7 @@ enum Evicted {
     /// Chunks of a blob.
     Idle {
         body: Arc<Body>,
-        going: Going,
+        going: EvictedChunks,
     },
 }
 

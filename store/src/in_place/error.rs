@@ -23,16 +23,12 @@ pub enum InPlaceError {
     #[error(
         "{path} cannot be used in place: it is not a regular file; copy what is in it with put"
     )]
-    NotAFile {
-        path: PathBuf,
-    },
+    NotAFile { path: PathBuf },
     /// The file has changed. Opening it again helps once nobody writes it.
     #[error(
         "{path} was changed after it was opened: open it again, and write files that are in use under another name"
     )]
-    Changed {
-        path: PathBuf,
-    },
+    Changed { path: PathBuf },
     /// The position is beyond the file's end. Trying again cannot help.
     #[error("{path} has {bytes} bytes, none at {at}")]
     Beyond {

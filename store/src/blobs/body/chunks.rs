@@ -1,7 +1,7 @@
 //! The state of each chunk of a blob.
 //!
 //! ```text
-//!    Bare ◄──────── its space is free ──────── Going ◄─── nobody uses it, and room is needed
+//!  Unallocated ◄─── its space is free ────── Freeing ◄─── nobody uses it, and room is needed
 //!     │                                           └─── it cannot be freed: Absent
 //!     │ space taken
 //!     ▼         bytes with its hash          written
@@ -17,36 +17,38 @@ use std::ops::Deref;
 
 /// The state of one chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in super::super) enum Chunk {
+pub(in super::super) enum ChunkState {
     /// Not here, and no space is allocated.
-    Bare,
+    Unallocated,
     /// Not here, but space is allocated.
     Absent,
     /// A thread writes it.
     Writing,
     /// Evicted. A thread is freeing its space.
-    Going,
+    Freeing,
     /// Here according to the entry, but not yet verified.
     Claimed,
     /// Here and verified: this process has written it or checked it.
     Proven,
     /// Verified a while ago, and due for another check.
-    Doubted,
+    Stale,
     /// The disk returned wrong bytes. It is never overwritten in this file.
     Damaged,
 }
 
-impl Chunk {
+impl ChunkState {
     /// Whether it counts as here but must be checked before it is handed out.
-    pub(super) const fn is_open(self) -> bool {
+    pub(super) const fn needs_check(self) -> bool {
         self.is_here() && !matches!(self, Self::Proven)
     }
 
     /// Whether it counts as here.
     pub(super) const fn is_here(self) -> bool {
         match self {
-            Self::Claimed | Self::Proven | Self::Doubted => true,
-            Self::Bare | Self::Absent | Self::Writing | Self::Going | Self::Damaged => false,
+            Self::Claimed | Self::Proven | Self::Stale => true,
+            Self::Unallocated | Self::Absent | Self::Writing | Self::Freeing | Self::Damaged => {
+                false
+            }
         }
     }
 }
@@ -54,18 +56,18 @@ impl Chunk {
 /// The states of all chunks of a blob. Counts those that are here, because completeness is tested after each write and
 /// a blob may have a million chunks.
 #[derive(Debug, Clone)]
-pub(super) struct Chunks {
-    known: Vec<Chunk>,
+pub(super) struct ChunkStates {
+    known: Vec<ChunkState>,
     here: usize,
 }
 
-impl Chunks {
-    pub(super) fn new(known: Vec<Chunk>) -> Self {
+impl ChunkStates {
+    pub(super) fn new(known: Vec<ChunkState>) -> Self {
         let here = known.iter().filter(|chunk| chunk.is_here()).count();
         Self { known, here }
     }
 
-    pub(super) fn set(&mut self, index: u32, chunk: Chunk) {
+    pub(super) fn set(&mut self, index: u32, chunk: ChunkState) {
         let known = &mut self.known[index as usize];
         self.here += usize::from(chunk.is_here());
         self.here -= usize::from(known.is_here());
@@ -77,16 +79,16 @@ impl Chunks {
     }
 
     /// Marks all verified chunks for another check.
-    pub(super) fn doubt(&mut self) {
-        let proven = self.known.iter_mut().filter(|chunk| **chunk == Chunk::Proven);
-        proven.for_each(|chunk| *chunk = Chunk::Doubted);
+    pub(super) fn expire_proofs(&mut self) {
+        let proven = self.known.iter_mut().filter(|chunk| **chunk == ChunkState::Proven);
+        proven.for_each(|chunk| *chunk = ChunkState::Stale);
     }
 }
 
-impl Deref for Chunks {
-    type Target = [Chunk];
+impl Deref for ChunkStates {
+    type Target = [ChunkState];
 
-    fn deref(&self) -> &[Chunk] {
+    fn deref(&self) -> &[ChunkState] {
         &self.known
     }
 }
@@ -97,21 +99,25 @@ mod tests {
 
     #[test]
     fn it_knows_when_all_are_here() {
-        let mut chunks = Chunks::new(vec![Chunk::Claimed, Chunk::Bare, Chunk::Damaged]);
+        let mut chunks = ChunkStates::new(vec![
+            ChunkState::Claimed,
+            ChunkState::Unallocated,
+            ChunkState::Damaged,
+        ]);
         for (index, chunk, all) in [
-            (1, Chunk::Absent, false),
-            (1, Chunk::Proven, false),
-            (2, Chunk::Proven, true),
-            (0, Chunk::Proven, true),
-            (0, Chunk::Going, false),
-            (0, Chunk::Bare, false),
-            (0, Chunk::Proven, true),
+            (1, ChunkState::Absent, false),
+            (1, ChunkState::Proven, false),
+            (2, ChunkState::Proven, true),
+            (0, ChunkState::Proven, true),
+            (0, ChunkState::Freeing, false),
+            (0, ChunkState::Unallocated, false),
+            (0, ChunkState::Proven, true),
         ] {
             chunks.set(index, chunk);
             assert_eq!(chunks.are_all_here(), all, "{index}: {chunk:?}");
         }
-        chunks.doubt();
-        assert!(chunks.are_all_here() && chunks.iter().all(|chunk| chunk.is_open()));
-        assert!(Chunks::new(Vec::new()).are_all_here());
+        chunks.expire_proofs();
+        assert!(chunks.are_all_here() && chunks.iter().all(|chunk| chunk.needs_check()));
+        assert!(ChunkStates::new(Vec::new()).are_all_here());
     }
 }

@@ -7,7 +7,7 @@ use std::path::Path;
 use std::sync::{Arc, MutexGuard};
 
 use super::super::blob::runs;
-use super::{Body, Chunk, State};
+use super::{Body, ChunkState, State};
 use crate::buffer::Buffer;
 use crate::disk::{Access, DiskFile};
 
@@ -18,11 +18,12 @@ impl Body {
         &'a self,
         mut state: MutexGuard<'a, State>,
     ) -> io::Result<MutexGuard<'a, State>> {
-        let is_busy = |chunk: &Chunk| matches!(chunk, Chunk::Writing | Chunk::Going);
+        let is_busy =
+            |chunk: &ChunkState| matches!(chunk, ChunkState::Writing | ChunkState::Freeing);
         while state.renewing || state.chunks.iter().any(is_busy) {
             state = self.wait(state);
         }
-        if state.removed || !state.chunks.contains(&Chunk::Damaged) {
+        if state.removed || !state.chunks.contains(&ChunkState::Damaged) {
             return Ok(state);
         }
         state.renewing = true;
@@ -39,7 +40,9 @@ impl Body {
             }
             // Some chunks were allocated during the copy.
             let taken = before.iter().zip(state.chunks.iter());
-            let taken = taken.map(|(before, now)| *before == Chunk::Bare && *now != Chunk::Bare);
+            let taken = taken.map(|(before, now)| {
+                *before == ChunkState::Unallocated && *now != ChunkState::Unallocated
+            });
             runs(taken, true).iter().try_for_each(|run| new.allocate(self.bytes_of(run)))?;
             self.disk.rename(path, &self.paths.bytes)?;
             Ok(whole)
@@ -53,19 +56,23 @@ impl Body {
         };
         for (index, whole) in (0..).zip(whole) {
             let now = match (whole, state.chunks[index as usize]) {
-                (true, _) => Chunk::Proven,
-                (false, Chunk::Bare) => Chunk::Bare,
-                (false, _) => Chunk::Absent,
+                (true, _) => ChunkState::Proven,
+                (false, ChunkState::Unallocated) => ChunkState::Unallocated,
+                (false, _) => ChunkState::Absent,
             };
             state.chunks.set(index, now);
         }
-        state.file += 1;
+        state.generation += 1;
         state.sealed = false;
         Ok(state)
     }
 
     /// Returns the new file, and which chunks were intact and copied.
-    fn copy(&self, chunks: &[Chunk], path: &Path) -> io::Result<(Arc<dyn DiskFile>, Vec<bool>)> {
+    fn copy(
+        &self,
+        chunks: &[ChunkState],
+        path: &Path,
+    ) -> io::Result<(Arc<dyn DiskFile>, Vec<bool>)> {
         let old = self.disk.open(&self.paths.bytes, Access::Read)?;
         let new = match self.disk.create(path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
@@ -75,7 +82,7 @@ impl Body {
             new => new?,
         };
         new.set_length(self.manifest.bytes())?;
-        for run in runs(chunks.iter().map(|chunk| *chunk != Chunk::Bare), true) {
+        for run in runs(chunks.iter().map(|chunk| *chunk != ChunkState::Unallocated), true) {
             new.allocate(self.bytes_of(&run))?;
         }
         let mut bytes = Buffer::take();
@@ -87,7 +94,7 @@ impl Body {
             };
             *copied = known.is_here()
                 && old.read_at(bytes.sized(range.end - range.start), range.start).is_ok()
-                && self.checksums.are_whole(index, &bytes, &chunk);
+                && self.checksums.are_intact(index, &bytes, &chunk);
             if *copied {
                 new.write_at(&bytes, range.start)?;
             }

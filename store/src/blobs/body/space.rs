@@ -13,13 +13,13 @@ use rustix::fs::fstat;
 use super::super::blob::runs;
 use super::super::entry::entry_bytes;
 use super::super::index::in_blocks;
-use super::{Body, Chunk, State};
+use super::{Body, ChunkState, State};
 use crate::disk::{Access, DiskFile};
 use crate::mapped;
 
 /// Evicted chunks whose space is not yet freed.
 #[derive(Debug)]
-pub(in super::super) struct Going {
+pub(in super::super) struct EvictedChunks {
     file: Arc<dyn DiskFile>,
     chunks: Vec<Range<u32>>,
 }
@@ -31,7 +31,7 @@ impl Body {
             return 0;
         }
         let state = self.lock();
-        let taken = runs(state.chunks.iter().map(|chunk| *chunk != Chunk::Bare), true);
+        let taken = runs(state.chunks.iter().map(|chunk| *chunk != ChunkState::Unallocated), true);
         drop(state);
         in_blocks(entry_bytes(self.manifest.bytes())) + self.blocks_of(&taken)
     }
@@ -52,23 +52,23 @@ impl Body {
 
     /// Those of these chunks that have no space allocated. Called for each chunk that is written. Waits for chunks that
     /// are being freed.
-    pub(in super::super) fn bare(&self, chunks: Range<u32>) -> Vec<Range<u32>> {
+    pub(in super::super) fn unallocated(&self, chunks: Range<u32>) -> Vec<Range<u32>> {
         let at = chunks.start as usize..chunks.end as usize;
         let mut state = self.lock();
-        while state.chunks.get(at.clone()).unwrap_or_default().contains(&Chunk::Going) {
+        while state.chunks.get(at.clone()).unwrap_or_default().contains(&ChunkState::Freeing) {
             state = self.wait(state);
         }
         let of = state.chunks.get(at).unwrap_or_default();
-        let mut bare = runs(of.iter().map(|chunk| *chunk == Chunk::Bare), true);
+        let mut unallocated = runs(of.iter().map(|chunk| *chunk == ChunkState::Unallocated), true);
         drop(state);
-        for run in &mut bare {
+        for run in &mut unallocated {
             *run = chunks.start + run.start..chunks.start + run.end;
         }
-        bare
+        unallocated
     }
 
     /// Allocates space for chunks that have none. The caller holds `taking`.
-    pub(in super::super) fn take_space(&self, bare: &[Range<u32>]) -> io::Result<()> {
+    pub(in super::super) fn take_space(&self, unallocated: &[Range<u32>]) -> io::Result<()> {
         let state = self.lock();
         if state.removed {
             // The path may belong to another `Body` now.
@@ -78,9 +78,9 @@ impl Body {
         drop(state);
         match file {
             Ok(file) => {
-                let mut bytes = bare.iter().map(|run| self.bytes_of(run));
+                let mut bytes = unallocated.iter().map(|run| self.bytes_of(run));
                 let taken = bytes.try_for_each(|bytes| file.allocate(bytes));
-                taken.inspect_err(|_| self.free_in(&*file, bare))?;
+                taken.inspect_err(|_| self.free_in(&*file, unallocated))?;
             }
             // The file was sealed, and then a crash lost some claims. These chunks will go into a new file, which has
             // space.
@@ -88,21 +88,21 @@ impl Body {
             Err(error) => return Err(error),
         }
         let mut state = self.lock();
-        for index in bare.iter().cloned().flatten() {
-            if state.chunks[index as usize] == Chunk::Bare {
-                state.chunks.set(index, Chunk::Absent);
+        for index in unallocated.iter().cloned().flatten() {
+            if state.chunks[index as usize] == ChunkState::Unallocated {
+                state.chunks.set(index, ChunkState::Absent);
             }
         }
         Ok(())
     }
 
     /// Protects these chunks and their space from eviction.
-    pub(in super::super) fn use_from_now(&self, chunks: Range<u32>) {
+    pub(in super::super) fn begin_use(&self, chunks: Range<u32>) {
         self.lock().used.push(chunks);
     }
 
-    /// Undoes one [`Self::use_from_now`].
-    pub(in super::super) fn use_no_more(&self, chunks: &Range<u32>) {
+    /// Undoes one [`Self::begin_use`].
+    pub(in super::super) fn end_use(&self, chunks: &Range<u32>) {
         let mut state = self.lock();
         if let Some(at) = state.used.iter().position(|used| used == chunks) {
             state.used.swap_remove(at);
@@ -113,7 +113,8 @@ impl Body {
     pub(in super::super) fn is_mapped(&self) -> bool {
         let state = self.lock();
         self.open(&state).is_ok_and(|file| {
-            mapped::among(file.as_fd(), 0..self.manifest.bytes()).is_ok_and(|all| !all.is_empty())
+            mapped::marked_ranges(file.as_fd(), 0..self.manifest.bytes())
+                .is_ok_and(|all| !all.is_empty())
         })
     }
 
@@ -127,14 +128,16 @@ impl Body {
         if self.is_guest || state.removed || state.renewing {
             return Ok(Vec::new());
         }
-        let takes = |chunk: &Chunk| !matches!(chunk, Chunk::Bare | Chunk::Writing | Chunk::Going);
+        let takes = |chunk: &ChunkState| {
+            !matches!(chunk, ChunkState::Unallocated | ChunkState::Writing | ChunkState::Freeing)
+        };
         let mut idle: Vec<bool> = state.chunks.iter().map(takes).collect();
         let file = self.disk.open(&self.paths.bytes, Access::Read)?;
         if fstat(file.as_fd())?.st_nlink > 1 {
             // The file is shared through a hard link (`guest.rs`, `lent.rs`).
             return Ok(Vec::new());
         }
-        let mapped = mapped::among(file.as_fd(), 0..self.manifest.bytes())?;
+        let mapped = mapped::marked_ranges(file.as_fd(), 0..self.manifest.bytes())?;
         let mapped = mapped.into_iter().map(|bytes| self.manifest.chunks_of(bytes));
         for used in mapped.chain(state.used.iter().cloned()) {
             if let Some(used) = idle.get_mut(used.start as usize..used.end as usize) {
@@ -145,7 +148,7 @@ impl Body {
     }
 
     /// Evicts the idle chunks; [`Self::give_back`] then frees their space. Returns `None` if there are none.
-    pub(in super::super) fn let_idle_go(&self) -> io::Result<Option<Going>> {
+    pub(in super::super) fn evict_idle(&self) -> io::Result<Option<EvictedChunks>> {
         let mut state = self.lock();
         let chunks = self.idle(&state)?;
         if chunks.is_empty() {
@@ -157,24 +160,24 @@ impl Body {
         }
         let file = self.disk.open(&self.paths.bytes, Access::Write)?;
         // Makes concurrent readers of these chunks check again.
-        state.file += 1;
+        state.generation += 1;
         for index in chunks.iter().cloned().flatten() {
-            state.chunks.set(index, Chunk::Going);
+            state.chunks.set(index, ChunkState::Freeing);
         }
         for run in &chunks {
             (run.start / 8 * 8..run.end).step_by(8).for_each(|index| self.claim(&state, index));
         }
-        Ok(Some(Going { file, chunks }))
+        Ok(Some(EvictedChunks { file, chunks }))
     }
 
     /// Frees the space of evicted chunks, which may be slow. Returns the bytes freed.
-    pub(in super::super) fn give_back(&self, Going { file, chunks }: Going) -> u64 {
+    pub(in super::super) fn give_back(&self, EvictedChunks { file, chunks }: EvictedChunks) -> u64 {
         let mut free_bytes = 0;
         for run in chunks {
             let freed = file.free(self.bytes_of(&run)).inspect_err(|error| {
                 tracing::warn!(blob = %self.id, %error, "the space of what nobody uses of a blob stays taken");
             });
-            let now = if freed.is_ok() { Chunk::Bare } else { Chunk::Absent };
+            let now = if freed.is_ok() { ChunkState::Unallocated } else { ChunkState::Absent };
             if freed.is_ok() {
                 free_bytes += self.blocks_of(std::slice::from_ref(&run));
             }
@@ -186,21 +189,21 @@ impl Body {
     }
 
     /// Frees space that a crash has left allocated for chunks that are not here.
-    pub(in super::super) fn free(&self, bare: &[Range<u32>]) {
+    pub(in super::super) fn free(&self, unallocated: &[Range<u32>]) {
         match self.disk.open(&self.paths.bytes, Access::Write) {
-            Ok(file) => self.free_in(&*file, bare),
+            Ok(file) => self.free_in(&*file, unallocated),
             Err(error) => self.warn_of_waste(&error),
         }
     }
 
     /// As [`Self::free`], on an open file, whose path may belong to another `Body` by now.
-    fn free_in(&self, file: &dyn DiskFile, bare: &[Range<u32>]) {
+    fn free_in(&self, file: &dyn DiskFile, unallocated: &[Range<u32>]) {
         let free = || {
             // The file is shared through a hard link. The other store may have these chunks, and have them mapped.
             if fstat(file.as_fd())?.st_nlink > 1 {
                 return Ok(());
             }
-            bare.iter().try_for_each(|run| file.free(self.bytes_of(run)))
+            unallocated.iter().try_for_each(|run| file.free(self.bytes_of(run)))
         };
         if let Err(error) = free() {
             self.warn_of_waste(&error);

@@ -6,7 +6,7 @@ use std::time::Instant;
 
 use super::spy::{Spy, SpyDisk, Step, Verdict};
 use super::support::*;
-use crate::blobs::body::BELIEVED;
+use crate::blobs::body::RECHECK_AFTER;
 use crate::blobs::*;
 use crate::disk::Access;
 
@@ -186,12 +186,12 @@ fn what_was_proven_long_ago_is_checked_before_it_is_mapped_again() {
     let content = content(1, 2 * CHUNK);
     let blob = stored(&store, &content);
     let before = blob.map(0..CHUNK as u64).unwrap();
-    blob.body.doubt(Instant::now() + BELIEVED);
+    blob.body.expire_proofs(Instant::now() + RECHECK_AFTER);
     assert!(blob.is_complete());
     whole(&blob, &content);
 
     flip(dir.path(), &blob.id(), CHUNK as u64 + 7);
-    blob.body.doubt(Instant::now() + 2 * BELIEVED);
+    blob.body.expire_proofs(Instant::now() + 2 * RECHECK_AFTER);
     let refused = blob.map(CHUNK as u64..2 * CHUNK as u64);
     assert!(matches!(refused, Err(ReadError::Damaged { index: 1, .. })), "{refused:?}");
     assert_eq!(*blob.map(0..CHUNK as u64).unwrap(), content[..CHUNK]);
