@@ -1,4 +1,4 @@
-//! Reads from an ELF file which versions of glibc it asks for, or (of `libc.so.6`) has.
+//! Reads the glibc version that an ELF file needs, or that `libc.so.6` provides.
 //!
 //! Pure parsing of bytes that may be damaged or hostile: every offset is checked, every loop bounded
 //! by the file's length. It goes by the program headers, which the system loader needs as well; the
@@ -27,7 +27,7 @@ const DT_STRTAB: u64 = 5;
 const DT_VERDEF: u64 = 0x6fff_fffc;
 const DT_VERNEED: u64 = 0x6fff_fffe;
 
-/// Steps through a chain of records, at most: no file comes near, and a chain may be a circle.
+/// Most steps through a chain of records. No real file comes near it, but a chain may be circular.
 const RECORDS_MAX: usize = 10_000;
 
 /// The newest glibc version that the program in `file` asks for; `None` where it asks for none, as
@@ -83,14 +83,14 @@ pub fn glibc_defined(file: &[u8]) -> Result<Option<Version>, ElfError> {
 /// The dynamic section of a file.
 struct Dynamic<'a> {
     file: &'a [u8],
-    loads: Vec<Load>,
+    loads: Vec<LoadSegment>,
     entries: usize,
     count: usize,
     strings: usize,
 }
 
-/// A piece of the file that is mapped.
-struct Load {
+/// A loadable segment (`PT_LOAD`).
+struct LoadSegment {
     address: u64,
     offset: u64,
     bytes: u64,
@@ -105,16 +105,17 @@ impl<'a> Dynamic<'a> {
             return Err(ElfError::Unsupported);
         }
         let mut this = Self { file, loads: Vec::new(), entries: 0, count: 0, strings: 0 };
-        let (table, size) = (this.place(this.u64(32)?)?, usize::from(this.u16(54)?));
+        let (table, size) = (this.checked_offset(this.u64(32)?)?, usize::from(this.u16(54)?));
         for number in 0..usize::from(this.u16(56)?) {
             let header = table + number * size;
             let (offset, bytes) = (this.u64(header + 8)?, this.u64(header + 32)?);
             match this.u32(header)? {
                 PT_LOAD => {
-                    this.loads.push(Load { address: this.u64(header + 16)?, offset, bytes });
+                    this.loads.push(LoadSegment { address: this.u64(header + 16)?, offset, bytes });
                 }
                 PT_DYNAMIC => {
-                    (this.entries, this.count) = (this.place(offset)?, bytes as usize / 16);
+                    (this.entries, this.count) =
+                        (this.checked_offset(offset)?, bytes as usize / 16);
                 }
                 _ => {}
             }
@@ -127,7 +128,7 @@ impl<'a> Dynamic<'a> {
         Ok(Some(this))
     }
 
-    /// Where in the file the table of the dynamic entry `tag` lies.
+    /// The file offset of the table that the dynamic entry `tag` points to.
     fn offset(&self, tag: u64) -> Result<Option<usize>, ElfError> {
         for number in 0..self.count {
             let entry = self.entries + 16 * number;
@@ -139,15 +140,15 @@ impl<'a> Dynamic<'a> {
     }
 
     fn file_offset(&self, address: u64) -> Result<usize, ElfError> {
-        let within = |load: &&Load| {
+        let within = |load: &&LoadSegment| {
             address.checked_sub(load.address).is_some_and(|inside| inside < load.bytes)
         };
         let load = self.loads.iter().find(within).ok_or(ElfError::Damaged("dynamic table"))?;
-        self.place((address - load.address).saturating_add(load.offset))
+        self.checked_offset((address - load.address).saturating_add(load.offset))
     }
 
-    /// An offset that lies in the file, so that adding a few records to it cannot overflow.
-    fn place(&self, offset: u64) -> Result<usize, ElfError> {
+    /// Checks that an offset is within the file, so that adding a few records to it cannot overflow.
+    fn checked_offset(&self, offset: u64) -> Result<usize, ElfError> {
         let inside = usize::try_from(offset).ok().filter(|offset| *offset < self.file.len());
         inside.ok_or(ElfError::Damaged("table"))
     }

@@ -1,4 +1,4 @@
-//! One authenticated connection: whoever holds it knows who is on the other side.
+//! An authenticated connection, with the identity of its peer.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use crate::id::ClusterId;
 /// A QUIC connection whose peer has shown a certificate of this cluster. Cheap to clone; it closes when the
 /// last clone, and the last link on it, is dropped.
 #[derive(Clone, Debug)]
-pub struct Connection(Arc<Parts>);
+pub struct Connection(Arc<ConnectionInner>);
 
 #[derive(Debug)]
-pub(super) struct Parts {
+pub(super) struct ConnectionInner {
     quinn: quinn::Connection,
     peer: PeerIdentity,
     label: Arc<str>,
@@ -24,12 +24,12 @@ pub(super) struct Parts {
     role: Role,
 }
 
-impl Parts {
+impl ConnectionInner {
     pub(super) const fn peer(&self) -> &PeerIdentity {
         &self.peer
     }
 
-    /// Ends the connection because of who the peer is.
+    /// Closes the connection because of the peer's identity.
     pub(super) fn refuse(&self, why: &PeerIdentityError) {
         let code = match why {
             PeerIdentityError::Revoked { .. } => CloseCode::Revoked,
@@ -40,7 +40,7 @@ impl Parts {
 }
 
 impl Connection {
-    /// Reads who the peer is. A connection whose peer is nobody is closed.
+    /// Reads the peer's identity. Closes the connection if that is invalid, of another cluster, or revoked.
     pub(super) fn identify(
         quinn: quinn::Connection,
         own: &Identity,
@@ -52,9 +52,9 @@ impl Connection {
                 quinn.close(CloseCode::Refused.wire(), error.to_string().as_bytes());
             })?;
         let label = format!("{peer} at {}", quinn.remote_address()).into();
-        let parts = Arc::new(Parts { quinn, peer, label, cluster, role });
-        own.revocations().admit(&parts)?;
-        Ok(Self(parts))
+        let inner = Arc::new(ConnectionInner { quinn, peer, label, cluster, role });
+        own.revocations().admit(&inner)?;
+        Ok(Self(inner))
     }
 
     /// What the peer's certificate says.
@@ -91,7 +91,7 @@ impl Connection {
         self.0.quinn.close(code.wire(), reason.as_bytes());
     }
 
-    /// The bare connection, for measurements: what is said on it past the links is checked by nobody.
+    /// The raw connection, for measurements. Data sent on it outside links is not checked.
     pub fn quinn(&self) -> &quinn::Connection {
         &self.0.quinn
     }

@@ -1,25 +1,25 @@
-//! Certificates that are in date and not believed: those of names that the cluster has revoked.
+//! Rejects unexpired certificates whose names the cluster has revoked.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 
-use super::connection::Parts;
+use super::connection::ConnectionInner;
 use super::peer::{PeerIdentity, PeerIdentityError};
 use crate::trust::{Revoked, Serial};
 
-/// What all endpoints of an identity share.
+/// The revoked names and open connections, shared by all endpoints of an identity.
 #[derive(Debug, Default)]
-pub(super) struct Revocations(Mutex<Watched>);
+pub(super) struct Revocations(Mutex<RevocationState>);
 
 #[derive(Debug, Default)]
-struct Watched {
+struct RevocationState {
     /// Revoked names, and the one certificate of each that was issued since.
     names: BTreeMap<String, Option<Serial>>,
-    /// Every connection that stands, and some that do not.
-    standing: Vec<Weak<Parts>>,
+    /// All open connections, and some closed ones that were not yet pruned.
+    connections: Vec<Weak<ConnectionInner>>,
 }
 
-impl Watched {
+impl RevocationState {
     fn check(&self, peer: &PeerIdentity) -> Result<(), PeerIdentityError> {
         match self.names.get(&peer.name) {
             Some(good) if good.as_ref() != Some(&peer.serial) => Err(PeerIdentityError::Revoked {
@@ -32,32 +32,33 @@ impl Watched {
 }
 
 impl Revocations {
-    /// Lets a connection stand until its peer is revoked; closes it if he is already.
-    pub(super) fn admit(&self, connection: &Arc<Parts>) -> Result<(), PeerIdentityError> {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.check(connection.peer()).inspect_err(|error| connection.refuse(error))?;
-        // Who has gone is looked for when there is no room, so that it costs nothing by and large.
-        if known.standing.len() == known.standing.capacity() {
-            known.standing.retain(|one| one.strong_count() > 0);
+    /// Tracks a connection, to close it when its peer is revoked. Closes it at once if the peer already is.
+    pub(super) fn admit(&self, connection: &Arc<ConnectionInner>) -> Result<(), PeerIdentityError> {
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        state.check(connection.peer()).inspect_err(|error| connection.refuse(error))?;
+        // Prune only when the vector is full, so the cost is amortised.
+        if state.connections.len() == state.connections.capacity() {
+            state.connections.retain(|one| one.strong_count() > 0);
         }
-        known.standing.push(Arc::downgrade(connection));
+        state.connections.push(Arc::downgrade(connection));
         Ok(())
     }
 
-    /// Whether certificates of this name are not believed, but for one at most.
+    /// Whether the name is revoked. One later certificate of that name may still be valid.
     pub(super) fn has(&self, name: &str) -> bool {
         self.0.lock().unwrap_or_else(PoisonError::into_inner).names.contains_key(name)
     }
 
-    /// Closes the connections of those who are revoked now.
+    /// Adds revocations, and closes the connections of the revoked peers.
     pub(super) fn learn(&self, revoked: impl IntoIterator<Item = Revoked>) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        known.names.extend(revoked);
-        // The last one who holds a connection may be here, and not under the lock.
-        let standing: Vec<_> = known.standing.iter().filter_map(Weak::upgrade).collect();
-        let refused = standing.iter().filter_map(|one| Some((one, known.check(one.peer()).err()?)));
+        let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        state.names.extend(revoked);
+        // These may be the last references to connections, and must not be dropped under the lock.
+        let connections: Vec<_> = state.connections.iter().filter_map(Weak::upgrade).collect();
+        let refused =
+            connections.iter().filter_map(|one| Some((one, state.check(one.peer()).err()?)));
         let refused: Vec<_> = refused.collect();
-        drop(known);
+        drop(state);
         refused.into_iter().for_each(|(connection, error)| connection.refuse(&error));
     }
 }

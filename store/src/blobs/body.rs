@@ -1,14 +1,14 @@
-//! One blob: its files, and which of its [chunks](Chunk) are there.
+//! One blob's files, and the [state](ChunkState) of each of its chunks.
 //!
-//! Only what is proven is handed out, and it is never written again in that file: somebody may have it
-//! mapped. A complete file is sealed and not written at all. A chunk that turns out to be damaged is written
-//! into a new file, to which what is still whole is copied.
+//! Only verified chunks are handed out. Such a chunk is never overwritten in that file, because it may be mapped. A
+//! complete file is sealed (made read-only). To repair a damaged chunk, the intact chunks are copied into a new file
+//! (`body/renewal.rs`).
 //!
-//! Where room is needed, a chunk that nobody uses or has mapped (`body/space.rs`) becomes `Bare` again.
+//! When room is needed, a chunk that is neither in use nor mapped becomes `Unallocated` again (`body/space.rs`).
 //!
-//! A claim is set after the chunk was written, and nothing is synced: after a crash some claims are wrong.
-//! They are checked when the chunk is first used, by its hash. What was proven longer than [`BELIEVED`] ago is looked at
-//! again, by its checksum: disks spoil what they have, and say nothing.
+//! A *claim* is the entry's bit that says a chunk is there. It is set after the chunk was written, and nothing is
+//! synced, so some claims are wrong after a crash. A claimed chunk is hashed at its first use. After [`RECHECK_AFTER`], a
+//! chunk is checked again by its checksum, because disks corrupt data silently.
 
 use std::io;
 use std::ops::Range;
@@ -34,13 +34,14 @@ mod chunks;
 mod renewal;
 mod space;
 
-pub(super) use chunks::Chunk;
-use chunks::Chunks;
-pub(super) use space::Going;
+pub(super) use chunks::ChunkState;
+use chunks::ChunkStates;
+pub(super) use space::EvictedChunks;
 
-/// How long a chunk is handed out without another look. To read a gibibyte again takes some 0.2 s of a core.
-pub(super) const BELIEVED: Duration = Duration::from_secs(600);
+/// How long a verified chunk is handed out without another check. Rereading a gibibyte takes about 0.2 s of a core.
+pub(super) const RECHECK_AFTER: Duration = Duration::from_secs(600);
 
+/// A blob's files and chunk states, shared by the index and all handles.
 #[derive(Debug)]
 pub(super) struct Body {
     pub(super) id: BlobId,
@@ -50,33 +51,33 @@ pub(super) struct Body {
     pub(super) is_guest: bool,
     disk: Arc<dyn Disk>,
     checksums: Checksums,
-    /// Held by who writes to the file: the system lets in one at a time, and has the others spin until then.
+    /// Held while writing to the file. The kernel admits one writer at a time, and makes the others spin.
     writing: Mutex<()>,
     state: Mutex<State>,
-    /// A chunk is not being written any more, or is gone, or the file is not being renewed.
+    /// Signalled when writing or freeing a chunk, or renewing the file, has finished.
     written: Condvar,
-    /// Held by who takes space for chunks.
+    /// Held while allocating space for chunks.
     pub(super) taking: Mutex<()>,
 }
 
 #[derive(Debug)]
 struct State {
-    chunks: Chunks,
-    /// Counts the files that the blob has had: what was read from an earlier one says nothing of this one.
-    file: u64,
-    /// Since when what is proven is believed.
-    believed_since: Instant,
-    /// A new file is being made in place of this one: nothing is written or let go of, and what is here is read.
+    chunks: ChunkStates,
+    /// Increases when the file is renewed or chunks are evicted. A read from an earlier generation proves nothing.
+    generation: u64,
+    /// The start of the current [`RECHECK_AFTER`] period.
+    proven_since: Instant,
+    /// The file is being replaced. Meanwhile chunks can be read, but not written or evicted.
     renewing: bool,
-    /// All of it was there: the file is not written any more.
+    /// The file became complete and was made read-only.
     sealed: bool,
-    /// The names are gone, or another blob's.
+    /// The files were unlinked. Their paths may now belong to another `Body`.
     removed: bool,
-    /// Chunks that may not go, once for each who uses them.
+    /// Chunks protected from eviction: one range per `InUse`.
     used: Vec<Range<u32>>,
 }
 
-/// What became of a chunk that was to be written.
+/// The result of writing a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Written {
     /// It was written.
@@ -86,21 +87,21 @@ pub enum Written {
 }
 
 impl Body {
-    /// A blob whose files are there, with what is known of its chunks.
+    /// The blob's files must exist.
     pub(super) fn new(
         disk: Arc<dyn Disk>,
         paths: Paths,
         id: BlobId,
         manifest: Manifest,
-        chunks: Vec<Chunk>,
+        chunks: Vec<ChunkState>,
     ) -> Self {
-        let chunks = Chunks::new(chunks);
+        let chunks = ChunkStates::new(chunks);
         let sealed = chunks.are_all_here();
         let state = Mutex::new(State {
             chunks,
-            file: 0,
+            generation: 0,
             renewing: false,
-            believed_since: Instant::now(),
+            proven_since: Instant::now(),
             sealed,
             removed: false,
             used: Vec::new(),
@@ -111,7 +112,7 @@ impl Body {
         Self { id, manifest, paths, is_guest, disk, checksums, writing, state, written, taking }
     }
 
-    /// The same without an entry.
+    /// Marks it as a guest, which has no entry.
     pub(super) fn into_guest(self) -> Self {
         Self { is_guest: true, ..self }
     }
@@ -127,22 +128,22 @@ impl Body {
 
     /// Whether all of these chunks are here.
     pub(super) fn has(&self, chunks: Range<u32>) -> bool {
-        self.are_all(chunks, Chunk::is_here)
+        self.are_all(chunks, ChunkState::is_here)
     }
 
-    /// Whether all of these chunks are here and need not be looked at before they are handed out.
+    /// Whether all of these chunks are here and need no check before they are handed out.
     pub(super) fn has_proven(&self, chunks: Range<u32>) -> bool {
-        self.doubt(Instant::now());
-        self.are_all(chunks, |chunk| chunk == Chunk::Proven)
+        self.expire_proofs(Instant::now());
+        self.are_all(chunks, |chunk| chunk == ChunkState::Proven)
     }
 
-    fn are_all(&self, chunks: Range<u32>, so: impl Fn(Chunk) -> bool) -> bool {
+    fn are_all(&self, chunks: Range<u32>, so: impl Fn(ChunkState) -> bool) -> bool {
         let state = self.lock();
         let of = state.chunks.get(chunks.start as usize..chunks.end as usize);
         of.is_some_and(|of| of.iter().all(|chunk| so(*chunk)))
     }
 
-    /// Whether these are the bytes of a chunk.
+    /// Checks `bytes` against the length and hash of chunk `index`.
     pub(super) fn check_chunk(&self, index: u32, bytes: &[u8]) -> Result<(), WriteError> {
         self.check(index, bytes, || ChunkId::of(bytes))
     }
@@ -169,13 +170,13 @@ impl Body {
         }
     }
 
-    /// Whoever made the manifest may have hashed a chunk of another length.
+    /// The length needs its own check: the manifest's author may have hashed a chunk of another length.
     pub(super) fn has_length(&self, index: u32, bytes: &[u8]) -> bool {
         let range = self.manifest.range_of(index);
         range.is_some_and(|range| range.end - range.start == bytes.len() as u64)
     }
 
-    /// Writes a chunk, unless it is here. Waits while another thread writes it, or lets go of it.
+    /// Writes a chunk, unless it is here. Waits while another thread writes or frees it.
     pub(super) fn write_hashed(
         &self,
         index: u32,
@@ -190,34 +191,36 @@ impl Body {
                 return Err(WriteError::Gone { id });
             }
             match state.chunks[index as usize] {
-                Chunk::Proven => return Ok(Written::Before),
-                Chunk::Writing | Chunk::Going => state = self.wait(state),
-                Chunk::Damaged | Chunk::Bare | Chunk::Absent if state.renewing => {
+                ChunkState::Proven => return Ok(Written::Before),
+                ChunkState::Writing | ChunkState::Freeing => state = self.wait(state),
+                ChunkState::Damaged | ChunkState::Unallocated | ChunkState::Absent
+                    if state.renewing =>
+                {
                     state = self.wait(state);
                 }
-                Chunk::Claimed | Chunk::Doubted => {
+                ChunkState::Claimed | ChunkState::Stale => {
                     drop(state);
                     match self.read_chunk(index, &mut Buffer::take()) {
                         Ok(()) => return Ok(Written::Before),
                         Err(ReadError::Io { source, .. }) => return Err(io(source)),
-                        // It is not here any more, or the blob is not.
+                        // The chunk or the blob is gone now.
                         Err(_) => state = self.lock(),
                     }
                 }
-                Chunk::Damaged => state = self.renew(state).map_err(io)?,
-                // Where no space was taken the system takes it now, or says that there is none.
-                Chunk::Bare | Chunk::Absent => match self
+                ChunkState::Damaged => state = self.renew(state).map_err(io)?,
+                // If no space was allocated, the write allocates it or fails.
+                ChunkState::Unallocated | ChunkState::Absent => match self
                     .disk
                     .open(&self.paths.bytes, Access::Write)
                 {
                     Ok(file) => {
-                        state.chunks.set(index, Chunk::Writing);
+                        state.chunks.set(index, ChunkState::Writing);
                         break file;
                     }
-                    // It was sealed before a crash that took some of the claims.
+                    // The file was sealed, and then a crash lost some of the claims.
                     Err(error) if error.kind() == io::ErrorKind::PermissionDenied && !denied => {
                         denied = true;
-                        state.chunks.set(index, Chunk::Damaged);
+                        state.chunks.set(index, ChunkState::Damaged);
                     }
                     Err(error) => return Err(io(error)),
                 },
@@ -227,17 +230,18 @@ impl Body {
         self.write(index, &[chunk], &*file).map(|()| Written::Now)
     }
 
-    /// [`Self::write_hashed`] of two chunks that follow each other, in one go where neither is here.
+    /// [`Self::write_hashed`] for two consecutive chunks, in one system call if neither is here.
     pub(super) fn write_pair(&self, first: u32, pair: [Hashed<'_>; 2]) -> Result<(), WriteError> {
         let mut state = self.lock();
-        let is_free =
-            |index: u32| matches!(state.chunks[index as usize], Chunk::Bare | Chunk::Absent);
+        let is_free = |index: u32| {
+            matches!(state.chunks[index as usize], ChunkState::Unallocated | ChunkState::Absent)
+        };
         let are_free = is_free(first) && is_free(first + 1) && !state.renewing && !state.removed;
-        // Who writes them one by one says why it cannot be opened.
+        // If the file cannot be opened, `write_hashed` below reports the error.
         let file =
             are_free.then(|| self.disk.open(&self.paths.bytes, Access::Write).ok()).flatten();
         if let Some(file) = file {
-            (first..first + 2).for_each(|index| state.chunks.set(index, Chunk::Writing));
+            (first..first + 2).for_each(|index| state.chunks.set(index, ChunkState::Writing));
             drop(state);
             return self.write(first, &pair, &*file);
         }
@@ -245,7 +249,7 @@ impl Body {
         (first..).zip(pair).try_for_each(|(index, chunk)| self.write_hashed(index, chunk).map(drop))
     }
 
-    /// Writes one or two chunks that are this thread's to write.
+    /// Writes one or two chunks that this thread has marked `Writing`.
     fn write(
         &self,
         first: u32,
@@ -262,7 +266,7 @@ impl Body {
         };
         drop(turn);
         let mut state = self.lock();
-        let now = if written.is_ok() { Chunk::Proven } else { Chunk::Absent };
+        let now = if written.is_ok() { ChunkState::Proven } else { ChunkState::Absent };
         indices.clone().for_each(|index| state.chunks.set(index, now));
         self.written.notify_all();
         let id = self.id;
@@ -283,7 +287,7 @@ impl Body {
         Ok(())
     }
 
-    /// Reads a chunk into `bytes` if it is here and whole.
+    /// Reads a chunk into `bytes` if it is here and intact.
     pub(super) fn read_chunk(&self, index: u32, bytes: &mut Buffer) -> Result<(), ReadError> {
         let id = self.id;
         let (Some(range), Some(chunk)) = (self.manifest.range_of(index), self.chunk(index)) else {
@@ -292,35 +296,35 @@ impl Body {
         };
         loop {
             let state = self.lock();
-            let seen = (state.chunks[index as usize], state.file);
+            let seen = (state.chunks[index as usize], state.generation);
             if !seen.0.is_here() {
                 return Err(ReadError::Missing { id, index });
             }
             let file = self.open(&state)?;
             drop(state);
             let read = match file.read_at(bytes.sized(range.end - range.start), range.start) {
-                // That says nothing of the disk.
+                // A shortage of resources is no sign of damage.
                 Err(source) if is_shortage(&source) => return Err(self.unread(source)),
                 read => read,
             };
-            let whole = read.is_ok() && self.checksums.are_whole(index, bytes, &chunk);
+            let whole = read.is_ok() && self.checksums.are_intact(index, bytes, &chunk);
 
             let mut state = self.lock();
-            let now = (state.chunks[index as usize], state.file);
+            let now = (state.chunks[index as usize], state.generation);
             if whole {
                 if now == seen {
-                    state.chunks.set(index, Chunk::Proven);
+                    state.chunks.set(index, ChunkState::Proven);
                 }
                 return Ok(());
             }
             if now != seen {
-                // Something else stands there by now.
+                // The chunk has changed meanwhile: read it again.
                 continue;
             }
             let spoilt = match seen.0 {
-                // Nobody was handed it by this process.
-                Chunk::Claimed if !state.sealed => Chunk::Absent,
-                _ => Chunk::Damaged,
+                // This process never handed it out, so it can be overwritten in place.
+                ChunkState::Claimed if !state.sealed => ChunkState::Absent,
+                _ => ChunkState::Damaged,
             };
             state.chunks.set(index, spoilt);
             tracing::warn!(blob = %id, chunk = index, "a chunk is damaged on disk: it counts as missing");
@@ -329,20 +333,20 @@ impl Body {
         }
     }
 
-    /// Opens the file for reading, if these chunks are all here and whole. What was claimed is checked first. They stay
-    /// as long as the file is open, or mapped.
+    /// Opens the file for reading, if these chunks are all here and intact. Checks those that need it first. They are
+    /// protected from eviction while the file is open or mapped.
     pub(super) fn open_proven(&self, chunks: Range<u32>) -> Result<Arc<dyn DiskFile>, ReadError> {
-        self.doubt(Instant::now());
+        self.expire_proofs(Instant::now());
         loop {
             let state = self.lock();
             let of = |index: &u32| state.chunks[*index as usize];
             if let Some(index) = chunks.clone().find(|index| !of(index).is_here()) {
                 return Err(ReadError::Missing { id: self.id, index });
             }
-            let open: Vec<u32> = chunks.clone().filter(|index| of(index).is_open()).collect();
+            let open: Vec<u32> = chunks.clone().filter(|index| of(index).needs_check()).collect();
             if open.is_empty() {
                 let file = self.open(&state)?;
-                let noted = mapped::note(file.as_fd(), &self.bytes_of(&chunks));
+                let noted = mapped::mark(file.as_fd(), &self.bytes_of(&chunks));
                 return noted.map(|()| file).map_err(|source| self.unread(source));
             }
             drop(state);
@@ -350,23 +354,23 @@ impl Body {
         }
     }
 
-    /// Opens the file for reading, if all chunks are here, looked at or not. They stay as long as it is open.
+    /// Opens the file for reading if all chunks are here, checked or not. They are protected while it is open.
     pub(super) fn open_whole(&self) -> Result<Option<Arc<dyn DiskFile>>, ReadError> {
         let state = self.lock();
         if !state.chunks.are_all_here() {
             return Ok(None);
         }
         let file = self.open(&state)?;
-        let noted = mapped::note(file.as_fd(), &(0..self.manifest.bytes()));
+        let noted = mapped::mark(file.as_fd(), &(0..self.manifest.bytes()));
         noted.map(|()| Some(file)).map_err(|source| self.unread(source))
     }
 
-    /// Checks what is claimed of these chunks. One that turns out to be damaged counts as missing.
+    /// Checks those of these chunks that need it. A damaged chunk becomes missing, which is not an error.
     pub(super) fn prove_whole(&self, chunks: Range<u32>) -> Result<(), ReadError> {
-        self.doubt(Instant::now());
+        self.expire_proofs(Instant::now());
         let state = self.lock();
         let open: Vec<u32> =
-            chunks.filter(|index| state.chunks[*index as usize].is_open()).collect();
+            chunks.filter(|index| state.chunks[*index as usize].needs_check()).collect();
         drop(state);
         let next = AtomicU32::new(0);
         threads::run(open.len(), || {
@@ -381,12 +385,12 @@ impl Body {
         })
     }
 
-    /// What is proven is looked at again before it is next handed out, if it was believed for long.
-    pub(super) fn doubt(&self, now: Instant) {
+    /// If [`RECHECK_AFTER`] has passed, marks all verified chunks for another check.
+    pub(super) fn expire_proofs(&self, now: Instant) {
         let mut state = self.lock();
-        if now.saturating_duration_since(state.believed_since) >= BELIEVED {
-            state.believed_since = now;
-            state.chunks.doubt();
+        if now.saturating_duration_since(state.proven_since) >= RECHECK_AFTER {
+            state.proven_since = now;
+            state.chunks.expire_proofs();
         }
     }
 
@@ -395,8 +399,8 @@ impl Body {
         threads::run(claimed.len(), || {
             let mut bytes = Buffer::take();
             while let Some(index) = claimed.get(next.fetch_add(1, Ordering::Relaxed) as usize) {
-                // Somebody else may have looked at it meanwhile.
-                if self.lock().chunks[*index as usize] != Chunk::Proven {
+                // Another thread may have checked it meanwhile.
+                if self.lock().chunks[*index as usize] != ChunkState::Proven {
                     self.read_chunk(*index, &mut bytes)?;
                 }
             }
@@ -404,8 +408,8 @@ impl Body {
         })
     }
 
-    /// Notes in the entry what is here of the eight chunks around `index`. A claim that is not written is a
-    /// chunk that is fetched again after a restart.
+    /// Writes the entry's claim bits for the group of eight chunks that contains `index`. If that fails, the chunk is
+    /// only fetched again after a restart.
     fn claim(&self, state: &State, index: u32) {
         if state.removed {
             return;
@@ -423,7 +427,7 @@ impl Body {
     pub(super) fn note_used(&self, used: u64) {
         let state = self.lock();
         if !state.removed {
-            // Last uses only order the evictions.
+            // A failure only affects the eviction order.
             _ = self.note(&used.to_le_bytes(), entry::USED_OFFSET);
         }
     }
@@ -436,21 +440,21 @@ impl Body {
         }
     }
 
-    /// Takes away the right to write the complete file.
+    /// Makes the complete file read-only.
     fn seal(&self, file: &dyn DiskFile) {
         if let Err(error) = file.seal() {
             tracing::warn!(blob = %self.id, %error, "a complete blob's file stays writable");
         }
     }
 
-    /// Syncs bytes and entry, of a blob that is complete. The file that could not be.
+    /// Syncs the bytes and entry of a complete blob. An error names the file that failed.
     pub(super) fn sync(&self) -> Result<(), (PathBuf, io::Error)> {
         let state = self.lock();
         if state.removed {
             return Err((self.paths.bytes.clone(), io::ErrorKind::NotFound.into()));
         }
         if self.is_guest {
-            // Whoever brought it has seen to that.
+            // The caller of `adopt` is responsible for that.
             return Ok(());
         }
         let open = |path: &Path| {
@@ -462,7 +466,7 @@ impl Body {
         entry.sync().map_err(|error| (self.paths.entry.clone(), error))
     }
 
-    /// Removes the names. The open file, whose space is given back when it is dropped: that may take its time.
+    /// Unlinks the files. Returns the open data file: dropping it frees the space, which may be slow.
     pub(super) fn remove(&self) -> Option<Arc<dyn DiskFile>> {
         let mut state = self.lock();
         state.removed = true;
@@ -492,12 +496,12 @@ impl Body {
         self.manifest.chunks().get(index as usize).copied()
     }
 
-    /// Until a chunk is written or gone, or the file renewed.
+    /// Waits until a chunk is written or freed, or the file is renewed.
     fn wait<'a>(&self, state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
         self.written.wait(state).unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What is noted under the lock is whole after each statement, so a panic there leaves nothing half done.
+    /// Ignores poisoning: the state is consistent after each statement.
     fn lock(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -1,7 +1,7 @@
-//! What is known of each chunk of a blob.
+//! The state of each chunk of a blob.
 //!
 //! ```text
-//!    Bare ◄──────── its space is free ──────── Going ◄─── nobody uses it, and room is needed
+//!  Unallocated ◄─── its space is free ────── Freeing ◄─── nobody uses it, and room is needed
 //!     │                                           └─── it cannot be freed: Absent
 //!     │ space taken
 //!     ▼         bytes with its hash          written
@@ -15,56 +15,59 @@
 
 use std::ops::Deref;
 
-/// What is known of one.
+/// The state of one chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in super::super) enum Chunk {
-    /// Not here, and no space is taken for it.
-    Bare,
-    /// Not here; there is space for it.
+pub(in super::super) enum ChunkState {
+    /// Not here, and no space is allocated.
+    Unallocated,
+    /// Not here, but space is allocated.
     Absent,
     /// A thread writes it.
     Writing,
-    /// Not here any more; a thread gives its space back.
-    Going,
-    /// Said to be here by the entry that was found when the store was opened.
+    /// Evicted. A thread is freeing its space.
+    Freeing,
+    /// Here according to the entry, but not yet verified.
     Claimed,
-    /// Here: this process has written it, or has seen that its hash is right.
+    /// Here and verified: this process has written it or checked it.
     Proven,
-    /// It was proven, a while ago.
-    Doubted,
-    /// It was here, and the disk gave back something else. Its place is not written again.
+    /// Verified a while ago, and due for another check.
+    Stale,
+    /// The disk returned wrong bytes. It is never overwritten in this file.
     Damaged,
 }
 
-impl Chunk {
-    /// Whether it counts as here and has to be looked at before it is handed out.
-    pub(super) const fn is_open(self) -> bool {
+impl ChunkState {
+    /// Whether it counts as here but must be checked before it is handed out.
+    pub(super) const fn needs_check(self) -> bool {
         self.is_here() && !matches!(self, Self::Proven)
     }
 
     /// Whether it counts as here.
     pub(super) const fn is_here(self) -> bool {
         match self {
-            Self::Claimed | Self::Proven | Self::Doubted => true,
-            Self::Bare | Self::Absent | Self::Writing | Self::Going | Self::Damaged => false,
+            Self::Claimed | Self::Proven | Self::Stale => true,
+            Self::Unallocated | Self::Absent | Self::Writing | Self::Freeing | Self::Damaged => {
+                false
+            }
         }
     }
 }
 
-/// All of a blob's, and how many are here: a long blob has a million, and each that is written may be the last.
+/// The states of all chunks of a blob. Counts those that are here, because completeness is tested after each write and
+/// a blob may have a million chunks.
 #[derive(Debug, Clone)]
-pub(super) struct Chunks {
-    known: Vec<Chunk>,
+pub(super) struct ChunkStates {
+    known: Vec<ChunkState>,
     here: usize,
 }
 
-impl Chunks {
-    pub(super) fn new(known: Vec<Chunk>) -> Self {
+impl ChunkStates {
+    pub(super) fn new(known: Vec<ChunkState>) -> Self {
         let here = known.iter().filter(|chunk| chunk.is_here()).count();
         Self { known, here }
     }
 
-    pub(super) fn set(&mut self, index: u32, chunk: Chunk) {
+    pub(super) fn set(&mut self, index: u32, chunk: ChunkState) {
         let known = &mut self.known[index as usize];
         self.here += usize::from(chunk.is_here());
         self.here -= usize::from(known.is_here());
@@ -75,17 +78,17 @@ impl Chunks {
         self.here == self.known.len()
     }
 
-    /// What is proven has to be looked at again.
-    pub(super) fn doubt(&mut self) {
-        let proven = self.known.iter_mut().filter(|chunk| **chunk == Chunk::Proven);
-        proven.for_each(|chunk| *chunk = Chunk::Doubted);
+    /// Marks all verified chunks for another check.
+    pub(super) fn expire_proofs(&mut self) {
+        let proven = self.known.iter_mut().filter(|chunk| **chunk == ChunkState::Proven);
+        proven.for_each(|chunk| *chunk = ChunkState::Stale);
     }
 }
 
-impl Deref for Chunks {
-    type Target = [Chunk];
+impl Deref for ChunkStates {
+    type Target = [ChunkState];
 
-    fn deref(&self) -> &[Chunk] {
+    fn deref(&self) -> &[ChunkState] {
         &self.known
     }
 }
@@ -96,21 +99,25 @@ mod tests {
 
     #[test]
     fn it_knows_when_all_are_here() {
-        let mut chunks = Chunks::new(vec![Chunk::Claimed, Chunk::Bare, Chunk::Damaged]);
+        let mut chunks = ChunkStates::new(vec![
+            ChunkState::Claimed,
+            ChunkState::Unallocated,
+            ChunkState::Damaged,
+        ]);
         for (index, chunk, all) in [
-            (1, Chunk::Absent, false),
-            (1, Chunk::Proven, false),
-            (2, Chunk::Proven, true),
-            (0, Chunk::Proven, true),
-            (0, Chunk::Going, false),
-            (0, Chunk::Bare, false),
-            (0, Chunk::Proven, true),
+            (1, ChunkState::Absent, false),
+            (1, ChunkState::Proven, false),
+            (2, ChunkState::Proven, true),
+            (0, ChunkState::Proven, true),
+            (0, ChunkState::Freeing, false),
+            (0, ChunkState::Unallocated, false),
+            (0, ChunkState::Proven, true),
         ] {
             chunks.set(index, chunk);
             assert_eq!(chunks.are_all_here(), all, "{index}: {chunk:?}");
         }
-        chunks.doubt();
-        assert!(chunks.are_all_here() && chunks.iter().all(|chunk| chunk.is_open()));
-        assert!(Chunks::new(Vec::new()).are_all_here());
+        chunks.expire_proofs();
+        assert!(chunks.are_all_here() && chunks.iter().all(|chunk| chunk.needs_check()));
+        assert!(ChunkStates::new(Vec::new()).are_all_here());
     }
 }

@@ -1,29 +1,29 @@
-//! A new file in place of one with a damaged chunk, which somebody may have mapped and which is never written again.
+//! Replaces a file that has a damaged chunk. The old file may be mapped, so it is never overwritten.
 //!
-//! To copy a long blob takes a while. Meanwhile what is whole is read from the old file, and nobody who only wants to know
-//! what is here waits.
+//! Copying a long blob takes a while. Meanwhile intact chunks are read from the old file, and queries do not wait.
 
 use std::io;
 use std::path::Path;
 use std::sync::{Arc, MutexGuard};
 
 use super::super::blob::runs;
-use super::{Body, Chunk, State};
+use super::{Body, ChunkState, State};
 use crate::buffer::Buffer;
 use crate::disk::{Access, DiskFile};
 
 impl Body {
-    /// Copies what is whole into a new file, which takes the place of this one, where a damaged chunk stands. The
-    /// quota does not count both: it is rare, and soon over.
+    /// Copies the intact chunks into a new file, which replaces the old one. The quota does not count both files,
+    /// because this is rare and brief.
     pub(super) fn renew<'a>(
         &'a self,
         mut state: MutexGuard<'a, State>,
     ) -> io::Result<MutexGuard<'a, State>> {
-        let is_busy = |chunk: &Chunk| matches!(chunk, Chunk::Writing | Chunk::Going);
+        let is_busy =
+            |chunk: &ChunkState| matches!(chunk, ChunkState::Writing | ChunkState::Freeing);
         while state.renewing || state.chunks.iter().any(is_busy) {
             state = self.wait(state);
         }
-        if state.removed || !state.chunks.contains(&Chunk::Damaged) {
+        if state.removed || !state.chunks.contains(&ChunkState::Damaged) {
             return Ok(state);
         }
         state.renewing = true;
@@ -38,9 +38,11 @@ impl Body {
             if state.removed {
                 return Err(io::ErrorKind::NotFound.into());
             }
-            // Space was taken for some in the meantime.
+            // Some chunks were allocated during the copy.
             let taken = before.iter().zip(state.chunks.iter());
-            let taken = taken.map(|(before, now)| *before == Chunk::Bare && *now != Chunk::Bare);
+            let taken = taken.map(|(before, now)| {
+                *before == ChunkState::Unallocated && *now != ChunkState::Unallocated
+            });
             runs(taken, true).iter().try_for_each(|run| new.allocate(self.bytes_of(run)))?;
             self.disk.rename(path, &self.paths.bytes)?;
             Ok(whole)
@@ -54,19 +56,23 @@ impl Body {
         };
         for (index, whole) in (0..).zip(whole) {
             let now = match (whole, state.chunks[index as usize]) {
-                (true, _) => Chunk::Proven,
-                (false, Chunk::Bare) => Chunk::Bare,
-                (false, _) => Chunk::Absent,
+                (true, _) => ChunkState::Proven,
+                (false, ChunkState::Unallocated) => ChunkState::Unallocated,
+                (false, _) => ChunkState::Absent,
             };
             state.chunks.set(index, now);
         }
-        state.file += 1;
+        state.generation += 1;
         state.sealed = false;
         Ok(state)
     }
 
-    /// The new file, and which chunks are whole, and in it.
-    fn copy(&self, chunks: &[Chunk], path: &Path) -> io::Result<(Arc<dyn DiskFile>, Vec<bool>)> {
+    /// Returns the new file, and which chunks were intact and copied.
+    fn copy(
+        &self,
+        chunks: &[ChunkState],
+        path: &Path,
+    ) -> io::Result<(Arc<dyn DiskFile>, Vec<bool>)> {
         let old = self.disk.open(&self.paths.bytes, Access::Read)?;
         let new = match self.disk.create(path) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
@@ -76,7 +82,7 @@ impl Body {
             new => new?,
         };
         new.set_length(self.manifest.bytes())?;
-        for run in runs(chunks.iter().map(|chunk| *chunk != Chunk::Bare), true) {
+        for run in runs(chunks.iter().map(|chunk| *chunk != ChunkState::Unallocated), true) {
             new.allocate(self.bytes_of(&run))?;
         }
         let mut bytes = Buffer::take();
@@ -88,12 +94,12 @@ impl Body {
             };
             *copied = known.is_here()
                 && old.read_at(bytes.sized(range.end - range.start), range.start).is_ok()
-                && self.checksums.are_whole(index, &bytes, &chunk);
+                && self.checksums.are_intact(index, &bytes, &chunk);
             if *copied {
                 new.write_at(&bytes, range.start)?;
             }
         }
-        // What was durable of the old file has to be so of the new one, before it takes its name.
+        // The old file may have been durable, so the new one must be before it replaces it.
         new.sync()?;
         Ok((new, copied))
     }
