@@ -1,4 +1,4 @@
-//! What may be typed, and nothing more: no file is read and no name resolved here.
+//! The command line. Parsing reads no file and resolves no name, except for `--config` (see `file`).
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -28,7 +28,7 @@ pub(crate) use trust::{
     CreateToken, Identity, Join, JoinScript, RevokeIdentity, RevokeToken, Spot, Token,
 };
 
-/// How long a question is asked if nobody says, in seconds.
+/// The default of `--patience`, in seconds.
 const PATIENCE: &str = "6";
 
 /// All hands on deck: a cluster that runs `delayed` calls of Rust programs.
@@ -44,7 +44,7 @@ pub(crate) struct Arguments {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
-    /// Make a new cluster's certificate authority and identities
+    /// Create the certificate authority and identities of a new cluster
     Init(Init),
     /// Run a coordinator until SIGTERM or Ctrl-C
     Coordinator(Coordinator),
@@ -54,62 +54,61 @@ pub(crate) enum Command {
     Dev(Dev),
     /// Show coordinators, workers and totals
     Status(Query),
-    /// List the jobs that run, and those that are over
+    /// List running and finished jobs
     Jobs(Query),
     /// Show a job and its batches
     Job(QueryJob),
-    /// Say why a task is not running, or what became of it
+    /// Explain why a task is not running, or how it ended
     Explain(QueryTask),
-    /// Print links that log you in to the pages of the coordinators, each good for one use
+    /// Print single-use login links for the coordinators' dashboards
     Dashboard(Query),
     /// List the blobs that workers hold or programs offer
     Blobs(Query),
-    /// Look at the results that functions with `#[task(cache)]` have left, or remove them
+    /// List or remove the cached results of functions with `#[task(cache)]`
     #[command(subcommand)]
     Cache(Cache),
-    /// Cancel a job, a batch, a group of tasks or one of them
+    /// Cancel a job, a batch, a group of tasks or a single task
     Cancel(Cancel),
-    /// Make, list and revoke tokens, for which machines and programs get their identities
+    /// Create, list and revoke the tokens with which machines and programs get their identities
     #[command(subcommand)]
     Token(Token),
-    /// List who may come in, or keep somebody out
+    /// List or revoke identities
     #[command(subcommand)]
     Identity(Identity),
-    /// Add, remove or replace a coordinator while the cluster works
+    /// Add, remove or replace a coordinator while the cluster runs
     #[command(subcommand)]
     Member(Member),
-    /// Say whether coordinators and workers can be stopped now without stopping the cluster
+    /// Check whether coordinators and workers can be stopped now without stopping the cluster
     SafeToStop(SafeToStop),
-    /// Found the cluster again from what one coordinator has, where a majority of them is lost for good
+    /// Rebuild the cluster from one coordinator's data, after a majority is lost for good
     Recover(Recover),
-    /// Get an identity for programs on this machine, for a token
+    /// Use a token to get an identity for programs on this machine
     Join(Join),
-    /// Print what a cloud gives to new machines as user-data, so that they join as workers at their first boot
+    /// Print a cloud user-data script that makes new machines join as workers at first boot
     JoinScript(JoinScript),
-    /// Print what a shell completes this command with
+    /// Print a shell completion script
     #[command(hide = true)]
     Completions { shell: Shell },
 }
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Cache {
-    /// List the functions, each version apart: what they take, and what they have saved
+    /// List each version of each cached function, with its size and the time it has saved
     Ls(QueryCache),
-    /// Add them up, by owner and namespace
+    /// Show totals by owner and namespace
     Stat(QueryCache),
-    /// Remove results: all, or as much as is said, those first that were used longest ago
+    /// Remove results: all of them, or the least recently used down to a limit
     ///
-    /// What short ones have taken of the disk is used for the next, and not given back: remove the directory for that, when
-    /// nothing runs that uses it.
+    /// The disk space of short results is reused, not freed. To free it, remove the directory while nothing uses it.
     Clear(Clear),
 }
 
-/// Whose results: a cluster's, or those of programs that run without one.
+/// Selects a cache: a cluster's, or that of programs that run without one.
 #[derive(Debug, Args)]
 #[command(mut_arg("cluster", |cluster| cluster.required(false)))]
 pub(crate) struct QueryCache {
-    /// The directory where programs without a cluster keep results [default, if no cluster is named: what
-    /// ALLHANDS_CACHE names, else `allhands` in the user's cache folder]
+    /// The cache directory of programs without a cluster [default, if no cluster is named: ALLHANDS_CACHE, else `allhands` in
+    /// the user's cache folder]
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: Option<PathBuf>,
     #[command(flatten)]
@@ -118,19 +117,19 @@ pub(crate) struct QueryCache {
 
 #[derive(Debug, Args)]
 pub(crate) struct Clear {
-    /// Only those of this function, in all its versions, as `allhands cache ls` names it
+    /// Only results of this function, in all versions, as `allhands cache ls` names it
     #[arg(long, value_name = "NAME")]
     pub(crate) function: Option<String>,
-    /// Only those of this namespace; with --function: where it is, if not in the unnamed one
+    /// Only results in this namespace; with --function, the function's namespace if it has one
     #[arg(long, value_name = "NAME")]
     pub(crate) namespace: Option<String>,
-    /// Leave so many results
+    /// Keep this many results
     #[arg(long, value_name = "N")]
     pub(crate) keep: Option<u64>,
-    /// Leave so many bytes, as in `2GiB`
+    /// Keep this many bytes, as in `2GiB`
     #[arg(long, value_name = "BYTES", value_parser = resource::some_bytes)]
     pub(crate) keep_bytes: Option<u64>,
-    /// Remove only what was computed longer ago than this, as in `12h`
+    /// Remove only results that are older than this, as in `12h`
     #[arg(long, value_name = "TIME", value_parser = resource::time)]
     pub(crate) older_than: Option<Duration>,
     #[command(flatten)]
@@ -138,7 +137,7 @@ pub(crate) struct Clear {
 }
 
 impl Command {
-    /// Whether it runs on and on, so that its log says what happens.
+    /// Whether the command is a daemon. Daemons log more by default.
     pub(crate) const fn is_daemon(&self) -> bool {
         matches!(self, Self::Coordinator(_) | Self::Worker(_))
     }
@@ -146,12 +145,12 @@ impl Command {
 
 #[derive(Debug, Args)]
 pub(crate) struct Init {
-    /// The directory to make: it must be new or empty, unless identities are added
+    /// The directory to create; it must be new or empty, unless identities are added
     pub(crate) dir: PathBuf,
     /// How many coordinators: 1, 3 or 5
     #[arg(long, value_name = "N", default_value = "3", value_parser = voters)]
     pub(crate) coordinators: u32,
-    /// Where coordinators 1, 2, … will listen; goes into the file DIR/cluster for programs and commands
+    /// The addresses of coordinators 1, 2, …; written to DIR/cluster for programs and commands
     #[arg(
         long,
         value_name = "HOST:PORT,…",
@@ -163,11 +162,11 @@ pub(crate) struct Init {
     /// How many workers: worker-1, worker-2, …
     #[arg(long, value_name = "N", default_value_t = 1)]
     pub(crate) workers: u32,
-    /// Add an identity to the existing authority in DIR, as in `worker:rack-7`; or what coordinators need to take tokens:
-    /// `issuer`; repeatable
+    /// Add an identity to the existing authority in DIR, as in `worker:rack-7`, or the `issuer` that coordinators need to
+    /// accept tokens; repeatable
     #[arg(long, value_name = "ROLE:NAME|issuer", conflicts_with_all = ["coordinators", "at", "workers"])]
     pub(crate) add: Vec<String>,
-    /// For how many days the identities are valid
+    /// How many days the identities are valid
     #[arg(long, value_name = "N", default_value_t = IDENTITY_DAYS, value_parser = days())]
     pub(crate) days: u32,
     /// Print JSON
@@ -177,7 +176,7 @@ pub(crate) struct Init {
 
 #[derive(Debug, Args)]
 pub(crate) struct Coordinator {
-    /// Which coordinator this is: its identity must be `coordinator-ID`
+    /// This coordinator's number; its identity must be `coordinator-ID`
     #[arg(long, value_name = "ID", value_parser = coordinator_id)]
     pub(crate) id: CoordinatorId,
     /// The folder of its identity, which `allhands init` made
@@ -186,45 +185,45 @@ pub(crate) struct Coordinator {
     /// The UDP address to listen on
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub(crate) listen: SocketAddr,
-    /// Where its log, segments and programs lie
+    /// The directory for its log, segments and programs
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: PathBuf,
-    /// All coordinators of the cluster, this one included. New ones found it together, or wait for `allhands member add`
+    /// All coordinators, including this one. New ones form a cluster together, or wait for `allhands member add`
     #[arg(
         long, value_name = "ID=HOST:PORT,…", value_delimiter = ',', required = true,
         value_parser = member
     )]
     pub(crate) members: Vec<(CoordinatorId, String)>,
-    /// The UDP address at which it passes on the data of programs and workers that cannot reach each other [default: that of
-    /// --listen, at the next port]
+    /// The UDP address at which it relays data between programs and workers that cannot reach each other [default: the next
+    /// port after --listen]
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub(crate) data_listen: Option<SocketAddr>,
-    /// The data that it had is lost for good: begin with an empty DIR, and copy what the other coordinators have
+    /// This coordinator's data is lost for good: start with an empty DIR, and copy from the other coordinators
     #[arg(long)]
     pub(crate) data_lost: bool,
-    /// What cached results may take on its disk, as in `40GiB`: what was used longest ago goes then
+    /// Disk space for cached results, as in `40GiB`; the least recently used are evicted
     #[arg(long, value_name = "BYTES", default_value = "10GiB", value_parser = resource::some_bytes)]
     pub(crate) cache_bytes: u64,
-    /// What those of one namespace may take of that; else as much as all
+    /// The most of that space that one namespace may use [default: all of it]
     #[arg(long, value_name = "BYTES", value_parser = resource::some_bytes)]
     pub(crate) cache_namespace_bytes: Option<u64>,
-    /// When a write is acknowledged: on the disks of a majority, or in their kernels
+    /// When a write is acknowledged: once a majority has it on disk (`disk`), or in the kernel (`process`)
     #[arg(long, value_enum, default_value_t = DurabilityName::Disk)]
     pub(crate) durability: DurabilityName,
-    /// How long jobs that are over are kept; `0` keeps none
+    /// How long finished jobs are kept; `0` keeps none
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = resource::time)]
     pub(crate) history: Duration,
-    /// What they may take on its disk: the oldest go then
+    /// Disk space for finished jobs; the oldest are removed first
     #[arg(long, value_name = "BYTES", default_value = "1GiB", value_parser = resource::some_bytes)]
     pub(crate) history_bytes: u64,
-    /// Serve the dashboard, /healthz and /metrics (Prometheus) here; a port alone is one of loopback. On any other address the
+    /// Serve the dashboard, /healthz and /metrics (Prometheus) here; a port alone means loopback. On any other address the
     /// dashboard needs TLS and a login
     #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = http)]
     pub(crate) http: Option<SocketAddr>,
-    /// The certificate that browsers are shown, as PEM [default: the coordinator's own, which they warn of]
+    /// The TLS certificate for browsers, as PEM [default: the coordinator's own, which browsers warn about]
     #[arg(long, value_name = "FILE", requires_all = ["http", "http_key"])]
     pub(crate) http_cert: Option<PathBuf>,
-    /// Its key
+    /// The private key of that certificate
     #[arg(long, value_name = "FILE", requires = "http_cert")]
     pub(crate) http_key: Option<PathBuf>,
     #[command(flatten)]
@@ -235,7 +234,7 @@ pub(crate) struct Coordinator {
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Worker {
-    /// All coordinators of the cluster; or a command that prints them, as in `exec:cloud-tool list`
+    /// All coordinators of the cluster, or a command that prints them, as in `exec:cloud-tool list`
     #[arg(
         long, visible_alias = "join", value_name = "HOST:PORT,…", required = true,
         value_parser = addresses
@@ -244,39 +243,38 @@ pub(crate) struct Worker {
     /// The folder of its identity, which `allhands init` made [default: `identity` in --dir]
     #[arg(long, value_name = "DIR")]
     pub(crate) identity: Option<PathBuf>,
-    /// What `allhands token create` printed: gets the identity if it is not there yet
+    /// A token from `allhands token create`, used to get the identity if there is none yet
     #[arg(long, value_name = "TOKEN")]
     pub(crate) token: Option<JoinToken>,
-    /// Where its programs, chunk store and scratch directories lie
+    /// The directory for its programs and chunk store
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: PathBuf,
-    /// The UDP address on which it gives chunks to workers and takes them from clients [default: the address
-    /// by which it reaches the coordinators, any port]
+    /// The UDP address on which it exchanges chunks with workers and clients [default: the address from which it reaches the
+    /// coordinators, any port]
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub(crate) data_listen: Option<SocketAddr>,
-    /// Where others reach that, if elsewhere: behind an address translation, say; repeatable
+    /// The data address to announce to others, if it differs, for example behind NAT; repeatable
     #[arg(long = "data-address", value_name = "HOST:PORT", value_parser = address)]
     pub(crate) data_addresses: Vec<String>,
-    /// How much its chunk store may take, as in `40GiB` [default: half of what is free on its disk, counting
-    /// what the store has taken]
+    /// Disk space for its chunk store, as in `40GiB` [default: half of the free space, counting the store's own as free]
     #[arg(long, value_name = "BYTES", value_parser = resource::some_bytes)]
     pub(crate) store_bytes: Option<u64>,
-    /// Take nothing by file from programs and workers of this machine, and give them nothing: all comes over the network
+    /// Share no files with programs and workers on this machine; transfer everything over the network
     #[arg(long)]
     pub(crate) apart: bool,
     /// How many tasks run at once [default: the cores that it may use]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) slots: Option<u32>,
-    /// What people call it [default: the host's name]
+    /// The worker's name [default: the host name]
     #[arg(long, value_name = "NAME")]
     pub(crate) name: Option<String>,
-    /// What it has besides slots, as in `gpu=1` or `memory=8GiB`; repeatable
+    /// A resource that it offers besides slots, as in `gpu=1` or `memory=8GiB`; repeatable
     #[arg(long = "resource", value_name = "NAME=COUNT")]
     pub(crate) resources: Vec<Resource>,
-    /// Whom tasks run as, where this runs as root; they must be able to reach --dir
+    /// The user that tasks run as, if the worker runs as root; that user must be able to reach --dir
     #[arg(long, value_name = "NAME|UID:GID")]
     pub(crate) user: Option<User>,
-    /// How long it looks for a coordinator that takes its results, once it was asked to end and there is none
+    /// When asked to stop while no coordinator is reachable, how long it keeps trying to deliver its results
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = resource::time)]
     pub(crate) leave_after: Duration,
     #[command(flatten)]
@@ -285,17 +283,17 @@ pub(crate) struct Worker {
     pub(crate) tether: Tether,
 }
 
-/// Of a process that must not outlive who started it: those of `allhands dev`, and that of a test.
+/// The flag of a process that must not outlive its parent: a child of `allhands dev`, or of a test.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Tether {
-    /// End with this process, and when standard input ends
+    /// Exit when this process does, or when standard input closes
     #[arg(long = "tether", value_name = "PID", hide = true)]
     pub(crate) parent: Option<u32>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Dev {
-    /// Identities, data and logs; a directory of an earlier run continues its cluster
+    /// The directory for identities, data and logs; that of an earlier run continues its cluster
     #[arg(long, value_name = "DIR", default_value = "allhands-dev")]
     pub(crate) dir: PathBuf,
     /// How many coordinators: 1, 3 or 5 [default: 3, or as many as DIR has]
@@ -307,24 +305,25 @@ pub(crate) struct Dev {
     /// Slots of each worker [default: its share of the cores]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) slots: Option<u32>,
-    /// Workers that share no files, as if each had a machine of its own
+    /// Workers share no files, as if each had its own machine
     #[arg(long)]
     pub(crate) apart: bool,
-    /// When a write is acknowledged: on the disks of a majority, or in their kernels
+    /// When a write is acknowledged: once a majority has it on disk (`disk`), or in the kernel (`process`)
     #[arg(long, value_enum, default_value_t = DurabilityName::Disk)]
     pub(crate) durability: DurabilityName,
-    /// Print where each coordinator serves /metrics (Prometheus), and fail if one cannot: on its own port, over TCP
+    /// Print where each coordinator serves /metrics (Prometheus), and fail if one cannot; each uses its own port number, over
+    /// TCP
     #[arg(long)]
     pub(crate) http: bool,
     #[command(flatten)]
     pub(crate) tether: Tether,
 }
 
-/// Of every command that asks a cluster.
+/// The flags of every command that queries a cluster.
 #[derive(Debug, Args)]
 pub(crate) struct Query {
-    /// The coordinators, `exec:` and a command that prints them, or the directory that `allhands init` or `allhands dev`
-    /// made
+    /// The coordinators' addresses, `exec:` and a command that prints them, or the directory that `allhands init` or `allhands
+    /// dev` made
     #[arg(
         long, env = CLUSTER_VARIABLE, value_name = "HOST:PORT,…|DIR",
         value_parser = OsStringValueParser::new().try_map(cluster), required = true
@@ -334,7 +333,7 @@ pub(crate) struct Query {
     /// ALLHANDS_IDENTITY]
     #[arg(long, value_name = "DIR")]
     pub(crate) identity: Option<PathBuf>,
-    /// How long to try, in seconds: a cluster that elects a leader takes up to 2
+    /// How long to keep trying, in seconds; electing a leader takes up to 2
     #[arg(long, value_name = "SECONDS", default_value = PATIENCE, value_parser = seconds)]
     pub(crate) patience: Duration,
     /// Print JSON
@@ -343,7 +342,7 @@ pub(crate) struct Query {
 }
 
 impl Query {
-    /// What `--cluster DIR` means.
+    /// The equivalent of `--cluster DIR`.
     pub(crate) fn of_directory(directory: &Path) -> Self {
         let patience = seconds(PATIENCE).unwrap_or_default();
         Self { cluster: Some(directory.into()), identity: None, patience, json: false }
@@ -352,21 +351,21 @@ impl Query {
 
 #[derive(Debug, Args)]
 pub(crate) struct QueryJob {
-    /// Which, as `allhands jobs` lists it
+    /// The job's number, as `allhands jobs` lists it
     pub(crate) job: JobId,
-    /// Draw when its tasks waited and ran, also of one that is over; with --json all that is recorded
+    /// Draw when its tasks waited and ran, also for a finished job; with --json, print the whole record
     #[arg(long)]
     pub(crate) timeline: bool,
-    /// Print its tasks and what joins them as a graph for Graphviz: `allhands job 3 --graph | dot -Tsvg`
+    /// Print its tasks and their dependencies for Graphviz: `allhands job 3 --graph | dot -Tsvg`
     #[arg(long, conflicts_with = "timeline")]
     pub(crate) graph: bool,
-    /// Print the lines that its tasks have logged last, also of one that is over
+    /// Print the latest log lines of its tasks, also for a finished job
     #[arg(long, conflicts_with_all = ["timeline", "graph"])]
     pub(crate) logs: bool,
     /// Write all its attempts to a file for Perfetto (ui.perfetto.dev)
     #[arg(long, value_name = "FILE", conflicts_with_all = ["timeline", "graph", "logs"])]
     pub(crate) trace: Option<PathBuf>,
-    /// How many rows of the timeline to show: the last ones
+    /// Show the last N rows of the timeline
     #[arg(long, value_name = "N", default_value = "200", requires = "timeline")]
     pub(crate) rows: usize,
     #[command(flatten)]
@@ -375,7 +374,7 @@ pub(crate) struct QueryJob {
 
 #[derive(Debug, Args)]
 pub(crate) struct QueryTask {
-    /// Which: BATCH:INDEX, with a batch that `allhands job` lists
+    /// The task, as BATCH:INDEX; `allhands job` lists the batches
     pub(crate) task: TaskId,
     #[command(flatten)]
     pub(crate) query: Query,
@@ -386,19 +385,19 @@ pub(crate) struct Cancel {
     /// A job, a batch that `allhands job` lists, or one execution
     #[arg(value_name = "JOB|BATCH|BATCH:INDEX")]
     pub(crate) target: Target,
-    /// Of a job only the tasks of this group, which `allhands job` shows
+    /// Cancel only the job's tasks in this group, which `allhands job` shows
     #[arg(long, value_name = "NAME")]
     pub(crate) group: Option<String>,
     #[command(flatten)]
     pub(crate) query: Query,
 }
 
-/// Whom tasks run as.
+/// The user that tasks run as.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum User {
-    /// A user and a group.
+    /// A user id and a group id.
     Numbers(u32, u32),
-    /// One that the system knows, with its group.
+    /// A user name. The group is that user's primary group.
     Name(String),
 }
 
@@ -417,7 +416,7 @@ impl std::str::FromStr for User {
     }
 }
 
-/// What can be cancelled: a job (a number), a batch (32 hexadecimal digits), or an execution (a batch, and which of it).
+/// What can be cancelled: a job (a number), a batch (32 hexadecimal digits), or an execution (`BATCH:INDEX`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Target {
     Job(JobId),
@@ -486,7 +485,7 @@ fn address(text: &str) -> Result<String, String> {
     place::check(text).map(|_| text.to_owned()).map_err(|error| error.to_string())
 }
 
-/// A list of them, or a command that prints it, as it was typed.
+/// Checks a list of addresses, or a command that prints one, and returns it unchanged.
 fn addresses(text: &str) -> Result<String, String> {
     place::check_list(text).map(|()| text.to_owned()).map_err(|error| error.to_string())
 }
@@ -496,14 +495,14 @@ fn days() -> RangedU64ValueParser<u32> {
     RangedU64ValueParser::new().range(1..=u64::from(AUTHORITY_DAYS))
 }
 
-/// A variable that is set to nothing names no cluster.
+/// Rejects an empty value, such as an empty environment variable.
 fn cluster(text: OsString) -> Result<OsString, &'static str> {
     let wrong = "it names no cluster: expected HOST:PORT,HOST:PORT,…, or the directory that \
                  `allhands init` or `allhands dev` made, as --cluster or ALLHANDS_CLUSTER";
     if text.to_string_lossy().trim().is_empty() { Err(wrong) } else { Ok(text) }
 }
 
-/// A coordinator's number is the low half of what orders leaders.
+/// Parses a coordinator's number. It is limited because it forms the low half of the value that orders leaders.
 fn coordinator_id(text: &str) -> Result<CoordinatorId, &'static str> {
     let id: u16 = text.parse().map_err(|_| "expected a number from 1 to 65535")?;
     if id == 0 { Err("coordinators are numbered from 1") } else { Ok(CoordinatorId(id.into())) }
@@ -515,7 +514,7 @@ fn seconds(text: &str) -> Result<Duration, &'static str> {
     seconds.or_else(|| resource::time(text).ok()).ok_or(wrong)
 }
 
-/// Prints what `shell` is to read to complete the command's arguments.
+/// Prints the completion script for `shell`.
 pub(crate) fn completions(shell: Shell) -> anyhow::Result<()> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Arguments::command(), "allhands", &mut script);

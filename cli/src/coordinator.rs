@@ -1,6 +1,6 @@
-//! `allhands coordinator`: arguments into a configuration, and a coordinator until somebody ends it.
+//! `allhands coordinator`: builds the configuration, and runs a coordinator until it is stopped.
 //!
-//! Two lines go to standard output: that it serves, and, once that is known for certain, whom it follows.
+//! It prints to standard output when it is ready, what it is waiting for, and who leads once that has settled.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
@@ -23,21 +23,20 @@ use crate::args::Coordinator;
 use crate::directory::{self, PRIVATE};
 use crate::{http, operator, output, service, shutdown};
 
-/// Longer than an election, and than it takes to notice that a leader is gone: what was true for so long
+/// How long a state must last before it is printed. Longer than an election plus the detection of a lost leader, so the state
 /// is not left over from before a restart.
 const SETTLED: Duration = Duration::from_secs(2);
 
-/// The entry that says who has founded the cluster.
+/// The log entry that lists the founding members.
 const FOUNDING: LogIndex = LogIndex(0);
 
 pub(crate) fn run(command: &Coordinator) -> anyhow::Result<()> {
     command.tether.tie()?;
     let config = config(command)?;
-    // Before anything in it is opened: that may cut what another process is writing.
+    // Lock before opening anything: opening may truncate a file that another process is writing.
     let _lock = directory::lock(&command.dir, "lock", "a coordinator")?;
-    // One loop, one thread. A proposal passes through some twenty tasks that each do a few microseconds of
-    // work: to hand them from thread to thread costs more than the work. What waits for a disk has threads
-    // of its own.
+    // One thread. A proposal passes through some twenty tasks of a few microseconds each, so handing it between threads would
+    // cost more than the work. Disk I/O has its own threads.
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let shutdown = shutdown::on_signals()?;
         serve(config, command, shutdown).await
@@ -58,7 +57,7 @@ fn config(command: &Coordinator) -> anyhow::Result<Config> {
         command.id
     );
     directory::make(&command.dir, PRIVATE)?;
-    // Also where the directory was there before, and is anybody's to read.
+    // These are private even if the directory already existed and is world-readable.
     for inner in ["raft", "segments", "programs", "cache", "history"] {
         directory::make(&command.dir.join(inner), PRIVATE)?;
     }
@@ -78,7 +77,7 @@ fn config(command: &Coordinator) -> anyhow::Result<Config> {
     })
 }
 
-/// Whether these can be the coordinators of a cluster.
+/// Checks that `members` is a valid set of coordinators.
 fn check(members: &[(CoordinatorId, String)]) -> anyhow::Result<()> {
     let ids: BTreeSet<_> = members.iter().map(|(id, _)| id).collect();
     let places: BTreeSet<_> = members.iter().map(|(_, place)| place).collect();
@@ -92,7 +91,7 @@ fn check(members: &[(CoordinatorId, String)]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The port behind that of `listen`: any, where that is any.
+/// The address with the port after that of `listen`. Port 0 (any) stays 0.
 fn next_port(listen: SocketAddr) -> SocketAddr {
     let port = if listen.port() == 0 { 0 } else { listen.port().checked_add(1).unwrap_or(0) };
     SocketAddr::new(listen.ip(), port)
@@ -148,13 +147,13 @@ async fn serve(
     ended
 }
 
-/// Says for what a coordinator waits that does not take part yet, each time that it is something else.
+/// Prints what a coordinator that is not yet admitted is waiting for, whenever that changes.
 async fn announce_admission(config: &Config, coordinator: &Running) -> anyhow::Result<()> {
     let own = config.id;
     let mut admission = coordinator.admission();
     loop {
         let now = *admission.borrow_and_update();
-        // While a cluster starts, the others are there in a moment.
+        // Skip short waits, as when a whole cluster starts.
         if let Ok(changed) = timeout(SETTLED, admission.changed()).await {
             if changed.is_err() {
                 return Ok(());
@@ -184,14 +183,14 @@ async fn announce_admission(config: &Config, coordinator: &Running) -> anyhow::R
     }
 }
 
-/// Where others reach this coordinator, as it was told.
+/// This coordinator's address according to `--members`.
 fn place(config: &Config) -> &str {
     let own = config.members.iter().find(|(id, _)| *id == config.id);
     own.map_or("HOST:PORT", |(_, place)| place.name())
 }
 
-/// Compares `--members` with what the log says, which alone decides who the coordinators are. Once they have changed, a list
-/// may be older or newer than that.
+/// Compares `--members` with the membership in the log, which is authoritative. A difference is an error only if the membership
+/// has never changed; after a change the flag may be older or newer than the log.
 async fn check_members(config: &Config, coordinator: &Running) -> anyhow::Result<()> {
     let members = coordinator.members().await?;
     let known: BTreeSet<_> = members.all.iter().map(|one| one.coordinator).collect();
@@ -216,14 +215,14 @@ impl Display for Ids<'_> {
     }
 }
 
-/// Says who leads, once that has settled; before, once, that nobody does.
+/// Prints who leads, once that has settled. Until then, prints once that there is no majority.
 async fn announce(config: &Config, coordinator: &Running) -> anyhow::Result<()> {
     let own = config.id;
     let mut leadership = coordinator.leadership();
     let mut waits = false;
     loop {
         let Leadership { leader, am_leader } = *leadership.borrow_and_update();
-        // Who has heard a majority leads. All else may be out of date.
+        // A leader has heard from a majority. Any other state may be stale.
         if !am_leader && let Ok(changed) = timeout(SETTLED, leadership.changed()).await {
             changed.context("the coordinator has ended")?;
             continue;
@@ -247,7 +246,7 @@ async fn announce(config: &Config, coordinator: &Running) -> anyhow::Result<()> 
     }
 }
 
-/// How many coordinators answer, this one included, and of how many.
+/// The number of coordinators that answer, including this one, and the number of all.
 async fn answering(config: &Config, coordinator: &Running) -> anyhow::Result<(usize, usize)> {
     let any = SocketAddr::new(config.listen.ip(), 0);
     let endpoint = Endpoint::bind(config.identity.clone(), any)?;

@@ -1,7 +1,7 @@
-//! `allhands dev`: a whole cluster on this machine, every part a process of its own.
+//! `allhands dev`: a whole cluster on this machine, with one process per coordinator and worker.
 //!
-//! [`home`] is what stays on disk from run to run, [`family`] the processes of this run. They end with
-//! this process, however it ends; nothing that ends before is started again.
+//! [`dev_dir`] is the directory that persists between runs; [`supervisor`] owns the processes of this run. They end with this
+//! process, however it ends. A process that exits earlier is not restarted.
 
 use std::collections::BTreeSet;
 use std::future::Future;
@@ -30,10 +30,10 @@ use home::Home;
 /// How long the cluster may take until a leader is elected and the workers are registered.
 const READY_DEADLINE: Duration = Duration::from_secs(30);
 
-/// Between two looks at whether the workers are there.
+/// The polling interval while waiting for the workers.
 const LOOK: Duration = Duration::from_millis(50);
 
-/// The children are tied to the thread that starts them, so all of it runs on the main one.
+/// Runs on the main thread only, because children are killed when the thread that started them ends.
 pub(crate) fn run(command: &Dev, own: &Own) -> anyhow::Result<()> {
     command.tether.tie()?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {

@@ -1,4 +1,4 @@
-//! Directories of data: who may look into them, and which process works there.
+//! Creates and locks data directories.
 
 use std::fs::{DirBuilder, File, TryLockError};
 use std::os::unix::fs::DirBuilderExt;
@@ -7,13 +7,13 @@ use std::path::Path;
 use allhands_store::lock;
 use anyhow::{Context, bail};
 
-/// Arguments and results of other people's tasks are nobody else's business.
+/// Owner only: the directories hold the arguments and results of users' tasks.
 pub(crate) const PRIVATE: u32 = 0o700;
 
-/// Others may pass through to what they are told of, and see nothing else.
+/// Other users may reach paths that they know, but not list the directory.
 pub(crate) const PASSABLE: u32 = 0o711;
 
-/// Makes `dir` with this mode, and what is missing above it. One that is there stays as it is.
+/// Creates `dir` and its missing parents with this mode. An existing directory is left unchanged.
 pub(crate) fn make(dir: &Path, mode: u32) -> anyhow::Result<()> {
     DirBuilder::new()
         .recursive(true)
@@ -22,7 +22,7 @@ pub(crate) fn make(dir: &Path, mode: u32) -> anyhow::Result<()> {
         .with_context(|| format!("{} cannot be made", dir.display()))
 }
 
-/// Locks `dir` by its file `name` for `who`, until this process ends or drops it.
+/// Locks the file `name` in `dir` until the returned file is dropped. `who` names the holder in the error message.
 pub(crate) fn lock(dir: &Path, name: &str, who: &str) -> anyhow::Result<File> {
     let path = dir.join(name);
     let file = File::create(&path).with_context(|| format!("{} cannot be made", path.display()))?;

@@ -1,4 +1,4 @@
-//! How the command ends: its exit codes, and the one place where an error is printed.
+//! Exit codes, and the one place where errors are printed.
 
 use std::io::{self, Write};
 use std::process::ExitCode;
@@ -22,17 +22,17 @@ const USAGE: u8 = 2;
 const UNKNOWN: u8 = 3;
 const NO_LEADER: u8 = 4;
 const NOT_SAFE: u8 = 5;
-/// As of a shell's command that Ctrl-C has ended.
+/// The code that shells use for a command ended by Ctrl-C.
 pub(crate) const INTERRUPTED: u8 = 130;
 
-/// Prints why the words are not understood, or the help that they ask for.
+/// Prints a usage error, or the requested help.
 pub(crate) fn misunderstood(error: &clap::Error) -> ExitCode {
-    // Nobody is left to tell when this fails.
+    // A failure to print cannot be reported.
     let _ = error.print();
     ExitCode::from(if error.use_stderr() { USAGE } else { 0 })
 }
 
-/// Prints what went wrong, and says what to exit with.
+/// Prints the error, if any, and returns the exit code.
 pub(crate) fn report(ended: anyhow::Result<()>) -> ExitCode {
     let Err(error) = ended else {
         return ExitCode::SUCCESS;
@@ -40,7 +40,7 @@ pub(crate) fn report(ended: anyhow::Result<()>) -> ExitCode {
     if is_broken_pipe(&error) {
         return ExitCode::SUCCESS;
     }
-    // Nobody is left to tell when this fails.
+    // A failure to print cannot be reported.
     let text = format!("{error:#}");
     let lines: Vec<_> = text.lines().map(printable).collect();
     let _ = writeln!(io::stderr(), "error: {}", lines.join("\n"));
@@ -52,7 +52,7 @@ pub(crate) fn report(ended: anyhow::Result<()>) -> ExitCode {
     })
 }
 
-/// Whether the reader of our output has had enough: `allhands jobs | head -1`.
+/// Whether the reader of our output has closed it, as in `allhands jobs | head -1`.
 fn is_broken_pipe(error: &anyhow::Error) -> bool {
     let broken = |error: &io::Error| error.kind() == io::ErrorKind::BrokenPipe;
     error.downcast_ref().is_some_and(broken)

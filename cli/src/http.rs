@@ -1,7 +1,7 @@
-//! `--http`: what a coordinator shows to machines that watch it. `/healthz` says whether it takes part, `/metrics` has numbers
-//! for Prometheus.
+//! A coordinator's monitoring endpoints (`--http`): `/healthz` says whether it takes part in the cluster, and `/metrics` is for
+//! Prometheus.
 //!
-//! They are made when somebody asks, of what operators are told; so the leader alone has those of the cluster.
+//! Metrics are computed on request from the answers to admin questions, so only the leader has the cluster-wide ones.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Write as _};
@@ -24,7 +24,7 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 
-/// As Prometheus wants it called.
+/// The content type that Prometheus expects.
 const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
 
 /// The routes that need no login.
@@ -50,7 +50,7 @@ async fn metrics(State(observer): State<Observer>) -> impl IntoResponse {
 
 type Labels = Vec<(&'static str, Label)>;
 
-/// The value of a label. Names of other people's may have anything in them.
+/// A label value, escaped on encoding: names from users may contain any character.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 struct Label(String);
 
@@ -70,7 +70,7 @@ impl EncodeLabelValue for Label {
     }
 }
 
-/// The numbers of one moment.
+/// A snapshot of all metrics.
 #[derive(Debug)]
 struct Metrics(Registry);
 
@@ -85,7 +85,7 @@ impl Metrics {
         metrics.number("raft_last_applied_index", help, part.applied);
         let help = "Last entry that is not in the log any more";
         metrics.number("raft_last_purged_index", help, part.purged);
-        // Others say who leads.
+        // Only the leader answers these; the others reply with who leads.
         if let Some(Answer::Status(status)) = observer.ask(Question::Status).await {
             metrics.status(&status);
         }
@@ -136,7 +136,7 @@ impl Metrics {
         self.gauge("tasks_ended", &help, tasks);
     }
 
-    /// By owner and namespace: versions of functions come and go.
+    /// Cache metrics by owner and namespace. Not by function, whose versions come and go.
     fn cache(&mut self, spaces: &[CachedNamespace]) {
         let labels = |space: &CachedNamespace| {
             vec![

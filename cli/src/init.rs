@@ -1,4 +1,4 @@
-//! `allhands init`: a new cluster's authority and identities, or more identities of an old one's.
+//! `allhands init`: creates a new cluster's authority and identities, or adds identities to an existing one.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
@@ -23,7 +23,7 @@ pub(crate) fn run(command: &Init) -> anyhow::Result<()> {
     output::print(&made, command.json)
 }
 
-/// What was made.
+/// The output of `allhands init`.
 #[derive(Debug, Serialize)]
 struct Made {
     cluster: String,
@@ -102,7 +102,7 @@ fn add(command: &Init) -> anyhow::Result<Made> {
     })
 }
 
-/// What lets coordinators take tokens, as `--add` calls it.
+/// The `--add` value for the issuer, with which coordinators accept tokens.
 const ISSUER: &str = "issuer";
 
 /// The identities of a new cluster.
@@ -113,12 +113,12 @@ pub(crate) fn names(coordinators: u32, workers: u32) -> Vec<(Role, String)> {
     coordinators.chain(workers).chain(people).collect()
 }
 
-/// What the certificate of the `number`-th coordinator must say.
+/// The name in the certificate of the `number`-th coordinator.
 pub(crate) fn coordinator_name(number: u32) -> String {
     format!("coordinator-{number}")
 }
 
-/// What the `number`-th worker is called unless somebody says otherwise.
+/// The default name of the `number`-th worker.
 pub(crate) fn worker_name(number: u32) -> String {
     format!("worker-{number}")
 }
@@ -180,7 +180,7 @@ impl<'a> Issuer<'a> {
         Ok(IdentityView { role, name, path })
     }
 
-    /// Makes an authority for those who join with a token, and gives it to all coordinators whose folders are here.
+    /// Creates the intermediate authority for nodes that join with a token, and copies it to all coordinator folders here.
     fn delegate(&self) -> anyhow::Result<()> {
         self.authority.delegate()?.save(self.dir)?;
         for entry in std::fs::read_dir(self.dir)? {
@@ -192,7 +192,7 @@ impl<'a> Issuer<'a> {
         Ok(())
     }
 
-    /// Gives a coordinator what it needs to take tokens, if this cluster has it.
+    /// Copies the issuer's files, if the cluster has them, into a coordinator's folder.
     fn equip(&self, coordinator: &Path) -> anyhow::Result<()> {
         for file in issuing::FILES.map(|name| self.dir.join(name)).iter().filter(|one| one.exists())
         {
@@ -205,7 +205,7 @@ impl<'a> Issuer<'a> {
         Ok(())
     }
 
-    /// Issues what is not there yet.
+    /// Issues the missing identities, and the issuer if that is missing.
     pub(crate) fn complete(&self, names: Vec<(Role, String)>) -> anyhow::Result<()> {
         if !issuing::FILES.iter().any(|name| self.dir.join(name).exists()) {
             self.delegate()?;
@@ -229,7 +229,7 @@ impl Made {
         self.identities.iter().filter(move |identity| identity.role == role)
     }
 
-    /// HOST:PORT of each coordinator, invented where it was not given.
+    /// HOST:PORT of each coordinator, or placeholders if none were given.
     fn addresses(&self) -> Vec<String> {
         if self.addresses.is_empty() {
             self.of(Role::Coordinator)

@@ -1,6 +1,6 @@
-//! How a machine gets its identity for a token: a worker at its first start, and `allhands join` for programs.
+//! Exchanges a token for an identity: at a worker's first start, and in `allhands join` for programs.
 //!
-//! The folder appears whole or not at all. Once it is there, nobody is asked.
+//! The identity's folder is created atomically. Once it exists, the token is not used again.
 
 use std::fmt::{self, Display};
 use std::fs;
@@ -21,13 +21,13 @@ use crate::directory;
 use crate::init::{is_vacant, write_addresses};
 use crate::output;
 
-/// Where workers of a cloud give and take data, so that its firewall can know: as the playbooks have it.
+/// The fixed data port of cloud workers, so that a firewall can allow it. The playbooks use the same.
 const DATA_PORT: u16 = 7102;
 
-/// How long a coordinator that leads is looked for: at boot the network may take a while.
+/// How long to look for a leader: at boot the network may take a while.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// The folder of a worker's identity, which is got for the token if it is not there; `host` is what the machine is called.
+/// Returns the folder of a worker's identity, first obtaining it with the token if it is missing. `host` is the machine's name.
 pub(crate) fn identity(command: &Worker, mode: u32, host: &str) -> anyhow::Result<PathBuf> {
     let folder = command.identity.clone().unwrap_or_else(|| command.dir.join("identity"));
     if folder.exists() {
@@ -47,7 +47,7 @@ pub(crate) fn identity(command: &Worker, mode: u32, host: &str) -> anyhow::Resul
     Ok(folder)
 }
 
-/// A machine's name as the name of an identity.
+/// Turns a host name into a valid identity name.
 fn named(host: &str) -> String {
     let plain = |letter: char| if letter.is_ascii_alphanumeric() { letter } else { '-' };
     let name: String = host.chars().map(plain).take(NAME_BYTES_MAX).collect();
@@ -61,14 +61,14 @@ pub(crate) fn run(command: &Join) -> anyhow::Result<()> {
         "{} is not empty, and nothing is ever overwritten: give a new directory",
         dir.display()
     );
-    // Its name is the token's.
+    // The token determines the name.
     let newcomer = Newcomer { token: *token, role: Role::Client, name: String::new() };
     become_one(&newcomer, coordinators, &dir.join(CLIENT), directory::PRIVATE)?;
     write_addresses(dir, std::slice::from_ref(coordinators))?;
     output::print(&Joined { dir: dir.canonicalize()? }, *json)
 }
 
-/// What is ready for programs.
+/// The output of `allhands join`.
 #[derive(Debug, Serialize)]
 struct Joined {
     dir: PathBuf,
@@ -80,8 +80,8 @@ impl Display for Joined {
     }
 }
 
-/// Gets an identity and saves it in `folder`. The directory above is made first, because the token is worth nothing
-/// afterwards; it goes again if nobody lets this machine in.
+/// Gets an identity and saves it in `folder`. The parent directory is created first, because a failure after joining would
+/// waste the token. A newly created parent is removed again on failure.
 fn become_one(
     newcomer: &Newcomer,
     coordinators: &str,
@@ -94,11 +94,11 @@ fn become_one(
     directory::make(above, mode)?;
     let new = folder.with_added_extension("new");
     let saved = || -> anyhow::Result<()> {
-        // Left by somebody who was ended in this moment.
+        // Left over from an interrupted run.
         if new.exists() {
             fs::remove_dir_all(&new).with_context(|| cannot("removed", &new))?;
         }
-        // What cannot be written is found out before the token is used.
+        // Check that the folder can be written before the token is used.
         fs::create_dir(&new)
             .and_then(|()| fs::remove_dir(&new))
             .with_context(|| cannot("made", &new))?;
@@ -110,7 +110,7 @@ fn become_one(
     };
     saved().inspect_err(|_| {
         if is_new {
-            // Something else may be there by now: then it stays.
+            // This fails, as it should, if the directory is no longer empty.
             _ = fs::remove_dir(above);
         }
     })
@@ -120,7 +120,7 @@ fn cannot(be: &str, path: &Path) -> String {
     format!("{} cannot be {be}", path.display())
 }
 
-/// The line that makes another machine join.
+/// The command with which another machine joins.
 pub(crate) fn line(role: Role, coordinators: &str, token: &JoinToken) -> String {
     let coordinators = output::quote(coordinators);
     match role {
@@ -157,7 +157,7 @@ pub(crate) fn script(
     format!("#!/bin/sh\n{}{}", variables.concat(), include_str!("join/script.sh"))
 }
 
-/// A command of a shell that succeeds once the cloud has announced that it takes the machine away.
+/// A shell command that succeeds once the cloud has announced the machine's termination.
 const fn asked(cloud: Spot) -> &'static str {
     match cloud {
         Spot::Aws => {
@@ -176,7 +176,7 @@ const fn asked(cloud: Spot) -> &'static str {
 mod tests {
     use super::*;
 
-    /// What it does on a machine is tried by `packaging/test`.
+    /// `packaging/test` tests what the script does on a machine.
     #[test]
     fn a_shell_reads_the_script_and_a_worker_the_configuration_in_it() {
         let coordinators = r"exec:cloud-tool 'it\s' | sed 's/$/:7100/'";

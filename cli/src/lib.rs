@@ -1,10 +1,10 @@
-//! The command `allhands`: starts the parts of a cluster, and asks it questions.
+//! The `allhands` command: starts the parts of a cluster, and queries it.
 //!
-//! What was typed is read in `args`; each command turns that into the configuration of what it runs.
-//! Data goes to standard output, everything else to standard error; `exit` lists the exit codes.
+//! `args` parses the command line; each subcommand turns its arguments into the configuration of what it runs. Data goes to
+//! standard output, everything else to standard error; `exit` lists the exit codes.
 //!
-//! It is a library so that another program can be the command as well: the benchmarks are all
-//! processes of the cluster that they measure.
+//! It is a library so that other programs can act as the command: the benchmark binary also runs the processes of the cluster
+//! that it measures.
 
 mod args;
 mod coordinator;
@@ -36,8 +36,7 @@ use allhands_worker::helper;
 use crate::args::{Arguments, Command};
 use crate::own::Own;
 
-/// Is the command, with these words, of which the first is its own name. They are the last words that
-/// this process was started with.
+/// Runs the command. `words` starts with the command's name; the rest must be the tail of this process's arguments.
 pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCode {
     let words: Vec<OsString> = words.into_iter().map(Into::into).collect();
     if words.get(1).is_some_and(|word| word == helper::SUBCOMMAND) {
@@ -76,8 +75,8 @@ pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCo
 /// Asks the cluster of a directory that `allhands init` or `allhands dev` made.
 ///
 /// # Errors
-/// Its addresses or its admin's identity cannot be read, no leader answers within a few seconds, or
-/// there is no such thing as the question names.
+/// The addresses or the admin identity cannot be read, no leader answers within a few seconds, or the subject of the question
+/// does not exist.
 pub fn ask(directory: &Path, question: Question) -> anyhow::Result<Answer> {
     query::ask(directory, &question)
 }

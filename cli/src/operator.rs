@@ -1,7 +1,7 @@
-//! Asks a cluster: all its coordinators at once, again and again, until the leader answers.
+//! The admin client. It asks all coordinators at once, and repeats that until the leader answers.
 //!
-//! Only the leader answers; the others say who leads. To ask all of them costs three packets and waits
-//! for nobody who is dead. Every order that can be given is the same given twice.
+//! Only the leader answers; the others say who leads. Asking all costs three packets, and a dead coordinator delays nothing.
+//! All admin commands are idempotent, so repeating them is safe.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,16 +25,16 @@ const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 /// How long a coordinator may take to answer once it has the question.
 const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
 
-/// How long a coordinator may take to show that it is there.
+/// How long a coordinator may take to accept a connection when it is probed.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
 
-/// How long a farewell may take.
+/// How long closing the connections may take.
 const FAREWELL: Duration = Duration::from_millis(50);
 
-/// Between two rounds of questions.
+/// The pause between rounds of questions.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Whoever may ask.
+/// An admin's endpoint, and the coordinators that it asks.
 #[derive(Debug, Clone)]
 pub(crate) struct Operator {
     endpoint: Endpoint,
@@ -57,7 +57,7 @@ pub(crate) enum AskError {
     Unexpected,
 }
 
-/// What was tried, and what became of it: one line each.
+/// The last failure of each coordinator that was tried, printed one per line.
 #[derive(Debug, Default)]
 pub(crate) struct Tried(BTreeMap<String, String>);
 
@@ -129,9 +129,9 @@ impl Operator {
         Ok(Self { endpoint, coordinators, patience })
     }
 
-    /// Tells the coordinators that all is said, so that they need not find out.
+    /// Closes the connections, so that coordinators need not wait for a timeout.
     pub(crate) async fn close(&self) {
-        // Who is dead cannot be told.
+        // A dead coordinator never acknowledges.
         let _ = timeout(FAREWELL, self.endpoint.close("all is said")).await;
     }
 
@@ -149,7 +149,7 @@ impl Operator {
         self.endpoint.identity().own().cluster
     }
 
-    /// The leader's answer. One that says that there is no such thing is an error.
+    /// Returns the leader's answer. `Unknown` and `Refused` answers become errors.
     pub(crate) async fn ask(&self, question: &Question) -> Result<Answer, AskError> {
         let start = Instant::now();
         let deadline = start + self.patience;
@@ -196,7 +196,7 @@ impl Operator {
         }
     }
 
-    /// Asks somebody who follows another coordinator for those that came later than this operator's list.
+    /// Asks a follower for the current members, and adds those that `places` lacks.
     async fn learn(&self, follower: Place, places: &mut Vec<Place>) {
         let asked = ask_one(self.endpoint.clone(), follower, Question::Members).await;
         let Ok(Answer::Members(members)) = asked else { return };
@@ -207,7 +207,7 @@ impl Operator {
         }
     }
 
-    /// What each coordinator says of itself, if it does so in time: those that this operator knows, and those at `others`.
+    /// Each coordinator's view of itself, from the known ones and `others`, as far as they answer in time.
     pub(crate) async fn own_views(
         &self,
         others: impl Iterator<Item = Place>,
@@ -221,7 +221,7 @@ impl Operator {
         views.collect()
     }
 
-    /// The same for any question that each coordinator answers itself.
+    /// Like [`Self::own_views`] for any question that each coordinator answers itself.
     pub(crate) async fn ask_each(
         &self,
         question: &Question,
@@ -236,7 +236,7 @@ impl Operator {
     }
 }
 
-/// Which of these coordinators are there.
+/// Returns those of `coordinators` that accept a connection.
 pub(crate) async fn answering(
     endpoint: &Endpoint,
     coordinators: impl IntoIterator<Item = (CoordinatorId, Place)>,

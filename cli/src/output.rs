@@ -7,8 +7,7 @@ use std::path::Path;
 
 use serde::Serialize;
 
-/// Prints `data`: as JSON in one line, or as people read it. Names and words in it are other people's, and say nothing to
-/// the terminal.
+/// Prints `data` as one line of JSON, or as text. Control characters in text are escaped, because it contains names from users.
 pub(crate) fn print<T: Serialize + Display>(data: &T, json: bool) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
     if json {
@@ -30,12 +29,12 @@ pub(crate) fn line(text: impl Display) -> anyhow::Result<()> {
     Ok(out.flush()?)
 }
 
-/// Prints what a program is to read.
+/// Prints bytes unchanged, for another program to read.
 pub(crate) fn script(text: &[u8]) -> anyhow::Result<()> {
     Ok(io::stdout().write_all(text)?)
 }
 
-/// Columns of the terminal; where there is none, as many as fit most.
+/// The terminal's width, or a default if there is no terminal.
 pub(crate) fn width() -> usize {
     const OTHERWISE: usize = 120;
     let asked = std::env::var("COLUMNS").ok().and_then(|columns| columns.parse().ok());
@@ -43,9 +42,9 @@ pub(crate) fn width() -> usize {
     asked.or_else(size).filter(|columns| *columns > 0).unwrap_or(OTHERWISE)
 }
 
-/// Says something to the person at the terminal, who may be gone.
+/// Prints a message to standard error, ignoring failures.
 pub(crate) fn say(text: impl Display) {
-    // In one piece: others may read the file that it goes to.
+    // One write: others may be reading the file that it goes to.
     let _ = io::stderr().write_all(format!("{text}\n").as_bytes());
 }
 
@@ -80,7 +79,7 @@ impl<const N: usize> Display for Table<N> {
     }
 }
 
-/// A text of other people's programs, as one line that says nothing to a terminal.
+/// Escapes control characters, so that untrusted text stays on one line and cannot control the terminal.
 pub(crate) fn printable(text: &str) -> Cow<'_, str> {
     if !text.chars().any(char::is_control) {
         return text.into();
@@ -95,12 +94,12 @@ pub(crate) fn printable(text: &str) -> Cow<'_, str> {
     shown.into()
 }
 
-/// A path as a shell reads it.
+/// Quotes a path for a shell.
 pub(crate) fn quoted(path: &Path) -> String {
     quote(&path.to_string_lossy())
 }
 
-/// A word as a shell reads it.
+/// Quotes a word for a shell.
 pub(crate) fn quote(text: &str) -> String {
     let plain = |letter: char| letter.is_ascii_alphanumeric() || "/._-:=,@+".contains(letter);
     if text.chars().all(plain) {

@@ -1,26 +1,25 @@
-//! How this program is started as the command again.
+//! How to start this executable as the `allhands` command again.
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 
 use anyhow::Context;
 
-/// The words that come before the command's own. None, but in a program that is the command only
-/// when it is told so.
+/// The arguments that precede the command's own. Empty, except in a program that acts as the command only when told to.
 #[derive(Debug, Clone)]
 pub(crate) struct Own {
     before: Vec<OsString>,
 }
 
 impl Own {
-    /// `words` are the last of this process's.
+    /// `words` is what was passed to [`main_with`](crate::main_with).
     pub(crate) fn of(words: &[OsString]) -> Self {
         let all = std::env::args_os();
         let before = (all.len() + 1).saturating_sub(words.len().max(1));
         Self { before: all.take(before).skip(1).collect() }
     }
 
-    /// The executable, and all words that start it with `arguments`.
+    /// The executable and the full argument list that run the command with `arguments`.
     pub(crate) fn command(
         &self,
         arguments: &[OsString],

@@ -1,14 +1,14 @@
-//! Where a cluster is and who asks it: addresses and identity, from what was typed and the environment.
+//! Finds the cluster's addresses and the admin identity, from flags and the environment.
 //!
-//! `ALLHANDS_CLUSTER` and `ALLHANDS_IDENTITY` mean what they mean to a program; but a program's identity
-//! is a client's, and questions need an admin's. So the identity is the first of
+//! `ALLHANDS_CLUSTER` and `ALLHANDS_IDENTITY` mean the same as for a program. But a program has a client identity, and queries
+//! need an admin's. So the identity is the first of
 //!
 //! 1. `--identity`;
 //! 2. `admin` in the cluster's directory, where `--cluster` or `ALLHANDS_CLUSTER` is one;
 //! 3. `ALLHANDS_IDENTITY`, if it is an admin's;
 //! 4. `admin` beside `ALLHANDS_IDENTITY`.
 //!
-//! Results of cached functions are there without a cluster as well, in the directory that a program without one has.
+//! Cached results also exist without a cluster, in the cache directory of embedded clusters.
 
 use std::path::{Path, PathBuf};
 
@@ -24,7 +24,7 @@ use crate::args::{Query, QueryCache};
 use crate::operator::Operator;
 
 impl Query {
-    /// Whom to ask, as whom. Must be called inside a tokio runtime.
+    /// Builds the admin client for this query. Must be called inside a tokio runtime.
     pub(crate) fn operator(&self) -> anyhow::Result<Operator> {
         let cluster = self.cluster.as_deref().unwrap_or_default();
         let directory = Path::new(cluster);
@@ -57,7 +57,7 @@ impl Query {
 }
 
 impl QueryCache {
-    /// The directory whose results are meant, if they are not those of a cluster.
+    /// The local cache directory, or `None` if a cluster's cache is meant.
     pub(crate) fn directory(&self) -> anyhow::Result<Option<PathBuf>> {
         let directory = match &self.dir {
             Some(directory) => directory.clone(),

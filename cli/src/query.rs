@@ -1,4 +1,4 @@
-//! The commands that ask: each is one question to the leader, and a view of its answer.
+//! The commands that query a cluster: each asks the leader, and prints a view of the answer.
 
 use std::path::Path;
 use std::time::Duration;
@@ -39,7 +39,7 @@ use timeline::Timeline;
 pub(crate) use trust::{identity, join_script, token};
 use view::{DoneView, ExplanationView, JobView, JobsView, StatusView};
 
-/// How long a coordinator may take to show that it is there, once the leader has answered.
+/// How long the other coordinators may take to answer, once the leader has.
 const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
 
 pub(crate) fn status(query: &Query) -> anyhow::Result<()> {
@@ -47,7 +47,7 @@ pub(crate) fn status(query: &Query) -> anyhow::Result<()> {
         let Answer::Status(status) = operator.ask(&Question::Status).await? else {
             return Err(AskError::Unexpected.into());
         };
-        // The leader may know them by addresses that only it can reach, or this operator may not know all of them.
+        // Ask at both the leader's addresses and ours: the leader's may be unreachable from here, and ours incomplete.
         let addresses = status.coordinators.iter().flat_map(|one| one.address.split(", "));
         let places: Vec<_> = addresses.filter_map(|address| Place::new(address).ok()).collect();
         let own = operator.own_views(places.into_iter(), SIGN_OF_LIFE).await;
@@ -104,7 +104,7 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
     })
 }
 
-/// What the tasks of a job say.
+/// The log lines and progress of a job's tasks.
 async fn said(operator: &Operator, job: JobId) -> anyhow::Result<SaidView> {
     match operator.ask(&Question::Said(job)).await {
         Ok(Answer::Said(said)) => {
@@ -115,7 +115,7 @@ async fn said(operator: &Operator, job: JobId) -> anyhow::Result<SaidView> {
     }
 }
 
-/// All that is recorded of a job, page by page.
+/// Fetches a job's whole record, page by page.
 async fn recorded(operator: &Operator, job: JobId) -> anyhow::Result<Page> {
     let mut all: Option<Page> = None;
     loop {

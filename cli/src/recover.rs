@@ -1,4 +1,4 @@
-//! `allhands recover`: founds a cluster again from what one coordinator has, once it is certain that people want that.
+//! `allhands recover`: rebuilds a cluster from one coordinator's data, after checks and an explicit confirmation.
 
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
@@ -67,7 +67,7 @@ pub(crate) fn run(command: &Recover) -> anyhow::Result<()> {
     })
 }
 
-/// What is written there must stay the coordinator's to write.
+/// Requires running as the owner of `dir`, so that the coordinator can still write the files that recovery creates.
 fn check_owner(dir: &Path) -> anyhow::Result<()> {
     let owner = dir.metadata().with_context(|| format!("{} cannot be read", dir.display()))?.uid();
     ensure!(

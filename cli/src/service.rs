@@ -1,6 +1,6 @@
-//! What systemd is told of a daemon (`Type=notify`, `WatchdogSec=`). Where `NOTIFY_SOCKET` is not set, nothing is.
+//! Reports a daemon's state to systemd (`Type=notify`, `WatchdogSec=`). Does nothing unless `NOTIFY_SOCKET` is set.
 //!
-//! A daemon is asked how it stands, and its own loop answers: one that hangs gives no sign of life.
+//! The state is queried from the daemon's own loop, so a hung daemon stops feeding the watchdog.
 
 use std::time::Duration;
 
@@ -10,12 +10,12 @@ use sd_notify::NotifyState;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{MissedTickBehavior, interval};
 
-/// Between two looks at a daemon, if its watchdog asks for no more.
+/// The polling interval, unless the watchdog needs a shorter one.
 const LOOK: Duration = Duration::from_secs(1);
 const LOOK_MIN: Duration = Duration::from_millis(1);
 
-/// Tells of a coordinator that serves, until it ends. One that waits for a majority is ready as well: the others may be
-/// started after it has been.
+/// Reports a coordinator's state until it ends. It counts as ready even without a majority: the others may be started only
+/// after it is ready.
 pub(crate) async fn tell_of_coordinator(observer: Observer) {
     let look = || async {
         let (health, part) = (observer.health().await, observer.part());
@@ -30,7 +30,7 @@ pub(crate) async fn tell_of_coordinator(observer: Observer) {
     tell_of(look).await;
 }
 
-/// Tells of a worker, which answers what it hears from `ask`, until it ends. It is ready once it has joined the cluster.
+/// Reports a worker's state, queried through `ask`, until it ends. It is ready once it has joined the cluster.
 pub(crate) async fn tell_of_worker(ask: mpsc::Sender<oneshot::Sender<Standing>>) {
     let look = || async {
         let (answer, standing) = oneshot::channel();
@@ -41,7 +41,7 @@ pub(crate) async fn tell_of_worker(ask: mpsc::Sender<oneshot::Sender<Standing>>)
     tell_of(look).await;
 }
 
-/// Passes on what `look` sees, which is whether a daemon is ready and what it does, until that sees nothing.
+/// Polls `look` for readiness and a status text, and reports them, until it returns `None`.
 async fn tell_of<L: Future<Output = Option<(bool, String)>>>(look: impl Fn() -> L) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;
@@ -67,7 +67,7 @@ async fn tell_of<L: Future<Output = Option<(bool, String)>>>(look: impl Fn() -> 
     }
 }
 
-/// Tells that this daemon was asked to end, and does.
+/// Reports that the daemon is stopping.
 pub(crate) fn tell_of_end() {
     tell(&[NotifyState::Stopping]);
 }

@@ -1,4 +1,4 @@
-//! When to end: the first SIGTERM or Ctrl-C asks for it, the second ends the process at once.
+//! Signal handling: the first SIGTERM or Ctrl-C requests a shutdown, the second ends the process at once.
 
 use std::future::Future;
 use std::io;

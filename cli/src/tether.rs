@@ -1,8 +1,7 @@
-//! The end of a process together with the one that started it, in whatever way that ends.
+//! Ends a process together with its parent, however the parent ends.
 //!
-//! Two means: the kernel kills it (`PR_SET_PDEATHSIG`), and its standard input, a pipe that only the
-//! parent holds, ends. The first needs the parent to be the very process, the second survives a
-//! kernel that forgets the first.
+//! There are two means: the kernel kills it (`PR_SET_PDEATHSIG`), and it exits when its standard input, a pipe that only the
+//! parent holds, closes. The first works only for the direct parent; the second also works if the kernel has cleared the first.
 
 use std::io::{Read, stdin};
 
@@ -13,7 +12,7 @@ use crate::args::Tether;
 use crate::exit;
 
 impl Tether {
-    /// Ties this process to its parent, if it shall be.
+    /// Ties this process to its parent, if `--tether` was given.
     pub(crate) fn tie(&self) -> anyhow::Result<()> {
         let Some(parent) = self.parent else {
             return Ok(());

@@ -1,4 +1,4 @@
-//! `allhands worker`: arguments into a configuration, and a worker until it has drained.
+//! `allhands worker`: builds the configuration, and runs a worker until it has drained.
 //!
 //! ```text
 //! DIR/worker-id    63 random bits: who this worker is, for as long as the directory lives
@@ -42,7 +42,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     command.tether.tie()?;
     // Blobs that tasks map are open files too.
     open_files::allow(u64::MAX);
-    // An executor that runs as somebody else must reach its program and its socket.
+    // An executor that runs as another user must reach its program and its socket.
     let mode = if command.user.is_some() { PASSABLE } else { PRIVATE };
     let folder = join::identity(command, mode, &host_name())?;
     let identity = Identity::load(&folder).context("the identity cannot be used")?;
@@ -127,8 +127,8 @@ fn config(
     })
 }
 
-/// What an executor's process begins as. The link stays right when a build replaces the file, but who
-/// has just become another user may not follow it.
+/// The executable that an executor's process starts as. `/proc/self/exe` stays valid when a build replaces the file, but a
+/// process that has just changed its user may not follow that link.
 fn helper(as_another: bool) -> anyhow::Result<PathBuf> {
     match as_another {
         false => Ok("/proc/self/exe".into()),
@@ -163,7 +163,7 @@ fn host_name() -> String {
     uname().nodename().to_string_lossy().into_owned()
 }
 
-/// Who the worker of this directory is.
+/// Reads the id of this directory's worker, or creates it.
 fn worker_id(file: &Path) -> anyhow::Result<WorkerId> {
     match fs::read_to_string(file) {
         Ok(text) => text.trim().parse().with_context(|| format!("{} is damaged", file.display())),

@@ -1,7 +1,7 @@
-//! Calls that a task makes, and what comes of them, in bytes: the worker takes them, and brings the outcomes.
+//! Calls that a task makes, and their outcomes, as bytes. The worker forwards the calls and delivers the outcomes.
 //!
 //! * [`children`] are the calls of a `Parallel`; [`submit`] makes a single one.
-//! * `outcomes` come while the task waits for them; `ahead` has those come along that it will want next.
+//! * `outcomes` delivers an outcome while the task waits for it; `prefetch` requests those that it will probably want next.
 
 mod ahead;
 pub mod children;
@@ -18,10 +18,10 @@ use allhands_session::slot::{Beginning, Function, Slot};
 use crate::tasks::{self, Called, NotHere};
 pub use outcomes::{glance, home, park, when_done};
 
-/// For how long a task that has looked in vain for a while lets others in, or waits for the same calls.
+/// How long a polling task yields its slot, and how long a task with too many open calls waits for one group of them.
 const TURN: Duration = Duration::from_millis(50);
 
-/// Calls `function` from the task of this thread: `called` is that one call. Its outcome comes into the slot.
+/// Submits `called`, a single call of `function`, from this thread's task. Returns the slot that receives its outcome.
 ///
 /// # Errors
 /// No task runs on this thread, it was cancelled, or it has made too many calls.
@@ -33,8 +33,8 @@ pub fn submit(called: Called, function: &'static dyn Function) -> Result<Arc<Slo
     Ok(slot)
 }
 
-/// Waits in the task of this thread, which lets go of its slot, while very many of its calls have not ended. Some may take for
-/// ever: none is waited for longer than a moment before others are looked at, and none is named as one that it needs.
+/// Blocks this thread's task while too many of its calls are unfinished. Some may never finish, so each group is waited for
+/// only briefly, and no call is reported as a dependency of the task.
 fn wait_for_calls() -> Result<(), NotHere> {
     loop {
         let slots = tasks::crowding().into_iter().map(|batch| slot_of(batch, None));
@@ -47,7 +47,7 @@ fn wait_for_calls() -> Result<(), NotHere> {
         let deadline = Some(Instant::now() + TURN);
         Signal::with_own(|signal, waker| {
             let is_open = |slot: &Arc<Slot>| slot.poll(waker).is_none();
-            // They are run in their order, as a rule: when the last has ended, so have the others.
+            // Calls usually run in order: when the last has ended, so have the others.
             while slots.iter().rev().any(is_open) {
                 let wakes = Arc::clone(signal);
                 let wake = Box::new(move || wakes.give());
@@ -66,7 +66,7 @@ fn wait_for_calls() -> Result<(), NotHere> {
     }
 }
 
-/// Where the outcome of a call comes in.
+/// Creates the slot for the outcome of a single call.
 fn slot_of(batch: BatchId, function: Option<&'static dyn Function>) -> Arc<Slot> {
     Slot::new(Beginning {
         of: Awaited { task: TaskId { batch, index: 0 }, follow: false },

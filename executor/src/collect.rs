@@ -1,10 +1,9 @@
-//! Outcomes on their way to the worker.
+//! Buffers outcomes and sends them to the worker.
 //!
-//! They go out when no other load is at hand, when [`FLUSH_BYTES`] have come together, after each one
-//! where a task must not run twice, when the oldest has waited for [`HOLD`] at the end of a load, and
-//! else every [`FLUSH_EVERY`], by a thread that also works while a task runs for hours. That thread
-//! sleeps unless a load of several tasks is under way or outcomes wait for the next load: a single task
-//! never waits for it, nor pays for waking it.
+//! They are sent when no other load is ready, when [`FLUSH_BYTES`] have accumulated, after each task that must not run twice,
+//! and at the end of a load if the oldest has waited for [`HOLD`]. Otherwise a flush thread sends them every [`FLUSH_EVERY`],
+//! even while a task runs for hours. That thread sleeps unless a load of several tasks is running or outcomes wait for the next
+//! load, so a single task neither waits for it nor pays for waking it.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -21,29 +20,28 @@ use bytes::Bytes;
 use crate::link::Writer;
 use crate::watch;
 
-/// Outcome bytes that are sent at once: large enough that a frame's cost vanishes, a quarter of what
-/// fits a control connection's window.
+/// Buffered bytes that trigger a send: enough to amortize a frame, and a quarter of a control connection's window.
 const FLUSH_BYTES: usize = 256 << 10;
 
-/// How long the outcomes of a load that has ended wait for those of the next: what sending costs twice.
+/// How long the outcomes of a finished load wait for those of the next: twice the cost of a send.
 const HOLD: Duration = Duration::from_micros(100);
 
 /// How long an outcome may wait for others.
 const FLUSH_EVERY: Duration = Duration::from_millis(10);
 
-/// How a task has ended.
+/// The outcome of one task, as the strings of its segment row.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Outcome<'a> {
     pub(super) tag: u16,
     pub(super) string: &'a [u8],
-    /// What its value holds handles on, if it does.
+    /// The encoded list of arrays that its value refers to; usually empty.
     pub(super) names: &'a [u8],
-    /// What it says to people, if it has no value.
+    /// A readable description of the failure; empty if the task has a value.
     pub(super) said: &'a str,
 }
 
 impl Outcome<'_> {
-    /// Adds it to a segment.
+    /// Appends the outcome to a segment.
     #[inline]
     fn write(self, builder: &mut SegmentBuilder) {
         let strings = [self.string, self.names, self.said.as_bytes()];
@@ -56,7 +54,7 @@ impl Outcome<'_> {
     }
 }
 
-/// Where all lanes put their outcomes.
+/// The outcome buffer that all lanes share.
 pub(super) struct Collector {
     shared: Arc<Shared>,
     flusher: Thread,
@@ -66,12 +64,12 @@ struct Shared(Mutex<State>);
 
 struct State {
     writer: Writer,
-    /// Loads under way, in order; more than one only where there are several lanes.
+    /// Running loads, in order; more than one only with several lanes.
     loads: Vec<Collected>,
-    /// What of loads is to be sent.
+    /// Outcomes that are ready to be sent.
     ended: Vec<Outcomes>,
     ended_bytes: usize,
-    /// Since when the first of it waits.
+    /// When the oldest entry of `ended` was added.
     since: Option<Instant>,
     /// Whether the flushing thread is awake.
     flushing: bool,
@@ -82,20 +80,20 @@ struct Collected {
     sequence: u32,
     first: u32,
     builder: SegmentBuilder,
-    /// Of the part that `builder` holds: first task and the one after the last, from the load's first.
+    /// The tasks in `builder`, relative to the load's first task.
     open: TaskRange,
-    /// Which of its results name which tasks.
+    /// The executions that the results in `builder` refer to.
     mentions: Vec<Mention>,
     parts: Vec<Part>,
     bytes: usize,
     clock: Clock,
 }
 
-/// How the run time of a part is known.
+/// How the run time of a part is measured.
 enum Clock {
-    /// One lane: it is the time since the part before it ended.
+    /// One lane: the time since the previous part ended.
     Since(Instant),
-    /// Several lanes: each says how long its task took, in microseconds.
+    /// Several lanes: the sum of the tasks' run times, in microseconds.
     Sum(u64),
 }
 
@@ -119,7 +117,7 @@ impl Collector {
         Ok(Self { shared, flusher: thread.thread().clone() })
     }
 
-    /// Load `sequence`, whose first task is `first`, begins.
+    /// Starts collecting for load `sequence`, which has the tasks in `range`.
     pub(super) fn begin(&self, sequence: u32, range: TaskRange, several_lanes: bool) {
         let clock = if several_lanes { Clock::Sum(0) } else { Clock::Since(Instant::now()) };
         let mut state = self.shared.lock();
@@ -131,7 +129,7 @@ impl Collector {
         }
     }
 
-    /// A lane takes up load `sequence`, which may have waited behind others since it was read.
+    /// Called when a lane starts on load `sequence`, which may have been queued behind others.
     pub(super) fn take_up(&self, sequence: u32) {
         let mut state = self.shared.lock();
         state
@@ -141,7 +139,7 @@ impl Collector {
             .for_each(Collected::take_up);
     }
 
-    /// Task `index` of load `sequence` ended with `outcome`, after `run_us` where several lanes run.
+    /// Adds the outcome of task `index` of load `sequence`. `run_us` is used only with several lanes.
     #[inline]
     #[expect(clippy::too_many_arguments, reason = "who, where, what and how long of one outcome")]
     pub(super) fn push(
@@ -170,12 +168,12 @@ impl Collector {
         }
     }
 
-    /// Says something besides, now.
+    /// Sends `message` now, after the outcomes that are ready.
     pub(super) fn say(&self, message: FromExecutor) {
         self.shared.lock().say(message);
     }
 
-    /// A task waits for the first time: says so, after what of its load has ended.
+    /// Reports that a task blocks for the first time, after the buffered outcomes of its load.
     pub(super) fn say_blocked(&self, task: Begun, on: Vec<Awaited>) {
         let mut state = self.shared.lock();
         let load = state.loads.iter_mut().find(|load| load.sequence == task.sequence);
@@ -188,7 +186,7 @@ impl Collector {
         state.say(FromExecutor::Blocked { task, on, run_us });
     }
 
-    /// A task that has waited ended, as task `index` of its batch.
+    /// Sends the outcome of a task that had blocked. `index` is its index in the batch.
     pub(super) fn late(
         &self,
         task: Begun,
@@ -201,13 +199,13 @@ impl Collector {
         outcome.write(&mut builder);
         let mentions = mentions(index, &named).collect();
         let range = TaskRange::new(index, index + 1);
-        // How long it ran is not known from how long it took.
+        // The elapsed time includes the wait, so the run time is unknown.
         let part = Part { range, segment: builder.finish().into(), run_us: 0, mentions };
         self.say(FromExecutor::Late { task, part });
     }
 
-    /// Nothing of load `sequence` is left to run: its last outcomes go out with that word. They may
-    /// wait for those of the next load where the caller will `send` before it waits.
+    /// Marks load `sequence` as finished, with its last outcomes. With `may_wait` they may be held for those of the next load;
+    /// the caller must then `send` before it blocks.
     pub(super) fn finish(&self, sequence: u32, may_wait: bool) {
         let mut state = self.shared.lock();
         let Some(at) = state.loads.iter().position(|load| load.sequence == sequence) else {
@@ -221,7 +219,7 @@ impl Collector {
         }
     }
 
-    /// Sends what has ended.
+    /// Sends the outcomes that are ready.
     pub(super) fn send(&self) {
         self.shared.lock().send();
     }
@@ -247,13 +245,13 @@ impl State {
         self.write(FromExecutor::Outcomes(ended));
     }
 
-    /// Says something after all that has ended.
+    /// Sends the outcomes that are ready, then `message`.
     fn say(&mut self, message: FromExecutor) {
         self.send();
         self.write(message);
     }
 
-    /// A worker that cannot be written to is gone, and with it this process.
+    /// A failed write means that the worker is gone, and ends this process.
     fn write(&mut self, mut message: FromExecutor) {
         if self.writer.write(&mut message).is_err() {
             watch::end_group();
@@ -296,13 +294,13 @@ impl Collected {
         }
     }
 
-    /// The result of task `index`, which was pushed last, names these tasks.
+    /// Records the executions that the result of task `index`, the last one pushed, refers to.
     #[cold]
     fn name(&mut self, index: u32, named: &[TaskId]) {
         self.mentions.extend(mentions(self.first + index, named));
     }
 
-    /// The time until now is no run time, unless tasks have ended in it.
+    /// Restarts the clock, unless tasks have ended since it was started.
     fn take_up(&mut self) {
         if let Clock::Since(since) = &mut self.clock
             && self.open.is_empty()
@@ -311,7 +309,7 @@ impl Collected {
         }
     }
 
-    /// How long the task that runs has run, where that is known: nothing has ended since it began.
+    /// The run time of the current task so far. Known only with one lane, if the open part is empty.
     fn first_us(&self) -> Option<u64> {
         match self.clock {
             Clock::Since(before) if self.open.is_empty() => {
@@ -341,7 +339,7 @@ impl Collected {
         self.open.start = self.open.end;
     }
 
-    /// What there is to be sent.
+    /// Takes all buffered outcomes.
     fn take(&mut self, finished: bool) -> Outcomes {
         self.close();
         self.bytes = 0;
@@ -350,12 +348,12 @@ impl Collected {
     }
 }
 
-/// What the result of task `index` of a batch names.
+/// The mentions of the executions that the result of task `index` of a batch refers to.
 fn mentions(index: u32, named: &[TaskId]) -> impl Iterator<Item = Mention> + '_ {
     named.iter().map(move |on| Mention { index, on: *on, need: Need::Handle })
 }
 
-/// In order, with neighbours as one segment.
+/// Sorts `parts` and merges adjacent ones.
 fn contiguous(mut parts: Vec<Part>) -> Vec<Part> {
     if parts.len() < 2 {
         return parts;
@@ -379,7 +377,7 @@ fn join(neighbours: &[Part]) -> Vec<Part> {
     )
 }
 
-/// The segment of several, if they are of one codec.
+/// Concatenates the segments. Returns `None` if their codecs differ.
 fn joined(neighbours: &[Part]) -> Option<Bytes> {
     let segments: Vec<Segment> = neighbours
         .iter()

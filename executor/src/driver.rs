@@ -1,4 +1,4 @@
-//! What drives timers and sockets of `async` tasks, whichever thread polls these: one runtime on a thread of its own.
+//! The background runtime that drives timers and sockets of `async` tasks, whichever thread polls the tasks.
 
 use std::sync::OnceLock;
 use std::thread;

@@ -1,17 +1,17 @@
-//! What judges a task that has ended: functions of the program that say whether a failure is tried again, and whether a
-//! result is one. They run right after the task; the cluster learns the answer and nothing else.
+//! Runs the user's predicates on a finished task: whether to retry a failure, and whether a result is final. They run right
+//! after the task, and the cluster learns only their answer.
 
 use allhands_common::failure::Cause;
 
 use crate::panics;
 use crate::program::{CallFn, CallStatus, Codec};
 
-/// First string of what a predicate on failures is called with, before the whole `Result`, ...
+/// First argument of a retry predicate if the function returned `Err`. The second is the whole `Result`.
 pub const RETURNED: &[u8] = b"returned";
-/// ... and before a panic's message.
+/// First argument of a retry predicate if the function panicked. The second is the panic's message.
 pub const PANICKED: &[u8] = b"panicked";
 
-/// Whether the predicate `judge` does not want a failed task to be tried again. One that panics does not.
+/// Whether the predicate `judge` declines to retry a failed task. A predicate that panics declines.
 #[cold]
 pub fn is_for_good(
     judge: CallFn,
@@ -28,7 +28,7 @@ pub fn is_for_good(
     !matches!(said, Ok(CallStatus::Done))
 }
 
-/// Makes of the result in `out` what `recurs` makes of it, if it is one.
+/// Passes the result in `out`, if there is one, through `recurs`, which returns the task's value or asks for another run.
 ///
 /// # Errors
 /// A user's `Deserialize` panicked.

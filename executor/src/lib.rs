@@ -1,20 +1,19 @@
-//! What a process of the user's program does instead of its `main` when a worker has started it: it runs tasks.
+//! The executor: a process of the user's program that a worker has started to run tasks instead of `main`.
 //!
-//! [`enter_if_executor`], called before anything else, connects to the worker, proves the
-//! protocol's version, takes the cell, and then runs one load after the other until the worker says
-//! stop or is gone. It never returns in an executor. No type of the user is known here: functions are found by name in the
+//! [`enter_if_executor`], called before anything else, connects to the worker, checks the protocol version and maps the cell.
+//! It then runs loads until the worker says stop or is gone, and never returns. A *load* is a range of tasks given to this
+//! executor; a *lane* is the right to run one task at a time. No user type is known here: functions are found by name in the
 //! [`Program`], and take and return bytes.
 //!
 //! * `link` is the socket, `watch` the thread that ends everything when the worker dies.
-//! * `run` is the loop with its lanes; [`tasks`] is what a task may ask of the cluster while it runs.
-//! * [`calls`] is what tasks call, and what comes of it.
-//! * `collect` gathers outcomes and says when they go out.
-//! * `panics` turns a panic into a cause, `judge` asks the program what an end means, `said` is what tasks without a value say to
-//!   whoever depends on them.
-//! * `local` runs `async` tasks that stay with their thread, `driver` the timers and sockets of all of them.
-//! * `surroundings` makes the process like the program that has called.
+//! * `run` is the main loop with its lanes; [`tasks`] is a running task's interface to the cluster.
+//! * [`calls`] submits the calls that tasks make, and delivers their outcomes.
+//! * `collect` buffers outcomes and decides when to send them.
+//! * `panics` turns a panic into a cause, `judge` runs the user's retry predicates, `said` holds the text of a task's error.
+//! * `local` runs `async` tasks that are bound to their thread; `driver` drives the timers and sockets of all `async` tasks.
+//! * `surroundings` gives the process the directory, locale and log level of the calling program.
 //!
-//! Nothing here survives a crash: what a dead executor had taken, its worker reads from the cell.
+//! Nothing here survives a crash. The worker reads from the cell which tasks a dead executor had taken.
 
 pub mod calls;
 mod collect;
@@ -43,19 +42,19 @@ use run::threads;
 
 /// Exit code of a program that a worker started and that used the cluster before `init()`.
 const NOT_ENTERED: i32 = 70;
-/// Exit code of an executor that could not reach its worker, or lost its way with it.
+/// Exit code of an executor that could not reach its worker, or hit a protocol error.
 const BROKEN: i32 = 71;
 
 static ENTERED: AtomicBool = AtomicBool::new(false);
 
-/// Becomes an executor, and never returns, if a worker started this process to be one. Else does
-/// nothing. Functions are looked for in `program`.
+/// Runs as an executor, and never returns, if a worker started this process as one. Otherwise does nothing. Functions are
+/// looked up in `program`.
 pub fn enter_if_executor(program: &'static dyn Program) {
     enter(program, threads::run_apart);
 }
 
-/// The same, and tasks begin on this thread unless a task waits on it. Interpreters allow some things on their main thread
-/// alone.
+/// Like [`enter_if_executor`], but tasks start on this thread unless a task is blocked on it. Interpreters allow some things
+/// only on their main thread.
 pub fn enter_on_this_thread(program: &'static dyn Program) {
     enter(program, threads::run_here);
 }
@@ -81,11 +80,11 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     }
 }
 
-/// Where memory runs out the kernel ends tasks, and neither their worker nor the program.
+/// Makes the kernel's OOM killer prefer this executor to its worker and to the program.
 fn die_first() {
     const FILE: &str = "/proc/self/oom_score_adj";
     let own = std::fs::read_to_string(FILE).ok().and_then(|text| text.trim().parse().ok());
-    // It counts as if it used half of the machine's memory more.
+    // +500 counts as using another half of the machine's memory.
     _ = std::fs::write(FILE, (own.unwrap_or(0) + 500).min(1000).to_string());
 }
 
@@ -94,8 +93,8 @@ pub fn is_executor() -> bool {
     ENTERED.load(Ordering::Relaxed)
 }
 
-/// Ends a process that a worker started as an executor and that comes to the cluster API without
-/// having entered: its `main` is running a second time.
+/// Exits if this process was started as an executor but uses the cluster API without having entered: its `main` is running a
+/// second time.
 pub fn refuse_cluster_api() {
     if !is_executor() && announced().is_some() {
         leave(
@@ -106,8 +105,8 @@ pub fn refuse_cluster_api() {
     }
 }
 
-/// The worker's process and its socket, if a worker started this process as an executor. The variable
-/// stays set, but means only children of that worker: what a task starts is not one.
+/// The worker's pid and socket, if a worker started this process as an executor. Processes that a task starts inherit the
+/// variable, so it counts only in direct children of that worker.
 fn announced() -> Option<(Pid, PathBuf)> {
     let value = std::env::var(SOCKET_VARIABLE).ok()?;
     let (worker, socket) = value.split_once(':')?;
@@ -116,7 +115,7 @@ fn announced() -> Option<(Pid, PathBuf)> {
         return Some((worker, socket.into()));
     }
     if rustix::process::test_kill_process(worker).is_err() {
-        // Its worker died before this line: it must not go on as a second run of the program.
+        // The worker has already died. This process must not continue as a second run of the program.
         leave(0, "");
     }
     None
@@ -131,5 +130,5 @@ fn leave(code: i32, words: &str) -> ! {
     std::process::exit(code)
 }
 
-/// The signal that ends executors: nothing in user code can hold it off.
+/// The signal that ends executors. User code cannot block it.
 const END: Signal = Signal::KILL;

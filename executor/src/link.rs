@@ -16,13 +16,13 @@ use allhands_store::passing;
 use bytes::Bytes;
 use rustix::buffer::spare_capacity;
 
-/// What one read asks for, in bytes: most frames, whole.
+/// Size of one read, in bytes. Most frames fit.
 const READ_BYTES: usize = 16 << 10;
 
-/// What was read and is no longer than this is copied: outcomes that a task keeps would each keep a whole buffer.
+/// Reads up to this size are copied. Otherwise each outcome that a task keeps would pin a whole buffer.
 const SHORT_BYTES: usize = 1 << 10;
 
-/// A worker that has said welcome.
+/// A connection to the worker, after the handshake.
 pub(super) struct Link {
     pub(super) reader: Reader,
     pub(super) writer: Writer,
@@ -31,7 +31,7 @@ pub(super) struct Link {
     pub(super) lanes: u32,
 }
 
-/// Connects to `socket` and greets.
+/// Connects to `socket` and performs the handshake.
 pub(super) fn connect(socket: &Path) -> io::Result<Link> {
     let stream = UnixStream::connect(socket)?;
     let mut writer = Writer { stream: stream.try_clone()?, head: Vec::new(), bulk: Vec::new() };
@@ -62,7 +62,7 @@ pub(super) struct Reader {
     stream: UnixStream,
     /// Bytes that were read and not yet handed out.
     ready: Bytes,
-    /// Empty; what the next read goes to.
+    /// An empty buffer, reused for the next read.
     buffer: Vec<u8>,
 }
 
@@ -83,7 +83,7 @@ impl Reader {
         read_frame(&head, frame).map(Some).map_err(io::Error::other)
     }
 
-    /// Whether [`Reader::next`] has the next message at hand.
+    /// Whether [`Reader::next`] can return without blocking.
     pub(super) fn has_frame(&self) -> bool {
         let Some(header) = self.ready.first_chunk() else { return false };
         read_header(*header)
@@ -115,7 +115,7 @@ impl Reader {
         Ok(true)
     }
 
-    /// The socket, for whoever waits for its end.
+    /// A duplicate of the socket, for watching it close.
     pub(super) fn socket(&self) -> io::Result<OwnedFd> {
         Ok(self.stream.try_clone()?.into())
     }
@@ -129,7 +129,7 @@ pub(super) struct Writer {
 }
 
 impl Writer {
-    /// Writes the frame of `message`, all of it, in one call to the system where it takes it.
+    /// Writes the whole frame of `message`, in one system call if possible.
     pub(super) fn write(&mut self, message: &mut FromExecutor) -> io::Result<()> {
         self.head.clear();
         self.bulk.clear();

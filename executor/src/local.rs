@@ -1,5 +1,4 @@
-//! Runs the future of an `async` task to its end on the thread of the task, where it cannot go from thread to thread, or
-//! where that is not known.
+//! Runs the future of an `async` task to completion on the task's thread. Used for futures not known to be `Send`.
 //!
 //! A future of `delayed` need not be `Send`: requiring that would make an `async fn` that delays itself
 //! impossible to infer. So each thread has a current-thread runtime with a local set of its own.
@@ -32,7 +31,7 @@ pub fn block_on<F: Future>(future: F) -> F::Output {
     RUNTIME.with(|runtime| LocalSet::new().block_on(runtime, future))
 }
 
-/// Polls `future` here, with the background thread as the driver of what it waits for.
+/// Polls `future` on this thread, while the background runtime drives its timers and sockets.
 fn park_on<F: Future>(future: F) -> F::Output {
     let _driver = driver::runtime().enter();
     let local = LocalSet::new();

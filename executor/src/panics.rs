@@ -1,7 +1,6 @@
-//! Panics of tasks: where, what, and on which way.
+//! Catches panics of tasks, with their message, location and backtrace.
 //!
-//! Only the hook sees a panic's place, so it notes what it sees for the thread; outside of tasks it
-//! passes on to the hook that was there before, which prints.
+//! Only the panic hook sees the location, so it stores it in a thread-local. Outside of tasks it defers to the previous hook.
 
 use std::any::Any;
 use std::backtrace::Backtrace;
@@ -12,8 +11,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 
 use allhands_common::failure::Cause;
 
-/// Panics of one process that get a backtrace: finding names takes a millisecond, and the backtrace
-/// of the thousandth equal panic tells nobody anything.
+/// How many panics of one process get a backtrace. Resolving symbols takes a millisecond, and repeats add nothing.
 const BACKTRACES_MAX: u32 = 32;
 
 /// Kept length of a backtrace and of a message, in bytes.
@@ -31,7 +29,7 @@ struct Noted {
     backtrace: String,
 }
 
-/// Puts the hook in place, once in a process.
+/// Installs the panic hook, once per process.
 pub fn install() {
     static INSTALLED: Once = Once::new();
     INSTALLED.call_once(|| {
@@ -44,12 +42,12 @@ pub fn install() {
     });
 }
 
-/// Calls `task`; what it panicked with is the error.
+/// Calls `task`, and turns a panic into an error.
 #[inline]
 pub fn catch<T>(task: impl FnOnce() -> T) -> Result<T, Cause> {
     // A task may itself run tasks inline.
     let outer = IN_TASK.replace(true);
-    // What a panic leaves behind is the task's own: its buffer is cleared by the caller.
+    // A panic can corrupt only the task's own state; the caller clears its buffer.
     let answer = catch_unwind(AssertUnwindSafe(task)).map_err(cause);
     IN_TASK.set(outer);
     answer
@@ -81,7 +79,7 @@ fn cause(payload: Box<dyn Any + Send>) -> Cause {
     Cause::Panicked { message: cut(text), location, backtrace }
 }
 
-/// The frames between the panic's machinery and ours.
+/// Keeps only the user's frames: those between the panic machinery and the executor.
 fn shorten(full: &str) -> String {
     let mut frames: Vec<String> = Vec::new();
     for line in full.lines() {

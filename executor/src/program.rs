@@ -1,5 +1,4 @@
-//! What an executor knows of the program that it is a process of: functions, which it finds by their names and calls with
-//! bytes.
+//! The executor's view of the user's program: functions that it finds by name and calls with bytes.
 
 use std::fmt;
 use std::future::Future;
@@ -9,7 +8,7 @@ use std::sync::{Arc, OnceLock};
 use allhands_common::function::FunctionName;
 use allhands_common::id::TaskId;
 
-/// Which codec the values of a segment are written in: one byte of the segment.
+/// The codec of a segment's values. It is stored as one byte of the segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Codec {
@@ -17,17 +16,17 @@ pub enum Codec {
     Bincode = 1,
     /// CBOR with field names, for types that bincode cannot represent.
     Cbor = 2,
-    /// What a value is, for the key of a call. Nothing travels in it, and nobody can read it.
+    /// The canonical form of a value, for the cache key of a call. It is never sent and cannot be decoded.
     Canonical = 3,
 }
 
 impl Codec {
-    /// The byte of a segment that says this codec.
+    /// The byte that identifies this codec in a segment.
     pub const fn byte(self) -> u8 {
         self as u8
     }
 
-    /// The codec that a segment's byte says, if there is one.
+    /// The codec that a segment's byte identifies, if any.
     pub const fn from_byte(byte: u8) -> Option<Self> {
         match byte {
             1 => Some(Self::Bincode),
@@ -41,11 +40,11 @@ impl Codec {
 /// result to `out`. It does not catch panics.
 pub type CallFn = fn(codec: Codec, args: &[&[u8]], out: &mut Vec<u8>) -> CallStatus;
 
-/// Begins a function whose future may be polled by any thread: reads one byte string per argument, and polls nothing
-/// yet. It does not catch panics.
+/// Creates the future of a call that any thread may poll. It reads one byte string per argument and does not poll. It does not
+/// catch panics.
 pub type Begin = Arc<dyn Fn(Codec, &[&[u8]]) -> CallFuture + Send + Sync>;
 
-/// A call that has begun: a future of how it ends, and of its encoded result.
+/// The future of a call. It yields the status and the encoded result.
 pub type CallFuture = Pin<Box<dyn Future<Output = (CallStatus, Vec<u8>)> + Send>>;
 
 /// How a call ended.
@@ -55,21 +54,21 @@ pub enum CallStatus {
     Done,
     /// The function returned `Err`; `out` holds the whole `Result`.
     Failed,
-    /// The function returned an execution, or an `Ok` of one; `out` holds the whole result. What comes of this
-    /// task is what comes of the call.
+    /// The function returned an execution, or an `Ok` of one; `out` holds the whole result. The outcome of the given task
+    /// becomes the outcome of the call.
     Forwarded(TaskId),
-    /// There is no result yet: it is to be run again.
+    /// There is no result yet: the task must run again.
     Again,
     /// An argument could not be decoded; the function did not run.
     BadArgument {
-        /// Which one, from 0.
+        /// The argument's position, from 0.
         position: u8,
-        /// Why not; names the type.
+        /// The reason, including the type's name.
         message: String,
     },
     /// The function ran, and its result could not be encoded.
     BadResult {
-        /// Why not; names the type.
+        /// The reason, including the type's name.
         message: String,
     },
 }
@@ -79,28 +78,28 @@ pub trait Program: fmt::Debug + Sync {
     /// The function of this name.
     ///
     /// # Errors
-    /// There is none: why, for people.
+    /// A readable explanation, if there is no such function.
     fn find(&self, name: FunctionName) -> Result<&'static dyn Callable, String>;
 
-    /// No task will follow soon that has arguments in common with those before: what was kept of them may go.
+    /// Drops cached arguments: no task that shares them will follow soon.
     fn forget_arguments(&self);
 }
 
 /// A function of the program.
 pub trait Callable: fmt::Debug + Sync {
-    /// What runs it.
+    /// The entry point that runs the function.
     fn call(&self) -> CallFn;
 
-    /// What begins it, if its calls are futures that go from thread to thread.
+    /// The constructor of the function's future, if that future may move between threads.
     fn begin(&'static self) -> Option<Begin>;
 
-    /// A call of it, for people. For some of the arguments something stands in, a bit each.
+    /// Formats a call for display. `stand_ins` has one bit for each argument that is a stand-in.
     fn text(&'static self, codec: Codec, args: &[&[u8]], stand_ins: u8) -> String;
 }
 
 static PROGRAM: OnceLock<&'static dyn Program> = OnceLock::new();
 
-/// From now on functions are looked for in `program`.
+/// Sets the program in which functions are looked up.
 pub(crate) fn set(program: &'static dyn Program) {
     _ = PROGRAM.set(program);
 }
@@ -108,7 +107,7 @@ pub(crate) fn set(program: &'static dyn Program) {
 /// The function of this name.
 ///
 /// # Errors
-/// There is none: why, for people.
+/// A readable explanation, if there is no such function.
 pub(crate) fn find(name: FunctionName) -> Result<&'static dyn Callable, String> {
     PROGRAM.get().ok_or("this process is no executor")?.find(name)
 }

@@ -1,10 +1,10 @@
-//! Running tasks: who has which, on which thread, and what they do while they wait.
+//! Runs tasks: assigns them to threads, and suspends those that wait.
 //!
-//! * `threads` is the loop: one lane on the main thread, or many on threads of their own; `lanes` says which of the
-//!   threads have a lane, `tasks` is what a task may ask of the cluster while it has one, `asked` who is to be told.
-//! * `load` and `call` run tasks, `fill` finds the arguments that are elsewhere.
-//! * `futures` is how tasks that are futures wait: without a thread.
-//! * `notes` is what tasks say to people, on its way.
+//! * `threads` is the main loop; `lanes` decides which threads may run tasks.
+//! * `load` and `call` run tasks; `fill` resolves arguments that are stored elsewhere.
+//! * `tasks` is a running task's interface to the cluster; `waiters` tracks what tasks wait for; `futures` lets `async` tasks
+//!   wait without a thread.
+//! * `notes` sends log lines and progress; `rate_limit` limits how many calls are described for the history.
 
 mod allowance;
 mod asked;

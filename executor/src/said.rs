@@ -1,21 +1,21 @@
-//! What a task without a value says to people, where others may depend on it or a history wants it: which call it was, and the error that its
-//! function returned.
+//! Holds the text of the error that a task's function returned. It is formatted only if dependent tasks or the history may show
+//! it.
 
 use std::cell::{Cell, RefCell};
 
 thread_local! {
-    /// Whether the tasks of this thread say it.
+    /// Whether errors of this thread's tasks are formatted.
     static WANTED: Cell<bool> = const { Cell::new(false) };
-    /// The error that the last one returned.
+    /// The text of the last error.
     static ERROR: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-/// Whether the next tasks of this thread are to say it.
+/// Sets whether errors of this thread's next tasks are formatted.
 pub(super) fn want(wanted: bool) {
     WANTED.set(wanted);
 }
 
-/// A function has returned an error, which is made a text if anybody wants it.
+/// Records the error that a function returned. `text` is called only if the error is wanted.
 pub fn note(text: impl FnOnce() -> String) {
     if WANTED.get() {
         ERROR.set(text());

@@ -1,6 +1,6 @@
-//! What tasks find around them is what the program has: its directory, its language and time zone, its logger.
+//! Gives tasks the calling program's working directory, locale, time zone and log level.
 //!
-//! It travels as variables of the environment of executors. Those of an embedded cluster have all of the program's anyway.
+//! These travel as environment variables. Executors of an embedded cluster inherit the program's whole environment anyway.
 
 use std::io::{self, Write};
 
@@ -9,13 +9,13 @@ use log::{LevelFilter, Log, Metadata, Record};
 
 use crate::tasks;
 
-/// Down to which level tasks send what they log to the program.
+/// The most verbose log level that tasks forward to the program.
 const LOG: &str = "ALLHANDS_LOG";
 
-/// Where the program was when it made the call.
+/// The program's working directory at the time of the call.
 const DIRECTORY: &str = "ALLHANDS_DIRECTORY";
 
-/// Language, time zone, how deep recursions may go, and where prints appear. Other variables may be secrets, and are named by who wants them there.
+/// Forwarded variables: locale, time zone, stack size, and where prints appear. Others may be secrets, so users must name them.
 const FOLLOWING: [&str; 12] = [
     ECHO,
     "LANG",
@@ -31,9 +31,9 @@ const FOLLOWING: [&str; 12] = [
     "TZ",
 ];
 
-/// What the environment of executors has in addition; whether these are `elsewhere`, and not children of this process.
+/// The extra environment of executors. `elsewhere` means that they are not children of this process.
 pub fn environment(elsewhere: bool) -> Vec<(String, String)> {
-    // What a task calls has the environment of the task.
+    // A task's calls inherit the task's environment.
     if crate::is_executor() {
         return Vec::new();
     }
@@ -49,7 +49,7 @@ pub fn environment(elsewhere: bool) -> Vec<(String, String)> {
     all.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
 }
 
-/// Down to which level the program logs, to `log` or to `tracing`.
+/// The most verbose level that the program logs, with `log` or `tracing`.
 fn level() -> LevelFilter {
     let of_tracing = match tracing::level_filters::LevelFilter::current().into_level() {
         Some(level) if tracing::dispatcher::has_been_set() => match level {
@@ -64,7 +64,7 @@ fn level() -> LevelFilter {
     of_tracing.max(log::max_level())
 }
 
-/// Makes this executor like the program, as far as its machine allows.
+/// Applies the program's working directory and log level to this executor, where possible.
 pub fn install() {
     if let Some(directory) = std::env::var_os(DIRECTORY) {
         // Another machine may not have it.
@@ -78,7 +78,7 @@ pub fn install() {
     }
 }
 
-/// Sends what tasks log to the program, as [`Context::log`](crate::Context::log) does.
+/// Sends what tasks log to the program, as `Context::log` does.
 struct ToProgram;
 
 impl Log for ToProgram {
@@ -89,7 +89,7 @@ impl Log for ToProgram {
     fn log(&self, record: &Record<'_>) {
         let (target, text) = (record.target(), record.args());
         let Some(task) = tasks::this() else {
-            // A thread that a task has started: nobody knows whose it is.
+            // A thread that a task has started cannot be attributed to that task.
             _ = writeln!(io::stderr(), "{} {target}: {text}", record.level());
             return;
         };

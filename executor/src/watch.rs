@@ -1,10 +1,9 @@
-//! Death with the worker, by two means that do not depend on each other.
+//! Ends the executor when its worker dies, by two independent means.
 //!
-//! Until the watching thread runs, the kernel sends SIGKILL when the parent dies. From then on the
-//! thread waits for the worker's end of the socket to close *or* its process to end (a child that the
-//! worker forked may hold the socket open), and kills the whole process group. The kernel's signal
-//! is switched off then: it would reach the executor alone, often before the socket closes, and leave
-//! behind what tasks have started.
+//! Until the watch thread runs, the kernel sends SIGKILL when the parent dies. From then on the thread waits for the socket to
+//! close *or* the worker's process to end (a child that the worker forked may hold the socket open), and kills the whole
+//! process group. The kernel's signal is then switched off: it would kill only the executor, often before the socket closes,
+//! and leave behind the processes that tasks have started.
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};

@@ -1,13 +1,12 @@
-//! The decisions: who is asked for which chunk, and who is answered how.
+//! Decides which peer is asked for which chunk, and how requests from peers are answered.
 //!
-//! [`Exchange`] is a deterministic machine: events go in, actions come out, time is an argument. It has no
-//! clock, socket, thread or randomness, and it never sees the bytes of a chunk. The shell (`node`) and the
-//! simulator (`tests/sim`) drive the same code. Nothing of it survives a crash: what a node has is in its
-//! store, what it wants is asked for again.
+//! [`Exchange`] is a deterministic machine: events go in, actions come out, time is an argument. It has no clock, socket,
+//! thread or randomness, and never sees the bytes of a chunk. The shell (`node`) and the simulator (`tests/sim`) drive the same
+//! code. Its state is lost in a crash: chunks stay in the store, and callers repeat their wants.
 //!
-//! It has two halves. `fetch` wants chunks and finds somebody who has them; `serve` answers those who
-//! want some from here. They meet in one place: a chunk that is asked for here and is on its way here is
-//! handed on as soon as it has come, so that a broadcast goes through everybody at once.
+//! It has two halves. `fetch` finds holders for wanted chunks; `serve` answers *askers*, the peers that request chunks from
+//! this node. They meet in one place: a requested chunk that this node is still fetching is forwarded as soon as it arrives, so
+//! a broadcast flows through all nodes at once.
 
 mod action;
 mod config;
@@ -22,23 +21,23 @@ pub use event::{Event, Refused};
 pub use fetch::{Known, Unfetched, Wanted};
 pub use machine::{Exchange, Violation};
 
-/// Somebody else, by the number that the shell gave. The same node keeps its number.
+/// Another node, by the number that the shell assigned. A node keeps its number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Peer(pub u32);
 
-/// One request of ours; a number is never used twice.
+/// The id of a request that this node made. Never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Request(pub u64);
 
-/// One waiter for chunks, by the number that the shell gave. Never used twice.
+/// The id of a *want*: one local caller's wait for chunks. The shell assigns it, and never reuses it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Want(pub u64);
 
-/// A request of somebody else: whose, and by which number of theirs.
+/// Identifies a request from another node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket {
     /// The node that asks.
     pub peer: Peer,
-    /// Their number for it.
+    /// That node's id for the request.
     pub request: u64,
 }

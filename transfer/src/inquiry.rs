@@ -1,7 +1,7 @@
-//! Asking the leader who has a blob: what it has said, how long it is waited for, and when it is asked again.
+//! Asking the leader who holds a blob: its answer, the timeouts, and when to ask again.
 //!
-//! Whoever speaks with the leader holds the [`Inquiry`] and tells it what comes; whoever waits for the blob has an
-//! [`Answers`] of it. A worker and a program ask over different links and wait alike. Nothing survives a crash.
+//! The code that talks to the leader owns the [`Inquiry`] and feeds it answers. Each waiter has an [`Answers`] subscribed to
+//! it. Workers and programs ask over different links, but share this logic. Nothing survives a crash.
 
 use std::time::Duration;
 
@@ -10,74 +10,74 @@ use allhands_common::wire::data::Holder;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-/// How long somebody may take to have what nobody has: who has it says so at once, and again to a new leader.
+/// How long a blob may have no holder. Holders announce themselves at once, and again to a new leader.
 pub const PATIENCE: Duration = Duration::from_millis(BLOB_PATIENCE_MS);
 
 /// How long a leader may take to answer: longer than any failover.
 pub const LEADERLESS_MAX: Duration = Duration::from_secs(30);
 
-/// How long one fetch may take, however much still comes: a blob of 1 TiB over 10 Gbit/s takes 15 minutes.
+/// The time limit of one fetch, even if it makes progress. A blob of 1 TiB takes 15 minutes at 10 Gbit/s.
 pub const WITHIN: Duration = Duration::from_secs(3600);
 
-/// Times that the leader is asked for other holders after those that it had named did not help.
+/// How many sets of holders from the leader are tried before a fetch fails.
 pub const ROUNDS_MAX: u32 = 3;
 
-/// Between two questions. The leader says of itself when somebody has it; this is for a question that was lost, and
-/// for a leader that thinks that nobody waits any more.
+/// The interval for repeating the question. The leader reports new holders unasked; repeating covers a lost question, and a
+/// leader that believes that nobody waits any more.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
 
-/// What the leader has said.
+/// The leader's latest answer.
 #[derive(Debug, Clone)]
 struct News {
-    /// Nothing yet, to the question that was asked last.
+    /// The latest question has no answer yet.
     unanswered: bool,
     holders: Vec<(Holder, bool)>,
 }
 
-/// A question about one blob, as whoever speaks with the leader has it.
+/// The sending side of a question about one blob, owned by the code that talks to the leader.
 #[derive(Debug)]
 pub struct Inquiry(watch::Sender<News>);
 
-/// What comes of a question, for one who waits.
+/// One waiter's subscription to an [`Inquiry`].
 #[derive(Debug)]
 pub struct Answers {
     news: watch::Receiver<News>,
-    /// What was said last did not help: only what is said after it counts.
+    /// The last answer did not help, so only a newer one counts.
     stale: bool,
-    /// Since when it is as it is: nobody answers, or nobody has it.
+    /// Whether the question is unanswered (otherwise the blob has no holder), and since when.
     since: (bool, Instant),
     ask_at: Instant,
 }
 
-/// What one who waits is to do.
+/// What a waiter should do next.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Heard {
-    /// Fetch it from these; whether each has all of it.
+    /// Fetch from these holders. The flag says whether a holder has the whole blob.
     Holders(Vec<(Holder, bool)>),
-    /// Ask once more, and go on waiting.
+    /// Ask again, and keep waiting.
     AskAgain,
 }
 
-/// Why nobody is named.
+/// Why the leader named no holder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Unnamed {
-    /// No leader has answered for so long.
+    /// No leader answered for this long.
     Leaderless(Duration),
-    /// Nobody had it for so long.
+    /// The blob had no holder for this long.
     NobodyHasIt(Duration),
-    /// Nobody speaks with the leader any more.
+    /// The [`Inquiry`] was dropped.
     Stopped,
 }
 
 impl Default for Inquiry {
-    /// One that is about to be asked.
+    /// An inquiry without an answer yet.
     fn default() -> Self {
         Self(watch::Sender::new(News { unanswered: true, holders: Vec::new() }))
     }
 }
 
 impl Inquiry {
-    /// For one more who waits.
+    /// Subscribes a waiter.
     pub fn answers(&self) -> Answers {
         let now = Instant::now();
         Answers {
@@ -88,29 +88,29 @@ impl Inquiry {
         }
     }
 
-    /// The leader has answered.
+    /// Publishes the leader's answer.
     pub fn answered(&self, holders: Vec<(Holder, bool)>) {
         self.0.send_replace(News { unanswered: false, holders });
     }
 
-    /// A new leader is asked, who has answered nothing.
+    /// Marks the question as unanswered, because it goes to a new leader.
     pub fn asked_anew(&self) {
         self.0.send_modify(|news| news.unanswered = true);
     }
 }
 
 impl Answers {
-    /// Those who were named did not help: it is asked again, and what was said before counts no more.
+    /// Discards the current answer, whose holders did not help. The caller asks again.
     pub fn anew(&mut self) {
         let now = Instant::now();
         self.news.borrow_and_update();
         (self.stale, self.since, self.ask_at) = (true, (true, now), now + ASK_AGAIN);
     }
 
-    /// Waits until somebody is named, or it is time to ask again.
+    /// Waits until a holder is named, or it is time to ask again.
     ///
     /// # Errors
-    /// It was waited for long enough.
+    /// The wait timed out, or the inquiry was dropped.
     pub async fn next(&mut self) -> Result<Heard, Unnamed> {
         loop {
             self.stale &= !self.news.has_changed().unwrap_or(false);
@@ -123,7 +123,7 @@ impl Answers {
                 self.since = (unanswered, Instant::now());
             }
             let waited = if unanswered { LEADERLESS_MAX } else { PATIENCE };
-            // In a process that has stalled all of it may be due: it looks first, and asks, before it gives up.
+            // After a stall all branches may be ready: read the answer and ask again before giving up.
             tokio::select! {
                 biased;
                 changed = self.news.changed() => {
@@ -142,11 +142,11 @@ impl Answers {
         }
     }
 
-    /// Waits for another answer that names somebody, while the blob is fetched from those of the last one.
+    /// Waits for a further answer that names holders, while a fetch is running.
     pub async fn more(&mut self) -> Vec<(Holder, bool)> {
         loop {
             if self.news.changed().await.is_err() {
-                // Whoever has the other end ends the fetch as well.
+                // The inquiry's owner ends the fetch as well.
                 std::future::pending().await
             }
             let News { unanswered, holders } = self.news.borrow_and_update().clone();

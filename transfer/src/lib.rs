@@ -1,16 +1,14 @@
-//! Who fetches which chunk from whom.
+//! Moves the chunks of blobs between machines.
 //!
-//! Bytes move once: a blob that many machines want leaves its source about once, chunk by chunk, and those
-//! who have some chunks give them to those who lack them, while they are still fetching the rest.
+//! A blob that many machines want leaves its source about once, chunk by chunk. Nodes serve the chunks that they have to each
+//! other while they are still fetching the rest.
 //!
-//! * [`exchange`] decides, and does nothing: a deterministic machine, driven by the shell here and by the
-//!   simulator in the tests.
-//! * [`node`] does it: over QUIC, with a chunk store behind the trait in [`store`].
-//! * [`neighbours`] are processes of the same machine: between them files are lent, and nothing is sent.
-//! * [`inquiry`] waits for the leader to say who has a blob; [`obtain`] gets it from there.
+//! * [`exchange`] makes the decisions, without I/O: a deterministic machine, driven by the shell here and by the simulator.
+//! * [`node`] is that shell. It uses QUIC, and a chunk store behind the trait in [`store`].
+//! * [`neighbours`] passes files between processes of one machine, without sending their bytes.
+//! * [`inquiry`] waits for the leader to name a blob's holders; [`obtain`] fetches from them.
 //!
-//! Nothing here survives a crash: chunks that have come are in the store, and what is still wanted is asked
-//! for again by whoever wants it.
+//! Nothing here survives a crash. Fetched chunks stay in the store, and callers request the rest again.
 #![forbid(unsafe_code)]
 
 pub mod exchange;

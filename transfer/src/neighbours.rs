@@ -1,8 +1,8 @@
-//! What other stores of this machine have: it is taken as a file, and not sent.
+//! Gets blobs from other stores on this machine, as files instead of over the network.
 //!
-//! A program and the workers beside it have a store each. Those of one user and one cluster find each other by a socket in
-//! their temporary directories. Whoever lacks bytes asks there first, before anybody on a network; who has all of a blob lends the
-//! file, and the other store shares it, or copies from it where it cannot.
+//! A program and the workers on its machine each have a store. Stores of one user and cluster find each other by a socket in
+//! their temporary directories. A process that lacks bytes asks there before it tries the network. A neighbour that has the
+//! whole blob lends its file; the asking store shares that file, or copies from it if it cannot.
 //!
 //! ```text
 //! asker ── blob's id ──► lender
@@ -29,22 +29,22 @@ use rustix::net::{AddressFamily, SocketAddrUnix, SocketFlags, SocketType, sockop
 use tokio::net::UnixListener;
 use tokio::task::{JoinSet, spawn_blocking};
 
-/// Those who are answered at a time.
+/// The most askers that are answered at a time.
 const ASKERS_MAX: usize = 16;
 
-/// Neighbours that are asked for one blob, at most: each takes some ten microseconds.
+/// The most neighbours that are asked for one blob. Each takes some ten microseconds.
 const ASKED_MAX: usize = 64;
 
-/// How long a neighbour may take to say whether it has a blob: one that is stopped says nothing, ...
+/// How long a neighbour may take to say whether it has a blob. A stopped process never answers.
 const SILENCE: Duration = Duration::from_secs(1);
 
-/// ... and is not asked again for so long.
+/// How long a silent neighbour is not asked again.
 const AVOIDED: Duration = Duration::from_secs(60);
 
 /// How long a neighbour may take for the next bytes.
 const PATIENCE: Duration = Duration::from_secs(5);
 
-/// Whether the file is a store's, and how long it is.
+/// The size of an answer's header: the `stored` flag and the blob's length.
 const HEAD_BYTES: usize = 9;
 
 const CHUNK_ID_BYTES: usize = 32;
@@ -52,15 +52,14 @@ const CHUNK_ID_BYTES: usize = 32;
 /// A blob's bytes in a file.
 #[derive(Debug)]
 pub struct Lent {
-    /// What they are.
     pub manifest: Arc<Manifest>,
-    /// Open for reading; nothing that is in it goes while it is.
+    /// Open for reading. Its content is not evicted while it is open.
     pub file: OwnedFd,
-    /// Whether it is a store's, so that nobody writes it any more.
+    /// Whether the file belongs to a store, and so is never written again.
     pub stored: bool,
 }
 
-/// Whoever has blobs that others on this machine may read.
+/// A source of blobs that other processes on this machine may read.
 pub trait Lender: Send + Sync + 'static {
     /// All bytes of a blob, if they are in one file here. May block.
     fn lend(&self, blob: BlobId) -> Option<Lent>;
@@ -77,25 +76,25 @@ impl Lender for Store {
     }
 }
 
-/// The other stores of this machine, for one of them. Cheap to clone; it lends until the last clone is dropped.
+/// One store's access to the other stores of this machine. Cheap to clone; it lends until the last clone is dropped.
 #[derive(Debug, Clone)]
 pub struct Neighbours {
     store: Store,
     directory: PathBuf,
     socket: String,
-    /// [`SILENCE`], but for tests.
+    /// [`SILENCE`], except in tests.
     silence: Duration,
-    /// Those who have said nothing, and when they were asked.
+    /// Neighbours that did not answer, and when they were asked.
     silent: Arc<Mutex<BTreeMap<PathBuf, Instant>>>,
     _lends: Arc<JoinSet<()>>,
 }
 
 impl Neighbours {
-    /// Lends what `lender` has, and takes for `store` what others have. `directory` is that of a
-    /// [`scratch::Directory`] of this process: neighbours have theirs beside it. Must be called inside a tokio runtime.
+    /// Starts lending the blobs of `lender`, and fetching into `store`. `directory` is the path of a [`scratch::Directory`] of
+    /// this process; neighbours have theirs beside it. Must be called inside a tokio runtime.
     ///
     /// # Errors
-    /// There can be no socket in it.
+    /// The socket cannot be created in `directory`.
     pub fn start(
         cluster: ClusterId,
         directory: &Path,
@@ -113,10 +112,10 @@ impl Neighbours {
         Ok(Self { store, directory, socket, silence, silent, _lends: Arc::new(lends) })
     }
 
-    /// Has these bytes of a blob in the store, if somebody on this machine has it. They stay as long as what is returned.
+    /// Brings these bytes of a blob into the store, if a neighbour has the blob. The returned guard keeps them there.
     pub async fn fetch(&self, blob: BlobRef, bytes: Range<u64>) -> Option<InUse> {
         let this = self.clone();
-        // One that panics has found nothing.
+        // A panic counts as not found.
         spawn_blocking(move || this.fetch_now(blob, bytes)).await.ok()?
     }
 
@@ -143,11 +142,11 @@ impl Neighbours {
         self.silent.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Shares a file, or copies what is wanted out of it. `None` if that is not all there then.
+    /// Shares the lent file, or copies `bytes` out of it. Returns `None` if some of them are still missing afterwards.
     fn take(&self, lent: &Lent, bytes: Range<u64>) -> Option<InUse> {
         let (manifest, id) = (&*lent.manifest, lent.manifest.id());
         let _shared = match lent.stored {
-            // Where there is no room for all of it, there may be some for what is wanted.
+            // If the whole file does not fit, the wanted part still may.
             true => self.store.share(manifest, lent.file.as_fd()).ok().flatten(),
             false => None,
         };
@@ -161,7 +160,7 @@ impl Neighbours {
     }
 }
 
-/// Answers whoever asks.
+/// Accepts and answers neighbours' requests.
 async fn lend(listener: UnixListener, lender: Arc<dyn Lender>) {
     let mut answers = JoinSet::new();
     loop {
@@ -172,7 +171,7 @@ async fn lend(listener: UnixListener, lender: Arc<dyn Lender>) {
         let asker = match listener.accept().await {
             Ok((asker, _)) => asker.into_std(),
             Err(error) => {
-                // Too many files are open: as soon as one is closed it goes on.
+                // Out of file descriptors. Accepting works again once one is closed.
                 tracing::warn!(%error, "neighbours cannot ask for blobs");
                 tokio::time::sleep(PATIENCE).await;
                 continue;
@@ -221,8 +220,7 @@ fn ask(socket: &Path, silence: Duration, blob: BlobRef) -> io::Result<Option<Len
     Ok(Some(Lent { manifest: Arc::new(manifest), file, stored: *stored != 0 }))
 }
 
-/// A connection on which nothing takes longer than `silence`, the way there included: the queue of a process that is
-/// stopped may be full.
+/// Connects with `silence` as the timeout of every operation, including the connect: a stopped process's backlog may be full.
 fn connect(socket: &Path, silence: Duration) -> io::Result<UnixStream> {
     let (family, kind, flags) = (AddressFamily::UNIX, SocketType::STREAM, SocketFlags::CLOEXEC);
     let lender = rustix::net::socket_with(family, kind, flags, None)?;

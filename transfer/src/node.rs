@@ -6,10 +6,9 @@
 //! askers ──► └──────────┘ ─► jobs on the blocking pool: read, or verify and write
 //! ```
 //!
-//! One task owns the exchange and everything known about peers; it never waits for anybody.
-//! Chunks are verified and written on the blocking pool while the next ones are received. What is in
-//! memory is bounded by the exchange: so many chunks asked for, so many being sent. A reader waits when
-//! the loop is behind, and QUIC then makes the sender wait.
+//! One task owns the exchange and all peer state, and never blocks. Chunks are verified and written on the blocking pool while
+//! the next ones are received. The exchange bounds memory by limiting the chunks requested and being sent. If the loop falls
+//! behind, readers wait, and QUIC's flow control stops the sender.
 
 mod asking;
 mod error;
@@ -43,65 +42,64 @@ pub use self::traffic::Traffic;
 use crate::exchange::{Config, Want};
 use crate::store::{ChunkStore, Hold};
 
-/// Inputs that wait for the loop; each may hold a chunk, so this is 32 MiB at most.
+/// The capacity of the loop's input queue. Each input may hold a chunk, so this is at most 32 MiB.
 const INPUTS_MAX: usize = 32;
 
-/// Reports that nobody has read yet; what is beyond it is in the log only.
+/// The capacity of the report queue. Further reports are only logged.
 const REPORTS_MAX: usize = 64;
 
 /// Release of this node, for the other side's log.
 const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 
-/// What a node is told at its start.
+/// The settings of a node.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// Where others may dial this node's bulk endpoint. Nothing: nowhere, and nobody is let in (a client).
+    /// The addresses of this node's bulk endpoint. Empty for a client, which accepts no connections.
     pub addresses: Vec<SocketAddr>,
-    /// Bounds and patience.
+    /// Limits and timeouts.
     pub config: Config,
 }
 
-/// What is to be fetched.
+/// A request to fetch a blob, or part of one.
 #[derive(Debug, Clone)]
 pub struct Fetch {
     pub blob: BlobId,
-    /// How long it is, in bytes, as its handle says: bounds what is taken of its manifest.
+    /// The blob's length according to its handle. It bounds the size of the manifest that is accepted.
     pub length: u64,
-    /// Which of its bytes; none: all.
+    /// The wanted bytes; `None` for all.
     pub bytes: Option<Range<u64>>,
-    /// Who has it, and whether all of it.
+    /// Known holders, and whether each has the whole blob.
     pub holders: Vec<(Holder, bool)>,
-    /// How long it may take.
+    /// The time limit.
     pub within: Duration,
 }
 
-/// What was fetched.
+/// The result of a fetch.
 #[derive(Debug, Clone)]
 pub struct Fetched {
-    /// What the blob consists of.
     pub manifest: Arc<Manifest>,
-    /// Keeps it in the store; to be dropped when somebody pins it, or it is not needed any more.
+    /// Keeps the bytes in the store. Drop it once they are pinned otherwise, or no longer needed.
     pub hold: Hold,
 }
 
-/// What the leader should know.
+/// A problem that the leader should know about.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Report {
-    /// Somebody sent wrong bytes.
+    /// A node sent wrong bytes.
     Wrong { node: Node, blob: BlobId },
-    /// Somebody says that a blob is longer or shorter than its handle does. One of them is wrong.
+    /// A node and the blob's handle disagree about its length. Either may be wrong.
     OtherLength {
         node: Node,
         blob: BlobId,
-        /// Its length in bytes, as they say.
+        /// The length according to `node`.
         bytes: u64,
     },
-    /// A chunk of this node's own is damaged on disk. Who asked for it is asked for it; who knows other
-    /// holders should have it fetched from them.
+    /// A local chunk is damaged on disk. This node tries to get it back from the peer that requested it. A reader of this
+    /// report that knows other holders should fetch it from them.
     Damaged { blob: BlobId, chunk: u32 },
 }
 
-/// Numbers for wants, each used once.
+/// Generates unique ids for wants.
 #[derive(Debug, Clone, Default)]
 struct Numbers(Arc<AtomicU64>);
 
@@ -131,8 +129,8 @@ impl core::fmt::Debug for Shared {
     }
 }
 
-/// What a node of a process runs on that has other things to do as well: a thread of its own, so that nobody waits for
-/// chunks who does not want any, and others for the disk.
+/// Builds a runtime for a node in a process that has other work too. It has one thread of its own, so that transfers delay
+/// nothing else, and a blocking pool for the disk.
 ///
 /// # Errors
 /// The system has no thread or no descriptors left.
@@ -155,8 +153,8 @@ impl Transfer {
         Self::start_giving(endpoint, (Arc::clone(&store), store), options)
     }
 
-    /// The same, with another store that others are given chunks from: one that has more than is kept, say, because it
-    /// fetches it when it is asked.
+    /// Like [`Self::start`], but serves other nodes from a second store. That store may offer more than is kept, for example by
+    /// fetching on demand.
     pub fn start_giving(
         endpoint: Endpoint,
         (store, gives): (Arc<dyn ChunkStore>, Arc<dyn ChunkStore>),
@@ -177,10 +175,10 @@ impl Transfer {
         (Self { inputs, store: Shared(store), numbers, counter, _stop: guard }, reported)
     }
 
-    /// Waits until the wanted bytes are in the store. Dropped, it wants nothing any more.
+    /// Waits until the wanted bytes are in the store. Dropping the future cancels the fetch.
     ///
     /// # Errors
-    /// No holder is left, the length is another one, it took too long, or the store cannot keep it.
+    /// No holder is left, the length differs, the time is up, or the store cannot keep the bytes.
     pub async fn fetch(&self, fetch: Fetch) -> Result<Fetched, FetchError> {
         let blob = fetch.blob;
         let known = jobs::known(Arc::clone(&self.store.0), blob, fetch.bytes.clone())
@@ -222,7 +220,7 @@ impl Transfer {
         let _ = self.inputs.send(Input::Holders { blob, holders }).await;
     }
 
-    /// Dials somebody who wants to ask this node and cannot dial it.
+    /// Dials a node that wants chunks from this one, but cannot dial it.
     ///
     /// # Errors
     /// It does not answer at any of its addresses.
@@ -236,7 +234,7 @@ impl Transfer {
         Ok(connection)
     }
 
-    /// Serves chunks on a connection of another endpoint's making, and asks on it.
+    /// Serves and requests chunks on a connection that was established elsewhere.
     pub async fn adopt(&self, connection: Connection) {
         // A loop that has ended drops it.
         let _ = self.inputs.send(Input::Connected(connection)).await;

@@ -1,4 +1,5 @@
-//! Getting bytes of a blob from whoever the leader names. Workers and programs do it alike, and ask over different links.
+//! Fetches bytes of a blob from the holders that the leader names. Workers and programs share this, and ask over different
+//! links.
 
 use allhands_common::chain::chain;
 use allhands_common::wire::data::Holder;
@@ -15,23 +16,24 @@ use crate::store::Hold;
 pub trait Asks {
     type Error: From<FetchError>;
 
-    /// Asks once; `pass_on`: some of those who were named cannot be reached, so that a coordinator is to pass it on.
+    /// Sends the question once. `pass_on` means that some named holders are unreachable, so a coordinator should relay the
+    /// blob.
     ///
     /// # Errors
-    /// Nobody speaks with the leader any more.
+    /// The link to the leader has ended for good.
     async fn ask(&mut self, pass_on: bool) -> Result<(), Self::Error>;
 
-    /// What the leader says.
+    /// The leader's answers.
     fn answers(&mut self) -> &mut Answers;
 
-    /// That nobody is named is this error.
+    /// Builds the error for a blob without a named holder.
     fn unnamed(&self, why: Unnamed) -> Self::Error;
 }
 
-/// Fetches from those whom the leader names. It was asked once; it is asked again while they do not help.
+/// Fetches from the holders that the leader names. The caller has already asked once; this asks again if those holders fail.
 ///
 /// # Errors
-/// Nobody has it, whoever has it does not give it, or nobody leads who could be asked.
+/// The blob has no holder, its holders do not deliver, or there is no leader.
 pub async fn obtain<A: Asks>(
     transfer: &Transfer,
     fetch: &Fetch,
@@ -55,7 +57,7 @@ pub async fn obtain<A: Asks>(
     }
 }
 
-/// Waits for an answer that names somebody.
+/// Waits for an answer that names a holder.
 async fn holders<A: Asks>(asks: &mut A, pass_on: bool) -> Result<Vec<(Holder, bool)>, A::Error> {
     loop {
         match asks.answers().next().await {
@@ -66,7 +68,7 @@ async fn holders<A: Asks>(asks: &mut A, pass_on: bool) -> Result<Vec<(Holder, bo
     }
 }
 
-/// Fetches from these, and from others who are named meanwhile.
+/// Fetches from `holders`, and from any that the leader names meanwhile.
 async fn fetch_from(
     transfer: &Transfer,
     fetch: &Fetch,

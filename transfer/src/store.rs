@@ -1,7 +1,7 @@
-//! What is needed of a chunk store.
+//! The interface that a node needs from a chunk store.
 //!
-//! Its functions may block: they are called on the blocking pool. `disk` is the store that processes use;
-//! tests put others between, which misbehave.
+//! Its functions may block: they are called on the blocking pool. `disk` implements it for the real store; tests wrap that to
+//! inject faults.
 
 mod disk;
 
@@ -17,23 +17,23 @@ use allhands_common::blob::{BlobId, Manifest};
 use allhands_common::wire::data::ChunkSet;
 use bytes::Bytes;
 
-/// A store of chunks, shared by everybody in the process.
+/// A store of chunks, shared by the whole process.
 pub trait ChunkStore: Send + Sync + 'static {
-    /// What a blob consists of, if that is known here.
+    /// The blob's manifest, if the store has it.
     ///
     /// # Errors
     /// The store cannot be read.
     fn manifest(&self, blob: BlobId) -> Result<Option<Arc<Manifest>>, StoreError>;
 
-    /// Keeps a blob's manifest, unless that is done already. It stays as long as what is returned.
+    /// Stores a blob's manifest, unless it is there already. The returned guard keeps it.
     ///
     /// # Errors
     /// There is no room, or the store cannot be written.
     fn open(&self, manifest: &Manifest) -> Result<Hold, StoreError>;
 
-    /// The chunks of a blob that need not be fetched. Those under `bytes` that the store believes to have are
-    /// looked at, those that it has under another name are copied, and there is room for the others. The chunks under
-    /// `bytes` stay, and their room, as long as what is returned.
+    /// Prepares `bytes` of a blob for fetching, and returns the chunks that are present. Within `bytes`, stored chunks are
+    /// checked, chunks that other blobs contain are copied, and room is reserved for the rest. The returned guard keeps those
+    /// chunks and their room.
     ///
     /// # Errors
     /// There is no room, or the store cannot be read, or written.
@@ -43,42 +43,42 @@ pub trait ChunkStore: Send + Sync + 'static {
         bytes: Range<u64>,
     ) -> Result<(ChunkSet, Hold), StoreError>;
 
-    /// Which chunks of a blob are here, as far as is known; none of a blob that is not known.
+    /// The chunks of a blob that the store believes it has. Empty for an unknown blob.
     ///
     /// # Errors
     /// The store cannot be read.
     fn present(&self, blob: BlobId) -> Result<ChunkSet, StoreError>;
 
-    /// A chunk, if it is here and whole in this very moment.
+    /// Reads a chunk, if it is present and intact.
     ///
     /// # Errors
     /// The store cannot be read.
     fn read(&self, blob: BlobId, chunk: u32) -> Result<Found, StoreError>;
 
-    /// Keeps a chunk of a blob that is open; nothing if it is here already.
+    /// Stores a chunk of an open blob. Does nothing if the chunk is present.
     ///
     /// # Errors
     /// The blob is not open any more, or the store cannot be written.
     fn write(&self, blob: BlobId, chunk: u32, bytes: &Verified) -> Result<(), StoreError>;
 }
 
-/// What became of a chunk that was to be read.
+/// The result of reading a chunk.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Found {
-    /// It is here.
+    /// The chunk is present and intact.
     Whole(Bytes),
-    /// It is not.
+    /// The chunk is not in the store.
     Absent,
-    /// It was, and the disk gave back something else: it counts as absent from now on.
+    /// The chunk failed verification, and counts as absent from now on.
     Damaged,
 }
 
-/// Keeps a blob in its store as long as a clone of it is there.
+/// Keeps a blob in its store while any clone exists.
 #[derive(Clone)]
 pub struct Hold(Arc<dyn Any + Send + Sync>);
 
 impl Hold {
-    /// As long as `guard` is not dropped.
+    /// Wraps a `guard` that keeps the blob until it is dropped.
     pub fn new(guard: impl Any + Send + Sync) -> Self {
         Self(Arc::new(guard))
     }
@@ -90,13 +90,13 @@ impl fmt::Debug for Hold {
     }
 }
 
-/// What a store could not do.
+/// An error of a chunk store.
 #[derive(Debug, thiserror::Error)]
 #[error("{what}")]
 pub struct StoreError {
-    /// The thing, and what to do.
+    /// The message: what failed, and what to do about it.
     pub what: String,
-    /// Whether the same may work later.
+    /// Whether a retry may succeed.
     pub retry_can_help: bool,
     /// The cause.
     pub source: Option<Box<dyn Error + Send + Sync>>,

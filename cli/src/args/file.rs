@@ -1,8 +1,7 @@
-//! `--config FILE`: flags that stand in a file, in TOML: `slots = 4` is `--slots 4`, and a list is a flag that is given
-//! several times.
+//! `--config FILE`: flags in a TOML file. `slots = 4` means `--slots 4`, and a list repeats a flag.
 //!
-//! They become words of the command line, so that they mean what they mean there, and are refused alike. What is typed,
-//! or set in the environment, counts instead of them.
+//! They are appended to the command line, so they are parsed and checked like typed flags. Typed flags and environment
+//! variables take precedence.
 
 use std::collections::BTreeSet;
 use std::ffi::OsString;
@@ -20,21 +19,21 @@ const DAEMONS: [&str; 2] = ["coordinator", "worker"];
 
 #[derive(Debug, Clone, Args)]
 pub(crate) struct InFile {
-    /// Take flags from this TOML file too: `slots = 4` is --slots 4; what is typed counts instead
+    /// Also read flags from this TOML file: `slots = 4` means `--slots 4`; the command line takes precedence
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
 
-/// A flag of the file, as a word.
+/// An entry of the file, as a command-line argument.
 struct Flag {
     name: String,
     word: OsString,
-    /// `apart = false` says what is so without it.
+    /// A switch set to `false`, such as `apart = false`. It is checked, but not passed on.
     is_off: bool,
 }
 
 impl Arguments {
-    /// What was typed, and what the file says that it names.
+    /// Parses the command line, together with the file that `--config` names.
     pub(crate) fn read(mut words: Vec<OsString>) -> Result<Self, Error> {
         words.extend(flags_for(&words)?);
         Self::try_parse_from(words)
@@ -44,7 +43,7 @@ impl Arguments {
 /// The flags that the file adds to what was typed.
 fn flags_for(typed: &[OsString]) -> Result<Vec<OsString>, Error> {
     let mut each_half = each_half();
-    // What cannot be read here is answered by whoever reads all of it.
+    // Errors are reported by the final, full parse.
     let matches = each_half.try_get_matches_from_mut(typed).ok();
     let Some((daemon, typed)) = matches.and_then(|mut matches| matches.remove_subcommand()) else {
         return Ok(Vec::new());
@@ -70,7 +69,7 @@ fn flags_for(typed: &[OsString]) -> Result<Vec<OsString>, Error> {
     Ok(left.map(|flag| flag.word).collect())
 }
 
-/// The command line without what it requires: neither what is typed nor the file need have all of it.
+/// The command's definition without required flags: neither the command line nor the file needs to be complete alone.
 fn each_half() -> Command {
     let lenient =
         |daemon: Command| daemon.disable_help_flag(true).mut_args(|flag| flag.required(false));

@@ -1,4 +1,4 @@
-//! What may be typed about coordinators that come and go.
+//! Arguments of the commands that change or check the set of coordinators.
 
 use std::path::PathBuf;
 
@@ -9,21 +9,21 @@ use super::{Query, coordinator_id, member};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Member {
-    /// Add a coordinator, which runs already and waits for this
+    /// Add a coordinator that is already running and waiting to be added
     Add {
         #[arg(value_name = "ID=HOST:PORT", value_parser = member)]
         new: (CoordinatorId, String),
         #[command(flatten)]
         query: Query,
     },
-    /// Remove a coordinator, which ends then; its number is never used again
+    /// Remove a coordinator, which then exits; its number is never used again
     Remove {
         #[arg(value_name = "ID", value_parser = coordinator_id)]
         old: CoordinatorId,
         #[command(flatten)]
         query: Query,
     },
-    /// Add a coordinator in the place of another, as where a machine or a disk is lost
+    /// Replace a coordinator with a new one, for example after a machine or disk is lost
     Replace {
         #[arg(value_name = "ID", value_parser = coordinator_id)]
         old: CoordinatorId,
@@ -36,8 +36,8 @@ pub(crate) enum Member {
 
 #[derive(Debug, Args)]
 pub(crate) struct SafeToStop {
-    /// Who is to stop at the same time, such as all that run on a machine: `coordinator-2`, and workers as `allhands
-    /// status` names them
+    /// The nodes that will stop at the same time, such as all on one machine: `coordinator-2`, and workers as `allhands status`
+    /// names them
     #[arg(value_name = "NAME", required = true)]
     pub(crate) names: Vec<String>,
     #[command(flatten)]
@@ -46,13 +46,13 @@ pub(crate) struct SafeToStop {
 
 #[derive(Debug, Args)]
 pub(crate) struct Recover {
-    /// The --dir of a coordinator that is left, which must not run
+    /// The --dir of a surviving coordinator, which must be stopped
     #[arg(long, value_name = "DIR")]
     pub(crate) from: PathBuf,
     /// The folder of its identity
     #[arg(long, value_name = "DIR")]
     pub(crate) identity: PathBuf,
-    /// Confirms that the cluster goes on without these: all other coordinators, which can never come back
+    /// Confirm that the cluster continues without these: all other coordinators, which can never rejoin
     #[arg(long, value_name = "ID,…", value_delimiter = ',', value_parser = coordinator_id)]
     pub(crate) without: Vec<CoordinatorId>,
 }

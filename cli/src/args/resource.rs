@@ -1,16 +1,16 @@
-//! What has a unit: `NAME=COUNT` of `--resource`, bytes, times.
+//! Parsers for values with units: `NAME=COUNT` of `--resource`, sizes and durations.
 
 use std::str::FromStr;
 use std::time::Duration;
 
 use bytesize::ByteSize;
 
-/// What a worker has besides slots.
+/// A resource that a worker offers besides slots.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) enum Resource {
     /// Memory, in bytes.
     Memory(u64),
-    /// A counted thing.
+    /// A named resource and its count.
     Counted(String, u32),
 }
 
@@ -34,7 +34,7 @@ impl FromStr for Resource {
     }
 }
 
-/// Of `--store-bytes`, `--cache-bytes`.
+/// Parses a size above zero, as for `--store-bytes`.
 pub(super) fn some_bytes(text: &str) -> Result<u64, &'static str> {
     let wrong = "expected a number of bytes, as in 40GiB (40 * 2^30) or 40GB (40 * 10^9)";
     bytes(text).filter(|bytes| *bytes > 0).ok_or(wrong)
@@ -45,7 +45,7 @@ pub(super) fn time(text: &str) -> Result<Duration, &'static str> {
     humantime::parse_duration(text).map_err(|_| "expected a time as in 30s, 15min, 1.5h or 7d")
 }
 
-/// What is more than fits becomes as much as fits: that is none.
+/// Parses a size. `ByteSize` saturates on overflow, so `u64::MAX` is rejected.
 fn bytes(text: &str) -> Option<u64> {
     text.parse::<ByteSize>().ok().map(|size| size.0).filter(|bytes| *bytes < u64::MAX)
 }

@@ -1,4 +1,4 @@
-//! What may be typed of tokens, identities and joining.
+//! Arguments of the commands for tokens, identities and joining.
 
 use std::path::PathBuf;
 use std::time::Duration;
@@ -14,33 +14,33 @@ use super::{Query, addresses, resource};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Token {
-    /// Make a token, and print the line to type on the other machine
+    /// Create a token, and print the command to run on the other machine
     Create(CreateToken),
-    /// List the tokens that can be used, and those that cannot any more
+    /// List tokens, both usable and expired
     Ls(Query),
-    /// Make a token worthless; who has joined with it stays
+    /// Revoke a token; nodes that have joined with it stay
     Revoke(RevokeToken),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct CreateToken {
-    /// What joins with it: a worker, or a client, who runs programs
+    /// The role that it grants: `worker`, or `client` for running programs
     #[arg(long, value_name = "ROLE", default_value = "worker", value_parser = joining)]
     pub(crate) role: Role,
-    /// What it is called that joins; for a client, whose jobs and cached results belong to that name [default: a worker takes
-    /// the name of its machine]
+    /// The name of the new identity; a client's jobs and cached results belong to this name [default: a worker takes its host
+    /// name]
     #[arg(long, value_name = "NAME", value_parser = name, required_if_eq("role", "client"))]
     pub(crate) name: Option<String>,
     /// How long it can be used, as in `24h`
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = resource::time)]
     pub(crate) ttl: Duration,
-    /// How often it can be used: so many machines of an autoscaling group, say
+    /// How often it can be used, for example by the machines of an autoscaling group
     #[arg(
         long, value_name = "N", default_value_t = 1, conflicts_with = "name",
         value_parser = clap::value_parser!(u32).range(1..)
     )]
     pub(crate) uses: u32,
-    /// For how many days the identities are valid
+    /// How many days the identities are valid
     #[arg(
         long, value_name = "N", default_value_t = IDENTITY_DAYS,
         value_parser = clap::value_parser!(u32).range(1..=i64::from(AUTHORITY_DAYS))
@@ -55,21 +55,20 @@ pub(crate) struct JoinScript {
     /// How many machines may join with it
     #[arg(long, value_name = "N", default_value = "1000", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) uses: u32,
-    /// How long they may, as in `30d`
+    /// How long machines may join with it, as in `30d`
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = resource::time)]
     pub(crate) ttl: Duration,
-    /// Where machines get the archive of `just dist`, if their image does not have it
+    /// Where machines download the archive of `just dist`, if their image does not have it
     #[arg(long, value_name = "URL")]
     pub(crate) archive: Option<String>,
-    /// Have machines ask this cloud whether it is about to take them away, as it does with spot machines. On others it is
-    /// enough that they are shut down
+    /// Have spot machines poll this cloud for a termination notice. On other clouds the normal shutdown is enough
     #[arg(long, value_enum, value_name = "CLOUD")]
     pub(crate) spot: Option<Spot>,
     #[command(flatten)]
     pub(crate) query: Query,
 }
 
-/// Clouds that announce it, each in its own way, before they take a machine away.
+/// Clouds whose spot termination notice the join script can poll.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Spot {
     Aws,
@@ -78,7 +77,7 @@ pub(crate) enum Spot {
 
 #[derive(Debug, Args)]
 pub(crate) struct RevokeToken {
-    /// Which, as `allhands token ls` lists it
+    /// The token's id, as `allhands token ls` lists it
     pub(crate) id: TokenId,
     #[command(flatten)]
     pub(crate) query: Query,
@@ -86,15 +85,15 @@ pub(crate) struct RevokeToken {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Identity {
-    /// List who is connected, who has joined with a token, and who is revoked
+    /// List identities that are connected, have joined with a token, or are revoked
     Ls(Query),
-    /// Close the connections of a name, end its sessions, and let it in no more, whatever certificates there are
+    /// Close an identity's connections, end its sessions, and refuse all certificates of that name from now on
     Revoke(RevokeIdentity),
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct RevokeIdentity {
-    /// Which, as `allhands identity ls` lists it, or the name of a folder that `allhands init` made
+    /// The name, as `allhands identity ls` lists it, or that of a folder that `allhands init` made
     #[arg(value_parser = name)]
     pub(crate) name: String,
     #[command(flatten)]
@@ -106,10 +105,10 @@ pub(crate) struct Join {
     /// The coordinators
     #[arg(value_name = "HOST:PORT,…", value_parser = addresses)]
     pub(crate) coordinators: String,
-    /// What `allhands token create --role client` printed
+    /// A token from `allhands token create --role client`
     #[arg(long, value_name = "TOKEN")]
     pub(crate) token: JoinToken,
-    /// The directory to make, for ALLHANDS_CLUSTER
+    /// The directory to create, for use as ALLHANDS_CLUSTER
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: PathBuf,
     /// Print JSON

@@ -1,8 +1,7 @@
-//! The processes that `allhands dev` has started.
+//! Starts, watches and stops the processes of `allhands dev`.
 //!
-//! Each is in a process group of its own, so that Ctrl-C reaches only the parent, which ends them in
-//! order: workers first, while there is still a leader to take what they hold. Each holds the end of a
-//! pipe and is tied to the parent (see [`tether`](crate::tether)).
+//! Each has its own process group, so Ctrl-C reaches only the parent. The parent stops workers first, while there is still a
+//! leader to take their results. Each process is tied to the parent, by a signal and a pipe (see [`tether`](crate::tether)).
 
 use std::ffi::OsString;
 use std::fmt;
@@ -25,10 +24,10 @@ use crate::own::Own;
 /// How long a process may take to end once it is asked to. A worker that drains waits for its tasks.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// How much of a log is shown of a process that has failed.
+/// How much of a failed process's log is shown.
 const LAST_WORDS_BYTES: u64 = 2_000;
 
-/// What a process is.
+/// The kind of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Role {
@@ -45,7 +44,7 @@ impl Role {
     }
 }
 
-/// What is to be started.
+/// The description of a process to start.
 #[derive(Debug)]
 pub(crate) struct Daemon {
     pub(crate) role: Role,
@@ -54,18 +53,18 @@ pub(crate) struct Daemon {
     pub(crate) log: PathBuf,
 }
 
-/// What was started.
+/// A started process.
 #[derive(Debug)]
 pub(crate) struct Member {
     part: Daemon,
     executable: PathBuf,
     words: Vec<OsString>,
     child: Child,
-    /// Where the log of this run begins.
+    /// The offset in the log file at which this run begins.
     log_from: u64,
 }
 
-/// All that was started and has not been seen to end.
+/// The started processes that are not known to have exited.
 #[derive(Debug)]
 pub(crate) struct Family {
     own: Own,
@@ -94,7 +93,7 @@ impl Family {
         let child = Command::new(&executable)
             .args(&words)
             .args(["--tether", &std::process::id().to_string()])
-            // What systemd is told is this process's affair.
+            // Only this process reports to systemd.
             .env_remove("NOTIFY_SOCKET")
             .stdin(Stdio::piped())
             .stdout(log.try_clone().with_context(unusable)?)
@@ -106,7 +105,7 @@ impl Family {
         Ok(())
     }
 
-    /// Waits until one of them ends.
+    /// Waits until one of the processes exits.
     pub(crate) async fn next_end(&mut self) -> Ended {
         loop {
             if let Some(ended) = self.ended() {
@@ -124,7 +123,7 @@ impl Family {
         Some(Ended { member: self.members.swap_remove(place), status })
     }
 
-    /// Ends all, workers first, and returns when none is left.
+    /// Stops all processes, workers first, and waits for them.
     pub(crate) async fn end(&mut self) {
         for role in [Role::Worker, Role::Coordinator] {
             self.signal(role, Signal::TERM);
@@ -143,8 +142,7 @@ impl Family {
 
     fn signal(&self, role: Role, signal: Signal) {
         for member in self.members.iter().filter(|member| member.part.role == role) {
-            // One that has just ended is not there to be told; it has not been waited for, so its
-            // number is nobody else's.
+            // This fails if the process has just exited. It is not reaped yet, so its pid cannot have been reused.
             let _ = kill_process(Pid::from_child(&member.child), signal);
         }
     }
@@ -164,7 +162,7 @@ impl Family {
 /// `DIR/processes.json`.
 #[derive(Debug, Serialize)]
 pub(crate) struct FamilyView<'a> {
-    /// Of `allhands dev` itself.
+    /// The pid of `allhands dev` itself.
     pid: u32,
     processes: Vec<MemberView<'a>>,
 }
@@ -174,7 +172,7 @@ struct MemberView<'a> {
     role: Role,
     name: &'a str,
     pid: u32,
-    /// Starts it again, on its own.
+    /// The command that restarts it on its own.
     command: Vec<String>,
     log: &'a PathBuf,
 }
@@ -192,7 +190,7 @@ impl fmt::Display for Member {
     }
 }
 
-/// A process that has ended, and that nobody asked to.
+/// A process that has exited.
 #[derive(Debug)]
 pub(crate) struct Ended {
     member: Member,
@@ -200,7 +198,7 @@ pub(crate) struct Ended {
 }
 
 impl Ended {
-    /// The end of what it said.
+    /// The end of this run's log.
     pub(crate) fn last_words(&self) -> String {
         let read = || {
             let mut log = std::fs::File::open(&self.member.part.log)?;

@@ -28,14 +28,14 @@ use crate::init::{Issuer, coordinator_name, is_vacant, names, worker_name, write
 const COORDINATORS: u32 = 3;
 const WORKERS: u32 = 2;
 
-/// What is kept from run to run.
+/// The content of `dev.json`.
 #[derive(Debug, Serialize, Deserialize)]
 struct Saved {
     coordinators: Vec<SocketAddr>,
     workers: u32,
 }
 
-/// The directory, ours while this lives.
+/// The directory of a dev cluster, locked while this value lives.
 #[derive(Debug)]
 pub(crate) struct Home {
     dir: PathBuf,
@@ -52,7 +52,7 @@ pub(crate) struct Home {
 }
 
 impl Home {
-    /// Makes the directory, or goes on with the cluster that is there.
+    /// Creates the directory, or reopens the cluster in it.
     pub(crate) fn open(command: &Dev) -> anyhow::Result<Self> {
         let file = command.dir.join("dev.json");
         let is_new = !file.exists();
@@ -74,7 +74,7 @@ impl Home {
                 fs::read(&file).with_context(|| format!("{} cannot be read", file.display()))?;
             let kept: Saved = serde_json::from_slice(&text)
                 .with_context(|| format!("{} is damaged", file.display()))?;
-            // A coordinator whose port is taken says so itself.
+            // If a port is taken, its coordinator reports that.
             let ports = kept.coordinators.iter().map(SocketAddr::port);
             let claims = ports.filter_map(Claim::on).collect();
             (kept, claims)
@@ -136,7 +136,7 @@ impl Home {
         (1..=self.kept.workers).map(worker_name)
     }
 
-    /// All that is to be started, coordinators first.
+    /// The processes to start, coordinators first.
     pub(crate) fn parts(&self) -> Vec<Daemon> {
         let numbered = || (1u32..).zip(&self.kept.coordinators);
         let members: Vec<String> = numbered().map(|(id, at)| format!("{id}={at}")).collect();
@@ -188,12 +188,12 @@ impl Home {
         }
     }
 
-    /// Writes down which processes run.
+    /// Writes `processes.json`.
     pub(crate) fn publish(&self, family: &Family) -> anyhow::Result<()> {
         write_json(&self.processes(), &family.view())
     }
 
-    /// Forgets the processes, which have ended.
+    /// Removes `processes.json`, after the processes have ended.
     pub(crate) fn leave(self) {
         // It may never have been written.
         let _ = fs::remove_file(self.processes());

@@ -1,6 +1,5 @@
-//! Free ports that stay free, so that a coordinator that is started again finds its own: outside the
-//! range from which the system gives ports to everybody who asks for any, and claimed, because another
-//! `allhands dev` may look for ports before the coordinators of this one listen, or while one is down.
+//! Finds ports that stay free, so that a restarted coordinator gets its own again. They lie below the ephemeral range. They are
+//! also claimed, because another `allhands dev` may search before this one's coordinators listen, or while one is down.
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::linux::net::SocketAddrExt as _;
@@ -9,18 +8,18 @@ use std::os::unix::net::UnixDatagram;
 use allhands_common::net::random;
 use anyhow::Context;
 
-/// Where the search begins, at the earliest.
+/// The lowest port that is tried.
 const LOWEST: u16 = 20_000;
 
-/// The system's own range, if it does not say.
+/// The start of the ephemeral range, if the system does not report it.
 const EPHEMERAL: u16 = 32_768;
 
-/// A port that no other `allhands dev` of this machine takes. The system ends it with the process.
+/// Keeps other `allhands dev` processes on this machine off a port. The kernel releases it when the process ends.
 #[derive(Debug)]
 pub(crate) struct Claim(#[expect(dead_code, reason = "held, never read")] UnixDatagram);
 
 impl Claim {
-    /// `None` if the port is another's.
+    /// Claims `port`. Returns `None` if it is already claimed.
     pub(crate) fn on(port: u16) -> Option<Self> {
         // An abstract name: there is no file that could be left over.
         let name = format!("allhands dev: port {port}");

@@ -1,4 +1,4 @@
-//! `allhands blobs`, as it is printed.
+//! The output of `allhands blobs`.
 
 use std::fmt::{self, Display};
 
@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use crate::output::Table;
 
-/// What the leader knows of blobs.
+/// The blobs that the leader knows of.
 #[derive(Debug, Serialize)]
 pub(crate) struct BlobsView {
     blobs: Vec<BlobView>,
@@ -26,12 +26,11 @@ struct BlobView {
     clients_count: u32,
     /// Workers that wait for it.
     wanted_by: u32,
-    /// How long it is.
+    /// The blob's length.
     bytes: u64,
     /// Programs that have handles on it.
     handles: u32,
-    /// Workers that keep it for them, for a cached result, or for a job that goes on without its program: it is in no
-    /// danger of being evicted there.
+    /// Workers that protect it from eviction: for those programs, for a cached result, or for a detached job.
     kept_by: u32,
 }
 
@@ -73,7 +72,7 @@ impl BlobView {
     }
 }
 
-/// Names, and how many there are besides.
+/// Joins `names`, and adds how many of `count` are not named.
 fn listed(mut names: Vec<String>, count: u32) -> String {
     let more = (count as usize).saturating_sub(names.len());
     if more > 0 {

@@ -1,4 +1,4 @@
-//! `allhands cache`, as it is printed.
+//! The output of `allhands cache`.
 
 use std::fmt::{self, Display};
 use std::time::Duration;
@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use crate::output::Table;
 
-/// What is counted of cached functions, each version apart.
+/// Statistics of cached functions, one row per version.
 #[derive(Debug, Serialize)]
 pub(crate) struct FunctionsView {
     functions: Vec<FunctionView>,
@@ -155,7 +155,7 @@ impl Display for TotalsView {
     }
 }
 
-/// Results have gone.
+/// The number of results that were removed.
 #[derive(Debug, Serialize)]
 pub(crate) struct GoneView {
     pub(crate) gone: u64,

@@ -1,4 +1,4 @@
-//! `allhands job ID --graph`: tasks, who has called them and what they depend on, for Graphviz.
+//! `allhands job ID --graph`: tasks with their callers and dependencies, for Graphviz.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display};
@@ -13,15 +13,15 @@ use super::record::{Record, Row, State};
 #[derive(Debug)]
 pub(crate) struct Graph<'a>(pub(crate) &'a Record);
 
-/// Tasks that are one node: those that were always in one attempt.
+/// A range of tasks that were always in the same attempts.
 struct Node<'a> {
-    /// How they stand: as their last attempt says.
+    /// Their last attempt, which determines their state.
     row: &'a Row,
     tasks: u32,
     tries: u32,
 }
 
-/// First tasks of the nodes of each batch, with the node.
+/// Nodes by batch and first task.
 type Nodes<'a> = BTreeMap<(BatchId, u32), Node<'a>>;
 
 impl Serialize for Graph<'_> {
@@ -56,14 +56,14 @@ impl Display for Graph<'_> {
             writeln!(f, "  \"{id}\" [label=\"{}\", fillcolor={}];", node.label(), node.color())?;
         }
         for (from, to, style) in edges {
-            // Who is not recorded (any more) is made by this line.
+            // Graphviz creates the node of a task that is not in the record.
             writeln!(f, "  \"{from}\" -> \"{to}\" [style={style}];")?;
         }
         writeln!(f, "}}")
     }
 }
 
-/// The nodes of a record: attempts at a task may have been given it with others, each time other ones.
+/// Splits a record into nodes. Each attempt may have grouped tasks differently, so ranges are cut at every border.
 fn nodes(record: &Record) -> Nodes<'_> {
     let mut borders: BTreeMap<BatchId, BTreeSet<u32>> = BTreeMap::new();
     for row in record.rows() {

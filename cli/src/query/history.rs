@@ -1,4 +1,4 @@
-//! Jobs that are over, as the history has them.
+//! Finished jobs, read from the history.
 
 use std::fmt::{self, Display};
 use std::path::Path;
@@ -18,7 +18,7 @@ use super::record::Record;
 use crate::operator::{AskError, Operator};
 use crate::output::{self, Table};
 
-/// Jobs that are over in the table of `allhands jobs`.
+/// How many finished jobs the table of `allhands jobs` shows.
 const ROWS: usize = 20;
 
 /// All that the history has of a job.
@@ -28,7 +28,7 @@ pub(super) struct Past {
 }
 
 impl Past {
-    /// In place of what the leader does not know; else the leader's `error`.
+    /// Falls back to the history if `error` says that the leader does not know the job. Otherwise returns `error`.
     pub(super) async fn instead(
         operator: &Operator,
         job: JobId,
@@ -38,7 +38,7 @@ impl Past {
         Self::fetch(operator, job).await
     }
 
-    /// Of a job that is over, and of which the last leader has seen only a part.
+    /// Returns the history of a finished job that ran under several leaders, so that the last one saw only part of it.
     pub(super) async fn of_several_leaders(operator: &Operator, job: JobId) -> Option<Self> {
         excerpt(operator, job, u64::MAX).await.ok()?.summary?;
         let past = Self::fetch(operator, job).await.ok()?;
@@ -60,7 +60,7 @@ impl Past {
         Ok(Self { job, details })
     }
 
-    /// As the leader would have said it.
+    /// Converts the history to the leader's record format.
     pub(super) fn page(self) -> Page {
         let mut page = Page { job: self.job, ..Page::default() };
         for Details { functions, workers, spans, .. } in self.details {
@@ -98,7 +98,7 @@ impl Past {
     }
 }
 
-/// The summary of a job that the leader does not know; else the leader's `error`.
+/// The summary from the history, if `error` says that the leader does not know the job. Otherwise returns `error`.
 pub(super) async fn summary(
     operator: &Operator,
     job: JobId,
@@ -135,7 +135,7 @@ async fn excerpt(operator: &Operator, job: JobId, from: u64) -> Result<Excerpt, 
     }
 }
 
-/// What `allhands jobs` has besides the jobs of the leader: scripts wait for that list to be empty.
+/// The finished jobs in `allhands jobs`. They are a separate list, because scripts wait for the leader's list to be empty.
 #[derive(Debug, Serialize)]
 pub(crate) struct OverView {
     /// The newest last.
@@ -143,7 +143,7 @@ pub(crate) struct OverView {
     more_over: u64,
 }
 
-/// A job that is over.
+/// A finished job.
 #[derive(Debug, Serialize)]
 pub(super) struct PastView {
     job: u64,
@@ -161,7 +161,7 @@ pub(super) struct PastView {
     rest: Option<RestView>,
 }
 
-/// The other fields that `allhands job --json` has. A job that is over has no batches.
+/// The remaining fields of `allhands job --json`. A finished job has no batches.
 #[derive(Debug, Serialize)]
 struct RestView {
     batches_total: u64,
@@ -180,7 +180,7 @@ struct ErrorView {
 }
 
 impl OverView {
-    /// Jobs that run are listed also while a coordinator still reads its history.
+    /// Never fails, so that running jobs are listed even while a coordinator is still loading its history.
     pub(super) async fn fetch(operator: &Operator) -> Self {
         let Ok(Answer::Summaries(all)) = operator.ask(&Question::Over).await else {
             output::say("jobs that are over are missing: the history does not answer yet");

@@ -1,4 +1,4 @@
-//! `allhands job ID --logs`: what its tasks have said.
+//! `allhands job ID --logs`: the log lines of a job's tasks.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
@@ -41,7 +41,7 @@ impl LogsView {
                 text: line.text,
                 fields: line.fields.into_iter().collect(),
             }),
-            // They are counted.
+            // Dropped lines are counted in `forgotten`.
             TaskMessage::Progress { .. } | TaskMessage::Dropped(_) => None,
         });
         let (lines, forgotten) = (lines.collect(), said.forgotten);

@@ -1,4 +1,4 @@
-//! Coordinators that come and go, and who can be stopped.
+//! `allhands member` and `allhands safe-to-stop`.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
@@ -17,19 +17,20 @@ use crate::args::{Member, Query, SafeToStop};
 use crate::operator::{AskError, Operator};
 use crate::output::{self, say};
 
-/// Between two steps, or two looks.
+/// The polling interval.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Between two words about how far it is.
+/// The least time between progress messages.
 const SAYING: Duration = Duration::from_secs(1);
 
-/// A change in which nothing moves for so long needs somebody. A long log travels as one piece.
+/// A change without progress for this long fails. It is generous, because a long log is copied in one step.
 const STALLED: Duration = Duration::from_secs(600);
 
-/// Who answers now and then is there: a leader that was just elected has heard nobody yet.
+/// How long `safe-to-stop` retries before it says no: a newly elected leader has not heard from anyone yet.
 const HEARING: Duration = Duration::from_secs(2);
 
-/// Whom the leader has not heard for so long does not count as there, nor who lacks so many entries.
+/// A coordinator counts as absent if the leader has not heard it for this long, or if it lags by more than [`LACKS_MAX`]
+/// entries.
 const SILENT_MS: u64 = 1000;
 /// See [`SILENT_MS`].
 const LACKS_MAX: u64 = 1000;
@@ -47,7 +48,7 @@ pub(crate) fn member(command: &Member) -> anyhow::Result<()> {
     change(MemberChange { add: add.cloned(), remove }, query)
 }
 
-/// Asks for one step after the other, whoever leads, until all is done.
+/// Repeats the request, whichever coordinator leads, until the change is complete.
 fn change(change: MemberChange, query: &Query) -> anyhow::Result<()> {
     asking(query, async |operator| {
         let question = Question::ChangeMembers(change);
@@ -60,7 +61,7 @@ fn change(change: MemberChange, query: &Query) -> anyhow::Result<()> {
                 Answer::Awaits(whom) => (whom, true),
                 _ => return Err(AskError::Unexpected.into()),
             };
-            // Why somebody does not answer is not always the same.
+            // The reason why a coordinator does not answer may vary; that is not progress.
             if awaits != awaited || !awaits && now != last {
                 since = Instant::now();
             }
@@ -118,7 +119,7 @@ async fn look(operator: &Operator) -> Result<(Status, Members), AskError> {
     }
 }
 
-/// What goes on without those of these names; or that too little would, or that there is no such name.
+/// Checks that the cluster keeps working without `names`, and describes what would be left.
 fn judge(status: &Status, members: &Members, names: &[String]) -> Result<String, AskError> {
     let (mut coordinators, mut workers) = (BTreeSet::new(), BTreeSet::new());
     for name in names {
@@ -175,7 +176,7 @@ mod tests {
 
     use super::*;
 
-    /// What is said of these, where coordinators 1 to `all` vote, 1 leads and hears those of `heard`.
+    /// Checks `names` in a cluster where coordinators 1 to `all` vote, and 1 leads and hears those in `heard`.
     fn judged(all: u64, heard: &[u64], workers: &[&str], names: &str) -> Result<String, String> {
         let coordinator = |id| CoordinatorView {
             coordinator: CoordinatorId(id),

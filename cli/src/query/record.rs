@@ -1,4 +1,4 @@
-//! What is recorded of a job, as `--json` prints it and as the timeline and the graph draw it.
+//! A job's record, as `--json` prints it and as the timeline and the graph draw it.
 
 use std::collections::BTreeMap;
 
@@ -11,27 +11,27 @@ use serde::Serialize;
 #[derive(Debug, Serialize)]
 pub(crate) struct Record {
     pub(super) job: u64,
-    /// When it was asked.
+    /// The time of the query.
     pub(super) now_us: u64,
     /// Older attempts that are not known any more.
     pub(super) forgotten: u64,
-    /// In the order in which they were given out; those that ended without an attempt among them.
+    /// In order of assignment, including tasks that ended without an attempt.
     pub(super) attempts: Vec<Row>,
     /// Tasks that wait, for others or for a slot.
     pub(super) waiting: Vec<Row>,
-    /// How many more groups of these there are.
+    /// How many more waiting groups are not listed.
     pub(super) more_waiting: u64,
 }
 
-/// Tasks of an attempt that fared alike, or that wait.
+/// A range of tasks with the same state, from one attempt or waiting.
 #[derive(Debug, Serialize)]
 pub(crate) struct Row {
     pub(super) batch: String,
-    /// The first of the tasks, and the one behind the last.
+    /// The first task; `end` is exclusive.
     pub(super) start: u32,
     pub(super) end: u32,
     pub(super) function: String,
-    /// Which task has called it.
+    /// The task that called them.
     pub(super) parent: Option<String>,
     pub(super) attempt: Option<String>,
     pub(super) worker: Option<String>,
@@ -46,9 +46,9 @@ pub(crate) struct Row {
     pub(super) committed_us: Option<u64>,
     /// How many of them ended without a value.
     pub(super) failed: u32,
-    /// How many of them had a round, and are to have another.
+    /// How many of them finished a round and will run another.
     pub(super) rounds: u32,
-    /// How long they ran together, where that is known.
+    /// Their total run time, if known.
     pub(super) run_us: u64,
     pub(super) dependencies: Vec<Dependency>,
     /// How many dependencies are not listed.
@@ -61,17 +61,17 @@ pub(crate) struct Row {
     pub(super) mentions: Vec<Mention>,
 }
 
-/// A task had begun and waited for others.
+/// A period in which a running task waited for others.
 #[derive(Debug, Serialize)]
 pub(crate) struct Blocked {
     pub(super) on: Vec<String>,
-    /// How many more.
+    /// How many awaited tasks are not listed.
     pub(super) more: u32,
     pub(super) since_us: u64,
     pub(super) until_us: Option<u64>,
 }
 
-/// One task names another.
+/// A task's reference to another.
 #[derive(Debug, Serialize)]
 pub(crate) struct Dependency {
     task: String,
@@ -79,20 +79,20 @@ pub(crate) struct Dependency {
     need: &'static str,
 }
 
-/// How tasks stand.
+/// The state of a row's tasks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum State {
-    /// For others, before it starts.
+    /// Waiting for other tasks, before starting.
     Waiting,
-    /// For a slot.
+    /// Waiting for a slot.
     Queued,
     /// With a worker, and not known to run.
     Assigned,
     Running,
     Blocked,
     Done,
-    /// Some of them, or all.
+    /// Some or all of them failed.
     Failed,
     /// They ran, and have no result yet.
     Round,

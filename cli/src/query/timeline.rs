@@ -1,4 +1,4 @@
-//! `allhands job ID --timeline`: a row for each attempt, with a bar of what it did when.
+//! `allhands job ID --timeline`: one row per attempt, with a bar that shows its states over time.
 
 use std::fmt::{self, Display};
 
@@ -6,10 +6,10 @@ use serde::{Serialize, Serializer};
 
 use super::record::{Record, Row, State};
 
-/// Columns of a bar at the least, be the terminal as narrow as it is.
+/// The least width of a bar, however narrow the terminal.
 const BAR_COLUMNS_MIN: usize = 20;
 
-/// What is shown of a function's name.
+/// Longer function names are truncated.
 const FUNCTION_COLUMNS_MAX: usize = 28;
 
 /// Digits of a batch's id that are shown.
@@ -29,7 +29,7 @@ pub(crate) struct Timeline<'a> {
 }
 
 impl<'a> Timeline<'a> {
-    /// The last `rows` rows, in lines of at most so many `columns` where there is room for a bar.
+    /// Shows the last `rows` rows, in lines of at most `columns` if that leaves room for a bar.
     pub(crate) const fn new(record: &'a Record, columns: usize, rows: usize) -> Self {
         Self { record, columns, rows }
     }
@@ -83,7 +83,7 @@ impl Display for Timeline<'_> {
 }
 
 impl Row {
-    /// When the last thing of it happened.
+    /// When the row ended, or `now_us` if it has not.
     fn last_us(&self, now_us: u64) -> u64 {
         self.finished_us.unwrap_or(now_us)
     }
@@ -106,7 +106,7 @@ impl Row {
     }
 }
 
-/// Where a moment is in a bar.
+/// Maps times to the columns of a bar.
 struct Scale {
     start: u64,
     end: u64,
@@ -114,7 +114,7 @@ struct Scale {
 }
 
 impl Scale {
-    /// The column of a moment: the one that it is in, or the one behind it where `up`.
+    /// The column of time `at`, rounded down, or up if `up`.
     fn column(&self, at: u64, up: bool) -> usize {
         let (past, whole) =
             (u128::from(at.saturating_sub(self.start)), u128::from(self.end - self.start));
@@ -123,7 +123,7 @@ impl Scale {
         usize::try_from(column).unwrap_or(self.columns).min(self.columns)
     }
 
-    /// What a row did, one sign a column. What ran at all is seen.
+    /// Draws a row's bar. A row that ran gets at least one `RUNS` column.
     fn bar(&self, row: &Row, now_us: u64) -> String {
         let mut bar = vec![' '; self.columns];
         let mut fill = |from: usize, to: usize, sign| {

@@ -1,4 +1,4 @@
-//! Tokens and identities: what is changed of them, and how they are listed.
+//! `allhands token`, `allhands identity` and `allhands join-script`.
 
 use std::fmt::{self, Display};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -57,12 +57,12 @@ async fn change(operator: &Operator, change: Change) -> anyhow::Result<String> {
     }
 }
 
-/// Until when something is valid from now on.
+/// The time `ttl` from now.
 fn until(ttl: Duration) -> UnixSeconds {
     UnixSeconds(now().0.saturating_add(ttl.as_secs()))
 }
 
-/// Draws a token that the cluster then knows by its hash: nobody there can use it.
+/// Generates and registers a token. The cluster stores only its hash, which cannot be used to join.
 async fn add(operator: &Operator, token: Known) -> anyhow::Result<JoinToken> {
     let drawn = JoinToken::draw(operator.identity());
     let drawn = drawn.context("the system gives no random bytes")?;
@@ -83,7 +83,7 @@ pub(crate) fn join_script(command: &JoinScript) -> anyhow::Result<()> {
 /// What machines run at their first boot.
 #[derive(Debug, Serialize)]
 struct Script {
-    /// Of the token in it.
+    /// The id of the token in the script.
     id: String,
     #[serde(rename = "script")]
     text: String,
@@ -120,7 +120,7 @@ fn now() -> UnixSeconds {
     UnixSeconds(since.as_secs())
 }
 
-/// For how long something is valid, in words.
+/// Formats the time that is left until `until`.
 fn left(until: UnixSeconds) -> String {
     match until.0.checked_sub(now().0) {
         None | Some(0) => "out of date".into(),
@@ -137,7 +137,7 @@ struct TokenView {
     role: &'static str,
     name: Option<String>,
     uses: u32,
-    /// A second since 1970.
+    /// Unix time, in seconds.
     until: u64,
     days: u32,
 }
@@ -149,7 +149,7 @@ impl TokenView {
     }
 }
 
-/// A new token: its line goes to standard output alone, to be passed on.
+/// A new token. As text, only the join command is printed, so that it can be piped.
 #[derive(Debug, Serialize)]
 struct Made {
     #[serde(flatten)]
@@ -204,9 +204,9 @@ struct Row {
     role: Option<&'static str>,
     connected: bool,
     revoked: bool,
-    /// Of one that was had for a token.
+    /// The certificate's serial number, if it was issued for a token.
     serial: Option<String>,
-    /// The same; a second since 1970.
+    /// That certificate's expiry, as Unix time in seconds.
     until: Option<u64>,
 }
 

@@ -24,9 +24,9 @@ pub(crate) struct StatusView {
     pending: u64,
     /// Tasks that are with a worker, whether it has started them or not.
     running: u64,
-    /// Of workers that take tasks.
+    /// Idle slots of workers that accept tasks.
     idle_slots: u32,
-    /// The one that all coordinators speak.
+    /// The protocol version that all coordinators speak.
     protocol: u16,
 }
 
@@ -34,9 +34,9 @@ pub(crate) struct StatusView {
 struct CoordinatorView {
     id: u64,
     address: String,
-    /// What it says of itself, or that it says nothing.
+    /// The state that it reports, or `silent`.
     state: &'static str,
-    /// How long ago the leader has heard it.
+    /// How long ago the leader last heard from it.
     heard_ms: Option<u64>,
     /// How many entries of the log it lacks.
     behind: Option<u64>,
@@ -61,7 +61,7 @@ struct WorkerView {
 }
 
 impl StatusView {
-    /// `own` is what coordinators say of themselves.
+    /// `own` has each coordinator's view of itself.
     pub(crate) fn new(
         cluster: ClusterId,
         status: admin::Status,
@@ -118,7 +118,7 @@ impl WorkerView {
         }
     }
 
-    /// What it has, or since when it is lost, and why.
+    /// The worker's resources, or when and why it was lost.
     fn has(&self) -> String {
         if let (Some(lost), Some(why)) = (self.lost_ms, self.why) {
             return format!("{} ago: {why}", ago(lost));
@@ -129,7 +129,7 @@ impl WorkerView {
     }
 }
 
-/// A time that has passed, roughly.
+/// Formats a duration, roughly.
 pub(super) fn ago(ms: u64) -> String {
     match ms / 1000 {
         0 => format!("{ms} ms"),
@@ -139,7 +139,7 @@ pub(super) fn ago(ms: u64) -> String {
     }
 }
 
-/// As `--resource` takes it, rounded down.
+/// Formats memory as `--resource` takes it, rounded down.
 fn memory(bytes: u64) -> String {
     match bytes {
         0..0x4000_0000 => format!("memory={}MiB", bytes >> 20),
@@ -187,7 +187,7 @@ impl Display for StatusView {
 #[derive(Debug, Serialize)]
 pub(crate) struct JobsView {
     jobs: Vec<JobSummaryView>,
-    /// Jobs before these.
+    /// Earlier jobs that are not listed.
     more_jobs: u64,
     #[serde(flatten)]
     over: OverView,
@@ -214,9 +214,9 @@ pub(crate) struct JobView {
     batches: Vec<BatchView>,
     /// Batches that are not shown.
     more_batches: u64,
-    /// Tasks that run and say how far they are.
+    /// Running tasks that report progress.
     progress: Vec<ProgressView>,
-    /// All that is recorded of its tasks, in JSON.
+    /// The job's whole record; only with `--json`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) record: Option<Record>,
 }
@@ -393,7 +393,7 @@ impl Display for ExplanationView {
     }
 }
 
-/// What was done.
+/// The leader's confirmation of a command.
 #[derive(Debug, Serialize)]
 pub(crate) struct DoneView {
     pub(crate) done: String,

@@ -1,4 +1,4 @@
-//! How a worker gives and takes chunks: where it listens, what it announces, how much it keeps.
+//! Sets up a worker's chunk transfer: its listening address, its announced addresses and its store's quota.
 //!
 //! ```text
 //! DIR/blobs/    the chunk store: blobs by their hash
@@ -24,10 +24,10 @@ use tokio::time::sleep;
 use crate::args::Worker;
 use crate::directory::{self, PRIVATE};
 
-/// How often a way to the coordinators is looked for.
+/// How often to retry finding a route to the coordinators.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Must be called inside a tokio runtime. `way` is this machine's address on the [`way_to`] the coordinators.
+/// Must be called inside a tokio runtime. `local_ip` comes from [`local_ip_towards`].
 pub(super) fn open(
     command: &Worker,
     identity: &Identity,
@@ -51,8 +51,8 @@ pub(super) fn open(
     Ok(Bulk { endpoint, addresses, store, scratch })
 }
 
-/// This machine's address on the way to the coordinators: that by which it is reached from there, as a rule. Waits until
-/// there is one: at boot neither the network nor its names need be there.
+/// This machine's address on the route to the coordinators, at which they can usually reach it too. Waits until there is one:
+/// at boot the network and DNS may not be up yet.
 pub(super) async fn way_to(coordinators: &[Place]) -> IpAddr {
     let mut complaint = Complaint::default();
     loop {
@@ -80,17 +80,17 @@ fn way(addresses: &[SocketAddr]) -> Option<IpAddr> {
             SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
         };
-        // Nothing is sent: the system chooses the address from which it would be.
+        // Nothing is sent: connecting only makes the system choose a source address.
         let socket = UdpSocket::bind((any, 0)).ok()?;
         socket.connect(address).ok()?;
         socket.local_addr().ok().map(|own| own.ip())
     })
 }
 
-/// Where others are told to dial.
+/// The addresses that other nodes are told to dial.
 fn announced(given: &[String], bound: SocketAddr, way: IpAddr) -> anyhow::Result<Vec<SocketAddr>> {
     if given.is_empty() {
-        // Whoever listens on all addresses is reached at that of the way to the coordinators.
+        // A wildcard listener is announced at the address that faces the coordinators.
         let ip = if bound.ip().is_unspecified() { way } else { bound.ip() };
         return Ok(vec![SocketAddr::new(ip, bound.port())]);
     }
@@ -107,8 +107,7 @@ fn announced(given: &[String], bound: SocketAddr, way: IpAddr) -> anyhow::Result
     Ok(addresses)
 }
 
-/// Half of the bytes of the disk that are free, or that the store has taken already: a worker that starts
-/// again does not get less each time.
+/// Half of the free disk space, counting the store's own as free, so that the quota does not shrink with each restart.
 fn half_of_what_is_free(dir: &Path) -> anyhow::Result<u64> {
     let unknown = || format!("how much is free in {} is not known", dir.display());
     let disk = statvfs(dir).with_context(unknown)?;
@@ -163,7 +162,7 @@ mod tests {
         std::fs::create_dir(dir.path().join("blobs")).unwrap();
         let mut file = std::fs::File::create(dir.path().join("blobs/one")).unwrap();
         file.write_all(&vec![1; 1 << 20]).unwrap();
-        // What it takes is known when it is on the disk, which may have made it shorter.
+        // The block count is final only after a sync, and compression may reduce it.
         file.sync_all().unwrap();
         let bytes = file.metadata().unwrap().blocks() * 512;
         assert!(bytes > 0);

@@ -1,5 +1,5 @@
-//! Results that come along with the one that a task waits for. Whoever has called many others takes their results one by one, as
-//! a rule, in the order of the calls: each would else be a way to the leader and back.
+//! Prefetching of outcomes. A task that has made many calls usually reads their results one by one, in call order. Without
+//! prefetching, each result would cost a round trip to the leader.
 
 use std::cell::RefCell;
 use std::collections::VecDeque;
@@ -11,17 +11,17 @@ use allhands_session::slot::Slot;
 
 use crate::tasks;
 
-/// So many come along, at most.
+/// The most outcomes that are prefetched.
 const AHEAD: usize = 32;
 
-/// Calls that are remembered: a task may make a million, and wait for none.
+/// The most calls that are remembered: a task may make a million, and wait for none.
 const CALLED_MAX: usize = 1 << 12;
 
-/// What the task that runs on this thread has called.
+/// The calls of this thread's task.
 #[derive(Default)]
 struct Calls {
     by: Option<Begun>,
-    /// In order, from the first on that somebody has a handle on and whose outcome is not here.
+    /// In call order, starting at the first call that still has a handle and no outcome.
     open: VecDeque<Weak<Slot>>,
 }
 
@@ -29,7 +29,7 @@ thread_local! {
     static CALLED: RefCell<Calls> = RefCell::default();
 }
 
-/// Hands `with` the calls of the task of this thread that may be open.
+/// Passes `with` the calls of this thread's task that may be unfinished.
 fn with_open<R>(with: impl FnOnce(&mut VecDeque<Weak<Slot>>) -> R) -> R {
     let is_over =
         |slot: &mut Weak<Slot>| slot.upgrade().is_none_or(|slot| slot.settled().is_some());
@@ -43,7 +43,7 @@ fn with_open<R>(with: impl FnOnce(&mut VecDeque<Weak<Slot>>) -> R) -> R {
     })
 }
 
-/// The task of this thread has made a call.
+/// Records a call of this thread's task.
 pub(super) fn note(slot: &Arc<Slot>) {
     with_open(|open| {
         if open.len() == CALLED_MAX {
@@ -53,24 +53,23 @@ pub(super) fn note(slot: &Arc<Slot>) {
     });
 }
 
-/// The task of this thread is about to wait for `on`. Where that is one of its first calls that are open, it has the outcomes of
-/// the next ones come as well.
+/// Called before this thread's task waits for `on`. If that is one of its oldest open calls, requests the next outcomes too.
 pub(super) fn look(on: &[Awaited]) {
     let [on] = on else { return };
     let next = with_open(|open| {
         let is_it = |slot: &Weak<Slot>| slot.upgrade().is_some_and(|slot| slot.of() == *on);
         let Some(at) = open.iter().take(AHEAD).position(is_it) else { return Vec::new() };
-        // Those before it are not taken in their order.
+        // Earlier calls are not being read in order.
         open.drain(..at);
         let near = open.iter().take(AHEAD).filter_map(Weak::upgrade);
         let unasked: Vec<Arc<Slot>> = near.filter(|slot| !slot.comes()).collect();
-        // Many are asked for together, unless these are the last.
+        // Request many at once, unless these are the last.
         let due = unasked.len() >= AHEAD / 2 || open.len() <= AHEAD;
         if due { unasked } else { Vec::new() }
     });
     if !next.is_empty() {
         next.iter().for_each(Slot::ask);
-        // Where nobody can watch them, they come when the task waits for them.
+        // If watching fails, the outcomes arrive when the task waits for them.
         _ = tasks::watch_all(next.iter().map(|slot| slot.of()).collect());
     }
 }

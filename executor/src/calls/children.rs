@@ -1,8 +1,8 @@
-//! `Parallel` inside a task: its calls are the task's children, and it has no slot while it waits for them.
+//! `Parallel` inside a task. Its calls are the task's children, and the task gives up its slot while it waits for them.
 //!
-//! Each segment of calls is a batch that the task has called, and the task asks for the outcomes of each, stretch by
-//! stretch, as they come. Nothing is said for a single call. A batch is named by what is in it. So that a task which is
-//! run again gets what there is, segments are cut by the count of calls alone, never by time.
+//! Each segment of calls becomes one batch. The task requests a batch's outcomes one stretch (a run of outcomes) at a time, so
+//! there is no message per call. A batch's id derives from its content. Segments are cut by call count alone, never by time, so
+//! that a retried task finds the batches of its earlier try.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -28,7 +28,7 @@ use bytes::Bytes;
 use super::park;
 use crate::tasks::{self, Awaiting, Called};
 
-/// What a task has called with one `Parallel`.
+/// The calls that a task has made with one `Parallel`.
 #[derive(Debug)]
 pub struct Children {
     inbox: Arc<Inbox>,
@@ -38,11 +38,11 @@ pub struct Children {
 #[derive(Debug, Default)]
 struct State {
     parts: BTreeMap<u32, CallsOfPolicy>,
-    /// Batches of which outcomes are missing.
+    /// Batches with missing outcomes.
     open: BTreeMap<BatchId, Child>,
-    /// By what the cluster counts them together, for `n_jobs`.
+    /// The number under which the cluster counts these batches together, for `n_jobs`.
     call: Option<u32>,
-    /// Whoever waits, until something comes.
+    /// Woken when the next stretch arrives.
     waker: Option<Waker>,
 }
 
@@ -52,29 +52,29 @@ struct CallsOfPolicy {
     spec: BatchSpec,
     context: Bytes,
     begun: Instant,
-    /// Calls that went out.
+    /// Number of calls submitted.
     given: u32,
-    /// Batches of which outcomes are missing.
+    /// Number of batches with missing outcomes.
     open: u32,
     sealed: bool,
     ended: bool,
 }
 
-/// A batch.
+/// A submitted batch.
 #[derive(Debug)]
 struct Child {
     part: u32,
-    /// Which calls of the part it is.
+    /// Its calls, as indices within the part.
     range: TaskRange,
-    /// How many of them have no outcome.
+    /// Number of calls without an outcome.
     left: u32,
-    /// The stretch that is to come next, and, once it was asked for, that the task waits for it.
+    /// The index of the next stretch. `asked` is set once that stretch has been requested.
     next: u32,
     asked: Option<Awaiting>,
 }
 
 impl CallsOfPolicy {
-    /// What the cluster is told of the next batch: a deadline is the call's, of which time has passed.
+    /// The spec of the next batch. The deadline covers the whole `Parallel`, so the elapsed time is subtracted.
     fn spec(&self) -> BatchSpec {
         let passed = u64::try_from(self.begun.elapsed().as_millis()).unwrap_or(u64::MAX);
         let deadline_ms = self.spec.policy.deadline_ms.map(|limit| limit.saturating_sub(passed));
@@ -82,7 +82,7 @@ impl CallsOfPolicy {
         BatchSpec { policy, ..self.spec.clone() }
     }
 
-    /// Whether its end is to be told now.
+    /// Returns `true` once, when the part is sealed and has all its outcomes.
     fn is_over(&mut self) -> bool {
         let over = self.sealed && self.open == 0 && !self.ended;
         self.ended |= over;
@@ -99,23 +99,23 @@ impl Children {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The task calls what is in `cut`. It may have to wait for room, and what makes room may come here: nothing is
-    /// locked meanwhile.
+    /// Submits the calls in `cut`. This may wait for room, and making room may call back into `self`, so no lock is held
+    /// meanwhile.
     ///
     /// # Errors
-    /// It cannot.
+    /// The calls are too large, or the task cannot submit.
     fn call(&self, exchange: &Exchange, mut cut: Cut) -> Result<(), End> {
         let tasks = cut.tasks;
         let part = exchange.part;
         let state = self.state();
         let Some(known) = state.parts.get(&part) else { return Ok(()) };
         let (call, spec, context) = (state.call, known.spec(), known.context.clone());
-        // They count from the first call of the part, and a batch from its own.
+        // Mentions are indexed from the part's first call; a batch indexes from its own.
         cut.mentions.iter_mut().for_each(|mention| mention.index -= known.given);
         let range = TaskRange::new(known.given, known.given + tasks);
         drop(state);
         let arrays = exchange.arrays_of(range);
-        // They stay with the worker until the task has ended, and then for what it calls.
+        // The worker keeps the arrays until the task has ended, and after that for the task's calls.
         exchange.release(range);
         let named_bytes = cut.mentions.len() * MENTION_BYTES + arrays.len() * ARRAY_BYTES;
         let bytes = context.len() + cut.segment.len() + named_bytes;
@@ -137,12 +137,12 @@ impl Children {
         Ok(())
     }
 
-    /// By which it asks for outcomes: its address.
+    /// The id under which this requests outcomes: its address.
     fn number(&self) -> usize {
         std::ptr::from_ref(self).addr()
     }
 
-    /// Asks for what comes next. For what the task has to wait.
+    /// Requests the next stretch of each open batch. Returns the stretches that the task has to wait for.
     fn ask(self: &Arc<Self>) -> Vec<Awaited> {
         let (mut on, mut new) = (Vec::new(), Vec::new());
         for (batch, child) in &mut self.state().open {
@@ -165,7 +165,7 @@ impl Children {
         on
     }
 
-    /// A stretch has come, or why there will be no more.
+    /// Handles a stretch of outcomes, or the reason why a batch will have no more.
     fn come(&self, given: &Given) {
         let Ok(outcomes) = Segment::parse(given.outcome.bytes.clone()) else { return };
         let mut state = self.state();
@@ -194,20 +194,20 @@ impl Children {
         if is_over || stops {
             self.inbox.end(part, End::Complete { rest: rest.flatten() });
         }
-        // Last: who leaves one finds nothing new before this, and has to be woken for it.
+        // Wake last: a waker registered before this point may have seen nothing new.
         let waker = self.state().waker.take();
         if let Some(waker) = waker {
             waker.wake();
         }
     }
 
-    /// Lets the task wait until something has come, if what is wanted has not, or until `patience` has passed.
+    /// Unless `wanted` is here, blocks the task until something arrives or `patience` has passed.
     fn wait_for(self: &Arc<Self>, wanted: Wanted, patience: Option<Duration>) {
         let deadline = patience.and_then(|patience| Instant::now().checked_add(patience));
         Signal::with_own(|signal, waker| {
             let waited = match self.wants(wanted, waker) {
                 Some(on) if !on.is_empty() => park(signal, on, deadline),
-                // What is on its way already comes without a word.
+                // Outcomes already on their way arrive without a request.
                 Some(_) => Ok(signal.wait(deadline)),
                 None => return,
             };
@@ -217,9 +217,9 @@ impl Children {
         });
     }
 
-    /// For what the task has to wait, if what is wanted is not here: then `waker` is left.
+    /// Registers `waker`. Returns `None` if `wanted` is here, otherwise the stretches to wait for.
     fn wants(self: &Arc<Self>, wanted: Wanted, waker: &Waker) -> Option<Vec<Awaited>> {
-        // Before it is looked whether anything has come: what comes after that wakes.
+        // Register before checking, so that a later arrival wakes it.
         self.state().waker = Some(waker.clone());
         let is_there = self.inbox.mail().has(wanted, self.inbox.rules());
         (!is_there).then(|| self.ask())
@@ -227,7 +227,7 @@ impl Children {
 }
 
 impl Caller for Children {
-    /// Sends what there is of a part.
+    /// Submits the pending calls of a part.
     fn take(&self, exchange: &Arc<Exchange>) {
         let part = exchange.part;
         let Taken { open, segments, sealed, cancel, .. } = exchange.take_cut();
@@ -278,7 +278,7 @@ impl Caller for Children {
 }
 
 impl State {
-    /// Nobody wants more of a part; `number` is that by which its stretches are asked for.
+    /// Cancels the open batches of a part. `waiter` is the id under which their stretches were requested.
     fn cancel(&mut self, part: u32, number: usize) {
         let theirs = self.open.extract_if(.., |_, child| child.part == part);
         for (batch, child) in theirs {
@@ -290,7 +290,7 @@ impl State {
     }
 }
 
-/// Why the tasks have no outcome of which none came.
+/// Decodes the reason why the remaining tasks of a batch have no outcome.
 fn why(outcomes: &Segment) -> Option<Failed> {
     let (_, text) = outcomes.value(0).filter(|(tag, _)| *tag == ERROR)?;
     codec::decode(text).ok()

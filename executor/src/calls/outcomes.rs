@@ -1,7 +1,7 @@
-//! What comes of the calls of tasks: the outcome of each comes into its slot.
+//! Delivers the outcome of a task's call into its [`Slot`].
 //!
-//! An outcome comes while the task waits for it, and what one task has waited for another of the same process does
-//! not have to ask for again while somebody has the handle.
+//! An outcome arrives while the task waits for it. As long as a handle exists, other tasks of the process need not request it
+//! again.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
@@ -19,7 +19,7 @@ use allhands_session::slot::{Home, Long, Settled, Slot, outcome_of};
 use super::{TURN, ahead};
 use crate::tasks::{self, NotHere};
 
-/// The worker of this executor.
+/// The [`Home`] of slots in an executor: its worker.
 #[derive(Debug)]
 struct OfTask;
 
@@ -50,13 +50,13 @@ impl Home for OfTask {
     }
 }
 
-/// Where the outcomes of calls of this executor's tasks come from.
+/// The source of outcomes for calls that this executor's tasks make.
 pub fn home() -> Arc<dyn Home> {
     static HOME: LazyLock<Arc<dyn Home>> = LazyLock::new(|| Arc::new(OfTask));
     Arc::clone(&HOME)
 }
 
-/// Has the outcome of `slot` put into it when it comes.
+/// Arranges for `slot` to be settled when its outcome arrives.
 fn ask(slot: &Arc<Slot>) {
     let (by, of) = (Arc::as_ptr(slot).addr(), slot.of());
     let slot: Weak<Slot> = Arc::downgrade(slot);
@@ -69,15 +69,16 @@ fn ask(slot: &Arc<Slot>) {
     tasks::ask(by, of, Box::new(told));
 }
 
-/// `slot`, which is going, does not ask for its outcome any more.
+/// Withdraws the request of `slot`, which is being dropped.
 fn unask(slot: &Slot) {
     tasks::unask(std::ptr::from_ref(slot).addr(), slot.of());
 }
 
-/// Waits in the task of this thread, which lets go of its slot, until `signal` is given, for one of `on`.
+/// Blocks this thread's task on the outcomes `on`, until `signal` is given or `deadline` passes. The task gives up its slot
+/// meanwhile.
 ///
 /// # Errors
-/// It cannot wait, or was cancelled meanwhile.
+/// The task cannot wait, or was cancelled meanwhile.
 pub fn park(
     signal: &Arc<Signal>,
     on: Vec<Awaited>,
@@ -88,7 +89,7 @@ pub fn park(
     tasks::block(on, Box::new(move || wakes.give()), || signal.wait(deadline))
 }
 
-/// Calls `run` when the outcome of `slot` is there, or when the task of this thread ends: whatever comes first.
+/// Calls `run` when the outcome of `slot` arrives or this thread's task ends, whichever comes first.
 pub fn when_done(slot: &Arc<Slot>, run: Box<dyn FnOnce() + Send>) {
     let due = Arc::new(Mutex::new(Some(run)));
     let call = || {
@@ -102,13 +103,13 @@ pub fn when_done(slot: &Arc<Slot>, run: Box<dyn FnOnce() + Send>) {
     };
     slot.tell(Waiter::Run(call()));
     if slot.settled().is_none() {
-        // Where nobody can watch it, it comes while a task waits for it.
+        // If watching fails, the outcome arrives when a task waits for it.
         _ = tasks::watch(slot.of(), call());
     }
 }
 
-/// Asks for the outcome of `slot`, if it is not here, and waits for the answer. The task keeps its slot; but one that
-/// does nothing else than look may hold up just what it looks for, so now and then it lets others in.
+/// Asks whether the outcome of `slot` exists, and waits for the answer. The task keeps its slot. A task that only polls could
+/// starve the call that it polls, so it yields now and then.
 pub fn glance(slot: &Arc<Slot>) {
     Signal::with_own(|signal, waker| {
         if slot.poll(waker).is_some() {
@@ -120,12 +121,12 @@ pub fn glance(slot: &Arc<Slot>) {
             says.store(true, Ordering::Relaxed);
             wakes.give();
         };
-        // Where it cannot ask it does not know.
+        // If the task cannot ask, the outcome stays unknown.
         if tasks::look(slot.of(), Box::new(says)).is_err() {
             return;
         }
         let is_open = || slot.settled().is_none();
-        // Whoever leads says it, or whoever leads next.
+        // The leader answers, or the next leader does.
         while is_open() && !not_yet.load(Ordering::Relaxed) {
             signal.wait(None);
         }

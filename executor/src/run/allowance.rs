@@ -1,20 +1,20 @@
-//! How many calls an executor puts into words for the history: all that are slow, and a few of those that are quick.
+//! Limits how many calls an executor describes for the history: all slow calls, and a sample of the quick ones.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// One more call is allowed so often. A text and its messages take a thousandth of that.
+/// The interval between tokens. Formatting and sending one description takes a thousandth of it.
 const EVERY: Duration = Duration::from_millis(50);
 
-/// So many calls are allowed at once.
+/// The bucket's capacity.
 const BURST: u32 = 32;
 
-/// A token bucket, as the moment at which it is full again.
+/// A token bucket, stored as the time at which it is full again.
 #[derive(Default)]
 pub(super) struct Allowance(Mutex<Option<Instant>>);
 
 impl Allowance {
-    /// Whether there may be one more.
+    /// Takes a token. Returns `false` if there is none.
     pub(super) fn take(&self, now: Instant) -> bool {
         let mut full = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let next = full.map_or(now, |full| full.max(now)) + EVERY;

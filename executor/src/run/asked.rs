@@ -1,5 +1,4 @@
-//! What tasks of this process wait for, and what they are told: outcomes, that a call is committed, that they are
-//! cancelled.
+//! Tracks what this process's tasks wait for, and notifies them: of outcomes, of committed calls, and of cancellation.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::collections::{BTreeSet, VecDeque};
@@ -11,17 +10,16 @@ use allhands_common::execution::{Awaited, Given};
 use allhands_common::limit::SUBMIT_BYTES_MAX;
 use allhands_common::wire::executor::Begun;
 
-/// Batches that tasks of this process have called and that are not known to be committed, at most: beyond it who calls
-/// waits.
+/// The most uncommitted batches that this process's tasks may have. Further calls block.
 const CALLS_MAX: usize = 1024;
 
-/// And bytes in them, unless it is one: as much as a client may have on its way.
+/// The most bytes in uncommitted batches, as for a client. A single batch may exceed it.
 const CALLED_BYTES_MAX: usize = SUBMIT_BYTES_MAX;
 
-/// Told when an outcome is there.
+/// Called when an outcome arrives.
 pub(super) type Told = Box<dyn FnOnce(&Given) + Send>;
 
-/// Who asks for an outcome: a number that nobody else has who asks for the same.
+/// Identifies a waiter. Unique among the waiters for one outcome.
 pub(super) type AskedBy = usize;
 
 /// Called when a task has ended.
@@ -30,38 +28,38 @@ pub(super) type AtEnd = Box<dyn FnOnce() + Send>;
 /// Ends the wait of a blocked task.
 pub(super) type Wake = Box<dyn Fn() + Send>;
 
-/// What tasks of this process wait for.
+/// Everything that this process's tasks wait for.
 #[derive(Default)]
 pub(super) struct Asked {
     state: Mutex<State>,
-    /// A call was committed.
+    /// Signalled when a call is committed.
     committed: Condvar,
-    /// How many tasks were cancelled, or await that, or their end.
+    /// The number of entries in `cancelled`, `wakers` and `at_end`. Lets the common case skip the lock.
     marked: AtomicUsize,
 }
 
 #[derive(Default)]
 struct State {
     outcomes: BTreeMap<Awaited, Vec<(AskedBy, Told)>>,
-    /// How many futures await each.
+    /// How many futures await each outcome.
     awaited: BTreeMap<Awaited, u32>,
-    /// Who looks whether an outcome is there, and is told if it is not.
+    /// Callbacks of non-blocking checks, called if the outcome does not exist yet.
     looks: BTreeMap<Awaited, Vec<Wake>>,
-    /// How long the calls are that are not known to be committed. They are committed in their order, as a rule.
+    /// The sizes of uncommitted calls. Calls are usually committed in order.
     calls: VecDeque<usize>,
     called_bytes: usize,
     /// Tasks that have begun and were cancelled.
     cancelled: BTreeSet<Begun>,
-    /// Whom to wake when one is.
+    /// Blocked tasks, to be woken if they are cancelled.
     parked: BTreeMap<Begun, Wake>,
-    /// The same, of tasks that await it.
+    /// Wakers of futures that await their task's cancellation.
     wakers: BTreeMap<Begun, Vec<Waker>>,
-    /// What is called when a task ends.
+    /// Callbacks to run when a task ends.
     at_end: BTreeMap<Begun, Vec<AtEnd>>,
 }
 
 impl State {
-    /// Notes a call of so many bytes, if there is room for it.
+    /// Reserves room for a call of this size. Returns `false` if there is none.
     fn call(&mut self, bytes: usize) -> bool {
         let fits = self.called_bytes + bytes <= CALLED_BYTES_MAX && self.calls.len() < CALLS_MAX;
         let room = fits || self.calls.is_empty();
@@ -79,12 +77,12 @@ impl Asked {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Somebody wants an outcome.
+    /// Registers a callback for an outcome.
     pub(super) fn ask(&self, by: AskedBy, of: Awaited, told: Told) {
         self.state().outcomes.entry(of).or_default().push((by, told));
     }
 
-    /// Somebody does not ask for that outcome any more. Others may, and may have begun to since it has come.
+    /// Removes the callback of `by`. Other waiters stay, including those that registered after the outcome arrived.
     pub(super) fn unask(&self, by: AskedBy, of: Awaited) {
         if let Entry::Occupied(mut asked) = self.state().outcomes.entry(of) {
             asked.get_mut().retain(|(other, _)| *other != by);
@@ -94,13 +92,13 @@ impl Asked {
         }
     }
 
-    /// Futures await these.
+    /// Counts one more future as awaiting each of these outcomes.
     pub(super) fn begin_to_await(&self, of: &[Awaited]) {
         let mut state = self.state();
         of.iter().for_each(|of| *state.awaited.entry(*of).or_default() += 1);
     }
 
-    /// They do no more.
+    /// Undoes [`Self::begin_to_await`].
     pub(super) fn end_to_await(&self, of: &[Awaited]) {
         let mut state = self.state();
         for of in of {
@@ -113,7 +111,7 @@ impl Asked {
         }
     }
 
-    /// Leaves of `all` what futures await and is not there: that.
+    /// Keeps in `all` only the outcomes that futures await and that have not arrived, and returns them.
     pub(super) fn awaited_of(&self, all: &mut BTreeSet<Awaited>) -> Vec<Awaited> {
         if all.is_empty() {
             return Vec::new();
@@ -123,7 +121,7 @@ impl Asked {
         all.iter().copied().collect()
     }
 
-    /// An outcome has come.
+    /// Passes an outcome to its waiters.
     pub(super) fn give(&self, given: &Given) {
         let mut state = self.state();
         let told = state.outcomes.remove(&given.of);
@@ -132,31 +130,31 @@ impl Asked {
         told.into_iter().flatten().for_each(|(_, told)| told(given));
     }
 
-    /// Somebody looks whether an outcome is there: `not_yet` is called if it is not.
+    /// Registers a non-blocking check: `not_yet` is called if the outcome does not exist yet.
     pub(super) fn look(&self, of: Awaited, not_yet: Wake) {
         self.state().looks.entry(of).or_default().push(not_yet);
     }
 
-    /// An outcome that somebody looked for is not there.
+    /// Answers the non-blocking checks for an outcome that does not exist yet.
     pub(super) fn not_yet(&self, of: Awaited) {
         let looks = self.state().looks.remove(&of);
         looks.into_iter().flatten().for_each(|not_yet| not_yet());
     }
 }
 
-/// Cancels.
+/// Cancellation.
 impl Asked {
     fn count(&self, state: &State) {
         let marked = state.cancelled.len() + state.wakers.len() + state.at_end.len();
         self.marked.store(marked, Ordering::Relaxed);
     }
 
-    /// Whether a task was cancelled, as far as was heard.
+    /// Whether a cancellation of `task` has been received.
     pub(super) fn was_cancelled(&self, task: Begun) -> bool {
         self.marked.load(Ordering::Relaxed) > 0 && self.state().cancelled.contains(&task)
     }
 
-    /// The same; if it was not, `waker` is woken when it is.
+    /// Like [`Self::was_cancelled`]. If `false`, `waker` is woken on cancellation.
     pub(super) fn wake_when_cancelled(&self, task: Begun, waker: &Waker) -> bool {
         let mut state = self.state();
         if state.cancelled.contains(&task) {
@@ -170,7 +168,7 @@ impl Asked {
         false
     }
 
-    /// A task is going to wait: `wake` is called when it is cancelled. `false`: it was.
+    /// Registers `wake` for the cancellation of a task that is about to block. Returns `false` if it is already cancelled.
     pub(super) fn park(&self, task: Begun, wake: Wake) -> bool {
         let mut state = self.state();
         let may = !state.cancelled.contains(&task);
@@ -180,14 +178,14 @@ impl Asked {
         may
     }
 
-    /// A task waits no more; whether it may go on: it was not cancelled.
+    /// Undoes [`Self::park`]. Returns `false` if the task was cancelled.
     pub(super) fn unpark(&self, task: Begun) -> bool {
         let mut state = self.state();
         state.parked.remove(&task);
         !state.cancelled.contains(&task)
     }
 
-    /// A task was cancelled.
+    /// Marks a task as cancelled, and wakes it.
     pub(super) fn cancel(&self, task: Begun) {
         let mut state = self.state();
         state.cancelled.insert(task);
@@ -200,14 +198,14 @@ impl Asked {
         wakers.into_iter().flatten().for_each(Waker::wake);
     }
 
-    /// Has `call` called when a task ends, which runs.
+    /// Registers `call` to run when the running `task` ends.
     pub(super) fn at_end(&self, task: Begun, call: AtEnd) {
         let mut state = self.state();
         state.at_end.entry(task).or_default().push(call);
         self.count(&state);
     }
 
-    /// A task has ended.
+    /// Forgets a task that has ended, and runs its `at_end` callbacks.
     #[inline]
     pub(super) fn forget(&self, task: Begun) {
         if self.marked.load(Ordering::Relaxed) > 0 {
@@ -224,7 +222,7 @@ impl Asked {
 
 /// Calls.
 impl Asked {
-    /// So many calls are committed.
+    /// Releases the room of the oldest `calls` calls, which are now committed.
     pub(super) fn commit(&self, calls: u32) {
         let mut state = self.state();
         let gone = state.calls.len().min(calls as usize);
@@ -234,12 +232,12 @@ impl Asked {
         self.committed.notify_all();
     }
 
-    /// Takes room for a call of so many bytes, if there is some.
+    /// Reserves room for a call of this size. Returns `false` if there is none.
     pub(super) fn has_room(&self, bytes: usize) -> bool {
         self.state().call(bytes)
     }
 
-    /// Takes room for a call of so many bytes when there is some.
+    /// Reserves room for a call of this size, blocking until there is some.
     pub(super) fn wait_for_room(&self, bytes: usize) {
         let mut state = self.state();
         while !state.call(bytes) {

@@ -1,4 +1,4 @@
-//! One task: its strings, its function, its outcome.
+//! Runs one task: reads its arguments, calls its function, and builds its outcome.
 
 use std::time::{Duration, Instant};
 
@@ -26,25 +26,25 @@ use crate::{judge, panics};
 /// Longest encoded result, in bytes, that goes through the log: an outcome segment of one task must fit an entry.
 const RESULT_BYTES_MAX: usize = SEGMENT_BYTES_MAX - 1024;
 
-/// A longer one stays with the worker, as a blob, where the worker takes it.
+/// A longer result is stored with the worker as a blob, if the worker accepts it.
 const RESULT_BYTES_SENT: usize = 1 << 20;
 
-/// How long a result waits for room with its worker, and between two looks.
+/// How long a result waits for room at its worker; `ROOM_LOOK` is the polling interval.
 const ROOM_PATIENCE: Duration = Duration::from_secs(1);
 const ROOM_LOOK: Duration = Duration::from_millis(10);
 
-/// Kept memory of the buffer that results are written to, in bytes.
+/// The most memory that the result buffer keeps between tasks, in bytes.
 const BUFFER_BYTES_MAX: usize = 1 << 20;
 
 /// The functions of a batch, found in this program.
 pub(super) struct Functions {
     all: Vec<Result<CallFn, Cause>>,
     callables: Vec<Option<&'static dyn Callable>>,
-    /// What begins those of them whose futures go from thread to thread; empty where none do.
+    /// Constructors of the futures that may move between threads. Empty if no function has one.
     begin: Vec<Option<Begin>>,
-    /// Says what is tried again, if anything does.
+    /// The predicate that decides which failures are retried.
     retry_when: Option<Result<CallFn, Cause>>,
-    /// Says what is a result, if anything does.
+    /// The function that decides whether a result is final or the task runs again.
     recurs: Option<Result<CallFn, Cause>>,
 }
 
@@ -76,7 +76,7 @@ impl Functions {
         })
     }
 
-    /// The `row`-th call of `segment`, for people, if its arguments have at most so many bytes.
+    /// Formats the `row`-th call of `segment` for display. Returns `None` if its arguments exceed `bytes_max`.
     pub(super) fn text(&self, segment: &Segment, row: u32, bytes_max: usize) -> Option<String> {
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(row, &mut strings)?;
@@ -88,7 +88,7 @@ impl Functions {
         (bytes <= bytes_max).then(text)?
     }
 
-    /// Makes of a task's result what counts as one.
+    /// Applies `recurs`, if the batch has one, to a task's result.
     #[inline]
     pub(super) fn value_of(
         &self,
@@ -102,7 +102,7 @@ impl Functions {
         }
     }
 
-    /// Whether a task that ended so is not to be tried again, because its own predicate says so.
+    /// Whether the batch's predicate declines to retry a task that ended with `answer`.
     #[inline]
     fn is_for_good(&self, codec: u8, answer: &Result<CallStatus, Cause>, out: &[u8]) -> bool {
         match (&self.retry_when, Codec::from_byte(codec)) {
@@ -112,21 +112,20 @@ impl Functions {
     }
 }
 
-/// Whose tasks they are, for their failures.
+/// The worker and attempt that run a task, for reporting failures.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Identity {
     pub(super) worker: WorkerId,
     pub(super) attempt: AttemptId,
 }
 
-/// How a task ended: the tag of its outcome, and the tasks that it names.
+/// How a task ended: the tag of its outcome, and the executions that its result refers to.
 pub(super) struct Ended {
     pub(super) tag: u16,
     pub(super) named: Vec<TaskId>,
 }
 
-/// Runs the `row`-th task of `segment`; its outcome's string is in `out`, and, if that holds handles on arrays, what it
-/// names in `names`.
+/// Runs the `row`-th task of `segment`. Writes the outcome to `out`, and the list of arrays that it refers to to `names`.
 #[inline]
 pub(super) fn run(
     functions: &Functions,
@@ -138,7 +137,7 @@ pub(super) fn run(
 ) -> Ended {
     out.clear();
     names.clear();
-    // What an earlier task has written elsewhere is none of its result.
+    // Arrays that an earlier task serialized are not part of this result.
     drop(mention::take());
     let mut strings = [&[][..]; ARITY_MAX];
     let (answer, named) = named::gather(|| {
@@ -163,7 +162,7 @@ pub(super) fn run(
     conclude(functions, segment.codec(), identity, (answer, named), (out, names))
 }
 
-/// Calls a function of whose arguments some are made of outcomes. Apart, so that the others stay short.
+/// Calls a function that has stand-ins among its arguments. Not inlined, to keep the common path short.
 #[inline(never)]
 fn run_filled(
     call: CallFn,
@@ -178,7 +177,7 @@ fn run_filled(
     task::run(filled.blobs(), run, is_refused)?
 }
 
-/// The `row`-th task of `segment`, if it is a future that goes from thread to thread.
+/// Returns the `row`-th call of `segment` if it is a future that may move between threads.
 #[inline]
 pub(super) fn begins<'a>(
     functions: &'a Functions,
@@ -196,13 +195,13 @@ pub(super) fn begins<'a>(
     Some(Call { begin, codec, strings, arity, stand_ins })
 }
 
-/// A call that is a future, and has not begun.
+/// An `async` call whose future has not been created yet.
 pub(super) struct Call<'a> {
     pub(super) begin: &'a Begin,
     pub(super) codec: Codec,
     pub(super) strings: [&'a [u8]; ARITY_MAX],
     pub(super) arity: usize,
-    /// For which of its arguments something stands in, a bit each.
+    /// One bit for each argument that is a stand-in.
     pub(super) stand_ins: u8,
 }
 
@@ -211,7 +210,7 @@ pub(super) const fn is_refused(answer: &Result<CallStatus, Cause>) -> bool {
     matches!(answer, Ok(CallStatus::BadArgument { .. }))
 }
 
-/// Makes an outcome of how a task has ended, and of the executions that its result names; its result is in `out`.
+/// Builds a task's outcome from its status, its result in `out`, and the executions that the result refers to.
 #[inline(always)]
 pub(super) fn conclude(
     functions: &Functions,
@@ -221,7 +220,7 @@ pub(super) fn conclude(
     (out, names): (&mut Vec<u8>, &mut Vec<u8>),
 ) -> Ended {
     let arrays = mention::take();
-    // Nearly all. An answer is long: to look at it where it lies is quicker than to hand it on.
+    // The common case. `answer` is large, so inspecting it in place is faster than moving it.
     let is_plain = matches!(answer, Ok(CallStatus::Done)) && arrays.is_empty() && named.is_empty();
     if is_plain && out.len() <= RESULT_BYTES_SENT {
         return Ended { tag: DONE, named: Vec::new() };
@@ -253,7 +252,7 @@ pub(super) fn conclude(
     Ended { tag, named: named.iter().map(|named| named.slot.of().task).collect() }
 }
 
-/// Writes what a result holds handles on.
+/// Encodes the list of arrays that a result refers to.
 #[cold]
 fn name(
     named: &[mention::Named],
@@ -286,8 +285,7 @@ fn write_names(
     codec::encode(&Names { worker, contents, has_called }, names)
 }
 
-/// Leaves a long result with the worker; a reference takes its place, and `names` says who that is, whatever else it
-/// says.
+/// Stores a long result with the worker and replaces it with a reference. Ensures that `names` identifies the worker.
 #[cold]
 fn leave(identity: Identity, out: &mut Vec<u8>, names: &mut Vec<u8>) -> u16 {
     tasks::has_returned();
@@ -298,7 +296,7 @@ fn leave(identity: Identity, out: &mut Vec<u8>, names: &mut Vec<u8>) -> u16 {
     match deposited {
         Ok(reference) => {
             if names.is_empty() {
-                // Numbers, which nothing refuses.
+                // Encoding plain numbers cannot fail.
                 _ = write_names(identity, Vec::new(), names);
             }
             *out = reference.to_bytes().to_vec();
@@ -309,8 +307,8 @@ fn leave(identity: Identity, out: &mut Vec<u8>, names: &mut Vec<u8>) -> u16 {
     }
 }
 
-/// Hands a result to the worker. Where that has no room it is waited for: its caller reads others meanwhile, and no task is begun
-/// here whose result would need more.
+/// Hands a result to the worker, and waits a while if it has no room. Meanwhile the caller reads other results, which frees
+/// room, and this lane starts no task that would need more.
 #[expect(clippy::disallowed_methods, reason = "nobody says when there is room")]
 fn deposit(task: Begun, result: &[u8]) -> Result<BlobRef, Cause> {
     let begun = Instant::now();
@@ -347,13 +345,13 @@ fn refuse(answer: Result<CallStatus, Cause>, identity: Identity, out: &mut Vec<u
     tidy(out);
     out.clear();
     if codec::encode(&failed, out).is_err() {
-        // It has no field that could refuse; an empty string decodes as damage, not as a value.
+        // No field can fail to encode. An empty string decodes as damage, not as a value.
         out.clear();
     }
     ERROR
 }
 
-/// Gives back the memory of a buffer that an unusual result has grown.
+/// Frees a buffer that an unusually large result has grown.
 #[inline]
 pub(super) fn tidy(out: &mut Vec<u8>) {
     if out.capacity() > BUFFER_BYTES_MAX {

@@ -1,5 +1,5 @@
-//! Arguments that are not in a load's segments: those that lie in blobs, and those that are made of other
-//! tasks' outcomes, which come along with the load.
+//! Resolves stand-ins: arguments that are stored in blobs, or built from the outcomes of other tasks. Those outcomes are sent
+//! with the load.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,27 +15,27 @@ use bytes::Bytes;
 use crate::collect::Outcome;
 use crate::program::{self, CallStatus, Codec};
 
-/// The outcomes that a load's arguments are made of, by the tasks that they name.
+/// The outcomes from which a load's arguments are built, by task.
 pub(super) struct Outcomes {
-    /// Those that came along with it.
+    /// Outcomes sent with the load.
     given: BTreeMap<TaskId, Segment>,
-    /// In a chain, that of the task which has just ended.
+    /// In a chain, the outcome of the previous task.
     last: Mutex<Option<(TaskId, Segment)>>,
 }
 
-/// Arguments in place of their stand-ins.
+/// The resolved arguments of one call.
 pub(super) struct Filled {
     strings: [Filler; ARITY_MAX],
 }
 
 enum Filler {
-    /// It stands in the segment.
+    /// The argument is in the segment.
     InPlace,
-    /// It is a blob.
+    /// The argument is a blob.
     Lent(Arc<Whole>),
-    /// It is an outcome as it is.
+    /// The argument is an outcome, unchanged.
     Given(Bytes),
-    /// It was made of outcomes.
+    /// The argument was built from outcomes.
     Made(Vec<u8>),
 }
 
@@ -48,7 +48,7 @@ impl Outcomes {
         Self { given: parsed.collect(), last: Mutex::default() }
     }
 
-    /// The next task takes what `task` has returned. Whether it can.
+    /// Offers the result of `task` to the next task of the chain. Returns `false` if it cannot be passed directly.
     pub(super) fn hand_on(
         &self,
         task: TaskId,
@@ -57,7 +57,7 @@ impl Outcomes {
     ) -> bool {
         let mut segment = SegmentBuilder::new(codec);
         segment.push(tag, [string].into_iter());
-        // What holds handles, or lies elsewhere, the next one gets from the leader, as any other would.
+        // A result that has handles or is stored elsewhere goes through the leader, like any other.
         let segment = Some(segment).filter(|_| tag == DONE && names.is_empty());
         let segment = segment.and_then(|mut segment| Segment::parse(segment.finish()).ok());
         let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
@@ -83,7 +83,7 @@ impl Outcomes {
         let (tag, string) = segment.value(0).ok_or_else(damaged)?;
         let codec = Codec::from_byte(segment.codec());
         if tag == ERROR {
-            // It was there when the task was given out, and cannot be read any more.
+            // The outcome existed when the task was assigned, but can no longer be read.
             let message = match codec::decode::<Failed>(string) {
                 Ok(failed) => failed.cause.to_string(),
                 Err(error) => error.to_string(),
@@ -95,10 +95,10 @@ impl Outcomes {
 }
 
 impl Filled {
-    /// What stands in for the strings of which the bits in `which` are set.
+    /// Resolves the strings whose bits are set in `which`.
     ///
     /// # Errors
-    /// A blob cannot be had, or an outcome is none that the argument can be made of.
+    /// A blob is unavailable, or an outcome cannot be converted to the argument.
     pub(super) fn of(
         strings: &[&[u8]],
         which: u8,
@@ -122,7 +122,7 @@ impl Filled {
         Ok(filled)
     }
 
-    /// The arguments.
+    /// All arguments, with the stand-ins replaced.
     pub(super) fn strings<'a>(&'a self, strings: &[&'a [u8]]) -> [&'a [u8]; ARITY_MAX] {
         let mut whole = [&[][..]; ARITY_MAX];
         for ((place, string), filler) in whole.iter_mut().zip(strings).zip(&self.strings) {
@@ -136,7 +136,7 @@ impl Filled {
         whole
     }
 
-    /// The blobs among them.
+    /// The arguments that are blobs.
     pub(super) fn blobs(&self) -> Vec<Arc<Whole>> {
         let lent = |filler: &Filler| match filler {
             Filler::Lent(lent) => Some(Arc::clone(lent)),
@@ -146,7 +146,7 @@ impl Filled {
     }
 }
 
-/// The argument that is made of these outcomes.
+/// Builds an argument from the outcomes that `filling` lists.
 fn fill(
     filling: &Filling,
     codec: Codec,

@@ -1,12 +1,12 @@
-//! Tasks that are futures: while one waits for others it has neither lane nor thread.
+//! Tasks that are futures. While one waits for other tasks, it holds neither a lane nor a thread.
 //!
-//! A lane's thread begins it and polls it. When it is not ready because it waits for executions, it is set aside: its
-//! worker is told as of any task that blocks (`tasks`), and the thread goes on with something else. What wakes it puts it
-//! into the queue of `lanes`, where the next free lane goes on with it, in whichever thread. When it waits for something else, a
-//! timer or a socket, it runs as far as the cluster is concerned: the thread waits with it, in its lane.
+//! A lane's thread creates and polls the future. If it is pending on executions, it is suspended: the worker is told that the
+//! task blocks (`tasks`), and the thread moves on. Its waker queues it in `lanes`, and the next free lane resumes it, on any
+//! thread. If it is pending on something else, such as a timer or a socket, the cluster counts it as running, and the thread
+//! waits with it in its lane.
 //!
-//! What a task finds in its thread (`context()`, its arrays, its place in a trace of panics) is put there for each poll.
-//! Timers and sockets are driven by the runtime of the process, on a thread of its own.
+//! The task's thread-locals (`context()`, its arrays, the panic hook's flag) are set for each poll. The process's background
+//! runtime drives timers and sockets.
 
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -27,35 +27,35 @@ use super::threads::Executor;
 use crate::program::{CallFuture, CallStatus, Codec};
 use crate::{driver, panics};
 
-/// A task that is a future, and has not ended.
+/// An unfinished task that is a future.
 pub(super) struct FutureTask {
     future: CallFuture,
     seat: Arc<Seat>,
     active: Arc<ActiveLoad>,
     codec: Codec,
     arrays: Carried,
-    /// What it takes from thread to thread.
+    /// State that moves with the task from thread to thread.
     own: Own,
-    /// Since when it waits.
+    /// When the task was suspended.
     pause: Pause,
 }
 
-/// Where a future is, for whoever wakes it.
+/// The waker of a [`FutureTask`]. It owns the task while that is suspended.
 struct Seat {
     executor: Arc<Executor>,
     place: Mutex<Place>,
 }
 
 enum Place {
-    /// A thread polls it, or waits with it; whether it is to be polled again.
+    /// A thread polls the future or waits with it. `woken` means that it must be polled again.
     Held { thread: Thread, woken: bool },
-    /// It waits without one.
+    /// The future waits without a thread.
     Aside(Box<FutureTask>),
-    /// It waits for a lane.
+    /// The future waits for a lane.
     Due,
 }
 
-/// Begins a task on this thread; how it ended. `None`: it waits for others, and is on nobody's mind here any more.
+/// Starts a task on this thread. Returns `None` if it was suspended; this thread is then done with it.
 pub(super) fn begin(
     current: &Current,
     call: Call<'_>,
@@ -63,7 +63,7 @@ pub(super) fn begin(
     (out, names): (&mut Vec<u8>, &mut Vec<u8>),
 ) -> Option<Ended> {
     let codec = call.codec;
-    // What an earlier task has written elsewhere is none of its result.
+    // Arrays that an earlier task serialized are not part of this result.
     drop(mention::take());
     match FutureTask::new(current, call, executor) {
         Ok(future) => Box::new(future).drive(current, (out, names)),
@@ -109,7 +109,7 @@ impl FutureTask {
         })
     }
 
-    /// Of which load it was.
+    /// The load that the task belongs to.
     pub(super) const fn active(&self) -> &Arc<ActiveLoad> {
         &self.active
     }
@@ -118,23 +118,23 @@ impl FutureTask {
         self.codec.byte()
     }
 
-    /// From now on this thread, which has `lane`, runs it.
+    /// Makes this the current task of this thread, which holds `lane`.
     pub(super) fn enter(&mut self, lane: u32) -> Rc<Current> {
         Current::go_on(&self.active, lane, std::mem::take(&mut self.own))
     }
 
-    /// Goes on with it; how it ended, as [`begin`].
+    /// Resumes the task. Returns like [`begin`].
     pub(super) fn go_on(
         self: Box<Self>,
         current: &Current,
         io: (&mut Vec<u8>, &mut Vec<u8>),
     ) -> Option<Ended> {
-        // One that was cancelled learns it where it waits.
+        // A cancelled task finds out at its await point.
         _ = current.resume(&self.seat.executor, current.lane(), self.pause);
         self.drive(current, io)
     }
 
-    /// Polls it until it has ended, or waits for others.
+    /// Polls the future until it ends or is suspended.
     fn drive(
         mut self: Box<Self>,
         current: &Current,
@@ -159,7 +159,7 @@ impl FutureTask {
                 Ok(()) => return None,
                 Err(refused) => refused,
             };
-            // It is polled once more, so that it can end in its own way.
+            // Poll once more, so that the task can handle the cancellation itself.
             if why == NotHere::Cancelled && !was_told {
                 (self, was_told) = (future, true);
                 continue;
@@ -197,10 +197,10 @@ impl FutureTask {
         Some((answer?, named))
     }
 
-    /// It waits for `on`, without a thread.
+    /// Suspends the task until one of `on` arrives.
     ///
     /// # Errors
-    /// It was cancelled, or nobody would hear of what it waits for.
+    /// The task was cancelled, or the reader thread cannot be started.
     fn set_aside(
         mut self: Box<Self>,
         current: &Current,
@@ -217,7 +217,7 @@ impl FutureTask {
         Ok(())
     }
 
-    /// Drops it where it waits.
+    /// Drops the pending future, and returns the cause of its failure.
     fn end(self: Box<Self>, why: NotHere) -> Cause {
         let drops = || {
             let _runtime = driver::runtime().enter();
@@ -238,12 +238,12 @@ impl Seat {
         self.place.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// This thread has it.
+    /// Marks the future as owned by this thread.
     fn hold(&self) {
         *self.place() = Place::Held { thread: thread::current(), woken: false };
     }
 
-    /// Whether it was woken since it was polled.
+    /// Whether the future was woken since the last poll. Clears the flag.
     fn was_woken(&self) -> bool {
         match &mut *self.place() {
             Place::Held { woken, .. } => std::mem::take(woken),
@@ -251,14 +251,14 @@ impl Seat {
         }
     }
 
-    /// Waits in this thread, which has it, until it is woken.
+    /// Parks the owning thread until the future is woken.
     fn wait(&self) {
         while !self.was_woken() {
             thread::park();
         }
     }
 
-    /// The thread that has it goes on to something else.
+    /// Takes the future over from its thread. Queues it at once if it was woken meanwhile.
     fn leave(&self, future: Box<FutureTask>) {
         let mut place = self.place();
         if matches!(*place, Place::Held { woken: true, .. }) {

@@ -1,12 +1,11 @@
-//! Which threads of an executor run tasks: as many as it has lanes, however many tasks wait for others.
+//! Decides which threads of an executor run tasks: one per lane, however many tasks are blocked.
 //!
-//! * A thread runs tasks while it has a *lane*. When its task waits, it gives the lane to another thread, an idle one or
-//!   a new one.
-//! * When that task can go on, it gets the next free lane, before any new task begins.
-//! * If long tasks hold all lanes for a moment, it gets an extra one, so that nobody waits for a stranger's task. While
-//!   there are extra lanes no new task begins, so their number is right again when the next task ends.
-//! * A task that is a future waits without a thread (`futures`). Whichever thread has the lane goes on with it.
-//! * If there is a *main* thread, others begin tasks only while its task waits.
+//! * A thread runs tasks while it holds a *lane*. When its task blocks, it gives the lane to an idle or a new thread.
+//! * A task that can resume gets the next free lane, before any new task starts.
+//! * If long tasks hold all lanes for a moment, it gets an extra lane, so that it does not wait for unrelated tasks. No new
+//!   task starts while extra lanes are in use, so the count returns to normal as tasks end.
+//! * A task that is a future waits without a thread (`futures`). Any thread with a lane may resume it.
+//! * If there is a *main* thread, other threads start tasks only while its task is blocked.
 //! * Superfluous threads end.
 
 use std::collections::VecDeque;
@@ -21,22 +20,21 @@ use allhands_store::cell::LANES_BEYOND;
 use super::futures::FutureTask;
 use super::load::{Load, Worked};
 
-/// Threads without work that are kept beyond one a lane, because many waits are short.
+/// Idle threads that are kept beyond one per lane, because many waits are short.
 const SPARE_THREADS: u32 = 4;
 
-/// How long a task that goes on waits for the lanes to move before it has one beyond them: most tasks are shorter.
+/// How long a resuming task waits for a lane to change hands before it gets an extra one. Most tasks are shorter.
 const PATIENCE: Duration = Duration::from_millis(2);
 
-/// Where tasks go on all the time, one is begun after so long all the same: they may wait for it.
+/// If tasks keep resuming, a new task still starts after this long: they may be waiting for it.
 const TURN: Duration = Duration::from_millis(50);
 
-/// Loads and lanes, and who waits for them.
+/// Hands out lanes, and work to do in them, to threads.
 pub(super) struct Lanes {
     state: Mutex<State>,
-    /// Somebody may begin a task, or goes on.
+    /// Signalled when a task may start or resume.
     changed: Condvar,
-    /// Tasks that are to go on and wait for a lane, and lanes beyond those that there should be: while there are any,
-    /// nobody begins a task.
+    /// Tasks waiting for a lane to resume in, plus extra lanes in use. No new task starts while this is above zero.
     ahead: AtomicU32,
     lanes: u32,
     main: Option<ThreadId>,
@@ -45,33 +43,33 @@ pub(super) struct Lanes {
 struct State {
     /// Loads that have room for another lane.
     waiting: VecDeque<Arc<ActiveLoad>>,
-    /// Futures that are to go on, in order.
+    /// Woken futures, in order.
     awake: VecDeque<Box<FutureTask>>,
-    /// Threads whose tasks are to go on.
+    /// Number of threads waiting for a lane to resume their task.
     resuming: u32,
-    /// Lanes that nobody has, with those beyond: as many as these are left when all that there should be are taken.
+    /// Free lanes, including the extra ones. `LANES_BEYOND` are left when all regular lanes are taken.
     free: Vec<u32>,
-    /// When a lane was given back last, or one was had beyond the others, or the first came that waits to go on.
+    /// When a lane was last returned, an extra lane was granted, or the first resuming task began to wait.
     moved: Instant,
-    /// Whether one of those who wait to go on looks at the clock.
+    /// Whether one of the resuming threads waits with a timeout.
     watched: bool,
     /// When a load was last entered.
     began: Instant,
     /// Threads that run a task or look for one.
     threads: u32,
-    /// Whether any thread may begin a task: there is no main thread, or its task waits.
+    /// Whether any thread may start a task: there is no main thread, or its task is blocked.
     any_begins: bool,
 }
 
-/// What a thread that has a lane does in it.
+/// Work for a thread that holds a lane.
 pub(super) enum Work {
-    /// It begins tasks of a load.
+    /// Start tasks of a load.
     Begin(Arc<ActiveLoad>),
-    /// It goes on with a task that is a future.
+    /// Resume a task that is a future.
     GoOn(Box<FutureTask>),
 }
 
-/// A load that is being worked off.
+/// A load that is being run.
 pub(super) struct ActiveLoad {
     pub(super) load: Load,
     inside: Mutex<Inside>,
@@ -79,9 +77,9 @@ pub(super) struct ActiveLoad {
 
 #[derive(Default)]
 struct Inside {
-    /// Lanes inside.
+    /// Number of lanes working on the load.
     lanes: u32,
-    /// Whether nothing is left to begin.
+    /// Whether no task is left to start.
     exhausted: bool,
 }
 
@@ -94,14 +92,14 @@ impl ActiveLoad {
         self.inside.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Goes in, if there may be something to begin.
+    /// Adds a lane to the load. Returns `false` if the load is exhausted.
     pub(super) fn enter(&self) -> bool {
         let mut inside = self.inside();
         inside.lanes += u32::from(!inside.exhausted);
         !inside.exhausted
     }
 
-    /// Leaves; whether the load is over with that.
+    /// Removes a lane from the load. Returns `true` if that finishes the load.
     pub(super) fn leave(&self, exhausted: bool) -> bool {
         let mut inside = self.inside();
         inside.lanes -= 1;
@@ -111,25 +109,25 @@ impl ActiveLoad {
 }
 
 impl State {
-    /// Threads that look for work: the others have a lane each.
+    /// Number of threads without a lane.
     const fn idle(&self, lanes: u32) -> u32 {
         let taken = lanes + LANES_BEYOND - self.free.len() as u32;
         self.threads.saturating_sub(taken)
     }
 
-    /// Whether a task may be begun, as far as lanes go.
+    /// Whether a regular lane is free.
     const fn has_room(&self) -> bool {
         self.free.len() > LANES_BEYOND as usize
     }
 
-    /// Whether nobody is there to go on with a future, whose turn may come.
+    /// Whether a woken future could get a lane, but no thread is idle to run it.
     fn lacks_thread(&self, lanes: u32) -> bool {
         !self.awake.is_empty() && !self.free.is_empty() && self.idle(lanes) == 0
     }
 }
 
 impl Lanes {
-    /// All lanes are free, and no thread is there.
+    /// Starts with all lanes free and no threads.
     pub(super) fn new(lanes: u32, main: Option<ThreadId>) -> Self {
         let free = (0..lanes + LANES_BEYOND).rev().collect();
         Self {
@@ -159,19 +157,19 @@ impl Lanes {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Another thread is going to look for work.
+    /// Counts one more thread as looking for work.
     pub(super) fn join(&self) {
         self.state().threads += 1;
     }
 
-    /// There is a load to work on.
+    /// Queues a load.
     pub(super) fn announce(&self, active: Arc<ActiveLoad>) {
         self.state().waiting.push_back(active);
         self.changed.notify_all();
     }
 
-    /// Waits for a lane and for something to do in it. `None`: this thread is one too many. Where nobody would be left
-    /// to go on with the next future, `hire` makes a thread.
+    /// Waits for a lane and for work to do in it. Returns `None` if this thread is surplus. Calls `spawn_thread` if no thread
+    /// would be left for the next woken future.
     pub(super) fn enter(&self, hire: impl Fn() -> io::Result<()>) -> Option<(Work, u32)> {
         let mut state = self.state();
         let mut watched = false;
@@ -188,7 +186,7 @@ impl Lanes {
                 continue;
             }
             if std::mem::take(&mut watched) && state.resuming > 0 {
-                // This one does not look at the clock any more: another has to.
+                // This thread no longer waits with a timeout, so another must.
                 self.changed.notify_all();
             }
             let may_begin = (state.any_begins || self.is_main())
@@ -197,7 +195,7 @@ impl Lanes {
             let active =
                 may_begin.then(|| state.waiting.iter().find(|active| active.enter())).flatten();
             if let Some(active) = active.map(Arc::clone) {
-                // It is there: nobody else was let in.
+                // `has_room` held, and the lock was not released since.
                 let lane = state.free.pop().unwrap_or_default();
                 state.began = Instant::now();
                 return Some((Work::Begin(active), lane));
@@ -210,12 +208,12 @@ impl Lanes {
         }
     }
 
-    /// A thread is done with a load, for which it had `lane`.
+    /// Returns `lane` when a thread stops working on a load.
     pub(super) fn leave(&self, active: &Arc<ActiveLoad>, lane: u32, worked: Worked) {
         let mut state = self.state();
         let is_it = |other: &Arc<ActiveLoad>| Arc::ptr_eq(other, active);
         match worked {
-            // Nobody enters a load that has ended: its slot in the cell may hold another soon.
+            // A finished load must not be entered: its slot in the cell may soon hold another.
             Worked::Exhausted => state.waiting.retain(|other| !is_it(other)),
             Worked::Yielded if !state.waiting.iter().any(is_it) => {
                 state.waiting.push_front(Arc::clone(active));
@@ -225,12 +223,12 @@ impl Lanes {
         self.give_back(state, lane);
     }
 
-    /// Nobody has `lane` any more.
+    /// Frees `lane`.
     fn give_back(&self, mut state: MutexGuard<'_, State>, lane: u32) {
         if self.somebody_is_ahead() {
             state.moved = Instant::now();
             if state.free.len() < LANES_BEYOND as usize {
-                // There was one too many.
+                // An extra lane was in use.
                 self.ahead.fetch_sub(1, Ordering::Relaxed);
             }
         }
@@ -239,16 +237,15 @@ impl Lanes {
         self.changed.notify_all();
     }
 
-    /// Takes a lane for the thread that has them all to itself.
+    /// Takes a lane without waiting, for the executor's only task thread.
     pub(super) fn take_first(&self) -> u32 {
         self.state().free.pop().unwrap_or_default()
     }
 
-    /// The task of the thread that has `lane` waits. Where too few threads are left to take its place, `hire`
-    /// makes one.
+    /// Frees `lane` because its task blocks. Calls `spawn_thread` if too few threads are left to take over.
     ///
     /// # Errors
-    /// No thread can be made: the lane is still the caller's.
+    /// No thread can be started. The caller still holds the lane.
     pub(super) fn suspend(
         &self,
         active: &Arc<ActiveLoad>,
@@ -269,7 +266,7 @@ impl Lanes {
         Ok(())
     }
 
-    /// The task of this thread goes on: waits for a lane, before any task is begun.
+    /// Waits for a lane to resume this thread's task in, ahead of new tasks.
     pub(super) fn resume(&self) -> u32 {
         let mut state = self.state();
         self.come_ahead(&mut state);
@@ -287,7 +284,7 @@ impl Lanes {
         lane
     }
 
-    /// A future is to go on, before any task is begun. Where nobody is there to do it, `hire` makes a thread.
+    /// Queues a woken future, ahead of new tasks. Calls `spawn_thread` if no thread is idle.
     pub(super) fn wake(&self, future: Box<FutureTask>, hire: impl Fn() -> io::Result<()>) {
         let mut state = self.state();
         self.come_ahead(&mut state);
@@ -297,7 +294,7 @@ impl Lanes {
         self.changed.notify_all();
     }
 
-    /// Somebody is to go on.
+    /// Counts one more task as waiting to resume.
     fn come_ahead(&self, state: &mut State) {
         if state.resuming == 0 && state.awake.is_empty() {
             state.moved = Instant::now();
@@ -305,20 +302,20 @@ impl Lanes {
         self.ahead.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A lane for one who is to go on: one that is free, or where none has moved for a while one beyond them.
+    /// Takes a lane for a resuming task: a regular one, or an extra one if none has changed hands for [`PATIENCE`].
     fn lane_ahead(&self, state: &mut State) -> Option<u32> {
         if state.has_room() {
             self.ahead.fetch_sub(1, Ordering::Relaxed);
         } else if state.moved.elapsed() < PATIENCE {
             return None;
         } else if !state.free.is_empty() {
-            // It counts as ahead until a lane is given back.
+            // The task counts in `ahead` until a lane is returned.
             state.moved = Instant::now();
         }
         state.free.pop()
     }
 
-    /// Waits until there may be a lane for one who is to go on. One of those who wait looks at the clock.
+    /// Waits until a lane may be available to a resuming task. Only one waiter uses a timeout.
     fn wait_ahead<'a>(&self, mut state: MutexGuard<'a, State>) -> MutexGuard<'a, State> {
         if state.watched || state.free.is_empty() {
             return self.changed.wait(state).unwrap_or_else(PoisonError::into_inner);
@@ -331,7 +328,7 @@ impl Lanes {
         state
     }
 
-    /// Somebody who was to go on has a lane: others wait for one, or begin tasks.
+    /// After a resuming task got its lane, wakes the threads that may now resume or start tasks.
     fn pass_on(&self, state: MutexGuard<'_, State>) {
         let wait = state.resuming > 0 || !state.awake.is_empty();
         drop(state);
@@ -340,19 +337,19 @@ impl Lanes {
         }
     }
 
-    /// Where no thread can be made, those that are there go on with it when they have ended what they do.
+    /// Starts a thread for woken futures if needed. If that fails, existing threads resume them after their current work.
     fn hire_for_futures(&self, state: &mut State, hire: impl Fn() -> io::Result<()>) {
         if state.lacks_thread(self.lanes) && hire().is_ok() {
             state.threads += 1;
         }
     }
 
-    /// Nobody enters the load any more.
+    /// Stops further lanes from entering the load.
     pub(super) fn close(&self, active: &Arc<ActiveLoad>) {
         self.state().waiting.retain(|other| !Arc::ptr_eq(other, active));
     }
 
-    /// Whether others are to go on before a task is begun, or too many have.
+    /// Whether new tasks must wait, because tasks want to resume or extra lanes are in use.
     #[inline]
     pub(super) fn somebody_is_ahead(&self) -> bool {
         self.ahead.load(Ordering::Relaxed) > 0
@@ -363,7 +360,7 @@ impl Lanes {
 mod tests {
     use super::*;
 
-    /// The only lane is taken by a task, and others are to go on.
+    /// The only lane is taken by a task.
     fn taken() -> (Arc<Lanes>, u32) {
         let lanes = Arc::new(Lanes::new(1, None));
         lanes.join();

@@ -1,4 +1,4 @@
-//! A load: what an executor has been given to run, and how a lane works it off.
+//! A load is a range of tasks given to an executor. This module has the loop in which a lane runs one.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -23,16 +23,16 @@ use super::threads::Executor;
 use crate::collect::{Collector, Outcome};
 use crate::said;
 
-/// Errors of a load that are put into words for the history alone.
+/// How many errors of a load are formatted if only the history wants them.
 const ERRORS_SAID_MAX: u32 = 256;
 
-/// Longer arguments are not read a second time for the history, unless their task fails.
+/// Longer arguments are not decoded a second time for the history, unless their task fails.
 const DESCRIBED_BYTES_MAX: usize = 16 << 10;
 
 /// The common parts of the batches whose loads may come.
 pub(super) type Batches = BTreeMap<BatchId, Arc<Batch>>;
 
-/// The common part of a batch.
+/// The data that all loads of a batch share.
 pub(super) struct Batch {
     id: BatchId,
     functions: Functions,
@@ -70,25 +70,25 @@ pub(super) struct Load {
     chained: bool,
     identity: Identity,
     batch: Arc<Batch>,
-    /// With the tasks of each, counted from the load's first.
+    /// Each segment with its tasks, relative to the load's first.
     segments: Vec<(TaskRange, Segment)>,
     given: Outcomes,
-    /// What its tasks have to know of their earlier tries.
+    /// Information about earlier tries of its tasks.
     earlier: Vec<Earlier>,
-    /// When a deadline ends them, if they have one: from which of them on, in order.
+    /// Deadlines, in task order. Each applies from the given task index on.
     ends: Vec<(u32, Option<Instant>)>,
     /// How many of its tasks have ended without a value.
     errors: AtomicU32,
 }
 
-/// How a thread came out of a load.
+/// Why a thread stopped working on a load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Worked {
-    /// Nothing was left to begin.
+    /// No task was left to start.
     Exhausted,
-    /// Another thread has a task to go on with.
+    /// Another task needs the lane to resume.
     Yielded,
-    /// Its last task has waited for others, and so had left the load before.
+    /// The thread's last task blocked, and left the load at that point.
     Waited,
 }
 
@@ -141,39 +141,35 @@ impl Load {
         TaskId { batch: self.batch.id, index: self.range.start + place }
     }
 
-    /// What the task at `place` has to know of its earlier tries: nothing, as a rule.
+    /// Information about earlier tries of the task at `place`; usually `None`.
     pub(super) fn earlier(&self, place: u32) -> Option<&Earlier> {
         let index = self.range.start + place;
         self.earlier.iter().find(|earlier| earlier.index == index)
     }
 
-    /// When a deadline ends the task at `place`, if it has one.
+    /// The deadline of the task at `place`, if it has one.
     pub(super) fn deadline(&self, place: u32) -> Option<Instant> {
         let index = self.range.start + place;
         self.ends.iter().rfind(|(from, _)| *from <= index)?.1
     }
 
-    /// What its tasks run.
     pub(super) fn functions(&self) -> &Functions {
         &self.batch.functions
     }
 
-    /// The outcomes that came along with it.
+    /// The outcomes that were sent with the load.
     pub(super) const fn given(&self) -> &Outcomes {
         &self.given
     }
 
-    /// Whose tasks they are.
     pub(super) const fn identity(&self) -> Identity {
         self.identity
     }
 
-    /// Of which attempt it is.
     pub(super) const fn attempt(&self) -> AttemptId {
         self.identity.attempt
     }
 
-    /// Of which job it is.
     pub(super) fn job(&self) -> JobId {
         self.batch.job
     }
@@ -188,7 +184,7 @@ impl Load {
         &self.batch.env
     }
 
-    /// What a task that has ended so says to people: see [`Segment::said`].
+    /// The readable description of a task that ended with `tag`: see [`Segment::said`].
     fn said(&self, place: u32, tag: u16) -> String {
         let error = match tag {
             FAILED | FAILED_FOR_GOOD => Some(said::take()),
@@ -213,7 +209,7 @@ impl Load {
         self.batch.kept || self.batch.recorded && is_few()
     }
 
-    /// Tells the history the arguments of a task that begins. Whether that is worth trying for the next one.
+    /// Sends the arguments of a starting task to the history. Returns `false` if the rate limit is reached.
     #[cold]
     fn describe(&self, task: Begun, segment: &Segment, row: u32, executor: &Executor) -> bool {
         let may = executor.allowance.take(Instant::now());
@@ -223,12 +219,12 @@ impl Load {
         may
     }
 
-    /// Before its first task.
+    /// Registers the load with the collector, before its first task.
     pub(super) fn begin(&self, outcomes: &Collector, several_lanes: bool) {
         outcomes.begin(self.sequence, self.range, several_lanes);
     }
 
-    /// Takes and runs tasks in `lane` until none is left to take; with the lane that the thread has then.
+    /// Takes and runs tasks in `lane`. Returns why it stopped, and the lane that the thread holds by then.
     pub(super) fn work(
         &self,
         active: &Arc<ActiveLoad>,
@@ -304,7 +300,7 @@ impl Load {
                 && !is_last
                 && !(named.is_empty() && self.given.hand_on(self.task(index), codec, outcome))
             {
-                // What is left would begin with nothing.
+                // The rest of the chain would lack its input.
                 executor.cell.lower(self.sequence, |next, _| next);
             }
             let at_once = !self.batch.idempotent;
@@ -316,7 +312,7 @@ impl Load {
         }
     }
 
-    /// One of its tasks that has waited ended.
+    /// Reports the outcome of a task that had blocked.
     fn end_late(
         &self,
         current: &Current,
@@ -334,7 +330,7 @@ impl Load {
         call::tidy(out);
     }
 
-    /// Goes on with one of its tasks that has waited, in `lane`; with the lane that the thread has then.
+    /// Resumes a suspended task of this load in `lane`. Returns the lane that the thread holds afterwards.
     pub(super) fn go_on(&self, mut future: Box<FutureTask>, lane: u32, executor: &Executor) -> u32 {
         context::set(&self.batch.context, self.batch.id);
         said::want(self.says_errors());

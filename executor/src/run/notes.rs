@@ -1,8 +1,8 @@
-//! What tasks say to people on its way to the worker: lines of a log, and how far each task is.
+//! Sends tasks' log lines and progress to the worker.
 //!
-//! A task never waits for it. Lines are put down and sent by a thread of their own every [`EVERY`], or before the
-//! task's outcome where that comes first; what is more than may wait, or than may be said in a second, is counted.
-//! Of what a task says of its progress the last is sent, at the same beat; once it has ended nobody wants it.
+//! Logging never blocks a task. Lines are buffered, and a separate thread sends them every [`EVERY`], or they go out before the
+//! task's outcome if that comes first. Lines beyond the buffer or the rate limit are dropped and counted. Only the latest
+//! progress of a task is sent, at the same interval, and none after the task has ended.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,25 +16,25 @@ use allhands_common::wire::note::{Line, NOTES_MAX, TaskMessage};
 
 use super::threads::Executor;
 
-/// How often something is said of a task.
+/// The interval between sends.
 const EVERY: Duration = Duration::from_millis(100);
 
-/// Lines that wait to be sent, at most 4 KiB each: one message.
+/// The most buffered lines. Each has at most 4 KiB, so they fit one message.
 const LINES_WAITING_MAX: usize = NOTES_MAX / 2;
 
-/// Lines of this process in a second.
+/// The rate limit for lines of this process.
 const LINES_PER_SECOND_MAX: u32 = 200;
 
-/// Tasks of this process whose progress waits.
+/// The most tasks with buffered progress.
 const PROGRESS_WAITING_MAX: usize = NOTES_MAX / 2 - 1;
 
-/// What tasks of this process have said and was not sent.
+/// Unsent log lines and progress of this process's tasks.
 #[derive(Default)]
 pub(super) struct Notes {
     state: Mutex<State>,
-    /// Held while it is sent: who ends waits for its lines, and for nothing else.
+    /// Held while sending, so that an ending task can wait for its lines and nothing else.
     sending: Mutex<()>,
-    /// Whether anything waits, or is being sent.
+    /// Whether anything is buffered or being sent.
     any: AtomicBool,
 }
 
@@ -42,15 +42,15 @@ pub(super) struct Notes {
 struct State {
     lines: Vec<(Begun, Line)>,
     progress: BTreeMap<Begun, (u64, u64)>,
-    /// Lines that were left out, and the last task that this happened to.
+    /// The last task that lost a line, and the number of dropped lines.
     dropped: Option<(Begun, u32)>,
-    /// The second that is counted, and the lines in it.
+    /// The start of the current one-second window, and the lines in it.
     second: Option<(Instant, u32)>,
     sender: Option<Thread>,
 }
 
 impl Notes {
-    /// A task says a line.
+    /// Buffers a log line.
     pub(super) fn line(&self, executor: &Arc<Executor>, task: Begun, line: Line) {
         let mut state = self.state();
         if state.lines.len() >= LINES_WAITING_MAX || !state.may_say() {
@@ -62,7 +62,7 @@ impl Notes {
         self.wake(executor, state);
     }
 
-    /// A task says how far it is.
+    /// Records a task's progress.
     pub(super) fn progress(&self, executor: &Arc<Executor>, task: Begun, done: u64, total: u64) {
         let mut state = self.state();
         if state.progress.len() < PROGRESS_WAITING_MAX || state.progress.contains_key(&task) {
@@ -71,7 +71,7 @@ impl Notes {
         }
     }
 
-    /// A task ends: its lines go before its outcome.
+    /// Flushes the lines of an ending task, so that they precede its outcome.
     #[inline]
     pub(super) fn end(&self, executor: &Executor, task: Begun) {
         if self.any.load(Ordering::Relaxed) {
@@ -86,7 +86,7 @@ impl Notes {
         let says_nothing = state.lines.is_empty() && state.dropped.is_none();
         drop(state);
         if says_nothing {
-            // What it has said may be on its way.
+            // The task's lines may be in a send that is under way.
             drop(self.sending());
         } else {
             self.flush(executor);
@@ -104,7 +104,7 @@ impl Notes {
         drop((state, sending));
     }
 
-    /// Has what waits sent, at the next beat.
+    /// Wakes or starts the sender thread.
     fn wake(&self, executor: &Arc<Executor>, mut state: MutexGuard<'_, State>) {
         if self.any.swap(true, Ordering::Relaxed) && state.sender.is_some() {
             return;
@@ -113,7 +113,7 @@ impl Notes {
             Some(sender) => sender.unpark(),
             None => match start(executor) {
                 Ok(sender) => state.sender = Some(sender),
-                // Lines go when their task ends.
+                // Lines are still sent when their task ends.
                 Err(error) => tracing::warn!(%error, "no thread can be made for what tasks say"),
             },
         }
@@ -129,7 +129,7 @@ impl Notes {
 }
 
 impl State {
-    /// Whether there may be another line in this second.
+    /// Counts a line, and returns whether the rate limit allows it.
     fn may_say(&mut self) -> bool {
         let now = Instant::now();
         let (since, lines) = match self.second {
@@ -144,7 +144,7 @@ impl State {
         self.lines.is_empty() && self.progress.is_empty() && self.dropped.is_none()
     }
 
-    /// All that waits, in order.
+    /// Takes everything buffered, in order.
     fn take(&mut self) -> Vec<(Begun, TaskMessage)> {
         let lines = std::mem::take(&mut self.lines).into_iter();
         let lines = lines.map(|(task, line)| (task, TaskMessage::Line(line)));
@@ -156,7 +156,7 @@ impl State {
     }
 }
 
-/// Starts the thread that sends.
+/// Starts the sender thread.
 #[expect(clippy::disallowed_methods, reason = "a beat is what is wanted; nothing is waited for")]
 fn start(executor: &Arc<Executor>) -> io::Result<Thread> {
     let executor = Arc::clone(executor);

@@ -1,8 +1,8 @@
-//! What a task that runs here may ask of the cluster: to run others, and for what has become of them.
+//! A running task's interface to the cluster: submitting calls and waiting for their outcomes.
 //!
-//! A task that waits *blocks*: what has ended of its load is sent, the rest of the load is closed, the worker is
-//! told, and its thread gives its lane away (`lanes`). Its outcome comes later, apart from its load. From the
-//! first block on a thread of its own reads what the worker says, because nobody else may have the time.
+//! A task that waits *blocks*: the finished outcomes of its load are sent, the rest of the load is closed, the worker is told,
+//! and the thread gives up its lane (`lanes`). The task's outcome is sent later, separately from its load. After the first
+//! block, a dedicated thread reads the worker's messages, because all other threads may be busy.
 
 mod calls;
 mod waits;
@@ -32,10 +32,10 @@ pub use calls::{Called, crowding, still_open, submit};
 pub use waits::block;
 pub(crate) use waits::yielding;
 
-/// How long a task may look for what is not there before it lets others in.
+/// How long a task may poll for a missing outcome before it yields its lane.
 const LOOKS_MAX: Duration = Duration::from_millis(20);
 
-/// Who runs the tasks of this process.
+/// The executor of this process.
 static EXECUTOR: OnceLock<Arc<Executor>> = OnceLock::new();
 
 /// The task of a thread.
@@ -43,19 +43,18 @@ pub(super) struct Current {
     active: Arc<ActiveLoad>,
     lane: Cell<u32>,
     place: Cell<u32>,
-    /// Whether it has asked for anything of what is below.
+    /// Whether the task has used this module, so that the fields below need a reset.
     asked: Cell<bool>,
-    /// Whether it has waited, and so has left its load.
+    /// Whether the task has blocked, and so has left its load.
     waited: Cell<bool>,
-    /// What it has called.
     calls: RefCell<Calls>,
-    /// What its futures await, whoever has asked for it first.
+    /// Outcomes that its futures await, whichever task requested them first.
     awaited: RefCell<BTreeSet<Awaited>>,
-    /// What of that its worker tells it of without being asked again.
+    /// Outcomes that the worker will deliver without another request.
     watched: RefCell<BTreeSet<Awaited>>,
-    /// Whether its future is being polled, by somebody who has it wait for what it asks for.
+    /// Whether its future is being polled by code that suspends the task on the outcomes it awaits.
     polled: Cell<bool>,
-    /// Since when it has its lane and looks for what is not there.
+    /// Since when the task has been polling for missing outcomes while holding its lane.
     in_vain: Cell<Option<Instant>>,
 }
 
@@ -63,13 +62,13 @@ thread_local! {
     static CURRENT: RefCell<Option<Rc<Current>>> = const { RefCell::new(None) };
 }
 
-/// From now on tasks of this process may ask.
+/// Makes `executor` available to the tasks of this process.
 pub(super) fn open(executor: &Arc<Executor>) {
     _ = EXECUTOR.set(Arc::clone(executor));
 }
 
 impl Current {
-    /// Tasks of `active` are going to run on this thread, in `lane`.
+    /// Sets up this thread to run tasks of `active` in `lane`.
     pub(super) fn enter(active: &Arc<ActiveLoad>, lane: u32) -> Rc<Self> {
         let current = Rc::new(Self {
             active: Arc::clone(active),
@@ -96,7 +95,7 @@ impl Current {
         }
     }
 
-    /// The last task has asked for something: that is not this one's.
+    /// Clears the state that the previous task left.
     #[cold]
     fn forget_last(&self) {
         self.in_vain.set(None);
@@ -114,8 +113,8 @@ impl Current {
         }
     }
 
-    /// What it names when it blocks, of all that it waits for. The others it watches: that is said once, however often it
-    /// waits for them.
+    /// Returns the outcomes to list in the `Blocked` message. Those beyond its limit are watched instead, which is sent only
+    /// once.
     fn names_of(&self, executor: &Executor, mut on: Vec<Awaited>) -> Vec<Awaited> {
         if on.len() > BLOCKED_ON_MAX {
             self.say_watched(executor, on.split_off(BLOCKED_ON_MAX));
@@ -125,7 +124,7 @@ impl Current {
 
     /// Calls `poll`, which polls the future of its task.
     pub(super) fn polling<R>(&self, poll: impl FnOnce() -> R) -> R {
-        /// What it was before, also after a panic.
+        /// Restores the flag's previous value, even after a panic.
         struct Before<'a>(&'a Cell<bool>, bool);
         impl Drop for Before<'_> {
             fn drop(&mut self) {
@@ -151,7 +150,7 @@ impl Current {
         Begun { sequence: self.active.load.sequence, place: self.place.get() }
     }
 
-    /// Of which load it is.
+    /// The load that the task belongs to.
     pub(super) const fn active(&self) -> &Arc<ActiveLoad> {
         &self.active
     }
@@ -160,13 +159,13 @@ impl Current {
         self.active.load.task(self.place.get())
     }
 
-    /// When it is ended, as things are: by its timeout, or by a deadline.
+    /// When the task will be ended, by its timeout or its deadline, as of now.
     fn deadline(&self) -> Option<Instant> {
         let deadline = self.active.load.deadline(self.place.get());
         self.times_out().into_iter().chain(deadline).min()
     }
 
-    /// When its time is over: the worker looks at the same clock.
+    /// When the task's timeout expires. The worker uses the same clock.
     fn times_out(&self) -> Option<Instant> {
         let timeout_ms = self.active.load.timeout_ms()?;
         let started_us = EXECUTOR.get()?.cell.started_us(self.lane());
@@ -175,38 +174,38 @@ impl Current {
     }
 }
 
-/// No task runs on this thread.
+/// Clears this thread's current task.
 pub(super) fn leave() {
     CURRENT.set(None);
 }
 
-/// The task of this thread, which is about to ask for something.
+/// This thread's task. Marks its state as used.
 fn current() -> Option<Rc<Current>> {
     let current = CURRENT.with_borrow(Clone::clone)?;
     current.asked.set(true);
     Some(current)
 }
 
-/// Why a task cannot ask.
+/// Why a task cannot submit or wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum NotHere {
-    /// It is not the task's own thread that asks.
+    /// The caller is not on the task's own thread.
     #[error(
         "an execution is submitted and awaited on the thread of the task itself, and this is another: do it \
          before the work is spread over threads, or after it"
     )]
     AnotherThread,
-    /// It was cancelled.
+    /// The task was cancelled.
     #[error("the task was cancelled while it waited")]
     Cancelled,
-    /// It has made as many calls as one task may.
+    /// The task has reached its limit of calls.
     #[error(
         "a task may make {max} calls one by one, because the coordinators keep each until the task has ended: give them \
          to a `Parallel`, which takes any number, or let tasks that it calls make them",
         max = CALLS_MAX
     )]
     TooManyCalls,
-    /// There is no thread to take its place.
+    /// A thread that is needed for waiting cannot be started.
     #[error(
         "no thread can be started to run others while this task waits: raise `ulimit -u`, or \
              `pids.max` of its cgroup"
@@ -214,8 +213,8 @@ pub enum NotHere {
     NoThread,
 }
 
-/// Whether the task of this thread may be told later of an outcome that it awaits. `false`: what awaits it here is
-/// polled by a runtime of the task's own, or was spawned on this thread, and nobody but the thread can wait for it.
+/// Whether this thread's task may return `Pending` for an outcome. `false` if the awaiting future is polled by the task's own
+/// runtime, or was spawned on this thread: then the thread itself must block.
 ///
 /// # Errors
 /// No task runs on this thread, or it was cancelled.
@@ -227,30 +226,30 @@ pub fn is_polled() -> Result<bool, NotHere> {
     }
 }
 
-/// Whether a task was cancelled, as far as was heard.
+/// Whether a cancellation of `task` has been received.
 fn was_cancelled(task: Begun) -> bool {
     EXECUTOR.get().is_some_and(|executor| executor.asked.was_cancelled(task))
 }
 
-/// Has `told` called with the outcome, when it is there. It comes while a task of this process waits for it.
+/// Registers a callback for an outcome. The outcome arrives only while a task of this process waits for it.
 pub fn ask(by: AskedBy, of: Awaited, told: Told) {
     if let Some(executor) = EXECUTOR.get() {
         executor.asked.ask(by, of, told);
     }
 }
 
-/// Somebody does not ask for that outcome any more.
+/// Removes the callback that `by` registered with [`ask`].
 pub fn unask(by: AskedBy, of: Awaited) {
     if let Some(executor) = EXECUTOR.get() {
         executor.asked.unask(by, of);
     }
 }
 
-/// Futures of a task await these outcomes, until this is dropped.
+/// A guard that marks outcomes as awaited by a task's futures.
 #[derive(Debug)]
 pub struct Awaiting(Vec<Awaited>);
 
-/// Says that futures of the task of this thread await these.
+/// Marks these outcomes as awaited by futures of this thread's task.
 pub fn awaiting(of: impl Into<Vec<Awaited>>) -> Awaiting {
     let of = of.into();
     if let Some(executor) = EXECUTOR.get() {
@@ -270,11 +269,11 @@ impl Drop for Awaiting {
     }
 }
 
-/// From now on the task of this thread is told of an outcome that it has asked for, whatever it does meanwhile; `at_end` is
-/// called when the task ends.
+/// Has the worker deliver a requested outcome even while this thread's task does not wait for it. `at_end` is called when the
+/// task ends.
 ///
 /// # Errors
-/// No task runs on this thread, or nobody would hear of it.
+/// No task runs on this thread, or the reader thread cannot be started.
 pub fn watch(of: Awaited, at_end: AtEnd) -> Result<(), NotHere> {
     let (Some(current), Some(executor)) = (current(), EXECUTOR.get()) else {
         return Err(NotHere::AnotherThread);
@@ -285,10 +284,10 @@ pub fn watch(of: Awaited, at_end: AtEnd) -> Result<(), NotHere> {
     Ok(())
 }
 
-/// The same of many, of which nobody wants to know when the task ends.
+/// Like [`watch`] for many outcomes, without a callback.
 ///
 /// # Errors
-/// No task runs on this thread, or nobody would hear of them.
+/// No task runs on this thread, or the reader thread cannot be started.
 pub fn watch_all(of: Vec<Awaited>) -> Result<(), NotHere> {
     let (Some(current), Some(executor)) = (current(), EXECUTOR.get()) else {
         return Err(NotHere::AnotherThread);
@@ -298,7 +297,7 @@ pub fn watch_all(of: Vec<Awaited>) -> Result<(), NotHere> {
     Ok(())
 }
 
-/// Nobody is told of these any more if they come: they are asked for anew by who wants them later.
+/// Forgets that these outcomes are watched, so that a later [`watch`] requests them again.
 pub fn unwatch(of: impl Iterator<Item = Awaited>) {
     if let Some(current) = current() {
         let mut watched = current.watched.borrow_mut();
@@ -306,11 +305,10 @@ pub fn unwatch(of: impl Iterator<Item = Awaited>) {
     }
 }
 
-/// Looks whether the outcome is there that the task of this thread has asked for: it comes, or `not_yet` is called. The
-/// task keeps its lane.
+/// Checks for a requested outcome without blocking: either it is delivered, or `not_yet` is called. The task keeps its lane.
 ///
 /// # Errors
-/// No task runs on this thread, or nobody would hear the answer.
+/// No task runs on this thread, or the reader thread cannot be started.
 pub fn look(of: Awaited, not_yet: Wake) -> Result<(), NotHere> {
     let (Some(_), Some(executor)) = (current(), EXECUTOR.get()) else {
         return Err(NotHere::AnotherThread);
@@ -321,8 +319,8 @@ pub fn look(of: Awaited, not_yet: Wake) -> Result<(), NotHere> {
     Ok(())
 }
 
-/// The task of this thread has looked for what is not there. Whether it has done so for long enough that it is to let
-/// others in: what it looks for may wait for its slot.
+/// Records an unsuccessful [`look`]. Returns `true` if the task has polled for so long that it should yield: the call that it
+/// polls may need its slot.
 pub fn looked_in_vain() -> bool {
     current().is_some_and(|current| match current.in_vain.get() {
         Some(since) => since.elapsed() >= LOOKS_MAX,
@@ -333,14 +331,14 @@ pub fn looked_in_vain() -> bool {
     })
 }
 
-/// Ends those tasks of a batch that have not ended.
+/// Cancels those of `tasks` that have not ended.
 pub fn cancel(batch: BatchId, tasks: TaskRange) {
     if let Some(executor) = EXECUTOR.get() {
         executor.outcomes.say(FromExecutor::Cancel { batch, tasks });
     }
 }
 
-/// The task on this thread has its value, which is still to be stored: however long that takes, it is not late.
+/// Stops the timeout of this thread's task: it has returned, and storing its value does not count.
 pub(super) fn has_returned() {
     if let (Some(current), Some(executor)) = (current(), EXECUTOR.get()) {
         executor.cell.returned(current.lane());
@@ -368,66 +366,66 @@ pub(super) fn has_called() -> bool {
     current().is_some_and(|current| !current.calls.borrow().is_empty())
 }
 
-/// A task of this process, for as long as it runs.
+/// A handle on a running task of this process.
 #[derive(Debug, Clone)]
 pub struct Token {
     pub begun: Begun,
     pub task: TaskId,
     pub attempt: AttemptId,
     pub job: JobId,
-    /// When it is ended if it still runs, as things are.
+    /// When the task will be ended if it still runs, as known when the token was made.
     pub deadline: Option<Instant>,
 }
 
 impl Token {
-    /// It says a line to people.
+    /// Sends a log line.
     pub fn log(&self, line: Line) {
         if let Some(executor) = EXECUTOR.get() {
             executor.notes.line(executor, self.begun, line);
         }
     }
 
-    /// It says how far it is.
+    /// Reports progress.
     pub fn progress(&self, done: u64, total: u64) {
         if let Some(executor) = EXECUTOR.get() {
             executor.notes.progress(executor, self.begun, done, total);
         }
     }
 
-    /// It wants its job ended, or what of it is of a group.
+    /// Cancels the task's job, or one group of it.
     pub fn cancel_job(&self, group: Option<String>, reason: String) {
         if let Some(executor) = EXECUTOR.get() {
             executor.outcomes.say(FromExecutor::CancelJob { by: self.begun, group, reason });
         }
     }
 
-    /// From now on it hears of it when it is cancelled.
+    /// Starts listening for the task's cancellation.
     pub fn listen(&self) {
         if let Some(executor) = EXECUTOR.get() {
             executor.listen();
         }
     }
 
-    /// Whether it was cancelled, as far as it has heard.
+    /// Whether a cancellation has been received.
     pub fn is_cancelled(&self) -> bool {
         was_cancelled(self.begun)
     }
 
-    /// The same; if it was not, `waker` is woken when it is.
+    /// Like [`Self::is_cancelled`]. If `false`, `waker` is woken on cancellation.
     pub fn wake_when_cancelled(&self, waker: &Waker) -> bool {
         let Some(executor) = EXECUTOR.get() else { return false };
         executor.asked.wake_when_cancelled(self.begun, waker)
     }
 }
 
-/// When a task that waits was begun, by the cell's clock, and when it began to wait.
+/// When a blocked task started, and when it blocked, by the cell's clock.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Pause {
     started_us: u64,
     since_us: u64,
 }
 
-/// What a task takes along that goes from thread to thread.
+/// The state of a task that moves with it from thread to thread.
 #[derive(Default)]
 pub(super) struct Own {
     place: u32,
@@ -437,7 +435,7 @@ pub(super) struct Own {
 }
 
 impl Current {
-    /// A task that has waited goes on in this thread, in `lane`.
+    /// Sets up this thread to resume a suspended task in `lane`.
     pub(super) fn go_on(active: &Arc<ActiveLoad>, lane: u32, own: Own) -> Rc<Self> {
         let current = Self::enter(active, lane);
         let Own { place, calls, awaited, watched } = own;
@@ -449,13 +447,13 @@ impl Current {
         current
     }
 
-    /// The outcomes that futures of its task await and that are not there. What it has only looked for is none of them, nor
-    /// what it does not want any more: its time goes on, and it has its lane.
+    /// The missing outcomes that the task's futures await. Outcomes that it only polled for, or no longer wants, are excluded:
+    /// for those it keeps its lane and its timeout keeps running.
     pub(super) fn awaits(&self, executor: &Executor) -> Vec<Awaited> {
         executor.asked.awaited_of(&mut self.awaited.borrow_mut())
     }
 
-    /// Its task is to wait. `wake` ends that, and is called when the task is cancelled.
+    /// Prepares the task to block. `wake` must end the wait; it is called if the task is cancelled.
     fn pause(&self, executor: &Executor, wake: Wake) -> Result<Pause, NotHere> {
         if !executor.asked.park(self.begun(), wake) {
             return Err(NotHere::Cancelled);
@@ -464,10 +462,10 @@ impl Current {
         Ok(Pause { started_us, since_us: monotonic_us() })
     }
 
-    /// Its task waits for `on`, and leaves this thread, which keeps its lane; with what it takes along.
+    /// Suspends the task on `on` and detaches it from this thread, which keeps its lane. Returns the state for resuming it.
     ///
     /// # Errors
-    /// It was cancelled, or nobody would hear of the outcomes.
+    /// The task was cancelled, or the reader thread cannot be started.
     pub(super) fn set_aside(
         &self,
         executor: &Arc<Executor>,
@@ -487,10 +485,10 @@ impl Current {
         Ok((pause, Own { place: task.place, calls, awaited, watched }))
     }
 
-    /// Its task goes on, in `lane`.
+    /// Resumes the task in `lane`.
     ///
     /// # Errors
-    /// It was cancelled.
+    /// The task was cancelled.
     pub(super) fn resume(
         &self,
         executor: &Executor,
@@ -499,7 +497,7 @@ impl Current {
     ) -> Result<(), NotHere> {
         self.lane.set(lane);
         let task = self.begun();
-        // The time that it has waited does not count.
+        // Time spent blocked does not count towards the timeout.
         let started_us = match pause.started_us {
             0 => 0,
             started => started.saturating_add(monotonic_us() - pause.since_us),

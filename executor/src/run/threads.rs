@@ -1,12 +1,11 @@
-//! The executor's loop: messages in, loads worked off, by one lane or by many.
+//! The executor's main loop: reads messages, and runs loads on one lane or many.
 //!
-//! One lane runs on the first thread, which reads the next load only when it is done with the current
-//! one: it waits in the socket's buffer, so no other thread is woken between them. Several lanes are
-//! threads that take from the same load, and the first thread reads. It is the same with one lane as soon as a
-//! task of this process has waited for another: then a thread reads that does nothing else.
+//! With one lane, the first thread both reads and runs tasks. The next load waits in the socket's buffer, so no other thread is
+//! woken between loads. With several lanes, threads take tasks from the same load, and the first thread only reads. One lane
+//! also switches to a dedicated reader thread once a task has waited for another.
 //!
-//! A lane that finds nothing left goes on to the next load while others still run tasks of the first; the last
-//! one to leave a load ends it.
+//! A lane that finds a load exhausted moves to the next, while others may still run tasks of the first. The last lane to leave
+//! a load finishes it.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -30,11 +29,10 @@ use crate::collect::Collector;
 use crate::link::{Link, Reader};
 use crate::{leave, panics, program, watch};
 
-/// Stack of a thread that runs tasks where `ulimit -s` sets no limit, in bytes: as much as deep recursions need. Only what is
-/// used of it takes memory.
+/// Stack size of a task thread if `ulimit -s` is unlimited, in bytes. It allows deep recursion; only touched pages take memory.
 const STACK_BYTES: usize = 64 << 20;
 
-/// Stack of a thread that runs tasks, in bytes. As much as `main` has: what works there works here.
+/// Stack size of a task thread, in bytes. At least that of `main`, so that code which works there works here.
 static STACK: LazyLock<usize> = LazyLock::new(|| {
     let of_main = getrlimit(Resource::Stack).current;
     let of_main =
@@ -43,7 +41,7 @@ static STACK: LazyLock<usize> = LazyLock::new(|| {
     of_main.max(said.unwrap_or(0))
 });
 
-/// Makes a thread that runs tasks.
+/// Spawns a task thread.
 fn spawn<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
@@ -58,36 +56,36 @@ pub(super) struct Executor {
     pub(super) asked: Asked,
     pub(super) notes: Notes,
     pub(super) allowance: Allowance,
-    /// Whoever has it reads.
+    /// Held by the thread that reads.
     desk: Mutex<Desk>,
-    /// Whether a thread reads that does nothing else.
+    /// Whether a dedicated thread reads.
     apart: AtomicBool,
     several: bool,
     worker: WorkerId,
 }
 
-/// What comes from the worker.
+/// The reading end of the socket, and the batches received through it.
 struct Desk {
     reader: Reader,
     batches: Batches,
 }
 
-/// Runs loads until the worker says stop. Not in this thread: it may be within the program's runtime, or have the short stack of
-/// a test.
+/// Runs loads on a new thread until the worker says stop. The calling thread may be inside the program's runtime, or have a
+/// test's small stack.
 ///
 /// # Errors
-/// When the worker is not what it should be.
+/// The worker violates the protocol.
 pub(crate) fn run_apart(link: Link, worker: Pid) -> io::Result<()> {
-    // Here, for what the kernel was asked is of this thread.
+    // Must happen here: the parent-death signal was set for this thread.
     watch::watch(worker, link.reader.socket()?)?;
     let ended = spawn(move || run(link, None))?.join();
     ended.unwrap_or_else(|_| Err(io::Error::other("what runs its tasks has panicked")))
 }
 
-/// The same in this thread, which begins all tasks that it can.
+/// Like [`run_on_new_thread`], but on this thread, which starts all the tasks that it can.
 ///
 /// # Errors
-/// When the worker is not what it should be.
+/// The worker violates the protocol.
 pub(crate) fn run_here(link: Link, worker: Pid) -> io::Result<()> {
     watch::watch(worker, link.reader.socket()?)?;
     // With several lanes this thread only reads.
@@ -123,18 +121,18 @@ fn run(link: Link, main: Option<ThreadId>) -> io::Result<()> {
         return Ok(());
     }
     executor.work_with_others();
-    // The process ends with what the reading thread hears.
+    // The reader thread ends the process.
     loop {
         thread::park();
     }
 }
 
-/// Why the first thread does not read any more.
+/// Why the first thread stopped reading.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Ended {
     /// The worker said stop.
     Told,
-    /// Another thread reads.
+    /// A dedicated reader thread took over.
     Apart,
 }
 
@@ -148,12 +146,12 @@ impl Executor {
         self.desk.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads, and works off what it reads, in this thread.
+    /// Reads loads and runs them, both on this thread.
     fn work_alone(self: &Arc<Self>) -> io::Result<Ended> {
         let mut out = Vec::new();
         while !self.apart.load(Ordering::Relaxed) {
             let mut desk = self.desk();
-            // What has ended waits for what is at hand, and for nothing else.
+            // Finished outcomes are held back only if the next message is already here.
             if !desk.reader.has_frame() {
                 self.outcomes.send();
             }
@@ -172,7 +170,7 @@ impl Executor {
         Ok(Ended::Apart)
     }
 
-    /// Works off what another thread reads, for as long as this one is needed.
+    /// Runs the loads that the reader thread queues, until this thread is surplus.
     fn work_with_others(self: &Arc<Self>) {
         let mut out = Vec::new();
         while let Some((work, lane)) = self.lanes.enter(|| self.hire()) {
@@ -193,31 +191,31 @@ impl Executor {
         let over = match worked {
             Worked::Exhausted => active.leave(true),
             Worked::Yielded => active.leave(false),
-            // It has left the load when it began to wait.
+            // The thread left the load when its task blocked.
             Worked::Waited => false,
         };
-        // Who was the last one in it has seen that nothing is left, whatever he was called away for.
+        // The last lane to leave an exhausted load removes it, even if that lane was yielding.
         self.lanes.leave(active, lane, if over { Worked::Exhausted } else { worked });
         if over {
-            // Who reads in this thread sends before it waits.
+            // A thread that also reads sends the outcomes before it blocks.
             let sends = !self.apart.load(Ordering::Relaxed);
             self.outcomes.finish(active.load.sequence, sends);
         }
     }
 
-    /// Makes a thread that works. Whoever hires counts it.
+    /// Starts a task thread. The caller counts it in `lanes`.
     fn hire(self: &Arc<Self>) -> io::Result<()> {
         let executor = Arc::clone(self);
         spawn(move || executor.work_with_others())?;
         Ok(())
     }
 
-    /// A future is to go on.
+    /// Queues a woken future.
     pub(super) fn wake(self: &Arc<Self>, future: Box<FutureTask>) {
         self.lanes.wake(future, || self.hire());
     }
 
-    /// From now on a thread reads that does nothing else.
+    /// Starts the dedicated reader thread, unless there is one.
     pub(super) fn read_apart(self: &Arc<Self>) -> io::Result<()> {
         if self.apart.load(Ordering::Relaxed) {
             return Ok(());
@@ -232,7 +230,7 @@ impl Executor {
         Ok(())
     }
 
-    /// A task wants to know what the worker says while it runs. Where no thread can be made, it learns it later.
+    /// Starts the reader thread so that a running task hears of its cancellation. If that fails, the task hears later.
     pub(super) fn listen(self: &Arc<Self>) {
         if self.apart.load(Ordering::Relaxed) {
             return;
@@ -262,7 +260,7 @@ impl Executor {
         }
     }
 
-    /// Does what a message says; the load, if it is one.
+    /// Handles a message. Returns the load, if the message is one.
     fn take(&self, desk: &mut Desk, message: ToExecutor) -> io::Result<Option<Arc<ActiveLoad>>> {
         match message {
             ToExecutor::Batch(common) => {
@@ -288,8 +286,8 @@ impl Executor {
         Ok(None)
     }
 
-    /// The task of the thread that has `lane` waits: says so, after all that has ended before it, and lets others
-    /// run. It leaves its load with that, unless it `had_left` before.
+    /// Gives up `lane` because its task blocks, and tells the worker, after all earlier outcomes. The task leaves its load,
+    /// unless it `had_left` before.
     pub(super) fn suspend(
         self: &Arc<Self>,
         active: &Arc<ActiveLoad>,
@@ -303,7 +301,7 @@ impl Executor {
         Ok(())
     }
 
-    /// The task of the thread that has `lane`, a future, waits: the same, but the thread keeps its lane.
+    /// Like [`Self::suspend`] for a task that is a future: the thread keeps its lane.
     pub(super) fn set_aside(
         self: &Arc<Self>,
         active: &Arc<ActiveLoad>,
@@ -318,7 +316,7 @@ impl Executor {
         Ok(())
     }
 
-    /// Nothing runs in `lane` while its task waits, and nothing more of the load is begun.
+    /// Marks `lane` as idle in the cell. Unless the task `had_left` its load, no further task of the load starts.
     fn rest(&self, active: &ActiveLoad, lane: u32, had_left: bool) {
         self.cell.rest(lane);
         if !had_left {
@@ -339,7 +337,7 @@ impl Executor {
 }
 
 impl Desk {
-    /// The next message. A worker that has closed the socket without a word is gone.
+    /// Reads the next message. If the socket closes instead, the worker is gone and this process ends.
     fn next(&mut self) -> io::Result<ToExecutor> {
         match self.reader.next()? {
             Some(message) => Ok(message),

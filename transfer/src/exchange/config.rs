@@ -1,54 +1,53 @@
-//! The bounds and the patience of an exchange, each with the reason for its number.
+//! Limits and timeouts of an exchange, each with the reason for its value.
 
 use std::time::Duration;
 
-/// Numbers that a test may want otherwise.
+/// Limits and timeouts. Tests override the defaults.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// Any number that no other node has: it decides where in a blob this one starts, so that everybody
-    /// asks the source for another part of it.
+    /// A seed unique to this node. It decides where in a blob the node starts, so that nodes ask the source for different
+    /// parts.
     pub place: u64,
-    /// Chunks asked of one peer and not yet stored. Eight keep a connection busy while each is sent,
-    /// verified and written; more only wait in line there.
+    /// The most chunks requested from one peer and not yet stored. Eight keep a connection busy while chunks are sent, verified
+    /// and written; more would only queue at the peer.
     pub peer_chunks_max: u32,
-    /// The same for all peers together: what one node may have to hold in memory, 64 MiB.
+    /// The same limit over all peers. It bounds a node's memory for incoming chunks: 64 MiB.
     pub total_chunks_max: u32,
-    /// A peer that owes something and says nothing for so long is given up. A dead one is noticed by QUIC
-    /// in 1.5 s; this is for one that lives and does not answer. Longer than `park`.
+    /// A peer that owes an answer and is silent for this long is given up. QUIC detects a dead peer in 1.5 s; this is for a
+    /// live one that does not answer. Longer than `park`.
     pub silence: Duration,
-    /// A request that takes longer, since it was made and since its peer has answered another, is made elsewhere; and in any
-    /// case one that has had this time for each chunk that may be asked of a peer.
+    /// A request is moved to another peer after this long, counted from the request or its peer's last answer, whichever is
+    /// later. It is moved after `peer_chunks_max` times this in any case.
     pub reply: Duration,
-    /// How long a chunk that nobody has may stay so: adverts and redirects are on their way.
+    /// How long a chunk may have no known holder before it counts as lost: adverts and redirects may be in flight.
     pub grace: Duration,
-    /// First wait before a chunk that everybody failed to give is asked for again; doubles with each round.
+    /// The first delay before retrying a chunk that all holders failed to deliver. Doubles with each round.
     pub backoff: Duration,
-    /// Rounds in which everybody fails to give a chunk before it counts as lost.
+    /// How many rounds all holders may fail before a chunk counts as lost.
     pub rounds_max: u32,
-    /// Times a holder that the leader named is dialled again after its link was lost.
+    /// How often a holder that the leader named is redialled after its link was lost.
     pub redials_max: u32,
-    /// Times a chunk's request may be sent on before the last holder is told that it must serve.
+    /// How many redirects a request follows before the last holder must serve it.
     pub hops_max: u32,
-    /// Times a fellow may say that it is busy, or that a chunk is still on its way to it (each time after `park`), before that is
-    /// sought elsewhere.
+    /// How often a fellow may answer that it is busy or still fetching the chunk (each time after `park`) before another is
+    /// asked.
     pub waits_max: u32,
-    /// Holders of one blob that one node keeps an eye on.
+    /// The most holders that a node tracks for one blob.
     pub holders_max: usize,
 
-    /// Who asks for a chunk within this time after it was served to somebody is sent there. Zero: nobody is.
+    /// A request for a chunk that was served within this time is redirected to its recipient. Zero disables redirects.
     pub redirect: Duration,
-    /// How long a request may wait for a chunk that is itself on its way here.
+    /// How long a request may wait for a chunk that this node is still fetching.
     pub park: Duration,
-    /// Chunks being read and sent to one asker at a time.
+    /// The most chunks being read or sent for one asker.
     pub asker_sends_max: u32,
-    /// The same for all askers together: 64 MiB.
+    /// The same limit over all askers: 64 MiB.
     pub total_sends_max: u32,
-    /// Requests of one asker that wait, be it in line or for a chunk on its way. Some times what an honest
-    /// one asks for.
+    /// The most queued or parked requests of one asker. Several times what a well-behaved asker sends.
     pub asker_waiting_max: usize,
-    /// News about what has come is collected for so long.
+    /// How long newly arrived chunks are collected before followers are told.
     pub tell: Duration,
-    /// Blobs that one asker may follow.
+    /// The most blobs that one asker may follow.
     pub follows_max: usize,
 }
 

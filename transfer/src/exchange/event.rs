@@ -1,4 +1,4 @@
-//! What has happened.
+//! The input of the exchange.
 
 use allhands_common::blob::BlobId;
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
@@ -8,129 +8,119 @@ use super::{Peer, Request, Ticket, Want, Wanted};
 /// Why a holder did not send a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Refused {
-    /// It is not there and not about to come.
+    /// The holder does not have it, and is not fetching it.
     NotHere,
-    /// Too much is asked there at the moment.
+    /// The holder has too many requests at the moment.
     Busy,
 }
 
-/// One thing that has happened.
+/// Something that the shell reports to the exchange.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// Nothing but time has passed.
     Tick,
 
-    /// Somebody here wants chunks.
+    /// A local caller wants chunks.
     Want {
-        /// Under which number.
         want: Want,
         wanted: Wanted,
     },
-    /// It does not any more.
+    /// The caller has given up its want.
     Unwant { want: Want },
     /// The leader knows more holders of a blob that may be being fetched.
     Holders {
         blob: BlobId,
-        /// Who, and whether they have all of it.
+        /// Each holder, and whether it has the whole blob.
         holders: Vec<(Peer, bool)>,
     },
-    /// All of an answer has come, and is being looked at and stored: that may take its time, which is not its peer's.
+    /// An answer has arrived in full, and is being verified and stored. That time does not count against its peer.
     Came {
-        /// Our number.
         request: Request,
     },
-    /// A manifest has come, is right, and is in the store.
+    /// A manifest has been verified and stored.
     ManifestCame {
-        /// Our number.
         request: Request,
         blob: BlobId,
-        /// How long it is, in bytes.
+        /// The blob's length.
         bytes: u64,
     },
-    /// The store has made room for what somebody wants.
+    /// The store has made room for a want.
     Reserved {
         want: Want,
         /// Which chunks of the blob the store has.
         present: ChunkSet,
     },
-    /// A chunk has come, is right, and is in the store.
+    /// A chunk has been verified and stored.
     Stored {
-        /// Our number.
         request: Request,
         blob: BlobId,
         chunk: u32,
     },
-    /// A chunk that was here turned out to be damaged: whoever wants it waits for it again.
+    /// A stored chunk turned out to be damaged. Its waiters wait for it again.
     Damaged { blob: BlobId, chunk: u32 },
-    /// What came as an answer is not what was asked for.
+    /// An answer failed verification.
     Wrong {
-        /// Our number.
         request: Request,
     },
-    /// A holder sends us to another.
+    /// A holder redirected a request to another peer.
     Redirected {
-        /// Our number.
         request: Request,
         to: Peer,
     },
-    /// A holder did not send it.
+    /// A holder refused a request.
     Refused {
-        /// Our number.
         request: Request,
         why: Refused,
     },
-    /// The store cannot keep a blob: everybody who waits for it learns that.
+    /// The store cannot keep a blob. All its wants fail.
     StoreFailed { blob: BlobId },
-    /// A holder says what it has and who else wants the blob.
+    /// An advert: a holder lists chunks that it has, and other nodes that want the blob.
     Have {
         peer: Peer,
         blob: BlobId,
-        /// What it has, beside what it said before.
+        /// Chunks in addition to those of earlier adverts.
         chunks: Vec<ChunkRange>,
-        /// Who else wants it.
         others: Vec<Peer>,
     },
-    /// Some of an answer has come from `peer`, and not yet all of it.
+    /// Part of an answer has arrived from `peer`.
     Coming { peer: Peer },
     /// `peer` cannot be asked: there is no link, or it has ended.
     HolderGone { peer: Peer },
 
-    /// Somebody may ask now.
+    /// An asker has connected.
     AskerCame {
         peer: Peer,
-        /// Whether others can be sent there.
+        /// Whether other nodes can be redirected to it.
         reachable: bool,
     },
-    /// Somebody asks no more.
+    /// An asker has disconnected.
     AskerGone { peer: Peer },
-    /// A chunk is asked for.
+    /// An asker requests a chunk.
     Asked {
-        /// By whom, under which number.
         ticket: Ticket,
         blob: BlobId,
         chunk: u32,
-        /// Who did not give it.
+        /// Peers that failed to deliver the chunk.
         failed: Vec<Peer>,
     },
-    /// An answer is not needed any more.
+    /// An asker has cancelled a request.
     Withdrawn { ticket: Ticket },
     /// A chunk was read and handed to the transport, or it was not here.
     Served {
-        /// The answer to what.
         ticket: Ticket,
-        /// Whether it was here.
+        /// Whether the chunk was here.
         found: bool,
     },
-    /// Somebody wants to know what is here of a blob.
+    /// An asker subscribes to the chunks that this node has of a blob.
     Followed { peer: Peer, blob: BlobId },
-    /// Not any more.
+    /// An asker ends that subscription.
     Unfollowed { peer: Peer, blob: BlobId },
     /// The answer to [`Action::LookUp`](super::Action::LookUp).
     Present {
-        /// Who wanted to know.
+        /// The follower for which it was looked up.
         peer: Peer,
         blob: BlobId,
-        /// What is here.
+        /// The chunks in the store.
         chunks: ChunkSet,
     },
 }

@@ -1,9 +1,9 @@
-//! The half that wants chunks.
+//! The fetching half of the exchange.
 //!
-//! *Sources* are the holders that the leader named as whole; everybody else is a *fellow*, who wants the
-//! blob too or got it in the same way. A chunk that a fellow is known to have is never asked of a source
-//! unless that fellow failed, so that a source sends about one copy, however many want it. Each node starts
-//! at another place of the blob, so that all ask the source for different chunks and then each other.
+//! *Sources* are the holders that the leader named as having the whole blob. Every other holder is a *fellow*: a node that is
+//! fetching the blob too, or has fetched it. A chunk that a fellow has is requested from a source only if the fellow failed, so
+//! a source sends about one copy, however many nodes want it. Each node starts at a different offset, so nodes get different
+//! chunks from the source and the rest from each other.
 
 mod answers;
 mod blob;
@@ -23,27 +23,26 @@ use self::blob::{Blob, History};
 use super::machine::Violation;
 use super::{Action, Config, Peer, Request};
 
-/// What somebody wants.
+/// The description of a want.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Wanted {
     pub blob: BlobId,
-    /// Which of its bytes; none: all. Only the chunks under them travel.
+    /// The wanted bytes; `None` for all. Only the chunks that cover them are transferred.
     pub bytes: Option<Range<u64>>,
-    /// Who is known to have some of it, and whether all of it.
+    /// Known holders, and whether each has the whole blob.
     pub holders: Vec<(Peer, bool)>,
-    /// What the store has already, if it has the manifest; then there is room for the rest.
+    /// What the store already has, if it has the manifest. In that case room for the rest is reserved.
     pub known: Option<Known>,
-    /// When it is too late.
+    /// When the want fails as late.
     pub deadline: Instant,
-    /// It was here and is damaged. Whoever asks for it here is not made to wait for it: it may have to come
-    /// from there.
+    /// The want replaces a damaged chunk. Askers are not parked for that chunk, because it may have to come from them.
     pub repair: bool,
 }
 
 /// What a store has of a blob.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Known {
-    /// How long the blob is, in bytes.
+    /// The blob's length.
     pub bytes: u64,
     /// Which of its chunks are there.
     pub present: ChunkSet,
@@ -52,21 +51,21 @@ pub struct Known {
 /// Why a want was not met.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Unfetched {
-    /// Nobody that could be asked has the chunks that are missing.
+    /// No reachable holder has the missing chunks.
     Lost {
-        /// Everybody who was asked.
+        /// All holders that were tried.
         holders: Vec<Peer>,
     },
     /// Its deadline has passed.
     Late {
-        /// Chunks that are missing, of a blob whose length is known.
+        /// The number of missing chunks; `None` if the manifest is missing.
         missing: Option<u32>,
     },
     /// The store cannot keep it.
     Store,
 }
 
-/// What a request is for.
+/// The piece of a blob that a request asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Part {
     Manifest,
@@ -80,25 +79,25 @@ struct InFlight {
     peer: Peer,
     part: Part,
     asked: Instant,
-    /// The answer is here, and not yet in the store.
+    /// The answer has arrived, but is not stored yet.
     came: bool,
     history: History,
 }
 
-/// What is asked of a peer; those of whom nothing is have none.
+/// The outstanding requests to one peer. Peers without any have no entry.
 #[derive(Debug, Clone, Copy)]
 struct Load {
     requests: u32,
-    /// Those of them to which an answer has come.
+    /// How many of them have an answer that is not stored yet.
     came: u32,
-    /// When anything came of it last, ...
+    /// When any bytes last arrived from the peer.
     heard: Instant,
-    /// ... and when a whole answer did.
+    /// When a complete answer last arrived.
     answered: Instant,
 }
 
 impl Load {
-    /// When it has said nothing for too long, if it owes something.
+    /// When the peer will count as silent, if it owes an answer.
     fn silent_at(&self, config: &Config) -> Option<Instant> {
         (self.requests > self.came).then(|| self.heard + config.silence)
     }
@@ -106,7 +105,7 @@ impl Load {
 
 #[derive(Debug, Default)]
 pub(super) struct Fetcher {
-    /// For which of them nothing was asked for longest is next: a short one does not wait for the end of a long one.
+    /// Blobs, least recently requested first, so that a small blob does not wait for the end of a large one.
     order: BTreeMap<u64, BlobId>,
     blobs: BTreeMap<BlobId, Blob>,
     requests: BTreeMap<Request, InFlight>,
@@ -120,12 +119,12 @@ impl Fetcher {
         Self::default()
     }
 
-    /// Whether a chunk that is not here will be, if all goes well.
+    /// Whether a chunk is missing and being fetched.
     pub(super) fn is_coming(&self, blob: BlobId, chunk: u32) -> bool {
         self.blobs.get(&blob).is_some_and(|blob| blob.is_missing(chunk))
     }
 
-    /// The same for whoever asks for it here: whether it may wait.
+    /// Whether an asker may be parked until this chunk arrives.
     pub(super) fn is_promised(&self, blob: BlobId, chunk: u32) -> bool {
         self.blobs.get(&blob).is_some_and(|blob| blob.is_promised(chunk))
     }
@@ -135,7 +134,7 @@ impl Fetcher {
         self.wake
     }
 
-    /// Acts on what is overdue, asks for whatever may be asked for, and finds out when to look again.
+    /// Handles timeouts, issues all requests that the limits allow, and computes the next deadline.
     pub(super) fn pump(&mut self, config: &Config, now: Instant, out: &mut Vec<Action>) {
         self.overdue(config, now, out);
         let order: Vec<BlobId> = self.order.values().copied().collect();
@@ -146,7 +145,7 @@ impl Fetcher {
         self.wake = self.wake_after(config, now);
     }
 
-    /// Removes a request and what it weighs.
+    /// Removes a request, and updates the counts of its peer and blob.
     fn take(&mut self, request: Request) -> Option<InFlight> {
         let taken = self.requests.remove(&request)?;
         if let Some(load) = self.loads.get_mut(&taken.peer) {
@@ -162,14 +161,14 @@ impl Fetcher {
         Some(taken)
     }
 
-    /// A peer has answered.
+    /// Records a complete answer from `peer`.
     fn heard(&mut self, peer: Peer, now: Instant) {
         if let Some(load) = self.loads.get_mut(&peer) {
             (load.heard, load.answered) = (now, now);
         }
     }
 
-    /// An answer has come, and is not yet in the store.
+    /// Records that an answer has arrived and is being stored.
     pub(super) fn came(&mut self, now: Instant, request: Request) {
         let Some(asked) = self.requests.get_mut(&request) else { return };
         if let Some(load) = self.loads.get_mut(&asked.peer).filter(|_| !asked.came) {
@@ -180,14 +179,14 @@ impl Fetcher {
         self.heard(peer, now);
     }
 
-    /// A peer is answering.
+    /// Records a partial answer from `peer`.
     pub(super) fn coming(&mut self, now: Instant, peer: Peer) {
         if let Some(load) = self.loads.get_mut(&peer) {
             load.heard = now;
         }
     }
 
-    /// When a request has taken too long, if its peer still owes an answer.
+    /// When a request times out; `None` if its answer has arrived.
     fn overdue_at(&self, config: &Config, request: &InFlight) -> Option<Instant> {
         if request.came {
             return None;

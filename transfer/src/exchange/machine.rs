@@ -1,4 +1,4 @@
-//! Both halves together.
+//! Combines the fetching and the serving half.
 
 use allhands_common::time::Instant;
 
@@ -6,7 +6,7 @@ use super::fetch::Fetcher;
 use super::serve::Server;
 use super::{Action, Config, Event};
 
-/// What a node decides about chunks. See the [module](super).
+/// The deterministic machine behind a node's chunk transfers. See the [module](super).
 #[derive(Debug)]
 pub struct Exchange {
     config: Config,
@@ -14,19 +14,18 @@ pub struct Exchange {
     server: Server,
 }
 
-/// An invariant that does not hold; it says which.
+/// A description of a broken invariant.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
 pub struct Violation(pub(super) String);
 
 impl Exchange {
-    /// Without a want, a holder or an asker.
+    /// Starts without wants, holders or askers.
     pub fn new(config: Config) -> Self {
         Self { config, fetcher: Fetcher::new(), server: Server::new() }
     }
 
-    /// Takes in what has happened. `now` never goes backwards; actions are appended to `out` and must be
-    /// carried out in that order.
+    /// Handles an event. `now` never goes backwards. Actions are appended to `out` and must be carried out in that order.
     pub fn handle(&mut self, now: Instant, event: Event, out: &mut Vec<Action>) {
         let (config, fetcher, server) = (&self.config, &mut self.fetcher, &mut self.server);
         match event {
@@ -79,10 +78,10 @@ impl Exchange {
         self.fetcher.next_deadline().into_iter().chain(self.server.next_deadline()).min()
     }
 
-    /// Every invariant; for tests and simulation.
+    /// Checks all invariants, for tests and simulation.
     ///
     /// # Errors
-    /// The first that does not hold.
+    /// The first invariant that is broken.
     pub fn check(&self) -> Result<(), Violation> {
         self.fetcher.check(&self.config)?;
         self.server.check(&self.config)

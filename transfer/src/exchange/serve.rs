@@ -1,8 +1,8 @@
-//! The half that answers those who want chunks from here.
+//! The serving half of the exchange.
 //!
-//! A chunk that was just sent to somebody is not sent to the next who asks: that one is sent to the first,
-//! and so on as a binary tree (see `recent`), so that a chunk that everybody wants leaves here about once a
-//! second. A request for a chunk that is on its way here waits for it.
+//! A chunk that was just sent is not sent again: later askers are redirected to earlier ones, forming a binary tree (see
+//! `recent`). So a chunk that all nodes want leaves this node about once a second. A request for a chunk that this node is
+//! still fetching is *parked* until the chunk arrives.
 
 mod news;
 mod recent;
@@ -22,23 +22,23 @@ use super::{Action, Config, Peer, Refused, Ticket};
 /// One chunk of one blob.
 type Place = (BlobId, u32);
 
-/// Somebody who may ask.
+/// A connected peer that may request chunks.
 #[derive(Debug)]
 struct Asker {
-    /// Whether others can be sent there.
+    /// Whether other nodes can be redirected to it.
     reachable: bool,
-    /// In line, oldest first.
+    /// Queued requests, oldest first.
     queue: VecDeque<(u64, Place)>,
     /// Being read or sent.
     sending: BTreeMap<u64, Sending>,
-    /// Waiting for a chunk that is on its way here.
+    /// Requests for chunks that this node is still fetching.
     parked: BTreeMap<u64, Parked>,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Sending {
     place: Place,
-    /// Whether it has come here since it was looked for.
+    /// Whether the chunk has arrived since the read began.
     came: bool,
 }
 
@@ -49,7 +49,7 @@ struct Parked {
 }
 
 impl Asker {
-    /// Whether a question of this number is not answered yet.
+    /// Whether a request with this id is still unanswered.
     fn has_asked(&self, request: u64) -> bool {
         self.sending.contains_key(&request)
             || self.parked.contains_key(&request)
@@ -60,9 +60,9 @@ impl Asker {
 #[derive(Debug, Default)]
 pub(super) struct Server {
     askers: BTreeMap<Peer, Asker>,
-    /// Who is next in turn: those with something in line.
+    /// Askers with queued requests, in round-robin order.
     turn: VecDeque<Peer>,
-    /// Tickets that wait for a place, for when it comes.
+    /// Parked requests, by the chunk that they wait for.
     parked: BTreeMap<Place, BTreeSet<Ticket>>,
     recent: Recent,
     news: News,
@@ -112,7 +112,7 @@ impl Server {
         let askers = &self.askers;
         let Some(asker) = askers.get(&ticket.peer) else { return };
         if asker.has_asked(ticket.request) {
-            // It has given two questions one number: there is one answer.
+            // The asker reused a request id. It gets one answer.
             return;
         }
         let usable = |peer: Peer| {
@@ -146,7 +146,7 @@ impl Server {
             unpark(&mut self.parked, parked.place, ticket);
             self.recent.withdraw(parked.place, ticket.peer);
         }
-        // What is being sent is sent.
+        // A chunk that is already being sent is not recalled.
         if let Some(at) = asker.queue.iter().position(|(request, _)| *request == ticket.request)
             && let Some((_, place)) = asker.queue.remove(at)
         {
@@ -183,10 +183,10 @@ impl Server {
         }
     }
 
-    /// A chunk has come here: those who wait for it get it, those who follow are told soon.
+    /// Handles a newly stored chunk: queues the requests parked for it, and schedules an advert to followers.
     pub(super) fn arrived(&mut self, config: &Config, now: Instant, blob: BlobId, chunk: u32) {
         self.news.arrived(now + config.tell, blob, chunk);
-        // Some may have been looked for just before.
+        // A read that is under way may have just missed it.
         let sending = self.askers.values_mut().flat_map(|asker| asker.sending.values_mut());
         sending.filter(|one| one.place == (blob, chunk)).for_each(|one| one.came = true);
         for ticket in self.parked.remove(&(blob, chunk)).unwrap_or_default() {
@@ -228,7 +228,7 @@ impl Server {
         self.news.present(now + config.tell, peer, blob, chunks);
     }
 
-    /// Sends what may be sent, turn by turn, and says what is due.
+    /// Starts as many sends as the limits allow, round robin, and emits the adverts and refusals that are due.
     pub(super) fn pump(
         &mut self,
         config: &Config,
@@ -263,7 +263,8 @@ impl Server {
         self.wake = parked.chain(self.news.due()).min();
     }
 
-    /// A peer that hears nothing would be taken for dead. Who waits for what is still on its way asks again.
+    /// Refuses requests that were parked for too long, because a silent node is taken for dead. If the chunk is still being
+    /// fetched the answer is `Busy`, and the asker tries again.
     fn unpark_overdue(
         &mut self,
         now: Instant,

@@ -1,4 +1,4 @@
-//! A link on which this node asks a holder: dialled, written and read by a task of its own.
+//! The link on which this node sends requests to one holder. A task of its own dials, writes and reads it.
 
 use std::time::Duration;
 
@@ -22,25 +22,26 @@ use crate::exchange::{Event, Peer};
 /// How long one address may take to answer; a live one takes a few milliseconds.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 
-/// A peer of whose answers some bytes have come within this time is not silent, however long each of them takes.
+/// How often the exchange is told that bytes of an incomplete answer are arriving, so that a slow peer does not count as
+/// silent.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
 
-/// Asks that wait for one link, at most. The exchange bounds the chunks that are asked for; follows and
-/// cancels come on top. Who lets so many wait is not asked any more.
+/// The capacity of a link's request queue. The exchange bounds chunk requests; follows and cancels come on top. The link is
+/// closed if the queue fills up.
 pub(super) const ASKS_MAX: usize = 1024;
 
-/// Whom to ask, and how to get there.
+/// A holder, and how to reach it.
 #[derive(Debug)]
 pub(super) struct Way {
     pub(super) endpoint: Endpoint,
     pub(super) node: Node,
     pub(super) addresses: Vec<SocketAddr>,
-    /// A connection that stands.
+    /// An existing connection, if any.
     pub(super) connection: Option<Connection>,
     pub(super) counter: Counter,
 }
 
-/// What a holder has answered.
+/// An answer from a holder.
 #[derive(Debug)]
 pub(super) enum Heard {
     /// A chunk, in the pieces in which it came.
@@ -51,7 +52,7 @@ pub(super) enum Heard {
     Other(Answer),
 }
 
-/// Why nothing can be asked there, or no more.
+/// Why a link to a holder could not be opened, or has ended.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Unasked {
     #[error("the other side ended the link")]
@@ -64,7 +65,7 @@ pub(super) enum Unasked {
     Lost(#[from] LinkError),
 }
 
-/// Asks whatever comes out of `asks` until the link ends, and says why it has.
+/// Sends the requests from `asks` until the link ends, then reports why it ended.
 pub(super) async fn run(
     (peer, link): (Peer, u64),
     way: Way,
@@ -152,14 +153,14 @@ async fn read(
         let Some((answer, pieces)) = heard? else { break };
         counter.received(pieces.iter().map(Bytes::len).sum());
         let answer = match answer {
-            // Inside a process a chunk is where the message says, in one piece.
+            // Within one process, the chunk is in the message itself, in one piece.
             Answer::Chunk { request, bytes } if pieces.is_empty() => {
                 Heard::Chunk { request, pieces: vec![bytes.bytes] }
             }
             Answer::Chunk { request, .. } => Heard::Chunk { request, pieces },
             mut other => {
                 if !pieces.is_empty() {
-                    // Its length was compared when it came.
+                    // The length was checked on receipt.
                     let attached = bulk::attach(&mut other, pieces.concat().into());
                     debug_assert!(attached.is_ok(), "its length fits");
                 }

@@ -16,11 +16,11 @@ pub enum FetchError {
         blob: BlobId,
         /// Nodes that were asked.
         holders: Vec<Node>,
-        /// Clients that are said to have it, and have not come to be asked.
+        /// Clients that were named as holders, but have not connected.
         unreached: Vec<Node>,
-        /// Addresses of others who are said to have it, at which nothing answers.
+        /// Addresses of other named holders, at which nothing answers.
         closed: Vec<SocketAddr>,
-        /// Whether somebody who is said to have it could not be reached: others may reach him.
+        /// Whether a named holder was unreachable from here. Other nodes may still reach it.
         is_cut_off: bool,
     },
     #[error(
@@ -40,7 +40,7 @@ pub enum FetchError {
 }
 
 impl FetchError {
-    /// Whether fetching it again can succeed without anybody's doing.
+    /// Whether a retry can succeed without anyone's intervention.
     pub fn retry_can_help(&self) -> bool {
         match self {
             Self::Late { .. } => true,
@@ -53,7 +53,7 @@ impl FetchError {
     }
 }
 
-/// Why a blob does not come: nobody has it, or no way leads to those who have.
+/// Formats [`FetchError::BlobLost`]: the blob has no holder, or none is reachable.
 struct Lost<'a> {
     blob: &'a BlobId,
     holders: &'a [Node],

@@ -1,4 +1,4 @@
-//! What blocks: the store's functions and the hashing, on the blocking pool.
+//! Blocking work, run on the blocking pool: calls into the store, and hashing.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -13,12 +13,12 @@ use crate::store::{ChunkStore, Found, Hold, StoreError, Verified};
 
 pub(super) type Store = Arc<dyn ChunkStore>;
 
-/// A blob that the store keeps, with room for what is wanted of it, and what need not be fetched.
+/// A blob in the store, with room for the wanted bytes, and the chunks that are already present.
 #[derive(Debug)]
 pub(super) struct Opened {
     pub(super) manifest: Arc<Manifest>,
     pub(super) present: ChunkSet,
-    /// Keeps what is wanted.
+    /// Keeps the wanted bytes in the store.
     pub(super) hold: Hold,
 }
 
@@ -32,11 +32,11 @@ fn open(
     Ok(Opened { manifest, present, hold })
 }
 
-/// How keeping what came went.
+/// The result of verifying and storing a chunk or manifest.
 #[derive(Debug)]
 pub(super) enum Stored<T> {
     Yes(T),
-    /// It is not what was asked for.
+    /// Verification failed.
     Wrong,
     Failed(StoreError),
 }
@@ -53,7 +53,7 @@ async fn blocking<T: Send + 'static>(
     })
 }
 
-/// What the store knows a blob to consist of.
+/// The blob's manifest, if the store has it.
 pub(super) async fn manifest(
     store: Store,
     blob: BlobId,
@@ -61,7 +61,7 @@ pub(super) async fn manifest(
     blocking(move || store.manifest(blob)).await
 }
 
-/// A blob that the store knows, with what is here of these bytes.
+/// Opens a blob and reserves room for `bytes`. Returns `None` if the store lacks the manifest.
 pub(super) async fn known(
     store: Store,
     blob: BlobId,
@@ -122,7 +122,7 @@ pub(super) async fn keep_manifest(
     }
 }
 
-/// A chunk for somebody else. A store that cannot read it has not got it.
+/// Reads a chunk for an asker. A read error counts as absent.
 pub(super) async fn read_chunk(store: Store, blob: BlobId, chunk: u32) -> Found {
     let read = blocking(move || store.read(blob, chunk)).await;
     read.unwrap_or_else(|error| {
@@ -131,7 +131,7 @@ pub(super) async fn read_chunk(store: Store, blob: BlobId, chunk: u32) -> Found 
     })
 }
 
-/// What somebody else may fetch of a blob from here.
+/// The chunks of a blob that this node can serve.
 pub(super) async fn present(store: Store, blob: BlobId) -> ChunkSet {
     blocking(move || store.present(blob)).await.unwrap_or_else(|error| {
         tracing::warn!(%blob, error = chain(&error), "the store cannot say what it has");
@@ -139,7 +139,7 @@ pub(super) async fn present(store: Store, blob: BlobId) -> ChunkSet {
     })
 }
 
-/// A page of a manifest for somebody else: the blob's length, and ids from `first` on.
+/// Reads a page of a manifest for an asker: the blob's length, and chunk ids from `first` on.
 pub(super) async fn manifest_page(store: Store, blob: BlobId, first: u32) -> Option<(u64, Bytes)> {
     let page = blocking(move || {
         let Some(manifest) = store.manifest(blob)? else { return Ok(None) };

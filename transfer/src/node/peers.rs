@@ -1,9 +1,9 @@
-//! Everybody this node has heard of, under the numbers that the exchange uses.
+//! Maps the nodes that this node has heard of to the [`Peer`] numbers that the exchange uses.
 //!
-//! A worker or coordinator keeps its number for as long as this process lives: there are as many as the
-//! cluster ever had machines. When [`HEARD_OF_MAX`] are known, a peer's word adds
-//! nobody: names cost nothing. Several clients may have one name, and none can be dialled: each is known by
-//! its connection and forgotten with it, and who names a client means all of that name.
+//! A worker or coordinator keeps its number for the life of this process, so there are as many as the cluster ever had
+//! machines. Once [`HEARD_OF_MAX`] are known, introductions by peers are ignored, because a peer can invent names freely.
+//! Clients cannot be dialled and may share a name. Each is tracked by its connection and forgotten with it, and a client's name
+//! stands for all clients of that name.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,7 +15,7 @@ use allhands_common::wire::data::{ADDRESSES_MAX, Holder, Node};
 
 use crate::exchange::Peer;
 
-/// When so many are known, nobody is added whom only a peer has named as one who may have something.
+/// With this many known peers, nodes that only a peer has named are no longer added.
 const HEARD_OF_MAX: usize = 1 << 14;
 
 #[derive(Debug)]
@@ -25,7 +25,7 @@ struct KnownPeer {
     connection: Option<Connection>,
 }
 
-/// Whether `node` is a client of this name. An operator's program is one, as whoever names it may not know.
+/// Whether `node` is a client of this name. Admins count as clients, because the node that names one may not know its role.
 pub(super) fn is_client(node: &Node, name: &str) -> bool {
     matches!(node.role, Role::Client | Role::Admin) && node.name == name
 }
@@ -38,7 +38,7 @@ pub(super) struct Peers {
 }
 
 impl Peers {
-    /// Those whom a peer has named as others who may have something, as far as that is believed.
+    /// Like [`Self::of_holder`] for a holder that a peer has named. Subject to [`HEARD_OF_MAX`].
     pub(super) fn introduced(&mut self, holder: Holder) -> Vec<Peer> {
         if self.known.len() >= HEARD_OF_MAX && !self.by_node.contains_key(&holder.node) {
             return Vec::new();
@@ -46,10 +46,10 @@ impl Peers {
         self.of_holder(holder)
     }
 
-    /// Those who were named: one node, or every connected client of that name.
+    /// The peers that `holder` stands for: one node, or every connected client of that name.
     pub(super) fn of_holder(&mut self, holder: Holder) -> Vec<Peer> {
         if holder.node.name.len() > NAME_BYTES_MAX {
-            // No certificate has it.
+            // No certificate has such a long name.
             return Vec::new();
         }
         match holder.node.role {
@@ -71,7 +71,7 @@ impl Peers {
         vec![peer]
     }
 
-    /// Somebody who is connected. A newer connection takes the place of the one before.
+    /// Registers a connection, and returns its peer. It replaces an older connection of that peer.
     pub(super) fn of_connection(&mut self, connection: &Connection) -> Peer {
         let certified = connection.peer();
         let node = Node { role: certified.role, name: certified.name.clone() };
@@ -121,7 +121,7 @@ impl Peers {
         }
     }
 
-    /// It said where it may be dialled.
+    /// Records the addresses at which `peer` can be dialled.
     pub(super) fn may_be_dialled(&mut self, peer: Peer, addresses: &[SocketAddr]) {
         if let Some(known) = self.known.get_mut(&peer) {
             known.addresses = first_of(addresses);
@@ -137,20 +137,20 @@ impl Peers {
         self.known.get(&peer).map(|known| &known.node)
     }
 
-    /// It, wherever it may be reached: to be given back to [`Self::of_holder`].
+    /// Describes `peer` as a holder, even without addresses, for passing back to [`Self::of_holder`].
     pub(super) fn named(&self, peer: Peer) -> Option<Holder> {
         let known = self.known.get(&peer)?;
         Some(Holder { node: known.node.clone(), addresses: known.addresses.clone() })
     }
 
-    /// How others may reach it.
+    /// Describes `peer` for other nodes. Returns `None` if it cannot be dialled.
     pub(super) fn holder(&self, peer: Peer) -> Option<Holder> {
         let known = self.known.get(&peer)?;
         let addresses = known.addresses.clone();
         (!addresses.is_empty()).then(|| Holder { node: known.node.clone(), addresses })
     }
 
-    /// Where to ask it: whom to dial, where, and the connection that there may be.
+    /// The node and addresses of `peer`, and its connection if that is still open.
     pub(super) fn way_to(&self, peer: Peer) -> Option<(Node, Vec<SocketAddr>, Option<Connection>)> {
         let known = self.known.get(&peer)?;
         let alive = known.connection.clone().filter(|held| held.close_cause().is_none());
@@ -158,7 +158,7 @@ impl Peers {
     }
 }
 
-/// In memory of their own: what came may be a list of thousands.
+/// Copies the first addresses into a new vector: the received list may have thousands.
 fn first_of(addresses: &[SocketAddr]) -> Vec<SocketAddr> {
     addresses.iter().take(ADDRESSES_MAX).copied().collect()
 }

@@ -1,4 +1,4 @@
-//! What this node has asked for: what must come, and what has come of a manifest.
+//! This node's outstanding requests: what each must deliver, and the manifest pages received so far.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use crate::exchange::{Peer, Request};
 
-/// Cancelled requests whose answer is still good if it comes, at most: twice what may be asked for.
+/// The most cancelled requests whose answer is still accepted: twice the limit of requests in flight.
 const LATE_MAX: usize = 128;
 
 /// One request.
@@ -24,20 +24,20 @@ pub(super) enum Part {
     Manifest(Pages),
 }
 
-/// A manifest that is coming in.
+/// A partly received manifest.
 #[derive(Debug, Default)]
 pub(super) struct Pages {
     bytes: Option<u64>,
     ids: Vec<ChunkId>,
 }
 
-/// What a page has made of a manifest.
+/// The state of a manifest after a page was added.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Paged {
     /// The next page starts here.
     More(u32),
     Whole(u64, Vec<ChunkId>),
-    /// It does not fit what came before.
+    /// The page does not fit the earlier ones.
     Wrong,
 }
 
@@ -72,14 +72,14 @@ impl Requests {
         self.pending.insert(request, pending);
     }
 
-    /// The request that `peer` answers with this number, if it was made to `peer`.
+    /// Removes and returns the request with this id, if it was sent to `peer`.
     pub(super) fn take(&mut self, peer: Peer, request: u64) -> Option<Pending> {
         let request = Request(request);
         self.pending.get(&request).is_some_and(|pending| pending.peer == peer).then_some(())?;
         self.pending.remove(&request)
     }
 
-    /// An answer is not needed any more; if it comes nevertheless, it is used.
+    /// Marks a request as cancelled. If its answer still arrives, it is used.
     pub(super) fn cancel(&mut self, request: Request) {
         self.late.push_back(request);
         if self.late.len() > LATE_MAX
@@ -89,7 +89,7 @@ impl Requests {
         }
     }
 
-    /// Nothing will come from `peer` any more.
+    /// Drops all requests to `peer`.
     pub(super) fn gone(&mut self, peer: Peer) {
         self.pending.retain(|_, pending| pending.peer != peer);
     }

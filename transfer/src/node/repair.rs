@@ -1,7 +1,7 @@
-//! A chunk that turned out to be damaged when somebody asked for it is fetched again.
+//! Refetches a chunk that was found damaged while serving it.
 //!
-//! Whoever asked wants it, and will have it from another holder soon: it is asked for it. Where that does not
-//! help the report says so, and whoever reads it may know other holders ([`Transfer::fetch`](super::Transfer)).
+//! The asker will soon get the chunk from another holder, so this node requests it from the asker. In case that fails, the
+//! damage is also reported: the report's reader may know other holders ([`Transfer::fetch`](super::Transfer)).
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use super::jobs::{self, Store};
 use super::shell::{Input, NewWant};
 use super::{Fetch, Numbers};
 
-/// Chunks that are being repaired at a time; others are when they are asked for again.
+/// The most concurrent repairs. Other damaged chunks are repaired when they are requested again.
 const REPAIRS_MAX: usize = 64;
 
-/// Times that it is asked for, a second apart: who asked has to get it first.
+/// How often the chunk is requested, a second apart: the asker has to get it first.
 const TRIES_MAX: u32 = 10;
 
 const PAUSE: Duration = Duration::from_secs(1);
@@ -27,12 +27,12 @@ const PAUSE: Duration = Duration::from_secs(1);
 /// How long one try may take.
 const WITHIN: Duration = Duration::from_secs(10);
 
-/// Those that are being repaired.
+/// The chunks that are being repaired.
 #[derive(Debug, Default)]
 pub(super) struct Repairs(BTreeSet<(BlobId, u32)>);
 
 impl Repairs {
-    /// Whether it is to be repaired, and nobody does so yet.
+    /// Registers a repair. Returns `false` if it is already running, or too many are.
     pub(super) fn begin(&mut self, blob: BlobId, chunk: u32) -> bool {
         self.0.len() < REPAIRS_MAX && self.0.insert((blob, chunk))
     }
@@ -42,7 +42,7 @@ impl Repairs {
     }
 }
 
-/// Fetches one chunk from `holder`, and says when that is over.
+/// Fetches one chunk from `holder`, with retries, then reports that the repair has ended.
 pub(super) async fn run(
     (blob, chunk): (BlobId, u32),
     holder: Holder,

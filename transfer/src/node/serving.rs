@@ -1,4 +1,4 @@
-//! Links on which others ask this node: accepted, read and written by a task for each connection.
+//! The links on which other nodes send requests to this one. One task per connection accepts, reads and writes them.
 
 use allhands_common::chain::chain;
 use allhands_common::net::access::Purpose;
@@ -15,21 +15,21 @@ use super::shell::Input;
 use super::traffic::Counter;
 use crate::exchange::{Event, Peer, Ticket};
 
-/// Answers that wait for one link, at most. Chunks are bounded by the exchange; news, redirects and refusals
-/// come on top. Who reads so slowly that so many wait is not served any more.
+/// The capacity of a link's answer queue. The exchange bounds chunks; adverts, redirects and refusals come on top. An asker
+/// that lets the queue fill up is dropped.
 pub(super) const ANSWERS_MAX: usize = 1024;
 
-/// Links that one connection may ask on at a time: one, and the one that takes its place.
+/// The most links per connection: one, and its replacement.
 const LINKS_MAX: usize = 2;
 
-/// An answer on its way out, and the request for a chunk that it settles.
+/// An outgoing answer, and the chunk request that it completes.
 #[derive(Debug)]
 pub(super) struct Outgoing {
     pub(super) answer: Answer,
     pub(super) settles: Option<Ticket>,
 }
 
-/// Lets peers in until the endpoint is closed.
+/// Accepts connections until the endpoint is closed.
 pub(super) async fn accept(endpoint: Endpoint, inputs: mpsc::Sender<Input>) {
     let mut arriving = JoinSet::new();
     loop {
@@ -80,7 +80,7 @@ pub(super) async fn connection(
             Err(error) => tracing::debug!(error = chain(&error), "a link was not accepted"),
         }
     }
-    // Then the channels for their answers are closed, which says that nobody asks there any more.
+    // This closes the links' answer queues, which tells the loop that their askers are gone.
     links.shutdown().await;
     // A loop that has ended has no use for it.
     let _ = inputs.send(Input::Disconnected(peer)).await;
@@ -95,7 +95,7 @@ async fn link(
     let link: Link<Answer, Ask> = applicant.welcome(BUILD).await?;
     let (sender, receiver) = link.split();
     let (answers, queue) = mpsc::channel(ANSWERS_MAX);
-    // The queue is the link's name. It lasts as long as the loop answers on it.
+    // The queue identifies the link. It stays open as long as the loop holds its sender.
     let name = answers.downgrade();
     let ended = tokio::select! {
         ended = write(sender, queue, counter, inputs) => ended,
@@ -117,7 +117,7 @@ async fn read(
     let name = answers.downgrade();
     let mut first = Some(answers);
     while let Some(ask) = receiver.hear().await? {
-        // The loop has let go of who does not read its answers, or asks on another link now.
+        // The loop drops the sender if the asker does not read its answers, or has opened another link.
         let Some(answers) = first.take().or_else(|| name.upgrade()) else { break };
         if inputs.send(Input::Asked { peer, ask, answers }).await.is_err() {
             break;

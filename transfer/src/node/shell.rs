@@ -1,4 +1,4 @@
-//! The loop: it takes in what has happened, lets the exchange decide, and does what that says.
+//! The node's event loop: it feeds events to the exchange, and carries out its actions.
 
 mod act;
 mod expected;
@@ -35,18 +35,18 @@ use crate::store::{Found, Hold, StoreError};
 
 type Outcome = Result<Fetched, FetchError>;
 
-/// A want that has just come.
+/// A new want, with the channel for its result.
 #[derive(Debug)]
 pub(super) struct NewWant {
     pub(super) want: Want,
     pub(super) fetch: Fetch,
     pub(super) known: Option<Opened>,
-    /// Of a chunk that was here and is damaged.
+    /// Whether the want replaces a damaged chunk.
     pub(super) repair: bool,
     pub(super) done: oneshot::Sender<Outcome>,
 }
 
-/// What the loop takes in.
+/// A message to the loop.
 #[derive(Debug)]
 pub(super) enum Input {
     Want(Box<NewWant>),
@@ -70,10 +70,10 @@ pub(super) enum Input {
     Happened(Event),
 }
 
-/// On which a question came. Whoever asks may come again while something is read for it, and number its questions anew.
+/// The link on which a request arrived. An asker may reconnect during a read, and reuse request ids on its new link.
 type Link = mpsc::WeakSender<Outgoing>;
 
-/// A link to ask on.
+/// An open link to a holder.
 #[derive(Debug)]
 struct Asking {
     link: u64,
@@ -81,40 +81,40 @@ struct Asking {
     task: AbortHandle,
 }
 
-/// A blob that somebody here waits for.
+/// The local waiters for one blob, and their shared state.
 #[derive(Debug, Default)]
 struct Awaited {
-    /// What it consists of, kept in the store until nobody waits any more.
+    /// The manifest, kept in the store while there are waiters.
     fetched: Option<Fetched>,
     waiters: BTreeMap<Want, Waiter>,
-    /// Who says that it is how long, other than those who wait.
+    /// Peers that report a length which no waiter expects, and that length.
     lengths: BTreeMap<Peer, u64>,
     /// Why the store cannot keep it.
     failure: Option<Arc<StoreError>>,
-    /// Clients that were named as holders, who may come yet.
+    /// Clients that were named as holders, and may still connect.
     expected: Expected,
 }
 
-/// Somebody who waits for a blob.
+/// One local waiter for a blob.
 #[derive(Debug)]
 struct Waiter {
-    /// How long the blob is, as its handle says.
+    /// The blob's length according to the waiter's handle.
     length: u64,
     bytes: Option<Range<u64>>,
-    /// Keeps in the store what it waits for, once there is room.
+    /// Keeps the wanted bytes in the store, once room is reserved.
     hold: Option<Hold>,
     done: oneshot::Sender<Outcome>,
 }
 
 impl Awaited {
-    /// All that it may consist of, as far as is known.
+    /// All chunks that the blob can have, by the greatest length that a waiter expects.
     fn all_chunks(&self) -> ChunkRange {
         let bytes = self.waiters.values().map(|waiter| waiter.length).max();
         let chunks = chunks_of(0..bytes.unwrap_or(0));
         ChunkRange::new(chunks.start, chunks.end)
     }
 
-    /// Whether somebody waits for a chunk.
+    /// Whether any waiter needs this chunk.
     fn needs(&self, chunk: u32) -> bool {
         self.waiters.values().any(|waiter| {
             let bytes = waiter.bytes.clone().unwrap_or(0..waiter.length);
@@ -127,7 +127,7 @@ impl Awaited {
 pub(super) struct Shell {
     endpoint: Endpoint,
     store: super::Shared,
-    /// What others are given from.
+    /// The store from which other nodes are served.
     gives: super::Shared,
     options: Options,
     inputs: mpsc::Sender<Input>,
@@ -138,19 +138,19 @@ pub(super) struct Shell {
     requests: Requests,
     blobs: BTreeMap<BlobId, Awaited>,
     asking: BTreeMap<Peer, Asking>,
-    /// Whom nobody could dial from here when it was tried last.
+    /// Peers whose last dial failed.
     undialled: BTreeSet<Peer>,
     askers: BTreeMap<Peer, mpsc::Sender<Outgoing>>,
     links: u64,
     repairs: Repairs,
     numbers: Numbers,
     counter: Counter,
-    /// Manifests that are being read for others.
+    /// The number of manifest pages being read for askers.
     manifests_read: usize,
-    /// What is being looked up for whom.
+    /// Running [`Action::LookUp`]s.
     look_ups: BTreeSet<(Peer, BlobId)>,
     tasks: JoinSet<()>,
-    /// What the exchange wants done, and what it has to be told; both empty between steps.
+    /// The buffer for the exchange's actions. Empty between steps.
     out: Vec<Action>,
 }
 
@@ -189,7 +189,7 @@ impl Shell {
 
     /// Runs until `stop`.
     pub(super) async fn run(mut self, mut queue: mpsc::Receiver<Input>, stop: CancellationToken) {
-        // Whoever cannot be dialled is not.
+        // A node without addresses accepts no connections.
         if !self.options.addresses.is_empty() {
             self.tasks.spawn(serving::accept(self.endpoint.clone(), self.inputs.clone()));
         }
@@ -221,11 +221,11 @@ impl Shell {
         time::Instant(0) + self.start.elapsed()
     }
 
-    /// Tells the exchange, and does what it says.
+    /// Passes an event to the exchange, and carries out the resulting actions.
     fn tell(&mut self, event: Event) {
         let now = self.now();
         self.exchange.handle(now, event, &mut self.out);
-        // What cannot be done is told in turn, and the exchange decides again, after what it decided first.
+        // Failures are fed back only after all actions of this step have been carried out.
         let mut failed = Vec::new();
         for action in core::mem::take(&mut self.out) {
             self.act(action, &mut failed);

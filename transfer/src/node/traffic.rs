@@ -5,13 +5,13 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use allhands_common::wire::data::Answer;
 
-/// What a node has sent and received of blobs, since its start. Headers, requests and the transport's own
-/// bytes are not counted; what was received twice, or in vain, is.
+/// A node's blob traffic since its start. Headers, requests and transport overhead are not counted; duplicate and discarded
+/// chunks are.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Traffic {
     /// Bytes of chunks and manifests that were sent.
     pub sent_bytes: u64,
-    /// Bytes of chunks and manifests that have come.
+    /// Bytes of chunks and manifests that were received.
     pub received_bytes: u64,
 }
 

@@ -1,5 +1,5 @@
-//! The blobs of this machine, on disk: [`Store`] as the exchange wants it. Whoever reads or writes a chunk keeps no other
-//! from making room.
+//! Implements [`ChunkStore`] for this machine's on-disk [`Store`]. Reading or writing a chunk does not prevent the eviction of
+//! others.
 
 use std::error::Error;
 use std::ops::Range;
@@ -17,7 +17,7 @@ impl ChunkStore for Store {
     }
 
     fn open(&self, manifest: &Manifest) -> Result<Hold, StoreError> {
-        // Space is taken for what is gathered.
+        // Space is reserved later, by `gather`.
         let blob = self.reserve_part(manifest, 0..0).map_err(|source| {
             failed(format!("no room for what is known of blob {}", manifest.id()), true, source)
         })?;

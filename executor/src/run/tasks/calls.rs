@@ -1,6 +1,6 @@
-//! Calls that a task makes: each is named after what it is, so that a task which is run again finds what it has called.
+//! Submits the calls that a task makes. A call's id derives from its content, so a retried task finds its earlier calls.
 //!
-//! Where very many of them have not ended, it waits for some to end before it makes another.
+//! A task with too many unfinished calls waits for some to end before it makes another.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -14,22 +14,22 @@ use bytes::Bytes;
 
 use super::{EXECUTOR, NotHere, current};
 
-/// Calls that one task may make one by one. Until the task has ended each costs every coordinator some 150 bytes, or a kilobyte
-/// if it has no plain value: if the task is run again it is to find them.
+/// The most calls that one task may make one by one. Every coordinator keeps each until the task has ended, so that a retry
+/// finds it. That costs about 150 bytes a call, or a kilobyte if it has no plain value.
 pub(super) const CALLS_MAX: u32 = 1 << 21;
 
-/// How many of them may have not ended, about: such a one costs a kilobyte.
+/// Roughly how many calls may be unfinished. Each costs a kilobyte.
 const OPEN_MAX: usize = 1 << 16;
 
-/// What a task has called.
+/// The calls that a task has made.
 #[derive(Debug, Default)]
 pub(super) struct Calls {
-    /// How often it has made each call.
+    /// How often each call was made, by hash.
     of: BTreeMap<[u8; 32], u32>,
     made: u32,
-    /// Those that it made one by one and that may not have ended, oldest first, ...
+    /// Single calls that may be unfinished, oldest first.
     open: VecDeque<BatchId>,
-    /// ... and those of them that had not when they were looked at: others are before them.
+    /// Single calls that were unfinished when last checked. They are checked again after those in `open`.
     late: VecDeque<BatchId>,
 }
 
@@ -38,7 +38,7 @@ impl Calls {
         self.made == 0
     }
 
-    /// It makes a call; the how-manieth of those that are equal.
+    /// Counts a call. Returns its ordinal among equal calls, from 1.
     fn add(&mut self, hash: [u8; 32]) -> Result<u32, NotHere> {
         if self.made == CALLS_MAX {
             return Err(NotHere::TooManyCalls);
@@ -49,7 +49,7 @@ impl Calls {
         Ok(*number)
     }
 
-    /// Some of those that may not have ended, where they are too many: the caller gives back those that have not.
+    /// If too many calls may be unfinished, takes some to check. The caller puts the unfinished ones into `late`.
     fn take_some_open(&mut self) -> Vec<BatchId> {
         if self.open.len() + self.late.len() < OPEN_MAX {
             return Vec::new();
@@ -61,16 +61,16 @@ impl Calls {
     }
 }
 
-/// What a task calls at once.
+/// A batch of calls that a task submits.
 #[derive(Debug)]
 pub struct Called {
-    /// With which batches of the task it shares its `n_jobs`: the number that the first of them was given.
+    /// The number that [`submit`] returned for the first of the batches with which this one shares `n_jobs`.
     pub call: Option<u32>,
     pub spec: BatchSpec,
-    /// That of `map_with`, or nothing.
+    /// The context of `map_with`, or empty.
     pub context: Bytes,
     pub cut: Cut,
-    /// Arrays on which arguments and context hold handles.
+    /// Arrays that the arguments and the context refer to.
     pub arrays: Vec<BlobRef>,
 }
 
@@ -82,15 +82,14 @@ impl Called {
             hasher.update(&function.name.module.to_le_bytes());
             hasher.update(&function.name.offset.to_le_bytes());
         }
-        // A segment says itself how long it is.
+        // A segment encodes its own length.
         hasher.update(&self.cut.segment);
         hasher.update(&self.context);
         *hasher.finalize().as_bytes()
     }
 }
 
-/// Calls functions from the task of this thread: the batch that it is, and the number by which others share its
-/// `n_jobs`.
+/// Submits calls from this thread's task. Returns the batch's id, and the number under which other batches share its `n_jobs`.
 ///
 /// # Errors
 /// No task runs on this thread, it was cancelled, or it has made too many calls.
@@ -101,7 +100,7 @@ pub fn submit(called: Called) -> Result<(BatchId, u32), NotHere> {
     if executor.asked.was_cancelled(current.begun()) {
         return Err(NotHere::Cancelled);
     }
-    // What it has called in another round is something else.
+    // Calls of different rounds get different ids.
     let earlier = current.active.load.earlier(current.place.get());
     let mut hash = match earlier.map(|earlier| earlier.round).filter(|round| *round > 0) {
         Some(round) => *blake3::keyed_hash(&called.hash(), &round.to_le_bytes()).as_bytes(),
@@ -135,20 +134,20 @@ pub fn submit(called: Called) -> Result<(BatchId, u32), NotHere> {
     Ok((batch, call))
 }
 
-/// Some calls of the task of this thread, where too many may not have ended: it has to know of one that has before it makes
-/// another. Those that have not go to [`still_open`].
+/// Returns calls to check if this thread's task may have too many unfinished ones. The task must see one of them end before it
+/// makes another. Pass the unfinished ones to [`still_open`].
 pub fn crowding() -> Vec<BatchId> {
     current().map(|current| current.calls.borrow_mut().take_some_open()).unwrap_or_default()
 }
 
-/// These have not ended: others are looked at before them.
+/// Hands back calls from [`crowding`] that have not ended. They are checked again last.
 pub fn still_open(calls: impl Iterator<Item = BatchId>) {
     if let Some(current) = current() {
         current.calls.borrow_mut().late.extend(calls);
     }
 }
 
-/// By what those calls of a task are known that begin with `batch`: no number that a session gives.
+/// The call number of a group of batches that starts with `batch`. The top bit keeps it distinct from a session's numbers.
 fn call_number(batch: BatchId) -> u32 {
     let [a, b, c, d, ..] = batch.0;
     u32::from_le_bytes([a, b, c, d]) | 1 << 31

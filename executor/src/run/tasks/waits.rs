@@ -1,4 +1,4 @@
-//! Tasks that wait for outcomes on their own thread: it gives its lane away meanwhile.
+//! Blocks a task on its own thread, which gives up its lane meanwhile.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -10,11 +10,11 @@ use allhands_common::execution::Awaited;
 use super::{Current, EXECUTOR, NotHere, Pause, current};
 use crate::run::asked::Wake;
 
-/// Lets the task of this thread wait for outcomes: calls `wait` while it is blocked. `wake` ends that, and is
-/// called when the task is cancelled.
+/// Blocks this thread's task on the outcomes `on` while `wait` runs. `wake` must end `wait`; it is called if the task is
+/// cancelled.
 ///
 /// # Errors
-/// It cannot wait, or was cancelled.
+/// The task cannot wait, or was cancelled.
 pub fn block<R>(on: Vec<Awaited>, wake: Wake, wait: impl FnOnce() -> R) -> Result<R, NotHere> {
     let blocked = Blocked::begin(on, wake)?;
     let waited = wait();
@@ -22,7 +22,7 @@ pub fn block<R>(on: Vec<Awaited>, wake: Wake, wait: impl FnOnce() -> R) -> Resul
     Ok(waited)
 }
 
-/// The task of this thread has given its lane away.
+/// The state of this thread's task while it has no lane.
 struct Blocked {
     current: Rc<Current>,
     pause: Pause,
@@ -45,7 +45,7 @@ impl Blocked {
         Ok(Self { current, pause })
     }
 
-    /// Waits for a lane, and goes on.
+    /// Waits for a lane, and resumes the task.
     fn resume(self) -> Result<(), NotHere> {
         let Some(executor) = EXECUTOR.get() else { return Err(NotHere::AnotherThread) };
         let lane = executor.lanes.resume();
@@ -53,14 +53,14 @@ impl Blocked {
     }
 }
 
-/// The future of a task that stays with its thread. It blocks the task while it waits for outcomes: its thread goes on to
-/// drive what else it waits for.
+/// Wraps the future of a task that is bound to its thread. The task gives up its lane while it awaits outcomes, and the thread
+/// keeps driving its timers and sockets.
 pub(crate) struct Yielding<F> {
     future: F,
     blocked: Option<Blocked>,
 }
 
-/// Makes `future`, which is all that a task does, one that lets go of the task's lane.
+/// Wraps `future`, which must be the whole task, in a [`Yielding`].
 pub(crate) const fn yielding<F: Future>(future: F) -> Yielding<F> {
     Yielding { future, blocked: None }
 }
@@ -70,7 +70,7 @@ impl<F: Future + Unpin> Future for Yielding<F> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<F::Output> {
         if let Some(blocked) = self.blocked.take() {
-            // One that is cancelled goes on: it looks for itself, and is ended if it does not.
+            // A cancelled task resumes too. It checks for cancellation itself, and is killed if it does not.
             _ = blocked.resume();
         }
         let future = Pin::new(&mut self.future);

@@ -1,4 +1,4 @@
-//! What holders say, and what becomes of the requests of those who say nothing.
+//! Handles answers from holders, and requests that time out.
 
 use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
@@ -39,7 +39,7 @@ impl Fetcher {
         if let Some(peer) = from {
             self.heard(peer, now);
         }
-        // It may have come late, when it was already asked of somebody else.
+        // This may be a late answer, for a chunk that has since been requested from another peer.
         let other = self.requests.iter().find(|(_, other)| {
             other.blob == id && matches!(other.part, Part::Chunk(asked) if asked == chunk)
         });
@@ -119,7 +119,7 @@ impl Fetcher {
             history.failed_at(to);
         }
         if blob.holders.get(&peer).is_some_and(|view| view.source) {
-            // Somebody is just before us here: go on at another place.
+            // Another node is just ahead of us at this offset: jump elsewhere.
             let end = blob.wanted.iter().next_back().map_or(0, |run| run.end);
             blob.cursor = scatter(config.place ^ request.0, end);
         }
@@ -138,8 +138,8 @@ impl Fetcher {
         };
         self.heard(peer, now);
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        // A source is busy because many ask it. A fellow may wait for the chunk itself, and even for us: for one that it had
-        // and has no more, or when somebody else has failed before.
+        // A source is busy because many nodes ask it. A fellow may itself be waiting for the chunk, even from us: if it has
+        // lost the chunk, or if another holder failed before.
         let is_source = blob.holders.get(&peer).is_some_and(|view| view.source);
         let may_be_in_a_circle = history.via == Some(peer) && !history.tried.is_empty();
         let waits = is_source || (history.waits < config.waits_max && !may_be_in_a_circle);
@@ -191,13 +191,13 @@ impl Fetcher {
                 blob.back.insert(peer, now + config.backoff * *redials);
             }
         }
-        // What has come is being stored, whatever has become of who has sent it.
+        // Answers that have arrived are stored even though their sender is gone.
         let owed = |request: &Request| self.requests.get(request).is_some_and(|asked| !asked.came);
         let owed: Vec<Request> = self.requests_of(peer, None).into_iter().filter(owed).collect();
         owed.into_iter().for_each(|request| self.fail(request));
     }
 
-    /// What was due by `now` and did not happen.
+    /// Handles all deadlines that have passed by `now`.
     pub(super) fn overdue(&mut self, config: &Config, now: Instant, out: &mut Vec<Action>) {
         self.too_late(now, out);
         let silent: Vec<Peer> = self
@@ -241,7 +241,7 @@ impl Fetcher {
         of.map(|(number, _)| *number).collect()
     }
 
-    /// A request did not get what it was for.
+    /// Marks a request as failed at its peer, and queues it for a retry.
     fn fail(&mut self, request: Request) {
         let Some(InFlight { blob, peer, part, mut history, .. }) = self.take(request) else {
             return;

@@ -1,4 +1,4 @@
-//! One blob that is being fetched.
+//! The state of one blob that is being fetched.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -10,34 +10,34 @@ use allhands_common::wire::data::{ChunkRange, ChunkSet};
 use super::super::{Config, Peer, Want};
 use super::Violation;
 
-/// Who waits for what of it.
+/// One want for the blob.
 #[derive(Debug)]
 pub(super) struct Waiter {
     pub(super) bytes: Option<Range<u64>>,
     pub(super) deadline: Instant,
-    /// Whether the store has made room for them.
+    /// Whether the store has made room for the wanted bytes.
     pub(super) reserved: bool,
-    /// Empty until then.
+    /// The wanted chunks. Empty until `reserved`.
     pub(super) chunks: ChunkRange,
-    /// How many of them are not here.
+    /// How many of `chunks` are missing.
     pub(super) left: u32,
     pub(super) repair: bool,
 }
 
-/// What has been tried for a part that was asked for and did not come.
+/// The retry state of a chunk or manifest that was requested and did not arrive.
 #[derive(Debug, Default, Clone)]
 pub(super) struct History {
-    /// Who failed to give it.
+    /// Peers that failed to deliver it in this round.
     pub(super) tried: Vec<Peer>,
-    /// To whom we were sent for it.
+    /// The peer to which we were redirected.
     pub(super) via: Option<Peer>,
-    /// How often we were sent on since somebody failed.
+    /// Redirects since the last failure.
     pub(super) hops: u32,
-    /// How often we were told to ask again since then.
+    /// `Busy` answers since the last failure.
     pub(super) waits: u32,
-    /// How often everybody has failed.
+    /// Rounds in which all holders failed.
     pub(super) rounds: u32,
-    /// Not to be asked for again before.
+    /// The earliest time of the next request.
     pub(super) not_before: Instant,
 }
 
@@ -53,10 +53,10 @@ impl History {
     }
 }
 
-/// A holder, as we know it.
+/// What this node knows about a holder.
 #[derive(Debug, Default)]
 pub(super) struct View {
-    /// What a fellow says it has; a source has all.
+    /// The chunks that a fellow has advertised. A source has all.
     pub(super) has: ChunkSet,
     pub(super) source: bool,
     pub(super) followed: bool,
@@ -71,32 +71,32 @@ impl View {
 #[derive(Debug)]
 pub(super) struct Blob {
     pub(super) id: BlobId,
-    /// Its place among those that wait for their turn.
+    /// The blob's key in the fetcher's `order`.
     pub(super) turn: u64,
-    /// Its length; none until the manifest is known.
+    /// The blob's length; `None` until the manifest is known.
     pub(super) bytes: Option<u64>,
     pub(super) waiters: BTreeMap<Want, Waiter>,
     pub(super) wanted: ChunkSet,
     pub(super) here: ChunkSet,
-    /// Wanted, not here, not asked for, and without a history.
+    /// Missing chunks that are neither in flight nor waiting for a retry.
     pub(super) open: ChunkSet,
-    /// Wanted, not here, not asked for, and with a history.
+    /// Missing chunks that wait for a retry.
     pub(super) again: BTreeMap<u32, History>,
-    /// The same for the manifest.
+    /// The retry state of the manifest.
     pub(super) manifest: History,
     pub(super) holders: BTreeMap<Peer, View>,
-    /// What fellows have: not to be asked of a source.
+    /// Chunks that fellows have. They are not requested from a source.
     pub(super) elsewhere: ChunkSet,
-    /// Sources whose link was lost: when to try again.
+    /// When to redial each source whose link was lost.
     pub(super) back: BTreeMap<Peer, Instant>,
     pub(super) redials: BTreeMap<Peer, u32>,
     pub(super) quarantined: BTreeSet<Peer>,
-    /// Everybody who ever was a holder, for the error.
+    /// Every peer that ever was a holder, for the error message.
     pub(super) met: BTreeSet<Peer>,
-    /// Where we are in it.
+    /// The chunk at which the search for the next request starts.
     pub(super) cursor: u32,
     pub(super) in_flight: u32,
-    /// Since when nobody has what is missing.
+    /// Since when no holder has had the missing chunks.
     pub(super) starved: Option<Instant>,
 }
 
@@ -127,12 +127,12 @@ impl Blob {
     pub(super) fn is_missing(&self, chunk: u32) -> bool {
         match self.bytes {
             Some(_) => self.wanted.contains(chunk) && !self.here.contains(chunk),
-            // Nobody knows yet; whoever asks here may well be right to.
+            // Without the manifest, any chunk may turn out to be wanted.
             None => true,
         }
     }
 
-    /// Whether it is missing, and comes from others than those who ask for it here.
+    /// Whether a chunk is missing and wanted other than for a repair. A repair may depend on the asker itself.
     pub(super) fn is_promised(&self, chunk: u32) -> bool {
         let promised = |waiter: &Waiter| !waiter.repair && waiter.chunks.contains(chunk);
         self.is_missing(chunk) && (self.bytes.is_none() || self.waiters.values().any(promised))
@@ -155,20 +155,20 @@ impl Blob {
         }
     }
 
-    /// Removes a holder; says whether it was one.
+    /// Removes a holder, and returns its state if it was one.
     pub(super) fn part_from(&mut self, peer: Peer) -> Option<View> {
         let view = self.holders.remove(&peer)?;
         self.count_elsewhere();
         Some(view)
     }
 
-    /// After a fellow has gone, or has less than was thought.
+    /// Recomputes `elsewhere`, after a fellow has gone or turned out to lack a chunk.
     pub(super) fn count_elsewhere(&mut self) {
         let fellows = self.holders.values().filter(|view| !view.source);
         self.elsewhere = fellows.flat_map(|view| view.has.iter()).collect();
     }
 
-    /// After the manifest came, and after a want came or went.
+    /// Recomputes `wanted` and `open`, after the manifest has arrived or the wants have changed.
     pub(super) fn count_open(&mut self, asked: &ChunkSet) {
         let wanted: ChunkSet = self.waiters.values().map(|waiter| waiter.chunks).collect();
         self.wanted = wanted;
@@ -188,8 +188,8 @@ impl Blob {
         Some(ChunkRange::new(chunks.start, chunks.end))
     }
 
-    /// There is room for a waiter's chunks, and these are here. Some that were before may have made room for others, or been
-    /// spoilt.
+    /// Records that room is reserved for `want`, and that the store has `present`. Chunks that were here before may have been
+    /// evicted or damaged since.
     pub(super) fn reserved(&mut self, want: Want, present: &ChunkSet) {
         let Some(chunks) = self.chunks_for(want) else { return };
         self.here.remove(chunks);
@@ -203,7 +203,7 @@ impl Blob {
         }
     }
 
-    /// In which order it is to be asked for: first what those need who lack least of it, where others want more.
+    /// Chunk ranges in request order: first those of partial wants, fewest missing chunks first, then the whole blob.
     pub(super) fn parts(&self) -> Vec<ChunkRange> {
         let mut parts = Vec::new();
         if self.waiters.len() > 1 {
@@ -216,7 +216,7 @@ impl Blob {
         parts.chain([ChunkRange::new(0, u32::MAX)]).collect()
     }
 
-    /// What is open of these [parts](Self::parts), of each from the cursor on.
+    /// The open chunks of these [ranges](Self::priority_ranges). Each range starts at the cursor and wraps around.
     pub(super) fn open_of<'a>(
         &'a self,
         parts: &'a [ChunkRange],
@@ -228,7 +228,7 @@ impl Blob {
         })
     }
 
-    /// Every moment at which something of it becomes overdue.
+    /// All deadlines of this blob.
     pub(super) fn deadlines(&self, config: &Config) -> impl Iterator<Item = Instant> + '_ {
         let waiters = self.waiters.values().map(|waiter| waiter.deadline);
         let again = self.again.values().map(|history| history.not_before);

@@ -1,4 +1,4 @@
-//! Whom to ask for what next.
+//! Chooses which chunk to request next, and from which peer.
 
 use std::collections::BTreeMap;
 
@@ -10,13 +10,13 @@ use super::super::{Action, Config, Peer, Request};
 use super::blob::{Blob, History, one};
 use super::{Fetcher, InFlight, Load, Part, Unfetched};
 
-/// What can be done for a part that has a history.
+/// The decision for a chunk that needs a retry.
 #[derive(Debug, PartialEq, Eq)]
 enum Pick {
     Ask(Peer),
-    /// Whoever has it owes us enough already.
+    /// Every suitable holder is at its request limit.
     Wait,
-    /// Everybody who has it has failed to give it.
+    /// Every holder of the chunk has failed to deliver it.
     AllFailed,
     Nobody,
 }
@@ -95,8 +95,8 @@ impl Fetcher {
         }
     }
 
-    /// Sources get what no fellow has. A node that was sent elsewhere for many chunks asks for no more
-    /// before it has got some of them.
+    /// Asks sources for chunks that no fellow has. Pending retries count against the limit, so a node that was redirected for
+    /// many chunks fetches some of those first.
     fn ask_sources(&mut self, config: &Config, now: Instant, id: BlobId, out: &mut Vec<Action>) {
         let parts = self.blobs.get(&id).map(Blob::parts).unwrap_or_default();
         loop {
@@ -174,7 +174,7 @@ impl Fetcher {
         let load = || Load { requests: 0, came: 0, heard: now, answered: now };
         let load = self.loads.entry(peer).or_insert_with(load);
         if load.requests == load.came {
-            // It has owed nothing for a while.
+            // The peer owed nothing until now, so its timeouts start here.
             (load.heard, load.answered) = (now, now);
         }
         load.requests += 1;
@@ -189,8 +189,7 @@ impl Fetcher {
         self.requests.insert(request, asked);
     }
 
-    /// A blob of which something is missing that nobody has is lost, once those who may yet say that they
-    /// have it have had the time to.
+    /// Fails a blob's wants if no holder has had its missing chunks for the grace period.
     pub(super) fn lose_if_nobody_has_it(
         &mut self,
         config: &Config,
@@ -253,7 +252,7 @@ fn pick(
     }
 }
 
-/// Everybody has failed: everybody may be asked again, after a while, a few times.
+/// Starts another round after all holders failed: each may be asked again after a backoff, up to `rounds_max` times.
 fn next_round(config: &Config, now: Instant, history: &mut History) {
     if history.rounds > config.rounds_max {
         return;

@@ -1,4 +1,4 @@
-//! Wants come, are met, and end.
+//! Adds, completes and removes wants.
 
 use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
@@ -45,7 +45,7 @@ impl Fetcher {
         }
     }
 
-    /// There is room for what somebody wants, of which `present` is here.
+    /// Records that room is reserved for `want`, and that the store has `present`.
     pub(in super::super) fn reserved(
         &mut self,
         want: Want,
@@ -83,7 +83,7 @@ impl Fetcher {
         self.fail_all(id, &Unfetched::Store, out);
     }
 
-    /// Everybody who waits for the blob learns why in vain.
+    /// Fails all wants for the blob.
     pub(super) fn fail_all(&mut self, id: BlobId, why: &Unfetched, out: &mut Vec<Action>) {
         let Some(blob) = self.blobs.get(&id) else { return };
         let wants: Vec<Want> = blob.waiters.keys().copied().collect();
@@ -93,7 +93,7 @@ impl Fetcher {
         self.forget(id, &wants, out);
     }
 
-    /// The length of a blob is known: who waits for it needs room.
+    /// Records the blob's length, and requests room for its wants.
     pub(super) fn learn(&mut self, config: &Config, id: BlobId, bytes: u64, out: &mut Vec<Action>) {
         let asked: Vec<Request> = self.manifest_requests(id);
         for request in asked {
@@ -117,7 +117,7 @@ impl Fetcher {
         of.map(|(number, _)| *number).collect()
     }
 
-    /// Ends the waits that are over.
+    /// Finishes the wants that have all their chunks.
     pub(super) fn finish_met(&mut self, id: BlobId, out: &mut Vec<Action>) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
         let met: Vec<Want> = blob
@@ -150,7 +150,7 @@ impl Fetcher {
         }
     }
 
-    /// Ends the requests for what is here, or nobody waits for.
+    /// Cancels requests for chunks that are here or no longer wanted.
     fn cancel_needless(&mut self, id: BlobId, out: &mut Vec<Action>) {
         let last = self.blobs.get(&id).is_none_or(|blob| blob.waiters.is_empty());
         let needless: Vec<Request> = self
@@ -184,7 +184,7 @@ impl Fetcher {
         }
     }
 
-    /// Ends the waits whose deadline has passed.
+    /// Fails the wants whose deadline has passed.
     pub(super) fn too_late(&mut self, now: Instant, out: &mut Vec<Action>) {
         let late: Vec<(BlobId, Want, Option<u32>)> = self
             .blobs
@@ -200,7 +200,7 @@ impl Fetcher {
     }
 }
 
-/// Where a node starts in a blob: spread evenly, another place for each node and blob.
+/// The chunk at which a node starts: evenly spread, and different for each node and blob.
 fn start_of(place: u64, id: BlobId, chunks: u32) -> u32 {
     let salt = id.0.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
     scatter(place ^ salt, chunks)

@@ -1,4 +1,4 @@
-//! Who follows which blob, and what they have not been told yet.
+//! Tracks the followers of each blob, and batches the adverts that they are owed.
 
 use std::collections::BTreeMap;
 
@@ -8,19 +8,19 @@ use allhands_common::wire::data::{ChunkRange, ChunkSet, HAVE_OTHERS_MAX, HAVE_RU
 
 use super::super::{Action, Config, Peer};
 
-/// What one follower has not been told.
+/// The unsent advert of one follower.
 #[derive(Debug, Default)]
 struct Follower {
     chunks: ChunkSet,
     others: Vec<Peer>,
-    /// How many others it was told of in all.
+    /// How many other followers were introduced to it in total.
     introduced: usize,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct News {
     blobs: BTreeMap<BlobId, BTreeMap<Peer, Follower>>,
-    /// When to tell what is untold.
+    /// When the next adverts are sent.
     due: Option<Instant>,
 }
 
@@ -29,7 +29,7 @@ impl News {
         self.due
     }
 
-    /// Whether `peer` is a follower now and needs to know what is here already.
+    /// Adds a follower. Returns `false` if it is one already, or follows too many blobs.
     pub(super) fn followed(
         &mut self,
         config: &Config,
@@ -48,7 +48,7 @@ impl News {
         }
         let followers = self.blobs.entry(blob).or_default();
         let mut new = Follower::default();
-        // The newest are those that are likeliest still there and at work.
+        // The newest peers are the most likely to be still fetching.
         for (other, follower) in followers.iter_mut().rev().filter(|(other, _)| **other != peer) {
             if reachable(*other) && new.introduced < HAVE_OTHERS_MAX {
                 new.others.push(*other);

@@ -1,9 +1,9 @@
-//! Who got which chunk from here within the last second, or is about to.
+//! Remembers which peers got a chunk within the last second, or are about to, in order to redirect later askers.
 //!
-//! Those who ask for one chunk stand in the order in which they came. The first is served; the k-th is sent
-//! to the one at (k − 1) / 2, which makes a binary tree: everybody passes a chunk on twice, and the last of
-//! a thousand has it after ten hops. Who asks again, because that one failed, is only sent to somebody who
-//! came before it, so that no two wait for each other but after failures.
+//! The askers of a chunk form a *line*, in order of arrival. The first is served; the k-th is redirected to the one at (k − 1)
+//! / 2. That makes a binary tree: each node forwards a chunk twice, and the last of a thousand has it after ten hops. An asker
+//! that comes back after a failure is redirected only to an earlier one, so two nodes can wait for each other only after
+//! failures.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -12,16 +12,16 @@ use allhands_common::time::Instant;
 use super::super::Peer;
 use super::Place;
 
-/// Places that are remembered, at most: a second of 16 GiB/s. What is beyond it is served again.
+/// The most chunks that are remembered: one second at 16 GiB/s. Further chunks are served without redirects.
 const PLACES_MAX: usize = 1 << 14;
 
-/// Askers of one place that are remembered, at most.
+/// The most askers that are remembered for one chunk.
 const ASKERS_MAX: usize = 1 << 10;
 
 #[derive(Debug, Default)]
 struct Line {
     askers: Vec<Peer>,
-    /// Served, being served, or in line for it: as long as there are any, the line is good.
+    /// Askers with an accepted request that is not yet served. The line does not expire while there are any.
     pending: Vec<Peer>,
     until: Instant,
 }
@@ -29,12 +29,12 @@ struct Line {
 #[derive(Debug, Default)]
 pub(super) struct Recent {
     lines: BTreeMap<Place, Line>,
-    /// When which line may be over, oldest first.
+    /// When each line may expire, oldest first.
     over: VecDeque<(Instant, Place)>,
 }
 
 impl Recent {
-    /// To whom `peer` is to go for a chunk, if not here.
+    /// Returns the peer to which `peer` is redirected, or `None` if it is served here.
     pub(super) fn instead(
         &mut self,
         now: Instant,
@@ -58,7 +58,7 @@ impl Recent {
         Some(to)
     }
 
-    /// `peer` is in line for a chunk.
+    /// Records that `peer` will be served here.
     pub(super) fn accept(&mut self, place: Place, peer: Peer) {
         if self.lines.len() >= PLACES_MAX && !self.lines.contains_key(&place) {
             return;
@@ -93,7 +93,7 @@ impl Recent {
         }
     }
 
-    /// Forgets the lines that are over.
+    /// Removes expired lines.
     pub(super) fn forget(&mut self, now: Instant) {
         while self.over.front().is_some_and(|(until, _)| *until <= now) {
             let Some((_, place)) = self.over.pop_front() else { return };

@@ -1,4 +1,4 @@
-//! What the exchange wants done.
+//! Carries out the exchange's actions.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use super::{Asking, Fetched, Input, Link, Report, Shell};
 use crate::exchange::{Action, Event, Peer, Refused, Unfetched, Want};
 
 impl Shell {
-    /// Does one thing; what cannot be done is added to `failed`.
+    /// Carries out one action. Failures are added to `failed`.
     pub(super) fn act(&mut self, action: Action, failed: &mut Vec<Event>) {
         match action {
             Action::AskManifest { peer, request, blob } => {
@@ -32,7 +32,7 @@ impl Shell {
                 let fetched = self.blobs.get(&blob).and_then(|blob| blob.fetched.as_ref());
                 let manifest = fetched.map(|fetched| &fetched.manifest);
                 let Some(id) = manifest.and_then(|all| all.chunks().get(chunk as usize)) else {
-                    // Its last waiter has left in this very step.
+                    // The blob's last waiter left in this very step.
                     failed.push(Event::Refused { request, why: Refused::NotHere });
                     return;
                 };
@@ -69,7 +69,7 @@ impl Shell {
             }
             Action::Finish { want, result } => self.finish(want, result),
             Action::Serve { ticket, blob, chunk } => {
-                // The exchange is about to hear that who asked has gone.
+                // The exchange is about to learn that the asker is gone.
                 let Some(link) = self.askers.get(&ticket.peer) else { return };
                 let link = link.downgrade();
                 let (store, inputs) = (Arc::clone(&self.gives.0), self.inputs.clone());
@@ -97,7 +97,7 @@ impl Shell {
                 self.answer(ticket.peer, Outgoing { answer, settles: None });
             }
             Action::LookUp { blob, peer } => {
-                // Who follows one blob after the other, faster than the store says what it has, is told what comes only.
+                // A peer that follows blobs faster than the store can look them up is told only of newly arriving chunks.
                 let theirs =
                     self.look_ups.range((peer, BlobId([0; 32]))..=(peer, BlobId([0xff; 32])));
                 if theirs.count() >= self.options.config.follows_max
@@ -120,13 +120,13 @@ impl Shell {
         }
     }
 
-    /// Has the store make room for what somebody wants.
+    /// Has the store make room for a want.
     fn reserve(&mut self, want: Want) {
         let found = self.blobs.iter().find_map(|(blob, awaited)| {
             let waiter = awaited.waiters.get(&want)?;
             Some((*blob, Arc::clone(&awaited.fetched.as_ref()?.manifest), waiter.bytes.clone()))
         });
-        // It has left in this very step.
+        // The waiter left in this very step.
         let Some((blob, manifest, bytes)) = found else { return };
         let (store, inputs) = (Arc::clone(&self.store.0), self.inputs.clone());
         self.tasks.spawn(async move {
@@ -141,7 +141,7 @@ impl Shell {
         let _ = self.reports.try_send(report);
     }
 
-    /// As [`Self::ask`]; that there is no way to `peer` is added to `failed`.
+    /// Like [`Self::ask`], but adds an event to `failed` if `peer` is unreachable.
     fn ask_or_fail(&mut self, peer: Peer, ask: Ask, failed: &mut Vec<Event>) {
         if !self.ask(peer, ask) {
             self.requests.gone(peer);
@@ -149,8 +149,7 @@ impl Shell {
         }
     }
 
-    /// Puts an ask on the link to `peer`, which is opened if there is none. Whether there is a way there: a client that is
-    /// gone has none.
+    /// Queues a request on the link to `peer`, opening the link if needed. Returns `false` if `peer` is a client that is gone.
     pub(super) fn ask(&mut self, peer: Peer, ask: Ask) -> bool {
         if !self.asking.contains_key(&peer) {
             let Some((node, addresses, connection)) = self.peers.way_to(peer) else { return false };
@@ -165,7 +164,7 @@ impl Shell {
         }
         let Some(asking) = self.asking.get(&peer) else { return false };
         if let Err(mpsc::error::TrySendError::Full(_)) = asking.asks.try_send(ask) {
-            // It ends, and the exchange learns that as of any other link.
+            // The queue is full: end the link, and report that like any other lost link.
             let (link, inputs) = (asking.link, self.inputs.clone());
             asking.task.abort();
             self.tasks.spawn(async move {
@@ -174,11 +173,11 @@ impl Shell {
                 let _ = inputs.send(Input::AskingEnded { peer, link, why }).await;
             });
         }
-        // A closed queue is that of a link that has ended: the news of it are on their way.
+        // A closed queue means that the link has ended. Its task reports that.
         true
     }
 
-    /// Whether a question that came on `link` can still be answered there.
+    /// Whether `link` is still the current link of `peer`.
     pub(super) fn is_asked_on(&self, peer: Peer, link: &Link) -> bool {
         let asker = self.askers.get(&peer).zip(link.upgrade());
         asker.is_some_and(|(held, link)| held.same_channel(&link))
@@ -188,7 +187,7 @@ impl Shell {
     pub(super) fn answer(&mut self, peer: Peer, outgoing: Outgoing) {
         let Some(answers) = self.askers.get(&peer) else { return };
         if answers.try_send(outgoing).is_err() {
-            // It does not read: its link ends with its queue, and the exchange forgets it.
+            // The asker does not read. Dropping its queue ends the link, and the exchange forgets it.
             self.askers.remove(&peer);
             let (inputs, event) = (self.inputs.clone(), Event::AskerGone { peer });
             self.tasks.spawn(async move {

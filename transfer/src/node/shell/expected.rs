@@ -1,5 +1,5 @@
-//! Clients that are named as holders: nobody can dial them, they come of themselves when the leader has told
-//! them who wants what they have, which may be after the worker was told of them.
+//! Clients that were named as holders. Clients cannot be dialled: they connect when the leader tells them who wants their blob,
+//! which may be after this node has learned of them.
 
 use allhands_common::net::access::Role;
 use allhands_common::wire::data::{Holder, Node};
@@ -8,10 +8,10 @@ use super::Shell;
 use crate::exchange::{Event, Peer};
 use crate::node::peers::is_client;
 
-/// Clients of one blob that are waited for, at most; those beyond are asked if they are there already.
+/// The most clients that are awaited for one blob. Further ones are asked only if they are already connected.
 const EXPECTED_MAX: usize = 16;
 
-/// By name, and whether they have all of the blob.
+/// The clients' names, and whether each has the whole blob.
 #[derive(Debug, Default)]
 pub(super) struct Expected(Vec<(String, bool)>);
 
@@ -43,7 +43,7 @@ impl Expected {
 }
 
 impl Shell {
-    /// Somebody has come. Whoever waits for a blob that this client is said to have can ask it.
+    /// Adds a newly connected client as a holder of the blobs for which it was expected.
     pub(super) fn came(&mut self, peer: Peer) {
         let Some(node) = self.peers.node(peer) else { return };
         let expect = |expected: &Expected| {
@@ -59,7 +59,7 @@ impl Shell {
         }
     }
 
-    /// Those who were waited for and are not there.
+    /// The expected clients that are not connected.
     pub(super) fn unreached(&self, expected: &Expected) -> Vec<Node> {
         let holders =
             expected.0.iter().map(|(name, _)| Node { role: Role::Client, name: name.clone() });

@@ -1,4 +1,4 @@
-//! What has happened, in the exchange's words.
+//! Translates the loop's inputs into events for the exchange.
 
 use std::sync::Arc;
 
@@ -20,7 +20,7 @@ use super::{Input, NewWant, Shell, Waiter};
 use crate::exchange::{Event, Known, Peer, Refused, Request, Ticket, Want, Wanted};
 use crate::store::{Found, StoreError};
 
-/// Manifests read for others at a time: each page is 1 MiB.
+/// The most manifest pages being read for askers at a time. Each has 1 MiB.
 const MANIFESTS_READ_MAX: usize = 16;
 
 impl Shell {
@@ -48,7 +48,7 @@ impl Shell {
             }
             Input::Disconnected(peer) => {
                 self.peers.disconnected(peer);
-                // Its link had no time to say that it has ended.
+                // The link's task was aborted before it could report its end.
                 if self.askers.get(&peer).is_some_and(mpsc::Sender::is_closed) {
                     self.askers.remove(&peer);
                     self.tell(Event::AskerGone { peer });
@@ -66,7 +66,7 @@ impl Shell {
             Input::ChunkKept { request, blob, chunk, kept } => match kept {
                 Stored::Yes(()) => self.tell(Event::Stored { request, blob, chunk }),
                 Stored::Wrong => self.tell(Event::Wrong { request }),
-                // It has come late, and there is no room for what nobody waits for.
+                // A late answer: no room is reserved for a chunk that nobody waits for.
                 Stored::Failed(_) if self.blobs.get(&blob).is_none_or(|all| !all.needs(chunk)) => {
                     self.tell(Event::Refused { request, why: Refused::NotHere });
                 }
@@ -102,7 +102,7 @@ impl Shell {
                     Found::Absent if is_asked => self.tell(Event::Served { ticket, found: false }),
                     Found::Whole(_) | Found::Absent => {}
                     Found::Damaged => {
-                        // First: if it is fetched again anyway, whoever asked waits for it.
+                        // Report the damage first: if the chunk is refetched anyway, the asker is parked for it.
                         self.tell(Event::Damaged { blob, chunk });
                         if is_asked {
                             self.tell(Event::Served { ticket, found: false });
@@ -165,7 +165,7 @@ impl Shell {
         self.tell(Event::Want { want, wanted });
     }
 
-    /// The store has made room for what somebody wants, or has none.
+    /// Handles the store's answer to a reservation.
     fn reserved(&mut self, want: Want, blob: BlobId, reserved: Result<Opened, StoreError>) {
         let Some(awaited) = self.blobs.get_mut(&blob) else { return };
         match reserved {
@@ -186,7 +186,7 @@ impl Shell {
         }
     }
 
-    /// The manifest is right, so whoever waits for a blob of another length waits in vain.
+    /// Fails the waiters that expect another length than the verified manifest has.
     fn part_from_other_lengths(&mut self, blob: BlobId, bytes: u64) {
         let Some(awaited) = self.blobs.get_mut(&blob) else { return };
         let others = awaited.waiters.extract_if(.., |_, waiter| waiter.length != bytes);
@@ -221,7 +221,7 @@ impl Shell {
         peers
     }
 
-    /// Those whom a peer has named, as far as they are others.
+    /// The peers for holders that a peer has named, without this node.
     fn introduced(&mut self, holders: Vec<Holder>) -> Vec<Peer> {
         let others = holders.into_iter().filter(|holder| !self.is_us(holder));
         let others: Vec<_> = others.collect();
@@ -258,7 +258,7 @@ impl Shell {
 
     fn answered(&mut self, peer: Peer, answer: Answer) {
         match answer {
-            // The link's reader has made it [`Heard::Chunk`].
+            // The link's reader turns these into `Received::Chunk`.
             Answer::Chunk { request, bytes } => self.chunk_came(peer, request, vec![bytes.bytes]),
             Answer::Manifest { request, bytes, first, ids } => {
                 let Some(mut pending) = self.requests.take(peer, request) else { return };
@@ -268,7 +268,7 @@ impl Shell {
                 let blob = pending.blob;
                 let Some(awaited) = self.blobs.get_mut(&blob) else { return };
                 if awaited.waiters.values().all(|waiter| waiter.length != bytes) {
-                    // Either may be wrong, so that it is asked again: another who waits may say the same.
+                    // Either length may be wrong, so the peer stays a holder: a later waiter may agree with it.
                     if awaited.lengths.insert(peer, bytes).is_none()
                         && let Some(node) = self.peers.node(peer).cloned()
                     {
@@ -304,7 +304,7 @@ impl Shell {
                 let request = Request(request);
                 match self.peers_of(vec![(holder, false)]).first() {
                     Some((to, _)) => self.tell(Event::Redirected { request, to: *to }),
-                    // To us, or to somebody who is not there.
+                    // The target is this node, or a client that is not connected.
                     None => self.tell(Event::Refused { request, why: Refused::NotHere }),
                 }
             }
@@ -337,7 +337,7 @@ impl Shell {
             self.askers.insert(peer, answers.clone());
             return self.tell(Event::AskerCame { peer, reachable });
         }
-        // What a link says that was replaced, or that never said where its asker is, counts for nothing.
+        // Ignore a link that was replaced, or that did not start with `Here`.
         if self.askers.get(&peer).is_none_or(|held| !held.same_channel(answers)) {
             return;
         }
