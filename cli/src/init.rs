@@ -68,8 +68,8 @@ fn create(command: &Init) -> anyhow::Result<Made> {
         write_addresses(dir, &command.at)?;
     }
     let mut identities = Vec::new();
-    for name in names(coordinators, command.workers) {
-        identities.push(issuer.issue(name)?);
+    for (role, name) in names(coordinators, command.workers) {
+        identities.push(issuer.issue(role, name)?);
     }
     Ok(Made {
         cluster: issuer.cluster(),
@@ -90,7 +90,7 @@ fn add(command: &Init) -> anyhow::Result<Made> {
         let (role, name) = text
             .split_once(':')
             .with_context(|| format!("--add {text}: expected ROLE:NAME, as in worker:rack-7"))?;
-        identities.push(issuer.issue((role.parse()?, name.to_owned()))?);
+        identities.push(issuer.issue(role.parse()?, name.to_owned())?);
     }
     Ok(Made {
         cluster: issuer.cluster(),
@@ -164,7 +164,7 @@ impl<'a> Issuer<'a> {
         self.authority.cluster().to_string()
     }
 
-    fn issue(&self, (role, name): (Role, String)) -> anyhow::Result<IdentityView> {
+    fn issue(&self, role: Role, name: String) -> anyhow::Result<IdentityView> {
         let path = self.dir.join(&name);
         ensure!(
             !path.exists(),
@@ -212,7 +212,7 @@ impl<'a> Issuer<'a> {
         }
         for (role, name) in names {
             if !self.dir.join(&name).exists() {
-                self.issue((role, name))?;
+                self.issue(role, name)?;
             }
         }
         Ok(())

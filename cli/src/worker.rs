@@ -80,7 +80,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
         };
         let (ask, looks) = mpsc::channel(1);
         tokio::spawn(service::tell_of_worker(ask));
-        let config = config(&command, scratch.path(), (blobs, plane), looks)?;
+        let config = config(&command, scratch.path(), blobs, plane, looks)?;
         tracing::info!(worker = %config.agent.worker, name = config.agent.name, "starts");
         tokio::spawn(renewal::keep(identity.clone(), places.clone()));
         let endpoint = Endpoint::bind_to_dial(identity, &places)?;
@@ -92,7 +92,8 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
 fn config(
     command: &Worker,
     scratch: &Path,
-    (blobs, plane): (Blobs, Plane),
+    blobs: Blobs,
+    plane: Plane,
     looks: mpsc::Receiver<oneshot::Sender<Standing>>,
 ) -> anyhow::Result<Config> {
     let boot = BootId(random::bytes().context("the system gives no random bytes")?);

@@ -36,7 +36,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 pub use self::error::FetchError;
-use self::shell::{Input, NewWant, Shell};
+use self::shell::{Handles, Input, NewWant, Shell};
 use self::traffic::Counter;
 pub use self::traffic::Traffic;
 use crate::exchange::{Config, Want};
@@ -164,12 +164,9 @@ impl Transfer {
         let (reports, reported) = mpsc::channel(REPORTS_MAX);
         let stop = CancellationToken::new();
         let (numbers, counter) = (Numbers::default(), Counter::default());
-        let shell = Shell::new(
-            (endpoint, options),
-            (Arc::clone(&store), gives),
-            (inputs.clone(), reports),
-            (numbers.clone(), counter.clone()),
-        );
+        let handles =
+            Handles { inputs: inputs.clone(), numbers: numbers.clone(), counter: counter.clone() };
+        let shell = Shell::new(endpoint, options, Arc::clone(&store), gives, reports, handles);
         tokio::spawn(shell.run(queue, stop.clone()));
         let guard = Arc::new(stop.drop_guard());
         (Self { inputs, store: Shared(store), numbers, counter, _stop: guard }, reported)

@@ -133,7 +133,8 @@ pub(super) fn run(
     row: u32,
     identity: Identity,
     given: &Outcomes,
-    (out, names): (&mut Vec<u8>, &mut Vec<u8>),
+    out: &mut Vec<u8>,
+    names: &mut Vec<u8>,
 ) -> Ended {
     out.clear();
     names.clear();
@@ -155,18 +156,19 @@ pub(super) fn run(
                 || panics::catch(|| call(codec, &strings[..arity], out)),
                 is_refused,
             )??,
-            _ => run_filled(call, (codec, stand_ins), &strings[..arity], given, out)?,
+            _ => run_filled(call, codec, stand_ins, &strings[..arity], given, out)?,
         };
         functions.value_of(codec, status, out)
     });
-    conclude(functions, segment.codec(), identity, (answer, named), (out, names))
+    conclude(functions, segment.codec(), identity, answer, named, out, names)
 }
 
 /// Calls a function that has stand-ins among its arguments. Not inlined, to keep the common path short.
 #[inline(never)]
 fn run_filled(
     call: CallFn,
-    (codec, stand_ins): (Codec, u8),
+    codec: Codec,
+    stand_ins: u8,
     strings: &[&[u8]],
     given: &Outcomes,
     out: &mut Vec<u8>,
@@ -216,8 +218,10 @@ pub(super) fn conclude(
     functions: &Functions,
     codec: u8,
     identity: Identity,
-    (answer, named): (Result<CallStatus, Cause>, Vec<Named>),
-    (out, names): (&mut Vec<u8>, &mut Vec<u8>),
+    answer: Result<CallStatus, Cause>,
+    named: Vec<Named>,
+    out: &mut Vec<u8>,
+    names: &mut Vec<u8>,
 ) -> Ended {
     let arrays = mention::take();
     // The common case. `answer` is large, so inspecting it in place is faster than moving it.

@@ -60,26 +60,29 @@ pub(super) fn begin(
     current: &Current,
     call: Call<'_>,
     executor: &Arc<Executor>,
-    (out, names): (&mut Vec<u8>, &mut Vec<u8>),
+    out: &mut Vec<u8>,
+    names: &mut Vec<u8>,
 ) -> Option<Ended> {
     let codec = call.codec;
     // Arrays that an earlier task serialized are not part of this result.
     drop(mention::take());
     match FutureTask::new(current, call, executor) {
-        Ok(future) => Box::new(future).drive(current, (out, names)),
-        Err(cause) => Some(conclude(current, codec, (Err(cause), Vec::new()), (out, names))),
+        Ok(future) => Box::new(future).drive(current, out, names),
+        Err(cause) => Some(conclude(current, codec, Err(cause), Vec::new(), out, names)),
     }
 }
 
 fn conclude(
     current: &Current,
     codec: Codec,
-    answer: (Result<CallStatus, Cause>, Vec<Named>),
-    (out, names): (&mut Vec<u8>, &mut Vec<u8>),
+    answer: Result<CallStatus, Cause>,
+    named: Vec<Named>,
+    out: &mut Vec<u8>,
+    names: &mut Vec<u8>,
 ) -> Ended {
     let load = &current.active().load;
     names.clear();
-    call::conclude(load.functions(), codec.byte(), load.identity(), answer, (out, names))
+    call::conclude(load.functions(), codec.byte(), load.identity(), answer, named, out, names)
 }
 
 impl FutureTask {
@@ -127,25 +130,27 @@ impl FutureTask {
     pub(super) fn go_on(
         self: Box<Self>,
         current: &Current,
-        io: (&mut Vec<u8>, &mut Vec<u8>),
+        out: &mut Vec<u8>,
+        names: &mut Vec<u8>,
     ) -> Option<Ended> {
         // A cancelled task finds out at its await point.
         _ = current.resume(&self.seat.executor, current.lane(), self.pause);
-        self.drive(current, io)
+        self.drive(current, out, names)
     }
 
     /// Polls the future until it ends or is suspended.
     fn drive(
         mut self: Box<Self>,
         current: &Current,
-        (out, names): (&mut Vec<u8>, &mut Vec<u8>),
+        out: &mut Vec<u8>,
+        names: &mut Vec<u8>,
     ) -> Option<Ended> {
         let codec = self.codec;
         self.seat.hold();
         let mut was_told = false;
         loop {
-            if let Some(answer) = self.poll(current, out) {
-                return Some(conclude(current, codec, answer, (out, names)));
+            if let Some((answer, named)) = self.poll(current, out) {
+                return Some(conclude(current, codec, answer, named, out, names));
             }
             let on = current.awaits(&self.seat.executor);
             if on.is_empty() {
@@ -164,8 +169,8 @@ impl FutureTask {
                 (self, was_told) = (future, true);
                 continue;
             }
-            let answer = (Err(future.end(why)), Vec::new());
-            return Some(conclude(current, codec, answer, (out, names)));
+            let answer = Err(future.end(why));
+            return Some(conclude(current, codec, answer, Vec::new(), out, names));
         }
     }
 

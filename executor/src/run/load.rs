@@ -275,19 +275,18 @@ impl Load {
                     row,
                     self.identity,
                     &self.given,
-                    (&mut *out, &mut names),
+                    out,
+                    &mut names,
                 ),
-                Some(call) => {
-                    match futures::begin(current, call, executor, (&mut *out, &mut names)) {
-                        Some(ended) => ended,
-                        None => return Worked::Waited,
-                    }
-                }
+                Some(call) => match futures::begin(current, call, executor, out, &mut names) {
+                    Some(ended) => ended,
+                    None => return Worked::Waited,
+                },
             };
             let run_us = started.map_or(0, |started| started.elapsed().as_micros() as u64);
             let codec = segment.codec();
             if current.has_waited() {
-                self.end_late(current, codec, ended, (&mut *out, &names), executor);
+                self.end_late(current, codec, ended, out, &names, executor);
                 return Worked::Waited;
             }
             executor.asked.forget(current.begun());
@@ -318,7 +317,8 @@ impl Load {
         current: &Current,
         codec: u8,
         Ended { tag, named }: Ended,
-        (out, names): (&mut Vec<u8>, &[u8]),
+        out: &mut Vec<u8>,
+        names: &[u8],
         executor: &Executor,
     ) {
         let task = current.begun();
@@ -334,10 +334,10 @@ impl Load {
     pub(super) fn go_on(&self, mut future: Box<FutureTask>, lane: u32, executor: &Executor) -> u32 {
         context::set(&self.batch.context, self.batch.id);
         said::want(self.says_errors());
-        let (codec, (mut out, mut names)) = (future.codec(), (Vec::new(), Vec::new()));
+        let (codec, mut out, mut names) = (future.codec(), Vec::new(), Vec::new());
         let current = future.enter(lane);
-        if let Some(ended) = future.go_on(&current, (&mut out, &mut names)) {
-            self.end_late(&current, codec, ended, (&mut out, &names), executor);
+        if let Some(ended) = future.go_on(&current, &mut out, &mut names) {
+            self.end_late(&current, codec, ended, &mut out, &names, executor);
         }
         tasks::leave();
         executor.cell.rest(current.lane());

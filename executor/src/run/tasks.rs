@@ -475,7 +475,7 @@ impl Current {
         let (task, lane) = (self.begun(), self.lane.get());
         let pause = self.pause(executor, wake)?;
         let on = self.names_of(executor, on);
-        if executor.set_aside(&self.active, lane, self.waited.get(), (task, on)).is_err() {
+        if executor.set_aside(&self.active, lane, self.waited.get(), task, on).is_err() {
             executor.asked.unpark(task);
             return Err(NotHere::NoThread);
         }

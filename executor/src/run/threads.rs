@@ -293,11 +293,12 @@ impl Executor {
         active: &Arc<ActiveLoad>,
         lane: u32,
         had_left: bool,
-        (task, on): (Begun, Vec<Awaited>),
+        task: Begun,
+        on: Vec<Awaited>,
     ) -> io::Result<()> {
         self.read_apart()?;
         self.lanes.suspend(active, lane, || self.hire(), || self.rest(active, lane, had_left))?;
-        self.say_blocked(active, had_left, (task, on));
+        self.say_blocked(active, had_left, task, on);
         Ok(())
     }
 
@@ -307,12 +308,13 @@ impl Executor {
         active: &Arc<ActiveLoad>,
         lane: u32,
         had_left: bool,
-        (task, on): (Begun, Vec<Awaited>),
+        task: Begun,
+        on: Vec<Awaited>,
     ) -> io::Result<()> {
         self.read_apart()?;
         self.rest(active, lane, had_left);
         self.lanes.close(active);
-        self.say_blocked(active, had_left, (task, on));
+        self.say_blocked(active, had_left, task, on);
         Ok(())
     }
 
@@ -324,7 +326,7 @@ impl Executor {
         }
     }
 
-    fn say_blocked(&self, active: &ActiveLoad, had_left: bool, (task, on): (Begun, Vec<Awaited>)) {
+    fn say_blocked(&self, active: &ActiveLoad, had_left: bool, task: Begun, on: Vec<Awaited>) {
         if had_left {
             self.outcomes.say(FromExecutor::Blocked { task, on, run_us: None });
             return;

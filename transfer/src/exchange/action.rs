@@ -9,11 +9,7 @@ use super::{Peer, Request, Ticket, Unfetched, Want};
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     /// Ask `peer` for a blob's manifest, page by page; verify it and keep it.
-    AskManifest {
-        peer: Peer,
-        request: Request,
-        blob: BlobId,
-    },
+    AskManifest { peer: Peer, request: Request, blob: BlobId },
     /// Reserve and pin space for the wanted part of a blob whose manifest is here; then
     /// [`Event::Reserved`](super::Event::Reserved).
     Reserve { want: Want },
@@ -27,10 +23,7 @@ pub enum Action {
         failed: Vec<Peer>,
     },
     /// Tell `peer` that an answer is not needed any more.
-    Cancel {
-        peer: Peer,
-        request: Request,
-    },
+    Cancel { peer: Peer, request: Request },
     /// Subscribe to the chunks that `peer` has of a blob, now and later.
     Follow { peer: Peer, blob: BlobId },
     /// End that subscription.
@@ -40,10 +33,7 @@ pub enum Action {
     /// `peer` sent wrong bytes; it is not asked for this blob again. For the log and for the leader.
     Report { peer: Peer, blob: BlobId },
     /// A want has been met, or has failed.
-    Finish {
-        want: Want,
-        result: Result<(), Unfetched>,
-    },
+    Finish { want: Want, result: Result<(), Unfetched> },
 
     /// Read a chunk and send it; then [`Event::Served`](super::Event::Served).
     Serve {
@@ -53,15 +43,9 @@ pub enum Action {
         chunk: u32,
     },
     /// Answer that `to` has the chunk.
-    Redirect {
-        ticket: Ticket,
-        to: Peer,
-    },
+    Redirect { ticket: Ticket, to: Peer },
     /// Answer that the chunk will not be sent.
-    Refuse {
-        ticket: Ticket,
-        why: super::Refused,
-    },
+    Refuse { ticket: Ticket, why: super::Refused },
     /// Find out which chunks of a blob are here; then [`Event::Present`](super::Event::Present).
     LookUp {
         blob: BlobId,

@@ -21,10 +21,7 @@ pub enum Event {
     Tick,
 
     /// A local caller wants chunks.
-    Want {
-        want: Want,
-        wanted: Wanted,
-    },
+    Want { want: Want, wanted: Wanted },
     /// The caller has given up its want.
     Unwant { want: Want },
     /// The leader knows more holders of a blob that may be being fetched.
@@ -34,9 +31,7 @@ pub enum Event {
         holders: Vec<(Peer, bool)>,
     },
     /// An answer has arrived in full, and is being verified and stored. That time does not count against its peer.
-    Came {
-        request: Request,
-    },
+    Came { request: Request },
     /// A manifest has been verified and stored.
     ManifestCame {
         request: Request,
@@ -51,27 +46,15 @@ pub enum Event {
         present: ChunkSet,
     },
     /// A chunk has been verified and stored.
-    Stored {
-        request: Request,
-        blob: BlobId,
-        chunk: u32,
-    },
+    Stored { request: Request, blob: BlobId, chunk: u32 },
     /// A stored chunk turned out to be damaged. Its waiters wait for it again.
     Damaged { blob: BlobId, chunk: u32 },
     /// An answer failed verification.
-    Wrong {
-        request: Request,
-    },
+    Wrong { request: Request },
     /// A holder redirected a request to another peer.
-    Redirected {
-        request: Request,
-        to: Peer,
-    },
+    Redirected { request: Request, to: Peer },
     /// A holder refused a request.
-    Refused {
-        request: Request,
-        why: Refused,
-    },
+    Refused { request: Request, why: Refused },
     /// The store cannot keep a blob. All its wants fail.
     StoreFailed { blob: BlobId },
     /// An advert: a holder lists chunks that it has, and other nodes that want the blob.

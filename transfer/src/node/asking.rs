@@ -67,7 +67,8 @@ pub(super) enum Unasked {
 
 /// Sends the requests from `asks` until the link ends, then reports why it ended.
 pub(super) async fn run(
-    (peer, link): (Peer, u64),
+    peer: Peer,
+    link: u64,
     way: Way,
     here: Vec<SocketAddr>,
     asks: mpsc::Receiver<Ask>,
@@ -103,7 +104,7 @@ async fn serve(
     sender.say(Ask::Here { addresses: here }).await?;
     tokio::select! {
         written = write(sender, asks) => written,
-        read = read((peer, number), receiver, &way.counter, inputs) => read,
+        read = read(peer, number, receiver, &way.counter, inputs) => read,
     }
 }
 
@@ -135,7 +136,8 @@ async fn write(mut sender: LinkSender<Ask>, mut asks: mpsc::Receiver<Ask>) -> Re
 }
 
 async fn read(
-    (peer, link): (Peer, u64),
+    peer: Peer,
+    link: u64,
     mut receiver: LinkReceiver<Answer>,
     counter: &Counter,
     inputs: &mpsc::Sender<Input>,

@@ -77,7 +77,8 @@ pub(super) async fn known(
 /// Joins the pieces of a chunk, verifies it and writes it.
 pub(super) async fn keep_chunk(
     store: Store,
-    (blob, chunk): (BlobId, u32),
+    blob: BlobId,
+    chunk: u32,
     id: ChunkId,
     pieces: Vec<Bytes>,
 ) -> Stored<()> {
@@ -105,7 +106,8 @@ pub(super) async fn reserve(
 pub(super) async fn keep_manifest(
     store: Store,
     blob: BlobId,
-    (bytes, ids): (u64, Vec<ChunkId>),
+    bytes: u64,
+    ids: Vec<ChunkId>,
 ) -> Stored<Fetched> {
     let kept = blocking(move || {
         let Ok(manifest) = Manifest::new(bytes, ids) else { return Ok(None) };

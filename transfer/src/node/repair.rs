@@ -44,14 +44,15 @@ impl Repairs {
 
 /// Fetches one chunk from `holder`, with retries, then reports that the repair has ended.
 pub(super) async fn run(
-    (blob, chunk): (BlobId, u32),
+    blob: BlobId,
+    chunk: u32,
     holder: Holder,
     store: Store,
     numbers: Numbers,
     inputs: mpsc::Sender<Input>,
 ) {
     for _ in 0..TRIES_MAX {
-        match fetch((blob, chunk), holder.clone(), store.clone(), &numbers, &inputs).await {
+        match fetch(blob, chunk, holder.clone(), store.clone(), &numbers, &inputs).await {
             Ok(()) => {
                 tracing::info!(%blob, chunk, "a damaged chunk was fetched again");
                 break;
@@ -68,7 +69,8 @@ pub(super) async fn run(
 }
 
 async fn fetch(
-    (blob, chunk): (BlobId, u32),
+    blob: BlobId,
+    chunk: u32,
     holder: Holder,
     store: Store,
     numbers: &Numbers,

@@ -123,6 +123,14 @@ impl Awaited {
     }
 }
 
+/// The state that the loop shares with every [`Transfer`](super::Transfer).
+#[derive(Debug)]
+pub(super) struct Handles {
+    pub(super) inputs: mpsc::Sender<Input>,
+    pub(super) numbers: Numbers,
+    pub(super) counter: Counter,
+}
+
 #[derive(Debug)]
 pub(super) struct Shell {
     endpoint: Endpoint,
@@ -156,11 +164,14 @@ pub(super) struct Shell {
 
 impl Shell {
     pub(super) fn new(
-        (endpoint, options): (Endpoint, Options),
-        (store, gives): (Store, Store),
-        (inputs, reports): (mpsc::Sender<Input>, mpsc::Sender<Report>),
-        (numbers, counter): (Numbers, Counter),
+        endpoint: Endpoint,
+        options: Options,
+        store: Store,
+        gives: Store,
+        reports: mpsc::Sender<Report>,
+        handles: Handles,
     ) -> Self {
+        let Handles { inputs, numbers, counter } = handles;
         Self {
             exchange: Exchange::new(options.config.clone()),
             endpoint,

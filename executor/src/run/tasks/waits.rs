@@ -36,7 +36,7 @@ impl Blocked {
         let pause = current.pause(executor, wake)?;
         let (task, lane) = (current.begun(), current.lane.get());
         let on = current.names_of(executor, on);
-        let suspended = executor.suspend(&current.active, lane, current.waited.get(), (task, on));
+        let suspended = executor.suspend(&current.active, lane, current.waited.get(), task, on);
         if suspended.is_err() {
             executor.asked.unpark(task);
             return Err(NotHere::NoThread);

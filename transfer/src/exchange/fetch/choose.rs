@@ -21,6 +21,12 @@ enum Pick {
     Nobody,
 }
 
+/// The blob, and the piece of it, that a new request asks for.
+struct Target {
+    id: BlobId,
+    part: Part,
+}
+
 impl Fetcher {
     pub(super) fn ask_for(
         &mut self,
@@ -62,7 +68,7 @@ impl Fetcher {
         match pick.map(|(peer, _)| *peer) {
             Some(peer) if load(&self.loads, peer) < config.peer_chunks_max => {
                 let history = core::mem::take(&mut blob.manifest);
-                self.ask(config, now, (id, Part::Manifest), peer, history, out);
+                self.ask(config, now, Target { id, part: Part::Manifest }, peer, history, out);
             }
             Some(_) => {}
             None if !blob.holders.is_empty() => next_round(config, now, &mut blob.manifest),
@@ -83,7 +89,14 @@ impl Fetcher {
                         return;
                     }
                     let history = blob.again.remove(&chunk).unwrap_or_default();
-                    self.ask(config, now, (id, Part::Chunk(chunk)), peer, history, out);
+                    self.ask(
+                        config,
+                        now,
+                        Target { id, part: Part::Chunk(chunk) },
+                        peer,
+                        history,
+                        out,
+                    );
                 }
                 Pick::AllFailed => {
                     if let Some(history) = blob.again.get_mut(&chunk) {
@@ -113,7 +126,7 @@ impl Fetcher {
             let (Some((_, peer)), Some(ChunkRange { start: chunk, .. })) = (idle, chunk) else {
                 return;
             };
-            self.ask_first(config, now, (id, chunk), peer, out);
+            self.ask_first(config, now, id, chunk, peer, out);
         }
     }
 
@@ -135,7 +148,7 @@ impl Fetcher {
                 })
                 .min();
             let Some((_, peer, chunk)) = next else { return };
-            self.ask_first(config, now, (id, chunk), peer, out);
+            self.ask_first(config, now, id, chunk, peer, out);
         }
     }
 
@@ -143,21 +156,29 @@ impl Fetcher {
         &mut self,
         config: &Config,
         now: Instant,
-        (id, chunk): (BlobId, u32),
+        id: BlobId,
+        chunk: u32,
         peer: Peer,
         out: &mut Vec<Action>,
     ) {
         if let Some(blob) = self.blobs.get_mut(&id) {
             blob.open.remove(one(chunk));
         }
-        self.ask(config, now, (id, Part::Chunk(chunk)), peer, History::default(), out);
+        self.ask(
+            config,
+            now,
+            Target { id, part: Part::Chunk(chunk) },
+            peer,
+            History::default(),
+            out,
+        );
     }
 
     fn ask(
         &mut self,
         config: &Config,
         now: Instant,
-        (id, part): (BlobId, Part),
+        Target { id, part }: Target,
         peer: Peer,
         history: History,
         out: &mut Vec<Action>,

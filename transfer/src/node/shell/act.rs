@@ -159,7 +159,7 @@ impl Shell {
             let (endpoint, counter) = (self.endpoint.clone(), self.counter.clone());
             let way = Way { endpoint, node, addresses, connection, counter };
             let (here, inputs) = (self.options.addresses.clone(), self.inputs.clone());
-            let task = self.tasks.spawn(asking::run((peer, link), way, here, queue, inputs));
+            let task = self.tasks.spawn(asking::run(peer, link, way, here, queue, inputs));
             self.asking.insert(peer, Asking { link, asks, task });
         }
         let Some(asking) = self.asking.get(&peer) else { return false };

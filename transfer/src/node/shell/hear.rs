@@ -207,7 +207,7 @@ impl Shell {
         if self.repairs.begin(blob, chunk) {
             let (store, inputs) = (Arc::clone(&self.store.0), self.inputs.clone());
             let numbers = self.numbers.clone();
-            self.tasks.spawn(repair::run((blob, chunk), holder, store, numbers, inputs));
+            self.tasks.spawn(repair::run(blob, chunk, holder, store, numbers, inputs));
         }
     }
 
@@ -250,7 +250,7 @@ impl Shell {
         self.tell(Event::Came { request });
         let (store, inputs) = (Arc::clone(&self.store.0), self.inputs.clone());
         self.tasks.spawn(async move {
-            let kept = jobs::keep_chunk(store, (blob, chunk), id, pieces).await;
+            let kept = jobs::keep_chunk(store, blob, chunk, id, pieces).await;
             // A loop that has ended has no use for it.
             let _ = inputs.send(Input::ChunkKept { request, blob, chunk, kept }).await;
         });
@@ -289,7 +289,7 @@ impl Shell {
                         self.tell(Event::Came { request: Request(request) });
                         let (store, inputs) = (Arc::clone(&self.store.0), self.inputs.clone());
                         self.tasks.spawn(async move {
-                            let kept = jobs::keep_manifest(store, blob, (bytes, ids)).await;
+                            let kept = jobs::keep_manifest(store, blob, bytes, ids).await;
                             let request = Request(request);
                             // A loop that has ended has no use for it.
                             let _ = inputs.send(Input::ManifestKept { request, blob, kept }).await;
