@@ -21,7 +21,7 @@ mod member;
 mod resource;
 mod trust;
 
-use file::InFile;
+use file::ConfigFile;
 pub(crate) use member::{Member, Recover, SafeToStop};
 pub(crate) use resource::Resource;
 pub(crate) use trust::{
@@ -227,7 +227,7 @@ pub(crate) struct Coordinator {
     #[arg(long, value_name = "FILE", requires = "http_cert")]
     pub(crate) http_key: Option<PathBuf>,
     #[command(flatten)]
-    _file: InFile,
+    _file: ConfigFile,
     #[command(flatten)]
     pub(crate) tether: Tether,
 }
@@ -278,7 +278,7 @@ pub(crate) struct Worker {
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = resource::time)]
     pub(crate) leave_after: Duration,
     #[command(flatten)]
-    _file: InFile,
+    _file: ConfigFile,
     #[command(flatten)]
     pub(crate) tether: Tether,
 }

@@ -124,7 +124,7 @@ async fn serve(
     let announced = async {
         let address = coordinator.address();
         output::line(format_args!("coordinator {} is ready at {address}", config.id))?;
-        tokio::spawn(service::tell_of_coordinator(coordinator.observer()));
+        tokio::spawn(service::report_coordinator(coordinator.observer()));
         tokio::try_join!(announce_admission(&config, &coordinator), async {
             Ok(coordinator.admitted().await?)
         })?;

@@ -16,78 +16,78 @@ use tokio::runtime::Builder;
 use tokio::time::{Instant, sleep};
 
 use crate::args::Dev;
+use crate::invocation::Invocation;
 use crate::operator::Operator;
-use crate::own::Own;
 use crate::{output, shutdown};
 
-mod family;
-mod home;
+mod dev_dir;
 mod ports;
+mod supervisor;
 
-use family::Family;
-use home::Home;
+use dev_dir::DevDir;
+use supervisor::Supervisor;
 
 /// How long the cluster may take until a leader is elected and the workers are registered.
 const READY_DEADLINE: Duration = Duration::from_secs(30);
 
 /// The polling interval while waiting for the workers.
-const LOOK: Duration = Duration::from_millis(50);
+const POLL: Duration = Duration::from_millis(50);
 
 /// Runs on the main thread only, because children are killed when the thread that started them ends.
-pub(crate) fn run(command: &Dev, own: &Own) -> anyhow::Result<()> {
+pub(crate) fn run(command: &Dev, invocation: &Invocation) -> anyhow::Result<()> {
     command.tether.tie()?;
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let shutdown = shutdown::on_signals()?;
-        let home = Home::open(command)?;
-        let mut family = Family::new(own.clone())?;
-        let served = serve(&home, &mut family, shutdown).await;
-        family.end().await;
-        home.leave();
+        let dev_dir = DevDir::open(command)?;
+        let mut supervisor = Supervisor::new(invocation.clone())?;
+        let served = serve(&dev_dir, &mut supervisor, shutdown).await;
+        supervisor.end().await;
+        dev_dir.leave();
         served
     })
 }
 
 async fn serve(
-    home: &Home,
-    family: &mut Family,
+    dev_dir: &DevDir,
+    supervisor: &mut Supervisor,
     shutdown: impl Future<Output = ()>,
 ) -> anyhow::Result<()> {
-    for part in home.parts() {
-        family.start(part)?;
+    for daemon in dev_dir.daemons() {
+        supervisor.start(daemon)?;
     }
-    home.publish(family)?;
+    dev_dir.publish(supervisor)?;
     let mut shutdown = std::pin::pin!(shutdown);
     let leader = tokio::select! {
         () = &mut shutdown => return Ok(()),
-        ready = ready(home, family) => ready?,
+        ready = ready(dev_dir, supervisor) => ready?,
     };
-    for member in family.members() {
-        output::say(member);
+    for process in supervisor.processes() {
+        output::say(process);
     }
-    home.links().for_each(output::say);
+    dev_dir.links().for_each(output::say);
     output::say(format_args!(
         "ready: coordinator {leader} leads. In another terminal, for programs and for `allhands status`:"
     ));
-    output::line(format_args!("export ALLHANDS_CLUSTER={}", output::quoted(home.dir())))?;
+    output::line(format_args!("export ALLHANDS_CLUSTER={}", output::quoted(dev_dir.dir())))?;
     loop {
         tokio::select! {
             () = &mut shutdown => return Ok(()),
-            ended = family.next_end() => output::say(ended),
+            ended = supervisor.next_end() => output::say(ended),
         }
     }
 }
 
-async fn ready(home: &Home, family: &mut Family) -> anyhow::Result<CoordinatorId> {
+async fn ready(dev_dir: &DevDir, supervisor: &mut Supervisor) -> anyhow::Result<CoordinatorId> {
     let identity =
-        Identity::load(&home.dir().join(ADMIN)).context("the identity cannot be used")?;
-    let coordinators = place::resolve(&home.addresses().join(","))?;
+        Identity::load(&dev_dir.dir().join(ADMIN)).context("the identity cannot be used")?;
+    let coordinators = place::resolve(&dev_dir.addresses().join(","))?;
     let operator = Operator::new(identity, coordinators, READY_DEADLINE)?;
-    let names: BTreeSet<String> = home.worker_names().collect();
+    let names: BTreeSet<String> = dev_dir.worker_names().collect();
     let leader = tokio::select! {
         up = up(&operator, &names) => {
-            up.with_context(|| format!("the cluster is not ready; see {}", home.logs().display()))?
+            up.with_context(|| format!("the cluster is not ready; see {}", dev_dir.logs().display()))?
         }
-        ended = family.next_end() => bail!("{ended}\n{}", ended.last_words()),
+        ended = supervisor.next_end() => bail!("{ended}\n{}", ended.log_tail()),
     };
     operator.close().await;
     Ok(leader)
@@ -112,6 +112,6 @@ async fn up(operator: &Operator, workers: &BTreeSet<String>) -> anyhow::Result<C
                 missing.join(" and ")
             );
         }
-        sleep(LOOK).await;
+        sleep(POLL).await;
     }
 }

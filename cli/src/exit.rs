@@ -26,7 +26,7 @@ const NOT_SAFE: u8 = 5;
 pub(crate) const INTERRUPTED: u8 = 130;
 
 /// Prints a usage error, or the requested help.
-pub(crate) fn misunderstood(error: &clap::Error) -> ExitCode {
+pub(crate) fn usage_error(error: &clap::Error) -> ExitCode {
     // A failure to print cannot be reported.
     let _ = error.print();
     ExitCode::from(if error.use_stderr() { USAGE } else { 0 })

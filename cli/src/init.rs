@@ -25,7 +25,7 @@ pub(crate) fn run(command: &Init) -> anyhow::Result<()> {
 
 /// The output of `allhands init`.
 #[derive(Debug, Serialize)]
-struct Made {
+struct InitReport {
     cluster: String,
     dir: PathBuf,
     addresses: Vec<String>,
@@ -48,7 +48,7 @@ fn as_word<S: serde::Serializer>(role: &Role, to: S) -> Result<S::Ok, S::Error> 
     to.serialize_str(role.as_str())
 }
 
-fn create(command: &Init) -> anyhow::Result<Made> {
+fn create(command: &Init) -> anyhow::Result<InitReport> {
     let dir = &command.dir;
     ensure!(
         is_vacant(dir)?,
@@ -71,7 +71,7 @@ fn create(command: &Init) -> anyhow::Result<Made> {
     for (role, name) in names(coordinators, command.workers) {
         identities.push(issuer.issue(role, name)?);
     }
-    Ok(Made {
+    Ok(InitReport {
         cluster: issuer.cluster(),
         dir: dir.clone(),
         addresses: command.at.clone(),
@@ -81,7 +81,7 @@ fn create(command: &Init) -> anyhow::Result<Made> {
     })
 }
 
-fn add(command: &Init) -> anyhow::Result<Made> {
+fn add(command: &Init) -> anyhow::Result<InitReport> {
     let issuer = Issuer::load(&command.dir, command.days)?;
     let mut identities = Vec::new();
     let is_issuer = |text: &&String| *text == ISSUER;
@@ -92,7 +92,7 @@ fn add(command: &Init) -> anyhow::Result<Made> {
             .with_context(|| format!("--add {text}: expected ROLE:NAME, as in worker:rack-7"))?;
         identities.push(issuer.issue(role.parse()?, name.to_owned())?);
     }
-    Ok(Made {
+    Ok(InitReport {
         cluster: issuer.cluster(),
         dir: command.dir.clone(),
         addresses: Vec::new(),
@@ -175,7 +175,7 @@ impl<'a> Issuer<'a> {
         let files = self.authority.issue(role, &name, self.validity, path.clone())?;
         files.save().with_context(|| format!("{} cannot be written", path.display()))?;
         if role == Role::Coordinator {
-            self.equip(&path)?;
+            self.install_issuer(&path)?;
         }
         Ok(IdentityView { role, name, path })
     }
@@ -186,14 +186,14 @@ impl<'a> Issuer<'a> {
         for entry in std::fs::read_dir(self.dir)? {
             let path = entry?.path();
             if Identity::load(&path).is_ok_and(|one| one.own().role == Role::Coordinator) {
-                self.equip(&path)?;
+                self.install_issuer(&path)?;
             }
         }
         Ok(())
     }
 
     /// Copies the issuer's files, if the cluster has them, into a coordinator's folder.
-    fn equip(&self, coordinator: &Path) -> anyhow::Result<()> {
+    fn install_issuer(&self, coordinator: &Path) -> anyhow::Result<()> {
         for file in issuing::FILES.map(|name| self.dir.join(name)).iter().filter(|one| one.exists())
         {
             let to = coordinator.join(file.file_name().unwrap_or_default());
@@ -224,7 +224,7 @@ fn validity(days: u32) -> Validity {
     Validity::days(SystemTime::now(), days)
 }
 
-impl Made {
+impl InitReport {
     fn of(&self, role: Role) -> impl Iterator<Item = &IdentityView> {
         self.identities.iter().filter(move |identity| identity.role == role)
     }
@@ -242,7 +242,7 @@ impl Made {
     }
 }
 
-impl Display for Made {
+impl Display for InitReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let dir = self.dir.display();
         if let Some(folder) = &self.issuer {

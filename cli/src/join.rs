@@ -40,15 +40,15 @@ pub(crate) fn identity(command: &Worker, mode: u32, host: &str) -> anyhow::Resul
             folder.display()
         )
     })?;
-    let named = named(command.name.as_deref().unwrap_or(host));
+    let named = identity_name(command.name.as_deref().unwrap_or(host));
     let newcomer = Newcomer { token, role: Role::Worker, name: named };
-    become_one(&newcomer, &command.coordinators.join(","), &folder, mode)?;
+    obtain_identity(&newcomer, &command.coordinators.join(","), &folder, mode)?;
     tracing::info!(identity = %folder.display(), "has got an identity for its token, which is used now");
     Ok(folder)
 }
 
 /// Turns a host name into a valid identity name.
-fn named(host: &str) -> String {
+fn identity_name(host: &str) -> String {
     let plain = |letter: char| if letter.is_ascii_alphanumeric() { letter } else { '-' };
     let name: String = host.chars().map(plain).take(NAME_BYTES_MAX).collect();
     name.trim_matches('-').to_ascii_lowercase()
@@ -63,7 +63,7 @@ pub(crate) fn run(command: &Join) -> anyhow::Result<()> {
     );
     // The token determines the name.
     let newcomer = Newcomer { token: *token, role: Role::Client, name: String::new() };
-    become_one(&newcomer, coordinators, &dir.join(CLIENT), directory::PRIVATE)?;
+    obtain_identity(&newcomer, coordinators, &dir.join(CLIENT), directory::PRIVATE)?;
     write_addresses(dir, std::slice::from_ref(coordinators))?;
     output::print(&Joined { dir: dir.canonicalize()? }, *json)
 }
@@ -82,7 +82,7 @@ impl Display for Joined {
 
 /// Gets an identity and saves it in `folder`. The parent directory is created first, because a failure after joining would
 /// waste the token. A newly created parent is removed again on failure.
-fn become_one(
+fn obtain_identity(
     newcomer: &Newcomer,
     coordinators: &str,
     folder: &Path,
@@ -150,7 +150,7 @@ pub(crate) fn script(
     let configuration = toml::Table::from_iter(flags).to_string();
     let variables = [
         ("archive", archive.unwrap_or_default()),
-        ("notice", spot.map_or("", asked)),
+        ("notice", spot.map_or("", spot_notice_command)),
         ("configuration", &configuration),
     ];
     let variables = variables.map(|(name, value)| format!("{name}={}\n", output::quote(value)));
@@ -158,7 +158,7 @@ pub(crate) fn script(
 }
 
 /// A shell command that succeeds once the cloud has announced the machine's termination.
-const fn asked(cloud: Spot) -> &'static str {
+const fn spot_notice_command(cloud: Spot) -> &'static str {
     match cloud {
         Spot::Aws => {
             "token=$(curl -sfX PUT -H X-aws-ec2-metadata-token-ttl-seconds:60 \
@@ -192,8 +192,8 @@ mod tests {
 
     #[test]
     fn a_machine_is_called_what_an_identity_can_be() {
-        assert_eq!(named("Rack-7.example.org"), "rack-7-example-org");
-        assert_eq!(named("_über_"), "ber");
-        assert_eq!(named(&"x".repeat(100)).len(), NAME_BYTES_MAX);
+        assert_eq!(identity_name("Rack-7.example.org"), "rack-7-example-org");
+        assert_eq!(identity_name("_über_"), "ber");
+        assert_eq!(identity_name(&"x".repeat(100)).len(), NAME_BYTES_MAX);
     }
 }

@@ -13,12 +13,12 @@ mod directory;
 mod exit;
 mod http;
 mod init;
+mod invocation;
 mod join;
+mod locate;
 mod log;
 mod operator;
 mod output;
-mod own;
-mod place;
 mod query;
 mod recover;
 mod service;
@@ -34,7 +34,7 @@ use allhands_common::wire::admin::{Answer, Question};
 use allhands_worker::helper;
 
 use crate::args::{Arguments, Command};
-use crate::own::Own;
+use crate::invocation::Invocation;
 
 /// Runs the command. `words` starts with the command's name; the rest must be the tail of this process's arguments.
 pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCode {
@@ -42,17 +42,17 @@ pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCo
     if words.get(1).is_some_and(|word| word == helper::SUBCOMMAND) {
         helper::executor_helper(words.into_iter().skip(2));
     }
-    let own = Own::of(&words);
+    let invocation = Invocation::of(&words);
     let arguments = match Arguments::read(words) {
         Ok(arguments) => arguments,
-        Err(error) => return exit::misunderstood(&error),
+        Err(error) => return exit::usage_error(&error),
     };
     log::start(arguments.log.as_deref(), arguments.command.is_daemon());
     exit::report(match arguments.command {
         Command::Init(command) => init::run(&command),
         Command::Coordinator(command) => coordinator::run(&command),
         Command::Worker(command) => worker::run(&command),
-        Command::Dev(command) => dev::run(&command, &own),
+        Command::Dev(command) => dev::run(&command, &invocation),
         Command::Status(command) => query::status(&command),
         Command::Jobs(command) => query::jobs(&command),
         Command::Job(command) => query::job(&command),

@@ -29,7 +29,7 @@ const ANSWER_DEADLINE: Duration = Duration::from_secs(5);
 const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
 
 /// How long closing the connections may take.
-const FAREWELL: Duration = Duration::from_millis(50);
+const CLOSE_DEADLINE: Duration = Duration::from_millis(50);
 
 /// The pause between rounds of questions.
 const PAUSE: Duration = Duration::from_millis(100);
@@ -132,7 +132,7 @@ impl Operator {
     /// Closes the connections, so that coordinators need not wait for a timeout.
     pub(crate) async fn close(&self) {
         // A dead coordinator never acknowledges.
-        let _ = timeout(FAREWELL, self.endpoint.close("all is said")).await;
+        let _ = timeout(CLOSE_DEADLINE, self.endpoint.close("all is said")).await;
     }
 
     /// The coordinators, as they were written.

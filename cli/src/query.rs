@@ -31,7 +31,7 @@ use blobs::BlobsView;
 use cache::{FunctionsView, GoneView, TotalsView};
 pub(crate) use dashboard::dashboard;
 use graph::Graph;
-use history::{OverView, Past, PastView};
+use history::{FinishedJobView, FinishedJobsView, JobHistory};
 use logs::LogsView;
 pub(crate) use member::{member, safe_to_stop};
 use record::Record;
@@ -43,7 +43,7 @@ use view::{DoneView, ExplanationView, JobView, JobsView, StatusView};
 const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
 
 pub(crate) fn status(query: &Query) -> anyhow::Result<()> {
-    asking(query, async |operator| {
+    with_operator(query, async |operator| {
         let Answer::Status(status) = operator.ask(&Question::Status).await? else {
             return Err(AskError::Unexpected.into());
         };
@@ -57,26 +57,28 @@ pub(crate) fn status(query: &Query) -> anyhow::Result<()> {
 }
 
 pub(crate) fn jobs(query: &Query) -> anyhow::Result<()> {
-    asking(query, async |operator| {
+    with_operator(query, async |operator| {
         let Answer::Jobs(jobs) = operator.ask(&Question::Jobs).await? else {
             return Err(AskError::Unexpected.into());
         };
-        output::print(&JobsView::new(jobs, OverView::fetch(operator).await), query.json)
+        output::print(&JobsView::new(jobs, FinishedJobsView::fetch(operator).await), query.json)
     })
 }
 
 pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
     let QueryJob { job, query, timeline, graph, logs, rows, trace } = asked;
     if let Some(file) = trace {
-        return asking(query, async |operator| history::write_trace(operator, *job, file).await);
+        return with_operator(query, async |operator| {
+            history::write_trace(operator, *job, file).await
+        });
     }
     if *logs {
-        return asking(query, async |operator| {
+        return with_operator(query, async |operator| {
             output::print(&LogsView::new(*job, said(operator, *job).await?), query.json)
         });
     }
     if *timeline || *graph {
-        return asking(query, async |operator| {
+        return with_operator(query, async |operator| {
             let record = Record::new(recorded(operator, *job).await?);
             match graph {
                 true => output::print(&Graph(&record), query.json),
@@ -84,9 +86,9 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
             }
         });
     }
-    asking(query, async |operator| match operator.ask(&Question::Job(*job)).await {
+    with_operator(query, async |operator| match operator.ask(&Question::Job(*job)).await {
         Err(error) => {
-            let mut view = PastView::new(&history::summary(operator, *job, error).await?);
+            let mut view = FinishedJobView::new(&history::summary(operator, *job, error).await?);
             if query.json {
                 view.add_record(Record::new(recorded(operator, *job).await?));
             }
@@ -108,9 +110,9 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
 async fn said(operator: &Operator, job: JobId) -> anyhow::Result<SaidView> {
     match operator.ask(&Question::Said(job)).await {
         Ok(Answer::Said(said)) => {
-            Ok(Past::of_several_leaders(operator, job).await.map_or(said, Past::said))
+            Ok(JobHistory::of_several_leaders(operator, job).await.map_or(said, JobHistory::said))
         }
-        Err(error) => Ok(Past::instead(operator, job, error).await?.said()),
+        Err(error) => Ok(JobHistory::instead(operator, job, error).await?.said()),
         _ => Err(AskError::Unexpected.into()),
     }
 }
@@ -123,7 +125,7 @@ async fn recorded(operator: &Operator, job: JobId) -> anyhow::Result<Page> {
         let page = match operator.ask(&Question::Record { job, from }).await {
             Ok(Answer::Record(page)) => page,
             Ok(_) => return Err(AskError::Unexpected.into()),
-            Err(error) => return Ok(Past::instead(operator, job, error).await?.page()),
+            Err(error) => return Ok(JobHistory::instead(operator, job, error).await?.page()),
         };
         let page = match all {
             None => *page,
@@ -132,14 +134,16 @@ async fn recorded(operator: &Operator, job: JobId) -> anyhow::Result<Page> {
         match page.next {
             Some(_) => all = Some(page),
             None => {
-                return Ok(Past::of_several_leaders(operator, job).await.map_or(page, Past::page));
+                return Ok(JobHistory::of_several_leaders(operator, job)
+                    .await
+                    .map_or(page, JobHistory::page));
             }
         }
     }
 }
 
 pub(crate) fn explain(QueryTask { task, query }: &QueryTask) -> anyhow::Result<()> {
-    asking(query, async |operator| match operator.ask(&Question::Explain(*task)).await? {
+    with_operator(query, async |operator| match operator.ask(&Question::Explain(*task)).await? {
         Answer::Explanation(lines) => {
             output::print(&ExplanationView::new(*task, lines), query.json)
         }
@@ -148,7 +152,7 @@ pub(crate) fn explain(QueryTask { task, query }: &QueryTask) -> anyhow::Result<(
 }
 
 pub(crate) fn blobs(query: &Query) -> anyhow::Result<()> {
-    asking(query, async |operator| match operator.ask(&Question::Blobs).await? {
+    with_operator(query, async |operator| match operator.ask(&Question::Blobs).await? {
         Answer::Blobs(blobs) => output::print(&BlobsView::new(blobs), query.json),
         _ => Err(AskError::Unexpected.into()),
     })
@@ -162,7 +166,7 @@ pub(crate) fn cache(asked: &Cache) -> anyhow::Result<()> {
     let (query, json) = (&of.query, of.query.json);
     let answer = match of.directory()? {
         Some(directory) => ask_directory(&directory, question)?,
-        None => asking(query, async |operator| {
+        None => with_operator(query, async |operator| {
             match operator.ask(&Question::Cache(question)).await? {
                 Answer::Cache(answer) => Ok(answer),
                 _ => Err(AskError::Unexpected.into()),
@@ -218,7 +222,7 @@ pub(crate) fn cancel(Cancel { target, group, query }: &Cancel) -> anyhow::Result
             )
         }
     };
-    asking(query, async |operator| match operator.ask(&question).await? {
+    with_operator(query, async |operator| match operator.ask(&question).await? {
         Answer::Done(done) => output::print(&DoneView { done }, query.json),
         _ => Err(AskError::Unexpected.into()),
     })
@@ -227,11 +231,11 @@ pub(crate) fn cancel(Cancel { target, group, query }: &Cancel) -> anyhow::Result
 /// One question to the cluster of a directory.
 pub(crate) fn ask(directory: &Path, question: &Question) -> anyhow::Result<Answer> {
     let query = Query::of_directory(directory);
-    asking(&query, async |operator| Ok(operator.ask(question).await?))
+    with_operator(&query, async |operator| Ok(operator.ask(question).await?))
 }
 
 /// Runs `work` with the cluster's operator.
-fn asking<T>(
+fn with_operator<T>(
     query: &Query,
     work: impl AsyncFnOnce(&Operator) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {

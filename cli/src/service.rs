@@ -16,7 +16,7 @@ const LOOK_MIN: Duration = Duration::from_millis(1);
 
 /// Reports a coordinator's state until it ends. It counts as ready even without a majority: the others may be started only
 /// after it is ready.
-pub(crate) async fn tell_of_coordinator(observer: Observer) {
+pub(crate) async fn report_coordinator(observer: Observer) {
     let look = || async {
         let (health, part) = (observer.health().await, observer.part());
         let status = match (health, part.leader) {
@@ -27,22 +27,22 @@ pub(crate) async fn tell_of_coordinator(observer: Observer) {
         };
         observer.is_turning().await.then_some((true, status))
     };
-    tell_of(look).await;
+    report(look).await;
 }
 
 /// Reports a worker's state, queried through `ask`, until it ends. It is ready once it has joined the cluster.
-pub(crate) async fn tell_of_worker(ask: mpsc::Sender<oneshot::Sender<Standing>>) {
+pub(crate) async fn report_worker(ask: mpsc::Sender<oneshot::Sender<Standing>>) {
     let look = || async {
         let (answer, standing) = oneshot::channel();
         ask.send(answer).await.ok()?;
         let standing = standing.await.ok()?;
         Some((standing.has_joined, standing.to_string()))
     };
-    tell_of(look).await;
+    report(look).await;
 }
 
 /// Polls `look` for readiness and a status text, and reports them, until it returns `None`.
-async fn tell_of<L: Future<Output = Option<(bool, String)>>>(look: impl Fn() -> L) {
+async fn report<L: Future<Output = Option<(bool, String)>>>(look: impl Fn() -> L) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;
     }
@@ -68,7 +68,7 @@ async fn tell_of<L: Future<Output = Option<(bool, String)>>>(look: impl Fn() -> 
 }
 
 /// Reports that the daemon is stopping.
-pub(crate) fn tell_of_end() {
+pub(crate) fn report_stopping() {
     tell(&[NotifyState::Stopping]);
 }
 

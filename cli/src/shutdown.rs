@@ -22,7 +22,7 @@ pub(crate) fn on_signals() -> io::Result<impl Future<Output = ()> + Send> {
             if said.send_replace(true) {
                 at_once();
             }
-            service::tell_of_end();
+            service::report_stopping();
         }
     });
     Ok(async move {

@@ -66,20 +66,20 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     // One loop, one thread: executors use the others.
     local::run(async move {
         let mut shutdown = pin!(shutdown::on_signals()?);
-        let way = tokio::select! {
-            way = bulk::way_to(&places) => way,
+        let local_ip = tokio::select! {
+            local_ip = bulk::local_ip_towards(&places) => local_ip,
             () = &mut shutdown => return Ok(()),
         };
         let (blobs, plane) = {
             let _inside = inside.enter();
-            let bulk = bulk::open(&command, &identity, way, scratch.path())
+            let bulk = bulk::open(&command, &identity, local_ip, scratch.path())
                 .context("chunks cannot be served")?;
             let store = bulk.store.clone();
             let (fetcher, plane) = fetch::start(bulk);
             (Blobs::of_worker(store, fetcher), plane)
         };
         let (ask, looks) = mpsc::channel(1);
-        tokio::spawn(service::tell_of_worker(ask));
+        tokio::spawn(service::report_worker(ask));
         let config = config(&command, scratch.path(), blobs, plane, looks)?;
         tracing::info!(worker = %config.agent.worker, name = config.agent.name, "starts");
         tokio::spawn(renewal::keep(identity.clone(), places.clone()));
@@ -104,7 +104,7 @@ fn config(
         resources: resources(command),
         platform: platform::of_this_machine(),
     };
-    let user = command.user.as_ref().map(numbers).transpose()?;
+    let user = command.user.as_ref().map(uid_and_gid).transpose()?;
     let stored = Stored {
         programs: command.dir.join("programs"),
         helper: helper(user.is_some())?,
@@ -138,7 +138,7 @@ fn helper(as_another: bool) -> anyhow::Result<PathBuf> {
 }
 
 /// A user's id and group.
-fn numbers(user: &User) -> anyhow::Result<(u32, u32)> {
+fn uid_and_gid(user: &User) -> anyhow::Result<(u32, u32)> {
     let name = match user {
         User::Numbers(id, group) => return Ok((*id, *group)),
         User::Name(name) => name,
@@ -187,8 +187,8 @@ mod tests {
 
     #[test]
     fn a_name_stands_for_a_user_and_its_group() {
-        assert_eq!(numbers(&User::Name("root".into())).unwrap(), (0, 0));
-        let error = numbers(&User::Name("no-such-user".into())).unwrap_err().to_string();
+        assert_eq!(uid_and_gid(&User::Name("root".into())).unwrap(), (0, 0));
+        let error = uid_and_gid(&User::Name("no-such-user".into())).unwrap_err().to_string();
         assert!(error.contains("no user no-such-user"), "{error}");
     }
 }

@@ -3,9 +3,9 @@
 //! * [`children`] are the calls of a `Parallel`; [`submit`] makes a single one.
 //! * `outcomes` delivers an outcome while the task waits for it; `prefetch` requests those that it will probably want next.
 
-mod ahead;
 pub mod children;
 mod outcomes;
+mod prefetch;
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -29,7 +29,7 @@ pub fn submit(called: Called, function: &'static dyn Function) -> Result<Arc<Slo
     wait_for_calls()?;
     let (batch, _) = tasks::submit(called)?;
     let slot = slot_of(batch, Some(function));
-    ahead::note(&slot);
+    prefetch::record(&slot);
     Ok(slot)
 }
 

@@ -65,7 +65,7 @@ struct Shared(Mutex<State>);
 struct State {
     writer: Writer,
     /// Running loads, in order; more than one only with several lanes.
-    loads: Vec<Collected>,
+    loads: Vec<LoadOutcomes>,
     /// Outcomes that are ready to be sent.
     ended: Vec<Outcomes>,
     ended_bytes: usize,
@@ -76,7 +76,7 @@ struct State {
 }
 
 /// Outcomes of one load.
-struct Collected {
+struct LoadOutcomes {
     sequence: u32,
     first: u32,
     builder: SegmentBuilder,
@@ -121,7 +121,7 @@ impl Collector {
     pub(super) fn begin(&self, sequence: u32, range: TaskRange, several_lanes: bool) {
         let clock = if several_lanes { Clock::Sum(0) } else { Clock::Since(Instant::now()) };
         let mut state = self.shared.lock();
-        state.loads.push(Collected::new(sequence, range.start, clock));
+        state.loads.push(LoadOutcomes::new(sequence, range.start, clock));
         if (range.len() > 1 || !state.ended.is_empty()) && !state.flushing {
             state.flushing = true;
             drop(state);
@@ -136,7 +136,7 @@ impl Collector {
             .loads
             .iter_mut()
             .filter(|load| load.sequence == sequence)
-            .for_each(Collected::take_up);
+            .for_each(LoadOutcomes::take_up);
     }
 
     /// Adds the outcome of task `index` of load `sequence`. `run_us` is used only with several lanes.
@@ -265,7 +265,7 @@ impl Shared {
     }
 }
 
-impl Collected {
+impl LoadOutcomes {
     fn new(sequence: u32, first: u32, clock: Clock) -> Self {
         let (builder, open) = (SegmentBuilder::new(0), TaskRange::default());
         Self {
@@ -427,7 +427,7 @@ mod tests {
     #[test]
     fn the_wait_behind_other_loads_is_no_run_time() {
         let now = Instant::now();
-        let mut load = Collected::new(0, 0, Clock::Since(now - Duration::from_secs(1)));
+        let mut load = LoadOutcomes::new(0, 0, Clock::Since(now - Duration::from_secs(1)));
         load.take_up();
         load.push(0, 1, Outcome { tag: 0, string: b"", names: b"", said: "" }, 0);
         assert!(u128::from(load.take(true).parts[0].run_us) <= now.elapsed().as_micros());

@@ -50,7 +50,7 @@ static ENTERED: AtomicBool = AtomicBool::new(false);
 /// Runs as an executor, and never returns, if a worker started this process as one. Otherwise does nothing. Functions are
 /// looked up in `program`.
 pub fn enter_if_executor(program: &'static dyn Program) {
-    enter(program, threads::run_apart);
+    enter(program, threads::run_on_new_thread);
 }
 
 /// Like [`enter_if_executor`], but tasks start on this thread unless a task is blocked on it. Interpreters allow some things
@@ -60,28 +60,28 @@ pub fn enter_on_this_thread(program: &'static dyn Program) {
 }
 
 fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Result<()>) {
-    let Some((worker, socket)) = announced() else {
+    let Some((worker, socket)) = parent_worker() else {
         return;
     };
     ENTERED.store(true, Ordering::Relaxed);
     if let Err(error) = watch::bind_to(worker) {
-        leave(BROKEN, &format!("an executor cannot bind its life to its worker: {error}"));
+        exit_with(BROKEN, &format!("an executor cannot bind its life to its worker: {error}"));
     }
     // Without this a crash in user code writes gigabytes of core somewhere.
     let none = Rlimit { current: Some(0), maximum: Some(0) };
     _ = rustix::process::setrlimit(Resource::Core, none);
-    die_first();
+    raise_oom_score();
     open_files::take_back();
     surroundings::install();
     program::set(program);
     match link::connect(&socket).and_then(|link| run(link, worker)) {
-        Ok(()) => leave(0, ""),
-        Err(error) => leave(BROKEN, &format!("an executor lost its worker: {error}")),
+        Ok(()) => exit_with(0, ""),
+        Err(error) => exit_with(BROKEN, &format!("an executor lost its worker: {error}")),
     }
 }
 
 /// Makes the kernel's OOM killer prefer this executor to its worker and to the program.
-fn die_first() {
+fn raise_oom_score() {
     const FILE: &str = "/proc/self/oom_score_adj";
     let own = std::fs::read_to_string(FILE).ok().and_then(|text| text.trim().parse().ok());
     // +500 counts as using another half of the machine's memory.
@@ -96,8 +96,8 @@ pub fn is_executor() -> bool {
 /// Exits if this process was started as an executor but uses the cluster API without having entered: its `main` is running a
 /// second time.
 pub fn refuse_cluster_api() {
-    if !is_executor() && announced().is_some() {
-        leave(
+    if !is_executor() && parent_worker().is_some() {
+        exit_with(
             NOT_ENTERED,
             "this process is an executor, but its main has begun: call allhands::init() first in \
              main, before anything else, or put #[allhands::main] on main",
@@ -107,7 +107,7 @@ pub fn refuse_cluster_api() {
 
 /// The worker's pid and socket, if a worker started this process as an executor. Processes that a task starts inherit the
 /// variable, so it counts only in direct children of that worker.
-fn announced() -> Option<(Pid, PathBuf)> {
+fn parent_worker() -> Option<(Pid, PathBuf)> {
     let value = std::env::var(SOCKET_VARIABLE).ok()?;
     let (worker, socket) = value.split_once(':')?;
     let worker = Pid::from_raw(worker.parse().ok()?)?;
@@ -116,14 +116,14 @@ fn announced() -> Option<(Pid, PathBuf)> {
     }
     if rustix::process::test_kill_process(worker).is_err() {
         // The worker has already died. This process must not continue as a second run of the program.
-        leave(0, "");
+        exit_with(0, "");
     }
     None
 }
 
 #[expect(clippy::exit, clippy::disallowed_methods, reason = "an executor has no main to return to")]
 #[expect(clippy::print_stderr, reason = "the worker reads an executor's last words there")]
-fn leave(code: i32, words: &str) -> ! {
+fn exit_with(code: i32, words: &str) -> ! {
     if !words.is_empty() {
         eprintln!("allhands: {words}");
     }

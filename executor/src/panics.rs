@@ -21,10 +21,10 @@ static BACKTRACES: AtomicU32 = AtomicU32::new(0);
 
 thread_local! {
     static IN_TASK: Cell<bool> = const { Cell::new(false) };
-    static NOTED: RefCell<Option<Noted>> = const { RefCell::new(None) };
+    static PANIC_SITE: RefCell<Option<PanicSite>> = const { RefCell::new(None) };
 }
 
-struct Noted {
+struct PanicSite {
     location: String,
     backtrace: String,
 }
@@ -60,7 +60,7 @@ fn note(info: &PanicHookInfo<'_>) {
     } else {
         String::new()
     };
-    NOTED.set(Some(Noted { location, backtrace }));
+    PANIC_SITE.set(Some(PanicSite { location, backtrace }));
 }
 
 #[cold]
@@ -72,7 +72,7 @@ fn cause(payload: Box<dyn Any + Send>) -> Cause {
         .unwrap_or_else(|| "a value that is not text".to_owned());
     // Its destructor is the user's and may panic in turn.
     _ = catch_unwind(AssertUnwindSafe(|| drop(payload)));
-    let noted = NOTED.take();
+    let noted = PANIC_SITE.take();
     let unknown = || "an unknown place (the program has replaced the panic hook)".to_owned();
     let (location, backtrace) =
         noted.map_or_else(|| (unknown(), String::new()), |noted| (noted.location, noted.backtrace));

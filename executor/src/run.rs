@@ -6,13 +6,13 @@
 //!   wait without a thread.
 //! * `notes` sends log lines and progress; `rate_limit` limits how many calls are described for the history.
 
-mod allowance;
-mod asked;
 mod call;
 mod fill;
 mod futures;
 mod lanes;
 mod load;
 mod notes;
+mod rate_limit;
 pub mod tasks;
 pub(crate) mod threads;
+mod waiters;

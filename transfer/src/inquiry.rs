@@ -28,7 +28,7 @@ const ASK_AGAIN: Duration = Duration::from_secs(1);
 
 /// The leader's latest answer.
 #[derive(Debug, Clone)]
-struct News {
+struct LeaderAnswer {
     /// The latest question has no answer yet.
     unanswered: bool,
     holders: Vec<(Holder, bool)>,
@@ -36,12 +36,12 @@ struct News {
 
 /// The sending side of a question about one blob, owned by the code that talks to the leader.
 #[derive(Debug)]
-pub struct Inquiry(watch::Sender<News>);
+pub struct Inquiry(watch::Sender<LeaderAnswer>);
 
 /// One waiter's subscription to an [`Inquiry`].
 #[derive(Debug)]
 pub struct Answers {
-    news: watch::Receiver<News>,
+    latest: watch::Receiver<LeaderAnswer>,
     /// The last answer did not help, so only a newer one counts.
     stale: bool,
     /// Whether the question is unanswered (otherwise the blob has no holder), and since when.
@@ -72,7 +72,7 @@ pub enum Unnamed {
 impl Default for Inquiry {
     /// An inquiry without an answer yet.
     fn default() -> Self {
-        Self(watch::Sender::new(News { unanswered: true, holders: Vec::new() }))
+        Self(watch::Sender::new(LeaderAnswer { unanswered: true, holders: Vec::new() }))
     }
 }
 
@@ -81,7 +81,7 @@ impl Inquiry {
     pub fn answers(&self) -> Answers {
         let now = Instant::now();
         Answers {
-            news: self.0.subscribe(),
+            latest: self.0.subscribe(),
             stale: false,
             since: (true, now),
             ask_at: now + ASK_AGAIN,
@@ -90,12 +90,12 @@ impl Inquiry {
 
     /// Publishes the leader's answer.
     pub fn answered(&self, holders: Vec<(Holder, bool)>) {
-        self.0.send_replace(News { unanswered: false, holders });
+        self.0.send_replace(LeaderAnswer { unanswered: false, holders });
     }
 
     /// Marks the question as unanswered, because it goes to a new leader.
     pub fn asked_anew(&self) {
-        self.0.send_modify(|news| news.unanswered = true);
+        self.0.send_modify(|latest| latest.unanswered = true);
     }
 }
 
@@ -103,7 +103,7 @@ impl Answers {
     /// Discards the current answer, whose holders did not help. The caller asks again.
     pub fn anew(&mut self) {
         let now = Instant::now();
-        self.news.borrow_and_update();
+        self.latest.borrow_and_update();
         (self.stale, self.since, self.ask_at) = (true, (true, now), now + ASK_AGAIN);
     }
 
@@ -113,8 +113,8 @@ impl Answers {
     /// The wait timed out, or the inquiry was dropped.
     pub async fn next(&mut self) -> Result<Heard, Unnamed> {
         loop {
-            self.stale &= !self.news.has_changed().unwrap_or(false);
-            let News { unanswered, holders } = self.news.borrow_and_update().clone();
+            self.stale &= !self.latest.has_changed().unwrap_or(false);
+            let LeaderAnswer { unanswered, holders } = self.latest.borrow_and_update().clone();
             let unanswered = unanswered || self.stale;
             if !unanswered && !holders.is_empty() {
                 return Ok(Heard::Holders(holders));
@@ -126,7 +126,7 @@ impl Answers {
             // After a stall all branches may be ready: read the answer and ask again before giving up.
             tokio::select! {
                 biased;
-                changed = self.news.changed() => {
+                changed = self.latest.changed() => {
                     changed.map_err(|_| Unnamed::Stopped)?;
                     self.stale = false;
                 }
@@ -145,11 +145,11 @@ impl Answers {
     /// Waits for a further answer that names holders, while a fetch is running.
     pub async fn more(&mut self) -> Vec<(Holder, bool)> {
         loop {
-            if self.news.changed().await.is_err() {
+            if self.latest.changed().await.is_err() {
                 // The inquiry's owner ends the fetch as well.
                 std::future::pending().await
             }
-            let News { unanswered, holders } = self.news.borrow_and_update().clone();
+            let LeaderAnswer { unanswered, holders } = self.latest.borrow_and_update().clone();
             if !unanswered && !holders.is_empty() {
                 return holders;
             }

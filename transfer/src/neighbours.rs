@@ -8,7 +8,7 @@
 //! asker ── blob's id ──► lender
 //!       ◄── whether its file is a store's, length, file; the ids of its chunks ── (or nothing: it has not got it)
 //! ```
-//! Nobody is believed: chunks are hashed before they are used, as those that come over a network.
+//! Neighbours are not trusted: their chunks are hashed before use, like those from the network.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -188,7 +188,7 @@ async fn lend(listener: UnixListener, lender: Arc<dyn Lender>) {
 
 fn answer(mut asker: UnixStream, lender: &dyn Lender) -> io::Result<()> {
     asker.set_nonblocking(false)?;
-    be_patient(&asker)?;
+    set_timeouts(&asker)?;
     if !is_own(asker.as_fd())? {
         return Err(io::ErrorKind::PermissionDenied.into());
     }
@@ -207,7 +207,7 @@ fn ask(socket: &Path, silence: Duration, blob: BlobRef) -> io::Result<Option<Len
     let mut lender = connect(socket, silence)?;
     lender.write_all(&blob.id.0)?;
     let (head, files) = passing::receive(&lender, HEAD_BYTES)?;
-    be_patient(&lender)?;
+    set_timeouts(&lender)?;
     let Some((stored, bytes)) = head.split_first() else { return Ok(None) };
     let is_right = bytes == blob.bytes.to_le_bytes();
     let file = files.into_iter().next().filter(|_| is_right).ok_or_else(wrong)?;
@@ -231,7 +231,7 @@ fn connect(socket: &Path, silence: Duration) -> io::Result<UnixStream> {
     Ok(lender.into())
 }
 
-fn be_patient(socket: &UnixStream) -> io::Result<()> {
+fn set_timeouts(socket: &UnixStream) -> io::Result<()> {
     socket.set_read_timeout(Some(PATIENCE))?;
     socket.set_write_timeout(Some(PATIENCE))
 }

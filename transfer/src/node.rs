@@ -36,7 +36,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 pub use self::error::FetchError;
-use self::shell::{Handles, Input, NewWant, Shell};
+use self::shell::{Input, NewWant, NodeHandles, Shell};
 use self::traffic::Counter;
 pub use self::traffic::Traffic;
 use crate::exchange::{Config, Want};
@@ -101,9 +101,9 @@ pub enum Report {
 
 /// Generates unique ids for wants.
 #[derive(Debug, Clone, Default)]
-struct Numbers(Arc<AtomicU64>);
+struct WantIds(Arc<AtomicU64>);
 
-impl Numbers {
+impl WantIds {
     fn next(&self) -> Want {
         Want(self.0.fetch_add(1, Ordering::Relaxed))
     }
@@ -114,16 +114,16 @@ impl Numbers {
 #[derive(Debug, Clone)]
 pub struct Transfer {
     inputs: mpsc::Sender<Input>,
-    store: Shared,
-    numbers: Numbers,
+    store: DynStore,
+    want_ids: WantIds,
     counter: Counter,
     _stop: Arc<DropGuard>,
 }
 
 #[derive(Clone)]
-struct Shared(Arc<dyn ChunkStore>);
+struct DynStore(Arc<dyn ChunkStore>);
 
-impl core::fmt::Debug for Shared {
+impl core::fmt::Debug for DynStore {
     fn fmt(&self, f: &mut core::fmt::Formatter<'_>) -> core::fmt::Result {
         f.write_str("ChunkStore")
     }
@@ -157,19 +157,22 @@ impl Transfer {
     /// fetching on demand.
     pub fn start_giving(
         endpoint: Endpoint,
-        (store, gives): (Arc<dyn ChunkStore>, Arc<dyn ChunkStore>),
+        (store, serve_from): (Arc<dyn ChunkStore>, Arc<dyn ChunkStore>),
         options: Options,
     ) -> (Self, mpsc::Receiver<Report>) {
         let (inputs, queue) = mpsc::channel(INPUTS_MAX);
         let (reports, reported) = mpsc::channel(REPORTS_MAX);
         let stop = CancellationToken::new();
-        let (numbers, counter) = (Numbers::default(), Counter::default());
-        let handles =
-            Handles { inputs: inputs.clone(), numbers: numbers.clone(), counter: counter.clone() };
-        let shell = Shell::new(endpoint, options, Arc::clone(&store), gives, reports, handles);
+        let (want_ids, counter) = (WantIds::default(), Counter::default());
+        let handles = NodeHandles {
+            inputs: inputs.clone(),
+            want_ids: want_ids.clone(),
+            counter: counter.clone(),
+        };
+        let shell = Shell::new(endpoint, options, Arc::clone(&store), serve_from, reports, handles);
         tokio::spawn(shell.run(queue, stop.clone()));
         let guard = Arc::new(stop.drop_guard());
-        (Self { inputs, store: Shared(store), numbers, counter, _stop: guard }, reported)
+        (Self { inputs, store: DynStore(store), want_ids, counter, _stop: guard }, reported)
     }
 
     /// Waits until the wanted bytes are in the store. Dropping the future cancels the fetch.
@@ -178,10 +181,10 @@ impl Transfer {
     /// No holder is left, the length differs, the time is up, or the store cannot keep the bytes.
     pub async fn fetch(&self, fetch: Fetch) -> Result<Fetched, FetchError> {
         let blob = fetch.blob;
-        let known = jobs::known(Arc::clone(&self.store.0), blob, fetch.bytes.clone())
+        let known = jobs::open_known(Arc::clone(&self.store.0), blob, fetch.bytes.clone())
             .await
             .map_err(|source| FetchError::Store { blob, source: Arc::new(source) })?;
-        let want = self.numbers.next();
+        let want = self.want_ids.next();
         let (done, outcome) = oneshot::channel();
         let (mut reply, replied) = oneshot::channel();
         let new = NewWant { want, fetch, known, repair: false, done };
@@ -194,11 +197,11 @@ impl Transfer {
         tokio::spawn(async move {
             tokio::select! {
                 outcome = outcome => {
-                    // Whoever asked may have gone in this moment.
+                    // The caller may have gone.
                     let _ = reply.send(outcome);
                 }
                 () = reply.closed() => {
-                    // A loop that has ended wants nothing any more.
+                    // Fails only if the loop has ended.
                     let _ = inputs.send(Input::Unwant(want)).await;
                 }
             }
@@ -213,7 +216,7 @@ impl Transfer {
 
     /// The leader knows more holders of a blob that may be being fetched.
     pub async fn holders(&self, blob: BlobId, holders: Vec<(Holder, bool)>) {
-        // A loop that has ended needs none.
+        // Fails only if the loop has ended.
         let _ = self.inputs.send(Input::Holders { blob, holders }).await;
     }
 
@@ -233,7 +236,7 @@ impl Transfer {
 
     /// Serves and requests chunks on a connection that was established elsewhere.
     pub async fn adopt(&self, connection: Connection) {
-        // A loop that has ended drops it.
+        // Fails only if the loop has ended.
         let _ = self.inputs.send(Input::Connected(connection)).await;
     }
 }

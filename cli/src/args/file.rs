@@ -18,7 +18,7 @@ use super::Arguments;
 const DAEMONS: [&str; 2] = ["coordinator", "worker"];
 
 #[derive(Debug, Clone, Args)]
-pub(crate) struct InFile {
+pub(crate) struct ConfigFile {
     /// Also read flags from this TOML file: `slots = 4` means `--slots 4`; the command line takes precedence
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
@@ -42,41 +42,41 @@ impl Arguments {
 
 /// The flags that the file adds to what was typed.
 fn flags_for(typed: &[OsString]) -> Result<Vec<OsString>, Error> {
-    let mut each_half = each_half();
+    let mut command = lenient_command();
     // Errors are reported by the final, full parse.
-    let matches = each_half.try_get_matches_from_mut(typed).ok();
+    let matches = command.try_get_matches_from_mut(typed).ok();
     let Some((daemon, typed)) = matches.and_then(|mut matches| matches.remove_subcommand()) else {
         return Ok(Vec::new());
     };
     if !DAEMONS.contains(&daemon.as_str()) {
         return Ok(Vec::new());
     }
-    let Some(path) = InFile::from_arg_matches(&typed)?.config else {
+    let Some(path) = ConfigFile::from_arg_matches(&typed)?.config else {
         return Ok(Vec::new());
     };
     let flags = read(&path).map_err(|why| refused(&path, ErrorKind::Io, &why))?;
     let words = [OsString::from("allhands"), daemon.clone().into(), "--config=-".into()];
     let words = words.into_iter().chain(flags.iter().map(|flag| flag.word.clone()));
-    each_half.try_get_matches_from_mut(words).map_err(|mut error| {
+    command.try_get_matches_from_mut(words).map_err(|mut error| {
         error.insert(ContextKind::Usage, ContextValue::None);
         let text = error.to_string();
         let why = text.trim_start_matches("error: ").trim_end();
         let keys = format!("{why}\n\nIts keys are the flags of `allhands {daemon} --help`");
         refused(&path, error.kind(), &keys)
     })?;
-    let counts = given(each_half.find_subcommand(&daemon), &typed);
+    let counts = given(command.find_subcommand(&daemon), &typed);
     let left = flags.into_iter().filter(|flag| !flag.is_off && !counts.contains(&flag.name));
     Ok(left.map(|flag| flag.word).collect())
 }
 
 /// The command's definition without required flags: neither the command line nor the file needs to be complete alone.
-fn each_half() -> Command {
+fn lenient_command() -> Command {
     let lenient =
         |daemon: Command| daemon.disable_help_flag(true).mut_args(|flag| flag.required(false));
     let all = Arguments::command();
-    let mut each_half = DAEMONS.iter().fold(all, |all, daemon| all.mut_subcommand(daemon, lenient));
-    each_half.build();
-    each_half
+    let mut command = DAEMONS.iter().fold(all, |all, daemon| all.mut_subcommand(daemon, lenient));
+    command.build();
+    command
 }
 
 /// The flags that were typed, or that the environment sets.

@@ -16,7 +16,7 @@ use super::{Query, addresses, resource};
 pub(crate) enum Token {
     /// Create a token, and print the command to run on the other machine
     Create(CreateToken),
-    /// List tokens, both usable and expired
+    /// List tokens, including those that are used up or expired
     Ls(Query),
     /// Revoke a token; nodes that have joined with it stay
     Revoke(RevokeToken),

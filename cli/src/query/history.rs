@@ -22,12 +22,12 @@ use crate::output::{self, Table};
 const ROWS: usize = 20;
 
 /// All that the history has of a job.
-pub(super) struct Past {
+pub(super) struct JobHistory {
     job: JobId,
     details: Vec<Details>,
 }
 
-impl Past {
+impl JobHistory {
     /// Falls back to the history if `error` says that the leader does not know the job. Otherwise returns `error`.
     pub(super) async fn instead(
         operator: &Operator,
@@ -120,7 +120,7 @@ pub(super) async fn write_trace(
         Ok(_) => return Err(AskError::Unexpected.into()),
         Err(error) => (summary(operator, job, error).await?, None),
     };
-    let run = Run::new(summary, Past::fetch(operator, job).await?.details, live);
+    let run = Run::new(summary, JobHistory::fetch(operator, job).await?.details, live);
     let path = file.display();
     std::fs::write(file, trace::trace(&run))
         .with_context(|| format!("{path} cannot be written"))?;
@@ -137,15 +137,15 @@ async fn excerpt(operator: &Operator, job: JobId, from: u64) -> Result<Excerpt, 
 
 /// The finished jobs in `allhands jobs`. They are a separate list, because scripts wait for the leader's list to be empty.
 #[derive(Debug, Serialize)]
-pub(crate) struct OverView {
+pub(crate) struct FinishedJobsView {
     /// The newest last.
-    over: Vec<PastView>,
+    over: Vec<FinishedJobView>,
     more_over: u64,
 }
 
 /// A finished job.
 #[derive(Debug, Serialize)]
-pub(super) struct PastView {
+pub(super) struct FinishedJobView {
     job: u64,
     name: String,
     program: String,
@@ -179,18 +179,21 @@ struct ErrorView {
     cause: String,
 }
 
-impl OverView {
+impl FinishedJobsView {
     /// Never fails, so that running jobs are listed even while a coordinator is still loading its history.
     pub(super) async fn fetch(operator: &Operator) -> Self {
         let Ok(Answer::Summaries(all)) = operator.ask(&Question::Over).await else {
             output::say("jobs that are over are missing: the history does not answer yet");
             return Self { over: Vec::new(), more_over: 0 };
         };
-        Self { over: all.jobs.iter().rev().map(PastView::new).collect(), more_over: all.more }
+        Self {
+            over: all.jobs.iter().rev().map(FinishedJobView::new).collect(),
+            more_over: all.more,
+        }
     }
 }
 
-impl PastView {
+impl FinishedJobView {
     pub(super) fn new(summary: &Summary) -> Self {
         let Summary { job, name, program, owner, started_ms, counts, first_error, .. } =
             summary.clone();
@@ -226,7 +229,7 @@ impl PastView {
     }
 }
 
-impl Display for OverView {
+impl Display for FinishedJobsView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.over.is_empty() {
             return Ok(());
@@ -257,7 +260,7 @@ impl Display for OverView {
     }
 }
 
-impl Display for PastView {
+impl Display for FinishedJobView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { job, name, program, owner, state, started, .. } = self;
         let Counts { tasks, done, failed, cancelled, cached, retries } = self.counts;

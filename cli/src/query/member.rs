@@ -11,8 +11,8 @@ use anyhow::ensure;
 use serde::Serialize;
 use tokio::time::{Instant, sleep};
 
-use super::asking;
 use super::view::DoneView;
+use super::with_operator;
 use crate::args::{Member, Query, SafeToStop};
 use crate::operator::{AskError, Operator};
 use crate::output::{self, say};
@@ -21,13 +21,13 @@ use crate::output::{self, say};
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The least time between progress messages.
-const SAYING: Duration = Duration::from_secs(1);
+const PROGRESS_EVERY: Duration = Duration::from_secs(1);
 
 /// A change without progress for this long fails. It is generous, because a long log is copied in one step.
 const STALLED: Duration = Duration::from_secs(600);
 
 /// How long `safe-to-stop` retries before it says no: a newly elected leader has not heard from anyone yet.
-const HEARING: Duration = Duration::from_secs(2);
+const RETRY_FOR: Duration = Duration::from_secs(2);
 
 /// A coordinator counts as absent if the leader has not heard it for this long, or if it lags by more than [`LACKS_MAX`]
 /// entries.
@@ -50,7 +50,7 @@ pub(crate) fn member(command: &Member) -> anyhow::Result<()> {
 
 /// Repeats the request, whichever coordinator leads, until the change is complete.
 fn change(change: MemberChange, query: &Query) -> anyhow::Result<()> {
-    asking(query, async |operator| {
+    with_operator(query, async |operator| {
         let question = Question::ChangeMembers(change);
         let (mut last, mut awaited, mut since) = (String::new(), false, Instant::now());
         let mut said: Option<Instant> = None;
@@ -67,7 +67,7 @@ fn change(change: MemberChange, query: &Query) -> anyhow::Result<()> {
             }
             let patience = if awaits { query.patience } else { STALLED };
             ensure!(since.elapsed() < patience, "{now}. The same order goes on from here");
-            if now != last && said.is_none_or(|at| at.elapsed() > SAYING) {
+            if now != last && said.is_none_or(|at| at.elapsed() > PROGRESS_EVERY) {
                 say(&now);
                 said = Some(Instant::now());
             }
@@ -91,8 +91,8 @@ impl Display for SafeView {
 }
 
 pub(crate) fn safe_to_stop(SafeToStop { names, query }: &SafeToStop) -> anyhow::Result<()> {
-    asking(query, async |operator| {
-        let until = Instant::now() + HEARING;
+    with_operator(query, async |operator| {
+        let until = Instant::now() + RETRY_FOR;
         let judged = loop {
             let (status, members) = look(operator).await?;
             match judge(&status, &members, names) {

@@ -7,13 +7,13 @@ use allhands_common::id::TokenId;
 use allhands_common::net::authority::IDENTITY_DAYS;
 use allhands_common::net::join::JoinToken;
 use allhands_common::role::Role;
-use allhands_common::trust::{Change, Token as Known, UnixSeconds};
+use allhands_common::trust::{Change, Token as TokenRecord, UnixSeconds};
 use allhands_common::wire::admin::{Answer, Identities, IdentityView, Question};
 use anyhow::Context;
 use serde::Serialize;
 
-use super::asking;
 use super::view::{DoneView, ago};
+use super::with_operator;
 use crate::args::{CreateToken, Identity, JoinScript, RevokeIdentity, RevokeToken, Token};
 use crate::join;
 use crate::operator::{AskError, Operator};
@@ -23,12 +23,12 @@ pub(crate) fn token(command: &Token) -> anyhow::Result<()> {
     match command {
         Token::Create(create) => self::create(create),
         Token::Ls(query) => {
-            asking(query, async |operator| match operator.ask(&Question::Tokens).await? {
+            with_operator(query, async |operator| match operator.ask(&Question::Tokens).await? {
                 Answer::Tokens(tokens) => output::print(&TokensView::new(&tokens), query.json),
                 _ => Err(AskError::Unexpected.into()),
             })
         }
-        Token::Revoke(RevokeToken { id, query }) => asking(query, async |operator| {
+        Token::Revoke(RevokeToken { id, query }) => with_operator(query, async |operator| {
             let done = change(operator, Change::RemoveToken { id: *id }).await?;
             output::print(&DoneView { done }, query.json)
         }),
@@ -37,16 +37,18 @@ pub(crate) fn token(command: &Token) -> anyhow::Result<()> {
 
 pub(crate) fn identity(command: &Identity) -> anyhow::Result<()> {
     match command {
-        Identity::Ls(query) => {
-            asking(query, async |operator| match operator.ask(&Question::Identities).await? {
+        Identity::Ls(query) => with_operator(query, async |operator| {
+            match operator.ask(&Question::Identities).await? {
                 Answer::Identities(all) => output::print(&IdentitiesView::new(all), query.json),
                 _ => Err(AskError::Unexpected.into()),
+            }
+        }),
+        Identity::Revoke(RevokeIdentity { name, query }) => {
+            with_operator(query, async |operator| {
+                let done = change(operator, Change::Revoke { name: name.clone() }).await?;
+                output::print(&DoneView { done }, query.json)
             })
         }
-        Identity::Revoke(RevokeIdentity { name, query }) => asking(query, async |operator| {
-            let done = change(operator, Change::Revoke { name: name.clone() }).await?;
-            output::print(&DoneView { done }, query.json)
-        }),
     }
 }
 
@@ -63,7 +65,7 @@ fn until(ttl: Duration) -> UnixSeconds {
 }
 
 /// Generates and registers a token. The cluster stores only its hash, which cannot be used to join.
-async fn add(operator: &Operator, token: Known) -> anyhow::Result<JoinToken> {
+async fn add(operator: &Operator, token: TokenRecord) -> anyhow::Result<JoinToken> {
     let drawn = JoinToken::draw(operator.identity());
     let drawn = drawn.context("the system gives no random bytes")?;
     change(operator, Change::AddToken { id: drawn.id(), token, at: now() }).await?;
@@ -72,9 +74,10 @@ async fn add(operator: &Operator, token: Known) -> anyhow::Result<JoinToken> {
 
 pub(crate) fn join_script(command: &JoinScript) -> anyhow::Result<()> {
     let JoinScript { uses, ttl, archive, spot, query } = command;
-    asking(query, async |operator| {
+    with_operator(query, async |operator| {
         let (role, until, days) = (Role::Worker, until(*ttl), IDENTITY_DAYS);
-        let token = add(operator, Known { role, name: None, uses: *uses, until, days }).await?;
+        let token =
+            add(operator, TokenRecord { role, name: None, uses: *uses, until, days }).await?;
         let text = join::script(&operator.places(), &token, archive.as_deref(), *spot);
         output::print(&Script { id: token.id().to_string(), text }, query.json)
     })
@@ -97,13 +100,13 @@ impl Display for Script {
 
 fn create(create: &CreateToken) -> anyhow::Result<()> {
     let CreateToken { role, name, ttl, uses, days, query } = create;
-    asking(query, async |operator| {
+    with_operator(query, async |operator| {
         let (role, name, uses, days) = (*role, name.clone(), *uses, *days);
-        let token = Known { role, name, uses, until: until(*ttl), days };
+        let token = TokenRecord { role, name, uses, until: until(*ttl), days };
         let drawn = add(operator, token.clone()).await?;
         let line = join::line(role, &operator.places(), &drawn);
         let token = TokenView::new(drawn.id(), &token);
-        let made = Made { token, secret: drawn.to_string(), line };
+        let made = NewToken { token, secret: drawn.to_string(), line };
         if !query.json {
             say(format_args!("On the other machine, within {}:", ago(1000 * ttl.as_secs())));
         }
@@ -143,7 +146,7 @@ struct TokenView {
 }
 
 impl TokenView {
-    fn new(id: TokenId, Known { role, name, uses, until, days }: &Known) -> Self {
+    fn new(id: TokenId, TokenRecord { role, name, uses, until, days }: &TokenRecord) -> Self {
         let (name, role) = (name.clone(), role.as_str());
         Self { id: id.to_string(), role, name, uses: *uses, until: until.0, days: *days }
     }
@@ -151,7 +154,7 @@ impl TokenView {
 
 /// A new token. As text, only the join command is printed, so that it can be piped.
 #[derive(Debug, Serialize)]
-struct Made {
+struct NewToken {
     #[serde(flatten)]
     token: TokenView,
     #[serde(rename = "token")]
@@ -160,7 +163,7 @@ struct Made {
     line: String,
 }
 
-impl Display for Made {
+impl Display for NewToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", self.line)
     }
@@ -172,7 +175,7 @@ struct TokensView {
 }
 
 impl TokensView {
-    fn new(tokens: &[(TokenId, Known)]) -> Self {
+    fn new(tokens: &[(TokenId, TokenRecord)]) -> Self {
         Self { tokens: tokens.iter().map(|(id, token)| TokenView::new(*id, token)).collect() }
     }
 }

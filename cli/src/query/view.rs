@@ -8,7 +8,7 @@ use allhands_common::id::{ClusterId, CoordinatorId, TaskId};
 use allhands_common::wire::admin::{self, OwnView};
 use serde::Serialize;
 
-use super::history::OverView;
+use super::history::FinishedJobsView;
 use super::record::Record;
 use crate::output::{Table, printable};
 
@@ -190,7 +190,7 @@ pub(crate) struct JobsView {
     /// Earlier jobs that are not listed.
     more_jobs: u64,
     #[serde(flatten)]
-    over: OverView,
+    over: FinishedJobsView,
 }
 
 #[derive(Debug, Serialize)]
@@ -243,7 +243,7 @@ struct BatchView {
 }
 
 impl JobsView {
-    pub(crate) fn new(admin::Jobs { jobs, more }: admin::Jobs, over: OverView) -> Self {
+    pub(crate) fn new(admin::Jobs { jobs, more }: admin::Jobs, over: FinishedJobsView) -> Self {
         Self { jobs: jobs.into_iter().map(JobSummaryView::new).collect(), more_jobs: more, over }
     }
 }

@@ -31,13 +31,13 @@ const RETRY: Duration = Duration::from_secs(1);
 pub(super) fn open(
     command: &Worker,
     identity: &Identity,
-    way: IpAddr,
+    local_ip: IpAddr,
     scratch: &Path,
 ) -> anyhow::Result<Bulk> {
-    let listen = command.data_listen.unwrap_or_else(|| SocketAddr::new(way, 0));
+    let listen = command.data_listen.unwrap_or_else(|| SocketAddr::new(local_ip, 0));
     let endpoint = Endpoint::bind_bulk(identity.clone(), listen)?;
     let bound = endpoint.local_address()?;
-    let addresses = announced(&command.data_addresses, bound, way)?;
+    let addresses = announced(&command.data_addresses, bound, local_ip)?;
     let dir = command.dir.join("blobs");
     directory::make(&dir, PRIVATE)?;
     let quota_bytes = match command.store_bytes {
@@ -53,15 +53,15 @@ pub(super) fn open(
 
 /// This machine's address on the route to the coordinators, at which they can usually reach it too. Waits until there is one:
 /// at boot the network and DNS may not be up yet.
-pub(super) async fn way_to(coordinators: &[Place]) -> IpAddr {
+pub(super) async fn local_ip_towards(coordinators: &[Place]) -> IpAddr {
     let mut complaint = Complaint::default();
     loop {
         let mut cause = String::from("there is no route to any coordinator");
         for place in coordinators {
             match place.addresses().await {
                 Ok(addresses) => {
-                    if let Some(way) = way(&addresses) {
-                        return way;
+                    if let Some(local_ip) = source_ip(&addresses) {
+                        return local_ip;
                     }
                 }
                 Err(error) => cause = chain(&error),
@@ -74,7 +74,7 @@ pub(super) async fn way_to(coordinators: &[Place]) -> IpAddr {
     }
 }
 
-fn way(addresses: &[SocketAddr]) -> Option<IpAddr> {
+fn source_ip(addresses: &[SocketAddr]) -> Option<IpAddr> {
     addresses.iter().copied().find_map(|address| {
         let any: IpAddr = match address {
             SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
@@ -88,10 +88,14 @@ fn way(addresses: &[SocketAddr]) -> Option<IpAddr> {
 }
 
 /// The addresses that other nodes are told to dial.
-fn announced(given: &[String], bound: SocketAddr, way: IpAddr) -> anyhow::Result<Vec<SocketAddr>> {
+fn announced(
+    given: &[String],
+    bound: SocketAddr,
+    local_ip: IpAddr,
+) -> anyhow::Result<Vec<SocketAddr>> {
     if given.is_empty() {
         // A wildcard listener is announced at the address that faces the coordinators.
-        let ip = if bound.ip().is_unspecified() { way } else { bound.ip() };
+        let ip = if bound.ip().is_unspecified() { local_ip } else { bound.ip() };
         return Ok(vec![SocketAddr::new(ip, bound.port())]);
     }
     let mut addresses = Vec::new();
@@ -136,23 +140,23 @@ mod tests {
     #[test]
     fn coordinators_on_loopback_are_reached_from_there() {
         let coordinator = (Ipv4Addr::LOCALHOST, 7100).into();
-        assert_eq!(way(&[coordinator]), Some(Ipv4Addr::LOCALHOST.into()));
-        assert_eq!(way(&[]), None);
+        assert_eq!(source_ip(&[coordinator]), Some(Ipv4Addr::LOCALHOST.into()));
+        assert_eq!(source_ip(&[]), None);
     }
 
     #[test]
     fn what_is_announced_can_be_dialled() {
-        let way = IpAddr::from([10, 0, 0, 7]);
+        let local_ip = IpAddr::from([10, 0, 0, 7]);
         let bound = |text: &str| text.parse().unwrap();
-        let one = announced(&[], bound("10.0.0.5:71"), way).unwrap();
+        let one = announced(&[], bound("10.0.0.5:71"), local_ip).unwrap();
         assert_eq!(one, [bound("10.0.0.5:71")]);
-        let one = announced(&[], bound("0.0.0.0:71"), way).unwrap();
+        let one = announced(&[], bound("0.0.0.0:71"), local_ip).unwrap();
         assert_eq!(one, [bound("10.0.0.7:71")]);
         let given = ["10.0.0.8:72".to_owned(), "127.0.0.1:73".to_owned()];
-        let two = announced(&given, bound("0.0.0.0:71"), way).unwrap();
+        let two = announced(&given, bound("0.0.0.0:71"), local_ip).unwrap();
         assert_eq!(two, [bound("10.0.0.8:72"), bound("127.0.0.1:73")]);
         let many: Vec<String> = (1..=9).map(|port| format!("127.0.0.1:{port}")).collect();
-        let error = announced(&many, bound("127.0.0.1:71"), way).unwrap_err().to_string();
+        let error = announced(&many, bound("127.0.0.1:71"), local_ip).unwrap_err().to_string();
         assert!(error.contains("names 9 addresses"), "{error}");
     }
 

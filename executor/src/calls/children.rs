@@ -108,11 +108,11 @@ impl Children {
         let tasks = cut.tasks;
         let part = exchange.part;
         let state = self.state();
-        let Some(known) = state.parts.get(&part) else { return Ok(()) };
-        let (call, spec, context) = (state.call, known.spec(), known.context.clone());
+        let Some(calls) = state.parts.get(&part) else { return Ok(()) };
+        let (call, spec, context) = (state.call, calls.spec(), calls.context.clone());
         // Mentions are indexed from the part's first call; a batch indexes from its own.
-        cut.mentions.iter_mut().for_each(|mention| mention.index -= known.given);
-        let range = TaskRange::new(known.given, known.given + tasks);
+        cut.mentions.iter_mut().for_each(|mention| mention.index -= calls.given);
+        let range = TaskRange::new(calls.given, calls.given + tasks);
         drop(state);
         let arrays = exchange.arrays_of(range);
         // The worker keeps the arrays until the task has ended, and after that for the task's calls.
@@ -129,8 +129,8 @@ impl Children {
         let (batch, call) = tasks::submit(called).map_err(|why| End::InTask(why.to_string()))?;
         let mut state = self.state();
         state.call = Some(call);
-        let Some(known) = state.parts.get_mut(&part) else { return Ok(()) };
-        (known.given, known.open) = (range.end, known.open + 1);
+        let Some(calls) = state.parts.get_mut(&part) else { return Ok(()) };
+        (calls.given, calls.open) = (range.end, calls.open + 1);
         state.open.insert(batch, Child { part, range, left: tasks, next: 0, asked: None });
         drop(state);
         self.inbox.commit(part, tasks);
@@ -138,7 +138,7 @@ impl Children {
     }
 
     /// The id under which this requests outcomes: its address.
-    fn number(&self) -> usize {
+    fn waiter_id(&self) -> usize {
         std::ptr::from_ref(self).addr()
     }
 
@@ -155,37 +155,37 @@ impl Children {
         }
         for of in new {
             let children = Arc::downgrade(self);
-            let come = move |given: &Given| {
+            let receive = move |given: &Given| {
                 if let Some(children) = children.upgrade() {
-                    children.come(given);
+                    children.receive(given);
                 }
             };
-            tasks::ask(self.number(), of, Box::new(come));
+            tasks::ask(self.waiter_id(), of, Box::new(receive));
         }
         on
     }
 
     /// Handles a stretch of outcomes, or the reason why a batch will have no more.
-    fn come(&self, given: &Given) {
+    fn receive(&self, given: &Given) {
         let Ok(outcomes) = Segment::parse(given.outcome.bytes.clone()) else { return };
         let mut state = self.state();
         let State { parts, open, .. } = &mut *state;
         let batch = given.of.task.batch;
         let Some(child) = open.get_mut(&batch) else { return };
         let (part, first) = (child.part, child.range.start + given.first.min(child.range.len()));
-        let Some(known) = parts.get_mut(&part) else { return };
+        let Some(calls) = parts.get_mut(&part) else { return };
         (child.next, child.asked) = (child.next + 1, None);
         let range = TaskRange::new(first, first + outcomes.tasks());
-        let rest = (!child.range.covers(range)).then(|| why(&outcomes));
+        let rest = (!child.range.covers(range)).then(|| failure_of(&outcomes));
         child.left = child.left.saturating_sub(range.len());
         if child.left == 0 || rest.is_some() {
             open.remove(&batch);
-            known.open -= 1;
+            calls.open -= 1;
         }
-        let is_over = known.is_over();
-        let stops = rest.is_some() && !std::mem::replace(&mut known.ended, true);
+        let is_over = calls.is_over();
+        let stops = rest.is_some() && !std::mem::replace(&mut calls.ended, true);
         if stops {
-            state.cancel(part, self.number());
+            state.cancel(part, self.waiter_id());
         }
         drop(state);
         if rest.is_none() {
@@ -238,7 +238,7 @@ impl Caller for Children {
             self.state().parts.insert(part, opened);
         }
         if cancel.is_some() {
-            return self.state().cancel(part, self.number());
+            return self.state().cancel(part, self.waiter_id());
         }
         for cut in segments {
             if let Err(end) = self.call(exchange, cut) {
@@ -246,9 +246,9 @@ impl Caller for Children {
             }
         }
         let mut state = self.state();
-        let Some(known) = state.parts.get_mut(&part) else { return };
-        known.sealed |= sealed;
-        let is_over = known.is_over();
+        let Some(calls) = state.parts.get_mut(&part) else { return };
+        calls.sealed |= sealed;
+        let is_over = calls.is_over();
         drop(state);
         if is_over {
             self.inbox.end(part, End::Complete { rest: None });
@@ -279,19 +279,19 @@ impl Caller for Children {
 
 impl State {
     /// Cancels the open batches of a part. `waiter` is the id under which their stretches were requested.
-    fn cancel(&mut self, part: u32, number: usize) {
+    fn cancel(&mut self, part: u32, waiter: usize) {
         let theirs = self.open.extract_if(.., |_, child| child.part == part);
         for (batch, child) in theirs {
             tasks::cancel(batch, TaskRange::new(0, child.range.len()));
             if child.asked.is_some() {
-                tasks::unask(number, Awaited::stretch(batch, child.next));
+                tasks::unask(waiter, Awaited::stretch(batch, child.next));
             }
         }
     }
 }
 
 /// Decodes the reason why the remaining tasks of a batch have no outcome.
-fn why(outcomes: &Segment) -> Option<Failed> {
+fn failure_of(outcomes: &Segment) -> Option<Failed> {
     let (_, text) = outcomes.value(0).filter(|(tag, _)| *tag == ERROR)?;
     codec::decode(text).ok()
 }

@@ -16,14 +16,14 @@ use allhands_session::slot::once::Waiter;
 use allhands_session::slot::signal::Signal;
 use allhands_session::slot::{Home, Long, Settled, Slot, outcome_of};
 
-use super::{TURN, ahead};
+use super::{TURN, prefetch};
 use crate::tasks::{self, NotHere};
 
 /// The [`Home`] of slots in an executor: its worker.
 #[derive(Debug)]
-struct OfTask;
+struct WorkerHome;
 
-impl Home for OfTask {
+impl Home for WorkerHome {
     fn ask(&self, slot: &Arc<Slot>) {
         ask(slot);
     }
@@ -52,7 +52,7 @@ impl Home for OfTask {
 
 /// The source of outcomes for calls that this executor's tasks make.
 pub fn home() -> Arc<dyn Home> {
-    static HOME: LazyLock<Arc<dyn Home>> = LazyLock::new(|| Arc::new(OfTask));
+    static HOME: LazyLock<Arc<dyn Home>> = LazyLock::new(|| Arc::new(WorkerHome));
     Arc::clone(&HOME)
 }
 
@@ -84,7 +84,7 @@ pub fn park(
     on: Vec<Awaited>,
     deadline: Option<Instant>,
 ) -> Result<bool, NotHere> {
-    ahead::look(&on);
+    prefetch::before_wait(&on);
     let wakes = Arc::clone(signal);
     tasks::block(on, Box::new(move || wakes.give()), || signal.wait(deadline))
 }

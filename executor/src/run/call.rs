@@ -18,7 +18,7 @@ use allhands_session::arrays::mention;
 use allhands_session::arrays::task;
 use allhands_session::slot::named::{self, Named};
 
-use super::fill::{Filled, Outcomes};
+use super::fill::{Filled, GivenOutcomes};
 use super::tasks;
 use crate::program::{self, Begin, CallFn, CallStatus, Callable, Codec};
 use crate::{judge, panics};
@@ -120,7 +120,7 @@ pub(super) struct Identity {
 }
 
 /// How a task ended: the tag of its outcome, and the executions that its result refers to.
-pub(super) struct Ended {
+pub(super) struct Completion {
     pub(super) tag: u16,
     pub(super) named: Vec<TaskId>,
 }
@@ -132,10 +132,10 @@ pub(super) fn run(
     segment: &Segment,
     row: u32,
     identity: Identity,
-    given: &Outcomes,
+    given: &GivenOutcomes,
     out: &mut Vec<u8>,
     names: &mut Vec<u8>,
-) -> Ended {
+) -> Completion {
     out.clear();
     names.clear();
     // Arrays that an earlier task serialized are not part of this result.
@@ -170,7 +170,7 @@ fn run_filled(
     codec: Codec,
     stand_ins: u8,
     strings: &[&[u8]],
-    given: &Outcomes,
+    given: &GivenOutcomes,
     out: &mut Vec<u8>,
 ) -> Result<CallStatus, Cause> {
     let filled = Filled::of(strings, stand_ins, codec, given)?;
@@ -181,7 +181,7 @@ fn run_filled(
 
 /// Returns the `row`-th call of `segment` if it is a future that may move between threads.
 #[inline]
-pub(super) fn begins<'a>(
+pub(super) fn as_future<'a>(
     functions: &'a Functions,
     segment: &'a Segment,
     row: u32,
@@ -222,16 +222,16 @@ pub(super) fn conclude(
     named: Vec<Named>,
     out: &mut Vec<u8>,
     names: &mut Vec<u8>,
-) -> Ended {
+) -> Completion {
     let arrays = mention::take();
     // The common case. `answer` is large, so inspecting it in place is faster than moving it.
     let is_plain = matches!(answer, Ok(CallStatus::Done)) && arrays.is_empty() && named.is_empty();
     if is_plain && out.len() <= RESULT_BYTES_SENT {
-        return Ended { tag: DONE, named: Vec::new() };
+        return Completion { tag: DONE, named: Vec::new() };
     }
     let answer = match arrays.is_empty() {
         true => answer,
-        false => answer.and_then(|status| name(&arrays, status, identity, names)),
+        false => answer.and_then(|status| write_arrays(&arrays, status, identity, names)),
     };
     let for_good = functions.is_for_good(codec, &answer, out);
     let tag = match answer {
@@ -239,26 +239,26 @@ pub(super) fn conclude(
             out.clear();
             AGAIN
         }
-        Ok(CallStatus::Done) if out.len() > RESULT_BYTES_SENT => leave(identity, out, names),
+        Ok(CallStatus::Done) if out.len() > RESULT_BYTES_SENT => store_result(identity, out, names),
         Ok(CallStatus::Done) => DONE,
         Ok(CallStatus::Failed) if out.len() <= RESULT_BYTES_MAX => FAILED,
         Ok(CallStatus::Forwarded(task)) if out.len() <= RESULT_BYTES_MAX => {
             out.splice(..0, task.to_bytes());
             FORWARDED
         }
-        other => refuse(other, identity, out),
+        other => write_failure(other, identity, out),
     };
     let tag = match tag {
         FAILED if for_good => FAILED_FOR_GOOD,
         ERROR if for_good => ERROR_FOR_GOOD,
         tag => tag,
     };
-    Ended { tag, named: named.iter().map(|named| named.slot.of().task).collect() }
+    Completion { tag, named: named.iter().map(|named| named.slot.of().task).collect() }
 }
 
 /// Encodes the list of arrays that a result refers to.
 #[cold]
-fn name(
+fn write_arrays(
     named: &[mention::Named],
     status: CallStatus,
     identity: Identity,
@@ -291,7 +291,7 @@ fn write_names(
 
 /// Stores a long result with the worker and replaces it with a reference. Ensures that `names` identifies the worker.
 #[cold]
-fn leave(identity: Identity, out: &mut Vec<u8>, names: &mut Vec<u8>) -> u16 {
+fn store_result(identity: Identity, out: &mut Vec<u8>, names: &mut Vec<u8>) -> u16 {
     tasks::has_returned();
     let deposited = match tasks::this() {
         Some(this) => deposit(this.begun, out),
@@ -307,7 +307,7 @@ fn leave(identity: Identity, out: &mut Vec<u8>, names: &mut Vec<u8>) -> u16 {
             STORED
         }
         Err(_) if out.len() <= RESULT_BYTES_MAX => DONE,
-        Err(cause) => refuse(Err(cause), identity, out),
+        Err(cause) => write_failure(Err(cause), identity, out),
     }
 }
 
@@ -328,7 +328,7 @@ fn deposit(task: Begun, result: &[u8]) -> Result<BlobRef, Cause> {
 
 /// Writes the failure of a task that has no value.
 #[cold]
-fn refuse(answer: Result<CallStatus, Cause>, identity: Identity, out: &mut Vec<u8>) -> u16 {
+fn write_failure(answer: Result<CallStatus, Cause>, identity: Identity, out: &mut Vec<u8>) -> u16 {
     let cause = match answer {
         Ok(CallStatus::BadArgument { position, message }) => {
             Cause::BadArgument { position, message }
@@ -346,7 +346,7 @@ fn refuse(answer: Result<CallStatus, Cause>, identity: Identity, out: &mut Vec<u
     };
     let Identity { worker, attempt } = identity;
     let failed = Failed { cause, worker: Some(worker), attempt: Some(attempt), tries: 1 };
-    tidy(out);
+    shrink(out);
     out.clear();
     if codec::encode(&failed, out).is_err() {
         // No field can fail to encode. An empty string decodes as damage, not as a value.
@@ -357,7 +357,7 @@ fn refuse(answer: Result<CallStatus, Cause>, identity: Identity, out: &mut Vec<u
 
 /// Frees a buffer that an unusually large result has grown.
 #[inline]
-pub(super) fn tidy(out: &mut Vec<u8>) {
+pub(super) fn shrink(out: &mut Vec<u8>) {
     if out.capacity() > BUFFER_BYTES_MAX {
         *out = Vec::new();
     }

@@ -16,7 +16,7 @@ use crate::collect::Outcome;
 use crate::program::{self, CallStatus, Codec};
 
 /// The outcomes from which a load's arguments are built, by task.
-pub(super) struct Outcomes {
+pub(super) struct GivenOutcomes {
     /// Outcomes sent with the load.
     given: BTreeMap<TaskId, Segment>,
     /// In a chain, the outcome of the previous task.
@@ -39,7 +39,7 @@ enum Filler {
     Made(Vec<u8>),
 }
 
-impl Outcomes {
+impl GivenOutcomes {
     pub(super) fn new(given: Vec<Given>) -> Self {
         let parsed = given.into_iter().filter_map(|given| {
             let segment = Segment::parse(given.outcome.bytes).ok()?;
@@ -103,7 +103,7 @@ impl Filled {
         strings: &[&[u8]],
         which: u8,
         codec: Codec,
-        outcomes: &Outcomes,
+        outcomes: &GivenOutcomes,
     ) -> Result<Self, Cause> {
         let mut filled = Self { strings: [const { Filler::InPlace }; ARITY_MAX] };
         for (position, (filler, string)) in filled.strings.iter_mut().zip(strings).enumerate() {
@@ -150,7 +150,7 @@ impl Filled {
 fn fill(
     filling: &Filling,
     codec: Codec,
-    outcomes: &Outcomes,
+    outcomes: &GivenOutcomes,
     position: usize,
 ) -> Result<Filler, Cause> {
     let mut strings: Vec<Vec<u8>> = Vec::with_capacity(filling.of.len());

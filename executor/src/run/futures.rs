@@ -19,10 +19,10 @@ use allhands_session::arrays::mention;
 use allhands_session::arrays::task::Carried;
 use allhands_session::slot::named::{self, Named};
 
-use super::call::{self, Call, Ended};
+use super::call::{self, Call, Completion};
 use super::fill::Filled;
 use super::lanes::ActiveLoad;
-use super::tasks::{Current, NotHere, Own, Pause};
+use super::tasks::{Current, NotHere, Pause, TaskLocals};
 use super::threads::Executor;
 use crate::program::{CallFuture, CallStatus, Codec};
 use crate::{driver, panics};
@@ -30,29 +30,29 @@ use crate::{driver, panics};
 /// An unfinished task that is a future.
 pub(super) struct FutureTask {
     future: CallFuture,
-    seat: Arc<Seat>,
+    waker: Arc<FutureWaker>,
     active: Arc<ActiveLoad>,
     codec: Codec,
     arrays: Carried,
     /// State that moves with the task from thread to thread.
-    own: Own,
+    locals: TaskLocals,
     /// When the task was suspended.
     pause: Pause,
 }
 
 /// The waker of a [`FutureTask`]. It owns the task while that is suspended.
-struct Seat {
+struct FutureWaker {
     executor: Arc<Executor>,
-    place: Mutex<Place>,
+    state: Mutex<FutureState>,
 }
 
-enum Place {
+enum FutureState {
     /// A thread polls the future or waits with it. `woken` means that it must be polled again.
-    Held { thread: Thread, woken: bool },
+    OnThread { thread: Thread, woken: bool },
     /// The future waits without a thread.
-    Aside(Box<FutureTask>),
+    Suspended(Box<FutureTask>),
     /// The future waits for a lane.
-    Due,
+    Queued,
 }
 
 /// Starts a task on this thread. Returns `None` if it was suspended; this thread is then done with it.
@@ -62,7 +62,7 @@ pub(super) fn begin(
     executor: &Arc<Executor>,
     out: &mut Vec<u8>,
     names: &mut Vec<u8>,
-) -> Option<Ended> {
+) -> Option<Completion> {
     let codec = call.codec;
     // Arrays that an earlier task serialized are not part of this result.
     drop(mention::take());
@@ -79,7 +79,7 @@ fn conclude(
     named: Vec<Named>,
     out: &mut Vec<u8>,
     names: &mut Vec<u8>,
-) -> Ended {
+) -> Completion {
     let load = &current.active().load;
     names.clear();
     call::conclude(load.functions(), codec.byte(), load.identity(), answer, named, out, names)
@@ -103,11 +103,14 @@ impl FutureTask {
         let begin = || panics::catch(|| begin(codec, &strings[..arity]));
         Ok(Self {
             future: arrays.during(begin)?,
-            seat: Arc::new(Seat { executor: Arc::clone(executor), place: Mutex::new(Place::Due) }),
+            waker: Arc::new(FutureWaker {
+                executor: Arc::clone(executor),
+                state: Mutex::new(FutureState::Queued),
+            }),
             active: Arc::clone(current.active()),
             codec,
             arrays,
-            own: Own::default(),
+            locals: TaskLocals::default(),
             pause: Pause::default(),
         })
     }
@@ -123,18 +126,18 @@ impl FutureTask {
 
     /// Makes this the current task of this thread, which holds `lane`.
     pub(super) fn enter(&mut self, lane: u32) -> Rc<Current> {
-        Current::go_on(&self.active, lane, std::mem::take(&mut self.own))
+        Current::restore(&self.active, lane, std::mem::take(&mut self.locals))
     }
 
     /// Resumes the task. Returns like [`begin`].
-    pub(super) fn go_on(
+    pub(super) fn resume(
         self: Box<Self>,
         current: &Current,
         out: &mut Vec<u8>,
         names: &mut Vec<u8>,
-    ) -> Option<Ended> {
+    ) -> Option<Completion> {
         // A cancelled task finds out at its await point.
-        _ = current.resume(&self.seat.executor, current.lane(), self.pause);
+        _ = current.resume(&self.waker.executor, current.lane(), self.pause);
         self.drive(current, out, names)
     }
 
@@ -144,20 +147,20 @@ impl FutureTask {
         current: &Current,
         out: &mut Vec<u8>,
         names: &mut Vec<u8>,
-    ) -> Option<Ended> {
+    ) -> Option<Completion> {
         let codec = self.codec;
-        self.seat.hold();
+        self.waker.hold();
         let mut was_told = false;
         loop {
             if let Some((answer, named)) = self.poll(current, out) {
                 return Some(conclude(current, codec, answer, named, out, names));
             }
-            let on = current.awaits(&self.seat.executor);
+            let on = current.awaits(&self.waker.executor);
             if on.is_empty() {
-                self.seat.wait();
+                self.waker.wait();
                 continue;
             }
-            if self.seat.was_woken() {
+            if self.waker.was_woken() {
                 continue;
             }
             let (future, why) = match self.set_aside(current, on) {
@@ -179,7 +182,7 @@ impl FutureTask {
         current: &Current,
         out: &mut Vec<u8>,
     ) -> Option<(Result<CallStatus, Cause>, Vec<Named>)> {
-        let waker = Waker::from(Arc::clone(&self.seat));
+        let waker = Waker::from(Arc::clone(&self.waker));
         let mut context = Context::from_waker(&waker);
         let Self { future, arrays, codec, .. } = self;
         let functions = current.active().load.functions();
@@ -211,14 +214,14 @@ impl FutureTask {
         current: &Current,
         on: Vec<Awaited>,
     ) -> Result<(), (Box<Self>, NotHere)> {
-        let seat = Arc::clone(&self.seat);
-        let executor = &seat.executor;
-        let wakes = Arc::clone(&seat);
+        let waker = Arc::clone(&self.waker);
+        let executor = &waker.executor;
+        let wakes = Arc::clone(&waker);
         match current.set_aside(executor, on, Box::new(move || wakes.wake_by_ref())) {
-            Ok((pause, own)) => (self.pause, self.own) = (pause, own),
+            Ok((pause, locals)) => (self.pause, self.locals) = (pause, locals),
             Err(why) => return Err((self, why)),
         }
-        seat.leave(self);
+        waker.leave(self);
         Ok(())
     }
 
@@ -238,21 +241,21 @@ impl FutureTask {
     }
 }
 
-impl Seat {
-    fn place(&self) -> MutexGuard<'_, Place> {
-        self.place.lock().unwrap_or_else(PoisonError::into_inner)
+impl FutureWaker {
+    fn state(&self) -> MutexGuard<'_, FutureState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Marks the future as owned by this thread.
     fn hold(&self) {
-        *self.place() = Place::Held { thread: thread::current(), woken: false };
+        *self.state() = FutureState::OnThread { thread: thread::current(), woken: false };
     }
 
     /// Whether the future was woken since the last poll. Clears the flag.
     fn was_woken(&self) -> bool {
-        match &mut *self.place() {
-            Place::Held { woken, .. } => std::mem::take(woken),
-            Place::Aside(_) | Place::Due => false,
+        match &mut *self.state() {
+            FutureState::OnThread { woken, .. } => std::mem::take(woken),
+            FutureState::Suspended(_) | FutureState::Queued => false,
         }
     }
 
@@ -265,29 +268,31 @@ impl Seat {
 
     /// Takes the future over from its thread. Queues it at once if it was woken meanwhile.
     fn leave(&self, future: Box<FutureTask>) {
-        let mut place = self.place();
-        if matches!(*place, Place::Held { woken: true, .. }) {
-            *place = Place::Due;
-            drop(place);
+        let mut state = self.state();
+        if matches!(*state, FutureState::OnThread { woken: true, .. }) {
+            *state = FutureState::Queued;
+            drop(state);
             self.executor.wake(future);
         } else {
-            *place = Place::Aside(future);
+            *state = FutureState::Suspended(future);
         }
     }
 }
 
-impl Wake for Seat {
+impl Wake for FutureWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        let mut place = self.place();
-        if let Place::Held { thread, woken } = &mut *place {
+        let mut state = self.state();
+        if let FutureState::OnThread { thread, woken } = &mut *state {
             *woken = true;
             thread.unpark();
-        } else if let Place::Aside(future) = std::mem::replace(&mut *place, Place::Due) {
-            drop(place);
+        } else if let FutureState::Suspended(future) =
+            std::mem::replace(&mut *state, FutureState::Queued)
+        {
+            drop(state);
             self.executor.wake(future);
         }
     }

@@ -18,7 +18,7 @@ use std::time::{Duration, Instant};
 use allhands_store::cell::LANES_BEYOND;
 
 use super::futures::FutureTask;
-use super::load::{Load, Worked};
+use super::load::{Load, LoadExit};
 
 /// Idle threads that are kept beyond one per lane, because many waits are short.
 const SPARE_THREADS: u32 = 4;
@@ -66,17 +66,17 @@ pub(super) enum Work {
     /// Start tasks of a load.
     Begin(Arc<ActiveLoad>),
     /// Resume a task that is a future.
-    GoOn(Box<FutureTask>),
+    Resume(Box<FutureTask>),
 }
 
 /// A load that is being run.
 pub(super) struct ActiveLoad {
     pub(super) load: Load,
-    inside: Mutex<Inside>,
+    occupancy: Mutex<Occupancy>,
 }
 
 #[derive(Default)]
-struct Inside {
+struct Occupancy {
     /// Number of lanes working on the load.
     lanes: u32,
     /// Whether no task is left to start.
@@ -85,26 +85,26 @@ struct Inside {
 
 impl ActiveLoad {
     pub(super) fn new(load: Load) -> Arc<Self> {
-        Arc::new(Self { load, inside: Mutex::default() })
+        Arc::new(Self { load, occupancy: Mutex::default() })
     }
 
-    fn inside(&self) -> MutexGuard<'_, Inside> {
-        self.inside.lock().unwrap_or_else(PoisonError::into_inner)
+    fn occupancy(&self) -> MutexGuard<'_, Occupancy> {
+        self.occupancy.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Adds a lane to the load. Returns `false` if the load is exhausted.
     pub(super) fn enter(&self) -> bool {
-        let mut inside = self.inside();
-        inside.lanes += u32::from(!inside.exhausted);
-        !inside.exhausted
+        let mut occupancy = self.occupancy();
+        occupancy.lanes += u32::from(!occupancy.exhausted);
+        !occupancy.exhausted
     }
 
     /// Removes a lane from the load. Returns `true` if that finishes the load.
     pub(super) fn leave(&self, exhausted: bool) -> bool {
-        let mut inside = self.inside();
-        inside.lanes -= 1;
-        inside.exhausted |= exhausted;
-        inside.lanes == 0 && inside.exhausted
+        let mut occupancy = self.occupancy();
+        occupancy.lanes -= 1;
+        occupancy.exhausted |= exhausted;
+        occupancy.lanes == 0 && occupancy.exhausted
     }
 }
 
@@ -170,15 +170,15 @@ impl Lanes {
 
     /// Waits for a lane and for work to do in it. Returns `None` if this thread is surplus. Calls `spawn_thread` if no thread
     /// would be left for the next woken future.
-    pub(super) fn enter(&self, hire: impl Fn() -> io::Result<()>) -> Option<(Work, u32)> {
+    pub(super) fn enter(&self, spawn_thread: impl Fn() -> io::Result<()>) -> Option<(Work, u32)> {
         let mut state = self.state();
         let mut watched = false;
         loop {
             if let Some(future) = state.awake.pop_front() {
                 if let Some(lane) = self.lane_ahead(&mut state) {
-                    self.hire_for_futures(&mut state, hire);
+                    self.spawn_for_futures(&mut state, spawn_thread);
                     self.pass_on(state);
-                    return Some((Work::GoOn(future), lane));
+                    return Some((Work::Resume(future), lane));
                 }
                 state.awake.push_front(future);
                 state = self.wait_ahead(state);
@@ -191,7 +191,7 @@ impl Lanes {
             }
             let may_begin = (state.any_begins || self.is_main())
                 && state.has_room()
-                && (!self.somebody_is_ahead() || state.began.elapsed() >= TURN);
+                && (!self.must_yield() || state.began.elapsed() >= TURN);
             let active =
                 may_begin.then(|| state.waiting.iter().find(|active| active.enter())).flatten();
             if let Some(active) = active.map(Arc::clone) {
@@ -209,23 +209,23 @@ impl Lanes {
     }
 
     /// Returns `lane` when a thread stops working on a load.
-    pub(super) fn leave(&self, active: &Arc<ActiveLoad>, lane: u32, worked: Worked) {
+    pub(super) fn leave(&self, active: &Arc<ActiveLoad>, lane: u32, worked: LoadExit) {
         let mut state = self.state();
         let is_it = |other: &Arc<ActiveLoad>| Arc::ptr_eq(other, active);
         match worked {
             // A finished load must not be entered: its slot in the cell may soon hold another.
-            Worked::Exhausted => state.waiting.retain(|other| !is_it(other)),
-            Worked::Yielded if !state.waiting.iter().any(is_it) => {
+            LoadExit::Exhausted => state.waiting.retain(|other| !is_it(other)),
+            LoadExit::Yielded if !state.waiting.iter().any(is_it) => {
                 state.waiting.push_front(Arc::clone(active));
             }
-            Worked::Yielded | Worked::Waited => {}
+            LoadExit::Yielded | LoadExit::Waited => {}
         }
         self.give_back(state, lane);
     }
 
     /// Frees `lane`.
     fn give_back(&self, mut state: MutexGuard<'_, State>, lane: u32) {
-        if self.somebody_is_ahead() {
+        if self.must_yield() {
             state.moved = Instant::now();
             if state.free.len() < LANES_BEYOND as usize {
                 // An extra lane was in use.
@@ -250,12 +250,12 @@ impl Lanes {
         &self,
         active: &Arc<ActiveLoad>,
         lane: u32,
-        hire: impl FnOnce() -> io::Result<()>,
+        spawn_thread: impl FnOnce() -> io::Result<()>,
         rest: impl FnOnce(),
     ) -> io::Result<()> {
         let mut state = self.state();
         if state.threads <= self.lanes {
-            hire()?;
+            spawn_thread()?;
             state.threads += 1;
         }
         rest();
@@ -285,11 +285,11 @@ impl Lanes {
     }
 
     /// Queues a woken future, ahead of new tasks. Calls `spawn_thread` if no thread is idle.
-    pub(super) fn wake(&self, future: Box<FutureTask>, hire: impl Fn() -> io::Result<()>) {
+    pub(super) fn wake(&self, future: Box<FutureTask>, spawn_thread: impl Fn() -> io::Result<()>) {
         let mut state = self.state();
         self.come_ahead(&mut state);
         state.awake.push_back(future);
-        self.hire_for_futures(&mut state, hire);
+        self.spawn_for_futures(&mut state, spawn_thread);
         drop(state);
         self.changed.notify_all();
     }
@@ -332,14 +332,14 @@ impl Lanes {
     fn pass_on(&self, state: MutexGuard<'_, State>) {
         let wait = state.resuming > 0 || !state.awake.is_empty();
         drop(state);
-        if wait || !self.somebody_is_ahead() {
+        if wait || !self.must_yield() {
             self.changed.notify_all();
         }
     }
 
     /// Starts a thread for woken futures if needed. If that fails, existing threads resume them after their current work.
-    fn hire_for_futures(&self, state: &mut State, hire: impl Fn() -> io::Result<()>) {
-        if state.lacks_thread(self.lanes) && hire().is_ok() {
+    fn spawn_for_futures(&self, state: &mut State, spawn_thread: impl Fn() -> io::Result<()>) {
+        if state.lacks_thread(self.lanes) && spawn_thread().is_ok() {
             state.threads += 1;
         }
     }
@@ -351,7 +351,7 @@ impl Lanes {
 
     /// Whether new tasks must wait, because tasks want to resume or extra lanes are in use.
     #[inline]
-    pub(super) fn somebody_is_ahead(&self) -> bool {
+    pub(super) fn must_yield(&self) -> bool {
         self.ahead.load(Ordering::Relaxed) > 0
     }
 }
@@ -391,7 +391,7 @@ mod tests {
     fn who_goes_on_while_all_lanes_are_taken_has_one_beyond_them() {
         let (lanes, lane) = taken();
         let beyond: Vec<u32> = (0..LANES_BEYOND).map(|_| lanes.resume()).collect();
-        assert!(lanes.somebody_is_ahead() && !beyond.contains(&lane));
+        assert!(lanes.must_yield() && !beyond.contains(&lane));
         // All lanes are taken now: the next one waits for the first that is given back.
         let last = {
             let lanes = Arc::clone(&lanes);
@@ -403,13 +403,10 @@ mod tests {
         give(&lanes, lane);
         assert_eq!(last.join().unwrap(), lane);
         for lane in beyond {
-            assert!(lanes.somebody_is_ahead(), "too many run: nobody begins a task");
+            assert!(lanes.must_yield(), "too many run: nobody begins a task");
             give(&lanes, lane);
         }
-        assert!(
-            !lanes.somebody_is_ahead() && !lanes.state().has_room(),
-            "as many as there should be"
-        );
+        assert!(!lanes.must_yield() && !lanes.state().has_room(), "as many as there should be");
         give(&lanes, lane);
         assert_eq!(lanes.state().free.len(), 1 + LANES_BEYOND as usize);
     }

@@ -14,8 +14,8 @@ use allhands_common::wire::executor::{self, Begun, FromExecutor};
 use allhands_session::context;
 use bytes::Bytes;
 
-use super::call::{self, Ended, Functions, Identity};
-use super::fill::Outcomes;
+use super::call::{self, Completion, Functions, Identity};
+use super::fill::GivenOutcomes;
 use super::futures::{self, FutureTask};
 use super::lanes::ActiveLoad;
 use super::tasks::{self, Current};
@@ -72,7 +72,7 @@ pub(super) struct Load {
     batch: Arc<Batch>,
     /// Each segment with its tasks, relative to the load's first.
     segments: Vec<(TaskRange, Segment)>,
-    given: Outcomes,
+    given: GivenOutcomes,
     /// Information about earlier tries of its tasks.
     earlier: Vec<Earlier>,
     /// Deadlines, in task order. Each applies from the given task index on.
@@ -83,7 +83,7 @@ pub(super) struct Load {
 
 /// Why a thread stopped working on a load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Worked {
+pub(super) enum LoadExit {
     /// No task was left to start.
     Exhausted,
     /// Another task needs the lane to resume.
@@ -129,7 +129,7 @@ impl Load {
             identity: Identity { worker, attempt: load.attempt },
             batch: Arc::clone(batch),
             segments,
-            given: Outcomes::new(load.given),
+            given: GivenOutcomes::new(load.given),
             earlier: load.earlier,
             ends: load.ends.into_iter().map(|(from, ms)| (from, after(ms))).collect(),
             errors: AtomicU32::new(0),
@@ -158,7 +158,7 @@ impl Load {
     }
 
     /// The outcomes that were sent with the load.
-    pub(super) const fn given(&self) -> &Outcomes {
+    pub(super) const fn given(&self) -> &GivenOutcomes {
         &self.given
     }
 
@@ -212,7 +212,7 @@ impl Load {
     /// Sends the arguments of a starting task to the history. Returns `false` if the rate limit is reached.
     #[cold]
     fn describe(&self, task: Begun, segment: &Segment, row: u32, executor: &Executor) -> bool {
-        let may = executor.allowance.take(Instant::now());
+        let may = executor.rate_limit.take(Instant::now());
         if may && let Some(text) = self.batch.functions.text(segment, row, DESCRIBED_BYTES_MAX) {
             executor.outcomes.say(FromExecutor::Begins { task, text });
         }
@@ -231,7 +231,7 @@ impl Load {
         lane: u32,
         out: &mut Vec<u8>,
         executor: &Arc<Executor>,
-    ) -> (Worked, u32) {
+    ) -> (LoadExit, u32) {
         context::set(&self.batch.context, self.batch.id);
         said::want(self.says_errors());
         executor.outcomes.take_up(self.sequence);
@@ -249,26 +249,26 @@ impl Load {
         lane: u32,
         out: &mut Vec<u8>,
         executor: &Arc<Executor>,
-    ) -> Worked {
+    ) -> LoadExit {
         let several = executor.is_several();
         let (mut at, mut names) = (0, Vec::new());
         let mut describes = self.batch.recorded;
         loop {
             let Some(index) = executor.cell.take(self.sequence, lane, self.timed) else {
-                return Worked::Exhausted;
+                return LoadExit::Exhausted;
             };
             // Tasks are taken in ascending order, so this only ever goes forward.
             while self.segments.get(at).is_some_and(|(tasks, _)| tasks.end <= index) {
                 at += 1;
             }
             let Some((tasks, segment)) = self.segments.get(at) else {
-                return Worked::Exhausted;
+                return LoadExit::Exhausted;
             };
             current.begin(index);
             let started = several.then(Instant::now);
             let row = index - tasks.start;
             describes = describes && self.describe(current.begun(), segment, row, executor);
-            let ended = match call::begins(&self.batch.functions, segment, row) {
+            let ended = match call::as_future(&self.batch.functions, segment, row) {
                 None => call::run(
                     &self.batch.functions,
                     segment,
@@ -280,18 +280,18 @@ impl Load {
                 ),
                 Some(call) => match futures::begin(current, call, executor, out, &mut names) {
                     Some(ended) => ended,
-                    None => return Worked::Waited,
+                    None => return LoadExit::Waited,
                 },
             };
             let run_us = started.map_or(0, |started| started.elapsed().as_micros() as u64);
             let codec = segment.codec();
             if current.has_waited() {
                 self.end_late(current, codec, ended, out, &names, executor);
-                return Worked::Waited;
+                return LoadExit::Waited;
             }
-            executor.asked.forget(current.begun());
+            executor.waiters.forget(current.begun());
             executor.notes.end(executor, current.begun());
-            let Ended { tag, named } = ended;
+            let Completion { tag, named } = ended;
             let said = self.said(index, tag);
             let outcome = Outcome { tag, string: out, names: &names, said: &said };
             let is_last = index + 1 == self.range.len();
@@ -304,9 +304,9 @@ impl Load {
             }
             let at_once = !self.batch.idempotent;
             executor.outcomes.push(self.sequence, index, codec, outcome, named, run_us, at_once);
-            call::tidy(out);
-            if executor.lanes.somebody_is_ahead() {
-                return Worked::Yielded;
+            call::shrink(out);
+            if executor.lanes.must_yield() {
+                return LoadExit::Yielded;
             }
         }
     }
@@ -316,27 +316,32 @@ impl Load {
         &self,
         current: &Current,
         codec: u8,
-        Ended { tag, named }: Ended,
+        Completion { tag, named }: Completion,
         out: &mut Vec<u8>,
         names: &[u8],
         executor: &Executor,
     ) {
         let task = current.begun();
-        executor.asked.forget(task);
+        executor.waiters.forget(task);
         executor.notes.end(executor, task);
         let said = self.said(task.place, tag);
         let outcome = Outcome { tag, string: out, names, said: &said };
         executor.outcomes.late(task, self.task(task.place).index, codec, outcome, named);
-        call::tidy(out);
+        call::shrink(out);
     }
 
     /// Resumes a suspended task of this load in `lane`. Returns the lane that the thread holds afterwards.
-    pub(super) fn go_on(&self, mut future: Box<FutureTask>, lane: u32, executor: &Executor) -> u32 {
+    pub(super) fn resume(
+        &self,
+        mut future: Box<FutureTask>,
+        lane: u32,
+        executor: &Executor,
+    ) -> u32 {
         context::set(&self.batch.context, self.batch.id);
         said::want(self.says_errors());
         let (codec, mut out, mut names) = (future.codec(), Vec::new(), Vec::new());
         let current = future.enter(lane);
-        if let Some(ended) = future.go_on(&current, &mut out, &mut names) {
+        if let Some(ended) = future.resume(&current, &mut out, &mut names) {
             self.end_late(&current, codec, ended, &mut out, &names, executor);
         }
         tasks::leave();

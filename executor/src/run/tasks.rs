@@ -24,9 +24,9 @@ use allhands_store::cell::Running;
 use allhands_store::cell::monotonic_us;
 use calls::{CALLS_MAX, Calls};
 
-use super::asked::{AskedBy, AtEnd, Told, Wake};
 use super::lanes::ActiveLoad;
 use super::threads::Executor;
+use super::waiters::{AtEnd, OnOutcome, WaiterId, Wake};
 
 pub use calls::{Called, crowding, still_open, submit};
 pub use waits::block;
@@ -125,13 +125,13 @@ impl Current {
     /// Calls `poll`, which polls the future of its task.
     pub(super) fn polling<R>(&self, poll: impl FnOnce() -> R) -> R {
         /// Restores the flag's previous value, even after a panic.
-        struct Before<'a>(&'a Cell<bool>, bool);
-        impl Drop for Before<'_> {
+        struct Restore<'a>(&'a Cell<bool>, bool);
+        impl Drop for Restore<'_> {
             fn drop(&mut self) {
                 self.0.set(self.1);
             }
         }
-        let _before = Before(&self.polled, self.polled.replace(true));
+        let _restore = Restore(&self.polled, self.polled.replace(true));
         poll()
     }
 
@@ -228,20 +228,20 @@ pub fn is_polled() -> Result<bool, NotHere> {
 
 /// Whether a cancellation of `task` has been received.
 fn was_cancelled(task: Begun) -> bool {
-    EXECUTOR.get().is_some_and(|executor| executor.asked.was_cancelled(task))
+    EXECUTOR.get().is_some_and(|executor| executor.waiters.was_cancelled(task))
 }
 
 /// Registers a callback for an outcome. The outcome arrives only while a task of this process waits for it.
-pub fn ask(by: AskedBy, of: Awaited, told: Told) {
+pub fn ask(by: WaiterId, of: Awaited, told: OnOutcome) {
     if let Some(executor) = EXECUTOR.get() {
-        executor.asked.ask(by, of, told);
+        executor.waiters.ask(by, of, told);
     }
 }
 
 /// Removes the callback that `by` registered with [`ask`].
-pub fn unask(by: AskedBy, of: Awaited) {
+pub fn unask(by: WaiterId, of: Awaited) {
     if let Some(executor) = EXECUTOR.get() {
-        executor.asked.unask(by, of);
+        executor.waiters.unask(by, of);
     }
 }
 
@@ -253,7 +253,7 @@ pub struct Awaiting(Vec<Awaited>);
 pub fn awaiting(of: impl Into<Vec<Awaited>>) -> Awaiting {
     let of = of.into();
     if let Some(executor) = EXECUTOR.get() {
-        executor.asked.begin_to_await(&of);
+        executor.waiters.begin_to_await(&of);
     }
     if let Some(current) = current() {
         current.awaited.borrow_mut().extend(&of);
@@ -264,7 +264,7 @@ pub fn awaiting(of: impl Into<Vec<Awaited>>) -> Awaiting {
 impl Drop for Awaiting {
     fn drop(&mut self) {
         if let Some(executor) = EXECUTOR.get() {
-            executor.asked.end_to_await(&self.0);
+            executor.waiters.end_to_await(&self.0);
         }
     }
 }
@@ -278,8 +278,8 @@ pub fn watch(of: Awaited, at_end: AtEnd) -> Result<(), NotHere> {
     let (Some(current), Some(executor)) = (current(), EXECUTOR.get()) else {
         return Err(NotHere::AnotherThread);
     };
-    executor.read_apart().map_err(|_| NotHere::NoThread)?;
-    executor.asked.at_end(current.begun(), at_end);
+    executor.start_reader().map_err(|_| NotHere::NoThread)?;
+    executor.waiters.at_end(current.begun(), at_end);
     current.say_watched(executor, vec![of]);
     Ok(())
 }
@@ -292,7 +292,7 @@ pub fn watch_all(of: Vec<Awaited>) -> Result<(), NotHere> {
     let (Some(current), Some(executor)) = (current(), EXECUTOR.get()) else {
         return Err(NotHere::AnotherThread);
     };
-    executor.read_apart().map_err(|_| NotHere::NoThread)?;
+    executor.start_reader().map_err(|_| NotHere::NoThread)?;
     current.say_watched(executor, of);
     Ok(())
 }
@@ -313,8 +313,8 @@ pub fn look(of: Awaited, not_yet: Wake) -> Result<(), NotHere> {
     let (Some(_), Some(executor)) = (current(), EXECUTOR.get()) else {
         return Err(NotHere::AnotherThread);
     };
-    executor.read_apart().map_err(|_| NotHere::NoThread)?;
-    executor.asked.look(of, not_yet);
+    executor.start_reader().map_err(|_| NotHere::NoThread)?;
+    executor.waiters.look(of, not_yet);
     executor.outcomes.say(FromExecutor::Look { of });
     Ok(())
 }
@@ -414,7 +414,7 @@ impl Token {
     /// Like [`Self::is_cancelled`]. If `false`, `waker` is woken on cancellation.
     pub fn wake_when_cancelled(&self, waker: &Waker) -> bool {
         let Some(executor) = EXECUTOR.get() else { return false };
-        executor.asked.wake_when_cancelled(self.begun, waker)
+        executor.waiters.wake_when_cancelled(self.begun, waker)
     }
 }
 
@@ -427,7 +427,7 @@ pub(super) struct Pause {
 
 /// The state of a task that moves with it from thread to thread.
 #[derive(Default)]
-pub(super) struct Own {
+pub(super) struct TaskLocals {
     place: u32,
     calls: Calls,
     awaited: BTreeSet<Awaited>,
@@ -436,9 +436,9 @@ pub(super) struct Own {
 
 impl Current {
     /// Sets up this thread to resume a suspended task in `lane`.
-    pub(super) fn go_on(active: &Arc<ActiveLoad>, lane: u32, own: Own) -> Rc<Self> {
+    pub(super) fn restore(active: &Arc<ActiveLoad>, lane: u32, locals: TaskLocals) -> Rc<Self> {
         let current = Self::enter(active, lane);
-        let Own { place, calls, awaited, watched } = own;
+        let TaskLocals { place, calls, awaited, watched } = locals;
         current.place.set(place);
         current.waited.set(true);
         current.calls.replace(calls);
@@ -450,12 +450,12 @@ impl Current {
     /// The missing outcomes that the task's futures await. Outcomes that it only polled for, or no longer wants, are excluded:
     /// for those it keeps its lane and its timeout keeps running.
     pub(super) fn awaits(&self, executor: &Executor) -> Vec<Awaited> {
-        executor.asked.awaited_of(&mut self.awaited.borrow_mut())
+        executor.waiters.awaited_of(&mut self.awaited.borrow_mut())
     }
 
     /// Prepares the task to block. `wake` must end the wait; it is called if the task is cancelled.
     fn pause(&self, executor: &Executor, wake: Wake) -> Result<Pause, NotHere> {
-        if !executor.asked.park(self.begun(), wake) {
+        if !executor.waiters.park(self.begun(), wake) {
             return Err(NotHere::Cancelled);
         }
         let started_us = executor.cell.started_us(self.lane.get());
@@ -471,18 +471,18 @@ impl Current {
         executor: &Arc<Executor>,
         on: Vec<Awaited>,
         wake: Wake,
-    ) -> Result<(Pause, Own), NotHere> {
+    ) -> Result<(Pause, TaskLocals), NotHere> {
         let (task, lane) = (self.begun(), self.lane.get());
         let pause = self.pause(executor, wake)?;
         let on = self.names_of(executor, on);
         if executor.set_aside(&self.active, lane, self.waited.get(), task, on).is_err() {
-            executor.asked.unpark(task);
+            executor.waiters.unpark(task);
             return Err(NotHere::NoThread);
         }
         self.waited.set(true);
         let (calls, awaited) = (self.calls.take(), self.awaited.take());
         let watched = self.watched.take();
-        Ok((pause, Own { place: task.place, calls, awaited, watched }))
+        Ok((pause, TaskLocals { place: task.place, calls, awaited, watched }))
     }
 
     /// Resumes the task in `lane`.
@@ -506,6 +506,6 @@ impl Current {
         executor.cell.go_on(lane, Running { sequence, index, started_us });
         executor.outcomes.say(FromExecutor::Resumed { task });
         self.in_vain.set(None);
-        if executor.asked.unpark(task) { Ok(()) } else { Err(NotHere::Cancelled) }
+        if executor.waiters.unpark(task) { Ok(()) } else { Err(NotHere::Cancelled) }
     }
 }

@@ -18,16 +18,16 @@ use allhands_common::wire::executor::{Begun, FromExecutor, ToExecutor};
 use allhands_store::cell::Cell;
 use rustix::process::{Pid, Resource, getrlimit};
 
-use super::allowance::Allowance;
-use super::asked::Asked;
 use super::futures::FutureTask;
 use super::lanes::{ActiveLoad, Lanes, Work};
-use super::load::{Batch, Batches, Load, Worked};
+use super::load::{Batch, Batches, Load, LoadExit};
 use super::notes::Notes;
+use super::rate_limit::RateLimit;
 use super::tasks;
+use super::waiters::Waiters;
 use crate::collect::Collector;
 use crate::link::{Link, Reader};
-use crate::{leave, panics, program, watch};
+use crate::{exit_with, panics, program, watch};
 
 /// Stack size of a task thread if `ulimit -s` is unlimited, in bytes. It allows deep recursion; only touched pages take memory.
 const STACK_BYTES: usize = 64 << 20;
@@ -53,19 +53,19 @@ pub(super) struct Executor {
     pub(super) cell: Cell,
     pub(super) outcomes: Collector,
     pub(super) lanes: Lanes,
-    pub(super) asked: Asked,
+    pub(super) waiters: Waiters,
     pub(super) notes: Notes,
-    pub(super) allowance: Allowance,
+    pub(super) rate_limit: RateLimit,
     /// Held by the thread that reads.
-    desk: Mutex<Desk>,
+    input: Mutex<WorkerInput>,
     /// Whether a dedicated thread reads.
-    apart: AtomicBool,
+    has_reader: AtomicBool,
     several: bool,
     worker: WorkerId,
 }
 
 /// The reading end of the socket, and the batches received through it.
-struct Desk {
+struct WorkerInput {
     reader: Reader,
     batches: Batches,
 }
@@ -75,7 +75,7 @@ struct Desk {
 ///
 /// # Errors
 /// The worker violates the protocol.
-pub(crate) fn run_apart(link: Link, worker: Pid) -> io::Result<()> {
+pub(crate) fn run_on_new_thread(link: Link, worker: Pid) -> io::Result<()> {
     // Must happen here: the parent-death signal was set for this thread.
     watch::watch(worker, link.reader.socket()?)?;
     let ended = spawn(move || run(link, None))?.join();
@@ -100,11 +100,11 @@ fn run(link: Link, main: Option<ThreadId>) -> io::Result<()> {
         cell,
         outcomes: Collector::start(writer)?,
         lanes: Lanes::new(lanes, main),
-        asked: Asked::default(),
+        waiters: Waiters::default(),
         notes: Notes::default(),
-        allowance: Allowance::default(),
-        desk: Mutex::new(Desk { reader, batches: Batches::new() }),
-        apart: AtomicBool::new(lanes > 1),
+        rate_limit: RateLimit::default(),
+        input: Mutex::new(WorkerInput { reader, batches: Batches::new() }),
+        has_reader: AtomicBool::new(lanes > 1),
         several: lanes > 1,
         worker,
     });
@@ -112,15 +112,15 @@ fn run(link: Link, main: Option<ThreadId>) -> io::Result<()> {
     if executor.several {
         for _ in 0..lanes {
             executor.lanes.join();
-            executor.hire()?;
+            executor.spawn_thread()?;
         }
         return executor.read();
     }
     executor.lanes.join();
-    if executor.work_alone()? == Ended::Told {
+    if executor.read_and_work()? == SoloEnd::Stopped {
         return Ok(());
     }
-    executor.work_with_others();
+    executor.work_from_queue();
     // The reader thread ends the process.
     loop {
         thread::park();
@@ -129,11 +129,11 @@ fn run(link: Link, main: Option<ThreadId>) -> io::Result<()> {
 
 /// Why the first thread stopped reading.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ended {
+enum SoloEnd {
     /// The worker said stop.
-    Told,
+    Stopped,
     /// A dedicated reader thread took over.
-    Apart,
+    ReaderStarted,
 }
 
 impl Executor {
@@ -142,44 +142,44 @@ impl Executor {
         self.several
     }
 
-    fn desk(&self) -> MutexGuard<'_, Desk> {
-        self.desk.lock().unwrap_or_else(PoisonError::into_inner)
+    fn input(&self) -> MutexGuard<'_, WorkerInput> {
+        self.input.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Reads loads and runs them, both on this thread.
-    fn work_alone(self: &Arc<Self>) -> io::Result<Ended> {
+    fn read_and_work(self: &Arc<Self>) -> io::Result<SoloEnd> {
         let mut out = Vec::new();
-        while !self.apart.load(Ordering::Relaxed) {
-            let mut desk = self.desk();
+        while !self.has_reader.load(Ordering::Relaxed) {
+            let mut input = self.input();
             // Finished outcomes are held back only if the next message is already here.
-            if !desk.reader.has_frame() {
+            if !input.reader.has_frame() {
                 self.outcomes.send();
             }
-            let message = desk.next()?;
+            let message = input.next()?;
             if matches!(message, ToExecutor::Stop) {
-                return Ok(Ended::Told);
+                return Ok(SoloEnd::Stopped);
             }
-            let load = self.take(&mut desk, message)?;
-            drop(desk);
+            let load = self.take(&mut input, message)?;
+            drop(input);
             let Some(active) = load else { continue };
             active.enter();
             let lane = self.lanes.take_first();
             self.work(&active, lane, &mut out);
         }
         self.outcomes.send();
-        Ok(Ended::Apart)
+        Ok(SoloEnd::ReaderStarted)
     }
 
     /// Runs the loads that the reader thread queues, until this thread is surplus.
-    fn work_with_others(self: &Arc<Self>) {
+    fn work_from_queue(self: &Arc<Self>) {
         let mut out = Vec::new();
-        while let Some((work, lane)) = self.lanes.enter(|| self.hire()) {
+        while let Some((work, lane)) = self.lanes.enter(|| self.spawn_thread()) {
             match work {
                 Work::Begin(active) => self.work(&active, lane, &mut out),
-                Work::GoOn(future) => {
+                Work::Resume(future) => {
                     let active = Arc::clone(future.active());
-                    let lane = active.load.go_on(future, lane, self);
-                    self.lanes.leave(&active, lane, Worked::Waited);
+                    let lane = active.load.resume(future, lane, self);
+                    self.lanes.leave(&active, lane, LoadExit::Waited);
                 }
             }
         }
@@ -189,53 +189,55 @@ impl Executor {
     fn work(self: &Arc<Self>, active: &Arc<ActiveLoad>, lane: u32, out: &mut Vec<u8>) {
         let (worked, lane) = active.load.work(active, lane, out, self);
         let over = match worked {
-            Worked::Exhausted => active.leave(true),
-            Worked::Yielded => active.leave(false),
+            LoadExit::Exhausted => active.leave(true),
+            LoadExit::Yielded => active.leave(false),
             // The thread left the load when its task blocked.
-            Worked::Waited => false,
+            LoadExit::Waited => false,
         };
         // The last lane to leave an exhausted load removes it, even if that lane was yielding.
-        self.lanes.leave(active, lane, if over { Worked::Exhausted } else { worked });
+        self.lanes.leave(active, lane, if over { LoadExit::Exhausted } else { worked });
         if over {
             // A thread that also reads sends the outcomes before it blocks.
-            let sends = !self.apart.load(Ordering::Relaxed);
+            let sends = !self.has_reader.load(Ordering::Relaxed);
             self.outcomes.finish(active.load.sequence, sends);
         }
     }
 
     /// Starts a task thread. The caller counts it in `lanes`.
-    fn hire(self: &Arc<Self>) -> io::Result<()> {
+    fn spawn_thread(self: &Arc<Self>) -> io::Result<()> {
         let executor = Arc::clone(self);
-        spawn(move || executor.work_with_others())?;
+        spawn(move || executor.work_from_queue())?;
         Ok(())
     }
 
     /// Queues a woken future.
     pub(super) fn wake(self: &Arc<Self>, future: Box<FutureTask>) {
-        self.lanes.wake(future, || self.hire());
+        self.lanes.wake(future, || self.spawn_thread());
     }
 
     /// Starts the dedicated reader thread, unless there is one.
-    pub(super) fn read_apart(self: &Arc<Self>) -> io::Result<()> {
-        if self.apart.load(Ordering::Relaxed) {
+    pub(super) fn start_reader(self: &Arc<Self>) -> io::Result<()> {
+        if self.has_reader.load(Ordering::Relaxed) {
             return Ok(());
         }
         let executor = Arc::clone(self);
         let read = move || match executor.read() {
-            Ok(()) => leave(0, ""),
-            Err(error) => leave(crate::BROKEN, &format!("an executor lost its worker: {error}")),
+            Ok(()) => exit_with(0, ""),
+            Err(error) => {
+                exit_with(crate::BROKEN, &format!("an executor lost its worker: {error}"))
+            }
         };
         thread::Builder::new().name("allhands-read".into()).spawn(read)?;
-        self.apart.store(true, Ordering::Relaxed);
+        self.has_reader.store(true, Ordering::Relaxed);
         Ok(())
     }
 
     /// Starts the reader thread so that a running task hears of its cancellation. If that fails, the task hears later.
     pub(super) fn listen(self: &Arc<Self>) {
-        if self.apart.load(Ordering::Relaxed) {
+        if self.has_reader.load(Ordering::Relaxed) {
             return;
         }
-        match self.read_apart() {
+        match self.start_reader() {
             Ok(()) => self.outcomes.say(FromExecutor::Hears),
             Err(error) => {
                 tracing::warn!(%error, "no thread can be made to hear what the worker says");
@@ -245,40 +247,44 @@ impl Executor {
 
     /// Reads until the worker says stop.
     fn read(self: &Arc<Self>) -> io::Result<()> {
-        let mut desk = self.desk();
+        let mut input = self.input();
         loop {
-            if !desk.reader.has_frame() {
+            if !input.reader.has_frame() {
                 self.outcomes.send();
             }
-            let message = desk.next()?;
+            let message = input.next()?;
             if matches!(message, ToExecutor::Stop) {
                 return Ok(());
             }
-            if let Some(active) = self.take(&mut desk, message)? {
+            if let Some(active) = self.take(&mut input, message)? {
                 self.lanes.announce(active);
             }
         }
     }
 
     /// Handles a message. Returns the load, if the message is one.
-    fn take(&self, desk: &mut Desk, message: ToExecutor) -> io::Result<Option<Arc<ActiveLoad>>> {
+    fn take(
+        &self,
+        input: &mut WorkerInput,
+        message: ToExecutor,
+    ) -> io::Result<Option<Arc<ActiveLoad>>> {
         match message {
             ToExecutor::Batch(common) => {
-                desk.batches.insert(common.batch, Arc::new(Batch::new(common)));
+                input.batches.insert(common.batch, Arc::new(Batch::new(common)));
             }
             ToExecutor::Load(load) => {
-                let load = Load::new(load, self.worker, &desk.batches)?;
+                let load = Load::new(load, self.worker, &input.batches)?;
                 load.begin(&self.outcomes, self.several);
                 return Ok(Some(ActiveLoad::new(load)));
             }
             ToExecutor::Forget { batch } => {
-                desk.batches.remove(&batch);
+                input.batches.remove(&batch);
                 program::forget_arguments();
             }
-            ToExecutor::Give(given) => self.asked.give(&given),
-            ToExecutor::NotYet { of } => self.asked.not_yet(of),
-            ToExecutor::Opened { batches } => self.asked.commit(batches),
-            ToExecutor::Cancel { task } => self.asked.cancel(task),
+            ToExecutor::Give(given) => self.waiters.give(&given),
+            ToExecutor::NotYet { of } => self.waiters.not_yet(of),
+            ToExecutor::Opened { batches } => self.waiters.commit(batches),
+            ToExecutor::Cancel { task } => self.waiters.cancel(task),
             ToExecutor::Stop | ToExecutor::Welcome { .. } => {
                 return Err(io::Error::other("it said welcome twice"));
             }
@@ -296,8 +302,13 @@ impl Executor {
         task: Begun,
         on: Vec<Awaited>,
     ) -> io::Result<()> {
-        self.read_apart()?;
-        self.lanes.suspend(active, lane, || self.hire(), || self.rest(active, lane, had_left))?;
+        self.start_reader()?;
+        self.lanes.suspend(
+            active,
+            lane,
+            || self.spawn_thread(),
+            || self.rest(active, lane, had_left),
+        )?;
         self.say_blocked(active, had_left, task, on);
         Ok(())
     }
@@ -311,7 +322,7 @@ impl Executor {
         task: Begun,
         on: Vec<Awaited>,
     ) -> io::Result<()> {
-        self.read_apart()?;
+        self.start_reader()?;
         self.rest(active, lane, had_left);
         self.lanes.close(active);
         self.say_blocked(active, had_left, task, on);
@@ -338,7 +349,7 @@ impl Executor {
     }
 }
 
-impl Desk {
+impl WorkerInput {
     /// Reads the next message. If the socket closes instead, the worker is gone and this process ends.
     fn next(&mut self) -> io::Result<ToExecutor> {
         match self.reader.next()? {

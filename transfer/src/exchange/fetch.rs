@@ -19,7 +19,7 @@ use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
 use allhands_common::wire::data::ChunkSet;
 
-use self::blob::{Blob, History};
+use self::blob::{Blob, RetryState};
 use super::machine::Violation;
 use super::{Action, Config, Peer, Request};
 
@@ -67,7 +67,7 @@ pub enum Unfetched {
 
 /// The piece of a blob that a request asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Part {
+enum BlobPiece {
     Manifest,
     Chunk(u32),
 }
@@ -77,16 +77,16 @@ enum Part {
 struct InFlight {
     blob: BlobId,
     peer: Peer,
-    part: Part,
+    piece: BlobPiece,
     asked: Instant,
     /// The answer has arrived, but is not stored yet.
     came: bool,
-    history: History,
+    retry: RetryState,
 }
 
 /// The outstanding requests to one peer. Peers without any have no entry.
 #[derive(Debug, Clone, Copy)]
-struct Load {
+struct PeerLoad {
     requests: u32,
     /// How many of them have an answer that is not stored yet.
     came: u32,
@@ -96,7 +96,7 @@ struct Load {
     answered: Instant,
 }
 
-impl Load {
+impl PeerLoad {
     /// When the peer will count as silent, if it owes an answer.
     fn silent_at(&self, config: &Config) -> Option<Instant> {
         (self.requests > self.came).then(|| self.heard + config.silence)
@@ -109,7 +109,7 @@ pub(super) struct Fetcher {
     order: BTreeMap<u64, BlobId>,
     blobs: BTreeMap<BlobId, Blob>,
     requests: BTreeMap<Request, InFlight>,
-    loads: BTreeMap<Peer, Load>,
+    loads: BTreeMap<Peer, PeerLoad>,
     next: u64,
     wake: Option<Instant>,
 }
@@ -212,18 +212,18 @@ impl Fetcher {
             return wrong(format!("{} places for {} blobs", self.order.len(), self.blobs.len()));
         }
         let mut loads: BTreeMap<Peer, (u32, u32)> = BTreeMap::new();
-        let mut parts: BTreeMap<(BlobId, Part), Request> = BTreeMap::new();
+        let mut pieces: BTreeMap<(BlobId, BlobPiece), Request> = BTreeMap::new();
         for (number, request) in &self.requests {
             let (requests, came) = loads.entry(request.peer).or_default();
             *requests += 1;
             *came += u32::from(request.came);
-            if let Some(other) = parts.insert((request.blob, request.part), *number) {
+            if let Some(other) = pieces.insert((request.blob, request.piece), *number) {
                 return wrong(format!("{other:?} and {number:?} ask for the same"));
             }
             let Some(blob) = self.blobs.get(&request.blob) else {
                 return wrong(format!("{number:?} is for a blob that nobody wants"));
             };
-            if let Part::Chunk(chunk) = request.part
+            if let BlobPiece::Chunk(chunk) = request.piece
                 && (blob.open.contains(chunk) || !blob.is_missing(chunk))
             {
                 return wrong(format!("{number:?} asks for a chunk that is open, or not missing"));
@@ -239,7 +239,7 @@ impl Fetcher {
             return wrong("a peer that owes nothing has a load".to_owned());
         }
         self.blobs.values().try_for_each(|blob| {
-            let in_flight = parts.keys().filter(|(id, _)| *id == blob.id).count();
+            let in_flight = pieces.keys().filter(|(id, _)| *id == blob.id).count();
             blob.check(in_flight, config)
         })
     }

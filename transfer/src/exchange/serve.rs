@@ -4,7 +4,7 @@
 //! `recent`). So a chunk that all nodes want leaves this node about once a second. A request for a chunk that this node is
 //! still fetching is *parked* until the chunk arrives.
 
-mod news;
+mod adverts;
 mod recent;
 #[cfg(test)]
 mod tests;
@@ -14,13 +14,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
 
-use self::news::News;
+use self::adverts::Adverts;
 use self::recent::Recent;
 use super::machine::Violation;
 use super::{Action, Config, Peer, Refused, Ticket};
 
 /// One chunk of one blob.
-type Place = (BlobId, u32);
+type ChunkKey = (BlobId, u32);
 
 /// A connected peer that may request chunks.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ struct Asker {
     /// Whether other nodes can be redirected to it.
     reachable: bool,
     /// Queued requests, oldest first.
-    queue: VecDeque<(u64, Place)>,
+    queue: VecDeque<(u64, ChunkKey)>,
     /// Being read or sent.
     sending: BTreeMap<u64, Sending>,
     /// Requests for chunks that this node is still fetching.
@@ -37,14 +37,14 @@ struct Asker {
 
 #[derive(Debug, Clone, Copy)]
 struct Sending {
-    place: Place,
+    key: ChunkKey,
     /// Whether the chunk has arrived since the read began.
     came: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Parked {
-    place: Place,
+    key: ChunkKey,
     until: Instant,
 }
 
@@ -63,9 +63,9 @@ pub(super) struct Server {
     /// Askers with queued requests, in round-robin order.
     turn: VecDeque<Peer>,
     /// Parked requests, by the chunk that they wait for.
-    parked: BTreeMap<Place, BTreeSet<Ticket>>,
+    parked: BTreeMap<ChunkKey, BTreeSet<Ticket>>,
     recent: Recent,
-    news: News,
+    adverts: Adverts,
     sending: u32,
     wake: Option<Instant>,
 }
@@ -86,18 +86,18 @@ impl Server {
     }
 
     pub(super) fn gone(&mut self, peer: Peer) {
-        self.news.gone(peer);
+        self.adverts.gone(peer);
         let Some(asker) = self.askers.remove(&peer) else { return };
         self.turn.retain(|other| *other != peer);
         self.sending -= u32::try_from(asker.sending.len()).unwrap_or(u32::MAX);
         for (request, parked) in &asker.parked {
-            unpark(&mut self.parked, parked.place, Ticket { peer, request: *request });
+            unpark(&mut self.parked, parked.key, Ticket { peer, request: *request });
         }
-        let queued = asker.queue.into_iter().map(|(_, place)| place);
-        let sending = asker.sending.into_values().map(|sending| sending.place);
-        let parked = asker.parked.into_values().map(|parked| parked.place);
+        let queued = asker.queue.into_iter().map(|(_, key)| key);
+        let sending = asker.sending.into_values().map(|sending| sending.key);
+        let parked = asker.parked.into_values().map(|parked| parked.key);
         let waiting = queued.chain(sending).chain(parked);
-        waiting.for_each(|place| self.recent.withdraw(place, peer));
+        waiting.for_each(|key| self.recent.withdraw(key, peer));
     }
 
     pub(super) fn asked(
@@ -105,7 +105,7 @@ impl Server {
         config: &Config,
         now: Instant,
         ticket: Ticket,
-        place: Place,
+        key: ChunkKey,
         failed: Vec<Peer>,
         out: &mut Vec<Action>,
     ) {
@@ -118,7 +118,7 @@ impl Server {
         let usable = |peer: Peer| {
             !failed.contains(&peer) && askers.get(&peer).is_some_and(|asker| asker.reachable)
         };
-        if let Some(to) = self.recent.instead(now, place, ticket.peer, &usable) {
+        if let Some(to) = self.recent.redirect_target(now, key, ticket.peer, &usable) {
             out.push(Action::Redirect { ticket, to });
             return;
         }
@@ -127,14 +127,14 @@ impl Server {
             return;
         }
         if config.redirect > core::time::Duration::ZERO {
-            self.recent.accept(place, ticket.peer);
+            self.recent.accept(key, ticket.peer);
         }
-        self.queue(ticket, place);
+        self.queue(ticket, key);
     }
 
-    fn queue(&mut self, ticket: Ticket, place: Place) {
+    fn queue(&mut self, ticket: Ticket, key: ChunkKey) {
         let Some(asker) = self.askers.get_mut(&ticket.peer) else { return };
-        asker.queue.push_back((ticket.request, place));
+        asker.queue.push_back((ticket.request, key));
         if !self.turn.contains(&ticket.peer) {
             self.turn.push_back(ticket.peer);
         }
@@ -143,14 +143,14 @@ impl Server {
     pub(super) fn withdrawn(&mut self, ticket: Ticket) {
         let Some(asker) = self.askers.get_mut(&ticket.peer) else { return };
         if let Some(parked) = asker.parked.remove(&ticket.request) {
-            unpark(&mut self.parked, parked.place, ticket);
-            self.recent.withdraw(parked.place, ticket.peer);
+            unpark(&mut self.parked, parked.key, ticket);
+            self.recent.withdraw(parked.key, ticket.peer);
         }
         // A chunk that is already being sent is not recalled.
         if let Some(at) = asker.queue.iter().position(|(request, _)| *request == ticket.request)
-            && let Some((_, place)) = asker.queue.remove(at)
+            && let Some((_, key)) = asker.queue.remove(at)
         {
-            self.recent.withdraw(place, ticket.peer);
+            self.recent.withdraw(key, ticket.peer);
             if asker.queue.is_empty() {
                 self.turn.retain(|peer| *peer != ticket.peer);
             }
@@ -167,28 +167,28 @@ impl Server {
         out: &mut Vec<Action>,
     ) {
         let Some(asker) = self.askers.get_mut(&ticket.peer) else { return };
-        let Some(Sending { place, came }) = asker.sending.remove(&ticket.request) else { return };
+        let Some(Sending { key, came }) = asker.sending.remove(&ticket.request) else { return };
         self.sending -= 1;
         if found {
-            self.recent.served(place, ticket.peer, now + config.redirect);
+            self.recent.served(key, ticket.peer, now + config.redirect);
         } else if came {
-            self.queue(ticket, place);
-        } else if coming(place.0, place.1) {
+            self.queue(ticket, key);
+        } else if coming(key.0, key.1) {
             let until = now + config.park;
-            asker.parked.insert(ticket.request, Parked { place, until });
-            self.parked.entry(place).or_default().insert(ticket);
+            asker.parked.insert(ticket.request, Parked { key, until });
+            self.parked.entry(key).or_default().insert(ticket);
         } else {
-            self.recent.withdraw(place, ticket.peer);
+            self.recent.withdraw(key, ticket.peer);
             out.push(Action::Refuse { ticket, why: Refused::NotHere });
         }
     }
 
     /// Handles a newly stored chunk: queues the requests parked for it, and schedules an advert to followers.
     pub(super) fn arrived(&mut self, config: &Config, now: Instant, blob: BlobId, chunk: u32) {
-        self.news.arrived(now + config.tell, blob, chunk);
+        self.adverts.arrived(now + config.tell, blob, chunk);
         // A read that is under way may have just missed it.
         let sending = self.askers.values_mut().flat_map(|asker| asker.sending.values_mut());
-        sending.filter(|one| one.place == (blob, chunk)).for_each(|one| one.came = true);
+        sending.filter(|one| one.key == (blob, chunk)).for_each(|one| one.came = true);
         for ticket in self.parked.remove(&(blob, chunk)).unwrap_or_default() {
             if let Some(asker) = self.askers.get_mut(&ticket.peer) {
                 asker.parked.remove(&ticket.request);
@@ -208,13 +208,13 @@ impl Server {
         let askers = &self.askers;
         let Some(asker) = askers.get(&peer) else { return };
         let reachable = |peer: Peer| askers.get(&peer).is_some_and(|asker| asker.reachable);
-        if self.news.followed(config, now, peer, blob, asker.reachable, &reachable) {
+        if self.adverts.followed(config, now, peer, blob, asker.reachable, &reachable) {
             out.push(Action::LookUp { blob, peer });
         }
     }
 
     pub(super) fn unfollowed(&mut self, peer: Peer, blob: BlobId) {
-        self.news.unfollowed(peer, blob);
+        self.adverts.unfollowed(peer, blob);
     }
 
     pub(super) fn present(
@@ -225,7 +225,7 @@ impl Server {
         blob: BlobId,
         chunks: &allhands_common::wire::data::ChunkSet,
     ) {
-        self.news.present(now + config.tell, peer, blob, chunks);
+        self.adverts.present(now + config.tell, peer, blob, chunks);
     }
 
     /// Starts as many sends as the limits allow, round robin, and emits the adverts and refusals that are due.
@@ -238,7 +238,7 @@ impl Server {
     ) {
         self.recent.forget(now);
         self.unpark_overdue(now, coming, out);
-        self.news.tell(now, out);
+        self.adverts.tell(now, out);
         let mut skipped = 0;
         while self.sending < config.total_sends_max && skipped < self.turn.len() {
             let Some(peer) = self.turn.pop_front() else { break };
@@ -249,18 +249,18 @@ impl Server {
                 continue;
             }
             skipped = 0;
-            let Some((request, place)) = asker.queue.pop_front() else { continue };
-            asker.sending.insert(request, Sending { place, came: false });
+            let Some((request, key)) = asker.queue.pop_front() else { continue };
+            asker.sending.insert(request, Sending { key, came: false });
             self.sending += 1;
             let ticket = Ticket { peer, request };
-            out.push(Action::Serve { ticket, blob: place.0, chunk: place.1 });
+            out.push(Action::Serve { ticket, blob: key.0, chunk: key.1 });
             if !asker.queue.is_empty() {
                 self.turn.push_back(peer);
             }
         }
         let parked = self.askers.values().flat_map(|asker| asker.parked.values());
         let parked = parked.map(|parked| parked.until);
-        self.wake = parked.chain(self.news.due()).min();
+        self.wake = parked.chain(self.adverts.due()).min();
     }
 
     /// Refuses requests that were parked for too long, because a silent node is taken for dead. If the chunk is still being
@@ -273,14 +273,14 @@ impl Server {
     ) {
         for (peer, asker) in &mut self.askers {
             let over = asker.parked.iter().filter(|(_, parked)| parked.until <= now);
-            let over: Vec<(u64, Place)> =
-                over.map(|(request, parked)| (*request, parked.place)).collect();
-            for (request, place) in over {
+            let over: Vec<(u64, ChunkKey)> =
+                over.map(|(request, parked)| (*request, parked.key)).collect();
+            for (request, key) in over {
                 asker.parked.remove(&request);
                 let ticket = Ticket { peer: *peer, request };
-                unpark(&mut self.parked, place, ticket);
-                self.recent.withdraw(place, *peer);
-                let why = if coming(place.0, place.1) { Refused::Busy } else { Refused::NotHere };
+                unpark(&mut self.parked, key, ticket);
+                self.recent.withdraw(key, *peer);
+                let why = if coming(key.0, key.1) { Refused::Busy } else { Refused::NotHere };
                 out.push(Action::Refuse { ticket, why });
             }
         }
@@ -308,11 +308,11 @@ impl Server {
     }
 }
 
-fn unpark(parked: &mut BTreeMap<Place, BTreeSet<Ticket>>, place: Place, ticket: Ticket) {
-    if let Some(tickets) = parked.get_mut(&place) {
+fn unpark(parked: &mut BTreeMap<ChunkKey, BTreeSet<Ticket>>, key: ChunkKey, ticket: Ticket) {
+    if let Some(tickets) = parked.get_mut(&key) {
         tickets.remove(&ticket);
         if tickets.is_empty() {
-            parked.remove(&place);
+            parked.remove(&key);
         }
     }
 }

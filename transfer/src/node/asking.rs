@@ -32,7 +32,7 @@ pub(super) const ASKS_MAX: usize = 1024;
 
 /// A holder, and how to reach it.
 #[derive(Debug)]
-pub(super) struct Way {
+pub(super) struct Route {
     pub(super) endpoint: Endpoint,
     pub(super) node: Node,
     pub(super) addresses: Vec<SocketAddr>,
@@ -43,7 +43,7 @@ pub(super) struct Way {
 
 /// An answer from a holder.
 #[derive(Debug)]
-pub(super) enum Heard {
+pub(super) enum HolderAnswer {
     /// A chunk, in the pieces in which it came.
     Chunk {
         request: u64,
@@ -54,7 +54,7 @@ pub(super) enum Heard {
 
 /// Why a link to a holder could not be opened, or has ended.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unasked {
+pub(super) enum HolderLinkError {
     #[error("the other side ended the link")]
     Ended,
     #[error(transparent)]
@@ -69,32 +69,32 @@ pub(super) enum Unasked {
 pub(super) async fn run(
     peer: Peer,
     link: u64,
-    way: Way,
+    route: Route,
     here: Vec<SocketAddr>,
     asks: mpsc::Receiver<Ask>,
     inputs: mpsc::Sender<Input>,
 ) {
-    let why = match serve(peer, link, way, here, asks, &inputs).await {
-        Ok(()) => Unasked::Ended,
+    let why = match serve(peer, link, route, here, asks, &inputs).await {
+        Ok(()) => HolderLinkError::Ended,
         Err(why) => why,
     };
-    // A loop that has ended has no use for it.
+    // Fails only if the loop has ended.
     let _ = inputs.send(Input::AskingEnded { peer, link, why }).await;
 }
 
 async fn serve(
     peer: Peer,
     number: u64,
-    way: Way,
+    route: Route,
     here: Vec<SocketAddr>,
     asks: mpsc::Receiver<Ask>,
     inputs: &mpsc::Sender<Input>,
-) -> Result<(), Unasked> {
-    let connection = match way.connection {
+) -> Result<(), HolderLinkError> {
+    let connection = match route.connection {
         Some(connection) => connection,
         None => {
-            let connection = dial(&way.endpoint, &way.node, &way.addresses).await?;
-            // A loop that has ended has no use for it.
+            let connection = dial(&route.endpoint, &route.node, &route.addresses).await?;
+            // Fails only if the loop has ended.
             let _ = inputs.send(Input::Connected(connection.clone())).await;
             connection
         }
@@ -104,7 +104,7 @@ async fn serve(
     sender.say(Ask::Here { addresses: here }).await?;
     tokio::select! {
         written = write(sender, asks) => written,
-        read = read(peer, number, receiver, &way.counter, inputs) => read,
+        read = read(peer, number, receiver, &route.counter, inputs) => read,
     }
 }
 
@@ -125,7 +125,10 @@ pub(super) async fn dial(
     Err(last)
 }
 
-async fn write(mut sender: LinkSender<Ask>, mut asks: mpsc::Receiver<Ask>) -> Result<(), Unasked> {
+async fn write(
+    mut sender: LinkSender<Ask>,
+    mut asks: mpsc::Receiver<Ask>,
+) -> Result<(), HolderLinkError> {
     while let Some(ask) = asks.recv().await {
         sender.say(ask).await?;
         if asks.is_empty() {
@@ -141,7 +144,7 @@ async fn read(
     mut receiver: LinkReceiver<Answer>,
     counter: &Counter,
     inputs: &mpsc::Sender<Input>,
-) -> Result<(), Unasked> {
+) -> Result<(), HolderLinkError> {
     let mut received = receiver.received();
     loop {
         let Ok(heard) = timeout(SIGN_OF_LIFE, receiver.hear_scattered()).await else {
@@ -157,16 +160,16 @@ async fn read(
         let answer = match answer {
             // Within one process, the chunk is in the message itself, in one piece.
             Answer::Chunk { request, bytes } if pieces.is_empty() => {
-                Heard::Chunk { request, pieces: vec![bytes.bytes] }
+                HolderAnswer::Chunk { request, pieces: vec![bytes.bytes] }
             }
-            Answer::Chunk { request, .. } => Heard::Chunk { request, pieces },
+            Answer::Chunk { request, .. } => HolderAnswer::Chunk { request, pieces },
             mut other => {
                 if !pieces.is_empty() {
                     // The length was checked on receipt.
                     let attached = bulk::attach(&mut other, pieces.concat().into());
                     debug_assert!(attached.is_ok(), "its length fits");
                 }
-                Heard::Other(other)
+                HolderAnswer::Other(other)
             }
         };
         if inputs.send(Input::Answered { peer, link, answer }).await.is_err() {

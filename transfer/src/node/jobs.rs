@@ -34,8 +34,8 @@ fn open(
 
 /// The result of verifying and storing a chunk or manifest.
 #[derive(Debug)]
-pub(super) enum Stored<T> {
-    Yes(T),
+pub(super) enum WriteResult<T> {
+    Written(T),
     /// Verification failed.
     Wrong,
     Failed(StoreError),
@@ -62,7 +62,7 @@ pub(super) async fn manifest(
 }
 
 /// Opens a blob and reserves room for `bytes`. Returns `None` if the store lacks the manifest.
-pub(super) async fn known(
+pub(super) async fn open_known(
     store: Store,
     blob: BlobId,
     bytes: Option<Range<u64>>,
@@ -81,15 +81,15 @@ pub(super) async fn keep_chunk(
     chunk: u32,
     id: ChunkId,
     pieces: Vec<Bytes>,
-) -> Stored<()> {
+) -> WriteResult<()> {
     let kept = blocking(move || match Verified::join(&pieces, &id) {
         Some(verified) => store.write(blob, chunk, &verified).map(Some),
         None => Ok(None),
     });
     match kept.await {
-        Ok(Some(())) => Stored::Yes(()),
-        Ok(None) => Stored::Wrong,
-        Err(error) => Stored::Failed(error),
+        Ok(Some(())) => WriteResult::Written(()),
+        Ok(None) => WriteResult::Wrong,
+        Err(error) => WriteResult::Failed(error),
     }
 }
 
@@ -108,7 +108,7 @@ pub(super) async fn keep_manifest(
     blob: BlobId,
     bytes: u64,
     ids: Vec<ChunkId>,
-) -> Stored<Fetched> {
+) -> WriteResult<Fetched> {
     let kept = blocking(move || {
         let Ok(manifest) = Manifest::new(bytes, ids) else { return Ok(None) };
         if manifest.id() != blob {
@@ -118,9 +118,9 @@ pub(super) async fn keep_manifest(
         Ok(Some(Fetched { manifest: Arc::new(manifest), hold }))
     });
     match kept.await {
-        Ok(Some(kept)) => Stored::Yes(kept),
-        Ok(None) => Stored::Wrong,
-        Err(error) => Stored::Failed(error),
+        Ok(Some(kept)) => WriteResult::Written(kept),
+        Ok(None) => WriteResult::Wrong,
+        Err(error) => WriteResult::Failed(error),
     }
 }
 

@@ -151,7 +151,10 @@ impl Peers {
     }
 
     /// The node and addresses of `peer`, and its connection if that is still open.
-    pub(super) fn way_to(&self, peer: Peer) -> Option<(Node, Vec<SocketAddr>, Option<Connection>)> {
+    pub(super) fn route_to(
+        &self,
+        peer: Peer,
+    ) -> Option<(Node, Vec<SocketAddr>, Option<Connection>)> {
         let known = self.known.get(&peer)?;
         let alive = known.connection.clone().filter(|held| held.close_cause().is_none());
         Some((known.node.clone(), known.addresses.clone(), alive))

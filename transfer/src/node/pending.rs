@@ -15,11 +15,11 @@ const LATE_MAX: usize = 128;
 pub(super) struct Pending {
     pub(super) peer: Peer,
     pub(super) blob: BlobId,
-    pub(super) part: Part,
+    pub(super) part: Expecting,
 }
 
 #[derive(Debug)]
-pub(super) enum Part {
+pub(super) enum Expecting {
     Chunk { chunk: u32, id: ChunkId },
     Manifest(Pages),
 }

@@ -14,7 +14,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::jobs::{self, Store};
 use super::shell::{Input, NewWant};
-use super::{Fetch, Numbers};
+use super::{Fetch, WantIds};
 
 /// The most concurrent repairs. Other damaged chunks are repaired when they are requested again.
 const REPAIRS_MAX: usize = 64;
@@ -48,11 +48,11 @@ pub(super) async fn run(
     chunk: u32,
     holder: Holder,
     store: Store,
-    numbers: Numbers,
+    want_ids: WantIds,
     inputs: mpsc::Sender<Input>,
 ) {
     for _ in 0..TRIES_MAX {
-        match fetch(blob, chunk, holder.clone(), store.clone(), &numbers, &inputs).await {
+        match fetch(blob, chunk, holder.clone(), store.clone(), &want_ids, &inputs).await {
             Ok(()) => {
                 tracing::info!(%blob, chunk, "a damaged chunk was fetched again");
                 break;
@@ -64,7 +64,7 @@ pub(super) async fn run(
         }
         tokio::time::sleep(PAUSE).await;
     }
-    // A loop that has ended repairs nothing.
+    // Fails only if the loop has ended.
     let _ = inputs.send(Input::Repaired { blob, chunk }).await;
 }
 
@@ -73,16 +73,16 @@ async fn fetch(
     chunk: u32,
     holder: Holder,
     store: Store,
-    numbers: &Numbers,
+    want_ids: &WantIds,
     inputs: &mpsc::Sender<Input>,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let Some(manifest) = jobs::manifest(Arc::clone(&store), blob).await? else { return Ok(()) };
     let bytes = manifest.range_of(chunk);
-    let known = jobs::known(store, blob, bytes.clone()).await?;
+    let known = jobs::open_known(store, blob, bytes.clone()).await?;
     let (done, outcome) = oneshot::channel();
     let length = manifest.bytes();
     let fetch = Fetch { blob, length, bytes, holders: vec![(holder, false)], within: WITHIN };
-    let new = NewWant { want: numbers.next(), fetch, known, repair: true, done };
+    let new = NewWant { want: want_ids.next(), fetch, known, repair: true, done };
     inputs.send(Input::Want(Box::new(new))).await?;
     outcome.await??;
     Ok(())

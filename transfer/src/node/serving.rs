@@ -82,7 +82,7 @@ pub(super) async fn connection(
     }
     // This closes the links' answer queues, which tells the loop that their askers are gone.
     links.shutdown().await;
-    // A loop that has ended has no use for it.
+    // Fails only if the loop has ended.
     let _ = inputs.send(Input::Disconnected(peer)).await;
 }
 
@@ -102,7 +102,7 @@ async fn link(
         ended = read(peer, receiver, answers, inputs) => ended,
     };
     if let Some(answers) = name.upgrade() {
-        // A loop that has ended has no use for it.
+        // Fails only if the loop has ended.
         let _ = inputs.send(Input::AskerEnded { peer, answers }).await;
     }
     ended.map_err(Into::into)

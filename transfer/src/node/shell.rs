@@ -2,7 +2,7 @@
 
 mod act;
 mod expected;
-mod hear;
+mod input;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -20,16 +20,16 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use self::expected::Expected;
-use super::asking::{Heard, Unasked};
+use self::expected::ExpectedClients;
+use super::asking::{HolderAnswer, HolderLinkError};
 use super::error::FetchError;
-use super::jobs::{Opened, Store, Stored};
+use super::jobs::{Opened, Store, WriteResult};
 use super::peers::Peers;
 use super::pending::Requests;
 use super::repair::Repairs;
 use super::serving::{self, Outgoing};
 use super::traffic::Counter;
-use super::{Fetch, Fetched, Numbers, Options, Report};
+use super::{Fetch, Fetched, Options, Report, WantIds};
 use crate::exchange::{Action, Event, Exchange, Peer, Request, Ticket, Want};
 use crate::store::{Found, Hold, StoreError};
 
@@ -55,23 +55,23 @@ pub(super) enum Input {
     Connected(Connection),
     Disconnected(Peer),
 
-    Answered { peer: Peer, link: u64, answer: Heard },
-    AskingEnded { peer: Peer, link: u64, why: Unasked },
-    ChunkKept { request: Request, blob: BlobId, chunk: u32, kept: Stored<()> },
-    ManifestKept { request: Request, blob: BlobId, kept: Stored<Fetched> },
+    Answered { peer: Peer, link: u64, answer: HolderAnswer },
+    AskingEnded { peer: Peer, link: u64, why: HolderLinkError },
+    ChunkKept { request: Request, blob: BlobId, chunk: u32, kept: WriteResult<()> },
+    ManifestKept { request: Request, blob: BlobId, kept: WriteResult<Fetched> },
     Reserved { want: Want, blob: BlobId, reserved: Result<Opened, StoreError> },
 
     Asked { peer: Peer, ask: Ask, answers: mpsc::Sender<Outgoing> },
     AskerEnded { peer: Peer, answers: mpsc::Sender<Outgoing> },
-    ChunkRead { ticket: Ticket, link: Link, blob: BlobId, chunk: u32, found: Found },
-    ManifestRead { ticket: Ticket, link: Link, first: u32, page: Option<(u64, Bytes)> },
+    ChunkRead { ticket: Ticket, link: ReplyLink, blob: BlobId, chunk: u32, found: Found },
+    ManifestRead { ticket: Ticket, link: ReplyLink, first: u32, page: Option<(u64, Bytes)> },
     Repaired { blob: BlobId, chunk: u32 },
     LookedUp { blob: BlobId, peer: Peer, chunks: ChunkSet },
     Happened(Event),
 }
 
 /// The link on which a request arrived. An asker may reconnect during a read, and reuse request ids on its new link.
-type Link = mpsc::WeakSender<Outgoing>;
+type ReplyLink = mpsc::WeakSender<Outgoing>;
 
 /// An open link to a holder.
 #[derive(Debug)]
@@ -83,7 +83,7 @@ struct Asking {
 
 /// The local waiters for one blob, and their shared state.
 #[derive(Debug, Default)]
-struct Awaited {
+struct BlobWaiters {
     /// The manifest, kept in the store while there are waiters.
     fetched: Option<Fetched>,
     waiters: BTreeMap<Want, Waiter>,
@@ -92,7 +92,7 @@ struct Awaited {
     /// Why the store cannot keep it.
     failure: Option<Arc<StoreError>>,
     /// Clients that were named as holders, and may still connect.
-    expected: Expected,
+    expected: ExpectedClients,
 }
 
 /// One local waiter for a blob.
@@ -106,7 +106,7 @@ struct Waiter {
     done: oneshot::Sender<Outcome>,
 }
 
-impl Awaited {
+impl BlobWaiters {
     /// All chunks that the blob can have, by the greatest length that a waiter expects.
     fn all_chunks(&self) -> ChunkRange {
         let bytes = self.waiters.values().map(|waiter| waiter.length).max();
@@ -125,18 +125,18 @@ impl Awaited {
 
 /// The state that the loop shares with every [`Transfer`](super::Transfer).
 #[derive(Debug)]
-pub(super) struct Handles {
+pub(super) struct NodeHandles {
     pub(super) inputs: mpsc::Sender<Input>,
-    pub(super) numbers: Numbers,
+    pub(super) want_ids: WantIds,
     pub(super) counter: Counter,
 }
 
 #[derive(Debug)]
 pub(super) struct Shell {
     endpoint: Endpoint,
-    store: super::Shared,
+    store: super::DynStore,
     /// The store from which other nodes are served.
-    gives: super::Shared,
+    serve_from: super::DynStore,
     options: Options,
     inputs: mpsc::Sender<Input>,
     reports: mpsc::Sender<Report>,
@@ -144,14 +144,14 @@ pub(super) struct Shell {
     exchange: Exchange,
     peers: Peers,
     requests: Requests,
-    blobs: BTreeMap<BlobId, Awaited>,
+    blobs: BTreeMap<BlobId, BlobWaiters>,
     asking: BTreeMap<Peer, Asking>,
     /// Peers whose last dial failed.
     undialled: BTreeSet<Peer>,
     askers: BTreeMap<Peer, mpsc::Sender<Outgoing>>,
     links: u64,
     repairs: Repairs,
-    numbers: Numbers,
+    want_ids: WantIds,
     counter: Counter,
     /// The number of manifest pages being read for askers.
     manifests_read: usize,
@@ -167,16 +167,16 @@ impl Shell {
         endpoint: Endpoint,
         options: Options,
         store: Store,
-        gives: Store,
+        serve_from: Store,
         reports: mpsc::Sender<Report>,
-        handles: Handles,
+        handles: NodeHandles,
     ) -> Self {
-        let Handles { inputs, numbers, counter } = handles;
+        let NodeHandles { inputs, want_ids, counter } = handles;
         Self {
             exchange: Exchange::new(options.config.clone()),
             endpoint,
-            store: super::Shared(store),
-            gives: super::Shared(gives),
+            store: super::DynStore(store),
+            serve_from: super::DynStore(serve_from),
             options,
             inputs,
             reports,
@@ -189,7 +189,7 @@ impl Shell {
             askers: BTreeMap::new(),
             links: 0,
             repairs: Repairs::default(),
-            numbers,
+            want_ids,
             counter,
             manifests_read: 0,
             look_ups: BTreeSet::new(),
@@ -246,12 +246,12 @@ impl Shell {
         }
     }
 
-    fn asking_ended(&mut self, peer: Peer, link: u64, why: &Unasked) {
+    fn asking_ended(&mut self, peer: Peer, link: u64, why: &HolderLinkError) {
         if self.asking.get(&peer).is_some_and(|asking| asking.link == link) {
             let node = self.peers.node(peer).map(ToString::to_string).unwrap_or_default();
             tracing::debug!(node, why = chain(why), "a holder cannot be asked");
             self.asking.remove(&peer);
-            if matches!(why, Unasked::Connect(_)) {
+            if matches!(why, HolderLinkError::Connect(_)) {
                 self.undialled.insert(peer);
             }
             self.requests.gone(peer);

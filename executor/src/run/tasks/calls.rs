@@ -97,7 +97,7 @@ pub fn submit(called: Called) -> Result<(BatchId, u32), NotHere> {
     let (Some(current), Some(executor)) = (current(), EXECUTOR.get()) else {
         return Err(NotHere::AnotherThread);
     };
-    if executor.asked.was_cancelled(current.begun()) {
+    if executor.waiters.was_cancelled(current.begun()) {
         return Err(NotHere::Cancelled);
     }
     // Calls of different rounds get different ids.
@@ -113,9 +113,9 @@ pub fn submit(called: Called) -> Result<(BatchId, u32), NotHere> {
         batch = BatchId::of_task(current.task(), &hash, number);
     }
     let bytes = called.cut.segment.len() + called.context.len();
-    if !executor.asked.has_room(bytes) {
-        executor.read_apart().map_err(|_| NotHere::NoThread)?;
-        executor.asked.wait_for_room(bytes);
+    if !executor.waiters.has_room(bytes) {
+        executor.start_reader().map_err(|_| NotHere::NoThread)?;
+        executor.waiters.wait_for_room(bytes);
     }
     if called.cut.tasks == 1 {
         current.calls.borrow_mut().open.push_back(batch);

@@ -8,7 +8,7 @@ use std::task::{Context, Poll};
 use allhands_common::execution::Awaited;
 
 use super::{Current, EXECUTOR, NotHere, Pause, current};
-use crate::run::asked::Wake;
+use crate::run::waiters::Wake;
 
 /// Blocks this thread's task on the outcomes `on` while `wait` runs. `wake` must end `wait`; it is called if the task is
 /// cancelled.
@@ -38,7 +38,7 @@ impl Blocked {
         let on = current.names_of(executor, on);
         let suspended = executor.suspend(&current.active, lane, current.waited.get(), task, on);
         if suspended.is_err() {
-            executor.asked.unpark(task);
+            executor.waiters.unpark(task);
             return Err(NotHere::NoThread);
         }
         current.waited.set(true);

@@ -7,7 +7,7 @@ use allhands_common::wire::data::{ChunkRange, HAVE_RUNS_MAX};
 use super::super::{Action, Config, Peer, Refused, Request};
 use super::blob::one;
 use super::wants::scatter;
-use super::{Fetcher, InFlight, Part};
+use super::{BlobPiece, Fetcher, InFlight};
 
 impl Fetcher {
     pub(in super::super) fn manifest_came(
@@ -41,7 +41,7 @@ impl Fetcher {
         }
         // This may be a late answer, for a chunk that has since been requested from another peer.
         let other = self.requests.iter().find(|(_, other)| {
-            other.blob == id && matches!(other.part, Part::Chunk(asked) if asked == chunk)
+            other.blob == id && matches!(other.piece, BlobPiece::Chunk(asked) if asked == chunk)
         });
         if let Some(request) = other.map(|(number, _)| *number)
             && let Some(taken) = self.take(request)
@@ -54,7 +54,7 @@ impl Fetcher {
         }
         blob.here.insert(one(chunk));
         blob.open.remove(one(chunk));
-        blob.again.remove(&chunk);
+        blob.retries.remove(&chunk);
         blob.starved = None;
         from.iter().for_each(|peer| _ = blob.redials.remove(peer));
         let waiters = blob.waiters.values_mut().filter(|waiter| waiter.chunks.contains(chunk));
@@ -70,7 +70,7 @@ impl Fetcher {
             blob.here.remove(one(chunk));
             let waiters = blob.waiters.values_mut().filter(|waiter| waiter.chunks.contains(chunk));
             waiters.for_each(|waiter| waiter.left += 1);
-            self.count_open(id);
+            self.update_open(id);
         }
     }
 
@@ -86,7 +86,7 @@ impl Fetcher {
         out.push(Action::Report { peer, blob: id });
         if let Some(blob) = self.blobs.get_mut(&id) {
             blob.quarantined.insert(peer);
-            if blob.part_from(peer).is_some_and(|view| view.followed) {
+            if blob.remove_holder(peer).is_some_and(|holder| holder.followed) {
                 out.push(Action::Unfollow { peer, blob: id });
             }
         }
@@ -105,25 +105,25 @@ impl Fetcher {
         request: Request,
         to: Peer,
     ) {
-        let Some(InFlight { blob: id, peer, part, mut history, .. }) = self.take(request) else {
+        let Some(InFlight { blob: id, peer, piece, mut retry, .. }) = self.take(request) else {
             return;
         };
         self.heard(peer, now);
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        blob.meet(config, to, false);
-        history.hops += 1;
+        blob.add_holder(config, to, false);
+        retry.hops += 1;
         let known = blob.holders.contains_key(&to);
-        if known && !history.tried.contains(&to) && history.hops <= config.hops_max {
-            history.via = Some(to);
+        if known && !retry.tried.contains(&to) && retry.hops <= config.hops_max {
+            retry.via = Some(to);
         } else {
-            history.failed_at(to);
+            retry.failed_at(to);
         }
-        if blob.holders.get(&peer).is_some_and(|view| view.source) {
+        if blob.holders.get(&peer).is_some_and(|holder| holder.source) {
             // Another node is just ahead of us at this offset: jump elsewhere.
             let end = blob.wanted.iter().next_back().map_or(0, |run| run.end);
             blob.cursor = scatter(config.place ^ request.0, end);
         }
-        self.put_back(id, part, history);
+        self.put_back(id, piece, retry);
     }
 
     pub(in super::super) fn refused(
@@ -133,29 +133,29 @@ impl Fetcher {
         request: Request,
         why: Refused,
     ) {
-        let Some(InFlight { blob: id, peer, part, mut history, .. }) = self.take(request) else {
+        let Some(InFlight { blob: id, peer, piece, mut retry, .. }) = self.take(request) else {
             return;
         };
         self.heard(peer, now);
         let Some(blob) = self.blobs.get_mut(&id) else { return };
         // A source is busy because many nodes ask it. A fellow may itself be waiting for the chunk, even from us: if it has
         // lost the chunk, or if another holder failed before.
-        let is_source = blob.holders.get(&peer).is_some_and(|view| view.source);
-        let may_be_in_a_circle = history.via == Some(peer) && !history.tried.is_empty();
-        let waits = is_source || (history.waits < config.waits_max && !may_be_in_a_circle);
+        let is_source = blob.holders.get(&peer).is_some_and(|holder| holder.source);
+        let may_be_in_a_circle = retry.via == Some(peer) && !retry.tried.is_empty();
+        let waits = is_source || (retry.waits < config.waits_max && !may_be_in_a_circle);
         if why == Refused::Busy && waits {
-            history.not_before = now + config.backoff;
-            history.waits += 1;
+            retry.not_before = now + config.backoff;
+            retry.waits += 1;
         } else {
-            history.failed_at(peer);
-            if let Some(view) = blob.holders.get_mut(&peer)
-                && let Part::Chunk(chunk) = part
+            retry.failed_at(peer);
+            if let Some(holder) = blob.holders.get_mut(&peer)
+                && let BlobPiece::Chunk(chunk) = piece
             {
-                view.has.remove(one(chunk));
-                blob.count_elsewhere();
+                holder.has.remove(one(chunk));
+                blob.update_elsewhere();
             }
         }
-        self.put_back(id, part, history);
+        self.put_back(id, piece, retry);
     }
 
     pub(in super::super) fn have(
@@ -169,26 +169,26 @@ impl Fetcher {
     ) {
         self.heard(peer, now);
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        blob.meet(config, peer, false);
-        if let Some(view) = blob.holders.get_mut(&peer) {
+        blob.add_holder(config, peer, false);
+        if let Some(holder) = blob.holders.get_mut(&peer) {
             let runs = || chunks.iter().take(HAVE_RUNS_MAX).copied();
-            runs().for_each(|run| view.has.insert(run));
-            if !view.source {
+            runs().for_each(|run| holder.has.insert(run));
+            if !holder.source {
                 runs().for_each(|run| blob.elsewhere.insert(run));
             }
         }
         for other in others {
-            blob.meet(config, *other, false);
+            blob.add_holder(config, *other, false);
         }
     }
 
     pub(in super::super) fn holder_gone(&mut self, config: &Config, now: Instant, peer: Peer) {
         for blob in self.blobs.values_mut() {
-            let Some(view) = blob.part_from(peer) else { continue };
+            let Some(holder) = blob.remove_holder(peer) else { continue };
             let redials = blob.redials.entry(peer).or_default();
-            if view.source && *redials < config.redials_max {
+            if holder.source && *redials < config.redials_max {
                 *redials += 1;
-                blob.back.insert(peer, now + config.backoff * *redials);
+                blob.redial_at.insert(peer, now + config.backoff * *redials);
             }
         }
         // Answers that have arrived are stored even though their sender is gone.
@@ -221,14 +221,18 @@ impl Fetcher {
             self.fail(request);
         }
         for blob in self.blobs.values_mut() {
-            let due: Vec<Peer> =
-                blob.back.iter().filter(|(_, at)| **at <= now).map(|(peer, _)| *peer).collect();
+            let due: Vec<Peer> = blob
+                .redial_at
+                .iter()
+                .filter(|(_, at)| **at <= now)
+                .map(|(peer, _)| *peer)
+                .collect();
             for peer in due {
-                blob.meet(config, peer, true);
+                blob.add_holder(config, peer, true);
                 blob.manifest.tried.retain(|tried| *tried != peer);
-                blob.again
+                blob.retries
                     .values_mut()
-                    .for_each(|history| history.tried.retain(|tried| *tried != peer));
+                    .for_each(|retry| retry.tried.retain(|tried| *tried != peer));
             }
         }
     }
@@ -243,21 +247,21 @@ impl Fetcher {
 
     /// Marks a request as failed at its peer, and queues it for a retry.
     fn fail(&mut self, request: Request) {
-        let Some(InFlight { blob, peer, part, mut history, .. }) = self.take(request) else {
+        let Some(InFlight { blob, peer, piece, mut retry, .. }) = self.take(request) else {
             return;
         };
-        history.failed_at(peer);
-        self.put_back(blob, part, history);
+        retry.failed_at(peer);
+        self.put_back(blob, piece, retry);
     }
 
-    fn put_back(&mut self, id: BlobId, part: Part, history: super::History) {
+    fn put_back(&mut self, id: BlobId, piece: BlobPiece, retry: super::RetryState) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        match part {
-            Part::Manifest if blob.bytes.is_none() => blob.manifest = history,
-            Part::Chunk(chunk) if blob.is_missing(chunk) => {
-                blob.again.insert(chunk, history);
+        match piece {
+            BlobPiece::Manifest if blob.bytes.is_none() => blob.manifest = retry,
+            BlobPiece::Chunk(chunk) if blob.is_missing(chunk) => {
+                blob.retries.insert(chunk, retry);
             }
-            Part::Manifest | Part::Chunk(_) => {}
+            BlobPiece::Manifest | BlobPiece::Chunk(_) => {}
         }
     }
 }

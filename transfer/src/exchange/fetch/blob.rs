@@ -26,7 +26,7 @@ pub(super) struct Waiter {
 
 /// The retry state of a chunk or manifest that was requested and did not arrive.
 #[derive(Debug, Default, Clone)]
-pub(super) struct History {
+pub(super) struct RetryState {
     /// Peers that failed to deliver it in this round.
     pub(super) tried: Vec<Peer>,
     /// The peer to which we were redirected.
@@ -41,7 +41,7 @@ pub(super) struct History {
     pub(super) not_before: Instant,
 }
 
-impl History {
+impl RetryState {
     pub(super) fn failed_at(&mut self, peer: Peer) {
         if !self.tried.contains(&peer) {
             self.tried.push(peer);
@@ -55,14 +55,14 @@ impl History {
 
 /// What this node knows about a holder.
 #[derive(Debug, Default)]
-pub(super) struct View {
+pub(super) struct HolderState {
     /// The chunks that a fellow has advertised. A source has all.
     pub(super) has: ChunkSet,
     pub(super) source: bool,
     pub(super) followed: bool,
 }
 
-impl View {
+impl HolderState {
     pub(super) fn has(&self, chunk: u32) -> bool {
         self.source || self.has.contains(chunk)
     }
@@ -81,18 +81,18 @@ pub(super) struct Blob {
     /// Missing chunks that are neither in flight nor waiting for a retry.
     pub(super) open: ChunkSet,
     /// Missing chunks that wait for a retry.
-    pub(super) again: BTreeMap<u32, History>,
+    pub(super) retries: BTreeMap<u32, RetryState>,
     /// The retry state of the manifest.
-    pub(super) manifest: History,
-    pub(super) holders: BTreeMap<Peer, View>,
+    pub(super) manifest: RetryState,
+    pub(super) holders: BTreeMap<Peer, HolderState>,
     /// Chunks that fellows have. They are not requested from a source.
     pub(super) elsewhere: ChunkSet,
     /// When to redial each source whose link was lost.
-    pub(super) back: BTreeMap<Peer, Instant>,
+    pub(super) redial_at: BTreeMap<Peer, Instant>,
     pub(super) redials: BTreeMap<Peer, u32>,
     pub(super) quarantined: BTreeSet<Peer>,
     /// Every peer that ever was a holder, for the error message.
-    pub(super) met: BTreeSet<Peer>,
+    pub(super) ever_holders: BTreeSet<Peer>,
     /// The chunk at which the search for the next request starts.
     pub(super) cursor: u32,
     pub(super) in_flight: u32,
@@ -110,14 +110,14 @@ impl Blob {
             wanted: ChunkSet::new(),
             here: ChunkSet::new(),
             open: ChunkSet::new(),
-            again: BTreeMap::new(),
-            manifest: History::default(),
+            retries: BTreeMap::new(),
+            manifest: RetryState::default(),
             holders: BTreeMap::new(),
             elsewhere: ChunkSet::new(),
-            back: BTreeMap::new(),
+            redial_at: BTreeMap::new(),
             redials: BTreeMap::new(),
             quarantined: BTreeSet::new(),
-            met: BTreeSet::new(),
+            ever_holders: BTreeSet::new(),
             cursor: 0,
             in_flight: 0,
             starved: None,
@@ -139,46 +139,46 @@ impl Blob {
     }
 
     /// Adds a holder, or makes a fellow a source.
-    pub(super) fn meet(&mut self, config: &Config, peer: Peer, source: bool) {
+    pub(super) fn add_holder(&mut self, config: &Config, peer: Peer, source: bool) {
         if self.quarantined.contains(&peer) {
             return;
         }
         if self.holders.len() >= config.holders_max && !self.holders.contains_key(&peer) {
             return;
         }
-        self.met.insert(peer);
-        self.back.remove(&peer);
-        let view = self.holders.entry(peer).or_default();
-        if source && !view.source {
-            view.source = true;
-            self.count_elsewhere();
+        self.ever_holders.insert(peer);
+        self.redial_at.remove(&peer);
+        let holder = self.holders.entry(peer).or_default();
+        if source && !holder.source {
+            holder.source = true;
+            self.update_elsewhere();
         }
     }
 
     /// Removes a holder, and returns its state if it was one.
-    pub(super) fn part_from(&mut self, peer: Peer) -> Option<View> {
-        let view = self.holders.remove(&peer)?;
-        self.count_elsewhere();
-        Some(view)
+    pub(super) fn remove_holder(&mut self, peer: Peer) -> Option<HolderState> {
+        let holder = self.holders.remove(&peer)?;
+        self.update_elsewhere();
+        Some(holder)
     }
 
     /// Recomputes `elsewhere`, after a fellow has gone or turned out to lack a chunk.
-    pub(super) fn count_elsewhere(&mut self) {
-        let fellows = self.holders.values().filter(|view| !view.source);
-        self.elsewhere = fellows.flat_map(|view| view.has.iter()).collect();
+    pub(super) fn update_elsewhere(&mut self) {
+        let fellows = self.holders.values().filter(|holder| !holder.source);
+        self.elsewhere = fellows.flat_map(|holder| holder.has.iter()).collect();
     }
 
     /// Recomputes `wanted` and `open`, after the manifest has arrived or the wants have changed.
-    pub(super) fn count_open(&mut self, asked: &ChunkSet) {
+    pub(super) fn update_open(&mut self, asked: &ChunkSet) {
         let wanted: ChunkSet = self.waiters.values().map(|waiter| waiter.chunks).collect();
         self.wanted = wanted;
         let missing: Vec<_> =
             self.wanted.iter().flat_map(|run| self.here.gaps(run).collect::<Vec<_>>()).collect();
-        self.again.retain(|chunk, _| missing.iter().any(|run| run.contains(*chunk)));
+        self.retries.retain(|chunk, _| missing.iter().any(|run| run.contains(*chunk)));
         self.open = missing.into_iter().collect();
         asked.iter().for_each(|run| self.open.remove(run));
-        let again: Vec<u32> = self.again.keys().copied().collect();
-        again.into_iter().for_each(|chunk| self.open.remove(one(chunk)));
+        let retries: Vec<u32> = self.retries.keys().copied().collect();
+        retries.into_iter().for_each(|chunk| self.open.remove(one(chunk)));
     }
 
     fn chunks_for(&self, want: Want) -> Option<ChunkRange> {
@@ -204,37 +204,41 @@ impl Blob {
     }
 
     /// Chunk ranges in request order: first those of partial wants, fewest missing chunks first, then the whole blob.
-    pub(super) fn parts(&self) -> Vec<ChunkRange> {
-        let mut parts = Vec::new();
+    pub(super) fn priority_ranges(&self) -> Vec<ChunkRange> {
+        let mut ranges = Vec::new();
         if self.waiters.len() > 1 {
             let all = self.wanted.len();
             let short = self.waiters.values().filter(|waiter| waiter.chunks.len() < all);
-            parts.extend(short.map(|waiter| (waiter.left, waiter.chunks)));
-            parts.sort_unstable_by_key(|(left, chunks)| (*left, chunks.start));
+            ranges.extend(short.map(|waiter| (waiter.left, waiter.chunks)));
+            ranges.sort_unstable_by_key(|(left, chunks)| (*left, chunks.start));
         }
-        let parts = parts.into_iter().map(|(_, chunks)| chunks);
-        parts.chain([ChunkRange::new(0, u32::MAX)]).collect()
+        let ranges = ranges.into_iter().map(|(_, chunks)| chunks);
+        ranges.chain([ChunkRange::new(0, u32::MAX)]).collect()
     }
 
     /// The open chunks of these [ranges](Self::priority_ranges). Each range starts at the cursor and wraps around.
     pub(super) fn open_of<'a>(
         &'a self,
-        parts: &'a [ChunkRange],
+        ranges: &'a [ChunkRange],
     ) -> impl Iterator<Item = ChunkRange> + 'a {
-        parts.iter().flat_map(|part| {
-            let cursor = self.cursor.clamp(part.start, part.end);
-            let after = self.open.intersection(ChunkRange::new(cursor, part.end));
-            after.chain(self.open.intersection(ChunkRange::new(part.start, cursor)))
+        ranges.iter().flat_map(|range| {
+            let cursor = self.cursor.clamp(range.start, range.end);
+            let after = self.open.intersection(ChunkRange::new(cursor, range.end));
+            after.chain(self.open.intersection(ChunkRange::new(range.start, cursor)))
         })
     }
 
     /// All deadlines of this blob.
     pub(super) fn deadlines(&self, config: &Config) -> impl Iterator<Item = Instant> + '_ {
         let waiters = self.waiters.values().map(|waiter| waiter.deadline);
-        let again = self.again.values().map(|history| history.not_before);
+        let retries = self.retries.values().map(|retry| retry.not_before);
         let starved = self.starved.map(|since| since + config.grace);
         let manifest = core::iter::once(self.manifest.not_before);
-        waiters.chain(again).chain(self.back.values().copied()).chain(starved).chain(manifest)
+        waiters
+            .chain(retries)
+            .chain(self.redial_at.values().copied())
+            .chain(starved)
+            .chain(manifest)
     }
 
     pub(super) fn check(&self, in_flight: usize, config: &Config) -> Result<(), Violation> {
@@ -254,7 +258,8 @@ impl Blob {
         if self.open.iter().any(|run| self.here.intersection(run).next().is_some()) {
             return wrong("a chunk is open and here");
         }
-        if self.again.keys().any(|chunk| self.open.contains(*chunk) || self.here.contains(*chunk)) {
+        if self.retries.keys().any(|chunk| self.open.contains(*chunk) || self.here.contains(*chunk))
+        {
             return wrong("a chunk that is to be asked for again is open, or here");
         }
         if self.waiters.values().any(|waiter| {

@@ -7,8 +7,8 @@ use allhands_common::time::Instant;
 use allhands_common::wire::data::ChunkRange;
 
 use super::super::{Action, Config, Peer, Request};
-use super::blob::{Blob, History, one};
-use super::{Fetcher, InFlight, Load, Part, Unfetched};
+use super::blob::{Blob, RetryState, one};
+use super::{BlobPiece, Fetcher, InFlight, PeerLoad, Unfetched};
 
 /// The decision for a chunk that needs a retry.
 #[derive(Debug, PartialEq, Eq)]
@@ -22,9 +22,9 @@ enum Pick {
 }
 
 /// The blob, and the piece of it, that a new request asks for.
-struct Target {
+struct RequestTarget {
     id: BlobId,
-    part: Part,
+    piece: BlobPiece,
 }
 
 impl Fetcher {
@@ -36,9 +36,9 @@ impl Fetcher {
         out: &mut Vec<Action>,
     ) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        for (peer, view) in &mut blob.holders {
-            if !view.followed {
-                view.followed = true;
+        for (peer, holder) in &mut blob.holders {
+            if !holder.followed {
+                holder.followed = true;
                 out.push(Action::Follow { peer: *peer, blob: id });
             }
         }
@@ -64,11 +64,18 @@ impl Fetcher {
         }
         let tried = &blob.manifest.tried;
         let usable = blob.holders.iter().filter(|(peer, _)| !tried.contains(peer));
-        let pick = usable.min_by_key(|(peer, view)| (!view.source, load(&self.loads, **peer)));
+        let pick = usable.min_by_key(|(peer, holder)| (!holder.source, load(&self.loads, **peer)));
         match pick.map(|(peer, _)| *peer) {
             Some(peer) if load(&self.loads, peer) < config.peer_chunks_max => {
-                let history = core::mem::take(&mut blob.manifest);
-                self.ask(config, now, Target { id, part: Part::Manifest }, peer, history, out);
+                let retry = core::mem::take(&mut blob.manifest);
+                self.ask(
+                    config,
+                    now,
+                    RequestTarget { id, piece: BlobPiece::Manifest },
+                    peer,
+                    retry,
+                    out,
+                );
             }
             Some(_) => {}
             None if !blob.holders.is_empty() => next_round(config, now, &mut blob.manifest),
@@ -78,29 +85,29 @@ impl Fetcher {
 
     fn ask_again(&mut self, config: &Config, now: Instant, id: BlobId, out: &mut Vec<Action>) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        let due = blob.again.iter().filter(|(_, history)| history.not_before <= now);
+        let due = blob.retries.iter().filter(|(_, retry)| retry.not_before <= now);
         let due: Vec<u32> = due.map(|(chunk, _)| *chunk).collect();
         for chunk in due {
             let Some(blob) = self.blobs.get_mut(&id) else { return };
-            let Some(history) = blob.again.get(&chunk) else { continue };
-            match pick(blob, &self.loads, config, chunk, history) {
+            let Some(retry) = blob.retries.get(&chunk) else { continue };
+            match pick(blob, &self.loads, config, chunk, retry) {
                 Pick::Ask(peer) => {
                     if self.requests.len() >= config.total_chunks_max as usize {
                         return;
                     }
-                    let history = blob.again.remove(&chunk).unwrap_or_default();
+                    let retry = blob.retries.remove(&chunk).unwrap_or_default();
                     self.ask(
                         config,
                         now,
-                        Target { id, part: Part::Chunk(chunk) },
+                        RequestTarget { id, piece: BlobPiece::Chunk(chunk) },
                         peer,
-                        history,
+                        retry,
                         out,
                     );
                 }
                 Pick::AllFailed => {
-                    if let Some(history) = blob.again.get_mut(&chunk) {
-                        next_round(config, now, history);
+                    if let Some(retry) = blob.retries.get_mut(&chunk) {
+                        next_round(config, now, retry);
                     }
                 }
                 Pick::Wait | Pick::Nobody => {}
@@ -111,18 +118,18 @@ impl Fetcher {
     /// Asks sources for chunks that no fellow has. Pending retries count against the limit, so a node that was redirected for
     /// many chunks fetches some of those first.
     fn ask_sources(&mut self, config: &Config, now: Instant, id: BlobId, out: &mut Vec<Action>) {
-        let parts = self.blobs.get(&id).map(Blob::parts).unwrap_or_default();
+        let ranges = self.blobs.get(&id).map(Blob::priority_ranges).unwrap_or_default();
         loop {
             let Some(blob) = self.blobs.get(&id) else { return };
-            if self.requests.len() + blob.again.len() >= config.total_chunks_max as usize {
+            if self.requests.len() + blob.retries.len() >= config.total_chunks_max as usize {
                 return;
             }
-            let sources = blob.holders.iter().filter(|(_, view)| view.source);
+            let sources = blob.holders.iter().filter(|(_, holder)| holder.source);
             let idle = sources
                 .map(|(peer, _)| (load(&self.loads, *peer), *peer))
                 .filter(|(load, _)| *load < config.peer_chunks_max)
                 .min();
-            let chunk = blob.open_of(&parts).find_map(|run| blob.elsewhere.gaps(run).next());
+            let chunk = blob.open_of(&ranges).find_map(|run| blob.elsewhere.gaps(run).next());
             let (Some((_, peer)), Some(ChunkRange { start: chunk, .. })) = (idle, chunk) else {
                 return;
             };
@@ -131,19 +138,20 @@ impl Fetcher {
     }
 
     fn ask_fellows(&mut self, config: &Config, now: Instant, id: BlobId, out: &mut Vec<Action>) {
-        let parts = self.blobs.get(&id).map(Blob::parts).unwrap_or_default();
+        let ranges = self.blobs.get(&id).map(Blob::priority_ranges).unwrap_or_default();
         loop {
             let Some(blob) = self.blobs.get(&id) else { return };
             if self.requests.len() >= config.total_chunks_max as usize {
                 return;
             }
-            let fellows = blob.holders.iter().filter(|(_, view)| !view.source);
+            let fellows = blob.holders.iter().filter(|(_, holder)| !holder.source);
             let next = fellows
-                .map(|(peer, view)| (load(&self.loads, *peer), *peer, view))
+                .map(|(peer, holder)| (load(&self.loads, *peer), *peer, holder))
                 .filter(|(load, _, _)| *load < config.peer_chunks_max)
-                .filter_map(|(load, peer, view)| {
-                    let chunk =
-                        blob.open_of(&parts).find_map(|run| view.has.intersection(run).next())?;
+                .filter_map(|(load, peer, holder)| {
+                    let chunk = blob
+                        .open_of(&ranges)
+                        .find_map(|run| holder.has.intersection(run).next())?;
                     Some((load, peer, chunk.start))
                 })
                 .min();
@@ -167,9 +175,9 @@ impl Fetcher {
         self.ask(
             config,
             now,
-            Target { id, part: Part::Chunk(chunk) },
+            RequestTarget { id, piece: BlobPiece::Chunk(chunk) },
             peer,
-            History::default(),
+            RetryState::default(),
             out,
         );
     }
@@ -178,21 +186,21 @@ impl Fetcher {
         &mut self,
         config: &Config,
         now: Instant,
-        Target { id, part }: Target,
+        RequestTarget { id, piece }: RequestTarget,
         peer: Peer,
-        history: History,
+        retry: RetryState,
         out: &mut Vec<Action>,
     ) {
         debug_assert!(self.requests.len() < config.total_chunks_max as usize);
         let request = Request(self.next);
         self.next += 1;
-        out.push(match part {
-            Part::Manifest => Action::AskManifest { peer, request, blob: id },
-            Part::Chunk(chunk) => {
-                Action::Ask { peer, request, blob: id, chunk, failed: history.tried.clone() }
+        out.push(match piece {
+            BlobPiece::Manifest => Action::AskManifest { peer, request, blob: id },
+            BlobPiece::Chunk(chunk) => {
+                Action::Ask { peer, request, blob: id, chunk, failed: retry.tried.clone() }
             }
         });
-        let load = || Load { requests: 0, came: 0, heard: now, answered: now };
+        let load = || PeerLoad { requests: 0, came: 0, heard: now, answered: now };
         let load = self.loads.entry(peer).or_insert_with(load);
         if load.requests == load.came {
             // The peer owed nothing until now, so its timeouts start here.
@@ -206,7 +214,7 @@ impl Fetcher {
             blob.turn = request.0;
             self.order.insert(blob.turn, id);
         }
-        let asked = InFlight { blob: id, peer, part, asked: now, came: false, history };
+        let asked = InFlight { blob: id, peer, piece, asked: now, came: false, retry };
         self.requests.insert(request, asked);
     }
 
@@ -220,19 +228,19 @@ impl Fetcher {
     ) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
         let hope = blob.in_flight > 0
-            || !blob.back.is_empty()
+            || !blob.redial_at.is_empty()
             || (blob.bytes.is_some() && blob.waiters.values().any(|waiter| !waiter.reserved))
             || match blob.bytes {
                 None => !blob.holders.is_empty() && blob.manifest.rounds <= config.rounds_max,
                 Some(_) => {
-                    let source = blob.holders.values().any(|view| view.source);
+                    let source = blob.holders.values().any(|holder| holder.source);
                     let open = blob
                         .open
                         .iter()
                         .any(|run| source || blob.elsewhere.intersection(run).next().is_some());
-                    open || blob.again.iter().any(|(chunk, history)| {
-                        history.not_before > now
-                            || pick(blob, &self.loads, config, *chunk, history) != Pick::Nobody
+                    open || blob.retries.iter().any(|(chunk, retry)| {
+                        retry.not_before > now
+                            || pick(blob, &self.loads, config, *chunk, retry) != Pick::Nobody
                     })
                 }
             };
@@ -242,7 +250,7 @@ impl Fetcher {
         }
         let since = *blob.starved.get_or_insert(now);
         if since + config.grace <= now {
-            let holders = blob.met.iter().copied().collect();
+            let holders = blob.ever_holders.iter().copied().collect();
             self.fail_all(id, &Unfetched::Lost { holders }, out);
         }
     }
@@ -250,39 +258,39 @@ impl Fetcher {
 
 fn pick(
     blob: &Blob,
-    loads: &BTreeMap<Peer, Load>,
+    loads: &BTreeMap<Peer, PeerLoad>,
     config: &Config,
     chunk: u32,
-    history: &History,
+    retry: &RetryState,
 ) -> Pick {
     let free = |peer: Peer| load(loads, peer) < config.peer_chunks_max;
-    let via = history.via.filter(|peer| blob.holders.contains_key(peer));
+    let via = retry.via.filter(|peer| blob.holders.contains_key(peer));
     if let Some(via) = via.filter(|peer| free(*peer)) {
         return Pick::Ask(via);
     }
-    let having = || blob.holders.iter().filter(|(_, view)| view.has(chunk));
-    let fit = || having().filter(|(peer, _)| !history.tried.contains(peer));
+    let having = || blob.holders.iter().filter(|(_, holder)| holder.has(chunk));
+    let fit = || having().filter(|(peer, _)| !retry.tried.contains(peer));
     let best = fit()
-        .filter(|(peer, view)| free(**peer) && !(via.is_some() && view.source))
-        .min_by_key(|(peer, view)| (view.source, load(loads, **peer)));
+        .filter(|(peer, holder)| free(**peer) && !(via.is_some() && holder.source))
+        .min_by_key(|(peer, holder)| (holder.source, load(loads, **peer)));
     match best {
         Some((peer, _)) => Pick::Ask(*peer),
         None if via.is_some() || fit().next().is_some() => Pick::Wait,
-        None if having().next().is_some() && history.rounds <= config.rounds_max => Pick::AllFailed,
+        None if having().next().is_some() && retry.rounds <= config.rounds_max => Pick::AllFailed,
         None => Pick::Nobody,
     }
 }
 
 /// Starts another round after all holders failed: each may be asked again after a backoff, up to `rounds_max` times.
-fn next_round(config: &Config, now: Instant, history: &mut History) {
-    if history.rounds > config.rounds_max {
+fn next_round(config: &Config, now: Instant, retry: &mut RetryState) {
+    if retry.rounds > config.rounds_max {
         return;
     }
-    history.not_before = now + config.backoff * (1 << history.rounds.min(8));
-    history.rounds += 1;
-    history.tried.clear();
+    retry.not_before = now + config.backoff * (1 << retry.rounds.min(8));
+    retry.rounds += 1;
+    retry.tried.clear();
 }
 
-fn load(loads: &BTreeMap<Peer, Load>, peer: Peer) -> u32 {
+fn load(loads: &BTreeMap<Peer, PeerLoad>, peer: Peer) -> u32 {
     loads.get(&peer).map_or(0, |load| load.requests)
 }

@@ -6,7 +6,7 @@ use allhands_common::wire::data::ChunkSet;
 
 use super::super::{Action, Config, Peer, Request, Want};
 use super::blob::{Blob, Waiter, one};
-use super::{Fetcher, Part, Unfetched, Wanted};
+use super::{BlobPiece, Fetcher, Unfetched, Wanted};
 
 impl Fetcher {
     pub(in super::super) fn want(
@@ -30,7 +30,7 @@ impl Fetcher {
         blob.waiters.insert(want, waiter);
         blob.starved = None;
         for (peer, whole) in wanted.holders {
-            blob.meet(config, peer, whole);
+            blob.add_holder(config, peer, whole);
         }
         let length = blob.bytes;
         match wanted.known {
@@ -56,7 +56,7 @@ impl Fetcher {
         let Some(blob) = self.blobs.values_mut().find(holds) else { return };
         let id = blob.id;
         blob.reserved(want, present);
-        self.count_open(id);
+        self.update_open(id);
         self.cancel_needless(id, out);
         self.finish_met(id, out);
     }
@@ -76,7 +76,7 @@ impl Fetcher {
         holders: &[(Peer, bool)],
     ) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        holders.iter().for_each(|(peer, whole)| blob.meet(config, *peer, *whole));
+        holders.iter().for_each(|(peer, whole)| blob.add_holder(config, *peer, *whole));
     }
 
     pub(in super::super) fn store_failed(&mut self, id: BlobId, out: &mut Vec<Action>) {
@@ -110,10 +110,9 @@ impl Fetcher {
     }
 
     fn manifest_requests(&self, id: BlobId) -> Vec<Request> {
-        let of = self
-            .requests
-            .iter()
-            .filter(|(_, request)| request.blob == id && matches!(request.part, Part::Manifest));
+        let of = self.requests.iter().filter(|(_, request)| {
+            request.blob == id && matches!(request.piece, BlobPiece::Manifest)
+        });
         of.map(|(number, _)| *number).collect()
     }
 
@@ -140,10 +139,10 @@ impl Fetcher {
         }
         let last = blob.waiters.is_empty();
         if last {
-            let followed = blob.holders.iter().filter(|(_, view)| view.followed);
+            let followed = blob.holders.iter().filter(|(_, holder)| holder.followed);
             out.extend(followed.map(|(peer, _)| Action::Unfollow { peer: *peer, blob: id }));
         }
-        self.count_open(id);
+        self.update_open(id);
         self.cancel_needless(id, out);
         if last && let Some(blob) = self.blobs.remove(&id) {
             self.order.remove(&blob.turn);
@@ -159,7 +158,7 @@ impl Fetcher {
             .filter(|(_, request)| {
                 request.blob == id
                     && (last
-                        || matches!(request.part, Part::Chunk(chunk) if !self.is_coming(id, chunk)))
+                        || matches!(request.piece, BlobPiece::Chunk(chunk) if !self.is_coming(id, chunk)))
             })
             .map(|(number, _)| *number)
             .collect();
@@ -170,17 +169,17 @@ impl Fetcher {
         }
     }
 
-    pub(super) fn count_open(&mut self, id: BlobId) {
+    pub(super) fn update_open(&mut self, id: BlobId) {
         let asked: ChunkSet = self
             .requests
             .values()
-            .filter_map(|request| match request.part {
-                Part::Chunk(chunk) if request.blob == id => Some(one(chunk)),
-                Part::Chunk(_) | Part::Manifest => None,
+            .filter_map(|request| match request.piece {
+                BlobPiece::Chunk(chunk) if request.blob == id => Some(one(chunk)),
+                BlobPiece::Chunk(_) | BlobPiece::Manifest => None,
             })
             .collect();
         if let Some(blob) = self.blobs.get_mut(&id) {
-            blob.count_open(&asked);
+            blob.update_open(&asked);
         }
     }
 

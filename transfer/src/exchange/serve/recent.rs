@@ -10,10 +10,10 @@ use std::collections::{BTreeMap, VecDeque};
 use allhands_common::time::Instant;
 
 use super::super::Peer;
-use super::Place;
+use super::ChunkKey;
 
 /// The most chunks that are remembered: one second at 16 GiB/s. Further chunks are served without redirects.
-const PLACES_MAX: usize = 1 << 14;
+const CHUNKS_MAX: usize = 1 << 14;
 
 /// The most askers that are remembered for one chunk.
 const ASKERS_MAX: usize = 1 << 10;
@@ -28,21 +28,21 @@ struct Line {
 
 #[derive(Debug, Default)]
 pub(super) struct Recent {
-    lines: BTreeMap<Place, Line>,
+    lines: BTreeMap<ChunkKey, Line>,
     /// When each line may expire, oldest first.
-    over: VecDeque<(Instant, Place)>,
+    over: VecDeque<(Instant, ChunkKey)>,
 }
 
 impl Recent {
     /// Returns the peer to which `peer` is redirected, or `None` if it is served here.
-    pub(super) fn instead(
+    pub(super) fn redirect_target(
         &mut self,
         now: Instant,
-        place: Place,
+        key: ChunkKey,
         peer: Peer,
         usable: &dyn Fn(Peer) -> bool,
     ) -> Option<Peer> {
-        let line = self.lines.get_mut(&place)?;
+        let line = self.lines.get_mut(&key)?;
         if line.pending.is_empty() && line.until <= now {
             return None;
         }
@@ -59,11 +59,11 @@ impl Recent {
     }
 
     /// Records that `peer` will be served here.
-    pub(super) fn accept(&mut self, place: Place, peer: Peer) {
-        if self.lines.len() >= PLACES_MAX && !self.lines.contains_key(&place) {
+    pub(super) fn accept(&mut self, key: ChunkKey, peer: Peer) {
+        if self.lines.len() >= CHUNKS_MAX && !self.lines.contains_key(&key) {
             return;
         }
-        let line = self.lines.entry(place).or_default();
+        let line = self.lines.entry(key).or_default();
         if line.pending.is_empty() && !line.askers.contains(&peer) {
             line.askers.insert(0, peer);
         } else if !line.askers.contains(&peer) && line.askers.len() < ASKERS_MAX {
@@ -73,36 +73,33 @@ impl Recent {
     }
 
     /// `peer` was served.
-    pub(super) fn served(&mut self, place: Place, peer: Peer, until: Instant) {
-        if let Some(line) = self.lines.get_mut(&place) {
+    pub(super) fn served(&mut self, key: ChunkKey, peer: Peer, until: Instant) {
+        if let Some(line) = self.lines.get_mut(&key) {
             remove_one(&mut line.pending, peer);
             line.until = until;
-            self.over.push_back((until, place));
+            self.over.push_back((until, key));
         }
     }
 
     /// `peer` will not be served after all.
-    pub(super) fn withdraw(&mut self, place: Place, peer: Peer) {
-        let Some(line) = self.lines.get_mut(&place) else { return };
+    pub(super) fn withdraw(&mut self, key: ChunkKey, peer: Peer) {
+        let Some(line) = self.lines.get_mut(&key) else { return };
         remove_one(&mut line.pending, peer);
         line.askers.retain(|asker| *asker != peer);
         if line.pending.is_empty() && line.askers.is_empty() {
-            self.lines.remove(&place);
+            self.lines.remove(&key);
         } else if line.pending.is_empty() {
-            self.over.push_back((line.until, place));
+            self.over.push_back((line.until, key));
         }
     }
 
     /// Removes expired lines.
     pub(super) fn forget(&mut self, now: Instant) {
         while self.over.front().is_some_and(|(until, _)| *until <= now) {
-            let Some((_, place)) = self.over.pop_front() else { return };
-            if self
-                .lines
-                .get(&place)
-                .is_some_and(|line| line.pending.is_empty() && line.until <= now)
+            let Some((_, key)) = self.over.pop_front() else { return };
+            if self.lines.get(&key).is_some_and(|line| line.pending.is_empty() && line.until <= now)
             {
-                self.lines.remove(&place);
+                self.lines.remove(&key);
             }
         }
     }
@@ -120,13 +117,13 @@ mod tests {
 
     use super::*;
 
-    const PLACE: Place = (BlobId([1; 32]), 7);
+    const KEY: ChunkKey = (BlobId([1; 32]), 7);
 
     fn line_of(askers: u32) -> Recent {
         let mut recent = Recent::default();
-        recent.accept(PLACE, Peer(0));
+        recent.accept(KEY, Peer(0));
         for asker in 1..askers {
-            recent.instead(Instant(0), PLACE, Peer(asker), &|_| true);
+            recent.redirect_target(Instant(0), KEY, Peer(asker), &|_| true);
         }
         recent
     }
@@ -135,7 +132,7 @@ mod tests {
     fn askers_become_a_binary_tree() {
         let mut recent = line_of(1);
         let to: Vec<_> = (1..7)
-            .map(|asker| recent.instead(Instant(0), PLACE, Peer(asker), &|_| true).unwrap().0)
+            .map(|asker| recent.redirect_target(Instant(0), KEY, Peer(asker), &|_| true).unwrap().0)
             .collect();
         assert_eq!(to, [0, 0, 1, 1, 2, 2]);
     }
@@ -144,27 +141,27 @@ mod tests {
     fn who_asks_again_is_sent_to_somebody_before_it_or_served() {
         let mut recent = line_of(5);
         let without = |failed: u32| move |peer: Peer| peer.0 != failed;
-        let again = recent.instead(Instant(0), PLACE, Peer(3), &without(2));
+        let again = recent.redirect_target(Instant(0), KEY, Peer(3), &without(2));
         assert_eq!(again, Some(Peer(1)));
-        assert_eq!(recent.instead(Instant(0), PLACE, Peer(1), &without(0)), None);
+        assert_eq!(recent.redirect_target(Instant(0), KEY, Peer(1), &without(0)), None);
     }
 
     #[test]
     fn a_line_is_over_a_while_after_the_last_was_served() {
         let mut recent = line_of(1);
-        recent.served(PLACE, Peer(0), Instant(10));
+        recent.served(KEY, Peer(0), Instant(10));
         recent.forget(Instant(9));
-        assert_eq!(recent.instead(Instant(9), PLACE, Peer(1), &|_| true), Some(Peer(0)));
+        assert_eq!(recent.redirect_target(Instant(9), KEY, Peer(1), &|_| true), Some(Peer(0)));
         recent.forget(Instant(10));
-        assert_eq!(recent.instead(Instant(10), PLACE, Peer(2), &|_| true), None);
+        assert_eq!(recent.redirect_target(Instant(10), KEY, Peer(2), &|_| true), None);
         assert!(recent.lines.is_empty() && recent.over.is_empty());
     }
 
     #[test]
     fn nobody_is_sent_to_one_who_withdrew() {
         let mut recent = line_of(1);
-        recent.withdraw(PLACE, Peer(0));
-        assert_eq!(recent.instead(Instant(0), PLACE, Peer(1), &|_| true), None);
+        recent.withdraw(KEY, Peer(0));
+        assert_eq!(recent.redirect_target(Instant(0), KEY, Peer(1), &|_| true), None);
         assert!(recent.lines.is_empty());
     }
 }

@@ -6,12 +6,12 @@ use allhands_common::blob::BlobId;
 use allhands_common::wire::data::{Answer, Ask, FAILED_MAX};
 use tokio::sync::mpsc;
 
-use super::super::asking::{self, ASKS_MAX, Way};
+use super::super::asking::{self, ASKS_MAX, Route};
 use super::super::error::FetchError;
 use super::super::jobs;
-use super::super::pending::{Pages, Part, Pending};
+use super::super::pending::{Expecting, Pages, Pending};
 use super::super::serving::Outgoing;
-use super::{Asking, Fetched, Input, Link, Report, Shell};
+use super::{Asking, Fetched, Input, ReplyLink, Report, Shell};
 use crate::exchange::{Action, Event, Peer, Refused, Unfetched, Want};
 
 impl Shell {
@@ -19,7 +19,7 @@ impl Shell {
     pub(super) fn act(&mut self, action: Action, failed: &mut Vec<Event>) {
         match action {
             Action::AskManifest { peer, request, blob } => {
-                let part = Part::Manifest(Pages::default());
+                let part = Expecting::Manifest(Pages::default());
                 self.requests.insert(request, Pending { peer, blob, part });
                 self.ask_or_fail(
                     peer,
@@ -36,7 +36,7 @@ impl Shell {
                     failed.push(Event::Refused { request, why: Refused::NotHere });
                     return;
                 };
-                let part = Part::Chunk { chunk, id: *id };
+                let part = Expecting::Chunk { chunk, id: *id };
                 self.requests.insert(request, Pending { peer, blob, part });
                 let tried = tried.into_iter().filter_map(|peer| self.peers.node(peer));
                 let others = tried.take(FAILED_MAX).cloned().collect();
@@ -72,10 +72,10 @@ impl Shell {
                 // The exchange is about to learn that the asker is gone.
                 let Some(link) = self.askers.get(&ticket.peer) else { return };
                 let link = link.downgrade();
-                let (store, inputs) = (Arc::clone(&self.gives.0), self.inputs.clone());
+                let (store, inputs) = (Arc::clone(&self.serve_from.0), self.inputs.clone());
                 self.tasks.spawn(async move {
                     let found = jobs::read_chunk(store, blob, chunk).await;
-                    // A loop that has ended has no use for it.
+                    // Fails only if the loop has ended.
                     let _ =
                         inputs.send(Input::ChunkRead { ticket, link, blob, chunk, found }).await;
                 });
@@ -105,10 +105,10 @@ impl Shell {
                 {
                     return;
                 }
-                let (store, inputs) = (Arc::clone(&self.gives.0), self.inputs.clone());
+                let (store, inputs) = (Arc::clone(&self.serve_from.0), self.inputs.clone());
                 self.tasks.spawn(async move {
                     let chunks = jobs::present(store, blob).await;
-                    // A loop that has ended has no use for it.
+                    // Fails only if the loop has ended.
                     let _ = inputs.send(Input::LookedUp { blob, peer, chunks }).await;
                 });
             }
@@ -131,7 +131,7 @@ impl Shell {
         let (store, inputs) = (Arc::clone(&self.store.0), self.inputs.clone());
         self.tasks.spawn(async move {
             let reserved = jobs::reserve(store, manifest, bytes).await;
-            // A loop that has ended has no use for it.
+            // Fails only if the loop has ended.
             let _ = inputs.send(Input::Reserved { want, blob, reserved }).await;
         });
     }
@@ -152,14 +152,16 @@ impl Shell {
     /// Queues a request on the link to `peer`, opening the link if needed. Returns `false` if `peer` is a client that is gone.
     pub(super) fn ask(&mut self, peer: Peer, ask: Ask) -> bool {
         if !self.asking.contains_key(&peer) {
-            let Some((node, addresses, connection)) = self.peers.way_to(peer) else { return false };
+            let Some((node, addresses, connection)) = self.peers.route_to(peer) else {
+                return false;
+            };
             let (asks, queue) = mpsc::channel(ASKS_MAX);
             self.links += 1;
             let link = self.links;
             let (endpoint, counter) = (self.endpoint.clone(), self.counter.clone());
-            let way = Way { endpoint, node, addresses, connection, counter };
+            let route = Route { endpoint, node, addresses, connection, counter };
             let (here, inputs) = (self.options.addresses.clone(), self.inputs.clone());
-            let task = self.tasks.spawn(asking::run(peer, link, way, here, queue, inputs));
+            let task = self.tasks.spawn(asking::run(peer, link, route, here, queue, inputs));
             self.asking.insert(peer, Asking { link, asks, task });
         }
         let Some(asking) = self.asking.get(&peer) else { return false };
@@ -168,8 +170,8 @@ impl Shell {
             let (link, inputs) = (asking.link, self.inputs.clone());
             asking.task.abort();
             self.tasks.spawn(async move {
-                let why = asking::Unasked::Ended;
-                // A loop that has ended has no use for it.
+                let why = asking::HolderLinkError::Ended;
+                // Fails only if the loop has ended.
                 let _ = inputs.send(Input::AskingEnded { peer, link, why }).await;
             });
         }
@@ -178,7 +180,7 @@ impl Shell {
     }
 
     /// Whether `link` is still the current link of `peer`.
-    pub(super) fn is_asked_on(&self, peer: Peer, link: &Link) -> bool {
+    pub(super) fn is_asked_on(&self, peer: Peer, link: &ReplyLink) -> bool {
         let asker = self.askers.get(&peer).zip(link.upgrade());
         asker.is_some_and(|(held, link)| held.same_channel(&link))
     }
@@ -191,14 +193,14 @@ impl Shell {
             self.askers.remove(&peer);
             let (inputs, event) = (self.inputs.clone(), Event::AskerGone { peer });
             self.tasks.spawn(async move {
-                // A loop that has ended has no use for it.
+                // Fails only if the loop has ended.
                 let _ = inputs.send(Input::Happened(event)).await;
             });
         }
     }
 
     fn finish(&mut self, want: Want, result: Result<(), Unfetched>) {
-        let holds = |blob: &super::Awaited| blob.waiters.contains_key(&want);
+        let holds = |blob: &super::BlobWaiters| blob.waiters.contains_key(&want);
         let found = self.blobs.iter_mut().find(|(_, awaited)| holds(awaited));
         let Some((blob, awaited)) = found else { return };
         let blob = *blob;
@@ -226,7 +228,7 @@ impl Shell {
                 {
                     let expected = waiter.length;
                     let error = FetchError::OtherLength { node, blob, expected, bytes };
-                    // Whoever asked may have gone in this moment.
+                    // The caller may have gone.
                     let _ = waiter.done.send(Err(error));
                     return;
                 }
@@ -242,7 +244,7 @@ impl Shell {
             Err(Unfetched::Store) => Err(failure
                 .map_or(FetchError::Stopped { blob }, |source| FetchError::Store { blob, source })),
         };
-        // Whoever asked may have gone in this moment.
+        // The caller may have gone.
         let _ = waiter.done.send(outcome);
     }
 }

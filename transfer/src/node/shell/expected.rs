@@ -13,9 +13,9 @@ const EXPECTED_MAX: usize = 16;
 
 /// The clients' names, and whether each has the whole blob.
 #[derive(Debug, Default)]
-pub(super) struct Expected(Vec<(String, bool)>);
+pub(super) struct ExpectedClients(Vec<(String, bool)>);
 
-impl Expected {
+impl ExpectedClients {
     /// Adds those of `holders` that are clients.
     pub(super) fn add(&mut self, holders: &[(Holder, bool)]) {
         for (holder, whole) in holders {
@@ -44,9 +44,9 @@ impl Expected {
 
 impl Shell {
     /// Adds a newly connected client as a holder of the blobs for which it was expected.
-    pub(super) fn came(&mut self, peer: Peer) {
+    pub(super) fn add_expected_holder(&mut self, peer: Peer) {
         let Some(node) = self.peers.node(peer) else { return };
-        let expect = |expected: &Expected| {
+        let expect = |expected: &ExpectedClients| {
             let of_name = expected.0.iter().find(|(name, _)| is_client(node, name));
             of_name.map(|(_, whole)| *whole)
         };
@@ -60,7 +60,7 @@ impl Shell {
     }
 
     /// The expected clients that are not connected.
-    pub(super) fn unreached(&self, expected: &Expected) -> Vec<Node> {
+    pub(super) fn unreached(&self, expected: &ExpectedClients) -> Vec<Node> {
         let holders =
             expected.0.iter().map(|(name, _)| Node { role: Role::Client, name: name.clone() });
         holders.filter(|node| !self.peers.is_there(node)).collect()

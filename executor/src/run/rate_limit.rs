@@ -11,9 +11,9 @@ const BURST: u32 = 32;
 
 /// A token bucket, stored as the time at which it is full again.
 #[derive(Default)]
-pub(super) struct Allowance(Mutex<Option<Instant>>);
+pub(super) struct RateLimit(Mutex<Option<Instant>>);
 
-impl Allowance {
+impl RateLimit {
     /// Takes a token. Returns `false` if there is none.
     pub(super) fn take(&self, now: Instant) -> bool {
         let mut full = self.0.lock().unwrap_or_else(PoisonError::into_inner);
@@ -32,8 +32,8 @@ mod tests {
 
     #[test]
     fn a_burst_is_allowed_and_then_a_rate() {
-        let (allowance, start) = (Allowance::default(), Instant::now());
-        let taken = |now| (0..1000).filter(|_| allowance.take(now)).count() as u32;
+        let (rate_limit, start) = (RateLimit::default(), Instant::now());
+        let taken = |now| (0..1000).filter(|_| rate_limit.take(now)).count() as u32;
         assert_eq!([0, 3, 1000].map(|times| taken(start + EVERY * times)), [BURST, 3, BURST]);
     }
 }

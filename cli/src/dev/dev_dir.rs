@@ -19,8 +19,8 @@ use allhands_store::machine;
 use anyhow::{Context, bail, ensure};
 use serde::{Deserialize, Serialize};
 
-use super::family::{Daemon, Family, Role};
 use super::ports::{self, Claim};
+use super::supervisor::{Daemon, Role, Supervisor};
 use crate::args::{Dev, DurabilityName};
 use crate::directory;
 use crate::init::{Issuer, coordinator_name, is_vacant, names, worker_name, write_addresses};
@@ -37,9 +37,9 @@ struct Saved {
 
 /// The directory of a dev cluster, locked while this value lives.
 #[derive(Debug)]
-pub(crate) struct Home {
+pub(crate) struct DevDir {
     dir: PathBuf,
-    kept: Saved,
+    saved: Saved,
     slots: u32,
     apart: bool,
     durability: DurabilityName,
@@ -51,7 +51,7 @@ pub(crate) struct Home {
     _claims: Vec<Claim>,
 }
 
-impl Home {
+impl DevDir {
     /// Creates the directory, or reopens the cluster in it.
     pub(crate) fn open(command: &Dev) -> anyhow::Result<Self> {
         let file = command.dir.join("dev.json");
@@ -64,7 +64,7 @@ impl Home {
         directory::make(&command.dir, directory::PRIVATE)?;
         let dir = command.dir.canonicalize().context("the directory has no path")?;
         let lock = directory::lock(&dir, "dev.lock", "`allhands dev`")?;
-        let (mut kept, claims) = if is_new {
+        let (mut saved, claims) = if is_new {
             let ports = ports::free(command.coordinators.unwrap_or(COORDINATORS))?;
             let (coordinators, claims) = ports.into_iter().unzip();
             Issuer::create(&dir, IDENTITY_DAYS)?;
@@ -72,14 +72,14 @@ impl Home {
         } else {
             let text =
                 fs::read(&file).with_context(|| format!("{} cannot be read", file.display()))?;
-            let kept: Saved = serde_json::from_slice(&text)
+            let saved: Saved = serde_json::from_slice(&text)
                 .with_context(|| format!("{} is damaged", file.display()))?;
             // If a port is taken, its coordinator reports that.
-            let ports = kept.coordinators.iter().map(SocketAddr::port);
+            let ports = saved.coordinators.iter().map(SocketAddr::port);
             let claims = ports.filter_map(Claim::on).collect();
-            (kept, claims)
+            (saved, claims)
         };
-        let coordinators = u32::try_from(kept.coordinators.len())?;
+        let coordinators = u32::try_from(saved.coordinators.len())?;
         if let Some(asked) = command.coordinators.filter(|asked| *asked != coordinators) {
             bail!(
                 "{} has a cluster of {coordinators} coordinators, not {asked}: leave --coordinators \
@@ -87,24 +87,24 @@ impl Home {
                 dir.display()
             );
         }
-        kept.workers = command.workers.unwrap_or(kept.workers);
-        Issuer::load(&dir, IDENTITY_DAYS)?.complete(names(coordinators, kept.workers))?;
+        saved.workers = command.workers.unwrap_or(saved.workers);
+        Issuer::load(&dir, IDENTITY_DAYS)?.complete(names(coordinators, saved.workers))?;
         write_addresses(
             &dir,
-            &kept.coordinators.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            &saved.coordinators.iter().map(ToString::to_string).collect::<Vec<_>>(),
         )?;
         for inner in ["data", "logs"] {
             directory::make(&dir.join(inner), directory::PRIVATE)?;
         }
-        write_json(&file, &kept)?;
-        let share = machine::cores() / kept.workers.max(1);
-        let mut http = kept.coordinators.clone();
+        write_json(&file, &saved)?;
+        let share = machine::cores() / saved.workers.max(1);
+        let mut http = saved.coordinators.clone();
         http.retain(|address| command.http || TcpListener::bind(address).is_ok());
         Ok(Self {
             dir,
             slots: command.slots.unwrap_or(share).max(1),
             apart: command.apart,
-            kept,
+            saved,
             durability: command.durability,
             http,
             metrics: command.http,
@@ -122,7 +122,7 @@ impl Home {
     }
 
     pub(crate) fn addresses(&self) -> Vec<String> {
-        self.kept.coordinators.iter().map(ToString::to_string).collect()
+        self.saved.coordinators.iter().map(ToString::to_string).collect()
     }
 
     /// Where metrics and the dashboard are served, a line each.
@@ -133,15 +133,15 @@ impl Home {
     }
 
     pub(crate) fn worker_names(&self) -> impl Iterator<Item = String> + use<> {
-        (1..=self.kept.workers).map(worker_name)
+        (1..=self.saved.workers).map(worker_name)
     }
 
     /// The processes to start, coordinators first.
-    pub(crate) fn parts(&self) -> Vec<Daemon> {
-        let numbered = || (1u32..).zip(&self.kept.coordinators);
+    pub(crate) fn daemons(&self) -> Vec<Daemon> {
+        let numbered = || (1u32..).zip(&self.saved.coordinators);
         let members: Vec<String> = numbered().map(|(id, at)| format!("{id}={at}")).collect();
         let coordinators = numbered().map(|(id, address)| {
-            let mut part = self.part(
+            let mut daemon = self.daemon(
                 Role::Coordinator,
                 coordinator_name(id),
                 [
@@ -154,12 +154,12 @@ impl Home {
                 ],
             );
             if self.http.contains(address) {
-                part.arguments.extend(["--http".into(), address.to_string().into()]);
+                daemon.arguments.extend(["--http".into(), address.to_string().into()]);
             }
-            part
+            daemon
         });
         let workers = self.worker_names().map(|name| {
-            let mut part = self.part(
+            let mut daemon = self.daemon(
                 Role::Worker,
                 name.clone(),
                 [
@@ -168,13 +168,13 @@ impl Home {
                     ("--name", name),
                 ],
             );
-            part.arguments.extend(self.apart.then(|| "--apart".into()));
-            part
+            daemon.arguments.extend(self.apart.then(|| "--apart".into()));
+            daemon
         });
         coordinators.chain(workers).collect()
     }
 
-    fn part<const N: usize>(&self, role: Role, name: String, own: [(&str, String); N]) -> Daemon {
+    fn daemon<const N: usize>(&self, role: Role, name: String, own: [(&str, String); N]) -> Daemon {
         let paths =
             [("--identity", self.dir.join(&name)), ("--dir", self.dir.join("data").join(&name))];
         let own = own.into_iter().map(|(flag, value)| (flag, OsString::from(value)));
@@ -189,8 +189,8 @@ impl Home {
     }
 
     /// Writes `processes.json`.
-    pub(crate) fn publish(&self, family: &Family) -> anyhow::Result<()> {
-        write_json(&self.processes(), &family.view())
+    pub(crate) fn publish(&self, supervisor: &Supervisor) -> anyhow::Result<()> {
+        write_json(&self.processes(), &supervisor.view())
     }
 
     /// Removes `processes.json`, after the processes have ended.

@@ -7,11 +7,11 @@ use anyhow::Context;
 
 /// The arguments that precede the command's own. Empty, except in a program that acts as the command only when told to.
 #[derive(Debug, Clone)]
-pub(crate) struct Own {
+pub(crate) struct Invocation {
     before: Vec<OsString>,
 }
 
-impl Own {
+impl Invocation {
     /// `words` is what was passed to [`main_with`](crate::main_with).
     pub(crate) fn of(words: &[OsString]) -> Self {
         let all = std::env::args_os();

@@ -17,10 +17,10 @@ const CALLS_MAX: usize = 1024;
 const CALLED_BYTES_MAX: usize = SUBMIT_BYTES_MAX;
 
 /// Called when an outcome arrives.
-pub(super) type Told = Box<dyn FnOnce(&Given) + Send>;
+pub(super) type OnOutcome = Box<dyn FnOnce(&Given) + Send>;
 
 /// Identifies a waiter. Unique among the waiters for one outcome.
-pub(super) type AskedBy = usize;
+pub(super) type WaiterId = usize;
 
 /// Called when a task has ended.
 pub(super) type AtEnd = Box<dyn FnOnce() + Send>;
@@ -30,7 +30,7 @@ pub(super) type Wake = Box<dyn Fn() + Send>;
 
 /// Everything that this process's tasks wait for.
 #[derive(Default)]
-pub(super) struct Asked {
+pub(super) struct Waiters {
     state: Mutex<State>,
     /// Signalled when a call is committed.
     committed: Condvar,
@@ -40,7 +40,7 @@ pub(super) struct Asked {
 
 #[derive(Default)]
 struct State {
-    outcomes: BTreeMap<Awaited, Vec<(AskedBy, Told)>>,
+    outcomes: BTreeMap<Awaited, Vec<(WaiterId, OnOutcome)>>,
     /// How many futures await each outcome.
     awaited: BTreeMap<Awaited, u32>,
     /// Callbacks of non-blocking checks, called if the outcome does not exist yet.
@@ -72,22 +72,22 @@ impl State {
 }
 
 /// Outcomes.
-impl Asked {
+impl Waiters {
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Registers a callback for an outcome.
-    pub(super) fn ask(&self, by: AskedBy, of: Awaited, told: Told) {
+    pub(super) fn ask(&self, by: WaiterId, of: Awaited, told: OnOutcome) {
         self.state().outcomes.entry(of).or_default().push((by, told));
     }
 
     /// Removes the callback of `by`. Other waiters stay, including those that registered after the outcome arrived.
-    pub(super) fn unask(&self, by: AskedBy, of: Awaited) {
-        if let Entry::Occupied(mut asked) = self.state().outcomes.entry(of) {
-            asked.get_mut().retain(|(other, _)| *other != by);
-            if asked.get().is_empty() {
-                asked.remove();
+    pub(super) fn unask(&self, by: WaiterId, of: Awaited) {
+        if let Entry::Occupied(mut waiters) = self.state().outcomes.entry(of) {
+            waiters.get_mut().retain(|(other, _)| *other != by);
+            if waiters.get().is_empty() {
+                waiters.remove();
             }
         }
     }
@@ -143,7 +143,7 @@ impl Asked {
 }
 
 /// Cancellation.
-impl Asked {
+impl Waiters {
     fn count(&self, state: &State) {
         let marked = state.cancelled.len() + state.wakers.len() + state.at_end.len();
         self.marked.store(marked, Ordering::Relaxed);
@@ -221,7 +221,7 @@ impl Asked {
 }
 
 /// Calls.
-impl Asked {
+impl Waiters {
     /// Releases the room of the oldest `calls` calls, which are now committed.
     pub(super) fn commit(&self, calls: u32) {
         let mut state = self.state();
@@ -257,21 +257,21 @@ mod tests {
 
     #[test]
     fn who_does_not_ask_any_more_leaves_the_questions_of_others() {
-        let (asked, told) = (Asked::default(), Arc::new(AtomicUsize::new(0)));
+        let (waiters, told) = (Waiters::default(), Arc::new(AtomicUsize::new(0)));
         let of = Awaited { task: TaskId { batch: BatchId([1; 16]), index: 0 }, follow: true };
         let ask = |by| {
             let told = Arc::clone(&told);
             let told = move |_: &Given| _ = told.fetch_add(1, Ordering::Relaxed);
-            asked.ask(by, of, Box::new(told));
+            waiters.ask(by, of, Box::new(told));
         };
         [1, 2].into_iter().for_each(ask);
-        asked.unask(1, of);
+        waiters.unask(1, of);
         // Again: its outcome may have been on its way.
-        asked.unask(1, of);
-        asked.give(&Given { of, first: 0, outcome: Bulk::default() });
+        waiters.unask(1, of);
+        waiters.give(&Given { of, first: 0, outcome: Bulk::default() });
         assert_eq!(told.load(Ordering::Relaxed), 1);
         ask(3);
-        asked.unask(3, of);
-        assert!(asked.state().outcomes.is_empty());
+        waiters.unask(3, of);
+        assert!(waiters.state().outcomes.is_empty());
     }
 }

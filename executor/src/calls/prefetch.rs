@@ -44,7 +44,7 @@ fn with_open<R>(with: impl FnOnce(&mut VecDeque<Weak<Slot>>) -> R) -> R {
 }
 
 /// Records a call of this thread's task.
-pub(super) fn note(slot: &Arc<Slot>) {
+pub(super) fn record(slot: &Arc<Slot>) {
     with_open(|open| {
         if open.len() == CALLED_MAX {
             open.pop_front();
@@ -54,7 +54,7 @@ pub(super) fn note(slot: &Arc<Slot>) {
 }
 
 /// Called before this thread's task waits for `on`. If that is one of its oldest open calls, requests the next outcomes too.
-pub(super) fn look(on: &[Awaited]) {
+pub(super) fn before_wait(on: &[Awaited]) {
     let [on] = on else { return };
     let next = with_open(|open| {
         let is_it = |slot: &Weak<Slot>| slot.upgrade().is_some_and(|slot| slot.of() == *on);

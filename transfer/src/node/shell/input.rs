@@ -8,14 +8,14 @@ use allhands_common::wire::data::{Answer, Ask, FAILED_MAX, HAVE_OTHERS_MAX, Hold
 use bytes::Bytes;
 use tokio::sync::mpsc;
 
-use super::super::asking::Heard;
+use super::super::asking::HolderAnswer;
 use super::super::error::FetchError;
-use super::super::jobs::{self, Opened, Stored};
-use super::super::pending::{Paged, Part, Pending};
+use super::super::jobs::{self, Opened, WriteResult};
+use super::super::pending::{Expecting, Paged, Pending};
 use super::super::repair;
 use super::super::serving::{self, Outgoing};
 use super::super::{Fetched, Report};
-use super::expected::Expected;
+use super::expected::ExpectedClients;
 use super::{Input, NewWant, Shell, Waiter};
 use crate::exchange::{Event, Known, Peer, Refused, Request, Ticket, Want, Wanted};
 use crate::store::{Found, StoreError};
@@ -44,7 +44,7 @@ impl Shell {
                 let (counter, inputs) = (self.counter.clone(), self.inputs.clone());
                 self.tasks.spawn(serving::connection(peer, connection, counter, inputs));
                 self.undialled.remove(&peer);
-                self.came(peer);
+                self.add_expected_holder(peer);
             }
             Input::Disconnected(peer) => {
                 self.peers.disconnected(peer);
@@ -57,32 +57,36 @@ impl Shell {
             Input::Answered { peer, link, answer } => {
                 if self.asking.get(&peer).is_some_and(|asking| asking.link == link) {
                     match answer {
-                        Heard::Chunk { request, pieces } => self.chunk_came(peer, request, pieces),
-                        Heard::Other(answer) => self.answered(peer, answer),
+                        HolderAnswer::Chunk { request, pieces } => {
+                            self.chunk_came(peer, request, pieces)
+                        }
+                        HolderAnswer::Other(answer) => self.answered(peer, answer),
                     }
                 }
             }
             Input::AskingEnded { peer, link, why } => self.asking_ended(peer, link, &why),
             Input::ChunkKept { request, blob, chunk, kept } => match kept {
-                Stored::Yes(()) => self.tell(Event::Stored { request, blob, chunk }),
-                Stored::Wrong => self.tell(Event::Wrong { request }),
+                WriteResult::Written(()) => self.tell(Event::Stored { request, blob, chunk }),
+                WriteResult::Wrong => self.tell(Event::Wrong { request }),
                 // A late answer: no room is reserved for a chunk that nobody waits for.
-                Stored::Failed(_) if self.blobs.get(&blob).is_none_or(|all| !all.needs(chunk)) => {
+                WriteResult::Failed(_)
+                    if self.blobs.get(&blob).is_none_or(|all| !all.needs(chunk)) =>
+                {
                     self.tell(Event::Refused { request, why: Refused::NotHere });
                 }
-                Stored::Failed(error) => self.store_failed(blob, error),
+                WriteResult::Failed(error) => self.store_failed(blob, error),
             },
             Input::ManifestKept { request, blob, kept } => match kept {
-                Stored::Yes(fetched) => {
+                WriteResult::Written(fetched) => {
                     let bytes = fetched.manifest.bytes();
                     if let Some(awaited) = self.blobs.get_mut(&blob) {
                         awaited.fetched.get_or_insert(fetched);
                     }
-                    self.part_from_other_lengths(blob, bytes);
+                    self.fail_other_lengths(blob, bytes);
                     self.tell(Event::ManifestCame { request, blob, bytes });
                 }
-                Stored::Wrong => self.tell(Event::Wrong { request }),
-                Stored::Failed(error) => self.store_failed(blob, error),
+                WriteResult::Wrong => self.tell(Event::Wrong { request }),
+                WriteResult::Failed(error) => self.store_failed(blob, error),
             },
             Input::Reserved { want, blob, reserved } => self.reserved(want, blob, reserved),
             Input::Asked { peer, ask, answers } => self.asked(peer, ask, &answers),
@@ -138,7 +142,7 @@ impl Shell {
     fn want(&mut self, new: NewWant) {
         let NewWant { want, fetch, known, repair, done } = new;
         let blob = fetch.blob;
-        let mut expected = Expected::default();
+        let mut expected = ExpectedClients::default();
         expected.add(&fetch.holders);
         let holders = self.peers_of(fetch.holders);
         let awaited = self.blobs.get(&blob).and_then(|awaited| awaited.fetched.as_ref());
@@ -146,7 +150,7 @@ impl Shell {
         let bytes = known.as_ref().map(|opened| opened.manifest.bytes()).or(known_bytes);
         if let Some(bytes) = bytes.filter(|bytes| *bytes != fetch.length) {
             let error = FetchError::Length { blob, expected: fetch.length, bytes };
-            // Whoever asked may have gone in this moment.
+            // The caller may have gone.
             let _ = done.send(Err(error));
             return;
         }
@@ -179,7 +183,7 @@ impl Shell {
                 if awaited.waiters.is_empty() {
                     self.blobs.remove(&blob);
                 }
-                // Whoever asked may have gone in this moment.
+                // The caller may have gone.
                 let _ = waiter.done.send(Err(FetchError::Store { blob, source: Arc::new(error) }));
                 self.tell(Event::Unwant { want });
             }
@@ -187,12 +191,12 @@ impl Shell {
     }
 
     /// Fails the waiters that expect another length than the verified manifest has.
-    fn part_from_other_lengths(&mut self, blob: BlobId, bytes: u64) {
+    fn fail_other_lengths(&mut self, blob: BlobId, bytes: u64) {
         let Some(awaited) = self.blobs.get_mut(&blob) else { return };
         let others = awaited.waiters.extract_if(.., |_, waiter| waiter.length != bytes);
         let others: Vec<(Want, Waiter)> = others.collect();
         for (want, Waiter { length, done, .. }) in others {
-            // Whoever asked may have gone in this moment.
+            // The caller may have gone.
             let _ = done.send(Err(FetchError::Length { blob, expected: length, bytes }));
             self.tell(Event::Unwant { want });
         }
@@ -206,8 +210,8 @@ impl Shell {
         let Some(holder) = self.peers.named(asker) else { return };
         if self.repairs.begin(blob, chunk) {
             let (store, inputs) = (Arc::clone(&self.store.0), self.inputs.clone());
-            let numbers = self.numbers.clone();
-            self.tasks.spawn(repair::run(blob, chunk, holder, store, numbers, inputs));
+            let want_ids = self.want_ids.clone();
+            self.tasks.spawn(repair::run(blob, chunk, holder, store, want_ids, inputs));
         }
     }
 
@@ -244,25 +248,25 @@ impl Shell {
     fn chunk_came(&mut self, peer: Peer, request: u64, pieces: Vec<Bytes>) {
         let Some(Pending { blob, part, .. }) = self.requests.take(peer, request) else { return };
         let request = Request(request);
-        let Part::Chunk { chunk, id } = part else {
+        let Expecting::Chunk { chunk, id } = part else {
             return self.tell(Event::Wrong { request });
         };
         self.tell(Event::Came { request });
         let (store, inputs) = (Arc::clone(&self.store.0), self.inputs.clone());
         self.tasks.spawn(async move {
             let kept = jobs::keep_chunk(store, blob, chunk, id, pieces).await;
-            // A loop that has ended has no use for it.
+            // Fails only if the loop has ended.
             let _ = inputs.send(Input::ChunkKept { request, blob, chunk, kept }).await;
         });
     }
 
     fn answered(&mut self, peer: Peer, answer: Answer) {
         match answer {
-            // The link's reader turns these into `Received::Chunk`.
+            // The link's reader turns these into `HolderAnswer::Chunk`.
             Answer::Chunk { request, bytes } => self.chunk_came(peer, request, vec![bytes.bytes]),
             Answer::Manifest { request, bytes, first, ids } => {
                 let Some(mut pending) = self.requests.take(peer, request) else { return };
-                let Part::Manifest(pages) = &mut pending.part else {
+                let Expecting::Manifest(pages) = &mut pending.part else {
                     return self.tell(Event::Wrong { request: Request(request) });
                 };
                 let blob = pending.blob;
@@ -291,7 +295,7 @@ impl Shell {
                         self.tasks.spawn(async move {
                             let kept = jobs::keep_manifest(store, blob, bytes, ids).await;
                             let request = Request(request);
-                            // A loop that has ended has no use for it.
+                            // Fails only if the loop has ended.
                             let _ = inputs.send(Input::ManifestKept { request, blob, kept }).await;
                         });
                     }
@@ -349,11 +353,11 @@ impl Shell {
                     return self.answer(peer, Outgoing { answer, settles: None });
                 }
                 self.manifests_read += 1;
-                let (store, inputs) = (Arc::clone(&self.gives.0), self.inputs.clone());
+                let (store, inputs) = (Arc::clone(&self.serve_from.0), self.inputs.clone());
                 let (ticket, link) = (Ticket { peer, request }, answers.downgrade());
                 self.tasks.spawn(async move {
                     let page = jobs::manifest_page(store, blob, first).await;
-                    // A loop that has ended has no use for it.
+                    // Fails only if the loop has ended.
                     let _ = inputs.send(Input::ManifestRead { ticket, link, first, page }).await;
                 });
             }

@@ -18,14 +18,14 @@ use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
+use crate::invocation::Invocation;
 use crate::output::quote;
-use crate::own::Own;
 
 /// How long a process may take to end once it is asked to. A worker that drains waits for its tasks.
 const GRACE: Duration = Duration::from_secs(5);
 
 /// How much of a failed process's log is shown.
-const LAST_WORDS_BYTES: u64 = 2_000;
+const LOG_TAIL_BYTES: u64 = 2_000;
 
 /// The kind of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
@@ -55,8 +55,8 @@ pub(crate) struct Daemon {
 
 /// A started process.
 #[derive(Debug)]
-pub(crate) struct Member {
-    part: Daemon,
+pub(crate) struct RunningDaemon {
+    daemon: Daemon,
     executable: PathBuf,
     words: Vec<OsString>,
     child: Child,
@@ -66,28 +66,31 @@ pub(crate) struct Member {
 
 /// The started processes that are not known to have exited.
 #[derive(Debug)]
-pub(crate) struct Family {
-    own: Own,
-    members: Vec<Member>,
+pub(crate) struct Supervisor {
+    invocation: Invocation,
+    processes: Vec<RunningDaemon>,
     children: tokio::signal::unix::Signal,
 }
 
-impl Family {
+impl Supervisor {
     /// Must be called inside a tokio runtime.
-    pub(crate) fn new(own: Own) -> anyhow::Result<Self> {
+    pub(crate) fn new(invocation: Invocation) -> anyhow::Result<Self> {
         let children = signal(SignalKind::child()).context("the ends of children are not told")?;
-        Ok(Self { own, members: Vec::new(), children })
+        Ok(Self { invocation, processes: Vec::new(), children })
     }
 
-    pub(crate) fn members(&self) -> &[Member] {
-        &self.members
+    pub(crate) fn processes(&self) -> &[RunningDaemon] {
+        &self.processes
     }
 
-    pub(crate) fn start(&mut self, part: Daemon) -> anyhow::Result<()> {
-        let (executable, words) = self.own.command(&part.arguments)?;
-        let unusable = || format!("{} cannot be written", part.log.display());
-        let mut log =
-            OpenOptions::new().create(true).append(true).open(&part.log).with_context(unusable)?;
+    pub(crate) fn start(&mut self, daemon: Daemon) -> anyhow::Result<()> {
+        let (executable, words) = self.invocation.command(&daemon.arguments)?;
+        let unusable = || format!("{} cannot be written", daemon.log.display());
+        let mut log = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(&daemon.log)
+            .with_context(unusable)?;
         writeln!(log, "$ {}", shell_line(&executable, &words)).with_context(unusable)?;
         let log_from = log.seek(SeekFrom::End(0)).with_context(unusable)?;
         let child = Command::new(&executable)
@@ -100,13 +103,13 @@ impl Family {
             .stderr(log)
             .process_group(0)
             .spawn()
-            .with_context(|| format!("{} cannot be started", part.name))?;
-        self.members.push(Member { part, executable, words, child, log_from });
+            .with_context(|| format!("{} cannot be started", daemon.name))?;
+        self.processes.push(RunningDaemon { daemon, executable, words, child, log_from });
         Ok(())
     }
 
     /// Waits until one of the processes exits.
-    pub(crate) async fn next_end(&mut self) -> Ended {
+    pub(crate) async fn next_end(&mut self) -> Exited {
         loop {
             if let Some(ended) = self.ended() {
                 return ended;
@@ -115,12 +118,12 @@ impl Family {
         }
     }
 
-    fn ended(&mut self) -> Option<Ended> {
+    fn ended(&mut self) -> Option<Exited> {
         let (place, status) =
-            self.members.iter_mut().enumerate().find_map(|(place, member)| {
-                Some((place, member.child.try_wait().ok().flatten()?))
+            self.processes.iter_mut().enumerate().find_map(|(place, process)| {
+                Some((place, process.child.try_wait().ok().flatten()?))
             })?;
-        Some(Ended { member: self.members.swap_remove(place), status })
+        Some(Exited { process: self.processes.swap_remove(place), status })
     }
 
     /// Stops all processes, workers first, and waits for them.
@@ -135,40 +138,40 @@ impl Family {
     }
 
     async fn until_none(&mut self, role: Role) {
-        while self.members.iter().any(|member| member.part.role == role) {
+        while self.processes.iter().any(|process| process.daemon.role == role) {
             self.next_end().await;
         }
     }
 
     fn signal(&self, role: Role, signal: Signal) {
-        for member in self.members.iter().filter(|member| member.part.role == role) {
+        for process in self.processes.iter().filter(|process| process.daemon.role == role) {
             // This fails if the process has just exited. It is not reaped yet, so its pid cannot have been reused.
-            let _ = kill_process(Pid::from_child(&member.child), signal);
+            let _ = kill_process(Pid::from_child(&process.child), signal);
         }
     }
 
-    pub(crate) fn view(&self) -> FamilyView<'_> {
-        let members = self.members.iter().map(|member| MemberView {
-            role: member.part.role,
-            name: &member.part.name,
-            pid: member.child.id(),
-            command: member.command(),
-            log: &member.part.log,
+    pub(crate) fn view(&self) -> ProcessesView<'_> {
+        let processes = self.processes.iter().map(|process| ProcessView {
+            role: process.daemon.role,
+            name: &process.daemon.name,
+            pid: process.child.id(),
+            command: process.command(),
+            log: &process.daemon.log,
         });
-        FamilyView { pid: std::process::id(), processes: members.collect() }
+        ProcessesView { pid: std::process::id(), processes: processes.collect() }
     }
 }
 
 /// `DIR/processes.json`.
 #[derive(Debug, Serialize)]
-pub(crate) struct FamilyView<'a> {
+pub(crate) struct ProcessesView<'a> {
     /// The pid of `allhands dev` itself.
     pid: u32,
-    processes: Vec<MemberView<'a>>,
+    processes: Vec<ProcessView<'a>>,
 }
 
 #[derive(Debug, Serialize)]
-struct MemberView<'a> {
+struct ProcessView<'a> {
     role: Role,
     name: &'a str,
     pid: u32,
@@ -177,33 +180,33 @@ struct MemberView<'a> {
     log: &'a PathBuf,
 }
 
-impl Member {
+impl RunningDaemon {
     fn command(&self) -> Vec<String> {
         let words = self.words.iter().map(|word| word.to_string_lossy().into());
         std::iter::once(self.executable.to_string_lossy().into()).chain(words).collect()
     }
 }
 
-impl fmt::Display for Member {
+impl fmt::Display for RunningDaemon {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}  pid {}  {}", self.part.name, self.child.id(), self.part.log.display())
+        write!(f, "{}  pid {}  {}", self.daemon.name, self.child.id(), self.daemon.log.display())
     }
 }
 
 /// A process that has exited.
 #[derive(Debug)]
-pub(crate) struct Ended {
-    member: Member,
+pub(crate) struct Exited {
+    process: RunningDaemon,
     status: ExitStatus,
 }
 
-impl Ended {
+impl Exited {
     /// The end of this run's log.
-    pub(crate) fn last_words(&self) -> String {
+    pub(crate) fn log_tail(&self) -> String {
         let read = || {
-            let mut log = std::fs::File::open(&self.member.part.log)?;
+            let mut log = std::fs::File::open(&self.process.daemon.log)?;
             let end = log.seek(SeekFrom::End(0))?;
-            let from = self.member.log_from.max(end.saturating_sub(LAST_WORDS_BYTES));
+            let from = self.process.log_from.max(end.saturating_sub(LOG_TAIL_BYTES));
             log.seek(SeekFrom::Start(from))?;
             let mut bytes = Vec::new();
             log.read_to_end(&mut bytes)?;
@@ -213,16 +216,16 @@ impl Ended {
     }
 }
 
-impl fmt::Display for Ended {
+impl fmt::Display for Exited {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (part, pid) = (&self.member.part, self.member.child.id());
+        let (daemon, pid) = (&self.process.daemon, self.process.child.id());
         write!(
             f,
             "{} (pid {pid}) has ended: {}; its log is {}; to start it again: {}",
-            part.name,
+            daemon.name,
             self.status,
-            part.log.display(),
-            shell_line(&self.member.executable, &self.member.words)
+            daemon.log.display(),
+            shell_line(&self.process.executable, &self.process.words)
         )
     }
 }

@@ -18,13 +18,13 @@ struct Follower {
 }
 
 #[derive(Debug, Default)]
-pub(super) struct News {
+pub(super) struct Adverts {
     blobs: BTreeMap<BlobId, BTreeMap<Peer, Follower>>,
     /// When the next adverts are sent.
     due: Option<Instant>,
 }
 
-impl News {
+impl Adverts {
     pub(super) fn due(&self) -> Option<Instant> {
         self.due
     }
