@@ -1,4 +1,4 @@
-//! `allhands init`: a new cluster's authority and identities, or more identities of an old one's.
+//! `allhands init`: creates a new cluster's authority and identities, or adds identities to an existing one.
 
 use std::collections::BTreeSet;
 use std::fmt::{self, Display};
@@ -23,9 +23,9 @@ pub(crate) fn run(command: &Init) -> anyhow::Result<()> {
     output::print(&made, command.json)
 }
 
-/// What was made.
+/// The output of `allhands init`.
 #[derive(Debug, Serialize)]
-struct Made {
+struct InitReport {
     cluster: String,
     dir: PathBuf,
     addresses: Vec<String>,
@@ -48,7 +48,7 @@ fn as_word<S: serde::Serializer>(role: &Role, to: S) -> Result<S::Ok, S::Error> 
     to.serialize_str(role.as_str())
 }
 
-fn create(command: &Init) -> anyhow::Result<Made> {
+fn create(command: &Init) -> anyhow::Result<InitReport> {
     let dir = &command.dir;
     ensure!(
         is_vacant(dir)?,
@@ -68,10 +68,10 @@ fn create(command: &Init) -> anyhow::Result<Made> {
         write_addresses(dir, &command.at)?;
     }
     let mut identities = Vec::new();
-    for name in names(coordinators, command.workers) {
-        identities.push(issuer.issue(name)?);
+    for (role, name) in names(coordinators, command.workers) {
+        identities.push(issuer.issue(role, name)?);
     }
-    Ok(Made {
+    Ok(InitReport {
         cluster: issuer.cluster(),
         dir: dir.clone(),
         addresses: command.at.clone(),
@@ -81,7 +81,7 @@ fn create(command: &Init) -> anyhow::Result<Made> {
     })
 }
 
-fn add(command: &Init) -> anyhow::Result<Made> {
+fn add(command: &Init) -> anyhow::Result<InitReport> {
     let issuer = Issuer::load(&command.dir, command.days)?;
     let mut identities = Vec::new();
     let is_issuer = |text: &&String| *text == ISSUER;
@@ -90,9 +90,9 @@ fn add(command: &Init) -> anyhow::Result<Made> {
         let (role, name) = text
             .split_once(':')
             .with_context(|| format!("--add {text}: expected ROLE:NAME, as in worker:rack-7"))?;
-        identities.push(issuer.issue((role.parse()?, name.to_owned()))?);
+        identities.push(issuer.issue(role.parse()?, name.to_owned())?);
     }
-    Ok(Made {
+    Ok(InitReport {
         cluster: issuer.cluster(),
         dir: command.dir.clone(),
         addresses: Vec::new(),
@@ -102,7 +102,7 @@ fn add(command: &Init) -> anyhow::Result<Made> {
     })
 }
 
-/// What lets coordinators take tokens, as `--add` calls it.
+/// The `--add` value for the issuer, with which coordinators accept tokens.
 const ISSUER: &str = "issuer";
 
 /// The identities of a new cluster.
@@ -113,12 +113,12 @@ pub(crate) fn names(coordinators: u32, workers: u32) -> Vec<(Role, String)> {
     coordinators.chain(workers).chain(people).collect()
 }
 
-/// What the certificate of the `number`-th coordinator must say.
+/// The name in the certificate of the `number`-th coordinator.
 pub(crate) fn coordinator_name(number: u32) -> String {
     format!("coordinator-{number}")
 }
 
-/// What the `number`-th worker is called unless somebody says otherwise.
+/// The default name of the `number`-th worker.
 pub(crate) fn worker_name(number: u32) -> String {
     format!("worker-{number}")
 }
@@ -164,7 +164,7 @@ impl<'a> Issuer<'a> {
         self.authority.cluster().to_string()
     }
 
-    fn issue(&self, (role, name): (Role, String)) -> anyhow::Result<IdentityView> {
+    fn issue(&self, role: Role, name: String) -> anyhow::Result<IdentityView> {
         let path = self.dir.join(&name);
         ensure!(
             !path.exists(),
@@ -175,25 +175,25 @@ impl<'a> Issuer<'a> {
         let files = self.authority.issue(role, &name, self.validity, path.clone())?;
         files.save().with_context(|| format!("{} cannot be written", path.display()))?;
         if role == Role::Coordinator {
-            self.equip(&path)?;
+            self.install_issuer(&path)?;
         }
         Ok(IdentityView { role, name, path })
     }
 
-    /// Makes an authority for those who join with a token, and gives it to all coordinators whose folders are here.
+    /// Creates the intermediate authority for nodes that join with a token, and copies it to all coordinator folders here.
     fn delegate(&self) -> anyhow::Result<()> {
         self.authority.delegate()?.save(self.dir)?;
         for entry in std::fs::read_dir(self.dir)? {
             let path = entry?.path();
             if Identity::load(&path).is_ok_and(|one| one.own().role == Role::Coordinator) {
-                self.equip(&path)?;
+                self.install_issuer(&path)?;
             }
         }
         Ok(())
     }
 
-    /// Gives a coordinator what it needs to take tokens, if this cluster has it.
-    fn equip(&self, coordinator: &Path) -> anyhow::Result<()> {
+    /// Copies the issuer's files, if the cluster has them, into a coordinator's folder.
+    fn install_issuer(&self, coordinator: &Path) -> anyhow::Result<()> {
         for file in issuing::FILES.map(|name| self.dir.join(name)).iter().filter(|one| one.exists())
         {
             let to = coordinator.join(file.file_name().unwrap_or_default());
@@ -205,14 +205,14 @@ impl<'a> Issuer<'a> {
         Ok(())
     }
 
-    /// Issues what is not there yet.
+    /// Issues the missing identities, and the issuer if that is missing.
     pub(crate) fn complete(&self, names: Vec<(Role, String)>) -> anyhow::Result<()> {
         if !issuing::FILES.iter().any(|name| self.dir.join(name).exists()) {
             self.delegate()?;
         }
         for (role, name) in names {
             if !self.dir.join(&name).exists() {
-                self.issue((role, name))?;
+                self.issue(role, name)?;
             }
         }
         Ok(())
@@ -224,12 +224,12 @@ fn validity(days: u32) -> Validity {
     Validity::days(SystemTime::now(), days)
 }
 
-impl Made {
+impl InitReport {
     fn of(&self, role: Role) -> impl Iterator<Item = &IdentityView> {
         self.identities.iter().filter(move |identity| identity.role == role)
     }
 
-    /// HOST:PORT of each coordinator, invented where it was not given.
+    /// HOST:PORT of each coordinator, or placeholders if none were given.
     fn addresses(&self) -> Vec<String> {
         if self.addresses.is_empty() {
             self.of(Role::Coordinator)
@@ -242,7 +242,7 @@ impl Made {
     }
 }
 
-impl Display for Made {
+impl Display for InitReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let dir = self.dir.display();
         if let Some(folder) = &self.issuer {

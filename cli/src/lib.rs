@@ -1,10 +1,10 @@
-//! The command `allhands`: starts the parts of a cluster, and asks it questions.
+//! The `allhands` command: starts the parts of a cluster, and queries it.
 //!
-//! What was typed is read in `args`; each command turns that into the configuration of what it runs.
-//! Data goes to standard output, everything else to standard error; `exit` lists the exit codes.
+//! `args` parses the command line; each subcommand turns its arguments into the configuration of what it runs. Data goes to
+//! standard output, everything else to standard error; `exit` lists the exit codes.
 //!
-//! It is a library so that another program can be the command as well: the benchmarks are all
-//! processes of the cluster that they measure.
+//! It is a library so that other programs can act as the command: the benchmark binary also runs the processes of the cluster
+//! that it measures.
 
 mod args;
 mod coordinator;
@@ -13,12 +13,12 @@ mod directory;
 mod exit;
 mod http;
 mod init;
+mod invocation;
 mod join;
+mod locate;
 mod log;
 mod operator;
 mod output;
-mod own;
-mod place;
 mod query;
 mod recover;
 mod service;
@@ -34,26 +34,25 @@ use allhands_common::wire::admin::{Answer, Question};
 use allhands_worker::helper;
 
 use crate::args::{Arguments, Command};
-use crate::own::Own;
+use crate::invocation::Invocation;
 
-/// Is the command, with these words, of which the first is its own name. They are the last words that
-/// this process was started with.
+/// Runs the command. `words` starts with the command's name; the rest must be the tail of this process's arguments.
 pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCode {
     let words: Vec<OsString> = words.into_iter().map(Into::into).collect();
     if words.get(1).is_some_and(|word| word == helper::SUBCOMMAND) {
         helper::executor_helper(words.into_iter().skip(2));
     }
-    let own = Own::of(&words);
+    let invocation = Invocation::of(&words);
     let arguments = match Arguments::read(words) {
         Ok(arguments) => arguments,
-        Err(error) => return exit::misunderstood(&error),
+        Err(error) => return exit::usage_error(&error),
     };
     log::start(arguments.log.as_deref(), arguments.command.is_daemon());
     exit::report(match arguments.command {
         Command::Init(command) => init::run(&command),
         Command::Coordinator(command) => coordinator::run(&command),
         Command::Worker(command) => worker::run(&command),
-        Command::Dev(command) => dev::run(&command, &own),
+        Command::Dev(command) => dev::run(&command, &invocation),
         Command::Status(command) => query::status(&command),
         Command::Jobs(command) => query::jobs(&command),
         Command::Job(command) => query::job(&command),
@@ -76,8 +75,8 @@ pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCo
 /// Asks the cluster of a directory that `allhands init` or `allhands dev` made.
 ///
 /// # Errors
-/// Its addresses or its admin's identity cannot be read, no leader answers within a few seconds, or
-/// there is no such thing as the question names.
+/// The addresses or the admin identity cannot be read, no leader answers within a few seconds, or the subject of the question
+/// does not exist.
 pub fn ask(directory: &Path, question: Question) -> anyhow::Result<Answer> {
     query::ask(directory, &question)
 }

@@ -1,6 +1,6 @@
-//! What systemd is told of a daemon (`Type=notify`, `WatchdogSec=`). Where `NOTIFY_SOCKET` is not set, nothing is.
+//! Reports a daemon's state to systemd (`Type=notify`, `WatchdogSec=`). Does nothing unless `NOTIFY_SOCKET` is set.
 //!
-//! A daemon is asked how it stands, and its own loop answers: one that hangs gives no sign of life.
+//! The state is queried from the daemon's own loop, so a hung daemon stops feeding the watchdog.
 
 use std::time::Duration;
 
@@ -10,13 +10,13 @@ use sd_notify::NotifyState;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{MissedTickBehavior, interval};
 
-/// Between two looks at a daemon, if its watchdog asks for no more.
+/// The polling interval, unless the watchdog needs a shorter one.
 const LOOK: Duration = Duration::from_secs(1);
 const LOOK_MIN: Duration = Duration::from_millis(1);
 
-/// Tells of a coordinator that serves, until it ends. One that waits for a majority is ready as well: the others may be
-/// started after it has been.
-pub(crate) async fn tell_of_coordinator(observer: Observer) {
+/// Reports a coordinator's state until it ends. It counts as ready even without a majority: the others may be started only
+/// after it is ready.
+pub(crate) async fn report_coordinator(observer: Observer) {
     let look = || async {
         let (health, part) = (observer.health().await, observer.part());
         let status = match (health, part.leader) {
@@ -27,22 +27,22 @@ pub(crate) async fn tell_of_coordinator(observer: Observer) {
         };
         observer.is_turning().await.then_some((true, status))
     };
-    tell_of(look).await;
+    report(look).await;
 }
 
-/// Tells of a worker, which answers what it hears from `ask`, until it ends. It is ready once it has joined the cluster.
-pub(crate) async fn tell_of_worker(ask: mpsc::Sender<oneshot::Sender<Standing>>) {
+/// Reports a worker's state, queried through `ask`, until it ends. It is ready once it has joined the cluster.
+pub(crate) async fn report_worker(ask: mpsc::Sender<oneshot::Sender<Standing>>) {
     let look = || async {
         let (answer, standing) = oneshot::channel();
         ask.send(answer).await.ok()?;
         let standing = standing.await.ok()?;
         Some((standing.has_joined, standing.to_string()))
     };
-    tell_of(look).await;
+    report(look).await;
 }
 
-/// Passes on what `look` sees, which is whether a daemon is ready and what it does, until that sees nothing.
-async fn tell_of<L: Future<Output = Option<(bool, String)>>>(look: impl Fn() -> L) {
+/// Polls `look` for readiness and a status text, and reports them, until it returns `None`.
+async fn report<L: Future<Output = Option<(bool, String)>>>(look: impl Fn() -> L) {
     if std::env::var_os("NOTIFY_SOCKET").is_none() {
         return;
     }
@@ -67,8 +67,8 @@ async fn tell_of<L: Future<Output = Option<(bool, String)>>>(look: impl Fn() -> 
     }
 }
 
-/// Tells that this daemon was asked to end, and does.
-pub(crate) fn tell_of_end() {
+/// Reports that the daemon is stopping.
+pub(crate) fn report_stopping() {
     tell(&[NotifyState::Stopping]);
 }
 

@@ -1,4 +1,4 @@
-//! When to end: the first SIGTERM or Ctrl-C asks for it, the second ends the process at once.
+//! Signal handling: the first SIGTERM or Ctrl-C requests a shutdown, the second ends the process at once.
 
 use std::future::Future;
 use std::io;
@@ -22,7 +22,7 @@ pub(crate) fn on_signals() -> io::Result<impl Future<Output = ()> + Send> {
             if said.send_replace(true) {
                 at_once();
             }
-            service::tell_of_end();
+            service::report_stopping();
         }
     });
     Ok(async move {

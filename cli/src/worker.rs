@@ -1,4 +1,4 @@
-//! `allhands worker`: arguments into a configuration, and a worker until it has drained.
+//! `allhands worker`: builds the configuration, and runs a worker until it has drained.
 //!
 //! ```text
 //! DIR/worker-id    63 random bits: who this worker is, for as long as the directory lives
@@ -42,7 +42,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     command.tether.tie()?;
     // Blobs that tasks map are open files too.
     open_files::allow(u64::MAX);
-    // An executor that runs as somebody else must reach its program and its socket.
+    // An executor that runs as another user must reach its program and its socket.
     let mode = if command.user.is_some() { PASSABLE } else { PRIVATE };
     let folder = join::identity(command, mode, &host_name())?;
     let identity = Identity::load(&folder).context("the identity cannot be used")?;
@@ -66,21 +66,21 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     // One loop, one thread: executors use the others.
     local::run(async move {
         let mut shutdown = pin!(shutdown::on_signals()?);
-        let way = tokio::select! {
-            way = bulk::way_to(&places) => way,
+        let local_ip = tokio::select! {
+            local_ip = bulk::local_ip_towards(&places) => local_ip,
             () = &mut shutdown => return Ok(()),
         };
         let (blobs, plane) = {
             let _inside = inside.enter();
-            let bulk = bulk::open(&command, &identity, way, scratch.path())
+            let bulk = bulk::open(&command, &identity, local_ip, scratch.path())
                 .context("chunks cannot be served")?;
             let store = bulk.store.clone();
             let (fetcher, plane) = fetch::start(bulk);
             (Blobs::of_worker(store, fetcher), plane)
         };
         let (ask, looks) = mpsc::channel(1);
-        tokio::spawn(service::tell_of_worker(ask));
-        let config = config(&command, scratch.path(), (blobs, plane), looks)?;
+        tokio::spawn(service::report_worker(ask));
+        let config = config(&command, scratch.path(), blobs, plane, looks)?;
         tracing::info!(worker = %config.agent.worker, name = config.agent.name, "starts");
         tokio::spawn(renewal::keep(identity.clone(), places.clone()));
         let endpoint = Endpoint::bind_to_dial(identity, &places)?;
@@ -92,7 +92,8 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
 fn config(
     command: &Worker,
     scratch: &Path,
-    (blobs, plane): (Blobs, Plane),
+    blobs: Blobs,
+    plane: Plane,
     looks: mpsc::Receiver<oneshot::Sender<Standing>>,
 ) -> anyhow::Result<Config> {
     let boot = BootId(random::bytes().context("the system gives no random bytes")?);
@@ -103,7 +104,7 @@ fn config(
         resources: resources(command),
         platform: platform::of_this_machine(),
     };
-    let user = command.user.as_ref().map(numbers).transpose()?;
+    let user = command.user.as_ref().map(uid_and_gid).transpose()?;
     let stored = Stored {
         programs: command.dir.join("programs"),
         helper: helper(user.is_some())?,
@@ -127,8 +128,8 @@ fn config(
     })
 }
 
-/// What an executor's process begins as. The link stays right when a build replaces the file, but who
-/// has just become another user may not follow it.
+/// The executable that an executor's process starts as. `/proc/self/exe` stays valid when a build replaces the file, but a
+/// process that has just changed its user may not follow that link.
 fn helper(as_another: bool) -> anyhow::Result<PathBuf> {
     match as_another {
         false => Ok("/proc/self/exe".into()),
@@ -137,7 +138,7 @@ fn helper(as_another: bool) -> anyhow::Result<PathBuf> {
 }
 
 /// A user's id and group.
-fn numbers(user: &User) -> anyhow::Result<(u32, u32)> {
+fn uid_and_gid(user: &User) -> anyhow::Result<(u32, u32)> {
     let name = match user {
         User::Numbers(id, group) => return Ok((*id, *group)),
         User::Name(name) => name,
@@ -163,7 +164,7 @@ fn host_name() -> String {
     uname().nodename().to_string_lossy().into_owned()
 }
 
-/// Who the worker of this directory is.
+/// Reads the id of this directory's worker, or creates it.
 fn worker_id(file: &Path) -> anyhow::Result<WorkerId> {
     match fs::read_to_string(file) {
         Ok(text) => text.trim().parse().with_context(|| format!("{} is damaged", file.display())),
@@ -186,8 +187,8 @@ mod tests {
 
     #[test]
     fn a_name_stands_for_a_user_and_its_group() {
-        assert_eq!(numbers(&User::Name("root".into())).unwrap(), (0, 0));
-        let error = numbers(&User::Name("no-such-user".into())).unwrap_err().to_string();
+        assert_eq!(uid_and_gid(&User::Name("root".into())).unwrap(), (0, 0));
+        let error = uid_and_gid(&User::Name("no-such-user".into())).unwrap_err().to_string();
         assert!(error.contains("no user no-such-user"), "{error}");
     }
 }

@@ -1,4 +1,4 @@
-//! Tokens and identities: what is changed of them, and how they are listed.
+//! `allhands token`, `allhands identity` and `allhands join-script`.
 
 use std::fmt::{self, Display};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -7,13 +7,13 @@ use allhands_common::id::TokenId;
 use allhands_common::net::authority::IDENTITY_DAYS;
 use allhands_common::net::join::JoinToken;
 use allhands_common::role::Role;
-use allhands_common::trust::{Change, Token as Known, UnixSeconds};
+use allhands_common::trust::{Change, Token as TokenRecord, UnixSeconds};
 use allhands_common::wire::admin::{Answer, Identities, IdentityView, Question};
 use anyhow::Context;
 use serde::Serialize;
 
-use super::asking;
 use super::view::{DoneView, ago};
+use super::with_operator;
 use crate::args::{CreateToken, Identity, JoinScript, RevokeIdentity, RevokeToken, Token};
 use crate::join;
 use crate::operator::{AskError, Operator};
@@ -23,12 +23,12 @@ pub(crate) fn token(command: &Token) -> anyhow::Result<()> {
     match command {
         Token::Create(create) => self::create(create),
         Token::Ls(query) => {
-            asking(query, async |operator| match operator.ask(&Question::Tokens).await? {
+            with_operator(query, async |operator| match operator.ask(&Question::Tokens).await? {
                 Answer::Tokens(tokens) => output::print(&TokensView::new(&tokens), query.json),
                 _ => Err(AskError::Unexpected.into()),
             })
         }
-        Token::Revoke(RevokeToken { id, query }) => asking(query, async |operator| {
+        Token::Revoke(RevokeToken { id, query }) => with_operator(query, async |operator| {
             let done = change(operator, Change::RemoveToken { id: *id }).await?;
             output::print(&DoneView { done }, query.json)
         }),
@@ -37,16 +37,18 @@ pub(crate) fn token(command: &Token) -> anyhow::Result<()> {
 
 pub(crate) fn identity(command: &Identity) -> anyhow::Result<()> {
     match command {
-        Identity::Ls(query) => {
-            asking(query, async |operator| match operator.ask(&Question::Identities).await? {
+        Identity::Ls(query) => with_operator(query, async |operator| {
+            match operator.ask(&Question::Identities).await? {
                 Answer::Identities(all) => output::print(&IdentitiesView::new(all), query.json),
                 _ => Err(AskError::Unexpected.into()),
+            }
+        }),
+        Identity::Revoke(RevokeIdentity { name, query }) => {
+            with_operator(query, async |operator| {
+                let done = change(operator, Change::Revoke { name: name.clone() }).await?;
+                output::print(&DoneView { done }, query.json)
             })
         }
-        Identity::Revoke(RevokeIdentity { name, query }) => asking(query, async |operator| {
-            let done = change(operator, Change::Revoke { name: name.clone() }).await?;
-            output::print(&DoneView { done }, query.json)
-        }),
     }
 }
 
@@ -57,13 +59,13 @@ async fn change(operator: &Operator, change: Change) -> anyhow::Result<String> {
     }
 }
 
-/// Until when something is valid from now on.
+/// The time `ttl` from now.
 fn until(ttl: Duration) -> UnixSeconds {
     UnixSeconds(now().0.saturating_add(ttl.as_secs()))
 }
 
-/// Draws a token that the cluster then knows by its hash: nobody there can use it.
-async fn add(operator: &Operator, token: Known) -> anyhow::Result<JoinToken> {
+/// Generates and registers a token. The cluster stores only its hash, which cannot be used to join.
+async fn add(operator: &Operator, token: TokenRecord) -> anyhow::Result<JoinToken> {
     let drawn = JoinToken::draw(operator.identity());
     let drawn = drawn.context("the system gives no random bytes")?;
     change(operator, Change::AddToken { id: drawn.id(), token, at: now() }).await?;
@@ -72,9 +74,10 @@ async fn add(operator: &Operator, token: Known) -> anyhow::Result<JoinToken> {
 
 pub(crate) fn join_script(command: &JoinScript) -> anyhow::Result<()> {
     let JoinScript { uses, ttl, archive, spot, query } = command;
-    asking(query, async |operator| {
+    with_operator(query, async |operator| {
         let (role, until, days) = (Role::Worker, until(*ttl), IDENTITY_DAYS);
-        let token = add(operator, Known { role, name: None, uses: *uses, until, days }).await?;
+        let token =
+            add(operator, TokenRecord { role, name: None, uses: *uses, until, days }).await?;
         let text = join::script(&operator.places(), &token, archive.as_deref(), *spot);
         output::print(&Script { id: token.id().to_string(), text }, query.json)
     })
@@ -83,7 +86,7 @@ pub(crate) fn join_script(command: &JoinScript) -> anyhow::Result<()> {
 /// What machines run at their first boot.
 #[derive(Debug, Serialize)]
 struct Script {
-    /// Of the token in it.
+    /// The id of the token in the script.
     id: String,
     #[serde(rename = "script")]
     text: String,
@@ -97,13 +100,13 @@ impl Display for Script {
 
 fn create(create: &CreateToken) -> anyhow::Result<()> {
     let CreateToken { role, name, ttl, uses, days, query } = create;
-    asking(query, async |operator| {
+    with_operator(query, async |operator| {
         let (role, name, uses, days) = (*role, name.clone(), *uses, *days);
-        let token = Known { role, name, uses, until: until(*ttl), days };
+        let token = TokenRecord { role, name, uses, until: until(*ttl), days };
         let drawn = add(operator, token.clone()).await?;
         let line = join::line(role, &operator.places(), &drawn);
         let token = TokenView::new(drawn.id(), &token);
-        let made = Made { token, secret: drawn.to_string(), line };
+        let made = NewToken { token, secret: drawn.to_string(), line };
         if !query.json {
             say(format_args!("On the other machine, within {}:", ago(1000 * ttl.as_secs())));
         }
@@ -120,7 +123,7 @@ fn now() -> UnixSeconds {
     UnixSeconds(since.as_secs())
 }
 
-/// For how long something is valid, in words.
+/// Formats the time that is left until `until`.
 fn left(until: UnixSeconds) -> String {
     match until.0.checked_sub(now().0) {
         None | Some(0) => "out of date".into(),
@@ -137,21 +140,21 @@ struct TokenView {
     role: &'static str,
     name: Option<String>,
     uses: u32,
-    /// A second since 1970.
+    /// Unix time, in seconds.
     until: u64,
     days: u32,
 }
 
 impl TokenView {
-    fn new(id: TokenId, Known { role, name, uses, until, days }: &Known) -> Self {
+    fn new(id: TokenId, TokenRecord { role, name, uses, until, days }: &TokenRecord) -> Self {
         let (name, role) = (name.clone(), role.as_str());
         Self { id: id.to_string(), role, name, uses: *uses, until: until.0, days: *days }
     }
 }
 
-/// A new token: its line goes to standard output alone, to be passed on.
+/// A new token. As text, only the join command is printed, so that it can be piped.
 #[derive(Debug, Serialize)]
-struct Made {
+struct NewToken {
     #[serde(flatten)]
     token: TokenView,
     #[serde(rename = "token")]
@@ -160,7 +163,7 @@ struct Made {
     line: String,
 }
 
-impl Display for Made {
+impl Display for NewToken {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "{}", self.line)
     }
@@ -172,7 +175,7 @@ struct TokensView {
 }
 
 impl TokensView {
-    fn new(tokens: &[(TokenId, Known)]) -> Self {
+    fn new(tokens: &[(TokenId, TokenRecord)]) -> Self {
         Self { tokens: tokens.iter().map(|(id, token)| TokenView::new(*id, token)).collect() }
     }
 }
@@ -204,9 +207,9 @@ struct Row {
     role: Option<&'static str>,
     connected: bool,
     revoked: bool,
-    /// Of one that was had for a token.
+    /// The certificate's serial number, if it was issued for a token.
     serial: Option<String>,
-    /// The same; a second since 1970.
+    /// That certificate's expiry, as Unix time in seconds.
     until: Option<u64>,
 }
 

@@ -1,4 +1,4 @@
-//! How a worker gives and takes chunks: where it listens, what it announces, how much it keeps.
+//! Sets up a worker's chunk transfer: its listening address, its announced addresses and its store's quota.
 //!
 //! ```text
 //! DIR/blobs/    the chunk store: blobs by their hash
@@ -24,20 +24,20 @@ use tokio::time::sleep;
 use crate::args::Worker;
 use crate::directory::{self, PRIVATE};
 
-/// How often a way to the coordinators is looked for.
+/// How often to retry finding a route to the coordinators.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// Must be called inside a tokio runtime. `way` is this machine's address on the [`way_to`] the coordinators.
+/// Must be called inside a tokio runtime. `local_ip` comes from [`local_ip_towards`].
 pub(super) fn open(
     command: &Worker,
     identity: &Identity,
-    way: IpAddr,
+    local_ip: IpAddr,
     scratch: &Path,
 ) -> anyhow::Result<Bulk> {
-    let listen = command.data_listen.unwrap_or_else(|| SocketAddr::new(way, 0));
+    let listen = command.data_listen.unwrap_or_else(|| SocketAddr::new(local_ip, 0));
     let endpoint = Endpoint::bind_bulk(identity.clone(), listen)?;
     let bound = endpoint.local_address()?;
-    let addresses = announced(&command.data_addresses, bound, way)?;
+    let addresses = announced(&command.data_addresses, bound, local_ip)?;
     let dir = command.dir.join("blobs");
     directory::make(&dir, PRIVATE)?;
     let quota_bytes = match command.store_bytes {
@@ -51,17 +51,17 @@ pub(super) fn open(
     Ok(Bulk { endpoint, addresses, store, scratch })
 }
 
-/// This machine's address on the way to the coordinators: that by which it is reached from there, as a rule. Waits until
-/// there is one: at boot neither the network nor its names need be there.
-pub(super) async fn way_to(coordinators: &[Place]) -> IpAddr {
+/// This machine's address on the route to the coordinators, at which they can usually reach it too. Waits until there is one:
+/// at boot the network and DNS may not be up yet.
+pub(super) async fn local_ip_towards(coordinators: &[Place]) -> IpAddr {
     let mut complaint = Complaint::default();
     loop {
         let mut cause = String::from("there is no route to any coordinator");
         for place in coordinators {
             match place.addresses().await {
                 Ok(addresses) => {
-                    if let Some(way) = way(&addresses) {
-                        return way;
+                    if let Some(local_ip) = source_ip(&addresses) {
+                        return local_ip;
                     }
                 }
                 Err(error) => cause = chain(&error),
@@ -74,24 +74,28 @@ pub(super) async fn way_to(coordinators: &[Place]) -> IpAddr {
     }
 }
 
-fn way(addresses: &[SocketAddr]) -> Option<IpAddr> {
+fn source_ip(addresses: &[SocketAddr]) -> Option<IpAddr> {
     addresses.iter().copied().find_map(|address| {
         let any: IpAddr = match address {
             SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
             SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
         };
-        // Nothing is sent: the system chooses the address from which it would be.
+        // Nothing is sent: connecting only makes the system choose a source address.
         let socket = UdpSocket::bind((any, 0)).ok()?;
         socket.connect(address).ok()?;
         socket.local_addr().ok().map(|own| own.ip())
     })
 }
 
-/// Where others are told to dial.
-fn announced(given: &[String], bound: SocketAddr, way: IpAddr) -> anyhow::Result<Vec<SocketAddr>> {
+/// The addresses that other nodes are told to dial.
+fn announced(
+    given: &[String],
+    bound: SocketAddr,
+    local_ip: IpAddr,
+) -> anyhow::Result<Vec<SocketAddr>> {
     if given.is_empty() {
-        // Whoever listens on all addresses is reached at that of the way to the coordinators.
-        let ip = if bound.ip().is_unspecified() { way } else { bound.ip() };
+        // A wildcard listener is announced at the address that faces the coordinators.
+        let ip = if bound.ip().is_unspecified() { local_ip } else { bound.ip() };
         return Ok(vec![SocketAddr::new(ip, bound.port())]);
     }
     let mut addresses = Vec::new();
@@ -107,8 +111,7 @@ fn announced(given: &[String], bound: SocketAddr, way: IpAddr) -> anyhow::Result
     Ok(addresses)
 }
 
-/// Half of the bytes of the disk that are free, or that the store has taken already: a worker that starts
-/// again does not get less each time.
+/// Half of the free disk space, counting the store's own as free, so that the quota does not shrink with each restart.
 fn half_of_what_is_free(dir: &Path) -> anyhow::Result<u64> {
     let unknown = || format!("how much is free in {} is not known", dir.display());
     let disk = statvfs(dir).with_context(unknown)?;
@@ -137,23 +140,23 @@ mod tests {
     #[test]
     fn coordinators_on_loopback_are_reached_from_there() {
         let coordinator = (Ipv4Addr::LOCALHOST, 7100).into();
-        assert_eq!(way(&[coordinator]), Some(Ipv4Addr::LOCALHOST.into()));
-        assert_eq!(way(&[]), None);
+        assert_eq!(source_ip(&[coordinator]), Some(Ipv4Addr::LOCALHOST.into()));
+        assert_eq!(source_ip(&[]), None);
     }
 
     #[test]
     fn what_is_announced_can_be_dialled() {
-        let way = IpAddr::from([10, 0, 0, 7]);
+        let local_ip = IpAddr::from([10, 0, 0, 7]);
         let bound = |text: &str| text.parse().unwrap();
-        let one = announced(&[], bound("10.0.0.5:71"), way).unwrap();
+        let one = announced(&[], bound("10.0.0.5:71"), local_ip).unwrap();
         assert_eq!(one, [bound("10.0.0.5:71")]);
-        let one = announced(&[], bound("0.0.0.0:71"), way).unwrap();
+        let one = announced(&[], bound("0.0.0.0:71"), local_ip).unwrap();
         assert_eq!(one, [bound("10.0.0.7:71")]);
         let given = ["10.0.0.8:72".to_owned(), "127.0.0.1:73".to_owned()];
-        let two = announced(&given, bound("0.0.0.0:71"), way).unwrap();
+        let two = announced(&given, bound("0.0.0.0:71"), local_ip).unwrap();
         assert_eq!(two, [bound("10.0.0.8:72"), bound("127.0.0.1:73")]);
         let many: Vec<String> = (1..=9).map(|port| format!("127.0.0.1:{port}")).collect();
-        let error = announced(&many, bound("127.0.0.1:71"), way).unwrap_err().to_string();
+        let error = announced(&many, bound("127.0.0.1:71"), local_ip).unwrap_err().to_string();
         assert!(error.contains("names 9 addresses"), "{error}");
     }
 
@@ -163,7 +166,7 @@ mod tests {
         std::fs::create_dir(dir.path().join("blobs")).unwrap();
         let mut file = std::fs::File::create(dir.path().join("blobs/one")).unwrap();
         file.write_all(&vec![1; 1 << 20]).unwrap();
-        // What it takes is known when it is on the disk, which may have made it shorter.
+        // The block count is final only after a sync, and compression may reduce it.
         file.sync_all().unwrap();
         let bytes = file.metadata().unwrap().blocks() * 512;
         assert!(bytes > 0);

@@ -1,12 +1,12 @@
-//! Tasks that are futures: while one waits for others it has neither lane nor thread.
+//! Tasks that are futures. While one waits for other tasks, it holds neither a lane nor a thread.
 //!
-//! A lane's thread begins it and polls it. When it is not ready because it waits for executions, it is set aside: its
-//! worker is told as of any task that blocks (`tasks`), and the thread goes on with something else. What wakes it puts it
-//! into the queue of `lanes`, where the next free lane goes on with it, in whichever thread. When it waits for something else, a
-//! timer or a socket, it runs as far as the cluster is concerned: the thread waits with it, in its lane.
+//! A lane's thread creates and polls the future. If it is pending on executions, it is suspended: the worker is told that the
+//! task blocks (`tasks`), and the thread moves on. Its waker queues it in `lanes`, and the next free lane resumes it, on any
+//! thread. If it is pending on something else, such as a timer or a socket, the cluster counts it as running, and the thread
+//! waits with it in its lane.
 //!
-//! What a task finds in its thread (`context()`, its arrays, its place in a trace of panics) is put there for each poll.
-//! Timers and sockets are driven by the runtime of the process, on a thread of its own.
+//! The task's thread-locals (`context()`, its arrays, the panic hook's flag) are set for each poll. The process's background
+//! runtime drives timers and sockets.
 
 use std::rc::Rc;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -19,67 +19,70 @@ use allhands_session::arrays::mention;
 use allhands_session::arrays::task::Carried;
 use allhands_session::slot::named::{self, Named};
 
-use super::call::{self, Call, Ended};
+use super::call::{self, Call, Completion};
 use super::fill::Filled;
 use super::lanes::ActiveLoad;
-use super::tasks::{Current, NotHere, Own, Pause};
+use super::tasks::{Current, NotHere, Pause, TaskLocals};
 use super::threads::Executor;
 use crate::program::{CallFuture, CallStatus, Codec};
 use crate::{driver, panics};
 
-/// A task that is a future, and has not ended.
+/// An unfinished task that is a future.
 pub(super) struct FutureTask {
     future: CallFuture,
-    seat: Arc<Seat>,
+    waker: Arc<FutureWaker>,
     active: Arc<ActiveLoad>,
     codec: Codec,
     arrays: Carried,
-    /// What it takes from thread to thread.
-    own: Own,
-    /// Since when it waits.
+    /// State that moves with the task from thread to thread.
+    locals: TaskLocals,
+    /// When the task was suspended.
     pause: Pause,
 }
 
-/// Where a future is, for whoever wakes it.
-struct Seat {
+/// The waker of a [`FutureTask`]. It owns the task while that is suspended.
+struct FutureWaker {
     executor: Arc<Executor>,
-    place: Mutex<Place>,
+    state: Mutex<FutureState>,
 }
 
-enum Place {
-    /// A thread polls it, or waits with it; whether it is to be polled again.
-    Held { thread: Thread, woken: bool },
-    /// It waits without one.
-    Aside(Box<FutureTask>),
-    /// It waits for a lane.
-    Due,
+enum FutureState {
+    /// A thread polls the future or waits with it. `woken` means that it must be polled again.
+    OnThread { thread: Thread, woken: bool },
+    /// The future waits without a thread.
+    Suspended(Box<FutureTask>),
+    /// The future waits for a lane.
+    Queued,
 }
 
-/// Begins a task on this thread; how it ended. `None`: it waits for others, and is on nobody's mind here any more.
+/// Starts a task on this thread. Returns `None` if it was suspended; this thread is then done with it.
 pub(super) fn begin(
     current: &Current,
     call: Call<'_>,
     executor: &Arc<Executor>,
-    (out, names): (&mut Vec<u8>, &mut Vec<u8>),
-) -> Option<Ended> {
+    out: &mut Vec<u8>,
+    names: &mut Vec<u8>,
+) -> Option<Completion> {
     let codec = call.codec;
-    // What an earlier task has written elsewhere is none of its result.
+    // Arrays that an earlier task serialized are not part of this result.
     drop(mention::take());
     match FutureTask::new(current, call, executor) {
-        Ok(future) => Box::new(future).drive(current, (out, names)),
-        Err(cause) => Some(conclude(current, codec, (Err(cause), Vec::new()), (out, names))),
+        Ok(future) => Box::new(future).drive(current, out, names),
+        Err(cause) => Some(conclude(current, codec, Err(cause), Vec::new(), out, names)),
     }
 }
 
 fn conclude(
     current: &Current,
     codec: Codec,
-    answer: (Result<CallStatus, Cause>, Vec<Named>),
-    (out, names): (&mut Vec<u8>, &mut Vec<u8>),
-) -> Ended {
+    answer: Result<CallStatus, Cause>,
+    named: Vec<Named>,
+    out: &mut Vec<u8>,
+    names: &mut Vec<u8>,
+) -> Completion {
     let load = &current.active().load;
     names.clear();
-    call::conclude(load.functions(), codec.byte(), load.identity(), answer, (out, names))
+    call::conclude(load.functions(), codec.byte(), load.identity(), answer, named, out, names)
 }
 
 impl FutureTask {
@@ -100,16 +103,19 @@ impl FutureTask {
         let begin = || panics::catch(|| begin(codec, &strings[..arity]));
         Ok(Self {
             future: arrays.during(begin)?,
-            seat: Arc::new(Seat { executor: Arc::clone(executor), place: Mutex::new(Place::Due) }),
+            waker: Arc::new(FutureWaker {
+                executor: Arc::clone(executor),
+                state: Mutex::new(FutureState::Queued),
+            }),
             active: Arc::clone(current.active()),
             codec,
             arrays,
-            own: Own::default(),
+            locals: TaskLocals::default(),
             pause: Pause::default(),
         })
     }
 
-    /// Of which load it was.
+    /// The load that the task belongs to.
     pub(super) const fn active(&self) -> &Arc<ActiveLoad> {
         &self.active
     }
@@ -118,54 +124,56 @@ impl FutureTask {
         self.codec.byte()
     }
 
-    /// From now on this thread, which has `lane`, runs it.
+    /// Makes this the current task of this thread, which holds `lane`.
     pub(super) fn enter(&mut self, lane: u32) -> Rc<Current> {
-        Current::go_on(&self.active, lane, std::mem::take(&mut self.own))
+        Current::restore(&self.active, lane, std::mem::take(&mut self.locals))
     }
 
-    /// Goes on with it; how it ended, as [`begin`].
-    pub(super) fn go_on(
+    /// Resumes the task. Returns like [`begin`].
+    pub(super) fn resume(
         self: Box<Self>,
         current: &Current,
-        io: (&mut Vec<u8>, &mut Vec<u8>),
-    ) -> Option<Ended> {
-        // One that was cancelled learns it where it waits.
-        _ = current.resume(&self.seat.executor, current.lane(), self.pause);
-        self.drive(current, io)
+        out: &mut Vec<u8>,
+        names: &mut Vec<u8>,
+    ) -> Option<Completion> {
+        // A cancelled task finds out at its await point.
+        _ = current.resume(&self.waker.executor, current.lane(), self.pause);
+        self.drive(current, out, names)
     }
 
-    /// Polls it until it has ended, or waits for others.
+    /// Polls the future until it ends or is suspended.
     fn drive(
         mut self: Box<Self>,
         current: &Current,
-        (out, names): (&mut Vec<u8>, &mut Vec<u8>),
-    ) -> Option<Ended> {
+        out: &mut Vec<u8>,
+        names: &mut Vec<u8>,
+    ) -> Option<Completion> {
         let codec = self.codec;
-        self.seat.hold();
+        self.waker.hold();
         let mut was_told = false;
         loop {
-            if let Some(answer) = self.poll(current, out) {
-                return Some(conclude(current, codec, answer, (out, names)));
+            if let Some((answer, named)) = self.poll(current, out) {
+                return Some(conclude(current, codec, answer, named, out, names));
             }
-            let on = current.awaits(&self.seat.executor);
+            let on = current.awaits(&self.waker.executor);
             if on.is_empty() {
-                self.seat.wait();
+                self.waker.wait();
                 continue;
             }
-            if self.seat.was_woken() {
+            if self.waker.was_woken() {
                 continue;
             }
             let (future, why) = match self.set_aside(current, on) {
                 Ok(()) => return None,
                 Err(refused) => refused,
             };
-            // It is polled once more, so that it can end in its own way.
+            // Poll once more, so that the task can handle the cancellation itself.
             if why == NotHere::Cancelled && !was_told {
                 (self, was_told) = (future, true);
                 continue;
             }
-            let answer = (Err(future.end(why)), Vec::new());
-            return Some(conclude(current, codec, answer, (out, names)));
+            let answer = Err(future.end(why));
+            return Some(conclude(current, codec, answer, Vec::new(), out, names));
         }
     }
 
@@ -174,7 +182,7 @@ impl FutureTask {
         current: &Current,
         out: &mut Vec<u8>,
     ) -> Option<(Result<CallStatus, Cause>, Vec<Named>)> {
-        let waker = Waker::from(Arc::clone(&self.seat));
+        let waker = Waker::from(Arc::clone(&self.waker));
         let mut context = Context::from_waker(&waker);
         let Self { future, arrays, codec, .. } = self;
         let functions = current.active().load.functions();
@@ -197,27 +205,27 @@ impl FutureTask {
         Some((answer?, named))
     }
 
-    /// It waits for `on`, without a thread.
+    /// Suspends the task until one of `on` arrives.
     ///
     /// # Errors
-    /// It was cancelled, or nobody would hear of what it waits for.
+    /// The task was cancelled, or the reader thread cannot be started.
     fn set_aside(
         mut self: Box<Self>,
         current: &Current,
         on: Vec<Awaited>,
     ) -> Result<(), (Box<Self>, NotHere)> {
-        let seat = Arc::clone(&self.seat);
-        let executor = &seat.executor;
-        let wakes = Arc::clone(&seat);
+        let waker = Arc::clone(&self.waker);
+        let executor = &waker.executor;
+        let wakes = Arc::clone(&waker);
         match current.set_aside(executor, on, Box::new(move || wakes.wake_by_ref())) {
-            Ok((pause, own)) => (self.pause, self.own) = (pause, own),
+            Ok((pause, locals)) => (self.pause, self.locals) = (pause, locals),
             Err(why) => return Err((self, why)),
         }
-        seat.leave(self);
+        waker.leave(self);
         Ok(())
     }
 
-    /// Drops it where it waits.
+    /// Drops the pending future, and returns the cause of its failure.
     fn end(self: Box<Self>, why: NotHere) -> Cause {
         let drops = || {
             let _runtime = driver::runtime().enter();
@@ -233,56 +241,58 @@ impl FutureTask {
     }
 }
 
-impl Seat {
-    fn place(&self) -> MutexGuard<'_, Place> {
-        self.place.lock().unwrap_or_else(PoisonError::into_inner)
+impl FutureWaker {
+    fn state(&self) -> MutexGuard<'_, FutureState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// This thread has it.
+    /// Marks the future as owned by this thread.
     fn hold(&self) {
-        *self.place() = Place::Held { thread: thread::current(), woken: false };
+        *self.state() = FutureState::OnThread { thread: thread::current(), woken: false };
     }
 
-    /// Whether it was woken since it was polled.
+    /// Whether the future was woken since the last poll. Clears the flag.
     fn was_woken(&self) -> bool {
-        match &mut *self.place() {
-            Place::Held { woken, .. } => std::mem::take(woken),
-            Place::Aside(_) | Place::Due => false,
+        match &mut *self.state() {
+            FutureState::OnThread { woken, .. } => std::mem::take(woken),
+            FutureState::Suspended(_) | FutureState::Queued => false,
         }
     }
 
-    /// Waits in this thread, which has it, until it is woken.
+    /// Parks the owning thread until the future is woken.
     fn wait(&self) {
         while !self.was_woken() {
             thread::park();
         }
     }
 
-    /// The thread that has it goes on to something else.
+    /// Takes the future over from its thread. Queues it at once if it was woken meanwhile.
     fn leave(&self, future: Box<FutureTask>) {
-        let mut place = self.place();
-        if matches!(*place, Place::Held { woken: true, .. }) {
-            *place = Place::Due;
-            drop(place);
+        let mut state = self.state();
+        if matches!(*state, FutureState::OnThread { woken: true, .. }) {
+            *state = FutureState::Queued;
+            drop(state);
             self.executor.wake(future);
         } else {
-            *place = Place::Aside(future);
+            *state = FutureState::Suspended(future);
         }
     }
 }
 
-impl Wake for Seat {
+impl Wake for FutureWaker {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        let mut place = self.place();
-        if let Place::Held { thread, woken } = &mut *place {
+        let mut state = self.state();
+        if let FutureState::OnThread { thread, woken } = &mut *state {
             *woken = true;
             thread.unpark();
-        } else if let Place::Aside(future) = std::mem::replace(&mut *place, Place::Due) {
-            drop(place);
+        } else if let FutureState::Suspended(future) =
+            std::mem::replace(&mut *state, FutureState::Queued)
+        {
+            drop(state);
             self.executor.wake(future);
         }
     }

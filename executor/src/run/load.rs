@@ -1,4 +1,4 @@
-//! A load: what an executor has been given to run, and how a lane works it off.
+//! A load is a range of tasks given to an executor. This module has the loop in which a lane runs one.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -14,8 +14,8 @@ use allhands_common::wire::executor::{self, Begun, FromExecutor};
 use allhands_session::context;
 use bytes::Bytes;
 
-use super::call::{self, Ended, Functions, Identity};
-use super::fill::Outcomes;
+use super::call::{self, Completion, Functions, Identity};
+use super::fill::GivenOutcomes;
 use super::futures::{self, FutureTask};
 use super::lanes::ActiveLoad;
 use super::tasks::{self, Current};
@@ -23,16 +23,16 @@ use super::threads::Executor;
 use crate::collect::{Collector, Outcome};
 use crate::said;
 
-/// Errors of a load that are put into words for the history alone.
+/// How many errors of a load are formatted if only the history wants them.
 const ERRORS_SAID_MAX: u32 = 256;
 
-/// Longer arguments are not read a second time for the history, unless their task fails.
+/// Longer arguments are not decoded a second time for the history, unless their task fails.
 const DESCRIBED_BYTES_MAX: usize = 16 << 10;
 
 /// The common parts of the batches whose loads may come.
 pub(super) type Batches = BTreeMap<BatchId, Arc<Batch>>;
 
-/// The common part of a batch.
+/// The data that all loads of a batch share.
 pub(super) struct Batch {
     id: BatchId,
     functions: Functions,
@@ -70,25 +70,25 @@ pub(super) struct Load {
     chained: bool,
     identity: Identity,
     batch: Arc<Batch>,
-    /// With the tasks of each, counted from the load's first.
+    /// Each segment with its tasks, relative to the load's first.
     segments: Vec<(TaskRange, Segment)>,
-    given: Outcomes,
-    /// What its tasks have to know of their earlier tries.
+    given: GivenOutcomes,
+    /// Information about earlier tries of its tasks.
     earlier: Vec<Earlier>,
-    /// When a deadline ends them, if they have one: from which of them on, in order.
+    /// Deadlines, in task order. Each applies from the given task index on.
     ends: Vec<(u32, Option<Instant>)>,
     /// How many of its tasks have ended without a value.
     errors: AtomicU32,
 }
 
-/// How a thread came out of a load.
+/// Why a thread stopped working on a load.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Worked {
-    /// Nothing was left to begin.
+pub(super) enum LoadExit {
+    /// No task was left to start.
     Exhausted,
-    /// Another thread has a task to go on with.
+    /// Another task needs the lane to resume.
     Yielded,
-    /// Its last task has waited for others, and so had left the load before.
+    /// The thread's last task blocked, and left the load at that point.
     Waited,
 }
 
@@ -129,7 +129,7 @@ impl Load {
             identity: Identity { worker, attempt: load.attempt },
             batch: Arc::clone(batch),
             segments,
-            given: Outcomes::new(load.given),
+            given: GivenOutcomes::new(load.given),
             earlier: load.earlier,
             ends: load.ends.into_iter().map(|(from, ms)| (from, after(ms))).collect(),
             errors: AtomicU32::new(0),
@@ -141,39 +141,35 @@ impl Load {
         TaskId { batch: self.batch.id, index: self.range.start + place }
     }
 
-    /// What the task at `place` has to know of its earlier tries: nothing, as a rule.
+    /// Information about earlier tries of the task at `place`; usually `None`.
     pub(super) fn earlier(&self, place: u32) -> Option<&Earlier> {
         let index = self.range.start + place;
         self.earlier.iter().find(|earlier| earlier.index == index)
     }
 
-    /// When a deadline ends the task at `place`, if it has one.
+    /// The deadline of the task at `place`, if it has one.
     pub(super) fn deadline(&self, place: u32) -> Option<Instant> {
         let index = self.range.start + place;
         self.ends.iter().rfind(|(from, _)| *from <= index)?.1
     }
 
-    /// What its tasks run.
     pub(super) fn functions(&self) -> &Functions {
         &self.batch.functions
     }
 
-    /// The outcomes that came along with it.
-    pub(super) const fn given(&self) -> &Outcomes {
+    /// The outcomes that were sent with the load.
+    pub(super) const fn given(&self) -> &GivenOutcomes {
         &self.given
     }
 
-    /// Whose tasks they are.
     pub(super) const fn identity(&self) -> Identity {
         self.identity
     }
 
-    /// Of which attempt it is.
     pub(super) const fn attempt(&self) -> AttemptId {
         self.identity.attempt
     }
 
-    /// Of which job it is.
     pub(super) fn job(&self) -> JobId {
         self.batch.job
     }
@@ -188,7 +184,7 @@ impl Load {
         &self.batch.env
     }
 
-    /// What a task that has ended so says to people: see [`Segment::said`].
+    /// The readable description of a task that ended with `tag`: see [`Segment::said`].
     fn said(&self, place: u32, tag: u16) -> String {
         let error = match tag {
             FAILED | FAILED_FOR_GOOD => Some(said::take()),
@@ -213,29 +209,29 @@ impl Load {
         self.batch.kept || self.batch.recorded && is_few()
     }
 
-    /// Tells the history the arguments of a task that begins. Whether that is worth trying for the next one.
+    /// Sends the arguments of a starting task to the history. Returns `false` if the rate limit is reached.
     #[cold]
     fn describe(&self, task: Begun, segment: &Segment, row: u32, executor: &Executor) -> bool {
-        let may = executor.allowance.take(Instant::now());
+        let may = executor.rate_limit.take(Instant::now());
         if may && let Some(text) = self.batch.functions.text(segment, row, DESCRIBED_BYTES_MAX) {
             executor.outcomes.say(FromExecutor::Begins { task, text });
         }
         may
     }
 
-    /// Before its first task.
+    /// Registers the load with the collector, before its first task.
     pub(super) fn begin(&self, outcomes: &Collector, several_lanes: bool) {
         outcomes.begin(self.sequence, self.range, several_lanes);
     }
 
-    /// Takes and runs tasks in `lane` until none is left to take; with the lane that the thread has then.
+    /// Takes and runs tasks in `lane`. Returns why it stopped, and the lane that the thread holds by then.
     pub(super) fn work(
         &self,
         active: &Arc<ActiveLoad>,
         lane: u32,
         out: &mut Vec<u8>,
         executor: &Arc<Executor>,
-    ) -> (Worked, u32) {
+    ) -> (LoadExit, u32) {
         context::set(&self.batch.context, self.batch.id);
         said::want(self.says_errors());
         executor.outcomes.take_up(self.sequence);
@@ -253,50 +249,49 @@ impl Load {
         lane: u32,
         out: &mut Vec<u8>,
         executor: &Arc<Executor>,
-    ) -> Worked {
+    ) -> LoadExit {
         let several = executor.is_several();
         let (mut at, mut names) = (0, Vec::new());
         let mut describes = self.batch.recorded;
         loop {
             let Some(index) = executor.cell.take(self.sequence, lane, self.timed) else {
-                return Worked::Exhausted;
+                return LoadExit::Exhausted;
             };
             // Tasks are taken in ascending order, so this only ever goes forward.
             while self.segments.get(at).is_some_and(|(tasks, _)| tasks.end <= index) {
                 at += 1;
             }
             let Some((tasks, segment)) = self.segments.get(at) else {
-                return Worked::Exhausted;
+                return LoadExit::Exhausted;
             };
             current.begin(index);
             let started = several.then(Instant::now);
             let row = index - tasks.start;
             describes = describes && self.describe(current.begun(), segment, row, executor);
-            let ended = match call::begins(&self.batch.functions, segment, row) {
+            let ended = match call::as_future(&self.batch.functions, segment, row) {
                 None => call::run(
                     &self.batch.functions,
                     segment,
                     row,
                     self.identity,
                     &self.given,
-                    (&mut *out, &mut names),
+                    out,
+                    &mut names,
                 ),
-                Some(call) => {
-                    match futures::begin(current, call, executor, (&mut *out, &mut names)) {
-                        Some(ended) => ended,
-                        None => return Worked::Waited,
-                    }
-                }
+                Some(call) => match futures::begin(current, call, executor, out, &mut names) {
+                    Some(ended) => ended,
+                    None => return LoadExit::Waited,
+                },
             };
             let run_us = started.map_or(0, |started| started.elapsed().as_micros() as u64);
             let codec = segment.codec();
             if current.has_waited() {
-                self.end_late(current, codec, ended, (&mut *out, &names), executor);
-                return Worked::Waited;
+                self.end_late(current, codec, ended, out, &names, executor);
+                return LoadExit::Waited;
             }
-            executor.asked.forget(current.begun());
+            executor.waiters.forget(current.begun());
             executor.notes.end(executor, current.begun());
-            let Ended { tag, named } = ended;
+            let Completion { tag, named } = ended;
             let said = self.said(index, tag);
             let outcome = Outcome { tag, string: out, names: &names, said: &said };
             let is_last = index + 1 == self.range.len();
@@ -304,44 +299,50 @@ impl Load {
                 && !is_last
                 && !(named.is_empty() && self.given.hand_on(self.task(index), codec, outcome))
             {
-                // What is left would begin with nothing.
+                // The rest of the chain would lack its input.
                 executor.cell.lower(self.sequence, |next, _| next);
             }
             let at_once = !self.batch.idempotent;
             executor.outcomes.push(self.sequence, index, codec, outcome, named, run_us, at_once);
-            call::tidy(out);
-            if executor.lanes.somebody_is_ahead() {
-                return Worked::Yielded;
+            call::shrink(out);
+            if executor.lanes.must_yield() {
+                return LoadExit::Yielded;
             }
         }
     }
 
-    /// One of its tasks that has waited ended.
+    /// Reports the outcome of a task that had blocked.
     fn end_late(
         &self,
         current: &Current,
         codec: u8,
-        Ended { tag, named }: Ended,
-        (out, names): (&mut Vec<u8>, &[u8]),
+        Completion { tag, named }: Completion,
+        out: &mut Vec<u8>,
+        names: &[u8],
         executor: &Executor,
     ) {
         let task = current.begun();
-        executor.asked.forget(task);
+        executor.waiters.forget(task);
         executor.notes.end(executor, task);
         let said = self.said(task.place, tag);
         let outcome = Outcome { tag, string: out, names, said: &said };
         executor.outcomes.late(task, self.task(task.place).index, codec, outcome, named);
-        call::tidy(out);
+        call::shrink(out);
     }
 
-    /// Goes on with one of its tasks that has waited, in `lane`; with the lane that the thread has then.
-    pub(super) fn go_on(&self, mut future: Box<FutureTask>, lane: u32, executor: &Executor) -> u32 {
+    /// Resumes a suspended task of this load in `lane`. Returns the lane that the thread holds afterwards.
+    pub(super) fn resume(
+        &self,
+        mut future: Box<FutureTask>,
+        lane: u32,
+        executor: &Executor,
+    ) -> u32 {
         context::set(&self.batch.context, self.batch.id);
         said::want(self.says_errors());
-        let (codec, (mut out, mut names)) = (future.codec(), (Vec::new(), Vec::new()));
+        let (codec, mut out, mut names) = (future.codec(), Vec::new(), Vec::new());
         let current = future.enter(lane);
-        if let Some(ended) = future.go_on(&current, (&mut out, &mut names)) {
-            self.end_late(&current, codec, ended, (&mut out, &names), executor);
+        if let Some(ended) = future.resume(&current, &mut out, &mut names) {
+            self.end_late(&current, codec, ended, &mut out, &names, executor);
         }
         tasks::leave();
         executor.cell.rest(current.lane());

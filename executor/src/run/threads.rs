@@ -1,12 +1,11 @@
-//! The executor's loop: messages in, loads worked off, by one lane or by many.
+//! The executor's main loop: reads messages, and runs loads on one lane or many.
 //!
-//! One lane runs on the first thread, which reads the next load only when it is done with the current
-//! one: it waits in the socket's buffer, so no other thread is woken between them. Several lanes are
-//! threads that take from the same load, and the first thread reads. It is the same with one lane as soon as a
-//! task of this process has waited for another: then a thread reads that does nothing else.
+//! With one lane, the first thread both reads and runs tasks. The next load waits in the socket's buffer, so no other thread is
+//! woken between loads. With several lanes, threads take tasks from the same load, and the first thread only reads. One lane
+//! also switches to a dedicated reader thread once a task has waited for another.
 //!
-//! A lane that finds nothing left goes on to the next load while others still run tasks of the first; the last
-//! one to leave a load ends it.
+//! A lane that finds a load exhausted moves to the next, while others may still run tasks of the first. The last lane to leave
+//! a load finishes it.
 
 use std::io;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -19,18 +18,18 @@ use allhands_common::wire::executor::{Begun, FromExecutor, ToExecutor};
 use allhands_store::cell::Cell;
 use rustix::process::Pid;
 
-use super::allowance::Allowance;
-use super::asked::Asked;
 use super::futures::FutureTask;
 use super::lanes::{ActiveLoad, Lanes, Work};
-use super::load::{Batch, Batches, Load, Worked};
+use super::load::{Batch, Batches, Load, LoadExit};
 use super::notes::Notes;
+use super::rate_limit::RateLimit;
 use super::tasks;
+use super::waiters::Waiters;
 use crate::collect::Collector;
 use crate::link::{Link, Reader};
-use crate::{leave, panics, program, surroundings, watch};
+use crate::{exit_with, panics, program, surroundings, watch};
 
-/// Makes a thread that runs tasks.
+/// Spawns a task thread.
 fn spawn<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> io::Result<JoinHandle<T>> {
@@ -45,39 +44,39 @@ pub(super) struct Executor {
     pub(super) cell: Cell,
     pub(super) outcomes: Collector,
     pub(super) lanes: Lanes,
-    pub(super) asked: Asked,
+    pub(super) waiters: Waiters,
     pub(super) notes: Notes,
-    pub(super) allowance: Allowance,
-    /// Whoever has it reads.
-    desk: Mutex<Desk>,
-    /// Whether a thread reads that does nothing else.
-    apart: AtomicBool,
+    pub(super) rate_limit: RateLimit,
+    /// Held by the thread that reads.
+    input: Mutex<WorkerInput>,
+    /// Whether a dedicated thread reads.
+    has_reader: AtomicBool,
     several: bool,
     worker: WorkerId,
 }
 
-/// What comes from the worker.
-struct Desk {
+/// The reading end of the socket, and the batches received through it.
+struct WorkerInput {
     reader: Reader,
     batches: Batches,
 }
 
-/// Runs loads until the worker says stop. Not in this thread: it may be within the program's runtime, or have the short stack of
-/// a test.
+/// Runs loads on a new thread until the worker says stop. The calling thread may be inside the program's runtime, or have a
+/// test's small stack.
 ///
 /// # Errors
-/// When the worker is not what it should be.
-pub(crate) fn run_apart(link: Link, worker: Pid) -> io::Result<()> {
-    // Here, for what the kernel was asked is of this thread.
+/// The worker violates the protocol.
+pub(crate) fn run_on_new_thread(link: Link, worker: Pid) -> io::Result<()> {
+    // Must happen here: the parent-death signal was set for this thread.
     watch::watch(worker, link.reader.socket()?)?;
     let ended = spawn(move || run(link, None))?.join();
     ended.unwrap_or_else(|_| Err(io::Error::other("what runs its tasks has panicked")))
 }
 
-/// The same in this thread, which begins all tasks that it can.
+/// Like [`run_on_new_thread`], but on this thread, which starts all the tasks that it can.
 ///
 /// # Errors
-/// When the worker is not what it should be.
+/// The worker violates the protocol.
 pub(crate) fn run_here(link: Link, worker: Pid) -> io::Result<()> {
     watch::watch(worker, link.reader.socket()?)?;
     // With several lanes this thread only reads.
@@ -92,11 +91,11 @@ fn run(link: Link, main: Option<ThreadId>) -> io::Result<()> {
         cell,
         outcomes: Collector::start(writer)?,
         lanes: Lanes::new(lanes, main),
-        asked: Asked::default(),
+        waiters: Waiters::default(),
         notes: Notes::default(),
-        allowance: Allowance::default(),
-        desk: Mutex::new(Desk { reader, batches: Batches::new() }),
-        apart: AtomicBool::new(lanes > 1),
+        rate_limit: RateLimit::default(),
+        input: Mutex::new(WorkerInput { reader, batches: Batches::new() }),
+        has_reader: AtomicBool::new(lanes > 1),
         several: lanes > 1,
         worker,
     });
@@ -104,28 +103,28 @@ fn run(link: Link, main: Option<ThreadId>) -> io::Result<()> {
     if executor.several {
         for _ in 0..lanes {
             executor.lanes.join();
-            executor.hire()?;
+            executor.spawn_thread()?;
         }
         return executor.read();
     }
     executor.lanes.join();
-    if executor.work_alone()? == Ended::Told {
+    if executor.read_and_work()? == SoloEnd::Stopped {
         return Ok(());
     }
-    executor.work_with_others();
-    // The process ends with what the reading thread hears.
+    executor.work_from_queue();
+    // The reader thread ends the process.
     loop {
         thread::park();
     }
 }
 
-/// Why the first thread does not read any more.
+/// Why the first thread stopped reading.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Ended {
+enum SoloEnd {
     /// The worker said stop.
-    Told,
-    /// Another thread reads.
-    Apart,
+    Stopped,
+    /// A dedicated reader thread took over.
+    ReaderStarted,
 }
 
 impl Executor {
@@ -134,44 +133,44 @@ impl Executor {
         self.several
     }
 
-    fn desk(&self) -> MutexGuard<'_, Desk> {
-        self.desk.lock().unwrap_or_else(PoisonError::into_inner)
+    fn input(&self) -> MutexGuard<'_, WorkerInput> {
+        self.input.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Reads, and works off what it reads, in this thread.
-    fn work_alone(self: &Arc<Self>) -> io::Result<Ended> {
+    /// Reads loads and runs them, both on this thread.
+    fn read_and_work(self: &Arc<Self>) -> io::Result<SoloEnd> {
         let mut out = Vec::new();
-        while !self.apart.load(Ordering::Relaxed) {
-            let mut desk = self.desk();
-            // What has ended waits for what is at hand, and for nothing else.
-            if !desk.reader.has_frame() {
+        while !self.has_reader.load(Ordering::Relaxed) {
+            let mut input = self.input();
+            // Finished outcomes are held back only if the next message is already here.
+            if !input.reader.has_frame() {
                 self.outcomes.send();
             }
-            let message = desk.next()?;
+            let message = input.next()?;
             if matches!(message, ToExecutor::Stop) {
-                return Ok(Ended::Told);
+                return Ok(SoloEnd::Stopped);
             }
-            let load = self.take(&mut desk, message)?;
-            drop(desk);
+            let load = self.take(&mut input, message)?;
+            drop(input);
             let Some(active) = load else { continue };
             active.enter();
             let lane = self.lanes.take_first();
             self.work(&active, lane, &mut out);
         }
         self.outcomes.send();
-        Ok(Ended::Apart)
+        Ok(SoloEnd::ReaderStarted)
     }
 
-    /// Works off what another thread reads, for as long as this one is needed.
-    fn work_with_others(self: &Arc<Self>) {
+    /// Runs the loads that the reader thread queues, until this thread is surplus.
+    fn work_from_queue(self: &Arc<Self>) {
         let mut out = Vec::new();
-        while let Some((work, lane)) = self.lanes.enter(|| self.hire()) {
+        while let Some((work, lane)) = self.lanes.enter(|| self.spawn_thread()) {
             match work {
                 Work::Begin(active) => self.work(&active, lane, &mut out),
-                Work::GoOn(future) => {
+                Work::Resume(future) => {
                     let active = Arc::clone(future.active());
-                    let lane = active.load.go_on(future, lane, self);
-                    self.lanes.leave(&active, lane, Worked::Waited);
+                    let lane = active.load.resume(future, lane, self);
+                    self.lanes.leave(&active, lane, LoadExit::Waited);
                 }
             }
         }
@@ -181,53 +180,55 @@ impl Executor {
     fn work(self: &Arc<Self>, active: &Arc<ActiveLoad>, lane: u32, out: &mut Vec<u8>) {
         let (worked, lane) = active.load.work(active, lane, out, self);
         let over = match worked {
-            Worked::Exhausted => active.leave(true),
-            Worked::Yielded => active.leave(false),
-            // It has left the load when it began to wait.
-            Worked::Waited => false,
+            LoadExit::Exhausted => active.leave(true),
+            LoadExit::Yielded => active.leave(false),
+            // The thread left the load when its task blocked.
+            LoadExit::Waited => false,
         };
-        // Who was the last one in it has seen that nothing is left, whatever he was called away for.
-        self.lanes.leave(active, lane, if over { Worked::Exhausted } else { worked });
+        // The last lane to leave an exhausted load removes it, even if that lane was yielding.
+        self.lanes.leave(active, lane, if over { LoadExit::Exhausted } else { worked });
         if over {
-            // Who reads in this thread sends before it waits.
-            let sends = !self.apart.load(Ordering::Relaxed);
+            // A thread that also reads sends the outcomes before it blocks.
+            let sends = !self.has_reader.load(Ordering::Relaxed);
             self.outcomes.finish(active.load.sequence, sends);
         }
     }
 
-    /// Makes a thread that works. Whoever hires counts it.
-    fn hire(self: &Arc<Self>) -> io::Result<()> {
+    /// Starts a task thread. The caller counts it in `lanes`.
+    fn spawn_thread(self: &Arc<Self>) -> io::Result<()> {
         let executor = Arc::clone(self);
-        spawn(move || executor.work_with_others())?;
+        spawn(move || executor.work_from_queue())?;
         Ok(())
     }
 
-    /// A future is to go on.
+    /// Queues a woken future.
     pub(super) fn wake(self: &Arc<Self>, future: Box<FutureTask>) {
-        self.lanes.wake(future, || self.hire());
+        self.lanes.wake(future, || self.spawn_thread());
     }
 
-    /// From now on a thread reads that does nothing else.
-    pub(super) fn read_apart(self: &Arc<Self>) -> io::Result<()> {
-        if self.apart.load(Ordering::Relaxed) {
+    /// Starts the dedicated reader thread, unless there is one.
+    pub(super) fn start_reader(self: &Arc<Self>) -> io::Result<()> {
+        if self.has_reader.load(Ordering::Relaxed) {
             return Ok(());
         }
         let executor = Arc::clone(self);
         let read = move || match executor.read() {
-            Ok(()) => leave(0, ""),
-            Err(error) => leave(crate::BROKEN, &format!("an executor lost its worker: {error}")),
+            Ok(()) => exit_with(0, ""),
+            Err(error) => {
+                exit_with(crate::BROKEN, &format!("an executor lost its worker: {error}"))
+            }
         };
         thread::Builder::new().name("allhands-read".into()).spawn(read)?;
-        self.apart.store(true, Ordering::Relaxed);
+        self.has_reader.store(true, Ordering::Relaxed);
         Ok(())
     }
 
-    /// A task wants to know what the worker says while it runs. Where no thread can be made, it learns it later.
+    /// Starts the reader thread so that a running task hears of its cancellation. If that fails, the task hears later.
     pub(super) fn listen(self: &Arc<Self>) {
-        if self.apart.load(Ordering::Relaxed) {
+        if self.has_reader.load(Ordering::Relaxed) {
             return;
         }
-        match self.read_apart() {
+        match self.start_reader() {
             Ok(()) => self.outcomes.say(FromExecutor::Hears),
             Err(error) => {
                 tracing::warn!(%error, "no thread can be made to hear what the worker says");
@@ -237,40 +238,44 @@ impl Executor {
 
     /// Reads until the worker says stop.
     fn read(self: &Arc<Self>) -> io::Result<()> {
-        let mut desk = self.desk();
+        let mut input = self.input();
         loop {
-            if !desk.reader.has_frame() {
+            if !input.reader.has_frame() {
                 self.outcomes.send();
             }
-            let message = desk.next()?;
+            let message = input.next()?;
             if matches!(message, ToExecutor::Stop) {
                 return Ok(());
             }
-            if let Some(active) = self.take(&mut desk, message)? {
+            if let Some(active) = self.take(&mut input, message)? {
                 self.lanes.announce(active);
             }
         }
     }
 
-    /// Does what a message says; the load, if it is one.
-    fn take(&self, desk: &mut Desk, message: ToExecutor) -> io::Result<Option<Arc<ActiveLoad>>> {
+    /// Handles a message. Returns the load, if the message is one.
+    fn take(
+        &self,
+        input: &mut WorkerInput,
+        message: ToExecutor,
+    ) -> io::Result<Option<Arc<ActiveLoad>>> {
         match message {
             ToExecutor::Batch(common) => {
-                desk.batches.insert(common.batch, Arc::new(Batch::new(common)));
+                input.batches.insert(common.batch, Arc::new(Batch::new(common)));
             }
             ToExecutor::Load(load) => {
-                let load = Load::new(load, self.worker, &desk.batches)?;
+                let load = Load::new(load, self.worker, &input.batches)?;
                 load.begin(&self.outcomes, self.several);
                 return Ok(Some(ActiveLoad::new(load)));
             }
             ToExecutor::Forget { batch } => {
-                desk.batches.remove(&batch);
+                input.batches.remove(&batch);
                 program::forget_arguments();
             }
-            ToExecutor::Give(given) => self.asked.give(&given),
-            ToExecutor::NotYet { of } => self.asked.not_yet(of),
-            ToExecutor::Opened { batches } => self.asked.commit(batches),
-            ToExecutor::Cancel { task } => self.asked.cancel(task),
+            ToExecutor::Give(given) => self.waiters.give(&given),
+            ToExecutor::NotYet { of } => self.waiters.not_yet(of),
+            ToExecutor::Opened { batches } => self.waiters.commit(batches),
+            ToExecutor::Cancel { task } => self.waiters.cancel(task),
             ToExecutor::Stop | ToExecutor::Welcome { .. } => {
                 return Err(io::Error::other("it said welcome twice"));
             }
@@ -278,37 +283,44 @@ impl Executor {
         Ok(None)
     }
 
-    /// The task of the thread that has `lane` waits: says so, after all that has ended before it, and lets others
-    /// run. It leaves its load with that, unless it `had_left` before.
+    /// Gives up `lane` because its task blocks, and tells the worker, after all earlier outcomes. The task leaves its load,
+    /// unless it `had_left` before.
     pub(super) fn suspend(
         self: &Arc<Self>,
         active: &Arc<ActiveLoad>,
         lane: u32,
         had_left: bool,
-        (task, on): (Begun, Vec<Awaited>),
+        task: Begun,
+        on: Vec<Awaited>,
     ) -> io::Result<()> {
-        self.read_apart()?;
-        self.lanes.suspend(active, lane, || self.hire(), || self.rest(active, lane, had_left))?;
-        self.say_blocked(active, had_left, (task, on));
+        self.start_reader()?;
+        self.lanes.suspend(
+            active,
+            lane,
+            || self.spawn_thread(),
+            || self.rest(active, lane, had_left),
+        )?;
+        self.say_blocked(active, had_left, task, on);
         Ok(())
     }
 
-    /// The task of the thread that has `lane`, a future, waits: the same, but the thread keeps its lane.
+    /// Like [`Self::suspend`] for a task that is a future: the thread keeps its lane.
     pub(super) fn set_aside(
         self: &Arc<Self>,
         active: &Arc<ActiveLoad>,
         lane: u32,
         had_left: bool,
-        (task, on): (Begun, Vec<Awaited>),
+        task: Begun,
+        on: Vec<Awaited>,
     ) -> io::Result<()> {
-        self.read_apart()?;
+        self.start_reader()?;
         self.rest(active, lane, had_left);
         self.lanes.close(active);
-        self.say_blocked(active, had_left, (task, on));
+        self.say_blocked(active, had_left, task, on);
         Ok(())
     }
 
-    /// Nothing runs in `lane` while its task waits, and nothing more of the load is begun.
+    /// Marks `lane` as idle in the cell. Unless the task `had_left` its load, no further task of the load starts.
     fn rest(&self, active: &ActiveLoad, lane: u32, had_left: bool) {
         self.cell.rest(lane);
         if !had_left {
@@ -316,7 +328,7 @@ impl Executor {
         }
     }
 
-    fn say_blocked(&self, active: &ActiveLoad, had_left: bool, (task, on): (Begun, Vec<Awaited>)) {
+    fn say_blocked(&self, active: &ActiveLoad, had_left: bool, task: Begun, on: Vec<Awaited>) {
         if had_left {
             self.outcomes.say(FromExecutor::Blocked { task, on, run_us: None });
             return;
@@ -328,8 +340,8 @@ impl Executor {
     }
 }
 
-impl Desk {
-    /// The next message. A worker that has closed the socket without a word is gone.
+impl WorkerInput {
+    /// Reads the next message. If the socket closes instead, the worker is gone and this process ends.
     fn next(&mut self) -> io::Result<ToExecutor> {
         match self.reader.next()? {
             Some(message) => Ok(message),

@@ -1,4 +1,4 @@
-//! A link on which this node asks a holder: dialled, written and read by a task of its own.
+//! The link on which this node sends requests to one holder. A task of its own dials, writes and reads it.
 
 use std::time::Duration;
 
@@ -22,27 +22,28 @@ use crate::exchange::{Event, Peer};
 /// How long one address may take to answer; a live one takes a few milliseconds.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 
-/// A peer of whose answers some bytes have come within this time is not silent, however long each of them takes.
+/// How often the exchange is told that bytes of an incomplete answer are arriving, so that a slow peer does not count as
+/// silent.
 const SIGN_OF_LIFE: Duration = Duration::from_secs(1);
 
-/// Asks that wait for one link, at most. The exchange bounds the chunks that are asked for; follows and
-/// cancels come on top. Who lets so many wait is not asked any more.
+/// The capacity of a link's request queue. The exchange bounds chunk requests; follows and cancels come on top. The link is
+/// closed if the queue fills up.
 pub(super) const ASKS_MAX: usize = 1024;
 
-/// Whom to ask, and how to get there.
+/// A holder, and how to reach it.
 #[derive(Debug)]
-pub(super) struct Way {
+pub(super) struct Route {
     pub(super) endpoint: Endpoint,
     pub(super) node: Node,
     pub(super) addresses: Vec<SocketAddr>,
-    /// A connection that stands.
+    /// An existing connection, if any.
     pub(super) connection: Option<Connection>,
     pub(super) counter: Counter,
 }
 
-/// What a holder has answered.
+/// An answer from a holder.
 #[derive(Debug)]
-pub(super) enum Heard {
+pub(super) enum HolderAnswer {
     /// A chunk, in the pieces in which it came.
     Chunk {
         request: u64,
@@ -51,9 +52,9 @@ pub(super) enum Heard {
     Other(Answer),
 }
 
-/// Why nothing can be asked there, or no more.
+/// Why a link to a holder could not be opened, or has ended.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Unasked {
+pub(super) enum HolderLinkError {
     #[error("the other side ended the link")]
     Ended,
     #[error(transparent)]
@@ -64,35 +65,36 @@ pub(super) enum Unasked {
     Lost(#[from] LinkError),
 }
 
-/// Asks whatever comes out of `asks` until the link ends, and says why it has.
+/// Sends the requests from `asks` until the link ends, then reports why it ended.
 pub(super) async fn run(
-    (peer, link): (Peer, u64),
-    way: Way,
+    peer: Peer,
+    link: u64,
+    route: Route,
     here: Vec<SocketAddr>,
     asks: mpsc::Receiver<Ask>,
     inputs: mpsc::Sender<Input>,
 ) {
-    let why = match serve(peer, link, way, here, asks, &inputs).await {
-        Ok(()) => Unasked::Ended,
+    let why = match serve(peer, link, route, here, asks, &inputs).await {
+        Ok(()) => HolderLinkError::Ended,
         Err(why) => why,
     };
-    // A loop that has ended has no use for it.
+    // Fails only if the loop has ended.
     let _ = inputs.send(Input::AskingEnded { peer, link, why }).await;
 }
 
 async fn serve(
     peer: Peer,
     number: u64,
-    way: Way,
+    route: Route,
     here: Vec<SocketAddr>,
     asks: mpsc::Receiver<Ask>,
     inputs: &mpsc::Sender<Input>,
-) -> Result<(), Unasked> {
-    let connection = match way.connection {
+) -> Result<(), HolderLinkError> {
+    let connection = match route.connection {
         Some(connection) => connection,
         None => {
-            let connection = dial(&way.endpoint, &way.node, &way.addresses).await?;
-            // A loop that has ended has no use for it.
+            let connection = dial(&route.endpoint, &route.node, &route.addresses).await?;
+            // Fails only if the loop has ended.
             let _ = inputs.send(Input::Connected(connection.clone())).await;
             connection
         }
@@ -102,7 +104,7 @@ async fn serve(
     sender.say(Ask::Here { addresses: here }).await?;
     tokio::select! {
         written = write(sender, asks) => written,
-        read = read((peer, number), receiver, &way.counter, inputs) => read,
+        read = read(peer, number, receiver, &route.counter, inputs) => read,
     }
 }
 
@@ -123,7 +125,10 @@ pub(super) async fn dial(
     Err(last)
 }
 
-async fn write(mut sender: LinkSender<Ask>, mut asks: mpsc::Receiver<Ask>) -> Result<(), Unasked> {
+async fn write(
+    mut sender: LinkSender<Ask>,
+    mut asks: mpsc::Receiver<Ask>,
+) -> Result<(), HolderLinkError> {
     while let Some(ask) = asks.recv().await {
         sender.say(ask).await?;
         if asks.is_empty() {
@@ -134,11 +139,12 @@ async fn write(mut sender: LinkSender<Ask>, mut asks: mpsc::Receiver<Ask>) -> Re
 }
 
 async fn read(
-    (peer, link): (Peer, u64),
+    peer: Peer,
+    link: u64,
     mut receiver: LinkReceiver<Answer>,
     counter: &Counter,
     inputs: &mpsc::Sender<Input>,
-) -> Result<(), Unasked> {
+) -> Result<(), HolderLinkError> {
     let mut received = receiver.received();
     loop {
         let Ok(heard) = timeout(SIGN_OF_LIFE, receiver.hear_scattered()).await else {
@@ -152,18 +158,18 @@ async fn read(
         let Some((answer, pieces)) = heard? else { break };
         counter.received(pieces.iter().map(Bytes::len).sum());
         let answer = match answer {
-            // Inside a process a chunk is where the message says, in one piece.
+            // Within one process, the chunk is in the message itself, in one piece.
             Answer::Chunk { request, bytes } if pieces.is_empty() => {
-                Heard::Chunk { request, pieces: vec![bytes.bytes] }
+                HolderAnswer::Chunk { request, pieces: vec![bytes.bytes] }
             }
-            Answer::Chunk { request, .. } => Heard::Chunk { request, pieces },
+            Answer::Chunk { request, .. } => HolderAnswer::Chunk { request, pieces },
             mut other => {
                 if !pieces.is_empty() {
-                    // Its length was compared when it came.
+                    // The length was checked on receipt.
                     let attached = bulk::attach(&mut other, pieces.concat().into());
                     debug_assert!(attached.is_ok(), "its length fits");
                 }
-                Heard::Other(other)
+                HolderAnswer::Other(other)
             }
         };
         if inputs.send(Input::Answered { peer, link, answer }).await.is_err() {

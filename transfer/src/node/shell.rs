@@ -1,8 +1,8 @@
-//! The loop: it takes in what has happened, lets the exchange decide, and does what that says.
+//! The node's event loop: it feeds events to the exchange, and carries out its actions.
 
 mod act;
 mod expected;
-mod hear;
+mod input;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -20,33 +20,33 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use self::expected::Expected;
-use super::asking::{Heard, Unasked};
+use self::expected::ExpectedClients;
+use super::asking::{HolderAnswer, HolderLinkError};
 use super::error::FetchError;
-use super::jobs::{Opened, Store, Stored};
+use super::jobs::{Opened, Store, WriteResult};
 use super::peers::Peers;
 use super::pending::Requests;
 use super::repair::Repairs;
 use super::serving::{self, Outgoing};
 use super::traffic::Counter;
-use super::{Fetch, Fetched, Numbers, Options, Report};
+use super::{Fetch, Fetched, Options, Report, WantIds};
 use crate::exchange::{Action, Event, Exchange, Peer, Request, Ticket, Want};
 use crate::store::{Found, Hold, StoreError};
 
 type Outcome = Result<Fetched, FetchError>;
 
-/// A want that has just come.
+/// A new want, with the channel for its result.
 #[derive(Debug)]
 pub(super) struct NewWant {
     pub(super) want: Want,
     pub(super) fetch: Fetch,
     pub(super) known: Option<Opened>,
-    /// Of a chunk that was here and is damaged.
+    /// Whether the want replaces a damaged chunk.
     pub(super) repair: bool,
     pub(super) done: oneshot::Sender<Outcome>,
 }
 
-/// What the loop takes in.
+/// A message to the loop.
 #[derive(Debug)]
 pub(super) enum Input {
     Want(Box<NewWant>),
@@ -55,25 +55,25 @@ pub(super) enum Input {
     Connected(Connection),
     Disconnected(Peer),
 
-    Answered { peer: Peer, link: u64, answer: Heard },
-    AskingEnded { peer: Peer, link: u64, why: Unasked },
-    ChunkKept { request: Request, blob: BlobId, chunk: u32, kept: Stored<()> },
-    ManifestKept { request: Request, blob: BlobId, kept: Stored<Fetched> },
+    Answered { peer: Peer, link: u64, answer: HolderAnswer },
+    AskingEnded { peer: Peer, link: u64, why: HolderLinkError },
+    ChunkKept { request: Request, blob: BlobId, chunk: u32, kept: WriteResult<()> },
+    ManifestKept { request: Request, blob: BlobId, kept: WriteResult<Fetched> },
     Reserved { want: Want, blob: BlobId, reserved: Result<Opened, StoreError> },
 
     Asked { peer: Peer, ask: Ask, answers: mpsc::Sender<Outgoing> },
     AskerEnded { peer: Peer, answers: mpsc::Sender<Outgoing> },
-    ChunkRead { ticket: Ticket, link: Link, blob: BlobId, chunk: u32, found: Found },
-    ManifestRead { ticket: Ticket, link: Link, first: u32, page: Option<(u64, Bytes)> },
+    ChunkRead { ticket: Ticket, link: ReplyLink, blob: BlobId, chunk: u32, found: Found },
+    ManifestRead { ticket: Ticket, link: ReplyLink, first: u32, page: Option<(u64, Bytes)> },
     Repaired { blob: BlobId, chunk: u32 },
     LookedUp { blob: BlobId, peer: Peer, chunks: ChunkSet },
     Happened(Event),
 }
 
-/// On which a question came. Whoever asks may come again while something is read for it, and number its questions anew.
-type Link = mpsc::WeakSender<Outgoing>;
+/// The link on which a request arrived. An asker may reconnect during a read, and reuse request ids on its new link.
+type ReplyLink = mpsc::WeakSender<Outgoing>;
 
-/// A link to ask on.
+/// An open link to a holder.
 #[derive(Debug)]
 struct Asking {
     link: u64,
@@ -81,40 +81,40 @@ struct Asking {
     task: AbortHandle,
 }
 
-/// A blob that somebody here waits for.
+/// The local waiters for one blob, and their shared state.
 #[derive(Debug, Default)]
-struct Awaited {
-    /// What it consists of, kept in the store until nobody waits any more.
+struct BlobWaiters {
+    /// The manifest, kept in the store while there are waiters.
     fetched: Option<Fetched>,
     waiters: BTreeMap<Want, Waiter>,
-    /// Who says that it is how long, other than those who wait.
+    /// Peers that report a length which no waiter expects, and that length.
     lengths: BTreeMap<Peer, u64>,
     /// Why the store cannot keep it.
     failure: Option<Arc<StoreError>>,
-    /// Clients that were named as holders, who may come yet.
-    expected: Expected,
+    /// Clients that were named as holders, and may still connect.
+    expected: ExpectedClients,
 }
 
-/// Somebody who waits for a blob.
+/// One local waiter for a blob.
 #[derive(Debug)]
 struct Waiter {
-    /// How long the blob is, as its handle says.
+    /// The blob's length according to the waiter's handle.
     length: u64,
     bytes: Option<Range<u64>>,
-    /// Keeps in the store what it waits for, once there is room.
+    /// Keeps the wanted bytes in the store, once room is reserved.
     hold: Option<Hold>,
     done: oneshot::Sender<Outcome>,
 }
 
-impl Awaited {
-    /// All that it may consist of, as far as is known.
+impl BlobWaiters {
+    /// All chunks that the blob can have, by the greatest length that a waiter expects.
     fn all_chunks(&self) -> ChunkRange {
         let bytes = self.waiters.values().map(|waiter| waiter.length).max();
         let chunks = chunks_of(0..bytes.unwrap_or(0));
         ChunkRange::new(chunks.start, chunks.end)
     }
 
-    /// Whether somebody waits for a chunk.
+    /// Whether any waiter needs this chunk.
     fn needs(&self, chunk: u32) -> bool {
         self.waiters.values().any(|waiter| {
             let bytes = waiter.bytes.clone().unwrap_or(0..waiter.length);
@@ -123,12 +123,20 @@ impl Awaited {
     }
 }
 
+/// The state that the loop shares with every [`Transfer`](super::Transfer).
+#[derive(Debug)]
+pub(super) struct NodeHandles {
+    pub(super) inputs: mpsc::Sender<Input>,
+    pub(super) want_ids: WantIds,
+    pub(super) counter: Counter,
+}
+
 #[derive(Debug)]
 pub(super) struct Shell {
     endpoint: Endpoint,
-    store: super::Shared,
-    /// What others are given from.
-    gives: super::Shared,
+    store: super::DynStore,
+    /// The store from which other nodes are served.
+    serve_from: super::DynStore,
     options: Options,
     inputs: mpsc::Sender<Input>,
     reports: mpsc::Sender<Report>,
@@ -136,36 +144,39 @@ pub(super) struct Shell {
     exchange: Exchange,
     peers: Peers,
     requests: Requests,
-    blobs: BTreeMap<BlobId, Awaited>,
+    blobs: BTreeMap<BlobId, BlobWaiters>,
     asking: BTreeMap<Peer, Asking>,
-    /// Whom nobody could dial from here when it was tried last.
+    /// Peers whose last dial failed.
     undialled: BTreeSet<Peer>,
     askers: BTreeMap<Peer, mpsc::Sender<Outgoing>>,
     links: u64,
     repairs: Repairs,
-    numbers: Numbers,
+    want_ids: WantIds,
     counter: Counter,
-    /// Manifests that are being read for others.
+    /// The number of manifest pages being read for askers.
     manifests_read: usize,
-    /// What is being looked up for whom.
+    /// Running [`Action::LookUp`]s.
     look_ups: BTreeSet<(Peer, BlobId)>,
     tasks: JoinSet<()>,
-    /// What the exchange wants done, and what it has to be told; both empty between steps.
+    /// The buffer for the exchange's actions. Empty between steps.
     out: Vec<Action>,
 }
 
 impl Shell {
     pub(super) fn new(
-        (endpoint, options): (Endpoint, Options),
-        (store, gives): (Store, Store),
-        (inputs, reports): (mpsc::Sender<Input>, mpsc::Sender<Report>),
-        (numbers, counter): (Numbers, Counter),
+        endpoint: Endpoint,
+        options: Options,
+        store: Store,
+        serve_from: Store,
+        reports: mpsc::Sender<Report>,
+        handles: NodeHandles,
     ) -> Self {
+        let NodeHandles { inputs, want_ids, counter } = handles;
         Self {
             exchange: Exchange::new(options.config.clone()),
             endpoint,
-            store: super::Shared(store),
-            gives: super::Shared(gives),
+            store: super::DynStore(store),
+            serve_from: super::DynStore(serve_from),
             options,
             inputs,
             reports,
@@ -178,7 +189,7 @@ impl Shell {
             askers: BTreeMap::new(),
             links: 0,
             repairs: Repairs::default(),
-            numbers,
+            want_ids,
             counter,
             manifests_read: 0,
             look_ups: BTreeSet::new(),
@@ -189,7 +200,7 @@ impl Shell {
 
     /// Runs until `stop`.
     pub(super) async fn run(mut self, mut queue: mpsc::Receiver<Input>, stop: CancellationToken) {
-        // Whoever cannot be dialled is not.
+        // A node without addresses accepts no connections.
         if !self.options.addresses.is_empty() {
             self.tasks.spawn(serving::accept(self.endpoint.clone(), self.inputs.clone()));
         }
@@ -221,11 +232,11 @@ impl Shell {
         time::Instant(0) + self.start.elapsed()
     }
 
-    /// Tells the exchange, and does what it says.
+    /// Passes an event to the exchange, and carries out the resulting actions.
     fn tell(&mut self, event: Event) {
         let now = self.now();
         self.exchange.handle(now, event, &mut self.out);
-        // What cannot be done is told in turn, and the exchange decides again, after what it decided first.
+        // Failures are fed back only after all actions of this step have been carried out.
         let mut failed = Vec::new();
         for action in core::mem::take(&mut self.out) {
             self.act(action, &mut failed);
@@ -235,12 +246,12 @@ impl Shell {
         }
     }
 
-    fn asking_ended(&mut self, peer: Peer, link: u64, why: &Unasked) {
+    fn asking_ended(&mut self, peer: Peer, link: u64, why: &HolderLinkError) {
         if self.asking.get(&peer).is_some_and(|asking| asking.link == link) {
             let node = self.peers.node(peer).map(ToString::to_string).unwrap_or_default();
             tracing::debug!(node, why = chain(why), "a holder cannot be asked");
             self.asking.remove(&peer);
-            if matches!(why, Unasked::Connect(_)) {
+            if matches!(why, HolderLinkError::Connect(_)) {
                 self.undialled.insert(peer);
             }
             self.requests.gone(peer);

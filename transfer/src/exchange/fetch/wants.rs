@@ -1,4 +1,4 @@
-//! Wants come, are met, and end.
+//! Adds, completes and removes wants.
 
 use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
@@ -6,7 +6,7 @@ use allhands_common::wire::data::ChunkSet;
 
 use super::super::{Action, Config, Peer, Request, Want};
 use super::blob::{Blob, Waiter, one};
-use super::{Fetcher, Part, Unfetched, Wanted};
+use super::{BlobPiece, Fetcher, Unfetched, Wanted};
 
 impl Fetcher {
     pub(in super::super) fn want(
@@ -30,7 +30,7 @@ impl Fetcher {
         blob.waiters.insert(want, waiter);
         blob.starved = None;
         for (peer, whole) in wanted.holders {
-            blob.meet(config, peer, whole);
+            blob.add_holder(config, peer, whole);
         }
         let length = blob.bytes;
         match wanted.known {
@@ -45,7 +45,7 @@ impl Fetcher {
         }
     }
 
-    /// There is room for what somebody wants, of which `present` is here.
+    /// Records that room is reserved for `want`, and that the store has `present`.
     pub(in super::super) fn reserved(
         &mut self,
         want: Want,
@@ -56,7 +56,7 @@ impl Fetcher {
         let Some(blob) = self.blobs.values_mut().find(holds) else { return };
         let id = blob.id;
         blob.reserved(want, present);
-        self.count_open(id);
+        self.update_open(id);
         self.cancel_needless(id, out);
         self.finish_met(id, out);
     }
@@ -76,14 +76,14 @@ impl Fetcher {
         holders: &[(Peer, bool)],
     ) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        holders.iter().for_each(|(peer, whole)| blob.meet(config, *peer, *whole));
+        holders.iter().for_each(|(peer, whole)| blob.add_holder(config, *peer, *whole));
     }
 
     pub(in super::super) fn store_failed(&mut self, id: BlobId, out: &mut Vec<Action>) {
         self.fail_all(id, &Unfetched::Store, out);
     }
 
-    /// Everybody who waits for the blob learns why in vain.
+    /// Fails all wants for the blob.
     pub(super) fn fail_all(&mut self, id: BlobId, why: &Unfetched, out: &mut Vec<Action>) {
         let Some(blob) = self.blobs.get(&id) else { return };
         let wants: Vec<Want> = blob.waiters.keys().copied().collect();
@@ -93,7 +93,7 @@ impl Fetcher {
         self.forget(id, &wants, out);
     }
 
-    /// The length of a blob is known: who waits for it needs room.
+    /// Records the blob's length, and requests room for its wants.
     pub(super) fn learn(&mut self, config: &Config, id: BlobId, bytes: u64, out: &mut Vec<Action>) {
         let asked: Vec<Request> = self.manifest_requests(id);
         for request in asked {
@@ -110,14 +110,13 @@ impl Fetcher {
     }
 
     fn manifest_requests(&self, id: BlobId) -> Vec<Request> {
-        let of = self
-            .requests
-            .iter()
-            .filter(|(_, request)| request.blob == id && matches!(request.part, Part::Manifest));
+        let of = self.requests.iter().filter(|(_, request)| {
+            request.blob == id && matches!(request.piece, BlobPiece::Manifest)
+        });
         of.map(|(number, _)| *number).collect()
     }
 
-    /// Ends the waits that are over.
+    /// Finishes the wants that have all their chunks.
     pub(super) fn finish_met(&mut self, id: BlobId, out: &mut Vec<Action>) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
         let met: Vec<Want> = blob
@@ -140,17 +139,17 @@ impl Fetcher {
         }
         let last = blob.waiters.is_empty();
         if last {
-            let followed = blob.holders.iter().filter(|(_, view)| view.followed);
+            let followed = blob.holders.iter().filter(|(_, holder)| holder.followed);
             out.extend(followed.map(|(peer, _)| Action::Unfollow { peer: *peer, blob: id }));
         }
-        self.count_open(id);
+        self.update_open(id);
         self.cancel_needless(id, out);
         if last && let Some(blob) = self.blobs.remove(&id) {
             self.order.remove(&blob.turn);
         }
     }
 
-    /// Ends the requests for what is here, or nobody waits for.
+    /// Cancels requests for chunks that are here or no longer wanted.
     fn cancel_needless(&mut self, id: BlobId, out: &mut Vec<Action>) {
         let last = self.blobs.get(&id).is_none_or(|blob| blob.waiters.is_empty());
         let needless: Vec<Request> = self
@@ -159,7 +158,7 @@ impl Fetcher {
             .filter(|(_, request)| {
                 request.blob == id
                     && (last
-                        || matches!(request.part, Part::Chunk(chunk) if !self.is_coming(id, chunk)))
+                        || matches!(request.piece, BlobPiece::Chunk(chunk) if !self.is_coming(id, chunk)))
             })
             .map(|(number, _)| *number)
             .collect();
@@ -170,21 +169,21 @@ impl Fetcher {
         }
     }
 
-    pub(super) fn count_open(&mut self, id: BlobId) {
+    pub(super) fn update_open(&mut self, id: BlobId) {
         let asked: ChunkSet = self
             .requests
             .values()
-            .filter_map(|request| match request.part {
-                Part::Chunk(chunk) if request.blob == id => Some(one(chunk)),
-                Part::Chunk(_) | Part::Manifest => None,
+            .filter_map(|request| match request.piece {
+                BlobPiece::Chunk(chunk) if request.blob == id => Some(one(chunk)),
+                BlobPiece::Chunk(_) | BlobPiece::Manifest => None,
             })
             .collect();
         if let Some(blob) = self.blobs.get_mut(&id) {
-            blob.count_open(&asked);
+            blob.update_open(&asked);
         }
     }
 
-    /// Ends the waits whose deadline has passed.
+    /// Fails the wants whose deadline has passed.
     pub(super) fn too_late(&mut self, now: Instant, out: &mut Vec<Action>) {
         let late: Vec<(BlobId, Want, Option<u32>)> = self
             .blobs
@@ -200,7 +199,7 @@ impl Fetcher {
     }
 }
 
-/// Where a node starts in a blob: spread evenly, another place for each node and blob.
+/// The chunk at which a node starts: evenly spread, and different for each node and blob.
 fn start_of(place: u64, id: BlobId, chunks: u32) -> u32 {
     let salt = id.0.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
     scatter(place ^ salt, chunks)

@@ -1,4 +1,4 @@
-//! What the exchange wants done.
+//! Carries out the exchange's actions.
 
 use std::sync::Arc;
 
@@ -6,20 +6,20 @@ use allhands_common::blob::BlobId;
 use allhands_common::wire::data::{Answer, Ask, FAILED_MAX};
 use tokio::sync::mpsc;
 
-use super::super::asking::{self, ASKS_MAX, Way};
+use super::super::asking::{self, ASKS_MAX, Route};
 use super::super::error::FetchError;
 use super::super::jobs;
-use super::super::pending::{Pages, Part, Pending};
+use super::super::pending::{Expecting, Pages, Pending};
 use super::super::serving::Outgoing;
-use super::{Asking, Fetched, Input, Link, Report, Shell};
+use super::{Asking, Fetched, Input, ReplyLink, Report, Shell};
 use crate::exchange::{Action, Event, Peer, Refused, Unfetched, Want};
 
 impl Shell {
-    /// Does one thing; what cannot be done is added to `failed`.
+    /// Carries out one action. Failures are added to `failed`.
     pub(super) fn act(&mut self, action: Action, failed: &mut Vec<Event>) {
         match action {
             Action::AskManifest { peer, request, blob } => {
-                let part = Part::Manifest(Pages::default());
+                let part = Expecting::Manifest(Pages::default());
                 self.requests.insert(request, Pending { peer, blob, part });
                 self.ask_or_fail(
                     peer,
@@ -32,11 +32,11 @@ impl Shell {
                 let fetched = self.blobs.get(&blob).and_then(|blob| blob.fetched.as_ref());
                 let manifest = fetched.map(|fetched| &fetched.manifest);
                 let Some(id) = manifest.and_then(|all| all.chunks().get(chunk as usize)) else {
-                    // Its last waiter has left in this very step.
+                    // The blob's last waiter left in this very step.
                     failed.push(Event::Refused { request, why: Refused::NotHere });
                     return;
                 };
-                let part = Part::Chunk { chunk, id: *id };
+                let part = Expecting::Chunk { chunk, id: *id };
                 self.requests.insert(request, Pending { peer, blob, part });
                 let tried = tried.into_iter().filter_map(|peer| self.peers.node(peer));
                 let others = tried.take(FAILED_MAX).cloned().collect();
@@ -69,13 +69,13 @@ impl Shell {
             }
             Action::Finish { want, result } => self.finish(want, result),
             Action::Serve { ticket, blob, chunk } => {
-                // The exchange is about to hear that who asked has gone.
+                // The exchange is about to learn that the asker is gone.
                 let Some(link) = self.askers.get(&ticket.peer) else { return };
                 let link = link.downgrade();
-                let (store, inputs) = (Arc::clone(&self.gives.0), self.inputs.clone());
+                let (store, inputs) = (Arc::clone(&self.serve_from.0), self.inputs.clone());
                 self.tasks.spawn(async move {
                     let found = jobs::read_chunk(store, blob, chunk).await;
-                    // A loop that has ended has no use for it.
+                    // Fails only if the loop has ended.
                     let _ =
                         inputs.send(Input::ChunkRead { ticket, link, blob, chunk, found }).await;
                 });
@@ -97,7 +97,7 @@ impl Shell {
                 self.answer(ticket.peer, Outgoing { answer, settles: None });
             }
             Action::LookUp { blob, peer } => {
-                // Who follows one blob after the other, faster than the store says what it has, is told what comes only.
+                // A peer that follows blobs faster than the store can look them up is told only of newly arriving chunks.
                 let theirs =
                     self.look_ups.range((peer, BlobId([0; 32]))..=(peer, BlobId([0xff; 32])));
                 if theirs.count() >= self.options.config.follows_max
@@ -105,10 +105,10 @@ impl Shell {
                 {
                     return;
                 }
-                let (store, inputs) = (Arc::clone(&self.gives.0), self.inputs.clone());
+                let (store, inputs) = (Arc::clone(&self.serve_from.0), self.inputs.clone());
                 self.tasks.spawn(async move {
                     let chunks = jobs::present(store, blob).await;
-                    // A loop that has ended has no use for it.
+                    // Fails only if the loop has ended.
                     let _ = inputs.send(Input::LookedUp { blob, peer, chunks }).await;
                 });
             }
@@ -120,18 +120,18 @@ impl Shell {
         }
     }
 
-    /// Has the store make room for what somebody wants.
+    /// Has the store make room for a want.
     fn reserve(&mut self, want: Want) {
         let found = self.blobs.iter().find_map(|(blob, awaited)| {
             let waiter = awaited.waiters.get(&want)?;
             Some((*blob, Arc::clone(&awaited.fetched.as_ref()?.manifest), waiter.bytes.clone()))
         });
-        // It has left in this very step.
+        // The waiter left in this very step.
         let Some((blob, manifest, bytes)) = found else { return };
         let (store, inputs) = (Arc::clone(&self.store.0), self.inputs.clone());
         self.tasks.spawn(async move {
             let reserved = jobs::reserve(store, manifest, bytes).await;
-            // A loop that has ended has no use for it.
+            // Fails only if the loop has ended.
             let _ = inputs.send(Input::Reserved { want, blob, reserved }).await;
         });
     }
@@ -141,7 +141,7 @@ impl Shell {
         let _ = self.reports.try_send(report);
     }
 
-    /// As [`Self::ask`]; that there is no way to `peer` is added to `failed`.
+    /// Like [`Self::ask`], but adds an event to `failed` if `peer` is unreachable.
     fn ask_or_fail(&mut self, peer: Peer, ask: Ask, failed: &mut Vec<Event>) {
         if !self.ask(peer, ask) {
             self.requests.gone(peer);
@@ -149,37 +149,38 @@ impl Shell {
         }
     }
 
-    /// Puts an ask on the link to `peer`, which is opened if there is none. Whether there is a way there: a client that is
-    /// gone has none.
+    /// Queues a request on the link to `peer`, opening the link if needed. Returns `false` if `peer` is a client that is gone.
     pub(super) fn ask(&mut self, peer: Peer, ask: Ask) -> bool {
         if !self.asking.contains_key(&peer) {
-            let Some((node, addresses, connection)) = self.peers.way_to(peer) else { return false };
+            let Some((node, addresses, connection)) = self.peers.route_to(peer) else {
+                return false;
+            };
             let (asks, queue) = mpsc::channel(ASKS_MAX);
             self.links += 1;
             let link = self.links;
             let (endpoint, counter) = (self.endpoint.clone(), self.counter.clone());
-            let way = Way { endpoint, node, addresses, connection, counter };
+            let route = Route { endpoint, node, addresses, connection, counter };
             let (here, inputs) = (self.options.addresses.clone(), self.inputs.clone());
-            let task = self.tasks.spawn(asking::run((peer, link), way, here, queue, inputs));
+            let task = self.tasks.spawn(asking::run(peer, link, route, here, queue, inputs));
             self.asking.insert(peer, Asking { link, asks, task });
         }
         let Some(asking) = self.asking.get(&peer) else { return false };
         if let Err(mpsc::error::TrySendError::Full(_)) = asking.asks.try_send(ask) {
-            // It ends, and the exchange learns that as of any other link.
+            // The queue is full: end the link, and report that like any other lost link.
             let (link, inputs) = (asking.link, self.inputs.clone());
             asking.task.abort();
             self.tasks.spawn(async move {
-                let why = asking::Unasked::Ended;
-                // A loop that has ended has no use for it.
+                let why = asking::HolderLinkError::Ended;
+                // Fails only if the loop has ended.
                 let _ = inputs.send(Input::AskingEnded { peer, link, why }).await;
             });
         }
-        // A closed queue is that of a link that has ended: the news of it are on their way.
+        // A closed queue means that the link has ended. Its task reports that.
         true
     }
 
-    /// Whether a question that came on `link` can still be answered there.
-    pub(super) fn is_asked_on(&self, peer: Peer, link: &Link) -> bool {
+    /// Whether `link` is still the current link of `peer`.
+    pub(super) fn is_asked_on(&self, peer: Peer, link: &ReplyLink) -> bool {
         let asker = self.askers.get(&peer).zip(link.upgrade());
         asker.is_some_and(|(held, link)| held.same_channel(&link))
     }
@@ -188,18 +189,18 @@ impl Shell {
     pub(super) fn answer(&mut self, peer: Peer, outgoing: Outgoing) {
         let Some(answers) = self.askers.get(&peer) else { return };
         if answers.try_send(outgoing).is_err() {
-            // It does not read: its link ends with its queue, and the exchange forgets it.
+            // The asker does not read. Dropping its queue ends the link, and the exchange forgets it.
             self.askers.remove(&peer);
             let (inputs, event) = (self.inputs.clone(), Event::AskerGone { peer });
             self.tasks.spawn(async move {
-                // A loop that has ended has no use for it.
+                // Fails only if the loop has ended.
                 let _ = inputs.send(Input::Happened(event)).await;
             });
         }
     }
 
     fn finish(&mut self, want: Want, result: Result<(), Unfetched>) {
-        let holds = |blob: &super::Awaited| blob.waiters.contains_key(&want);
+        let holds = |blob: &super::BlobWaiters| blob.waiters.contains_key(&want);
         let found = self.blobs.iter_mut().find(|(_, awaited)| holds(awaited));
         let Some((blob, awaited)) = found else { return };
         let blob = *blob;
@@ -227,7 +228,7 @@ impl Shell {
                 {
                     let expected = waiter.length;
                     let error = FetchError::OtherLength { node, blob, expected, bytes };
-                    // Whoever asked may have gone in this moment.
+                    // The caller may have gone.
                     let _ = waiter.done.send(Err(error));
                     return;
                 }
@@ -243,7 +244,7 @@ impl Shell {
             Err(Unfetched::Store) => Err(failure
                 .map_or(FetchError::Stopped { blob }, |source| FetchError::Store { blob, source })),
         };
-        // Whoever asked may have gone in this moment.
+        // The caller may have gone.
         let _ = waiter.done.send(outcome);
     }
 }

@@ -1,20 +1,20 @@
-//! How many calls an executor puts into words for the history: all that are slow, and a few of those that are quick.
+//! Limits how many calls an executor describes for the history: all slow calls, and a sample of the quick ones.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-/// One more call is allowed so often. A text and its messages take a thousandth of that.
+/// The interval between tokens. Formatting and sending one description takes a thousandth of it.
 const EVERY: Duration = Duration::from_millis(50);
 
-/// So many calls are allowed at once.
+/// The bucket's capacity.
 const BURST: u32 = 32;
 
-/// A token bucket, as the moment at which it is full again.
+/// A token bucket, stored as the time at which it is full again.
 #[derive(Default)]
-pub(super) struct Allowance(Mutex<Option<Instant>>);
+pub(super) struct RateLimit(Mutex<Option<Instant>>);
 
-impl Allowance {
-    /// Whether there may be one more.
+impl RateLimit {
+    /// Takes a token. Returns `false` if there is none.
     pub(super) fn take(&self, now: Instant) -> bool {
         let mut full = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let next = full.map_or(now, |full| full.max(now)) + EVERY;
@@ -32,8 +32,8 @@ mod tests {
 
     #[test]
     fn a_burst_is_allowed_and_then_a_rate() {
-        let (allowance, start) = (Allowance::default(), Instant::now());
-        let taken = |now| (0..1000).filter(|_| allowance.take(now)).count() as u32;
+        let (rate_limit, start) = (RateLimit::default(), Instant::now());
+        let taken = |now| (0..1000).filter(|_| rate_limit.take(now)).count() as u32;
         assert_eq!([0, 3, 1000].map(|times| taken(start + EVERY * times)), [BURST, 3, BURST]);
     }
 }

@@ -1,8 +1,7 @@
-//! The processes that `allhands dev` has started.
+//! Starts, watches and stops the processes of `allhands dev`.
 //!
-//! Each is in a process group of its own, so that Ctrl-C reaches only the parent, which ends them in
-//! order: workers first, while there is still a leader to take what they hold. Each holds the end of a
-//! pipe and is tied to the parent (see [`tether`](crate::tether)).
+//! Each has its own process group, so Ctrl-C reaches only the parent. The parent stops workers first, while there is still a
+//! leader to take their results. Each process is tied to the parent, by a signal and a pipe (see [`tether`](crate::tether)).
 
 use std::ffi::OsString;
 use std::fmt;
@@ -19,16 +18,16 @@ use serde::Serialize;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
+use crate::invocation::Invocation;
 use crate::output::quote;
-use crate::own::Own;
 
 /// How long a process may take to end once it is asked to. A worker that drains waits for its tasks.
 const GRACE: Duration = Duration::from_secs(5);
 
-/// How much of a log is shown of a process that has failed.
-const LAST_WORDS_BYTES: u64 = 2_000;
+/// How much of a failed process's log is shown.
+const LOG_TAIL_BYTES: u64 = 2_000;
 
-/// What a process is.
+/// The kind of a process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Role {
@@ -45,7 +44,7 @@ impl Role {
     }
 }
 
-/// What is to be started.
+/// The description of a process to start.
 #[derive(Debug)]
 pub(crate) struct Daemon {
     pub(crate) role: Role,
@@ -54,60 +53,63 @@ pub(crate) struct Daemon {
     pub(crate) log: PathBuf,
 }
 
-/// What was started.
+/// A started process.
 #[derive(Debug)]
-pub(crate) struct Member {
-    part: Daemon,
+pub(crate) struct RunningDaemon {
+    daemon: Daemon,
     executable: PathBuf,
     words: Vec<OsString>,
     child: Child,
-    /// Where the log of this run begins.
+    /// The offset in the log file at which this run begins.
     log_from: u64,
 }
 
-/// All that was started and has not been seen to end.
+/// The started processes that are not known to have exited.
 #[derive(Debug)]
-pub(crate) struct Family {
-    own: Own,
-    members: Vec<Member>,
+pub(crate) struct Supervisor {
+    invocation: Invocation,
+    processes: Vec<RunningDaemon>,
     children: tokio::signal::unix::Signal,
 }
 
-impl Family {
+impl Supervisor {
     /// Must be called inside a tokio runtime.
-    pub(crate) fn new(own: Own) -> anyhow::Result<Self> {
+    pub(crate) fn new(invocation: Invocation) -> anyhow::Result<Self> {
         let children = signal(SignalKind::child()).context("the ends of children are not told")?;
-        Ok(Self { own, members: Vec::new(), children })
+        Ok(Self { invocation, processes: Vec::new(), children })
     }
 
-    pub(crate) fn members(&self) -> &[Member] {
-        &self.members
+    pub(crate) fn processes(&self) -> &[RunningDaemon] {
+        &self.processes
     }
 
-    pub(crate) fn start(&mut self, part: Daemon) -> anyhow::Result<()> {
-        let (executable, words) = self.own.command(&part.arguments)?;
-        let unusable = || format!("{} cannot be written", part.log.display());
-        let mut log =
-            OpenOptions::new().create(true).append(true).open(&part.log).with_context(unusable)?;
+    pub(crate) fn start(&mut self, daemon: Daemon) -> anyhow::Result<()> {
+        let (executable, words) = self.invocation.command(&daemon.arguments)?;
+        let unusable = || format!("{} cannot be written", daemon.log.display());
+        let mut log = OpenOptions::new()
+            .create(true)
+            .append(true)
+            .open(&daemon.log)
+            .with_context(unusable)?;
         writeln!(log, "$ {}", shell_line(&executable, &words)).with_context(unusable)?;
         let log_from = log.seek(SeekFrom::End(0)).with_context(unusable)?;
         let child = Command::new(&executable)
             .args(&words)
             .args(["--tether", &std::process::id().to_string()])
-            // What systemd is told is this process's affair.
+            // Only this process reports to systemd.
             .env_remove("NOTIFY_SOCKET")
             .stdin(Stdio::piped())
             .stdout(log.try_clone().with_context(unusable)?)
             .stderr(log)
             .process_group(0)
             .spawn()
-            .with_context(|| format!("{} cannot be started", part.name))?;
-        self.members.push(Member { part, executable, words, child, log_from });
+            .with_context(|| format!("{} cannot be started", daemon.name))?;
+        self.processes.push(RunningDaemon { daemon, executable, words, child, log_from });
         Ok(())
     }
 
-    /// Waits until one of them ends.
-    pub(crate) async fn next_end(&mut self) -> Ended {
+    /// Waits until one of the processes exits.
+    pub(crate) async fn next_end(&mut self) -> Exited {
         loop {
             if let Some(ended) = self.ended() {
                 return ended;
@@ -116,15 +118,15 @@ impl Family {
         }
     }
 
-    fn ended(&mut self) -> Option<Ended> {
+    fn ended(&mut self) -> Option<Exited> {
         let (place, status) =
-            self.members.iter_mut().enumerate().find_map(|(place, member)| {
-                Some((place, member.child.try_wait().ok().flatten()?))
+            self.processes.iter_mut().enumerate().find_map(|(place, process)| {
+                Some((place, process.child.try_wait().ok().flatten()?))
             })?;
-        Some(Ended { member: self.members.swap_remove(place), status })
+        Some(Exited { process: self.processes.swap_remove(place), status })
     }
 
-    /// Ends all, workers first, and returns when none is left.
+    /// Stops all processes, workers first, and waits for them.
     pub(crate) async fn end(&mut self) {
         for role in [Role::Worker, Role::Coordinator] {
             self.signal(role, Signal::TERM);
@@ -136,76 +138,75 @@ impl Family {
     }
 
     async fn until_none(&mut self, role: Role) {
-        while self.members.iter().any(|member| member.part.role == role) {
+        while self.processes.iter().any(|process| process.daemon.role == role) {
             self.next_end().await;
         }
     }
 
     fn signal(&self, role: Role, signal: Signal) {
-        for member in self.members.iter().filter(|member| member.part.role == role) {
-            // One that has just ended is not there to be told; it has not been waited for, so its
-            // number is nobody else's.
-            let _ = kill_process(Pid::from_child(&member.child), signal);
+        for process in self.processes.iter().filter(|process| process.daemon.role == role) {
+            // This fails if the process has just exited. It is not reaped yet, so its pid cannot have been reused.
+            let _ = kill_process(Pid::from_child(&process.child), signal);
         }
     }
 
-    pub(crate) fn view(&self) -> FamilyView<'_> {
-        let members = self.members.iter().map(|member| MemberView {
-            role: member.part.role,
-            name: &member.part.name,
-            pid: member.child.id(),
-            command: member.command(),
-            log: &member.part.log,
+    pub(crate) fn view(&self) -> ProcessesView<'_> {
+        let processes = self.processes.iter().map(|process| ProcessView {
+            role: process.daemon.role,
+            name: &process.daemon.name,
+            pid: process.child.id(),
+            command: process.command(),
+            log: &process.daemon.log,
         });
-        FamilyView { pid: std::process::id(), processes: members.collect() }
+        ProcessesView { pid: std::process::id(), processes: processes.collect() }
     }
 }
 
 /// `DIR/processes.json`.
 #[derive(Debug, Serialize)]
-pub(crate) struct FamilyView<'a> {
-    /// Of `allhands dev` itself.
+pub(crate) struct ProcessesView<'a> {
+    /// The pid of `allhands dev` itself.
     pid: u32,
-    processes: Vec<MemberView<'a>>,
+    processes: Vec<ProcessView<'a>>,
 }
 
 #[derive(Debug, Serialize)]
-struct MemberView<'a> {
+struct ProcessView<'a> {
     role: Role,
     name: &'a str,
     pid: u32,
-    /// Starts it again, on its own.
+    /// The command that restarts it on its own.
     command: Vec<String>,
     log: &'a PathBuf,
 }
 
-impl Member {
+impl RunningDaemon {
     fn command(&self) -> Vec<String> {
         let words = self.words.iter().map(|word| word.to_string_lossy().into());
         std::iter::once(self.executable.to_string_lossy().into()).chain(words).collect()
     }
 }
 
-impl fmt::Display for Member {
+impl fmt::Display for RunningDaemon {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}  pid {}  {}", self.part.name, self.child.id(), self.part.log.display())
+        write!(f, "{}  pid {}  {}", self.daemon.name, self.child.id(), self.daemon.log.display())
     }
 }
 
-/// A process that has ended, and that nobody asked to.
+/// A process that has exited.
 #[derive(Debug)]
-pub(crate) struct Ended {
-    member: Member,
+pub(crate) struct Exited {
+    process: RunningDaemon,
     status: ExitStatus,
 }
 
-impl Ended {
-    /// The end of what it said.
-    pub(crate) fn last_words(&self) -> String {
+impl Exited {
+    /// The end of this run's log.
+    pub(crate) fn log_tail(&self) -> String {
         let read = || {
-            let mut log = std::fs::File::open(&self.member.part.log)?;
+            let mut log = std::fs::File::open(&self.process.daemon.log)?;
             let end = log.seek(SeekFrom::End(0))?;
-            let from = self.member.log_from.max(end.saturating_sub(LAST_WORDS_BYTES));
+            let from = self.process.log_from.max(end.saturating_sub(LOG_TAIL_BYTES));
             log.seek(SeekFrom::Start(from))?;
             let mut bytes = Vec::new();
             log.read_to_end(&mut bytes)?;
@@ -215,16 +216,16 @@ impl Ended {
     }
 }
 
-impl fmt::Display for Ended {
+impl fmt::Display for Exited {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (part, pid) = (&self.member.part, self.member.child.id());
+        let (daemon, pid) = (&self.process.daemon, self.process.child.id());
         write!(
             f,
             "{} (pid {pid}) has ended: {}; its log is {}; to start it again: {}",
-            part.name,
+            daemon.name,
             self.status,
-            part.log.display(),
-            shell_line(&self.member.executable, &self.member.words)
+            daemon.log.display(),
+            shell_line(&self.process.executable, &self.process.words)
         )
     }
 }
