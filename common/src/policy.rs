@@ -164,7 +164,7 @@ impl Backoff {
         let [a, b, c, d, e, f, g, h, ..] = task.batch.0;
         let number = u64::from_le_bytes([a, b, c, d, e, f, g, h]) ^ u64::from(task.index);
         let share = number.wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 56;
-        wait + wait / 4 * share / 256
+        wait.saturating_add((wait / 4).saturating_mul(share) / 256)
     }
 }
 
@@ -237,6 +237,8 @@ mod tests {
             let different: alloc::collections::BTreeSet<u64> = waits.collect();
             assert!(different.len() > 50, "{different:?}");
             assert!(different.iter().all(|wait| (1000..1250).contains(wait)));
+            let never = Backoff { first_ms: u64::MAX, max_ms: u64::MAX };
+            assert_eq!(never.spread(1, tasks(1)), u64::MAX);
         }
     }
 }

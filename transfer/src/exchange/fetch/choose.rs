@@ -59,7 +59,8 @@ impl Fetcher {
         out: &mut Vec<Action>,
     ) {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
-        if blob.in_flight > 0 || blob.manifest.not_before > now {
+        let is_full = self.requests.len() >= config.total_chunks_max as usize;
+        if is_full || blob.in_flight > 0 || blob.manifest.not_before > now {
             return;
         }
         let tried = &blob.manifest.tried;

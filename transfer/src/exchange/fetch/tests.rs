@@ -137,3 +137,16 @@ fn who_wants_little_does_not_wait_for_who_wants_much() {
     node.come();
     assert!(node.last().1 < 998, "and then the rest");
 }
+
+#[test]
+fn requests_for_manifests_keep_to_the_limit_of_all_requests() {
+    let mut wants = Wants(Exchange::new(Config::default()));
+    let mut asked = Vec::new();
+    for n in 0..100u8 {
+        let (blob, holders) = (BlobId([n; 32]), vec![(Peer(n.into()), true)]);
+        let deadline = Instant(u64::MAX);
+        let wanted = Wanted { blob, bytes: None, holders, known: None, deadline, repair: false };
+        asked.extend(wants.hears(0, Event::Want { want: Want(n.into()), wanted }));
+    }
+    assert_eq!(asked.len(), Config::default().total_chunks_max as usize);
+}
