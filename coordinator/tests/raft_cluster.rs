@@ -106,6 +106,25 @@ async fn a_restart_from_a_snapshot_brings_back_state_and_segments() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restart_brings_back_no_segment_that_was_discarded() {
+    let mut cluster = Cluster::start_with(1, SHORT_LOG).await;
+    let (kept, gone) = (cluster.write("+kept").await, cluster.write("+gone").await);
+    let discarded = cluster.write(format!("-{gone}")).await;
+    for _ in 0..70 {
+        cluster.write("filler").await;
+    }
+    cluster.outgrow(discarded).await;
+    let late = cluster.write("+late").await;
+
+    cluster.stop_node(1).await;
+    cluster.start_node(1).await;
+    let after = cluster.write("after").await;
+    cluster.applied(1, after).await;
+    let read = |index| cluster.running[&1].segments.read(SegmentId(index)).ok();
+    assert_eq!([kept, gone, late].map(read), [Some("kept".into()), None, Some("late".into())]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_was_away_gets_a_snapshot_with_the_segments_it_misses() {
     let mut cluster = Cluster::start_with(3, SHORT_LOG).await;
     let early = cluster.write("+early").await;

@@ -10,7 +10,7 @@
 //!
 //! Synced segments survive a crash. An unsynced segment may be torn. It is then cut off, skipped, or detected on reading, and
 //! the replayed log appends it again ([`Segments::append`] checks an existing copy). Discards are not recorded: discarded
-//! segments reappear, until [`Segments::retain`] removes them.
+//! segments reappear at start, until [`Segments::retain`] removes those that the snapshot does not name.
 
 mod cache;
 mod disk;

@@ -178,19 +178,16 @@ impl RaftStateMachine<TypeConfig> for Machine {
         meta: &SnapshotMeta,
         snapshot: SnapshotHandle,
     ) -> io::Result<()> {
-        let ours = self.snapshots.owns(&snapshot);
+        let is_sent = !self.snapshots.owns(&snapshot);
         let (segments, snapshots) = (self.segments.clone(), self.snapshots.clone());
         let stored = meta.clone();
         let image = blocking(move || import(&segments, &snapshots, &stored, &snapshot)).await?;
         let live: BTreeSet<_> = image.segments.iter().copied().collect();
         let leader = meta.last_log_id.map(|id| leader_of(id.leader_id));
-        let is_sent = !ours;
         self.ask(|done| CoreRequest::Install { image, leader, is_sent, done }).await?;
-        if !ours {
-            // Not at start: the log after the snapshot still needs the segments that it has appended.
-            let segments = self.segments.clone();
-            blocking(move || segments.retain(&live).map_err(io::Error::other)).await?;
-        }
+        // Also at start, when discarded segments reappear. Replaying the log appends those after the snapshot again.
+        let segments = self.segments.clone();
+        blocking(move || segments.retain(&live).map_err(io::Error::other)).await?;
         self.applied = meta.last_log_id;
         self.set_membership(meta.last_membership.clone());
         Ok(())
