@@ -216,6 +216,9 @@ pub(crate) struct Coordinator {
     /// Disk space for finished jobs; the oldest are removed first
     #[arg(long, value_name = "BYTES", default_value = "1GiB", value_parser = resource::some_bytes)]
     pub(crate) history_bytes: u64,
+    /// Programs that may be connected at once; further ones are told so, and try again
+    #[arg(long, value_name = "COUNT", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) programs_max: u32,
     /// Serve the dashboard, /healthz and /metrics (Prometheus) here; a port alone means loopback. On any other address the
     /// dashboard needs TLS and a login
     #[arg(long, value_name = "[ADDRESS:]PORT", value_parser = http)]

@@ -73,6 +73,7 @@ fn config(command: &Coordinator) -> anyhow::Result<Config> {
         cache_bytes: command.cache_bytes,
         cache_namespace_bytes: command.cache_namespace_bytes,
         history: Retention { time: command.history, bytes: command.history_bytes },
+        programs_max: command.programs_max,
         durability: command.durability.into(),
     })
 }

@@ -36,6 +36,8 @@ pub struct Config {
     pub cache_namespace_bytes: Option<u64>,
     /// How much of past jobs is kept.
     pub history: Retention,
+    /// Programs that may be connected at once. Each costs a connection and its buffers.
+    pub programs_max: u32,
     /// When a write is acknowledged.
     pub durability: Durability,
 }

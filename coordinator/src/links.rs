@@ -8,13 +8,14 @@ use allhands_common::net::access::Purpose;
 use allhands_common::net::complaint::Complaint;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::{AcceptError, Arrived, Endpoint};
-use allhands_common::net::handshake::{Applicant, accept_link};
+use allhands_common::net::handshake::{AdmitError, Applicant, Refusal, accept_link};
 use allhands_common::net::issuing::Issuing;
 use allhands_common::net::join::{JoinRefusal, JoinReply, JoinRequest, Joiner};
 use allhands_common::net::link::Link;
 use allhands_common::net::renewal;
 use allhands_common::wire::admin::{Answer, Question};
 use allhands_server::Entrance;
+use tokio::sync::Semaphore;
 
 use crate::config::BUILD;
 use crate::members::MembershipChanger;
@@ -30,6 +31,9 @@ pub(crate) struct Acceptor {
     /// Renews the certificates of workers, if this coordinator can.
     issuing: Option<Arc<Issuing>>,
     refusals: Arc<Mutex<Refusals>>,
+    /// A permit for each program that may be connected.
+    programs: Arc<Semaphore>,
+    programs_max: u32,
 }
 
 /// Rate limit for logging refusals: a refused peer retries many times a second.
@@ -46,8 +50,11 @@ impl Acceptor {
         peer_service: PeerService,
         changer: MembershipChanger,
         issuing: Option<Arc<Issuing>>,
+        programs_max: u32,
     ) -> Self {
-        Self { entrance, peer_service, changer, issuing, refusals: Arc::default() }
+        let (refusals, programs) =
+            (Arc::default(), Arc::new(Semaphore::new(programs_max as usize)));
+        Self { entrance, peer_service, changer, issuing, refusals, programs, programs_max }
     }
 
     /// Logs why a peer was refused. The same cause is logged only once in a while.
@@ -133,16 +140,20 @@ impl Acceptor {
         }
     }
 
+    async fn serve_program(self, applicant: Applicant, owner: String) -> Result<(), AdmitError> {
+        let Ok(_permit) = self.programs.try_acquire() else {
+            let refusal = Refusal::TooManyPrograms { limit: self.programs_max };
+            self.log_refusal(&applicant.refuse(refusal).await);
+            return Ok(());
+        };
+        self.entrance.clone().client(owner, applicant.welcome(BUILD).await?).await;
+        Ok(())
+    }
+
     async fn serve_link(self, applicant: Applicant) {
         let peer = applicant.connection().peer().clone();
         let served = match applicant.hello().purpose {
-            Purpose::Client => match applicant.welcome(BUILD).await {
-                Ok(link) => {
-                    self.entrance.client(peer.name, link).await;
-                    Ok(())
-                }
-                Err(error) => Err(error),
-            },
+            Purpose::Client => self.serve_program(applicant, peer.name).await,
             Purpose::Worker => match applicant.welcome(BUILD).await {
                 Ok(link) => {
                     self.entrance.worker(&peer.name, link).await;
@@ -172,10 +183,7 @@ impl Acceptor {
                 }
                 Err(error) => Err(error),
             },
-            Purpose::Chunks => {
-                let refusal = allhands_common::net::handshake::Refusal::Busy;
-                Err(applicant.refuse(refusal).await)
-            }
+            Purpose::Chunks => Err(applicant.refuse(Refusal::Busy).await),
         };
         if let Err(error) = served {
             tracing::info!(error = chain(&error), "a link was not opened");

@@ -196,7 +196,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     };
     let raising = protocol::follow(node.clone(), Arc::clone(&peers), entrance.clone());
     let raising = tokio::spawn(raising);
-    let acceptor = Acceptor::new(entrance, peer_service, changer, issuing);
+    let acceptor = Acceptor::new(entrance, peer_service, changer, issuing, config.programs_max);
     let accepting = tokio::spawn(acceptor.serve(endpoint.clone()));
     let (others, members) = (Arc::clone(&peers), node.members());
     let following = tokio::spawn(async move { others.follow(members).await });

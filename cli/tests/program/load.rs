@@ -1,10 +1,10 @@
-//! More results than there is memory, which nobody reads.
+//! More results than there is memory, and more programs than a coordinator serves.
 
 use allhands::prelude::*;
 use rustix::process::{Resource, Rlimit, prlimit};
 
 use crate::batch::connect;
-use crate::support::Dev;
+use crate::support::{Dev, kill_9};
 
 /// Of a coordinator and of a worker, which has 55 MB at its start.
 const MEMORY_BYTES: u64 = 160 << 20;
@@ -43,4 +43,22 @@ pub(crate) fn results_longer_than_memory_wait_for_who_reads_them() {
         }
         assert_eq!(count, RESULTS);
     }
+}
+
+pub(crate) fn a_program_beyond_the_limit_is_told_so_and_comes_in_later() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
+    kill_9(dev.pid("coordinator-1"));
+    let _coordinator = dev.start_again_as("coordinator-1", |mut command| {
+        command.args(["--programs-max", "1"]);
+        command
+    });
+    let first = connect(&dev);
+    let address = std::fs::read_to_string(dev.dir().join("cluster")).unwrap();
+    let refused = Cluster::connect(address.trim(), dev.dir().join("client")).unwrap_err();
+    assert!(
+        refused.retry_can_help() && format!("{refused:?}").contains("--programs-max"),
+        "{refused:?}"
+    );
+    drop(first);
+    assert_eq!(Parallel::new().on(&connect(&dev)).map([-1], i64::abs).unwrap(), [1]);
 }

@@ -70,6 +70,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         full::a_worker_whose_disk_is_full_says_so,
         user::tasks_run_as_the_user_of_the_worker,
         load::results_longer_than_memory_wait_for_who_reads_them,
+        load::a_program_beyond_the_limit_is_told_so_and_comes_in_later,
         limits::tasks_find_the_directory_of_the_program,
         surroundings::tasks_find_what_their_program_has,
         limits::tasks_have_the_limit_that_their_worker_was_started_with,

@@ -70,12 +70,17 @@ pub enum Refusal {
     Role { opener: Role, purpose: Purpose, acceptor: Role },
     #[error("too many links are open; try again in a moment")]
     Busy,
+    #[error(
+        "this coordinator serves {limit} programs, which is its limit; wait until some have ended, or start the coordinators \
+         with a larger --programs-max"
+    )]
+    TooManyPrograms { limit: u32 },
 }
 
 impl Refusal {
     /// Whether opening the same link again can succeed without intervention.
     pub const fn retry_can_help(&self) -> bool {
-        matches!(self, Self::Busy)
+        matches!(self, Self::Busy | Self::TooManyPrograms { .. })
     }
 }
 

@@ -121,6 +121,7 @@ impl TestCluster {
                 cache_bytes: 64 << 20,
                 cache_namespace_bytes: None,
                 history: allhands_coordinator::Retention::default(),
+                programs_max: 100,
                 durability: Durability::Process,
             };
             for part in ["raft", "segments", "programs", "cache"] {
