@@ -169,7 +169,7 @@ async fn announce_admission(config: &Config, coordinator: &Running) -> anyhow::R
             Admission::Waits { .. } => output::line(format_args!(
                 "coordinator {own} has an empty directory and is waiting for a leader among the others"
             ))?,
-            Admission::Knocks => output::line(format_args!(
+            Admission::NotAdded => output::line(format_args!(
                 "coordinator {own} is new to the cluster, and waits for `allhands member add {own}={}`",
                 place(config)
             ))?,

@@ -25,7 +25,7 @@ pub(crate) async fn report_coordinator(observer: Observer) {
             (Ok(()), Some(leader)) => format!("follows coordinator {leader}"),
             (Ok(()), None) => "waits for a leader".to_owned(),
         };
-        observer.is_turning().await.then_some((true, status))
+        observer.is_responsive().await.then_some((true, status))
     };
     report(look).await;
 }

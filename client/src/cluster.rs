@@ -158,10 +158,10 @@ impl Cluster {
     /// # Errors
     /// It is an embedded one, which has one session; or a session cannot be had.
     pub(crate) fn again(&self, name: Option<String>, purpose: Purpose) -> Result<Self> {
-        let Some(giving) = self.data().giving() else {
+        let Some(data_plane) = self.data().data_plane() else {
             return Err(Error::new(ErrorKind::EmbeddedJob));
         };
-        let (identity, places) = giving.place();
+        let (identity, places) = data_plane.place();
         let stay = Stay { name, purpose };
         Ok(Self::of(start(Source::Remote { identity, places, stay }, Absence::default())?))
     }

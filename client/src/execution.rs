@@ -1,6 +1,6 @@
 //! Executions: calls that were submitted one by one, as handles on what comes of them.
 //!
-//! * `slot` is where an outcome comes in, `once` and `signal` how others wait for it, `home` who brings it.
+//! * `promise` is where an outcome comes in, `once` and `signal` how others wait for it, `home` who brings it.
 //! * `handle` is how an execution travels, `named` notes which a call names, so that the cluster keeps them.
 //! * `convert` and `layers` make arguments of executions, `fill` is how an executor turns outcomes into them.
 //! * `outcome` reads what came, `future` and `done` tell whoever does not wait, `many` and `watch` are about several, `cancel` ends what
@@ -32,7 +32,7 @@ use std::time::{Duration, Instant};
 use allhands_common::execution::Awaited;
 use allhands_common::id::TaskId;
 use allhands_common::segment::{ERROR, FAILED};
-use allhands_session::slot::{self, Beginning, Settled, Slot, named};
+use allhands_session::promise::{self, Beginning, Promise, Settled, named};
 use serde::de::DeserializeOwned;
 
 use self::home::Ties;
@@ -91,40 +91,40 @@ pub use many::{AsCompleted, Buffered, Until, Waited, as_completed, select, wait,
 /// sent as a handle. It implements [`IntoFuture`](std::future::IntoFuture), but is not itself a
 /// future.
 pub struct Execution<R> {
-    slot: Arc<Slot>,
+    promise: Arc<Promise>,
     /// Keeps the cluster from ending.
     ties: Ties,
     result: PhantomData<fn() -> R>,
 }
 
 impl<R> Execution<R> {
-    pub(crate) fn new(slot: Arc<Slot>, ties: Ties) -> Self {
+    pub(crate) fn new(promise: Arc<Promise>, ties: Ties) -> Self {
         named::begin();
-        Self { slot, ties, result: PhantomData }
+        Self { promise, ties, result: PhantomData }
     }
 
     /// One that keeps nothing but its slot.
-    pub(crate) fn of_slot(slot: &Arc<Slot>) -> Self {
-        Self::new(Arc::clone(slot), Ties::none())
+    pub(crate) fn of_promise(promise: &Arc<Promise>) -> Self {
+        Self::new(Arc::clone(promise), Ties::none())
     }
 
-    /// One on what the execution in `slot` leads to, if it returns an execution.
-    pub(crate) fn leading_to(slot: &Arc<Slot>) -> Self {
-        Self::leading(slot, false)
+    /// One on what the execution in `promise` leads to, if it returns an execution.
+    pub(crate) fn leading_to(promise: &Arc<Promise>) -> Self {
+        Self::leading(promise, false)
     }
 
-    fn leading(slot: &Arc<Slot>, flattens: bool) -> Self {
-        if slot.of().follow {
-            return Self::of_slot(slot);
+    fn leading(promise: &Arc<Promise>, flattens: bool) -> Self {
+        if promise.of().follow {
+            return Self::of_promise(promise);
         }
-        let of = Awaited { follow: true, ..slot.of() };
-        Self::of_slot(&Slot::new(Beginning {
+        let of = Awaited { follow: true, ..promise.of() };
+        Self::of_promise(&Promise::new(Beginning {
             of,
-            cluster: slot.cluster(),
-            home: slot.home().clone(),
+            cluster: promise.cluster(),
+            home: promise.home().clone(),
             function: None,
             returns: None,
-            origin: Some(Arc::clone(slot)),
+            origin: Some(Arc::clone(promise)),
             flattens,
             counted: false,
             comes: false,
@@ -138,7 +138,7 @@ impl<R> Execution<R> {
     /// arrays, the original call is submitted instead. That call is recomputed if the cache has
     /// lost its result meanwhile.
     pub fn id(&self) -> TaskId {
-        self.slot.of().task
+        self.promise.of().task
     }
 
     /// Whether the execution has ended, successfully or not.
@@ -148,9 +148,9 @@ impl<R> Execution<R> {
     /// task may need it. On a thread that the task has started, this sees only outcomes that have
     /// already arrived.
     pub fn done(&self) -> bool {
-        home::glance(&self.slot);
-        self.slot.ask();
-        self.slot.settled().is_some()
+        home::glance(&self.promise);
+        self.promise.ask();
+        self.promise.settled().is_some()
     }
 
     /// Waits for the execution, and returns its error, or `None` on success.
@@ -161,8 +161,8 @@ impl<R> Execution<R> {
         match self.wait_read(None)? {
             Ok((FAILED, codec, value)) => {
                 let mut error = self.error_of(outcome::own_error(codec, value.bytes()));
-                if let Some(Settled::Outcome(slot::Outcome { error: Some(said), .. })) =
-                    self.slot.settled()
+                if let Some(Settled::Outcome(promise::Outcome { error: Some(said), .. })) =
+                    self.promise.settled()
                 {
                     error.describe(said.to_string());
                 }
@@ -186,8 +186,8 @@ impl<R> Execution<R> {
         R: 'static,
     {
         // It keeps the slot, but not the cluster, which ends when everybody else has let go of it.
-        let own = Self::of_slot(&self.slot);
-        home::when_done(&self.slot, Box::new(move || done::run(Box::new(move || f(own)))));
+        let own = Self::of_promise(&self.promise);
+        home::when_done(&self.promise, Box::new(move || done::run(Box::new(move || f(own)))));
     }
 
     /// Cancels the execution, without waiting. Returns `false` if it is already known to have
@@ -197,7 +197,7 @@ impl<R> Execution<R> {
     /// started. If the task has returned one of its own calls, that call is cancelled, unless other
     /// callers share it.
     pub fn cancel(&self) -> bool {
-        self.slot.settled().is_none() && self.slot.home().cancel(&self.slot)
+        self.promise.settled().is_none() && self.promise.home().cancel(&self.promise)
     }
 }
 
@@ -235,7 +235,7 @@ impl<R: DeserializeOwned> Execution<R> {
     /// The first poll starts to fetch a large result. In a task, this behaves like
     /// [`done`](Self::done).
     pub fn poll(&self) -> Option<Result<R, TaskError>> {
-        home::glance(&self.slot);
+        home::glance(&self.promise);
         self.poll_result(std::task::Waker::noop())
     }
 }
@@ -340,8 +340,8 @@ impl<T: DeserializeOwned, E: DeserializeOwned + fmt::Debug> Fallible for Result<
 impl<T> Execution<Execution<T>> {
     /// Returns a handle on the execution that this task returns, without waiting.
     pub fn flatten(self) -> Execution<T> {
-        let leads = Execution::<T>::leading_to(&self.slot);
-        Execution::new(leads.slot, self.ties)
+        let leads = Execution::<T>::leading_to(&self.promise);
+        Execution::new(leads.promise, self.ties)
     }
 }
 
@@ -351,25 +351,25 @@ impl<T, E> Execution<Result<Execution<T>, E>> {
     /// If the task returns an `Err`, that is the new handle's [`error`](Self::error), and its
     /// `result` fails.
     pub fn flatten(self) -> Execution<T> {
-        let leads = Execution::<T>::leading(&self.slot, true);
-        Execution::new(leads.slot, self.ties)
+        let leads = Execution::<T>::leading(&self.promise, true);
+        Execution::new(leads.promise, self.ties)
     }
 }
 
 impl<R> Clone for Execution<R> {
     fn clone(&self) -> Self {
-        Self { slot: Arc::clone(&self.slot), ties: self.ties.clone(), result: PhantomData }
+        Self { promise: Arc::clone(&self.promise), ties: self.ties.clone(), result: PhantomData }
     }
 }
 
 impl<R> fmt::Debug for Execution<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.slot.unsent_call() {
+        match self.promise.unsent_call() {
             None => write!(f, "Execution({}", self.id())?,
             // To name its task would submit it.
             Some(_) => f.write_str("Execution(cached")?,
         }
-        if let Some(function) = entry::of_slot(&self.slot) {
+        if let Some(function) = entry::of_promise(&self.promise) {
             write!(f, ", {}", function.label())?;
         }
         f.write_str(")")

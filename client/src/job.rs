@@ -13,9 +13,9 @@ use allhands_common::segment::{FORWARDED, SAME};
 use allhands_common::wire;
 use allhands_scheduler::client::{AttachedJob, Purpose};
 use allhands_session::notice::notice;
+use allhands_session::promise::{Beginning, Outcome, Promise, Returned, Settled};
 use allhands_session::session::detached::Unplaced;
 use allhands_session::session::thread::PATIENCE;
-use allhands_session::slot::{Beginning, Outcome, Returned, Settled, Slot};
 use serde::de::DeserializeOwned;
 
 use crate::cluster::Cluster;
@@ -225,7 +225,7 @@ impl Job {
     }
 
     fn handle<R>(&self, task: TaskId, follow: bool, settled: Option<Settled>) -> Execution<R> {
-        let slot = Slot::new(Beginning {
+        let promise = Promise::new(Beginning {
             of: Awaited { task, follow },
             cluster: self.cluster.data().cluster(),
             home: Arc::clone(self.cluster.session()) as _,
@@ -237,9 +237,9 @@ impl Job {
             comes: settled.is_some(),
         });
         if let Some(settled) = settled {
-            slot.settle(settled);
+            promise.settle(settled);
         }
-        Execution::new(slot, Ties::to(self.cluster.clone()))
+        Execution::new(promise, Ties::to(self.cluster.clone()))
     }
 }
 

@@ -50,7 +50,7 @@ pub enum Admission {
         of: usize,
     },
     /// Not admitted: it is new, and no operator has added it to the cluster yet.
-    Knocks,
+    NotAdded,
     /// It copies the log, and does not vote.
     Copies,
     /// It takes part fully.
@@ -60,7 +60,7 @@ pub enum Admission {
 impl Admission {
     pub(crate) const fn allows(self, call: &PeerCall) -> bool {
         match (self, call) {
-            (Self::Waits { .. } | Self::Knocks, _)
+            (Self::Waits { .. } | Self::NotAdded, _)
             | (
                 Self::Copies,
                 PeerCall::Vote(_) | PeerCall::PreVote(_) | PeerCall::TransferLeader(_),
@@ -169,7 +169,7 @@ impl AdmissionTask {
                     sleep(POLL_INTERVAL).await;
                 }
                 Step::AwaitOperator => {
-                    wait(Admission::Knocks);
+                    wait(Admission::NotAdded);
                     sleep(UNADDED_POLL_INTERVAL).await;
                 }
                 Step::Found => {

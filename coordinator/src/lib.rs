@@ -25,7 +25,7 @@ mod start;
 pub use admission::Admission;
 pub use allhands_history::Retention;
 pub use config::Config;
-pub use observer::{Observer, Part};
+pub use observer::{Observer, RaftStatus};
 pub use recovery::{RecoveryError, Survivor};
 pub use secrets::Secrets;
 pub use start::{Coordinator, RunError, run};

@@ -14,7 +14,7 @@ use allhands_common::net::join::{JoinRefusal, JoinReply, JoinRequest, Joiner};
 use allhands_common::net::link::Link;
 use allhands_common::net::renewal;
 use allhands_common::wire::admin::{Answer, Question};
-use allhands_server::Entrance;
+use allhands_server::ServerHandle;
 use tokio::sync::Semaphore;
 
 use crate::config::BUILD;
@@ -25,7 +25,7 @@ use crate::peers::{PeerFrame, PeerFrameBack};
 /// Accepts connections and serves their links.
 #[derive(Debug, Clone)]
 pub(crate) struct Acceptor {
-    entrance: Entrance,
+    entrance: ServerHandle,
     peer_service: PeerService,
     changer: MembershipChanger,
     /// Renews the certificates of workers, if this coordinator can.
@@ -46,7 +46,7 @@ struct Refusals {
 
 impl Acceptor {
     pub(crate) fn new(
-        entrance: Entrance,
+        entrance: ServerHandle,
         peer_service: PeerService,
         changer: MembershipChanger,
         issuing: Option<Arc<Issuing>>,

@@ -12,7 +12,7 @@ use allhands_common::net::identity::Identity;
 use allhands_common::net::place::Place;
 use allhands_common::trust;
 use allhands_common::wire::admin::{Answer, MemberChange, Question};
-use allhands_server::Entrance;
+use allhands_server::ServerHandle;
 use allhands_server::peers::name_of;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
@@ -140,7 +140,7 @@ fn next(
 pub(crate) struct MembershipChanger {
     pub(crate) node: Node,
     pub(crate) peers: Arc<QuicPeers>,
-    pub(crate) entrance: Entrance,
+    pub(crate) entrance: ServerHandle,
     pub(crate) identity: Identity,
     /// Held during a step.
     pub(crate) step_lock: Arc<Mutex<()>>,

@@ -7,7 +7,7 @@ use allhands_common::id::{CoordinatorId, JobId, TaskId};
 use allhands_common::wire::admin::{Answer, JOBS_SHOWN_MAX, OwnView, Question};
 use allhands_common::wire::members::Members;
 use allhands_history::History;
-use allhands_server::Entrance;
+use allhands_server::ServerHandle;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
@@ -25,7 +25,7 @@ const TICKET_LIFE: Duration = Duration::from_mins(5);
 #[derive(Debug, Clone)]
 pub struct Observer {
     pub(crate) node: Node,
-    pub(crate) entrance: Entrance,
+    pub(crate) entrance: ServerHandle,
     pub(crate) admission: watch::Receiver<Admission>,
     pub(crate) peers: Arc<QuicPeers>,
     pub(crate) history: History,
@@ -36,7 +36,7 @@ pub struct Observer {
 
 /// A coordinator's raft status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Part {
+pub struct RaftStatus {
     /// The term of the leader that it knows, 0 without one.
     pub term: u64,
     /// The leader, as far as it knows.
@@ -51,9 +51,9 @@ pub struct Part {
 
 impl Observer {
     /// This coordinator's raft status.
-    pub fn part(&self) -> Part {
+    pub fn part(&self) -> RaftStatus {
         let (leadership, progress) = (*self.node.leader().borrow(), self.node.progress());
-        Part {
+        RaftStatus {
             term: leadership.leader.map_or(0, |leader| leader.term),
             leader: leadership.leader.map(|leader| leader.id),
             leads: leadership.am_leader,
@@ -82,7 +82,7 @@ impl Observer {
     }
 
     /// Waits for the core loop to answer a question. Returns `false` if it has ended.
-    pub async fn is_turning(&self) -> bool {
+    pub async fn is_responsive(&self) -> bool {
         self.ask(Question::Job(JobId(0))).await.is_some()
     }
 

@@ -8,7 +8,7 @@ use allhands_common::id::CoordinatorId;
 use allhands_common::net::link::Link;
 use allhands_common::wire::admin::Question;
 use allhands_server::peers::{name_of, named};
-use allhands_server::{Entrance, piece_of_program};
+use allhands_server::{ServerHandle, piece_of_program};
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -26,7 +26,7 @@ pub(crate) struct PeerService {
     /// The directory of its programs.
     pub(crate) programs: Arc<Path>,
     /// The core loop, which has the cached results.
-    pub(crate) entrance: Entrance,
+    pub(crate) entrance: ServerHandle,
     pub(crate) observer: Observer,
     /// Whether it takes part in the log.
     pub(crate) admission: watch::Receiver<Admission>,

@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_common::frame::newest;
-use allhands_server::Entrance;
+use allhands_server::ServerHandle;
 use tokio::time::sleep;
 
 use crate::peers::QuicPeers;
@@ -14,7 +14,7 @@ use crate::raft::node::Node;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Raises the protocol whenever this coordinator leads.
-pub(crate) async fn follow(node: Node, peers: Arc<QuicPeers>, entrance: Entrance) {
+pub(crate) async fn follow(node: Node, peers: Arc<QuicPeers>, entrance: ServerHandle) {
     loop {
         sleep(POLL_INTERVAL).await;
         if !node.leader().borrow().am_leader {

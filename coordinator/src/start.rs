@@ -17,7 +17,7 @@ use allhands_history::History;
 use allhands_server::log::{CORE_REQUESTS_MAX, Leadership};
 use allhands_server::peers::{Others, Peers, name_of};
 use allhands_server::segments::{CACHE_BYTES, Segments};
-use allhands_server::{Parts, cache};
+use allhands_server::{ClusteredConfig, cache};
 use rustix::io::Errno;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
@@ -147,7 +147,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     let ids = nodes.iter().copied().map(CoordinatorId).collect();
     let history = History::open(config.dir.join("history"), config.id, config.history)
         .map_err(RunError::History)?;
-    let parts = Parts {
+    let parts = ClusteredConfig {
         id: config.id,
         segments: segments.clone(),
         programs: programs_dir.clone(),

@@ -12,10 +12,10 @@ use std::time::{Duration, Instant};
 
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, ClusterId, TaskId};
-use allhands_session::slot::signal::Signal;
-use allhands_session::slot::{Beginning, Function, Slot};
+use allhands_session::promise::signal::Signal;
+use allhands_session::promise::{Beginning, Function, Promise};
 
-use crate::tasks::{self, Called, NotHere};
+use crate::tasks::{self, Called, TaskCallError};
 pub use outcomes::{glance, home, park, when_done};
 
 /// How long a polling task yields its slot, and how long a task with too many open calls waits for one group of them.
@@ -28,30 +28,30 @@ const TURN: Duration = Duration::from_millis(50);
 pub fn submit(
     called: Called,
     function: &'static dyn Function,
-) -> Result<(Arc<Slot>, u32), NotHere> {
+) -> Result<(Arc<Promise>, u32), TaskCallError> {
     wait_for_calls()?;
     let (batch, call) = tasks::submit(called)?;
-    let slot = slot_of(batch, Some(function));
-    prefetch::record(&slot);
-    Ok((slot, call))
+    let promise = promise_of(batch, Some(function));
+    prefetch::record(&promise);
+    Ok((promise, call))
 }
 
 /// Blocks this thread's task while too many of its calls are unfinished. Some may never finish, so each group is waited for
 /// only briefly, and no call is reported as a dependency of the task.
-fn wait_for_calls() -> Result<(), NotHere> {
+fn wait_for_calls() -> Result<(), TaskCallError> {
     loop {
-        let slots = tasks::crowding().into_iter().map(|batch| slot_of(batch, None));
-        let slots: Vec<Arc<Slot>> = slots.collect();
-        if slots.is_empty() {
+        let promises = tasks::crowding().into_iter().map(|batch| promise_of(batch, None));
+        let promises: Vec<Arc<Promise>> = promises.collect();
+        if promises.is_empty() {
             return Ok(());
         }
-        slots.iter().for_each(Slot::ask);
-        tasks::watch_all(slots.iter().map(|slot| slot.of()).collect())?;
+        promises.iter().for_each(Promise::ask);
+        tasks::watch_all(promises.iter().map(|promise| promise.of()).collect())?;
         let deadline = Some(Instant::now() + TURN);
         Signal::with_own(|signal, waker| {
-            let is_open = |slot: &Arc<Slot>| slot.poll(waker).is_none();
+            let is_open = |promise: &Arc<Promise>| promise.poll(waker).is_none();
             // Calls usually run in order: when the last has ended, so have the others.
-            while slots.iter().rev().any(is_open) {
+            while promises.iter().rev().any(is_open) {
                 let wakes = Arc::clone(signal);
                 let wake = Box::new(move || wakes.give());
                 if !tasks::block(Vec::new(), wake, || signal.wait(deadline))? {
@@ -60,18 +60,18 @@ fn wait_for_calls() -> Result<(), NotHere> {
             }
             Ok(())
         })?;
-        tasks::unwatch(slots.iter().map(|slot| slot.of()));
-        let open: Vec<_> = slots.iter().filter(|slot| slot.settled().is_none()).collect();
-        tasks::still_open(open.iter().map(|slot| slot.of().task.batch));
-        if open.len() < slots.len() {
+        tasks::unwatch(promises.iter().map(|promise| promise.of()));
+        let open: Vec<_> = promises.iter().filter(|promise| promise.settled().is_none()).collect();
+        tasks::still_open(open.iter().map(|promise| promise.of().task.batch));
+        if open.len() < promises.len() {
             return Ok(());
         }
     }
 }
 
 /// Creates the slot for the outcome of a single call.
-fn slot_of(batch: BatchId, function: Option<&'static dyn Function>) -> Arc<Slot> {
-    Slot::new(Beginning {
+fn promise_of(batch: BatchId, function: Option<&'static dyn Function>) -> Arc<Promise> {
+    Promise::new(Beginning {
         of: Awaited { task: TaskId { batch, index: 0 }, follow: false },
         cluster: ClusterId::default(),
         home: home(),

@@ -11,8 +11,8 @@ use allhands_executor::calls::children::Children;
 use allhands_executor::enter_if_executor;
 use allhands_executor::program::{Begin, CallFn, CallStatus, Callable, Codec, Program};
 use allhands_session::session::caller::Caller;
-use allhands_session::session::exchange::Exchange;
 use allhands_session::session::inbox::{Inbox, Rules, Wanted};
+use allhands_session::session::outbox::Outbox;
 use allhands_session::session::thread::{Absence, EmbeddedConfig, Source, random_id, start};
 use bytes::Bytes;
 
@@ -87,16 +87,16 @@ fn call(
         policy: Policy::default(),
         env: Vec::new(),
     };
-    let exchange = Arc::new(Exchange::new(spec, Bytes::new(), Arc::clone(inbox), 0));
+    let outbox = Arc::new(Outbox::new(spec, Bytes::new(), Arc::clone(inbox), 0));
     inbox.mail().parts = 1;
     for argument in arguments {
         let strings = std::iter::once(*argument);
         let size = (argument.len(), 0);
-        let note = exchange.push(CODEC.byte(), argument_tag(0, 0), size, (strings, &[]), false);
-        caller.tell(note, &exchange);
+        let note = outbox.push(CODEC.byte(), argument_tag(0, 0), size, (strings, &[]), false);
+        caller.tell(note, &outbox);
     }
     inbox.mail().sealed = true;
-    caller.tell(exchange.seal(), &exchange);
+    caller.tell(outbox.seal(), &outbox);
     while !inbox.mail().is_over() {
         drop(Arc::clone(&caller).wait(inbox, Wanted::End, None));
     }

@@ -25,12 +25,12 @@ use crate::shell::links::LinkId;
 
 /// A handle that passes links and questions to the loop.
 #[derive(Debug, Clone)]
-pub struct Entrance {
+pub struct ServerHandle {
     link_events: mpsc::Sender<LinkEvent>,
     next_link: Arc<AtomicU64>,
 }
 
-impl Entrance {
+impl ServerHandle {
     pub(crate) fn new(link_events: mpsc::Sender<LinkEvent>) -> Self {
         Self { link_events, next_link: Arc::default() }
     }

@@ -24,8 +24,8 @@ mod shell;
 mod start;
 
 pub use durability::Durability;
-pub use entrance::Entrance;
+pub use entrance::ServerHandle;
 pub use shell::history::Recorder;
 pub use shell::programs::serve as piece_of_program;
 pub use shell::trust::revocation;
-pub use start::{Parts, StartError, clustered, embedded};
+pub use start::{ClusteredConfig, StartError, clustered, embedded};

@@ -19,7 +19,7 @@ pub trait Peers: Debug + Send + Sync {
     /// Fetches a piece of a program.
     fn program(&self, of: CoordinatorId, program: ProgramId, piece: Piece) -> Asked<'_, Bytes>;
 
-    /// Fetches cached results after a key, from the other's [`Entrance::results`](crate::Entrance::results).
+    /// Fetches cached results after a key, from the other's [`ServerHandle::results`](crate::ServerHandle::results).
     fn results(&self, of: CoordinatorId, from: Bound<CacheKey>) -> Asked<'_, (LogIndex, Bytes)>;
 }
 

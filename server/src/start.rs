@@ -13,7 +13,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::cache::{self, Cache};
 use crate::durability::Durability;
-use crate::entrance::Entrance;
+use crate::entrance::ServerHandle;
 use crate::log::{CoreRequest, Leadership, ReplicatedLog};
 use crate::peers::Others;
 use crate::segments::{
@@ -49,7 +49,8 @@ pub enum StartError {
 pub fn embedded(
     scratch: &Path,
     cache: cache::Config,
-) -> Result<(Entrance, impl Future<Output = Result<(), StartError>> + Send + use<>), StartError> {
+) -> Result<(ServerHandle, impl Future<Output = Result<(), StartError>> + Send + use<>), StartError>
+{
     let unusable = |source| StartError::Programs { dir: scratch.to_owned(), source };
     // Long results may take all but this reserve, so that segments have a share of a small disk too.
     let room = reserved_bytes(scratch).map_err(unusable)?;
@@ -65,12 +66,12 @@ pub fn embedded(
         Shell::new(CoordinatorId(1), segments, programs, Cache::new(cache), Log::Direct);
     shell.lead_alone(room / 4);
     let channels = Channels { link_events: link_events_received, core, leadership, members };
-    Ok((Entrance::new(link_events), async { Ok(shell.run(channels).await?) }))
+    Ok((ServerHandle::new(link_events), async { Ok(shell.run(channels).await?) }))
 }
 
 /// The components and settings of a coordinator's loop.
 #[derive(Debug)]
-pub struct Parts {
+pub struct ClusteredConfig {
     pub id: CoordinatorId,
     /// The bytes that its log refers to.
     pub segments: Segments,
@@ -98,11 +99,11 @@ pub struct Parts {
 /// # Errors
 /// The folder of programs cannot be read.
 pub fn clustered(
-    parts: Parts,
+    parts: ClusteredConfig,
     core: mpsc::Receiver<CoreRequest>,
     up: oneshot::Receiver<Arc<dyn ReplicatedLog>>,
-) -> Result<(Entrance, impl Future<Output = ()> + Send + use<>), StartError> {
-    let Parts { id, segments, programs, others, identity, issuing, .. } = parts;
+) -> Result<(ServerHandle, impl Future<Output = ()> + Send + use<>), StartError> {
+    let ClusteredConfig { id, segments, programs, others, identity, issuing, .. } = parts;
     let opened = Programs::open(Some(programs.clone()), Some(others.clone()));
     let opened = opened.map_err(|source| StartError::Programs { dir: programs, source })?;
     let mut shell = Shell::new(id, segments, opened, Cache::new(parts.cache), Log::Direct);
@@ -111,5 +112,5 @@ pub fn clustered(
     shell.recording.recorder = Some(parts.recorder);
     shell.credentials = Some(Credentials { identity, issuing });
     let (link_events, link_events_received) = mpsc::channel(LINK_EVENTS_MAX);
-    Ok((Entrance::new(link_events), shell.run_in_cluster(core, link_events_received, up)))
+    Ok((ServerHandle::new(link_events), shell.run_in_cluster(core, link_events_received, up)))
 }

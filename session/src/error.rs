@@ -118,7 +118,7 @@ impl Error {
         Self::new(Kind::Own { what: "the UDP socket of the session", cause })
     }
 
-    pub fn giving(cause: String) -> Self {
+    pub fn data_plane(cause: String) -> Self {
         Self::new(Kind::Own { what: "what gives this program's data to workers", cause })
     }
 

@@ -2,7 +2,7 @@
 //! that tasks have left for it.
 //!
 //! * [`session`] is its stay at a cluster, and the thread that speaks for it.
-//! * [`slot`] is where the outcome of one task comes in; [`arrays`] are mapped bytes, and where handles find them again.
+//! * [`promise`] is where the outcome of one task comes in; [`arrays`] are mapped bytes, and where handles find them again.
 //! * [`data`](session::data) is what this process keeps for a cluster's tasks to map; `embedded` a cluster beside the session.
 //!
 //! Types of the user's program are not known here: functions are names, arguments and results are strings of bytes.
@@ -12,5 +12,5 @@ pub mod context;
 pub mod error;
 pub mod keeping;
 pub mod notice;
+pub mod promise;
 pub mod session;
-pub mod slot;

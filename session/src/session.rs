@@ -3,7 +3,7 @@
 //! [`core`] decides what is said; the loop here ([`run`]) owns links and clocks and does it. It can be
 //! spawned wherever `spawn_local` works: the embedded cluster shares its thread with it, because each wake of
 //! another thread costs as much as everything else that a short call does. A caller hands a batch over
-//! through its [`exchange`] and finds the outcomes in its [`inbox`]; what has changed is put into the
+//! through its [`outbox`] and finds the outcomes in its [`inbox`]; what has changed is put into the
 //! session's list, with one wake however many changes there are.
 //!
 //! Nothing here survives the process. What a client leaves behind ends with its lease.
@@ -11,13 +11,12 @@
 mod asking;
 pub mod caller;
 pub mod data;
+pub mod data_plane;
 mod deliveries;
 pub mod detached;
 #[cfg(feature = "embedded")]
 mod embedded;
-pub mod exchange;
 pub mod fetching;
-pub mod giving;
 pub mod holdings;
 pub mod home;
 pub mod inbox;
@@ -25,6 +24,7 @@ pub mod left;
 pub mod link;
 pub mod listeners;
 pub mod needs;
+pub mod outbox;
 pub mod outcomes;
 pub mod program;
 pub mod recipe;
@@ -53,11 +53,11 @@ pub use crate::error::NoLink;
 use allhands_scheduler::client::{End, Event, Purpose};
 use asking::Asking;
 use detached::DetachedJobs;
-use exchange::Exchange;
 pub use fetching::CannotLoad;
 use fetching::Word;
 use holdings::Received;
 use listeners::Listeners;
+use outbox::Outbox;
 pub use shell::{Beginning, run};
 use workers::Workers;
 
@@ -67,7 +67,7 @@ use crate::arrays::elsewhere::Keeper;
 use crate::arrays::whole::{Stored, Whole};
 #[cfg(feature = "embedded")]
 use crate::notice::notice;
-use crate::slot::Outcome;
+use crate::promise::Outcome;
 
 /// The callers' side of a session.
 #[derive(Debug, Default)]
@@ -105,7 +105,7 @@ type Remade = Result<(), String>;
 #[derive(Debug, Default)]
 struct State {
     /// Batches with changes that the loop has not seen.
-    notes: Vec<Arc<Exchange>>,
+    notes: Vec<Arc<Outbox>>,
     /// Blobs that are offered (or, `None`, not any more) and the loop has not seen, in order.
     offers: Vec<(BlobId, Option<Offer>)>,
     /// Who dials workers that want them.
@@ -164,14 +164,14 @@ impl Session {
     }
 
     /// Puts a batch into the list of what the loop looks at.
-    pub fn note(&self, exchange: &Arc<Exchange>) {
+    pub fn note(&self, outbox: &Arc<Outbox>) {
         let mut state = self.state();
         if let Some(end) = state.ended.clone() {
             drop(state);
-            exchange.inbox.end(exchange.part, end);
+            outbox.inbox.end(outbox.part, end);
             return;
         }
-        state.notes.push(Arc::clone(exchange));
+        state.notes.push(Arc::clone(outbox));
         drop(state);
         self.bell.notify_one();
     }

@@ -18,7 +18,7 @@ mod serve;
 pub use action::Action;
 pub use config::Config;
 pub use event::{Event, Refused};
-pub use fetch::{Known, Unfetched, Wanted};
+pub use fetch::{LocalChunks, Unfetched, Wanted};
 pub use machine::{Exchange, Violation};
 
 /// Another node, by the number that the shell assigned. A node keeps its number.

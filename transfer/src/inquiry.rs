@@ -60,7 +60,7 @@ pub enum Heard {
 
 /// Why the leader named no holder.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Unnamed {
+pub enum NoHolder {
     /// No leader answered for this long.
     Leaderless(Duration),
     /// The blob had no holder for this long.
@@ -111,7 +111,7 @@ impl Answers {
     ///
     /// # Errors
     /// The wait timed out, or the inquiry was dropped.
-    pub async fn next(&mut self) -> Result<Heard, Unnamed> {
+    pub async fn next(&mut self) -> Result<Heard, NoHolder> {
         loop {
             self.stale &= !self.latest.has_changed().unwrap_or(false);
             let LeaderAnswer { unanswered, holders } = self.latest.borrow_and_update().clone();
@@ -127,7 +127,7 @@ impl Answers {
             tokio::select! {
                 biased;
                 changed = self.latest.changed() => {
-                    changed.map_err(|_| Unnamed::Stopped)?;
+                    changed.map_err(|_| NoHolder::Stopped)?;
                     self.stale = false;
                 }
                 () = sleep_until(self.ask_at) => {
@@ -135,8 +135,8 @@ impl Answers {
                     return Ok(Heard::AskAgain);
                 }
                 () = sleep_until(self.since.1 + waited) => return Err(match unanswered {
-                    true => Unnamed::Leaderless(waited),
-                    false => Unnamed::NobodyHasIt(waited),
+                    true => NoHolder::Leaderless(waited),
+                    false => NoHolder::NobodyHasIt(waited),
                 }),
             }
         }
@@ -185,7 +185,7 @@ mod tests {
         );
         drop(inquiry);
         answers.anew();
-        assert_eq!(answers.next().await, Err(Unnamed::Stopped));
+        assert_eq!(answers.next().await, Err(NoHolder::Stopped));
     }
 
     #[tokio::test]

@@ -150,14 +150,15 @@ impl Transfer {
         store: Arc<dyn ChunkStore>,
         options: Options,
     ) -> (Self, mpsc::Receiver<Report>) {
-        Self::start_giving(endpoint, (Arc::clone(&store), store), options)
+        Self::start_serving_from(endpoint, Arc::clone(&store), store, options)
     }
 
     /// Like [`Self::start`], but serves other nodes from a second store. That store may offer more than is kept, for example by
     /// fetching on demand.
-    pub fn start_giving(
+    pub fn start_serving_from(
         endpoint: Endpoint,
-        (store, serve_from): (Arc<dyn ChunkStore>, Arc<dyn ChunkStore>),
+        store: Arc<dyn ChunkStore>,
+        serve_from: Arc<dyn ChunkStore>,
         options: Options,
     ) -> (Self, mpsc::Receiver<Report>) {
         let (inputs, queue) = mpsc::channel(INPUTS_MAX);

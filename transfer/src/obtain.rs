@@ -4,7 +4,7 @@
 use allhands_common::chain::chain;
 use allhands_common::wire::data::Holder;
 
-use crate::inquiry::{Answers, Heard, ROUNDS_MAX, Unnamed};
+use crate::inquiry::{Answers, Heard, NoHolder, ROUNDS_MAX};
 use crate::node::{Fetch, FetchError, Transfer};
 use crate::store::Hold;
 
@@ -27,7 +27,7 @@ pub trait Asks {
     fn answers(&mut self) -> &mut Answers;
 
     /// Builds the error for a blob without a named holder.
-    fn unnamed(&self, why: Unnamed) -> Self::Error;
+    fn unnamed(&self, why: NoHolder) -> Self::Error;
 }
 
 /// Fetches from the holders that the leader names. The caller has already asked once; this asks again if those holders fail.

@@ -10,8 +10,8 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 
 use allhands_common::execution::{Filling, Need};
-use allhands_session::slot::Slot;
-use allhands_session::slot::named;
+use allhands_session::promise::Promise;
+use allhands_session::promise::named;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -127,10 +127,10 @@ fn needs_cbor<C: Conversion>() -> bool {
     codec == Codec::Cbor
 }
 
-/// Takes what `C` makes of the outcomes of `slots` as the next argument.
+/// Takes what `C` makes of the outcomes of `promises` as the next argument.
 fn put<'a, C: Conversion>(
     writer: &mut ArgWriter<'_>,
-    slots: impl Iterator<Item = &'a Arc<Slot>> + Clone,
+    promises: impl Iterator<Item = &'a Arc<Promise>> + Clone,
     need: Need,
 ) -> Result<(), EncodeError> {
     let refused = |cause: &str| EncodeError::new(type_name::<C::Writes>(), cause);
@@ -138,8 +138,8 @@ fn put<'a, C: Conversion>(
         Layers::Value => {}
         // Of an execution of executions the handle on what they lead to; nobody waits for that.
         Layers::Execution => {
-            let handle = |slot| Execution::<()>::leading_to(slot);
-            let handles: Vec<Execution<()>> = slots.map(handle).collect();
+            let handle = |promise| Execution::<()>::leading_to(promise);
+            let handles: Vec<Execution<()>> = promises.map(handle).collect();
             return match &handles[..] {
                 [only] if C::PLAIN => writer.put(only),
                 all => writer.put(all),
@@ -153,7 +153,7 @@ fn put<'a, C: Conversion>(
         }
     }
     // What is here already is the argument, whatever the cache has by now.
-    if let Some(Ok(value)) = remembered::values(slots.clone()).map(C::convert) {
+    if let Some(Ok(value)) = remembered::values(promises.clone()).map(C::convert) {
         return writer.put(&value);
     }
     if writer.codec() == Codec::Bincode && needs_cbor::<C>() {
@@ -161,9 +161,9 @@ fn put<'a, C: Conversion>(
     }
     let made_by = Converts::<C>::ENTRY.name().map_err(|error| refused(&error.to_string()))?;
     let place = writer.position();
-    let of = slots.map(|slot| {
-        named::add(slot, need, place);
-        slot.of().task
+    let of = promises.map(|promise| {
+        named::add(promise, need, place);
+        promise.of().task
     });
     let of = of.collect();
     writer.put_filling(Filling { made_by, plain: C::PLAIN, of })
@@ -174,14 +174,14 @@ macro_rules! of_one {
         #[diagnostic::do_not_recommend]
         impl<$($generic: Arg),*> IntoArg<$to> for &Execution<$from> {
             fn put(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
-                put::<$conversion>(writer, std::iter::once(&self.slot), Need::$need)
+                put::<$conversion>(writer, std::iter::once(&self.promise), Need::$need)
             }
         }
 
         #[diagnostic::do_not_recommend]
         impl<$($generic: Arg),*> IntoArg<$to> for Execution<$from> {
             fn put(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
-                put::<$conversion>(writer, std::iter::once(&self.slot), Need::$need)
+                put::<$conversion>(writer, std::iter::once(&self.promise), Need::$need)
             }
         }
     )*};
@@ -204,7 +204,7 @@ macro_rules! of_many {
         #[diagnostic::do_not_recommend]
         impl<$($generic: Arg),*> IntoArg<$to> for $from {
             fn put(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
-                put::<$conversion>(writer, self.iter().map(|one| &one.slot), Need::$need)
+                put::<$conversion>(writer, self.iter().map(|one| &one.promise), Need::$need)
             }
         }
     )*};

@@ -7,7 +7,7 @@ use allhands_common::codec;
 use allhands_common::execution::{Awaited, Filling, Need, StandIn};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::segment::{DONE, ERROR, FAILED};
-use allhands_session::slot::named::Named;
+use allhands_session::promise::named::Named;
 
 use super::Execution;
 use super::convert::Conversion;
@@ -58,7 +58,7 @@ pub(crate) fn here<'a, R>(call: &'a Delayed<R>) -> Result<Vec<Cow<'a, [u8]>>, Ca
         _ => fill(string, call.codec(), call.needs(), place).map(Cow::from),
     };
     call.needs().iter().filter(|named| named.need == Need::End).for_each(|named| {
-        Execution::<()>::of_slot(&named.slot).wait_end(None);
+        Execution::<()>::of_promise(&named.promise).wait_end(None);
     });
     call.arguments().take(call.encoded().arity()).enumerate().map(fill).collect()
 }
@@ -72,7 +72,9 @@ fn fill(string: &[u8], codec: Codec, needs: &[Named], place: usize) -> Result<Ve
     let mut strings = Vec::with_capacity(of.len());
     for task in of {
         let named = needs.iter().find(|named| {
-            named.slot.of().task == task && usize::from(named.place) == place && named.need.takes()
+            named.promise.of().task == task
+                && usize::from(named.place) == place
+                && named.need.takes()
         });
         strings.push(string_of(named.ok_or_else(damaged)?)?);
     }
@@ -88,9 +90,9 @@ fn fill(string: &[u8], codec: Codec, needs: &[Named], place: usize) -> Result<Ve
 
 /// The outcome of an execution as a conversion reads it.
 fn string_of(named: &Named) -> Result<Vec<u8>, Cause> {
-    let Awaited { task: root, .. } = named.slot.of();
+    let Awaited { task: root, .. } = named.promise.of();
     let failed = |message: String| Cause::DependencyFailed { root, message };
-    let execution = Execution::<()>::leading_to(&named.slot);
+    let execution = Execution::<()>::leading_to(&named.promise);
     let read = execution.wait_read(None).ok_or_else(|| failed("has not ended".into()))?;
     let (tag, codec, value) = read.map_err(|why| failed(why.to_string()))?;
     let bytes = value.bytes();

@@ -34,7 +34,7 @@ impl<R: DeserializeOwned> Future for Outcome<R> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { of, awaiting } = &mut *self;
-        if missing(&of.slot).is_some() {
+        if missing(&of.promise).is_some() {
             match home::is_polled() {
                 Ok(true) => {}
                 Ok(false) => return Poll::Ready(of.result()),
@@ -45,7 +45,7 @@ impl<R: DeserializeOwned> Future for Outcome<R> {
         if result.is_some() {
             *awaiting = None;
         } else if awaiting.is_none() {
-            *awaiting = home::awaiting([&of.slot].into_iter());
+            *awaiting = home::awaiting([&of.promise].into_iter());
         }
         result.map_or(Poll::Pending, Poll::Ready)
     }

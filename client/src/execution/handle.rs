@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use allhands_common::execution::Awaited;
 use allhands_common::id::ClusterId;
-use allhands_session::slot::named;
-use allhands_session::slot::{Beginning, Slot};
+use allhands_session::promise::named;
+use allhands_session::promise::{Beginning, Promise};
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -26,17 +26,19 @@ impl Serialize for Bytes<'_> {
 
 impl<R> Serialize for Execution<R> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        named::note(&self.slot);
-        serializer
-            .serialize_newtype_struct(NAME, &Bytes(&write(self.slot.of(), self.slot.cluster())))
+        named::note(&self.promise);
+        serializer.serialize_newtype_struct(
+            NAME,
+            &Bytes(&write(self.promise.of(), self.promise.cluster())),
+        )
     }
 }
 
 impl<'de, R> Deserialize<'de> for Execution<R> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let (of, cluster) = deserializer.deserialize_newtype_struct(NAME, Handle)?;
-        let (slot, ties) = find(of, cluster);
-        Ok(Self::new(slot, ties))
+        let (promise, ties) = find(of, cluster);
+        Ok(Self::new(promise, ties))
     }
 }
 
@@ -77,7 +79,7 @@ impl<'de> Visitor<'de> for Handle {
 /// What is being read: the result of an execution.
 #[derive(Debug, Clone)]
 struct Origin {
-    slot: Arc<Slot>,
+    promise: Arc<Promise>,
     ties: Ties,
 }
 
@@ -85,13 +87,13 @@ thread_local! {
     static ORIGIN: RefCell<Option<Origin>> = const { RefCell::new(None) };
 }
 
-/// Runs `read`, which reads the result of the execution in `slot`: those that are found in it keep that one, and
+/// Runs `read`, which reads the result of the execution in `promise`: those that are found in it keep that one, and
 /// have their home where it has its own.
-pub(super) fn reading<R>(slot: &Arc<Slot>, ties: &Ties, read: impl FnOnce() -> R) -> R {
+pub(super) fn reading<R>(promise: &Arc<Promise>, ties: &Ties, read: impl FnOnce() -> R) -> R {
     if !named::is_needed() {
         return read();
     }
-    let origin = Origin { slot: Arc::clone(slot), ties: ties.clone() };
+    let origin = Origin { promise: Arc::clone(promise), ties: ties.clone() };
     let _before = Before(ORIGIN.replace(Some(origin)));
     read()
 }
@@ -106,16 +108,16 @@ impl Drop for Before {
 }
 
 /// The slot for an outcome of which a handle was read.
-fn find(of: Awaited, cluster: ClusterId) -> (Arc<Slot>, Ties) {
+fn find(of: Awaited, cluster: ClusterId) -> (Arc<Promise>, Ties) {
     named::begin();
     let origin = ORIGIN.with_borrow(Clone::clone);
     // One that was made where the cluster has no name is of that in which it is read.
     let near = |origin: &Origin| {
-        let its = origin.slot.cluster();
+        let its = origin.promise.cluster();
         cluster == its || cluster == ClusterId::default() || its == ClusterId::default()
     };
     let (home, ties, origin) = match origin.filter(near) {
-        Some(Origin { slot, ties }) => (slot.home().clone(), ties, Some(slot)),
+        Some(Origin { promise, ties }) => (promise.home().clone(), ties, Some(promise)),
         None => {
             let (home, ties) = home::of_read(cluster);
             (home, ties, None)
@@ -125,11 +127,11 @@ fn find(of: Awaited, cluster: ClusterId) -> (Arc<Slot>, Ties) {
         Some(origin) if cluster == ClusterId::default() => origin.cluster(),
         _ => cluster,
     };
-    let slot = home.find(of).unwrap_or_else(|counted| {
+    let promise = home.find(of).unwrap_or_else(|counted| {
         let (function, flattens, comes) = (None, false, false);
         let home = home.clone();
         let returns = None;
-        Slot::new(Beginning {
+        Promise::new(Beginning {
             of,
             cluster,
             home,
@@ -141,5 +143,5 @@ fn find(of: Awaited, cluster: ClusterId) -> (Arc<Slot>, Ties) {
             comes,
         })
     });
-    (slot, ties)
+    (promise, ties)
 }

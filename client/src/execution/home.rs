@@ -10,12 +10,12 @@ use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, ClusterId};
 use allhands_executor as executor;
 use allhands_executor::calls;
-use allhands_executor::tasks::{self, Awaiting, NotHere};
+use allhands_executor::tasks::{self, Awaiting, TaskCallError};
+use allhands_session::promise::once::Waiter;
+use allhands_session::promise::signal::Signal;
+use allhands_session::promise::{Home, Promise, Settled};
 use allhands_session::session;
 use allhands_session::session::thread::any_known;
-use allhands_session::slot::once::Waiter;
-use allhands_session::slot::signal::Signal;
-use allhands_session::slot::{Home, Settled, Slot};
 
 use super::within;
 use crate::cluster::Cluster;
@@ -28,27 +28,27 @@ use crate::function::delayed::Encoded;
 struct Nowhere;
 
 impl Home for Nowhere {
-    fn ask(&self, slot: &Arc<Slot>) {
-        match Cluster::known(slot.cluster()) {
-            Some(cluster) => cluster.session().await_outcome(slot),
-            None => slot.settle(Settled::Homeless),
+    fn ask(&self, promise: &Arc<Promise>) {
+        match Cluster::known(promise.cluster()) {
+            Some(cluster) => cluster.session().await_outcome(promise),
+            None => promise.settle(Settled::Homeless),
         }
     }
 
-    fn find(&self, _: Awaited) -> std::result::Result<Arc<Slot>, bool> {
+    fn find(&self, _: Awaited) -> std::result::Result<Arc<Promise>, bool> {
         Err(false)
     }
 
-    fn forget(&self, _: &Slot) {}
+    fn forget(&self, _: &Promise) {}
 
     fn let_go(&self, _: BatchId) {}
 
-    fn cancel(&self, slot: &Slot) -> bool {
-        Cluster::known(slot.cluster()).is_some_and(|cluster| cluster.session().cancel(slot))
+    fn cancel(&self, promise: &Promise) -> bool {
+        Cluster::known(promise.cluster()).is_some_and(|cluster| cluster.session().cancel(promise))
     }
 
-    fn fetch(&self, slot: &Arc<Slot>, reference: BlobRef) {
-        session::home::fetch(slot, reference);
+    fn fetch(&self, promise: &Arc<Promise>, reference: BlobRef) {
+        session::home::fetch(promise, reference);
     }
 }
 
@@ -93,13 +93,13 @@ pub(crate) fn of_read(cluster: ClusterId) -> (Arc<dyn Home>, Ties) {
 ///
 /// # Errors
 /// It cannot be sent, or there is nobody to send it to.
-pub(crate) fn submit(call: &Encoded<'_>, on: Option<&Cluster>) -> Result<(Arc<Slot>, Ties)> {
+pub(crate) fn submit(call: &Encoded<'_>, on: Option<&Cluster>) -> Result<(Arc<Promise>, Ties)> {
     if executor::is_executor() {
         return Ok((within::submit(call)?, Ties::none()));
     }
     let cluster = cluster(on)?;
-    let slot = cluster.send(call)?;
-    Ok((slot, Ties::to(cluster)))
+    let promise = cluster.send(call)?;
+    Ok((promise, Ties::to(cluster)))
 }
 
 /// Where a call goes.
@@ -118,7 +118,7 @@ pub(crate) fn park(
     signal: &Arc<Signal>,
     on: impl FnOnce() -> Vec<Awaited>,
     deadline: Option<Instant>,
-) -> std::result::Result<bool, NotHere> {
+) -> std::result::Result<bool, TaskCallError> {
     if executor::is_executor() {
         let on = on();
         // What is on its way already comes without a word.
@@ -129,11 +129,13 @@ pub(crate) fn park(
     Ok(signal.wait(deadline))
 }
 
-/// Notes that a future awaits the outcomes of `slots`, until what is returned is dropped: in a task, which lets go of its slot
+/// Notes that a future awaits the outcomes of `promises`, until what is returned is dropped: in a task, which lets go of its slot
 /// for them.
-pub(super) fn awaiting<'a>(slots: impl Iterator<Item = &'a Arc<Slot>>) -> Option<Awaiting> {
-    let of = |slot: &'a Arc<Slot>| slot.outer().into_iter().chain([slot]).map(|slot| slot.of());
-    executor::is_executor().then(|| tasks::awaiting(slots.flat_map(of).collect::<Vec<_>>()))
+pub(super) fn awaiting<'a>(promises: impl Iterator<Item = &'a Arc<Promise>>) -> Option<Awaiting> {
+    let of = |promise: &'a Arc<Promise>| {
+        promise.outer().into_iter().chain([promise]).map(|promise| promise.of())
+    };
+    executor::is_executor().then(|| tasks::awaiting(promises.flat_map(of).collect::<Vec<_>>()))
 }
 
 /// Whether what awaits an outcome on this thread, that is not here, is polled again when it is; else the thread is to
@@ -141,23 +143,23 @@ pub(super) fn awaiting<'a>(slots: impl Iterator<Item = &'a Arc<Slot>>) -> Option
 ///
 /// # Errors
 /// It is a task that was cancelled, or, in an executor, no task.
-pub(crate) fn is_polled() -> std::result::Result<bool, NotHere> {
+pub(crate) fn is_polled() -> std::result::Result<bool, TaskCallError> {
     if executor::is_executor() { tasks::is_polled() } else { Ok(true) }
 }
 
-/// Calls `run` when the outcome of `slot` is there.
-pub(super) fn when_done(slot: &Arc<Slot>, run: Box<dyn FnOnce() + Send>) {
+/// Calls `run` when the outcome of `promise` is there.
+pub(super) fn when_done(promise: &Arc<Promise>, run: Box<dyn FnOnce() + Send>) {
     if executor::is_executor() {
-        calls::when_done(slot, run);
+        calls::when_done(promise, run);
     } else {
-        slot.tell(Waiter::Run(run));
+        promise.tell(Waiter::Run(run));
     }
 }
 
-/// Whoever is about to look whether the outcome of `slot` is there may have to ask for it first.
-pub(super) fn glance(slot: &Arc<Slot>) {
+/// Whoever is about to look whether the outcome of `promise` is there may have to ask for it first.
+pub(super) fn glance(promise: &Arc<Promise>) {
     if executor::is_executor() {
-        calls::glance(slot);
+        calls::glance(promise);
     }
 }
 

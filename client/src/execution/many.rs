@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 
 use allhands_common::execution::Awaited;
 use allhands_common::limit::BLOCKED_ON_MAX;
-use allhands_executor::tasks::{Awaiting, NotHere};
-use allhands_session::slot::once::Waiter;
-use allhands_session::slot::{Settled, Slot};
+use allhands_executor::tasks::{Awaiting, TaskCallError};
+use allhands_session::promise::once::Waiter;
+use allhands_session::promise::{Promise, Settled};
 use futures_util::Stream;
 use serde::de::DeserializeOwned;
 
@@ -77,15 +77,15 @@ pub fn wait_timeout<R>(executions: &[Execution<R>], until: Until, timeout: Durat
 }
 
 fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Instant>) -> Waited {
-    let slots = executions.iter().map(|execution| &execution.slot);
+    let promises = executions.iter().map(|execution| &execution.promise);
     // Asked for before any is waited for: they come together.
-    slots.clone().for_each(Slot::ask);
+    promises.clone().for_each(Promise::ask);
     match until {
         Until::All => {
             // The next one that has not ended, then the one after it. Those behind it come along.
             for at in 0..executions.len() {
                 let near = || open(&executions[at..executions.len().min(at + TOGETHER)]);
-                let ended = |waker: &Waker| executions[at].slot.poll(waker).map(|_| ());
+                let ended = |waker: &Waker| executions[at].promise.poll(waker).map(|_| ());
                 match block(near, deadline, ended) {
                     Ok(Some(())) => {}
                     Ok(None) => break,
@@ -94,7 +94,7 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
             }
         }
         Until::First | Until::FirstError => {
-            let ended = Ended::of(slots.clone());
+            let ended = Ended::of(promises.clone());
             let (mut left, mut names) = (executions.len(), Names::default());
             let waited = block(
                 || names.next(executions),
@@ -103,7 +103,7 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
                     while left > 0 {
                         let at = ended.next(waker)?;
                         left -= 1;
-                        let settled = executions[at].slot.settled();
+                        let settled = executions[at].promise.settled();
                         if until == Until::First || settled.is_some_and(Settled::is_error) {
                             break;
                         }
@@ -116,7 +116,7 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
             }
         }
     }
-    let has_ended = |at: &usize| executions[*at].slot.settled().is_some();
+    let has_ended = |at: &usize| executions[*at].promise.settled().is_some();
     let (done, open) = (0..executions.len()).partition(has_ended);
     Waited { done, open }
 }
@@ -135,10 +135,10 @@ impl Names {
         if !std::mem::replace(&mut self.said, true) {
             return open(executions);
         }
-        let is_open = |execution: &&Execution<R>| execution.slot.settled().is_none();
+        let is_open = |execution: &&Execution<R>| execution.promise.settled().is_none();
         self.from += executions[self.from..].iter().take_while(|one| !is_open(one)).count();
         let open = executions[self.from..].iter().filter(is_open).take(BLOCKED_ON_MAX);
-        open.map(|execution| execution.slot.of()).collect()
+        open.map(|execution| execution.promise.of()).collect()
     }
 }
 
@@ -153,9 +153,9 @@ struct Queue {
 }
 
 impl Ended {
-    fn of<'a>(slots: impl Iterator<Item = &'a Arc<Slot>>) -> Self {
+    fn of<'a>(promises: impl Iterator<Item = &'a Arc<Promise>>) -> Self {
         let ended = Self(Arc::default());
-        for (place, slot) in slots.enumerate() {
+        for (place, promise) in promises.enumerate() {
             // Who does not look any more is gone before the slot is.
             let queue = Arc::downgrade(&ended.0);
             let put = move || {
@@ -168,7 +168,7 @@ impl Ended {
                     waker.wake();
                 }
             };
-            slot.tell(Waiter::Run(Box::new(put)));
+            promise.tell(Waiter::Run(Box::new(put)));
         }
         ended
     }
@@ -202,7 +202,7 @@ impl Ended {
 /// # Ok::<(), allhands::Error>(())
 /// ```
 pub fn as_completed<R>(executions: &[Execution<R>]) -> AsCompleted<R> {
-    let ended = Ended::of(executions.iter().map(|execution| &execution.slot));
+    let ended = Ended::of(executions.iter().map(|execution| &execution.promise));
     let of = Arc::from(executions);
     let (names, left) = (Names::default(), Left::of(executions.len()));
     let display = None;
@@ -231,7 +231,7 @@ pub struct AsCompleted<R> {
     /// Once it was not ready.
     awaiting: Option<Awaiting>,
     /// Why the task of this thread cannot wait for the others, once it could not.
-    stopped: Option<NotHere>,
+    stopped: Option<TaskCallError>,
     display: Option<Display>,
     /// Without a value, so far.
     failed: u64,
@@ -314,7 +314,7 @@ impl<R: DeserializeOwned> AsCompleted<R> {
     }
 
     /// The task of this thread cannot wait: each that is left has that error, if it has not ended.
-    fn stop(&mut self, error: NotHere) -> Option<(usize, Result<R, TaskError>)> {
+    fn stop(&mut self, error: TaskCallError) -> Option<(usize, Result<R, TaskError>)> {
         self.stopped = Some(error);
         let place = self.left.first()?;
         self.left.give(place);
@@ -353,7 +353,7 @@ impl<R: DeserializeOwned> Stream for AsCompleted<R> {
         match home::is_polled() {
             Ok(true) => {
                 if self.awaiting.is_none() {
-                    self.awaiting = home::awaiting(self.of.iter().map(|one| &one.slot));
+                    self.awaiting = home::awaiting(self.of.iter().map(|one| &one.promise));
                 }
                 Poll::Pending
             }
@@ -373,7 +373,7 @@ pub fn select<R: DeserializeOwned>(
     cancel_rest: bool,
 ) -> Option<(usize, Result<R, TaskError>)> {
     let first = *wait(executions, Until::First).done.first()?;
-    if cancel_rest && executions[first].slot.settled().is_some() {
+    if cancel_rest && executions[first].promise.settled().is_some() {
         let others = executions.iter().enumerate().filter(|(place, _)| *place != first);
         others.for_each(|(_, execution)| _ = execution.cancel());
     }

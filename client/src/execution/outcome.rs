@@ -10,11 +10,11 @@ use allhands_common::codec;
 use allhands_common::execution::{Awaited, TASK_ID_BYTES};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::segment::{ARITY_MAX, DONE, ERROR, FAILED, FORWARDED, STORED, Segment};
-use allhands_executor::tasks::NotHere;
+use allhands_executor::tasks::TaskCallError;
 use allhands_scheduler::client::End;
 use allhands_session::arrays::whole::{self, Whole};
-use allhands_session::slot::signal::Signal;
-use allhands_session::slot::{Long, Outcome, Returned, Settled, Slot};
+use allhands_session::promise::signal::Signal;
+use allhands_session::promise::{Long, Outcome, Promise, Returned, Settled};
 use allhands_store::map::Map;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -55,18 +55,18 @@ fn undecodable(message: impl std::fmt::Display) -> TaskErrorKind {
 
 /// The outcome with all its bytes; a long one is fetched for that, and is then [`DONE`]. `waker` is left if it is
 /// not here.
-fn poll(slot: &Arc<Slot>, waker: &Waker) -> Option<Result<Read, TaskErrorKind>> {
+fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<Read, TaskErrorKind>> {
     // What an outer execution returns in an `Err` leads nowhere, and is of another type.
-    if let Some(outer) = slot.outer()
+    if let Some(outer) = promise.outer()
         && let Settled::Outcome(Outcome { tag: FAILED, codec, bytes, .. }) = outer.poll(waker)?
     {
         return Some(Err(own_error(*codec, bytes)));
     }
-    let outcome = match slot.poll(waker)? {
+    let outcome = match promise.poll(waker)? {
         Settled::Outcome(outcome) => outcome,
         Settled::Ended(end) => return Some(Err(kind_of(end))),
         Settled::Homeless => {
-            let error = home::homeless(slot.cluster());
+            let error = home::homeless(promise.cluster());
             return Some(Err(TaskErrorKind::Cluster(Arc::new(error))));
         }
     };
@@ -77,7 +77,7 @@ fn poll(slot: &Arc<Slot>, waker: &Waker) -> Option<Result<Read, TaskErrorKind>> 
     let Some(reference) = BlobRef::from_bytes(bytes) else {
         return Some(Err(undecodable("its outcome was damaged")));
     };
-    let long = match slot.poll_long(reference, waker)? {
+    let long = match promise.poll_long(reference, waker)? {
         Ok(Long::Here(blob, _)) => blob.map(0..reference.bytes).map_err(|error| error.to_string()),
         Ok(Long::Lent(whole)) => return Some(Ok((DONE, *codec, Value::Lent(Arc::clone(whole))))),
         Err(why) => Err(why.clone()),
@@ -87,9 +87,9 @@ fn poll(slot: &Arc<Slot>, waker: &Waker) -> Option<Result<Read, TaskErrorKind>> 
 }
 
 /// The outcome that [`poll`] waits for. A task gets only those that it names.
-pub(super) fn missing(slot: &Arc<Slot>) -> Option<Awaited> {
-    let mut needed = slot.outer().into_iter().chain([slot]);
-    needed.find(|slot| slot.settled().is_none()).map(|slot| slot.of())
+pub(super) fn missing(promise: &Arc<Promise>) -> Option<Awaited> {
+    let mut needed = promise.outer().into_iter().chain([promise]);
+    needed.find(|promise| promise.settled().is_none()).map(|promise| promise.of())
 }
 
 /// The function's own error.
@@ -101,13 +101,13 @@ pub(super) fn own_error(codec: u8, bytes: &[u8]) -> TaskErrorKind {
 }
 
 /// Why a task cannot wait for another.
-pub(super) fn kind_of_task(error: NotHere) -> TaskErrorKind {
+pub(super) fn kind_of_task(error: TaskCallError) -> TaskErrorKind {
     match error {
-        NotHere::Cancelled => {
+        TaskCallError::Cancelled => {
             let reason = "the task that waits for it was cancelled".into();
             TaskErrorKind::Ended(Cause::Cancelled { reason })
         }
-        NotHere::AnotherThread | NotHere::TooManyCalls | NotHere::NoThread => {
+        TaskCallError::AnotherThread | TaskCallError::TooManyCalls | TaskCallError::NoThread => {
             TaskErrorKind::Cluster(Arc::new(within::not_here(error)))
         }
     }
@@ -131,7 +131,7 @@ pub(super) fn block<T>(
     mut open: impl FnMut() -> Vec<Awaited>,
     deadline: Option<Instant>,
     mut poll: impl FnMut(&Waker) -> Option<T>,
-) -> Result<Option<T>, NotHere> {
+) -> Result<Option<T>, TaskCallError> {
     Signal::with_own(|signal, waker| {
         loop {
             if let Some(answer) = poll(waker) {
@@ -146,8 +146,8 @@ pub(super) fn block<T>(
 
 /// Those of `executions` that have not ended.
 pub(super) fn open<R>(executions: &[Execution<R>]) -> Vec<Awaited> {
-    let open = executions.iter().filter(|execution| execution.slot.settled().is_none());
-    open.map(|execution| execution.slot.of()).collect()
+    let open = executions.iter().filter(|execution| execution.promise.settled().is_none());
+    open.map(|execution| execution.promise.of()).collect()
 }
 
 /// Whether two types are certainly different ones. Of types that are not the standard library's only the names are
@@ -185,14 +185,14 @@ impl<R> Execution<R> {
         &self,
         deadline: Option<Instant>,
     ) -> Option<Result<Read, TaskErrorKind>> {
-        let open = || missing(&self.slot).into_iter().collect();
-        let read = block(open, deadline, |waker| poll(&self.slot, waker));
+        let open = || missing(&self.promise).into_iter().collect();
+        let read = block(open, deadline, |waker| poll(&self.promise, waker));
         read.unwrap_or_else(|error| Some(Err(kind_of_task(error))))
     }
 
     /// Waits until it has ended, in whatever way; `false` when `deadline` has passed before.
     pub(super) fn wait_end(&self, deadline: Option<Instant>) -> bool {
-        let ended = |waker: &Waker| self.slot.poll(waker).map(|_| ());
+        let ended = |waker: &Waker| self.promise.poll(waker).map(|_| ());
         let ended = block(|| open(slice::from_ref(self)), deadline, ended);
         ended.is_ok_and(|ended| ended.is_some())
     }
@@ -202,7 +202,7 @@ impl<R> Execution<R> {
     where
         R: DeserializeOwned,
     {
-        poll(&self.slot, waker).map(|read| self.read(read))
+        poll(&self.promise, waker).map(|read| self.read(read))
     }
 
     /// Reads an outcome.
@@ -212,7 +212,7 @@ impl<R> Execution<R> {
     {
         let (tag, codec, value) = read.map_err(|kind| self.error_of(kind))?;
         // One that is followed may have met an `Err` on the way.
-        if tag == FAILED && self.slot.of().follow && !layers::is_result::<R>() {
+        if tag == FAILED && self.promise.of().follow && !layers::is_result::<R>() {
             return Err(self.error_of(own_error(codec, value.bytes())));
         }
         let bytes = match tag {
@@ -220,15 +220,16 @@ impl<R> Execution<R> {
             FORWARDED => value.bytes().get(TASK_ID_BYTES..),
             _ => return Err(self.failure(tag, value.bytes())),
         };
-        let returned = self.slot.returned_elsewhere().filter(|_| tag == DONE);
+        let returned = self.promise.returned_elsewhere().filter(|_| tag == DONE);
         if let Some(message) = returned.and_then(unlike::<R>) {
             return Err(self.error_of(undecodable(message)));
         }
         let read = match (bytes, Codec::from_byte(codec)) {
             (Some(bytes), Some(codec)) => {
-                let arrays = self.slot.arrays();
+                let arrays = self.promise.arrays();
                 let decode = || whole::near(arrays, || decode_received::<R>(codec, bytes));
-                handle::reading(&self.slot, &self.ties, decode).map_err(|error| self.unlike(&error))
+                handle::reading(&self.promise, &self.ties, decode)
+                    .map_err(|error| self.unlike(&error))
             }
             _ => Err("its outcome was damaged, or comes from another release of allhands".into()),
         };
@@ -238,7 +239,7 @@ impl<R> Execution<R> {
     /// That the result is not of the type that this execution has, with the one that it should have.
     fn unlike(&self, error: &dyn std::fmt::Display) -> String {
         let wanted = std::any::type_name::<R>();
-        match self.slot.returns() {
+        match self.promise.returns() {
             Some(returns) if returns != wanted => {
                 format!("it returns `{returns}`, and is read as `{wanted}`: {error}")
             }
@@ -274,7 +275,7 @@ impl<R> Execution<R> {
     }
 
     pub(super) fn error_of(&self, kind: TaskErrorKind) -> TaskError {
-        let label = entry::of_slot(&self.slot).map(Entry::label).unwrap_or_default();
+        let label = entry::of_promise(&self.promise).map(Entry::label).unwrap_or_default();
         let arguments = self.arguments_text().unwrap_or_default();
         TaskError::new(0, label, arguments, kind).of_execution(self.id())
     }
@@ -282,7 +283,7 @@ impl<R> Execution<R> {
     /// The arguments of one without a value, for people.
     fn arguments_text(&self) -> Option<String> {
         let Some(Settled::Outcome(Outcome { arguments: Some((segment, row)), .. })) =
-            self.slot.settled()
+            self.promise.settled()
         else {
             return None;
         };
@@ -291,7 +292,7 @@ impl<R> Execution<R> {
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(*row, &mut strings)?;
         let (_, stand_ins) = allhands_common::segment::split_argument_tag(tag);
-        Some(entry::of_slot(&self.slot)?.text(codec, &strings[..arity], stand_ins))
+        Some(entry::of_promise(&self.promise)?.text(codec, &strings[..arity], stand_ins))
     }
 }
 
@@ -302,7 +303,7 @@ mod tests {
 
     use super::*;
     use crate::payload::encode;
-    use allhands_session::slot::Beginning;
+    use allhands_session::promise::Beginning;
 
     mod before {
         #[derive(serde::Serialize, serde::Deserialize)]
@@ -324,7 +325,7 @@ mod tests {
         let name = std::any::type_name::<before::Point>();
         let shape = shape_digest::<before::Point>().short();
         let task = TaskId { batch: BatchId([7; 16]), index: 0 };
-        let slot = Slot::new(Beginning {
+        let promise = Promise::new(Beginning {
             of: Awaited { task, follow: true },
             cluster: ClusterId([1; 16]),
             home: home::nowhere(),
@@ -339,7 +340,7 @@ mod tests {
         encode(Codec::Bincode, &before::Point { x: 1, y: 2 }, &mut bytes).unwrap();
         let (tag, codec) = (DONE, Codec::Bincode.byte());
         let (bytes, arrays) = (bytes.into(), Arc::default());
-        slot.settle(Settled::Outcome(Outcome {
+        promise.settle(Settled::Outcome(Outcome {
             tag,
             codec,
             bytes,
@@ -347,9 +348,9 @@ mod tests {
             arrays,
             error: None,
         }));
-        let same = Execution::<before::Point>::of_slot(&slot).result().unwrap();
+        let same = Execution::<before::Point>::of_promise(&promise).result().unwrap();
         assert_eq!((same.x, same.y), (1, 2));
-        let error = Execution::<Point>::of_slot(&slot).result().unwrap_err().to_string();
+        let error = Execution::<Point>::of_promise(&promise).result().unwrap_err().to_string();
         let both =
             format!("it returns `{name}`, and is read as `{}`", std::any::type_name::<Point>());
         assert!(error.contains(&both) && error.contains("changed"), "{error}");

@@ -10,7 +10,7 @@ use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::segment::DONE;
 use allhands_session::arrays::whole;
-use allhands_session::slot::{Outcome, Settled, Slot, Unsent};
+use allhands_session::promise::{Outcome, Promise, Settled, Unsent};
 use serde::de::DeserializeOwned;
 
 use super::Execution;
@@ -32,7 +32,7 @@ pub(crate) struct Remembered {
     call: Option<Made>,
     found: Outcome,
     /// Its execution in the cluster, once somebody has asked for its task.
-    submitted: OnceLock<Option<Arc<Slot>>>,
+    submitted: OnceLock<Option<Arc<Promise>>>,
 }
 
 impl Unsent for Remembered {
@@ -46,7 +46,7 @@ impl Unsent for Remembered {
             self.cluster.send(&call).ok()
         };
         match self.submitted.get_or_init(submit) {
-            Some(slot) => slot.of(),
+            Some(promise) => promise.of(),
             // The session has ended: nobody will find this one, as nobody would find any other.
             None => Awaited { task: TaskId { batch: BatchId::default(), index: 0 }, follow: false },
         }
@@ -54,9 +54,9 @@ impl Unsent for Remembered {
 }
 
 impl Remembered {
-    /// The call whose outcome is in `slot`, if it was not sent.
-    fn of(slot: &Slot) -> Option<&Self> {
-        let call: &dyn Any = slot.unsent_call()?;
+    /// The call whose outcome is in `promise`, if it was not sent.
+    fn of(promise: &Promise) -> Option<&Self> {
+        let call: &dyn Any = promise.unsent_call()?;
         call.downcast_ref()
     }
 
@@ -88,9 +88,9 @@ fn let_go(call: Made) {
 
 /// The values of executions, if each is of a call that was not sent: they can be written as they are.
 pub(super) fn values<'a, T: DeserializeOwned>(
-    slots: impl Iterator<Item = &'a Arc<Slot>>,
+    promises: impl Iterator<Item = &'a Arc<Promise>>,
 ) -> Option<Vec<T>> {
-    let values: Option<Vec<T>> = slots.map(|slot| Remembered::of(slot)?.value()).collect();
+    let values: Option<Vec<T>> = promises.map(|promise| Remembered::of(promise)?.value()).collect();
     values.filter(|values| !values.is_empty())
 }
 
@@ -112,7 +112,7 @@ pub(super) fn recall<R>(call: Delayed<R>, cluster: &Cluster) -> Result<Execution
         call.take().into_iter().for_each(let_go);
     }
     let remembered = Remembered { cluster, call, found, submitted };
-    let slot = Slot::unsent(Box::new(remembered), (of_cluster, home, function));
-    slot.settle(outcome);
-    Ok(Execution::new(slot, ties))
+    let promise = Promise::unsent(Box::new(remembered), (of_cluster, home, function));
+    promise.settle(outcome);
+    Ok(Execution::new(promise, ties))
 }

@@ -10,9 +10,9 @@ use allhands_common::segment::argument_tag;
 use allhands_executor as executor;
 use allhands_executor::surroundings;
 use allhands_scheduler::client::Purpose;
-use allhands_session::session::needs::Parts;
+use allhands_session::promise::{Beginning, Promise};
+use allhands_session::session::needs::ChunkNeeds;
 use allhands_session::session::submits::{Keeps, Key, Submission, Untaken};
-use allhands_session::slot::{Beginning, Slot};
 use serde::de::DeserializeOwned;
 
 use super::Execution;
@@ -164,18 +164,18 @@ pub(super) fn submit<R>(mut call: Delayed<R>, on: Option<&Cluster>) -> Result<Ex
         };
     }
     let call = call.into_made();
-    let (slot, ties) = home::submit(&call.encoded(), on)?;
-    Ok(Execution::new(slot, ties))
+    let (promise, ties) = home::submit(&call.encoded(), on)?;
+    Ok(Execution::new(promise, ties))
 }
 
 impl Cluster {
     /// Sends a call.
-    pub(super) fn send(&self, call: &Encoded<'_>) -> Result<Arc<Slot>> {
+    pub(super) fn send(&self, call: &Encoded<'_>) -> Result<Arc<Promise>> {
         let (session, data) = (self.session(), self.data());
         for named in call.needs {
-            let theirs = named.slot.cluster();
+            let theirs = named.promise.cluster();
             if theirs != data.cluster() && theirs != Default::default() {
-                let (execution, cluster) = (named.slot.of().task, theirs);
+                let (execution, cluster) = (named.promise.of().task, theirs);
                 return Err(Error::new(ErrorKind::OtherExecution { execution, cluster }));
             }
         }
@@ -192,8 +192,8 @@ impl Cluster {
         let long: Vec<BlobRef> = lifted.iter().flat_map(Lifted::references).collect();
         let held = lifted.as_ref().map_or(&[][..], |lifted| &lifted.kept);
         session.entrust(call.named, (&long, held))?;
-        let is_told = data.giving().is_some() && (!call.named.is_empty() || lifted.is_some());
-        let maps = is_told.then(|| Parts::of(call.named, long));
+        let is_told = data.data_plane().is_some() && (!call.named.is_empty() || lifted.is_some());
+        let maps = is_told.then(|| ChunkNeeds::of(call.named, long));
         let mut keeps: Keeps =
             call.named.iter().map(|named| Arc::clone(&named.whole) as _).collect();
         let (mut stand_ins, mut stored_bytes) = (call.arguments.stand_ins(), 0);
@@ -220,7 +220,7 @@ impl Cluster {
         };
         let (home, of_cluster) = (Arc::clone(session), data.cluster());
         let make = |task| {
-            Slot::new(Beginning {
+            Promise::new(Beginning {
                 of: Awaited { task, follow: false },
                 cluster: of_cluster,
                 home,
@@ -232,7 +232,7 @@ impl Cluster {
                 comes: true,
             })
         };
-        let spec = || call.spec(name, surroundings::environment(data.giving().is_some()));
+        let spec = || call.spec(name, surroundings::environment(data.data_plane().is_some()));
         session.take_call(submission, spec, make).map_err(|untaken| match untaken {
             Untaken::Ended(end) => {
                 error_of_end(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed))

@@ -15,7 +15,7 @@ use crate::{Cause, Parallel, call, delayed};
 
 /// A handle on a task that nobody knows, of a cluster that nobody is connected to.
 pub(crate) fn unknown<R>(task: TaskId) -> Execution<R> {
-    Execution::of_slot(&Slot::new(Beginning {
+    Execution::of_promise(&Promise::new(Beginning {
         of: Awaited { task, follow: false },
         cluster: ClusterId([1; 16]),
         home: home::nowhere(),
@@ -290,7 +290,7 @@ fn a_handle_that_was_written_is_found_again() {
 fn what_a_session_leaves_open_ends_with_it() {
     let cluster = stuck();
     let one = cluster.submit(delayed(add)(1, 2)).unwrap();
-    let own = Execution::<u64>::of_slot(&one.slot);
+    let own = Execution::<u64>::of_promise(&one.promise);
     drop((one, cluster));
     let text = own.result().unwrap_err().to_string();
     assert!(text.contains("cannot be had"), "{text}");
@@ -301,7 +301,7 @@ fn a_long_way_of_origins_is_let_go_of_without_a_deep_stack() {
     let of = Awaited { task: TaskId { batch: BatchId([1; 16]), index: 0 }, follow: false };
     let mut origin = None;
     for _ in 0..200_000 {
-        origin = Some(Slot::new(Beginning {
+        origin = Some(Promise::new(Beginning {
             of,
             cluster: ClusterId::default(),
             home: home::nowhere(),

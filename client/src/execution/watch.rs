@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::Instant;
 
-use allhands_session::slot::Slot;
-use allhands_session::slot::once::Waiter;
+use allhands_session::promise::Promise;
+use allhands_session::promise::once::Waiter;
 
 use super::outcome::block;
 use super::{Execution, within};
@@ -18,7 +18,7 @@ pub struct Watch(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]
 struct State {
-    open: BTreeMap<u64, Arc<Slot>>,
+    open: BTreeMap<u64, Arc<Promise>>,
     ended: Vec<u64>,
     waker: Option<Waker>,
 }
@@ -26,9 +26,9 @@ struct State {
 impl Watch {
     /// [`wait`](Self::wait) will give `number` when `execution` has ended.
     pub fn add<R>(&self, number: u64, execution: &Execution<R>) {
-        self.state().open.insert(number, Arc::clone(&execution.slot));
+        self.state().open.insert(number, Arc::clone(&execution.promise));
         let state = Arc::downgrade(&self.0);
-        execution.slot.tell(Waiter::Run(Box::new(move || {
+        execution.promise.tell(Waiter::Run(Box::new(move || {
             if let Some(watch) = state.upgrade().map(Self)
                 && watch.remove(number)
             {
@@ -40,8 +40,8 @@ impl Watch {
     /// Takes one out; `false` if it has ended, or was not there.
     pub fn remove(&self, number: u64) -> bool {
         // A slot that goes tells its session: not under the lock.
-        let slot = self.state().open.remove(&number);
-        slot.is_some()
+        let promise = self.state().open.remove(&number);
+        promise.is_some()
     }
 
     /// [`wait`](Self::wait) gives `number` now.
@@ -58,7 +58,7 @@ impl Watch {
     /// # Errors
     /// The task of this thread cannot wait, or was cancelled.
     pub fn wait(&self, deadline: Option<Instant>) -> Result<Option<Vec<u64>>> {
-        let open = || self.state().open.values().map(|slot| slot.of()).collect();
+        let open = || self.state().open.values().map(|promise| promise.of()).collect();
         let ended = |waker: &Waker| {
             let mut state = self.state();
             state.waker = state.ended.is_empty().then(|| waker.clone());

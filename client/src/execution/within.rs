@@ -5,17 +5,17 @@ use std::sync::{Arc, OnceLock};
 use allhands_common::limit::MENTIONS_MAX;
 use allhands_common::segment::argument_tag;
 use allhands_executor::calls;
-use allhands_executor::tasks::{Called, NotHere};
+use allhands_executor::tasks::{Called, TaskCallError};
 use allhands_session::arrays::mention;
+use allhands_session::promise::Promise;
 use allhands_session::session::writer::{ARRAY_BYTES, CALL_BYTES_MAX, Cut, MENTION_BYTES};
-use allhands_session::slot::Slot;
 use bytes::Bytes;
 
 use crate::error::{Error, ErrorKind, Finished, Reason, Result, RunError};
 use crate::function::delayed::{Encoded, Patch};
 
 /// Calls a function from the task of this thread.
-pub(super) fn submit(call: &Encoded<'_>) -> Result<Arc<Slot>> {
+pub(super) fn submit(call: &Encoded<'_>) -> Result<Arc<Promise>> {
     let name = call.function()?;
     let label = call.entry.label();
     let arrays = mention::arrays(call.named.iter().map(|named| &named.whole));
@@ -37,14 +37,14 @@ pub(super) fn submit(call: &Encoded<'_>) -> Result<Arc<Slot>> {
     let shared = call.patch.and_then(Patch::call);
     let number = shared.and_then(OnceLock::get).copied();
     let called = Called { call: number, spec, context, cut, arrays };
-    let (slot, number) = calls::submit(called, call.entry).map_err(not_here)?;
+    let (promise, number) = calls::submit(called, call.entry).map_err(not_here)?;
     if let Some(shared) = shared {
         shared.get_or_init(|| number);
     }
-    Ok(slot)
+    Ok(promise)
 }
 
 /// Why a task cannot call another.
-pub(super) fn not_here(error: NotHere) -> Error {
+pub(super) fn not_here(error: TaskCallError) -> Error {
     Error::new(ErrorKind::InTask(error.to_string()))
 }

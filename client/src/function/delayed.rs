@@ -23,7 +23,7 @@ use allhands_common::execution::Need;
 use allhands_common::function::FunctionName;
 use allhands_common::policy::Policy;
 use allhands_session::arrays::mention;
-use allhands_session::slot::named::{self, Named};
+use allhands_session::promise::named::{self, Named};
 use serde::de::DeserializeOwned;
 
 use crate::cluster::Cluster;

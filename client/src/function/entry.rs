@@ -25,8 +25,8 @@ use std::sync::{Arc, LazyLock};
 use allhands_common::function::FunctionName;
 use allhands_executor::program::{Begin, Callable};
 use allhands_session::arrays::mention;
-use allhands_session::slot;
-use allhands_session::slot::named;
+use allhands_session::promise;
+use allhands_session::promise::named;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;
@@ -215,15 +215,15 @@ impl Callable for Entry {
     }
 }
 
-impl slot::Function for Entry {
+impl promise::Function for Entry {
     fn result_type_name(&self) -> &'static str {
         Self::result_type_name(self)
     }
 }
 
-/// The record of the function whose outcome comes into `slot`, if it was called here.
-pub(crate) fn of_slot(slot: &slot::Slot) -> Option<&'static Entry> {
-    let function: &'static dyn Any = slot.function()?;
+/// The record of the function whose outcome comes into `promise`, if it was called here.
+pub(crate) fn of_promise(promise: &promise::Promise) -> Option<&'static Entry> {
+    let function: &'static dyn Any = promise.function()?;
     function.downcast_ref()
 }
 

@@ -17,9 +17,9 @@ use allhands_session::arrays::mention;
 use allhands_session::error::Error as ClusterError;
 use allhands_session::keeping::{Keeping, Kept};
 use allhands_session::session::data::Data;
-use allhands_session::session::exchange::{Exchange, Note, SPEC_BYTES_MAX, spec_bytes};
 use allhands_session::session::inbox::{Arrived, Inbox, Rules};
-use allhands_session::session::needs::Parts;
+use allhands_session::session::needs::ChunkNeeds;
+use allhands_session::session::outbox::{Note, Outbox, SPEC_BYTES_MAX, spec_bytes};
 use allhands_session::session::writer::{CALL_BYTES_MAX, MENTION_BYTES};
 use bytes::Bytes;
 
@@ -101,7 +101,7 @@ impl Common {
 
 /// Tasks of one policy: a batch.
 pub(super) struct OpenBatch {
-    pub(super) exchange: Arc<Exchange>,
+    pub(super) outbox: Arc<Outbox>,
     policy: Policy,
     /// Its functions, by number.
     pub(super) entries: Vec<&'static Entry>,
@@ -151,7 +151,7 @@ impl<R> Call<R> {
             false => (Groups::NONE, options.max_nbytes),
             true => (Groups::of(options, hold), None),
         };
-        let elsewhere = home.data().is_some_and(|data| data.giving().is_some());
+        let elsewhere = home.data().is_some_and(|data| data.data_plane().is_some());
         let env =
             surroundings::environment(elsewhere).into_iter().chain(options.env.iter().cloned());
         let env = env.collect();
@@ -234,9 +234,10 @@ impl<R> Call<R> {
                 new.try_for_each(|named| data.provide(&named.whole)).map_err(of_cluster)?;
                 let lifted = self.lifting.lift(data, call.encoded(), call.entry());
                 let lifted = lifted.map_err(Reason::Cluster)?;
-                if let Some(giving) = data.giving() {
+                if let Some(data_plane) = data.data_plane() {
                     let long: Vec<_> = lifted.references().collect();
-                    let entrusted = giving.session().entrust(call.named(), (&long, &lifted.kept));
+                    let entrusted =
+                        data_plane.session().entrust(call.named(), (&long, &lifted.kept));
                     entrusted.map_err(of_cluster)?;
                 }
                 lifted
@@ -249,13 +250,13 @@ impl<R> Call<R> {
             return Err(self.too_large(call, bytes));
         }
         // A program knows that everything is there where there is but one machine; a task does not.
-        let is_told = data.is_none_or(|data| data.giving().is_some());
-        let parts = is_told.then(|| Parts::of(call.named(), lifted.references()));
+        let is_told = data.is_none_or(|data| data.data_plane().is_some());
+        let parts = is_told.then(|| ChunkNeeds::of(call.named(), lifted.references()));
         let named = call.named().iter().map(|named| Arc::clone(&named.whole) as Kept);
-        let needs = call.needs().iter().map(|named| Arc::clone(&named.slot) as Kept);
+        let needs = call.needs().iter().map(|named| Arc::clone(&named.promise) as Kept);
         let named: Vec<Kept> = named.chain(lifted.kept).chain(needs).collect();
         if let Some(parts) = parts {
-            self.parts[memo.part].exchange.maps(parts, named.clone());
+            self.parts[memo.part].outbox.maps(parts, named.clone());
         }
         if !named.is_empty() {
             self.keeping.keep(self.given, named);
@@ -278,11 +279,11 @@ impl<R> Call<R> {
     ) -> Result<Given, Reason> {
         let part = &mut self.parts[memo.part];
         let strings = (strings, call.needs());
-        match part.exchange.push(call.codec().byte(), tag, bytes, strings, last) {
+        match part.outbox.push(call.codec().byte(), tag, bytes, strings, last) {
             Note::Stopped => return Ok(Given::Stopped),
             Note::Quiet => {}
             Note::Tell => {
-                self.home.tell(Note::Tell, &part.exchange);
+                self.home.tell(Note::Tell, &part.outbox);
                 self.told = true;
             }
         }
@@ -307,7 +308,7 @@ impl<R> Call<R> {
 
     fn send(&self) {
         for part in &self.parts {
-            self.home.tell(part.exchange.flush(), &part.exchange);
+            self.home.tell(part.outbox.flush(), &part.outbox);
         }
     }
 
@@ -333,9 +334,7 @@ impl<R> Call<R> {
             }
             let number = match part.entries.iter().position(|known| ptr::eq(*known, entry)) {
                 Some(number) => u8::try_from(number).ok(),
-                None => {
-                    part.exchange.add_function(function()).inspect(|_| part.entries.push(entry))
-                }
+                None => part.outbox.add_function(function()).inspect(|_| part.entries.push(entry)),
             };
             if let Some(number) = number {
                 return Ok(self.remember(call, place, number));
@@ -359,19 +358,19 @@ impl<R> Call<R> {
         let number = u32::try_from(place).unwrap_or(u32::MAX);
         let inbox = Arc::clone(&self.inbox);
         self.inbox.mail().parts = number + 1;
-        let exchange = Exchange::new(spec, self.base.shared.context.clone(), inbox, number);
+        let outbox = Outbox::new(spec, self.base.shared.context.clone(), inbox, number);
         let (data, named) = (self.home.data(), &self.base.shared.named);
-        let giving = data.and_then(Data::giving);
-        if let Some(giving) = giving {
-            giving.session().entrust(named, (&[], &[])).map_err(of_cluster)?;
+        let data_plane = data.and_then(Data::data_plane);
+        if let Some(data_plane) = data_plane {
+            data_plane.session().entrust(named, (&[], &[])).map_err(of_cluster)?;
         }
-        if giving.is_some() || data.is_none() {
+        if data_plane.is_some() || data.is_none() {
             let keeps = named.iter().map(|named| Arc::clone(&named.whole) as Kept).collect();
-            exchange.all_map(Parts::of(named, []), keeps);
+            outbox.all_map(ChunkNeeds::of(named, []), keeps);
         }
-        let exchange = Arc::new(exchange);
+        let outbox = Arc::new(outbox);
         let (entries, indices) = (vec![entry], Indices::default());
-        self.parts.push(OpenBatch { exchange, policy, entries, indices, sealed: false });
+        self.parts.push(OpenBatch { outbox, policy, entries, indices, sealed: false });
         Ok(self.remember(call, place, 0))
     }
 
@@ -407,14 +406,14 @@ impl<R> Call<R> {
     fn seal_parts(&mut self, which: impl Fn(&OpenBatch) -> bool) {
         for part in self.parts.iter_mut().filter(|part| !part.sealed && which(part)) {
             part.sealed = true;
-            self.home.tell(part.exchange.seal(), &part.exchange);
+            self.home.tell(part.outbox.seal(), &part.outbox);
         }
     }
 
     /// Outcome segments of a part were consumed.
     pub(super) fn consumed(&self, part: usize, segments: u32, bytes: usize) {
-        let exchange = &self.parts[part].exchange;
-        self.home.tell(exchange.consume(segments, bytes), exchange);
+        let outbox = &self.parts[part].outbox;
+        self.home.tell(outbox.consume(segments, bytes), outbox);
     }
 
     /// Nothing more will come of it.
@@ -518,16 +517,15 @@ impl<R> Drop for Call<R> {
     fn drop(&mut self) {
         let mail = self.inbox.mail();
         let hold = self.inbox.rules().hold;
-        let over = |exchange: &Exchange| {
-            let ended = || mail.ends.iter().any(|(ended, _)| *ended == exchange.part);
-            (hold || exchange.is_shared()) && ended()
+        let over = |outbox: &Outbox| {
+            let ended = || mail.ends.iter().any(|(ended, _)| *ended == outbox.part);
+            (hold || outbox.is_shared()) && ended()
         };
-        let left: Vec<&OpenBatch> =
-            self.parts.iter().filter(|part| !over(&part.exchange)).collect();
+        let left: Vec<&OpenBatch> = self.parts.iter().filter(|part| !over(&part.outbox)).collect();
         drop(mail);
         for part in left {
-            let note = part.exchange.cancel("its caller wants no more of it");
-            self.home.tell(note, &part.exchange);
+            let note = part.outbox.cancel("its caller wants no more of it");
+            self.home.tell(note, &part.outbox);
         }
     }
 }

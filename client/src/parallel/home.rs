@@ -11,8 +11,8 @@ use allhands_executor as executor;
 use allhands_executor::calls::children::Children;
 use allhands_session::session::caller::Caller;
 use allhands_session::session::data::Data;
-use allhands_session::session::exchange::{Exchange, Note};
 use allhands_session::session::inbox::{Inbox, Mail, Wanted};
+use allhands_session::session::outbox::{Note, Outbox};
 
 use super::Options;
 use super::call::Call;
@@ -68,9 +68,9 @@ impl Home {
         self.cluster.as_ref()?.session().workers().name(worker?)
     }
 
-    /// There is something new in `exchange`, if `note` says so.
-    pub(super) fn tell(&self, note: Note, exchange: &Arc<Exchange>) {
-        self.caller.tell(note, exchange);
+    /// There is something new in `outbox`, if `note` says so.
+    pub(super) fn tell(&self, note: Note, outbox: &Arc<Outbox>) {
+        self.caller.tell(note, outbox);
     }
 }
 

@@ -14,8 +14,8 @@ use allhands_session::arrays::mention;
 use allhands_session::arrays::task;
 use allhands_session::arrays::whole::{self, Whole};
 use allhands_session::context;
+use allhands_session::promise::named;
 use allhands_session::session::outcomes::Outcomes;
-use allhands_session::slot::named;
 use bytes::Bytes;
 
 use super::call::{Common, policy_of};

@@ -9,7 +9,7 @@
 //!
 //! The executor maps blobs and files itself. The welcome also passes the *counter*, a message-oriented socket on which
 //! any of the executor's threads can request descriptors to map, or hand over long results. Each request is one
-//! [`Application`], sent with a socket on which the [`Reply`] and its descriptor come back. Both are encoded by the
+//! [`BlobRequest`], sent with a socket on which the [`Reply`] and its descriptor come back. Both are encoded by the
 //! codec.
 //!
 //! ```text
@@ -249,18 +249,18 @@ pub struct Part {
 }
 
 /// Longest message on the counter socket.
-pub const COUNTER_BYTES_MAX: usize = 8 << 10;
+pub const BLOB_REQUEST_BYTES_MAX: usize = 8 << 10;
 
 /// The only unsolicited message of a worker on the counter socket: its store needs the space of the blobs that the
 /// executor keeps mapped for later tasks.
 pub const CROWDED: &[u8] = b"crowded";
 
-/// Most arrays that the tasks of one executor may write at a time ([`Application::Pour`]).
+/// Most arrays that the tasks of one executor may write at a time ([`BlobRequest::Pour`]).
 pub const WRITERS_MAX: usize = 16;
 
 /// An executor's request on the counter socket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Application {
+pub enum BlobRequest {
     /// Asks for a descriptor from which bytes `start..end` of `content` can be mapped.
     Borrow { content: Content, start: u64, end: u64 },
     /// Hands over a long result in a sealed memory file. Its descriptor follows that of the reply socket.
@@ -277,7 +277,7 @@ pub enum Application {
     },
 }
 
-/// The answer to an [`Application`].
+/// The answer to an [`BlobRequest`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Reply {
     /// Comes with a descriptor from which bytes `start..end` of the content may be mapped. They include the requested

@@ -17,12 +17,12 @@ use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, Segment};
 use allhands_scheduler::client::End;
+use allhands_session::promise::signal::Signal;
 use allhands_session::session::caller::Caller;
-use allhands_session::session::exchange::{Exchange, Taken};
 use allhands_session::session::inbox::{Inbox, Mail, Wanted};
+use allhands_session::session::outbox::{Outbox, Taken};
 use allhands_session::session::outcomes::Outcomes;
 use allhands_session::session::writer::{ARRAY_BYTES, CALL_BYTES_MAX, Cut, MENTION_BYTES};
-use allhands_session::slot::signal::Signal;
 use bytes::Bytes;
 
 use super::park;
@@ -104,9 +104,9 @@ impl Children {
     ///
     /// # Errors
     /// The calls are too large, or the task cannot submit.
-    fn call(&self, exchange: &Exchange, mut cut: Cut) -> Result<(), End> {
+    fn call(&self, outbox: &Outbox, mut cut: Cut) -> Result<(), End> {
         let tasks = cut.tasks;
-        let part = exchange.part;
+        let part = outbox.part;
         let state = self.state();
         let Some(calls) = state.parts.get(&part) else { return Ok(()) };
         let (call, spec, context) = (state.call, calls.spec(), calls.context.clone());
@@ -114,9 +114,9 @@ impl Children {
         cut.mentions.iter_mut().for_each(|mention| mention.index -= calls.given);
         let range = TaskRange::new(calls.given, calls.given + tasks);
         drop(state);
-        let arrays = exchange.arrays_of(range);
+        let arrays = outbox.arrays_of(range);
         // The worker keeps the arrays until the task has ended, and after that for the task's calls.
-        exchange.release(range);
+        outbox.release(range);
         let named_bytes = cut.mentions.len() * MENTION_BYTES + arrays.len() * ARRAY_BYTES;
         let bytes = context.len() + cut.segment.len() + named_bytes;
         if bytes > CALL_BYTES_MAX {
@@ -228,9 +228,9 @@ impl Children {
 
 impl Caller for Children {
     /// Submits the pending calls of a part.
-    fn take(&self, exchange: &Arc<Exchange>) {
-        let part = exchange.part;
-        let Taken { open, segments, sealed, cancel, .. } = exchange.take_cut();
+    fn take(&self, outbox: &Arc<Outbox>) {
+        let part = outbox.part;
+        let Taken { open, segments, sealed, cancel, .. } = outbox.take_cut();
         if let Some((spec, context)) = open {
             let (given, open, sealed, ended) = (0, 0, false, false);
             let begun = Instant::now();
@@ -241,7 +241,7 @@ impl Caller for Children {
             return self.state().cancel(part, self.waiter_id());
         }
         for cut in segments {
-            if let Err(end) = self.call(exchange, cut) {
+            if let Err(end) = self.call(outbox, cut) {
                 return self.inbox.end(part, end);
             }
         }

@@ -1,4 +1,4 @@
-//! Delivers the outcome of a task's call into its [`Slot`].
+//! Delivers the outcome of a task's call into its [`Promise`].
 //!
 //! An outcome arrives while the task waits for it. As long as a handle exists, other tasks of the process need not request it
 //! again.
@@ -12,41 +12,41 @@ use allhands_common::execution::{Awaited, Given};
 use allhands_common::id::BatchId;
 use allhands_common::range::TaskRange;
 use allhands_session::arrays::whole;
-use allhands_session::slot::once::Waiter;
-use allhands_session::slot::signal::Signal;
-use allhands_session::slot::{Home, Long, Settled, Slot, outcome_of};
+use allhands_session::promise::once::Waiter;
+use allhands_session::promise::signal::Signal;
+use allhands_session::promise::{Home, Long, Promise, Settled, outcome_of};
 
 use super::{TURN, prefetch};
-use crate::tasks::{self, NotHere};
+use crate::tasks::{self, TaskCallError};
 
 /// The [`Home`] of slots in an executor: its worker.
 #[derive(Debug)]
 struct WorkerHome;
 
 impl Home for WorkerHome {
-    fn ask(&self, slot: &Arc<Slot>) {
-        ask(slot);
+    fn ask(&self, promise: &Arc<Promise>) {
+        ask(promise);
     }
 
-    fn find(&self, _: Awaited) -> Result<Arc<Slot>, bool> {
+    fn find(&self, _: Awaited) -> Result<Arc<Promise>, bool> {
         Err(false)
     }
 
-    fn forget(&self, slot: &Slot) {
-        unask(slot);
+    fn forget(&self, promise: &Promise) {
+        unask(promise);
     }
 
     fn let_go(&self, _: BatchId) {}
 
-    fn cancel(&self, slot: &Slot) -> bool {
-        let task = slot.of().task;
+    fn cancel(&self, promise: &Promise) -> bool {
+        let task = promise.of().task;
         tasks::cancel(task.batch, TaskRange::new(task.index, task.index + 1));
         true
     }
 
-    fn fetch(&self, slot: &Arc<Slot>, reference: BlobRef) {
+    fn fetch(&self, promise: &Arc<Promise>, reference: BlobRef) {
         let lent = whole::lend(reference).map(Long::Lent);
-        slot.put_long(lent.map_err(|cause| cause.to_string()));
+        promise.put_long(lent.map_err(|cause| cause.to_string()));
     }
 }
 
@@ -56,22 +56,22 @@ pub fn home() -> Arc<dyn Home> {
     Arc::clone(&HOME)
 }
 
-/// Arranges for `slot` to be settled when its outcome arrives.
-fn ask(slot: &Arc<Slot>) {
-    let (by, of) = (Arc::as_ptr(slot).addr(), slot.of());
-    let slot: Weak<Slot> = Arc::downgrade(slot);
+/// Arranges for `promise` to be settled when its outcome arrives.
+fn ask(promise: &Arc<Promise>) {
+    let (by, of) = (Arc::as_ptr(promise).addr(), promise.of());
+    let promise: Weak<Promise> = Arc::downgrade(promise);
     let told = move |given: &Given| {
         let outcome = outcome_of(&given.outcome.bytes);
-        if let (Some(slot), Some(outcome)) = (slot.upgrade(), outcome) {
-            slot.settle(Settled::Outcome(outcome));
+        if let (Some(promise), Some(outcome)) = (promise.upgrade(), outcome) {
+            promise.settle(Settled::Outcome(outcome));
         }
     };
     tasks::ask(by, of, Box::new(told));
 }
 
-/// Withdraws the request of `slot`, which is being dropped.
-fn unask(slot: &Slot) {
-    tasks::unask(std::ptr::from_ref(slot).addr(), slot.of());
+/// Withdraws the request of `promise`, which is being dropped.
+fn unask(promise: &Promise) {
+    tasks::unask(std::ptr::from_ref(promise).addr(), promise.of());
 }
 
 /// Blocks this thread's task on the outcomes `on`, until `signal` is given or `deadline` passes. The task gives up its slot
@@ -83,14 +83,14 @@ pub fn park(
     signal: &Arc<Signal>,
     on: Vec<Awaited>,
     deadline: Option<Instant>,
-) -> Result<bool, NotHere> {
+) -> Result<bool, TaskCallError> {
     prefetch::before_wait(&on);
     let wakes = Arc::clone(signal);
     tasks::block(on, Box::new(move || wakes.give()), || signal.wait(deadline))
 }
 
-/// Calls `run` when the outcome of `slot` arrives or this thread's task ends, whichever comes first.
-pub fn when_done(slot: &Arc<Slot>, run: Box<dyn FnOnce() + Send>) {
+/// Calls `run` when the outcome of `promise` arrives or this thread's task ends, whichever comes first.
+pub fn when_done(promise: &Arc<Promise>, run: Box<dyn FnOnce() + Send>) {
     let due = Arc::new(Mutex::new(Some(run)));
     let call = || {
         let due = Arc::clone(&due);
@@ -101,18 +101,18 @@ pub fn when_done(slot: &Arc<Slot>, run: Box<dyn FnOnce() + Send>) {
             }
         })
     };
-    slot.tell(Waiter::Run(call()));
-    if slot.settled().is_none() {
+    promise.tell(Waiter::Run(call()));
+    if promise.settled().is_none() {
         // If watching fails, the outcome arrives when a task waits for it.
-        _ = tasks::watch(slot.of(), call());
+        _ = tasks::watch(promise.of(), call());
     }
 }
 
-/// Asks whether the outcome of `slot` exists, and waits for the answer. The task keeps its slot. A task that only polls could
+/// Asks whether the outcome of `promise` exists, and waits for the answer. The task keeps its slot. A task that only polls could
 /// starve the call that it polls, so it yields now and then.
-pub fn glance(slot: &Arc<Slot>) {
+pub fn glance(promise: &Arc<Promise>) {
     Signal::with_own(|signal, waker| {
-        if slot.poll(waker).is_some() {
+        if promise.poll(waker).is_some() {
             return;
         }
         let (not_yet, wakes) = (Arc::new(AtomicBool::new(false)), Arc::clone(signal));
@@ -122,16 +122,16 @@ pub fn glance(slot: &Arc<Slot>) {
             wakes.give();
         };
         // If the task cannot ask, the outcome stays unknown.
-        if tasks::look(slot.of(), Box::new(says)).is_err() {
+        if tasks::look(promise.of(), Box::new(says)).is_err() {
             return;
         }
-        let is_open = || slot.settled().is_none();
+        let is_open = || promise.settled().is_none();
         // The leader answers, or the next leader does.
         while is_open() && !not_yet.load(Ordering::Relaxed) {
             signal.wait(None);
         }
         if is_open() && tasks::looked_in_vain() {
-            _ = park(signal, vec![slot.of()], Some(Instant::now() + TURN));
+            _ = park(signal, vec![promise.of()], Some(Instant::now() + TURN));
         }
     });
 }

@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 
 use allhands_common::execution::Awaited;
 use allhands_common::wire::executor::Begun;
-use allhands_session::slot::Slot;
+use allhands_session::promise::Promise;
 
 use crate::tasks;
 
@@ -22,7 +22,7 @@ const CALLED_MAX: usize = 1 << 12;
 struct Calls {
     by: Option<Begun>,
     /// In call order, starting at the first call that still has a handle and no outcome.
-    open: VecDeque<Weak<Slot>>,
+    open: VecDeque<Weak<Promise>>,
 }
 
 thread_local! {
@@ -30,9 +30,10 @@ thread_local! {
 }
 
 /// Passes `with` the calls of this thread's task that may be unfinished.
-fn with_open<R>(with: impl FnOnce(&mut VecDeque<Weak<Slot>>) -> R) -> R {
-    let is_over =
-        |slot: &mut Weak<Slot>| slot.upgrade().is_none_or(|slot| slot.settled().is_some());
+fn with_open<R>(with: impl FnOnce(&mut VecDeque<Weak<Promise>>) -> R) -> R {
+    let is_over = |promise: &mut Weak<Promise>| {
+        promise.upgrade().is_none_or(|promise| promise.settled().is_some())
+    };
     CALLED.with_borrow_mut(|calls| {
         let by = tasks::number();
         if calls.by != by {
@@ -44,12 +45,12 @@ fn with_open<R>(with: impl FnOnce(&mut VecDeque<Weak<Slot>>) -> R) -> R {
 }
 
 /// Records a call of this thread's task.
-pub(super) fn record(slot: &Arc<Slot>) {
+pub(super) fn record(promise: &Arc<Promise>) {
     with_open(|open| {
         if open.len() == CALLED_MAX {
             open.pop_front();
         }
-        open.push_back(Arc::downgrade(slot));
+        open.push_back(Arc::downgrade(promise));
     });
 }
 
@@ -57,19 +58,20 @@ pub(super) fn record(slot: &Arc<Slot>) {
 pub(super) fn before_wait(on: &[Awaited]) {
     let [on] = on else { return };
     let next = with_open(|open| {
-        let is_it = |slot: &Weak<Slot>| slot.upgrade().is_some_and(|slot| slot.of() == *on);
+        let is_it =
+            |promise: &Weak<Promise>| promise.upgrade().is_some_and(|promise| promise.of() == *on);
         let Some(at) = open.iter().take(AHEAD).position(is_it) else { return Vec::new() };
         // Earlier calls are not being read in order.
         open.drain(..at);
         let near = open.iter().take(AHEAD).filter_map(Weak::upgrade);
-        let unasked: Vec<Arc<Slot>> = near.filter(|slot| !slot.comes()).collect();
+        let unasked: Vec<Arc<Promise>> = near.filter(|promise| !promise.comes()).collect();
         // Request many at once, unless these are the last.
         let due = unasked.len() >= AHEAD / 2 || open.len() <= AHEAD;
         if due { unasked } else { Vec::new() }
     });
     if !next.is_empty() {
-        next.iter().for_each(Slot::ask);
+        next.iter().for_each(Promise::ask);
         // If watching fails, the outcomes arrive when the task waits for them.
-        _ = tasks::watch_all(next.iter().map(|slot| slot.of()).collect());
+        _ = tasks::watch_all(next.iter().map(|promise| promise.of()).collect());
     }
 }

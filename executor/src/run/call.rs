@@ -16,7 +16,7 @@ use allhands_common::wire::executor::{Begun, Common};
 use allhands_session::arrays::loans;
 use allhands_session::arrays::mention;
 use allhands_session::arrays::task;
-use allhands_session::slot::named::{self, Named};
+use allhands_session::promise::named::{self, Named};
 
 use super::fill::{Filled, GivenOutcomes};
 use super::tasks;
@@ -253,7 +253,7 @@ pub(super) fn conclude(
         ERROR if for_good => ERROR_FOR_GOOD,
         tag => tag,
     };
-    Completion { tag, named: named.iter().map(|named| named.slot.of().task).collect() }
+    Completion { tag, named: named.iter().map(|named| named.promise.of().task).collect() }
 }
 
 /// Encodes the list of arrays that a result refers to.

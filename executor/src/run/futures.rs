@@ -22,7 +22,7 @@ use allhands_session::slot::named::{self, Named};
 use super::call::{self, Call, Completion};
 use super::fill::Filled;
 use super::lanes::ActiveLoad;
-use super::tasks::{Current, NotHere, Pause, TaskLocals};
+use super::tasks::{Current, Pause, TaskCallError, TaskLocals};
 use super::threads::Executor;
 use crate::program::{CallFuture, CallStatus, Codec};
 use crate::{driver, panics};
@@ -168,7 +168,7 @@ impl FutureTask {
                 Err(refused) => refused,
             };
             // Poll once more, so that the task can handle the cancellation itself.
-            if why == NotHere::Cancelled && !was_told {
+            if why == TaskCallError::Cancelled && !was_told {
                 (self, was_told) = (future, true);
                 continue;
             }
@@ -213,7 +213,7 @@ impl FutureTask {
         mut self: Box<Self>,
         current: &Current,
         on: Vec<Awaited>,
-    ) -> Result<(), (Box<Self>, NotHere)> {
+    ) -> Result<(), (Box<Self>, TaskCallError)> {
         let waker = Arc::clone(&self.waker);
         let executor = &waker.executor;
         let wakes = Arc::clone(&waker);
@@ -226,17 +226,20 @@ impl FutureTask {
     }
 
     /// Drops the pending future, and returns the cause of its failure.
-    fn end(self: Box<Self>, why: NotHere) -> Cause {
+    fn end(self: Box<Self>, why: TaskCallError) -> Cause {
         let drops = || {
             let _runtime = driver::runtime().enter();
             drop(self);
         };
         match (panics::catch(drops), why) {
             (Err(panicked), _) => panicked,
-            (Ok(()), NotHere::Cancelled) => Cause::Cancelled { reason: why.to_string() },
-            (Ok(()), NotHere::AnotherThread | NotHere::TooManyCalls | NotHere::NoThread) => {
-                Cause::Program { message: why.to_string() }
-            }
+            (Ok(()), TaskCallError::Cancelled) => Cause::Cancelled { reason: why.to_string() },
+            (
+                Ok(()),
+                TaskCallError::AnotherThread
+                | TaskCallError::TooManyCalls
+                | TaskCallError::NoThread,
+            ) => Cause::Program { message: why.to_string() },
         }
     }
 }

@@ -188,7 +188,7 @@ fn current() -> Option<Rc<Current>> {
 
 /// Why a task cannot submit or wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NotHere {
+pub enum TaskCallError {
     /// The caller is not on the task's own thread.
     #[error(
         "an execution is submitted and awaited on the thread of the task itself, and this is another: do it \
@@ -218,10 +218,10 @@ pub enum NotHere {
 ///
 /// # Errors
 /// No task runs on this thread, or it was cancelled.
-pub fn is_polled() -> Result<bool, NotHere> {
+pub fn is_polled() -> Result<bool, TaskCallError> {
     match current() {
-        None => Err(NotHere::AnotherThread),
-        Some(current) if was_cancelled(current.begun()) => Err(NotHere::Cancelled),
+        None => Err(TaskCallError::AnotherThread),
+        Some(current) if was_cancelled(current.begun()) => Err(TaskCallError::Cancelled),
         Some(current) => Ok(current.polled.get()),
     }
 }
@@ -274,11 +274,11 @@ impl Drop for Awaiting {
 ///
 /// # Errors
 /// No task runs on this thread, or the reader thread cannot be started.
-pub fn watch(of: Awaited, at_end: AtEnd) -> Result<(), NotHere> {
+pub fn watch(of: Awaited, at_end: AtEnd) -> Result<(), TaskCallError> {
     let (Some(current), Some(executor)) = (current(), EXECUTOR.get()) else {
-        return Err(NotHere::AnotherThread);
+        return Err(TaskCallError::AnotherThread);
     };
-    executor.start_reader().map_err(|_| NotHere::NoThread)?;
+    executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
     executor.waiters.at_end(current.begun(), at_end);
     current.say_watched(executor, vec![of]);
     Ok(())
@@ -288,11 +288,11 @@ pub fn watch(of: Awaited, at_end: AtEnd) -> Result<(), NotHere> {
 ///
 /// # Errors
 /// No task runs on this thread, or the reader thread cannot be started.
-pub fn watch_all(of: Vec<Awaited>) -> Result<(), NotHere> {
+pub fn watch_all(of: Vec<Awaited>) -> Result<(), TaskCallError> {
     let (Some(current), Some(executor)) = (current(), EXECUTOR.get()) else {
-        return Err(NotHere::AnotherThread);
+        return Err(TaskCallError::AnotherThread);
     };
-    executor.start_reader().map_err(|_| NotHere::NoThread)?;
+    executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
     current.say_watched(executor, of);
     Ok(())
 }
@@ -309,11 +309,11 @@ pub fn unwatch(of: impl Iterator<Item = Awaited>) {
 ///
 /// # Errors
 /// No task runs on this thread, or the reader thread cannot be started.
-pub fn look(of: Awaited, not_yet: Wake) -> Result<(), NotHere> {
+pub fn look(of: Awaited, not_yet: Wake) -> Result<(), TaskCallError> {
     let (Some(_), Some(executor)) = (current(), EXECUTOR.get()) else {
-        return Err(NotHere::AnotherThread);
+        return Err(TaskCallError::AnotherThread);
     };
-    executor.start_reader().map_err(|_| NotHere::NoThread)?;
+    executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
     executor.waiters.look(of, not_yet);
     executor.outcomes.say(FromExecutor::Look { of });
     Ok(())
@@ -454,9 +454,9 @@ impl Current {
     }
 
     /// Prepares the task to block. `wake` must end the wait; it is called if the task is cancelled.
-    fn pause(&self, executor: &Executor, wake: Wake) -> Result<Pause, NotHere> {
+    fn pause(&self, executor: &Executor, wake: Wake) -> Result<Pause, TaskCallError> {
         if !executor.waiters.park(self.begun(), wake) {
-            return Err(NotHere::Cancelled);
+            return Err(TaskCallError::Cancelled);
         }
         let started_us = executor.cell.started_us(self.lane.get());
         Ok(Pause { started_us, since_us: monotonic_us() })
@@ -471,13 +471,13 @@ impl Current {
         executor: &Arc<Executor>,
         on: Vec<Awaited>,
         wake: Wake,
-    ) -> Result<(Pause, TaskLocals), NotHere> {
+    ) -> Result<(Pause, TaskLocals), TaskCallError> {
         let (task, lane) = (self.begun(), self.lane.get());
         let pause = self.pause(executor, wake)?;
         let on = self.names_of(executor, on);
         if executor.set_aside(&self.active, lane, self.waited.get(), task, on).is_err() {
             executor.waiters.unpark(task);
-            return Err(NotHere::NoThread);
+            return Err(TaskCallError::NoThread);
         }
         self.waited.set(true);
         let (calls, awaited) = (self.calls.take(), self.awaited.take());
@@ -494,7 +494,7 @@ impl Current {
         executor: &Executor,
         lane: u32,
         pause: Pause,
-    ) -> Result<(), NotHere> {
+    ) -> Result<(), TaskCallError> {
         self.lane.set(lane);
         let task = self.begun();
         // Time spent blocked does not count towards the timeout.
@@ -506,6 +506,6 @@ impl Current {
         executor.cell.go_on(lane, Running { sequence, index, started_us });
         executor.outcomes.say(FromExecutor::Resumed { task });
         self.in_vain.set(None);
-        if executor.waiters.unpark(task) { Ok(()) } else { Err(NotHere::Cancelled) }
+        if executor.waiters.unpark(task) { Ok(()) } else { Err(TaskCallError::Cancelled) }
     }
 }

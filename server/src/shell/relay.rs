@@ -130,7 +130,7 @@ async fn serve(
     let options = Options { addresses: vec![address], config };
     // The reports are not needed: failures are logged too.
     let (node, _) =
-        Transfer::start_giving(endpoint, (cache, Arc::clone(&pass_through) as _), options);
+        Transfer::start_serving_from(endpoint, cache, Arc::clone(&pass_through) as _, options);
     pass_through.begin(node);
     // An error also means that the coordinator has ended.
     _ = stopped.await;

@@ -16,7 +16,7 @@ use allhands_common::blob::{BlobRef, Content, FileRef};
 use allhands_common::codec;
 use allhands_common::failure::Cause;
 use allhands_common::wire::executor::{
-    Application, Begun, COUNTER_BYTES_MAX, CROWDED, Reply, WRITERS_MAX,
+    BLOB_REQUEST_BYTES_MAX, Begun, BlobRequest, CROWDED, Reply, WRITERS_MAX,
 };
 use allhands_store::map::FileRange;
 use allhands_store::passing;
@@ -74,7 +74,7 @@ pub fn borrow(content: Content, range: Range<u64>) -> Result<Loan, Cause> {
     };
     heed(counter);
     let unlent = |what: &dyn Display| Cause::Unlent { message: format!("{content}: {what}") };
-    match apply(counter, &Application::Borrow { content, start: range.start, end: range.end }, None)
+    match apply(counter, &BlobRequest::Borrow { content, start: range.start, end: range.end }, None)
     {
         Ok((Reply::Lent { start, end, offset, in_place }, Some(file)))
             if start <= range.start && range.end <= end =>
@@ -102,8 +102,8 @@ pub fn deposit(task: Begun, result: &[u8]) -> Result<BlobRef, Cause> {
     };
     let counter = COUNTER.get().ok_or_else(|| failed(io::ErrorKind::NotConnected.into()))?;
     let file = sealed(result).map_err(failed)?;
-    let application = Application::Deposit { task, bytes };
-    kept(apply(counter, &application, Some(&file)).map_err(failed)?.0)
+    let request = BlobRequest::Deposit { task, bytes };
+    kept(apply(counter, &request, Some(&file)).map_err(failed)?.0)
 }
 
 fn kept(reply: Reply) -> Result<BlobRef, Cause> {
@@ -160,8 +160,8 @@ pub fn pour(task: Begun) -> Result<Pour, Cause> {
     let start = || -> io::Result<Pour> {
         let counter = COUNTER.get().ok_or(io::ErrorKind::NotConnected)?;
         let (theirs, mine) = io::pipe()?;
-        let application = Application::Pour { task };
-        let reply = say(counter, &application, Some(&theirs.into()))?;
+        let request = BlobRequest::Pour { task };
+        let reply = say(counter, &request, Some(&theirs.into()))?;
         Ok(Pour { pieces: PiecesWriter::new(mine), reply, _seat: seat })
     };
     start().map_err(|error| unpoured(&error))
@@ -214,21 +214,17 @@ fn sealed(bytes: &[u8]) -> io::Result<OwnedFd> {
 
 fn apply(
     counter: &OwnedFd,
-    application: &Application,
+    request: &BlobRequest,
     file: Option<&OwnedFd>,
 ) -> io::Result<(Reply, Option<OwnedFd>)> {
-    answer(&say(counter, application, file)?)
+    answer(&say(counter, request, file)?)
 }
 
 /// Says it; where the answer will come.
-fn say(
-    counter: &OwnedFd,
-    application: &Application,
-    file: Option<&OwnedFd>,
-) -> io::Result<OwnedFd> {
+fn say(counter: &OwnedFd, request: &BlobRequest, file: Option<&OwnedFd>) -> io::Result<OwnedFd> {
     let (mine, theirs) = passing::pair()?;
     let mut message = Vec::new();
-    codec::encode(application, &mut message).map_err(io::Error::other)?;
+    codec::encode(request, &mut message).map_err(io::Error::other)?;
     let files: Vec<_> = [Some(&theirs), file].into_iter().flatten().map(AsFd::as_fd).collect();
     passing::send(counter, &message, &files)?;
     // Their end is closed here: else this process would wait for ever for a worker that has died.
@@ -236,7 +232,7 @@ fn say(
 }
 
 fn answer(reply: &OwnedFd) -> io::Result<(Reply, Option<OwnedFd>)> {
-    let (answer, files) = passing::receive(reply, COUNTER_BYTES_MAX)?;
+    let (answer, files) = passing::receive(reply, BLOB_REQUEST_BYTES_MAX)?;
     if answer.is_empty() {
         return Err(io::Error::other("the worker does not answer"));
     }

@@ -11,7 +11,7 @@ use allhands_store::in_place::FileInPlace;
 
 use crate::arrays::whole::{Origin, Stored, Whole};
 use crate::error::{Error, ErrorKind, Result};
-use crate::session::giving::Giving;
+use crate::session::data_plane::DataPlane;
 
 /// Why something is not in a store of this process.
 #[derive(Debug, thiserror::Error)]
@@ -58,7 +58,7 @@ pub struct Data {
 #[derive(Debug, Clone)]
 enum Workers {
     Local(Arc<dyn LocalWorker>),
-    Remote(Arc<Giving>),
+    Remote(Arc<DataPlane>),
 }
 
 impl Data {
@@ -68,8 +68,8 @@ impl Data {
     }
 
     /// For a cluster whose workers fetch from a store of this process.
-    pub fn remote(giving: Giving) -> Self {
-        Self { cluster: giving.cluster(), workers: Workers::Remote(Arc::new(giving)) }
+    pub fn remote(data_plane: DataPlane) -> Self {
+        Self { cluster: data_plane.cluster(), workers: Workers::Remote(Arc::new(data_plane)) }
     }
 
     pub const fn cluster(&self) -> ClusterId {
@@ -92,8 +92,8 @@ impl Data {
                 let blob = put(&worker.store()?).map_err(NotPut::from).map_err(Error::data)?;
                 Ok(Stored::here(self.cluster, blob))
             }
-            Workers::Remote(giving) => {
-                let offered = giving.holdings()?.put(put).map_err(Error::data)?;
+            Workers::Remote(data_plane) => {
+                let offered = data_plane.holdings()?.put(put).map_err(Error::data)?;
                 let blob = offered.stored().cloned().ok_or_else(|| Error::new(ErrorKind::Data))?;
                 Ok(Stored::offered(self.cluster, blob, Box::new(offered)))
             }
@@ -123,10 +123,10 @@ impl Data {
     }
 
     /// The way to and from workers, unless they are in this process.
-    pub const fn giving(&self) -> Option<&Arc<Giving>> {
+    pub const fn data_plane(&self) -> Option<&Arc<DataPlane>> {
         match &self.workers {
             Workers::Local(_) => None,
-            Workers::Remote(giving) => Some(giving),
+            Workers::Remote(data_plane) => Some(data_plane),
         }
     }
 
@@ -150,9 +150,9 @@ impl Data {
             (Origin::InPlace { .. }, Workers::Remote(_)) if whole.known_blob().is_none() => {
                 Err(Error::new(ErrorKind::Early))
             }
-            (Origin::InPlace { file, offers }, Workers::Remote(giving)) => {
+            (Origin::InPlace { file, offers }, Workers::Remote(data_plane)) => {
                 offers.offer(self.cluster, || {
-                    let offered = giving.holdings()?.add_file(Arc::clone(file));
+                    let offered = data_plane.holdings()?.add_file(Arc::clone(file));
                     Ok(Box::new(offered.map_err(Error::data)?) as _)
                 })
             }
@@ -161,8 +161,8 @@ impl Data {
 
     /// Stops serving workers.
     pub fn end(&self) {
-        if let Some(giving) = self.giving() {
-            giving.end();
+        if let Some(data_plane) = self.data_plane() {
+            data_plane.end();
         }
     }
 }

@@ -18,7 +18,7 @@ use super::Session;
 use super::submits::string_of;
 use super::thread::PATIENCE;
 use crate::arrays::whole::Whole;
-use crate::slot::{Outcome, Settled, error_said};
+use crate::promise::{Outcome, Settled, error_said};
 use entrusting::Entrusting;
 pub use entrusting::Unplaced;
 

@@ -1,5 +1,5 @@
 //! Getting long results from the workers that keep them, on the thread that gives chunks to workers
-//! ([`giving`](super::giving)).
+//! ([`data_plane`](super::data_plane)).
 //!
 //! ```text
 //! session's loop ── Word ──► Fetching ── fetch ──► Transfer ◄══► workers
@@ -19,7 +19,7 @@ use std::time::Duration;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::chain::chain;
 use allhands_common::wire::data::Holder;
-use allhands_transfer::inquiry::{Answers, Inquiry, Unnamed, WITHIN};
+use allhands_transfer::inquiry::{Answers, Inquiry, NoHolder, WITHIN};
 use allhands_transfer::neighbours::Neighbours;
 use allhands_transfer::node::{Fetch, FetchError as Unfetched, Transfer};
 use allhands_transfer::obtain::{self, Asks};
@@ -321,12 +321,12 @@ impl Asks for Want {
         &mut self.answers
     }
 
-    fn unnamed(&self, why: Unnamed) -> FetchError {
+    fn unnamed(&self, why: NoHolder) -> FetchError {
         let blob = self.blob.id;
         match why {
-            Unnamed::Leaderless(waited) => FetchError::Leaderless { blob, waited },
-            Unnamed::NobodyHasIt(waited) => FetchError::NobodyHasIt { blob, waited },
-            Unnamed::Stopped => FetchError::Stopped { blob },
+            NoHolder::Leaderless(waited) => FetchError::Leaderless { blob, waited },
+            NoHolder::NobodyHasIt(waited) => FetchError::NobodyHasIt { blob, waited },
+            NoHolder::Stopped => FetchError::Stopped { blob },
         }
     }
 }

@@ -8,39 +8,39 @@ use allhands_common::id::BatchId;
 
 use super::Session;
 use super::thread::known;
-use crate::slot::{Home, Slot};
+use crate::promise::{Home, Promise};
 
 impl Home for Session {
-    fn ask(&self, slot: &Arc<Slot>) {
-        self.await_outcome(slot);
+    fn ask(&self, promise: &Arc<Promise>) {
+        self.await_outcome(promise);
     }
 
-    fn find(&self, of: Awaited) -> Result<Arc<Slot>, bool> {
+    fn find(&self, of: Awaited) -> Result<Arc<Promise>, bool> {
         Self::find(self, of)
     }
 
-    fn forget(&self, slot: &Slot) {
-        self.unawait(slot.of());
+    fn forget(&self, promise: &Promise) {
+        self.unawait(promise.of());
     }
 
     fn let_go(&self, batch: BatchId) {
-        self.let_go_slot(batch);
+        self.let_go_promise(batch);
     }
 
-    fn cancel(&self, slot: &Slot) -> bool {
-        self.cancel_task(slot.of().task);
+    fn cancel(&self, promise: &Promise) -> bool {
+        self.cancel_task(promise.of().task);
         true
     }
 
-    fn fetch(&self, slot: &Arc<Slot>, reference: BlobRef) {
-        fetch(slot, reference);
+    fn fetch(&self, promise: &Arc<Promise>, reference: BlobRef) {
+        fetch(promise, reference);
     }
 }
 
-/// Has the session with the cluster of `slot` put its long result into it.
-pub fn fetch(slot: &Arc<Slot>, reference: BlobRef) {
-    match known(slot.cluster()) {
-        Some(running) => running.session.fetch_long(&running.data, slot, reference),
-        None => slot.put_long(Err("the session with its cluster has ended".into())),
+/// Has the session with the cluster of `promise` put its long result into it.
+pub fn fetch(promise: &Arc<Promise>, reference: BlobRef) {
+    match known(promise.cluster()) {
+        Some(running) => running.session.fetch_long(&running.data, promise, reference),
+        None => promise.put_long(Err("the session with its cluster has ended".into())),
     }
 }

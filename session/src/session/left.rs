@@ -17,7 +17,7 @@ use super::CannotLoad;
 use crate::arrays::elsewhere::{Elsewhere, Keeper};
 use crate::arrays::whole::{self, Origin};
 use crate::error::chain;
-use crate::session::giving::Giving;
+use crate::session::data_plane::DataPlane;
 use crate::session::holdings::Received;
 use crate::session::recipe::{NO_RECIPE, Recipe};
 
@@ -30,7 +30,7 @@ pub struct Left {
     recipe: Option<Arc<Recipe>>,
     /// Why that did not help.
     unmakeable: OnceLock<String>,
-    giving: Arc<Giving>,
+    data_plane: Arc<DataPlane>,
     /// Keeps what was fetched of it in the store.
     received: Mutex<Option<Arc<Received>>>,
 }
@@ -50,10 +50,10 @@ impl Left {
         reference: BlobRef,
         maker: Maker,
         recipe: Option<Arc<Recipe>>,
-        giving: Arc<Giving>,
+        data_plane: Arc<DataPlane>,
     ) -> Self {
         let (unmakeable, received) = (OnceLock::new(), Mutex::new(None));
-        Self { reference, maker, recipe, unmakeable, giving, received }
+        Self { reference, maker, recipe, unmakeable, data_plane, received }
     }
 
     /// How its task is run again.
@@ -83,14 +83,14 @@ impl Left {
         if let Some(found) = find(&received) {
             return Ok(found);
         }
-        let load = || self.giving.load(self.reference, range.clone());
+        let load = || self.data_plane.load(self.reference, range.clone());
         let lost = |why: &str| Cause::BlobLost {
             message: format!("{}, and {why}; call the task again", self.origin()),
             blob: Some(self.reference.id),
         };
         let loaded = match load() {
             Err(CannotLoad::Lost(why)) => {
-                let again = self.giving.session().make_again(self.reference.id);
+                let again = self.data_plane.session().make_again(self.reference.id);
                 again.map_err(|not| lost(&format!("{why}; {not}")))?;
                 load()
             }
@@ -108,7 +108,7 @@ impl Left {
         if let Some(received) = &*received {
             return Ok(Arc::clone(received));
         }
-        let new = Arc::new(self.giving.holdings()?.receive(self.reference.id));
+        let new = Arc::new(self.data_plane.holdings()?.receive(self.reference.id));
         Ok(Arc::clone(received.insert(new)))
     }
 
@@ -125,7 +125,7 @@ impl Left {
                 "the cached result of task {task} of batch {batch} is on blob {id} of {bytes} bytes"
             );
         };
-        let name = self.giving.session().workers().name(worker);
+        let name = self.data_plane.session().workers().name(worker);
         let name = name.unwrap_or_else(|| worker.to_string());
         format!(
             "task {task} of batch {batch} has left blob {id} of {bytes} bytes with worker {name}"
@@ -139,11 +139,11 @@ impl Elsewhere for Left {
     }
 
     fn cluster(&self) -> ClusterId {
-        self.giving.cluster()
+        self.data_plane.cluster()
     }
 
     fn keeper(&self) -> Arc<dyn Keeper> {
-        Arc::clone(self.giving.session()) as _
+        Arc::clone(self.data_plane.session()) as _
     }
 
     fn load(&self, range: &Range<u64>) -> Result<Map, Cause> {
@@ -176,6 +176,6 @@ pub(super) fn cannot_be_made(cluster: ClusterId, id: &BlobId, why: &str) {
 
 impl Drop for Left {
     fn drop(&mut self) {
-        self.giving.session().let_go_of(self.reference.id);
+        self.data_plane.session().let_go_of(self.reference.id);
     }
 }

@@ -12,9 +12,9 @@ use crate::arrays::mention::Named;
 
 /// Chunks that a task maps, by blob: those of which it maps most come first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Parts(Vec<(BlobId, ChunkRange)>);
+pub struct ChunkNeeds(Vec<(BlobId, ChunkRange)>);
 
-impl Parts {
+impl ChunkNeeds {
     /// What handles look at, and arguments that are blobs.
     pub fn of(named: &[Named], lifted: impl IntoIterator<Item = BlobRef>) -> Self {
         let mut parts = Self::default();
@@ -70,16 +70,16 @@ impl Parts {
 #[derive(Debug, Default)]
 pub struct Gathering {
     /// Consecutive tasks that map the same, from the first on.
-    runs: Vec<(u32, Parts)>,
+    runs: Vec<(u32, ChunkNeeds)>,
     tasks: u32,
 }
 
 impl Gathering {
     /// The segment's task `task` maps these; those before it that were not named map nothing.
-    pub fn add(&mut self, task: u32, parts: Parts) {
+    pub fn add(&mut self, task: u32, parts: ChunkNeeds) {
         let gap = task.saturating_sub(self.tasks);
         if gap > 0 {
-            self.runs.push((gap, Parts::default()));
+            self.runs.push((gap, ChunkNeeds::default()));
         }
         match self.runs.last_mut() {
             Some((tasks, last)) if *last == parts => *tasks += 1,
@@ -92,18 +92,18 @@ impl Gathering {
     }
 
     /// What all of them map, and `common`, which each of them maps; `None` where that is nothing.
-    pub fn take(&mut self, tasks: u32, common: &Parts) -> Option<Box<Needs>> {
+    pub fn take(&mut self, tasks: u32, common: &ChunkNeeds) -> Option<Box<Needs>> {
         let Self { runs, tasks: named } = std::mem::take(self);
         let mut rest = Self { runs, tasks: named };
-        if named < tasks && *common != Parts::default() {
-            rest.runs.push((tasks - named, Parts::default()));
+        if named < tasks && *common != ChunkNeeds::default() {
+            rest.runs.push((tasks - named, ChunkNeeds::default()));
         }
         rest.runs.iter_mut().for_each(|(_, parts)| parts.add_all(common));
         while rest.runs.len() > RUNS_MAX {
             rest.halve();
         }
         let mut needs = Needs::default();
-        for (tasks, Parts(parts)) in rest.runs {
+        for (tasks, ChunkNeeds(parts)) in rest.runs {
             let parts = parts.into_iter().filter_map(|(blob, chunks)| {
                 let known = needs.blobs.iter().position(|known| *known == blob);
                 let place = known.unwrap_or_else(|| {
@@ -122,7 +122,7 @@ impl Gathering {
     fn halve(&mut self) {
         let pairs = self.runs.chunks(2).map(|pair| {
             let tasks = pair.iter().map(|(tasks, _)| tasks).sum();
-            let mut parts = Parts::default();
+            let mut parts = ChunkNeeds::default();
             pair.iter().for_each(|(_, some)| parts.add_all(some));
             (tasks, parts)
         });
@@ -134,8 +134,8 @@ impl Gathering {
 mod tests {
     use super::*;
 
-    fn parts(blob: u8, start: u32, end: u32) -> Parts {
-        Parts([(BlobId([blob; 32]), ChunkRange::new(start, end))].into())
+    fn parts(blob: u8, start: u32, end: u32) -> ChunkNeeds {
+        ChunkNeeds([(BlobId([blob; 32]), ChunkRange::new(start, end))].into())
     }
 
     /// Blob, first chunk and the one behind the last.
@@ -153,14 +153,14 @@ mod tests {
         let mut gathering = Gathering::default();
         (0..3).for_each(|task| gathering.add(task, parts(1, 0, 8)));
         gathering.add(5, parts(2, 8, 9));
-        let needs = gathering.take(9, &Parts::default()).unwrap();
+        let needs = gathering.take(9, &ChunkNeeds::default()).unwrap();
         assert!(needs.is_valid());
         assert_eq!(
             runs(&needs),
             [(3, vec![(1, 0, 8)]), (2, vec![]), (1, vec![(2, 8, 9)])],
             "what follows maps nothing"
         );
-        assert_eq!(gathering.take(9, &Parts::default()), None, "it begins anew");
+        assert_eq!(gathering.take(9, &ChunkNeeds::default()), None, "it begins anew");
     }
 
     #[test]
@@ -179,7 +179,7 @@ mod tests {
         let mut gathering = Gathering::default();
         let tasks = 10 * RUNS_MAX as u32 + 3;
         (0..tasks).for_each(|task| gathering.add(task, parts(1, task, task + 1)));
-        let needs = gathering.take(tasks, &Parts::default()).unwrap();
+        let needs = gathering.take(tasks, &ChunkNeeds::default()).unwrap();
         assert!(needs.is_valid(), "{} runs", needs.runs.len());
         assert!(needs.runs.len() > RUNS_MAX / 2);
         let mut at = 0;
@@ -193,10 +193,10 @@ mod tests {
     #[test]
     fn of_many_blobs_the_largest_count() {
         let mut gathering = Gathering::default();
-        let mut many = Parts::default();
+        let mut many = ChunkNeeds::default();
         (0..8).for_each(|blob| many.add_all(&parts(blob, 0, u32::from(blob) + 1)));
         gathering.add(0, many);
-        let needs = gathering.take(1, &Parts::default()).unwrap();
+        let needs = gathering.take(1, &ChunkNeeds::default()).unwrap();
         assert!(needs.is_valid());
         assert_eq!(runs(&needs)[0].1.iter().map(|part| part.0).collect::<Vec<_>>(), [7, 6, 5, 4]);
     }

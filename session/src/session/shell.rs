@@ -22,10 +22,10 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::Sleep;
 
 use super::deliveries::Deliveries;
-use super::exchange::{Exchange, Place, Taken};
 use super::fetching::Word;
 use super::holdings::{Offered, Received};
 use super::link::LinkEvent;
+use super::outbox::{Outbox, Place, Taken};
 use super::outcomes::Outcomes;
 use super::program::Executable;
 use super::writer::Cut;
@@ -75,7 +75,7 @@ struct Shell {
     /// What this process has put, and calls of tasks need.
     held: BTreeMap<BlobId, Offered>,
     /// Batches whose open segment is looked at after a beat.
-    watched: Vec<Arc<Exchange>>,
+    watched: Vec<Arc<Outbox>>,
     beat: Option<Instant>,
     /// Of the program.
     pieces_sent: u32,
@@ -89,7 +89,7 @@ struct Shell {
 /// A batch that is not over.
 enum Opened {
     /// All or part of one call; and outcome segments handed on to it, if it holds them all.
-    Call(Arc<Exchange>, u32),
+    Call(Arc<Outbox>, u32),
     /// Calls of one task each.
     Singles(Box<Singles>),
 }
@@ -172,8 +172,8 @@ impl Drop for Shell {
         for opened in std::mem::take(&mut self.batches).into_values() {
             opened.end(&end);
         }
-        for exchange in notes {
-            exchange.inbox.end(exchange.part, end.clone());
+        for outbox in notes {
+            outbox.inbox.end(outbox.part, end.clone());
         }
     }
 }
@@ -238,9 +238,9 @@ impl Shell {
         for (blob, tell) in lost {
             self.make_again(blob, For::Caller(tell));
         }
-        for exchange in notes {
-            let taken = exchange.take();
-            self.take(exchange, taken);
+        for outbox in notes {
+            let taken = outbox.take();
+            self.take(outbox, taken);
         }
         for at in 0..self.open_singles.len() {
             self.send_singles(self.open_singles[at]);
@@ -251,27 +251,27 @@ impl Shell {
         }
     }
 
-    fn take(&mut self, exchange: Arc<Exchange>, mut taken: Taken) {
-        if taken.watched && !exchange.is_beating() {
-            exchange.set_beating(true);
-            self.watched.push(Arc::clone(&exchange));
+    fn take(&mut self, outbox: Arc<Outbox>, mut taken: Taken) {
+        if taken.watched && !outbox.is_beating() {
+            outbox.set_beating(true);
+            self.watched.push(Arc::clone(&outbox));
             let beat = self.now() + BEAT;
             self.beat.get_or_insert(beat);
         }
-        if let Some(spec) = shared_spec(&exchange, &taken).filter(|_| self.core.has_leader())
+        if let Some(spec) = shared_spec(&outbox, &taken).filter(|_| self.core.has_leader())
             && let Some(cut) = taken.segments.pop()
         {
-            return self.join_singles(exchange, spec, cut);
+            return self.join_singles(outbox, spec, cut);
         }
         if let Some((spec, context)) = taken.open {
             let Some((batch, sequence)) = self.session.submits.name_batch() else { return };
-            exchange.set_place(Place::Whole(batch));
-            self.batches.insert(batch, Opened::Call(Arc::clone(&exchange), 0));
-            let (spec, call) = (Arc::new(spec), exchange.inbox.number_call(sequence));
+            outbox.set_place(Place::Whole(batch));
+            self.batches.insert(batch, Opened::Call(Arc::clone(&outbox), 0));
+            let (spec, call) = (Arc::new(spec), outbox.inbox.number_call(sequence));
             let kept = false;
             self.events.push(Event::Open { batch, sequence, call, spec, context, kept });
         }
-        let batch = match exchange.place() {
+        let batch = match outbox.place() {
             Some(Place::Whole(batch)) => batch,
             Some(Place::Task(batch, task)) => {
                 if taken.cancel.is_some() {
@@ -309,10 +309,10 @@ impl Shell {
             self.events.extend(self.session.take_submits(now));
         }
         if self.beat.is_some_and(|beat| beat <= now) {
-            for exchange in std::mem::take(&mut self.watched) {
-                let taken = exchange.take_beat();
-                exchange.set_beating(false);
-                self.take(exchange, taken);
+            for outbox in std::mem::take(&mut self.watched) {
+                let taken = outbox.take_beat();
+                outbox.set_beating(false);
+                self.take(outbox, taken);
             }
             self.beat = (!self.watched.is_empty()).then(|| now + BEAT);
         }
@@ -357,8 +357,8 @@ impl Shell {
                 Action::Deliver { batch, range, segment } => self.came(batch, range, segment),
                 Action::Committed { batch, tasks } => {
                     match self.batches.get(&batch) {
-                        Some(Opened::Call(exchange, _)) => {
-                            exchange.inbox.commit(exchange.part, tasks);
+                        Some(Opened::Call(outbox, _)) => {
+                            outbox.inbox.commit(outbox.part, tasks);
                         }
                         // Who has one task does not wait for room for another.
                         Some(Opened::Singles(_)) => {}
@@ -462,11 +462,11 @@ impl Opened {
                 singles.deliver(range, &outcomes, now)?;
                 Ok(Some(singles.held))
             }
-            Self::Call(exchange, held) => {
-                if exchange.inbox.deliver(exchange.part, range, outcomes) {
-                    exchange.stop();
+            Self::Call(outbox, held) => {
+                if outbox.inbox.deliver(outbox.part, range, outcomes) {
+                    outbox.stop();
                 }
-                if !exchange.inbox.rules().hold {
+                if !outbox.inbox.rules().hold {
                     return Ok(None);
                 }
                 *held += 1;
@@ -478,9 +478,9 @@ impl Opened {
     fn end(self, end: &End) {
         match self {
             Self::Singles(singles) => singles.end(end),
-            Self::Call(exchange, _) => {
-                exchange.stop();
-                exchange.inbox.end(exchange.part, end.clone());
+            Self::Call(outbox, _) => {
+                outbox.stop();
+                outbox.inbox.end(outbox.part, end.clone());
             }
         }
     }

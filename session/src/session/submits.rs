@@ -34,13 +34,13 @@ use bytes::Bytes;
 
 use self::unheard::Unheard;
 use super::Session;
-use super::needs::Parts;
+use super::needs::ChunkNeeds;
 use super::recipe::Called;
 use super::writer::{CALL_BYTES_MAX, Cut, MENTION_BYTES};
 use crate::arrays::whole::Whole;
 use crate::notice::notice;
-use crate::slot::named::Named;
-use crate::slot::{Settled, Slot};
+use crate::promise::named::Named;
+use crate::promise::{Promise, Settled};
 
 pub(super) use batch::string_of;
 pub use batch::{Keeps, Key};
@@ -80,7 +80,7 @@ struct Table {
     /// Outcomes that are asked for.
     foreign: Foreign,
     /// Long results that are being fetched, and for whom.
-    fetching: BTreeMap<BlobId, Vec<Weak<Slot>>>,
+    fetching: BTreeMap<BlobId, Vec<Weak<Promise>>>,
     unheard: Unheard,
     /// Of what is not committed.
     ahead_bytes: usize,
@@ -109,7 +109,7 @@ pub struct Submission<'a> {
     pub strings: &'a [&'a [u8]],
     pub needs: &'a [Named],
     /// What it maps, if the cluster has to know.
-    pub maps: Option<Parts>,
+    pub maps: Option<ChunkNeeds>,
     /// What has to be there until it has ended, ...
     pub keeps: Keeps,
     /// ... and what of it was stored counts as so many bytes.
@@ -322,8 +322,8 @@ impl Session {
         &self,
         call: Submission<'_>,
         spec: impl FnOnce() -> BatchSpec,
-        make: impl FnOnce(TaskId) -> Arc<Slot>,
-    ) -> Result<Arc<Slot>, Untaken> {
+        make: impl FnOnce(TaskId) -> Arc<Promise>,
+    ) -> Result<Arc<Promise>, Untaken> {
         if call.needs.len() > MENTIONS_MAX {
             return Err(Untaken::TooManyNamed { named: call.needs.len(), limit: MENTIONS_MAX });
         }
@@ -342,7 +342,7 @@ impl Session {
         };
         // Whom it names is said before it.
         for named in call.needs {
-            let on = named.slot.of().task;
+            let on = named.promise.of().task;
             let is_uncut = |batch: &Submitted| batch.is_uncut(on.index);
             if on.batch != id && table.batches.get(&on.batch).is_some_and(is_uncut) {
                 table.cut(on.batch);
@@ -352,8 +352,8 @@ impl Session {
             return Err(Untaken::Ended(End::Closed));
         };
         let task = TaskId { batch: id, index: batch.tasks() };
-        let slot = make(task);
-        let full = batch.push(call, bytes, &slot);
+        let promise = make(task);
+        let full = batch.push(call, bytes, &promise);
         table.ahead_calls += 1;
         table.ahead_bytes += bytes;
         table.running += 1;
@@ -361,7 +361,7 @@ impl Session {
             table.cut(id);
         }
         self.note_submits(table);
-        Ok(slot)
+        Ok(promise)
     }
 
     /// What callers have done, in order.
@@ -425,7 +425,7 @@ impl Session {
         let mut table = self.submits.table();
         let recalled = table.batches.get_mut(&id).map(|batch| batch.recalled(range, &segment));
         drop(table);
-        recalled.into_iter().flatten().for_each(|(slot, settled)| slot.settle(settled));
+        recalled.into_iter().flatten().for_each(|(promise, settled)| promise.settle(settled));
     }
 
     /// Outcomes of a batch have come; how many segments of it that are in all.
@@ -448,7 +448,7 @@ impl Session {
         if is_last {
             self.submits.ended.notify_all();
         }
-        came.take_same().iter().for_each(|slot| self.await_outcome(slot));
+        came.take_same().iter().for_each(|promise| self.await_outcome(promise));
         came.settle();
         delivered
     }
@@ -508,16 +508,16 @@ impl Session {
         self.submits.room.notify_all();
         self.submits.ended.notify_all();
         ids.into_iter().for_each(|id| self.submits_end(id, end));
-        for slot in foreign.iter().filter_map(Weak::upgrade) {
-            slot.settle(Settled::Ended(end.clone()));
+        for promise in foreign.iter().filter_map(Weak::upgrade) {
+            promise.settle(Settled::Ended(end.clone()));
         }
-        for slot in fetching.into_values().flatten().filter_map(|slot| slot.upgrade()) {
-            slot.put_long(Err("the session has ended".into()));
+        for promise in fetching.into_values().flatten().filter_map(|promise| promise.upgrade()) {
+            promise.put_long(Err("the session has ended".into()));
         }
     }
 
     /// A slot that was counted for a batch is gone.
-    pub fn let_go_slot(&self, id: BatchId) {
+    pub fn let_go_promise(&self, id: BatchId) {
         let mut table = self.submits.table();
         if let Some(batch) = table.batches.get_mut(&id) {
             batch.alive -= 1;
@@ -559,11 +559,11 @@ impl Session {
     }
 
     /// The slot that there is for an outcome; else whether one that is made for it is counted.
-    pub fn find(&self, of: Awaited) -> Result<Arc<Slot>, bool> {
+    pub fn find(&self, of: Awaited) -> Result<Arc<Promise>, bool> {
         let mut table = self.submits.table();
         let Some(batch) = table.batches.get_mut(&of.task.batch) else { return Err(false) };
-        match batch.slot(of) {
-            Some(slot) => Ok(slot),
+        match batch.promise(of) {
+            Some(promise) => Ok(promise),
             None if batch.is_released => Err(false),
             None => {
                 batch.alive += 1;

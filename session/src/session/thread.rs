@@ -17,7 +17,7 @@ use allhands_scheduler::client::{BATCHES_MAX, Config, Purpose};
 use allhands_store::open_files;
 use tokio::sync::mpsc::unbounded_channel;
 
-use super::giving::Giving;
+use super::data_plane::DataPlane;
 use super::program::{Executable, SCRIPT, program_name};
 use super::{Beginning, Session, link, run};
 use crate::error::{Error, chain};
@@ -222,8 +222,8 @@ async fn remote(
 ) {
     let prepared =
         config(identity.own().cluster, stay, absence, Executable::hashed()).and_then(|prepared| {
-            let giving = Giving::new(Arc::clone(&session), identity.clone(), places.clone());
-            let data = Data::remote(giving);
+            let data_plane = DataPlane::new(Arc::clone(&session), identity.clone(), places.clone());
+            let data = Data::remote(data_plane);
             let bound = Endpoint::bind_to_dial(identity, &places);
             Ok((prepared, data, bound.map_err(|error| Error::socket(chain(&error)))?))
         });

@@ -9,8 +9,8 @@ use allhands_common::segment::SegmentBuilder;
 use allhands_common::wire::needs::Needs;
 use bytes::Bytes;
 
-use super::needs::{Gathering, Parts};
-use crate::slot::named::Named;
+use super::needs::{ChunkNeeds, Gathering};
+use crate::promise::named::Named;
 
 /// What one mention takes in a command of the log, at most.
 pub const MENTION_BYTES: usize = 26;
@@ -31,7 +31,7 @@ pub(super) struct Writer {
     mentions: Vec<Mention>,
     maps: Gathering,
     /// What each of them maps.
-    all_map: Parts,
+    all_map: ChunkNeeds,
     /// What was stored for those of the open segment counts as so many bytes.
     stored: usize,
     /// Calls so far.
@@ -57,7 +57,7 @@ impl Default for Writer {
             open: SegmentBuilder::new(0),
             mentions: Vec::new(),
             maps: Gathering::default(),
-            all_map: Parts::default(),
+            all_map: ChunkNeeds::default(),
             stored: 0,
             tasks: 0,
         }
@@ -78,7 +78,7 @@ impl Writer {
     }
 
     /// From now on each of them maps these.
-    pub(super) fn all_map(&mut self, parts: Parts) {
+    pub(super) fn all_map(&mut self, parts: ChunkNeeds) {
         self.all_map = parts;
     }
 
@@ -97,7 +97,7 @@ impl Writer {
     }
 
     /// The next call maps these.
-    pub(super) fn maps(&mut self, parts: Parts) {
+    pub(super) fn maps(&mut self, parts: ChunkNeeds) {
         self.maps.add(self.open.tasks(), parts);
     }
 

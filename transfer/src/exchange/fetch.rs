@@ -32,7 +32,7 @@ pub struct Wanted {
     /// Known holders, and whether each has the whole blob.
     pub holders: Vec<(Peer, bool)>,
     /// What the store already has, if it has the manifest. In that case room for the rest is reserved.
-    pub known: Option<Known>,
+    pub known: Option<LocalChunks>,
     /// When the want fails as late.
     pub deadline: Instant,
     /// The want replaces a damaged chunk. Askers are not parked for that chunk, because it may have to come from them.
@@ -41,7 +41,7 @@ pub struct Wanted {
 
 /// What a store has of a blob.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Known {
+pub struct LocalChunks {
     /// The blob's length.
     pub bytes: u64,
     /// Which of its chunks are there.

@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::wire::data::Holder;
 use allhands_common::wire::worker::FromWorker;
-use allhands_transfer::inquiry::{Answers, Inquiry, Unnamed};
+use allhands_transfer::inquiry::{Answers, Inquiry, NoHolder};
 use allhands_transfer::obtain::Asks;
 use tokio::sync::{mpsc, watch};
 
@@ -135,12 +135,12 @@ impl Asks for Want {
         &mut self.answers
     }
 
-    fn unnamed(&self, why: Unnamed) -> FetchError {
+    fn unnamed(&self, why: NoHolder) -> FetchError {
         let blob = self.blob.id;
         match why {
-            Unnamed::Leaderless(waited) => FetchError::Leaderless { blob, waited },
-            Unnamed::NobodyHasIt(waited) => FetchError::NobodyHasIt { blob, waited },
-            Unnamed::Stopped => FetchError::Stopped { blob },
+            NoHolder::Leaderless(waited) => FetchError::Leaderless { blob, waited },
+            NoHolder::NobodyHasIt(waited) => FetchError::NobodyHasIt { blob, waited },
+            NoHolder::Stopped => FetchError::Stopped { blob },
         }
     }
 }

@@ -1,7 +1,7 @@
 //! An executor's blob socket, which the wire protocol calls its *counter*. Over it the executor's threads borrow data to map,
 //! and hand in long results and arrays. The worker also uses it to ask the executor to drop cached maps.
 //!
-//! Each request (`Application`) carries its own reply socket, so one that waits for the disk or the network delays no other.
+//! Each request (`BlobRequest`) carries its own reply socket, so one that waits for the disk or the network delays no other.
 //! The serving task ends with the executor.
 
 use std::cell::RefCell;
@@ -20,7 +20,7 @@ use allhands_common::codec;
 use allhands_common::failure::Cause;
 use allhands_common::id::ExecutorId;
 use allhands_common::wire::executor::{
-    Application, COUNTER_BYTES_MAX, CROWDED, Reply, WRITERS_MAX,
+    BLOB_REQUEST_BYTES_MAX, BlobRequest, CROWDED, Reply, WRITERS_MAX,
 };
 use allhands_common::wire::history::Observation;
 use allhands_scheduler::ExecutorEvent;
@@ -73,8 +73,9 @@ pub(super) async fn serve(
     let (mut requests, mut pours) = (JoinSet::new(), JoinSet::new());
     let mut crowded = blobs.crowded();
     loop {
-        let receiving = blob_socket
-            .async_io(Interest::READABLE, |socket| passing::receive(socket, COUNTER_BYTES_MAX));
+        let receiving = blob_socket.async_io(Interest::READABLE, |socket| {
+            passing::receive(socket, BLOB_REQUEST_BYTES_MAX)
+        });
         let received = tokio::select! {
             received = receiving => received,
             Ok(()) = crowded.changed() => {
@@ -95,14 +96,14 @@ pub(super) async fn serve(
         if message.is_empty() {
             return Ok(());
         }
-        let request: Application = codec::decode(&message).map_err(io::Error::other)?;
+        let request: BlobRequest = codec::decode(&message).map_err(io::Error::other)?;
         let mut files = files.into_iter();
         let Some(reply) = files.next() else {
             return Err(io::Error::other("no socket for the answer came with an application"));
         };
         let file = files.next();
         let others = match request {
-            Application::Pour { .. } => {
+            BlobRequest::Pour { .. } => {
                 while pours.try_join_next().is_some() {}
                 if pours.len() >= POURS_MAX {
                     _ = send_reply(&reply, &Reply::Refused(too_many_pours()), None);
@@ -110,7 +111,7 @@ pub(super) async fn serve(
                 }
                 &mut pours
             }
-            Application::Borrow { .. } | Application::Deposit { .. } => {
+            BlobRequest::Borrow { .. } | BlobRequest::Deposit { .. } => {
                 if requests.len() >= REQUESTS_MAX {
                     requests.join_next().await;
                 }
@@ -121,10 +122,10 @@ pub(super) async fn serve(
         let (blobs, handle, events) = (blobs.clone(), Rc::clone(handle), events.clone());
         others.spawn_local(async move {
             let (answer, file) = match request {
-                Application::Borrow { content, start, end } => {
+                BlobRequest::Borrow { content, start, end } => {
                     lend(blobs, content, start..end, &handle, &events).await
                 }
-                Application::Deposit { task, bytes } => {
+                BlobRequest::Deposit { task, bytes } => {
                     let keep =
                         move |(of, file)| spawn_blocking(move || blobs.keep(of, file, bytes));
                     (
@@ -132,7 +133,7 @@ pub(super) async fn serve(
                         None,
                     )
                 }
-                Application::Pour { task } => {
+                BlobRequest::Pour { task } => {
                     let pour = move |(of, file)| on_a_thread(move || blobs.pour(of, file));
                     (
                         reply_when_stored(check_deposit(handle.find(task), file).map(pour)).await,

@@ -26,7 +26,7 @@ fn filling_of<R>(call: &Delayed<R>) -> (Filling, Vec<(TaskId, Need, u8)>) {
     assert_eq!(call.encoded().stand_ins(), 1);
     let string = call.arguments().next().unwrap();
     let Some(StandIn::Outcomes(filling)) = StandIn::from_bytes(string) else { panic!() };
-    let needs = call.needs().iter().map(|named| (named.slot.of().task, named.need, named.place));
+    let needs = call.needs().iter().map(|named| (named.promise.of().task, named.need, named.place));
     (filling, needs.collect())
 }
 
@@ -137,7 +137,7 @@ fn a_handle_is_an_argument_and_what_is_nested_is_named() {
     let execution = unknown::<u8>(task(1));
     let handle = given::<Execution<u8>>(&execution);
     let needs = |call: &[named::Named]| -> Vec<(TaskId, Need)> {
-        call.iter().map(|named| (named.slot.of().task, named.need)).collect()
+        call.iter().map(|named| (named.promise.of().task, named.need)).collect()
     };
     assert_eq!(handle.encoded().stand_ins(), 0);
     assert_eq!(needs(handle.needs()), [(task(1), Need::Handle)]);
@@ -156,7 +156,7 @@ fn of_an_execution_of_executions_the_handle_follows() {
     assert_eq!((call.encoded().stand_ins(), call.needs()[0].need), (0, Need::Handle));
     let bytes = call.arguments().next().unwrap();
     let read: Execution<u8> = decode(call.codec(), bytes).unwrap();
-    assert_eq!(read.slot.of(), Awaited { task: task(1), follow: true });
+    assert_eq!(read.promise.of(), Awaited { task: task(1), follow: true });
     let fallible = unknown::<Result<Execution<u8>, u8>>(task(1));
     let error = given::<Result<Execution<u8>, u8>>(&fallible).take_error().unwrap().to_string();
     assert!(error.contains("give its value"), "{error}");

@@ -3,7 +3,7 @@
 use allhands_common::function::FunctionName;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_session::arrays::mention;
-use allhands_session::slot::named::Named;
+use allhands_session::promise::named::Named;
 
 use super::{Patch, apply_policy, function_name};
 use crate::error::{Error, Finished, Reason, Result, RunError};

@@ -8,7 +8,7 @@
 
 use std::fmt::Display;
 
-use allhands_session::slot::named;
+use allhands_session::promise::named;
 
 use super::{Extra, key};
 use crate::function::entry::Entry;

@@ -18,8 +18,8 @@ use allhands_common::segment::{
 use allhands_common::wire::client::{Appended, DONE_WITH_BATCH, FromClient, ToClient};
 use allhands_executor::panics;
 use allhands_session::context;
+use allhands_session::promise::named;
 use allhands_session::session::thread::start_beside;
-use allhands_session::slot::named;
 use bytes::Bytes;
 
 use crate::cluster::Cluster;

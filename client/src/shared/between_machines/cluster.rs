@@ -384,5 +384,5 @@ fn wait(
 
 /// What a session holds for its cluster.
 pub(super) fn holdings(client: &Cluster) -> Holdings {
-    client.data().giving().unwrap().holdings().unwrap()
+    client.data().data_plane().unwrap().holdings().unwrap()
 }

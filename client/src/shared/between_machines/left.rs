@@ -26,10 +26,10 @@ fn made(worker: &TestWorker, bytes: usize) -> (BlobRef, Vec<u8>) {
 
 /// A handle on it, as an outcome that names it gives one.
 fn handle(client: &Cluster, blob: BlobRef, replicas: u8) -> Shared<[u8]> {
-    let giving = client.data().giving().unwrap();
-    assert!(giving.session().keep(Keep { blob, replicas, at: None, again: false }));
+    let data_plane = client.data().data_plane().unwrap();
+    assert!(data_plane.session().keep(Keep { blob, replicas, at: None, again: false }));
     let maker = Maker { worker: Some(WorkerId(7)), batch: BatchId([1; 16]), task: 3 };
-    let whole = Whole::left(Box::new(Left::new(blob, maker, None, Arc::clone(giving))));
+    let whole = Whole::left(Box::new(Left::new(blob, maker, None, Arc::clone(data_plane))));
     Shared::new(whole, 0, &[blob.bytes]).unwrap()
 }
 

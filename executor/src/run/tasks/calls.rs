@@ -12,7 +12,7 @@ use allhands_common::wire::executor::{FromExecutor, Submitted};
 use allhands_session::session::writer::Cut;
 use bytes::Bytes;
 
-use super::{EXECUTOR, NotHere, current};
+use super::{EXECUTOR, TaskCallError, current};
 
 /// The most calls that one task may make one by one. Every coordinator keeps each until the task has ended, so that a retry
 /// finds it. That costs about 150 bytes a call, or a kilobyte if it has no plain value.
@@ -39,9 +39,9 @@ impl Calls {
     }
 
     /// Counts a call. Returns its ordinal among equal calls, from 1.
-    fn add(&mut self, hash: [u8; 32]) -> Result<u32, NotHere> {
+    fn add(&mut self, hash: [u8; 32]) -> Result<u32, TaskCallError> {
         if self.made == CALLS_MAX {
-            return Err(NotHere::TooManyCalls);
+            return Err(TaskCallError::TooManyCalls);
         }
         self.made += 1;
         let number = self.of.entry(hash).or_insert(0);
@@ -93,12 +93,12 @@ impl Called {
 ///
 /// # Errors
 /// No task runs on this thread, it was cancelled, or it has made too many calls.
-pub fn submit(called: Called) -> Result<(BatchId, u32), NotHere> {
+pub fn submit(called: Called) -> Result<(BatchId, u32), TaskCallError> {
     let (Some(current), Some(executor)) = (current(), EXECUTOR.get()) else {
-        return Err(NotHere::AnotherThread);
+        return Err(TaskCallError::AnotherThread);
     };
     if executor.waiters.was_cancelled(current.begun()) {
-        return Err(NotHere::Cancelled);
+        return Err(TaskCallError::Cancelled);
     }
     // Calls of different rounds get different ids.
     let earlier = current.active.load.earlier(current.place.get());
@@ -114,7 +114,7 @@ pub fn submit(called: Called) -> Result<(BatchId, u32), NotHere> {
     }
     let bytes = called.cut.segment.len() + called.context.len();
     if !executor.waiters.has_room(bytes) {
-        executor.start_reader().map_err(|_| NotHere::NoThread)?;
+        executor.start_reader().map_err(|_| TaskCallError::NoThread)?;
         executor.waiters.wait_for_room(bytes);
     }
     if called.cut.tasks == 1 {

@@ -7,7 +7,7 @@ use std::task::{Context, Poll};
 
 use allhands_common::execution::Awaited;
 
-use super::{Current, EXECUTOR, NotHere, Pause, current};
+use super::{Current, EXECUTOR, Pause, TaskCallError, current};
 use crate::run::waiters::Wake;
 
 /// Blocks this thread's task on the outcomes `on` while `wait` runs. `wake` must end `wait`; it is called if the task is
@@ -15,7 +15,11 @@ use crate::run::waiters::Wake;
 ///
 /// # Errors
 /// The task cannot wait, or was cancelled.
-pub fn block<R>(on: Vec<Awaited>, wake: Wake, wait: impl FnOnce() -> R) -> Result<R, NotHere> {
+pub fn block<R>(
+    on: Vec<Awaited>,
+    wake: Wake,
+    wait: impl FnOnce() -> R,
+) -> Result<R, TaskCallError> {
     let blocked = Blocked::begin(on, wake)?;
     let waited = wait();
     blocked.resume()?;
@@ -29,9 +33,9 @@ struct Blocked {
 }
 
 impl Blocked {
-    fn begin(on: Vec<Awaited>, wake: Wake) -> Result<Self, NotHere> {
+    fn begin(on: Vec<Awaited>, wake: Wake) -> Result<Self, TaskCallError> {
         let (Some(current), Some(executor)) = (current(), EXECUTOR.get()) else {
-            return Err(NotHere::AnotherThread);
+            return Err(TaskCallError::AnotherThread);
         };
         let pause = current.pause(executor, wake)?;
         let (task, lane) = (current.begun(), current.lane.get());
@@ -39,15 +43,15 @@ impl Blocked {
         let suspended = executor.suspend(&current.active, lane, current.waited.get(), task, on);
         if suspended.is_err() {
             executor.waiters.unpark(task);
-            return Err(NotHere::NoThread);
+            return Err(TaskCallError::NoThread);
         }
         current.waited.set(true);
         Ok(Self { current, pause })
     }
 
     /// Waits for a lane, and resumes the task.
-    fn resume(self) -> Result<(), NotHere> {
-        let Some(executor) = EXECUTOR.get() else { return Err(NotHere::AnotherThread) };
+    fn resume(self) -> Result<(), TaskCallError> {
+        let Some(executor) = EXECUTOR.get() else { return Err(TaskCallError::AnotherThread) };
         let lane = executor.lanes.resume();
         self.current.resume(executor, lane, self.pause)
     }

@@ -57,7 +57,7 @@ impl Shell {
     /// How a task is run again that has no outcome yet, as far as this process knows.
     pub(super) fn recipe_of(&self, task: TaskId) -> Option<Recipe> {
         let called = match self.batches.get(&task.batch) {
-            Some(Opened::Call(exchange, _)) => exchange.called(task.index),
+            Some(Opened::Call(outbox, _)) => outbox.called(task.index),
             Some(Opened::Singles(singles)) => singles.call(task.index)?.called(0),
             None => self.session.submits_called(task),
         };

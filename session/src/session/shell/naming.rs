@@ -41,7 +41,7 @@ impl Shell {
             let task = TaskId { batch, index: range.start + row };
             let maker = Maker { worker: names.worker, batch, task: task.index };
             // The long result of an execution goes from task to task as an array does.
-            let is_kept = || self.data.giving().is_some() && self.session.has_submitted(batch);
+            let is_kept = || self.data.data_plane().is_some() && self.session.has_submitted(batch);
             let long = result_of(&segment, row).filter(|_| is_kept());
             let made_any = long.is_some() || names.contents.iter().any(|(_, made)| *made);
             let recipe = match made_any && !names.has_called {
@@ -103,7 +103,7 @@ impl Shell {
             return Ok(held);
         }
         let blob = BlobRef { id, bytes };
-        let Some(giving) = self.data.giving() else {
+        let Some(data_plane) = self.data.data_plane() else {
             return Ok(self.data.adopt(TaskId { batch: maker.batch, index: maker.task }, &id));
         };
         if !self.session.may_keep() {
@@ -113,13 +113,13 @@ impl Shell {
         let recipe = recipe.clone().filter(|_| made);
         let again = recipe.is_some();
         keeps.push(Keep { blob, replicas, at: maker.worker.filter(|_| made), again });
-        Ok(Some(Whole::left(Box::new(Left::new(blob, maker, recipe, Arc::clone(giving))))))
+        Ok(Some(Whole::left(Box::new(Left::new(blob, maker, recipe, Arc::clone(data_plane))))))
     }
 
     /// How many workers are to keep what a task has left.
     fn replicas_of(&self, batch: BatchId, task: u32) -> u8 {
         match self.batches.get(&batch) {
-            Some(Opened::Call(exchange, _)) => exchange.replicas(),
+            Some(Opened::Call(outbox, _)) => outbox.replicas(),
             Some(Opened::Singles(singles)) => singles.call(task).map_or(1, |call| call.replicas()),
             None => 1,
         }

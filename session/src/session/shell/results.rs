@@ -50,7 +50,7 @@ impl Shell {
         if !names.is_empty() || !named.is_empty() {
             self.naming.insert(batch);
         }
-        if self.data.giving().is_none() {
+        if self.data.data_plane().is_none() {
             let outcomes = Outcomes::claimed(segment, |row, id| {
                 self.data.claim(TaskId { batch, index: range.start + row }, id)
             });
@@ -82,7 +82,7 @@ impl Shell {
 
     /// Calls of tasks need these blobs of this process, or do not any more.
     pub(super) fn hold(&mut self, blobs: Vec<BlobId>, held: bool) {
-        let holdings = self.data.giving().and_then(|giving| giving.holdings().ok());
+        let holdings = self.data.data_plane().and_then(|data_plane| data_plane.holdings().ok());
         for blob in blobs {
             let offered = holdings.as_ref().filter(|_| held).and_then(|here| here.hold(blob));
             match offered {
@@ -132,7 +132,7 @@ impl Shell {
     }
 
     pub(super) fn fetch(&mut self, result: BlobRef) {
-        let fetched = self.data.giving().map(|giving| giving.fetch(result));
+        let fetched = self.data.data_plane().map(|data_plane| data_plane.fetch(result));
         if let Some(Err(error)) = fetched {
             let why = allhands_common::chain::chain(&error);
             self.result_is(result.id, &Err(format!("cannot be fetched: {why}")));
@@ -147,8 +147,8 @@ impl Shell {
     ) {
         let now = self.now();
         let Some(opened) = self.batches.get_mut(&batch) else { return };
-        if let Opened::Call(exchange, _) = opened {
-            exchange.release(range);
+        if let Opened::Call(outbox, _) = opened {
+            outbox.release(range);
         }
         if self.naming.contains(&batch) {
             self.events.push(Event::Fetched { batch, tasks: range });

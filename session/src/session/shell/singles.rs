@@ -18,8 +18,8 @@ use allhands_scheduler::client::{End, Event};
 use bytes::Bytes;
 
 use super::{Opened, Shell};
-use crate::session::exchange::{Exchange, Place, Taken};
-use crate::session::needs::Parts;
+use crate::session::needs::ChunkNeeds;
+use crate::session::outbox::{Outbox, Place, Taken};
 use crate::session::outcomes::Outcomes;
 use crate::session::writer::{Cut, Writer};
 
@@ -39,7 +39,7 @@ const IDLE: Duration = Duration::from_secs(1);
 pub(super) struct Singles {
     spec: Arc<BatchSpec>,
     /// Calls without an outcome, by their task, from `first` on.
-    calls: VecDeque<Option<Arc<Exchange>>>,
+    calls: VecDeque<Option<Arc<Outbox>>>,
     first: u32,
     writer: Writer,
     appends: u32,
@@ -51,11 +51,11 @@ pub(super) struct Singles {
 
 /// What the calls of such a batch share, if one that begins so may join it: it has one task, so that how many of
 /// them run at once, how they are cut and how many may fail means nothing.
-pub(super) fn shared_spec(exchange: &Exchange, taken: &Taken) -> Option<BatchSpec> {
+pub(super) fn shared_spec(outbox: &Outbox, taken: &Taken) -> Option<BatchSpec> {
     let (spec, context) = taken.open.as_ref()?;
     let lone = |cut: &Cut| cut.tasks == 1 && cut.mentions.is_empty();
     let one_task = taken.sealed && matches!(&taken.segments[..], [only] if lone(only));
-    let alone = one_task && exchange.inbox.is_of_one_part();
+    let alone = one_task && outbox.inbox.is_of_one_part();
     let Policy { deadline_ms, prefer, batch_size, .. } = &spec.policy;
     let whole = deadline_ms.is_some() || *prefer == Prefer::Threads;
     if !alone || whole || !context.is_empty() || taken.cancel.is_some() {
@@ -97,7 +97,7 @@ impl Singles {
     }
 
     /// A call leaves, with its outcome or without; `None` when it has left before.
-    fn leave(&mut self, task: u32, now: Instant) -> Option<Arc<Exchange>> {
+    fn leave(&mut self, task: u32, now: Instant) -> Option<Arc<Outbox>> {
         let at = task.checked_sub(self.first)? as usize;
         let call = self.calls.get_mut(at)?.take();
         while let Some(None) = self.calls.front() {
@@ -111,7 +111,7 @@ impl Singles {
     }
 
     /// Whose task it is, if it has not left.
-    pub(super) fn call(&self, task: u32) -> Option<&Arc<Exchange>> {
+    pub(super) fn call(&self, task: u32) -> Option<&Arc<Outbox>> {
         let at = task.checked_sub(self.first)? as usize;
         self.calls.get(at)?.as_ref()
     }
@@ -169,7 +169,7 @@ impl Shell {
     }
 
     /// A call of one task, which is in `cut`, joins those of its specification.
-    pub(super) fn join_singles(&mut self, call: Arc<Exchange>, spec: BatchSpec, cut: Cut) {
+    pub(super) fn join_singles(&mut self, call: Arc<Outbox>, spec: BatchSpec, cut: Cut) {
         let Ok(arguments) = Segment::parse(cut.segment) else {
             let end = End::Unreadable("its argument segment is damaged".into());
             return call.inbox.end(call.part, end);
@@ -196,7 +196,7 @@ impl Shell {
         let mut strings = [&[][..]; ARITY_MAX];
         // What its own caller has written can be read.
         let (tag, arity) = arguments.row(0, &mut strings).unwrap_or_default();
-        if let Some(parts) = cut.needs.and_then(|needs| Parts::of_first(&needs)) {
+        if let Some(parts) = cut.needs.and_then(|needs| ChunkNeeds::of_first(&needs)) {
             singles.writer.maps(parts);
         }
         let strings = strings[..arity].iter().copied();

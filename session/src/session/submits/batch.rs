@@ -17,11 +17,11 @@ use bytes::Bytes;
 use super::Submission;
 use super::unheard::{Unheard, root_of};
 use crate::arrays::whole::Whole;
+use crate::promise::{Outcome, Promise, Settled, error_said};
 use crate::session::inbox::Kept;
 use crate::session::outcomes::named;
 use crate::session::recipe::Called;
 use crate::session::writer::{Cut, Writer};
-use crate::slot::{Outcome, Settled, Slot, error_said};
 
 /// A batch takes at most so many appends: each leaves a record in the state until its tasks have ended.
 const APPENDS_MAX: u32 = 512;
@@ -66,7 +66,7 @@ pub(super) struct Submitted {
     /// Arguments of tasks that have not ended, for their errors.
     arguments: Kept,
     /// Slots of tasks without an outcome, from `first` on.
-    slots: VecDeque<Weak<Slot>>,
+    promises: VecDeque<Weak<Promise>>,
     first: u32,
     keeps: BTreeMap<u32, Keeps>,
     /// What is not committed, in order.
@@ -96,7 +96,7 @@ pub(super) struct Submitted {
 struct Ahead {
     bytes: usize,
     /// Executions that it names: its mention keeps them once it is committed.
-    named: Vec<Arc<Slot>>,
+    named: Vec<Arc<Promise>>,
 }
 
 /// Calls that need no room any more. To be dropped when nothing is locked: what they named may be the last of its
@@ -105,15 +105,15 @@ struct Ahead {
 pub(super) struct Committed {
     pub(super) calls: usize,
     pub(super) bytes: usize,
-    named: Vec<Arc<Slot>>,
+    named: Vec<Arc<Promise>>,
 }
 
 /// Outcomes that have come, to be put into their slots when nothing is locked.
 #[derive(Debug, Default)]
 pub(super) struct Came {
-    settled: Vec<(Arc<Slot>, Settled)>,
+    settled: Vec<(Arc<Promise>, Settled)>,
     /// Slots of calls that are the same as others: their outcomes are still to come.
-    same: Vec<Arc<Slot>>,
+    same: Vec<Arc<Promise>>,
     keeps: Keeps,
     pub(super) unheard: Unheard,
     /// Calls because of which others have failed, of which somebody hears.
@@ -123,19 +123,19 @@ pub(super) struct Came {
 /// What is left of a batch that has ended, to be dealt with when nothing is locked.
 #[derive(Debug)]
 pub(super) struct Ended {
-    slots: Vec<Arc<Slot>>,
+    promises: Vec<Arc<Promise>>,
     pub(super) committed: Committed,
     keeps: BTreeMap<u32, Keeps>,
 }
 
 impl Came {
     /// The slots whose outcomes have to be asked for.
-    pub(super) fn take_same(&mut self) -> Vec<Arc<Slot>> {
+    pub(super) fn take_same(&mut self) -> Vec<Arc<Promise>> {
         std::mem::take(&mut self.same)
     }
 
     pub(super) fn settle(self) {
-        self.settled.into_iter().for_each(|(slot, settled)| slot.settle(settled));
+        self.settled.into_iter().for_each(|(promise, settled)| promise.settle(settled));
         drop(self.keeps);
     }
 }
@@ -151,7 +151,7 @@ impl Ended {
             }
             end => end.clone(),
         };
-        self.slots.iter().for_each(|slot| slot.settle(Settled::Ended(end.clone())));
+        self.promises.iter().for_each(|promise| promise.settle(Settled::Ended(end.clone())));
         drop(self.keeps);
     }
 }
@@ -164,7 +164,7 @@ impl Submitted {
             appends: 0,
             result_bytes: 0,
             arguments: Kept::default(),
-            slots: VecDeque::new(),
+            promises: VecDeque::new(),
             first: 0,
             keeps: BTreeMap::new(),
             ahead: VecDeque::new(),
@@ -204,16 +204,21 @@ impl Submitted {
     }
 
     /// Adds a call; whether what is open is to go out.
-    pub(super) fn push(&mut self, call: Submission<'_>, bytes: usize, slot: &Arc<Slot>) -> bool {
+    pub(super) fn push(
+        &mut self,
+        call: Submission<'_>,
+        bytes: usize,
+        promise: &Arc<Promise>,
+    ) -> bool {
         if !call.keeps.is_empty() {
             self.keeps.insert(self.tasks(), call.keeps);
         }
         call.maps.into_iter().for_each(|parts| self.writer.maps(parts));
         let strings = call.strings.iter().copied();
         self.writer.push((call.codec, call.tag), strings, call.needs, call.stored_bytes);
-        let named = call.needs.iter().map(|named| Arc::clone(&named.slot)).collect();
+        let named = call.needs.iter().map(|named| Arc::clone(&named.promise)).collect();
         self.ahead.push_back(Ahead { bytes, named });
-        self.slots.push_back(Arc::downgrade(slot));
+        self.promises.push_back(Arc::downgrade(promise));
         self.alive += 1;
         self.writer.is_due()
     }
@@ -264,16 +269,16 @@ impl Submitted {
         &mut self,
         range: TaskRange,
         segment: &Segment,
-    ) -> Vec<(Arc<Slot>, Settled)> {
+    ) -> Vec<(Arc<Promise>, Settled)> {
         self.settled.insert(range);
         let settled = (0u32..).zip(range.start..range.end).filter_map(|(row, task)| {
-            let slot = self.slots.get(task.checked_sub(self.first)? as usize)?.upgrade()?;
+            let promise = self.promises.get(task.checked_sub(self.first)? as usize)?.upgrade()?;
             let (tag, string) = segment.value(row)?;
             let (codec, bytes) = (segment.codec(), string_of(segment, string));
             let arrays = Arc::default();
             let error = error_said(segment, row);
             let outcome = Outcome { tag, codec, bytes, arguments: None, arrays, error };
-            Some((slot, Settled::Outcome(outcome)))
+            Some((promise, Settled::Outcome(outcome)))
         });
         settled.collect()
     }
@@ -305,14 +310,14 @@ impl Submitted {
         for (row, task) in (0u32..).zip(range.start..range.end) {
             came.keeps.extend(self.keeps.remove(&task).unwrap_or_default());
             let at = task.checked_sub(self.first).map(|at| at as usize);
-            let slot = at.and_then(|at| self.slots.get_mut(at)).map(std::mem::take);
-            let Some(slot) = slot.and_then(|slot| slot.upgrade()) else {
+            let promise = at.and_then(|at| self.promises.get_mut(at)).map(std::mem::take);
+            let Some(promise) = promise.and_then(|promise| promise.upgrade()) else {
                 came.unheard.note(TaskId { batch: id, index: task }, segment, row);
                 continue;
             };
             let settled = match segment.value(row) {
                 Some((SAME, _)) => {
-                    came.same.push(slot);
+                    came.same.push(promise);
                     continue;
                 }
                 Some((tag, string)) => {
@@ -327,9 +332,9 @@ impl Submitted {
                 }
                 None => Settled::Ended(End::Unreadable("an outcome segment is damaged".into())),
             };
-            came.settled.push((slot, settled));
+            came.settled.push((promise, settled));
         }
-        while self.slots.pop_front_if(|slot| slot.strong_count() == 0).is_some() {
+        while self.promises.pop_front_if(|promise| promise.strong_count() == 0).is_some() {
             self.first += 1;
         }
         came
@@ -342,15 +347,15 @@ impl Submitted {
         let committed = self.commit(self.tasks());
         self.arguments = Kept::default();
         drop(self.writer.cut());
-        let slots = std::mem::take(&mut self.slots);
-        let slots = slots.iter().filter_map(Weak::upgrade).collect();
-        Ended { slots, committed, keeps: std::mem::take(&mut self.keeps) }
+        let promises = std::mem::take(&mut self.promises);
+        let promises = promises.iter().filter_map(Weak::upgrade).collect();
+        Ended { promises, committed, keeps: std::mem::take(&mut self.keeps) }
     }
 
     /// The slot of a task that has no outcome yet.
-    pub(super) fn slot(&self, of: Awaited) -> Option<Arc<Slot>> {
+    pub(super) fn promise(&self, of: Awaited) -> Option<Arc<Promise>> {
         let at = of.task.index.checked_sub(self.first)? as usize;
-        self.slots.get(at).filter(|_| !of.follow)?.upgrade()
+        self.promises.get(at).filter(|_| !of.follow)?.upgrade()
     }
 }
 

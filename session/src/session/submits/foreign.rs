@@ -11,27 +11,27 @@ use allhands_common::execution::{Awaited, Given};
 use allhands_scheduler::client::{End, Event};
 
 use crate::arrays::whole::Whole;
+use crate::promise::{Long, Outcome, Promise, Settled, outcome_of};
 use crate::session::Session;
 use crate::session::data::Data;
 use crate::session::fetching::FetchedResult;
-use crate::slot::{Long, Outcome, Settled, Slot, outcome_of};
 
 /// Who waits for which outcome.
 #[derive(Debug, Default)]
-pub(super) struct Foreign(BTreeMap<Awaited, Vec<Weak<Slot>>>);
+pub(super) struct Foreign(BTreeMap<Awaited, Vec<Weak<Promise>>>);
 
 impl Foreign {
     /// Adds one that waits; whether it is the first.
-    fn add(&mut self, slot: &Arc<Slot>) -> bool {
-        let waiting = self.0.entry(slot.of()).or_default();
-        waiting.push(Arc::downgrade(slot));
+    fn add(&mut self, promise: &Arc<Promise>) -> bool {
+        let waiting = self.0.entry(promise.of()).or_default();
+        waiting.push(Arc::downgrade(promise));
         waiting.len() == 1
     }
 
     /// One that waited is gone; whether it was the last.
     fn remove(&mut self, of: Awaited) -> bool {
         let Some(waiting) = self.0.get_mut(&of) else { return false };
-        waiting.retain(|slot| slot.strong_count() > 0);
+        waiting.retain(|promise| promise.strong_count() > 0);
         let last = waiting.is_empty();
         if last {
             self.0.remove(&of);
@@ -39,26 +39,26 @@ impl Foreign {
         last
     }
 
-    fn take(&mut self, of: Awaited) -> Vec<Weak<Slot>> {
+    fn take(&mut self, of: Awaited) -> Vec<Weak<Promise>> {
         self.0.remove(&of).unwrap_or_default()
     }
 
-    pub(super) fn take_all(&mut self) -> Vec<Weak<Slot>> {
+    pub(super) fn take_all(&mut self) -> Vec<Weak<Promise>> {
         std::mem::take(&mut self.0).into_values().flatten().collect()
     }
 }
 
 impl Session {
-    /// Has the outcome of `slot` put into it.
-    pub fn await_outcome(&self, slot: &Arc<Slot>) {
+    /// Has the outcome of `promise` put into it.
+    pub fn await_outcome(&self, promise: &Arc<Promise>) {
         let mut table = self.submits.table();
         if let Some(end) = table.ended.clone() {
             drop(table);
-            return slot.settle(Settled::Ended(end));
+            return promise.settle(Settled::Ended(end));
         }
-        table.cut(slot.of().task.batch);
-        if table.foreign.add(slot) {
-            table.events.push(Event::Await(vec![slot.of()]));
+        table.cut(promise.of().task.batch);
+        if table.foreign.add(promise) {
+            table.events.push(Event::Await(vec![promise.of()]));
             self.note_submits(table);
         }
     }
@@ -75,30 +75,30 @@ impl Session {
     /// Outcomes that were awaited have come.
     pub(in crate::session) fn submits_given(&self, given: Vec<(Given, Vec<Arc<Whole>>)>) {
         for (Given { of, outcome, .. }, arrays) in given {
-            let slots = self.submits.table().foreign.take(of);
+            let promises = self.submits.table().foreign.take(of);
             let settled = match outcome_of(&outcome.bytes) {
                 Some(outcome) => Settled::Outcome(Outcome { arrays: arrays.into(), ..outcome }),
                 None => Settled::Ended(End::Unreadable("an outcome segment is damaged".into())),
             };
-            for slot in slots.iter().filter_map(Weak::upgrade) {
-                slot.settle(settled.clone());
+            for promise in promises.iter().filter_map(Weak::upgrade) {
+                promise.settle(settled.clone());
             }
         }
     }
 
-    /// Has the long result that is the outcome of `slot` put into it.
-    pub fn fetch_long(&self, data: &Data, slot: &Arc<Slot>, reference: BlobRef) {
-        let Some(giving) = data.giving() else {
+    /// Has the long result that is the outcome of `promise` put into it.
+    pub fn fetch_long(&self, data: &Data, promise: &Arc<Promise>, reference: BlobRef) {
+        let Some(data_plane) = data.data_plane() else {
             let gone = "its bytes are not in the store of the worker that ran it any more";
             let here = data.result(&reference.id).map(|blob| Long::Here(blob, None));
-            return slot.put_long(here.ok_or_else(|| gone.into()));
+            return promise.put_long(here.ok_or_else(|| gone.into()));
         };
         let mut table = self.submits.table();
         let waiting = table.fetching.entry(reference.id).or_default();
-        waiting.push(Arc::downgrade(slot));
+        waiting.push(Arc::downgrade(promise));
         let first = waiting.len() == 1;
         drop(table);
-        if let Some(Err(error)) = first.then(|| giving.fetch(reference)) {
+        if let Some(Err(error)) = first.then(|| data_plane.fetch(reference)) {
             let why = format!("cannot be fetched: {}", chain(&error));
             self.submits_fetched(reference.id, &Err(why));
         }
@@ -112,8 +112,8 @@ impl Session {
     /// A long result is here, or cannot be had.
     pub(in crate::session) fn submits_fetched(&self, blob: BlobId, result: &FetchedResult) {
         let waiting = self.submits.table().fetching.remove(&blob).unwrap_or_default();
-        for slot in waiting.iter().filter_map(Weak::upgrade) {
-            slot.put_long(result.clone().and_then(|received| match received.blob().cloned() {
+        for promise in waiting.iter().filter_map(Weak::upgrade) {
+            promise.put_long(result.clone().and_then(|received| match received.blob().cloned() {
                 Some(blob) => Ok(Long::Here(blob, Some(received))),
                 None => Err("it came and is gone again".into()),
             }));

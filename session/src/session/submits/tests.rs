@@ -6,7 +6,7 @@ use allhands_common::execution::Need;
 use allhands_common::segment::{DONE, SegmentBuilder};
 
 use super::*;
-use crate::slot::Beginning;
+use crate::promise::Beginning;
 
 /// Of calls of the function that is called so.
 #[derive(Debug, Clone, PartialEq)]
@@ -36,8 +36,8 @@ fn session() -> Arc<Session> {
 fn submit(
     session: &Arc<Session>,
     function: &str,
-    names: &[&Arc<Slot>],
-) -> Result<Arc<Slot>, Untaken> {
+    names: &[&Arc<Promise>],
+) -> Result<Arc<Promise>, Untaken> {
     submit_with(session, function, b"7", names)
 }
 
@@ -45,9 +45,13 @@ fn submit_with(
     session: &Arc<Session>,
     function: &str,
     argument: &[u8],
-    names: &[&Arc<Slot>],
-) -> Result<Arc<Slot>, Untaken> {
-    let named = |slot: &&Arc<Slot>| Named { slot: Arc::clone(slot), need: Need::Value, place: 0 };
+    names: &[&Arc<Promise>],
+) -> Result<Arc<Promise>, Untaken> {
+    let named = |promise: &&Arc<Promise>| Named {
+        promise: Arc::clone(promise),
+        need: Need::Value,
+        place: 0,
+    };
     let needs: Vec<Named> = names.iter().map(named).collect();
     let submission = Submission {
         key: &Of(function.into()),
@@ -67,7 +71,7 @@ fn submit_with(
     };
     let home = Arc::clone(session);
     session.take_call(submission, spec, |task| {
-        Slot::new(Beginning {
+        Promise::new(Beginning {
             of: Awaited { task, follow: false },
             cluster: ClusterId([1; 16]),
             home,
@@ -117,8 +121,8 @@ fn calls_of_one_function_share_a_batch_and_nothing_is_said_before_what_it_names(
 #[test]
 fn a_batch_that_nobody_joins_is_sealed_and_released_with_its_last_execution() {
     let session = session();
-    let slot = submit(&session, "one", &[]).unwrap();
-    let batch = slot.of().task.batch;
+    let promise = submit(&session, "one", &[]).unwrap();
+    let batch = promise.of().task.batch;
     assert_eq!(seen(&session, 5).len(), 2);
     let idle = session.submits_idle_at().unwrap();
     assert_eq!(idle, Instant(5) + IDLE);
@@ -129,7 +133,7 @@ fn a_batch_that_nobody_joins_is_sealed_and_released_with_its_last_execution() {
     assert_eq!(seen(&session, 9), []);
     session.seal_idle_submits(Instant(9) + IDLE);
     assert_eq!((seen(&session, 10), session.submits_idle_at()), (vec![("seal", batch, 0)], None));
-    drop(slot);
+    drop(promise);
     assert_eq!(seen(&session, 10), [("release", batch, 0)]);
     assert!(session.has_submitted(batch), "it is not over");
     session.submits_end(batch, &End::Complete { rest: None });
@@ -142,19 +146,19 @@ fn a_batch_that_nobody_joins_is_sealed_and_released_with_its_last_execution() {
 #[test]
 fn an_outcome_comes_into_the_slot_and_is_found_while_it_is_awaited() {
     let session = session();
-    let slots: Vec<_> = (0..3).map(|_| submit(&session, "one", &[]).unwrap()).collect();
-    let batch = slots[0].of().task.batch;
-    assert!(Arc::ptr_eq(&session.find(slots[1].of()).unwrap(), &slots[1]));
+    let promises: Vec<_> = (0..3).map(|_| submit(&session, "one", &[]).unwrap()).collect();
+    let batch = promises[0].of().task.batch;
+    assert!(Arc::ptr_eq(&session.find(promises[1].of()).unwrap(), &promises[1]));
     let mut builder = SegmentBuilder::new(1);
     (0..2u8).for_each(|n| builder.push(DONE, std::iter::once(&[n][..])));
     let segment = Segment::parse(builder.finish()).unwrap();
     assert_eq!(session.submits_came(batch, TaskRange::new(1, 3), &segment, Vec::new()), 1);
-    let Some(Settled::Outcome(outcome)) = slots[2].settled() else { panic!() };
+    let Some(Settled::Outcome(outcome)) = promises[2].settled() else { panic!() };
     assert_eq!((outcome.tag, &outcome.bytes[..]), (DONE, &[1][..]));
-    assert!(slots[0].settled().is_none() && slots[1].settled().is_some());
+    assert!(promises[0].settled().is_none() && promises[1].settled().is_some());
     // A handle that is read after that is counted, and asks.
-    assert!(matches!(session.find(slots[1].of()), Err(true)));
-    session.let_go_slot(batch);
+    assert!(matches!(session.find(promises[1].of()), Err(true)));
+    session.let_go_promise(batch);
 }
 
 #[test]
@@ -165,16 +169,16 @@ fn who_is_too_far_ahead_waits_until_something_is_committed() {
     let (sent, given) = std::sync::mpsc::channel();
     let caller = std::thread::spawn(move || {
         for _ in 0..40 {
-            let slot = submit_with(&theirs, "long", &long, &[]).unwrap();
-            sent.send(slot).unwrap();
+            let promise = submit_with(&theirs, "long", &long, &[]).unwrap();
+            sent.send(promise).unwrap();
         }
     });
-    let mut slots = Vec::new();
+    let mut promises = Vec::new();
     loop {
         while session.submits.table().waiting == 0 && !caller.is_finished() {
             std::thread::yield_now();
         }
-        slots.extend(given.try_iter());
+        promises.extend(given.try_iter());
         let ahead = session.submits.table().ahead_bytes;
         assert!(ahead <= SUBMIT_BYTES_MAX, "{ahead}");
         if caller.is_finished() {
@@ -182,11 +186,11 @@ fn who_is_too_far_ahead_waits_until_something_is_committed() {
         }
         session.take_submits(Instant(0));
         // All of its batch that there is.
-        let batch = slots.last().map_or(BatchId([0; 16]), |slot| slot.of().task.batch);
-        session.submits_committed(batch, slots.len() as u32);
+        let batch = promises.last().map_or(BatchId([0; 16]), |promise| promise.of().task.batch);
+        session.submits_committed(batch, promises.len() as u32);
     }
     caller.join().unwrap();
-    assert_eq!(slots.len() + given.try_iter().count(), 40);
+    assert_eq!(promises.len() + given.try_iter().count(), 40);
 }
 
 #[test]
@@ -196,8 +200,8 @@ fn with_another_stay_everything_of_the_former_one_ends() {
     session.take_submits(Instant(0));
     let unseen = submit(&session, "other", &[]).unwrap();
     session.submits_renamed(SessionId([3; 16]));
-    for slot in [&known, &unseen] {
-        assert!(matches!(slot.settled(), Some(Settled::Ended(End::Expired))), "{slot:?}");
+    for promise in [&known, &unseen] {
+        assert!(matches!(promise.settled(), Some(Settled::Ended(End::Expired))), "{promise:?}");
     }
     let next = submit(&session, "one", &[]).unwrap();
     assert_eq!(
@@ -220,8 +224,8 @@ fn a_call_that_is_too_long_or_names_too_many_is_not_taken() {
     let session = session();
     let long = vec![0; CALL_BYTES_MAX + 1];
     assert!(matches!(submit_with(&session, "long", &long, &[]), Err(Untaken::TooLong { .. })));
-    let slot = submit(&session, "one", &[]).unwrap();
-    let names = vec![&slot; MENTIONS_MAX + 1];
+    let promise = submit(&session, "one", &[]).unwrap();
+    let names = vec![&promise; MENTIONS_MAX + 1];
     let untaken = submit(&session, "one", &names);
     assert!(matches!(untaken, Err(Untaken::TooManyNamed { .. })));
 }
@@ -231,9 +235,9 @@ fn a_batch_takes_so_many_calls_and_so_many_are_open() {
     let session = session();
     let mut batches = Vec::new();
     for _ in 0..20_000 {
-        let slot = submit(&session, "one", &[]).unwrap();
-        if batches.last() != Some(&slot.of().task.batch) {
-            batches.push(slot.of().task.batch);
+        let promise = submit(&session, "one", &[]).unwrap();
+        if batches.last() != Some(&promise.of().task.batch) {
+            batches.push(promise.of().task.batch);
         }
     }
     assert_eq!(batches.len(), 3);

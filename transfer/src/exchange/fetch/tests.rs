@@ -7,7 +7,7 @@ use allhands_common::blob::BlobId;
 use allhands_common::time::Instant;
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
 
-use super::Known;
+use super::LocalChunks;
 use crate::exchange::{Action, Config, Event, Exchange, Peer, Refused, Request, Want, Wanted};
 
 const BLOB: BlobId = BlobId([1; 32]);
@@ -20,7 +20,7 @@ struct Wants(Exchange);
 impl Wants {
     fn chunks(chunks: u64) -> Self {
         let mut wants = Self(Exchange::new(Config::default()));
-        let known = Some(Known { bytes: chunks << 20, present: ChunkSet::new() });
+        let known = Some(LocalChunks { bytes: chunks << 20, present: ChunkSet::new() });
         let (holders, deadline) = (vec![(FELLOW, false)], Instant(u64::MAX));
         let wanted = Wanted { blob: BLOB, bytes: None, holders, known, deadline, repair: false };
         wants.hears(0, Event::Want { want: Want(0), wanted });
@@ -85,7 +85,7 @@ struct Asks {
 
 impl Asks {
     fn want(&mut self, want: u64, blob: BlobId, chunks: u32, of: u32) {
-        let known = Some(Known { bytes: u64::from(of) << 20, present: ChunkSet::new() });
+        let known = Some(LocalChunks { bytes: u64::from(of) << 20, present: ChunkSet::new() });
         let bytes = Some(u64::from(of - chunks) << 20..u64::from(of) << 20);
         let (holders, deadline) = (vec![(SOURCE, true)], Instant(u64::MAX));
         let wanted = Wanted { blob, bytes, holders, known, deadline, repair: false };

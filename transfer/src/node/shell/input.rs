@@ -17,7 +17,7 @@ use super::super::serving::{self, Outgoing};
 use super::super::{Fetched, Report};
 use super::expected::ExpectedClients;
 use super::{Input, NewWant, Shell, Waiter};
-use crate::exchange::{Event, Known, Peer, Refused, Request, Ticket, Want, Wanted};
+use crate::exchange::{Event, LocalChunks, Peer, Refused, Request, Ticket, Want, Wanted};
 use crate::store::{Found, StoreError};
 
 /// The most manifest pages being read for askers at a time. Each has 1 MiB.
@@ -162,7 +162,7 @@ impl Shell {
         let known = known.map(|Opened { manifest, present, hold }| {
             let bytes = manifest.bytes();
             awaited.fetched.get_or_insert(Fetched { manifest, hold });
-            Known { bytes, present }
+            LocalChunks { bytes, present }
         });
         let deadline = self.now() + fetch.within;
         let wanted = Wanted { blob, bytes: fetch.bytes, holders, known, deadline, repair };

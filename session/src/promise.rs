@@ -28,23 +28,23 @@ use crate::keeping::Kept;
 
 /// Brings outcomes: a session, or the worker of an executor.
 pub trait Home: fmt::Debug + Send + Sync {
-    /// Has the outcome of `slot` put into it when it is there. Said once of a slot.
-    fn ask(&self, slot: &Arc<Slot>);
+    /// Has the outcome of `promise` put into it when it is there. Said once of a slot.
+    fn ask(&self, promise: &Arc<Promise>);
 
     /// The slot that there is for an outcome; else whether one that is made for it is counted.
-    fn find(&self, of: Awaited) -> Result<Arc<Slot>, bool>;
+    fn find(&self, of: Awaited) -> Result<Arc<Promise>, bool>;
 
     /// A slot that was asked for is gone without its outcome.
-    fn forget(&self, slot: &Slot);
+    fn forget(&self, promise: &Promise);
 
     /// A slot that was counted for a batch is gone.
     fn let_go(&self, batch: BatchId);
 
-    /// Ends the task of `slot`, if it has not ended; whether there is anybody to tell.
-    fn cancel(&self, slot: &Slot) -> bool;
+    /// Ends the task of `promise`, if it has not ended; whether there is anybody to tell.
+    fn cancel(&self, promise: &Promise) -> bool;
 
-    /// Has the long result that is the outcome of `slot` put into it.
-    fn fetch(&self, slot: &Arc<Slot>, reference: BlobRef);
+    /// Has the long result that is the outcome of `promise` put into it.
+    fn fetch(&self, promise: &Arc<Promise>, reference: BlobRef);
 }
 
 /// A function of the user's program.
@@ -60,7 +60,7 @@ pub trait Unsent: Any + fmt::Debug + Send + Sync {
 }
 
 /// The outcome of one task, as far as this process knows it.
-pub struct Slot {
+pub struct Promise {
     of: Of,
     /// Of which cluster; zero where nobody has said.
     cluster: ClusterId,
@@ -161,7 +161,7 @@ pub struct Beginning {
     pub function: Option<&'static dyn Function>,
     /// The type that it returns, if the function is not known here.
     pub returns: Option<Returned>,
-    pub origin: Option<Arc<Slot>>,
+    pub origin: Option<Arc<Promise>>,
     /// It is what the execution leads to that its origin returns in an `Ok`.
     pub flattens: bool,
     /// Its home counts it.
@@ -170,7 +170,7 @@ pub struct Beginning {
     pub comes: bool,
 }
 
-impl Slot {
+impl Promise {
     pub fn new(beginning: Beginning) -> Arc<Self> {
         let Beginning { of, cluster, home, function, returns, origin, flattens, counted, comes } =
             beginning;
@@ -299,7 +299,7 @@ impl Slot {
     }
 }
 
-impl Slot {
+impl Promise {
     /// The long result `reference`, which is its outcome's; `waker` is left if it is not here. It is fetched by
     /// the first who asks.
     pub fn poll_long(self: &Arc<Self>, reference: BlobRef, waker: &Waker) -> Option<&Fetched> {
@@ -323,7 +323,7 @@ impl Slot {
     }
 }
 
-impl Drop for Slot {
+impl Drop for Promise {
     fn drop(&mut self) {
         let asked =
             !self.counted && self.comes.load(Ordering::Relaxed) && self.settled.get().is_none();
@@ -343,7 +343,7 @@ impl Drop for Slot {
     }
 }
 
-impl fmt::Debug for Slot {
+impl fmt::Debug for Promise {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.of {
             Of::Task(of) => write!(f, "Slot({}, {:?})", of.task, self.settled()),

@@ -50,7 +50,7 @@ const GOODBYE: Duration = Duration::from_millis(500);
 
 /// What a session gives to workers: nothing, until something is offered.
 #[derive(Debug)]
-pub struct Giving {
+pub struct DataPlane {
     session: Arc<Session>,
     /// Who it is and where its cluster is, for a second socket.
     identity: Identity,
@@ -65,7 +65,7 @@ struct Node {
     ended: blocking::Receiver<()>,
 }
 
-impl Giving {
+impl DataPlane {
     pub(super) fn new(session: Arc<Session>, identity: Identity, places: Vec<Place>) -> Self {
         whole::let_leave();
         Self { session, identity, places, started: Mutex::new(None) }
@@ -94,7 +94,7 @@ impl Giving {
             return Ok(holdings.clone());
         }
         let opened = Holdings::open(self.cluster(), Arc::clone(&self.session));
-        let holdings = opened.map_err(|error| Error::giving(chain(&error)))?;
+        let holdings = opened.map_err(|error| Error::data_plane(chain(&error)))?;
         let node = Node::start(self, holdings.clone())?;
         Ok(started.insert((holdings, node)).0.clone())
     }
@@ -107,7 +107,7 @@ impl Giving {
         self.holdings()?;
         match self.session.order(Word::Fetch(result)) {
             true => Ok(()),
-            false => Err(Error::giving("its thread has ended".into())),
+            false => Err(Error::data_plane("its thread has ended".into())),
         }
     }
 
@@ -138,15 +138,15 @@ impl Giving {
 }
 
 impl Node {
-    fn start(giving: &Giving, holdings: Holdings) -> Result<Self, Error> {
+    fn start(data_plane: &DataPlane, holdings: Holdings) -> Result<Self, Error> {
         let (wanted, wants) = mpsc::channel(WANTED_MAX);
         // Bounded by what the session has on its way: `deliveries::FETCHES_MAX` fetches, and what is said of them.
         let (orders, words) = mpsc::unbounded_channel();
         let (stop, stopped) = oneshot::channel();
         let (begun, begins) = blocking::sync_channel(1);
         let (alive, ended) = blocking::sync_channel(1);
-        let (identity, places) = (giving.identity.clone(), giving.places.clone());
-        let session = Arc::clone(&giving.session);
+        let (identity, places) = (data_plane.identity.clone(), data_plane.places.clone());
+        let session = Arc::clone(&data_plane.session);
         std::thread::Builder::new()
             .name("allhands-data".into())
             .spawn(move || {
@@ -159,7 +159,7 @@ impl Node {
                             let own = (holdings, session, beside);
                             live(endpoint, own, (wants, words), stopped).await;
                         }
-                        Err(error) => _ = begun.send(Err(Error::giving(chain(&error)))),
+                        Err(error) => _ = begun.send(Err(Error::data_plane(chain(&error)))),
                     }
                 });
                 if let Err(error) = lived {
@@ -167,15 +167,15 @@ impl Node {
                 }
                 drop(alive);
             })
-            .map_err(|error| Error::giving(error.to_string()))?;
+            .map_err(|error| Error::data_plane(error.to_string()))?;
         match begins.recv() {
             Ok(begun) => begun?,
             Err(blocking::RecvError) => {
-                return Err(Error::giving("its thread does not start".into()));
+                return Err(Error::data_plane("its thread does not start".into()));
             }
         }
-        giving.session.tell_wanted(wanted);
-        giving.session.tell_fetching(orders);
+        data_plane.session.tell_wanted(wanted);
+        data_plane.session.tell_fetching(orders);
         Ok(Self { stop: Some(stop), ended })
     }
 }

@@ -17,17 +17,17 @@ use allhands_common::range::TaskRange;
 use bytes::Bytes;
 
 use super::inbox::Inbox;
-use super::needs::Parts;
+use super::needs::ChunkNeeds;
 use super::recipe::Called;
 use super::writer::{Cut, Writer};
 use crate::arrays::mention;
 use crate::arrays::whole::Whole;
 use crate::keeping::{Keeping, Kept};
-use crate::slot::named::Named;
+use crate::promise::named::Named;
 
 /// A batch, shared by its caller and the session.
 #[derive(Debug)]
-pub struct Exchange {
+pub struct Outbox {
     feed: Mutex<Feed>,
     /// Where what comes back is put.
     pub inbox: Arc<Inbox>,
@@ -57,7 +57,7 @@ struct Feed {
     spec: Option<(BatchSpec, Bytes)>,
     writer: Writer,
     /// What the task maps that is added next.
-    next_maps: Option<Parts>,
+    next_maps: Option<ChunkNeeds>,
     /// What the tasks without an outcome name, ...
     keeping: Keeping,
     /// ... and what all do.
@@ -105,7 +105,7 @@ pub enum Note {
     Stopped,
 }
 
-impl Exchange {
+impl Outbox {
     pub fn new(spec: BatchSpec, context: Bytes, inbox: Arc<Inbox>, part: u32) -> Self {
         // What cannot be computed again is kept twice.
         let least = if spec.policy.idempotent { 1 } else { 2 };
@@ -182,14 +182,14 @@ impl Exchange {
     }
 
     /// Each task maps these, and names what is to be kept for that.
-    pub fn all_map(&self, parts: Parts, keeps: Vec<Kept>) {
+    pub fn all_map(&self, parts: ChunkNeeds, keeps: Vec<Kept>) {
         let mut feed = self.feed();
         feed.writer.all_map(parts);
         feed.all_keep = keeps;
     }
 
     /// The task that is added next maps these, and names what is to be kept for that.
-    pub fn maps(&self, parts: Parts, keeps: Vec<Kept>) {
+    pub fn maps(&self, parts: ChunkNeeds, keeps: Vec<Kept>) {
         let mut feed = self.feed();
         feed.next_maps = Some(parts);
         if !keeps.is_empty() {

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use allhands_common::execution::{Mention, Need};
 
-use super::Slot;
+use super::Promise;
 
 /// Whether this process has ever had an execution. While it has not, a call pays nothing.
 static ANY: AtomicBool = AtomicBool::new(false);
@@ -22,7 +22,7 @@ thread_local! {
 /// An execution that an argument or a result names.
 #[derive(Debug, Clone)]
 pub struct Named {
-    pub slot: Arc<Slot>,
+    pub promise: Arc<Promise>,
     pub need: Need,
     /// Which argument names it, from 0.
     pub place: u8,
@@ -31,7 +31,7 @@ pub struct Named {
 impl Named {
     /// What is said of it to the cluster, of task `index` of a batch.
     pub fn mention(&self, index: u32) -> Mention {
-        Mention { index, on: self.slot.of().task, need: self.need }
+        Mention { index, on: self.promise.of().task, need: self.need }
     }
 }
 
@@ -47,15 +47,15 @@ pub fn is_needed() -> bool {
 }
 
 /// A handle is being written.
-pub fn note(slot: &Arc<Slot>) {
+pub fn note(promise: &Arc<Promise>) {
     if let Some(place) = WRITING.get() {
-        add(slot, Need::Handle, place);
+        add(promise, Need::Handle, place);
     }
 }
 
 /// The argument at `place` needs this of an execution.
-pub fn add(slot: &Arc<Slot>, need: Need, place: u8) {
-    NAMED.with_borrow_mut(|named| named.push(Named { slot: Arc::clone(slot), need, place }));
+pub fn add(promise: &Arc<Promise>, need: Need, place: u8) {
+    NAMED.with_borrow_mut(|named| named.push(Named { promise: Arc::clone(promise), need, place }));
 }
 
 /// Runs `write`, which writes the argument at `place`, or a result.
@@ -110,7 +110,7 @@ pub fn begin_anew() {
 
 fn sorted(mut named: Vec<Named>) -> Vec<Named> {
     if named.len() > 1 {
-        let key = |named: &Named| (named.slot.of().task, named.need, named.place);
+        let key = |named: &Named| (named.promise.of().task, named.need, named.place);
         named.sort_by_key(key);
         named.dedup_by_key(|named| key(named));
     }

@@ -15,7 +15,7 @@ use crate::arrays::whole::Whole;
 use crate::session::inbox::Rules;
 use crate::session::writer::CALL_BYTES_MAX;
 
-fn exchange() -> Exchange {
+fn outbox() -> Outbox {
     let rules = Rules { hold: true, stop_after: None, errors_count: false, replicas: None };
     let spec = BatchSpec {
         name: "b".into(),
@@ -23,58 +23,58 @@ fn exchange() -> Exchange {
         policy: Policy::default(),
         env: Vec::new(),
     };
-    Exchange::new(spec, Bytes::new(), Arc::new(Inbox::new(rules)), 0)
+    Outbox::new(spec, Bytes::new(), Arc::new(Inbox::new(rules)), 0)
 }
 
-fn push(exchange: &Exchange, bytes: &[u8], last: bool) -> Note {
-    exchange.push(1, 0, (bytes.len(), 0), (std::iter::once(bytes), &[]), last)
+fn push(outbox: &Outbox, bytes: &[u8], last: bool) -> Note {
+    outbox.push(1, 0, (bytes.len(), 0), (std::iter::once(bytes), &[]), last)
 }
 
 #[test]
 fn a_lone_task_is_told_once_with_everything() {
-    let exchange = exchange();
-    assert_eq!(push(&exchange, b"a", true), Note::Quiet);
-    assert_eq!(exchange.seal(), Note::Tell);
-    let taken = exchange.take();
+    let outbox = outbox();
+    assert_eq!(push(&outbox, b"a", true), Note::Quiet);
+    assert_eq!(outbox.seal(), Note::Tell);
+    let taken = outbox.take();
     assert!(taken.open.is_some() && taken.sealed && !taken.watched);
     assert_eq!(taken.segments.len(), 1);
 }
 
 #[test]
 fn the_first_of_many_is_told_and_an_old_segment_goes_with_the_second_beat() {
-    let exchange = exchange();
-    assert_eq!(push(&exchange, b"a", false), Note::Tell);
-    assert_eq!(push(&exchange, b"b", false), Note::Quiet);
-    let taken = exchange.take();
+    let outbox = outbox();
+    assert_eq!(push(&outbox, b"a", false), Note::Tell);
+    assert_eq!(push(&outbox, b"b", false), Note::Quiet);
+    let taken = outbox.take();
     assert_eq!((taken.segments[0].tasks, taken.watched), (2, true));
 
-    assert_eq!(push(&exchange, b"c", false), Note::Quiet);
-    exchange.take_beat();
-    let taken = exchange.take_beat();
+    assert_eq!(push(&outbox, b"c", false), Note::Quiet);
+    outbox.take_beat();
+    let taken = outbox.take_beat();
     assert_eq!((taken.segments.len(), taken.watched), (1, true));
     // Nothing more: the session sleeps, and is told of the next.
-    assert!(!exchange.take_beat().watched);
-    assert_eq!(push(&exchange, b"d", false), Note::Tell);
+    assert!(!outbox.take_beat().watched);
+    assert_eq!(push(&outbox, b"d", false), Note::Tell);
 }
 
 #[test]
 fn what_tasks_map_goes_with_their_segment() {
     let parts = |blob| {
         let lifted = BlobRef { id: BlobId([blob; 32]), bytes: 8 << 20 };
-        Parts::of(&[], [lifted])
+        ChunkNeeds::of(&[], [lifted])
     };
-    let exchange = exchange();
-    _ = push(&exchange, b"a", false);
-    exchange.maps(parts(1), Vec::new());
-    _ = push(&exchange, b"b", false);
-    _ = exchange.flush();
-    _ = push(&exchange, b"c", false);
-    _ = exchange.flush();
+    let outbox = outbox();
+    _ = push(&outbox, b"a", false);
+    outbox.maps(parts(1), Vec::new());
+    _ = push(&outbox, b"b", false);
+    _ = outbox.flush();
+    _ = push(&outbox, b"c", false);
+    _ = outbox.flush();
     // The next one is of another segment.
-    exchange.maps(parts(2), Vec::new());
-    _ = exchange.push(2, 0, (1, 0), (std::iter::once(&b"d"[..]), &[]), true);
-    _ = exchange.seal();
-    let needs: Vec<_> = exchange.take().segments.into_iter().map(|cut| cut.needs).collect();
+    outbox.maps(parts(2), Vec::new());
+    _ = outbox.push(2, 0, (1, 0), (std::iter::once(&b"d"[..]), &[]), true);
+    _ = outbox.seal();
+    let needs: Vec<_> = outbox.take().segments.into_iter().map(|cut| cut.needs).collect();
     let [Some(first), None, Some(last)] = &needs[..] else { panic!("{needs:?}") };
     let runs = |needs: &Needs| needs.runs.iter().map(|run| (run.tasks, run.parts.len())).collect();
     let of_first: Vec<_> = runs(first);
@@ -85,25 +85,25 @@ fn what_tasks_map_goes_with_their_segment() {
 
 #[test]
 fn a_full_segment_is_told() {
-    let exchange = exchange();
-    _ = push(&exchange, b"a", false);
-    exchange.take();
+    let outbox = outbox();
+    _ = push(&outbox, b"a", false);
+    outbox.take();
     let task = vec![0; SEGMENT_BYTES_TARGET / 4];
-    let notes: Vec<Note> = (0..4).map(|_| push(&exchange, &task, false)).collect();
+    let notes: Vec<Note> = (0..4).map(|_| push(&outbox, &task, false)).collect();
     assert_eq!(notes[3], Note::Tell);
-    assert_eq!(exchange.take().segments.len(), 1);
-    assert!(exchange.inbox.mail().kept_bytes() > SEGMENT_BYTES_TARGET);
+    assert_eq!(outbox.take().segments.len(), 1);
+    assert!(outbox.inbox.mail().kept_bytes() > SEGMENT_BYTES_TARGET);
 }
 
 #[test]
 fn a_segment_has_one_codec_and_fits_an_entry() {
-    let exchange = exchange();
-    _ = push(&exchange, b"a", false);
-    _ = exchange.push(2, 0, (1, 0), (std::iter::once(&b"b"[..]), &[]), false);
+    let outbox = outbox();
+    _ = push(&outbox, b"a", false);
+    _ = outbox.push(2, 0, (1, 0), (std::iter::once(&b"b"[..]), &[]), false);
     let large = vec![0; CALL_BYTES_MAX];
-    _ = push(&exchange, b"c", false);
-    _ = push(&exchange, &large, false);
-    let segments = exchange.take().segments;
+    _ = push(&outbox, b"c", false);
+    _ = push(&outbox, &large, false);
+    let segments = outbox.take().segments;
     let codecs: Vec<u8> =
         segments.iter().map(|cut| Segment::parse(cut.segment.clone()).unwrap().codec()).collect();
     assert_eq!(codecs, [1, 2, 1, 1]);
@@ -112,20 +112,20 @@ fn a_segment_has_one_codec_and_fits_an_entry() {
 
 #[test]
 fn functions_are_fixed_once_the_session_has_the_batch() {
-    let exchange = exchange();
+    let outbox = outbox();
     let name = allhands_common::function::FunctionName { module: 0, offset: 8 };
     let function = || Function { name, label: "f".into(), returns: "u64".into(), shape: 0 };
     assert_eq!(
-        (exchange.add_function(function()), exchange.add_function(function())),
+        (outbox.add_function(function()), outbox.add_function(function())),
         (Some(0), Some(1))
     );
-    exchange.take();
-    assert_eq!(exchange.add_function(function()), None);
+    outbox.take();
+    assert_eq!(outbox.add_function(function()), None);
 }
 
 #[test]
 fn functions_that_do_not_fit_the_specification_go_elsewhere() {
-    let exchange = exchange();
+    let outbox = outbox();
     let name = allhands_common::function::FunctionName { module: 0, offset: 8 };
     let function = || Function {
         name,
@@ -133,17 +133,17 @@ fn functions_that_do_not_fit_the_specification_go_elsewhere() {
         returns: String::new(),
         shape: 0,
     };
-    let tags = [(); 4].map(|()| exchange.add_function(function()));
+    let tags = [(); 4].map(|()| outbox.add_function(function()));
     assert_eq!(tags, [Some(0), Some(1), None, None]);
-    assert!(spec_bytes(&exchange.take().open.unwrap().0) <= SPEC_BYTES_MAX);
+    assert!(spec_bytes(&outbox.take().open.unwrap().0) <= SPEC_BYTES_MAX);
 }
 
 #[test]
 fn a_stopped_batch_takes_no_tasks() {
-    let exchange = exchange();
-    exchange.stop();
-    assert_eq!(push(&exchange, b"a", false), Note::Stopped);
-    let waited = exchange.inbox.wait(crate::session::inbox::Wanted::End, Some(Duration::ZERO));
+    let outbox = outbox();
+    outbox.stop();
+    assert_eq!(push(&outbox, b"a", false), Note::Stopped);
+    let waited = outbox.inbox.wait(crate::session::inbox::Wanted::End, Some(Duration::ZERO));
     assert_eq!(waited.kept_bytes(), 0);
 }
 
@@ -154,18 +154,18 @@ fn a_task_says_which_arrays_the_calls_of_a_segment_have() {
     // Two handles on one file are two maps of one array.
     let open = || Whole::in_place(Arc::new(FileInPlace::open(file.path()).unwrap())).unwrap();
     let [one, other] = [open(), open()];
-    let exchange = exchange();
+    let outbox = outbox();
     let keep = |array: &Arc<Whole>| vec![Arc::clone(array) as Kept];
-    assert_eq!(exchange.arrays_of(TaskRange::new(0, 3)), []);
-    _ = push(&exchange, b"a", false);
-    exchange.maps(Parts::default(), keep(&one));
-    _ = push(&exchange, b"b", false);
-    exchange.maps(Parts::default(), keep(&other));
-    _ = push(&exchange, b"c", false);
-    let named = |start, end| exchange.arrays_of(TaskRange::new(start, end)).len();
+    assert_eq!(outbox.arrays_of(TaskRange::new(0, 3)), []);
+    _ = push(&outbox, b"a", false);
+    outbox.maps(ChunkNeeds::default(), keep(&one));
+    _ = push(&outbox, b"b", false);
+    outbox.maps(ChunkNeeds::default(), keep(&other));
+    _ = push(&outbox, b"c", false);
+    let named = |start, end| outbox.arrays_of(TaskRange::new(start, end)).len();
     assert_eq!([named(0, 1), named(0, 2), named(0, 3)], [0, 1, 1]);
-    exchange.release(TaskRange::new(0, 3));
+    outbox.release(TaskRange::new(0, 3));
     assert_eq!(named(0, 3), 0);
-    exchange.all_map(Parts::default(), keep(&one));
+    outbox.all_map(ChunkNeeds::default(), keep(&one));
     assert_eq!(named(0, 1), 1, "what all have");
 }
