@@ -13,21 +13,30 @@ use core::time::Duration;
 use allhands_common::id::{BatchId, RequestId, SessionId, WorkerId};
 use allhands_common::limit::SUBMIT_BYTES_MAX;
 use allhands_common::time::Instant;
-use allhands_common::wire::client::{Appended, FromClient, ToClient};
+use allhands_common::wire::client::{Appended, FromClientEntry, ToClientEntry};
 
 use super::timers::Silence;
 use super::{Dispatcher, Timer, cancelled};
-use crate::dispatch::view::said::Hearing;
+use crate::dispatch::view::messages::MessageBudget;
 use crate::state::Batch;
 use crate::{Action, Asker, Command, State};
 
+/// The clients whose [`Notices`] may be sent at the end of this step.
+#[derive(Debug, Default)]
+pub(super) struct ClientsToNotify {
+    /// Clients with unsent notices.
+    with_notices: BTreeSet<SessionId>,
+    /// Clients that get another message in this step, which their notices can travel with.
+    pub(super) messaged: BTreeSet<SessionId>,
+}
+
 /// A client that this leader knows of.
 #[derive(Debug)]
-pub(super) struct Client {
+pub(super) struct ClientEntry {
     /// Whether it has a connection to this leader.
     pub(super) attached: bool,
     /// Whether it ever had one: then it has said what it offers.
-    pub(super) has_come: bool,
+    pub(super) was_attached: bool,
     pub(super) last_heard: Instant,
     /// What it said of its batches when it attached, until its session is open.
     pub(super) batches: Vec<(BatchId, u32)>,
@@ -36,7 +45,7 @@ pub(super) struct Client {
     /// What it has not been told of its commits.
     pub(super) notices: Notices,
     /// What it is told of what its tasks say.
-    pub(super) hearing: Hearing,
+    pub(super) message_budget: MessageBudget,
 }
 
 /// Batches of which a client is to be told how much is committed: with the next thing that is said to
@@ -58,41 +67,49 @@ const NAMES_MAX: usize = 4096;
 /// Committed bytes that a client is told of at once, because its credit may end.
 const NOTICE_BYTES: u64 = SUBMIT_BYTES_MAX as u64 / 16;
 
-impl Client {
+impl ClientEntry {
     /// One that has not shown itself to this leader.
     pub(super) fn absent(now: Instant) -> Self {
         Self {
             attached: false,
-            has_come: false,
+            was_attached: false,
             last_heard: now,
             batches: Vec::new(),
             low: RequestId(0),
             notices: Notices::default(),
-            hearing: Hearing::default(),
+            message_budget: MessageBudget::default(),
         }
     }
 }
 
 impl Dispatcher {
-    pub(super) fn hear_client(
+    pub(super) fn handle_client(
         &mut self,
         now: Instant,
         state: &State,
         session: SessionId,
         owner: String,
-        message: FromClient,
+        message: FromClientEntry,
         out: &mut Vec<Action>,
     ) {
-        if let FromClient::Attach { low, batches, .. } = message {
+        if let FromClientEntry::Attach { low, batches, .. } = message {
             let notices = Notices::default();
-            let hearing = Hearing::default();
-            let (attached, has_come, last_heard) = (true, true, now);
-            let client = Client { attached, has_come, last_heard, batches, low, notices, hearing };
+            let message_budget = MessageBudget::default();
+            let (attached, was_attached, last_heard) = (true, true, now);
+            let client = ClientEntry {
+                attached,
+                was_attached,
+                last_heard,
+                batches,
+                low,
+                notices,
+                message_budget,
+            };
             return self.attach(state, session, owner, client, out);
         }
         let Some(client) = self.clients.get_mut(&session) else {
             // Its session was closed while it was away.
-            out.push(Action::Tell { session, message: ToClient::SessionExpired });
+            out.push(Action::Tell { session, message: ToClientEntry::SessionExpired });
             return;
         };
         if !client.attached {
@@ -104,24 +121,26 @@ impl Dispatcher {
             known.is_none_or(|job| job.session == session)
         };
         let command = match message {
-            FromClient::Attach { .. }
-            | FromClient::Alive
-            | FromClient::Program(_)
-            | FromClient::ProgramPiece { .. } => return,
-            FromClient::OpenJob { request, program, name, detached } => {
+            FromClientEntry::Attach { .. }
+            | FromClientEntry::Alive
+            | FromClientEntry::Program(_)
+            | FromClientEntry::ProgramPiece { .. } => return,
+            FromClientEntry::OpenJob { request, program, name, detached } => {
                 let low = client.low;
                 Command::OpenJob { session, request, low, program, name, detached }
             }
-            FromClient::AttachJob { request, job } => Command::AttachJob { session, request, job },
-            FromClient::Read(batches) => return self.read(state, session, batches, out),
-            FromClient::LookAtJob(job) => return self.look_at_job(state, session, job, out),
-            FromClient::CancelJob { job, reason } => {
+            FromClientEntry::AttachJob { request, job } => {
+                Command::AttachJob { session, request, job }
+            }
+            FromClientEntry::Read(batches) => return self.read(state, session, batches, out),
+            FromClientEntry::LookAtJob(job) => return self.look_at_job(state, session, job, out),
+            FromClientEntry::CancelJob { job, reason } => {
                 if state.jobs.get(&job).is_none_or(|known| known.session != session) {
                     return;
                 }
                 Command::StopJob { job, rest: cancelled(reason) }
             }
-            FromClient::CancelGroup { group } => {
+            FromClientEntry::CancelGroup { group } => {
                 let jobs = state.jobs.iter().filter(|(_, known)| known.session == session);
                 for (job, _) in jobs {
                     let failed = cancelled("its group is not wanted any more".into());
@@ -130,7 +149,7 @@ impl Dispatcher {
                 }
                 return;
             }
-            FromClient::OpenBatch {
+            FromClientEntry::OpenBatch {
                 batch,
                 sequence,
                 call,
@@ -145,7 +164,8 @@ impl Dispatcher {
             } => {
                 if let Some(reason) = refusal(&spec) {
                     self.needs.forget(batch);
-                    let refused = ToClient::Refused { batch: Some(batch), request: None, reason };
+                    let refused =
+                        ToClientEntry::Refused { batch: Some(batch), request: None, reason };
                     return self.tell(session, refused, out);
                 }
                 Command::OpenBatch {
@@ -163,11 +183,13 @@ impl Dispatcher {
                     mentions,
                 }
             }
-            FromClient::Append { batch, first, tasks, segment, mentions } if mine(&batch) => {
+            FromClientEntry::Append { batch, first, tasks, segment, mentions } if mine(&batch) => {
                 Command::Append { batch, first, tasks, segment, mentions }
             }
-            FromClient::Seal { batch, tasks } if mine(&batch) => Command::Seal { batch, tasks },
-            FromClient::Acknowledge(mut batches) => {
+            FromClientEntry::Seal { batch, tasks } if mine(&batch) => {
+                Command::Seal { batch, tasks }
+            }
+            FromClientEntry::Acknowledge(mut batches) => {
                 batches.retain(|(batch, _)| mine(batch));
                 for (batch, segments) in &batches {
                     self.consumed(state, *batch, *segments, out);
@@ -177,46 +199,46 @@ impl Dispatcher {
                 }
                 Command::Acknowledge(batches)
             }
-            FromClient::Cancel { batch, reason } if mine(&batch) => {
+            FromClientEntry::Cancel { batch, reason } if mine(&batch) => {
                 Command::Stop { batch, rest: cancelled(reason) }
             }
-            FromClient::Fetched { batch, tasks } if mine(&batch) => {
+            FromClientEntry::Fetched { batch, tasks } if mine(&batch) => {
                 return self.fetched(state, batch, tasks);
             }
-            FromClient::CancelTasks { batch, range } if mine(&batch) => {
+            FromClientEntry::CancelTasks { batch, range } if mine(&batch) => {
                 let failed = cancelled("its caller wants no more of it".into());
                 Command::CancelTasks { batch, range, failed }
             }
-            FromClient::Append { .. }
-            | FromClient::Seal { .. }
-            | FromClient::Cancel { .. }
-            | FromClient::CancelTasks { .. }
-            | FromClient::Fetched { .. } => return,
-            FromClient::Offer { blobs } => return self.offered(session, &owner, &blobs, out),
-            FromClient::Withdraw { blobs } => return self.withdrawn(session, &blobs),
+            FromClientEntry::Append { .. }
+            | FromClientEntry::Seal { .. }
+            | FromClientEntry::Cancel { .. }
+            | FromClientEntry::CancelTasks { .. }
+            | FromClientEntry::Fetched { .. } => return,
+            FromClientEntry::Offer { blobs } => return self.offered(session, &owner, &blobs, out),
+            FromClientEntry::Withdraw { blobs } => return self.withdrawn(session, &blobs),
             // The shell's.
-            FromClient::AskCache { .. } => return,
-            FromClient::WantBlob { blob, pass_on } => {
-                if !self.passed_on(now, Asker::Session(session), blob, pass_on, out) {
+            FromClientEntry::AskCache { .. } => return,
+            FromClientEntry::WantBlob { blob, pass_on } => {
+                if !self.try_relay(now, Asker::Session(session), blob, pass_on, out) {
                     self.session_wants(session, blob, out);
                 }
                 return;
             }
-            FromClient::UnwantBlob { blob } => {
+            FromClientEntry::UnwantBlob { blob } => {
                 return self.blobs.remove_session_want(session, blob);
             }
-            FromClient::Await(of) => return self.client_awaits(state, session, of),
-            FromClient::Unawait(of) => return self.client_unawaits(state, session, &of),
-            FromClient::Keep { blobs, all } => return self.keep(session, blobs, all),
-            FromClient::LetGo { blobs } => return self.let_go(session, &blobs),
-            FromClient::Needs { batch, first, needs } if mine(&batch) => {
-                return self.needs_said(state, session, (batch, first), needs);
+            FromClientEntry::Await(of) => return self.client_awaits(state, session, of),
+            FromClientEntry::Unawait(of) => return self.client_unawaits(state, session, &of),
+            FromClientEntry::Keep { blobs, all } => return self.keep(session, blobs, all),
+            FromClientEntry::LetGo { blobs } => return self.let_go(session, &blobs),
+            FromClientEntry::Needs { batch, first, needs } if mine(&batch) => {
+                return self.needs_said(state, session, batch, first, needs);
             }
-            FromClient::Needs { .. } => return,
-            FromClient::Entrust { job, blobs } => Command::Entrust { session, job, blobs },
-            FromClient::Lease(ms) if state.leases.get(&session) == Some(&ms) => return,
-            FromClient::Lease(ms) => Command::Lease { session, ms },
-            FromClient::Detach => Command::CloseSession { session },
+            FromClientEntry::Needs { .. } => return,
+            FromClientEntry::Entrust { job, blobs } => Command::Entrust { session, job, blobs },
+            FromClientEntry::Lease(ms) if state.leases.get(&session) == Some(&ms) => return,
+            FromClientEntry::Lease(ms) => Command::Lease { session, ms },
+            FromClientEntry::Detach => Command::CloseSession { session },
         };
         out.push(Action::Propose(command));
     }
@@ -226,17 +248,17 @@ impl Dispatcher {
         state: &State,
         session: SessionId,
         owner: String,
-        client: Client,
+        client: ClientEntry,
         out: &mut Vec<Action>,
     ) {
         let known = state.sessions.get(&session);
         if known.is_none() && (!client.batches.is_empty() || client.low > RequestId(0)) {
-            out.push(Action::Tell { session, message: ToClient::SessionExpired });
+            out.push(Action::Tell { session, message: ToClientEntry::SessionExpired });
             return;
         }
         if known.is_some_and(|known| known.owner != owner) {
             let reason = "this session belongs to another identity".to_string();
-            let message = ToClient::Refused { batch: None, request: None, reason };
+            let message = ToClientEntry::Refused { batch: None, request: None, reason };
             out.push(Action::Tell { session, message });
             return;
         }
@@ -246,7 +268,7 @@ impl Dispatcher {
         // It says anew what it offers, wants and awaits.
         self.blobs.remove_session(session);
         self.forget_awaited(session);
-        self.doubt_keeps(session);
+        self.unconfirm_claims(session);
         if known.is_none() {
             out.push(Action::Propose(Command::OpenSession { session, owner }));
             return;
@@ -261,8 +283,11 @@ impl Dispatcher {
         session: SessionId,
         out: &mut Vec<Action>,
     ) {
-        let message =
-            ToClient::Attached { term: self.config.term, batches: Vec::new(), slots: self.slots };
+        let message = ToClientEntry::Attached {
+            term: self.config.term,
+            batches: Vec::new(),
+            slots: self.slots.total,
+        };
         self.tell(session, message, out);
         self.name_workers(state, session, out);
     }
@@ -275,7 +300,7 @@ impl Dispatcher {
             if names.is_empty() {
                 return;
             }
-            self.tell(session, ToClient::Workers(names), out);
+            self.tell(session, ToClientEntry::Workers(names), out);
         }
     }
 
@@ -285,7 +310,7 @@ impl Dispatcher {
         let sessions: Vec<SessionId> = self.clients.keys().copied().collect();
         for session in sessions {
             let names = vec![(worker, record.short_name())];
-            self.tell(session, ToClient::Workers(names), out);
+            self.tell(session, ToClientEntry::Workers(names), out);
         }
     }
 
@@ -298,7 +323,8 @@ impl Dispatcher {
         };
         let batches: Vec<(BatchId, u32)> =
             named.keys().filter_map(|id| Some((*id, theirs(id)?.tasks))).collect();
-        let message = ToClient::Attached { term: self.config.term, batches, slots: self.slots };
+        let message =
+            ToClientEntry::Attached { term: self.config.term, batches, slots: self.slots.total };
         self.tell(session, message, out);
         self.name_workers(state, session, out);
         // Nothing follows from a batch that is not named: this may be an old connection's greeting,
@@ -318,7 +344,8 @@ impl Dispatcher {
     /// Looks whether a client was silent too long, as was due `at`.
     pub(super) fn check_lease(
         &mut self,
-        (at, now): (Instant, Instant),
+        at: Instant,
+        now: Instant,
         state: &State,
         session: SessionId,
         out: &mut Vec<Action>,
@@ -336,9 +363,14 @@ impl Dispatcher {
     }
 
     /// Says something to a client, if it is there.
-    pub(super) fn tell(&mut self, session: SessionId, message: ToClient, out: &mut Vec<Action>) {
+    pub(super) fn tell(
+        &mut self,
+        session: SessionId,
+        message: ToClientEntry,
+        out: &mut Vec<Action>,
+    ) {
         if self.clients.get(&session).is_some_and(|client| client.attached) {
-            self.spoken_to.insert(session);
+            self.to_notify.messaged.insert(session);
             out.push(Action::Tell { session, message });
         }
     }
@@ -352,7 +384,7 @@ impl Dispatcher {
         if let Some(client) = self.clients.get_mut(&job.session) {
             client.notices.batches.insert(batch);
             client.notices.bytes += bytes;
-            self.noticed.insert(job.session);
+            self.to_notify.with_notices.insert(job.session);
         }
     }
 
@@ -360,8 +392,8 @@ impl Dispatcher {
     /// there is nothing more to say.
     pub(super) fn flush_notices(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
         let mut waiting = BTreeSet::new();
-        let company = core::mem::take(&mut self.spoken_to);
-        for session in core::mem::take(&mut self.noticed) {
+        let company = core::mem::take(&mut self.to_notify.messaged);
+        for session in core::mem::take(&mut self.to_notify.with_notices) {
             let Some(client) = self.clients.get_mut(&session) else { continue };
             let notices = &mut client.notices;
             let due = *notices.due.get_or_insert(now + NOTICE_PATIENCE);
@@ -377,10 +409,10 @@ impl Dispatcher {
                 .filter_map(|id| state.batches.get(&id).map(|known| appended(id, known)))
                 .collect();
             if !appended.is_empty() && client.attached {
-                out.push(Action::Tell { session, message: ToClient::Appended(appended) });
+                out.push(Action::Tell { session, message: ToClientEntry::Appended(appended) });
             }
         }
-        self.noticed = waiting;
+        self.to_notify.with_notices = waiting;
     }
 }
 
