@@ -1,19 +1,19 @@
-//! The leader's soft half: who holds what, who waits for what, what is to be said to whom.
+//! The leader's soft state: which worker runs which tasks, which tasks wait, and which messages are due.
 //!
-//! Nothing here is replicated. A new leader calls [`Dispatcher::resume`] once the first entry of its
-//! own term is applied, takes the workers' registrations with their inventories, and goes on.
+//! Nothing here is replicated. A new leader calls [`Dispatcher::resume`] once the first entry of its own term is applied,
+//! and rebuilds the rest from the workers' registrations and inventories.
 //!
 //! Nothing runs before it is committed: batches, cancels and outcomes are learned from applied
 //! entries only ([`Event::Applied`]).
 //!
 //! | what is decided | where |
 //! |---|---|
-//! | which worker gets which tasks, how many at a time, who waits and who is next | `place` |
-//! | what a task waits for, and what follows from its end | `graph` |
-//! | who has which bytes, and who is to get or keep them | `blobs` |
-//! | what workers are told, what they report, and what is lost with them | `workers` |
-//! | what programs are told, and which outcomes they get | `clients` |
-//! | whose result stands for another's, in the cache or on its way there | `flights` |
+//! | which worker gets which tasks, how many at a time, and in which order | `place` |
+//! | dependencies between tasks, and waits for outcomes | `graph` |
+//! | where blobs are, and which workers fetch or keep them | `blobs` |
+//! | orders to workers, their reports, and the loss of a worker | `workers` |
+//! | messages to clients, and the delivery of outcomes | `clients` |
+//! | cache look-ups, and computing equal cached calls only once | `single_flight` |
 //! | what operators see | `view` |
 
 mod attempt;
@@ -22,9 +22,9 @@ mod blobs;
 mod check;
 mod clients;
 mod effects;
-mod flights;
 mod graph;
 mod place;
+mod single_flight;
 mod timers;
 mod view;
 mod workers;
@@ -51,30 +51,29 @@ pub use view::explain::{Ending, Explanation};
 
 use crate::{Action, Command, Event, State};
 use attempt::Attempt;
-use batches::Active;
+use batches::ActiveBatch;
 use blobs::Blobs;
 use blobs::needs::Needs;
-use clients::Client;
 use clients::deliver::Delivery;
-use flights::Flights;
+use clients::{ClientEntry, ClientsToNotify};
 use graph::Graph;
-use graph::deadlocks::Looks;
+use place::balance::Balancing;
 use place::cap::{CallId, Capped};
 use place::queue::Queues;
 use place::size::Cost;
+use single_flight::SingleFlight;
 use timers::{Timer, Timers};
+use view::Diagnostics;
 use view::record::Records;
-use view::said::Said;
-use workers::Worker;
-use workers::losses::Lost;
+use workers::{Slots, Worker};
 
-/// What a dispatcher is told at its start.
+/// The settings of a dispatcher.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     /// The leader.
     pub leader: CoordinatorId,
     pub term: Term,
-    /// Number of its first attempt: beyond those that an earlier dispatcher of the same term gave.
+    /// Number of the first attempt. Must be above those that an earlier dispatcher of the same term used.
     pub first_attempt: u64,
     /// How long a worker may be silent.
     pub worker_lost: Duration,
@@ -82,9 +81,9 @@ pub struct Config {
     pub client_lease: Duration,
     /// How long to wait for the workers of the roster before new work is given out.
     pub resume_wait: Duration,
-    /// How long work waits that none of the workers there are can hold: one that can may be joining.
+    /// How long tasks wait when no present worker can run them. A suitable worker may be joining.
     pub unplaceable_grace: Duration,
-    /// Bytes of results of one batch that its client has not read, beyond which nothing more of it is given out.
+    /// A batch gets no new attempts while its client has more bytes of unread results than this.
     pub unread_bytes_max: u64,
 }
 
@@ -105,102 +104,86 @@ impl Config {
     }
 }
 
-/// The leader's soft half.
+/// The leader's soft state, and the decisions that are made from it.
 #[derive(Debug)]
 pub struct Dispatcher {
     config: Config,
-    /// Cluster time and own time of one moment.
-    epoch: (Instant, ClusterTime),
-    /// Boxed: a look-up by id touches ids only.
+    epoch: Epoch,
+    /// Boxed, so that a look-up by id touches only ids.
     workers: BTreeMap<WorkerId, Box<Worker>>,
-    /// Workers that were lost lately.
-    lost: BTreeMap<WorkerId, Lost>,
-    /// Slots of the workers that may be given work.
-    slots: u32,
-    /// Of these, those that nothing occupies.
-    idle_slots: u32,
-    /// Whether they have changed in the step that is being taken.
-    slots_changed: bool,
-    /// Workers that may have something to be sent in this step.
-    ordered: Vec<WorkerId>,
+    slots: Slots,
+    /// Workers that may have orders to be sent at the end of this step.
+    workers_to_flush: Vec<WorkerId>,
     attempts: BTreeMap<AttemptId, Attempt>,
     next_attempt: u64,
-    /// Batches of which something is or was given out, or that need watching.
-    active: BTreeMap<BatchId, Active>,
-    /// Workers that have what a batch's tasks share.
-    known_by: BTreeMap<BatchId, SmallVec<[WorkerId; 1]>>,
-    /// Batches whose `n_jobs` is not that of all slots, by the call that it caps.
+    /// Batches that need more than a queue entry, such as those with attempts.
+    active: BTreeMap<BatchId, ActiveBatch>,
+    /// Per batch, the workers that were sent its shared part (`Order::Batch`).
+    batch_sent_to: BTreeMap<BatchId, SmallVec<[WorkerId; 1]>>,
+    /// Batches with an `n_jobs` other than -1, by the call that they belong to.
     capped: BTreeMap<CallId, Capped>,
     queues: Queues,
-    clients: BTreeMap<SessionId, Client>,
-    /// Clients that have something to be told with the next thing that is said to them.
-    noticed: BTreeSet<SessionId>,
-    /// Clients to whom something is said in this step.
-    spoken_to: BTreeSet<SessionId>,
-    /// What one task of a function takes, for as long as a job runs its program.
+    clients: BTreeMap<SessionId, ClientEntry>,
+    to_notify: ClientsToNotify,
+    /// Measured run time of one task, per function. Kept while a job runs the program.
     costs: BTreeMap<(ProgramId, FunctionName), Cost>,
     deliveries: BTreeMap<BatchId, Delivery>,
     blobs: Blobs,
     graph: Graph,
-    flights: Flights,
+    single_flight: SingleFlight,
     needs: Needs,
     records: Records,
-    failures: graph::failures::Failures,
-    said: Said,
+    diagnostics: Diagnostics,
     timers: Timers,
-    /// Whether a look at who is idle is planned.
-    balancing: bool,
-    deadlocks: Looks,
-    /// How far, from the newest attempt down, the last such look came, if it did not come through.
-    balanced_to: Option<AttemptId>,
-    /// Workers of the roster that a new leader still waits for; `None` once work is given out.
-    awaited: Option<BTreeSet<WorkerId>>,
+    balancing: Balancing,
+    /// Workers of the roster that a new leader still waits for. `None` once it has begun to assign work.
+    awaited_workers: Option<BTreeSet<WorkerId>>,
+}
+
+/// The moment at which the dispatcher was created, on both clocks.
+#[derive(Debug, Clone, Copy)]
+struct Epoch {
+    local: Instant,
+    cluster: ClusterTime,
 }
 
 impl Dispatcher {
-    /// The dispatcher of a new leader, whose first own entry is applied to `state`.
+    /// Creates the dispatcher of a new leader. Its first own entry must be applied to `state`.
     pub fn resume(config: Config, now: Instant, state: &State) -> Self {
         let mut timers = Timers::default();
         let awaited: BTreeSet<WorkerId> = state.workers.keys().copied().collect();
         let wait = if awaited.is_empty() { Duration::ZERO } else { config.resume_wait };
         timers.set(now + wait, Timer::Resume);
         let mut dispatcher = Self {
-            epoch: (now, state.at),
+            epoch: Epoch { local: now, cluster: state.at },
             workers: BTreeMap::new(),
-            lost: BTreeMap::new(),
-            slots: 0,
-            idle_slots: 0,
-            slots_changed: false,
-            ordered: Vec::new(),
+            slots: Slots::default(),
+            workers_to_flush: Vec::new(),
             attempts: BTreeMap::new(),
             next_attempt: config.first_attempt,
             active: BTreeMap::new(),
-            known_by: BTreeMap::new(),
+            batch_sent_to: BTreeMap::new(),
             capped: BTreeMap::new(),
             queues: Queues::default(),
             clients: BTreeMap::new(),
-            noticed: BTreeSet::new(),
-            spoken_to: BTreeSet::new(),
+            to_notify: ClientsToNotify::default(),
             costs: BTreeMap::new(),
             deliveries: BTreeMap::new(),
             blobs: Blobs::default(),
             graph: Graph::default(),
-            flights: Flights::default(),
+            single_flight: SingleFlight::default(),
             needs: Needs::default(),
             records: Records::default(),
-            failures: graph::failures::Failures::default(),
-            said: Said::default(),
+            diagnostics: Diagnostics::default(),
             timers,
-            balancing: false,
-            deadlocks: Looks::default(),
-            balanced_to: None,
-            awaited: Some(awaited),
+            balancing: Balancing::default(),
+            awaited_workers: Some(awaited),
             config,
         };
         for session in state.sessions.keys() {
             let lease = now + dispatcher.lease_of(state, session);
             dispatcher.timers.set(lease, Timer::Session(*session));
-            dispatcher.clients.insert(*session, Client::absent(now));
+            dispatcher.clients.insert(*session, ClientEntry::absent(now));
         }
         for worker in state.workers.keys() {
             let lost = now + dispatcher.config.worker_lost;
@@ -219,8 +202,8 @@ impl Dispatcher {
         dispatcher
     }
 
-    /// Takes the events of one step: together, because work is given out and messages are made once a
-    /// step. What must happen is appended to `out`, in order.
+    /// Handles the events of one step, and appends the resulting actions to `out` in order. Events come together because
+    /// work is assigned and messages are built once per step.
     pub fn handle(
         &mut self,
         now: Instant,
@@ -232,7 +215,7 @@ impl Dispatcher {
         let before = out.len();
         events.into_iter().for_each(|event| self.take(now, state, event, out));
         self.fire_timers(now, state, out);
-        if core::mem::take(&mut self.slots_changed) {
+        if core::mem::take(&mut self.slots.changed) {
             self.requeue_capped(state);
         }
         self.settle_graph(now, state, out);
@@ -250,12 +233,12 @@ impl Dispatcher {
             Event::Applied(effects) => {
                 effects.into_iter().for_each(|effect| self.learn(now, state, effect, out));
                 if state.has_loose_calls() {
-                    // They go a few with each command, and there may be no other.
+                    // Each command removes a few loose calls, and no other command may come.
                     out.push(Action::Propose(Command::Acknowledge(Vec::new())));
                 }
             }
             Event::Client { session, owner, message } => {
-                self.hear_client(now, state, session, owner, message, out);
+                self.handle_client(now, state, session, owner, message, out);
             }
             Event::LookedUp { batch, range, keys, found } => {
                 self.looked_up(state, batch, range, &keys, &found);
@@ -266,12 +249,14 @@ impl Dispatcher {
                 if let Some(client) = self.clients.get_mut(&session) {
                     client.attached = false;
                     if self.blobs.offers.contains_key(&session) {
-                        self.believe_reached(now);
+                        self.note_peer_lost(now);
                     }
                 }
                 self.blobs.forget_session_wants(session);
             }
-            Event::Worker { worker, message } => self.hear_worker(now, state, worker, message, out),
+            Event::Worker { worker, message } => {
+                self.handle_worker(now, state, worker, message, out)
+            }
             Event::WorkerGone { worker } => self.worker_gone(worker),
             Event::Operator { name, question } => operator(state, &name, &question, out),
         }
@@ -284,20 +269,20 @@ impl Dispatcher {
 
     /// The cluster's time, for the next entry.
     pub fn cluster_time(&self, now: Instant) -> ClusterTime {
-        let (then, at) = self.epoch;
+        let Epoch { local: then, cluster: at } = self.epoch;
         at.after(u64::try_from(now.since(then).as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// The same, to the microsecond, for what is recorded.
+    /// The cluster's time in microseconds, for the record.
     fn moment(&self, now: Instant) -> Moment {
-        let (then, at) = self.epoch;
+        let Epoch { local: then, cluster: at } = self.epoch;
         let since = u64::try_from(now.since(then).as_micros()).unwrap_or(u64::MAX);
         Moment(at.0.saturating_mul(1000).saturating_add(since))
     }
 
-    /// Own time of a moment of the cluster.
+    /// Converts cluster time to local time.
     fn instant_of(&self, at: ClusterTime) -> Instant {
-        let (then, epoch) = self.epoch;
+        let Epoch { local: then, cluster: epoch } = self.epoch;
         then + Duration::from_millis(at.0.saturating_sub(epoch.0))
     }
 
@@ -306,12 +291,12 @@ impl Dispatcher {
         self.config.term
     }
 
-    /// Number that the next attempt of this term has to have.
+    /// Number of the next attempt of this term.
     pub const fn next_attempt(&self) -> u64 {
         self.next_attempt
     }
 
-    fn name_attempt(&mut self) -> AttemptId {
+    fn new_attempt_id(&mut self) -> AttemptId {
         let number = self.next_attempt;
         self.next_attempt += 1;
         let term = if crate::planted("attempts_reused") { Term(0) } else { self.config.term };
@@ -319,7 +304,7 @@ impl Dispatcher {
     }
 }
 
-/// Carries out what an operator orders.
+/// Turns an operator's cancel request into a proposal. Ignores all other questions.
 fn operator(state: &State, name: &str, question: &Question, out: &mut Vec<Action>) {
     let rest = cancelled(alloc::format!("by {name}"));
     match question {

@@ -1,4 +1,4 @@
-//! Every invariant of the books, in one place: run after each step by tests and the simulator.
+//! The dispatcher's invariants. Tests and the simulator check them after each step.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -25,7 +25,7 @@ pub(super) fn broken(rule: &'static str, what: String) -> Result<(), Violation> 
 }
 
 impl Dispatcher {
-    /// Every invariant.
+    /// Checks every invariant.
     ///
     /// # Errors
     /// The first that does not hold.
@@ -40,13 +40,13 @@ impl Dispatcher {
         self.check_graph(state)?;
         self.check_needs(state)?;
         self.check_records()?;
-        if !self.flights.add_up() {
-            return broken("a key is computed by one task", format!("{:?}", self.flights));
+        if !self.single_flight.is_consistent() {
+            return broken("a key is computed by one task", format!("{:?}", self.single_flight));
         }
         self.check_queue(state)
     }
 
-    /// What is recorded as under way is.
+    /// Checks the record's counters, and that its open attempts exist.
     fn check_records(&self) -> Result<(), Violation> {
         if !self.records.is_counted_right() {
             return broken("what is recorded is counted", format!("{:?}", self.records));
@@ -90,8 +90,8 @@ impl Dispatcher {
                     active.pending.contains(task),
                     active.delayed.contains_key(&task),
                     active.waits(task),
-                    active.charging.contains(task),
-                    active.asked.contains(task),
+                    active.deciding.contains(task),
+                    active.awaiting_cache.contains(task),
                     with_attempts.contains(task),
                 ];
                 let count = places.iter().filter(|there| **there).count();
@@ -115,7 +115,7 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// A worker's books add up.
+    /// Checks each worker's load, and the slot counts.
     fn check_loads(&self) -> Result<(), Violation> {
         let mut sums: BTreeMap<WorkerId, Resources> = BTreeMap::new();
         let mut long: BTreeMap<WorkerId, u32> = BTreeMap::new();
@@ -161,22 +161,22 @@ impl Dispatcher {
         }
         let slots: u32 =
             self.workers.values().filter(|worker| worker.usable()).map(|w| w.total.cpus).sum();
-        if slots != self.slots {
+        if slots != self.slots.total {
             return broken(
                 "slots are those of usable workers",
-                format!("{slots}, not {}", self.slots),
+                format!("{slots}, not {}", self.slots.total),
             );
         }
         let idle = self.workers.values().filter(|worker| worker.usable());
         let idle: u32 = idle.map(|w| w.total.cpus.saturating_sub(w.held.cpus)).sum();
-        if idle != self.idle_slots {
-            let what = format!("{idle}, not {}", self.idle_slots);
+        if idle != self.slots.idle {
+            let what = format!("{idle}, not {}", self.slots.idle);
             return broken("idle slots are what nothing occupies of usable workers", what);
         }
         Ok(())
     }
 
-    /// Attempts are with workers that know of them, and none is empty.
+    /// Checks that attempts and workers refer to each other, and that no attempt is empty.
     fn check_attempts(&self) -> Result<(), Violation> {
         for (id, attempt) in &self.attempts {
             let known = self.workers.get(&attempt.worker);
@@ -196,13 +196,13 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Who waits is in the queue, where it belongs, and nobody else is.
+    /// Checks that exactly the ready batches are queued, each at its position.
     fn check_queue(&self, state: &State) -> Result<(), Violation> {
         let mut waiting: BTreeSet<BatchId> = self.queues.batches().collect();
         for (id, batch) in &state.batches {
             let Some(job) = state.job_of(batch) else { continue };
             let class = self.queues.known_class(&job.program, &batch.spec.policy.resources);
-            let place = class.and_then(|class| self.place_of(*id, batch, class));
+            let place = class.and_then(|class| self.queue_position(*id, batch, class));
             let there = waiting.remove(id);
             if place.is_none() && there {
                 return broken("a batch that waits has tasks to be given out", format!("{id}"));
@@ -210,8 +210,8 @@ impl Dispatcher {
             if place.is_some_and(|place| !there || !self.queues.contains(place, *id)) {
                 return broken("a batch that is ready waits", format!("{id} at {place:?}"));
             }
-            if let Some(active) = self.active.get(id).filter(|active| active.place != place) {
-                let what = format!("{id} at {place:?}, books say {:?}", active.place);
+            if let Some(active) = self.active.get(id).filter(|active| active.position != place) {
+                let what = format!("{id} at {place:?}, books say {:?}", active.position);
                 return broken("a batch knows where it waits", what);
             }
         }
@@ -221,7 +221,7 @@ impl Dispatcher {
         }
     }
 
-    /// The ranges of attempts, batches and jobs add up.
+    /// Checks the range counts of batches and jobs against the attempts.
     fn check_ranges(&self) -> Result<(), Violation> {
         let (mut ranges, mut jobs) = (BTreeMap::new(), BTreeMap::new());
         for attempt in self.attempts.values().filter(|attempt| attempt.occupies()) {
@@ -243,7 +243,7 @@ impl Dispatcher {
     }
 }
 
-/// What is really occupied: nothing of a thing is as good as no such thing.
+/// `held` without custom resources whose count is zero, for comparison.
 fn occupied(held: &Resources) -> Resources {
     let mut occupied = held.clone();
     occupied.custom.retain(|_, count| *count > 0);

@@ -1,4 +1,4 @@
-//! What the leader learns from the log.
+//! The dispatcher's reactions to applied log entries.
 
 use alloc::vec::Vec;
 
@@ -33,7 +33,7 @@ impl Dispatcher {
             | Effect::Trust { .. } => {}
             Effect::ReduceCache { which, room, .. } => {
                 if room == CacheLimits::NONE {
-                    self.close_flights(state, &which);
+                    self.close_computations(state, &which);
                 }
             }
             Effect::SessionOpened { session } => self.session_opened(state, session, out),
@@ -64,7 +64,7 @@ impl Dispatcher {
             Effect::BatchOpened { batch, .. } => self.batch_opened(state, batch),
             Effect::Appended { batch, range } => self.appended(state, batch, range),
             Effect::Sealed { batch } => {
-                // Who waits for a task that was to come waits in vain.
+                // Tasks beyond the sealed length will never exist, so their waiters are answered.
                 let tasks = state.batches.get(&batch).map_or(0, |known| known.tasks);
                 self.release(state, batch, TaskRange::new(tasks, u32::MAX));
                 self.tell_appended(state, batch, 0);
@@ -79,7 +79,7 @@ impl Dispatcher {
             }
             Effect::Superseded { task } => self.supersede(now, state, task, out),
             Effect::NotForwarded { task } => self.not_forwarded(state, task),
-            Effect::Charged { batch, index } => self.recharge(now, state, batch, index),
+            Effect::Charged { batch, index } => self.charge_applied(now, state, batch, index),
             Effect::Started { batch, attempt, worker, range } => {
                 self.started(now, state, Origin { batch, attempt, worker }, range, out);
             }
@@ -90,24 +90,24 @@ impl Dispatcher {
                 self.order(worker, Order::Opened { batch, attempt });
             }
             Effect::CalledWith { holder, worker, arrays, new } => {
-                self.called_with(holder, worker, (&arrays, new), out);
+                self.called_with(holder, worker, &arrays, new, out);
             }
             Effect::CallsEnded { holder, arrays } => self.calls_ended(holder, &arrays, out),
             Effect::BatchOver { batch } => self.batch_over(state, batch, out),
             Effect::Shrunk { batch, job, sequence, call } => {
-                // Its end may have come with the same entry.
+                // The job may have ended with the same entry.
                 self.watch_job(state, job);
-                self.unwatch_batch(state, batch, (job, sequence, call));
+                self.unwatch_batch(state, batch, job, sequence, call);
             }
             Effect::Acknowledged { batch } => {
                 self.requeue(state, batch);
-                // Else its client had all of it from an earlier leader.
+                // Without a cursor, the client got everything from an earlier leader.
                 if self.deliveries.contains_key(&batch) {
                     self.deliver(state, batch, out);
                 }
             }
             Effect::BatchForgotten { batch, job, sequence, call } => {
-                self.batch_forgotten(state, batch, (job, sequence, call));
+                self.batch_forgotten(state, batch, job, sequence, call);
             }
             Effect::JobBlobs { job, blobs } => self.claim_for_job(state, job, &blobs),
             Effect::Entrusted { session, job, blobs } => {
@@ -132,7 +132,7 @@ impl Dispatcher {
         }
         if !self.ask_first(state, id, range) {
             self.depend(state, id, range);
-            self.put_off(state, id, range);
+            self.apply_delay(state, id, range);
         }
         if let Some(batch) = state.batches.get(&id)
             && let Some(argument) = batch.arguments.last()
@@ -152,19 +152,19 @@ impl Dispatcher {
         self.tell_appended(state, id, bytes.map_or(0, |argument| argument.bytes.into()));
     }
 
-    /// Tasks have an outcome: nobody need hold or await them.
+    /// Handles tasks that now have an outcome: stops tracking them, and answers their waiters.
     fn ended(&mut self, state: &State, id: BatchId, range: TaskRange, out: &mut Vec<Action>) {
         if let Some(active) = self.active.get_mut(&id) {
             if let Some(batch) = state.batches.get(&id) {
                 active.idle(range).for_each(|idle| {
-                    let is_asked = active.asked.contains(idle.start);
+                    let is_asked = active.awaiting_cache.contains(idle.start);
                     let queued_for = if is_asked { QueuedFor::Cache } else { QueuedFor::Slot };
-                    self.records.not_run((id, batch), idle, End::NotRun, queued_for);
+                    self.records.not_run(id, batch, idle, End::NotRun, queued_for);
                 });
             }
             active.pending.remove(range);
-            active.charging.remove(range);
-            active.asked.remove(range);
+            active.deciding.remove(range);
+            active.awaiting_cache.remove(range);
             active.wait_no_more(range);
             for times in [&mut active.delayed, &mut active.ready] {
                 let gone = times.range(range.start..range.end).map(|(index, _)| *index);
@@ -172,15 +172,15 @@ impl Dispatcher {
                 gone.iter().for_each(|index| _ = times.remove(index));
             }
         }
-        self.failures.note(state, id, range);
-        self.land(id, range, out);
+        self.diagnostics.failures.note(state, id, range);
+        self.share_outcomes(id, range, out);
         self.release(state, id, range);
         self.needs.ended(id, range);
         self.requeue(state, id);
         self.deliver(state, id, out);
     }
 
-    /// What an attempt reported is decided: its worker need not keep it.
+    /// Handles the commit of an attempt's outcomes. Its worker may drop them.
     fn settled(&mut self, state: &State, origin: Origin, range: TaskRange) {
         let Origin { batch, attempt, worker } = origin;
         if let Some(known) = self.attempts.get_mut(&attempt) {
@@ -188,14 +188,14 @@ impl Dispatcher {
             known.settling.remove(range);
             self.records.committed(attempt, range);
             self.forget_if_over(attempt);
-            // Whatever of it was not accepted has ended in another way, or waits again.
+            // Tasks whose outcome was not accepted have ended otherwise, or become pending again.
             decided.into_iter().for_each(|part| self.put_back(state, batch, part));
             self.deactivate(state, batch);
         }
         self.order(worker, Order::Committed { attempt, range });
     }
 
-    /// A range that must not run twice is written down: now it may be sent.
+    /// Sends a non-idempotent range, now that its start is committed.
     fn started(
         &mut self,
         now: Instant,
@@ -218,19 +218,19 @@ impl Dispatcher {
         }
     }
 
-    /// Nothing more of a batch runs: what is out is called back, its client is told.
+    /// Handles the end of a batch: cancels its attempts if it was stopped, and tells its client.
     fn batch_over(&mut self, state: &State, id: BatchId, out: &mut Vec<Action>) {
         if state.batches.get(&id).is_some_and(|batch| batch.stopped().is_some()) {
             self.call_back(state, id);
             self.note_not_run(state, id);
             if let Some(active) = self.active.get_mut(&id) {
                 active.pending = RangeSet::new();
-                active.asked = RangeSet::new();
+                active.awaiting_cache = RangeSet::new();
                 active.delayed.clear();
                 active.ready.clear();
                 active.wait_no_more(TaskRange::new(0, u32::MAX));
             }
-            self.abandon_flights(id, TaskRange::new(0, u32::MAX));
+            self.abandon_computations(id, TaskRange::new(0, u32::MAX));
             self.release(state, id, TaskRange::new(0, u32::MAX));
             self.needs.forget(id);
         }
@@ -242,7 +242,7 @@ impl Dispatcher {
         self.deliver(state, id, out);
     }
 
-    /// A batch was stopped: what of it was with nobody ends without an attempt.
+    /// Records the unassigned tasks of a stopped batch as not run.
     fn note_not_run(&mut self, state: &State, id: BatchId) {
         let Some(batch) = state.batches.get(&id) else { return };
         let whole = TaskRange::new(0, batch.tasks);
@@ -251,11 +251,11 @@ impl Dispatcher {
             None => batch.unfinished(whole).iter().collect(),
         };
         for range in idle {
-            self.records.not_run((id, batch), range, End::NotRun, QueuedFor::Slot);
+            self.records.not_run(id, batch, range, End::NotRun, QueuedFor::Slot);
         }
     }
 
-    /// Nobody wants a batch's attempts any more.
+    /// Cancels all attempts of a batch.
     fn call_back(&mut self, state: &State, id: BatchId) {
         let attempts = self.active.get(&id).map(|active| active.attempts.clone());
         for attempt in attempts.unwrap_or_default() {
@@ -273,9 +273,11 @@ impl Dispatcher {
         &mut self,
         state: &State,
         id: BatchId,
-        (job, sequence, call): (JobId, u32, u32),
+        job: JobId,
+        sequence: u32,
+        call: u32,
     ) {
-        // What a task has called may be the last of a job to end, and is gone at once.
+        // A batch called by a task may be the job's last to end, and is forgotten at once.
         if !crate::planted("last_call_not_watched") {
             self.watch_job(state, job);
         }
@@ -286,23 +288,18 @@ impl Dispatcher {
         self.graph.forget(id);
         self.records.forget_batch(id);
         self.forget_results(id);
-        self.unwatch_batch(state, id, (job, sequence, call));
+        self.unwatch_batch(state, id, job, sequence, call);
     }
 
-    /// A batch is there no more: nobody is to work on it, nor to have what its tasks share.
-    fn unwatch_batch(
-        &mut self,
-        state: &State,
-        id: BatchId,
-        (job, sequence, call): (JobId, u32, u32),
-    ) {
+    /// Stops tracking a batch: cancels its attempts, and tells workers to drop its shared part.
+    fn unwatch_batch(&mut self, state: &State, id: BatchId, job: JobId, sequence: u32, call: u32) {
         self.call_back(state, id);
         self.deliveries.remove(&id);
-        self.abandon_flights(id, TaskRange::new(0, u32::MAX));
+        self.abandon_computations(id, TaskRange::new(0, u32::MAX));
         self.needs.forget(id);
-        for worker in self.known_by.remove(&id).unwrap_or_default() {
+        for worker in self.batch_sent_to.remove(&id).unwrap_or_default() {
             if let Some(known) = self.workers.get_mut(&worker) {
-                known.known.remove(&id);
+                known.known_batches.remove(&id);
             }
             self.order(worker, Order::Forget { batch: id });
         }
@@ -310,13 +307,13 @@ impl Dispatcher {
             self.uncap(state, id, (job, call), 0);
             return self.queues.forget_untouched(job, sequence, id);
         };
-        if let Some(place) = active.place {
+        if let Some(place) = active.position {
             self.queues.remove(place, id);
         }
         self.uncap(state, id, (job, call), active.ranges);
     }
 
-    /// A worker has come to the roster or left it.
+    /// Handles a worker's addition to the roster, or its removal.
     fn roster_changed(
         &mut self,
         now: Instant,
@@ -328,7 +325,7 @@ impl Dispatcher {
             None if present => {
                 self.timers.set(now + self.config.worker_lost, Timer::Worker(worker));
             }
-            // It came back while the entry that it had left was on its way.
+            // It came back while its `LeaveWorker` entry was being committed.
             Some(known) if !present && !known.given_up => {
                 out.push(Action::Propose(Command::JoinWorker {
                     worker,

@@ -1,20 +1,19 @@
-//! Which worker takes which tasks of a batch that maps blobs: one that has their bytes, unless to wait for it
-//! costs more than to move them.
+//! Data locality: tasks that map blobs go to a worker that has the bytes, unless waiting for it costs more than moving them.
 //!
-//! The least loaded worker with room (`roomy`) takes tasks whose bytes nobody has, or of which nobody has more than
-//! it. For others:
+//! The least loaded worker with room (`roomy`) gets a task unless another worker, the *holder*, has more of its data. In
+//! that case the task goes to:
 //!
-//! | who has the bytes | roomy has nothing to do | roomy has |
+//! | the holder | `roomy` is idle | `roomy` is busy |
 //! |---|---|---|
-//! | is idle | gets them | gets them |
-//! | will be done before the bytes could travel | gets them, or they wait | gets them, or they wait |
-//! | will not, or nobody knows | roomy gets them | gets them, or they wait |
+//! | is idle | the holder | the holder |
+//! | finishes before the bytes could be moved | the holder, or waits | the holder, or waits |
+//! | finishes later, or at an unknown time | `roomy` | the holder, or waits |
 //!
-//! "They wait" where who has the bytes has no room either: not beyond the time in which the bytes would travel, for
-//! what is expected of its tasks may be wrong. Nobody measures links: [`MOVED_BYTES_PER_S`] is assumed of all.
+//! A task waits if the holder has no room. Estimates may be wrong, so it waits beside an idle worker no longer than the
+//! transfer would take. Links are not measured: all are assumed to carry [`MOVED_BYTES_PER_S`].
 //!
-//! How much of a blob a worker has: all, if it says so; else what was seen to go there (`blobs::spread`); else,
-//! where it says that it has a part and nothing was seen of it, as after a change of the leader, half.
+//! A worker has all chunks of a blob if it reports so, and otherwise those that were seen to go there (`blobs::locations`).
+//! A partial holder without observations, as after a change of leader, is assumed to have half.
 
 pub(super) mod balance;
 pub(super) mod cap;
@@ -40,57 +39,61 @@ use crate::State;
 use crate::dispatch::blobs::needs::MappedChunks;
 use crate::dispatch::place::queue::{Class, ClassId};
 
-/// Bytes that are assumed to travel to a worker in a second: what a network of 2.5 GBit/s carries, and a tenth of
-/// what one of 25 does.
+/// Assumed transfer rate to a worker: that of a 2.5 GBit/s network, or a tenth of a 25 GBit/s one.
 const MOVED_BYTES_PER_S: u64 = 256 << 20;
 
-/// Pieces of what waits that are looked at for a range: some microseconds each.
+/// Maximum number of pending pieces examined for one range. Each takes some microseconds.
 const PIECES_LOOKED_AT_MAX: usize = 64;
 
 /// Pieces that one range may be made of.
 const PIECES_OF_RANGE_MAX: usize = 64;
 
-/// Workers that are looked at for one that has the bytes: the least loaded ones, and as many of those that are known
-/// to have some.
+/// Number of least loaded workers that are examined for a holder. As many known holders are examined too.
 const HOLDERS_LOOKED_AT_MAX: usize = 8;
 
-/// Attempts of a worker that are looked at to tell when it will be done.
+/// Maximum number of attempts from which a worker's remaining run time is estimated.
 const ATTEMPTS_LOOKED_AT_MAX: usize = 64;
+
+/// The next batch of the queue, with a worker that has room for it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Candidate {
+    class: ClassId,
+    batch: BatchId,
+    /// The least loaded worker with room.
+    roomy: WorkerId,
+    /// Whether the batch's pending tasks make a short range.
+    short: bool,
+}
 
 /// Where the next tasks of a batch go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Choice {
-    /// To this worker, from among these.
+    /// To this worker, cut from this range.
     Give(WorkerId, TaskRange),
-    /// To nobody for now; at the latest then they are looked at again.
+    /// To no worker for now. The choice is repeated by the given time, if any.
     Wait(Option<Instant>),
 }
 
-/// All tasks there may be.
+/// The range of all possible tasks.
 pub(super) const ANY: TaskRange = TaskRange::new(0, u32::MAX);
 
 impl Dispatcher {
-    /// Where the next tasks of a batch go, when `roomy` is the least loaded worker with room for them.
-    pub(super) fn choose(
-        &mut self,
-        now: Instant,
-        state: &State,
-        (class, id): (ClassId, BatchId),
-        (roomy, short): (WorkerId, bool),
-    ) -> Choice {
+    /// Chooses the worker for the next tasks of a batch.
+    pub(super) fn choose(&mut self, now: Instant, state: &State, candidate: Candidate) -> Choice {
+        let Candidate { batch: id, roomy, .. } = candidate;
         if !self.needs.has(id) {
             return Choice::Give(roomy, ANY);
         }
         let Some(policy) = state.batches.get(&id).map(|batch| &batch.spec.policy) else {
             return Choice::Give(roomy, ANY);
         };
-        // The threads of such a call are shared out among the workers: that decides.
+        // Such a call's threads are divided among the workers, which overrides locality.
         if policy.prefer == Prefer::Threads && policy.n_jobs != -1 {
             return Choice::Give(roomy, ANY);
         }
         let fixed = policy.batch_size;
         self.activate(state, id);
-        let (choice, looked_to) = self.look(now, state, (class, id), (roomy, short), fixed);
+        let (choice, looked_to) = self.look(now, state, candidate, fixed);
         if let Some(index) = looked_to {
             self.needs.set_look_from(id, index);
         }
@@ -100,15 +103,15 @@ impl Dispatcher {
         choice
     }
 
-    /// The choice, and the task at which the look ended before it had seen all.
+    /// Scans the pending tasks. Returns the choice, and the task at which the scan was cut short, if it was.
     fn look(
         &self,
         now: Instant,
         state: &State,
-        (class_id, id): (ClassId, BatchId),
-        (roomy, short): (WorkerId, bool),
+        candidate: Candidate,
         fixed: Option<u32>,
     ) -> (Choice, Option<u32>) {
+        let Candidate { class: class_id, batch: id, roomy, short } = candidate;
         let to_roomy = (Choice::Give(roomy, ANY), None);
         let Some(class) = self.queues.classes.get(&class_id) else { return to_roomy };
         let Some(active) = self.active.get(&id) else { return to_roomy };
@@ -127,7 +130,7 @@ impl Dispatcher {
                 looked_to = Some(piece.start);
                 break;
             }
-            // A range of fixed length is that of its first task, wherever others have the rest.
+            // A range of fixed length is placed by its first task, wherever the data of the others is.
             let begins = match fixed {
                 Some(size) if Some(piece.start) != first => whole_range(piece, end, size),
                 Some(_) | None => Some(piece.start),
@@ -135,7 +138,7 @@ impl Dispatcher {
             let Some(start) = begins else { continue };
             let all = TaskRange::new(start, end);
             let give = |worker| {
-                let alike = || self.extend(class, id, (piece, parts), all, worker);
+                let alike = || self.extend(class, id, piece, parts, all, worker);
                 (Choice::Give(worker, if fixed.is_some() { all } else { alike() }), None)
             };
             let holder = self.holder(class, roomy, parts);
@@ -164,7 +167,7 @@ impl Dispatcher {
         }
     }
 
-    /// Who has most of what a task maps: `roomy` where nobody has more.
+    /// The worker with most of a task's chunks. `roomy` wins ties.
     fn holder(&self, class: &Class, roomy: WorkerId, parts: &[MappedChunks]) -> WorkerId {
         let (mut best, mut lacking) = (roomy, self.lacks(roomy, parts));
         let least_loaded = class.below(u32::MAX).take(HOLDERS_LOOKED_AT_MAX);
@@ -185,12 +188,13 @@ impl Dispatcher {
         best
     }
 
-    /// `piece`, which goes to `worker`, with those of `all` behind it of which it has as little or as much.
+    /// Extends `piece` within `all` by the following pieces that suit `worker` in the same way.
     fn extend(
         &self,
         class: &Class,
         id: BatchId,
-        (piece, parts): (TaskRange, &[MappedChunks]),
+        piece: TaskRange,
+        parts: &[MappedChunks],
         all: TaskRange,
         worker: WorkerId,
     ) -> TaskRange {
@@ -203,7 +207,7 @@ impl Dispatcher {
         TaskRange::new(piece.start, alike.last().map_or(piece.end, |(last, _)| last.end))
     }
 
-    /// Chunks that would have to travel to a worker.
+    /// Number of chunks that would have to be sent to a worker.
     fn lacks(&self, worker: WorkerId, parts: &[MappedChunks]) -> u32 {
         let lacks = |part: &MappedChunks| {
             let has = self.blobs.has(worker, &part.blob, part.chunks);
@@ -212,7 +216,7 @@ impl Dispatcher {
         parts.iter().map(lacks).fold(0, u32::saturating_add)
     }
 
-    /// When a worker will be done with what it has, as far as is known of its tasks.
+    /// Estimates how long a worker needs for its attempts. `None` if the run time of a task is unknown.
     fn busy_for(&self, state: &State, id: WorkerId) -> Option<Duration> {
         let worker = self.workers.get(&id)?;
         let mut sum_ns = 0u64;
@@ -231,14 +235,14 @@ impl Dispatcher {
         Some(Duration::from_nanos(sum_ns / u64::from(worker.total.cpus.max(1))))
     }
 
-    /// The same choice, unless its first task is one whose data this worker could not provide: then another one with
-    /// room, if there is one.
+    /// Redirects a choice whose first task's data `worker` could not provide before, if another worker has room.
     pub(super) fn avoid(
         &self,
-        (class, id): (ClassId, BatchId),
-        short: bool,
-        (worker, within): (WorkerId, TaskRange),
+        candidate: Candidate,
+        worker: WorkerId,
+        within: TaskRange,
     ) -> (WorkerId, TaskRange) {
+        let Candidate { class, batch: id, short, .. } = candidate;
         let same = (worker, within);
         if !self.needs.has_unlent() {
             return same;
@@ -249,7 +253,7 @@ impl Dispatcher {
         };
         let Some(index) = self.needs.first_unlent(id, first, worker) else { return same };
         if index > first.start {
-            // A range ends before it.
+            // End the range before that task.
             return (worker, TaskRange::new(first.start, index));
         }
         let other = self.queues.classes.get(&class).and_then(|class| {
@@ -262,44 +266,43 @@ impl Dispatcher {
         (other.unwrap_or(worker), TaskRange::new(index, index + 1))
     }
 
-    /// How many tasks from the end of an attempt may be asked back for `idle`, which would have to be sent what they
-    /// map: so many that both are done at the same time. All the same where it takes longer than is expected.
+    /// How many tasks may be retracted from the end of an attempt for `idle`, which must fetch their data first. The aim is
+    /// that both workers finish together. There is no limit once the attempt has taken longer than expected.
     pub(super) fn worth_moving(
         &self,
         now: Instant,
         state: &State,
         id: AttemptId,
         idle: WorkerId,
-    ) -> Moving {
+    ) -> Retractable {
         let Some(attempt) = self.attempts.get(&id).filter(|one| self.needs.has(one.batch)) else {
-            return Moving::Any;
+            return Retractable::Any;
         };
-        let Some(last) = attempt.open.iter().next_back() else { return Moving::Any };
+        let Some(last) = attempt.open.iter().next_back() else { return Retractable::Any };
         let one = TaskRange::new(last.end - 1, last.end);
         let Some((_, parts)) = self.needs.pieces(attempt.batch, one).next() else {
-            return Moving::Any;
+            return Retractable::Any;
         };
         let there = self.lacks(attempt.worker, parts);
         let travel = travel_time(self.lacks(idle, parts).saturating_sub(there));
-        let Some(busy) = self.busy_for(state, attempt.worker) else { return Moving::Any };
-        if travel.is_zero() || attempt.spared.is_some_and(|since| since + travel <= now) {
-            return Moving::Any;
+        let Some(busy) = self.busy_for(state, attempt.worker) else { return Retractable::Any };
+        if travel.is_zero() || attempt.move_deferred.is_some_and(|since| since + travel <= now) {
+            return Retractable::Any;
         }
         let open = attempt.open.len().max(1);
         let gain = busy.saturating_sub(travel).as_nanos() * u128::from(open) / 2;
         match u32::try_from(gain / busy.as_nanos().max(1)).unwrap_or(u32::MAX) {
-            0 => Moving::Not,
-            tasks => Moving::AtMost(tasks),
+            0 => Retractable::Not,
+            tasks => Retractable::AtMost(tasks),
         }
     }
 }
 
 /// How many unstarted tasks may be asked back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Moving {
-    /// As many as would be if nothing had to travel.
+pub(super) enum Retractable {
+    /// The data sets no limit.
     Any,
-    /// These.
     AtMost(u32),
     /// None, for now.
     Not,
@@ -309,7 +312,7 @@ fn is_able(class: &Class, worker: &Worker) -> bool {
     worker.usable() && worker.suits(&class.need, &class.program)
 }
 
-/// Where a range of `size` tasks begins in `piece` of what waits up to `end`.
+/// The start of a complete range of `size` tasks that begins in `piece` and ends by `end`.
 fn whole_range(piece: TaskRange, end: u32, size: u32) -> Option<u32> {
     let start = piece.start.checked_next_multiple_of(size)?;
     let is_whole = start.checked_add(size).is_some_and(|behind| behind <= end);

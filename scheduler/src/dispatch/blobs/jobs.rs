@@ -1,7 +1,7 @@
-//! What jobs need that go on without their client: which workers keep it, and how their client learns that they do.
+//! Blobs that detached jobs need: their claims, and telling the client when workers keep them.
 //!
-//! What is needed is in the log (`state::JobBlobs`), so a new leader knows it at once. Who has it the workers say; those
-//! that were told by an earlier leader keep it meanwhile.
+//! The claims are in the log (`state::JobBlobs`), so a new leader knows them at once. It learns the holders from the
+//! workers. Keepers chosen by an earlier leader keep the blobs in the meantime.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -14,15 +14,15 @@ use allhands_common::wire::client::{Placement, ToClient};
 
 use super::super::Dispatcher;
 use super::claims::{Claim, Owner};
-use super::keeps::{Standing, Words};
+use super::keeps::{KeepOrders, KeeperState};
 use crate::{Action, State};
 
 /// Clients that wait until workers keep a blob.
 #[derive(Debug, Default)]
 pub(super) struct Entrusting {
-    /// What each was told last.
+    /// The last placement that was sent to each client.
     told: BTreeMap<SessionId, Option<Placement>>,
-    /// Why a worker could not.
+    /// The last reason why a worker could not keep the blob.
     refusal: Option<String>,
 }
 
@@ -31,7 +31,7 @@ impl Entrusting {
         self.told.is_empty()
     }
 
-    /// A worker could not keep it.
+    /// Notes that a worker could not keep the blob.
     pub(super) fn refused(&mut self, why: String) {
         if !self.is_empty() {
             self.refusal = Some(why);
@@ -40,7 +40,7 @@ impl Entrusting {
 }
 
 impl Dispatcher {
-    /// A new leader: workers keep what jobs need, as soon as they are there.
+    /// Restores the claims of jobs for a new leader. Keepers are chosen once workers register.
     pub(in super::super) fn claim_for_all_jobs(&mut self, state: &State) {
         for (id, job) in &state.jobs {
             let needed = job.detached.iter().flat_map(|detached| detached.blobs.iter());
@@ -49,24 +49,24 @@ impl Dispatcher {
         }
     }
 
-    /// What a job needs of these blobs may have changed.
+    /// Updates a job's claims on `blobs` from the state.
     pub(in super::super) fn claim_for_job(&mut self, state: &State, job: JobId, blobs: &[BlobId]) {
-        let mut words = Words::default();
+        let mut orders = KeepOrders::default();
         let detached = state.jobs.get(&job).and_then(|known| known.detached.as_ref());
         for blob in blobs {
             let needed = detached.and_then(|detached| detached.blobs.get(blob));
             if let Some(needed) = needed {
                 let kept = self.blobs.claims_on(BlobRef { id: *blob, bytes: needed.bytes });
                 kept.claims.insert(Owner::Job(job), Claim::replicas(needed.replicas()));
-                self.plan(*blob, &mut words);
+                self.plan_keepers(*blob, &mut orders);
             } else {
-                self.unclaim(*blob, Owner::Job(job), &mut words);
+                self.unclaim(*blob, Owner::Job(job), &mut orders);
             }
         }
-        self.say(words);
+        self.send_keep_orders(orders);
     }
 
-    /// A client has entrusted these to workers: it is told how that goes.
+    /// Handles blobs that a client has entrusted to workers. The client is told about their placement.
     pub(in super::super) fn entrusted(
         &mut self,
         state: &State,
@@ -80,7 +80,7 @@ impl Dispatcher {
         let (needed, beyond): (Vec<BlobId>, Vec<BlobId>) = blobs.iter().partition(|b| is_needed(b));
         self.claim_for_job(state, job, &needed);
         for blob in needed {
-            if let Some(kept) = self.blobs.kept.get_mut(&blob) {
+            if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
                 kept.entrusting.told.insert(session, None);
                 self.blobs.replanned.insert(blob);
             }
@@ -91,27 +91,27 @@ impl Dispatcher {
         }
     }
 
-    /// A client offers a blob that too few keep: they can get it now.
+    /// Plans an under-replicated blob again after a client has offered it.
     pub(super) fn source_has_come(&mut self, blob: BlobId) {
-        if self.blobs.short.contains(&blob) {
-            let mut words = Words::default();
-            self.plan(blob, &mut words);
-            self.say(words);
+        if self.blobs.under_replicated.contains(&blob) {
+            let mut orders = KeepOrders::default();
+            self.plan_keepers(blob, &mut orders);
+            self.send_keep_orders(orders);
         }
     }
 
-    /// Tells clients how it stands with what they have entrusted, where that has changed in this step.
+    /// Sends clients the placements of entrusted blobs that changed in this step.
     pub(in super::super) fn tell_entrusted(&mut self, out: &mut Vec<Action>) {
         let mut news: BTreeMap<SessionId, Vec<(BlobId, Placement)>> = BTreeMap::new();
         for blob in core::mem::take(&mut self.blobs.replanned) {
-            let Some(placement) = self.placement(blob) else { continue };
-            let Some(kept) = self.blobs.kept.get_mut(&blob) else { continue };
+            let Some(storement) = self.storement(blob) else { continue };
+            let Some(kept) = self.blobs.claimed.get_mut(&blob) else { continue };
             kept.entrusting.told.retain(|session, told| {
-                if told.as_ref() != Some(&placement) {
-                    *told = Some(placement.clone());
-                    news.entry(*session).or_default().push((blob, placement.clone()));
+                if told.as_ref() != Some(&storement) {
+                    *told = Some(storement.clone());
+                    news.entry(*session).or_default().push((blob, storement.clone()));
                 }
-                placement != Placement::Kept && self.clients.contains_key(session)
+                storement != Placement::Kept && self.clients.contains_key(session)
             });
         }
         for (session, news) in news {
@@ -121,16 +121,16 @@ impl Dispatcher {
         }
     }
 
-    /// How it stands with a blob that workers are to keep.
-    fn placement(&self, blob: BlobId) -> Option<Placement> {
-        let kept = self.blobs.kept.get(&blob)?;
-        let keeping = kept.at.iter().filter(|(id, _)| self.is_usable(**id));
+    /// The current placement of a claimed blob.
+    fn storement(&self, blob: BlobId) -> Option<Placement> {
+        let kept = self.blobs.claimed.get(&blob)?;
+        let keeping = kept.keepers.iter().filter(|(id, _)| self.is_usable(**id));
         let (have, coming): (Vec<_>, Vec<_>) =
-            keeping.partition(|(_, standing)| **standing == Standing::Has);
-        let more_may_come = self.awaited.is_some() && have.len() < self.blobs.wanted(&blob);
+            keeping.partition(|(_, keeper_state)| **keeper_state == KeeperState::Has);
+        let more_may_come = self.awaited_workers.is_some() && have.len() < self.blobs.wanted(&blob);
         let can_be_reached = || {
-            let mut places = self.blobs.places.iter();
-            places.any(|(id, p)| self.is_usable(*id) && !p.holder.addresses.is_empty())
+            let mut stores = self.blobs.stores.iter();
+            stores.any(|(id, p)| self.is_usable(*id) && !p.holder.addresses.is_empty())
         };
         Some(match &kept.entrusting.refusal {
             _ if !coming.is_empty() || more_may_come => Placement::Coming,

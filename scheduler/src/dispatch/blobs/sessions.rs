@@ -1,7 +1,6 @@
-//! Sessions that want what tasks have left with their workers.
+//! Sessions that ask for blobs, such as results that stayed on workers.
 //!
-//! A session that is away is told nothing and asks anew when it comes back, so its wants are forgotten with
-//! its connection.
+//! A session's wants are forgotten when it disconnects. It asks again when it reconnects.
 
 use alloc::vec::Vec;
 
@@ -11,7 +10,7 @@ use allhands_common::limit::SESSION_WANTS_MAX;
 use allhands_common::wire::client::ToClient;
 
 use super::super::Dispatcher;
-use super::{Blobs, Named};
+use super::{Blobs, NamedHolders};
 use crate::Action;
 
 impl Blobs {
@@ -22,7 +21,7 @@ impl Blobs {
             return;
         }
         wants.insert(blob);
-        self.know(reference).awaited.insert(session, told);
+        self.know(reference).wanting_sessions.insert(session, told);
     }
 
     pub(in super::super) fn remove_session_want(&mut self, session: SessionId, blob: BlobId) {
@@ -31,18 +30,18 @@ impl Blobs {
         if wants.is_empty() {
             self.session_wants.remove(&session);
         }
-        self.change(blob, |known| _ = known.awaited.remove(&session));
+        self.change(blob, |known| _ = known.wanting_sessions.remove(&session));
     }
 
     pub(in super::super) fn forget_session_wants(&mut self, session: SessionId) {
         for blob in self.session_wants.remove(&session).unwrap_or_default() {
-            self.change(blob, |known| _ = known.awaited.remove(&session));
+            self.change(blob, |known| _ = known.wanting_sessions.remove(&session));
         }
     }
 }
 
 impl Dispatcher {
-    /// A session asks who has a blob.
+    /// Handles a session's request for the holders of a blob.
     pub(in super::super) fn session_wants(
         &mut self,
         session: SessionId,
@@ -54,10 +53,10 @@ impl Dispatcher {
         self.answer_session(session, blob.id, named.unwrap_or_default(), out);
     }
 
-    /// Somebody has a blob: sessions that were told that nobody has learn it.
+    /// Notifies the sessions that wait for a blob after a holder has appeared.
     pub(super) fn serve_sessions(&mut self, blob: BlobId, out: &mut Vec<Action>) {
         let Some(known) = self.blobs.known.get(&blob) else { return };
-        let waiting = known.awaited.iter().filter(|(_, told)| !**told);
+        let waiting = known.wanting_sessions.iter().filter(|(_, told)| !**told);
         let waiting: Vec<SessionId> = waiting.map(|(session, _)| *session).collect();
         let reference = BlobRef { id: blob, bytes: known.bytes };
         for session in waiting {
@@ -72,7 +71,7 @@ impl Dispatcher {
         &mut self,
         session: SessionId,
         blob: BlobId,
-        named: Named,
+        named: NamedHolders,
         out: &mut Vec<Action>,
     ) {
         let holders = self.holders_of(&named.workers);

@@ -17,20 +17,20 @@ use crate::dispatch::workers::report::Origin;
 use crate::dispatch::{Dispatcher, Timer};
 use crate::{Action, Charge, Command, State};
 
-/// Lost workers that are remembered, the latest: enough to see what has happened.
+/// Number of lost workers that are remembered for display.
 const LOST_MAX: usize = 256;
 
-/// A worker that was lost and has not come back, for people.
+/// A worker that was lost and has not come back, for display.
 #[derive(Debug)]
-pub(in crate::dispatch) struct Lost {
+pub(in crate::dispatch) struct LostWorker {
     pub(in crate::dispatch) name: String,
     pub(in crate::dispatch) resources: Resources,
     pub(in crate::dispatch) at: Instant,
-    /// Whether its connection stood.
+    /// Whether it was still connected.
     pub(in crate::dispatch) silent: bool,
 }
 
-impl Lost {
+impl LostWorker {
     pub(in crate::dispatch) fn view(&self, now: Instant) -> Loss {
         let ago_ms = u64::try_from(now.since(self.at).as_millis()).unwrap_or(u64::MAX);
         Loss { ago_ms, silent: self.silent }
@@ -40,18 +40,23 @@ impl Lost {
 impl Dispatcher {
     /// How a worker was lost, if it was and has not come back.
     pub fn loss_of(&self, now: Instant, id: WorkerId) -> Option<Loss> {
-        Some(self.lost.get(&id)?.view(now))
+        Some(self.diagnostics.lost_workers.get(&id)?.view(now))
     }
 
-    pub(in crate::dispatch) fn note_loss(&mut self, id: WorkerId, lost: Lost) {
-        self.lost.insert(id, lost);
-        if self.lost.len() > LOST_MAX {
-            let oldest = self.lost.iter().min_by_key(|(_, lost)| lost.at).map(|(id, _)| *id);
-            oldest.and_then(|id| self.lost.remove(&id));
+    pub(in crate::dispatch) fn note_loss(&mut self, id: WorkerId, lost: LostWorker) {
+        self.diagnostics.lost_workers.insert(id, lost);
+        if self.diagnostics.lost_workers.len() > LOST_MAX {
+            let oldest = self
+                .diagnostics
+                .lost_workers
+                .iter()
+                .min_by_key(|(_, lost)| lost.at)
+                .map(|(id, _)| *id);
+            oldest.and_then(|id| self.diagnostics.lost_workers.remove(&id));
         }
     }
 
-    /// A worker is gone for good, or has lost its memory: what it held goes to others.
+    /// Gives up a worker that is gone or has restarted. Its tasks go to other workers.
     pub(in crate::dispatch) fn lose_worker(
         &mut self,
         now: Instant,
@@ -59,12 +64,12 @@ impl Dispatcher {
         id: WorkerId,
         out: &mut Vec<Action>,
     ) {
-        self.believe_reached(now);
+        self.note_peer_lost(now);
         let connected = self.workers.get(&id).is_some_and(|worker| worker.present);
-        // One that drains was told to go.
+        // A draining worker was told to leave, so it is not shown as lost.
         if let Some(worker) = self.workers.get(&id).filter(|worker| !worker.draining) {
             let (name, resources) = (worker.name.clone(), worker.total.clone());
-            self.note_loss(id, Lost { name, resources, at: now, silent: connected });
+            self.note_loss(id, LostWorker { name, resources, at: now, silent: connected });
         }
         self.change_worker(id, |worker| worker.present = false);
         let Some(worker) = self.workers.get_mut(&id) else { return };
@@ -80,7 +85,7 @@ impl Dispatcher {
             self.lose_attempt(now, state, attempt, out);
         }
         self.forget_watches(id);
-        self.unknow_all(id);
+        self.forget_batches_sent(id);
         self.keepers_changed(id);
         if !connected {
             self.forget_worker(id);
@@ -92,10 +97,10 @@ impl Dispatcher {
         self.workers.remove(&id);
         self.blobs.remove_worker(id);
         self.blobs.forget_keeper(id);
-        self.blobs.spread.retain(id, |_| false);
+        self.blobs.locations.retain(id, |_| false);
     }
 
-    /// A worker's connection is gone.
+    /// Handles a worker's disconnection.
     pub(in crate::dispatch) fn worker_gone(&mut self, id: WorkerId) {
         self.forget_wants(id);
         if self.workers.get(&id).is_some_and(|worker| worker.given_up) {
@@ -105,7 +110,7 @@ impl Dispatcher {
         self.keeper_is_away(id);
     }
 
-    /// A worker that was given up is heard again, over the connection that it had.
+    /// Restores a worker that was given up and has reappeared on its old connection.
     pub(in crate::dispatch) fn take_back(
         &mut self,
         now: Instant,
@@ -115,7 +120,7 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         let Some(worker) = self.workers.get_mut(&id) else { return };
-        self.lost.remove(&id);
+        self.diagnostics.lost_workers.remove(&id);
         worker.given_up = false;
         out.push(Action::Propose(Command::JoinWorker {
             worker: id,
@@ -125,15 +130,15 @@ impl Dispatcher {
         }));
         self.change_worker(id, |worker| worker.present = true);
         self.timers.set(now + self.config.worker_lost, Timer::Worker(id));
-        // What it owes it has reported, and will not again: there is nothing to wait for.
+        // It has already reported the outcomes that it owes, and will not repeat them.
         let open: Vec<Held> =
             held.iter().map(|held| Held { owed: Vec::new(), ..held.clone() }).collect();
         self.adopt(now, state, id, &open);
-        self.depot_is_back(id, out);
+        self.store_is_back(id, out);
         self.announce_slots(out);
     }
 
-    /// An attempt will never report again. What it has reported goes its way.
+    /// Gives up an attempt. Outcomes that it has already reported are still committed.
     fn lose_attempt(&mut self, now: Instant, state: &State, id: AttemptId, out: &mut Vec<Action>) {
         let Some(attempt) = self.attempts.get(&id) else { return };
         let origin = Origin { batch: attempt.batch, attempt: id, worker: attempt.worker };
@@ -166,13 +171,12 @@ impl Dispatcher {
         if crate::planted("lost_worker_not_requeued") {
             return;
         }
-        // What waited for others did not run.
+        // Blocked tasks were not running, so they are not charged.
         let (blocked, open): (Vec<TaskRange>, Vec<TaskRange>) =
             open.iter().partition(|range| blocked.covers(**range));
         blocked.iter().for_each(|range| self.put_back(state, origin.batch, *range));
         let mut rest = open.iter();
-        // Only what was running can have been the reason; nobody knows where a silent range stands,
-        // so it is the first task that is charged.
+        // Only a running task can have caused the loss. The range's progress is unknown, so its first task is charged.
         if let Some(first) = rest.next() {
             self.charge_loss(now, state, origin, first.start, out);
             self.put_back(state, origin.batch, TaskRange::new(first.start + 1, first.end));

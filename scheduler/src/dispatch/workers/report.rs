@@ -1,7 +1,7 @@
 //! What workers report: outcomes, deaths, ranges given back.
 //!
-//! A report may come twice, or from an attempt that was given up. Only what the books have with the
-//! attempt is news; of the rest, values of tasks that have none yet count, and nothing else.
+//! A report may be a duplicate, or come from an attempt that was given up. It is fully handled only for tasks that the
+//! attempt still has. For other tasks, only values are accepted, and only if the task is unfinished.
 
 use alloc::vec::Vec;
 
@@ -22,7 +22,7 @@ use crate::dispatch::{Dispatcher, Timer};
 use crate::state::Batch;
 use crate::{Action, Charge, Command, State};
 
-/// Whose news it is.
+/// The attempt that a report or log entry is about.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::dispatch) struct Origin {
     pub(in crate::dispatch) batch: BatchId,
@@ -30,8 +30,16 @@ pub(in crate::dispatch) struct Origin {
     pub(in crate::dispatch) worker: WorkerId,
 }
 
+/// Reported outcomes of `range`, some of whose tasks the attempt no longer has.
+#[derive(Clone, Copy)]
+struct LateReport<'a> {
+    range: TaskRange,
+    bytes: &'a Bulk,
+    info: RunInfo<'a>,
+}
+
 impl Dispatcher {
-    /// Takes one piece of news about an attempt.
+    /// Handles one item of a worker's report.
     pub(in crate::dispatch) fn report(
         &mut self,
         now: Instant,
@@ -66,19 +74,19 @@ impl Dispatcher {
             known_here.for_each(|part| known.insert(part));
         }
         if let How::Ran { segment, mentions, run_us } = &how {
-            let told = Told { is_held, ..Told::new(mentions, *run_us, range) };
+            let info = RunInfo { is_held, ..RunInfo::new(mentions, *run_us, range) };
             let late: Vec<TaskRange> = known.gaps(range).collect();
-            late.into_iter()
-                .for_each(|part| self.late(state, origin, (range, part), segment, told, out));
+            let report = LateReport { range, bytes: segment, info };
+            late.into_iter().for_each(|part| self.late(state, origin, report, part, out));
         }
         for part in news.iter() {
-            self.hear_of(now, state, origin, part, part_of(&how, range, part), out);
+            self.handle_end(now, state, origin, part, part_of(&how, range, part), out);
         }
         self.stop_called_off(now, state, attempt);
     }
 
-    /// Tasks that are with an attempt, by the books, have ended.
-    fn hear_of(
+    /// Handles the end of tasks that the attempt still has.
+    fn handle_end(
         &mut self,
         now: Instant,
         state: &State,
@@ -88,8 +96,9 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         let Origin { batch, attempt, worker } = origin;
-        // What comes back of itself was not begun because of one before it, or its batch is not known there.
-        let unasked = |known: &crate::dispatch::Attempt| known.asked.is_none() && !known.chained;
+        // Tasks that come back unasked were held up by an earlier task, or the worker does not know their batch.
+        let unasked =
+            |known: &crate::dispatch::Attempt| known.retract_sent.is_none() && !known.chained;
         let is_unknown = self.attempts.get(&attempt).is_none_or(unasked);
         let ran = matches!(how, How::Ran { .. });
         let Some(known) = state.batches.get(&batch).filter(|known| known.stopped().is_none())
@@ -106,15 +115,15 @@ impl Dispatcher {
             How::Ran { segment, run_us, mentions } => {
                 self.learn_cost(state, batch, range.len(), run_us);
                 self.needs_there(worker, batch, range);
-                let told = Told::new(&mentions, run_us, range);
-                self.outcomes(now, state, known, origin, range, (segment.bytes, told), out);
+                let info = RunInfo::new(&mentions, run_us, range);
+                self.outcomes(now, state, known, origin, range, segment.bytes, info, out);
             }
-            // Not ends: `report` has seen to them.
+            // `report` has handled these.
             How::Blocked { .. } | How::Resumed => {}
             How::Returned => {
                 self.needs_recalled(worker, batch, range);
-                if is_unknown && !self.active.get(&batch).is_some_and(|active| active.blocks) {
-                    self.unknow(worker, batch);
+                if is_unknown && !self.active.get(&batch).is_some_and(|active| active.has_blocked) {
+                    self.forget_batch_sent(worker, batch);
                 }
                 self.put_back_unstarted(now, state, origin, range, out);
                 self.supersede_returned(now, state, batch, range, out);
@@ -122,7 +131,7 @@ impl Dispatcher {
             How::Cancelled | How::Bystander | How::Interrupted if !known.spec.policy.idempotent => {
                 self.fail(state, origin, range, Cause::Abandoned, out);
             }
-            // What it has called and cancelled is in the log before it is tried again.
+            // Go through the log, so that the task's calls and cancels are committed before its retry.
             How::Interrupted if known.has_called(range) => {
                 (range.start..range.end).for_each(|index| {
                     self.charge(now, state, origin, index, Charge::Return, 0, out);
@@ -142,7 +151,7 @@ impl Dispatcher {
         }
     }
 
-    /// Takes `range` out of what an attempt has open or owes; what has `come` waits for the log.
+    /// Removes `range` from an attempt's open and owed tasks. If their outcomes have `come`, they move to `settling`.
     pub(in crate::dispatch) fn withdraw(
         &mut self,
         state: &State,
@@ -155,8 +164,8 @@ impl Dispatcher {
         attempt.open.remove(range);
         attempt.blocked.remove(range);
         attempt.owed.remove(range);
-        attempt.asked = None;
-        self.said.ended(attempt.job, batch, range);
+        attempt.retract_sent = None;
+        self.diagnostics.messages.ended(attempt.job, batch, range);
         if come {
             attempt.settling.insert(range);
         } else {
@@ -168,7 +177,7 @@ impl Dispatcher {
         self.deactivate(state, batch);
     }
 
-    /// Tasks of an attempt have ended: for the record.
+    /// Adds the end of tasks to the record.
     fn note_end(&mut self, id: AttemptId, range: TaskRange, how: &How) {
         let (end, run_us) = match how {
             How::Ran { run_us, .. } => (End::Ran, *run_us),
@@ -181,10 +190,10 @@ impl Dispatcher {
         };
         let lanes = self.attempts.get(&id).map_or(1, |attempt| u32::from(attempt.threads));
         let lanes = lanes.min(range.len()).into();
-        self.records.ended(id, range, end, (run_us, lanes));
+        self.records.ended(id, range, end, run_us, lanes);
     }
 
-    /// A task has begun and waits for others: its slot is free.
+    /// Handles a task that has blocked, which frees its slot.
     fn blocked(
         &mut self,
         state: &State,
@@ -198,14 +207,14 @@ impl Dispatcher {
         let Some(known) = mine.filter(|known| known.open.contains(index)) else { return };
         known.blocked.insert(TaskRange::new(index, index + 1));
         if let Some(active) = self.active.get_mut(&batch) {
-            active.blocks = true;
+            active.has_blocked = true;
         }
-        self.records.blocked(attempt, index, &on, (0, run_us));
+        self.records.blocked(attempt, index, &on, 0, run_us);
         self.occupy(state, attempt);
         self.block(state, worker, TaskId { batch, index }, on);
     }
 
-    /// A task that waited goes on, whatever else runs there now.
+    /// Handles a blocked task that has resumed, even if the worker's slots are all taken.
     fn resumed(&mut self, state: &State, origin: Origin, index: u32) {
         let Origin { batch, attempt, worker } = origin;
         let one = TaskRange::new(index, index + 1);
@@ -232,16 +241,16 @@ impl Dispatcher {
         }
     }
 
-    /// Outcomes of tasks that the books do not have with this attempt (any more).
+    /// Handles outcomes of `part`, whose tasks the attempt does not have (any more).
     fn late(
         &mut self,
         state: &State,
         origin: Origin,
-        (range, part): (TaskRange, TaskRange),
-        bytes: &Bulk,
-        told: Told<'_>,
+        report: LateReport<'_>,
+        part: TaskRange,
         out: &mut Vec<Action>,
     ) {
+        let LateReport { range, bytes, info } = report;
         let Origin { batch, attempt, worker } = origin;
         let batch_known = state.batches.get(&batch).filter(|known| known.stopped().is_none());
         let wanted = batch_known.map(|known| known.unfinished(part)).unwrap_or_default();
@@ -255,7 +264,7 @@ impl Dispatcher {
                 let rows = TaskRange::new(values.start - range.start, values.end - range.start);
                 if let Ok(slice) = segment.slice(rows) {
                     kept.insert(values);
-                    propose_finish(origin, values, slice, told, out);
+                    propose_finish(origin, values, slice, info, out);
                 }
             }
         }
@@ -264,7 +273,7 @@ impl Dispatcher {
         }
     }
 
-    /// One task killed its executor, or had to be killed with it.
+    /// Handles a task that killed its executor, or whose executor had to be killed.
     #[expect(clippy::too_many_arguments, reason = "who, what, where of one death")]
     fn killed(
         &mut self,
@@ -297,7 +306,7 @@ impl Dispatcher {
         self.fail(state, origin, one, cause, out);
     }
 
-    /// A worker cannot run the program: others may.
+    /// Handles a worker's refusal to run a program. The tasks fail unless another worker suits them.
     #[expect(clippy::too_many_arguments, reason = "who, what and why of one refusal")]
     fn refused(
         &mut self,
@@ -319,8 +328,7 @@ impl Dispatcher {
         }
     }
 
-    /// Tasks that were not started wait again; of a batch that must not run twice, the log has to
-    /// know first that they are with nobody.
+    /// Makes unstarted tasks pending again. For a non-idempotent batch, the log must first record their return.
     pub(in crate::dispatch) fn put_back_unstarted(
         &mut self,
         now: Instant,
@@ -339,7 +347,7 @@ impl Dispatcher {
         }
     }
 
-    /// A task is to be tried again in `wait_ms`: once the log knows.
+    /// Proposes to charge a try to a task. Once that is applied, the task is retried `wait_ms` from now.
     #[expect(clippy::too_many_arguments, reason = "who, what, why and when of one charge")]
     pub(in crate::dispatch) fn charge(
         &mut self,
@@ -358,13 +366,13 @@ impl Dispatcher {
         if state.batches.get(&batch).is_none_or(|known| known.has_ended(index)) {
             return;
         }
-        active.charging.insert(one);
+        active.deciding.insert(one);
         let not_before = self.cluster_time(now).after(wait_ms);
         let command = Command::Charge { batch, index, attempt, charge, not_before };
         out.push(Action::Propose(command));
     }
 
-    /// Tasks end without a value: once the log knows.
+    /// Proposes to fail tasks.
     pub(in crate::dispatch) fn fail(
         &mut self,
         state: &State,
@@ -377,15 +385,15 @@ impl Dispatcher {
         let Some(known) = state.batches.get(&batch) else { return };
         if let Some(active) = self.active.get_mut(&batch) {
             active.held.remove(range);
-            known.unfinished(range).iter().for_each(|part| active.charging.insert(part));
+            known.unfinished(range).iter().for_each(|part| active.deciding.insert(part));
         }
         let tries = known.next_try(range.start);
         let failed = Failed { cause, worker: Some(worker), attempt: Some(attempt), tries };
         out.push(Action::Propose(Command::Fail { batch, range, failed }));
     }
 
-    /// A charge has come back from the log: the task waits again.
-    pub(in crate::dispatch) fn recharge(
+    /// Makes a task pending or delayed after its charge was applied.
+    pub(in crate::dispatch) fn charge_applied(
         &mut self,
         now: Instant,
         state: &State,
@@ -397,10 +405,10 @@ impl Dispatcher {
         let (one, time) = (TaskRange::new(index, index + 1), self.cluster_time(now));
         let at = self.instant_of(not_before);
         let Some(active) = self.activate(state, batch) else { return };
-        if !active.charging.contains(index) || known.has_ended(index) {
+        if !active.deciding.contains(index) || known.has_ended(index) {
             return;
         }
-        active.charging.remove(one);
+        active.deciding.remove(one);
         if not_before <= time {
             active.pending.insert(one);
             self.depend(state, batch, one);
@@ -415,18 +423,18 @@ impl Dispatcher {
     }
 }
 
-/// What a worker says of outcomes besides them.
+/// The metadata of reported outcomes.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::dispatch) struct Told<'a> {
+pub(in crate::dispatch) struct RunInfo<'a> {
     mentions: &'a [Mention],
-    /// How long each task ran, about, in microseconds.
+    /// Mean run time of a task, in microseconds.
     task_us: u32,
-    /// Whether the books have the attempt, with that worker.
+    /// Whether the leader knows the attempt, on that worker.
     is_held: bool,
 }
 
-impl<'a> Told<'a> {
-    /// Of tasks that ran for `run_us` together.
+impl<'a> RunInfo<'a> {
+    /// Metadata for tasks that ran for `run_us` together.
     fn new(mentions: &'a [Mention], run_us: u64, range: TaskRange) -> Self {
         let task_us = run_us / u64::from(range.len().max(1));
         let task_us = u32::try_from(task_us).unwrap_or(u32::MAX);
@@ -438,13 +446,13 @@ pub(in crate::dispatch) fn propose_finish(
     origin: Origin,
     range: TaskRange,
     segment: Bytes,
-    Told { mentions, task_us, is_held }: Told<'_>,
+    RunInfo { mentions, task_us, is_held }: RunInfo<'_>,
     out: &mut Vec<Action>,
 ) {
     let Origin { batch, attempt, worker } = origin;
     let segment = segment.into();
     let mentions = mentions.iter().filter(|m| range.contains(m.index)).copied().collect();
-    // The shell says when: this core has no clock but the cluster's.
+    // The shell fills in the wall-clock time.
     let at_ms = 0;
     out.push(Action::Propose(Command::Finish {
         batch,
@@ -459,7 +467,7 @@ pub(in crate::dispatch) fn propose_finish(
     }));
 }
 
-/// What `how` says of `part` of its `range`.
+/// Restricts a report about `range` to `part`.
 fn part_of(how: &How, range: TaskRange, part: TaskRange) -> How {
     match how {
         How::Ran { segment, run_us, mentions } if part != range => {

@@ -1,7 +1,7 @@
-//! What tasks say to people: the last lines of each job, how far its tasks are, and who is told at once.
+//! Messages from tasks to users: each job's latest log lines, the progress of its tasks, and forwarding to its client.
 //!
-//! Nothing of it is replicated, and nothing waits for it: a client that hears more than it should gets a count
-//! instead, and a new leader begins with nothing.
+//! None of this is replicated, and nothing waits for it. A client over its rate limit gets a count of dropped lines instead.
+//! A new leader starts empty.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -12,34 +12,34 @@ use allhands_common::time::Instant;
 use allhands_common::wire::admin::{PROGRESS_SHOWN_MAX, SaidView};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::history::Event;
-use allhands_common::wire::note::{Note, TaskMessage as Word};
+use allhands_common::wire::note::{Note, TaskMessage};
 use allhands_common::wire::record::Moment;
 
 use crate::dispatch::Dispatcher;
 use crate::{Action, State};
 
-/// Lines of a job, ...
+/// Maximum number of lines kept per job.
 const LINES_MAX: usize = 1024;
 
-/// ... and their bytes: a quarter of what a reply may have.
+/// Maximum bytes of lines kept per job: a quarter of a reply's limit.
 const LINES_BYTES_MAX: usize = 256 << 10;
 
-/// Tasks of a job whose progress is known.
+/// Maximum number of tasks per job whose progress is kept.
 const PROGRESS_MAX: usize = 4096;
 
-/// Jobs of which anything is known: the oldest is forgotten beyond it.
+/// Maximum number of jobs. Beyond it the oldest is forgotten.
 const JOBS_MAX: usize = 64;
 
-/// Bytes that a client is told in a second; what is beyond waits for nobody. One that does not read is let go
-/// after its lease, and this much a second is what it may cost until then.
+/// Rate limit per client. Excess messages are dropped. This bounds what a client that does not read can cost until its lease
+/// ends.
 const HEARD_BYTES_PER_SECOND_MAX: usize = 256 << 10;
 
-/// What a note has besides its line.
+/// Size of a note without its line.
 const NOTE_BYTES: usize = 48;
 
-/// What tasks have said, by job.
+/// The messages of tasks, by job.
 #[derive(Debug, Default)]
-pub(in crate::dispatch) struct Said {
+pub(in crate::dispatch) struct TaskMessages {
     jobs: BTreeMap<JobId, OfJob>,
 }
 
@@ -51,20 +51,20 @@ struct OfJob {
     progress: BTreeMap<TaskId, (u64, u64)>,
 }
 
-/// What a client is told of what its tasks say.
+/// The rate limiter for task messages to one client.
 #[derive(Debug, Default)]
-pub(in crate::dispatch) struct Hearing {
-    /// In the second that began then, ...
+pub(in crate::dispatch) struct MessageBudget {
+    /// Start of the current second.
     since: Instant,
-    /// ... so many bytes.
+    /// Bytes counted in the current second.
     bytes: usize,
-    /// How many lines it was not told, and whose the last was.
+    /// A `Dropped` note with the number of unsent lines, and the task of the last one.
     dropped: Option<Note>,
 }
 
-impl Hearing {
-    /// Whether a note may be told now.
-    fn may_hear(&mut self, now: Instant, bytes: usize) -> bool {
+impl MessageBudget {
+    /// Counts `bytes`, and returns whether they are within the limit.
+    fn admit(&mut self, now: Instant, bytes: usize) -> bool {
         if now.since(self.since).as_secs() >= 1 {
             (self.since, self.bytes) = (now, 0);
         }
@@ -73,20 +73,20 @@ impl Hearing {
     }
 }
 
-impl Said {
+impl TaskMessages {
     fn note(&mut self, now: Moment, job: JobId, note: &Note) {
         if !self.jobs.contains_key(&job) && self.jobs.len() >= JOBS_MAX {
             self.jobs.pop_first();
         }
         let known = self.jobs.entry(job).or_default();
         match &note.said {
-            Word::Progress { done, total } => {
+            TaskMessage::Progress { done, total } => {
                 if known.progress.len() < PROGRESS_MAX || known.progress.contains_key(&note.task) {
                     known.progress.insert(note.task, (*done, *total));
                 }
             }
-            Word::Dropped(lines) => known.forgotten += u64::from(*lines),
-            Word::Line(_) => {
+            TaskMessage::Dropped(lines) => known.forgotten += u64::from(*lines),
+            TaskMessage::Line(_) => {
                 known.bytes += bytes_of(note);
                 known.lines.push_back((now, note.clone()));
             }
@@ -98,7 +98,7 @@ impl Said {
         }
     }
 
-    /// Tasks are not with their attempt any more: how far they were is nothing to know.
+    /// Forgets the progress of tasks that have left their attempt.
     pub(in crate::dispatch) fn ended(&mut self, job: JobId, batch: BatchId, range: TaskRange) {
         let known = self.jobs.get_mut(&job).filter(|known| !known.progress.is_empty());
         let Some(known) = known else { return };
@@ -110,8 +110,8 @@ impl Said {
 }
 
 impl Dispatcher {
-    /// Tasks of a worker say something. Only of its own are they believed.
-    pub(in crate::dispatch) fn hear_notes(
+    /// Stores and forwards messages from a worker's tasks. Ignores tasks that are not open on that worker.
+    pub(in crate::dispatch) fn handle_notes(
         &mut self,
         now: Instant,
         state: &State,
@@ -126,25 +126,25 @@ impl Dispatcher {
                 theirs && attempt.open.contains(note.task.index)
             });
             let Some(job) = attempt.map(|attempt| attempt.job) else { continue };
-            self.said.note(self.records.now, job, &note);
-            if let Word::Line(line) = &note.said {
+            self.diagnostics.messages.note(self.records.now, job, &note);
+            if let TaskMessage::Line(line) = &note.said {
                 let Note { task, attempt, .. } = note;
                 self.records.event(job, || Event::Logged { task, attempt, line: line.clone() });
             }
             let Some(session) = state.jobs.get(&job).map(|job| job.session) else { continue };
             let Some(client) = self.clients.get_mut(&session) else { continue };
-            let hearing = &mut client.hearing;
-            // That something is missing is short, and should not be missing as well.
-            let counts = matches!(note.said, Word::Dropped(_));
-            if !hearing.may_hear(now, bytes_of(&note)) && !counts {
-                let before = hearing.dropped.as_ref().map_or(0, lines_of);
+            let message_budget = &mut client.message_budget;
+            // A `Dropped` note is short, and is never dropped itself.
+            let counts = matches!(note.said, TaskMessage::Dropped(_));
+            if !message_budget.admit(now, bytes_of(&note)) && !counts {
+                let before = message_budget.dropped.as_ref().map_or(0, lines_of);
                 let lines = before.saturating_add(lines_of(&note));
-                hearing.dropped =
-                    (lines > 0).then_some(Note { said: Word::Dropped(lines), ..note });
+                message_budget.dropped =
+                    (lines > 0).then_some(Note { said: TaskMessage::Dropped(lines), ..note });
                 continue;
             }
             let notes = told.entry(session).or_default();
-            notes.extend(hearing.dropped.take());
+            notes.extend(message_budget.dropped.take());
             notes.push(note);
         }
         for (session, notes) in told {
@@ -152,10 +152,10 @@ impl Dispatcher {
         }
     }
 
-    /// What the tasks of a job say. `None`: there is no such job, and nothing is known of it (any more).
+    /// The stored messages of a job's tasks. `None` if the job neither exists nor has messages.
     pub fn said(&self, now: Instant, state: &State, job: JobId) -> Option<SaidView> {
         let now = self.moment(now);
-        let Some(known) = self.said.jobs.get(&job) else {
+        let Some(known) = self.diagnostics.messages.jobs.get(&job) else {
             let there = state.jobs.contains_key(&job);
             return there.then(|| SaidView { now, ..SaidView::default() });
         };
@@ -172,17 +172,17 @@ impl Dispatcher {
 /// How many lines are lost with a note.
 const fn lines_of(note: &Note) -> u32 {
     match note.said {
-        Word::Progress { .. } => 0,
-        Word::Line(_) => 1,
-        Word::Dropped(lines) => lines,
+        TaskMessage::Progress { .. } => 0,
+        TaskMessage::Line(_) => 1,
+        TaskMessage::Dropped(lines) => lines,
     }
 }
 
-/// What a note has, about.
+/// Approximate size of a note.
 fn bytes_of(note: &Note) -> usize {
     let line = match &note.said {
-        Word::Line(line) => line.bytes(),
-        Word::Progress { .. } | Word::Dropped(_) => 0,
+        TaskMessage::Line(line) => line.bytes(),
+        TaskMessage::Progress { .. } | TaskMessage::Dropped(_) => 0,
     };
     NOTE_BYTES + line
 }

@@ -1,0 +1,445 @@
+//! Cached calls. The cache is asked for a task's result before the task is assigned. Of several tasks with the same key,
+//! only one is computed, whichever jobs they belong to. The others wait for its outcome, as in Go's `singleflight`.
+//!
+//! All of this is soft state. Keys are stored with the arguments, which only the shell can read, so the shell returns them
+//! with each look-up.
+
+use alloc::collections::btree_map::Entry;
+use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::vec::Vec;
+use core::cmp::Ordering;
+
+use allhands_common::caching::{CacheKey, CacheSelection};
+use allhands_common::id::{BatchId, TaskId};
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::time::Instant;
+
+use super::{Dispatcher, Timer};
+use crate::state::Batch;
+use crate::{Action, State};
+
+/// Maximum number of tasks looked up per step. The shell reads the arguments of all of them.
+const LOOKED_UP_PER_STEP_MAX: u32 = 1 << 14;
+
+/// Computations in progress, their waiters, and outstanding cache look-ups.
+#[derive(Debug, Default)]
+pub(super) struct SingleFlight {
+    in_progress: BTreeMap<CacheKey, Computation>,
+    /// The key of each computing task.
+    keys: BTreeMap<TaskId, CacheKey>,
+    /// Computing tasks that have ever had a waiter from another batch.
+    with_foreign_waiters: BTreeSet<TaskId>,
+    /// The key of each waiting task.
+    waiters: BTreeMap<TaskId, CacheKey>,
+    /// Waiters of computations that began before the cache was cleared, by computing task. No task may join these.
+    closed: BTreeMap<TaskId, Vec<TaskId>>,
+    /// Tasks that still have to be looked up.
+    queued_look_ups: VecDeque<(BatchId, TaskRange)>,
+    /// Outstanding look-ups by their first task: the look-up's number and its exclusive end.
+    open_look_ups: BTreeMap<TaskId, (u64, u32)>,
+    /// Number of the latest look-up.
+    last_look_up: u64,
+    /// Keys whose computation ended while look-ups were outstanding, with the number of the latest look-up at that time.
+    /// Look-ups up to that number may have missed the result.
+    recently_ended: BTreeMap<CacheKey, u64>,
+}
+
+/// The computation in progress for one key.
+#[derive(Debug)]
+struct Computation {
+    by: TaskId,
+    /// Other tasks with the same key, in order of arrival.
+    waiting: Vec<TaskId>,
+}
+
+impl SingleFlight {
+    /// The task that computes what `task` waits for.
+    pub(super) fn awaited_by(&self, task: TaskId) -> Option<TaskId> {
+        Some(self.in_progress.get(self.waiters.get(&task)?)?.by)
+    }
+
+    /// Removes the computation for a key.
+    fn take(&mut self, key: &CacheKey) -> Option<Computation> {
+        let computation = self.in_progress.remove(key)?;
+        self.keys.remove(&computation.by);
+        self.with_foreign_waiters.remove(&computation.by);
+        computation.waiting.iter().for_each(|task| _ = self.waiters.remove(task));
+        Some(computation)
+    }
+
+    /// Whether the indexes by key and by task agree.
+    pub(super) fn is_consistent(&self) -> bool {
+        let waiting =
+            self.in_progress.values().map(|computation| computation.waiting.len()).sum::<usize>();
+        self.keys.len() == self.in_progress.len()
+            && self.waiters.len() == waiting
+            && self.with_foreign_waiters.iter().all(|by| self.keys.contains_key(by))
+            && self
+                .in_progress
+                .iter()
+                .all(|(key, computation)| self.keys.get(&computation.by) == Some(key))
+    }
+}
+
+impl Dispatcher {
+    /// Makes new tasks wait for a cache look-up if their batch reads the cache. Returns whether it does.
+    pub(super) fn ask_first(&mut self, state: &State, id: BatchId, range: TaskRange) -> bool {
+        // A batch that was stopped before this leader saw it is not tracked.
+        let caching = |batch: &Batch| {
+            let caching = batch.spec.policy.caching.as_ref();
+            caching.is_some_and(|caching| !caching.refresh) && batch.stopped().is_none()
+        };
+        if !state.batches.get(&id).is_some_and(caching) || crate::planted("cache_not_asked") {
+            return false;
+        }
+        let Some(active) = self.activate(state, id) else { return false };
+        let waiting: Vec<TaskRange> = active.pending.intersection(range).collect();
+        for part in &waiting {
+            active.pending.remove(*part);
+            active.awaiting_cache.insert(*part);
+        }
+        self.single_flight.queued_look_ups.extend(waiting.into_iter().map(|part| (id, part)));
+        true
+    }
+
+    /// Looks up the tasks that a new leader found on workers, so that tasks with the same key wait for them.
+    pub(super) fn look_up_held(&mut self, state: &State) {
+        let cached = |id: &BatchId| {
+            let batch = state.batches.get(id);
+            batch.is_some_and(|batch| batch.spec.policy.caching.is_some())
+        };
+        for attempt in self.attempts.values().filter(|attempt| cached(&attempt.batch)) {
+            for open in attempt.open.iter() {
+                self.single_flight.queued_look_ups.push_front((attempt.batch, open));
+            }
+        }
+    }
+
+    /// Sends the queued look-ups to the shell. A new leader first waits until it knows what is running.
+    pub(super) fn ask_cache(&mut self, now: Instant, out: &mut Vec<Action>) {
+        if self.awaited_workers.is_some() {
+            return;
+        }
+        let mut room = LOOKED_UP_PER_STEP_MAX;
+        while let Some((batch, range)) = self.single_flight.queued_look_ups.pop_front() {
+            if room == 0 {
+                self.single_flight.queued_look_ups.push_front((batch, range));
+                return self.timers.set(now, Timer::Send);
+            }
+            let end = range.end.min(range.start.saturating_add(room));
+            if end < range.end {
+                self.single_flight
+                    .queued_look_ups
+                    .push_front((batch, TaskRange::new(end, range.end)));
+            }
+            room -= end - range.start;
+            self.single_flight.last_look_up += 1;
+            let first = TaskId { batch, index: range.start };
+            self.single_flight.open_look_ups.insert(first, (self.single_flight.last_look_up, end));
+            out.push(Action::LookUp { batch, range: TaskRange::new(range.start, end) });
+        }
+    }
+
+    /// Handles the answer to a look-up. Tasks in `found` end with the cached result. The others are computed, unless their
+    /// key has a computation in progress.
+    pub(super) fn looked_up(
+        &mut self,
+        state: &State,
+        id: BatchId,
+        range: TaskRange,
+        keys: &[Option<CacheKey>],
+        found: &RangeSet,
+    ) {
+        let first = TaskId { batch: id, index: range.start };
+        let (look_up, end) = self.single_flight.open_look_ups.remove(&first).unwrap_or_default();
+        if range.end < end {
+            let rest = TaskId { batch: id, index: range.end };
+            self.single_flight.open_look_ups.insert(rest, (look_up, end));
+        }
+        self.compute_missing(state, id, range, look_up, keys, found);
+        let SingleFlight { open_look_ups, recently_ended, .. } = &mut self.single_flight;
+        match open_look_ups.values().map(|(look_up, _)| look_up).min() {
+            None => recently_ended.clear(),
+            Some(oldest) => recently_ended.retain(|_, last| *last >= *oldest),
+        }
+    }
+
+    fn compute_missing(
+        &mut self,
+        state: &State,
+        id: BatchId,
+        range: TaskRange,
+        look_up: u64,
+        keys: &[Option<CacheKey>],
+        found: &RangeSet,
+    ) {
+        let Some(batch) = state.batches.get(&id).filter(|batch| batch.stopped().is_none()) else {
+            return;
+        };
+        let Some(active) = self.active.get_mut(&id) else { return };
+        // A delayed task must not make other tasks wait.
+        let is_shared = batch.spec.policy.delay_ms.is_none();
+        let (mut free, mut foreign_waiters) = (RangeSet::new(), Vec::new());
+        for (index, key) in (range.start..range.end).zip(keys) {
+            if found.contains(index) || batch.has_ended(index) {
+                continue;
+            }
+            let by = TaskId { batch: id, index };
+            let is_asked = active.awaiting_cache.contains(index);
+            let key = key.filter(|_| is_shared);
+            let recently_ended = key.and_then(|key| self.single_flight.recently_ended.get(&key));
+            if is_asked && recently_ended.is_some_and(|last| look_up <= *last) {
+                self.single_flight
+                    .queued_look_ups
+                    .push_back((id, TaskRange::new(index, index + 1)));
+                continue;
+            }
+            let goes = match key.map(|key| (key, self.single_flight.in_progress.entry(key))) {
+                None => true,
+                Some((key, Entry::Vacant(vacant))) => {
+                    vacant.insert(Computation { by, waiting: Vec::new() });
+                    self.single_flight.keys.insert(by, key);
+                    true
+                }
+                Some((_, Entry::Occupied(computation))) if computation.get().by == by => true,
+                // A task that an earlier leader assigned just keeps running.
+                Some((_, Entry::Occupied(_))) if !is_asked => false,
+                // Waiting for its own caller would deadlock.
+                Some((_, Entry::Occupied(computation)))
+                    if was_called_by(state, by, computation.get().by) =>
+                {
+                    true
+                }
+                Some((key, Entry::Occupied(mut computation))) => {
+                    let computation = computation.get_mut();
+                    // The task may have been looked up twice.
+                    if self.single_flight.waiters.insert(by, key).is_none() {
+                        computation.waiting.push(by);
+                    }
+                    if computation.by.batch != id {
+                        self.single_flight.with_foreign_waiters.insert(computation.by);
+                        foreign_waiters.push((computation.by, by));
+                    }
+                    false
+                }
+            };
+            if goes && is_asked {
+                free.insert(TaskRange::new(index, index + 1));
+            }
+        }
+        for part in free.iter() {
+            self.let_compute(state, id, part);
+        }
+        self.requeue(state, id);
+        for (by, foreign_waiter) in foreign_waiters {
+            if self.is_held_up(state, by, foreign_waiter) {
+                self.hand_over(state, by, foreign_waiter);
+            } else if self.graph.blocked.contains_key(&by) {
+                // The computing task may be blocked on this waiter, directly or not.
+                self.stays_stuck(state, foreign_waiter);
+            }
+        }
+    }
+
+    /// Makes a waiter leave its computation and compute the result itself.
+    pub(super) fn compute_itself(&mut self, state: &State, task: TaskId) {
+        let SingleFlight { in_progress, waiters, .. } = &mut self.single_flight;
+        let computation = waiters.remove(&task).and_then(|key| in_progress.get_mut(&key));
+        let Some(computation) = computation else { return };
+        computation.waiting.retain(|other| *other != task);
+        if self
+            .active
+            .get(&task.batch)
+            .is_some_and(|active| active.awaiting_cache.contains(task.index))
+        {
+            self.let_compute(state, task.batch, TaskRange::new(task.index, task.index + 1));
+            self.requeue(state, task.batch);
+        }
+    }
+
+    /// Makes tasks pending that waited for the cache or for a computation. Their queue timeout starts now.
+    fn let_compute(&mut self, state: &State, id: BatchId, range: TaskRange) {
+        let Some(active) = self.active.get_mut(&id) else { return };
+        active.awaiting_cache.remove(range);
+        active.pending.insert(range);
+        self.depend(state, id, range);
+        self.apply_delay(state, id, range);
+        let known = state.batches.get(&id);
+        if known.is_some_and(|known| known.spec.policy.queue_timeout_ms.is_some()) {
+            (range.start..range.end).for_each(|index| self.note_ready(state, id, index));
+        }
+    }
+
+    /// Whether `task` is unstarted and will not start before `other`. It may wait for dependencies, its batch may be paused,
+    /// or it may come later by priority and position in its batch.
+    fn is_held_up(&self, state: &State, task: TaskId, other: TaskId) -> bool {
+        let Some(active) = self.active.get(&task.batch) else { return false };
+        let priority = |task: TaskId| Some(state.batches.get(&task.batch)?.spec.policy.priority);
+        let before = |task: TaskId| {
+            let pending =
+                self.active.get(&task.batch).and_then(|active| active.pending.iter().next());
+            pending.map_or(0, |next| task.index.saturating_sub(next.start))
+        };
+        let later = || match priority(task).cmp(&priority(other)) {
+            Ordering::Less => true,
+            Ordering::Equal => before(task) > before(other),
+            Ordering::Greater => false,
+        };
+        let is_pending = active.pending.contains(task.index);
+        active.waits(task.index) || is_pending && (active.position.is_none() || later())
+    }
+
+    /// Swaps the roles of the computing task `by` and its waiter `to`.
+    fn hand_over(&mut self, state: &State, by: TaskId, to: TaskId) {
+        let SingleFlight { in_progress, keys, with_foreign_waiters, waiters, .. } =
+            &mut self.single_flight;
+        let Some(key) = keys.get(&by).copied() else { return };
+        let Some(computation) =
+            in_progress.get_mut(&key).filter(|computation| computation.waiting.contains(&to))
+        else {
+            return;
+        };
+        computation.waiting.retain(|task| *task != to);
+        computation.waiting.push(by);
+        computation.by = to;
+        keys.remove(&by);
+        keys.insert(to, key);
+        with_foreign_waiters.remove(&by);
+        with_foreign_waiters.insert(to);
+        waiters.remove(&to);
+        waiters.insert(by, key);
+        let one = |task: TaskId| TaskRange::new(task.index, task.index + 1);
+        if let Some(active) = self.active.get_mut(&by.batch) {
+            active.pending.remove(one(by));
+            active.wait_no_more(one(by));
+            active.awaiting_cache.insert(one(by));
+        }
+        self.let_compute(state, to.batch, one(to));
+        self.requeue(state, by.batch);
+        self.requeue(state, to.batch);
+    }
+
+    /// Hands the unstarted computations of a paused batch over to waiters from other batches.
+    pub(super) fn hand_over_stuck(&mut self, state: &State, id: BatchId) {
+        let Some(active) = self.active.get(&id).filter(|active| !active.pending.is_empty()) else {
+            return;
+        };
+        let at = |index| TaskId { batch: id, index };
+        let is_asked = |task: &TaskId| {
+            self.active
+                .get(&task.batch)
+                .is_some_and(|active| active.awaiting_cache.contains(task.index))
+        };
+        let theirs = self.single_flight.with_foreign_waiters.range(at(0)..=at(u32::MAX));
+        let theirs = theirs.filter(|by| active.pending.contains(by.index));
+        let stuck = theirs.filter_map(|by| {
+            let computation =
+                self.single_flight.in_progress.get(self.single_flight.keys.get(by)?)?;
+            let foreign_waiter =
+                computation.waiting.iter().find(|task| task.batch != id && is_asked(task))?;
+            Some((*by, *foreign_waiter))
+        });
+        let stuck: Vec<(TaskId, TaskId)> = stuck.collect();
+        stuck
+            .into_iter()
+            .for_each(|(by, foreign_waiter)| self.hand_over(state, by, foreign_waiter));
+    }
+
+    /// Shares the outcomes of tasks that have ended with their waiters.
+    pub(super) fn share_outcomes(&mut self, id: BatchId, range: TaskRange, out: &mut Vec<Action>) {
+        for (of, with) in self.take_computations(id, range) {
+            out.push(Action::Share { of, with });
+        }
+    }
+
+    /// Drops computations that will have no outcome. Their waiters are looked up again, and the first one computes.
+    pub(super) fn abandon_computations(&mut self, id: BatchId, range: TaskRange) {
+        for (_, waiting) in self.take_computations(id, range) {
+            self.look_up_again(&waiting);
+        }
+    }
+
+    /// Handles waiters with which an outcome could not be shared. If the reason was specific to the computing task
+    /// (`its_own`), the first waiter takes over. Otherwise such outcomes are never shared, and all waiters compute.
+    pub(super) fn not_shared(&mut self, state: &State, tasks: &[TaskId], its_own: bool) {
+        if its_own {
+            return self.look_up_again(tasks);
+        }
+        for TaskId { batch, index } in tasks {
+            if self.active.get(batch).is_some_and(|active| active.awaiting_cache.contains(*index)) {
+                self.let_compute(state, *batch, TaskRange::new(*index, *index + 1));
+                self.requeue(state, *batch);
+            }
+        }
+    }
+
+    /// Closes computations to new waiters after the cache was cleared, if their results will not be published.
+    pub(super) fn close_computations(&mut self, state: &State, which: &CacheSelection) {
+        let in_progress = &self.single_flight.in_progress;
+        let is_stale = |computation: &Computation| {
+            let progress = state.batches.get(&computation.by.batch).and_then(Batch::progress);
+            progress.is_some_and(|progress| computation.by.index < progress.unpublished)
+        };
+        let stale: Vec<CacheKey> = match which {
+            CacheSelection::Call { key, .. } => Vec::from([*key]),
+            _ => {
+                let stale = in_progress.iter().filter(|(_, computation)| is_stale(computation));
+                stale.map(|(key, _)| *key).collect()
+            }
+        };
+        for key in &stale {
+            let computation =
+                self.single_flight.take(key).filter(|computation| !computation.waiting.is_empty());
+            self.single_flight
+                .closed
+                .extend(computation.map(|computation| (computation.by, computation.waiting)));
+        }
+    }
+
+    /// Queues another look-up of `tasks`.
+    fn look_up_again(&mut self, tasks: &[TaskId]) {
+        let one = |index| TaskRange::new(index, index + 1);
+        self.single_flight
+            .queued_look_ups
+            .extend(tasks.iter().map(|task| (task.batch, one(task.index))));
+    }
+
+    /// Removes the computations of these tasks. Returns those that have waiters, with the waiters.
+    fn take_computations(&mut self, id: BatchId, range: TaskRange) -> Vec<(TaskId, Vec<TaskId>)> {
+        if self.single_flight.keys.is_empty() && self.single_flight.closed.is_empty() {
+            return Vec::new();
+        }
+        let at = |index| TaskId { batch: id, index };
+        let ended = self.single_flight.keys.range(at(range.start)..at(range.end));
+        let ended: Vec<(TaskId, CacheKey)> = ended.map(|(task, key)| (*task, *key)).collect();
+        let mut taken = Vec::new();
+        for (by, key) in ended {
+            if !self.single_flight.open_look_ups.is_empty() {
+                self.single_flight.recently_ended.insert(key, self.single_flight.last_look_up);
+            }
+            let computation = self.single_flight.take(&key);
+            taken.extend(computation.map(|computation| (by, computation.waiting)));
+        }
+        let closed = self.single_flight.closed.range(at(range.start)..at(range.end));
+        let closed: Vec<TaskId> = closed.map(|(by, _)| *by).collect();
+        for by in closed {
+            taken.extend(self.single_flight.closed.remove(&by).map(|waiting| (by, waiting)));
+        }
+        // Waiters may have been cancelled in the meantime.
+        for (_, waiting) in &mut taken {
+            waiting.retain(|task| {
+                self.active
+                    .get(&task.batch)
+                    .is_some_and(|active| active.awaiting_cache.contains(task.index))
+            });
+        }
+        taken.retain(|(_, waiting)| !waiting.is_empty());
+        taken
+    }
+}
+
+/// Whether `task` was called by `ancestor`, or by what that has called.
+fn was_called_by(state: &State, task: TaskId, ancestor: TaskId) -> bool {
+    let caller = |task: TaskId| Some(state.batches.get(&task.batch)?.links()?.parent?.task);
+    core::iter::successors(caller(task), |task| caller(*task)).any(|caller| caller == ancestor)
+}
