@@ -13,6 +13,7 @@ use allhands_common::codec;
 use allhands_common::frame::{HEADER_BYTES, Header};
 use allhands_common::net::handshake::{Hello, Refused, Welcome};
 use allhands_common::net::join::{JoinReply, JoinRequest};
+use allhands_common::net::renewal::{RenewalReply, RenewalRequest};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ARITY_MAX, Segment};
 use allhands_common::wire::client::{FromClient, ToClient};
@@ -73,7 +74,7 @@ pub fn headers(bytes: &[u8]) {
 /// Messages and entries of the log: the first byte says of which kind.
 pub fn messages(bytes: &[u8]) {
     let Some((kind, bytes)) = bytes.split_first() else { return };
-    match kind % 18 {
+    match kind % 20 {
         0 => read::<FromClient>(bytes),
         1 => read::<FromWorker>(bytes),
         2 => read::<ToClient>(bytes),
@@ -91,7 +92,9 @@ pub fn messages(bytes: &[u8]) {
         14 => read::<FromExecutor>(bytes),
         15 => read::<ToExecutor>(bytes),
         16 => read::<PeerRequest>(bytes),
-        _ => read::<PeerReply>(bytes),
+        17 => read::<PeerReply>(bytes),
+        18 => read::<RenewalRequest>(bytes),
+        _ => read::<RenewalReply>(bytes),
     }
 }
 

@@ -35,3 +35,14 @@ fn a_segment_whose_length_overflows_is_refused() {
     let parsed = Segment::parse(words.flat_map(u32::to_le_bytes).collect());
     assert_eq!(parsed.err(), Some(SegmentError::Field("payload length")));
 }
+
+/// `cargo fuzz` needs a compiler of its own, so no other test builds its targets.
+#[test]
+fn each_function_has_a_target() {
+    let read = |path: &str| std::fs::read_to_string(format!("../fuzz/{path}")).unwrap();
+    for (name, _) in fuzz::ALL {
+        let path = format!("fuzz_targets/{name}.rs");
+        assert!(read("Cargo.toml").contains(&path), "{name}");
+        assert!(read(&path).contains(&format!("allhands_tests::fuzz::{name}(bytes)")), "{name}");
+    }
+}
