@@ -13,7 +13,7 @@
 //! | who has which bytes, and who is to get or keep them | `blobs` |
 //! | what workers are told, what they report, and what is lost with them | `workers` |
 //! | what programs are told, and which outcomes they get | `clients` |
-//! | whose result stands for another's, in the cache or on its way there | `flights` |
+//! | whose result stands for another's, in the cache or on its way there | `single_flight` |
 //! | what operators see | `view` |
 
 mod attempt;
@@ -22,9 +22,9 @@ mod blobs;
 mod check;
 mod clients;
 mod effects;
-mod flights;
 mod graph;
 mod place;
+mod single_flight;
 mod timers;
 mod view;
 mod workers;
@@ -51,22 +51,21 @@ pub use view::explain::{Ending, Explanation};
 
 use crate::{Action, Command, Event, State};
 use attempt::Attempt;
-use batches::Active;
+use batches::ActiveBatch;
 use blobs::Blobs;
 use blobs::needs::Needs;
-use clients::Client;
 use clients::deliver::Delivery;
-use flights::Flights;
+use clients::{ClientEntry, ClientsToNotify};
 use graph::Graph;
-use graph::deadlocks::Looks;
+use place::balance::Balancing;
 use place::cap::{CallId, Capped};
 use place::queue::Queues;
 use place::size::Cost;
+use single_flight::SingleFlight;
 use timers::{Timer, Timers};
+use view::Diagnostics;
 use view::record::Records;
-use view::said::Said;
-use workers::Worker;
-use workers::losses::Lost;
+use workers::{Slots, Worker};
 
 /// What a dispatcher is told at its start.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,52 +108,43 @@ impl Config {
 #[derive(Debug)]
 pub struct Dispatcher {
     config: Config,
-    /// Cluster time and own time of one moment.
-    epoch: (Instant, ClusterTime),
+    epoch: Epoch,
     /// Boxed: a look-up by id touches ids only.
     workers: BTreeMap<WorkerId, Box<Worker>>,
-    /// Workers that were lost lately.
-    lost: BTreeMap<WorkerId, Lost>,
-    /// Slots of the workers that may be given work.
-    slots: u32,
-    /// Of these, those that nothing occupies.
-    idle_slots: u32,
-    /// Whether they have changed in the step that is being taken.
-    slots_changed: bool,
+    slots: Slots,
     /// Workers that may have something to be sent in this step.
-    ordered: Vec<WorkerId>,
+    workers_to_flush: Vec<WorkerId>,
     attempts: BTreeMap<AttemptId, Attempt>,
     next_attempt: u64,
     /// Batches of which something is or was given out, or that need watching.
-    active: BTreeMap<BatchId, Active>,
+    active: BTreeMap<BatchId, ActiveBatch>,
     /// Workers that have what a batch's tasks share.
-    known_by: BTreeMap<BatchId, SmallVec<[WorkerId; 1]>>,
+    batch_sent_to: BTreeMap<BatchId, SmallVec<[WorkerId; 1]>>,
     /// Batches whose `n_jobs` is not that of all slots, by the call that it caps.
     capped: BTreeMap<CallId, Capped>,
     queues: Queues,
-    clients: BTreeMap<SessionId, Client>,
-    /// Clients that have something to be told with the next thing that is said to them.
-    noticed: BTreeSet<SessionId>,
-    /// Clients to whom something is said in this step.
-    spoken_to: BTreeSet<SessionId>,
+    clients: BTreeMap<SessionId, ClientEntry>,
+    to_notify: ClientsToNotify,
     /// What one task of a function takes, for as long as a job runs its program.
     costs: BTreeMap<(ProgramId, FunctionName), Cost>,
     deliveries: BTreeMap<BatchId, Delivery>,
     blobs: Blobs,
     graph: Graph,
-    flights: Flights,
+    single_flight: SingleFlight,
     needs: Needs,
     records: Records,
-    failures: graph::failures::Failures,
-    said: Said,
+    diagnostics: Diagnostics,
     timers: Timers,
-    /// Whether a look at who is idle is planned.
-    balancing: bool,
-    deadlocks: Looks,
-    /// How far, from the newest attempt down, the last such look came, if it did not come through.
-    balanced_to: Option<AttemptId>,
+    balancing: Balancing,
     /// Workers of the roster that a new leader still waits for; `None` once work is given out.
-    awaited: Option<BTreeSet<WorkerId>>,
+    awaited_workers: Option<BTreeSet<WorkerId>>,
+}
+
+/// The moment at which the dispatcher was created, on both clocks.
+#[derive(Debug, Clone, Copy)]
+struct Epoch {
+    local: Instant,
+    cluster: ClusterTime,
 }
 
 impl Dispatcher {
@@ -165,42 +155,35 @@ impl Dispatcher {
         let wait = if awaited.is_empty() { Duration::ZERO } else { config.resume_wait };
         timers.set(now + wait, Timer::Resume);
         let mut dispatcher = Self {
-            epoch: (now, state.at),
+            epoch: Epoch { local: now, cluster: state.at },
             workers: BTreeMap::new(),
-            lost: BTreeMap::new(),
-            slots: 0,
-            idle_slots: 0,
-            slots_changed: false,
-            ordered: Vec::new(),
+            slots: Slots::default(),
+            workers_to_flush: Vec::new(),
             attempts: BTreeMap::new(),
             next_attempt: config.first_attempt,
             active: BTreeMap::new(),
-            known_by: BTreeMap::new(),
+            batch_sent_to: BTreeMap::new(),
             capped: BTreeMap::new(),
             queues: Queues::default(),
             clients: BTreeMap::new(),
-            noticed: BTreeSet::new(),
-            spoken_to: BTreeSet::new(),
+            to_notify: ClientsToNotify::default(),
             costs: BTreeMap::new(),
             deliveries: BTreeMap::new(),
             blobs: Blobs::default(),
             graph: Graph::default(),
-            flights: Flights::default(),
+            single_flight: SingleFlight::default(),
             needs: Needs::default(),
             records: Records::default(),
-            failures: graph::failures::Failures::default(),
-            said: Said::default(),
+            diagnostics: Diagnostics::default(),
             timers,
-            balancing: false,
-            deadlocks: Looks::default(),
-            balanced_to: None,
-            awaited: Some(awaited),
+            balancing: Balancing::default(),
+            awaited_workers: Some(awaited),
             config,
         };
         for session in state.sessions.keys() {
             let lease = now + dispatcher.lease_of(state, session);
             dispatcher.timers.set(lease, Timer::Session(*session));
-            dispatcher.clients.insert(*session, Client::absent(now));
+            dispatcher.clients.insert(*session, ClientEntry::absent(now));
         }
         for worker in state.workers.keys() {
             let lost = now + dispatcher.config.worker_lost;
@@ -232,7 +215,7 @@ impl Dispatcher {
         let before = out.len();
         events.into_iter().for_each(|event| self.take(now, state, event, out));
         self.fire_timers(now, state, out);
-        if core::mem::take(&mut self.slots_changed) {
+        if core::mem::take(&mut self.slots.changed) {
             self.requeue_capped(state);
         }
         self.settle_graph(now, state, out);
@@ -255,7 +238,7 @@ impl Dispatcher {
                 }
             }
             Event::Client { session, owner, message } => {
-                self.hear_client(now, state, session, owner, message, out);
+                self.handle_client(now, state, session, owner, message, out);
             }
             Event::LookedUp { batch, range, keys, found } => {
                 self.looked_up(state, batch, range, &keys, &found);
@@ -266,12 +249,14 @@ impl Dispatcher {
                 if let Some(client) = self.clients.get_mut(&session) {
                     client.attached = false;
                     if self.blobs.offers.contains_key(&session) {
-                        self.believe_reached(now);
+                        self.note_peer_lost(now);
                     }
                 }
                 self.blobs.forget_session_wants(session);
             }
-            Event::Worker { worker, message } => self.hear_worker(now, state, worker, message, out),
+            Event::Worker { worker, message } => {
+                self.handle_worker(now, state, worker, message, out)
+            }
             Event::WorkerGone { worker } => self.worker_gone(worker),
             Event::Operator { name, question } => operator(state, &name, &question, out),
         }
@@ -284,20 +269,20 @@ impl Dispatcher {
 
     /// The cluster's time, for the next entry.
     pub fn cluster_time(&self, now: Instant) -> ClusterTime {
-        let (then, at) = self.epoch;
+        let Epoch { local: then, cluster: at } = self.epoch;
         at.after(u64::try_from(now.since(then).as_millis()).unwrap_or(u64::MAX))
     }
 
     /// The same, to the microsecond, for what is recorded.
     fn moment(&self, now: Instant) -> Moment {
-        let (then, at) = self.epoch;
+        let Epoch { local: then, cluster: at } = self.epoch;
         let since = u64::try_from(now.since(then).as_micros()).unwrap_or(u64::MAX);
         Moment(at.0.saturating_mul(1000).saturating_add(since))
     }
 
     /// Own time of a moment of the cluster.
     fn instant_of(&self, at: ClusterTime) -> Instant {
-        let (then, epoch) = self.epoch;
+        let Epoch { local: then, cluster: epoch } = self.epoch;
         then + Duration::from_millis(at.0.saturating_sub(epoch.0))
     }
 
@@ -311,7 +296,7 @@ impl Dispatcher {
         self.next_attempt
     }
 
-    fn name_attempt(&mut self) -> AttemptId {
+    fn new_attempt_id(&mut self) -> AttemptId {
         let number = self.next_attempt;
         self.next_attempt += 1;
         let term = if crate::planted("attempts_reused") { Term(0) } else { self.config.term };

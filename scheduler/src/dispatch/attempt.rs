@@ -35,9 +35,9 @@ pub(super) struct Attempt {
     /// Whether the worker said that it runs.
     pub(super) running: bool,
     /// When part of it was asked back, if no answer has come.
-    pub(super) asked: Option<Instant>,
+    pub(super) retract_sent: Option<Instant>,
     /// Since when an idle worker was not given part of it, because the bytes would travel longer than it waits.
-    pub(super) spared: Option<Instant>,
+    pub(super) move_deferred: Option<Instant>,
     /// Whether tasks of it were cancelled, and its worker may not have let go of them.
     pub(super) called_off: bool,
     /// When it was given out.
@@ -58,7 +58,7 @@ pub(super) enum Hold {
     /// All that it needs.
     All,
     /// All but slots: what is open of it waits for others.
-    Kept,
+    AllButSlots,
     /// Nothing: none of it is open.
     Nothing,
 }
@@ -69,12 +69,12 @@ const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
 
 impl Attempt {
     /// When the worker may be asked for unstarted tasks again, were it asked at `now`.
-    pub(super) fn ask_again(&self, now: Instant) -> Instant {
-        self.asked.unwrap_or(now) + ANSWER_PATIENCE
+    pub(super) fn next_retract(&self, now: Instant) -> Instant {
+        self.retract_sent.unwrap_or(now) + ANSWER_PATIENCE
     }
 
-    pub(super) fn may_be_asked(&self, now: Instant) -> bool {
-        self.asked.is_none() || self.ask_again(now) <= now
+    pub(super) fn may_retract(&self, now: Instant) -> bool {
+        self.retract_sent.is_none() || self.next_retract(now) <= now
     }
 
     /// What it has to hold, by what is open and what waits.
@@ -82,7 +82,7 @@ impl Attempt {
         match self.open.len() {
             0 => Hold::Nothing,
             open if open > self.blocked.len() => Hold::All,
-            _ => Hold::Kept,
+            _ => Hold::AllButSlots,
         }
     }
 
@@ -95,7 +95,7 @@ impl Attempt {
     pub(super) fn held(&self) -> Resources {
         match self.hold {
             Hold::All => self.need.clone(),
-            Hold::Kept => self.need.kept(),
+            Hold::AllButSlots => self.need.kept(),
             Hold::Nothing => Resources::cpus(0),
         }
     }

@@ -13,13 +13,13 @@ use super::{Dispatcher, Timer};
 use crate::State;
 use crate::dispatch::blobs::unfetched::Unfetched;
 use crate::dispatch::place::limits::{could_start, passed};
-use crate::dispatch::place::queue::{ClassId, Place};
+use crate::dispatch::place::queue::{ClassId, QueuePosition};
 use crate::dispatch::place::size::Cost;
 use crate::state::{Batch, Job};
 
 /// A batch of which something is out, or that has tasks to be tried again.
 #[derive(Debug)]
-pub(super) struct Active {
+pub(super) struct ActiveBatch {
     /// Tasks that may be given out now.
     pub(super) pending: RangeSet,
     /// Tasks of some attempt.
@@ -32,23 +32,23 @@ pub(super) struct Active {
     /// timeout counts from there.
     pub(super) ready: BTreeMap<u32, ClusterTime>,
     /// Whether a task of it has ever waited for another after it had begun.
-    pub(super) blocks: bool,
+    pub(super) has_blocked: bool,
     /// Tasks that wait for an entry about them to come back.
-    pub(super) charging: RangeSet,
+    pub(super) deciding: RangeSet,
     /// Tasks that wait for what the cache has, or for another with the same key.
-    pub(super) asked: RangeSet,
+    pub(super) awaiting_cache: RangeSet,
     /// Ranges given out and not reported.
     pub(super) ranges: u32,
     pub(super) attempts: BTreeSet<AttemptId>,
     /// What a task takes.
     pub(super) cost: Cost,
     /// Where it waits, while it does.
-    pub(super) place: Option<Place>,
+    pub(super) position: Option<QueuePosition>,
     /// Its long results that lie with workers.
     pub(super) unfetched: Unfetched,
 }
 
-impl Active {
+impl ActiveBatch {
     fn of(batch: &Batch) -> Self {
         let mut active = Self {
             pending: batch.unfinished(TaskRange::new(0, batch.tasks)),
@@ -56,13 +56,13 @@ impl Active {
             delayed: BTreeMap::new(),
             waiting: BTreeMap::new(),
             ready: BTreeMap::new(),
-            blocks: false,
-            charging: RangeSet::new(),
-            asked: RangeSet::new(),
+            has_blocked: false,
+            deciding: RangeSet::new(),
+            awaiting_cache: RangeSet::new(),
             ranges: 0,
             attempts: BTreeSet::new(),
             cost: Cost::default(),
-            place: None,
+            position: None,
             unfetched: Unfetched::default(),
         };
         if let Some(progress) = batch.progress() {
@@ -72,7 +72,7 @@ impl Active {
             for started in &progress.started {
                 active.hold(started.range);
                 active.held.remove(started.range);
-                active.charging.insert(started.range);
+                active.deciding.insert(started.range);
             }
         }
         active
@@ -81,8 +81,8 @@ impl Active {
     /// Tasks are with an attempt, wherever they were before.
     pub(super) fn hold(&mut self, range: TaskRange) {
         self.pending.remove(range);
-        self.charging.remove(range);
-        self.asked.remove(range);
+        self.deciding.remove(range);
+        self.awaiting_cache.remove(range);
         self.delayed.retain(|index, _| !range.contains(*index));
         self.wait_no_more(range);
         self.held.insert(range);
@@ -119,12 +119,12 @@ impl Active {
         let waiting = self.waiting.range(range.start..range.end).map(|(index, _)| *index);
         let delayed = self.delayed.range(range.start..range.end).map(|(index, _)| *index);
         let single = waiting.chain(delayed).map(|index| TaskRange::new(index, index + 1));
-        let here = self.pending.intersection(range).chain(self.asked.intersection(range));
+        let here = self.pending.intersection(range).chain(self.awaiting_cache.intersection(range));
         here.chain(single)
     }
 
     /// One of those that a task waits for is there. Whether it was the last.
-    pub(super) fn let_go(&mut self, index: u32) -> bool {
+    pub(super) fn dependency_met(&mut self, index: u32) -> bool {
         let Some(others) = self.waiting.get_mut(&index) else { return false };
         *others = others.saturating_sub(1);
         let last = *others == 0;
@@ -138,7 +138,7 @@ impl Active {
     /// What a task waits for will never come: the log has to know.
     pub(super) fn give_up(&mut self, index: u32) {
         self.waiting.remove(&index);
-        self.charging.insert(TaskRange::new(index, index + 1));
+        self.deciding.insert(TaskRange::new(index, index + 1));
     }
 
     /// A task that is with no attempt waits for an entry about it. Whether it is one.
@@ -151,7 +151,7 @@ impl Active {
             self.pending.remove(one);
             self.delayed.remove(&index);
             self.waiting.remove(&index);
-            self.charging.insert(one);
+            self.deciding.insert(one);
         }
         here
     }
@@ -178,7 +178,7 @@ impl Dispatcher {
         let Some(batch) = state.batches.get(&id) else { return self.unqueue(id) };
         let Some(job) = state.job_of(batch) else { return };
         let class = self.class_of(job, &batch.spec.policy);
-        let place = self.place_of(id, batch, class);
+        let place = self.queue_position(id, batch, class);
         let Some(active) = self.active.get_mut(&id) else {
             match place {
                 Some(place) => self.queues.insert(place, id),
@@ -186,7 +186,7 @@ impl Dispatcher {
             }
             return;
         };
-        let old = core::mem::replace(&mut active.place, place);
+        let old = core::mem::replace(&mut active.position, place);
         if let Some(old) = old.filter(|old| place != Some(*old)) {
             self.queues.remove(old, id);
             if place.is_none() && batch.spec.policy.caching.is_some() {
@@ -199,7 +199,12 @@ impl Dispatcher {
     }
 
     /// Where a batch has to wait: if there is something to cut and more of it may be out.
-    pub(super) fn place_of(&self, id: BatchId, batch: &Batch, class: ClassId) -> Option<Place> {
+    pub(super) fn queue_position(
+        &self,
+        id: BatchId,
+        batch: &Batch,
+        class: ClassId,
+    ) -> Option<QueuePosition> {
         let policy = &batch.spec.policy;
         let unread = batch.progress().map_or(0, |progress| progress.unread_bytes);
         let is_full = self.active.get(&id).is_some_and(|active| active.unfetched.is_full());
@@ -210,9 +215,9 @@ impl Dispatcher {
         let place = untouched(batch, class);
         // With threads it is a matter of where: `seat` looks at the cap.
         if policy.n_jobs != -1 && policy.prefer == Prefer::Processes {
-            let cap = policy.cap(self.slots);
+            let cap = policy.cap(self.slots.total);
             let most = cap.saturating_add(u32::from(crate::planted("cap_off_by_one")));
-            if cap < self.slots && self.out_of_call(batch).tasks() >= most {
+            if cap < self.slots.total && self.call_usage(batch).tasks() >= most {
                 return None;
             }
         }
@@ -223,26 +228,26 @@ impl Dispatcher {
         };
         // What a task has called goes in its order: the task may wait for the first of it.
         let running = if batch.depth() == 0 { active.ranges } else { 0 };
-        enough(&active.pending, fixed, batch).then_some(Place { running, ..place })
+        enough(&active.pending, fixed, batch).then_some(QueuePosition { running, ..place })
     }
 
     /// A batch waits no more.
     fn unqueue(&mut self, id: BatchId) {
         if let Some(active) = self.active.get_mut(&id)
-            && let Some(place) = active.place.take()
+            && let Some(place) = active.position.take()
         {
             self.queues.remove(place, id);
         }
     }
 
     /// The soft part of a batch, made at need: its place in the queue moves along.
-    pub(super) fn activate(&mut self, state: &State, id: BatchId) -> Option<&mut Active> {
+    pub(super) fn activate(&mut self, state: &State, id: BatchId) -> Option<&mut ActiveBatch> {
         let batch = state.batches.get(&id)?;
         if !self.active.contains_key(&id) {
-            let mut active = Active::of(batch);
+            let mut active = ActiveBatch::of(batch);
             if let Some(job) = state.job_of(batch) {
                 let place = untouched(batch, self.class_of(job, &batch.spec.policy));
-                active.place = self.queues.contains(place, id).then_some(place);
+                active.position = self.queues.contains(place, id).then_some(place);
             }
             self.active.insert(id, active);
         }
@@ -252,7 +257,7 @@ impl Dispatcher {
     /// A batch that is over, of which no attempt is left, needs no soft part: there may be a million such calls of a task
     /// that goes on.
     pub(super) fn deactivate(&mut self, state: &State, id: BatchId) {
-        let idle = |active: &Active| active.attempts.is_empty() && active.unfetched.is_empty();
+        let idle = |active: &ActiveBatch| active.attempts.is_empty() && active.unfetched.is_empty();
         if self.active.get(&id).is_some_and(idle) && state.batches.get(&id).is_some_and(Batch::over)
         {
             self.active.remove(&id);
@@ -278,10 +283,12 @@ impl Dispatcher {
         if batch.progress().is_some() || policy.delay_ms.is_some() || is_cached {
             self.activate(state, id);
             if !is_cached {
-                if !crate::planted("new_leader_forgets_dependants") || self.awaited.is_none() {
+                if !crate::planted("new_leader_forgets_dependants")
+                    || self.awaited_workers.is_none()
+                {
                     self.depend(state, id, all);
                 }
-                self.put_off(state, id, all);
+                self.apply_delay(state, id, all);
             }
             let delayed = self.active.get(&id).map(|active| active.delayed.values().min().copied());
             if let Some(Some(until)) = delayed {
@@ -292,7 +299,7 @@ impl Dispatcher {
     }
 
     /// Lets those of the tasks `range` that could start wait until they may.
-    pub(super) fn put_off(&mut self, state: &State, id: BatchId, range: TaskRange) {
+    pub(super) fn apply_delay(&mut self, state: &State, id: BatchId, range: TaskRange) {
         // One that was stopped before this leader knew of it is not watched, nor has it anything to put off.
         let Some(batch) = state.batches.get(&id).filter(|batch| batch.stopped().is_none()) else {
             return;
@@ -368,10 +375,10 @@ impl Dispatcher {
 }
 
 /// Where a batch waits of which nothing is out.
-fn untouched(batch: &Batch, class: ClassId) -> Place {
+fn untouched(batch: &Batch, class: ClassId) -> QueuePosition {
     let (priority, sequence) = (batch.spec.policy.priority, batch.sequence);
     let depth = Reverse(batch.depth());
-    Place { priority, class, job: batch.job, depth, running: 0, sequence }
+    QueuePosition { priority, class, job: batch.job, depth, running: 0, sequence }
 }
 
 /// Whether there is something to cut: any task, or one whose range will get no more where its length is fixed.

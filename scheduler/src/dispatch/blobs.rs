@@ -14,12 +14,12 @@ mod check;
 mod claims;
 mod jobs;
 mod keeps;
+mod locations;
 pub(super) mod needs;
 mod offers;
-mod passing;
+mod relay;
 mod results;
 mod sessions;
-mod spread;
 pub(super) mod unfetched;
 mod view;
 
@@ -37,7 +37,7 @@ use allhands_common::wire::client::ToClient;
 use allhands_common::wire::data::{ADDRESSES_MAX, ChunkRange, Holder, Node};
 use allhands_common::wire::worker::Depot;
 
-use self::spread::Spread;
+use self::locations::ChunkLocations;
 use super::Dispatcher;
 use crate::{Action, Asker, State};
 use keeps::ClaimedBlob;
@@ -49,7 +49,7 @@ const WHOLE_NAMED_MAX: usize = HOLDERS_NAMED_MAX / 2;
 const WHOLE_ENOUGH: usize = 2;
 
 /// Who has sent wrong bytes to so many others is distrusted whatever the blob: its memory or its disk may be bad.
-const WRONGED_MAX: usize = 2;
+const CORRUPTION_REPORTS_MAX: usize = 2;
 
 /// Clients that one is told of: each of them dials.
 const CLIENTS_NAMED_MAX: usize = 2;
@@ -59,34 +59,34 @@ const CLIENTS_NAMED_MAX: usize = 2;
 pub(super) struct Blobs {
     pub(super) known: BTreeMap<BlobId, KnownBlob>,
     /// Of every worker that is known.
-    pub(super) places: BTreeMap<WorkerId, Place>,
+    pub(super) stores: BTreeMap<WorkerId, WorkerStore>,
     pub(super) offers: BTreeMap<SessionId, Offers>,
     /// What sessions want.
     pub(super) session_wants: BTreeMap<SessionId, BTreeSet<BlobId>>,
     /// Workers that have said that they keep results of a batch.
     pub(super) results: BTreeMap<BatchId, BTreeSet<WorkerId>>,
     /// What sessions have handles on.
-    kept: BTreeMap<BlobId, ClaimedBlob>,
+    claimed: BTreeMap<BlobId, ClaimedBlob>,
     /// How many of them cached results need.
     cached: usize,
     /// The same by session, and whether it was said since the session has attached.
-    keeps: BTreeMap<SessionId, BTreeMap<BlobId, bool>>,
+    session_claims: BTreeMap<SessionId, BTreeMap<BlobId, bool>>,
     /// The same by worker that was told to keep it.
-    keepers: BTreeMap<WorkerId, BTreeSet<BlobId>>,
+    kept_by_worker: BTreeMap<WorkerId, BTreeSet<BlobId>>,
     /// Those that fewer workers keep than are wanted: looked at when one comes.
-    short: BTreeSet<BlobId>,
+    under_replicated: BTreeSet<BlobId>,
     /// Those that clients have entrusted to workers, and for which something has changed in this step.
     replanned: BTreeSet<BlobId>,
     /// Who was told last to get something: the next one is told next.
     last_keeper: Option<WorkerId>,
     /// By node, who has been sent wrong bytes by it.
-    wronged: BTreeMap<String, BTreeSet<WorkerId>>,
+    corruption_reports: BTreeMap<String, BTreeSet<WorkerId>>,
     /// Who cannot reach others, and until when that is believed.
-    unreaching: BTreeMap<Asker, Instant>,
+    relayed_until: BTreeMap<Asker, Instant>,
     /// When somebody was lost last whom others may have tried to reach.
-    lost: Option<Instant>,
+    last_loss: Option<Instant>,
     /// Which chunks went where with the tasks that need them.
-    pub(super) spread: Spread,
+    pub(super) locations: ChunkLocations,
 }
 
 /// What a session offers.
@@ -113,9 +113,9 @@ pub(super) struct KnownBlob {
     /// Sessions that had it in a file in place, which is not what it was, and where that is.
     pub(super) changed: BTreeMap<SessionId, String>,
     /// Workers that want it, and of whom they were told.
-    wanting: BTreeMap<WorkerId, Told>,
+    wanting: BTreeMap<WorkerId, Availability>,
     /// Sessions that want it, and whether they were told of somebody who has it.
-    pub(super) awaited: BTreeMap<SessionId, bool>,
+    pub(super) wanting_sessions: BTreeMap<SessionId, bool>,
     /// Who was named last of those with all of it, with some of it, and of those who want it: the next ones
     /// are named next.
     named: [Option<WorkerId>; 3],
@@ -123,18 +123,18 @@ pub(super) struct KnownBlob {
 
 /// Of whom somebody was told who wants a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Told {
+enum Availability {
     /// Nobody has it.
     Nobody,
     /// Some have a part of it; what they lack, a program that is away may bring back.
-    Part,
+    Partial,
     /// All there is to hope for.
     All,
 }
 
 /// A worker's store.
 #[derive(Debug)]
-pub(super) struct Place {
+pub(super) struct WorkerStore {
     pub(super) holder: Holder,
     pub(super) blobs: BTreeSet<BlobId>,
     pub(super) wants: BTreeSet<BlobId>,
@@ -152,11 +152,11 @@ impl Blobs {
 
     fn add_holder(&mut self, worker: WorkerId, reference: BlobRef, whole: bool) -> bool {
         let blob = reference.id;
-        let Some(place) = self.places.get_mut(&worker) else { return false };
-        if !place.blobs.contains(&blob) && place.blobs.len() >= WORKER_BLOBS_MAX {
+        let Some(store) = self.stores.get_mut(&worker) else { return false };
+        if !store.blobs.contains(&blob) && store.blobs.len() >= WORKER_BLOBS_MAX {
             return false;
         }
-        place.blobs.insert(blob);
+        store.blobs.insert(blob);
         let known = self.know(reference);
         let is_distrusted = known.distrusted.contains(&worker);
         known.remove_holder(worker);
@@ -167,23 +167,23 @@ impl Blobs {
             return known.part.insert(worker);
         }
         let is_new = known.whole.insert(worker);
-        self.spread.forget(worker, blob);
+        self.locations.forget(worker, blob);
         is_new
     }
 
     fn remove_holder(&mut self, worker: WorkerId, blob: BlobId) {
-        if let Some(place) = self.places.get_mut(&worker) {
-            place.blobs.remove(&blob);
+        if let Some(store) = self.stores.get_mut(&worker) {
+            store.blobs.remove(&blob);
         }
-        self.spread.forget(worker, blob);
+        self.locations.forget(worker, blob);
         self.change(blob, |known| known.remove_holder(worker));
     }
 
     /// A worker is given tasks that need these chunks.
     pub(super) fn sent(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
         let is_whole = self.known.get(&blob).is_some_and(|known| known.whole.contains(&worker));
-        if !is_whole && self.places.contains_key(&worker) {
-            self.spread.send(worker, blob, chunks);
+        if !is_whole && self.stores.contains_key(&worker) {
+            self.locations.send(worker, blob, chunks);
         }
     }
 
@@ -198,7 +198,7 @@ impl Blobs {
             true => chunks.len().div_ceil(2),
             false => 0,
         };
-        self.spread.count(worker, blob, chunks).unwrap_or_else(half)
+        self.locations.count(worker, blob, chunks).unwrap_or_else(half)
     }
 
     /// Workers that may have some of these chunks: who was given them last, a few of those that have all of the
@@ -212,57 +212,58 @@ impl Blobs {
         let known = self.known.get(&blob);
         let whole = known.into_iter().flat_map(|known| known.whole.iter().take(OF_EACH_MAX));
         let part = known.into_iter().flat_map(|known| known.part.iter().take(OF_EACH_MAX));
-        let last = self.spread.last_of(blob, chunks).take(OF_EACH_MAX);
+        let last = self.locations.last_of(blob, chunks).take(OF_EACH_MAX);
         last.chain(whole.chain(part).copied())
     }
 
     /// A worker has sent other bytes than a blob's. Whoever says so may be the one who is wrong: as a last resort it is
     /// asked all the same, and every chunk is hashed where it arrives.
     pub(super) fn distrust(&mut self, by: WorkerId, node: Node, blob: BlobId) {
-        let is_it = |place: &Place| place.holder.node == node;
-        if self.places.values().any(is_it) {
-            self.wronged.entry(node.name.clone()).or_default().insert(by);
+        let is_it = |store: &WorkerStore| store.holder.node == node;
+        if self.stores.values().any(is_it) {
+            self.corruption_reports.entry(node.name.clone()).or_default().insert(by);
         }
         let Some(known) = self.known.get_mut(&blob) else { return };
         let holders = known.whole.iter().chain(&known.part);
-        let wrong = holders.copied().find(|worker| self.places.get(worker).is_some_and(is_it));
+        let wrong = holders.copied().find(|worker| self.stores.get(worker).is_some_and(is_it));
         known.distrusted.extend(wrong);
     }
 
     /// Whether a worker is to be asked for a blob only where nobody else has any of it.
     fn is_distrusted(&self, worker: WorkerId, blob: &KnownBlob) -> bool {
-        let node = self.places.get(&worker).map(|place| &place.holder.node.name);
-        let wronged = node.and_then(|node| self.wronged.get(node));
-        blob.distrusted.contains(&worker) || wronged.is_some_and(|by| by.len() >= WRONGED_MAX)
+        let node = self.stores.get(&worker).map(|store| &store.holder.node.name);
+        let corruption_reports = node.and_then(|node| self.corruption_reports.get(node));
+        blob.distrusted.contains(&worker)
+            || corruption_reports.is_some_and(|by| by.len() >= CORRUPTION_REPORTS_MAX)
     }
 
-    fn add_want(&mut self, worker: WorkerId, reference: BlobRef, told: Told) {
+    fn add_want(&mut self, worker: WorkerId, reference: BlobRef, told: Availability) {
         let blob = reference.id;
-        let Some(place) = self.places.get_mut(&worker) else { return };
-        if !place.wants.contains(&blob) && place.wants.len() >= WORKER_WANTS_MAX {
+        let Some(store) = self.stores.get_mut(&worker) else { return };
+        if !store.wants.contains(&blob) && store.wants.len() >= WORKER_WANTS_MAX {
             return;
         }
-        place.wants.insert(blob);
+        store.wants.insert(blob);
         self.know(reference).wanting.insert(worker, told);
     }
 
     fn remove_want(&mut self, worker: WorkerId, blob: BlobId) {
-        if let Some(place) = self.places.get_mut(&worker) {
-            place.wants.remove(&blob);
+        if let Some(store) = self.stores.get_mut(&worker) {
+            store.wants.remove(&blob);
         }
         self.change(blob, |known| _ = known.wanting.remove(&worker));
     }
 
     /// A worker is gone, with all that it held and wanted.
     pub(super) fn remove_worker(&mut self, worker: WorkerId) {
-        let Some(place) = self.places.remove(&worker) else { return };
-        for blob in place.blobs {
+        let Some(store) = self.stores.remove(&worker) else { return };
+        for blob in store.blobs {
             self.change(blob, |known| known.remove_holder(worker));
         }
-        for blob in place.wants {
+        for blob in store.wants {
             self.change(blob, |known| _ = known.wanting.remove(&worker));
         }
-        for batch in place.results {
+        for batch in store.results {
             self.remove_results(worker, batch);
         }
     }
@@ -293,7 +294,7 @@ impl KnownBlob {
             && self.offered.is_empty()
             && self.changed.is_empty()
             && self.wanting.is_empty()
-            && self.awaited.is_empty()
+            && self.wanting_sessions.is_empty()
     }
 
     fn remove_holder(&mut self, worker: WorkerId) {
@@ -323,14 +324,14 @@ fn after<'a, I: Iterator<Item = &'a WorkerId>>(
 
 /// Who is named to somebody who asks.
 #[derive(Debug, Default)]
-struct Named {
+struct NamedHolders {
     workers: Vec<(WorkerId, bool)>,
     clients: Vec<SessionId>,
 }
 
 impl Dispatcher {
     /// A worker has registered: this is what its store holds, instead of what it held before.
-    pub(super) fn take_depot(
+    pub(super) fn register_store(
         &mut self,
         state: &State,
         worker: WorkerId,
@@ -342,8 +343,8 @@ impl Dispatcher {
         addresses.truncate(ADDRESSES_MAX);
         let holder = Holder { node: Node { role: Role::Worker, name: node }, addresses };
         let (blobs_of, wants) = (BTreeSet::new(), BTreeSet::new());
-        let place = Place { holder, blobs: blobs_of, wants, results: BTreeSet::new() };
-        self.blobs.places.insert(worker, place);
+        let store = WorkerStore { holder, blobs: blobs_of, wants, results: BTreeSet::new() };
+        self.blobs.stores.insert(worker, store);
         self.take_results(state, worker, results);
         let is_all = blobs.len() < WORKER_BLOBS_MAX;
         for (blob, whole) in blobs.into_iter().take(WORKER_BLOBS_MAX) {
@@ -351,26 +352,26 @@ impl Dispatcher {
             self.serve_waiting(blob.id, out);
         }
         if is_all {
-            self.blobs.doubt_keeper(worker);
+            self.blobs.recheck_keeper(worker);
         }
-        self.keeps_again(worker);
+        self.resend_keeps(worker);
         // What was seen of it before is true of what it still has.
-        let Blobs { places, spread, .. } = &mut self.blobs;
-        let there = places.get(&worker).map(|place| &place.blobs);
-        spread.retain(worker, |blob| there.is_some_and(|there| there.contains(blob)));
+        let Blobs { stores, locations, .. } = &mut self.blobs;
+        let there = stores.get(&worker).map(|store| &store.blobs);
+        locations.retain(worker, |blob| there.is_some_and(|there| there.contains(blob)));
     }
 
     /// A worker was given up and is heard again, over the connection that it had.
-    pub(super) fn depot_is_back(&mut self, worker: WorkerId, out: &mut Vec<Action>) {
-        self.keeps_again(worker);
-        let Some(place) = self.blobs.places.get(&worker) else { return };
-        let both: BTreeSet<BlobId> = place.blobs.union(&place.wants).copied().collect();
+    pub(super) fn store_is_back(&mut self, worker: WorkerId, out: &mut Vec<Action>) {
+        self.resend_keeps(worker);
+        let Some(store) = self.blobs.stores.get(&worker) else { return };
+        let both: BTreeSet<BlobId> = store.blobs.union(&store.wants).copied().collect();
         both.into_iter().for_each(|blob| self.serve_waiting(blob, out));
     }
 
     /// A worker's connection is gone: it asks again when it comes back.
     pub(super) fn forget_wants(&mut self, worker: WorkerId) {
-        let wants = self.blobs.places.get(&worker).map(|place| place.wants.clone());
+        let wants = self.blobs.stores.get(&worker).map(|store| store.wants.clone());
         for blob in wants.unwrap_or_default() {
             self.blobs.remove_want(worker, blob);
         }
@@ -401,7 +402,7 @@ impl Dispatcher {
 
     /// A worker asks who has a blob.
     pub(super) fn want_blob(&mut self, worker: WorkerId, blob: BlobRef, out: &mut Vec<Action>) {
-        if !self.blobs.places.contains_key(&worker) {
+        if !self.blobs.stores.contains_key(&worker) {
             return;
         }
         let known = self.blobs.known.get(&blob.id);
@@ -411,9 +412,9 @@ impl Dispatcher {
         self.blobs.add_want(worker, blob, told);
         // Else it asks again, and by then the program that has it may be back, or gone for good.
         let is_answer = match told {
-            Told::All => true,
-            Told::Part => before.is_none_or(|before| before == Told::Nobody),
-            Told::Nobody => !self.may_come_back(blob.id),
+            Availability::All => true,
+            Availability::Partial => before.is_none_or(|before| before == Availability::Nobody),
+            Availability::Nobody => !self.may_come_back(blob.id),
         };
         if is_answer {
             self.answer_want(worker, blob.id, named.unwrap_or_default(), out);
@@ -421,10 +422,10 @@ impl Dispatcher {
     }
 
     /// What it says about a blob to name these.
-    fn told(&self, blob: BlobId, named: Option<&Named>) -> Told {
-        let Some(named) = named else { return Told::Nobody };
+    fn told(&self, blob: BlobId, named: Option<&NamedHolders>) -> Availability {
+        let Some(named) = named else { return Availability::Nobody };
         let has_all = !named.clients.is_empty() || named.workers.iter().any(|(_, whole)| *whole);
-        if has_all || !self.may_come_back(blob) { Told::All } else { Told::Part }
+        if has_all || !self.may_come_back(blob) { Availability::All } else { Availability::Partial }
     }
 
     /// Whether a client that is away has offered a blob, or may have, to the leader before.
@@ -432,7 +433,7 @@ impl Dispatcher {
         let mut away = self.clients.iter().filter(|(_, client)| !client.attached);
         away.any(|(session, client)| {
             let offers = self.blobs.offers.get(session);
-            offers.map_or(!client.has_come, |offers| offers.blobs.contains(&blob))
+            offers.map_or(!client.was_attached, |offers| offers.blobs.contains(&blob))
         })
     }
 
@@ -440,8 +441,10 @@ impl Dispatcher {
     fn serve_waiting(&mut self, blob: BlobId, out: &mut Vec<Action>) {
         let Some(known) = self.blobs.known.get(&blob) else { return };
         let there = |id| self.workers.get(id).is_some_and(|worker| worker.present);
-        let waiting = known.wanting.iter().filter(|(id, told)| **told != Told::All && there(*id));
-        let waiting: Vec<(WorkerId, Told)> = waiting.map(|(id, told)| (*id, *told)).collect();
+        let waiting =
+            known.wanting.iter().filter(|(id, told)| **told != Availability::All && there(*id));
+        let waiting: Vec<(WorkerId, Availability)> =
+            waiting.map(|(id, told)| (*id, *told)).collect();
         let reference = BlobRef { id: blob, bytes: known.bytes };
         for (worker, before) in waiting {
             let Some(named) = self.name_holders(Some(worker), blob) else { continue };
@@ -454,7 +457,13 @@ impl Dispatcher {
         self.serve_sessions(blob, out);
     }
 
-    fn answer_want(&mut self, worker: WorkerId, blob: BlobId, named: Named, out: &mut Vec<Action>) {
+    fn answer_want(
+        &mut self,
+        worker: WorkerId,
+        blob: BlobId,
+        named: NamedHolders,
+        out: &mut Vec<Action>,
+    ) {
         let clients = named.clients.iter().filter_map(|session| {
             let name = self.blobs.offers.get(session)?.owner.clone();
             let node = Node { role: Role::Client, name };
@@ -465,7 +474,7 @@ impl Dispatcher {
         // Two clients of one name are one to whoever asks.
         holders.dedup();
         out.push(Action::Holders { worker, blob, holders });
-        let by = self.blobs.places.get(&worker).map(|place| place.holder.clone());
+        let by = self.blobs.stores.get(&worker).map(|store| store.holder.clone());
         for session in named.clients {
             if let Some(by) = by.clone() {
                 self.tell(session, ToClient::Wanted { blob, by }, out);
@@ -476,14 +485,14 @@ impl Dispatcher {
     /// How workers are reached, and whether they have all of it.
     fn holders_of(&self, workers: &[(WorkerId, bool)]) -> Vec<(Holder, bool)> {
         let holders = workers.iter().filter_map(|(worker, whole)| {
-            let place = self.blobs.places.get(worker)?;
-            Some((place.holder.clone(), *whole))
+            let store = self.blobs.stores.get(worker)?;
+            Some((store.holder.clone(), *whole))
         });
         holders.collect()
     }
 
     /// Holders of a blob that `worker`, or a client, can reach, if anybody has any of it.
-    fn name_holders(&mut self, worker: Option<WorkerId>, blob: BlobId) -> Option<Named> {
+    fn name_holders(&mut self, worker: Option<WorkerId>, blob: BlobId) -> Option<NamedHolders> {
         let trusted = self.name_some(worker, blob, true);
         trusted.or_else(|| self.name_some(worker, blob, false))
     }
@@ -493,11 +502,11 @@ impl Dispatcher {
         worker: Option<WorkerId>,
         blob: BlobId,
         only_trusted: bool,
-    ) -> Option<Named> {
+    ) -> Option<NamedHolders> {
         let nobody = KnownBlob::default();
         let known = self.blobs.known.get(&blob).unwrap_or(&nobody);
         let can_be_dialled = |id: &WorkerId| {
-            self.blobs.places.get(id).is_some_and(|place| !place.holder.addresses.is_empty())
+            self.blobs.stores.get(id).is_some_and(|store| !store.holder.addresses.is_empty())
         };
         let usable = |id: &WorkerId| {
             Some(*id) != worker
@@ -507,7 +516,7 @@ impl Dispatcher {
         };
         let [last_whole, last_part, last_wanting] = known.named;
         let keepers: BTreeSet<WorkerId> =
-            self.blobs.kept.get(&blob).into_iter().flat_map(ClaimedBlob::holders).collect();
+            self.blobs.claimed.get(&blob).into_iter().flat_map(ClaimedBlob::holders).collect();
         // Who has been told to keep it has it, also where that is not among all that it says that it has.
         let kept = keepers.iter().copied().filter(usable);
         let whole = after(last_whole, |range| known.whole.range(range)).filter(usable);
@@ -539,6 +548,6 @@ impl Dispatcher {
         }
         let whole = whole.into_iter().map(|id| (id, true));
         let partly = part.into_iter().chain(soon).map(|id| (id, false));
-        Some(Named { workers: whole.chain(partly).collect(), clients })
+        Some(NamedHolders { workers: whole.chain(partly).collect(), clients })
     }
 }

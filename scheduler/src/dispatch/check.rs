@@ -40,8 +40,8 @@ impl Dispatcher {
         self.check_graph(state)?;
         self.check_needs(state)?;
         self.check_records()?;
-        if !self.flights.add_up() {
-            return broken("a key is computed by one task", format!("{:?}", self.flights));
+        if !self.single_flight.is_consistent() {
+            return broken("a key is computed by one task", format!("{:?}", self.single_flight));
         }
         self.check_queue(state)
     }
@@ -90,8 +90,8 @@ impl Dispatcher {
                     active.pending.contains(task),
                     active.delayed.contains_key(&task),
                     active.waits(task),
-                    active.charging.contains(task),
-                    active.asked.contains(task),
+                    active.deciding.contains(task),
+                    active.awaiting_cache.contains(task),
                     with_attempts.contains(task),
                 ];
                 let count = places.iter().filter(|there| **there).count();
@@ -161,16 +161,16 @@ impl Dispatcher {
         }
         let slots: u32 =
             self.workers.values().filter(|worker| worker.usable()).map(|w| w.total.cpus).sum();
-        if slots != self.slots {
+        if slots != self.slots.total {
             return broken(
                 "slots are those of usable workers",
-                format!("{slots}, not {}", self.slots),
+                format!("{slots}, not {}", self.slots.total),
             );
         }
         let idle = self.workers.values().filter(|worker| worker.usable());
         let idle: u32 = idle.map(|w| w.total.cpus.saturating_sub(w.held.cpus)).sum();
-        if idle != self.idle_slots {
-            let what = format!("{idle}, not {}", self.idle_slots);
+        if idle != self.slots.idle {
+            let what = format!("{idle}, not {}", self.slots.idle);
             return broken("idle slots are what nothing occupies of usable workers", what);
         }
         Ok(())
@@ -202,7 +202,7 @@ impl Dispatcher {
         for (id, batch) in &state.batches {
             let Some(job) = state.job_of(batch) else { continue };
             let class = self.queues.known_class(&job.program, &batch.spec.policy.resources);
-            let place = class.and_then(|class| self.place_of(*id, batch, class));
+            let place = class.and_then(|class| self.queue_position(*id, batch, class));
             let there = waiting.remove(id);
             if place.is_none() && there {
                 return broken("a batch that waits has tasks to be given out", format!("{id}"));
@@ -210,8 +210,8 @@ impl Dispatcher {
             if place.is_some_and(|place| !there || !self.queues.contains(place, *id)) {
                 return broken("a batch that is ready waits", format!("{id} at {place:?}"));
             }
-            if let Some(active) = self.active.get(id).filter(|active| active.place != place) {
-                let what = format!("{id} at {place:?}, books say {:?}", active.place);
+            if let Some(active) = self.active.get(id).filter(|active| active.position != place) {
+                let what = format!("{id} at {place:?}, books say {:?}", active.position);
                 return broken("a batch knows where it waits", what);
             }
         }

@@ -17,17 +17,26 @@ use allhands_common::wire::client::{Appended, FromClient, ToClient};
 
 use super::timers::Silence;
 use super::{Dispatcher, Timer, cancelled};
-use crate::dispatch::view::said::Hearing;
+use crate::dispatch::view::messages::MessageBudget;
 use crate::state::Batch;
 use crate::{Action, Asker, Command, State};
 
+/// The clients whose [`Notices`] may be sent at the end of this step.
+#[derive(Debug, Default)]
+pub(super) struct ClientsToNotify {
+    /// Clients with unsent notices.
+    with_notices: BTreeSet<SessionId>,
+    /// Clients that get another message in this step, which their notices can travel with.
+    pub(super) messaged: BTreeSet<SessionId>,
+}
+
 /// A client that this leader knows of.
 #[derive(Debug)]
-pub(super) struct Client {
+pub(super) struct ClientEntry {
     /// Whether it has a connection to this leader.
     pub(super) attached: bool,
     /// Whether it ever had one: then it has said what it offers.
-    pub(super) has_come: bool,
+    pub(super) was_attached: bool,
     pub(super) last_heard: Instant,
     /// What it said of its batches when it attached, until its session is open.
     pub(super) batches: Vec<(BatchId, u32)>,
@@ -36,7 +45,7 @@ pub(super) struct Client {
     /// What it has not been told of its commits.
     pub(super) notices: Notices,
     /// What it is told of what its tasks say.
-    pub(super) hearing: Hearing,
+    pub(super) message_budget: MessageBudget,
 }
 
 /// Batches of which a client is to be told how much is committed: with the next thing that is said to
@@ -58,23 +67,23 @@ const NAMES_MAX: usize = 4096;
 /// Committed bytes that a client is told of at once, because its credit may end.
 const NOTICE_BYTES: u64 = SUBMIT_BYTES_MAX as u64 / 16;
 
-impl Client {
+impl ClientEntry {
     /// One that has not shown itself to this leader.
     pub(super) fn absent(now: Instant) -> Self {
         Self {
             attached: false,
-            has_come: false,
+            was_attached: false,
             last_heard: now,
             batches: Vec::new(),
             low: RequestId(0),
             notices: Notices::default(),
-            hearing: Hearing::default(),
+            message_budget: MessageBudget::default(),
         }
     }
 }
 
 impl Dispatcher {
-    pub(super) fn hear_client(
+    pub(super) fn handle_client(
         &mut self,
         now: Instant,
         state: &State,
@@ -85,9 +94,17 @@ impl Dispatcher {
     ) {
         if let FromClient::Attach { low, batches, .. } = message {
             let notices = Notices::default();
-            let hearing = Hearing::default();
-            let (attached, has_come, last_heard) = (true, true, now);
-            let client = Client { attached, has_come, last_heard, batches, low, notices, hearing };
+            let message_budget = MessageBudget::default();
+            let (attached, was_attached, last_heard) = (true, true, now);
+            let client = ClientEntry {
+                attached,
+                was_attached,
+                last_heard,
+                batches,
+                low,
+                notices,
+                message_budget,
+            };
             return self.attach(state, session, owner, client, out);
         }
         let Some(client) = self.clients.get_mut(&session) else {
@@ -197,7 +214,7 @@ impl Dispatcher {
             // The shell's.
             FromClient::AskCache { .. } => return,
             FromClient::WantBlob { blob, pass_on } => {
-                if !self.passed_on(now, Asker::Session(session), blob, pass_on, out) {
+                if !self.try_relay(now, Asker::Session(session), blob, pass_on, out) {
                     self.session_wants(session, blob, out);
                 }
                 return;
@@ -210,7 +227,7 @@ impl Dispatcher {
             FromClient::Keep { blobs, all } => return self.keep(session, blobs, all),
             FromClient::LetGo { blobs } => return self.let_go(session, &blobs),
             FromClient::Needs { batch, first, needs } if mine(&batch) => {
-                return self.needs_said(state, session, (batch, first), needs);
+                return self.needs_said(state, session, batch, first, needs);
             }
             FromClient::Needs { .. } => return,
             FromClient::Entrust { job, blobs } => Command::Entrust { session, job, blobs },
@@ -226,7 +243,7 @@ impl Dispatcher {
         state: &State,
         session: SessionId,
         owner: String,
-        client: Client,
+        client: ClientEntry,
         out: &mut Vec<Action>,
     ) {
         let known = state.sessions.get(&session);
@@ -246,7 +263,7 @@ impl Dispatcher {
         // It says anew what it offers, wants and awaits.
         self.blobs.remove_session(session);
         self.forget_awaited(session);
-        self.doubt_keeps(session);
+        self.unconfirm_claims(session);
         if known.is_none() {
             out.push(Action::Propose(Command::OpenSession { session, owner }));
             return;
@@ -261,8 +278,11 @@ impl Dispatcher {
         session: SessionId,
         out: &mut Vec<Action>,
     ) {
-        let message =
-            ToClient::Attached { term: self.config.term, batches: Vec::new(), slots: self.slots };
+        let message = ToClient::Attached {
+            term: self.config.term,
+            batches: Vec::new(),
+            slots: self.slots.total,
+        };
         self.tell(session, message, out);
         self.name_workers(state, session, out);
     }
@@ -298,7 +318,8 @@ impl Dispatcher {
         };
         let batches: Vec<(BatchId, u32)> =
             named.keys().filter_map(|id| Some((*id, theirs(id)?.tasks))).collect();
-        let message = ToClient::Attached { term: self.config.term, batches, slots: self.slots };
+        let message =
+            ToClient::Attached { term: self.config.term, batches, slots: self.slots.total };
         self.tell(session, message, out);
         self.name_workers(state, session, out);
         // Nothing follows from a batch that is not named: this may be an old connection's greeting,
@@ -318,7 +339,8 @@ impl Dispatcher {
     /// Looks whether a client was silent too long, as was due `at`.
     pub(super) fn check_lease(
         &mut self,
-        (at, now): (Instant, Instant),
+        at: Instant,
+        now: Instant,
         state: &State,
         session: SessionId,
         out: &mut Vec<Action>,
@@ -338,7 +360,7 @@ impl Dispatcher {
     /// Says something to a client, if it is there.
     pub(super) fn tell(&mut self, session: SessionId, message: ToClient, out: &mut Vec<Action>) {
         if self.clients.get(&session).is_some_and(|client| client.attached) {
-            self.spoken_to.insert(session);
+            self.to_notify.messaged.insert(session);
             out.push(Action::Tell { session, message });
         }
     }
@@ -352,7 +374,7 @@ impl Dispatcher {
         if let Some(client) = self.clients.get_mut(&job.session) {
             client.notices.batches.insert(batch);
             client.notices.bytes += bytes;
-            self.noticed.insert(job.session);
+            self.to_notify.with_notices.insert(job.session);
         }
     }
 
@@ -360,8 +382,8 @@ impl Dispatcher {
     /// there is nothing more to say.
     pub(super) fn flush_notices(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
         let mut waiting = BTreeSet::new();
-        let company = core::mem::take(&mut self.spoken_to);
-        for session in core::mem::take(&mut self.noticed) {
+        let company = core::mem::take(&mut self.to_notify.messaged);
+        for session in core::mem::take(&mut self.to_notify.with_notices) {
             let Some(client) = self.clients.get_mut(&session) else { continue };
             let notices = &mut client.notices;
             let due = *notices.due.get_or_insert(now + NOTICE_PATIENCE);
@@ -380,7 +402,7 @@ impl Dispatcher {
                 out.push(Action::Tell { session, message: ToClient::Appended(appended) });
             }
         }
-        self.noticed = waiting;
+        self.to_notify.with_notices = waiting;
     }
 }
 

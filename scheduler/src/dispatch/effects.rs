@@ -33,7 +33,7 @@ impl Dispatcher {
             | Effect::Trust { .. } => {}
             Effect::ReduceCache { which, room, .. } => {
                 if room == CacheLimits::NONE {
-                    self.close_flights(state, &which);
+                    self.close_computations(state, &which);
                 }
             }
             Effect::SessionOpened { session } => self.session_opened(state, session, out),
@@ -79,7 +79,7 @@ impl Dispatcher {
             }
             Effect::Superseded { task } => self.supersede(now, state, task, out),
             Effect::NotForwarded { task } => self.not_forwarded(state, task),
-            Effect::Charged { batch, index } => self.recharge(now, state, batch, index),
+            Effect::Charged { batch, index } => self.charge_applied(now, state, batch, index),
             Effect::Started { batch, attempt, worker, range } => {
                 self.started(now, state, Origin { batch, attempt, worker }, range, out);
             }
@@ -90,14 +90,14 @@ impl Dispatcher {
                 self.order(worker, Order::Opened { batch, attempt });
             }
             Effect::CalledWith { holder, worker, arrays, new } => {
-                self.called_with(holder, worker, (&arrays, new), out);
+                self.called_with(holder, worker, &arrays, new, out);
             }
             Effect::CallsEnded { holder, arrays } => self.calls_ended(holder, &arrays, out),
             Effect::BatchOver { batch } => self.batch_over(state, batch, out),
             Effect::Shrunk { batch, job, sequence, call } => {
                 // Its end may have come with the same entry.
                 self.watch_job(state, job);
-                self.unwatch_batch(state, batch, (job, sequence, call));
+                self.unwatch_batch(state, batch, job, sequence, call);
             }
             Effect::Acknowledged { batch } => {
                 self.requeue(state, batch);
@@ -107,7 +107,7 @@ impl Dispatcher {
                 }
             }
             Effect::BatchForgotten { batch, job, sequence, call } => {
-                self.batch_forgotten(state, batch, (job, sequence, call));
+                self.batch_forgotten(state, batch, job, sequence, call);
             }
             Effect::JobBlobs { job, blobs } => self.claim_for_job(state, job, &blobs),
             Effect::Entrusted { session, job, blobs } => {
@@ -132,7 +132,7 @@ impl Dispatcher {
         }
         if !self.ask_first(state, id, range) {
             self.depend(state, id, range);
-            self.put_off(state, id, range);
+            self.apply_delay(state, id, range);
         }
         if let Some(batch) = state.batches.get(&id)
             && let Some(argument) = batch.arguments.last()
@@ -157,14 +157,14 @@ impl Dispatcher {
         if let Some(active) = self.active.get_mut(&id) {
             if let Some(batch) = state.batches.get(&id) {
                 active.idle(range).for_each(|idle| {
-                    let is_asked = active.asked.contains(idle.start);
+                    let is_asked = active.awaiting_cache.contains(idle.start);
                     let queued_for = if is_asked { QueuedFor::Cache } else { QueuedFor::Slot };
-                    self.records.not_run((id, batch), idle, End::NotRun, queued_for);
+                    self.records.not_run(id, batch, idle, End::NotRun, queued_for);
                 });
             }
             active.pending.remove(range);
-            active.charging.remove(range);
-            active.asked.remove(range);
+            active.deciding.remove(range);
+            active.awaiting_cache.remove(range);
             active.wait_no_more(range);
             for times in [&mut active.delayed, &mut active.ready] {
                 let gone = times.range(range.start..range.end).map(|(index, _)| *index);
@@ -172,8 +172,8 @@ impl Dispatcher {
                 gone.iter().for_each(|index| _ = times.remove(index));
             }
         }
-        self.failures.note(state, id, range);
-        self.land(id, range, out);
+        self.diagnostics.failures.note(state, id, range);
+        self.share_outcomes(id, range, out);
         self.release(state, id, range);
         self.needs.ended(id, range);
         self.requeue(state, id);
@@ -225,12 +225,12 @@ impl Dispatcher {
             self.note_not_run(state, id);
             if let Some(active) = self.active.get_mut(&id) {
                 active.pending = RangeSet::new();
-                active.asked = RangeSet::new();
+                active.awaiting_cache = RangeSet::new();
                 active.delayed.clear();
                 active.ready.clear();
                 active.wait_no_more(TaskRange::new(0, u32::MAX));
             }
-            self.abandon_flights(id, TaskRange::new(0, u32::MAX));
+            self.abandon_computations(id, TaskRange::new(0, u32::MAX));
             self.release(state, id, TaskRange::new(0, u32::MAX));
             self.needs.forget(id);
         }
@@ -251,7 +251,7 @@ impl Dispatcher {
             None => batch.unfinished(whole).iter().collect(),
         };
         for range in idle {
-            self.records.not_run((id, batch), range, End::NotRun, QueuedFor::Slot);
+            self.records.not_run(id, batch, range, End::NotRun, QueuedFor::Slot);
         }
     }
 
@@ -273,7 +273,9 @@ impl Dispatcher {
         &mut self,
         state: &State,
         id: BatchId,
-        (job, sequence, call): (JobId, u32, u32),
+        job: JobId,
+        sequence: u32,
+        call: u32,
     ) {
         // What a task has called may be the last of a job to end, and is gone at once.
         if !crate::planted("last_call_not_watched") {
@@ -286,23 +288,18 @@ impl Dispatcher {
         self.graph.forget(id);
         self.records.forget_batch(id);
         self.forget_results(id);
-        self.unwatch_batch(state, id, (job, sequence, call));
+        self.unwatch_batch(state, id, job, sequence, call);
     }
 
     /// A batch is there no more: nobody is to work on it, nor to have what its tasks share.
-    fn unwatch_batch(
-        &mut self,
-        state: &State,
-        id: BatchId,
-        (job, sequence, call): (JobId, u32, u32),
-    ) {
+    fn unwatch_batch(&mut self, state: &State, id: BatchId, job: JobId, sequence: u32, call: u32) {
         self.call_back(state, id);
         self.deliveries.remove(&id);
-        self.abandon_flights(id, TaskRange::new(0, u32::MAX));
+        self.abandon_computations(id, TaskRange::new(0, u32::MAX));
         self.needs.forget(id);
-        for worker in self.known_by.remove(&id).unwrap_or_default() {
+        for worker in self.batch_sent_to.remove(&id).unwrap_or_default() {
             if let Some(known) = self.workers.get_mut(&worker) {
-                known.known.remove(&id);
+                known.known_batches.remove(&id);
             }
             self.order(worker, Order::Forget { batch: id });
         }
@@ -310,7 +307,7 @@ impl Dispatcher {
             self.uncap(state, id, (job, call), 0);
             return self.queues.forget_untouched(job, sequence, id);
         };
-        if let Some(place) = active.place {
+        if let Some(place) = active.position {
             self.queues.remove(place, id);
         }
         self.uncap(state, id, (job, call), active.ranges);

@@ -6,7 +6,7 @@
 
 pub(super) mod chains;
 pub(super) mod check;
-pub(super) mod circles;
+pub(super) mod cycles;
 pub(super) mod deadlocks;
 pub(super) mod defers;
 pub(super) mod failures;
@@ -28,6 +28,7 @@ use allhands_common::wire::history::QueuedFor;
 use allhands_common::wire::record::End;
 use allhands_common::wire::worker::Order;
 
+use self::deadlocks::DeadlockCheck;
 use super::{Dispatcher, Timer};
 use crate::state::{Batch, Fate, FaultKind, unknown_execution};
 use crate::{Action, Command, State};
@@ -70,6 +71,7 @@ pub(super) struct Graph {
     pub(super) unheard: Vec<TaskId>,
     /// How far those that are named and were forwarded have been followed: each forward is gone once, however many come.
     ends: BTreeMap<TaskId, TaskId>,
+    deadlock_check: DeadlockCheck,
 }
 
 impl Graph {
@@ -149,10 +151,10 @@ pub(super) struct Waits {
 }
 
 /// What a dependant may hope for.
-enum Hope {
-    Fulfilled,
-    Waiting,
-    None(Cause),
+enum DependencyState {
+    Met,
+    Pending,
+    Failed(Cause),
 }
 
 impl Dispatcher {
@@ -165,15 +167,15 @@ impl Dispatcher {
                 named.iter().filter(|(_, need)| need.waits()).collect();
             let (mut waits, mut hopeless) = (0, None);
             for (on, need) in needs {
-                match self.hope(state, task, *on, *need) {
-                    Hope::Fulfilled => {}
-                    Hope::Waiting => waits += 1,
-                    Hope::None(cause) => hopeless = Some(cause),
+                match self.check_dependency(state, task, *on, *need) {
+                    DependencyState::Met => {}
+                    DependencyState::Pending => waits += 1,
+                    DependencyState::Failed(cause) => hopeless = Some(cause),
                 }
             }
             if waits == 0 && hopeless.is_none() {
                 // They were there when it was submitted, or this leader does not know since when they are.
-                if self.awaited.is_some() && named.iter().any(|(_, need)| need.waits()) {
+                if self.awaited_workers.is_some() && named.iter().any(|(_, need)| need.waits()) {
                     self.note_ready(state, id, *index);
                 }
                 continue;
@@ -183,14 +185,14 @@ impl Dispatcher {
                 continue;
             }
             match hopeless {
-                Some(cause) => self.despair(task, cause),
-                None => self.look_for_circle(state, task),
+                Some(cause) => self.fail_dependant(task, cause),
+                None => self.look_for_cycle(state, task),
             }
         }
     }
 
     /// A task waits for what will never come: it ends at the end of this step.
-    pub(super) fn despair(&mut self, task: TaskId, cause: Cause) {
+    pub(super) fn fail_dependant(&mut self, task: TaskId, cause: Cause) {
         let active = self.active.get_mut(&task.batch).filter(|active| active.waits(task.index));
         if let Some(active) = active {
             active.give_up(task.index);
@@ -199,30 +201,38 @@ impl Dispatcher {
     }
 
     /// What `task` may hope for of a task that it names; it is told when there is more.
-    fn hope(&mut self, state: &State, task: TaskId, named: TaskId, need: Need) -> Hope {
+    fn check_dependency(
+        &mut self,
+        state: &State,
+        task: TaskId,
+        named: TaskId,
+        need: Need,
+    ) -> DependencyState {
         let (end, fate) = match crate::planted("forwarded_not_followed") {
             true => (named, state.fate(named)),
             false => self.graph.follow(state, named),
         };
         let owner = owner_of(state, task);
         if !may_read(state, owner, named) || end != named && !may_read(state, owner, end) {
-            return Hope::None(unreadable(named));
+            return DependencyState::Failed(unreadable(named));
         }
         match (fate, need) {
-            (Fate::Value, _) => Hope::Fulfilled,
-            (Fate::Forwarded(_), _) if crate::planted("forwarded_not_followed") => Hope::Fulfilled,
-            (Fate::Fault(FaultKind::Returned | FaultKind::ReturnedErr(_)), Need::Returned) => {
-                Hope::Fulfilled
+            (Fate::Value, _) => DependencyState::Met,
+            (Fate::Forwarded(_), _) if crate::planted("forwarded_not_followed") => {
+                DependencyState::Met
             }
-            (Fate::Fault(_) | Fate::Stopped(_), Need::End) => Hope::Fulfilled,
+            (Fate::Fault(FaultKind::Returned | FaultKind::ReturnedErr(_)), Need::Returned) => {
+                DependencyState::Met
+            }
+            (Fate::Fault(_) | Fate::Stopped(_), Need::End) => DependencyState::Met,
             (Fate::Unknown, _) if state.batches.contains_key(&end.batch) => {
-                Hope::None(expired(named))
+                DependencyState::Failed(expired(named))
             }
             (Fate::Unknown | Fate::Unfinished | Fate::Forwarded(_), _) => {
                 self.watch(end, Watcher::Dependant { task, need, named }, fate == Fate::Unknown);
-                Hope::Waiting
+                DependencyState::Pending
             }
-            (Fate::Fault(_) | Fate::Stopped(_), _) => Hope::None(failed(end, fate)),
+            (Fate::Fault(_) | Fate::Stopped(_), _) => DependencyState::Failed(failed(end, fate)),
         }
     }
 
@@ -245,7 +255,7 @@ impl Dispatcher {
                 match watcher {
                     Watcher::Dependant { task, need, named } => {
                         changed.insert(task.batch);
-                        self.go_on(state, task, named, need);
+                        self.recheck_dependant(state, task, named, need);
                     }
                     Watcher::Worker(worker, awaited) => self.answer_again(state, worker, awaited),
                     Watcher::Session(session, awaited) => {
@@ -259,24 +269,24 @@ impl Dispatcher {
     }
 
     /// One of the tasks that a dependant names has ended.
-    fn go_on(&mut self, state: &State, task: TaskId, named: TaskId, need: Need) {
+    fn recheck_dependant(&mut self, state: &State, task: TaskId, named: TaskId, need: Need) {
         let waits = self.active.get(&task.batch).is_some_and(|a| a.waits(task.index));
         let unfinished = state.fate(task) == Fate::Unfinished;
         if !waits || !unfinished {
             return;
         }
-        match self.hope(state, task, named, need) {
-            Hope::Waiting => self.look_for_circle(state, task),
-            Hope::Fulfilled => {
+        match self.check_dependency(state, task, named, need) {
+            DependencyState::Pending => self.look_for_cycle(state, task),
+            DependencyState::Met => {
                 let active = self.active.get_mut(&task.batch);
-                if active.is_some_and(|active| active.let_go(task.index)) {
+                if active.is_some_and(|active| active.dependency_met(task.index)) {
                     self.note_ready(state, task.batch, task.index);
                     let one = TaskRange::new(task.index, task.index + 1);
                     self.records.became_ready(task.batch, one, self.records.now);
                 }
-                self.put_off(state, task.batch, TaskRange::new(task.index, task.index + 1));
+                self.apply_delay(state, task.batch, TaskRange::new(task.index, task.index + 1));
             }
-            Hope::None(cause) => self.despair(task, cause),
+            DependencyState::Failed(cause) => self.fail_dependant(task, cause),
         }
     }
 
@@ -286,7 +296,7 @@ impl Dispatcher {
         for (TaskId { batch, index }, cause) in core::mem::take(&mut self.graph.hopeless) {
             let range = TaskRange::new(index, index + 1);
             if let Some(known) = state.batches.get(&batch) {
-                self.records.not_run((batch, known), range, End::Hopeless, QueuedFor::Slot);
+                self.records.not_run(batch, known, range, End::Hopeless, QueuedFor::Slot);
             }
             let failed = Failed { cause, worker: None, attempt: None, tries: 0 };
             out.push(Action::Propose(Command::Fail { batch, range, failed }));
@@ -295,7 +305,7 @@ impl Dispatcher {
             self.timers.set(now + UNHEARD_GRACE, Timer::Unheard(task));
         }
         for (session, of) in core::mem::take(&mut self.graph.given) {
-            self.spoken_to.insert(session);
+            self.to_notify.messaged.insert(session);
             out.push(Action::Give { session, of });
         }
     }
@@ -307,7 +317,7 @@ impl Dispatcher {
         }
         for watcher in self.graph.watchers.remove(&task).unwrap_or_default() {
             match watcher {
-                Watcher::Dependant { task, named, .. } => self.despair(task, expired(named)),
+                Watcher::Dependant { task, named, .. } => self.fail_dependant(task, expired(named)),
                 // The shell finds nothing, and says so.
                 Watcher::Worker(worker, awaited) => self.give_worker(state, worker, awaited),
                 Watcher::Session(session, awaited) => {
@@ -458,7 +468,7 @@ impl Dispatcher {
 
     pub(super) fn give_worker(&mut self, state: &State, id: WorkerId, of: Awaited) {
         let bytes = outcome_bytes(state, of.task) + GIVE_BYTES;
-        self.order_of(id, give(owner_of(state, of.task), of), bytes);
+        self.order_sized(id, give(owner_of(state, of.task), of), bytes);
         // Nothing is sent to one that is away.
         if let Some(worker) = self.workers.get_mut(&id).filter(|worker| worker.present) {
             let number = worker.sent + 1 + worker.cuts.len() as u64;
@@ -468,7 +478,7 @@ impl Dispatcher {
 
     /// Tasks of `owner` ask for what they may not read: the shell says so, to them alone.
     fn refuse(&mut self, id: WorkerId, owner: Option<&str>, of: Awaited) {
-        self.order_of(id, give(owner, of), GIVE_BYTES);
+        self.order_sized(id, give(owner, of), GIVE_BYTES);
     }
 
     /// Whether an answer is on its way.

@@ -57,6 +57,17 @@ const HOLDERS_LOOKED_AT_MAX: usize = 8;
 /// Attempts of a worker that are looked at to tell when it will be done.
 const ATTEMPTS_LOOKED_AT_MAX: usize = 64;
 
+/// The next batch of the queue, with a worker that has room for it.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Candidate {
+    class: ClassId,
+    batch: BatchId,
+    /// The least loaded worker with room.
+    roomy: WorkerId,
+    /// Whether the batch's pending tasks make a short range.
+    short: bool,
+}
+
 /// Where the next tasks of a batch go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Choice {
@@ -71,13 +82,8 @@ pub(super) const ANY: TaskRange = TaskRange::new(0, u32::MAX);
 
 impl Dispatcher {
     /// Where the next tasks of a batch go, when `roomy` is the least loaded worker with room for them.
-    pub(super) fn choose(
-        &mut self,
-        now: Instant,
-        state: &State,
-        (class, id): (ClassId, BatchId),
-        (roomy, short): (WorkerId, bool),
-    ) -> Choice {
+    pub(super) fn choose(&mut self, now: Instant, state: &State, candidate: Candidate) -> Choice {
+        let Candidate { batch: id, roomy, .. } = candidate;
         if !self.needs.has(id) {
             return Choice::Give(roomy, ANY);
         }
@@ -90,7 +96,7 @@ impl Dispatcher {
         }
         let fixed = policy.batch_size;
         self.activate(state, id);
-        let (choice, looked_to) = self.look(now, state, (class, id), (roomy, short), fixed);
+        let (choice, looked_to) = self.look(now, state, candidate, fixed);
         if let Some(index) = looked_to {
             self.needs.set_look_from(id, index);
         }
@@ -105,10 +111,10 @@ impl Dispatcher {
         &self,
         now: Instant,
         state: &State,
-        (class_id, id): (ClassId, BatchId),
-        (roomy, short): (WorkerId, bool),
+        candidate: Candidate,
         fixed: Option<u32>,
     ) -> (Choice, Option<u32>) {
+        let Candidate { class: class_id, batch: id, roomy, short } = candidate;
         let to_roomy = (Choice::Give(roomy, ANY), None);
         let Some(class) = self.queues.classes.get(&class_id) else { return to_roomy };
         let Some(active) = self.active.get(&id) else { return to_roomy };
@@ -135,7 +141,7 @@ impl Dispatcher {
             let Some(start) = begins else { continue };
             let all = TaskRange::new(start, end);
             let give = |worker| {
-                let alike = || self.extend(class, id, (piece, parts), all, worker);
+                let alike = || self.extend(class, id, piece, parts, all, worker);
                 (Choice::Give(worker, if fixed.is_some() { all } else { alike() }), None)
             };
             let holder = self.holder(class, roomy, parts);
@@ -190,7 +196,8 @@ impl Dispatcher {
         &self,
         class: &Class,
         id: BatchId,
-        (piece, parts): (TaskRange, &[MappedChunks]),
+        piece: TaskRange,
+        parts: &[MappedChunks],
         all: TaskRange,
         worker: WorkerId,
     ) -> TaskRange {
@@ -235,10 +242,11 @@ impl Dispatcher {
     /// room, if there is one.
     pub(super) fn avoid(
         &self,
-        (class, id): (ClassId, BatchId),
-        short: bool,
-        (worker, within): (WorkerId, TaskRange),
+        candidate: Candidate,
+        worker: WorkerId,
+        within: TaskRange,
     ) -> (WorkerId, TaskRange) {
+        let Candidate { class, batch: id, short, .. } = candidate;
         let same = (worker, within);
         if !self.needs.has_unlent() {
             return same;
@@ -270,33 +278,33 @@ impl Dispatcher {
         state: &State,
         id: AttemptId,
         idle: WorkerId,
-    ) -> Moving {
+    ) -> Retractable {
         let Some(attempt) = self.attempts.get(&id).filter(|one| self.needs.has(one.batch)) else {
-            return Moving::Any;
+            return Retractable::Any;
         };
-        let Some(last) = attempt.open.iter().next_back() else { return Moving::Any };
+        let Some(last) = attempt.open.iter().next_back() else { return Retractable::Any };
         let one = TaskRange::new(last.end - 1, last.end);
         let Some((_, parts)) = self.needs.pieces(attempt.batch, one).next() else {
-            return Moving::Any;
+            return Retractable::Any;
         };
         let there = self.lacks(attempt.worker, parts);
         let travel = travel_time(self.lacks(idle, parts).saturating_sub(there));
-        let Some(busy) = self.busy_for(state, attempt.worker) else { return Moving::Any };
-        if travel.is_zero() || attempt.spared.is_some_and(|since| since + travel <= now) {
-            return Moving::Any;
+        let Some(busy) = self.busy_for(state, attempt.worker) else { return Retractable::Any };
+        if travel.is_zero() || attempt.move_deferred.is_some_and(|since| since + travel <= now) {
+            return Retractable::Any;
         }
         let open = attempt.open.len().max(1);
         let gain = busy.saturating_sub(travel).as_nanos() * u128::from(open) / 2;
         match u32::try_from(gain / busy.as_nanos().max(1)).unwrap_or(u32::MAX) {
-            0 => Moving::Not,
-            tasks => Moving::AtMost(tasks),
+            0 => Retractable::Not,
+            tasks => Retractable::AtMost(tasks),
         }
     }
 }
 
 /// How many unstarted tasks may be asked back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Moving {
+pub(super) enum Retractable {
     /// As many as would be if nothing had to travel.
     Any,
     /// These.

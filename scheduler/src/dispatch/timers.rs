@@ -96,13 +96,13 @@ impl Dispatcher {
             match timer {
                 // It was away before they could register: they have their time once more.
                 Timer::Resume
-                    if now > at + AWAY && at <= self.epoch.0 + self.config.resume_wait =>
+                    if now > at + AWAY && at <= self.epoch.local + self.config.resume_wait =>
                 {
                     self.timers.set(now + self.config.resume_wait, Timer::Resume);
                 }
                 Timer::Resume => self.finish_resume(now, state, out),
-                Timer::Worker(worker) => self.check_worker((at, now), state, worker, out),
-                Timer::Session(session) => self.check_lease((at, now), state, session, out),
+                Timer::Worker(worker) => self.check_worker(at, now, state, worker, out),
+                Timer::Session(session) => self.check_lease(at, now, state, session, out),
                 Timer::Batch(batch) => self.check_batch(now, state, batch, out),
                 Timer::Job(job) => self.check_job(now, state, job, out),
                 Timer::Class(class) => self.check_class(now, state, class, out),
@@ -113,7 +113,7 @@ impl Dispatcher {
                 Timer::Orders(id)
                     if self.workers.get(&id).is_some_and(|w| !w.orders.is_empty()) =>
                 {
-                    self.call_up(id);
+                    self.mark_for_flush(id);
                 }
                 Timer::Orders(_) => {}
                 Timer::Send => {}

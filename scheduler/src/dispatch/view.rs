@@ -2,25 +2,36 @@
 
 pub(super) mod explain;
 pub(super) mod history;
+pub(super) mod messages;
 pub(super) mod observed;
 pub(super) mod record;
 pub(super) mod recorded;
-pub(super) mod said;
 
 use alloc::collections::BTreeMap;
 use alloc::string::ToString as _;
 use alloc::vec::Vec;
 
-use allhands_common::id::{BatchId, JobId};
+use allhands_common::id::{BatchId, JobId, WorkerId};
 use allhands_common::time::Instant;
 use allhands_common::wire::admin::{
     BATCHES_SHOWN_MAX, BatchView, JOBS_SHOWN_MAX, JobSummary, JobView, Jobs, Status, WorkerView,
     shown,
 };
 
+use self::messages::TaskMessages;
 use super::Dispatcher;
+use super::graph::failures::Failures;
+use super::workers::losses::LostWorker;
 use crate::State;
 use crate::state::{Batch, Job};
+
+/// Bounded memory of recent events. It is only for display and never affects scheduling.
+#[derive(Debug, Default)]
+pub(super) struct Diagnostics {
+    pub(super) lost_workers: BTreeMap<WorkerId, LostWorker>,
+    pub(super) failures: Failures,
+    pub(super) messages: TaskMessages,
+}
 
 impl Dispatcher {
     /// The cluster at a glance; the shell adds the coordinators.
@@ -45,7 +56,7 @@ impl Dispatcher {
                 lost: None,
             }
         });
-        let lost = self.lost.iter().map(|(id, lost)| WorkerView {
+        let lost = self.diagnostics.lost_workers.iter().map(|(id, lost)| WorkerView {
             worker: *id,
             name: lost.name.clone(),
             present: false,
@@ -67,13 +78,13 @@ impl Dispatcher {
             leader: self.config.leader,
             coordinators: Vec::new(),
             workers: workers
-                .filter(|one| !self.lost.contains_key(&one.worker))
+                .filter(|one| !self.diagnostics.lost_workers.contains_key(&one.worker))
                 .chain(lost)
                 .collect(),
             jobs: u32::try_from(state.jobs.len()).unwrap_or(u32::MAX),
             pending: unfinished.saturating_sub(running),
             running,
-            idle_slots: self.idle_slots,
+            idle_slots: self.slots.idle,
             protocol: state.protocol,
         }
     }

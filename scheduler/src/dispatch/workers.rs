@@ -29,7 +29,7 @@ use super::clients::refusal;
 use super::timers::Silence;
 use super::{Dispatcher, Timer};
 use crate::dispatch::place::queue::Class;
-use crate::dispatch::workers::losses::Lost;
+use crate::dispatch::workers::losses::LostWorker;
 use crate::{Action, Asker, Command, State};
 
 /// Ranges that a worker is given for each slot: beyond the one that runs another, so that no executor
@@ -61,6 +61,15 @@ pub(super) struct Refusal {
     until: Instant,
 }
 
+/// Slot counts over all usable workers, kept up to date by [`Dispatcher::change_worker`].
+#[derive(Debug, Default)]
+pub(super) struct Slots {
+    pub(super) total: u32,
+    pub(super) idle: u32,
+    /// Whether a worker became usable or unusable in this step.
+    pub(super) changed: bool,
+}
+
 /// A worker that has registered.
 #[derive(Debug)]
 pub(super) struct Worker {
@@ -88,7 +97,7 @@ pub(super) struct Worker {
     pub(super) heartbeat: u64,
     pub(super) sent_before: u64,
     /// Batches whose shared part it has.
-    pub(super) known: BTreeSet<BatchId>,
+    pub(super) known_batches: BTreeSet<BatchId>,
     pub(super) attempts: BTreeSet<AttemptId>,
     /// Programs that did not run there.
     pub(super) refused: BTreeMap<ProgramId, Refusal>,
@@ -101,7 +110,7 @@ pub(super) struct Worker {
     /// What the last of these messages has so far, see [`Dispatcher::order_of`].
     pub(super) bundle_bytes: usize,
     /// Whether this step looks at them.
-    pub(super) ordered: bool,
+    pub(super) to_flush: bool,
     /// When they are, if nothing pressing comes before.
     pub(super) orders_due: Option<Instant>,
 }
@@ -167,7 +176,7 @@ impl Worker {
 }
 
 impl Dispatcher {
-    pub(super) fn hear_worker(
+    pub(super) fn handle_worker(
         &mut self,
         now: Instant,
         state: &State,
@@ -184,8 +193,8 @@ impl Dispatcher {
             // The shell has joined the parts of inventories, and has the programs.
             FromWorker::Register(_) | FromWorker::Held(_) | FromWorker::WantProgram { .. } => {}
             FromWorker::WantBlob { blob, pass_on } => {
-                if !self.wants_in_vain(id, blob.id, out)
-                    && !self.passed_on(now, Asker::Worker(id), blob, pass_on, out)
+                if !self.tell_source_changed(id, blob.id, out)
+                    && !self.try_relay(now, Asker::Worker(id), blob, pass_on, out)
                 {
                     self.want_blob(id, blob, out);
                 }
@@ -209,7 +218,7 @@ impl Dispatcher {
                 self.forget_refusals(now, id);
                 if lags {
                     // The last message may have been lost: another one, which says nothing, tells.
-                    self.call_up(id);
+                    self.mark_for_flush(id);
                 }
             }
             FromWorker::Report { processed, ended } => {
@@ -219,7 +228,7 @@ impl Dispatcher {
             FromWorker::Watch { owner, of } => self.watch_for(state, id, &owner, of),
             FromWorker::Look { owner, of } => self.look_up(state, id, &owner, of),
             FromWorker::Cancel { owner, batch, tasks } => {
-                cancel_tasks(state, &owner, (batch, tasks), out);
+                cancel_tasks(state, &owner, batch, tasks, out);
             }
             FromWorker::CancelJob { job, group, reason } => {
                 let failed = super::cancelled(reason);
@@ -241,7 +250,7 @@ impl Dispatcher {
                 }
             }
             FromWorker::CannotKeep { blob, why } => self.cannot_keep(id, blob, why),
-            FromWorker::Said(notes) => self.hear_notes(now, state, id, notes, out),
+            FromWorker::Said(notes) => self.handle_notes(now, state, id, notes, out),
             FromWorker::Observed(attempt, what) => self.note_observation(id, attempt, what),
             FromWorker::Draining => {
                 self.change_worker(id, |worker| worker.draining = true);
@@ -269,7 +278,7 @@ impl Dispatcher {
             self.lose_worker(now, state, id, out);
         }
         // One that has lost its directory comes back as another worker of the same name.
-        self.lost.retain(|known, lost| *known != id && lost.name != new.name);
+        self.diagnostics.lost_workers.retain(|known, lost| *known != id && lost.name != new.name);
         let record = state.workers.get(&id);
         if record.is_none_or(|record| record.boot != new.boot || record.resources != new.resources)
         {
@@ -285,7 +294,7 @@ impl Dispatcher {
             None => (Resources::cpus(0), 0, BTreeSet::new()),
         };
         self.change_worker(id, |known| known.present = false);
-        self.unknow_all(id);
+        self.forget_batches_sent(id);
         self.workers.insert(
             id,
             Box::new(Worker {
@@ -303,21 +312,21 @@ impl Dispatcher {
                 sent: 0,
                 heartbeat: 0,
                 sent_before: 0,
-                known: BTreeSet::new(),
+                known_batches: BTreeSet::new(),
                 attempts,
                 refused: BTreeMap::new(),
                 given: BTreeMap::new(),
                 orders: Vec::new(),
                 cuts: Vec::new(),
                 bundle_bytes: 0,
-                ordered: self.ordered.contains(&id),
+                to_flush: self.workers_to_flush.contains(&id),
                 orders_due: None,
             }),
         );
         self.change_worker(id, |known| known.present = true);
         self.timers.set(now + self.config.worker_lost, Timer::Worker(id));
         out.push(Action::Welcome { worker: id });
-        self.take_depot(state, id, *new.depot, out);
+        self.register_store(state, id, *new.depot, out);
         // Whatever was sent in an earlier registration counts as sent in message 0 of this one.
         let attempts: Vec<AttemptId> = self
             .workers
@@ -329,12 +338,12 @@ impl Dispatcher {
             let sent = self.attempts.get_mut(&attempt).filter(|attempt| attempt.sent != UNSENT);
             if let Some(attempt) = sent {
                 attempt.sent = 0;
-                attempt.asked = None;
+                attempt.retract_sent = None;
             }
         }
         self.adopt(now, state, id, &new.held);
         self.reconcile(state, id, 0, &new.held, out);
-        if let Some(awaited) = &mut self.awaited {
+        if let Some(awaited) = &mut self.awaited_workers {
             awaited.remove(&id);
             if awaited.is_empty() {
                 self.finish_resume(now, state, out);
@@ -347,18 +356,18 @@ impl Dispatcher {
     pub(super) fn change_worker(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker)) {
         let Some(worker) = self.workers.get_mut(&id) else { return };
         let (was, old, slots) = (worker.usable(), worker.load(), worker.total.cpus);
-        self.idle_slots -= worker.idle_slots();
+        self.slots.idle -= worker.idle_slots();
         change(worker);
-        self.idle_slots += worker.idle_slots();
-        self.slots_changed |= was != worker.usable();
+        self.slots.idle += worker.idle_slots();
+        self.slots.changed |= was != worker.usable();
         match (was, worker.usable()) {
             (true, true) => self.queues.reload(id, old, worker.load()),
             (true, false) => {
-                self.slots -= slots;
+                self.slots.total -= slots;
                 self.queues.delist(id, old);
             }
             (false, true) => {
-                self.slots += worker.total.cpus;
+                self.slots.total += worker.total.cpus;
                 let able = |class: &Class| worker.suits(&class.need, &class.program);
                 self.queues.enlist(id, worker.load(), able);
             }
@@ -398,12 +407,12 @@ impl Dispatcher {
 
     /// Adds an order to the message that this step sends to a worker.
     pub(super) fn order(&mut self, id: WorkerId, order: Order) {
-        self.order_of(id, order, ORDER_BYTES);
+        self.order_sized(id, order, ORDER_BYTES);
     }
 
     /// The same with an order that makes its message at most so many `bytes` longer; those of its head
     /// count four times, because a message's head may be a fourth of its bulk.
-    pub(super) fn order_of(&mut self, id: WorkerId, order: Order, bytes: usize) {
+    pub(super) fn order_sized(&mut self, id: WorkerId, order: Order, bytes: usize) {
         let Some(worker) = self.workers.get_mut(&id).filter(|worker| worker.present) else {
             return;
         };
@@ -413,23 +422,23 @@ impl Dispatcher {
         }
         worker.bundle_bytes += bytes;
         worker.orders.push(order);
-        self.call_up(id);
+        self.mark_for_flush(id);
     }
 
     /// This step looks whether a worker is to be sent a message.
-    pub(super) fn call_up(&mut self, id: WorkerId) {
+    pub(super) fn mark_for_flush(&mut self, id: WorkerId) {
         if let Some(worker) = self.workers.get_mut(&id)
-            && !core::mem::replace(&mut worker.ordered, true)
+            && !core::mem::replace(&mut worker.to_flush, true)
         {
-            self.ordered.push(id);
+            self.workers_to_flush.push(id);
         }
     }
 
     /// Sends what was ordered: one message a worker. What nobody waits for goes along with the rest.
     pub(super) fn flush_orders(&mut self, now: Instant, out: &mut Vec<Action>) {
-        for id in core::mem::take(&mut self.ordered) {
+        for id in core::mem::take(&mut self.workers_to_flush) {
             let Some(worker) = self.workers.get_mut(&id) else { continue };
-            worker.ordered = false;
+            worker.to_flush = false;
             if !worker.present {
                 continue;
             }
@@ -461,7 +470,8 @@ impl Dispatcher {
     /// Looks whether a worker was silent too long, as was due `at`.
     pub(super) fn check_worker(
         &mut self,
-        (at, now): (Instant, Instant),
+        at: Instant,
+        now: Instant,
         state: &State,
         id: WorkerId,
         out: &mut Vec<Action>,
@@ -472,36 +482,36 @@ impl Dispatcher {
         let allowed = self.config.worker_lost;
         let worker = self.workers.get(&id);
         // One of the roster may not have come since this leader leads.
-        let last_heard = worker.map_or(self.epoch.0, |worker| worker.last_heard);
+        let last_heard = worker.map_or(self.epoch.local, |worker| worker.last_heard);
         match Silence::of(last_heard + allowed, at, now, allowed) {
             Silence::Until(then) => self.timers.set(then, Timer::Worker(id)),
             Silence::TooLong if worker.is_some() => self.lose_worker(now, state, id, out),
             Silence::TooLong => {
                 let Some(record) = state.workers.get(&id) else { return };
                 let (name, resources) = (record.name.clone(), record.resources.clone());
-                self.note_loss(id, Lost { name, resources, at: now, silent: false });
+                self.note_loss(id, LostWorker { name, resources, at: now, silent: false });
                 out.push(Action::Propose(Command::LeaveWorker { worker: id }));
             }
         }
     }
 
     /// A worker does not have (any more) what a batch's tasks share.
-    pub(super) fn unknow(&mut self, id: WorkerId, batch: BatchId) {
+    pub(super) fn forget_batch_sent(&mut self, id: WorkerId, batch: BatchId) {
         if let Some(worker) = self.workers.get_mut(&id) {
-            worker.known.remove(&batch);
+            worker.known_batches.remove(&batch);
         }
-        if let Some(workers) = self.known_by.get_mut(&batch) {
+        if let Some(workers) = self.batch_sent_to.get_mut(&batch) {
             workers.retain(|worker| *worker != id);
             if workers.is_empty() {
-                self.known_by.remove(&batch);
+                self.batch_sent_to.remove(&batch);
             }
         }
     }
 
-    pub(super) fn unknow_all(&mut self, id: WorkerId) {
+    pub(super) fn forget_batches_sent(&mut self, id: WorkerId) {
         let Some(worker) = self.workers.get_mut(&id) else { return };
-        for batch in core::mem::take(&mut worker.known) {
-            self.unknow(id, batch);
+        for batch in core::mem::take(&mut worker.known_batches) {
+            self.forget_batch_sent(id, batch);
         }
     }
 
@@ -510,7 +520,7 @@ impl Dispatcher {
     pub(super) fn occupy(&mut self, state: &State, id: AttemptId) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         let hold = match attempt.due() {
-            Hold::Kept if crate::planted("blocked_keeps_its_slot") => Hold::All,
+            Hold::AllButSlots if crate::planted("blocked_keeps_its_slot") => Hold::All,
             hold => hold,
         };
         if attempt.hold == hold {
@@ -537,7 +547,7 @@ impl Dispatcher {
         let clients = self.clients.iter().filter(|(_, client)| client.attached);
         out.extend(clients.map(|(session, _)| Action::Tell {
             session: *session,
-            message: ToClient::Slots { slots: self.slots },
+            message: ToClient::Slots { slots: self.slots.total },
         }));
     }
 }
@@ -546,7 +556,8 @@ impl Dispatcher {
 fn cancel_tasks(
     state: &State,
     owner: &str,
-    (batch, range): (BatchId, TaskRange),
+    batch: BatchId,
+    range: TaskRange,
     out: &mut Vec<Action>,
 ) {
     let job = state.batches.get(&batch).and_then(|known| state.job_of(known));

@@ -15,7 +15,7 @@ use allhands_common::wire::client::ToClient;
 use super::super::Dispatcher;
 use super::Blobs;
 use super::claims::{Claim, Owner};
-use super::keeps::{ClaimedBlob, Standing, Words};
+use super::keeps::{ClaimedBlob, KeepOrders, KeeperState};
 use crate::{Action, State};
 
 impl Blobs {
@@ -35,12 +35,12 @@ impl Blobs {
 impl Dispatcher {
     /// A new leader: what calls need is kept as soon as somebody who has it is there.
     pub(in super::super) fn claim_for_all_calls(&mut self, state: &State) {
-        let mut words = Words::default();
+        let mut orders = KeepOrders::default();
         for (holder, blob) in state.arrays_of_calls() {
             self.blobs.claim_for_call(holder, *blob);
-            self.plan(blob.id, &mut words);
+            self.plan_keepers(blob.id, &mut orders);
         }
-        self.say(words);
+        self.send_keep_orders(orders);
     }
 
     /// A task of `worker` has called one that has handles on these; whether for the first time. Of each it is said whether
@@ -49,10 +49,11 @@ impl Dispatcher {
         &mut self,
         holder: Option<SessionId>,
         worker: WorkerId,
-        (arrays, new): (&[(BlobRef, bool)], bool),
+        arrays: &[(BlobRef, bool)],
+        new: bool,
         out: &mut Vec<Action>,
     ) {
-        let (mut words, mut held) = (Words::default(), Vec::new());
+        let (mut orders, mut held) = (KeepOrders::default(), Vec::new());
         for (BlobRef { id, bytes }, whole) in arrays {
             if new {
                 let is_first =
@@ -61,26 +62,27 @@ impl Dispatcher {
                 held.extend(holder.filter(is_held).map(|_| *id));
             }
             if *whole {
-                self.keep_where_it_is(worker, BlobRef { id: *id, bytes: *bytes }, &mut words);
+                self.keep_where_it_is(worker, BlobRef { id: *id, bytes: *bytes }, &mut orders);
             }
-            self.plan(*id, &mut words);
+            self.plan_keepers(*id, &mut orders);
         }
-        self.say(words);
+        self.send_keep_orders(orders);
         self.tell_holder(holder, &held, ToClient::Hold, out);
     }
 
     /// This worker has all of a blob, whether it has said so or not: it keeps it, if too few do. Those that were only
     /// asked to may find nobody to get it from.
-    fn keep_where_it_is(&mut self, worker: WorkerId, blob: BlobRef, words: &mut Words) {
+    fn keep_where_it_is(&mut self, worker: WorkerId, blob: BlobRef, orders: &mut KeepOrders) {
         let wanted = self.blobs.wanted(&blob.id);
-        let Some(kept) = self.blobs.kept.get_mut(&blob.id) else { return };
-        let has = |(id, standing): &(&WorkerId, &Standing)| {
-            **standing == Standing::Has && self.workers.get(id).is_some_and(|known| known.usable())
+        let Some(kept) = self.blobs.claimed.get_mut(&blob.id) else { return };
+        let has = |(id, keeper_state): &(&WorkerId, &KeeperState)| {
+            **keeper_state == KeeperState::Has
+                && self.workers.get(id).is_some_and(|known| known.usable())
         };
-        if kept.at.iter().filter(has).count() < wanted && !kept.at.contains_key(&worker) {
-            kept.cannot.remove(&worker);
-            self.blobs.add_keeper(worker, blob.id, Standing::Has);
-            words.add(worker, blob);
+        if kept.keepers.iter().filter(has).count() < wanted && !kept.keepers.contains_key(&worker) {
+            kept.unable.remove(&worker);
+            self.blobs.add_keeper(worker, blob.id, KeeperState::Has);
+            orders.add(worker, blob);
         }
     }
 
@@ -91,18 +93,18 @@ impl Dispatcher {
         arrays: &[BlobId],
         out: &mut Vec<Action>,
     ) {
-        let (mut words, mut free) = (Words::default(), Vec::new());
+        let (mut orders, mut free) = (KeepOrders::default(), Vec::new());
         for blob in arrays {
-            let Some(kept) = self.blobs.kept.get_mut(blob) else { continue };
+            let Some(kept) = self.blobs.claimed.get_mut(blob) else { continue };
             let Some(claim) = kept.claims.get_mut(&Owner::Calls(holder)) else { continue };
             claim.calls -= 1;
             if claim.calls > 0 {
                 continue;
             }
             free.extend(holder.filter(|by| self.blobs.is_offered_by(*by, blob)).map(|_| *blob));
-            self.unclaim(*blob, Owner::Calls(holder), &mut words);
+            self.unclaim(*blob, Owner::Calls(holder), &mut orders);
         }
-        self.say(words);
+        self.send_keep_orders(orders);
         self.tell_holder(holder, &free, ToClient::LetGo, out);
     }
 
@@ -115,7 +117,7 @@ impl Dispatcher {
         holds: bool,
         out: &mut Vec<Action>,
     ) {
-        let kept = self.blobs.kept.get(&blob);
+        let kept = self.blobs.claimed.get(&blob);
         let is_for_calls =
             kept.is_some_and(|kept| kept.claims.contains_key(&Owner::Calls(Some(session))));
         match (is_for_calls, holds) {
@@ -132,27 +134,27 @@ impl Dispatcher {
     pub(in super::super) fn withdrawn(&mut self, session: SessionId, blobs: &[BlobId]) {
         self.blobs.remove_offers(session, blobs);
         let is_for_calls =
-            |blob: &&BlobId| self.blobs.kept.get(blob).is_some_and(ClaimedBlob::is_for_calls);
+            |blob: &&BlobId| self.blobs.claimed.get(blob).is_some_and(ClaimedBlob::is_for_calls);
         let lent: Vec<BlobId> = blobs.iter().filter(is_for_calls).copied().collect();
         lent.into_iter().for_each(|blob| self.plan_one(blob));
     }
 
     fn plan_one(&mut self, blob: BlobId) {
-        let mut words = Words::default();
-        self.plan(blob, &mut words);
-        self.say(words);
+        let mut orders = KeepOrders::default();
+        self.plan_keepers(blob, &mut orders);
+        self.send_keep_orders(orders);
     }
 
     fn tell_holder(
         &mut self,
         holder: Option<SessionId>,
         blobs: &[BlobId],
-        word: impl Fn(Vec<BlobId>) -> ToClient,
+        message: impl Fn(Vec<BlobId>) -> ToClient,
         out: &mut Vec<Action>,
     ) {
         let Some(session) = holder else { return };
         for some in blobs.chunks(BLOB_NEWS_MAX) {
-            self.tell(session, word(some.to_vec()), out);
+            self.tell(session, message(some.to_vec()), out);
         }
     }
 }

@@ -19,7 +19,7 @@ impl Dispatcher {
     pub(in super::super) fn check_blobs(&self) -> Result<(), Violation> {
         let wrong = |what: String| broken("the directory of blobs is of one piece", what);
         let blobs = &self.blobs;
-        if !blobs.places.keys().eq(self.workers.keys()) {
+        if !blobs.stores.keys().eq(self.workers.keys()) {
             return wrong("its workers are others".into());
         }
         let (mut held, mut wanted, mut offered, mut awaited) = (0, 0, 0, 0);
@@ -27,12 +27,12 @@ impl Dispatcher {
             if known.is_empty() {
                 return wrong(format!("nobody has to do with {blob}"));
             }
-            let place = |id| blobs.places.get(id);
+            let store = |id| blobs.stores.get(id);
             let mut holders = known.whole.iter().chain(&known.part);
-            if holders.any(|id| place(id).is_none_or(|p| !p.blobs.contains(blob))) {
+            if holders.any(|id| store(id).is_none_or(|p| !p.blobs.contains(blob))) {
                 return wrong(format!("a holder of {blob} does not hold it"));
             }
-            if known.wanting.keys().any(|id| place(id).is_none_or(|p| !p.wants.contains(blob))) {
+            if known.wanting.keys().any(|id| store(id).is_none_or(|p| !p.wants.contains(blob))) {
                 return wrong(format!("a worker that wants {blob} does not"));
             }
             let offers = |id| blobs.offers.get(id);
@@ -41,7 +41,7 @@ impl Dispatcher {
                 return wrong(format!("a session that offers {blob} does not"));
             }
             let wants = |id| blobs.session_wants.get(id);
-            if known.awaited.keys().any(|id| wants(id).is_none_or(|w| !w.contains(blob))) {
+            if known.wanting_sessions.keys().any(|id| wants(id).is_none_or(|w| !w.contains(blob))) {
                 return wrong(format!("a session that wants {blob} does not"));
             }
             if known.changed.keys().any(|id| known.offered.contains(id)) {
@@ -57,11 +57,11 @@ impl Dispatcher {
             held += known.whole.len() + known.part.len();
             wanted += known.wanting.len();
             offered += offering().count();
-            awaited += known.awaited.len();
+            awaited += known.wanting_sessions.len();
         }
         let counts = (
-            blobs.places.values().map(|place| place.blobs.len()).sum::<usize>(),
-            blobs.places.values().map(|place| place.wants.len()).sum::<usize>(),
+            blobs.stores.values().map(|store| store.blobs.len()).sum::<usize>(),
+            blobs.stores.values().map(|store| store.wants.len()).sum::<usize>(),
             blobs.offers.values().map(|offers| offers.blobs.len()).sum::<usize>(),
             blobs.session_wants.values().map(|wants| wants.len()).sum::<usize>(),
         );
@@ -69,19 +69,19 @@ impl Dispatcher {
             let by_blob = (held, wanted, offered, awaited);
             return wrong(format!("{counts:?} by holder, {by_blob:?} by blob"));
         }
-        let keeps = |batch, id| blobs.places.get(id).is_some_and(|p| p.results.contains(batch));
+        let keeps = |batch, id| blobs.stores.get(id).is_some_and(|p| p.results.contains(batch));
         let kept = blobs.results.values().map(|keepers| keepers.len()).sum::<usize>();
-        let by_worker = blobs.places.values().map(|place| place.results.len()).sum::<usize>();
+        let by_worker = blobs.stores.values().map(|store| store.results.len()).sum::<usize>();
         if kept != by_worker
             || blobs.results.iter().any(|(batch, ids)| !ids.iter().all(|id| keeps(batch, id)))
         {
             return wrong("who keeps results does not say so".into());
         }
         self.check_keeps()?;
-        let full = blobs.places.values().any(|place| {
-            place.blobs.len() > WORKER_BLOBS_MAX
-                || place.wants.len() > WORKER_WANTS_MAX
-                || place.results.len() > WORKER_RESULTS_MAX
+        let full = blobs.stores.values().any(|store| {
+            store.blobs.len() > WORKER_BLOBS_MAX
+                || store.wants.len() > WORKER_WANTS_MAX
+                || store.results.len() > WORKER_RESULTS_MAX
         });
         let full = full || blobs.session_wants.values().any(|w| w.len() > SESSION_WANTS_MAX);
         if full || blobs.offers.values().any(|offers| offers.blobs.len() > SESSION_OFFERS_MAX) {
@@ -90,7 +90,7 @@ impl Dispatcher {
         if let Some(session) = blobs.offers.keys().find(|id| !self.clients.contains_key(id)) {
             return wrong(format!("session {session} is not known"));
         }
-        if let Some(what) = blobs.spread.fault(|worker| blobs.places.contains_key(&worker)) {
+        if let Some(what) = blobs.locations.fault(|worker| blobs.stores.contains_key(&worker)) {
             return wrong(what);
         }
         let attached = |id| self.clients.get(id).is_some_and(|client| client.attached);
@@ -106,7 +106,7 @@ impl Dispatcher {
         for (id, job) in &state.jobs {
             let blobs = job.detached.iter().flat_map(|detached| detached.blobs.iter());
             for (blob, wanted) in blobs {
-                let kept = self.blobs.kept.get(blob);
+                let kept = self.blobs.claimed.get(blob);
                 let kept = kept.and_then(|kept| kept.claims.get(&Owner::Job(*id)));
                 if kept != Some(&Claim::replicas(wanted.replicas())) {
                     let what = format!("{blob} of job {id}: {kept:?}, not {wanted:?}");
@@ -115,7 +115,7 @@ impl Dispatcher {
                 needed += 1;
             }
         }
-        let owners = self.blobs.kept.values().flat_map(|kept| kept.claims.keys());
+        let owners = self.blobs.claimed.values().flat_map(|kept| kept.claims.keys());
         let kept = owners.filter(|owner| matches!(owner, Owner::Job(_))).count();
         match kept == needed {
             true => Ok(()),
@@ -129,7 +129,7 @@ impl Dispatcher {
         for (holder, blob) in state.arrays_of_calls() {
             *needed.entry((blob.id, holder)).or_default() += 1;
         }
-        let lent = self.blobs.kept.iter().flat_map(|(blob, kept)| {
+        let lent = self.blobs.claimed.iter().flat_map(|(blob, kept)| {
             kept.claims.iter().filter_map(|(owner, claim)| match owner {
                 Owner::Calls(holder) => Some(((*blob, *holder), claim.calls)),
                 Owner::Job(_) | Owner::Session(_) | Owner::Cache => None,
@@ -147,40 +147,41 @@ impl Dispatcher {
         let wrong = |what: String| broken("what is kept for sessions is of one piece", what);
         let blobs = &self.blobs;
         let (mut by, mut at) = (0, 0);
-        for (blob, kept) in &blobs.kept {
+        for (blob, kept) in &blobs.claimed {
             if kept.claims.is_empty() {
                 return wrong(format!("{blob} is kept for nobody"));
             }
-            let keeps = |id| blobs.keeps.get(id).is_some_and(|keeps| keeps.contains_key(blob));
+            let keeps =
+                |id| blobs.session_claims.get(id).is_some_and(|keeps| keeps.contains_key(blob));
             if !kept.sessions().all(keeps) {
                 return wrong(format!("a session for which {blob} is kept keeps it not"));
             }
-            let told = |id| blobs.keepers.get(id).is_some_and(|told| told.contains(blob));
-            if !kept.at.keys().all(told) {
+            let told = |id| blobs.kept_by_worker.get(id).is_some_and(|told| told.contains(blob));
+            if !kept.keepers.keys().all(told) {
                 return wrong(format!("a worker that keeps {blob} was not told"));
             }
-            if kept.at.keys().any(|id| kept.cannot.contains(id)) {
+            if kept.keepers.keys().any(|id| kept.unable.contains(id)) {
                 return wrong(format!("a worker that keeps {blob} cannot"));
             }
             by += kept.sessions().count();
-            at += kept.at.len();
+            at += kept.keepers.len();
         }
         let counts = (
-            blobs.keeps.values().map(|keeps| keeps.len()).sum::<usize>(),
-            blobs.keepers.values().map(|told| told.len()).sum::<usize>(),
+            blobs.session_claims.values().map(|keeps| keeps.len()).sum::<usize>(),
+            blobs.kept_by_worker.values().map(|told| told.len()).sum::<usize>(),
         );
         if counts != (by, at) {
             return wrong(format!("{counts:?} by session and worker, {:?} by blob", (by, at)));
         }
-        if blobs.keeps.values().any(|keeps| keeps.len() > SESSION_KEEPS_MAX) {
+        if blobs.session_claims.values().any(|keeps| keeps.len() > SESSION_KEEPS_MAX) {
             return wrong("a session has more than its share".into());
         }
-        if blobs.kept.values().filter(|kept| kept.claims.contains_key(&Owner::Cache)).count()
+        if blobs.claimed.values().filter(|kept| kept.claims.contains_key(&Owner::Cache)).count()
             != blobs.cached
         {
             return wrong("cached results need more of it, or less".into());
         }
-        match blobs.keeps.keys().find(|id| !self.clients.contains_key(id)) {
+        match blobs.session_claims.keys().find(|id| !self.clients.contains_key(id)) {
             Some(session) => wrong(format!("session {session} is not known")),
             None => Ok(()),
         }

@@ -11,7 +11,7 @@ use allhands_common::wire::worker::NeededBy;
 
 use super::super::Dispatcher;
 use super::Blobs;
-use super::keeps::{ClaimedBlob, Words};
+use super::keeps::{ClaimedBlob, KeepOrders};
 
 /// Workers that are asked to keep what a cached result needs.
 const CACHED_REPLICAS: usize = 2;
@@ -73,43 +73,43 @@ impl ClaimedBlob {
 impl Blobs {
     /// How many workers are to keep a blob.
     pub(super) fn wanted(&self, blob: &BlobId) -> usize {
-        let Some(kept) = self.kept.get(blob) else { return 0 };
+        let Some(kept) = self.claimed.get(blob) else { return 0 };
         let wanted = kept.claims.iter().map(|(owner, claim)| match owner {
             Owner::Job(_) | Owner::Session(_) => usize::from(claim.replicas.min(REPLICAS_MAX)),
             Owner::Calls(Some(program)) if self.is_offered_by(*program, blob) => 0,
             Owner::Calls(_) => usize::from(!crate::planted("arrays_of_calls_not_kept")),
-            Owner::Cache => CACHED_REPLICAS.saturating_sub(kept.cannot.len()),
+            Owner::Cache => CACHED_REPLICAS.saturating_sub(kept.unable.len()),
         });
         wanted.max().unwrap_or(0)
     }
 
     /// The claims on a blob, with those that come.
     pub(super) fn claims_on(&mut self, blob: BlobRef) -> &mut ClaimedBlob {
-        self.kept.entry(blob.id).or_insert_with(|| ClaimedBlob::new(blob.bytes))
+        self.claimed.entry(blob.id).or_insert_with(|| ClaimedBlob::new(blob.bytes))
     }
 
     /// Forgets a blob that nobody claims any more; the workers that keep it.
     fn forget_unclaimed(&mut self, blob: BlobId) -> Vec<WorkerId> {
-        let Some(kept) = self.kept.get(&blob).filter(|kept| kept.claims.is_empty()) else {
+        let Some(kept) = self.claimed.get(&blob).filter(|kept| kept.claims.is_empty()) else {
             return Vec::new();
         };
-        let at: Vec<WorkerId> = kept.at.keys().copied().collect();
+        let at: Vec<WorkerId> = kept.keepers.keys().copied().collect();
         at.iter().for_each(|worker| self.remove_keeper(*worker, blob));
-        self.kept.remove(&blob);
-        self.short.remove(&blob);
+        self.claimed.remove(&blob);
+        self.under_replicated.remove(&blob);
         at
     }
 }
 
 impl Dispatcher {
     /// An owner wants nothing of a blob any more: fewer workers may have to keep it, or none.
-    pub(super) fn unclaim(&mut self, blob: BlobId, owner: Owner, words: &mut Words) {
-        if let Some(kept) = self.blobs.kept.get_mut(&blob) {
+    pub(super) fn unclaim(&mut self, blob: BlobId, owner: Owner, orders: &mut KeepOrders) {
+        if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
             kept.claims.remove(&owner);
         }
         for worker in self.blobs.forget_unclaimed(blob) {
-            words.let_go.entry(worker).or_default().push(blob);
+            orders.let_go.entry(worker).or_default().push(blob);
         }
-        self.plan(blob, words);
+        self.plan_keepers(blob, orders);
     }
 }

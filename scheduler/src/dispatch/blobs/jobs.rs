@@ -14,7 +14,7 @@ use allhands_common::wire::client::{Placement, ToClient};
 
 use super::super::Dispatcher;
 use super::claims::{Claim, Owner};
-use super::keeps::{Standing, Words};
+use super::keeps::{KeepOrders, KeeperState};
 use crate::{Action, State};
 
 /// Clients that wait until workers keep a blob.
@@ -51,19 +51,19 @@ impl Dispatcher {
 
     /// What a job needs of these blobs may have changed.
     pub(in super::super) fn claim_for_job(&mut self, state: &State, job: JobId, blobs: &[BlobId]) {
-        let mut words = Words::default();
+        let mut orders = KeepOrders::default();
         let detached = state.jobs.get(&job).and_then(|known| known.detached.as_ref());
         for blob in blobs {
             let needed = detached.and_then(|detached| detached.blobs.get(blob));
             if let Some(needed) = needed {
                 let kept = self.blobs.claims_on(BlobRef { id: *blob, bytes: needed.bytes });
                 kept.claims.insert(Owner::Job(job), Claim::replicas(needed.replicas()));
-                self.plan(*blob, &mut words);
+                self.plan_keepers(*blob, &mut orders);
             } else {
-                self.unclaim(*blob, Owner::Job(job), &mut words);
+                self.unclaim(*blob, Owner::Job(job), &mut orders);
             }
         }
-        self.say(words);
+        self.send_keep_orders(orders);
     }
 
     /// A client has entrusted these to workers: it is told how that goes.
@@ -80,7 +80,7 @@ impl Dispatcher {
         let (needed, beyond): (Vec<BlobId>, Vec<BlobId>) = blobs.iter().partition(|b| is_needed(b));
         self.claim_for_job(state, job, &needed);
         for blob in needed {
-            if let Some(kept) = self.blobs.kept.get_mut(&blob) {
+            if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
                 kept.entrusting.told.insert(session, None);
                 self.blobs.replanned.insert(blob);
             }
@@ -93,10 +93,10 @@ impl Dispatcher {
 
     /// A client offers a blob that too few keep: they can get it now.
     pub(super) fn source_has_come(&mut self, blob: BlobId) {
-        if self.blobs.short.contains(&blob) {
-            let mut words = Words::default();
-            self.plan(blob, &mut words);
-            self.say(words);
+        if self.blobs.under_replicated.contains(&blob) {
+            let mut orders = KeepOrders::default();
+            self.plan_keepers(blob, &mut orders);
+            self.send_keep_orders(orders);
         }
     }
 
@@ -105,7 +105,7 @@ impl Dispatcher {
         let mut news: BTreeMap<SessionId, Vec<(BlobId, Placement)>> = BTreeMap::new();
         for blob in core::mem::take(&mut self.blobs.replanned) {
             let Some(placement) = self.placement(blob) else { continue };
-            let Some(kept) = self.blobs.kept.get_mut(&blob) else { continue };
+            let Some(kept) = self.blobs.claimed.get_mut(&blob) else { continue };
             kept.entrusting.told.retain(|session, told| {
                 if told.as_ref() != Some(&placement) {
                     *told = Some(placement.clone());
@@ -123,14 +123,14 @@ impl Dispatcher {
 
     /// How it stands with a blob that workers are to keep.
     fn placement(&self, blob: BlobId) -> Option<Placement> {
-        let kept = self.blobs.kept.get(&blob)?;
-        let keeping = kept.at.iter().filter(|(id, _)| self.is_usable(**id));
+        let kept = self.blobs.claimed.get(&blob)?;
+        let keeping = kept.keepers.iter().filter(|(id, _)| self.is_usable(**id));
         let (have, coming): (Vec<_>, Vec<_>) =
-            keeping.partition(|(_, standing)| **standing == Standing::Has);
-        let more_may_come = self.awaited.is_some() && have.len() < self.blobs.wanted(&blob);
+            keeping.partition(|(_, keeper_state)| **keeper_state == KeeperState::Has);
+        let more_may_come = self.awaited_workers.is_some() && have.len() < self.blobs.wanted(&blob);
         let can_be_reached = || {
-            let mut places = self.blobs.places.iter();
-            places.any(|(id, p)| self.is_usable(*id) && !p.holder.addresses.is_empty())
+            let mut stores = self.blobs.stores.iter();
+            stores.any(|(id, p)| self.is_usable(*id) && !p.holder.addresses.is_empty())
         };
         Some(match &kept.entrusting.refusal {
             _ if !coming.is_empty() || more_may_come => Placement::Coming,

@@ -38,30 +38,30 @@ pub(in super::super) struct ClaimedBlob {
     /// Clients that wait until it is kept for a job that goes on without them.
     pub(super) entrusting: Entrusting,
     /// Workers that were told to.
-    pub(super) at: BTreeMap<WorkerId, Standing>,
+    pub(super) keepers: BTreeMap<WorkerId, KeeperState>,
     /// Workers that could not.
-    pub(super) cannot: BTreeSet<WorkerId>,
+    pub(super) unable: BTreeSet<WorkerId>,
     /// For whom they were told to.
     told: NeededBy,
 }
 
 /// How it stands with a worker that was told to keep a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum KeeperState {
     /// It has all of it.
     Has,
     /// It is to get it.
-    Asked,
+    Fetching,
 }
 
 /// What workers are to be told.
 #[derive(Debug, Default)]
-pub(super) struct Words {
+pub(super) struct KeepOrders {
     keep: BTreeMap<WorkerId, BTreeSet<BlobRef>>,
     pub(super) let_go: BTreeMap<WorkerId, Vec<BlobId>>,
 }
 
-impl Words {
+impl KeepOrders {
     pub(super) fn add(&mut self, worker: WorkerId, blob: BlobRef) {
         self.keep.entry(worker).or_default().insert(blob);
     }
@@ -70,63 +70,66 @@ impl Words {
 impl ClaimedBlob {
     /// One that nobody has claimed yet.
     pub(super) fn new(bytes: u64) -> Self {
-        let (claims, at, cannot) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+        let (claims, keepers, unable) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
         let (entrusting, told) = (Entrusting::default(), NeededBy::Session);
-        Self { bytes, claims, entrusting, at, cannot, told }
+        Self { bytes, claims, entrusting, keepers, unable, told }
     }
 
     /// Workers that have all of it, as far as is known.
     pub(super) fn holders(&self) -> impl Iterator<Item = WorkerId> + '_ {
-        self.at.iter().filter(|(_, standing)| **standing == Standing::Has).map(|(id, _)| *id)
+        self.keepers
+            .iter()
+            .filter(|(_, keeper_state)| **keeper_state == KeeperState::Has)
+            .map(|(id, _)| *id)
     }
 }
 
 impl Blobs {
     /// Notes that a worker is to keep a blob.
-    pub(super) fn add_keeper(&mut self, worker: WorkerId, blob: BlobId, standing: Standing) {
-        if let Some(kept) = self.kept.get_mut(&blob) {
-            kept.at.insert(worker, standing);
-            self.keepers.entry(worker).or_default().insert(blob);
+    pub(super) fn add_keeper(&mut self, worker: WorkerId, blob: BlobId, keeper_state: KeeperState) {
+        if let Some(kept) = self.claimed.get_mut(&blob) {
+            kept.keepers.insert(worker, keeper_state);
+            self.kept_by_worker.entry(worker).or_default().insert(blob);
         }
     }
 
     pub(super) fn remove_keeper(&mut self, worker: WorkerId, blob: BlobId) {
-        if let Some(kept) = self.kept.get_mut(&blob) {
-            kept.at.remove(&worker);
+        if let Some(kept) = self.claimed.get_mut(&blob) {
+            kept.keepers.remove(&worker);
         }
-        if let Some(blobs) = self.keepers.get_mut(&worker) {
+        if let Some(blobs) = self.kept_by_worker.get_mut(&worker) {
             blobs.remove(&blob);
             if blobs.is_empty() {
-                self.keepers.remove(&worker);
+                self.kept_by_worker.remove(&worker);
             }
         }
     }
 
     /// A worker may never come back.
     pub(in super::super) fn forget_keeper(&mut self, worker: WorkerId) {
-        for blob in self.keepers.remove(&worker).unwrap_or_default() {
-            if let Some(kept) = self.kept.get_mut(&blob) {
-                kept.at.remove(&worker);
+        for blob in self.kept_by_worker.remove(&worker).unwrap_or_default() {
+            if let Some(kept) = self.claimed.get_mut(&blob) {
+                kept.keepers.remove(&worker);
             }
         }
     }
 
     /// A worker has said all that it has: what it was told to keep and has not, it is to get.
-    pub(super) fn doubt_keeper(&mut self, worker: WorkerId) {
-        let there = self.places.get(&worker).map(|place| &place.blobs);
-        for blob in self.keepers.get(&worker).into_iter().flatten() {
+    pub(super) fn recheck_keeper(&mut self, worker: WorkerId) {
+        let there = self.stores.get(&worker).map(|store| &store.blobs);
+        for blob in self.kept_by_worker.get(&worker).into_iter().flatten() {
             if !there.is_some_and(|there| there.contains(blob))
-                && let Some(standing) =
-                    self.kept.get_mut(blob).and_then(|kept| kept.at.get_mut(&worker))
+                && let Some(keeper_state) =
+                    self.claimed.get_mut(blob).and_then(|kept| kept.keepers.get_mut(&worker))
             {
-                *standing = Standing::Asked;
+                *keeper_state = KeeperState::Fetching;
             }
         }
     }
 
     /// A session that keeps a blob and can have it made again.
     pub(in super::super) fn makes_again(&self, blob: &BlobId) -> Option<SessionId> {
-        let kept = self.kept.get(blob)?;
+        let kept = self.claimed.get(blob)?;
         let again = |session: &&SessionId| {
             kept.claims.get(&Owner::Session(**session)).is_some_and(|claim| claim.again)
         };
@@ -137,9 +140,9 @@ impl Blobs {
 impl Dispatcher {
     /// A session has handles on these; `all`: since it has attached it has said everything.
     pub(in super::super) fn keep(&mut self, session: SessionId, blobs: Vec<Keep>, all: bool) {
-        let mut words = Words::default();
+        let mut orders = KeepOrders::default();
         for Keep { blob: BlobRef { id, bytes }, replicas, at, again } in blobs {
-            let keeps = self.blobs.keeps.entry(session).or_default();
+            let keeps = self.blobs.session_claims.entry(session).or_default();
             if !keeps.contains_key(&id) && keeps.len() >= SESSION_KEEPS_MAX {
                 continue;
             }
@@ -148,30 +151,30 @@ impl Dispatcher {
             let claim = Claim { again, ..Claim::replicas(replicas.max(1)) };
             kept.claims.insert(Owner::Session(session), claim);
             if let Some(worker) = at
-                && !kept.at.contains_key(&worker)
+                && !kept.keepers.contains_key(&worker)
             {
-                kept.cannot.remove(&worker);
-                self.blobs.add_keeper(worker, id, Standing::Has);
-                words.add(worker, BlobRef { id, bytes });
+                kept.unable.remove(&worker);
+                self.blobs.add_keeper(worker, id, KeeperState::Has);
+                orders.add(worker, BlobRef { id, bytes });
             }
-            self.plan(id, &mut words);
+            self.plan_keepers(id, &mut orders);
         }
         if all {
-            let stale = self.blobs.keeps.get(&session).into_iter().flatten();
+            let stale = self.blobs.session_claims.get(&session).into_iter().flatten();
             let stale: Vec<BlobId> = stale.filter(|(_, said)| !**said).map(|(id, _)| *id).collect();
-            self.end_keeps(session, &stale, &mut words);
+            self.end_keeps(session, &stale, &mut orders);
         }
-        self.say(words);
+        self.send_keep_orders(orders);
     }
 
     /// Cached results need `blobs`, and no others any more that are in `no_more`.
     pub(in super::super) fn cache_needs(&mut self, blobs: Vec<BlobRef>, no_more: &[BlobId]) {
-        let mut words = Words::default();
+        let mut orders = KeepOrders::default();
         for blob in no_more {
-            let kept = self.blobs.kept.get(blob);
+            let kept = self.blobs.claimed.get(blob);
             if kept.is_some_and(|kept| kept.claims.contains_key(&Owner::Cache)) {
                 self.blobs.cached -= 1;
-                self.unclaim(*blob, Owner::Cache, &mut words);
+                self.unclaim(*blob, Owner::Cache, &mut orders);
             }
         }
         for blob in blobs {
@@ -180,14 +183,14 @@ impl Dispatcher {
             }
             let kept = self.blobs.claims_on(blob);
             let is_new = kept.claims.insert(Owner::Cache, Claim::replicas(0)).is_none();
-            if kept.at.is_empty() {
+            if kept.keepers.is_empty() {
                 // It was computed again.
-                kept.cannot.clear();
+                kept.unable.clear();
             }
             self.blobs.cached += usize::from(is_new);
-            self.plan(blob.id, &mut words);
+            self.plan_keepers(blob.id, &mut orders);
         }
-        self.say(words);
+        self.send_keep_orders(orders);
     }
 
     /// Whether each of these is whole with a worker that is there.
@@ -195,117 +198,117 @@ impl Dispatcher {
         let present = |id: &WorkerId| self.workers.get(id).is_some_and(|known| known.present);
         blobs.iter().all(|blob| {
             let known = self.blobs.known.get(blob).into_iter().flat_map(|known| &known.whole);
-            let kept = self.blobs.kept.get(blob).into_iter().flat_map(ClaimedBlob::holders);
+            let kept = self.blobs.claimed.get(blob).into_iter().flat_map(ClaimedBlob::holders);
             known.copied().chain(kept).any(|id| present(&id))
         })
     }
 
     /// A session has let go of these.
     pub(in super::super) fn let_go(&mut self, session: SessionId, blobs: &[BlobId]) {
-        let mut words = Words::default();
-        self.end_keeps(session, blobs, &mut words);
-        self.say(words);
+        let mut orders = KeepOrders::default();
+        self.end_keeps(session, blobs, &mut orders);
+        self.send_keep_orders(orders);
     }
 
     /// A session has attached: it says anew what it keeps.
-    pub(in super::super) fn doubt_keeps(&mut self, session: SessionId) {
-        let keeps = self.blobs.keeps.get_mut(&session).into_iter().flatten();
+    pub(in super::super) fn unconfirm_claims(&mut self, session: SessionId) {
+        let keeps = self.blobs.session_claims.get_mut(&session).into_iter().flatten();
         keeps.for_each(|(_, said)| *said = false);
     }
 
     /// A session is gone.
     pub(in super::super) fn end_all_keeps(&mut self, session: SessionId) {
-        let blobs = self.blobs.keeps.get(&session).into_iter().flatten();
+        let blobs = self.blobs.session_claims.get(&session).into_iter().flatten();
         let blobs: Vec<BlobId> = blobs.map(|(blob, _)| *blob).collect();
         self.let_go(session, &blobs);
     }
 
-    fn end_keeps(&mut self, session: SessionId, blobs: &[BlobId], words: &mut Words) {
+    fn end_keeps(&mut self, session: SessionId, blobs: &[BlobId], orders: &mut KeepOrders) {
         for blob in blobs {
-            if let Some(keeps) = self.blobs.keeps.get_mut(&session) {
+            if let Some(keeps) = self.blobs.session_claims.get_mut(&session) {
                 keeps.remove(blob);
                 if keeps.is_empty() {
-                    self.blobs.keeps.remove(&session);
+                    self.blobs.session_claims.remove(&session);
                 }
             }
-            self.unclaim(*blob, Owner::Session(session), words);
+            self.unclaim(*blob, Owner::Session(session), orders);
         }
     }
 
     /// A worker has registered: it is told what it keeps, and what too few keep.
-    pub(super) fn keeps_again(&mut self, worker: WorkerId) {
-        let mut words = Words::default();
-        let short: Vec<BlobId> = self.blobs.short.iter().copied().collect();
+    pub(super) fn resend_keeps(&mut self, worker: WorkerId) {
+        let mut orders = KeepOrders::default();
+        let short: Vec<BlobId> = self.blobs.under_replicated.iter().copied().collect();
         for blob in short {
-            if let Some(kept) = self.blobs.kept.get_mut(&blob) {
-                kept.cannot.remove(&worker);
+            if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
+                kept.unable.remove(&worker);
             }
-            self.plan(blob, &mut words);
+            self.plan_keepers(blob, &mut orders);
         }
         for blob in self.kept_at(worker) {
-            if let Some(kept) = self.blobs.kept.get(&blob) {
+            if let Some(kept) = self.blobs.claimed.get(&blob) {
                 let bytes = kept.bytes;
-                words.add(worker, BlobRef { id: blob, bytes });
+                orders.add(worker, BlobRef { id: blob, bytes });
             }
-            self.plan(blob, &mut words);
+            self.plan_keepers(blob, &mut orders);
         }
-        self.say(words);
+        self.send_keep_orders(orders);
     }
 
     /// A worker has come, gone or begun to drain: others may have to keep what it keeps.
     pub(in super::super) fn keepers_changed(&mut self, worker: WorkerId) {
-        let mut words = Words::default();
-        self.kept_at(worker).into_iter().for_each(|blob| self.plan(blob, &mut words));
-        self.say(words);
+        let mut orders = KeepOrders::default();
+        self.kept_at(worker).into_iter().for_each(|blob| self.plan_keepers(blob, &mut orders));
+        self.send_keep_orders(orders);
     }
 
     /// A worker's connection is gone. It may come back with all that it keeps, so that nothing is copied yet; but who has the
     /// same keeps it meanwhile.
     pub(in super::super) fn keeper_is_away(&mut self, worker: WorkerId) {
-        let mut words = Words::default();
+        let mut orders = KeepOrders::default();
         for blob in self.kept_at(worker) {
-            let Some(kept) = self.blobs.kept.get(&blob) else { continue };
+            let Some(kept) = self.blobs.claimed.get(&blob) else { continue };
             let (bytes, is_here) = (kept.bytes, kept.holders().any(|id| self.is_usable(id)));
             if !is_here && let Some(other) = self.has_it_already(&blob) {
-                self.blobs.add_keeper(other, blob, Standing::Has);
-                words.add(other, BlobRef { id: blob, bytes });
+                self.blobs.add_keeper(other, blob, KeeperState::Has);
+                orders.add(other, BlobRef { id: blob, bytes });
             }
         }
-        self.say(words);
+        self.send_keep_orders(orders);
     }
 
     /// It is known who has what: others may be asked to get what too few have.
-    pub(in super::super) fn plan_short(&mut self) {
-        let mut words = Words::default();
-        let short: Vec<BlobId> = self.blobs.short.iter().copied().collect();
-        short.into_iter().for_each(|blob| self.plan(blob, &mut words));
-        self.say(words);
+    pub(in super::super) fn plan_under_replicated(&mut self) {
+        let mut orders = KeepOrders::default();
+        let short: Vec<BlobId> = self.blobs.under_replicated.iter().copied().collect();
+        short.into_iter().for_each(|blob| self.plan_keepers(blob, &mut orders));
+        self.send_keep_orders(orders);
     }
 
     /// A worker has all of a blob.
     pub(super) fn keeper_has(&mut self, worker: WorkerId, blob: BlobId) {
-        let Some(kept) = self.blobs.kept.get_mut(&blob) else { return };
-        if let Some(standing) = kept.at.get_mut(&worker) {
-            *standing = Standing::Has;
+        let Some(kept) = self.blobs.claimed.get_mut(&blob) else { return };
+        if let Some(keeper_state) = kept.keepers.get_mut(&worker) {
+            *keeper_state = KeeperState::Has;
         } else if kept.needed_by() != NeededBy::Cache {
             // It could not get it, and now it was made there. For the cache it would only give way again.
-            kept.cannot.remove(&worker);
+            kept.unable.remove(&worker);
         }
-        let mut words = Words::default();
-        self.plan(blob, &mut words);
-        self.say(words);
+        let mut orders = KeepOrders::default();
+        self.plan_keepers(blob, &mut orders);
+        self.send_keep_orders(orders);
     }
 
     /// A worker that was told to keep a blob cannot.
     pub(in super::super) fn cannot_keep(&mut self, worker: WorkerId, blob: BlobId, why: String) {
         self.blobs.remove_keeper(worker, blob);
-        if let Some(kept) = self.blobs.kept.get_mut(&blob) {
-            kept.cannot.insert(worker);
+        if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
+            kept.unable.insert(worker);
             kept.entrusting.refused(why);
         }
-        let mut words = Words::default();
-        self.plan(blob, &mut words);
-        self.say(words);
+        let mut orders = KeepOrders::default();
+        self.plan_keepers(blob, &mut orders);
+        self.send_keep_orders(orders);
     }
 
     /// Tells a session that can have a blob made again that a task needs it and nobody has it.
@@ -316,7 +319,7 @@ impl Dispatcher {
     }
 
     fn kept_at(&self, worker: WorkerId) -> Vec<BlobId> {
-        self.blobs.keepers.get(&worker).into_iter().flatten().copied().collect()
+        self.blobs.kept_by_worker.get(&worker).into_iter().flatten().copied().collect()
     }
 
     pub(super) fn is_usable(&self, worker: WorkerId) -> bool {
@@ -328,101 +331,101 @@ impl Dispatcher {
     }
 
     /// Sees to it that as many workers keep a blob as are wanted, and none for nothing.
-    pub(super) fn plan(&mut self, blob: BlobId, words: &mut Words) {
+    pub(super) fn plan_keepers(&mut self, blob: BlobId, orders: &mut KeepOrders) {
         let wanted = self.blobs.wanted(&blob);
-        let Some(kept) = self.blobs.kept.get_mut(&blob) else { return };
+        let Some(kept) = self.blobs.claimed.get_mut(&blob) else { return };
         let (bytes, needed_by) = (kept.bytes, kept.needed_by());
         if core::mem::replace(&mut kept.told, needed_by) != needed_by {
-            for worker in kept.at.keys() {
-                words.add(*worker, BlobRef { id: blob, bytes });
+            for worker in kept.keepers.keys() {
+                orders.add(*worker, BlobRef { id: blob, bytes });
             }
         }
-        let Some(kept) = self.blobs.kept.get(&blob) else { return };
-        let mut keeping = kept.at.keys().filter(|id| self.is_usable(**id)).count();
+        let Some(kept) = self.blobs.claimed.get(&blob) else { return };
+        let mut keeping = kept.keepers.keys().filter(|id| self.is_usable(**id)).count();
         while keeping < wanted
-            && let Some((worker, standing)) = self.another_keeper(blob)
+            && let Some((worker, keeper_state)) = self.another_keeper(blob)
         {
-            self.blobs.add_keeper(worker, blob, standing);
-            words.add(worker, BlobRef { id: blob, bytes });
+            self.blobs.add_keeper(worker, blob, keeper_state);
+            orders.add(worker, BlobRef { id: blob, bytes });
             keeping += 1;
         }
         match keeping < wanted {
-            true => self.blobs.short.insert(blob),
-            false => self.blobs.short.remove(&blob),
+            true => self.blobs.under_replicated.insert(blob),
+            false => self.blobs.under_replicated.remove(&blob),
         };
-        let Some(kept) = self.blobs.kept.get(&blob) else { return };
+        let Some(kept) = self.blobs.claimed.get(&blob) else { return };
         if !kept.entrusting.is_empty() {
             self.blobs.replanned.insert(blob);
         }
         let have: Vec<WorkerId> = kept.holders().filter(|id| self.is_usable(*id)).collect();
         let mut spare: Vec<WorkerId> = have.iter().skip(wanted).copied().collect();
         // Who leaves need not wait for others once they have it, nor if none ever will.
-        if have.len() >= wanted || keeping == 0 && self.awaited.is_none() {
-            spare.extend(kept.at.keys().filter(|id| self.is_draining(**id)));
+        if have.len() >= wanted || keeping == 0 && self.awaited_workers.is_none() {
+            spare.extend(kept.keepers.keys().filter(|id| self.is_draining(**id)));
         }
         for worker in spare {
             self.blobs.remove_keeper(worker, blob);
-            words.let_go.entry(worker).or_default().push(blob);
+            orders.let_go.entry(worker).or_default().push(blob);
         }
     }
 
     /// Whether a worker could keep a blob as well.
     fn may_keep(&self, kept: &ClaimedBlob, id: WorkerId) -> bool {
-        self.is_usable(id) && !kept.at.contains_key(&id) && !kept.cannot.contains(&id)
+        self.is_usable(id) && !kept.keepers.contains_key(&id) && !kept.unable.contains(&id)
     }
 
     /// A worker that could keep a blob as well, and has it.
     fn has_it_already(&self, blob: &BlobId) -> Option<WorkerId> {
-        let (kept, known) = (self.blobs.kept.get(blob)?, self.blobs.known.get(blob)?);
+        let (kept, known) = (self.blobs.claimed.get(blob)?, self.blobs.known.get(blob)?);
         known.whole.iter().copied().find(|id| self.may_keep(kept, *id))
     }
 
     /// A worker that could keep a blob as well: one that has it already, or one that can get it.
-    fn another_keeper(&mut self, blob: BlobId) -> Option<(WorkerId, Standing)> {
+    fn another_keeper(&mut self, blob: BlobId) -> Option<(WorkerId, KeeperState)> {
         if let Some(has) = self.has_it_already(&blob) {
-            return Some((has, Standing::Has));
+            return Some((has, KeeperState::Has));
         }
-        let kept = self.blobs.kept.get(&blob)?;
+        let kept = self.blobs.claimed.get(&blob)?;
         let known = self.blobs.known.get(&blob);
         let present = |id: &WorkerId| self.workers.get(id).is_some_and(|known| known.present);
         let attached = |id: &SessionId| self.clients.get(id).is_some_and(|client| client.attached);
         let mut whole = known.into_iter().flat_map(|known| &known.whole);
         let mut offered = known.into_iter().flat_map(|known| &known.offered);
         // While a new leader waits for the workers of the roster, one that has it may be among them.
-        let has_source = self.awaited.is_none()
+        let has_source = self.awaited_workers.is_none()
             && (kept.holders().any(|id| present(&id))
                 || whole.any(present)
                 || offered.any(attached));
-        let places = &self.blobs.places;
+        let stores = &self.blobs.stores;
         let can_be_reached =
-            |id: &WorkerId| places.get(id).is_some_and(|place| !place.holder.addresses.is_empty());
+            |id: &WorkerId| stores.get(id).is_some_and(|store| !store.holder.addresses.is_empty());
         let mut others =
-            after(self.blobs.last_keeper, |range| places.range(range).map(|(id, _)| id));
+            after(self.blobs.last_keeper, |range| stores.range(range).map(|(id, _)| id));
         let found =
             others.find(|id| has_source && self.may_keep(kept, *id) && can_be_reached(id))?;
         self.blobs.last_keeper = Some(found);
-        Some((found, Standing::Asked))
+        Some((found, KeeperState::Fetching))
     }
 
-    pub(super) fn say(&mut self, words: Words) {
-        for (worker, blobs) in words.keep {
+    pub(super) fn send_keep_orders(&mut self, orders: KeepOrders) {
+        for (worker, blobs) in orders.keep {
             let mut by_need: BTreeMap<NeededBy, Vec<BlobRef>> = BTreeMap::new();
             for blob in blobs {
                 let told =
-                    self.blobs.kept.get(&blob.id).map_or(NeededBy::Session, |kept| kept.told);
+                    self.blobs.claimed.get(&blob.id).map_or(NeededBy::Session, |kept| kept.told);
                 by_need.entry(told).or_default().push(blob);
             }
             for (needed_by, blobs) in by_need {
                 for some in blobs.chunks(BLOB_NEWS_MAX) {
                     let order = Order::Keep { blobs: some.to_vec(), needed_by };
-                    self.order_of(worker, order, some.len() * BLOB_BYTES);
+                    self.order_sized(worker, order, some.len() * BLOB_BYTES);
                 }
             }
         }
-        for (worker, blobs) in words.let_go {
+        for (worker, blobs) in orders.let_go {
             for some in blobs.chunks(BLOB_NEWS_MAX) {
                 let order = Order::LetGo { blobs: some.to_vec() };
-                self.order_of(worker, order, some.len() * BLOB_BYTES);
+                self.order_sized(worker, order, some.len() * BLOB_BYTES);
             }
         }
     }

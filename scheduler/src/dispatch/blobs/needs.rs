@@ -15,7 +15,7 @@ use allhands_common::id::{BatchId, BlobId, SessionId, WorkerId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::time::Instant;
 use allhands_common::wire::data::ChunkRange;
-use allhands_common::wire::needs::{BlobPart as SaidPart, Needs as Said};
+use allhands_common::wire::needs::{BlobPart as WirePart, Needs as WireNeeds};
 
 use crate::State;
 use crate::dispatch::Dispatcher;
@@ -28,7 +28,7 @@ const SESSION_RUNS_MAX: usize = 1 << 16;
 /// What tasks map.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Needs {
-    batches: BTreeMap<BatchId, Wanted>,
+    batches: BTreeMap<BatchId, BatchNeeds>,
     /// Runs of each session that has any.
     runs_of: BTreeMap<SessionId, usize>,
     /// Tasks whose data a worker could not provide, and which one: they are not tried there again, if others have room.
@@ -40,7 +40,7 @@ const UNLENT_MAX: usize = 1 << 14;
 
 /// What the tasks of one batch map.
 #[derive(Debug)]
-struct Wanted {
+struct BatchNeeds {
     session: SessionId,
     /// By their first task; they do not overlap.
     runs: BTreeMap<u32, Run>,
@@ -96,7 +96,7 @@ impl Needs {
         })
     }
 
-    fn say(&mut self, session: SessionId, batch: BatchId, first: u32, said: Said) {
+    fn insert(&mut self, session: SessionId, batch: BatchId, first: u32, said: WireNeeds) {
         let runs_of = self.runs_of.get(&session).copied().unwrap_or(0);
         let known = self.batches.get(&batch);
         let next = known.and_then(|wanted| wanted.runs.last_key_value());
@@ -110,7 +110,7 @@ impl Needs {
         let mut start = first;
         for run in said.runs {
             let Some(end) = start.checked_add(run.tasks) else { return };
-            let part = |part: &SaidPart| {
+            let part = |part: &WirePart| {
                 let blob = said.blobs.get(usize::from(part.blob)).copied()?;
                 Some(MappedChunks { blob, chunks: part.chunks })
             };
@@ -124,7 +124,7 @@ impl Needs {
             return;
         }
         self.runs_of.insert(session, runs_of + runs.len());
-        let new = || Wanted { session, runs: BTreeMap::new(), waits_since: None, look_from: 0 };
+        let new = || BatchNeeds { session, runs: BTreeMap::new(), waits_since: None, look_from: 0 };
         self.batches.entry(batch).or_insert_with(new).runs.extend(runs);
     }
 
@@ -247,11 +247,12 @@ impl Dispatcher {
         &mut self,
         state: &State,
         session: SessionId,
-        (batch, first): (BatchId, u32),
-        said: Said,
+        batch: BatchId,
+        first: u32,
+        said: WireNeeds,
     ) {
         if state.batches.get(&batch).is_none_or(|known| known.stopped().is_none()) {
-            self.needs.say(session, batch, first, said);
+            self.needs.insert(session, batch, first, said);
         }
     }
 
@@ -275,8 +276,8 @@ impl Dispatcher {
         range: TaskRange,
     ) {
         for (_, parts) in self.needs.pieces(batch, range) {
-            let spread = &mut self.blobs.spread;
-            parts.iter().for_each(|part| spread.arrived(worker, part.blob, part.chunks));
+            let locations = &mut self.blobs.locations;
+            parts.iter().for_each(|part| locations.arrived(worker, part.blob, part.chunks));
         }
     }
 
@@ -288,8 +289,8 @@ impl Dispatcher {
         range: TaskRange,
     ) {
         for (_, parts) in self.needs.pieces(batch, range) {
-            let spread = &mut self.blobs.spread;
-            parts.iter().for_each(|part| spread.recall(worker, part.blob, part.chunks));
+            let locations = &mut self.blobs.locations;
+            parts.iter().for_each(|part| locations.recall(worker, part.blob, part.chunks));
         }
     }
 
@@ -301,8 +302,8 @@ impl Dispatcher {
         task: u32,
     ) {
         for (_, parts) in self.needs.pieces(batch, TaskRange::new(task, task + 1)) {
-            let spread = &mut self.blobs.spread;
-            parts.iter().for_each(|part| spread.forget(worker, part.blob));
+            let locations = &mut self.blobs.locations;
+            parts.iter().for_each(|part| locations.forget(worker, part.blob));
         }
         if self.needs.unlent.len() < UNLENT_MAX {
             self.needs.unlent.insert((batch, task), worker);
@@ -312,7 +313,7 @@ impl Dispatcher {
 
 #[cfg(test)]
 mod tests {
-    use allhands_common::wire::needs::Run as SaidRun;
+    use allhands_common::wire::needs::Run as WireRun;
     use alloc::vec;
 
     use super::*;
@@ -324,12 +325,12 @@ mod tests {
     fn needs(runs: &[u32]) -> Needs {
         let mut needs = Needs::default();
         let run = |(number, tasks): (usize, &u32)| {
-            let part = SaidPart { blob: 0, chunks: ChunkRange::new(number as u32, 100) };
+            let part = WirePart { blob: 0, chunks: ChunkRange::new(number as u32, 100) };
             let parts = if number % 2 == 0 { vec![part] } else { Vec::new() };
-            SaidRun { tasks: *tasks, parts }
+            WireRun { tasks: *tasks, parts }
         };
         let runs = runs.iter().enumerate().map(run).collect();
-        needs.say(SESSION, BATCH, 10, Said { blobs: vec![BlobId([3; 32])], runs });
+        needs.insert(SESSION, BATCH, 10, WireNeeds { blobs: vec![BlobId([3; 32])], runs });
         needs
     }
 

@@ -75,7 +75,7 @@ impl Dispatcher {
 
     /// Tells a worker that asks for a blob that it was a file which was changed. `false`: it was not, or somebody else
     /// has all of it.
-    pub(in super::super) fn wants_in_vain(
+    pub(in super::super) fn tell_source_changed(
         &self,
         worker: WorkerId,
         blob: BlobId,
@@ -96,7 +96,7 @@ impl Dispatcher {
         let Some(known) = self.blobs.known.get(&blob) else { return };
         for worker in known.wanting.keys().chain(&known.part) {
             if self.workers.get(worker).is_some_and(|worker| worker.present) {
-                self.wants_in_vain(*worker, blob, out);
+                self.tell_source_changed(*worker, blob, out);
             }
         }
     }

@@ -38,8 +38,8 @@ impl Dispatcher {
         for batch in gone {
             self.order(worker, Order::Forget { batch });
         }
-        let Some(place) = self.blobs.places.get_mut(&worker) else { return };
-        place.results.extend(&there);
+        let Some(store) = self.blobs.stores.get_mut(&worker) else { return };
+        store.results.extend(&there);
         for batch in there {
             self.blobs.results.entry(batch).or_default().insert(worker);
         }
@@ -48,10 +48,10 @@ impl Dispatcher {
     /// A batch is over and gone: so are the results that workers keep of it.
     pub(in super::super) fn forget_results(&mut self, batch: BatchId) {
         for worker in self.blobs.results.remove(&batch).unwrap_or_default() {
-            if let Some(place) = self.blobs.places.get_mut(&worker) {
-                place.results.remove(&batch);
+            if let Some(store) = self.blobs.stores.get_mut(&worker) {
+                store.results.remove(&batch);
             }
-            if !self.known_by.get(&batch).is_some_and(|workers| workers.contains(&worker)) {
+            if !self.batch_sent_to.get(&batch).is_some_and(|workers| workers.contains(&worker)) {
                 self.order(worker, Order::Forget { batch });
             }
         }

@@ -11,7 +11,7 @@ use allhands_common::limit::SESSION_WANTS_MAX;
 use allhands_common::wire::client::ToClient;
 
 use super::super::Dispatcher;
-use super::{Blobs, Named};
+use super::{Blobs, NamedHolders};
 use crate::Action;
 
 impl Blobs {
@@ -22,7 +22,7 @@ impl Blobs {
             return;
         }
         wants.insert(blob);
-        self.know(reference).awaited.insert(session, told);
+        self.know(reference).wanting_sessions.insert(session, told);
     }
 
     pub(in super::super) fn remove_session_want(&mut self, session: SessionId, blob: BlobId) {
@@ -31,12 +31,12 @@ impl Blobs {
         if wants.is_empty() {
             self.session_wants.remove(&session);
         }
-        self.change(blob, |known| _ = known.awaited.remove(&session));
+        self.change(blob, |known| _ = known.wanting_sessions.remove(&session));
     }
 
     pub(in super::super) fn forget_session_wants(&mut self, session: SessionId) {
         for blob in self.session_wants.remove(&session).unwrap_or_default() {
-            self.change(blob, |known| _ = known.awaited.remove(&session));
+            self.change(blob, |known| _ = known.wanting_sessions.remove(&session));
         }
     }
 }
@@ -57,7 +57,7 @@ impl Dispatcher {
     /// Somebody has a blob: sessions that were told that nobody has learn it.
     pub(super) fn serve_sessions(&mut self, blob: BlobId, out: &mut Vec<Action>) {
         let Some(known) = self.blobs.known.get(&blob) else { return };
-        let waiting = known.awaited.iter().filter(|(_, told)| !**told);
+        let waiting = known.wanting_sessions.iter().filter(|(_, told)| !**told);
         let waiting: Vec<SessionId> = waiting.map(|(session, _)| *session).collect();
         let reference = BlobRef { id: blob, bytes: known.bytes };
         for session in waiting {
@@ -72,7 +72,7 @@ impl Dispatcher {
         &mut self,
         session: SessionId,
         blob: BlobId,
-        named: Named,
+        named: NamedHolders,
         out: &mut Vec<Action>,
     ) {
         let holders = self.holders_of(&named.workers);

@@ -82,7 +82,7 @@ impl Dispatcher {
             active.unfetched.counts = true;
             tasks.iter().for_each(|range| active.unfetched.fetched(*range));
         }
-        workers.extend(self.known_by.get(&batch).into_iter().flatten());
+        workers.extend(self.batch_sent_to.get(&batch).into_iter().flatten());
         for worker in workers {
             self.order(worker, Order::Fetched { batch, tasks: tasks.clone() });
         }

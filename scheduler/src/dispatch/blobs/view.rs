@@ -25,11 +25,11 @@ impl Dispatcher {
         let whole = known.whole.iter().map(|id| (id, true));
         let part = known.part.iter().map(|id| (id, false));
         let workers = whole.chain(part).take(BLOB_NAMES_SHOWN_MAX).filter_map(|(id, whole)| {
-            Some((short(&self.blobs.places.get(id)?.holder.node.name), whole))
+            Some((short(&self.blobs.stores.get(id)?.holder.node.name), whole))
         });
         let clients = known.offered.iter().take(BLOB_NAMES_SHOWN_MAX);
         let clients = clients.filter_map(|id| Some(short(&self.blobs.offers.get(id)?.owner)));
-        let kept = self.blobs.kept.get(&blob);
+        let kept = self.blobs.claimed.get(&blob);
         let offering = known.offered.iter().chain(known.changed.keys());
         let keeping = kept.into_iter().flat_map(ClaimedBlob::sessions);
         let holding: BTreeSet<&SessionId> = offering.chain(keeping).collect();
@@ -39,10 +39,10 @@ impl Dispatcher {
             workers_count: count(known.whole.len() + known.part.len()),
             clients: clients.collect(),
             clients_count: count(known.offered.len()),
-            wanted_by: count(known.wanting.len() + known.awaited.len()),
+            wanted_by: count(known.wanting.len() + known.wanting_sessions.len()),
             bytes: known.bytes,
             handles: count(holding.len()),
-            kept_by: count(kept.map_or(0, |kept| kept.at.len())),
+            kept_by: count(kept.map_or(0, |kept| kept.keepers.len())),
         }
     }
 }

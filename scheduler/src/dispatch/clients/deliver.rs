@@ -74,7 +74,7 @@ impl Dispatcher {
                 let last = over && delivery.sent == total && batch.stopped().is_none();
                 delivery.end_told |= last;
                 out.push(Action::Deliver { session, batch: id, sequence, outcome, last });
-                self.spoken_to.insert(session);
+                self.to_notify.messaged.insert(session);
             }
         }
         if over && delivery.sent == total && !delivery.end_told {

@@ -8,18 +8,19 @@
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::policy::{Policy, Prefer};
 
-use crate::dispatch::batches::Active;
+use crate::dispatch::batches::ActiveBatch;
 use crate::dispatch::place::size::Cost;
 use crate::state::Batch;
 
 /// Tasks of one chain: each is mentioned in the head of its report, which holds 200 reports of 1 MiB.
 const CHAIN_TASKS_MAX: u32 = 128;
 
-impl Active {
+impl ActiveBatch {
     /// Where the chain ends that begins with task `first`, which can start.
     pub(in crate::dispatch) fn chain_end(
         &self,
-        (id, batch): (BatchId, &Batch),
+        id: BatchId,
+        batch: &Batch,
         first: u32,
         cost: Cost,
     ) -> u32 {

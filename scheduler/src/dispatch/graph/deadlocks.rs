@@ -24,6 +24,7 @@ use allhands_common::wire::admin::shown;
 use crate::dispatch::attempt::Hold;
 use crate::dispatch::place::ANY;
 use crate::dispatch::place::queue::{Class, ClassId};
+use crate::dispatch::place::threads::Assignment;
 use crate::dispatch::{Dispatcher, Timer};
 use crate::{Action, State};
 
@@ -39,12 +40,12 @@ const HOLDERS_NAMED_MAX: usize = 4;
 
 /// When it is looked for deadlocks.
 #[derive(Debug)]
-pub(in crate::dispatch) struct Looks {
+pub(in crate::dispatch) struct DeadlockCheck {
     planned: bool,
     patience: Duration,
 }
 
-impl Default for Looks {
+impl Default for DeadlockCheck {
     fn default() -> Self {
         Self { planned: false, patience: PATIENCE[0] }
     }
@@ -66,9 +67,9 @@ impl Dispatcher {
     pub(in crate::dispatch) fn suspect_deadlock(&mut self, now: Instant, class: ClassId) {
         let class = self.queues.classes.get(&class);
         let is_plain = class.is_none_or(|class| class.need.is_plain());
-        if !is_plain && !self.graph.blocked.is_empty() && !self.deadlocks.planned {
-            self.deadlocks.planned = true;
-            self.timers.set(now + self.deadlocks.patience, Timer::Deadlock);
+        if !is_plain && !self.graph.blocked.is_empty() && !self.graph.deadlock_check.planned {
+            self.graph.deadlock_check.planned = true;
+            self.timers.set(now + self.graph.deadlock_check.patience, Timer::Deadlock);
         }
     }
 
@@ -79,16 +80,17 @@ impl Dispatcher {
         state: &State,
         out: &mut Vec<Action>,
     ) {
-        let looks = self.awaited.is_none() && !crate::planted("deadlock_not_found");
+        let looks = self.awaited_workers.is_none() && !crate::planted("deadlock_not_found");
         let stuck = if looks { self.stuck(state) } else { None };
         let opened = stuck.is_some_and(|stuck| self.open(now, state, &stuck, out));
-        let patience = if opened { PATIENCE[0] } else { self.deadlocks.patience * 2 };
-        self.deadlocks = Looks { planned: false, patience: patience.min(PATIENCE[1]) };
+        let patience = if opened { PATIENCE[0] } else { self.graph.deadlock_check.patience * 2 };
+        self.graph.deadlock_check =
+            DeadlockCheck { planned: false, patience: patience.min(PATIENCE[1]) };
     }
 
     /// The ranges that wait for each other by way of what they have, if there are any.
     fn stuck(&self, state: &State) -> Option<Stuck> {
-        let waits = self.attempts.iter().filter(|(_, attempt)| attempt.hold == Hold::Kept);
+        let waits = self.attempts.iter().filter(|(_, attempt)| attempt.hold == Hold::AllButSlots);
         let keeps = waits.filter(|(_, attempt)| !attempt.need.is_plain());
         let mut attempts: Vec<AttemptId> = keeps.map(|(id, _)| *id).collect();
         for _ in 0..ROUNDS_MAX {
@@ -105,8 +107,8 @@ impl Dispatcher {
             let full = scarce.filter(|(_, class)| is_full(class)).map(|(id, _)| *id);
             let full: BTreeSet<ClassId> = full.collect();
             let tasks = attempts.iter().flat_map(|id| self.blocked_in(*id)).collect();
-            let lacking =
-                self.short_of(state, tasks, &|batch| self.class_in(state, batch, &full).is_some());
+            let lacking = self
+                .unmet_waits(state, tasks, &|batch| self.class_in(state, batch, &full).is_some());
             let before = attempts.len();
             let is_stuck = |task: &TaskId| lacking.get(task).is_some_and(|left| *left > 0);
             attempts.retain(|id| self.blocked_in(*id).any(|task| is_stuck(&task)));
@@ -189,37 +191,34 @@ impl Dispatcher {
                 let cause = Cause::ResourceDeadlock { need, holders };
                 self.end_waiting(state, task.batch, &RangeSet::of(range), &cause, out);
                 opened = true;
-            } else if !given {
-                given =
-                    self.give_beyond(now, state, (class, task.batch), (&able, &need), range, out);
-                opened |= given;
+            } else if !given
+                && let Some(assignment) = self.overcommit(state, class, task.batch, &able, &need)
+            {
+                self.give(now, state, assignment, false, range, out);
+                (opened, given) = (true, true);
             }
         }
         opened
     }
 
     /// Gives a range out whatever memory there is, to one of the workers `able` that have room for the rest of its need.
-    fn give_beyond(
-        &mut self,
-        now: Instant,
+    fn overcommit(
+        &self,
         state: &State,
-        (class, id): (ClassId, BatchId),
-        (able, need): (&[WorkerId], &Resources),
-        range: TaskRange,
-        out: &mut Vec<Action>,
-    ) -> bool {
+        class: ClassId,
+        id: BatchId,
+        able: &[WorkerId],
+        need: &Resources,
+    ) -> Option<Assignment> {
         let batch = state.batches.get(&id);
-        if batch.is_none_or(|batch| self.place_of(id, batch, class).is_none()) {
-            return false;
+        if batch.is_none_or(|batch| self.queue_position(id, batch, class).is_none()) {
+            return None;
         }
         let has_room = |id: &&WorkerId| {
             self.workers.get(id).is_some_and(|worker| worker.has_room(need, false))
         };
         let worker = able.iter().find(has_room);
-        let seat = worker.and_then(|worker| self.seat(state, (class, id), *worker));
-        let Some(seat) = seat else { return false };
-        self.give(now, state, (class, id), (seat, false), range, out);
-        true
+        self.assignment(state, class, id, *worker?)
     }
 
     /// Who of those who are stuck has any of a resource, for people.

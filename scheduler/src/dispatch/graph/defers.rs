@@ -24,7 +24,7 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         let TaskId { batch, index } = task;
-        if self.awaited.is_some() {
+        if self.awaited_workers.is_some() {
             // Nobody has told this leader what runs: it looks at all of them when they have.
             return;
         }
@@ -39,9 +39,9 @@ impl Dispatcher {
                 && attempt.open.contains(index)
                 && !attempt.blocked.contains(index)
                 && attempt.sent != UNSENT
-                && attempt.may_be_asked(now)
+                && attempt.may_retract(now)
             {
-                attempt.asked = Some(now);
+                attempt.retract_sent = Some(now);
                 let worker = attempt.worker;
                 self.order(worker, Order::Retract { attempt: id, tasks: ALL_TASKS });
             }
@@ -92,10 +92,10 @@ impl Dispatcher {
         let TaskId { batch, index } = task;
         let one = TaskRange::new(index, index + 1);
         let Some(active) = self.active.get_mut(&batch) else { return };
-        active.charging.remove(one);
+        active.deciding.remove(one);
         active.pending.insert(one);
         self.depend(state, batch, one);
-        self.put_off(state, batch, one);
+        self.apply_delay(state, batch, one);
         self.requeue(state, batch);
     }
 }

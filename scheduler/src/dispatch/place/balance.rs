@@ -10,7 +10,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::worker::Order;
 
 use crate::State;
-use crate::dispatch::place::Moving;
+use crate::dispatch::place::Retractable;
 use crate::dispatch::place::queue::ClassId;
 use crate::dispatch::{Dispatcher, Timer};
 
@@ -23,9 +23,18 @@ const LOOKED_AT_MAX: usize = 256;
 /// Load of a worker of which every slot is taken.
 const ALL_SLOTS: u32 = 1000;
 
+/// The state between two balancing passes.
+#[derive(Debug, Default)]
+pub(in crate::dispatch) struct Balancing {
+    /// Whether [`Timer::Balance`] is set.
+    planned: bool,
+    /// The attempt below which the next pass continues, if the last one was cut short.
+    continue_below: Option<AttemptId>,
+}
+
 impl Dispatcher {
     pub(in crate::dispatch) fn somebody_is_idle(&self) -> bool {
-        self.idle_slots > 0
+        self.slots.idle > 0
             && self.workers.len() > 1
             && !self.attempts.is_empty()
             && self.queues.classes.keys().any(|class| self.idle_worker(*class).is_some())
@@ -40,16 +49,16 @@ impl Dispatcher {
     }
 
     pub(in crate::dispatch) fn plan_balance(&mut self, now: Instant) {
-        if !self.balancing {
-            self.balancing = true;
+        if !self.balancing.planned {
+            self.balancing.planned = true;
             self.timers.set(now + BALANCE_AFTER, Timer::Balance);
         }
     }
 
     /// Asks those who hold more than they run to give some back, newest first.
     pub(in crate::dispatch) fn balance(&mut self, now: Instant, state: &State) {
-        self.balancing = false;
-        let below = self.balanced_to.take().map_or(Bound::Unbounded, Bound::Excluded);
+        self.balancing.planned = false;
+        let below = self.balancing.continue_below.take().map_or(Bound::Unbounded, Bound::Excluded);
         if !self.somebody_is_idle() {
             return;
         }
@@ -60,10 +69,10 @@ impl Dispatcher {
             .filter_map(|class| Some((*class, self.idle_worker(*class)?)))
             .collect();
         let mut asked: Vec<(AttemptId, u32)> = Vec::new();
-        let (mut spared, mut next) = (Vec::new(), None);
+        let (mut move_deferred, mut next) = (Vec::new(), None);
         let attempts = self.attempts.range((Bound::Unbounded, below)).rev();
         for (number, (id, attempt)) in attempts.enumerate() {
-            if asked.len() >= self.idle_slots as usize {
+            if asked.len() >= self.slots.idle as usize {
                 break;
             }
             if number == LOOKED_AT_MAX {
@@ -84,30 +93,31 @@ impl Dispatcher {
             let waits = worker.held.cpus > worker.total.cpus;
             let open = attempt.open.len() - attempt.blocked.len();
             let tasks = if waits { open } else { open / 2 };
-            if !attempt.may_be_asked(now) || tasks == 0 || (fixed && !waits) {
+            if !attempt.may_retract(now) || tasks == 0 || (fixed && !waits) {
                 continue;
             }
             match self.worth_moving(now, state, *id, *idle) {
-                Moving::Any => asked.push((*id, tasks)),
-                Moving::AtMost(_) if fixed => asked.push((*id, tasks)),
-                Moving::AtMost(most) => asked.push((*id, tasks.min(most))),
-                Moving::Not => spared.push(*id),
+                Retractable::Any => asked.push((*id, tasks)),
+                Retractable::AtMost(_) if fixed => asked.push((*id, tasks)),
+                Retractable::AtMost(most) => asked.push((*id, tasks.min(most))),
+                Retractable::Not => move_deferred.push(*id),
             }
         }
-        self.balanced_to = next;
-        let any = !asked.is_empty() || !spared.is_empty() || next.is_some();
+        self.balancing.continue_below = next;
+        let any = !asked.is_empty() || !move_deferred.is_empty() || next.is_some();
         for (id, tasks) in asked {
             let Some(attempt) = self.attempts.get_mut(&id) else { continue };
-            attempt.asked = Some(now);
-            let (worker, batch, spared) = (attempt.worker, attempt.batch, attempt.spared.take());
-            if spared.is_some() {
-                self.needs.set_waits_since(batch, spared);
+            attempt.retract_sent = Some(now);
+            let (worker, batch, move_deferred) =
+                (attempt.worker, attempt.batch, attempt.move_deferred.take());
+            if move_deferred.is_some() {
+                self.needs.set_waits_since(batch, move_deferred);
             }
             self.order(worker, Order::Retract { attempt: id, tasks });
         }
-        for id in spared {
+        for id in move_deferred {
             if let Some(attempt) = self.attempts.get_mut(&id) {
-                attempt.spared.get_or_insert(now);
+                attempt.move_deferred.get_or_insert(now);
             }
         }
         if any {

@@ -26,14 +26,14 @@ pub(in crate::dispatch) struct Capped {
 
 /// What of a call is out.
 #[derive(Debug, Default)]
-pub(in crate::dispatch) struct Out {
+pub(in crate::dispatch) struct CallUsage {
     /// Ranges that run in processes, one task at a time each.
     pub(in crate::dispatch) ranges: u32,
     /// Threads at each worker.
     pub(in crate::dispatch) lanes: BTreeMap<WorkerId, u32>,
 }
 
-impl Out {
+impl CallUsage {
     /// How many tasks may be running.
     pub(in crate::dispatch) fn tasks(&self) -> u32 {
         self.ranges + self.lanes.values().sum::<u32>()
@@ -81,9 +81,9 @@ impl Dispatcher {
     }
 
     /// What is out of the call that a batch with a cap is part of.
-    pub(in crate::dispatch) fn out_of_call(&self, batch: &Batch) -> Out {
-        let Some(capped) = self.capped.get(&call_of(batch)) else { return Out::default() };
-        let mut out = Out { ranges: capped.ranges, lanes: BTreeMap::new() };
+    pub(in crate::dispatch) fn call_usage(&self, batch: &Batch) -> CallUsage {
+        let Some(capped) = self.capped.get(&call_of(batch)) else { return CallUsage::default() };
+        let mut out = CallUsage { ranges: capped.ranges, lanes: BTreeMap::new() };
         let threaded = capped.threaded.iter().filter_map(|id| self.active.get(id));
         // Of one call's ranges at a worker one runs, the others are next.
         for (worker, threads) in threaded.flat_map(|active| self.lanes(active)) {
@@ -99,7 +99,7 @@ impl Dispatcher {
         let Some(active) = self.active.get_mut(&id) else { return };
         active.ranges = if more { active.ranges + 1 } else { active.ranges.saturating_sub(1) };
         let Some(batch) = state.batches.get(&id) else { return self.requeue(state, id) };
-        let (call, cap) = (call_of(batch), batch.spec.policy.cap(self.slots));
+        let (call, cap) = (call_of(batch), batch.spec.policy.cap(self.slots.total));
         let capped = self.capped.get_mut(&call).filter(|capped| capped.batches.contains(&id));
         let Some(capped) = capped else { return self.requeue(state, id) };
         let threaded = !capped.threaded.is_empty();

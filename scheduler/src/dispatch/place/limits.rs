@@ -37,7 +37,7 @@ impl Dispatcher {
         }
         let late = policy
             .queue_timeout_ms
-            .and_then(|limit_ms| self.end_late(now, state, (id, batch), limit_ms, out));
+            .and_then(|limit_ms| self.end_late(now, state, id, batch, limit_ms, out));
         let ends = end_overdue(id, batch, time, out);
         let deadline = deadline.into_iter().chain(ends).min();
         let retry = self.retry_due(state, id, time);
@@ -71,11 +71,12 @@ impl Dispatcher {
         &mut self,
         now: Instant,
         state: &State,
-        (id, batch): (BatchId, &Batch),
+        id: BatchId,
+        batch: &Batch,
         limit_ms: u64,
         out: &mut Vec<Action>,
     ) -> Option<Instant> {
-        if self.awaited.is_some() {
+        if self.awaited_workers.is_some() {
             // Nobody has told this leader what runs.
             return Some(now + self.config.resume_wait);
         }
@@ -116,12 +117,12 @@ impl Dispatcher {
             if known.open.iter().all(|open| late.intersection(open).next().is_none()) {
                 continue;
             }
-            let ask = known.sent != UNSENT && known.may_be_asked(now);
+            let ask = known.sent != UNSENT && known.may_retract(now);
             if ask {
-                known.asked = Some(now);
+                known.retract_sent = Some(now);
             }
             let worker = known.worker;
-            again = again.max(Some(known.ask_again(now)));
+            again = again.max(Some(known.next_retract(now)));
             if ask && !crate::planted("late_not_asked_back") {
                 self.order(worker, Order::Retract { attempt, tasks: ALL_TASKS });
             }
@@ -152,7 +153,7 @@ impl Dispatcher {
             among.iter().flat_map(|part| active.pending.intersection(part)).collect();
         for range in waiting {
             active.pending.remove(range);
-            active.charging.insert(range);
+            active.deciding.insert(range);
             let tries = batch.next_try(range.start) - 1;
             let failed = Failed { cause: cause.clone(), worker: None, attempt: None, tries };
             out.push(Action::Propose(Command::Fail { batch: id, range, failed }));

@@ -17,16 +17,17 @@ use allhands_common::wire::worker::{Order, Run, Shared};
 use bytes::Bytes;
 
 use crate::dispatch::attempt::{Hold, UNSENT};
-use crate::dispatch::batches::Active;
+use crate::dispatch::batches::ActiveBatch;
 use crate::dispatch::graph::{outcome_bytes, unfilled};
-use crate::dispatch::place::Choice;
 use crate::dispatch::place::limits::ends_in;
 use crate::dispatch::place::queue::ClassId;
 use crate::dispatch::place::size::Cost;
-use crate::dispatch::place::threads::Seat;
+use crate::dispatch::place::threads::Assignment;
+use crate::dispatch::place::{Candidate, Choice};
 use crate::dispatch::view::history::queued_for;
-use crate::dispatch::view::observed::Placement;
+use crate::dispatch::view::observed::SpanPlacement;
 use crate::dispatch::workers::Worker;
+use crate::dispatch::workers::report::Origin;
 use crate::dispatch::{Attempt, Dispatcher, Timer};
 use crate::state::{Batch, Job};
 use crate::{Action, Command, State};
@@ -53,7 +54,7 @@ const FAILED_CALLS_MAX: usize = 4096;
 impl Dispatcher {
     /// Gives out what there is room for.
     pub(in crate::dispatch) fn pump(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
-        if self.awaited.is_some() {
+        if self.awaited_workers.is_some() {
             return;
         }
         let (mut full, mut passed) = (Vec::new(), Vec::new());
@@ -61,16 +62,15 @@ impl Dispatcher {
             let short = self.is_short(state, batch);
             let Some(roomy) = self.roomy_worker(class, short) else {
                 full.push(class);
-                self.doubt(now, class);
+                self.note_no_room(now, class);
                 continue;
             };
-            match self.choose(now, state, (class, batch), (roomy, short)) {
+            let candidate = Candidate { class, batch, roomy, short };
+            match self.choose(now, state, candidate) {
                 Choice::Give(worker, within) => {
-                    let (worker, within) = self.avoid((class, batch), short, (worker, within));
-                    match self.seat(state, (class, batch), worker) {
-                        Some(seat) => {
-                            self.give(now, state, (class, batch), (seat, short), within, out);
-                        }
+                    let (worker, within) = self.avoid(candidate, worker, within);
+                    match self.assignment(state, class, batch, worker) {
+                        Some(assignment) => self.give(now, state, assignment, short, within, out),
                         None => passed.push(batch),
                     }
                 }
@@ -140,12 +140,13 @@ impl Dispatcher {
         &mut self,
         now: Instant,
         state: &State,
-        (class, id): (ClassId, BatchId),
-        (Seat { worker, threads }, short): (Seat, bool),
+        assignment: Assignment,
+        short: bool,
         within: TaskRange,
         out: &mut Vec<Action>,
     ) {
-        let slots = self.slots;
+        let Assignment { class, batch: id, worker, threads } = assignment;
+        let slots = self.slots.total;
         let Some(batch) = state.batches.get(&id) else { return };
         let policy = &batch.spec.policy;
         let Some(total) = self.workers.get(&worker).map(|worker| worker.total.clone()) else {
@@ -154,7 +155,7 @@ impl Dispatcher {
         let learned = self.learned(state, batch);
         let maps = self.needs.has(id);
         let Some(active) = self.activate(state, id) else { return };
-        let cut = cut((state, id, batch), active, learned, (slots, threads, maps), within);
+        let cut = cut(state, id, batch, active, Sizing { learned, slots, threads, maps }, within);
         let Some(Cut { range, chained }) = cut else {
             // Everything that waited has ended meanwhile.
             return self.requeue(state, id);
@@ -169,7 +170,7 @@ impl Dispatcher {
         active.held.insert(range);
         self.needs_given(worker, id, range);
         let need = occupied(policy, &total);
-        let attempt = self.name_attempt();
+        let attempt = self.new_attempt_id();
         if let Some(active) = self.active.get_mut(&id) {
             active.attempts.insert(attempt);
         }
@@ -187,8 +188,8 @@ impl Dispatcher {
                 settling: RangeSet::new(),
                 sent: UNSENT,
                 running: false,
-                asked: None,
-                spared: None,
+                retract_sent: None,
+                move_deferred: None,
                 called_off: false,
                 since: now,
                 short,
@@ -198,8 +199,9 @@ impl Dispatcher {
             },
         );
         let placement =
-            Placement { queued_for: queued_for(policy, &total, slots), slots: need.cpus };
-        self.records.assigned((id, batch), range, (attempt, worker), placement, 0);
+            SpanPlacement { queued_for: queued_for(policy, &total, slots), slots: need.cpus };
+        let origin = Origin { batch: id, attempt, worker };
+        self.records.assigned(origin, batch, range, placement, 0);
         self.change_worker(worker, |worker| {
             worker.held.add(&need);
             worker.long += u32::from(!short);
@@ -232,8 +234,8 @@ impl Dispatcher {
         let Some(worker) = self.workers.get_mut(&to).filter(|worker| worker.present) else {
             return;
         };
-        if worker.known.insert(id) {
-            self.known_by.entry(id).or_default().push(to);
+        if worker.known_batches.insert(id) {
+            self.batch_sent_to.entry(id).or_default().push(to);
             let shared = Shared {
                 batch: id,
                 job: batch.job,
@@ -245,7 +247,7 @@ impl Dispatcher {
             };
             let context = batch.progress().is_some_and(|progress| progress.context.is_some());
             let bytes = 4 * head_bytes(&batch.spec) + usize::from(context) * SEGMENT_BYTES_MAX;
-            self.order_of(to, Order::Batch(Box::new(shared)), bytes);
+            self.order_sized(to, Order::Batch(Box::new(shared)), bytes);
         }
         // Tasks of one segment may differ in length: more than the segments that they lie in it is not.
         let arguments = batch.arguments_of(range).map(|segment| segment.bytes as usize);
@@ -272,7 +274,7 @@ impl Dispatcher {
             earlier,
             ends: ends_in(batch, range, ClusterTime(self.records.now.0 / 1000)),
         };
-        self.order_of(to, Order::Run(run), bytes);
+        self.order_sized(to, Order::Run(run), bytes);
         let number = self.workers.get(&to).map(|worker| worker.sent + 1 + worker.cuts.len() as u64);
         if let (Some(attempt), Some(number)) = (self.attempts.get_mut(&attempt), number) {
             attempt.sent = number;
@@ -356,14 +358,27 @@ struct Cut {
     chained: bool,
 }
 
+/// The inputs to a range's length that are not part of its batch.
+struct Sizing {
+    /// The run time of the function in other batches.
+    learned: Cost,
+    /// Slots of the cluster.
+    slots: u32,
+    threads: u16,
+    /// Whether the tasks map blobs.
+    maps: bool,
+}
+
 /// The next range of a batch; `maps` says whether its tasks map blobs.
 fn cut(
-    (state, id, batch): (&State, BatchId, &Batch),
-    active: &Active,
-    learned: Cost,
-    (slots, threads, maps): (u32, u16, bool),
+    state: &State,
+    id: BatchId,
+    batch: &Batch,
+    active: &ActiveBatch,
+    sizing: Sizing,
     within: TaskRange,
 ) -> Option<Cut> {
+    let Sizing { learned, slots, threads, maps } = sizing;
     let policy = &batch.spec.policy;
     let pending = &active.pending;
     let first = pending.intersection(within).next()?;
@@ -376,7 +391,7 @@ fn cut(
     let tasks = match policy.batch_size {
         Some(size) => size.saturating_mul(lanes) - first.start % size,
         // A task that waits lets go of its slot, and so should not have others behind it.
-        None if !policy.idempotent || active.blocks => lanes,
+        None if !policy.idempotent || active.has_blocked => lanes,
         // Their worker does not share them out: each may take seconds.
         None if !policy.resources.is_plain() && active.cost.or(learned).task_ns.is_none() => lanes,
         None => {
@@ -385,8 +400,8 @@ fn cut(
         }
     };
     let mut range = TaskRange::new(first.start, first.end.min(first.start.saturating_add(tasks)));
-    if range.len() == 1 && !maps && !active.blocks {
-        range.end = active.chain_end((id, batch), range.start, active.cost.or(learned));
+    if range.len() == 1 && !maps && !active.has_blocked {
+        range.end = active.chain_end(id, batch, range.start, active.cost.or(learned));
     }
     if let Some(progress) = batch.progress() {
         let mut suspects = progress.exceptions.range(range.start..range.end);

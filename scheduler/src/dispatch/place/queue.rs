@@ -37,7 +37,7 @@ impl Class {
 
 /// Where a batch waits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::dispatch) struct Place {
+pub(in crate::dispatch) struct QueuePosition {
     pub(in crate::dispatch) priority: i16,
     pub(in crate::dispatch) class: ClassId,
     pub(in crate::dispatch) job: JobId,
@@ -97,7 +97,7 @@ impl Queues {
         self.by_need.get(&(program.id, need.clone())).copied()
     }
 
-    pub(in crate::dispatch) fn insert(&mut self, place: Place, batch: BatchId) {
+    pub(in crate::dispatch) fn insert(&mut self, place: QueuePosition, batch: BatchId) {
         self.lines
             .entry((Reverse(place.priority), place.class))
             .or_default()
@@ -106,7 +106,7 @@ impl Queues {
             .insert((place.depth, place.running, place.sequence, batch));
     }
 
-    pub(in crate::dispatch) fn remove(&mut self, place: Place, batch: BatchId) {
+    pub(in crate::dispatch) fn remove(&mut self, place: QueuePosition, batch: BatchId) {
         let key = (Reverse(place.priority), place.class);
         let Some(line) = self.lines.get_mut(&key) else { return };
         let Some(batches) = line.get_mut(&place.job) else { return };
@@ -119,7 +119,7 @@ impl Queues {
         }
     }
 
-    pub(in crate::dispatch) fn contains(&self, place: Place, batch: BatchId) -> bool {
+    pub(in crate::dispatch) fn contains(&self, place: QueuePosition, batch: BatchId) -> bool {
         self.lines
             .get(&(Reverse(place.priority), place.class))
             .and_then(|line| line.get(&place.job))

@@ -23,10 +23,10 @@ const NAMED_MAX: usize = 8;
 impl Dispatcher {
     /// There was no room for a class that waits. If that is because no worker can hold it, one that is
     /// just joining gets its time, and then it ends.
-    pub(in crate::dispatch) fn doubt(&mut self, now: Instant, id: ClassId) {
+    pub(in crate::dispatch) fn note_no_room(&mut self, now: Instant, id: ClassId) {
         self.suspect_deadlock(now, id);
         let Some(class) = self.queues.classes.get_mut(&id) else { return };
-        if !class.able.is_empty() || self.slots == 0 || crate::planted("unplaceable_waits") {
+        if !class.able.is_empty() || self.slots.total == 0 || crate::planted("unplaceable_waits") {
             class.unable_since = None;
         } else if class.unable_since.is_none() {
             class.unable_since = Some(now);
@@ -42,7 +42,7 @@ impl Dispatcher {
         id: ClassId,
         out: &mut Vec<Action>,
     ) {
-        let (grace, somebody) = (self.config.unplaceable_grace, self.slots > 0);
+        let (grace, somebody) = (self.config.unplaceable_grace, self.slots.total > 0);
         let Some(class) = self.queues.classes.get_mut(&id) else { return };
         let Some(_) = class.unable_since.take_if(|since| *since + grace <= now) else { return };
         if !somebody || !class.able.is_empty() {

@@ -156,7 +156,7 @@ impl Dispatcher {
         let Some(batch) = state.batches.get(&task.batch) else {
             return match state.shrunk_job(task) {
                 Some(job) => self.ended_as(state, job, task, Ending::Value),
-                None => match self.failures.of(task) {
+                None => match self.diagnostics.failures.of(task) {
                     Some(reason) => {
                         let fate = Ending::Failed { reason: reason.into() };
                         Explanation::Ended { fate, attempts: 0, name: None }
@@ -205,19 +205,19 @@ impl Dispatcher {
                 let tries = batch.next_try(task.index) - 1;
                 return Explanation::Delayed { until: *until, tries };
             }
-            if active.asked.contains(task.index) {
-                let with = self.flights.awaited_by(task);
+            if active.awaiting_cache.contains(task.index) {
+                let with = self.single_flight.awaited_by(task);
                 return with.map_or(Explanation::LookedUp, |with| Explanation::Shares { with });
             }
-            if active.charging.contains(task.index) || active.held.contains(task.index) {
+            if active.deciding.contains(task.index) || active.held.contains(task.index) {
                 return Explanation::Deciding;
             }
         }
-        let cap = policy.cap(self.slots);
-        if policy.n_jobs != -1 && cap < self.slots && self.out_of_call(batch).tasks() >= cap {
+        let cap = policy.cap(self.slots.total);
+        if policy.n_jobs != -1 && cap < self.slots.total && self.call_usage(batch).tasks() >= cap {
             return Explanation::AtCap { cap };
         }
-        if let Some(awaited) = &self.awaited {
+        if let Some(awaited) = &self.awaited_workers {
             return Explanation::Resuming { workers: awaited.len() };
         }
         let unread = batch.progress().map_or(0, |progress| progress.unread_bytes);

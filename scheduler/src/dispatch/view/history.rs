@@ -14,7 +14,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::history::{Details, Error, Event, Live, Observation, QueuedFor, kept};
 use allhands_common::wire::record::Page;
 
-use super::observed::{Observed, Placement};
+use super::observed::{Observed, SpanPlacement};
 use crate::dispatch::Dispatcher;
 use crate::state::{Batch, error};
 use crate::{Action, Command, State};
@@ -66,8 +66,8 @@ impl Dispatcher {
             let totals = || self.workers.values().map(|worker| &worker.total);
             let total = totals().find(|total| policy.resources.fits(total));
             let queued_for = (total.or_else(|| totals().next()))
-                .map_or(QueuedFor::Slot, |total| queued_for(policy, total, self.slots));
-            let placement = Placement { queued_for, slots: 0 };
+                .map_or(QueuedFor::Slot, |total| queued_for(policy, total, self.slots.total));
+            let placement = SpanPlacement { queued_for, slots: 0 };
             open.span(job, stretch, batch.spec.label(), batch.parent(), placement);
         }
         let mut all = open.into_details();
@@ -80,10 +80,15 @@ impl Dispatcher {
         let named = details.spans.iter().filter_map(|span| Some(span.stretch.attempt?.1));
         let workers = named.collect::<BTreeSet<WorkerId>>().into_iter().filter_map(|id| {
             let there = state.workers.get(&id).map(|of| (state.worker_name(id), &of.resources));
-            let lost = || self.lost.get(&id).map(|lost| (kept(&lost.name), &lost.resources));
+            let lost = || {
+                self.diagnostics
+                    .lost_workers
+                    .get(&id)
+                    .map(|lost| (kept(&lost.name), &lost.resources))
+            };
             there.or_else(lost).map(|(name, resources)| (id, name, resources.cpus))
         });
-        let (term, slots) = (self.config.term, self.slots);
+        let (term, slots) = (self.config.term, self.slots.total);
         Details { term, clock_ms, slots, workers: workers.collect(), ..details }
     }
 

@@ -25,7 +25,7 @@ const TASK_BYTES: usize = 32;
 
 /// How tasks were given out.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::dispatch) struct Placement {
+pub(in crate::dispatch) struct SpanPlacement {
     pub(in crate::dispatch) queued_for: QueuedFor,
     pub(in crate::dispatch) slots: u32,
 }
@@ -57,7 +57,7 @@ impl Observed {
         stretch: Stretch,
         function: &str,
         parent: Option<TaskId>,
-        Placement { queued_for, slots }: Placement,
+        SpanPlacement { queued_for, slots }: SpanPlacement,
     ) {
         let on: usize = stretch.pauses.iter().map(|pause| pause.on.len() + 1).sum();
         let Some(details) = self.room(job, TASK_BYTES * (stretch.edges.len() + on)) else { return };

@@ -13,7 +13,7 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 
 use allhands_common::execution::{Awaited, Mention};
-use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
+use allhands_common::id::{AttemptId, BatchId, JobId, TaskId};
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
 use allhands_common::wire::history::{Event, QueuedFor};
@@ -22,7 +22,8 @@ use allhands_common::wire::record::{
 };
 use smallvec::SmallVec;
 
-use super::observed::{Observed, Placement};
+use super::observed::{Observed, SpanPlacement};
+use crate::dispatch::workers::report::Origin;
 use crate::state::Batch;
 
 /// Stretches of one job: of some 250 bytes, so a megabyte.
@@ -52,7 +53,7 @@ pub(in crate::dispatch) struct Records {
     pub(in crate::dispatch) observed: Option<Observed>,
     jobs: BTreeMap<JobId, Record>,
     /// Stretches of the attempts that there are.
-    live: BTreeMap<AttemptId, Live>,
+    live: BTreeMap<AttemptId, OpenAttempt>,
     /// First task of ranges that became ready after they came: the end of each, and when.
     ready: BTreeMap<(BatchId, u32), (u32, Moment)>,
     /// Stretches of all jobs.
@@ -83,11 +84,11 @@ pub(in crate::dispatch) struct RecordedBatch {
 }
 
 #[derive(Debug)]
-struct Live {
+struct OpenAttempt {
     job: JobId,
     /// Whether outcomes that come in order make one stretch.
     joins: bool,
-    placement: Placement,
+    placement: SpanPlacement,
     numbers: SmallVec<[u64; 2]>,
 }
 
@@ -95,12 +96,13 @@ impl Records {
     /// Tasks of a batch are with a worker, since so many microseconds.
     pub(in crate::dispatch) fn assigned(
         &mut self,
-        (id, batch): (BatchId, &Batch),
+        origin: Origin,
+        batch: &Batch,
         range: TaskRange,
-        (attempt, worker): (AttemptId, WorkerId),
-        placement: Placement,
+        placement: SpanPlacement,
         since_us: u64,
     ) {
+        let Origin { batch: id, attempt, worker } = origin;
         let ready = self.take_ready(id, range);
         if !batch.spec.policy.record {
             return;
@@ -109,11 +111,11 @@ impl Records {
         let mut stretch = new_stretch(id, batch, range);
         stretch.attempt = Some((attempt, worker));
         stretch.submitted = stretch.submitted.min(at);
-        stretch.ready = ready.or_else(|| put_off(batch, &stretch)).map(|ready| ready.min(at));
+        stretch.ready = ready.or_else(|| delayed_until(batch, &stretch)).map(|ready| ready.min(at));
         stretch.assigned = Some(at);
         let number = self.push(batch, stretch);
         let joins = !batch.kept || batch.is_read_in_stretches();
-        let live = Live { job: batch.job, joins, placement, numbers: SmallVec::new() };
+        let live = OpenAttempt { job: batch.job, joins, placement, numbers: SmallVec::new() };
         self.live.entry(attempt).or_insert(live).numbers.push(number);
         self.make_room(batch.job);
     }
@@ -121,7 +123,8 @@ impl Records {
     /// Tasks ended of which no attempt was made.
     pub(in crate::dispatch) fn not_run(
         &mut self,
-        (id, batch): (BatchId, &Batch),
+        id: BatchId,
+        batch: &Batch,
         range: TaskRange,
         end: End,
         queued_for: QueuedFor,
@@ -134,7 +137,8 @@ impl Records {
         let finished = Some(self.now);
         let stretch = Stretch { ready, finished, end: Some(end), ..stretch };
         if let Some(observed) = &mut self.observed {
-            let (function, placement) = (batch.spec.label(), Placement { queued_for, slots: 0 });
+            let (function, placement) =
+                (batch.spec.label(), SpanPlacement { queued_for, slots: 0 });
             observed.span(batch.job, stretch.clone(), function, batch.parent(), placement);
         }
         self.push(batch, stretch);
@@ -177,7 +181,8 @@ impl Records {
         attempt: AttemptId,
         index: u32,
         on: &[Awaited],
-        (since_us, run_us): (u64, Option<u64>),
+        since_us: u64,
+        run_us: Option<u64>,
     ) {
         let since = self.now.before(since_us);
         self.each(attempt, TaskRange::new(index, index + 1), |stretch| {
@@ -213,7 +218,8 @@ impl Records {
         attempt: AttemptId,
         range: TaskRange,
         end: End,
-        (run_us, lanes): (u64, u64),
+        run_us: u64,
+        lanes: u64,
     ) {
         let now = self.now;
         self.each(attempt, range, |stretch| {
@@ -245,7 +251,7 @@ impl Records {
 
     /// Nobody waits for the outcome of these tasks any more: the worker is lost, or they have another.
     pub(in crate::dispatch) fn given_up(&mut self, attempt: AttemptId, range: TaskRange) {
-        self.ended(attempt, range, End::GivenUp, (0, 1));
+        self.ended(attempt, range, End::GivenUp, 0, 1);
     }
 
     /// So many of the tasks that have just ended are without a value: they failed, or are to have another round.
@@ -253,7 +259,8 @@ impl Records {
         &mut self,
         attempt: AttemptId,
         range: TaskRange,
-        (mut failed, mut rounds): (u32, u32),
+        mut failed: u32,
+        mut rounds: u32,
     ) {
         self.ran(attempt, range, |stretch| {
             stretch.failed += core::mem::take(&mut failed);
@@ -486,7 +493,7 @@ impl Record {
     }
 
     /// Copies the stretches of an attempt.
-    fn spans(&self, live: &Live, into: &mut Observed) {
+    fn spans(&self, live: &OpenAttempt, into: &mut Observed) {
         let stretches =
             live.numbers.iter().filter_map(|number| match number.checked_sub(self.first) {
                 Some(place) => self.stretches.get(usize::try_from(place).ok()?),
@@ -577,7 +584,7 @@ pub(in crate::dispatch) fn new_stretch(id: BatchId, batch: &Batch, range: TaskRa
 }
 
 /// When tasks are ready that their policy puts off.
-fn put_off(batch: &Batch, stretch: &Stretch) -> Option<Moment> {
+fn delayed_until(batch: &Batch, stretch: &Stretch) -> Option<Moment> {
     let delay_ms = batch.spec.policy.delay_ms?;
     Some(Moment(stretch.submitted.0.saturating_add(delay_ms.saturating_mul(1000))))
 }

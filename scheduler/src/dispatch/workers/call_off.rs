@@ -37,7 +37,7 @@ impl Dispatcher {
             }
             if known.sent != UNSENT {
                 known.called_off = true;
-                known.asked = None;
+                known.retract_sent = None;
                 self.stop_called_off(now, state, attempt);
                 continue;
             }
@@ -85,8 +85,8 @@ impl Dispatcher {
             return;
         } else if wanted == 0 {
             Order::Cancel { attempt: id }
-        } else if attempt.may_be_asked(now) {
-            attempt.asked = Some(now);
+        } else if attempt.may_retract(now) {
+            attempt.retract_sent = Some(now);
             Order::Retract { attempt: id, tasks: ALL_TASKS }
         } else {
             return;

@@ -22,7 +22,7 @@ const LOST_MAX: usize = 256;
 
 /// A worker that was lost and has not come back, for people.
 #[derive(Debug)]
-pub(in crate::dispatch) struct Lost {
+pub(in crate::dispatch) struct LostWorker {
     pub(in crate::dispatch) name: String,
     pub(in crate::dispatch) resources: Resources,
     pub(in crate::dispatch) at: Instant,
@@ -30,7 +30,7 @@ pub(in crate::dispatch) struct Lost {
     pub(in crate::dispatch) silent: bool,
 }
 
-impl Lost {
+impl LostWorker {
     pub(in crate::dispatch) fn view(&self, now: Instant) -> Loss {
         let ago_ms = u64::try_from(now.since(self.at).as_millis()).unwrap_or(u64::MAX);
         Loss { ago_ms, silent: self.silent }
@@ -40,14 +40,19 @@ impl Lost {
 impl Dispatcher {
     /// How a worker was lost, if it was and has not come back.
     pub fn loss_of(&self, now: Instant, id: WorkerId) -> Option<Loss> {
-        Some(self.lost.get(&id)?.view(now))
+        Some(self.diagnostics.lost_workers.get(&id)?.view(now))
     }
 
-    pub(in crate::dispatch) fn note_loss(&mut self, id: WorkerId, lost: Lost) {
-        self.lost.insert(id, lost);
-        if self.lost.len() > LOST_MAX {
-            let oldest = self.lost.iter().min_by_key(|(_, lost)| lost.at).map(|(id, _)| *id);
-            oldest.and_then(|id| self.lost.remove(&id));
+    pub(in crate::dispatch) fn note_loss(&mut self, id: WorkerId, lost: LostWorker) {
+        self.diagnostics.lost_workers.insert(id, lost);
+        if self.diagnostics.lost_workers.len() > LOST_MAX {
+            let oldest = self
+                .diagnostics
+                .lost_workers
+                .iter()
+                .min_by_key(|(_, lost)| lost.at)
+                .map(|(id, _)| *id);
+            oldest.and_then(|id| self.diagnostics.lost_workers.remove(&id));
         }
     }
 
@@ -59,12 +64,12 @@ impl Dispatcher {
         id: WorkerId,
         out: &mut Vec<Action>,
     ) {
-        self.believe_reached(now);
+        self.note_peer_lost(now);
         let connected = self.workers.get(&id).is_some_and(|worker| worker.present);
         // One that drains was told to go.
         if let Some(worker) = self.workers.get(&id).filter(|worker| !worker.draining) {
             let (name, resources) = (worker.name.clone(), worker.total.clone());
-            self.note_loss(id, Lost { name, resources, at: now, silent: connected });
+            self.note_loss(id, LostWorker { name, resources, at: now, silent: connected });
         }
         self.change_worker(id, |worker| worker.present = false);
         let Some(worker) = self.workers.get_mut(&id) else { return };
@@ -80,7 +85,7 @@ impl Dispatcher {
             self.lose_attempt(now, state, attempt, out);
         }
         self.forget_watches(id);
-        self.unknow_all(id);
+        self.forget_batches_sent(id);
         self.keepers_changed(id);
         if !connected {
             self.forget_worker(id);
@@ -92,7 +97,7 @@ impl Dispatcher {
         self.workers.remove(&id);
         self.blobs.remove_worker(id);
         self.blobs.forget_keeper(id);
-        self.blobs.spread.retain(id, |_| false);
+        self.blobs.locations.retain(id, |_| false);
     }
 
     /// A worker's connection is gone.
@@ -115,7 +120,7 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         let Some(worker) = self.workers.get_mut(&id) else { return };
-        self.lost.remove(&id);
+        self.diagnostics.lost_workers.remove(&id);
         worker.given_up = false;
         out.push(Action::Propose(Command::JoinWorker {
             worker: id,
@@ -129,7 +134,7 @@ impl Dispatcher {
         let open: Vec<Held> =
             held.iter().map(|held| Held { owed: Vec::new(), ..held.clone() }).collect();
         self.adopt(now, state, id, &open);
-        self.depot_is_back(id, out);
+        self.store_is_back(id, out);
         self.announce_slots(out);
     }
 

@@ -17,22 +17,22 @@ use allhands_common::wire::worker::Order;
 use bytes::Bytes;
 
 use crate::dispatch::Dispatcher;
-use crate::dispatch::workers::report::{Origin, Told, propose_finish};
+use crate::dispatch::workers::report::{Origin, RunInfo, propose_finish};
 use crate::state::Batch;
 use crate::{Action, Charge, State};
 
 /// A task whose failure does not end it.
 #[derive(Debug, Clone, Copy)]
-struct Again {
+struct Retry {
     index: u32,
     /// Whether this very failure was counted before.
     counted: bool,
-    why: Why,
+    reason: RetryReason,
 }
 
 /// Why a task is to be run again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Why {
+enum RetryReason {
     /// It failed of itself.
     Failed,
     /// Its worker could not provide what it maps: not at once, or that would be asked again.
@@ -59,7 +59,8 @@ impl Dispatcher {
         known: &Batch,
         origin: Origin,
         range: TaskRange,
-        (bytes, told): (Bytes, Told<'_>),
+        bytes: Bytes,
+        info: RunInfo<'_>,
         out: &mut Vec<Action>,
     ) {
         let batch = origin.batch;
@@ -73,7 +74,7 @@ impl Dispatcher {
         if let Some(active) = self.active.get_mut(&batch).filter(|_| !known.kept) {
             active.unfetched.note(range, &segment);
         }
-        let (segment, for_good) = without_words(range, segment);
+        let (segment, for_good) = strip_for_good_tags(range, segment);
         let segment = with_tries(known, range, &segment).unwrap_or(segment);
         self.note_outcomes(known, TaskId { batch, index: range.start }, &segment);
         let (mut failed, mut rounds) = (0, 0);
@@ -81,16 +82,16 @@ impl Dispatcher {
             *(if tag == AGAIN { &mut rounds } else { &mut failed }) += rows.len();
         }
         if failed + rounds > 0 {
-            self.records.without_value(origin.attempt, range, (failed, rounds));
+            self.records.without_value(origin.attempt, range, failed, rounds);
         }
         if known.unfinished(range).is_empty() {
             self.unsettle(origin, range);
             return self.put_back(state, batch, range);
         }
         let is_made_again = |blob: &BlobId| self.blobs.makes_again(blob).is_some();
-        let again = to_try_again(known, origin, range, (&segment, &for_good), is_made_again);
+        let again = to_try_again(known, origin, range, &segment, &for_good, is_made_again);
         if again.is_empty() {
-            return propose_finish(origin, range, segment.bytes().clone(), told, out);
+            return propose_finish(origin, range, segment.bytes().clone(), info, out);
         }
         let mut start = range.start;
         for index in again.iter().map(|again| again.index).chain([range.end]) {
@@ -99,12 +100,12 @@ impl Dispatcher {
             if !part.is_empty()
                 && let Ok(slice) = segment.slice(rows)
             {
-                propose_finish(origin, part, slice, told, out);
+                propose_finish(origin, part, slice, info, out);
             }
             start = index + 1;
         }
         let mut lost = BTreeSet::new();
-        for Again { index, counted, why } in again {
+        for Retry { index, counted, reason } in again {
             let one = TaskRange::new(index, index + 1);
             self.unsettle(origin, one);
             if counted {
@@ -113,17 +114,17 @@ impl Dispatcher {
             }
             let failures = known.exception(index).failures + 1;
             let backoff = known.spec.policy.backoff.spread(failures, TaskId { batch, index });
-            let (charge, wait) = match why {
-                Why::Failed => (Charge::Failure, backoff),
-                Why::Unlent => {
+            let (charge, wait) = match reason {
+                RetryReason::Failed => (Charge::Failure, backoff),
+                RetryReason::Unlent => {
                     self.needs_not_there(origin.worker, origin.batch, index);
                     (Charge::Failure, backoff.max(UNLENT_WAIT_MS * u64::from(failures)))
                 }
-                Why::Lost(blob) => {
+                RetryReason::Lost(blob) => {
                     lost.insert(blob);
                     (Charge::Return, LOST_WAIT_MS)
                 }
-                Why::Round => (Charge::Round, known.spec.policy.round_wait_ms()),
+                RetryReason::Round => (Charge::Round, known.spec.policy.round_wait_ms()),
             };
             self.charge(now, state, origin, index, charge, wait, out);
         }
@@ -174,7 +175,7 @@ fn with_tries(known: &Batch, range: TaskRange, segment: &Segment) -> Option<Segm
 
 /// The outcomes of `range` as the log has them, and which of the failures the function itself does not want to be tried
 /// again.
-fn without_words(range: TaskRange, segment: Segment) -> (Segment, RangeSet) {
+fn strip_for_good_tags(range: TaskRange, segment: Segment) -> (Segment, RangeSet) {
     let mut for_good = RangeSet::new();
     for (tag, rows) in segment.runs() {
         if tag == FAILED_FOR_GOOD || tag == ERROR_FOR_GOOD {
@@ -205,18 +206,19 @@ fn to_try_again(
     known: &Batch,
     origin: Origin,
     range: TaskRange,
-    (segment, for_good): (&Segment, &RangeSet),
+    segment: &Segment,
+    for_good: &RangeSet,
     is_made_again: impl Fn(&BlobId) -> bool,
-) -> Vec<Again> {
+) -> Vec<Retry> {
     let policy = &known.spec.policy;
     let mut again = Vec::new();
     let retries_of = |cause: &Cause| match cause {
-        Cause::Unlent { .. } => (policy.retries.max(SYSTEM_RETRIES.into()), Why::Unlent),
+        Cause::Unlent { .. } => (policy.retries.max(SYSTEM_RETRIES.into()), RetryReason::Unlent),
         Cause::BlobLost { blob: Some(blob), .. } if is_made_again(blob) => {
-            (u32::MAX, Why::Lost(*blob))
+            (u32::MAX, RetryReason::Lost(*blob))
         }
-        cause if cause.is_users() => (policy.retries, Why::Failed),
-        _ => (0, Why::Failed),
+        cause if cause.is_users() => (policy.retries, RetryReason::Failed),
+        _ => (0, RetryReason::Failed),
     };
     for (tag, rows) in segment.runs().filter(|(tag, _)| !is_value(*tag)) {
         let is_tried = policy.idempotent && (tag != FAILED || policy.retries > 0);
@@ -224,27 +226,27 @@ fn to_try_again(
             continue;
         }
         // Many tasks may have ended of the very same: it is read once.
-        let mut last = (&[][..], (0, Why::Failed));
+        let mut last = (&[][..], (0, RetryReason::Failed));
         for row in rows.start..rows.end {
             let index = range.start + row;
-            let (retries, why) = match (tag, segment.value(row)) {
-                (AGAIN, _) => (u32::MAX, Why::Round),
-                _ if for_good.contains(index) => (0, Why::Failed),
-                (FAILED, _) => (policy.retries, Why::Failed),
+            let (retries, reason) = match (tag, segment.value(row)) {
+                (AGAIN, _) => (u32::MAX, RetryReason::Round),
+                _ if for_good.contains(index) => (0, RetryReason::Failed),
+                (FAILED, _) => (policy.retries, RetryReason::Failed),
                 (ERROR, Some((_, text))) => {
                     if last.0 != text {
                         let failed = codec::decode::<Failed>(text).ok();
                         let read = failed.map(|failed| retries_of(&failed.cause));
-                        last = (text, read.unwrap_or((0, Why::Failed)));
+                        last = (text, read.unwrap_or((0, RetryReason::Failed)));
                     }
                     last.1
                 }
-                _ => (0, Why::Failed),
+                _ => (0, RetryReason::Failed),
             };
             let exception = known.exception(index);
             let counted = retries > 0 && exception.charged >= origin.attempt;
             if !known.has_ended(index) && (counted || exception.failures < retries) {
-                again.push(Again { index, counted, why });
+                again.push(Retry { index, counted, reason });
             }
         }
     }

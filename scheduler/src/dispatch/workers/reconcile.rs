@@ -17,7 +17,7 @@ use allhands_common::wire::worker::{ALL_TASKS, Blocked, Held, Order};
 
 use crate::dispatch::attempt::Hold;
 use crate::dispatch::place::pump::occupied;
-use crate::dispatch::view::observed::Placement;
+use crate::dispatch::view::observed::SpanPlacement;
 use crate::dispatch::workers::report::Origin;
 use crate::dispatch::{Attempt, Dispatcher};
 use crate::{Action, State};
@@ -113,7 +113,7 @@ impl Dispatcher {
     ) {
         let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
         self.withdraw(state, attempt, range, false);
-        self.unknow(worker, batch);
+        self.forget_batch_sent(worker, batch);
         if state.batches.get(&batch).is_some_and(|known| !known.spec.policy.idempotent) {
             // It may have been started: nobody can say any more.
             self.fail(state, Origin { batch, attempt, worker }, range, Cause::Abandoned, out);
@@ -211,8 +211,8 @@ impl Dispatcher {
                 settling: RangeSet::new(),
                 sent: 0,
                 running: held.running,
-                asked: behind.then_some(now),
-                spared: None,
+                retract_sent: behind.then_some(now),
+                move_deferred: None,
                 called_off: false,
                 since: now,
                 short: false,
@@ -221,14 +221,14 @@ impl Dispatcher {
                 threads: threads(policy, roster),
                 need,
             };
-            let placement = Placement { queued_for: QueuedFor::Slot, slots: attempt.need.cpus };
+            let placement = SpanPlacement { queued_for: QueuedFor::Slot, slots: attempt.need.cpus };
             let parts = attempt.open.iter().chain(attempt.owed.iter());
             for range in parts {
-                let (of, by) = ((held.batch, batch), (held.attempt, worker));
-                self.records.assigned(of, range, by, placement, held.since_us);
+                let origin = Origin { batch: held.batch, attempt: held.attempt, worker };
+                self.records.assigned(origin, batch, range, placement, held.since_us);
             }
             for Blocked { index, on, since_us } in &held.blocked {
-                self.records.blocked(held.attempt, *index, on, (*since_us, None));
+                self.records.blocked(held.attempt, *index, on, *since_us, None);
             }
             self.attempts.insert(held.attempt, attempt);
             if behind {
@@ -250,10 +250,10 @@ impl Dispatcher {
         state: &State,
         out: &mut Vec<Action>,
     ) {
-        if self.awaited.take().is_none() {
+        if self.awaited_workers.take().is_none() {
             return;
         }
-        self.plan_short();
+        self.plan_under_replicated();
         for (id, batch) in &state.batches {
             let Some(progress) = batch.progress() else { continue };
             for started in &progress.started {

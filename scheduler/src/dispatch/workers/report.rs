@@ -30,6 +30,14 @@ pub(in crate::dispatch) struct Origin {
     pub(in crate::dispatch) worker: WorkerId,
 }
 
+/// Reported outcomes of `range`, some of whose tasks the attempt no longer has.
+#[derive(Clone, Copy)]
+struct LateReport<'a> {
+    range: TaskRange,
+    bytes: &'a Bulk,
+    info: RunInfo<'a>,
+}
+
 impl Dispatcher {
     /// Takes one piece of news about an attempt.
     pub(in crate::dispatch) fn report(
@@ -66,19 +74,19 @@ impl Dispatcher {
             known_here.for_each(|part| known.insert(part));
         }
         if let How::Ran { segment, mentions, run_us } = &how {
-            let told = Told { is_held, ..Told::new(mentions, *run_us, range) };
+            let info = RunInfo { is_held, ..RunInfo::new(mentions, *run_us, range) };
             let late: Vec<TaskRange> = known.gaps(range).collect();
-            late.into_iter()
-                .for_each(|part| self.late(state, origin, (range, part), segment, told, out));
+            let report = LateReport { range, bytes: segment, info };
+            late.into_iter().for_each(|part| self.late(state, origin, report, part, out));
         }
         for part in news.iter() {
-            self.hear_of(now, state, origin, part, part_of(&how, range, part), out);
+            self.handle_end(now, state, origin, part, part_of(&how, range, part), out);
         }
         self.stop_called_off(now, state, attempt);
     }
 
     /// Tasks that are with an attempt, by the books, have ended.
-    fn hear_of(
+    fn handle_end(
         &mut self,
         now: Instant,
         state: &State,
@@ -89,7 +97,8 @@ impl Dispatcher {
     ) {
         let Origin { batch, attempt, worker } = origin;
         // What comes back of itself was not begun because of one before it, or its batch is not known there.
-        let unasked = |known: &crate::dispatch::Attempt| known.asked.is_none() && !known.chained;
+        let unasked =
+            |known: &crate::dispatch::Attempt| known.retract_sent.is_none() && !known.chained;
         let is_unknown = self.attempts.get(&attempt).is_none_or(unasked);
         let ran = matches!(how, How::Ran { .. });
         let Some(known) = state.batches.get(&batch).filter(|known| known.stopped().is_none())
@@ -106,15 +115,15 @@ impl Dispatcher {
             How::Ran { segment, run_us, mentions } => {
                 self.learn_cost(state, batch, range.len(), run_us);
                 self.needs_there(worker, batch, range);
-                let told = Told::new(&mentions, run_us, range);
-                self.outcomes(now, state, known, origin, range, (segment.bytes, told), out);
+                let info = RunInfo::new(&mentions, run_us, range);
+                self.outcomes(now, state, known, origin, range, segment.bytes, info, out);
             }
             // Not ends: `report` has seen to them.
             How::Blocked { .. } | How::Resumed => {}
             How::Returned => {
                 self.needs_recalled(worker, batch, range);
-                if is_unknown && !self.active.get(&batch).is_some_and(|active| active.blocks) {
-                    self.unknow(worker, batch);
+                if is_unknown && !self.active.get(&batch).is_some_and(|active| active.has_blocked) {
+                    self.forget_batch_sent(worker, batch);
                 }
                 self.put_back_unstarted(now, state, origin, range, out);
                 self.supersede_returned(now, state, batch, range, out);
@@ -155,8 +164,8 @@ impl Dispatcher {
         attempt.open.remove(range);
         attempt.blocked.remove(range);
         attempt.owed.remove(range);
-        attempt.asked = None;
-        self.said.ended(attempt.job, batch, range);
+        attempt.retract_sent = None;
+        self.diagnostics.messages.ended(attempt.job, batch, range);
         if come {
             attempt.settling.insert(range);
         } else {
@@ -181,7 +190,7 @@ impl Dispatcher {
         };
         let lanes = self.attempts.get(&id).map_or(1, |attempt| u32::from(attempt.threads));
         let lanes = lanes.min(range.len()).into();
-        self.records.ended(id, range, end, (run_us, lanes));
+        self.records.ended(id, range, end, run_us, lanes);
     }
 
     /// A task has begun and waits for others: its slot is free.
@@ -198,9 +207,9 @@ impl Dispatcher {
         let Some(known) = mine.filter(|known| known.open.contains(index)) else { return };
         known.blocked.insert(TaskRange::new(index, index + 1));
         if let Some(active) = self.active.get_mut(&batch) {
-            active.blocks = true;
+            active.has_blocked = true;
         }
-        self.records.blocked(attempt, index, &on, (0, run_us));
+        self.records.blocked(attempt, index, &on, 0, run_us);
         self.occupy(state, attempt);
         self.block(state, worker, TaskId { batch, index }, on);
     }
@@ -237,11 +246,11 @@ impl Dispatcher {
         &mut self,
         state: &State,
         origin: Origin,
-        (range, part): (TaskRange, TaskRange),
-        bytes: &Bulk,
-        told: Told<'_>,
+        report: LateReport<'_>,
+        part: TaskRange,
         out: &mut Vec<Action>,
     ) {
+        let LateReport { range, bytes, info } = report;
         let Origin { batch, attempt, worker } = origin;
         let batch_known = state.batches.get(&batch).filter(|known| known.stopped().is_none());
         let wanted = batch_known.map(|known| known.unfinished(part)).unwrap_or_default();
@@ -255,7 +264,7 @@ impl Dispatcher {
                 let rows = TaskRange::new(values.start - range.start, values.end - range.start);
                 if let Ok(slice) = segment.slice(rows) {
                     kept.insert(values);
-                    propose_finish(origin, values, slice, told, out);
+                    propose_finish(origin, values, slice, info, out);
                 }
             }
         }
@@ -358,7 +367,7 @@ impl Dispatcher {
         if state.batches.get(&batch).is_none_or(|known| known.has_ended(index)) {
             return;
         }
-        active.charging.insert(one);
+        active.deciding.insert(one);
         let not_before = self.cluster_time(now).after(wait_ms);
         let command = Command::Charge { batch, index, attempt, charge, not_before };
         out.push(Action::Propose(command));
@@ -377,7 +386,7 @@ impl Dispatcher {
         let Some(known) = state.batches.get(&batch) else { return };
         if let Some(active) = self.active.get_mut(&batch) {
             active.held.remove(range);
-            known.unfinished(range).iter().for_each(|part| active.charging.insert(part));
+            known.unfinished(range).iter().for_each(|part| active.deciding.insert(part));
         }
         let tries = known.next_try(range.start);
         let failed = Failed { cause, worker: Some(worker), attempt: Some(attempt), tries };
@@ -385,7 +394,7 @@ impl Dispatcher {
     }
 
     /// A charge has come back from the log: the task waits again.
-    pub(in crate::dispatch) fn recharge(
+    pub(in crate::dispatch) fn charge_applied(
         &mut self,
         now: Instant,
         state: &State,
@@ -397,10 +406,10 @@ impl Dispatcher {
         let (one, time) = (TaskRange::new(index, index + 1), self.cluster_time(now));
         let at = self.instant_of(not_before);
         let Some(active) = self.activate(state, batch) else { return };
-        if !active.charging.contains(index) || known.has_ended(index) {
+        if !active.deciding.contains(index) || known.has_ended(index) {
             return;
         }
-        active.charging.remove(one);
+        active.deciding.remove(one);
         if not_before <= time {
             active.pending.insert(one);
             self.depend(state, batch, one);
@@ -417,7 +426,7 @@ impl Dispatcher {
 
 /// What a worker says of outcomes besides them.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::dispatch) struct Told<'a> {
+pub(in crate::dispatch) struct RunInfo<'a> {
     mentions: &'a [Mention],
     /// How long each task ran, about, in microseconds.
     task_us: u32,
@@ -425,7 +434,7 @@ pub(in crate::dispatch) struct Told<'a> {
     is_held: bool,
 }
 
-impl<'a> Told<'a> {
+impl<'a> RunInfo<'a> {
     /// Of tasks that ran for `run_us` together.
     fn new(mentions: &'a [Mention], run_us: u64, range: TaskRange) -> Self {
         let task_us = run_us / u64::from(range.len().max(1));
@@ -438,7 +447,7 @@ pub(in crate::dispatch) fn propose_finish(
     origin: Origin,
     range: TaskRange,
     segment: Bytes,
-    Told { mentions, task_us, is_held }: Told<'_>,
+    RunInfo { mentions, task_us, is_held }: RunInfo<'_>,
     out: &mut Vec<Action>,
 ) {
     let Origin { batch, attempt, worker } = origin;

@@ -1,12 +1,12 @@
 //! What the record forgets, and what the history gets all the same.
 
-use allhands_common::id::Term;
+use allhands_common::id::{Term, WorkerId};
 use allhands_common::policy::Policy;
 use allhands_common::time::ClusterTime;
 
 use super::*;
 
-const PLACEMENT: Placement = Placement { queued_for: QueuedFor::Slot, slots: 1 };
+const PLACEMENT: SpanPlacement = SpanPlacement { queued_for: QueuedFor::Slot, slots: 1 };
 const BATCH: BatchId = BatchId([1; 16]);
 
 fn batch(job: u64) -> Batch {
@@ -28,7 +28,8 @@ fn batch(job: u64) -> Batch {
 
 fn assign(records: &mut Records, job: u64, range: TaskRange, number: u64) -> AttemptId {
     let attempt = AttemptId { term: Term(1), number };
-    records.assigned((BATCH, &batch(job)), range, (attempt, WorkerId(1)), PLACEMENT, 0);
+    let origin = Origin { batch: BATCH, attempt, worker: WorkerId(1) };
+    records.assigned(origin, &batch(job), range, PLACEMENT, 0);
     attempt
 }
 
@@ -82,7 +83,7 @@ fn the_history_gets_an_attempt_that_outlasts_the_record() {
         let short = assign(&mut records, job, TaskRange::new(2, 3), number);
         records.close(short);
     }
-    records.ended(long, TaskRange::new(0, 1), End::Ran, (7, 1));
+    records.ended(long, TaskRange::new(0, 1), End::Ran, 7, 1);
     records.close(long);
     assert!(records.is_counted_right());
     let spans = records.observed.unwrap().into_details().flat_map(|details| details.spans);

@@ -24,7 +24,7 @@ pub(super) const LAST_RUNS_MAX: usize = 1 << 16;
 
 /// Who has which chunks, as far as the leader has seen.
 #[derive(Debug, Default)]
-pub(in super::super) struct Spread {
+pub(in super::super) struct ChunkLocations {
     pub(super) seen: BTreeMap<WorkerId, BTreeMap<BlobId, Seen>>,
     /// By blob and first chunk: the chunk behind the last, and who was given them last.
     pub(super) last: BTreeMap<(BlobId, u32), (u32, WorkerId)>,
@@ -38,7 +38,7 @@ pub(super) struct Seen {
     pub(super) coming: ChunkSet,
 }
 
-impl Spread {
+impl ChunkLocations {
     /// A worker is given tasks that need these chunks.
     pub(super) fn send(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
         let blobs = self.seen.entry(worker).or_default();
@@ -202,16 +202,16 @@ mod tests {
 
     #[test]
     fn what_comes_back_unstarted_counts_no_more_and_what_ran_does() {
-        let mut spread = Spread::default();
-        spread.send(A, BLOB, range(0, 8));
-        assert_eq!(spread.count(A, &BLOB, range(4, 12)), Some(4));
-        spread.arrived(A, BLOB, range(0, 4));
-        spread.recall(A, BLOB, range(0, 8));
-        assert_eq!(spread.count(A, &BLOB, range(0, 8)), Some(4));
-        assert_eq!(spread.count(B, &BLOB, range(0, 8)), None);
-        spread.forget(A, BLOB);
-        assert_eq!(spread.count(A, &BLOB, range(0, 8)), None);
-        assert!(spread.seen.is_empty() && spread.last.is_empty());
+        let mut locations = ChunkLocations::default();
+        locations.send(A, BLOB, range(0, 8));
+        assert_eq!(locations.count(A, &BLOB, range(4, 12)), Some(4));
+        locations.arrived(A, BLOB, range(0, 4));
+        locations.recall(A, BLOB, range(0, 8));
+        assert_eq!(locations.count(A, &BLOB, range(0, 8)), Some(4));
+        assert_eq!(locations.count(B, &BLOB, range(0, 8)), None);
+        locations.forget(A, BLOB);
+        assert_eq!(locations.count(A, &BLOB, range(0, 8)), None);
+        assert!(locations.seen.is_empty() && locations.last.is_empty());
     }
 
     #[test]
@@ -222,21 +222,24 @@ mod tests {
             seed = seed.wrapping_mul(1_664_525).wrapping_add(1_013_904_223);
             (seed >> 8) % below
         };
-        let mut spread = Spread::default();
+        let mut locations = ChunkLocations::default();
         let mut model = [None; 40];
         for _ in 0..2_000 {
             let start = next(38);
             let chunks = range(start, start + 1 + next(40 - start - 1).min(9));
             let worker = WorkerId(u64::from(next(3)));
-            spread.send(worker, BLOB, chunks);
+            locations.send(worker, BLOB, chunks);
             (chunks.start..chunks.end).for_each(|chunk| model[chunk as usize] = Some(worker));
             for chunk in 0..40 {
-                let last: Vec<_> = spread.last_of(BLOB, range(chunk, chunk + 1)).collect();
+                let last: Vec<_> = locations.last_of(BLOB, range(chunk, chunk + 1)).collect();
                 let expected: Vec<_> = model[chunk as usize].into_iter().collect();
                 assert_eq!(last, expected, "chunk {chunk}");
             }
-            let runs: Vec<_> =
-                spread.last.iter().map(|((_, start), (end, who))| (*start, *end, *who)).collect();
+            let runs: Vec<_> = locations
+                .last
+                .iter()
+                .map(|((_, start), (end, who))| (*start, *end, *who))
+                .collect();
             let touch =
                 |pair: &[(u32, u32, WorkerId)]| pair[0].1 == pair[1].0 && pair[0].2 == pair[1].2;
             assert!(runs.windows(2).all(|pair| pair[0].1 <= pair[1].0 && !touch(pair)), "{runs:?}");

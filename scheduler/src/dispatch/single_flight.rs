@@ -19,61 +19,65 @@ use crate::state::Batch;
 use crate::{Action, State};
 
 /// Tasks that the shell is asked about in one step, at most: it reads the arguments of all of them.
-const ASKED_PER_STEP_MAX: u32 = 1 << 14;
+const LOOKED_UP_PER_STEP_MAX: u32 = 1 << 14;
 
 /// Who computes what, and who waits for it.
 #[derive(Debug, Default)]
-pub(super) struct Flights {
-    by_key: BTreeMap<CacheKey, Flight>,
+pub(super) struct SingleFlight {
+    in_progress: BTreeMap<CacheKey, Computation>,
     /// The keys of tasks that are computed.
     keys: BTreeMap<TaskId, CacheKey>,
     /// Those of these tasks for which one of another batch has ever waited.
-    with_strangers: BTreeSet<TaskId>,
+    with_foreign_waiters: BTreeSet<TaskId>,
     /// The keys of tasks that wait for one of these.
     waiters: BTreeMap<TaskId, CacheKey>,
     /// Who waits for tasks that were begun before the cache was cleared: nobody joins them any more.
     closed: BTreeMap<TaskId, Vec<TaskId>>,
     /// Tasks that the shell is still to be asked about.
-    unasked: VecDeque<(BatchId, TaskRange)>,
+    queued_look_ups: VecDeque<(BatchId, TaskRange)>,
     /// Questions that the shell has not answered, by their first task, each with the one after its last; and the number
     /// of the last question.
-    unanswered: BTreeMap<TaskId, (u64, u32)>,
-    questions: u64,
+    open_look_ups: BTreeMap<TaskId, (u64, u32)>,
+    last_look_up: u64,
     /// Keys of tasks that have ended since the oldest of these questions, each with the last question until then: when the
     /// shell looked for that one, the result may not have been there.
-    landed: BTreeMap<CacheKey, u64>,
+    recently_ended: BTreeMap<CacheKey, u64>,
 }
 
 /// A result that is being computed.
 #[derive(Debug)]
-struct Flight {
+struct Computation {
     by: TaskId,
     /// Others with the same key, in the order in which they came.
     waiting: Vec<TaskId>,
 }
 
-impl Flights {
+impl SingleFlight {
     /// The task that computes what `task` waits for.
     pub(super) fn awaited_by(&self, task: TaskId) -> Option<TaskId> {
-        Some(self.by_key.get(self.waiters.get(&task)?)?.by)
+        Some(self.in_progress.get(self.waiters.get(&task)?)?.by)
     }
 
     /// Takes out what is computed for a key.
-    fn take(&mut self, key: &CacheKey) -> Option<Flight> {
-        let flight = self.by_key.remove(key)?;
-        self.keys.remove(&flight.by);
-        self.with_strangers.remove(&flight.by);
-        flight.waiting.iter().for_each(|task| _ = self.waiters.remove(task));
-        Some(flight)
+    fn take(&mut self, key: &CacheKey) -> Option<Computation> {
+        let computation = self.in_progress.remove(key)?;
+        self.keys.remove(&computation.by);
+        self.with_foreign_waiters.remove(&computation.by);
+        computation.waiting.iter().for_each(|task| _ = self.waiters.remove(task));
+        Some(computation)
     }
 
     /// Whether each result that is computed is known by its task, and the other way round.
-    pub(super) fn add_up(&self) -> bool {
-        let waiting = self.by_key.values().map(|flight| flight.waiting.len()).sum::<usize>();
-        self.keys.len() == self.by_key.len()
+    pub(super) fn is_consistent(&self) -> bool {
+        let waiting =
+            self.in_progress.values().map(|computation| computation.waiting.len()).sum::<usize>();
+        self.keys.len() == self.in_progress.len()
             && self.waiters.len() == waiting
-            && self.with_strangers.iter().all(|by| self.keys.contains_key(by))
-            && self.by_key.iter().all(|(key, flight)| self.keys.get(&flight.by) == Some(key))
+            && self.with_foreign_waiters.iter().all(|by| self.keys.contains_key(by))
+            && self
+                .in_progress
+                .iter()
+                .all(|(key, computation)| self.keys.get(&computation.by) == Some(key))
     }
 }
 
@@ -92,9 +96,9 @@ impl Dispatcher {
         let waiting: Vec<TaskRange> = active.pending.intersection(range).collect();
         for part in &waiting {
             active.pending.remove(*part);
-            active.asked.insert(*part);
+            active.awaiting_cache.insert(*part);
         }
-        self.flights.unasked.extend(waiting.into_iter().map(|part| (id, part)));
+        self.single_flight.queued_look_ups.extend(waiting.into_iter().map(|part| (id, part)));
         true
     }
 
@@ -106,30 +110,32 @@ impl Dispatcher {
         };
         for attempt in self.attempts.values().filter(|attempt| cached(&attempt.batch)) {
             for open in attempt.open.iter() {
-                self.flights.unasked.push_front((attempt.batch, open));
+                self.single_flight.queued_look_ups.push_front((attempt.batch, open));
             }
         }
     }
 
     /// Has the shell look for results, as soon as it is known what runs.
     pub(super) fn ask_cache(&mut self, now: Instant, out: &mut Vec<Action>) {
-        if self.awaited.is_some() {
+        if self.awaited_workers.is_some() {
             return;
         }
-        let mut room = ASKED_PER_STEP_MAX;
-        while let Some((batch, range)) = self.flights.unasked.pop_front() {
+        let mut room = LOOKED_UP_PER_STEP_MAX;
+        while let Some((batch, range)) = self.single_flight.queued_look_ups.pop_front() {
             if room == 0 {
-                self.flights.unasked.push_front((batch, range));
+                self.single_flight.queued_look_ups.push_front((batch, range));
                 return self.timers.set(now, Timer::Send);
             }
             let end = range.end.min(range.start.saturating_add(room));
             if end < range.end {
-                self.flights.unasked.push_front((batch, TaskRange::new(end, range.end)));
+                self.single_flight
+                    .queued_look_ups
+                    .push_front((batch, TaskRange::new(end, range.end)));
             }
             room -= end - range.start;
-            self.flights.questions += 1;
+            self.single_flight.last_look_up += 1;
             let first = TaskId { batch, index: range.start };
-            self.flights.unanswered.insert(first, (self.flights.questions, end));
+            self.single_flight.open_look_ups.insert(first, (self.single_flight.last_look_up, end));
             out.push(Action::LookUp { batch, range: TaskRange::new(range.start, end) });
         }
     }
@@ -145,16 +151,16 @@ impl Dispatcher {
         found: &RangeSet,
     ) {
         let first = TaskId { batch: id, index: range.start };
-        let (question, end) = self.flights.unanswered.remove(&first).unwrap_or_default();
+        let (look_up, end) = self.single_flight.open_look_ups.remove(&first).unwrap_or_default();
         if range.end < end {
             let rest = TaskId { batch: id, index: range.end };
-            self.flights.unanswered.insert(rest, (question, end));
+            self.single_flight.open_look_ups.insert(rest, (look_up, end));
         }
-        self.compute_missing(state, id, (range, question), keys, found);
-        let Flights { unanswered, landed, .. } = &mut self.flights;
-        match unanswered.values().map(|(question, _)| question).min() {
-            None => landed.clear(),
-            Some(oldest) => landed.retain(|_, last| *last >= *oldest),
+        self.compute_missing(state, id, range, look_up, keys, found);
+        let SingleFlight { open_look_ups, recently_ended, .. } = &mut self.single_flight;
+        match open_look_ups.values().map(|(look_up, _)| look_up).min() {
+            None => recently_ended.clear(),
+            Some(oldest) => recently_ended.retain(|_, last| *last >= *oldest),
         }
     }
 
@@ -162,7 +168,8 @@ impl Dispatcher {
         &mut self,
         state: &State,
         id: BatchId,
-        (range, question): (TaskRange, u64),
+        range: TaskRange,
+        look_up: u64,
         keys: &[Option<CacheKey>],
         found: &RangeSet,
     ) {
@@ -171,43 +178,47 @@ impl Dispatcher {
         };
         let Some(active) = self.active.get_mut(&id) else { return };
         // One that waits for its delay keeps nobody else waiting.
-        let flies = batch.spec.policy.delay_ms.is_none();
-        let (mut free, mut strangers) = (RangeSet::new(), Vec::new());
+        let is_shared = batch.spec.policy.delay_ms.is_none();
+        let (mut free, mut foreign_waiters) = (RangeSet::new(), Vec::new());
         for (index, key) in (range.start..range.end).zip(keys) {
             if found.contains(index) || batch.has_ended(index) {
                 continue;
             }
             let by = TaskId { batch: id, index };
-            let is_asked = active.asked.contains(index);
-            let key = key.filter(|_| flies);
-            let landed = key.and_then(|key| self.flights.landed.get(&key));
-            if is_asked && landed.is_some_and(|last| question <= *last) {
-                self.flights.unasked.push_back((id, TaskRange::new(index, index + 1)));
+            let is_asked = active.awaiting_cache.contains(index);
+            let key = key.filter(|_| is_shared);
+            let recently_ended = key.and_then(|key| self.single_flight.recently_ended.get(&key));
+            if is_asked && recently_ended.is_some_and(|last| look_up <= *last) {
+                self.single_flight
+                    .queued_look_ups
+                    .push_back((id, TaskRange::new(index, index + 1)));
                 continue;
             }
-            let goes = match key.map(|key| (key, self.flights.by_key.entry(key))) {
+            let goes = match key.map(|key| (key, self.single_flight.in_progress.entry(key))) {
                 None => true,
                 Some((key, Entry::Vacant(vacant))) => {
-                    vacant.insert(Flight { by, waiting: Vec::new() });
-                    self.flights.keys.insert(by, key);
+                    vacant.insert(Computation { by, waiting: Vec::new() });
+                    self.single_flight.keys.insert(by, key);
                     true
                 }
-                Some((_, Entry::Occupied(flight))) if flight.get().by == by => true,
+                Some((_, Entry::Occupied(computation))) if computation.get().by == by => true,
                 // What another leader has given out is computed as it is.
                 Some((_, Entry::Occupied(_))) if !is_asked => false,
                 // It would wait for who waits for it.
-                Some((_, Entry::Occupied(flight))) if was_called_by(state, by, flight.get().by) => {
+                Some((_, Entry::Occupied(computation)))
+                    if was_called_by(state, by, computation.get().by) =>
+                {
                     true
                 }
-                Some((key, Entry::Occupied(mut flight))) => {
-                    let flight = flight.get_mut();
+                Some((key, Entry::Occupied(mut computation))) => {
+                    let computation = computation.get_mut();
                     // It may have been asked for twice.
-                    if self.flights.waiters.insert(by, key).is_none() {
-                        flight.waiting.push(by);
+                    if self.single_flight.waiters.insert(by, key).is_none() {
+                        computation.waiting.push(by);
                     }
-                    if flight.by.batch != id {
-                        self.flights.with_strangers.insert(flight.by);
-                        strangers.push((flight.by, by));
+                    if computation.by.batch != id {
+                        self.single_flight.with_foreign_waiters.insert(computation.by);
+                        foreign_waiters.push((computation.by, by));
                     }
                     false
                 }
@@ -220,23 +231,27 @@ impl Dispatcher {
             self.let_compute(state, id, part);
         }
         self.requeue(state, id);
-        for (by, stranger) in strangers {
-            if self.is_held_up(state, by, stranger) {
-                self.hand_over(state, by, stranger);
+        for (by, foreign_waiter) in foreign_waiters {
+            if self.is_held_up(state, by, foreign_waiter) {
+                self.hand_over(state, by, foreign_waiter);
             } else if self.graph.blocked.contains_key(&by) {
                 // Perhaps for who waits for this.
-                self.stays_stuck(state, stranger);
+                self.stays_stuck(state, foreign_waiter);
             }
         }
     }
 
     /// A task that waits for another with the same key computes it itself.
     pub(super) fn compute_itself(&mut self, state: &State, task: TaskId) {
-        let Flights { by_key, waiters, .. } = &mut self.flights;
-        let flight = waiters.remove(&task).and_then(|key| by_key.get_mut(&key));
-        let Some(flight) = flight else { return };
-        flight.waiting.retain(|other| *other != task);
-        if self.active.get(&task.batch).is_some_and(|active| active.asked.contains(task.index)) {
+        let SingleFlight { in_progress, waiters, .. } = &mut self.single_flight;
+        let computation = waiters.remove(&task).and_then(|key| in_progress.get_mut(&key));
+        let Some(computation) = computation else { return };
+        computation.waiting.retain(|other| *other != task);
+        if self
+            .active
+            .get(&task.batch)
+            .is_some_and(|active| active.awaiting_cache.contains(task.index))
+        {
             self.let_compute(state, task.batch, TaskRange::new(task.index, task.index + 1));
             self.requeue(state, task.batch);
         }
@@ -246,10 +261,10 @@ impl Dispatcher {
     /// wait since now.
     fn let_compute(&mut self, state: &State, id: BatchId, range: TaskRange) {
         let Some(active) = self.active.get_mut(&id) else { return };
-        active.asked.remove(range);
+        active.awaiting_cache.remove(range);
         active.pending.insert(range);
         self.depend(state, id, range);
-        self.put_off(state, id, range);
+        self.apply_delay(state, id, range);
         let known = state.batches.get(&id);
         if known.is_some_and(|known| known.spec.policy.queue_timeout_ms.is_some()) {
             (range.start..range.end).for_each(|index| self.note_ready(state, id, index));
@@ -272,31 +287,33 @@ impl Dispatcher {
             Ordering::Greater => false,
         };
         let is_pending = active.pending.contains(task.index);
-        active.waits(task.index) || is_pending && (active.place.is_none() || later())
+        active.waits(task.index) || is_pending && (active.position.is_none() || later())
     }
 
     /// Has `to`, which waits for what `by` was to compute, compute it, and `by` wait for that.
     fn hand_over(&mut self, state: &State, by: TaskId, to: TaskId) {
-        let Flights { by_key, keys, with_strangers, waiters, .. } = &mut self.flights;
+        let SingleFlight { in_progress, keys, with_foreign_waiters, waiters, .. } =
+            &mut self.single_flight;
         let Some(key) = keys.get(&by).copied() else { return };
-        let Some(flight) = by_key.get_mut(&key).filter(|flight| flight.waiting.contains(&to))
+        let Some(computation) =
+            in_progress.get_mut(&key).filter(|computation| computation.waiting.contains(&to))
         else {
             return;
         };
-        flight.waiting.retain(|task| *task != to);
-        flight.waiting.push(by);
-        flight.by = to;
+        computation.waiting.retain(|task| *task != to);
+        computation.waiting.push(by);
+        computation.by = to;
         keys.remove(&by);
         keys.insert(to, key);
-        with_strangers.remove(&by);
-        with_strangers.insert(to);
+        with_foreign_waiters.remove(&by);
+        with_foreign_waiters.insert(to);
         waiters.remove(&to);
         waiters.insert(by, key);
         let one = |task: TaskId| TaskRange::new(task.index, task.index + 1);
         if let Some(active) = self.active.get_mut(&by.batch) {
             active.pending.remove(one(by));
             active.wait_no_more(one(by));
-            active.asked.insert(one(by));
+            active.awaiting_cache.insert(one(by));
         }
         self.let_compute(state, to.batch, one(to));
         self.requeue(state, by.batch);
@@ -310,29 +327,35 @@ impl Dispatcher {
         };
         let at = |index| TaskId { batch: id, index };
         let is_asked = |task: &TaskId| {
-            self.active.get(&task.batch).is_some_and(|active| active.asked.contains(task.index))
+            self.active
+                .get(&task.batch)
+                .is_some_and(|active| active.awaiting_cache.contains(task.index))
         };
-        let theirs = self.flights.with_strangers.range(at(0)..=at(u32::MAX));
+        let theirs = self.single_flight.with_foreign_waiters.range(at(0)..=at(u32::MAX));
         let theirs = theirs.filter(|by| active.pending.contains(by.index));
         let stuck = theirs.filter_map(|by| {
-            let flight = self.flights.by_key.get(self.flights.keys.get(by)?)?;
-            let stranger = flight.waiting.iter().find(|task| task.batch != id && is_asked(task))?;
-            Some((*by, *stranger))
+            let computation =
+                self.single_flight.in_progress.get(self.single_flight.keys.get(by)?)?;
+            let foreign_waiter =
+                computation.waiting.iter().find(|task| task.batch != id && is_asked(task))?;
+            Some((*by, *foreign_waiter))
         });
         let stuck: Vec<(TaskId, TaskId)> = stuck.collect();
-        stuck.into_iter().for_each(|(by, stranger)| self.hand_over(state, by, stranger));
+        stuck
+            .into_iter()
+            .for_each(|(by, foreign_waiter)| self.hand_over(state, by, foreign_waiter));
     }
 
     /// Tasks have ended: who waits for one of them ends as that has.
-    pub(super) fn land(&mut self, id: BatchId, range: TaskRange, out: &mut Vec<Action>) {
-        for (of, with) in self.take_flights(id, range) {
+    pub(super) fn share_outcomes(&mut self, id: BatchId, range: TaskRange, out: &mut Vec<Action>) {
+        for (of, with) in self.take_computations(id, range) {
             out.push(Action::Share { of, with });
         }
     }
 
     /// Nothing comes of these tasks: for who waits for one of them the cache is asked again, and the first of those goes.
-    pub(super) fn abandon_flights(&mut self, id: BatchId, range: TaskRange) {
-        for (_, waiting) in self.take_flights(id, range) {
+    pub(super) fn abandon_computations(&mut self, id: BatchId, range: TaskRange) {
+        for (_, waiting) in self.take_computations(id, range) {
             self.look_up_again(&waiting);
         }
     }
@@ -344,7 +367,7 @@ impl Dispatcher {
             return self.look_up_again(tasks);
         }
         for TaskId { batch, index } in tasks {
-            if self.active.get(batch).is_some_and(|active| active.asked.contains(*index)) {
+            if self.active.get(batch).is_some_and(|active| active.awaiting_cache.contains(*index)) {
                 self.let_compute(state, *batch, TaskRange::new(*index, *index + 1));
                 self.requeue(state, *batch);
             }
@@ -352,56 +375,63 @@ impl Dispatcher {
     }
 
     /// Results were cleared: whoever comes now has nothing of what was begun before and is not to be published.
-    pub(super) fn close_flights(&mut self, state: &State, which: &CacheSelection) {
-        let by_key = &self.flights.by_key;
-        let is_stale = |flight: &Flight| {
-            let progress = state.batches.get(&flight.by.batch).and_then(Batch::progress);
-            progress.is_some_and(|progress| flight.by.index < progress.unpublished)
+    pub(super) fn close_computations(&mut self, state: &State, which: &CacheSelection) {
+        let in_progress = &self.single_flight.in_progress;
+        let is_stale = |computation: &Computation| {
+            let progress = state.batches.get(&computation.by.batch).and_then(Batch::progress);
+            progress.is_some_and(|progress| computation.by.index < progress.unpublished)
         };
         let stale: Vec<CacheKey> = match which {
             CacheSelection::Call { key, .. } => Vec::from([*key]),
             _ => {
-                let stale = by_key.iter().filter(|(_, flight)| is_stale(flight));
+                let stale = in_progress.iter().filter(|(_, computation)| is_stale(computation));
                 stale.map(|(key, _)| *key).collect()
             }
         };
         for key in &stale {
-            let flight = self.flights.take(key).filter(|flight| !flight.waiting.is_empty());
-            self.flights.closed.extend(flight.map(|flight| (flight.by, flight.waiting)));
+            let computation =
+                self.single_flight.take(key).filter(|computation| !computation.waiting.is_empty());
+            self.single_flight
+                .closed
+                .extend(computation.map(|computation| (computation.by, computation.waiting)));
         }
     }
 
     /// The cache is asked again for tasks that wait for it.
     fn look_up_again(&mut self, tasks: &[TaskId]) {
         let one = |index| TaskRange::new(index, index + 1);
-        self.flights.unasked.extend(tasks.iter().map(|task| (task.batch, one(task.index))));
+        self.single_flight
+            .queued_look_ups
+            .extend(tasks.iter().map(|task| (task.batch, one(task.index))));
     }
 
     /// Takes out what these tasks compute, with those that wait for it, where there are any.
-    fn take_flights(&mut self, id: BatchId, range: TaskRange) -> Vec<(TaskId, Vec<TaskId>)> {
-        if self.flights.keys.is_empty() && self.flights.closed.is_empty() {
+    fn take_computations(&mut self, id: BatchId, range: TaskRange) -> Vec<(TaskId, Vec<TaskId>)> {
+        if self.single_flight.keys.is_empty() && self.single_flight.closed.is_empty() {
             return Vec::new();
         }
         let at = |index| TaskId { batch: id, index };
-        let ended = self.flights.keys.range(at(range.start)..at(range.end));
+        let ended = self.single_flight.keys.range(at(range.start)..at(range.end));
         let ended: Vec<(TaskId, CacheKey)> = ended.map(|(task, key)| (*task, *key)).collect();
         let mut taken = Vec::new();
         for (by, key) in ended {
-            if !self.flights.unanswered.is_empty() {
-                self.flights.landed.insert(key, self.flights.questions);
+            if !self.single_flight.open_look_ups.is_empty() {
+                self.single_flight.recently_ended.insert(key, self.single_flight.last_look_up);
             }
-            let flight = self.flights.take(&key);
-            taken.extend(flight.map(|flight| (by, flight.waiting)));
+            let computation = self.single_flight.take(&key);
+            taken.extend(computation.map(|computation| (by, computation.waiting)));
         }
-        let closed = self.flights.closed.range(at(range.start)..at(range.end));
+        let closed = self.single_flight.closed.range(at(range.start)..at(range.end));
         let closed: Vec<TaskId> = closed.map(|(by, _)| *by).collect();
         for by in closed {
-            taken.extend(self.flights.closed.remove(&by).map(|waiting| (by, waiting)));
+            taken.extend(self.single_flight.closed.remove(&by).map(|waiting| (by, waiting)));
         }
         // Others may have been cancelled meanwhile.
         for (_, waiting) in &mut taken {
             waiting.retain(|task| {
-                self.active.get(&task.batch).is_some_and(|active| active.asked.contains(task.index))
+                self.active
+                    .get(&task.batch)
+                    .is_some_and(|active| active.awaiting_cache.contains(task.index))
             });
         }
         taken.retain(|(_, waiting)| !waiting.is_empty());

@@ -12,7 +12,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::admin::{PROGRESS_SHOWN_MAX, SaidView};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::history::Event;
-use allhands_common::wire::note::{Note, TaskMessage as Word};
+use allhands_common::wire::note::{Note, TaskMessage};
 use allhands_common::wire::record::Moment;
 
 use crate::dispatch::Dispatcher;
@@ -39,7 +39,7 @@ const NOTE_BYTES: usize = 48;
 
 /// What tasks have said, by job.
 #[derive(Debug, Default)]
-pub(in crate::dispatch) struct Said {
+pub(in crate::dispatch) struct TaskMessages {
     jobs: BTreeMap<JobId, OfJob>,
 }
 
@@ -53,7 +53,7 @@ struct OfJob {
 
 /// What a client is told of what its tasks say.
 #[derive(Debug, Default)]
-pub(in crate::dispatch) struct Hearing {
+pub(in crate::dispatch) struct MessageBudget {
     /// In the second that began then, ...
     since: Instant,
     /// ... so many bytes.
@@ -62,9 +62,9 @@ pub(in crate::dispatch) struct Hearing {
     dropped: Option<Note>,
 }
 
-impl Hearing {
+impl MessageBudget {
     /// Whether a note may be told now.
-    fn may_hear(&mut self, now: Instant, bytes: usize) -> bool {
+    fn admit(&mut self, now: Instant, bytes: usize) -> bool {
         if now.since(self.since).as_secs() >= 1 {
             (self.since, self.bytes) = (now, 0);
         }
@@ -73,20 +73,20 @@ impl Hearing {
     }
 }
 
-impl Said {
+impl TaskMessages {
     fn note(&mut self, now: Moment, job: JobId, note: &Note) {
         if !self.jobs.contains_key(&job) && self.jobs.len() >= JOBS_MAX {
             self.jobs.pop_first();
         }
         let known = self.jobs.entry(job).or_default();
         match &note.said {
-            Word::Progress { done, total } => {
+            TaskMessage::Progress { done, total } => {
                 if known.progress.len() < PROGRESS_MAX || known.progress.contains_key(&note.task) {
                     known.progress.insert(note.task, (*done, *total));
                 }
             }
-            Word::Dropped(lines) => known.forgotten += u64::from(*lines),
-            Word::Line(_) => {
+            TaskMessage::Dropped(lines) => known.forgotten += u64::from(*lines),
+            TaskMessage::Line(_) => {
                 known.bytes += bytes_of(note);
                 known.lines.push_back((now, note.clone()));
             }
@@ -111,7 +111,7 @@ impl Said {
 
 impl Dispatcher {
     /// Tasks of a worker say something. Only of its own are they believed.
-    pub(in crate::dispatch) fn hear_notes(
+    pub(in crate::dispatch) fn handle_notes(
         &mut self,
         now: Instant,
         state: &State,
@@ -126,25 +126,25 @@ impl Dispatcher {
                 theirs && attempt.open.contains(note.task.index)
             });
             let Some(job) = attempt.map(|attempt| attempt.job) else { continue };
-            self.said.note(self.records.now, job, &note);
-            if let Word::Line(line) = &note.said {
+            self.diagnostics.messages.note(self.records.now, job, &note);
+            if let TaskMessage::Line(line) = &note.said {
                 let Note { task, attempt, .. } = note;
                 self.records.event(job, || Event::Logged { task, attempt, line: line.clone() });
             }
             let Some(session) = state.jobs.get(&job).map(|job| job.session) else { continue };
             let Some(client) = self.clients.get_mut(&session) else { continue };
-            let hearing = &mut client.hearing;
+            let message_budget = &mut client.message_budget;
             // That something is missing is short, and should not be missing as well.
-            let counts = matches!(note.said, Word::Dropped(_));
-            if !hearing.may_hear(now, bytes_of(&note)) && !counts {
-                let before = hearing.dropped.as_ref().map_or(0, lines_of);
+            let counts = matches!(note.said, TaskMessage::Dropped(_));
+            if !message_budget.admit(now, bytes_of(&note)) && !counts {
+                let before = message_budget.dropped.as_ref().map_or(0, lines_of);
                 let lines = before.saturating_add(lines_of(&note));
-                hearing.dropped =
-                    (lines > 0).then_some(Note { said: Word::Dropped(lines), ..note });
+                message_budget.dropped =
+                    (lines > 0).then_some(Note { said: TaskMessage::Dropped(lines), ..note });
                 continue;
             }
             let notes = told.entry(session).or_default();
-            notes.extend(hearing.dropped.take());
+            notes.extend(message_budget.dropped.take());
             notes.push(note);
         }
         for (session, notes) in told {
@@ -155,7 +155,7 @@ impl Dispatcher {
     /// What the tasks of a job say. `None`: there is no such job, and nothing is known of it (any more).
     pub fn said(&self, now: Instant, state: &State, job: JobId) -> Option<SaidView> {
         let now = self.moment(now);
-        let Some(known) = self.said.jobs.get(&job) else {
+        let Some(known) = self.diagnostics.messages.jobs.get(&job) else {
             let there = state.jobs.contains_key(&job);
             return there.then(|| SaidView { now, ..SaidView::default() });
         };
@@ -172,17 +172,17 @@ impl Dispatcher {
 /// How many lines are lost with a note.
 const fn lines_of(note: &Note) -> u32 {
     match note.said {
-        Word::Progress { .. } => 0,
-        Word::Line(_) => 1,
-        Word::Dropped(lines) => lines,
+        TaskMessage::Progress { .. } => 0,
+        TaskMessage::Line(_) => 1,
+        TaskMessage::Dropped(lines) => lines,
     }
 }
 
 /// What a note has, about.
 fn bytes_of(note: &Note) -> usize {
     let line = match &note.said {
-        Word::Line(line) => line.bytes(),
-        Word::Progress { .. } | Word::Dropped(_) => 0,
+        TaskMessage::Line(line) => line.bytes(),
+        TaskMessage::Progress { .. } | TaskMessage::Dropped(_) => 0,
     };
     NOTE_BYTES + line
 }

@@ -19,7 +19,7 @@ use crate::dispatch::graph::Waits;
 use crate::state::{Batch, Fate};
 
 /// Tasks that are looked at for a circle, at most: one that is longer is not found.
-const CIRCLE_TASKS_MAX: usize = 1 << 16;
+const CYCLE_TASKS_MAX: usize = 1 << 16;
 
 /// Tasks of one batch that are looked at for one, at most: this is done for each stretch that ends.
 const STRETCH_TASKS_MAX: usize = 1 << 10;
@@ -27,10 +27,10 @@ const STRETCH_TASKS_MAX: usize = 1 << 10;
 impl Dispatcher {
     /// A dependant waits for another task than before: it may be itself, or one that waits for it. Where
     /// nobody waits for it there is no circle.
-    pub(in crate::dispatch) fn look_for_circle(&mut self, state: &State, task: TaskId) {
+    pub(in crate::dispatch) fn look_for_cycle(&mut self, state: &State, task: TaskId) {
         if self.graph.watchers.contains_key(&task) && self.stays_stuck(state, task) {
             let message = format!("execution {task} depends on itself, by way of its arguments");
-            self.despair(task, Cause::Cycle { message });
+            self.fail_dependant(task, Cause::Cycle { message });
         }
     }
 
@@ -82,12 +82,13 @@ impl Dispatcher {
     /// that only wait because others compute the same are made to do so themselves.
     pub(in crate::dispatch) fn stays_stuck(&mut self, state: &State, task: TaskId) -> bool {
         loop {
-            let left = self.short_of(state, alloc::vec![task], &|_| false);
+            let left = self.unmet_waits(state, alloc::vec![task], &|_| false);
             if left.get(&task).is_none_or(|left| *left == 0) || crate::planted("circle_not_found") {
                 return false;
             }
             let mut stuck = left.iter().filter(|(_, left)| **left > 0).map(|(one, _)| *one);
-            let Some(shares) = stuck.find(|one| self.flights.awaited_by(*one).is_some()) else {
+            let Some(shares) = stuck.find(|one| self.single_flight.awaited_by(*one).is_some())
+            else {
                 return true;
             };
             self.compute_itself(state, shares);
@@ -100,7 +101,7 @@ impl Dispatcher {
     /// have ended, and those that wait for free ones: a dependant for all of what it names, one that has
     /// begun for any. Whoever is left waits in a circle, or for one that waits for a worker and is of a batch that
     /// `has_no_room`. What was told so before is free.
-    pub(in crate::dispatch) fn short_of(
+    pub(in crate::dispatch) fn unmet_waits(
         &self,
         state: &State,
         tasks: Vec<TaskId>,
@@ -113,7 +114,7 @@ impl Dispatcher {
             if waits.contains_key(&next) {
                 continue;
             }
-            if waits.len() >= CIRCLE_TASKS_MAX {
+            if waits.len() >= CYCLE_TASKS_MAX {
                 return BTreeMap::new();
             }
             let (on, enough) = self.waits_of(state, next, has_no_room);
@@ -214,7 +215,7 @@ impl Dispatcher {
                     let all = on.len();
                     (on, all)
                 }
-                None => match self.flights.awaited_by(task) {
+                None => match self.single_flight.awaited_by(task) {
                     // Another with the same key is computed for it.
                     Some(by) => (alloc::vec![by], 1),
                     None if !has_no_room(task.batch) => (Vec::new(), 0),

@@ -17,7 +17,7 @@ use super::CLIENTS_NAMED_MAX;
 use crate::{Action, Asker};
 
 /// How long somebody who could not reach others is not told to try again.
-const BELIEVED: Duration = Duration::from_secs(60);
+const RELAY_PERIOD: Duration = Duration::from_secs(60);
 
 /// Who is lost is known to be after this time, and others notice it before or later by as much.
 const RECENT: Duration = Duration::from_secs(5);
@@ -25,7 +25,7 @@ const RECENT: Duration = Duration::from_secs(5);
 impl Dispatcher {
     /// Has a blob passed on to somebody who cannot reach those who have it, or could not a moment ago. `false`: there is
     /// no need to, or nobody has it.
-    pub(in super::super) fn passed_on(
+    pub(in super::super) fn try_relay(
         &mut self,
         now: Instant,
         to: Asker,
@@ -33,7 +33,7 @@ impl Dispatcher {
         pass_on: bool,
         out: &mut Vec<Action>,
     ) -> bool {
-        if !pass_on && self.blobs.unreaching.get(&to).is_none_or(|until| *until <= now) {
+        if !pass_on && self.blobs.relayed_until.get(&to).is_none_or(|until| *until <= now) {
             return false;
         }
         let worker = match to {
@@ -42,7 +42,7 @@ impl Dispatcher {
         };
         let named = self.name_holders(worker, blob.id).unwrap_or_default();
         let from = named.workers.iter().filter_map(|(worker, whole)| {
-            Some((*worker, self.blobs.places.get(worker)?.holder.clone(), *whole))
+            Some((*worker, self.blobs.stores.get(worker)?.holder.clone(), *whole))
         });
         let from: Vec<_> = from.collect();
         let offered = self.blobs.known.get(&blob.id).map(|known| &known.offered);
@@ -60,18 +60,18 @@ impl Dispatcher {
             return false;
         }
         // If somebody was lost a moment ago, that one may be meant, and the next blob comes from others.
-        let is_cut_off = self.blobs.lost.is_none_or(|lost| lost + RECENT < now);
+        let is_cut_off = self.blobs.last_loss.is_none_or(|lost| lost + RECENT < now);
         if pass_on && is_cut_off {
-            self.blobs.unreaching.retain(|_, until| *until > now);
-            self.blobs.unreaching.insert(to, now + BELIEVED);
+            self.blobs.relayed_until.retain(|_, until| *until > now);
+            self.blobs.relayed_until.insert(to, now + RELAY_PERIOD);
         }
         out.push(Action::PassOn { to, blob, from, clients });
         true
     }
 
     /// A worker or a program is lost: who could not reach somebody a moment ago may have meant that one.
-    pub(in super::super) fn believe_reached(&mut self, now: Instant) {
-        self.blobs.lost = Some(now);
-        self.blobs.unreaching.retain(|_, until| *until + RECENT <= now + BELIEVED);
+    pub(in super::super) fn note_peer_lost(&mut self, now: Instant) {
+        self.blobs.last_loss = Some(now);
+        self.blobs.relayed_until.retain(|_, until| *until + RECENT <= now + RELAY_PERIOD);
     }
 }
