@@ -1,19 +1,19 @@
-//! The leader's soft half: who holds what, who waits for what, what is to be said to whom.
+//! The leader's soft state: which worker runs which tasks, which tasks wait, and which messages are due.
 //!
-//! Nothing here is replicated. A new leader calls [`Dispatcher::resume`] once the first entry of its
-//! own term is applied, takes the workers' registrations with their inventories, and goes on.
+//! Nothing here is replicated. A new leader calls [`Dispatcher::resume`] once the first entry of its own term is applied,
+//! and rebuilds the rest from the workers' registrations and inventories.
 //!
 //! Nothing runs before it is committed: batches, cancels and outcomes are learned from applied
 //! entries only ([`Event::Applied`]).
 //!
 //! | what is decided | where |
 //! |---|---|
-//! | which worker gets which tasks, how many at a time, who waits and who is next | `place` |
-//! | what a task waits for, and what follows from its end | `graph` |
-//! | who has which bytes, and who is to get or keep them | `blobs` |
-//! | what workers are told, what they report, and what is lost with them | `workers` |
-//! | what programs are told, and which outcomes they get | `clients` |
-//! | whose result stands for another's, in the cache or on its way there | `single_flight` |
+//! | which worker gets which tasks, how many at a time, and in which order | `place` |
+//! | dependencies between tasks, and waits for outcomes | `graph` |
+//! | where blobs are, and which workers fetch or keep them | `blobs` |
+//! | orders to workers, their reports, and the loss of a worker | `workers` |
+//! | messages to clients, and the delivery of outcomes | `clients` |
+//! | cache look-ups, and computing equal cached calls only once | `single_flight` |
 //! | what operators see | `view` |
 
 mod attempt;
@@ -67,13 +67,13 @@ use view::Diagnostics;
 use view::record::Records;
 use workers::{Slots, Worker};
 
-/// What a dispatcher is told at its start.
+/// The settings of a dispatcher.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     /// The leader.
     pub leader: CoordinatorId,
     pub term: Term,
-    /// Number of its first attempt: beyond those that an earlier dispatcher of the same term gave.
+    /// Number of the first attempt. Must be above those that an earlier dispatcher of the same term used.
     pub first_attempt: u64,
     /// How long a worker may be silent.
     pub worker_lost: Duration,
@@ -81,9 +81,9 @@ pub struct Config {
     pub client_lease: Duration,
     /// How long to wait for the workers of the roster before new work is given out.
     pub resume_wait: Duration,
-    /// How long work waits that none of the workers there are can hold: one that can may be joining.
+    /// How long tasks wait when no present worker can run them. A suitable worker may be joining.
     pub unplaceable_grace: Duration,
-    /// Bytes of results of one batch that its client has not read, beyond which nothing more of it is given out.
+    /// A batch gets no new attempts while its client has more bytes of unread results than this.
     pub unread_bytes_max: u64,
 }
 
@@ -104,28 +104,28 @@ impl Config {
     }
 }
 
-/// The leader's soft half.
+/// The leader's soft state, and the decisions that are made from it.
 #[derive(Debug)]
 pub struct Dispatcher {
     config: Config,
     epoch: Epoch,
-    /// Boxed: a look-up by id touches ids only.
+    /// Boxed, so that a look-up by id touches only ids.
     workers: BTreeMap<WorkerId, Box<Worker>>,
     slots: Slots,
-    /// Workers that may have something to be sent in this step.
+    /// Workers that may have orders to be sent at the end of this step.
     workers_to_flush: Vec<WorkerId>,
     attempts: BTreeMap<AttemptId, Attempt>,
     next_attempt: u64,
-    /// Batches of which something is or was given out, or that need watching.
+    /// Batches that need more than a queue entry, such as those with attempts.
     active: BTreeMap<BatchId, ActiveBatch>,
-    /// Workers that have what a batch's tasks share.
+    /// Per batch, the workers that were sent its shared part (`Order::Batch`).
     batch_sent_to: BTreeMap<BatchId, SmallVec<[WorkerId; 1]>>,
-    /// Batches whose `n_jobs` is not that of all slots, by the call that it caps.
+    /// Batches with an `n_jobs` other than -1, by the call that they belong to.
     capped: BTreeMap<CallId, Capped>,
     queues: Queues,
     clients: BTreeMap<SessionId, ClientEntry>,
     to_notify: ClientsToNotify,
-    /// What one task of a function takes, for as long as a job runs its program.
+    /// Measured run time of one task, per function. Kept while a job runs the program.
     costs: BTreeMap<(ProgramId, FunctionName), Cost>,
     deliveries: BTreeMap<BatchId, Delivery>,
     blobs: Blobs,
@@ -136,7 +136,7 @@ pub struct Dispatcher {
     diagnostics: Diagnostics,
     timers: Timers,
     balancing: Balancing,
-    /// Workers of the roster that a new leader still waits for; `None` once work is given out.
+    /// Workers of the roster that a new leader still waits for. `None` once it has begun to assign work.
     awaited_workers: Option<BTreeSet<WorkerId>>,
 }
 
@@ -148,7 +148,7 @@ struct Epoch {
 }
 
 impl Dispatcher {
-    /// The dispatcher of a new leader, whose first own entry is applied to `state`.
+    /// Creates the dispatcher of a new leader. Its first own entry must be applied to `state`.
     pub fn resume(config: Config, now: Instant, state: &State) -> Self {
         let mut timers = Timers::default();
         let awaited: BTreeSet<WorkerId> = state.workers.keys().copied().collect();
@@ -202,8 +202,8 @@ impl Dispatcher {
         dispatcher
     }
 
-    /// Takes the events of one step: together, because work is given out and messages are made once a
-    /// step. What must happen is appended to `out`, in order.
+    /// Handles the events of one step, and appends the resulting actions to `out` in order. Events come together because
+    /// work is assigned and messages are built once per step.
     pub fn handle(
         &mut self,
         now: Instant,
@@ -233,7 +233,7 @@ impl Dispatcher {
             Event::Applied(effects) => {
                 effects.into_iter().for_each(|effect| self.learn(now, state, effect, out));
                 if state.has_loose_calls() {
-                    // They go a few with each command, and there may be no other.
+                    // Each command removes a few loose calls, and no other command may come.
                     out.push(Action::Propose(Command::Acknowledge(Vec::new())));
                 }
             }
@@ -273,14 +273,14 @@ impl Dispatcher {
         at.after(u64::try_from(now.since(then).as_millis()).unwrap_or(u64::MAX))
     }
 
-    /// The same, to the microsecond, for what is recorded.
+    /// The cluster's time in microseconds, for the record.
     fn moment(&self, now: Instant) -> Moment {
         let Epoch { local: then, cluster: at } = self.epoch;
         let since = u64::try_from(now.since(then).as_micros()).unwrap_or(u64::MAX);
         Moment(at.0.saturating_mul(1000).saturating_add(since))
     }
 
-    /// Own time of a moment of the cluster.
+    /// Converts cluster time to local time.
     fn instant_of(&self, at: ClusterTime) -> Instant {
         let Epoch { local: then, cluster: epoch } = self.epoch;
         then + Duration::from_millis(at.0.saturating_sub(epoch.0))
@@ -291,7 +291,7 @@ impl Dispatcher {
         self.config.term
     }
 
-    /// Number that the next attempt of this term has to have.
+    /// Number of the next attempt of this term.
     pub const fn next_attempt(&self) -> u64 {
         self.next_attempt
     }
@@ -304,7 +304,7 @@ impl Dispatcher {
     }
 }
 
-/// Carries out what an operator orders.
+/// Turns an operator's cancel request into a proposal. Ignores all other questions.
 fn operator(state: &State, name: &str, question: &Question, out: &mut Vec<Action>) {
     let rest = cancelled(alloc::format!("by {name}"));
     match question {

@@ -1,4 +1,4 @@
-//! An attempt: a range of tasks with one worker, as the leader sees it.
+//! An attempt: a range of tasks assigned to one worker, as the leader sees it.
 
 use core::time::Duration;
 
@@ -12,63 +12,63 @@ use crate::dispatch::place::queue::ClassId;
 /// Greater than the number of any message.
 pub(super) const UNSENT: u64 = u64::MAX;
 
-/// Tasks given to a worker. Each of its tasks is in at most one of the three sets; an attempt with
-/// nothing in any is gone.
+/// Tasks assigned to a worker. Each task is in at most one of `open`, `owed` and `settling`. The attempt is removed when all
+/// three are empty.
 #[derive(Debug)]
 pub(super) struct Attempt {
     pub(super) batch: BatchId,
     pub(super) job: JobId,
     pub(super) class: ClassId,
     pub(super) worker: WorkerId,
-    /// Waiting or running there, as far as is known.
+    /// Tasks that are queued or running on the worker, as far as the leader knows.
     pub(super) open: RangeSet,
-    /// Of these, those that have begun and wait for the outcomes of others.
+    /// The open tasks that have started and wait for the outcomes of other tasks.
     pub(super) blocked: RangeSet,
-    /// What it holds of its worker.
+    /// The resources that the attempt currently holds on its worker.
     pub(super) hold: Hold,
-    /// Their outcome is made, says the worker, and has not come yet.
+    /// Tasks that the worker has finished, and whose outcomes have not arrived yet.
     pub(super) owed: RangeSet,
-    /// Their outcome has come and is on its way through the log.
+    /// Tasks whose outcomes have arrived and are being committed.
     pub(super) settling: RangeSet,
-    /// Number of the message that carried the range; [`UNSENT`] while the log has not its start.
+    /// Number of the message that carried the range. [`UNSENT`] until its `Command::Start` is committed.
     pub(super) sent: u64,
     /// Whether the worker said that it runs.
     pub(super) running: bool,
-    /// When part of it was asked back, if no answer has come.
+    /// When the unanswered `Order::Retract` was sent, if there is one.
     pub(super) retract_sent: Option<Instant>,
-    /// Since when an idle worker was not given part of it, because the bytes would travel longer than it waits.
+    /// Since when balancing has left the tasks here because moving their data would take longer than waiting.
     pub(super) move_deferred: Option<Instant>,
-    /// Whether tasks of it were cancelled, and its worker may not have let go of them.
+    /// Whether some of its tasks were cancelled and may still be on the worker.
     pub(super) called_off: bool,
-    /// When it was given out.
+    /// When it was assigned.
     pub(super) since: Instant,
-    /// Whether it was expected to be done in no time.
+    /// Whether it was expected to finish within a message's round trip.
     pub(super) short: bool,
     /// Whether its tasks are a chain (`chains`).
     pub(super) chained: bool,
-    /// Threads that take its tasks from one another.
+    /// Number of threads that share its tasks.
     pub(super) threads: u16,
     /// What it occupies on its worker while it runs.
     pub(super) need: Resources,
 }
 
-/// What a range holds of its worker.
+/// How much of its need an attempt holds on its worker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Hold {
-    /// All that it needs.
+    /// Everything.
     All,
-    /// All but slots: what is open of it waits for others.
+    /// Everything but slots, because all open tasks are blocked.
     AllButSlots,
-    /// Nothing: none of it is open.
+    /// Nothing, because no task is open.
     Nothing,
 }
 
-/// How long the answer to a question for unstarted tasks may take. It is silence where there are none, and
-/// where the question was lost.
+/// How long to wait for the answer to an `Order::Retract`. No answer comes if all tasks have started, or if the order was
+/// lost.
 const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
 
 impl Attempt {
-    /// When the worker may be asked for unstarted tasks again, were it asked at `now`.
+    /// When the next `Order::Retract` may be sent. Counts from `now` if none is unanswered.
     pub(super) fn next_retract(&self, now: Instant) -> Instant {
         self.retract_sent.unwrap_or(now) + ANSWER_PATIENCE
     }
@@ -77,7 +77,7 @@ impl Attempt {
         self.retract_sent.is_none() || self.next_retract(now) <= now
     }
 
-    /// What it has to hold, by what is open and what waits.
+    /// The value that `hold` should have, given the open and blocked tasks.
     pub(super) fn due(&self) -> Hold {
         match self.open.len() {
             0 => Hold::Nothing,
@@ -91,7 +91,7 @@ impl Attempt {
         self.hold == Hold::All
     }
 
-    /// What of its need is held.
+    /// The part of `need` that is currently held.
     pub(super) fn held(&self) -> Resources {
         match self.hold {
             Hold::All => self.need.clone(),

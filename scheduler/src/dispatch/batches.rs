@@ -1,4 +1,4 @@
-//! What the leader knows of a batch beyond the state: which of its tasks wait and which are out.
+//! The leader's soft state of a batch: which of its tasks wait, and which are assigned.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -17,34 +17,34 @@ use crate::dispatch::place::queue::{ClassId, QueuePosition};
 use crate::dispatch::place::size::Cost;
 use crate::state::{Batch, Job};
 
-/// A batch of which something is out, or that has tasks to be tried again.
+/// The states of a batch's unfinished tasks. Created on demand, such as for the first attempt.
 #[derive(Debug)]
 pub(super) struct ActiveBatch {
-    /// Tasks that may be given out now.
+    /// Tasks that may be assigned now.
     pub(super) pending: RangeSet,
-    /// Tasks of some attempt.
+    /// Tasks that belong to an attempt.
     pub(super) held: RangeSet,
-    /// Tasks to be tried again later: when.
+    /// Tasks that wait for a delay or a retry, with the time at which they are due.
     pub(super) delayed: BTreeMap<u32, ClusterTime>,
-    /// Tasks that wait for others to end: for how many.
+    /// Tasks that wait for dependencies, with the number of unmet ones.
     waiting: BTreeMap<u32, u32>,
-    /// Tasks that have waited for others, or for the cache: since when they could be given out. Noted only where a queue
-    /// timeout counts from there.
+    /// When tasks that waited for dependencies or the cache became ready. Only recorded for a queue timeout, which counts
+    /// from then.
     pub(super) ready: BTreeMap<u32, ClusterTime>,
-    /// Whether a task of it has ever waited for another after it had begun.
+    /// Whether any of its tasks has ever blocked on another task after starting.
     pub(super) has_blocked: bool,
-    /// Tasks that wait for an entry about them to come back.
+    /// Tasks that wait until a log entry about them is applied.
     pub(super) deciding: RangeSet,
-    /// Tasks that wait for what the cache has, or for another with the same key.
+    /// Tasks that wait for a cache look-up, or for another task with the same key.
     pub(super) awaiting_cache: RangeSet,
-    /// Ranges given out and not reported.
+    /// Number of attempts that occupy slots.
     pub(super) ranges: u32,
     pub(super) attempts: BTreeSet<AttemptId>,
-    /// What a task takes.
+    /// Measured run time of a task.
     pub(super) cost: Cost,
-    /// Where it waits, while it does.
+    /// Its position in the queue, while it is queued.
     pub(super) position: Option<QueuePosition>,
-    /// Its long results that lie with workers.
+    /// Its long results that are still on workers.
     pub(super) unfetched: Unfetched,
 }
 
@@ -78,7 +78,7 @@ impl ActiveBatch {
         active
     }
 
-    /// Tasks are with an attempt, wherever they were before.
+    /// Marks tasks as belonging to an attempt, whatever their state was.
     pub(super) fn hold(&mut self, range: TaskRange) {
         self.pending.remove(range);
         self.deciding.remove(range);
@@ -88,8 +88,8 @@ impl ActiveBatch {
         self.held.insert(range);
     }
 
-    /// A task that waits for a slot waits for so many others first; none: for what will never come. Whether
-    /// it waited.
+    /// Makes a pending task wait for `others` dependencies; 0 means that it is about to be failed. Returns whether the task
+    /// was pending.
     pub(super) fn hold_back(&mut self, index: u32, others: u32) -> bool {
         let waits = self.pending.contains(index);
         if waits {
@@ -99,22 +99,22 @@ impl ActiveBatch {
         waits
     }
 
-    /// Whether a task waits for others.
+    /// Whether a task waits for dependencies.
     pub(super) fn waits(&self, index: u32) -> bool {
         self.waiting.contains_key(&index)
     }
 
-    /// Whether a task waits for one other.
+    /// Whether a task has exactly one unmet dependency.
     pub(super) fn waits_for_one(&self, index: u32) -> bool {
         self.waiting.get(&index) == Some(&1)
     }
 
-    /// Tasks that wait for others, each with for how many.
+    /// Tasks that wait for dependencies, with the number of unmet ones.
     pub(super) fn waiting(&self) -> impl Iterator<Item = (u32, u32)> + '_ {
         self.waiting.iter().map(|(index, others)| (*index, *others))
     }
 
-    /// Of `range`, what is with no attempt and nothing is being decided about.
+    /// The tasks of `range` that neither belong to an attempt nor wait for a log entry.
     pub(super) fn idle(&self, range: TaskRange) -> impl Iterator<Item = TaskRange> + '_ {
         let waiting = self.waiting.range(range.start..range.end).map(|(index, _)| *index);
         let delayed = self.delayed.range(range.start..range.end).map(|(index, _)| *index);
@@ -123,7 +123,7 @@ impl ActiveBatch {
         here.chain(single)
     }
 
-    /// One of those that a task waits for is there. Whether it was the last.
+    /// Counts one dependency of a task as met. Returns whether it was the last.
     pub(super) fn dependency_met(&mut self, index: u32) -> bool {
         let Some(others) = self.waiting.get_mut(&index) else { return false };
         *others = others.saturating_sub(1);
@@ -135,13 +135,13 @@ impl ActiveBatch {
         last
     }
 
-    /// What a task waits for will never come: the log has to know.
+    /// Marks a task whose dependency cannot be met as waiting for its failure to be committed.
     pub(super) fn give_up(&mut self, index: u32) {
         self.waiting.remove(&index);
         self.deciding.insert(TaskRange::new(index, index + 1));
     }
 
-    /// A task that is with no attempt waits for an entry about it. Whether it is one.
+    /// Moves a pending, delayed or waiting task to `deciding`. Returns whether it was in one of those states.
     pub(super) fn take_unbegun(&mut self, index: u32) -> bool {
         let one = TaskRange::new(index, index + 1);
         let here = self.pending.contains(index)
@@ -156,7 +156,7 @@ impl ActiveBatch {
         here
     }
 
-    /// Tasks have ended, or are with an attempt: whatever they named.
+    /// Forgets the dependencies of tasks, such as those that have ended or were assigned.
     pub(super) fn wait_no_more(&mut self, range: TaskRange) {
         let gone: Vec<u32> =
             self.waiting.range(range.start..range.end).map(|(index, _)| *index).collect();
@@ -173,7 +173,7 @@ impl ActiveBatch {
 }
 
 impl Dispatcher {
-    /// A batch may have become ready to be given out, or no longer be.
+    /// Inserts, moves or removes a batch's queue entry to match its current state.
     pub(super) fn requeue(&mut self, state: &State, id: BatchId) {
         let Some(batch) = state.batches.get(&id) else { return self.unqueue(id) };
         let Some(job) = state.job_of(batch) else { return };
@@ -198,7 +198,7 @@ impl Dispatcher {
         }
     }
 
-    /// Where a batch has to wait: if there is something to cut and more of it may be out.
+    /// The queue position of a batch. `None` if it has no range to assign, or may not have more attempts now.
     pub(super) fn queue_position(
         &self,
         id: BatchId,
@@ -213,7 +213,7 @@ impl Dispatcher {
         }
         let fixed = policy.batch_size;
         let place = untouched(batch, class);
-        // With threads it is a matter of where: `seat` looks at the cap.
+        // With threads the cap depends on the worker, so `assignment` checks it.
         if policy.n_jobs != -1 && policy.prefer == Prefer::Processes {
             let cap = policy.cap(self.slots.total);
             let most = cap.saturating_add(u32::from(crate::planted("cap_off_by_one")));
@@ -222,16 +222,16 @@ impl Dispatcher {
             }
         }
         let Some(active) = self.active.get(&id) else {
-            // Nothing of it is out and nothing was ever tried: all its tasks wait.
+            // No task was ever assigned, so all are pending.
             let all = RangeSet::of(TaskRange::new(0, batch.tasks));
             return enough(&all, fixed, batch).then_some(place);
         };
-        // What a task has called goes in its order: the task may wait for the first of it.
+        // Batches called by a task keep their order, because the task may wait for the first one.
         let running = if batch.depth() == 0 { active.ranges } else { 0 };
         enough(&active.pending, fixed, batch).then_some(QueuePosition { running, ..place })
     }
 
-    /// A batch waits no more.
+    /// Removes a batch from the queue.
     fn unqueue(&mut self, id: BatchId) {
         if let Some(active) = self.active.get_mut(&id)
             && let Some(place) = active.position.take()
@@ -240,7 +240,7 @@ impl Dispatcher {
         }
     }
 
-    /// The soft part of a batch, made at need: its place in the queue moves along.
+    /// Returns the [`ActiveBatch`] of a batch, creating it if needed. The queue position is preserved.
     pub(super) fn activate(&mut self, state: &State, id: BatchId) -> Option<&mut ActiveBatch> {
         let batch = state.batches.get(&id)?;
         if !self.active.contains_key(&id) {
@@ -254,8 +254,7 @@ impl Dispatcher {
         self.active.get_mut(&id)
     }
 
-    /// A batch that is over, of which no attempt is left, needs no soft part: there may be a million such calls of a task
-    /// that goes on.
+    /// Drops the [`ActiveBatch`] of a finished batch without attempts. A running task may have made a million such calls.
     pub(super) fn deactivate(&mut self, state: &State, id: BatchId) {
         let idle = |active: &ActiveBatch| active.attempts.is_empty() && active.unfetched.is_empty();
         if self.active.get(&id).is_some_and(idle) && state.batches.get(&id).is_some_and(Batch::over)
@@ -264,7 +263,7 @@ impl Dispatcher {
         }
     }
 
-    /// A batch is new to this leader.
+    /// Starts tracking a batch that is new to this leader.
     pub(super) fn watch_batch(&mut self, state: &State, id: BatchId) {
         let Some(batch) = state.batches.get(&id) else { return };
         if batch.stopped().is_some() {
@@ -298,9 +297,9 @@ impl Dispatcher {
         self.requeue(state, id);
     }
 
-    /// Lets those of the tasks `range` that could start wait until they may.
+    /// Delays the pending tasks of `range` until their policy's `delay_ms` is over.
     pub(super) fn apply_delay(&mut self, state: &State, id: BatchId, range: TaskRange) {
-        // One that was stopped before this leader knew of it is not watched, nor has it anything to put off.
+        // A batch that was stopped before this leader saw it is not tracked.
         let Some(batch) = state.batches.get(&id).filter(|batch| batch.stopped().is_none()) else {
             return;
         };
@@ -320,8 +319,8 @@ impl Dispatcher {
         }
     }
 
-    /// Whom a task has waited for is there: its queue timeout counts from now, or from when its delay is over. When
-    /// that was, the log does not say: where nobody saw it, as when the leader has changed, it is now.
+    /// Starts the queue timeout of a task whose wait for other tasks is over: now, or when its delay ends. The log does not
+    /// say when the wait ended, so it also starts now under a new leader.
     pub(super) fn note_ready(&mut self, state: &State, id: BatchId, index: u32) {
         let Some(batch) = state.batches.get(&id) else { return };
         let policy = &batch.spec.policy;
@@ -337,7 +336,7 @@ impl Dispatcher {
         }
     }
 
-    /// Tasks of an attempt that nobody has any more wait again, but for those that have ended.
+    /// Makes the unfinished tasks of `range` pending again after their attempt has dropped them.
     pub(super) fn put_back(&mut self, state: &State, id: BatchId, range: TaskRange) {
         let Some(batch) = state.batches.get(&id) else { return };
         let Some(active) = self.active.get_mut(&id) else { return };
@@ -347,7 +346,7 @@ impl Dispatcher {
                 active.pending.insert(part);
                 self.records.became_ready(id, part, self.records.now);
             }
-            // Of a chain, only the first did not wait for others when it was given out.
+            // All tasks of a chain but the first had an unmet dependency when they were assigned.
             self.depend(state, id, range);
             self.check_queue_timeout(batch, id);
         }
@@ -363,7 +362,7 @@ impl Dispatcher {
         class
     }
 
-    /// Puts every worker that can into a new class.
+    /// Adds every suitable worker to a new class.
     fn fill_class(&mut self, id: ClassId) {
         let Some(class) = self.queues.classes.get_mut(&id) else { return };
         for (worker, known) in self.workers.iter().filter(|(_, known)| known.usable()) {
@@ -374,14 +373,14 @@ impl Dispatcher {
     }
 }
 
-/// Where a batch waits of which nothing is out.
+/// The queue position of a batch without attempts.
 fn untouched(batch: &Batch, class: ClassId) -> QueuePosition {
     let (priority, sequence) = (batch.spec.policy.priority, batch.sequence);
     let depth = Reverse(batch.depth());
     QueuePosition { priority, class, job: batch.job, depth, running: 0, sequence }
 }
 
-/// Whether there is something to cut: any task, or one whose range will get no more where its length is fixed.
+/// Whether a range can be cut. With a `fixed` length, the first range must be complete or the batch sealed.
 fn enough(pending: &RangeSet, fixed: Option<u32>, batch: &Batch) -> bool {
     match (pending.first(), fixed) {
         (None, _) => false,

@@ -1,13 +1,12 @@
-//! Who has which blob: the leader's directory, by which workers find chunks.
+//! The leader's directory of blobs, through which workers find chunks.
 //!
-//! Soft, like everything here: workers say what their stores hold when they register and when it changes,
-//! clients say what they offer after each attach, and whoever lacks chunks asks each new leader again. Sessions
-//! ask as well: for long results, which lie where their tasks ran.
+//! The directory is soft state. Workers report their stores when they register and on each change. Clients repeat their
+//! offers after each attach. Nodes that lack chunks ask each new leader again. Sessions ask too, for long results, which
+//! stay on the worker that computed them.
 //!
-//! A worker that asks is told of a few holders, in turns, so that a thousand who ask at once are sent to
-//! many; whoever has asked counts among the holders for those who ask after it, because it will have chunks
-//! soon. Where anybody has all of a blob, one who has is among those named: all others may lack just the
-//! chunks that are wanted. Who was told that nobody has it is told as soon as somebody does.
+//! An answer names a few holders in rotation, so that a thousand simultaneous requests are spread over many. A worker that
+//! has asked is named to later ones, because it will have chunks soon. If a complete holder exists, one is always named: all
+//! partial holders may lack the same chunks. Waiting nodes are notified when a holder appears.
 
 mod calls;
 mod check;
@@ -42,93 +41,92 @@ use super::Dispatcher;
 use crate::{Action, Asker, State};
 use keeps::ClaimedBlob;
 
-/// Of the holders that one is told of, so many at most have all of the blob.
+/// Maximum number of complete holders in one answer.
 const WHOLE_NAMED_MAX: usize = HOLDERS_NAMED_MAX / 2;
 
-/// Where fewer workers than this have all of a blob, clients that offer it are named too.
+/// If fewer workers than this have the complete blob, clients that offer it are named too.
 const WHOLE_ENOUGH: usize = 2;
 
-/// Who has sent wrong bytes to so many others is distrusted whatever the blob: its memory or its disk may be bad.
+/// A node that has sent corrupt bytes to this many workers is distrusted for all blobs. Its memory or disk may be bad.
 const CORRUPTION_REPORTS_MAX: usize = 2;
 
-/// Clients that one is told of: each of them dials.
+/// Maximum number of clients in one answer. Each of them dials the worker.
 const CLIENTS_NAMED_MAX: usize = 2;
 
 /// The directory.
 #[derive(Debug, Default)]
 pub(super) struct Blobs {
     pub(super) known: BTreeMap<BlobId, KnownBlob>,
-    /// Of every worker that is known.
+    /// The store of every known worker.
     pub(super) stores: BTreeMap<WorkerId, WorkerStore>,
     pub(super) offers: BTreeMap<SessionId, Offers>,
-    /// What sessions want.
+    /// The blobs that each session has asked for.
     pub(super) session_wants: BTreeMap<SessionId, BTreeSet<BlobId>>,
-    /// Workers that have said that they keep results of a batch.
+    /// Per batch, the workers that reported results of it when they registered.
     pub(super) results: BTreeMap<BatchId, BTreeSet<WorkerId>>,
-    /// What sessions have handles on.
+    /// Blobs that workers must keep for some owner.
     claimed: BTreeMap<BlobId, ClaimedBlob>,
-    /// How many of them cached results need.
+    /// Number of blobs that the result cache claims.
     cached: usize,
-    /// The same by session, and whether it was said since the session has attached.
+    /// The blobs that each session claims, and whether it has confirmed the claim since it last attached.
     session_claims: BTreeMap<SessionId, BTreeMap<BlobId, bool>>,
-    /// The same by worker that was told to keep it.
+    /// The blobs that each worker was told to keep.
     kept_by_worker: BTreeMap<WorkerId, BTreeSet<BlobId>>,
-    /// Those that fewer workers keep than are wanted: looked at when one comes.
+    /// Claimed blobs with too few keepers. Planned again when a worker registers.
     under_replicated: BTreeSet<BlobId>,
-    /// Those that clients have entrusted to workers, and for which something has changed in this step.
+    /// Entrusted blobs whose placement may have changed in this step.
     replanned: BTreeSet<BlobId>,
-    /// Who was told last to get something: the next one is told next.
+    /// The worker that was last told to fetch a blob. Keepers are chosen in rotation.
     last_keeper: Option<WorkerId>,
-    /// By node, who has been sent wrong bytes by it.
+    /// Per node name, the workers that received corrupt bytes from it.
     corruption_reports: BTreeMap<String, BTreeSet<WorkerId>>,
-    /// Who cannot reach others, and until when that is believed.
+    /// Nodes that cannot reach holders, and until when their blobs are relayed.
     relayed_until: BTreeMap<Asker, Instant>,
-    /// When somebody was lost last whom others may have tried to reach.
+    /// When a node that others may have tried to reach was last lost.
     last_loss: Option<Instant>,
-    /// Which chunks went where with the tasks that need them.
+    /// Which chunks went to which worker with its tasks.
     pub(super) locations: ChunkLocations,
 }
 
 /// What a session offers.
 #[derive(Debug)]
 pub(super) struct Offers {
-    /// The name in its certificate, by which workers know its connections.
+    /// The name in its certificate, by which workers recognise its connections.
     pub(super) owner: String,
     pub(super) blobs: BTreeSet<BlobId>,
 }
 
-/// A blob that somebody has, offers or wants.
+/// The directory entry of a blob that some node has, offers or wants.
 #[derive(Debug, Default)]
 pub(super) struct KnownBlob {
-    /// How long it is, by whoever has named it first.
+    /// The length, as reported by the first node that named the blob.
     bytes: u64,
     /// Workers that hold all of it.
     pub(super) whole: BTreeSet<WorkerId>,
     /// Workers that hold some of it.
     pub(super) part: BTreeSet<WorkerId>,
-    /// Those of them that have sent other bytes to somebody: named where nobody else has any of it.
+    /// Holders that have sent corrupt bytes. They are named only if there is no other holder.
     distrusted: BTreeSet<WorkerId>,
     /// Sessions that offer it.
     pub(super) offered: BTreeSet<SessionId>,
-    /// Sessions that had it in a file in place, which is not what it was, and where that is.
+    /// Sessions whose in-place file for the blob has changed, with the file's path.
     pub(super) changed: BTreeMap<SessionId, String>,
-    /// Workers that want it, and of whom they were told.
+    /// Workers that want it, with the last answer for each.
     wanting: BTreeMap<WorkerId, Availability>,
-    /// Sessions that want it, and whether they were told of somebody who has it.
+    /// Sessions that want it, and whether a holder was named to them.
     pub(super) wanting_sessions: BTreeMap<SessionId, bool>,
-    /// Who was named last of those with all of it, with some of it, and of those who want it: the next ones
-    /// are named next.
+    /// Rotation cursors: the last named complete holder, partial holder and wanting worker.
     named: [Option<WorkerId>; 3],
 }
 
-/// Of whom somebody was told who wants a blob.
+/// What an answer says about a blob's holders.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Availability {
     /// Nobody has it.
     Nobody,
-    /// Some have a part of it; what they lack, a program that is away may bring back.
+    /// There are only partial holders. A disconnected client may bring the rest back.
     Partial,
-    /// All there is to hope for.
+    /// A complete holder was named, or no better holder can be expected.
     All,
 }
 
@@ -138,12 +136,12 @@ pub(super) struct WorkerStore {
     pub(super) holder: Holder,
     pub(super) blobs: BTreeSet<BlobId>,
     pub(super) wants: BTreeSet<BlobId>,
-    /// Batches of whose tasks it keeps results, by its registration.
+    /// Batches whose results it reported when it registered.
     pub(super) results: BTreeSet<BatchId>,
 }
 
 impl Blobs {
-    /// What is known of a blob that somebody has, offers or wants from now on.
+    /// Returns the entry of a blob, creating it if needed.
     fn know(&mut self, blob: BlobRef) -> &mut KnownBlob {
         self.known
             .entry(blob.id)
@@ -179,7 +177,7 @@ impl Blobs {
         self.change(blob, |known| known.remove_holder(worker));
     }
 
-    /// A worker is given tasks that need these chunks.
+    /// Notes that a worker was assigned tasks that need these chunks.
     pub(super) fn sent(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
         let is_whole = self.known.get(&blob).is_some_and(|known| known.whole.contains(&worker));
         if !is_whole && self.stores.contains_key(&worker) {
@@ -187,8 +185,7 @@ impl Blobs {
         }
     }
 
-    /// How many of these chunks a worker has, as far as is known. Of one that says that it has a part, of which
-    /// nothing was seen: half.
+    /// Estimates how many of these chunks a worker has. Assumes half for a partial holder whose chunks are unknown.
     pub(super) fn has(&self, worker: WorkerId, blob: &BlobId, chunks: ChunkRange) -> u32 {
         let known = self.known.get(blob);
         if known.is_some_and(|known| known.whole.contains(&worker)) {
@@ -201,8 +198,8 @@ impl Blobs {
         self.locations.count(worker, blob, chunks).unwrap_or_else(half)
     }
 
-    /// Workers that may have some of these chunks: who was given them last, a few of those that have all of the
-    /// blob, and of those that say that they have a part of it.
+    /// A few workers that may have some of these chunks: the last ones to be assigned them, then complete holders, then
+    /// partial ones.
     pub(super) fn holders(
         &self,
         blob: BlobId,
@@ -216,8 +213,8 @@ impl Blobs {
         last.chain(whole.chain(part).copied())
     }
 
-    /// A worker has sent other bytes than a blob's. Whoever says so may be the one who is wrong: as a last resort it is
-    /// asked all the same, and every chunk is hashed where it arrives.
+    /// Notes that `node` sent corrupt bytes of a blob. The reporter may be the faulty one, so the node remains a last
+    /// resort. That is safe because receivers hash every chunk.
     pub(super) fn distrust(&mut self, by: WorkerId, node: Node, blob: BlobId) {
         let is_it = |store: &WorkerStore| store.holder.node == node;
         if self.stores.values().any(is_it) {
@@ -229,7 +226,7 @@ impl Blobs {
         known.distrusted.extend(wrong);
     }
 
-    /// Whether a worker is to be asked for a blob only where nobody else has any of it.
+    /// Whether a worker may be named for a blob only as a last resort.
     fn is_distrusted(&self, worker: WorkerId, blob: &KnownBlob) -> bool {
         let node = self.stores.get(&worker).map(|store| &store.holder.node.name);
         let corruption_reports = node.and_then(|node| self.corruption_reports.get(node));
@@ -254,7 +251,7 @@ impl Blobs {
         self.change(blob, |known| _ = known.wanting.remove(&worker));
     }
 
-    /// A worker is gone, with all that it held and wanted.
+    /// Removes a worker with everything that it held and wanted.
     pub(super) fn remove_worker(&mut self, worker: WorkerId) {
         let Some(store) = self.stores.remove(&worker) else { return };
         for blob in store.blobs {
@@ -268,7 +265,7 @@ impl Blobs {
         }
     }
 
-    /// A session is gone, or says anew what it offers and wants.
+    /// Removes a session's offers and wants, because it has ended or will send them again.
     pub(super) fn remove_session(&mut self, session: SessionId) {
         self.forget_session_wants(session);
         let Some(offers) = self.offers.remove(&session) else { return };
@@ -277,7 +274,7 @@ impl Blobs {
         }
     }
 
-    /// Changes what is known of a blob, and forgets it with the last one who has to do with it.
+    /// Changes the entry of a blob, and removes it if it becomes empty.
     fn change(&mut self, blob: BlobId, change: impl FnOnce(&mut KnownBlob)) {
         let Some(known) = self.known.get_mut(&blob) else { return };
         change(known);
@@ -309,20 +306,20 @@ impl KnownBlob {
     }
 }
 
-/// Some of a sorted list, from the one after `last` on, and then from its beginning.
+/// Iterates over a sorted collection in rotation, starting after `last`.
 fn after<'a, I: Iterator<Item = &'a WorkerId>>(
     last: Option<WorkerId>,
     from: impl Fn((Bound<WorkerId>, Bound<WorkerId>)) -> I,
 ) -> impl Iterator<Item = WorkerId> {
     let (behind, before) = match last {
         Some(last) => (Bound::Excluded(last), Bound::Included(last)),
-        // All, and then none.
+        // The first range has everything, the second is empty.
         None => (Bound::Unbounded, Bound::Excluded(WorkerId(0))),
     };
     from((behind, Bound::Unbounded)).chain(from((Bound::Unbounded, before))).copied()
 }
 
-/// Who is named to somebody who asks.
+/// The holders in one answer. Each worker comes with whether it has the complete blob.
 #[derive(Debug, Default)]
 struct NamedHolders {
     workers: Vec<(WorkerId, bool)>,
@@ -330,7 +327,7 @@ struct NamedHolders {
 }
 
 impl Dispatcher {
-    /// A worker has registered: this is what its store holds, instead of what it held before.
+    /// Replaces what is known of a worker's store with the contents of its registration.
     pub(super) fn register_store(
         &mut self,
         state: &State,
@@ -355,13 +352,13 @@ impl Dispatcher {
             self.blobs.recheck_keeper(worker);
         }
         self.resend_keeps(worker);
-        // What was seen of it before is true of what it still has.
+        // Earlier observations remain valid for the blobs that it still has.
         let Blobs { stores, locations, .. } = &mut self.blobs;
         let there = stores.get(&worker).map(|store| &store.blobs);
         locations.retain(worker, |blob| there.is_some_and(|there| there.contains(blob)));
     }
 
-    /// A worker was given up and is heard again, over the connection that it had.
+    /// Restores a worker that was given up and has reappeared on its old connection.
     pub(super) fn store_is_back(&mut self, worker: WorkerId, out: &mut Vec<Action>) {
         self.resend_keeps(worker);
         let Some(store) = self.blobs.stores.get(&worker) else { return };
@@ -369,7 +366,7 @@ impl Dispatcher {
         both.into_iter().for_each(|blob| self.serve_waiting(blob, out));
     }
 
-    /// A worker's connection is gone: it asks again when it comes back.
+    /// Forgets the wants of a disconnected worker. It asks again when it reconnects.
     pub(super) fn forget_wants(&mut self, worker: WorkerId) {
         let wants = self.blobs.stores.get(&worker).map(|store| store.wants.clone());
         for blob in wants.unwrap_or_default() {
@@ -389,7 +386,7 @@ impl Dispatcher {
             self.blobs.remove_want(worker, *blob);
         }
         for (blob, whole) in come {
-            // Somebody gives it to this one, or it is here: it waits no more.
+            // The worker has the blob or is receiving it, so it no longer waits for a holder.
             self.blobs.remove_want(worker, blob.id);
             if self.blobs.add_holder(worker, *blob, *whole) {
                 self.serve_waiting(blob.id, out);
@@ -400,7 +397,7 @@ impl Dispatcher {
         }
     }
 
-    /// A worker asks who has a blob.
+    /// Handles a worker's request for the holders of a blob.
     pub(super) fn want_blob(&mut self, worker: WorkerId, blob: BlobRef, out: &mut Vec<Action>) {
         if !self.blobs.stores.contains_key(&worker) {
             return;
@@ -410,7 +407,7 @@ impl Dispatcher {
         let named = self.name_holders(Some(worker), blob.id);
         let told = self.told(blob.id, named.as_ref());
         self.blobs.add_want(worker, blob, told);
-        // Else it asks again, and by then the program that has it may be back, or gone for good.
+        // Without an answer the worker asks again. By then the offering client may be back, or gone for good.
         let is_answer = match told {
             Availability::All => true,
             Availability::Partial => before.is_none_or(|before| before == Availability::Nobody),
@@ -421,14 +418,14 @@ impl Dispatcher {
         }
     }
 
-    /// What it says about a blob to name these.
+    /// Classifies an answer that names these holders.
     fn told(&self, blob: BlobId, named: Option<&NamedHolders>) -> Availability {
         let Some(named) = named else { return Availability::Nobody };
         let has_all = !named.clients.is_empty() || named.workers.iter().any(|(_, whole)| *whole);
         if has_all || !self.may_come_back(blob) { Availability::All } else { Availability::Partial }
     }
 
-    /// Whether a client that is away has offered a blob, or may have, to the leader before.
+    /// Whether a disconnected client has offered a blob, or may have offered it to an earlier leader.
     fn may_come_back(&self, blob: BlobId) -> bool {
         let mut away = self.clients.iter().filter(|(_, client)| !client.attached);
         away.any(|(session, client)| {
@@ -437,7 +434,7 @@ impl Dispatcher {
         })
     }
 
-    /// Somebody has a blob: whoever waits for that learns it.
+    /// Notifies the nodes that wait for a blob after a holder has appeared.
     fn serve_waiting(&mut self, blob: BlobId, out: &mut Vec<Action>) {
         let Some(known) = self.blobs.known.get(&blob) else { return };
         let there = |id| self.workers.get(id).is_some_and(|worker| worker.present);
@@ -471,7 +468,7 @@ impl Dispatcher {
         });
         let mut holders = self.holders_of(&named.workers);
         holders.extend(clients);
-        // Two clients of one name are one to whoever asks.
+        // Two clients with the same name are one node to the worker.
         holders.dedup();
         out.push(Action::Holders { worker, blob, holders });
         let by = self.blobs.stores.get(&worker).map(|store| store.holder.clone());
@@ -482,7 +479,7 @@ impl Dispatcher {
         }
     }
 
-    /// How workers are reached, and whether they have all of it.
+    /// The addresses of workers, each with whether it has the complete blob.
     fn holders_of(&self, workers: &[(WorkerId, bool)]) -> Vec<(Holder, bool)> {
         let holders = workers.iter().filter_map(|(worker, whole)| {
             let store = self.blobs.stores.get(worker)?;
@@ -491,7 +488,8 @@ impl Dispatcher {
         holders.collect()
     }
 
-    /// Holders of a blob that `worker`, or a client, can reach, if anybody has any of it.
+    /// Chooses holders that `worker` can reach, or that a client can if `worker` is `None`. Returns `None` if there are
+    /// none.
     fn name_holders(&mut self, worker: Option<WorkerId>, blob: BlobId) -> Option<NamedHolders> {
         let trusted = self.name_some(worker, blob, true);
         trusted.or_else(|| self.name_some(worker, blob, false))
@@ -517,12 +515,12 @@ impl Dispatcher {
         let [last_whole, last_part, last_wanting] = known.named;
         let keepers: BTreeSet<WorkerId> =
             self.blobs.claimed.get(&blob).into_iter().flat_map(ClaimedBlob::holders).collect();
-        // Who has been told to keep it has it, also where that is not among all that it says that it has.
+        // A confirmed keeper has the blob, even if its own list of blobs omits it.
         let kept = keepers.iter().copied().filter(usable);
         let whole = after(last_whole, |range| known.whole.range(range)).filter(usable);
         let whole = whole.filter(|id| !keepers.contains(id)).chain(kept);
         let whole: Vec<WorkerId> = whole.take(WHOLE_NAMED_MAX).collect();
-        // A client dials, and is dialled by nobody: least of all by another.
+        // Clients cannot be dialled, so they are named only to workers that they can dial.
         let attached =
             |session: &&SessionId| self.clients.get(session).is_some_and(|client| client.attached);
         let mut clients: Vec<SessionId> = Vec::new();

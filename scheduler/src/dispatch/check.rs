@@ -1,4 +1,4 @@
-//! Every invariant of the books, in one place: run after each step by tests and the simulator.
+//! The dispatcher's invariants. Tests and the simulator check them after each step.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -25,7 +25,7 @@ pub(super) fn broken(rule: &'static str, what: String) -> Result<(), Violation> 
 }
 
 impl Dispatcher {
-    /// Every invariant.
+    /// Checks every invariant.
     ///
     /// # Errors
     /// The first that does not hold.
@@ -46,7 +46,7 @@ impl Dispatcher {
         self.check_queue(state)
     }
 
-    /// What is recorded as under way is.
+    /// Checks the record's counters, and that its open attempts exist.
     fn check_records(&self) -> Result<(), Violation> {
         if !self.records.is_counted_right() {
             return broken("what is recorded is counted", format!("{:?}", self.records));
@@ -115,7 +115,7 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// A worker's books add up.
+    /// Checks each worker's load, and the slot counts.
     fn check_loads(&self) -> Result<(), Violation> {
         let mut sums: BTreeMap<WorkerId, Resources> = BTreeMap::new();
         let mut long: BTreeMap<WorkerId, u32> = BTreeMap::new();
@@ -176,7 +176,7 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Attempts are with workers that know of them, and none is empty.
+    /// Checks that attempts and workers refer to each other, and that no attempt is empty.
     fn check_attempts(&self) -> Result<(), Violation> {
         for (id, attempt) in &self.attempts {
             let known = self.workers.get(&attempt.worker);
@@ -196,7 +196,7 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Who waits is in the queue, where it belongs, and nobody else is.
+    /// Checks that exactly the ready batches are queued, each at its position.
     fn check_queue(&self, state: &State) -> Result<(), Violation> {
         let mut waiting: BTreeSet<BatchId> = self.queues.batches().collect();
         for (id, batch) in &state.batches {
@@ -221,7 +221,7 @@ impl Dispatcher {
         }
     }
 
-    /// The ranges of attempts, batches and jobs add up.
+    /// Checks the range counts of batches and jobs against the attempts.
     fn check_ranges(&self) -> Result<(), Violation> {
         let (mut ranges, mut jobs) = (BTreeMap::new(), BTreeMap::new());
         for attempt in self.attempts.values().filter(|attempt| attempt.occupies()) {
@@ -243,7 +243,7 @@ impl Dispatcher {
     }
 }
 
-/// What is really occupied: nothing of a thing is as good as no such thing.
+/// `held` without custom resources whose count is zero, for comparison.
 fn occupied(held: &Resources) -> Resources {
     let mut occupied = held.clone();
     occupied.custom.retain(|_, count| *count > 0);

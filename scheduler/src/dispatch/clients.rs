@@ -1,4 +1,4 @@
-//! Clients: what they ask becomes proposals, and who is silent too long is gone.
+//! Clients: turns their requests into proposals, and closes sessions whose lease has expired.
 
 pub(super) mod deliver;
 pub(super) mod detached;
@@ -35,21 +35,19 @@ pub(super) struct ClientsToNotify {
 pub(super) struct ClientEntry {
     /// Whether it has a connection to this leader.
     pub(super) attached: bool,
-    /// Whether it ever had one: then it has said what it offers.
+    /// Whether it has ever attached to this leader. If so, its offers are known.
     pub(super) was_attached: bool,
     pub(super) last_heard: Instant,
-    /// What it said of its batches when it attached, until its session is open.
+    /// The batches that it named when attaching, with the number of outcome segments received. Kept until it is welcomed.
     pub(super) batches: Vec<(BatchId, u32)>,
-    /// Its requests below are known to be answered.
+    /// Requests below this id are known to be answered.
     pub(super) low: RequestId,
-    /// What it has not been told of its commits.
     pub(super) notices: Notices,
-    /// What it is told of what its tasks say.
+    /// Rate limit for forwarding its tasks' messages.
     pub(super) message_budget: MessageBudget,
 }
 
-/// Batches of which a client is to be told how much is committed: with the next thing that is said to
-/// it, or soon.
+/// Batches whose commit progress a client has not been told yet. Sent with the next message to it, or after a short delay.
 #[derive(Debug, Default)]
 pub(super) struct Notices {
     batches: BTreeSet<BatchId>,
@@ -58,17 +56,17 @@ pub(super) struct Notices {
     due: Option<Instant>,
 }
 
-/// How long a notice waits for company.
+/// How long a notice waits for another message to travel with.
 const NOTICE_PATIENCE: Duration = Duration::from_millis(5);
 
-/// Names of one message, of at most 64 bytes each: some 400 KiB of a head that may have 6 MiB.
+/// Worker names per message. With at most 64 bytes each, that is about 400 KiB of a head that may have 6 MiB.
 const NAMES_MAX: usize = 4096;
 
-/// Committed bytes that a client is told of at once, because its credit may end.
+/// From this many committed bytes on, a notice is sent at once, because the client may run out of credit.
 const NOTICE_BYTES: u64 = SUBMIT_BYTES_MAX as u64 / 16;
 
 impl ClientEntry {
-    /// One that has not shown itself to this leader.
+    /// A client that has not attached to this leader yet.
     pub(super) fn absent(now: Instant) -> Self {
         Self {
             attached: false,
@@ -211,7 +209,7 @@ impl Dispatcher {
             | FromClient::Fetched { .. } => return,
             FromClient::Offer { blobs } => return self.offered(session, &owner, &blobs, out),
             FromClient::Withdraw { blobs } => return self.withdrawn(session, &blobs),
-            // The shell's.
+            // The shell answers this.
             FromClient::AskCache { .. } => return,
             FromClient::WantBlob { blob, pass_on } => {
                 if !self.try_relay(now, Asker::Session(session), blob, pass_on, out) {
@@ -260,7 +258,7 @@ impl Dispatcher {
         let lease = self.lease_of(state, &session);
         self.timers.set(client.last_heard + lease, Timer::Session(session));
         self.clients.insert(session, client);
-        // It says anew what it offers, wants and awaits.
+        // The client will repeat its offers, wants, awaits and claims.
         self.blobs.remove_session(session);
         self.forget_awaited(session);
         self.unconfirm_claims(session);
@@ -271,7 +269,7 @@ impl Dispatcher {
         self.welcome_client(state, session, out);
     }
 
-    /// The session is in the state: its client can go on where it was.
+    /// Welcomes the client of a session that is now in the state.
     pub(super) fn session_opened(
         &mut self,
         state: &State,
@@ -287,7 +285,7 @@ impl Dispatcher {
         self.name_workers(state, session, out);
     }
 
-    /// Tells a client what the workers are called.
+    /// Sends a client the names of all workers.
     fn name_workers(&mut self, state: &State, session: SessionId, out: &mut Vec<Action>) {
         let mut roster = state.workers.iter().map(|(id, record)| (*id, record.short_name()));
         loop {
@@ -299,7 +297,7 @@ impl Dispatcher {
         }
     }
 
-    /// Tells all clients what a worker that has joined is called.
+    /// Sends all clients the name of a worker that has joined.
     pub(super) fn name_worker(&mut self, state: &State, worker: WorkerId, out: &mut Vec<Action>) {
         let Some(record) = state.workers.get(&worker) else { return };
         let sessions: Vec<SessionId> = self.clients.keys().copied().collect();
@@ -322,8 +320,8 @@ impl Dispatcher {
             ToClient::Attached { term: self.config.term, batches, slots: self.slots.total };
         self.tell(session, message, out);
         self.name_workers(state, session, out);
-        // Nothing follows from a batch that is not named: this may be an old connection's greeting,
-        // come late. Who is done with a batch says so, over each connection.
+        // A batch that is not named is left alone: this may be a late `Attach` of an old connection. A client that is done
+        // with a batch says so explicitly, on each connection.
         for (id, received) in named.iter().filter(|(id, _)| theirs(id).is_some()) {
             self.redeliver(state, *id, *received, out);
             self.tell_appended(state, *id, 0);
@@ -336,7 +334,7 @@ impl Dispatcher {
         own.unwrap_or(self.config.client_lease)
     }
 
-    /// Looks whether a client was silent too long, as was due `at`.
+    /// Closes a session whose lease has expired. `at` is when this check was due.
     pub(super) fn check_lease(
         &mut self,
         at: Instant,
@@ -357,7 +355,7 @@ impl Dispatcher {
         self.timers.set(next, Timer::Session(session));
     }
 
-    /// Says something to a client, if it is there.
+    /// Sends a message to a client if it is attached.
     pub(super) fn tell(&mut self, session: SessionId, message: ToClient, out: &mut Vec<Action>) {
         if self.clients.get(&session).is_some_and(|client| client.attached) {
             self.to_notify.messaged.insert(session);
@@ -365,7 +363,7 @@ impl Dispatcher {
         }
     }
 
-    /// Has a client told how much of a batch is committed, `bytes` of arguments more than before.
+    /// Queues a notice of a batch's commit progress. `bytes` of arguments were newly committed.
     pub(super) fn tell_appended(&mut self, state: &State, batch: BatchId, bytes: u64) {
         let known = state.batches.get(&batch).filter(|batch| batch.depth() == 0);
         let Some(job) = known.and_then(|batch| state.job_of(batch)) else {
@@ -378,8 +376,7 @@ impl Dispatcher {
         }
     }
 
-    /// Sends the notices that have company or have waited long enough. Of a batch whose end was told
-    /// there is nothing more to say.
+    /// Sends the notices that are due or can travel with another message. Skips batches whose end the client knows.
     pub(super) fn flush_notices(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
         let mut waiting = BTreeSet::new();
         let company = core::mem::take(&mut self.to_notify.messaged);
@@ -406,15 +403,14 @@ impl Dispatcher {
     }
 }
 
-/// How much of a batch is committed. A stopped one takes nothing more: its client need not keep what it
-/// would append.
+/// The commit progress of a batch. A stopped batch counts as fully committed, so that its client drops what it would append.
 fn appended(batch: BatchId, known: &Batch) -> Appended {
     let stopped = known.stopped().is_some();
     let tasks = if stopped { u32::MAX } else { known.tasks };
     Appended { batch, tasks, sealed: known.sealed || stopped }
 }
 
-/// Why a batch of this kind can never be accepted.
+/// The reason why a batch with this specification is refused, if it is.
 pub(super) fn refusal(spec: &allhands_common::policy::BatchSpec) -> Option<String> {
     let policy = &spec.policy;
     if policy.n_jobs == 0 {

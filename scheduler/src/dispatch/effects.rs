@@ -1,4 +1,4 @@
-//! What the leader learns from the log.
+//! The dispatcher's reactions to applied log entries.
 
 use alloc::vec::Vec;
 
@@ -64,7 +64,7 @@ impl Dispatcher {
             Effect::BatchOpened { batch, .. } => self.batch_opened(state, batch),
             Effect::Appended { batch, range } => self.appended(state, batch, range),
             Effect::Sealed { batch } => {
-                // Who waits for a task that was to come waits in vain.
+                // Tasks beyond the sealed length will never exist, so their waiters are answered.
                 let tasks = state.batches.get(&batch).map_or(0, |known| known.tasks);
                 self.release(state, batch, TaskRange::new(tasks, u32::MAX));
                 self.tell_appended(state, batch, 0);
@@ -95,13 +95,13 @@ impl Dispatcher {
             Effect::CallsEnded { holder, arrays } => self.calls_ended(holder, &arrays, out),
             Effect::BatchOver { batch } => self.batch_over(state, batch, out),
             Effect::Shrunk { batch, job, sequence, call } => {
-                // Its end may have come with the same entry.
+                // The job may have ended with the same entry.
                 self.watch_job(state, job);
                 self.unwatch_batch(state, batch, job, sequence, call);
             }
             Effect::Acknowledged { batch } => {
                 self.requeue(state, batch);
-                // Else its client had all of it from an earlier leader.
+                // Without a cursor, the client got everything from an earlier leader.
                 if self.deliveries.contains_key(&batch) {
                     self.deliver(state, batch, out);
                 }
@@ -152,7 +152,7 @@ impl Dispatcher {
         self.tell_appended(state, id, bytes.map_or(0, |argument| argument.bytes.into()));
     }
 
-    /// Tasks have an outcome: nobody need hold or await them.
+    /// Handles tasks that now have an outcome: stops tracking them, and answers their waiters.
     fn ended(&mut self, state: &State, id: BatchId, range: TaskRange, out: &mut Vec<Action>) {
         if let Some(active) = self.active.get_mut(&id) {
             if let Some(batch) = state.batches.get(&id) {
@@ -180,7 +180,7 @@ impl Dispatcher {
         self.deliver(state, id, out);
     }
 
-    /// What an attempt reported is decided: its worker need not keep it.
+    /// Handles the commit of an attempt's outcomes. Its worker may drop them.
     fn settled(&mut self, state: &State, origin: Origin, range: TaskRange) {
         let Origin { batch, attempt, worker } = origin;
         if let Some(known) = self.attempts.get_mut(&attempt) {
@@ -188,14 +188,14 @@ impl Dispatcher {
             known.settling.remove(range);
             self.records.committed(attempt, range);
             self.forget_if_over(attempt);
-            // Whatever of it was not accepted has ended in another way, or waits again.
+            // Tasks whose outcome was not accepted have ended otherwise, or become pending again.
             decided.into_iter().for_each(|part| self.put_back(state, batch, part));
             self.deactivate(state, batch);
         }
         self.order(worker, Order::Committed { attempt, range });
     }
 
-    /// A range that must not run twice is written down: now it may be sent.
+    /// Sends a non-idempotent range, now that its start is committed.
     fn started(
         &mut self,
         now: Instant,
@@ -218,7 +218,7 @@ impl Dispatcher {
         }
     }
 
-    /// Nothing more of a batch runs: what is out is called back, its client is told.
+    /// Handles the end of a batch: cancels its attempts if it was stopped, and tells its client.
     fn batch_over(&mut self, state: &State, id: BatchId, out: &mut Vec<Action>) {
         if state.batches.get(&id).is_some_and(|batch| batch.stopped().is_some()) {
             self.call_back(state, id);
@@ -242,7 +242,7 @@ impl Dispatcher {
         self.deliver(state, id, out);
     }
 
-    /// A batch was stopped: what of it was with nobody ends without an attempt.
+    /// Records the unassigned tasks of a stopped batch as not run.
     fn note_not_run(&mut self, state: &State, id: BatchId) {
         let Some(batch) = state.batches.get(&id) else { return };
         let whole = TaskRange::new(0, batch.tasks);
@@ -255,7 +255,7 @@ impl Dispatcher {
         }
     }
 
-    /// Nobody wants a batch's attempts any more.
+    /// Cancels all attempts of a batch.
     fn call_back(&mut self, state: &State, id: BatchId) {
         let attempts = self.active.get(&id).map(|active| active.attempts.clone());
         for attempt in attempts.unwrap_or_default() {
@@ -277,7 +277,7 @@ impl Dispatcher {
         sequence: u32,
         call: u32,
     ) {
-        // What a task has called may be the last of a job to end, and is gone at once.
+        // A batch called by a task may be the job's last to end, and is forgotten at once.
         if !crate::planted("last_call_not_watched") {
             self.watch_job(state, job);
         }
@@ -291,7 +291,7 @@ impl Dispatcher {
         self.unwatch_batch(state, id, job, sequence, call);
     }
 
-    /// A batch is there no more: nobody is to work on it, nor to have what its tasks share.
+    /// Stops tracking a batch: cancels its attempts, and tells workers to drop its shared part.
     fn unwatch_batch(&mut self, state: &State, id: BatchId, job: JobId, sequence: u32, call: u32) {
         self.call_back(state, id);
         self.deliveries.remove(&id);
@@ -313,7 +313,7 @@ impl Dispatcher {
         self.uncap(state, id, (job, call), active.ranges);
     }
 
-    /// A worker has come to the roster or left it.
+    /// Handles a worker's addition to the roster, or its removal.
     fn roster_changed(
         &mut self,
         now: Instant,
@@ -325,7 +325,7 @@ impl Dispatcher {
             None if present => {
                 self.timers.set(now + self.config.worker_lost, Timer::Worker(worker));
             }
-            // It came back while the entry that it had left was on its way.
+            // It came back while its `LeaveWorker` entry was being committed.
             Some(known) if !present && !known.given_up => {
                 out.push(Action::Propose(Command::JoinWorker {
                     worker,

@@ -1,8 +1,8 @@
-//! Who waits for which outcome: tasks that are made of it, tasks that have begun and ask for it, clients.
+//! Waiters for outcomes: dependants that have not started, blocked tasks that have, and clients.
 //!
-//! Each waits at the task at the end of those that the one it names was forwarded to, and is looked at again
-//! when that one has ended. Nothing of this is replicated: a new leader finds the first kind in the state, is
-//! told of the second by the workers' inventories, and of the third by the clients.
+//! A waiter is registered at the end of the chain of forwards that starts at the task it names. It is checked again when
+//! that task ends. None of this is replicated. A new leader finds dependants in the state, blocked tasks in the workers'
+//! inventories, and is told again by clients.
 
 pub(super) mod chains;
 pub(super) mod check;
@@ -33,20 +33,20 @@ use super::{Dispatcher, Timer};
 use crate::state::{Batch, Fate, FaultKind, unknown_execution};
 use crate::{Action, Command, State};
 
-/// How long a task may be named that nobody has heard of: what opens its batch may be on its way.
+/// How long a waiter may name an unknown task. The entry that opens its batch may be on its way.
 const UNHEARD_GRACE: Duration = Duration::from_secs(5);
 
-/// What an order that gives an outcome counts in a message besides the outcome.
+/// Weighted size of an `Order::Give` without its outcome.
 const GIVE_BYTES: usize = 4 * 80;
 
-/// Somebody who waits for an outcome.
+/// A waiter for an outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Watcher {
-    /// A task that starts after it.
+    /// A task that cannot start without the outcome.
     Dependant {
         task: TaskId,
         need: Need,
-        /// The one that it names.
+        /// The dependency as the task names it, before following forwards.
         named: TaskId,
     },
     /// Blocked tasks of a worker.
@@ -59,23 +59,23 @@ pub(super) enum Watcher {
 #[derive(Debug, Default)]
 pub(super) struct Graph {
     pub(super) watchers: BTreeMap<TaskId, BTreeSet<Watcher>>,
-    /// Tasks that have begun and wait.
+    /// Tasks that have started and wait for outcomes.
     pub(super) blocked: BTreeMap<TaskId, Waits>,
     /// Outcomes that clients get at the end of this step.
     pub(super) given: BTreeMap<SessionId, Vec<Awaited>>,
-    /// How many each client awaits.
+    /// Number of outcomes that each client awaits.
     pub(super) awaited: BTreeMap<SessionId, usize>,
-    /// Tasks that end at the end of this step, because they wait for what will never come.
+    /// Dependants whose dependencies cannot be met. They are failed at the end of this step.
     pub(super) hopeless: Vec<(TaskId, Cause)>,
-    /// Tasks that were named in this step and that nobody has heard of.
+    /// Unknown tasks that were named in this step.
     pub(super) unheard: Vec<TaskId>,
-    /// How far those that are named and were forwarded have been followed: each forward is gone once, however many come.
+    /// How far each forwarded task has been followed, so that each forward is walked once for all waiters.
     ends: BTreeMap<TaskId, TaskId>,
     deadlock_check: DeadlockCheck,
 }
 
 impl Graph {
-    /// The task at the end of those that `task` was forwarded to, itself as a rule, and what became of it.
+    /// Follows the forwards of `task`. Returns the last task (usually `task` itself) and its fate.
     fn follow<'a>(&mut self, state: &'a State, task: TaskId) -> (TaskId, Fate<'a>) {
         let so_far = self.so_far(task);
         let (end, fate) = state.follow(so_far);
@@ -85,14 +85,14 @@ impl Graph {
         (end, fate)
     }
 
-    /// Somebody waits: follows what they wait for, as far as it goes now.
+    /// Follows the forwards of an awaited task, if the waiter wants that.
     fn advance(&mut self, state: &State, awaited: Awaited) {
         if awaited.follow {
             self.follow(state, awaited.task);
         }
     }
 
-    /// Some need not be told any more.
+    /// Removes the watchers for which `gone` holds.
     fn unwatch(&mut self, gone: impl Fn(&Watcher) -> bool) {
         self.watchers.retain(|_, watchers| {
             watchers.retain(|by| !gone(by));
@@ -100,18 +100,18 @@ impl Graph {
         });
     }
 
-    /// Where a task leads, as far as it was followed.
+    /// The last known task in a chain of forwards.
     fn so_far(&self, task: TaskId) -> TaskId {
         self.ends.get(&task).copied().unwrap_or(task)
     }
 
-    /// Nobody can name the tasks of a batch any more.
+    /// Forgets the forwards of a batch whose tasks can no longer be named.
     pub(super) fn forget(&mut self, batch: BatchId) {
         let at = |index| TaskId { batch, index };
         self.ends.extract_if(at(0)..=at(u32::MAX), |_, _| true).for_each(drop);
     }
 
-    /// Where the outcome of a task is waited for.
+    /// The task at which a waiter for `awaited` is registered.
     pub(super) fn end_of(&self, state: &State, awaited: Awaited) -> TaskId {
         match awaited.follow {
             true => state.follow(self.so_far(awaited.task)).0,
@@ -119,7 +119,7 @@ impl Graph {
         }
     }
 
-    /// Where whoever asks has to wait, and whether nobody has heard of that task; `None`: there is an answer.
+    /// The task to wait at, and whether it is unknown. `None` if the waiter can be answered now.
     pub(super) fn wait_at(
         &self,
         state: &State,
@@ -142,15 +142,15 @@ impl Graph {
     }
 }
 
-/// What a task that has begun waits for.
+/// What a blocked task waits for.
 #[derive(Debug)]
 pub(super) struct Waits {
     pub(super) on: Vec<Awaited>,
-    /// Whether it would wait for itself, and is told so.
+    /// Whether the task is part of a cycle and is being told so.
     pub(super) stuck: bool,
 }
 
-/// What a dependant may hope for.
+/// The state of one dependency of a task.
 enum DependencyState {
     Met,
     Pending,
@@ -158,7 +158,7 @@ enum DependencyState {
 }
 
 impl Dispatcher {
-    /// Lets those of the tasks `range` wait that name others which have not ended.
+    /// Makes the tasks of `range` wait for their unfinished dependencies.
     pub(super) fn depend(&mut self, state: &State, id: BatchId, range: TaskRange) {
         let Some(links) = state.batches.get(&id).and_then(Batch::links) else { return };
         for (index, named) in links.mentions.range(range.start..range.end) {
@@ -174,7 +174,7 @@ impl Dispatcher {
                 }
             }
             if waits == 0 && hopeless.is_none() {
-                // They were there when it was submitted, or this leader does not know since when they are.
+                // The dependencies were met at submission, or this leader does not know since when they are.
                 if self.awaited_workers.is_some() && named.iter().any(|(_, need)| need.waits()) {
                     self.note_ready(state, id, *index);
                 }
@@ -191,7 +191,7 @@ impl Dispatcher {
         }
     }
 
-    /// A task waits for what will never come: it ends at the end of this step.
+    /// Fails a dependant at the end of this step, because a dependency cannot be met.
     pub(super) fn fail_dependant(&mut self, task: TaskId, cause: Cause) {
         let active = self.active.get_mut(&task.batch).filter(|active| active.waits(task.index));
         if let Some(active) = active {
@@ -200,7 +200,7 @@ impl Dispatcher {
         }
     }
 
-    /// What `task` may hope for of a task that it names; it is told when there is more.
+    /// The state of `task`'s dependency on `named`. Registers a watcher if it is pending.
     fn check_dependency(
         &mut self,
         state: &State,
@@ -243,7 +243,7 @@ impl Dispatcher {
         }
     }
 
-    /// Tasks have ended, in any way, or can be no more: who waits for them is looked at.
+    /// Checks the waiters of tasks that have ended or can no longer exist.
     pub(super) fn release(&mut self, state: &State, batch: BatchId, range: TaskRange) {
         let at = |index| TaskId { batch, index };
         let ended = self.graph.watchers.range(at(range.start)..at(range.end.min(STRETCHES)));
@@ -268,7 +268,7 @@ impl Dispatcher {
         changed.into_iter().for_each(|batch| self.requeue(state, batch));
     }
 
-    /// One of the tasks that a dependant names has ended.
+    /// Checks a dependant again after one of its dependencies has ended.
     fn recheck_dependant(&mut self, state: &State, task: TaskId, named: TaskId, need: Need) {
         let waits = self.active.get(&task.batch).is_some_and(|a| a.waits(task.index));
         let unfinished = state.fate(task) == Fate::Unfinished;
@@ -290,8 +290,7 @@ impl Dispatcher {
         }
     }
 
-    /// At the end of a step: ends the tasks that wait for what will not come, and sees to those of which
-    /// nobody has heard.
+    /// Ends a step: fails hopeless dependants, sets timers for unknown tasks, and answers clients.
     pub(super) fn settle_graph(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
         for (TaskId { batch, index }, cause) in core::mem::take(&mut self.graph.hopeless) {
             let range = TaskRange::new(index, index + 1);
@@ -310,7 +309,7 @@ impl Dispatcher {
         }
     }
 
-    /// Nobody has told of a task that others name: it was forgotten, or never was.
+    /// Answers the waiters of a task that is still unknown after the grace period. It was forgotten or never existed.
     pub(super) fn check_unheard(&mut self, state: &State, task: TaskId) {
         if state.fate(task) != Fate::Unknown {
             return;
@@ -328,7 +327,7 @@ impl Dispatcher {
         }
     }
 
-    /// A client asks for outcomes.
+    /// Handles a client's request for outcomes.
     pub(super) fn client_awaits(&mut self, state: &State, session: SessionId, of: Vec<Awaited>) {
         for awaited in of {
             if self.graph.awaited.get(&session).copied().unwrap_or(0) < AWAITED_MAX {
@@ -337,7 +336,7 @@ impl Dispatcher {
         }
     }
 
-    /// A client waits for these no more.
+    /// Removes a client's waits for `of`.
     pub(super) fn client_unawaits(&mut self, state: &State, session: SessionId, of: &[Awaited]) {
         for awaited in of {
             let end = self.graph.end_of(state, *awaited);
@@ -352,15 +351,15 @@ impl Dispatcher {
         }
     }
 
-    /// A client waits for nothing any more: it is gone, or says anew what it waits for.
+    /// Removes all waits of a client that is gone or will repeat them.
     pub(super) fn forget_awaited(&mut self, session: SessionId) {
         if self.graph.awaited.remove(&session).is_some() {
             self.graph.unwatch(|by| matches!(by, Watcher::Session(of, _) if *of == session));
         }
     }
 
-    /// A worker has none of its tasks any more. Their next attempts make the same calls: an answer to the former ones
-    /// could say that such a call does not exist, while it is on its way.
+    /// Removes the waits of a worker that has lost its tasks. Their next attempts repeat the same calls. A stale answer
+    /// could then report a call as unknown while it is being committed.
     pub(super) fn forget_watches(&mut self, worker: WorkerId) {
         self.graph.unwatch(|by| matches!(by, Watcher::Worker(of, _) if *of == worker));
     }
@@ -388,7 +387,7 @@ impl Dispatcher {
         }
     }
 
-    /// A task of a worker has begun and waits for outcomes.
+    /// Notes that a started task waits for the outcomes `on`.
     pub(super) fn block(
         &mut self,
         state: &State,
@@ -409,7 +408,7 @@ impl Dispatcher {
                 self.answer_worker(state, worker, *awaited);
             }
         }
-        // Each inventory says it again: what is new is the first time, and each answer that has come.
+        // Every inventory repeats the wait. Cycles are searched only if the awaited set is new or has changed.
         let known = self.graph.blocked.get(&task).filter(|known| known.on == on);
         let (new, stuck) = (known.is_none(), known.is_some_and(|known| known.stuck));
         self.graph.blocked.insert(task, Waits { on, stuck });
@@ -418,7 +417,7 @@ impl Dispatcher {
         }
     }
 
-    /// A task goes on, or is with that worker no more.
+    /// Forgets the waits of tasks that have resumed or left their worker.
     pub(super) fn unblock(&mut self, batch: BatchId, range: TaskRange) {
         let at = |index| TaskId { batch, index };
         let gone = self.graph.blocked.range(at(range.start)..at(range.end));
@@ -428,14 +427,14 @@ impl Dispatcher {
 
     pub(super) fn answer_worker(&mut self, state: &State, worker: WorkerId, awaited: Awaited) {
         self.graph.advance(state, awaited);
-        // A worker runs the tasks of many owners: who may not read it was refused when it blocked.
+        // A worker runs tasks of many owners. Access was checked when the task began to wait.
         match self.graph.wait_at(state, None, awaited) {
             Some((end, unheard)) => self.watch(end, Watcher::Worker(worker, awaited), unheard),
             None => self.give_worker(state, worker, awaited),
         }
     }
 
-    /// Tasks of a worker want to be told of outcomes.
+    /// Handles a worker's request to be sent outcomes when they exist.
     pub(super) fn watch_for(
         &mut self,
         state: &State,
@@ -443,7 +442,7 @@ impl Dispatcher {
         owner: &str,
         all: Vec<Awaited>,
     ) {
-        // Said again and again until the answer has come.
+        // The worker repeats the request until the answer arrives.
         for of in all {
             if self.was_given(worker, of) {
                 continue;
@@ -455,7 +454,7 @@ impl Dispatcher {
         }
     }
 
-    /// A task of a worker looks whether an outcome is there.
+    /// Handles a task's poll for an outcome.
     pub(super) fn look_up(&mut self, state: &State, worker: WorkerId, owner: &str, of: Awaited) {
         if !may_read(state, Some(owner), of.task) {
             return self.refuse(worker, Some(owner), of);
@@ -469,14 +468,14 @@ impl Dispatcher {
     pub(super) fn give_worker(&mut self, state: &State, id: WorkerId, of: Awaited) {
         let bytes = outcome_bytes(state, of.task) + GIVE_BYTES;
         self.order_sized(id, give(owner_of(state, of.task), of), bytes);
-        // Nothing is sent to one that is away.
+        // Nothing is sent to an absent worker.
         if let Some(worker) = self.workers.get_mut(&id).filter(|worker| worker.present) {
             let number = worker.sent + 1 + worker.cuts.len() as u64;
             worker.given.insert(of, number);
         }
     }
 
-    /// Tasks of `owner` ask for what they may not read: the shell says so, to them alone.
+    /// Answers tasks of `owner` that may not read an outcome. The shell fills in a refusal for that owner only.
     fn refuse(&mut self, id: WorkerId, owner: Option<&str>, of: Awaited) {
         self.order_sized(id, give(owner, of), GIVE_BYTES);
     }
@@ -486,23 +485,23 @@ impl Dispatcher {
         self.workers.get(&worker).is_some_and(|worker| worker.given.contains_key(&awaited))
     }
 
-    /// Whether a task that has begun waits for others.
+    /// The outcomes that a task is blocked on, if it is blocked.
     pub(super) fn is_blocked(&self, task: TaskId) -> Option<&[Awaited]> {
         self.graph.blocked.get(&task).map(|waits| waits.on.as_slice())
     }
 }
 
-/// The answer to a question of tasks of `owner`; the shell puts the outcome in.
+/// An answer for tasks of `owner`. The shell fills in the outcome.
 fn give(owner: Option<&str>, of: Awaited) -> Order {
     Order::Give { owner: owner.map(Into::into), given: unfilled(of) }
 }
 
-/// An answer without what it says.
+/// An answer whose outcome is not filled in yet.
 pub(super) fn unfilled(of: Awaited) -> Given {
     Given { of, first: 0, outcome: Bulk::default() }
 }
 
-/// Bytes of a kept task's outcome, or of a stretch, about.
+/// Approximate size of a kept task's outcome, or of a stretch.
 pub(super) fn outcome_bytes(state: &State, task: TaskId) -> usize {
     if task.stretch().is_some() {
         return state.stretch_of(task).map_or(0, |all| all.bytes as usize);
@@ -511,12 +510,12 @@ pub(super) fn outcome_bytes(state: &State, task: TaskId) -> usize {
     state.outcome_of(end).map_or(0, |outcome| (outcome.bytes / outcome.tasks.len().max(1)) as usize)
 }
 
-/// The name in the certificate of whoever opened a task's job.
+/// The certificate name of the client that opened a task's job.
 fn owner_of(state: &State, task: TaskId) -> Option<&str> {
     state.job_by_batch(&task.batch).map(|job| job.owner.as_str())
 }
 
-/// Whether a job of `owner` may have the outcome of a task, as far as that is known.
+/// Whether a job of `owner` may read a task's outcome. True if the task's owner is unknown.
 fn may_read(state: &State, owner: Option<&str>, task: TaskId) -> bool {
     let theirs = owner_of(state, task);
     theirs.is_none() || theirs == owner

@@ -1,20 +1,19 @@
-//! Which worker takes which tasks of a batch that maps blobs: one that has their bytes, unless to wait for it
-//! costs more than to move them.
+//! Data locality: tasks that map blobs go to a worker that has the bytes, unless waiting for it costs more than moving them.
 //!
-//! The least loaded worker with room (`roomy`) takes tasks whose bytes nobody has, or of which nobody has more than
-//! it. For others:
+//! The least loaded worker with room (`roomy`) gets a task unless another worker, the *holder*, has more of its data. In
+//! that case the task goes to:
 //!
-//! | who has the bytes | roomy has nothing to do | roomy has |
+//! | the holder | `roomy` is idle | `roomy` is busy |
 //! |---|---|---|
-//! | is idle | gets them | gets them |
-//! | will be done before the bytes could travel | gets them, or they wait | gets them, or they wait |
-//! | will not, or nobody knows | roomy gets them | gets them, or they wait |
+//! | is idle | the holder | the holder |
+//! | finishes before the bytes could be moved | the holder, or waits | the holder, or waits |
+//! | finishes later, or at an unknown time | `roomy` | the holder, or waits |
 //!
-//! "They wait" where who has the bytes has no room either: not beyond the time in which the bytes would travel, for
-//! what is expected of its tasks may be wrong. Nobody measures links: [`MOVED_BYTES_PER_S`] is assumed of all.
+//! A task waits if the holder has no room. Estimates may be wrong, so it waits beside an idle worker no longer than the
+//! transfer would take. Links are not measured: all are assumed to carry [`MOVED_BYTES_PER_S`].
 //!
-//! How much of a blob a worker has: all, if it says so; else what was seen to go there (`blobs::spread`); else,
-//! where it says that it has a part and nothing was seen of it, as after a change of the leader, half.
+//! A worker has all chunks of a blob if it reports so, and otherwise those that were seen to go there (`blobs::locations`).
+//! A partial holder without observations, as after a change of leader, is assumed to have half.
 
 pub(super) mod balance;
 pub(super) mod cap;
@@ -40,21 +39,19 @@ use crate::State;
 use crate::dispatch::blobs::needs::MappedChunks;
 use crate::dispatch::place::queue::{Class, ClassId};
 
-/// Bytes that are assumed to travel to a worker in a second: what a network of 2.5 GBit/s carries, and a tenth of
-/// what one of 25 does.
+/// Assumed transfer rate to a worker: that of a 2.5 GBit/s network, or a tenth of a 25 GBit/s one.
 const MOVED_BYTES_PER_S: u64 = 256 << 20;
 
-/// Pieces of what waits that are looked at for a range: some microseconds each.
+/// Maximum number of pending pieces examined for one range. Each takes some microseconds.
 const PIECES_LOOKED_AT_MAX: usize = 64;
 
 /// Pieces that one range may be made of.
 const PIECES_OF_RANGE_MAX: usize = 64;
 
-/// Workers that are looked at for one that has the bytes: the least loaded ones, and as many of those that are known
-/// to have some.
+/// Number of least loaded workers that are examined for a holder. As many known holders are examined too.
 const HOLDERS_LOOKED_AT_MAX: usize = 8;
 
-/// Attempts of a worker that are looked at to tell when it will be done.
+/// Maximum number of attempts from which a worker's remaining run time is estimated.
 const ATTEMPTS_LOOKED_AT_MAX: usize = 64;
 
 /// The next batch of the queue, with a worker that has room for it.
@@ -71,17 +68,17 @@ pub(super) struct Candidate {
 /// Where the next tasks of a batch go.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Choice {
-    /// To this worker, from among these.
+    /// To this worker, cut from this range.
     Give(WorkerId, TaskRange),
-    /// To nobody for now; at the latest then they are looked at again.
+    /// To no worker for now. The choice is repeated by the given time, if any.
     Wait(Option<Instant>),
 }
 
-/// All tasks there may be.
+/// The range of all possible tasks.
 pub(super) const ANY: TaskRange = TaskRange::new(0, u32::MAX);
 
 impl Dispatcher {
-    /// Where the next tasks of a batch go, when `roomy` is the least loaded worker with room for them.
+    /// Chooses the worker for the next tasks of a batch.
     pub(super) fn choose(&mut self, now: Instant, state: &State, candidate: Candidate) -> Choice {
         let Candidate { batch: id, roomy, .. } = candidate;
         if !self.needs.has(id) {
@@ -90,7 +87,7 @@ impl Dispatcher {
         let Some(policy) = state.batches.get(&id).map(|batch| &batch.spec.policy) else {
             return Choice::Give(roomy, ANY);
         };
-        // The threads of such a call are shared out among the workers: that decides.
+        // Such a call's threads are divided among the workers, which overrides locality.
         if policy.prefer == Prefer::Threads && policy.n_jobs != -1 {
             return Choice::Give(roomy, ANY);
         }
@@ -106,7 +103,7 @@ impl Dispatcher {
         choice
     }
 
-    /// The choice, and the task at which the look ended before it had seen all.
+    /// Scans the pending tasks. Returns the choice, and the task at which the scan was cut short, if it was.
     fn look(
         &self,
         now: Instant,
@@ -133,7 +130,7 @@ impl Dispatcher {
                 looked_to = Some(piece.start);
                 break;
             }
-            // A range of fixed length is that of its first task, wherever others have the rest.
+            // A range of fixed length is placed by its first task, wherever the data of the others is.
             let begins = match fixed {
                 Some(size) if Some(piece.start) != first => whole_range(piece, end, size),
                 Some(_) | None => Some(piece.start),
@@ -170,7 +167,7 @@ impl Dispatcher {
         }
     }
 
-    /// Who has most of what a task maps: `roomy` where nobody has more.
+    /// The worker with most of a task's chunks. `roomy` wins ties.
     fn holder(&self, class: &Class, roomy: WorkerId, parts: &[MappedChunks]) -> WorkerId {
         let (mut best, mut lacking) = (roomy, self.lacks(roomy, parts));
         let least_loaded = class.below(u32::MAX).take(HOLDERS_LOOKED_AT_MAX);
@@ -191,7 +188,7 @@ impl Dispatcher {
         best
     }
 
-    /// `piece`, which goes to `worker`, with those of `all` behind it of which it has as little or as much.
+    /// Extends `piece` within `all` by the following pieces that suit `worker` in the same way.
     fn extend(
         &self,
         class: &Class,
@@ -210,7 +207,7 @@ impl Dispatcher {
         TaskRange::new(piece.start, alike.last().map_or(piece.end, |(last, _)| last.end))
     }
 
-    /// Chunks that would have to travel to a worker.
+    /// Number of chunks that would have to be sent to a worker.
     fn lacks(&self, worker: WorkerId, parts: &[MappedChunks]) -> u32 {
         let lacks = |part: &MappedChunks| {
             let has = self.blobs.has(worker, &part.blob, part.chunks);
@@ -219,7 +216,7 @@ impl Dispatcher {
         parts.iter().map(lacks).fold(0, u32::saturating_add)
     }
 
-    /// When a worker will be done with what it has, as far as is known of its tasks.
+    /// Estimates how long a worker needs for its attempts. `None` if the run time of a task is unknown.
     fn busy_for(&self, state: &State, id: WorkerId) -> Option<Duration> {
         let worker = self.workers.get(&id)?;
         let mut sum_ns = 0u64;
@@ -238,8 +235,7 @@ impl Dispatcher {
         Some(Duration::from_nanos(sum_ns / u64::from(worker.total.cpus.max(1))))
     }
 
-    /// The same choice, unless its first task is one whose data this worker could not provide: then another one with
-    /// room, if there is one.
+    /// Redirects a choice whose first task's data `worker` could not provide before, if another worker has room.
     pub(super) fn avoid(
         &self,
         candidate: Candidate,
@@ -257,7 +253,7 @@ impl Dispatcher {
         };
         let Some(index) = self.needs.first_unlent(id, first, worker) else { return same };
         if index > first.start {
-            // A range ends before it.
+            // End the range before that task.
             return (worker, TaskRange::new(first.start, index));
         }
         let other = self.queues.classes.get(&class).and_then(|class| {
@@ -270,8 +266,8 @@ impl Dispatcher {
         (other.unwrap_or(worker), TaskRange::new(index, index + 1))
     }
 
-    /// How many tasks from the end of an attempt may be asked back for `idle`, which would have to be sent what they
-    /// map: so many that both are done at the same time. All the same where it takes longer than is expected.
+    /// How many tasks may be retracted from the end of an attempt for `idle`, which must fetch their data first. The aim is
+    /// that both workers finish together. There is no limit once the attempt has taken longer than expected.
     pub(super) fn worth_moving(
         &self,
         now: Instant,
@@ -305,9 +301,8 @@ impl Dispatcher {
 /// How many unstarted tasks may be asked back.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Retractable {
-    /// As many as would be if nothing had to travel.
+    /// The data sets no limit.
     Any,
-    /// These.
     AtMost(u32),
     /// None, for now.
     Not,
@@ -317,7 +312,7 @@ fn is_able(class: &Class, worker: &Worker) -> bool {
     worker.usable() && worker.suits(&class.need, &class.program)
 }
 
-/// Where a range of `size` tasks begins in `piece` of what waits up to `end`.
+/// The start of a complete range of `size` tasks that begins in `piece` and ends by `end`.
 fn whole_range(piece: TaskRange, end: u32, size: u32) -> Option<u32> {
     let start = piece.start.checked_next_multiple_of(size)?;
     let is_whole = start.checked_add(size).is_some_and(|behind| behind <= end);

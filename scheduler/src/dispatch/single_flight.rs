@@ -1,8 +1,8 @@
-//! Calls whose results are cached. Before such a task is given out, the cache is asked for its result; of several with
-//! the same key, whoever has called them, one is computed, and the others wait for what comes of it: a *flight*, as in Go's
-//! `singleflight`.
+//! Cached calls. The cache is asked for a task's result before the task is assigned. Of several tasks with the same key,
+//! only one is computed, whichever jobs they belong to. The others wait for its outcome, as in Go's `singleflight`.
 //!
-//! All of this is soft. The keys stand beside the arguments, which only the shell can read: it says them with its answer.
+//! All of this is soft state. Keys are stored with the arguments, which only the shell can read, so the shell returns them
+//! with each look-up.
 
 use alloc::collections::btree_map::Entry;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -18,37 +18,37 @@ use super::{Dispatcher, Timer};
 use crate::state::Batch;
 use crate::{Action, State};
 
-/// Tasks that the shell is asked about in one step, at most: it reads the arguments of all of them.
+/// Maximum number of tasks looked up per step. The shell reads the arguments of all of them.
 const LOOKED_UP_PER_STEP_MAX: u32 = 1 << 14;
 
-/// Who computes what, and who waits for it.
+/// Computations in progress, their waiters, and outstanding cache look-ups.
 #[derive(Debug, Default)]
 pub(super) struct SingleFlight {
     in_progress: BTreeMap<CacheKey, Computation>,
-    /// The keys of tasks that are computed.
+    /// The key of each computing task.
     keys: BTreeMap<TaskId, CacheKey>,
-    /// Those of these tasks for which one of another batch has ever waited.
+    /// Computing tasks that have ever had a waiter from another batch.
     with_foreign_waiters: BTreeSet<TaskId>,
-    /// The keys of tasks that wait for one of these.
+    /// The key of each waiting task.
     waiters: BTreeMap<TaskId, CacheKey>,
-    /// Who waits for tasks that were begun before the cache was cleared: nobody joins them any more.
+    /// Waiters of computations that began before the cache was cleared, by computing task. No task may join these.
     closed: BTreeMap<TaskId, Vec<TaskId>>,
-    /// Tasks that the shell is still to be asked about.
+    /// Tasks that still have to be looked up.
     queued_look_ups: VecDeque<(BatchId, TaskRange)>,
-    /// Questions that the shell has not answered, by their first task, each with the one after its last; and the number
-    /// of the last question.
+    /// Outstanding look-ups by their first task: the look-up's number and its exclusive end.
     open_look_ups: BTreeMap<TaskId, (u64, u32)>,
+    /// Number of the latest look-up.
     last_look_up: u64,
-    /// Keys of tasks that have ended since the oldest of these questions, each with the last question until then: when the
-    /// shell looked for that one, the result may not have been there.
+    /// Keys whose computation ended while look-ups were outstanding, with the number of the latest look-up at that time.
+    /// Look-ups up to that number may have missed the result.
     recently_ended: BTreeMap<CacheKey, u64>,
 }
 
-/// A result that is being computed.
+/// The computation in progress for one key.
 #[derive(Debug)]
 struct Computation {
     by: TaskId,
-    /// Others with the same key, in the order in which they came.
+    /// Other tasks with the same key, in order of arrival.
     waiting: Vec<TaskId>,
 }
 
@@ -58,7 +58,7 @@ impl SingleFlight {
         Some(self.in_progress.get(self.waiters.get(&task)?)?.by)
     }
 
-    /// Takes out what is computed for a key.
+    /// Removes the computation for a key.
     fn take(&mut self, key: &CacheKey) -> Option<Computation> {
         let computation = self.in_progress.remove(key)?;
         self.keys.remove(&computation.by);
@@ -67,7 +67,7 @@ impl SingleFlight {
         Some(computation)
     }
 
-    /// Whether each result that is computed is known by its task, and the other way round.
+    /// Whether the indexes by key and by task agree.
     pub(super) fn is_consistent(&self) -> bool {
         let waiting =
             self.in_progress.values().map(|computation| computation.waiting.len()).sum::<usize>();
@@ -82,9 +82,9 @@ impl SingleFlight {
 }
 
 impl Dispatcher {
-    /// Tasks of a batch have come. If its results are cached, they wait until the cache has answered; whether that is so.
+    /// Makes new tasks wait for a cache look-up if their batch reads the cache. Returns whether it does.
     pub(super) fn ask_first(&mut self, state: &State, id: BatchId, range: TaskRange) -> bool {
-        // One that was stopped before this leader knew of it is not watched.
+        // A batch that was stopped before this leader saw it is not tracked.
         let caching = |batch: &Batch| {
             let caching = batch.spec.policy.caching.as_ref();
             caching.is_some_and(|caching| !caching.refresh) && batch.stopped().is_none()
@@ -102,7 +102,7 @@ impl Dispatcher {
         true
     }
 
-    /// A new leader knows what runs: whoever has the same key as that waits for it.
+    /// Looks up the tasks that a new leader found on workers, so that tasks with the same key wait for them.
     pub(super) fn look_up_held(&mut self, state: &State) {
         let cached = |id: &BatchId| {
             let batch = state.batches.get(id);
@@ -115,7 +115,7 @@ impl Dispatcher {
         }
     }
 
-    /// Has the shell look for results, as soon as it is known what runs.
+    /// Sends the queued look-ups to the shell. A new leader first waits until it knows what is running.
     pub(super) fn ask_cache(&mut self, now: Instant, out: &mut Vec<Action>) {
         if self.awaited_workers.is_some() {
             return;
@@ -140,8 +140,8 @@ impl Dispatcher {
         }
     }
 
-    /// The cache has answered for the tasks `range`. Those that are `found` end with what it has; of the others, those go
-    /// whose key nobody computes.
+    /// Handles the answer to a look-up. Tasks in `found` end with the cached result. The others are computed, unless their
+    /// key has a computation in progress.
     pub(super) fn looked_up(
         &mut self,
         state: &State,
@@ -177,7 +177,7 @@ impl Dispatcher {
             return;
         };
         let Some(active) = self.active.get_mut(&id) else { return };
-        // One that waits for its delay keeps nobody else waiting.
+        // A delayed task must not make other tasks wait.
         let is_shared = batch.spec.policy.delay_ms.is_none();
         let (mut free, mut foreign_waiters) = (RangeSet::new(), Vec::new());
         for (index, key) in (range.start..range.end).zip(keys) {
@@ -202,9 +202,9 @@ impl Dispatcher {
                     true
                 }
                 Some((_, Entry::Occupied(computation))) if computation.get().by == by => true,
-                // What another leader has given out is computed as it is.
+                // A task that an earlier leader assigned just keeps running.
                 Some((_, Entry::Occupied(_))) if !is_asked => false,
-                // It would wait for who waits for it.
+                // Waiting for its own caller would deadlock.
                 Some((_, Entry::Occupied(computation)))
                     if was_called_by(state, by, computation.get().by) =>
                 {
@@ -212,7 +212,7 @@ impl Dispatcher {
                 }
                 Some((key, Entry::Occupied(mut computation))) => {
                     let computation = computation.get_mut();
-                    // It may have been asked for twice.
+                    // The task may have been looked up twice.
                     if self.single_flight.waiters.insert(by, key).is_none() {
                         computation.waiting.push(by);
                     }
@@ -235,13 +235,13 @@ impl Dispatcher {
             if self.is_held_up(state, by, foreign_waiter) {
                 self.hand_over(state, by, foreign_waiter);
             } else if self.graph.blocked.contains_key(&by) {
-                // Perhaps for who waits for this.
+                // The computing task may be blocked on this waiter, directly or not.
                 self.stays_stuck(state, foreign_waiter);
             }
         }
     }
 
-    /// A task that waits for another with the same key computes it itself.
+    /// Makes a waiter leave its computation and compute the result itself.
     pub(super) fn compute_itself(&mut self, state: &State, task: TaskId) {
         let SingleFlight { in_progress, waiters, .. } = &mut self.single_flight;
         let computation = waiters.remove(&task).and_then(|key| in_progress.get_mut(&key));
@@ -257,8 +257,7 @@ impl Dispatcher {
         }
     }
 
-    /// Tasks that have waited for the cache, or for another with the same key, are computed themselves: for a slot they
-    /// wait since now.
+    /// Makes tasks pending that waited for the cache or for a computation. Their queue timeout starts now.
     fn let_compute(&mut self, state: &State, id: BatchId, range: TaskRange) {
         let Some(active) = self.active.get_mut(&id) else { return };
         active.awaiting_cache.remove(range);
@@ -271,8 +270,8 @@ impl Dispatcher {
         }
     }
 
-    /// Whether a task has not begun and will not before `other`: it waits for others, its batch may not go on, or its turn
-    /// comes later, as far as priorities and their places in their batches say.
+    /// Whether `task` is unstarted and will not start before `other`. It may wait for dependencies, its batch may be paused,
+    /// or it may come later by priority and position in its batch.
     fn is_held_up(&self, state: &State, task: TaskId, other: TaskId) -> bool {
         let Some(active) = self.active.get(&task.batch) else { return false };
         let priority = |task: TaskId| Some(state.batches.get(&task.batch)?.spec.policy.priority);
@@ -290,7 +289,7 @@ impl Dispatcher {
         active.waits(task.index) || is_pending && (active.position.is_none() || later())
     }
 
-    /// Has `to`, which waits for what `by` was to compute, compute it, and `by` wait for that.
+    /// Swaps the roles of the computing task `by` and its waiter `to`.
     fn hand_over(&mut self, state: &State, by: TaskId, to: TaskId) {
         let SingleFlight { in_progress, keys, with_foreign_waiters, waiters, .. } =
             &mut self.single_flight;
@@ -320,7 +319,7 @@ impl Dispatcher {
         self.requeue(state, to.batch);
     }
 
-    /// A batch may not go on for now: others who wait for what it was to compute do so themselves.
+    /// Hands the unstarted computations of a paused batch over to waiters from other batches.
     pub(super) fn hand_over_stuck(&mut self, state: &State, id: BatchId) {
         let Some(active) = self.active.get(&id).filter(|active| !active.pending.is_empty()) else {
             return;
@@ -346,22 +345,22 @@ impl Dispatcher {
             .for_each(|(by, foreign_waiter)| self.hand_over(state, by, foreign_waiter));
     }
 
-    /// Tasks have ended: who waits for one of them ends as that has.
+    /// Shares the outcomes of tasks that have ended with their waiters.
     pub(super) fn share_outcomes(&mut self, id: BatchId, range: TaskRange, out: &mut Vec<Action>) {
         for (of, with) in self.take_computations(id, range) {
             out.push(Action::Share { of, with });
         }
     }
 
-    /// Nothing comes of these tasks: for who waits for one of them the cache is asked again, and the first of those goes.
+    /// Drops computations that will have no outcome. Their waiters are looked up again, and the first one computes.
     pub(super) fn abandon_computations(&mut self, id: BatchId, range: TaskRange) {
         for (_, waiting) in self.take_computations(id, range) {
             self.look_up_again(&waiting);
         }
     }
 
-    /// These could not be given what another ended with. If that was `its_own` affair, the first of them goes in its place;
-    /// else all do: what it left is of a kind that is not shared.
+    /// Handles waiters with which an outcome could not be shared. If the reason was specific to the computing task
+    /// (`its_own`), the first waiter takes over. Otherwise such outcomes are never shared, and all waiters compute.
     pub(super) fn not_shared(&mut self, state: &State, tasks: &[TaskId], its_own: bool) {
         if its_own {
             return self.look_up_again(tasks);
@@ -374,7 +373,7 @@ impl Dispatcher {
         }
     }
 
-    /// Results were cleared: whoever comes now has nothing of what was begun before and is not to be published.
+    /// Closes computations to new waiters after the cache was cleared, if their results will not be published.
     pub(super) fn close_computations(&mut self, state: &State, which: &CacheSelection) {
         let in_progress = &self.single_flight.in_progress;
         let is_stale = |computation: &Computation| {
@@ -397,7 +396,7 @@ impl Dispatcher {
         }
     }
 
-    /// The cache is asked again for tasks that wait for it.
+    /// Queues another look-up of `tasks`.
     fn look_up_again(&mut self, tasks: &[TaskId]) {
         let one = |index| TaskRange::new(index, index + 1);
         self.single_flight
@@ -405,7 +404,7 @@ impl Dispatcher {
             .extend(tasks.iter().map(|task| (task.batch, one(task.index))));
     }
 
-    /// Takes out what these tasks compute, with those that wait for it, where there are any.
+    /// Removes the computations of these tasks. Returns those that have waiters, with the waiters.
     fn take_computations(&mut self, id: BatchId, range: TaskRange) -> Vec<(TaskId, Vec<TaskId>)> {
         if self.single_flight.keys.is_empty() && self.single_flight.closed.is_empty() {
             return Vec::new();
@@ -426,7 +425,7 @@ impl Dispatcher {
         for by in closed {
             taken.extend(self.single_flight.closed.remove(&by).map(|waiting| (by, waiting)));
         }
-        // Others may have been cancelled meanwhile.
+        // Waiters may have been cancelled in the meantime.
         for (_, waiting) in &mut taken {
             waiting.retain(|task| {
                 self.active

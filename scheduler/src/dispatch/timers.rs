@@ -1,5 +1,4 @@
-//! All that waits for a moment. One set, one `next`; what a timer was for is looked at when it fires,
-//! so nothing needs to be taken out when it becomes moot.
+//! Timers, in one sorted set. A timer's condition is checked when it fires, so timers never need to be cancelled.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -12,40 +11,40 @@ use super::Dispatcher;
 use crate::dispatch::place::queue::ClassId;
 use crate::{Action, State};
 
-/// A leader that looks later than this after a moment was itself away, and has not read yet what was said meanwhile.
+/// If a timer fires later than this, the leader itself was stalled and may have unread messages.
 const PUNCTUAL: Duration = Duration::from_millis(20);
 
-/// The same while it waits for the workers of the roster, which holds up all work.
+/// Like [`PUNCTUAL`], for the wait for the roster. It is larger because extending that wait holds up all work.
 const AWAY: Duration = Duration::from_millis(500);
 
-/// What a moment was waited for.
+/// The purpose of a timer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Timer {
-    /// The roster had its time to register.
+    /// The time for the roster's workers to register is over.
     Resume,
     /// A worker may have been silent too long.
     Worker(WorkerId),
     /// A client may have been silent too long.
     Session(SessionId),
-    /// A job that goes on without its client may have been kept long enough.
+    /// A detached job may have expired.
     Job(JobId),
     /// A batch has a deadline, a queue timeout, or a task to be tried again.
     Batch(BatchId),
     /// Work may have waited long enough for a worker that can hold it.
     Class(ClassId),
-    /// Somebody is idle while others may have too much.
+    /// A worker is idle while others may have too much.
     Balance,
-    /// Those who have what others need may wait for them.
+    /// Blocked tasks may be in a resource deadlock.
     Deadlock,
-    /// Nobody may have heard of a task that others name.
+    /// A task that waiters name may still be unknown.
     Unheard(TaskId),
-    /// A worker's orders may have waited long enough for company.
+    /// A worker's delayed orders are due.
     Orders(WorkerId),
-    /// Something has waited long enough for company: the end of the step sends it.
+    /// Only triggers a step, whose end sends or assigns whatever is due.
     Send,
 }
 
-/// The moments that are waited for.
+/// The pending timers, earliest first.
 #[derive(Debug, Default)]
 pub(super) struct Timers(BTreeSet<(Instant, Timer)>);
 
@@ -54,7 +53,7 @@ impl Timers {
         self.0.insert((at, timer));
     }
 
-    /// Due in the step that is being taken.
+    /// Sets a timer that fires in the current step.
     pub(super) fn set_due(&mut self, timer: Timer) {
         self.set(Instant(0), timer);
     }
@@ -69,16 +68,16 @@ impl Timers {
     }
 }
 
-/// Whether somebody was silent too long, who was to be heard until `ends`, at a look that was due `at`. Who seems to be
-/// because the leader itself was away has another such time to be heard, and no more.
+/// The result of checking whether a worker or client has been silent too long.
 pub(super) enum Silence {
-    /// There is time until then.
+    /// Check again at this time.
     Until(Instant),
-    /// It was too long.
     TooLong,
 }
 
 impl Silence {
+    /// `ends` is the peer's deadline, and `at` is when this check was due. If the check is late, the leader itself was
+    /// stalled, and the peer gets `allowed` once more.
     pub(super) fn of(ends: Instant, at: Instant, now: Instant, allowed: Duration) -> Self {
         if ends > now {
             Self::Until(ends)
@@ -94,7 +93,7 @@ impl Dispatcher {
     pub(super) fn fire_timers(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
         while let Some((at, timer)) = self.timers.due(now) {
             match timer {
-                // It was away before they could register: they have their time once more.
+                // The leader was stalled before the workers could register. They get the time once more.
                 Timer::Resume
                     if now > at + AWAY && at <= self.epoch.local + self.config.resume_wait =>
                 {
@@ -109,7 +108,7 @@ impl Dispatcher {
                 Timer::Balance => self.balance(now, state),
                 Timer::Deadlock => self.look_for_deadlock(now, state, out),
                 Timer::Unheard(task) => self.check_unheard(state, task),
-                // They may be on their way already: an empty message would be sent otherwise.
+                // The orders may have been sent already. Avoid an empty message.
                 Timer::Orders(id)
                     if self.workers.get(&id).is_some_and(|w| !w.orders.is_empty()) =>
                 {

@@ -159,7 +159,7 @@ impl Dispatcher {
     }
 }
 
-/// A call that has ended with a value, of which nothing else is known any more.
+/// Counts a shrunk call: one that ended with a value, and of which nothing else is stored.
 const fn count_shrunk(summary: &mut JobSummary) {
     summary.batches += 1;
     summary.tasks += 1;

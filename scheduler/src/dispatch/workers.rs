@@ -1,5 +1,4 @@
-//! Workers: who is there, what they have, how much they hold, and when they count as lost
-//! (`losses`: what becomes of that).
+//! Workers: registration, capacity and load, outgoing orders, and the detection of silence. `losses` handles lost workers.
 
 pub(super) mod call_off;
 pub(super) mod losses;
@@ -32,29 +31,28 @@ use crate::dispatch::place::queue::Class;
 use crate::dispatch::workers::losses::LostWorker;
 use crate::{Action, Asker, Command, State};
 
-/// Ranges that a worker is given for each slot: beyond the one that runs another, so that no executor
-/// waits for the leader between two.
+/// Ranges per slot that a worker may hold: one running and one queued, so that executors never wait for the leader.
 const PREFILL: u32 = 2;
 
-/// The same for short ranges, of which many are done while one message travels.
+/// Like [`PREFILL`], for short ranges. Many of them finish while one message travels.
 const SHORT_PREFILL: u32 = 32;
 
-/// How long orders that nobody waits for wait for company, ...
+/// How long non-urgent orders wait for another order to travel with.
 const ORDER_PATIENCE: Duration = Duration::from_millis(5);
 
-/// ... and how many of them.
+/// Number of non-urgent orders that are sent without further waiting.
 const IDLE_ORDERS_MAX: usize = 64;
 
-/// What a short order counts in a message: some 60 bytes of head.
+/// Weighted size of a short order: about 60 bytes of head.
 const ORDER_BYTES: usize = 4 * 60;
 
-/// A worker that has refused a program is asked again after so long: its disk may have room by then.
+/// How long a worker is not given a program that it has refused. Its disk may have room afterwards.
 const REFUSED: Duration = Duration::from_secs(10);
 
-/// Starts of a worker's daemon that are remembered.
+/// Number of earlier boot ids that are remembered per worker.
 const EARLIER_MAX: usize = 8;
 
-/// That a worker cannot run a program.
+/// Why, and until when, a worker is not given a program.
 #[derive(Debug)]
 pub(super) struct Refusal {
     pub(super) cause: Cause,
@@ -74,49 +72,50 @@ pub(super) struct Slots {
 #[derive(Debug)]
 pub(super) struct Worker {
     pub(super) boot: BootId,
-    /// The last starts of its daemon before this one.
+    /// The latest earlier boot ids of its daemon.
     earlier: Vec<BootId>,
     pub(super) name: String,
     pub(super) platform: Platform,
-    /// What it has.
+    /// Its capacity.
     pub(super) total: Resources,
-    /// What the ranges that it holds occupy.
+    /// The resources that its attempts occupy.
     pub(super) held: Resources,
-    /// How many of these ranges are not short.
+    /// Number of its attempts that occupy slots and are not short.
     pub(super) long: u32,
-    /// Whether its connection stands and it is not given up.
+    /// Whether it is connected and not given up.
     pub(super) present: bool,
-    /// Whether it was silent too long: what it held is given up, its connection still stands.
+    /// Whether it was silent too long. Its attempts were given up, but it is still connected.
     pub(super) given_up: bool,
     /// Whether it takes nothing new.
     pub(super) draining: bool,
     pub(super) last_heard: Instant,
     /// Number of the last message to it in this registration.
     pub(super) sent: u64,
-    /// Number of its last heartbeat, and of the last message to it before that.
+    /// Number of its last heartbeat.
     pub(super) heartbeat: u64,
+    /// The value of `sent` at its last heartbeat.
     pub(super) sent_before: u64,
     /// Batches whose shared part it has.
     pub(super) known_batches: BTreeSet<BatchId>,
     pub(super) attempts: BTreeSet<AttemptId>,
-    /// Programs that did not run there.
+    /// Programs that it has refused.
     pub(super) refused: BTreeMap<ProgramId, Refusal>,
-    /// Outcomes that were sent for its blocked tasks, and in which message, as far as it may not have them.
+    /// Outcomes sent for its tasks, with the number of the message, until it has processed that message.
     pub(super) given: BTreeMap<Awaited, u64>,
-    /// Orders that are not sent.
+    /// Orders that are not sent yet.
     pub(super) orders: Vec<Order>,
-    /// Where among them another message begins: one holds so much.
+    /// Indices in `orders` at which a new message begins because the previous one is full.
     pub(super) cuts: Vec<usize>,
-    /// What the last of these messages has so far, see [`Dispatcher::order_of`].
+    /// Weighted size of the last of these messages, see [`Dispatcher::order_sized`].
     pub(super) bundle_bytes: usize,
-    /// Whether this step looks at them.
+    /// Whether it is listed in `Dispatcher::workers_to_flush`.
     pub(super) to_flush: bool,
-    /// When they are, if nothing pressing comes before.
+    /// When non-urgent orders are sent at the latest.
     pub(super) orders_due: Option<Instant>,
 }
 
 impl Worker {
-    /// Whether it is to be given anything.
+    /// Whether it may be assigned work.
     pub(super) const fn usable(&self) -> bool {
         self.present && !self.draining
     }
@@ -134,25 +133,25 @@ impl Worker {
         u32::try_from(held * 1000 / total).unwrap_or(u32::MAX)
     }
 
-    /// The load at which a worker takes no more ranges, be they short or not.
+    /// The load at which a worker takes no more short, or no more long ranges.
     pub(super) const fn full_load(short: bool) -> u32 {
         1000 * if short { SHORT_PREFILL } else { PREFILL }
     }
 
-    /// Slots that it could start something in at once.
+    /// Slots in which it could start a task at once.
     const fn idle_slots(&self) -> u32 {
         if self.usable() { self.total.cpus.saturating_sub(self.held.cpus) } else { 0 }
     }
 
-    /// Whether another range of `need` is welcome, to run or to wait as the next. Short ones may queue,
-    /// but not behind long ones in every slot.
+    /// Whether it can take another range of `need`, to run or to queue. Short ranges may queue deeper, unless every slot has
+    /// a long one.
     pub(super) fn has_room(&self, need: &Resources, short: bool) -> bool {
         let queues = short && self.long < self.total.cpus;
         self.has_room_in(need, if queues { SHORT_PREFILL } else { PREFILL })
     }
 
-    /// Whether `need` fits beside what it holds, had it so many `times` as many slots. Of all else nothing is promised
-    /// twice: who has it may wait, and keeps it.
+    /// Whether `need` fits, with the slots multiplied by `times`. Other resources are not multiplied, because a blocked task
+    /// keeps them.
     fn has_room_in(&self, need: &Resources, times: u32) -> bool {
         let fits = |held: u64, need: u64, total: u64| need == 0 || held + need <= total;
         let slots = u64::from(times) * u64::from(self.total.cpus);
@@ -190,7 +189,7 @@ impl Dispatcher {
         let Some(worker) = self.workers.get_mut(&id) else { return };
         worker.last_heard = now;
         match message {
-            // The shell has joined the parts of inventories, and has the programs.
+            // The shell joins the parts of inventories, and serves programs.
             FromWorker::Register(_) | FromWorker::Held(_) | FromWorker::WantProgram { .. } => {}
             FromWorker::WantBlob { blob, pass_on } => {
                 if !self.tell_source_changed(id, blob.id, out)
@@ -208,7 +207,7 @@ impl Dispatcher {
                 worker.heartbeat = number;
                 let lags = processed < worker.sent_before;
                 worker.sent_before = worker.sent;
-                // First: who still waits for what it was given has to be watched for anew.
+                // This comes first, so that tasks that still wait for a sent outcome are answered again.
                 self.forget_given(id, processed);
                 if self.workers.get(&id).is_some_and(|worker| worker.given_up) {
                     self.take_back(now, state, id, &held, out);
@@ -217,7 +216,7 @@ impl Dispatcher {
                 self.stop_all_called_off(now, state, id);
                 self.forget_refusals(now, id);
                 if lags {
-                    // The last message may have been lost: another one, which says nothing, tells.
+                    // The last message may have been lost. An empty one reveals the gap.
                     self.mark_for_flush(id);
                 }
             }
@@ -241,7 +240,7 @@ impl Dispatcher {
                 for child in children {
                     let (batch, refusal) = (child.batch, refusal(&child.spec));
                     out.push(Action::Propose(Command::Call { worker: id, child }));
-                    // Its caller is told as whoever waits for it: so it is opened, and has ended.
+                    // The caller learns of a refusal as an outcome, so the batch is opened and then stopped.
                     if let Some(message) = refusal {
                         let cause = Cause::Unplaceable { message };
                         let rest = Failed { cause, worker: None, attempt: None, tries: 0 };
@@ -259,13 +258,13 @@ impl Dispatcher {
         }
     }
 
-    /// Whether a later start of a worker's daemon has registered. This one is not to be heard any more: its word has come too
-    /// late, or there are two with the same identity.
+    /// Whether a later start of a worker's daemon has registered. Messages of `boot` must then be ignored: they are late, or
+    /// two daemons share an identity.
     pub fn is_replaced(&self, worker: WorkerId, boot: BootId) -> bool {
         self.workers.get(&worker).is_some_and(|known| known.earlier.contains(&boot))
     }
 
-    /// A worker introduces itself, for the first time or again.
+    /// Handles a worker's first or repeated registration.
     fn register(&mut self, now: Instant, state: &State, new: Registration, out: &mut Vec<Action>) {
         let id = new.worker;
         let known = self.workers.get(&id);
@@ -277,7 +276,7 @@ impl Dispatcher {
             earlier.push(before);
             self.lose_worker(now, state, id, out);
         }
-        // One that has lost its directory comes back as another worker of the same name.
+        // A worker that has lost its directory comes back with a new id and the same name.
         self.diagnostics.lost_workers.retain(|known, lost| *known != id && lost.name != new.name);
         let record = state.workers.get(&id);
         if record.is_none_or(|record| record.boot != new.boot || record.resources != new.resources)
@@ -352,7 +351,7 @@ impl Dispatcher {
         self.announce_slots(out);
     }
 
-    /// Changes what is known of a worker, and with it its place among those to choose from.
+    /// Changes a worker, and updates the slot counts and its entries in the classes.
     pub(super) fn change_worker(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker)) {
         let Some(worker) = self.workers.get_mut(&id) else { return };
         let (was, old, slots) = (worker.usable(), worker.load(), worker.total.cpus);
@@ -375,7 +374,7 @@ impl Dispatcher {
         }
     }
 
-    /// Changes what a worker can hold: the classes that it is in.
+    /// Changes which tasks a worker can run, and recomputes its classes.
     fn change_ability(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker)) {
         let Some(worker) = self.workers.get(&id) else { return };
         let present = worker.present;
@@ -386,7 +385,7 @@ impl Dispatcher {
         self.change_worker(id, |worker| worker.present = present);
     }
 
-    /// A worker is not given a program for a while.
+    /// Stops giving a program to a worker for a while.
     pub(super) fn note_refusal(
         &mut self,
         now: Instant,
@@ -410,8 +409,8 @@ impl Dispatcher {
         self.order_sized(id, order, ORDER_BYTES);
     }
 
-    /// The same with an order that makes its message at most so many `bytes` longer; those of its head
-    /// count four times, because a message's head may be a fourth of its bulk.
+    /// Like [`Self::order`], for an order with a *weighted size* of at most `bytes`. Bytes of the head count four times,
+    /// because a message's head may be only a quarter of its bulk.
     pub(super) fn order_sized(&mut self, id: WorkerId, order: Order, bytes: usize) {
         let Some(worker) = self.workers.get_mut(&id).filter(|worker| worker.present) else {
             return;
@@ -425,7 +424,7 @@ impl Dispatcher {
         self.mark_for_flush(id);
     }
 
-    /// This step looks whether a worker is to be sent a message.
+    /// Has the end of this step check whether a worker is due a message.
     pub(super) fn mark_for_flush(&mut self, id: WorkerId) {
         if let Some(worker) = self.workers.get_mut(&id)
             && !core::mem::replace(&mut worker.to_flush, true)
@@ -434,7 +433,7 @@ impl Dispatcher {
         }
     }
 
-    /// Sends what was ordered: one message a worker. What nobody waits for goes along with the rest.
+    /// Sends the queued orders, in one message per worker if they fit. Non-urgent orders wait briefly for others.
     pub(super) fn flush_orders(&mut self, now: Instant, out: &mut Vec<Action>) {
         for id in core::mem::take(&mut self.workers_to_flush) {
             let Some(worker) = self.workers.get_mut(&id) else { continue };
@@ -467,7 +466,7 @@ impl Dispatcher {
         }
     }
 
-    /// Looks whether a worker was silent too long, as was due `at`.
+    /// Gives up a worker that has been silent too long. `at` is when this check was due.
     pub(super) fn check_worker(
         &mut self,
         at: Instant,
@@ -481,7 +480,7 @@ impl Dispatcher {
         }
         let allowed = self.config.worker_lost;
         let worker = self.workers.get(&id);
-        // One of the roster may not have come since this leader leads.
+        // A worker of the roster may not have registered with this leader yet.
         let last_heard = worker.map_or(self.epoch.local, |worker| worker.last_heard);
         match Silence::of(last_heard + allowed, at, now, allowed) {
             Silence::Until(then) => self.timers.set(then, Timer::Worker(id)),
@@ -495,7 +494,7 @@ impl Dispatcher {
         }
     }
 
-    /// A worker does not have (any more) what a batch's tasks share.
+    /// Notes that a worker does not have a batch's shared part.
     pub(super) fn forget_batch_sent(&mut self, id: WorkerId, batch: BatchId) {
         if let Some(worker) = self.workers.get_mut(&id) {
             worker.known_batches.remove(&batch);
@@ -515,8 +514,8 @@ impl Dispatcher {
         }
     }
 
-    /// A range occupies slots while something open does not wait for others, and no longer; all else that it needs until
-    /// nothing of it is open.
+    /// Updates what an attempt holds on its worker. It holds slots while some open task is not blocked, and its other
+    /// resources while any task is open.
     pub(super) fn occupy(&mut self, state: &State, id: AttemptId) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         let hold = match attempt.due() {
@@ -542,7 +541,7 @@ impl Dispatcher {
         }
     }
 
-    /// Clients are told of the slots, for their progress displays and `n_jobs`.
+    /// Tells clients the number of slots, for their progress displays and `n_jobs`.
     pub(super) fn announce_slots(&self, out: &mut Vec<Action>) {
         let clients = self.clients.iter().filter(|(_, client)| client.attached);
         out.extend(clients.map(|(session, _)| Action::Tell {
@@ -552,7 +551,7 @@ impl Dispatcher {
     }
 }
 
-/// A task of `owner` wants others ended.
+/// Handles a request by a task of `owner` to cancel other tasks.
 fn cancel_tasks(
     state: &State,
     owner: &str,

@@ -1,9 +1,8 @@
-//! Arrays that tasks have given to tasks that they call: whoever has them keeps them until these calls are over.
+//! Claims on arrays that tasks pass to the tasks they call. The arrays are kept until those calls are over.
 //!
-//! That is the program, if it has put them: its session is told to hold them, whatever becomes of the handles there. What
-//! tasks have left a worker keeps, by the same means as what sessions have handles on. Nothing is copied for it, unless its
-//! only holder leaves. What is needed is in the log, so a new leader knows it; how it is told who has it is as for
-//! [jobs](super::jobs).
+//! If the program has put an array, its session is told to hold it, even after dropping its own handles. An array made by a
+//! task is kept by a worker, like one that a session claims. It is copied only if its only holder leaves. The claims are in
+//! the log, so a new leader knows them. It learns the holders as for [jobs](super::jobs).
 
 use alloc::vec::Vec;
 
@@ -23,7 +22,7 @@ impl Blobs {
         self.known.get(blob).is_some_and(|known| known.offered.contains(&session))
     }
 
-    /// One call more has a handle on a blob; how many it are.
+    /// Adds one call's claim on a blob. Returns the number of calls that claim it.
     fn claim_for_call(&mut self, holder: Option<SessionId>, blob: BlobRef) -> u32 {
         let claims = &mut self.claims_on(blob).claims;
         let claim = claims.entry(Owner::Calls(holder)).or_insert(Claim::replicas(0));
@@ -33,7 +32,7 @@ impl Blobs {
 }
 
 impl Dispatcher {
-    /// A new leader: what calls need is kept as soon as somebody who has it is there.
+    /// Restores the claims of calls for a new leader. Keepers are chosen once holders register.
     pub(in super::super) fn claim_for_all_calls(&mut self, state: &State) {
         let mut orders = KeepOrders::default();
         for (holder, blob) in state.arrays_of_calls() {
@@ -43,8 +42,8 @@ impl Dispatcher {
         self.send_keep_orders(orders);
     }
 
-    /// A task of `worker` has called one that has handles on these; whether for the first time. Of each it is said whether
-    /// all of it is there.
+    /// Handles a call that a task on `worker` made with handles on `arrays`. Each array comes with whether the worker has
+    /// all of it. `new` is false for a repeated call.
     pub(in super::super) fn called_with(
         &mut self,
         holder: Option<SessionId>,
@@ -70,8 +69,8 @@ impl Dispatcher {
         self.tell_holder(holder, &held, ToClient::Hold, out);
     }
 
-    /// This worker has all of a blob, whether it has said so or not: it keeps it, if too few do. Those that were only
-    /// asked to may find nobody to get it from.
+    /// Makes a worker with the complete blob a keeper if too few keepers have it, even if the worker has not reported the
+    /// blob. Keepers that are still fetching do not count: they may find no source.
     fn keep_where_it_is(&mut self, worker: WorkerId, blob: BlobRef, orders: &mut KeepOrders) {
         let wanted = self.blobs.wanted(&blob.id);
         let Some(kept) = self.blobs.claimed.get_mut(&blob.id) else { return };
@@ -86,7 +85,7 @@ impl Dispatcher {
         }
     }
 
-    /// A call is over that had handles on these.
+    /// Releases the claims of a finished call on `arrays`.
     pub(in super::super) fn calls_ended(
         &mut self,
         holder: Option<SessionId>,
@@ -108,8 +107,8 @@ impl Dispatcher {
         self.tell_holder(holder, &free, ToClient::LetGo, out);
     }
 
-    /// A session offers a blob, and `holds` it because a leader has said so, or does not: it is told if that is not so any
-    /// more. Where it holds it, no worker need keep it.
+    /// Reconciles a session's offer with the claims of calls. `holds` says whether the session holds the blob on a leader's
+    /// order; it is corrected if needed. While the session holds the blob, no worker needs to keep it.
     pub(super) fn holder_has_come(
         &mut self,
         session: SessionId,
@@ -130,7 +129,7 @@ impl Dispatcher {
         }
     }
 
-    /// A session does not offer these any more.
+    /// Handles a session's withdrawal of offers.
     pub(in super::super) fn withdrawn(&mut self, session: SessionId, blobs: &[BlobId]) {
         self.blobs.remove_offers(session, blobs);
         let is_for_calls =

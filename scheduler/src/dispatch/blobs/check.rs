@@ -15,7 +15,7 @@ use super::claims::{Claim, Owner};
 use crate::State;
 
 impl Dispatcher {
-    /// What is known by blob is what is known by worker and by session, and all of it is bounded.
+    /// Checks that the indexes by blob, worker and session agree and are bounded.
     pub(in super::super) fn check_blobs(&self) -> Result<(), Violation> {
         let wrong = |what: String| broken("the directory of blobs is of one piece", what);
         let blobs = &self.blobs;
@@ -100,7 +100,7 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// What is kept for jobs is what they need, as the log says.
+    /// Checks that the claims of jobs match the state.
     pub(in super::super) fn check_claims_of_jobs(&self, state: &State) -> Result<(), Violation> {
         let mut needed = 0;
         for (id, job) in &state.jobs {
@@ -123,7 +123,7 @@ impl Dispatcher {
         }
     }
 
-    /// What calls of tasks need is what the log says.
+    /// Checks that the claims of calls match the state.
     pub(in super::super) fn check_claims_of_calls(&self, state: &State) -> Result<(), Violation> {
         let mut needed: BTreeMap<_, u32> = BTreeMap::new();
         for (holder, blob) in state.arrays_of_calls() {
@@ -142,7 +142,7 @@ impl Dispatcher {
         }
     }
 
-    /// What is kept by blob is what is kept by session and by worker, and all of it is bounded.
+    /// Checks that the claims by blob, session and worker agree and are bounded.
     fn check_keeps(&self) -> Result<(), Violation> {
         let wrong = |what: String| broken("what is kept for sessions is of one piece", what);
         let blobs = &self.blobs;

@@ -1,6 +1,6 @@
-//! Claims: who wants workers to keep a blob, and how many.
+//! Claims: which owners want a blob kept, and on how many workers.
 //!
-//! An owner has one claim on a blob. What follows from all of them, which workers keep it, is in [`keeps`](super::keeps).
+//! An owner has at most one claim per blob. [`keeps`](super::keeps) chooses the workers from all claims.
 
 use alloc::vec::Vec;
 
@@ -13,30 +13,30 @@ use super::super::Dispatcher;
 use super::Blobs;
 use super::keeps::{ClaimedBlob, KeepOrders};
 
-/// Workers that are asked to keep what a cached result needs.
+/// Number of workers that are asked to keep a blob of a cached result.
 const CACHED_REPLICAS: usize = 2;
 
-/// For whom a blob is kept. Those that need it most come first.
+/// The owner of a claim, in order of priority.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Owner {
-    /// A job that goes on without its client.
+    /// A detached job.
     Job(JobId),
-    /// A program that has handles on it.
+    /// A program that has handles on the blob.
     Session(SessionId),
-    /// Calls of tasks that have handles on it. The program, if there is one, holds for them what it has put.
+    /// Calls made by tasks that have handles on the blob. The session, if any, holds the blobs that it has put.
     Calls(Option<SessionId>),
-    /// The result cache. It gives way to the others.
+    /// The result cache. Its blobs may be evicted for the others.
     Cache,
 }
 
-/// What an owner wants of a blob.
+/// One owner's claim on a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Claim {
-    /// How many workers are to keep it. The cache and calls do not say it.
+    /// Number of workers that should keep the blob. Unused for the cache and for calls.
     pub(super) replicas: u8,
-    /// Whether the owner can have it made again.
+    /// Whether the owner can have the blob recomputed.
     pub(super) again: bool,
-    /// How many calls want it.
+    /// Number of calls that need the blob.
     pub(super) calls: u32,
 }
 
@@ -47,7 +47,7 @@ impl Claim {
 }
 
 impl ClaimedBlob {
-    /// For whom workers are told to keep it: who needs it most.
+    /// The owner with the highest priority, as workers are told.
     pub(super) fn needed_by(&self) -> NeededBy {
         match self.claims.keys().next() {
             Some(Owner::Job(job)) => NeededBy::Job(*job),
@@ -56,7 +56,7 @@ impl ClaimedBlob {
         }
     }
 
-    /// Programs that have handles on it.
+    /// Sessions that claim the blob.
     pub(super) fn sessions(&self) -> impl Iterator<Item = &SessionId> {
         self.claims.keys().filter_map(|owner| match owner {
             Owner::Session(session) => Some(session),
@@ -64,7 +64,7 @@ impl ClaimedBlob {
         })
     }
 
-    /// Whether calls of tasks have handles on it.
+    /// Whether calls made by tasks claim the blob.
     pub(super) fn is_for_calls(&self) -> bool {
         self.claims.keys().any(|owner| matches!(owner, Owner::Calls(_)))
     }
@@ -83,12 +83,12 @@ impl Blobs {
         wanted.max().unwrap_or(0)
     }
 
-    /// The claims on a blob, with those that come.
+    /// Returns the claims on a blob, creating the entry if needed.
     pub(super) fn claims_on(&mut self, blob: BlobRef) -> &mut ClaimedBlob {
         self.claimed.entry(blob.id).or_insert_with(|| ClaimedBlob::new(blob.bytes))
     }
 
-    /// Forgets a blob that nobody claims any more; the workers that keep it.
+    /// Removes a blob if it has no claims left. Returns its former keepers.
     fn forget_unclaimed(&mut self, blob: BlobId) -> Vec<WorkerId> {
         let Some(kept) = self.claimed.get(&blob).filter(|kept| kept.claims.is_empty()) else {
             return Vec::new();
@@ -102,7 +102,7 @@ impl Blobs {
 }
 
 impl Dispatcher {
-    /// An owner wants nothing of a blob any more: fewer workers may have to keep it, or none.
+    /// Removes an owner's claim, and releases keepers that are no longer needed.
     pub(super) fn unclaim(&mut self, blob: BlobId, owner: Owner, orders: &mut KeepOrders) {
         if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
             kept.claims.remove(&owner);

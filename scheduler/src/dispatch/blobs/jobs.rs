@@ -1,7 +1,7 @@
-//! What jobs need that go on without their client: which workers keep it, and how their client learns that they do.
+//! Blobs that detached jobs need: their claims, and telling the client when workers keep them.
 //!
-//! What is needed is in the log (`state::JobBlobs`), so a new leader knows it at once. Who has it the workers say; those
-//! that were told by an earlier leader keep it meanwhile.
+//! The claims are in the log (`state::JobBlobs`), so a new leader knows them at once. It learns the holders from the
+//! workers. Keepers chosen by an earlier leader keep the blobs in the meantime.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -20,9 +20,9 @@ use crate::{Action, State};
 /// Clients that wait until workers keep a blob.
 #[derive(Debug, Default)]
 pub(super) struct Entrusting {
-    /// What each was told last.
+    /// The last placement that was sent to each client.
     told: BTreeMap<SessionId, Option<Placement>>,
-    /// Why a worker could not.
+    /// The last reason why a worker could not keep the blob.
     refusal: Option<String>,
 }
 
@@ -31,7 +31,7 @@ impl Entrusting {
         self.told.is_empty()
     }
 
-    /// A worker could not keep it.
+    /// Notes that a worker could not keep the blob.
     pub(super) fn refused(&mut self, why: String) {
         if !self.is_empty() {
             self.refusal = Some(why);
@@ -40,7 +40,7 @@ impl Entrusting {
 }
 
 impl Dispatcher {
-    /// A new leader: workers keep what jobs need, as soon as they are there.
+    /// Restores the claims of jobs for a new leader. Keepers are chosen once workers register.
     pub(in super::super) fn claim_for_all_jobs(&mut self, state: &State) {
         for (id, job) in &state.jobs {
             let needed = job.detached.iter().flat_map(|detached| detached.blobs.iter());
@@ -49,7 +49,7 @@ impl Dispatcher {
         }
     }
 
-    /// What a job needs of these blobs may have changed.
+    /// Updates a job's claims on `blobs` from the state.
     pub(in super::super) fn claim_for_job(&mut self, state: &State, job: JobId, blobs: &[BlobId]) {
         let mut orders = KeepOrders::default();
         let detached = state.jobs.get(&job).and_then(|known| known.detached.as_ref());
@@ -66,7 +66,7 @@ impl Dispatcher {
         self.send_keep_orders(orders);
     }
 
-    /// A client has entrusted these to workers: it is told how that goes.
+    /// Handles blobs that a client has entrusted to workers. The client is told about their placement.
     pub(in super::super) fn entrusted(
         &mut self,
         state: &State,
@@ -91,7 +91,7 @@ impl Dispatcher {
         }
     }
 
-    /// A client offers a blob that too few keep: they can get it now.
+    /// Plans an under-replicated blob again after a client has offered it.
     pub(super) fn source_has_come(&mut self, blob: BlobId) {
         if self.blobs.under_replicated.contains(&blob) {
             let mut orders = KeepOrders::default();
@@ -100,7 +100,7 @@ impl Dispatcher {
         }
     }
 
-    /// Tells clients how it stands with what they have entrusted, where that has changed in this step.
+    /// Sends clients the placements of entrusted blobs that changed in this step.
     pub(in super::super) fn tell_entrusted(&mut self, out: &mut Vec<Action>) {
         let mut news: BTreeMap<SessionId, Vec<(BlobId, Placement)>> = BTreeMap::new();
         for blob in core::mem::take(&mut self.blobs.replanned) {
@@ -121,7 +121,7 @@ impl Dispatcher {
         }
     }
 
-    /// How it stands with a blob that workers are to keep.
+    /// The current placement of a claimed blob.
     fn placement(&self, blob: BlobId) -> Option<Placement> {
         let kept = self.blobs.claimed.get(&blob)?;
         let keeping = kept.keepers.iter().filter(|(id, _)| self.is_usable(**id));

@@ -1,15 +1,13 @@
-//! Which workers keep a blob that somebody [claims](super::claims).
+//! Chooses the *keepers* of a [claimed](super::claims) blob: the workers that must not evict it.
 //!
-//! A task's result of which its client has a handle lies with the worker that made it. The session says so ([`Keep`]),
-//! again after each attach, and the leader has workers keep it: that one, and others where more holders are wanted,
-//! who fetch it from those that have it. A holder that is lost is replaced while anybody has all of it; one that
-//! leaves in order is told to let go once another has it. A new leader is told by the sessions, and says it to the
-//! workers anew, so that nothing of this is in the log.
+//! A result on which a client has a handle stays on the worker that computed it. The session claims it with [`Keep`], and
+//! repeats that after each attach. The leader tells that worker to keep it, and has others fetch it if more replicas are
+//! wanted. A lost keeper is replaced as long as a complete copy exists. A draining keeper is released once another has the
+//! blob. None of this is in the log: sessions repeat their claims to a new leader, which tells the workers again.
 //!
-//! The result cache is as a session that never goes: what results need is kept by two workers, where there are two that
-//! have room for it. It gives way: a worker lets go of what only the cache needs where it has no other room, and no third
-//! one is asked instead, which might let go of another for that. What [jobs](super::jobs) need that go on without their
-//! client, and [calls of tasks](super::calls), is kept as for sessions.
+//! The result cache acts like a session that never ends. Its blobs are kept by two workers if two have room. A worker that
+//! is out of room evicts blobs that only the cache needs. No third worker is asked then, because it might evict another blob
+//! in turn. Claims of detached [jobs](super::jobs) and of [calls](super::calls) work like those of sessions.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
@@ -27,34 +25,32 @@ use super::jobs::Entrusting;
 use super::{Blobs, after};
 use crate::Action;
 
-/// What a blob in an order may take of a message's head, see [`Dispatcher::order_of`].
+/// Weighted size of a blob in an order, see [`Dispatcher::order_sized`].
 const BLOB_BYTES: usize = 4 * 42;
 
-/// A blob that somebody claims.
+/// The claims on a blob, and its keepers.
 #[derive(Debug)]
 pub(in super::super) struct ClaimedBlob {
     pub(super) bytes: u64,
     pub(super) claims: BTreeMap<Owner, Claim>,
-    /// Clients that wait until it is kept for a job that goes on without them.
+    /// Clients that wait until the blob is kept for a detached job.
     pub(super) entrusting: Entrusting,
-    /// Workers that were told to.
+    /// Workers that were told to keep the blob.
     pub(super) keepers: BTreeMap<WorkerId, KeeperState>,
-    /// Workers that could not.
+    /// Workers that could not keep it.
     pub(super) unable: BTreeSet<WorkerId>,
-    /// For whom they were told to.
+    /// The owner that the keepers were last told of.
     told: NeededBy,
 }
 
-/// How it stands with a worker that was told to keep a blob.
+/// Whether a keeper has its blob yet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum KeeperState {
-    /// It has all of it.
     Has,
-    /// It is to get it.
     Fetching,
 }
 
-/// What workers are to be told.
+/// Keep and release orders that are collected for workers.
 #[derive(Debug, Default)]
 pub(super) struct KeepOrders {
     keep: BTreeMap<WorkerId, BTreeSet<BlobRef>>,
@@ -68,14 +64,14 @@ impl KeepOrders {
 }
 
 impl ClaimedBlob {
-    /// One that nobody has claimed yet.
+    /// An entry without claims.
     pub(super) fn new(bytes: u64) -> Self {
         let (claims, keepers, unable) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
         let (entrusting, told) = (Entrusting::default(), NeededBy::Session);
         Self { bytes, claims, entrusting, keepers, unable, told }
     }
 
-    /// Workers that have all of it, as far as is known.
+    /// Keepers that have the complete blob, as far as the leader knows.
     pub(super) fn holders(&self) -> impl Iterator<Item = WorkerId> + '_ {
         self.keepers
             .iter()
@@ -105,7 +101,7 @@ impl Blobs {
         }
     }
 
-    /// A worker may never come back.
+    /// Removes a worker that may never come back from the keepers of all blobs.
     pub(in super::super) fn forget_keeper(&mut self, worker: WorkerId) {
         for blob in self.kept_by_worker.remove(&worker).unwrap_or_default() {
             if let Some(kept) = self.claimed.get_mut(&blob) {
@@ -114,7 +110,7 @@ impl Blobs {
         }
     }
 
-    /// A worker has said all that it has: what it was told to keep and has not, it is to get.
+    /// Marks a keeper as fetching the blobs that its complete inventory lacks.
     pub(super) fn recheck_keeper(&mut self, worker: WorkerId) {
         let there = self.stores.get(&worker).map(|store| &store.blobs);
         for blob in self.kept_by_worker.get(&worker).into_iter().flatten() {
@@ -127,7 +123,7 @@ impl Blobs {
         }
     }
 
-    /// A session that keeps a blob and can have it made again.
+    /// A session that claims the blob and can have it recomputed.
     pub(in super::super) fn makes_again(&self, blob: &BlobId) -> Option<SessionId> {
         let kept = self.claimed.get(blob)?;
         let again = |session: &&SessionId| {
@@ -138,7 +134,7 @@ impl Blobs {
 }
 
 impl Dispatcher {
-    /// A session has handles on these; `all`: since it has attached it has said everything.
+    /// Adds a session's claims. `all` means that it has now repeated every claim since it attached, so stale ones end.
     pub(in super::super) fn keep(&mut self, session: SessionId, blobs: Vec<Keep>, all: bool) {
         let mut orders = KeepOrders::default();
         for Keep { blob: BlobRef { id, bytes }, replicas, at, again } in blobs {
@@ -167,7 +163,7 @@ impl Dispatcher {
         self.send_keep_orders(orders);
     }
 
-    /// Cached results need `blobs`, and no others any more that are in `no_more`.
+    /// Adds the cache's claims on `blobs`, and ends those on `no_more`.
     pub(in super::super) fn cache_needs(&mut self, blobs: Vec<BlobRef>, no_more: &[BlobId]) {
         let mut orders = KeepOrders::default();
         for blob in no_more {
@@ -193,7 +189,7 @@ impl Dispatcher {
         self.send_keep_orders(orders);
     }
 
-    /// Whether each of these is whole with a worker that is there.
+    /// Whether each blob is complete on some present worker.
     pub fn has_all(&self, blobs: &[BlobId]) -> bool {
         let present = |id: &WorkerId| self.workers.get(id).is_some_and(|known| known.present);
         blobs.iter().all(|blob| {
@@ -203,20 +199,20 @@ impl Dispatcher {
         })
     }
 
-    /// A session has let go of these.
+    /// Ends a session's claims on `blobs`.
     pub(in super::super) fn let_go(&mut self, session: SessionId, blobs: &[BlobId]) {
         let mut orders = KeepOrders::default();
         self.end_keeps(session, blobs, &mut orders);
         self.send_keep_orders(orders);
     }
 
-    /// A session has attached: it says anew what it keeps.
+    /// Marks the claims of a session that has attached as unconfirmed. It will repeat them.
     pub(in super::super) fn unconfirm_claims(&mut self, session: SessionId) {
         let keeps = self.blobs.session_claims.get_mut(&session).into_iter().flatten();
         keeps.for_each(|(_, said)| *said = false);
     }
 
-    /// A session is gone.
+    /// Ends all claims of a closed session.
     pub(in super::super) fn end_all_keeps(&mut self, session: SessionId) {
         let blobs = self.blobs.session_claims.get(&session).into_iter().flatten();
         let blobs: Vec<BlobId> = blobs.map(|(blob, _)| *blob).collect();
@@ -235,7 +231,7 @@ impl Dispatcher {
         }
     }
 
-    /// A worker has registered: it is told what it keeps, and what too few keep.
+    /// Repeats the keep orders to a worker that has registered, and considers it for under-replicated blobs.
     pub(super) fn resend_keeps(&mut self, worker: WorkerId) {
         let mut orders = KeepOrders::default();
         let short: Vec<BlobId> = self.blobs.under_replicated.iter().copied().collect();
@@ -255,15 +251,15 @@ impl Dispatcher {
         self.send_keep_orders(orders);
     }
 
-    /// A worker has come, gone or begun to drain: others may have to keep what it keeps.
+    /// Plans a worker's blobs again after it was lost or began to drain.
     pub(in super::super) fn keepers_changed(&mut self, worker: WorkerId) {
         let mut orders = KeepOrders::default();
         self.kept_at(worker).into_iter().for_each(|blob| self.plan_keepers(blob, &mut orders));
         self.send_keep_orders(orders);
     }
 
-    /// A worker's connection is gone. It may come back with all that it keeps, so that nothing is copied yet; but who has the
-    /// same keeps it meanwhile.
+    /// Handles a keeper's disconnection. Nothing is copied yet, because it may come back. A worker that already has the blob
+    /// keeps it in the meantime.
     pub(in super::super) fn keeper_is_away(&mut self, worker: WorkerId) {
         let mut orders = KeepOrders::default();
         for blob in self.kept_at(worker) {
@@ -277,7 +273,7 @@ impl Dispatcher {
         self.send_keep_orders(orders);
     }
 
-    /// It is known who has what: others may be asked to get what too few have.
+    /// Plans all under-replicated blobs, once a new leader knows the holders.
     pub(in super::super) fn plan_under_replicated(&mut self) {
         let mut orders = KeepOrders::default();
         let short: Vec<BlobId> = self.blobs.under_replicated.iter().copied().collect();
@@ -285,13 +281,13 @@ impl Dispatcher {
         self.send_keep_orders(orders);
     }
 
-    /// A worker has all of a blob.
+    /// Notes that a worker has a complete blob.
     pub(super) fn keeper_has(&mut self, worker: WorkerId, blob: BlobId) {
         let Some(kept) = self.blobs.claimed.get_mut(&blob) else { return };
         if let Some(keeper_state) = kept.keepers.get_mut(&worker) {
             *keeper_state = KeeperState::Has;
         } else if kept.needed_by() != NeededBy::Cache {
-            // It could not get it, and now it was made there. For the cache it would only give way again.
+            // It could not fetch the blob, but has it now. A blob of the cache would only be evicted again.
             kept.unable.remove(&worker);
         }
         let mut orders = KeepOrders::default();
@@ -299,7 +295,7 @@ impl Dispatcher {
         self.send_keep_orders(orders);
     }
 
-    /// A worker that was told to keep a blob cannot.
+    /// Handles a worker's report that it cannot keep a blob.
     pub(in super::super) fn cannot_keep(&mut self, worker: WorkerId, blob: BlobId, why: String) {
         self.blobs.remove_keeper(worker, blob);
         if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
@@ -311,7 +307,7 @@ impl Dispatcher {
         self.send_keep_orders(orders);
     }
 
-    /// Tells a session that can have a blob made again that a task needs it and nobody has it.
+    /// Tells a session that can recompute a blob that a task needs it and that no copy is left.
     pub(in super::super) fn tell_lost(&mut self, blob: BlobId, out: &mut Vec<Action>) {
         if let Some(session) = self.blobs.makes_again(&blob) {
             self.tell(session, ToClient::Lost { blob }, out);
@@ -330,7 +326,7 @@ impl Dispatcher {
         self.workers.get(&worker).is_some_and(|known| known.present && known.draining)
     }
 
-    /// Sees to it that as many workers keep a blob as are wanted, and none for nothing.
+    /// Adds and releases keepers until a blob has the wanted number.
     pub(super) fn plan_keepers(&mut self, blob: BlobId, orders: &mut KeepOrders) {
         let wanted = self.blobs.wanted(&blob);
         let Some(kept) = self.blobs.claimed.get_mut(&blob) else { return };
@@ -359,7 +355,7 @@ impl Dispatcher {
         }
         let have: Vec<WorkerId> = kept.holders().filter(|id| self.is_usable(*id)).collect();
         let mut spare: Vec<WorkerId> = have.iter().skip(wanted).copied().collect();
-        // Who leaves need not wait for others once they have it, nor if none ever will.
+        // Draining keepers are released once enough others have the blob, or if none ever will.
         if have.len() >= wanted || keeping == 0 && self.awaited_workers.is_none() {
             spare.extend(kept.keepers.keys().filter(|id| self.is_draining(**id)));
         }
@@ -369,18 +365,18 @@ impl Dispatcher {
         }
     }
 
-    /// Whether a worker could keep a blob as well.
+    /// Whether a worker could become another keeper of a blob.
     fn may_keep(&self, kept: &ClaimedBlob, id: WorkerId) -> bool {
         self.is_usable(id) && !kept.keepers.contains_key(&id) && !kept.unable.contains(&id)
     }
 
-    /// A worker that could keep a blob as well, and has it.
+    /// A worker that could become another keeper and already has the blob.
     fn has_it_already(&self, blob: &BlobId) -> Option<WorkerId> {
         let (kept, known) = (self.blobs.claimed.get(blob)?, self.blobs.known.get(blob)?);
         known.whole.iter().copied().find(|id| self.may_keep(kept, *id))
     }
 
-    /// A worker that could keep a blob as well: one that has it already, or one that can get it.
+    /// Chooses another keeper: a worker that already has the blob, or else one that can fetch it.
     fn another_keeper(&mut self, blob: BlobId) -> Option<(WorkerId, KeeperState)> {
         if let Some(has) = self.has_it_already(&blob) {
             return Some((has, KeeperState::Has));
@@ -391,7 +387,7 @@ impl Dispatcher {
         let attached = |id: &SessionId| self.clients.get(id).is_some_and(|client| client.attached);
         let mut whole = known.into_iter().flat_map(|known| &known.whole);
         let mut offered = known.into_iter().flat_map(|known| &known.offered);
-        // While a new leader waits for the workers of the roster, one that has it may be among them.
+        // A worker that a new leader still waits for may have the blob already.
         let has_source = self.awaited_workers.is_none()
             && (kept.holders().any(|id| present(&id))
                 || whole.any(present)

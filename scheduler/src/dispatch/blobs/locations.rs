@@ -1,9 +1,8 @@
-//! Which chunks went to which worker with its tasks: what the leader has seen of holders of parts.
+//! Which chunks partial holders have, inferred from the tasks that they were assigned.
 //!
-//! A worker says of a blob whether all of it is there, not which chunks. The leader knows more: it has given out the
-//! tasks that need them. What is given out counts as *coming*, what has an outcome as *here*; what came back
-//! unstarted counts no more. Bounded, and lost with the leader: what is beyond or gone costs bytes that travel once
-//! more, nothing else.
+//! A worker reports only whether it has all of a blob, not which chunks. The chunks of assigned tasks count as *coming*, and
+//! those of finished tasks as *here*. Chunks of tasks returned unstarted no longer count. This knowledge is bounded and lost
+//! with the leader. A missing entry only causes an extra transfer.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -13,20 +12,20 @@ use alloc::vec::Vec;
 use allhands_common::id::{BlobId, WorkerId};
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
 
-/// Blobs of which chunks of one worker are remembered, at most, ...
+/// Maximum number of blobs tracked per worker.
 pub(super) const SEEN_BLOBS_MAX: usize = 256;
 
-/// ... and the runs of chunks of each: with all of them, 2 MiB a worker.
+/// Maximum number of chunk runs per worker and blob. At both limits a worker takes 2 MiB.
 pub(super) const SEEN_RUNS_MAX: usize = 1024;
 
-/// Runs of chunks of which is known who was given them last, at most: some 5 MiB.
+/// Maximum number of entries in `ChunkLocations::last`: about 5 MiB.
 pub(super) const LAST_RUNS_MAX: usize = 1 << 16;
 
-/// Who has which chunks, as far as the leader has seen.
+/// Which worker has which chunks, as far as the leader has seen.
 #[derive(Debug, Default)]
 pub(in super::super) struct ChunkLocations {
     pub(super) seen: BTreeMap<WorkerId, BTreeMap<BlobId, Seen>>,
-    /// By blob and first chunk: the chunk behind the last, and who was given them last.
+    /// By blob and first chunk: the exclusive end of the run, and the worker that was last assigned it.
     pub(super) last: BTreeMap<(BlobId, u32), (u32, WorkerId)>,
 }
 
@@ -34,12 +33,12 @@ pub(in super::super) struct ChunkLocations {
 #[derive(Debug, Default)]
 pub(super) struct Seen {
     pub(super) here: ChunkSet,
-    /// It was given tasks that need them.
+    /// Chunks that assigned tasks need.
     pub(super) coming: ChunkSet,
 }
 
 impl ChunkLocations {
-    /// A worker is given tasks that need these chunks.
+    /// Notes that a worker was assigned tasks that need these chunks.
     pub(super) fn send(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
         let blobs = self.seen.entry(worker).or_default();
         if !blobs.contains_key(&blob) && blobs.len() >= SEEN_BLOBS_MAX {
@@ -52,7 +51,7 @@ impl ChunkLocations {
         self.note_last(worker, blob, chunks);
     }
 
-    /// Tasks that need these chunks have run there.
+    /// Notes that tasks that need these chunks ran on a worker.
     pub(in super::super) fn arrived(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
         self.change(worker, blob, |seen| {
             seen.coming.remove(chunks);
@@ -62,12 +61,12 @@ impl ChunkLocations {
         });
     }
 
-    /// Tasks that need these chunks came back unstarted.
+    /// Notes that tasks that need these chunks were returned unstarted.
     pub(in super::super) fn recall(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
         self.change(worker, blob, |seen| seen.coming.remove(chunks));
     }
 
-    /// How many of these chunks a worker has or is getting; `None` if nothing was seen of it and the blob.
+    /// How many of these chunks a worker has or is fetching. `None` if the blob is not tracked for that worker.
     pub(super) fn count(&self, worker: WorkerId, blob: &BlobId, chunks: ChunkRange) -> Option<u32> {
         let seen = self.seen.get(&worker)?.get(blob)?;
         let count =
@@ -77,7 +76,7 @@ impl ChunkLocations {
         Some(here + others)
     }
 
-    /// Who was given these chunks last, in order of the chunks.
+    /// The workers that were last assigned these chunks, in chunk order.
     pub(super) fn last_of(
         &self,
         blob: BlobId,
@@ -89,7 +88,7 @@ impl ChunkLocations {
         before.into_iter().chain(within).map(|(_, (_, worker))| *worker)
     }
 
-    /// A worker has all of a blob, or none of it any more.
+    /// Stops tracking a blob for a worker that has all of it or none.
     pub(in super::super) fn forget(&mut self, worker: WorkerId, blob: BlobId) {
         let Some(blobs) = self.seen.get_mut(&worker) else { return };
         if blobs.remove(&blob).is_none() {
@@ -101,7 +100,7 @@ impl ChunkLocations {
         self.forget_last(blob, |last| last == worker);
     }
 
-    /// Of what was seen of a worker only this is true.
+    /// Keeps tracking only those blobs of a worker for which `is_there` holds.
     pub(in super::super) fn retain(
         &mut self,
         worker: WorkerId,
@@ -112,7 +111,7 @@ impl ChunkLocations {
         gone.into_iter().for_each(|blob| self.forget(worker, blob));
     }
 
-    /// What is wrong with it, if anything is.
+    /// Describes a broken invariant, if there is one.
     pub(super) fn fault(&self, is_known: impl Fn(WorkerId) -> bool) -> Option<String> {
         if let Some(worker) = self.seen.keys().find(|worker| !is_known(**worker)) {
             return Some(format!("worker {worker} is not known, and has chunks"));
@@ -143,7 +142,7 @@ impl ChunkLocations {
         }
     }
 
-    /// Who was given these chunks before was not the last.
+    /// Makes `worker` the last assignee of these chunks.
     fn note_last(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
         if self.last.len() + 2 > LAST_RUNS_MAX {
             return;

@@ -1,9 +1,8 @@
-//! What the tasks of batches map, as their clients have said (`common::wire::needs`): for the choice of workers
-//! (`place`).
+//! The chunks that tasks map, as announced by their clients (`common::wire::needs`). `place` uses them to choose workers.
 //!
-//! Told before the tasks are committed, kept until they have ended, lost with the leader. A batch that maps nothing
-//! is not here, and costs a look into an empty map. A client's word about a batch that never comes goes with its
-//! session, and there is only so much of it.
+//! Needs arrive before the tasks are committed, and are kept until the tasks end. They are lost with the leader. A batch
+//! that maps nothing has no entry and costs one look-up. Needs of a batch that is never opened are bounded, and are dropped
+//! with the session.
 
 mod check;
 
@@ -21,21 +20,21 @@ use crate::State;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::place::ANY;
 
-/// Runs of all batches of one session, at most: those of a thousand segments, some 10 MiB. Tasks beyond it are placed
-/// as if they mapped nothing.
+/// Maximum number of runs per session: those of a thousand segments, about 10 MiB. Further tasks are placed as if they
+/// mapped nothing.
 const SESSION_RUNS_MAX: usize = 1 << 16;
 
 /// What tasks map.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Needs {
     batches: BTreeMap<BatchId, BatchNeeds>,
-    /// Runs of each session that has any.
+    /// Number of runs per session, if it has any.
     runs_of: BTreeMap<SessionId, usize>,
-    /// Tasks whose data a worker could not provide, and which one: they are not tried there again, if others have room.
+    /// Per task, the worker that could not provide its data (`Cause::Unlent`). The retry goes elsewhere if another has room.
     unlent: BTreeMap<(BatchId, u32), WorkerId>,
 }
 
-/// Tasks of which it is remembered who could not provide their data, at most: 1 MiB.
+/// Maximum number of entries in `Needs::unlent`: 1 MiB.
 const UNLENT_MAX: usize = 1 << 14;
 
 /// What the tasks of one batch map.
@@ -44,9 +43,9 @@ struct BatchNeeds {
     session: SessionId,
     /// By their first task; they do not overlap.
     runs: BTreeMap<u32, Run>,
-    /// Since when its tasks wait for workers that have their bytes, while others could take them.
+    /// Since when tasks have waited for a worker with their data, although another worker could take them.
     waits_since: Option<Instant>,
-    /// Where the next look begins, if the last one did not come through.
+    /// The task at which the next scan starts, if the last one was cut short.
     look_from: u32,
 }
 
@@ -70,7 +69,7 @@ impl Needs {
         self.batches.contains_key(&batch)
     }
 
-    /// What `range` maps, run by run; with tasks in between that map nothing.
+    /// Splits `range` into pieces whose tasks map the same chunks. Pieces that map nothing are included.
     pub(in crate::dispatch) fn pieces(
         &self,
         batch: BatchId,
@@ -100,7 +99,7 @@ impl Needs {
         let runs_of = self.runs_of.get(&session).copied().unwrap_or(0);
         let known = self.batches.get(&batch);
         let next = known.and_then(|wanted| wanted.runs.last_key_value());
-        // It may be said again over another connection.
+        // A client may repeat itself over another connection.
         let again = next.is_some_and(|(_, run)| run.end > first);
         let foreign = known.is_some_and(|wanted| wanted.session != session);
         if again || foreign || runs_of + said.runs.len() > SESSION_RUNS_MAX || !said.is_valid() {
@@ -128,7 +127,7 @@ impl Needs {
         self.batches.entry(batch).or_insert_with(new).runs.extend(runs);
     }
 
-    /// Tasks have ended.
+    /// Forgets the needs of tasks that have ended.
     pub(in crate::dispatch) fn ended(&mut self, batch: BatchId, range: TaskRange) {
         self.forget_unlent(batch, range);
         let Some(wanted) = self.batches.get_mut(&batch) else { return };
@@ -139,7 +138,7 @@ impl Needs {
         for start in touched {
             let Some(run) = wanted.runs.get_mut(&start) else { continue };
             if range.start > start && range.end < run.end {
-                // One that ends in the middle stays whole: it would become two.
+                // Removing the middle would split the run in two, so it stays whole.
                 continue;
             }
             if range.start > start {
@@ -159,7 +158,7 @@ impl Needs {
         self.discount(session, gone);
     }
 
-    /// A batch is over, or will never be.
+    /// Forgets a batch that is over or was refused.
     pub(in crate::dispatch) fn forget(&mut self, batch: BatchId) {
         self.forget_unlent(batch, ANY);
         if let Some(wanted) = self.batches.remove(&batch) {
@@ -167,7 +166,7 @@ impl Needs {
         }
     }
 
-    /// A session is gone, with its batches.
+    /// Forgets all batches of a session.
     pub(in crate::dispatch) fn forget_session(&mut self, session: SessionId) {
         if self.runs_of.remove(&session).is_some() {
             self.batches.retain(|_, wanted| wanted.session != session);
@@ -183,7 +182,7 @@ impl Needs {
         gone.iter().for_each(|task| _ = self.unlent.remove(task));
     }
 
-    /// Whether it is remembered of any task.
+    /// Whether any task has a worker to avoid.
     pub(in crate::dispatch) fn has_unlent(&self) -> bool {
         !self.unlent.is_empty()
     }
@@ -207,7 +206,7 @@ impl Needs {
         }
     }
 
-    /// Since when tasks of a batch wait for those who have their bytes.
+    /// Since when tasks of a batch have waited for a worker with their data.
     pub(in crate::dispatch) fn waits_since(&self, batch: BatchId) -> Option<Instant> {
         self.batches.get(&batch)?.waits_since
     }
@@ -218,7 +217,7 @@ impl Needs {
         }
     }
 
-    /// Tasks of `pending`, those first at which the last look ended.
+    /// The ranges of `pending` in rotation, starting where the last scan stopped.
     pub(in crate::dispatch) fn in_turn<'a>(
         &'a self,
         batch: BatchId,
@@ -237,12 +236,12 @@ impl Needs {
 }
 
 impl Dispatcher {
-    /// Runs of tasks of which is known what they map, for those who watch its memory.
+    /// Number of stored runs of needs, for monitoring memory.
     pub fn needs_runs(&self) -> usize {
         self.needs.runs_of.values().sum()
     }
 
-    /// A client says what its next tasks will map.
+    /// Stores what a client's tasks from `first` on will map.
     pub(in crate::dispatch) fn needs_said(
         &mut self,
         state: &State,
@@ -256,7 +255,7 @@ impl Dispatcher {
         }
     }
 
-    /// A worker is given tasks: it will have what they map.
+    /// Notes that the chunks of newly assigned tasks are coming to a worker.
     pub(in crate::dispatch) fn needs_given(
         &mut self,
         worker: WorkerId,
@@ -268,7 +267,7 @@ impl Dispatcher {
         }
     }
 
-    /// Tasks have run at a worker: it has what they map.
+    /// Notes that a worker has the chunks of tasks that ran on it.
     pub(in crate::dispatch) fn needs_there(
         &mut self,
         worker: WorkerId,
@@ -281,7 +280,7 @@ impl Dispatcher {
         }
     }
 
-    /// A worker has given tasks back unstarted: it has not asked for what they map.
+    /// Notes that a worker has not fetched the chunks of tasks that it returned unstarted.
     pub(in crate::dispatch) fn needs_recalled(
         &mut self,
         worker: WorkerId,
@@ -294,7 +293,7 @@ impl Dispatcher {
         }
     }
 
-    /// A worker could not provide what a task maps.
+    /// Notes that a worker could not provide the chunks of a task.
     pub(in crate::dispatch) fn needs_not_there(
         &mut self,
         worker: WorkerId,
@@ -321,7 +320,7 @@ mod tests {
     const BATCH: BatchId = BatchId([1; 16]);
     const SESSION: SessionId = SessionId([2; 16]);
 
-    /// Runs of so many tasks, every other one of which maps nothing.
+    /// Needs with runs of these lengths. Every second run maps nothing.
     fn needs(runs: &[u32]) -> Needs {
         let mut needs = Needs::default();
         let run = |(number, tasks): (usize, &u32)| {

@@ -1,8 +1,8 @@
-//! What programs offer, and what they cannot give any more: blobs that were files in place, which were changed. Those who
-//! lack chunks of such a blob wait in vain, and are told so at once.
+//! Blobs that clients offer, and in-place files that changed after they were offered. Workers that lack chunks of a changed
+//! file are told at once, so that they do not wait in vain.
 //!
-//! Somebody may have just these chunks, of those who had them before. It is not asked: a task that uses a file which
-//! was changed may fail, wherever it runs.
+//! A partial holder may still have the missing chunks, but is not asked. A task that uses a changed file may fail wherever
+//! it runs.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -73,8 +73,7 @@ impl Dispatcher {
         }
     }
 
-    /// Tells a worker that asks for a blob that it was a file which was changed. `false`: it was not, or somebody else
-    /// has all of it.
+    /// Tells a worker that the file behind a blob has changed. Returns `false` if it has not, or if a complete copy exists.
     pub(in super::super) fn tell_source_changed(
         &self,
         worker: WorkerId,
@@ -91,7 +90,7 @@ impl Dispatcher {
         true
     }
 
-    /// A program says so. Whoever has a part of the blob may be waiting for more of it.
+    /// Tells waiting workers that a blob's file has changed. Partial holders are included: they may wait for the rest.
     fn source_changed(&self, blob: BlobId, out: &mut Vec<Action>) {
         let Some(known) = self.blobs.known.get(&blob) else { return };
         for worker in known.wanting.keys().chain(&known.part) {

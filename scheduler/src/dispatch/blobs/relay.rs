@@ -1,7 +1,7 @@
-//! Those who cannot reach the holders of a blob: the coordinator that leads passes its chunks on to them.
+//! Relaying: the leader forwards chunks to nodes that cannot reach a blob's holders.
 //!
-//! They say so after they have tried; for a minute the same holds for whatever else they want, so that not each blob is
-//! tried in vain. Then they try again by themselves.
+//! A node asks for this after it has tried. For a minute all its blobs are then relayed, which saves a failed try per blob.
+//! After that it tries direct transfers again.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -16,15 +16,15 @@ use super::super::Dispatcher;
 use super::CLIENTS_NAMED_MAX;
 use crate::{Action, Asker};
 
-/// How long somebody who could not reach others is not told to try again.
+/// How long a node's blobs are relayed after it could not reach a holder.
 const RELAY_PERIOD: Duration = Duration::from_secs(60);
 
-/// Who is lost is known to be after this time, and others notice it before or later by as much.
+/// A loss is detected within this time. Other nodes notice it at most this much earlier or later.
 const RECENT: Duration = Duration::from_secs(5);
 
 impl Dispatcher {
-    /// Has a blob passed on to somebody who cannot reach those who have it, or could not a moment ago. `false`: there is
-    /// no need to, or nobody has it.
+    /// Relays a blob to a node that cannot reach the holders, or recently could not. Returns `false` if no relay is needed,
+    /// or no source is available.
     pub(in super::super) fn try_relay(
         &mut self,
         now: Instant,
@@ -59,7 +59,7 @@ impl Dispatcher {
         if from.is_empty() && clients.is_empty() || !has_all && self.may_come_back(blob.id) {
             return false;
         }
-        // If somebody was lost a moment ago, that one may be meant, and the next blob comes from others.
+        // After a recent loss, the unreachable holder may be the lost node. The next blob then comes from others.
         let is_cut_off = self.blobs.last_loss.is_none_or(|lost| lost + RECENT < now);
         if pass_on && is_cut_off {
             self.blobs.relayed_until.retain(|_, until| *until > now);
@@ -69,7 +69,7 @@ impl Dispatcher {
         true
     }
 
-    /// A worker or a program is lost: who could not reach somebody a moment ago may have meant that one.
+    /// Notes the loss of a worker or client, and cancels recent relay periods that it may have caused.
     pub(in super::super) fn note_peer_lost(&mut self, now: Instant) {
         self.blobs.last_loss = Some(now);
         self.blobs.relayed_until.retain(|_, until| *until + RECENT <= now + RELAY_PERIOD);

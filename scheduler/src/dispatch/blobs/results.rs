@@ -1,7 +1,7 @@
-//! Workers that keep long results of batches, and have to be told when a batch is over.
+//! Workers that keep long results of a batch and must be told when it is over.
 //!
-//! Whoever was sent ranges by this leader is told as it is (`known_by`). This is for those who were sent them by
-//! an earlier one, or in an earlier registration.
+//! Workers that got ranges from this leader are told anyway (`batch_sent_to`). This module covers those that got them from
+//! an earlier leader, or in an earlier registration.
 
 use alloc::vec::Vec;
 
@@ -25,7 +25,7 @@ impl Blobs {
 }
 
 impl Dispatcher {
-    /// A worker has registered, and keeps results of these batches.
+    /// Notes the batches whose results a registering worker keeps.
     pub(super) fn take_results(
         &mut self,
         state: &State,
@@ -45,7 +45,7 @@ impl Dispatcher {
         }
     }
 
-    /// A batch is over and gone: so are the results that workers keep of it.
+    /// Tells workers to drop the results of a forgotten batch.
     pub(in super::super) fn forget_results(&mut self, batch: BatchId) {
         for worker in self.blobs.results.remove(&batch).unwrap_or_default() {
             if let Some(store) = self.blobs.stores.get_mut(&worker) {

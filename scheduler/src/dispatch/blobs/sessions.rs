@@ -1,7 +1,6 @@
-//! Sessions that want what tasks have left with their workers.
+//! Sessions that ask for blobs, such as results that stayed on workers.
 //!
-//! A session that is away is told nothing and asks anew when it comes back, so its wants are forgotten with
-//! its connection.
+//! A session's wants are forgotten when it disconnects. It asks again when it reconnects.
 
 use alloc::vec::Vec;
 
@@ -42,7 +41,7 @@ impl Blobs {
 }
 
 impl Dispatcher {
-    /// A session asks who has a blob.
+    /// Handles a session's request for the holders of a blob.
     pub(in super::super) fn session_wants(
         &mut self,
         session: SessionId,
@@ -54,7 +53,7 @@ impl Dispatcher {
         self.answer_session(session, blob.id, named.unwrap_or_default(), out);
     }
 
-    /// Somebody has a blob: sessions that were told that nobody has learn it.
+    /// Notifies the sessions that wait for a blob after a holder has appeared.
     pub(super) fn serve_sessions(&mut self, blob: BlobId, out: &mut Vec<Action>) {
         let Some(known) = self.blobs.known.get(&blob) else { return };
         let waiting = known.wanting_sessions.iter().filter(|(_, told)| !**told);

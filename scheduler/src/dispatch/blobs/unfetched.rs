@@ -1,7 +1,7 @@
-//! Long results that lie with workers until the client of their batch has fetched them: how many bytes they are, so
-//! that no more are made than the workers' stores have room for, and when their workers need not keep them any more.
+//! Long results that stay on workers until the client fetches them. Their bytes are counted, so that a batch pauses before
+//! the stores fill up. Workers are told when results have been fetched.
 //!
-//! Soft: it is counted from the first that was fetched on, a new leader counts from nothing, and what it is not told of goes with its batch.
+//! The count is soft state. It starts with the first fetch, restarts under a new leader, and is dropped with the batch.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -16,18 +16,18 @@ use allhands_common::wire::worker::Order;
 use crate::State;
 use crate::dispatch::Dispatcher;
 
-/// Of one batch, by task.
+/// The sizes of a batch's unfetched results, by task.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Unfetched {
-    /// Whether its client fetches them as they come: it has said so of some. Whoever leaves them where they are until
-    /// it needs them would otherwise wait for what is never made.
+    /// Whether the client has reported a fetch. A client that leaves results on the workers until it needs them would
+    /// otherwise pause its batch for ever.
     counts: bool,
     tasks: BTreeMap<u32, u64>,
     bytes: u64,
 }
 
 impl Unfetched {
-    /// Whether no more should be made.
+    /// Whether the batch should pause.
     pub(in crate::dispatch) const fn is_full(&self) -> bool {
         self.bytes > UNFETCHED_BYTES_MAX
     }
@@ -49,7 +49,7 @@ impl Unfetched {
             for row in rows.start..rows.end {
                 let named = outcomes.value(row).and_then(|(_, string)| BlobRef::from_bytes(string));
                 let bytes = named.map_or(0, |named| named.bytes);
-                // Of two attempts of a task the client gets one.
+                // If two attempts report a task, the client gets only one result.
                 let before = self.tasks.insert(range.start + row, bytes).unwrap_or(0);
                 self.bytes = (self.bytes - before).saturating_add(bytes);
             }
@@ -65,7 +65,7 @@ impl Unfetched {
 }
 
 impl Dispatcher {
-    /// A client has fetched the results of these tasks.
+    /// Handles a client's report that it has fetched the results of `tasks`.
     pub(in crate::dispatch) fn fetched(
         &mut self,
         state: &State,

@@ -13,7 +13,7 @@ use super::KnownBlob;
 use super::keeps::ClaimedBlob;
 
 impl Dispatcher {
-    /// Blobs that somebody has, offers or wants.
+    /// Blobs that some node has, offers or wants.
     pub fn blobs(&self) -> Blobs {
         let shown = self.blobs.known.iter().take(BLOBS_SHOWN_MAX);
         let more = self.blobs.known.len().saturating_sub(BLOBS_SHOWN_MAX) as u64;

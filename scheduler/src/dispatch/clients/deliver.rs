@@ -1,5 +1,5 @@
-//! Delivery: outcome segments go to their client in the order of their commit, each once per cursor,
-//! never more unconsumed bytes than the client's credit.
+//! Delivery of outcome segments to their client: in commit order, once per cursor, and within the client's credit of
+//! unconsumed bytes.
 
 use alloc::collections::VecDeque;
 use alloc::vec::Vec;
@@ -11,13 +11,13 @@ use allhands_common::wire::client::ToClient;
 use crate::dispatch::Dispatcher;
 use crate::{Action, State};
 
-/// Where the delivery of a batch stands.
+/// The delivery cursor of a batch.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Delivery {
     reader: Option<SessionId>,
-    /// Outcome segments sent on the present connection, those before it included.
+    /// Number of outcome segments sent, including those of earlier connections.
     sent: u32,
-    /// Bytes of each that was sent and not consumed, oldest first, and their sum.
+    /// Sequence number and size of each sent but unconsumed segment, oldest first.
     in_flight: VecDeque<(u32, u32)>,
     in_flight_bytes: usize,
     /// Whether the client was told that the batch is over.
@@ -32,7 +32,7 @@ impl Delivery {
 }
 
 impl Dispatcher {
-    /// Sends what there is credit for.
+    /// Sends as many outcome segments as the client's credit allows.
     pub(in crate::dispatch) fn deliver(
         &mut self,
         state: &State,
@@ -40,10 +40,10 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         let Some(batch) = state.batches.get(&id) else { return };
-        // What a task has called is given to who asks for it.
+        // The outcomes of a batch called by a task are sent only on request.
         let Some(job) = state.job_of(batch).filter(|_| batch.depth() == 0) else { return };
         let session = job.session;
-        // Who has attached to a job says what it reads.
+        // A client that has attached to a job first says which batches it reads.
         let reader = self.deliveries.get(&id).and_then(|delivery| delivery.reader);
         let unread = job.was_attached() && reader != Some(session);
         if unread && !crate::planted("delivered_without_read") {
@@ -53,7 +53,8 @@ impl Dispatcher {
             return;
         }
         let (over, total) = (batch.over(), batch.outcome_segments());
-        // Who is done with a batch that others name has heard all of it, of this leader or an earlier one.
+        // A batch that is `done` is kept only for its dependants. Its client has received everything, perhaps from an
+        // earlier leader.
         let done = batch.progress().is_some_and(|progress| progress.done);
         if done || total == 0 && !over {
             return;
@@ -61,7 +62,7 @@ impl Dispatcher {
         let delivery = self.deliveries.entry(id).or_default();
         delivery.reader = Some(session);
         if let Some(progress) = batch.progress() {
-            // What is kept can be read again, by whoever attaches to its job.
+            // A client that attaches to the job can read the retained segments again.
             delivery.sent = delivery.sent.max(progress.dropped);
             while delivery.in_flight_bytes < DELIVER_BYTES_MAX {
                 let at = (delivery.sent - progress.dropped) as usize;
@@ -70,7 +71,7 @@ impl Dispatcher {
                 delivery.sent += 1;
                 delivery.in_flight.push_back((sequence, outcome.bytes));
                 delivery.in_flight_bytes += outcome.bytes as usize;
-                // The last word of a batch that ended well goes along with its last outcomes.
+                // The end of a batch that was not stopped travels with its last outcomes.
                 let last = over && delivery.sent == total && batch.stopped().is_none();
                 delivery.end_told |= last;
                 out.push(Action::Deliver { session, batch: id, sequence, outcome, last });
@@ -85,7 +86,7 @@ impl Dispatcher {
         }
     }
 
-    /// The client has consumed the first `segments` outcome segments.
+    /// Notes that the client has consumed the first `segments` outcome segments.
     pub(in crate::dispatch) fn consumed(
         &mut self,
         state: &State,
@@ -93,7 +94,7 @@ impl Dispatcher {
         segments: u32,
         out: &mut Vec<Action>,
     ) {
-        // Else its client had all of it from an earlier leader.
+        // Without a cursor, the client got everything from an earlier leader.
         let Some(delivery) = self.deliveries.get_mut(&id) else { return };
         while let Some((_, bytes)) = delivery.in_flight.front().filter(|sent| sent.0 < segments) {
             delivery.in_flight_bytes -= *bytes as usize;
@@ -102,7 +103,7 @@ impl Dispatcher {
         self.deliver(state, id, out);
     }
 
-    /// The client has come (back) and has received the first `received` outcome segments.
+    /// Restarts delivery after the first `received` outcome segments.
     pub(in crate::dispatch) fn redeliver(
         &mut self,
         state: &State,

@@ -1,4 +1,4 @@
-//! Jobs that go on without their client: who attaches to one, and when one has been kept long enough.
+//! Detached jobs: clients that attach to them, and their expiry.
 
 use alloc::vec::Vec;
 
@@ -11,14 +11,14 @@ use crate::dispatch::{Dispatcher, Timer};
 use crate::state::Batch;
 use crate::{Action, Command, State};
 
-/// Batches in one message: a name of some 60 bytes each, in a head that may have 6 MiB.
+/// Batches per message. Each has a name of about 60 bytes, and a head may have 6 MiB.
 const BATCHES_NAMED_MAX: usize = 4096;
 
-/// Longest name of a batch that is told, in bytes.
+/// Names are truncated to this many bytes.
 const NAME_BYTES_MAX: usize = 256;
 
 impl Dispatcher {
-    /// A client is attached to a job: it is told of its batches.
+    /// Sends the list of a job's batches to a client that has attached to it.
     pub(in crate::dispatch) fn job_attached(
         &mut self,
         state: &State,
@@ -37,7 +37,7 @@ impl Dispatcher {
             let functions = batch.spec.functions.iter();
             let mut types = functions.map(|function| (&*function.returns, function.shape));
             let returns = types.next().filter(|first| types.all(|other| other == *first));
-            // What comes of one that is run until it returns something is what is in that.
+            // A recurring task's outcome is the value inside its return type, so that type is not named.
             let returns = returns.filter(|_| batch.spec.policy.recurs.is_none());
             let (returns, shape) = returns.unwrap_or_default();
             let returns = returns[..returns.floor_char_boundary(NAME_BYTES_MAX)].into();
@@ -54,7 +54,7 @@ impl Dispatcher {
         }
     }
 
-    /// A client reads batches of a job that it has attached to.
+    /// Starts delivering batches of a job to the client that has attached to it.
     pub(in crate::dispatch) fn read(
         &mut self,
         state: &State,
@@ -71,7 +71,7 @@ impl Dispatcher {
         }
     }
 
-    /// A client wants to see how far a job is. Nothing is said of one that is not its own.
+    /// Sends a client the summary of its own job. Ignores other jobs.
     pub(in crate::dispatch) fn look_at_job(
         &mut self,
         state: &State,
@@ -86,14 +86,14 @@ impl Dispatcher {
         }
     }
 
-    /// A client has gone: its jobs that go on are kept for a while.
+    /// Sets the expiry timers of a closed session's detached jobs.
     pub(in crate::dispatch) fn watch_jobs_of(&mut self, state: &State, session: SessionId) {
         let theirs = state.jobs.iter().filter(|(_, job)| job.session == session);
         let theirs: Vec<JobId> = theirs.map(|(id, _)| *id).collect();
         theirs.into_iter().for_each(|job| self.watch_job(state, job));
     }
 
-    /// A job may have to be forgotten at some time.
+    /// Sets the expiry timer of a job without a client, if it expires.
     pub(in crate::dispatch) fn watch_job(&mut self, state: &State, id: JobId) {
         let Some(job) = state.jobs.get(&id).filter(|job| !state.is_attached(job)) else { return };
         if let Some(at) = job.detached.as_ref().and_then(|detached| detached.expires_at()) {
@@ -101,7 +101,7 @@ impl Dispatcher {
         }
     }
 
-    /// Looks whether a job has been kept long enough.
+    /// Proposes to remove a detached job if it has expired.
     pub(in crate::dispatch) fn check_job(
         &self,
         now: Instant,

@@ -1,9 +1,9 @@
-//! Chains: tasks that each take the value of the one before them go to an executor together.
+//! Chains: consecutive tasks that each take the value of the previous one go to an executor together.
 //!
-//! By what is applied only the first of them could start. The others run with what the one before them has returned
-//! there, without the way to the log and back in between, and are done in one order, one report and one entry.
-//! Their outcomes say what they were made of, and the state takes them only if that is the outcome there is. What
-//! is not run, because the one before it has no value or waits, comes back, and waits as it did.
+//! According to the state, only the first could start. The executor passes each value on directly, without a round trip
+//! through the log, so a chain costs one order, one report and one entry. Each outcome names its input, and the state
+//! accepts it only if that input is the committed outcome. If a task fails or blocks, the rest of the chain comes back and
+//! waits as before.
 
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::policy::{Policy, Prefer};
@@ -12,11 +12,11 @@ use crate::dispatch::batches::ActiveBatch;
 use crate::dispatch::place::size::Cost;
 use crate::state::Batch;
 
-/// Tasks of one chain: each is mentioned in the head of its report, which holds 200 reports of 1 MiB.
+/// Maximum length of a chain. Each task is mentioned in the head of its report, and a head holds 200 reports in 1 MiB.
 const CHAIN_TASKS_MAX: u32 = 128;
 
 impl ActiveBatch {
-    /// Where the chain ends that begins with task `first`, which can start.
+    /// The exclusive end of the chain that begins with the pending task `first`.
     pub(in crate::dispatch) fn chain_end(
         &self,
         id: BatchId,
@@ -42,8 +42,7 @@ impl ActiveBatch {
     }
 }
 
-/// Whether tasks of this policy may go along with the one before them: not where each is counted, put off or told
-/// apart by itself.
+/// Whether tasks of this policy may be chained. Policies that count, delay or identify single tasks prevent it.
 fn may_chain(policy: &Policy) -> bool {
     policy.idempotent
         && policy.prefer == Prefer::Processes

@@ -1,4 +1,4 @@
-//! The invariants of who waits for which outcome.
+//! The invariants of [`Graph`](super::Graph).
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
@@ -21,7 +21,7 @@ impl Dispatcher {
         self.check_blocked(state)
     }
 
-    /// Who waits, waits for what may come, and each as often as the books say.
+    /// Checks that only unfinished tasks are watched, and that the counts of waits are right.
     fn check_watchers(&self, state: &State) -> Result<(), Violation> {
         let mut edges: BTreeMap<TaskId, u32> = BTreeMap::new();
         let mut awaited: BTreeMap<SessionId, usize> = BTreeMap::new();
@@ -59,7 +59,7 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Who has begun and waits is with an attempt, and is heard of again.
+    /// Checks that each blocked task belongs to an attempt and will be answered.
     fn check_blocked(&self, state: &State) -> Result<(), Violation> {
         let mut blocked = BTreeSet::new();
         for attempt in self.attempts.values() {

@@ -1,7 +1,7 @@
-//! Tasks that would wait for themselves, along whatever edges: arguments, forwarded outcomes, tasks that have
-//! begun and wait. Each new edge is looked at when it comes; who closes a circle is told, and so it opens.
+//! Cycle detection: tasks that would wait for themselves through arguments, forwarded outcomes or blocking. Each new edge is
+//! checked when it appears. The task that closes a cycle gets an error, which breaks the cycle.
 //!
-//! Soft like all of the graph: a new leader finds the edges again, and the circles with them.
+//! This is soft state: a new leader finds the edges again, and the cycles with them.
 
 use alloc::collections::BTreeMap;
 use alloc::format;
@@ -18,15 +18,14 @@ use crate::dispatch::Dispatcher;
 use crate::dispatch::graph::Waits;
 use crate::state::{Batch, Fate};
 
-/// Tasks that are looked at for a circle, at most: one that is longer is not found.
+/// Maximum number of tasks that one search visits. Longer cycles are not found.
 const CYCLE_TASKS_MAX: usize = 1 << 16;
 
-/// Tasks of one batch that are looked at for one, at most: this is done for each stretch that ends.
+/// Maximum number of tasks of one batch that a search visits. A search runs whenever a stretch ends.
 const STRETCH_TASKS_MAX: usize = 1 << 10;
 
 impl Dispatcher {
-    /// A dependant waits for another task than before: it may be itself, or one that waits for it. Where
-    /// nobody waits for it there is no circle.
+    /// Fails a dependant if its new wait closes a cycle. A task without watchers cannot be part of one.
     pub(in crate::dispatch) fn look_for_cycle(&mut self, state: &State, task: TaskId) {
         if self.graph.watchers.contains_key(&task) && self.stays_stuck(state, task) {
             let message = format!("execution {task} depends on itself, by way of its arguments");
@@ -34,7 +33,7 @@ impl Dispatcher {
         }
     }
 
-    /// Blocked tasks wait for an outcome that has changed: perhaps it leads to themselves now.
+    /// Answers blocked tasks whose awaited task has ended or was forwarded. A forward may close a cycle.
     pub(in crate::dispatch) fn answer_again(
         &mut self,
         state: &State,
@@ -55,14 +54,14 @@ impl Dispatcher {
         }
     }
 
-    /// Whether a task has begun on a worker and waits.
+    /// Whether a task is blocked on this worker.
     fn holds(&self, worker: WorkerId, task: TaskId) -> bool {
         let attempts = self.active.get(&task.batch).into_iter().flat_map(|active| &active.attempts);
         let mut known = attempts.filter_map(|id| self.attempts.get(id));
         known.any(|attempt| attempt.worker == worker && attempt.blocked.contains(task.index))
     }
 
-    /// A task would wait for itself: instead of the outcomes it is given that.
+    /// Answers all waits of a blocked task that is part of a cycle. It gets that error instead of the outcomes.
     pub(in crate::dispatch) fn tell_stuck(
         &mut self,
         state: &State,
@@ -78,8 +77,8 @@ impl Dispatcher {
         }
     }
 
-    /// Whether `task` can never go on, because all that it waits for wait for it in the end. Before that is said, those of them
-    /// that only wait because others compute the same are made to do so themselves.
+    /// Whether `task` can never continue because its waits lead into a cycle. First tries to break the cycle by having
+    /// waiters of a shared computation compute the result themselves.
     pub(in crate::dispatch) fn stays_stuck(&mut self, state: &State, task: TaskId) -> bool {
         loop {
             let left = self.unmet_waits(state, alloc::vec![task], &|_| false);
@@ -95,12 +94,11 @@ impl Dispatcher {
         }
     }
 
-    /// For how many more each of `tasks` waits, and of those that they wait for, than can ever end.
+    /// For `tasks` and all that they transitively wait for, the number of required waits that can never end.
     ///
-    /// Of all tasks that they wait for, and those that these wait for, and so on, those are free that run or
-    /// have ended, and those that wait for free ones: a dependant for all of what it names, one that has
-    /// begun for any. Whoever is left waits in a circle, or for one that waits for a worker and is of a batch that
-    /// `has_no_room`. What was told so before is free.
+    /// Running and finished tasks are free. A dependant is free if all its dependencies are, and a blocked task if any
+    /// awaited task is. A task that was already told of a cycle is free too. The remaining tasks wait in a cycle, or for a
+    /// pending task of a batch that `has_no_room`.
     pub(in crate::dispatch) fn unmet_waits(
         &self,
         state: &State,
@@ -140,7 +138,7 @@ impl Dispatcher {
         waits
     }
 
-    /// For whom the next stretch of a batch waits: any of the tasks that are left, where all of these wait themselves.
+    /// The waits of a batch's next stretch: any one of the remaining tasks, provided that all of them wait too.
     fn waits_of_batch(
         &self,
         state: &State,
@@ -152,7 +150,7 @@ impl Dispatcher {
         let left = match self.active.get(&id) {
             _ if !has_no_room => all,
             Some(active) => all.iter().flat_map(|part| active.pending.gaps(part)).collect(),
-            // Nothing of it was ever given out.
+            // No task was ever assigned.
             None => RangeSet::new(),
         };
         let left = left.iter().flat_map(|range| range.start..range.end);
@@ -168,19 +166,19 @@ impl Dispatcher {
         (all, 1)
     }
 
-    /// Whether a task waits for a worker and for nothing else, or any of a batch of which a stretch is meant.
+    /// Whether a task waits only for a worker. For a stretch, whether any task of the batch does.
     pub(in crate::dispatch) fn is_pending(&self, state: &State, task: TaskId) -> bool {
         let Some(batch) = state.batches.get(&task.batch) else { return false };
         match (self.active.get(&task.batch), task.stretch()) {
             (Some(active), Some(_)) => !active.pending.is_empty(),
             (Some(active), None) => active.pending.contains(task.index),
-            // Nothing of it was ever given out.
+            // No task was ever assigned.
             (None, Some(_)) => !batch.over(),
             (None, None) => task.index < batch.tasks && !batch.has_ended(task.index),
         }
     }
 
-    /// For whom a task waits, and how many of them let it go on.
+    /// The tasks that a task waits for, and how many of them must end for it to continue.
     pub(in crate::dispatch) fn waits_of(
         &self,
         state: &State,
@@ -197,9 +195,9 @@ impl Dispatcher {
             }
             Fate::Unfinished => match self.graph.blocked.get(&task) {
                 Some(Waits { on, stuck }) => {
-                    // One that is there has not come to it yet.
+                    // An outcome that exists is still on its way to the task.
                     let there = |of: &Awaited| self.graph.wait_at(state, None, *of).is_none();
-                    // With so many there may be others, which it watches.
+                    // A full list may be truncated. The task watches the other outcomes.
                     let lacks_room = || on.iter().any(|of| has_no_room(of.task.batch));
                     let is_all = on.len() < BLOCKED_ON_MAX || lacks_room();
                     if *stuck || on.is_empty() || !is_all || on.iter().any(there) {
@@ -216,7 +214,7 @@ impl Dispatcher {
                     (on, all)
                 }
                 None => match self.single_flight.awaited_by(task) {
-                    // Another with the same key is computed for it.
+                    // Another task with the same key computes its result.
                     Some(by) => (alloc::vec![by], 1),
                     None if !has_no_room(task.batch) => (Vec::new(), 0),
                     None => (Vec::new(), usize::from(self.is_pending(state, task))),

@@ -1,12 +1,12 @@
-//! Tasks that wait for memory or custom resources that only tasks have which wait for them.
+//! Resource deadlocks: blocked tasks hold memory or custom resources that the tasks they wait for need.
 //!
-//! Who waits for others keeps all but its slots, so what it waits for may have no room, ever. Whether that is so is
-//! looked at now and then, while work waits that needs such things and somebody is blocked: not for each task.
+//! A blocked task keeps everything but its slots, so the awaited task may never find room. The check runs on a timer, not
+//! per task, and only while such work is queued and some task is blocked.
 //!
-//! At first all ranges that wait for others are taken for stuck. Those are not whose tasks can go on while nobody who is
-//! stuck gives anything back; with what they have, others can; and so on. Whoever is left waits, in the end, for work
-//! that needs what they themselves have. Memory is then given out beyond what there is, to one range at a time. A custom
-//! resource never is: that work ends, and its error names who has it.
+//! All blocked ranges are first assumed to be stuck. A range is removed if its tasks can continue without resources of stuck
+//! ranges. Its own resources then count as free, and the search repeats. The remaining ranges are deadlocked. Memory is then
+//! overcommitted, for one range at a time. Custom resources never are: the awaited tasks fail with an error that names the
+//! holders.
 
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::format;
@@ -28,17 +28,17 @@ use crate::dispatch::place::threads::Assignment;
 use crate::dispatch::{Dispatcher, Timer};
 use crate::{Action, State};
 
-/// How long it may look like a deadlock before it is looked at, at least and at most. Each look in vain doubles it: what
-/// waits for those that run waits no longer than they did.
+/// Minimum and maximum delay of a check. Each fruitless check doubles it, so the added wait is at most the time already
+/// waited.
 const PATIENCE: [Duration; 2] = [Duration::from_millis(10), Duration::from_secs(1)];
 
-/// Times that others are found to go on with what somebody gives back, at most: the next look finds the rest.
+/// Maximum number of rounds of one search. The next check tries again.
 const ROUNDS_MAX: usize = 16;
 
-/// Who has what is needed: so many are named.
+/// Maximum number of holders that an error names.
 const HOLDERS_NAMED_MAX: usize = 4;
 
-/// When it is looked for deadlocks.
+/// The schedule of deadlock checks.
 #[derive(Debug)]
 pub(in crate::dispatch) struct DeadlockCheck {
     planned: bool,
@@ -51,19 +51,19 @@ impl Default for DeadlockCheck {
     }
 }
 
-/// Ranges that wait, in the end, for work that needs what they have.
+/// Deadlocked ranges: they transitively wait for work that needs their resources.
 struct Stuck {
     attempts: Vec<AttemptId>,
-    /// What they keep at each worker.
+    /// The resources that they hold on each worker.
     kept: BTreeMap<WorkerId, Resources>,
-    /// Classes that have no room beside that, whatever else ends.
+    /// Classes that do not fit beside `kept`, even if all other work ends.
     full: BTreeSet<ClassId>,
-    /// For how many more each task waits than can ever end.
+    /// The result of [`Dispatcher::unmet_waits`] for their tasks.
     lacking: BTreeMap<TaskId, usize>,
 }
 
 impl Dispatcher {
-    /// There is no room for a class that waits.
+    /// Schedules a deadlock check if one could explain why a class found no room.
     pub(in crate::dispatch) fn suspect_deadlock(&mut self, now: Instant, class: ClassId) {
         let class = self.queues.classes.get(&class);
         let is_plain = class.is_none_or(|class| class.need.is_plain());
@@ -73,7 +73,7 @@ impl Dispatcher {
         }
     }
 
-    /// Looks whether those who have what others need wait for them, and opens one such circle.
+    /// Searches for deadlocks, and breaks one.
     pub(in crate::dispatch) fn look_for_deadlock(
         &mut self,
         now: Instant,
@@ -88,7 +88,7 @@ impl Dispatcher {
             DeadlockCheck { planned: false, patience: patience.min(PATIENCE[1]) };
     }
 
-    /// The ranges that wait for each other by way of what they have, if there are any.
+    /// The deadlocked ranges, if there are any.
     fn stuck(&self, state: &State) -> Option<Stuck> {
         let waits = self.attempts.iter().filter(|(_, attempt)| attempt.hold == Hold::AllButSlots);
         let keeps = waits.filter(|(_, attempt)| !attempt.need.is_plain());
@@ -100,7 +100,7 @@ impl Dispatcher {
             }
             let is_full = |class: &Class| {
                 let lacks = |id: &WorkerId| self.shortage(&class.need, *id, &kept).is_some();
-                // Where nobody is able, that is said otherwise.
+                // A class without suitable workers is handled by `unplaceable`.
                 !class.able.is_empty() && class.able.iter().all(|(_, id)| lacks(id))
             };
             let scarce = self.queues.classes.iter().filter(|(_, class)| !class.need.is_plain());
@@ -122,7 +122,7 @@ impl Dispatcher {
         None
     }
 
-    /// The tasks of an attempt that have begun and wait.
+    /// The blocked tasks of an attempt.
     fn blocked_in(&self, id: AttemptId) -> impl Iterator<Item = TaskId> + '_ {
         self.attempts.get(&id).into_iter().flat_map(|attempt| {
             let indices = attempt.blocked.iter().flat_map(|range| range.start..range.end);
@@ -130,7 +130,7 @@ impl Dispatcher {
         })
     }
 
-    /// The class of a batch, if it is one of these.
+    /// The class of a batch, if it is among `classes`.
     fn class_in(&self, state: &State, id: BatchId, classes: &BTreeSet<ClassId>) -> Option<ClassId> {
         let batch = state.batches.get(&id)?;
         let need = Some(&batch.spec.policy.resources).filter(|need| !need.is_plain())?;
@@ -138,8 +138,7 @@ impl Dispatcher {
         classes.contains(&class).then_some(class)
     }
 
-    /// What a worker has too little of for `need` beside what is `kept` there, whatever else ends: its name, and how much
-    /// is needed.
+    /// The name and needed amount of a resource that a worker lacks for `need`, counting only `kept` as occupied.
     fn shortage<'a>(
         &self,
         need: &'a Resources,
@@ -152,7 +151,7 @@ impl Dispatcher {
         need.missing(&rest).map(|(name, need, _)| (name, need))
     }
 
-    /// Those tasks that an attempt waits for, in the end, for which there is no room; each with its class.
+    /// The tasks without room that an attempt transitively waits for, with their classes.
     fn needed_by(&self, state: &State, id: AttemptId, stuck: &Stuck) -> Vec<(TaskId, ClassId)> {
         let full = |batch| self.class_in(state, batch, &stuck.full);
         let mut open: VecDeque<TaskId> = self.blocked_in(id).collect();
@@ -169,7 +168,7 @@ impl Dispatcher {
         needed
     }
 
-    /// Lets the first of those who are stuck go on. Whether there was anything to do.
+    /// Breaks the deadlock of the first stuck attempt. Returns whether anything was done.
     fn open(&mut self, now: Instant, state: &State, stuck: &Stuck, out: &mut Vec<Action>) -> bool {
         let mut needed = stuck.attempts.iter().map(|id| self.needed_by(state, *id, stuck));
         let needed = needed.find(|needed| !needed.is_empty()).unwrap_or_default();
@@ -201,7 +200,7 @@ impl Dispatcher {
         opened
     }
 
-    /// Gives a range out whatever memory there is, to one of the workers `able` that have room for the rest of its need.
+    /// Assigns a batch to one of the workers `able` that has room for `need`, which leaves memory out.
     fn overcommit(
         &self,
         state: &State,
@@ -221,7 +220,7 @@ impl Dispatcher {
         self.assignment(state, class, id, *worker?)
     }
 
-    /// Who of those who are stuck has any of a resource, for people.
+    /// Lists the stuck tasks that hold a resource, for an error message.
     fn holders(&self, state: &State, name: &str, stuck: &Stuck) -> String {
         let has = |id: &&AttemptId| {
             let need = self.attempts.get(id).and_then(|attempt| attempt.need.custom.get(name));

@@ -1,5 +1,5 @@
-//! Deferred calls: which of them were not begun when a newer one came. That is soft, and so the leader's to say; that
-//! they are the newer one from then on is the log's.
+//! Deferred calls. Only the leader's soft state knows which had not started when a newer equal call came. The leader
+//! proposes to forward those to the newer call, and the log makes that final.
 
 use alloc::vec::Vec;
 
@@ -14,8 +14,8 @@ use crate::dispatch::attempt::UNSENT;
 use crate::{Action, Batch, Command, State};
 
 impl Dispatcher {
-    /// A newer call was made that is equal to `task`: if that is with no worker, it is the newer one. A worker is
-    /// asked to give it back, in case that it has not begun it.
+    /// Forwards `task` to a newer equal call if it is unassigned. Otherwise asks its worker to return it if it has not
+    /// started.
     pub(in crate::dispatch) fn supersede(
         &mut self,
         now: Instant,
@@ -25,7 +25,7 @@ impl Dispatcher {
     ) {
         let TaskId { batch, index } = task;
         if self.awaited_workers.is_some() {
-            // Nobody has told this leader what runs: it looks at all of them when they have.
+            // This leader does not know yet what is running. `supersede_all` catches up later.
             return;
         }
         let Some(active) = self.activate(state, batch) else { return };
@@ -48,7 +48,7 @@ impl Dispatcher {
         }
     }
 
-    /// A worker has given tasks back: those of which there is a newer one are that.
+    /// Supersedes the tasks returned by a worker that have a newer equal call.
     pub(in crate::dispatch) fn supersede_returned(
         &mut self,
         now: Instant,
@@ -72,7 +72,7 @@ impl Dispatcher {
         matches!(policy, Some(Some(EqualCalls::Defer { .. }))) && state.newest_of(task).is_some()
     }
 
-    /// The same for all calls that were deferred, once a new leader knows what runs.
+    /// Supersedes all outdated deferred calls, once a new leader knows what is running.
     pub(in crate::dispatch) fn supersede_all(
         &mut self,
         now: Instant,
@@ -87,7 +87,7 @@ impl Dispatcher {
         older.into_iter().for_each(|task| self.supersede(now, state, task, out));
     }
 
-    /// What a task was to be was cancelled meanwhile: it waits as before.
+    /// Makes a task pending again because the call that it was to be forwarded to was cancelled.
     pub(in crate::dispatch) fn not_forwarded(&mut self, state: &State, task: TaskId) {
         let TaskId { batch, index } = task;
         let one = TaskRange::new(index, index + 1);

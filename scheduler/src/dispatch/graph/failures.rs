@@ -1,5 +1,4 @@
-//! The last executions that ended without a value, for people who ask why when their program has ended. Soft: a new leader
-//! knows of none.
+//! The latest executions that failed, so that users can ask why after their program has ended. Lost with the leader.
 
 use alloc::collections::VecDeque;
 use alloc::format;
@@ -9,14 +8,14 @@ use crate::state::{Fate, FaultKind, State};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::TaskRange;
 
-/// Executions that are remembered.
+/// Maximum number of remembered failures.
 const FAILURES_MAX: usize = 1024;
 
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Failures(VecDeque<(TaskId, String)>);
 
 impl Failures {
-    /// These tasks have ended.
+    /// Remembers the failures among tasks that have ended.
     pub(in crate::dispatch) fn note(&mut self, state: &State, batch: BatchId, range: TaskRange) {
         let known = state.batches.get(&batch);
         if known.is_none_or(|known| {

@@ -1,4 +1,4 @@
-//! Who holds more than it runs gives some back when others have nothing.
+//! Balancing: workers with queued tasks give some back when others are idle.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -17,7 +17,7 @@ use crate::dispatch::{Dispatcher, Timer};
 /// How long an idle worker waits before others are asked to give back.
 const BALANCE_AFTER: Duration = Duration::from_millis(5);
 
-/// Attempts that one look visits; the next goes on from there. Some 20 µs every 5 ms.
+/// Attempts visited per pass: about 20 µs every 5 ms. The next pass continues from there.
 const LOOKED_AT_MAX: usize = 256;
 
 /// Load of a worker of which every slot is taken.
@@ -55,7 +55,7 @@ impl Dispatcher {
         }
     }
 
-    /// Asks those who hold more than they run to give some back, newest first.
+    /// Asks workers with queued tasks to give some back, newest attempts first.
     pub(in crate::dispatch) fn balance(&mut self, now: Instant, state: &State) {
         self.balancing.planned = false;
         let below = self.balancing.continue_below.take().map_or(Bound::Unbounded, Bound::Excluded);
@@ -89,7 +89,7 @@ impl Dispatcher {
                     .batches
                     .get(&attempt.batch)
                     .is_none_or(|b| b.spec.policy.batch_size.is_some());
-            // A worker with more ranges than slots has some that only wait; of one that runs, half.
+            // A worker with more ranges than slots has queued ones, so ask for all tasks. Otherwise ask for half.
             let waits = worker.held.cpus > worker.total.cpus;
             let open = attempt.open.len() - attempt.blocked.len();
             let tasks = if waits { open } else { open / 2 };

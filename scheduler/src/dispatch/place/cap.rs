@@ -1,5 +1,5 @@
-//! `n_jobs`: how many tasks of a call run at once, be it one batch or, where its tasks have policies of
-//! their own, several.
+//! The cap `n_jobs`: how many tasks of a call run at once. A call is one batch, or several if its tasks have different
+//! policies.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -11,20 +11,20 @@ use crate::State;
 use crate::dispatch::Dispatcher;
 use crate::state::Batch;
 
-/// A call of a job: its first batch's number in the session.
+/// Identifies a call by its job and the number of its first batch in the session.
 pub(in crate::dispatch) type CallId = (JobId, u32);
 
 /// The batches of a call that has a cap.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Capped {
     batches: BTreeSet<BatchId>,
-    /// Those of them that prefer threads.
+    /// The batches that prefer threads.
     threaded: BTreeSet<BatchId>,
-    /// Ranges out of the others.
+    /// Number of assigned ranges of the other batches.
     ranges: u32,
 }
 
-/// What of a call is out.
+/// How much of its cap a call uses.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct CallUsage {
     /// Ranges that run in processes, one task at a time each.
@@ -57,7 +57,7 @@ impl Dispatcher {
         }
     }
 
-    /// A batch is gone, of which so many ranges were out: the others of its call may go on.
+    /// Removes a batch that had `ranges` assigned, and requeues the other batches of its call.
     pub(in crate::dispatch) fn uncap(
         &mut self,
         state: &State,
@@ -65,7 +65,7 @@ impl Dispatcher {
         call: CallId,
         ranges: u32,
     ) {
-        // One without a cap may have the number of others that have one.
+        // A batch without a cap may share its call with batches that have one.
         let Some(capped) = self.capped.get_mut(&call) else { return };
         if !capped.batches.remove(&id) {
             return;
@@ -80,12 +80,12 @@ impl Dispatcher {
         }
     }
 
-    /// What is out of the call that a batch with a cap is part of.
+    /// The usage of the call that a capped batch belongs to.
     pub(in crate::dispatch) fn call_usage(&self, batch: &Batch) -> CallUsage {
         let Some(capped) = self.capped.get(&call_of(batch)) else { return CallUsage::default() };
         let mut out = CallUsage { ranges: capped.ranges, lanes: BTreeMap::new() };
         let threaded = capped.threaded.iter().filter_map(|id| self.active.get(id));
-        // Of one call's ranges at a worker one runs, the others are next.
+        // Only one of a call's ranges runs on a worker at a time. The others are queued.
         for (worker, threads) in threaded.flat_map(|active| self.lanes(active)) {
             let lanes = out.lanes.entry(worker).or_default();
             *lanes = (*lanes).max(threads);
@@ -93,8 +93,8 @@ impl Dispatcher {
         out
     }
 
-    /// One range of a batch more is out, or one less: it has its place by that, and so have the others
-    /// of its call where that makes the difference.
+    /// Counts one range of a batch more or fewer, and requeues the batch. Requeues its whole call if the cap may have been
+    /// crossed.
     pub(in crate::dispatch) fn count_range(&mut self, state: &State, id: BatchId, more: bool) {
         let Some(active) = self.active.get_mut(&id) else { return };
         active.ranges = if more { active.ranges + 1 } else { active.ranges.saturating_sub(1) };
@@ -106,7 +106,7 @@ impl Dispatcher {
         if batch.spec.policy.prefer == Prefer::Processes {
             capped.ranges = if more { capped.ranges + 1 } else { capped.ranges.saturating_sub(1) };
         }
-        // The cap is reached, or no longer.
+        // The cap was just reached or left.
         let turns = threaded || (cap.saturating_sub(1)..=cap).contains(&capped.ranges);
         if turns && capped.batches.len() > 1 {
             self.requeue_all_of(state, call);
@@ -121,14 +121,14 @@ impl Dispatcher {
         all.into_iter().for_each(|id| self.requeue(state, id));
     }
 
-    /// The slots have changed: what a cap counts from may have, too.
+    /// Requeues all capped batches, because caps depend on the number of slots.
     pub(in crate::dispatch) fn requeue_capped(&mut self, state: &State) {
         let all = self.capped.values().flat_map(|capped| &capped.batches);
         let all: Vec<BatchId> = all.copied().collect();
         all.into_iter().for_each(|id| self.requeue(state, id));
     }
 
-    /// Whether a batch is noted as one with a cap, and its call's ranges are counted.
+    /// Whether a batch is registered as capped, and its call's range count is right.
     pub(in crate::dispatch) fn is_capped(&self, id: BatchId, batch: &Batch) -> bool {
         let Some(capped) = self.capped.get(&call_of(batch)) else { return false };
         let ranges = |id: &BatchId| self.active.get(id).map_or(0, |active| active.ranges);

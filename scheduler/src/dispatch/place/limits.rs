@@ -1,4 +1,4 @@
-//! What a batch's limits in time do: its deadline, its queue timeout, and when what failed is tried again.
+//! Time limits of a batch: deadlines, the queue timeout, and the delays of retries.
 
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -15,7 +15,7 @@ use crate::state::{ArgumentSegment, Batch};
 use crate::{Action, Command, State};
 
 impl Dispatcher {
-    /// Looks at a batch's limits and at what is to be tried again.
+    /// Enforces a batch's time limits, and releases delayed tasks that are due.
     pub(in crate::dispatch) fn check_batch(
         &mut self,
         now: Instant,
@@ -43,13 +43,13 @@ impl Dispatcher {
         let retry = self.retry_due(state, id, time);
         let moments = deadline.into_iter().chain(retry).map(|at| self.instant_of(at)).chain(late);
         if let Some(next) = moments.min() {
-            // A millisecond of cluster time may have begun already: never in the same instant again.
+            // Cluster time counts whole milliseconds. Never fire again in the same instant.
             self.timers.set(next.max(now + Duration::from_millis(1)), Timer::Batch(id));
         }
         self.requeue(state, id);
     }
 
-    /// Lets those tasks wait in the queue whose retry is due. When the next one is.
+    /// Makes delayed tasks pending that are due. Returns when the next one is due.
     fn retry_due(&mut self, state: &State, id: BatchId, time: ClusterTime) -> Option<ClusterTime> {
         let active = self.active.get_mut(&id)?;
         let due = active.delayed.extract_if(.., |_, until| *until <= time);
@@ -65,8 +65,8 @@ impl Dispatcher {
         next
     }
 
-    /// Ends what has waited too long for a slot, and asks back what waits for one at a worker. When to
-    /// look again.
+    /// Enforces the queue timeout: fails late pending tasks, and retracts late tasks queued on workers. Returns when to
+    /// check again.
     fn end_late(
         &mut self,
         now: Instant,
@@ -77,7 +77,7 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) -> Option<Instant> {
         if self.awaited_workers.is_some() {
-            // Nobody has told this leader what runs.
+            // This leader does not know yet what is running.
             return Some(now + self.config.resume_wait);
         }
         let time = self.cluster_time(now);
@@ -90,7 +90,7 @@ impl Dispatcher {
             }
             late.insert(argument.tasks);
         }
-        // Who has waited for others waits for a slot since these have ended.
+        // The timeout of a task that waited for others counts from when it became ready.
         let ready = self.active.get(&id).into_iter().flat_map(|active| &active.ready);
         for (index, since) in ready {
             let limit = since.after(limit_ms.saturating_add(1));
@@ -99,7 +99,7 @@ impl Dispatcher {
                 next = next.into_iter().chain([self.instant_of(limit)]).min();
             }
         }
-        // Who was tried has had a slot in time.
+        // A task that was already tried got a slot in time.
         let exceptions = batch.progress().into_iter().flat_map(|progress| &progress.exceptions);
         for (index, _) in exceptions.filter(|(_, exception)| exception.was_tried()) {
             late.remove(TaskRange::new(*index, *index + 1));
@@ -108,7 +108,7 @@ impl Dispatcher {
         self.ask_back(now, id, &late).into_iter().chain(next).min()
     }
 
-    /// Asks workers for those of the tasks `late` that they have not started. When to ask again.
+    /// Asks workers to return the unstarted tasks among `late`. Returns when to ask again.
     fn ask_back(&mut self, now: Instant, id: BatchId, late: &RangeSet) -> Option<Instant> {
         let attempts: Vec<AttemptId> = self.active.get(&id)?.attempts.iter().copied().collect();
         let mut again = None;
@@ -130,15 +130,14 @@ impl Dispatcher {
         again
     }
 
-    /// Tasks of a batch wait again: whether they have waited too long is looked at in this step, before
-    /// any are given out.
+    /// Checks a batch's queue timeout in this step, before any tasks are assigned.
     pub(in crate::dispatch) fn check_queue_timeout(&mut self, batch: &Batch, id: BatchId) {
         if batch.spec.policy.queue_timeout_ms.is_some() {
             self.timers.set_due(Timer::Batch(id));
         }
     }
 
-    /// Those of the tasks `among` that wait end without a value: once the log knows.
+    /// Proposes to fail the pending tasks in `among`.
     pub(in crate::dispatch) fn end_waiting(
         &mut self,
         state: &State,
@@ -162,18 +161,18 @@ impl Dispatcher {
     }
 }
 
-/// When `ms` milliseconds are certainly over after `from`, which was rounded down.
+/// The time at which `ms` milliseconds have certainly passed since `from`, which was rounded down.
 pub(in crate::dispatch) const fn passed(from: ClusterTime, ms: u64) -> ClusterTime {
     from.after(ms.saturating_add(1))
 }
 
-/// When tasks may be begun at the earliest, for all that they themselves say.
+/// The earliest start of a segment's tasks, given their submission time and delay.
 pub(in crate::dispatch) fn could_start(batch: &Batch, argument: &ArgumentSegment) -> ClusterTime {
     let delay_ms = batch.spec.policy.delay_ms.unwrap_or(0);
     passed(batch.opened, u64::from(argument.after_ms).saturating_add(delay_ms))
 }
 
-/// In how many milliseconds a deadline ends the tasks of `range`, if they have one: from which of them on.
+/// The deadlines of the tasks in `range`, per argument segment: its first task, and the milliseconds left.
 pub(in crate::dispatch) fn ends_in(
     batch: &Batch,
     range: TaskRange,
@@ -192,12 +191,12 @@ pub(in crate::dispatch) fn ends_in(
     ends.collect()
 }
 
-/// When the tasks of a segment have taken too long, each of which may take so many milliseconds.
+/// The deadline of a segment's tasks, each of which may take `limit_ms`.
 fn own_deadline(batch: &Batch, argument: &ArgumentSegment, limit_ms: u64) -> ClusterTime {
     passed(batch.opened, u64::from(argument.after_ms).saturating_add(limit_ms))
 }
 
-/// Ends the tasks of a batch that have taken too long, whatever they wait for or do. When the next ones have.
+/// Cancels the tasks that have passed their own deadline, in whatever state. Returns the next deadline.
 fn end_overdue(
     id: BatchId,
     batch: &Batch,

@@ -1,4 +1,4 @@
-//! Giving work out: the next batch, the least loaded worker that can, a range cut to size.
+//! Assigning work: takes the next batch, finds the least loaded suitable worker, and cuts a range to size.
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -32,27 +32,26 @@ use crate::dispatch::{Attempt, Dispatcher, Timer};
 use crate::state::{Batch, Job};
 use crate::{Action, Command, State};
 
-/// Workers of a class that are looked at before it counts as full: the least loaded ones come first,
-/// so a later one seldom has room where an earlier one has none.
+/// Number of workers examined before a class counts as full. They are sorted by load, so later ones seldom have room.
 const LOOKED_AT_MAX: usize = 8;
 
-/// Argument bytes of one range: what a worker gets at once.
+/// Maximum bytes of arguments in one range.
 const RANGE_BYTES_MAX: u64 = 1 << 20;
 
-/// The same of a range whose length the user has fixed: what one message holds.
+/// Maximum bytes of arguments in a range whose length the user has fixed: the capacity of one message.
 const FIXED_RANGE_BYTES_MAX: u64 = BUNDLE_BYTES_MAX as u64;
 
-/// What a range counts in a message besides its arguments: some 120 bytes of head.
+/// Weighted size of an `Order::Run` without its arguments: about 120 bytes of head.
 const RUN_BYTES: usize = 4 * 120;
 
-/// What an outcome that goes along with a range counts besides itself.
+/// Weighted overhead of an outcome that is sent with a range.
 const GIVEN_BYTES: usize = 4 * 30;
 
-/// Calls without a value that a range is told of, at most: further ones count as answered.
+/// Maximum number of failed calls that a range is told of. Further ones count as answered.
 const FAILED_CALLS_MAX: usize = 4096;
 
 impl Dispatcher {
-    /// Gives out what there is room for.
+    /// Assigns queued tasks while workers have room.
     pub(in crate::dispatch) fn pump(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
         if self.awaited_workers.is_some() {
             return;
@@ -80,7 +79,7 @@ impl Dispatcher {
                 }
             }
         }
-        // Nothing that waits can be given to them: that would have been.
+        // Workers that are still idle cannot take any queued task.
         if self.somebody_is_idle() {
             self.plan_balance(now);
         }
@@ -89,7 +88,7 @@ impl Dispatcher {
     /// The least loaded worker with room for a range of `class`.
     fn roomy_worker(&self, class: ClassId, short: bool) -> Option<WorkerId> {
         let class = self.queues.classes.get(&class)?;
-        // Of slots the least loaded worker has most; other things may be free anywhere.
+        // The least loaded worker has the most free slots, but other resources may be free anywhere.
         let looked_at = if class.need == Resources::cpus(1) { LOOKED_AT_MAX } else { usize::MAX };
         class
             .below(Worker::full_load(short))
@@ -97,7 +96,7 @@ impl Dispatcher {
             .find(|id| self.workers.get(id).is_some_and(|known| known.has_room(&class.need, short)))
     }
 
-    /// Whether all that waits of a batch is expected to be done in no time.
+    /// Whether all pending tasks of a batch are expected to finish within a message's round trip.
     fn is_short(&self, state: &State, id: BatchId) -> bool {
         let Some(batch) = state.batches.get(&id) else { return false };
         let policy = &batch.spec.policy;
@@ -112,13 +111,13 @@ impl Dispatcher {
         cost.or(self.learned(state, batch)).is_short(pending)
     }
 
-    /// What a task of a batch's one function took in other batches.
+    /// The run time measured across batches for this batch's function, if it has only one.
     pub(in crate::dispatch) fn learned(&self, state: &State, batch: &Batch) -> Cost {
         let key = state.job_of(batch).and_then(|job| cost_key(job, batch));
         key.and_then(|key| self.costs.get(&key)).copied().unwrap_or_default()
     }
 
-    /// Tasks of a batch took so long.
+    /// Records that `tasks` tasks of a batch took `run_us` together.
     pub(in crate::dispatch) fn learn_cost(
         &mut self,
         state: &State,
@@ -135,7 +134,7 @@ impl Dispatcher {
         }
     }
 
-    /// Cuts a range of `batch`, of the tasks `within`, and gives it to `worker`.
+    /// Cuts a range from the pending tasks `within`, and starts an attempt for it.
     pub(in crate::dispatch) fn give(
         &mut self,
         now: Instant,
@@ -157,14 +156,14 @@ impl Dispatcher {
         let Some(active) = self.activate(state, id) else { return };
         let cut = cut(state, id, batch, active, Sizing { learned, slots, threads, maps }, within);
         let Some(Cut { range, chained }) = cut else {
-            // Everything that waited has ended meanwhile.
+            // All pending tasks have ended in the meantime.
             return self.requeue(state, id);
         };
         active.pending.remove(range);
         let mut short = short;
         if chained {
             active.wait_no_more(range);
-            // What waited was one task.
+            // `short` was estimated for the one pending task only.
             short &= active.cost.or(learned).is_short(range.len());
         }
         active.held.insert(range);
@@ -216,7 +215,7 @@ impl Dispatcher {
         }
     }
 
-    /// Sends the range of an attempt, after what its batch shares where the worker does not have that.
+    /// Sends the range of an attempt, preceded by the batch's shared part if the worker lacks it.
     pub(in crate::dispatch) fn send_run(
         &mut self,
         state: &State,
@@ -249,13 +248,13 @@ impl Dispatcher {
             let bytes = 4 * head_bytes(&batch.spec) + usize::from(context) * SEGMENT_BYTES_MAX;
             self.order_sized(to, Order::Batch(Box::new(shared)), bytes);
         }
-        // Tasks of one segment may differ in length: more than the segments that they lie in it is not.
+        // Tasks of one segment may differ in length, so whole segments are the upper bound.
         let arguments = batch.arguments_of(range).map(|segment| segment.bytes as usize);
         let mut bytes = arguments.sum::<usize>() + RUN_BYTES;
-        // What those of a chain take of one another they have there.
+        // Values passed within a chain are already on the worker.
         let is_there = |task: &TaskId| chained && task.batch == id && range.contains(task.index);
         let given = taken(batch, range).filter(|task| !is_there(task));
-        // One that several of the tasks take goes along once.
+        // An outcome that several tasks take is sent once.
         let given: BTreeSet<Awaited> = given.map(|task| Awaited { task, follow: true }).collect();
         bytes += given.iter().map(|of| GIVEN_BYTES + outcome_bytes(state, of.task)).sum::<usize>();
         let earlier = earlier_of(state, batch, range);
@@ -313,7 +312,7 @@ fn taken(batch: &Batch, range: TaskRange) -> impl Iterator<Item = TaskId> + '_ {
     takes.map(|(task, _)| *task)
 }
 
-/// Where `range` has to end so that what its tasks take of others stays below `most` bytes.
+/// The end of `range` that keeps the outcomes taken by its tasks within `most` bytes.
 fn end_within_given(state: &State, batch: &Batch, range: TaskRange, most: u64) -> u32 {
     let mut bytes = 0;
     for index in range.start..range.end {
@@ -326,7 +325,7 @@ fn end_within_given(state: &State, batch: &Batch, range: TaskRange, most: u64) -
     range.end
 }
 
-/// How long a specification is, about.
+/// Approximate encoded size of a specification.
 fn head_bytes(spec: &BatchSpec) -> usize {
     let functions = spec.functions.iter().map(|function| 32 + function.label.len());
     let env = spec.env.iter().map(|(name, value)| 16 + name.len() + value.len());
@@ -334,7 +333,7 @@ fn head_bytes(spec: &BatchSpec) -> usize {
     512 + spec.name.len() + functions.chain(env).chain(custom).sum::<usize>()
 }
 
-/// By what the run time of a batch's tasks is remembered.
+/// The key under which a batch's run time is remembered. `None` if it has several functions.
 fn cost_key(job: &Job, batch: &Batch) -> Option<(ProgramId, FunctionName)> {
     match batch.spec.functions.as_slice() {
         [only] => Some((job.program.id, only.name)),
@@ -342,8 +341,8 @@ fn cost_key(job: &Job, batch: &Batch) -> Option<(ProgramId, FunctionName)> {
     }
 }
 
-/// What a range of this policy occupies on a worker of `total`: a process what its task needs; threads
-/// the whole worker, of which they are the one executor.
+/// What a range occupies on a worker with `total`. A process occupies what one task needs. Threads occupy all slots, because
+/// they are the worker's one executor.
 pub(in crate::dispatch) fn occupied(policy: &Policy, total: &Resources) -> Resources {
     match policy.prefer {
         Prefer::Processes => policy.resources.clone(),
@@ -351,7 +350,7 @@ pub(in crate::dispatch) fn occupied(policy: &Policy, total: &Resources) -> Resou
     }
 }
 
-/// What is given out at once.
+/// The tasks of one new attempt.
 struct Cut {
     range: TaskRange,
     /// Whether it is a chain (`chains`).
@@ -369,7 +368,7 @@ struct Sizing {
     maps: bool,
 }
 
-/// The next range of a batch; `maps` says whether its tasks map blobs.
+/// Cuts the next range of a batch.
 fn cut(
     state: &State,
     id: BatchId,
@@ -382,7 +381,7 @@ fn cut(
     let policy = &batch.spec.policy;
     let pending = &active.pending;
     let first = pending.intersection(within).next()?;
-    // Threads share a range: it has to keep each of them as busy as a range of its own would.
+    // Threads share a range, so its length is multiplied by their number.
     let lanes = u32::from(threads);
     let one = TaskRange::new(first.start, first.start + 1);
     if batch.exception(first.start).suspect {
@@ -390,9 +389,9 @@ fn cut(
     }
     let tasks = match policy.batch_size {
         Some(size) => size.saturating_mul(lanes) - first.start % size,
-        // A task that waits lets go of its slot, and so should not have others behind it.
+        // A task that blocks gives up its slot, so no tasks should be queued behind it.
         None if !policy.idempotent || active.has_blocked => lanes,
-        // Their worker does not share them out: each may take seconds.
+        // Workers do not split such ranges, and each task may take seconds.
         None if !policy.resources.is_plain() && active.cost.or(learned).task_ns.is_none() => lanes,
         None => {
             let slots = slots.max(lanes);
@@ -418,8 +417,7 @@ fn cut(
     Some(Cut { range, chained })
 }
 
-/// Where `range` has to end so that its arguments stay below `most` bytes. Tasks of one segment count as
-/// equally long.
+/// The end of `range` that keeps its arguments within `most` bytes. Tasks of one segment count as equally long.
 fn end_within_bytes(batch: &Batch, range: TaskRange, most: u64) -> u32 {
     let mut bytes = 0u64;
     for argument in batch.arguments_of(range) {

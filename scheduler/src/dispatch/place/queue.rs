@@ -1,8 +1,8 @@
-//! Who is next: highest priority, then the job that holds least, then the batch that holds least.
+//! The queue of batches: highest priority first, then the job with the fewest assigned ranges, then the batch with the
+//! fewest.
 //!
-//! A waiting batch costs one entry here and nothing else in the dispatcher. Batches wait apart by
-//! *class* (what they need and which program they run), so that a class without a free worker is
-//! passed over as a whole.
+//! A queued batch costs one entry here and nothing else in the dispatcher. Each *class* (resource needs and program) has its
+//! own queue, so that a class without a free worker is skipped as a whole.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -22,9 +22,9 @@ pub(in crate::dispatch) struct ClassId(u32);
 pub(in crate::dispatch) struct Class {
     pub(in crate::dispatch) need: Resources,
     pub(in crate::dispatch) program: Program,
-    /// Workers that can, least loaded first.
+    /// Suitable workers with their loads, least loaded first.
     pub(in crate::dispatch) able: BTreeSet<(u32, WorkerId)>,
-    /// Since when work waits that none of the workers there are can hold.
+    /// Since when tasks have been queued that no present worker can run.
     pub(in crate::dispatch) unable_since: Option<Instant>,
 }
 
@@ -35,14 +35,14 @@ impl Class {
     }
 }
 
-/// Where a batch waits.
+/// The position of a batch in the queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::dispatch) struct QueuePosition {
     pub(in crate::dispatch) priority: i16,
     pub(in crate::dispatch) class: ClassId,
     pub(in crate::dispatch) job: JobId,
-    /// What orders it within its job: those that others wait for first, the deepest before all, then ranges
-    /// given out, then age.
+    /// Within a job, the deepest nested call comes first, because others wait for it. Ties go to the batch with fewer ranges
+    /// `running`, then to the lower `sequence`.
     pub(in crate::dispatch) depth: Reverse<u32>,
     pub(in crate::dispatch) running: u32,
     pub(in crate::dispatch) sequence: u32,
@@ -51,22 +51,22 @@ pub(in crate::dispatch) struct QueuePosition {
 /// Batches of one priority and class, by job.
 type Line = BTreeMap<JobId, BTreeSet<Waiting>>;
 
-/// A batch in its line: depth, ranges given out, age.
+/// The sort key of a batch within its job: depth, assigned ranges, age.
 type Waiting = (Reverse<u32>, u32, u32, BatchId);
 
-/// Everything that waits.
+/// All queued batches, and the classes.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Queues {
     lines: BTreeMap<(Reverse<i16>, ClassId), Line>,
     pub(in crate::dispatch) classes: BTreeMap<ClassId, Class>,
     by_need: BTreeMap<(ProgramId, Resources), ClassId>,
     next_class: u32,
-    /// Ranges that each job has given out.
+    /// Number of assigned ranges per job.
     running: BTreeMap<JobId, u32>,
 }
 
 impl Queues {
-    /// The class of `need` and `program`; whether it is new.
+    /// Returns the class of `need` and `program`, and whether it was just created.
     pub(in crate::dispatch) fn class(
         &mut self,
         program: &Program,
@@ -88,7 +88,7 @@ impl Queues {
         (id, true)
     }
 
-    /// The class of `need` and `program`, if there was ever one.
+    /// The class of `need` and `program`, if it exists.
     pub(in crate::dispatch) fn known_class(
         &self,
         program: &Program,
@@ -150,7 +150,7 @@ impl Queues {
         })
     }
 
-    /// A batch is gone of which nothing was ever given out.
+    /// Removes a batch that never had an attempt.
     pub(in crate::dispatch) fn forget_untouched(
         &mut self,
         job: JobId,
@@ -168,7 +168,7 @@ impl Queues {
         });
     }
 
-    /// A job is gone, and with it what waits of it.
+    /// Removes all batches of a job.
     pub(in crate::dispatch) fn forget_job(&mut self, job: JobId) {
         self.lines.retain(|_, line| {
             line.remove(&job);
@@ -176,7 +176,7 @@ impl Queues {
         });
     }
 
-    /// A job's ranges became one more or one fewer.
+    /// Counts one range of a job more or fewer.
     pub(in crate::dispatch) fn count(&mut self, job: JobId, more: bool) {
         let running = self.running.entry(job).or_insert(0);
         *running = if more { *running + 1 } else { running.saturating_sub(1) };
@@ -185,7 +185,7 @@ impl Queues {
         }
     }
 
-    /// Ranges that each job has given out, where there are any.
+    /// Number of assigned ranges of each job that has any.
     pub(in crate::dispatch) const fn running(&self) -> &BTreeMap<JobId, u32> {
         &self.running
     }
@@ -204,7 +204,7 @@ impl Queues {
         lines.flat_map(|(_, line)| line.values().flatten()).map(|(.., batch)| *batch)
     }
 
-    /// A worker may be given work of those classes that `able` says.
+    /// Adds a worker to the classes for which `able` holds.
     pub(in crate::dispatch) fn enlist(
         &mut self,
         worker: WorkerId,
@@ -216,14 +216,14 @@ impl Queues {
         }
     }
 
-    /// A worker is to be given nothing.
+    /// Removes a worker from all classes.
     pub(in crate::dispatch) fn delist(&mut self, worker: WorkerId, load: u32) {
         for class in self.classes.values_mut() {
             class.able.remove(&(load, worker));
         }
     }
 
-    /// A worker's load has changed.
+    /// Updates a worker's load in all classes.
     pub(in crate::dispatch) fn reload(&mut self, worker: WorkerId, old: u32, new: u32) {
         if old == new {
             return;

@@ -1,28 +1,27 @@
 //! How long the next range of a batch is.
 //!
-//! Long enough that its cost vanishes (about 50 ms of run time), short enough that all executors end
-//! together: never more than a fair share of what waits, down to about a millisecond of run time.
-//! What turns out too long is split later (`balance`, and the agent between its executors).
+//! A range should be long enough to amortise its overhead (about 50 ms of run time), and short enough that all executors
+//! finish together. So it is at most a fair share of the pending tasks, but at least about a millisecond of run time. Ranges
+//! that turn out too long are split later, by `balance` and by the agent.
 
 /// Run time that a range aims at.
 const TARGET_NS: u64 = 50_000_000;
 /// Run time below which a range is not worth cutting.
 const LEAST_NS: u64 = 1_000_000;
-/// Tasks of a range of which nothing is known: few, because each may take seconds, and because the news of
-/// them comes as soon as a message has travelled where they take no time.
+/// Length of a range without measurements. It is small because each task may take seconds, and fast tasks report back within
+/// one round trip anyway.
 const FIRST_TASKS: u32 = 2;
-/// Run time of a short range: what a message and its answer take.
+/// Maximum run time of a short range: one message's round trip.
 const SHORT_NS: u64 = 200_000;
-/// What was measured before counts as at most so many times the tasks of the newest measurement: that has
-/// a weight of a quarter or more.
+/// Earlier measurements weigh at most this many times the newest, which therefore has at least a quarter of the weight.
 const MEMORY: u32 = 3;
 
-/// What a task of a batch takes, measured.
+/// The measured run time of a task.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::dispatch) struct Cost {
     /// Nanoseconds a task; `None` until something was measured.
     pub(in crate::dispatch) task_ns: Option<u64>,
-    /// Tasks that this is the mean of: a single one may have waited for a page or a lock.
+    /// Number of tasks behind the mean. A single task may have waited for a page or a lock.
     weight: u32,
 }
 
@@ -44,19 +43,19 @@ impl Cost {
         if self.task_ns.is_some() { self } else { other }
     }
 
-    /// Whether `tasks` tasks are done while a message travels.
+    /// Whether `tasks` tasks finish within a message's round trip.
     pub(in crate::dispatch) fn is_short(self, tasks: u32) -> bool {
         self.task_ns.is_some_and(|ns| ns.saturating_mul(tasks.into()) <= SHORT_NS)
     }
 
-    /// Tasks that together take as long as a range is to take; one where nothing is known.
+    /// Number of tasks that fill the target run time. 1 without a measurement.
     pub(in crate::dispatch) fn target_tasks(self) -> u32 {
         let tasks = self.task_ns.map_or(1, |ns| (TARGET_NS / ns).max(1));
         u32::try_from(tasks).unwrap_or(u32::MAX)
     }
 
-    /// Tasks of the next range, when `pending` wait for `slots` slots. Where nothing of the batch is
-    /// measured, what its function took in other calls says how many make a short range.
+    /// Length of the next range when `pending` tasks wait for `slots` slots. Without a measurement of this batch, `learned`
+    /// from other batches sizes a range of about a millisecond.
     pub(in crate::dispatch) fn range_tasks(self, pending: u32, slots: u32, learned: Self) -> u32 {
         let share = u64::from(pending.div_ceil(2 * slots.max(1)));
         let tasks = match self.task_ns {

@@ -1,5 +1,5 @@
-//! Which worker takes a range, with how many threads. A call that prefers threads has one executor at each
-//! worker; its `n_jobs` is shared out among them, and never is more than that out.
+//! The worker and thread count of a range. A call that prefers threads has one executor per worker. Its `n_jobs` is divided
+//! among the workers and never exceeded.
 
 use allhands_common::id::{BatchId, WorkerId};
 use allhands_common::policy::Prefer;
@@ -10,19 +10,19 @@ use crate::dispatch::batches::ActiveBatch;
 use crate::dispatch::place::cap::CallUsage;
 use crate::dispatch::place::queue::ClassId;
 
-/// Where a range goes.
+/// Where the next range of a batch goes.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::dispatch) struct Assignment {
     pub(in crate::dispatch) class: ClassId,
     pub(in crate::dispatch) batch: BatchId,
     pub(in crate::dispatch) worker: WorkerId,
-    /// Threads that take its tasks from one another.
+    /// Number of threads that share the range.
     pub(in crate::dispatch) threads: u16,
 }
 
 impl Dispatcher {
-    /// Where the next range of a batch goes: to `worker`, which has room for its class, unless all its
-    /// threads are with others. `None` when those have no room either.
+    /// Assigns the next range of a batch to `worker`, which has room for its class. If the call has no threads left for it,
+    /// chooses a worker that already runs the call. `None` if those have no room.
     pub(in crate::dispatch) fn assignment(
         &self,
         state: &State,
@@ -46,24 +46,24 @@ impl Dispatcher {
         let out: u32 = lanes.values().sum();
         let others = class.able.len().saturating_sub(lanes.len()).max(1);
         let share = cap.saturating_sub(out).div_ceil(u32::try_from(others).unwrap_or(u32::MAX));
-        // Counted from the slots there are, it is as many as a worker has of them.
+        // A negative `n_jobs` is relative to the slots, so a worker gets at most one thread per slot.
         let share = if policy.n_jobs < 0 { share.min(cpus) } else { share };
         if share > 0 && !lanes.contains_key(&worker) {
             return Some(assign(worker, thread_count(share)));
         }
-        // One that has threads of it may take a next range, with as many; with fewer, where a new leader
-        // has counted too many, so that it comes down to the cap.
+        // A worker that runs the call may take another range with as many threads. It gets fewer if a new leader has
+        // overestimated them, so that the total returns to the cap.
         lanes.iter().find_map(|(worker, threads)| {
             let threads = (*threads).min(cap.saturating_sub(out - threads));
             let known = self.workers.get(worker).filter(|known| known.usable())?;
-            // It may be another batch of the call that it has them of, which needs less.
+            // Its threads may belong to another batch of the call that needs less.
             let able = known.suits(&class.need, &class.program);
             let room = able && threads > 0 && known.has_room(&class.need, false);
             room.then_some(assign(*worker, thread_count(threads)))
         })
     }
 
-    /// The threads of each range of a batch, and where.
+    /// The worker and thread count of each range of a batch that occupies slots.
     pub(in crate::dispatch) fn lanes(
         &self,
         active: &ActiveBatch,

@@ -1,5 +1,5 @@
-//! Work that no worker can ever hold ends with an error that says what is missing, and soon: its user
-//! would wait for ever otherwise. Where there is no worker at all, it waits for one.
+//! Tasks that no worker can ever run fail soon, with an error that says what is missing. Their user would otherwise wait for
+//! ever. In a cluster without any worker, tasks wait for one.
 
 use alloc::format;
 use alloc::string::{String, ToString as _};
@@ -17,12 +17,12 @@ use crate::dispatch::workers::Worker;
 use crate::dispatch::{Dispatcher, Timer};
 use crate::{Action, State};
 
-/// Workers that an error names: of a hundred equal ones a few say it all.
+/// Maximum number of workers that an error names. They are usually alike.
 const NAMED_MAX: usize = 8;
 
 impl Dispatcher {
-    /// There was no room for a class that waits. If that is because no worker can hold it, one that is
-    /// just joining gets its time, and then it ends.
+    /// Handles a queued class that found no room. If no worker suits it, starts the grace period for one that may be
+    /// joining.
     pub(in crate::dispatch) fn note_no_room(&mut self, now: Instant, id: ClassId) {
         self.suspect_deadlock(now, id);
         let Some(class) = self.queues.classes.get_mut(&id) else { return };
@@ -34,7 +34,7 @@ impl Dispatcher {
         }
     }
 
-    /// Looks whether still no worker can hold what waits of a class.
+    /// Fails the queued tasks of a class that still has no suitable worker after the grace period.
     pub(in crate::dispatch) fn check_class(
         &mut self,
         now: Instant,
@@ -57,7 +57,7 @@ impl Dispatcher {
         }
     }
 
-    /// What each worker lacks to hold a task of this kind: its name, and what is in the way.
+    /// Each worker's name, with the reason why it cannot run such a task.
     pub(in crate::dispatch) fn obstacles<'a>(
         &'a self,
         program: &'a Program,

@@ -1,4 +1,4 @@
-//! Why a task is not running, or what became of it: from the general to the particular.
+//! Explains why a task is not running, or how it ended. General reasons are checked before particular ones.
 
 use alloc::format;
 use alloc::string::String;
@@ -17,15 +17,14 @@ use crate::state::{Batch, Fate, FaultKind};
 pub enum Explanation {
     /// The cluster has no such batch (any more).
     UnknownBatch,
-    /// The batch has only so many tasks.
+    /// The batch has only `tasks` tasks.
     NotSubmitted { tasks: u32 },
     /// It has an outcome.
     Ended {
-        /// What became of it.
         fate: Ending,
         /// How often it was begun, as far as that is recorded.
         attempts: u32,
-        /// What people call the worker that had it last, if that is recorded.
+        /// The name of its last worker, if that is recorded.
         name: Option<String>,
     },
     /// Its batch was stopped before it ran.
@@ -33,40 +32,38 @@ pub enum Explanation {
     /// It is with a worker.
     WithWorker {
         worker: WorkerId,
-        /// What people call it, see [`State::worker_name`].
+        /// The worker's name, see [`State::worker_name`].
         name: String,
-        /// As which attempt.
         attempt: AttemptId,
         /// Whether the worker said that the attempt runs.
         running: bool,
-        /// For how long, in milliseconds.
+        /// Milliseconds since it was assigned.
         since_ms: u64,
     },
     /// It has begun, and waits for the outcomes of others: it occupies no slot.
     Blocked {
-        /// What people call its worker.
+        /// The name of its worker.
         name: String,
         on: Vec<TaskId>,
     },
     /// It starts once others have ended.
     Waits {
-        /// Which of them have not.
+        /// The dependencies that have not ended.
         on: Vec<TaskId>,
     },
-    /// It has ended as the same call as another.
+    /// It was merged with an equal call.
     Same { as_: TaskId },
     /// It waits until its delay is over, or to be tried again.
     Delayed {
-        /// Until when.
         until: ClusterTime,
-        /// Times it was tried.
+        /// Number of tries so far.
         tries: u32,
     },
-    /// Something about it is on its way through the log.
+    /// A log entry about it is being committed.
     Deciding,
     /// The cache is asked for its result.
     LookedUp,
-    /// Another with the same key is computed.
+    /// Another task with the same cache key computes its result.
     Shares { with: TaskId },
     /// A new leader waits for workers to say what they hold.
     Resuming {
@@ -79,16 +76,13 @@ pub enum Explanation {
         bytes: u64,
     },
     /// Its call runs as many tasks at once as it may.
-    AtCap {
-        /// The cap.
-        cap: u32,
-    },
-    /// No worker can ever hold it; for each what it lacks.
+    AtCap { cap: u32 },
+    /// No worker can run it.
     Unplaceable {
-        /// Worker and what is missing.
+        /// Each worker's name, and what it lacks.
         workers: Vec<(String, String)>,
     },
-    /// It waits for a slot; so many tasks of its batch are before it.
+    /// It waits for a slot.
     Queued {
         /// Tasks before it in its batch.
         before: u32,
@@ -103,13 +97,10 @@ pub enum Ending {
     /// Its function returned an error.
     Returned,
     /// It failed.
-    Failed {
-        /// What of.
-        reason: String,
-    },
+    Failed { reason: String },
     /// It returned another execution.
     Forwarded { to: TaskId },
-    /// It is one of many of whose outcomes only their client knows more.
+    /// Only its client knows the outcome: the state has no details for this task.
     Told,
 }
 
@@ -138,7 +129,7 @@ impl Dispatcher {
         self.ended_as(state, batch.job, task, ending)
     }
 
-    /// With what is recorded of it.
+    /// An [`Explanation::Ended`] with the recorded attempts and worker.
     fn ended_as(&self, state: &State, job: JobId, task: TaskId, fate: Ending) -> Explanation {
         let recorded = self.records.of(job).into_iter().flat_map(|record| record.from(0));
         let begun = recorded.filter_map(|(_, stretch)| {
@@ -248,7 +239,7 @@ impl Dispatcher {
     }
 }
 
-/// The unfinished tasks that one waits for.
+/// The unfinished dependencies of a task.
 fn waits_for(state: &State, task: TaskId) -> Vec<TaskId> {
     let links = state.batches.get(&task.batch).and_then(Batch::links);
     let named = links.and_then(|links| links.mentions.get(&task.index)).into_iter().flatten();

@@ -1,4 +1,4 @@
-//! What the leader notes for the history besides the record's stretches, and how the shell takes it.
+//! Events that the leader collects for the history, and the methods through which the shell takes them.
 
 use alloc::collections::BTreeSet;
 use alloc::string::ToString as _;
@@ -19,17 +19,17 @@ use crate::dispatch::Dispatcher;
 use crate::state::{Batch, error};
 use crate::{Action, Command, State};
 
-/// Batches that are looked at for results that nobody reads.
+/// Maximum number of batches that are checked for unread results.
 const SAMPLED_MAX: usize = 256;
 
-/// Batches of a job that are looked at for tasks that wait: more than an answer holds.
+/// Maximum number of a job's batches that are searched for waiting tasks. More than an answer holds.
 const LIVE_BATCHES_MAX: usize = 2048;
 
-/// Failures in a row that are read one by one. The others count as the next one.
+/// Number of consecutive failures that are decoded one by one. The rest count as copies of the next one.
 const READ_MAX: usize = 256;
 
 impl Dispatcher {
-    /// From now on there is something for [`Self::take_details`].
+    /// Starts collecting for [`Self::take_details`].
     pub fn observe(&mut self) {
         self.records.observed.get_or_insert_default();
     }
@@ -39,7 +39,7 @@ impl Dispatcher {
         self.records.observed.as_ref().is_some_and(|observed| !observed.is_empty())
     }
 
-    /// What was observed since the last time.
+    /// Takes everything that was observed since the last call.
     pub fn take_details(&mut self, state: &State, clock_ms: u64) -> Vec<Details> {
         let unread = self.active.iter().take(SAMPLED_MAX).filter_map(|(id, active)| {
             let batch = state.batches.get(id)?;
@@ -53,7 +53,7 @@ impl Dispatcher {
         observed.into_details().map(|details| self.completed(state, details, clock_ms)).collect()
     }
 
-    /// A job with its attempts that are not over and its tasks that wait, as many as one [`Details`] holds.
+    /// A job's open attempts and waiting tasks, as many as one [`Details`] holds.
     pub fn live(&self, now: Instant, state: &State, job: JobId, clock_ms: u64) -> Option<Live> {
         let summary = state.summary(job)?;
         let mut open = Observed::default();
@@ -92,7 +92,7 @@ impl Dispatcher {
         Details { term, clock_ms, slots, workers: workers.collect(), ..details }
     }
 
-    /// A worker says something of an attempt. Only of its own is it believed.
+    /// Records a worker's observation of one of its own attempts. Ignores other attempts.
     pub(in crate::dispatch) fn note_observation(
         &mut self,
         worker: WorkerId,
@@ -124,7 +124,7 @@ impl Dispatcher {
             let mut each = rows.start..rows.end;
             match tag {
                 FAILED | ERROR => {
-                    // Without a text nothing tells returned errors apart.
+                    // Returned errors without a text cannot be told apart.
                     let is_bare = tag == FAILED && outcomes.said(rows.start).is_none();
                     let read = each.by_ref().take(if is_bare { 0 } else { READ_MAX });
                     read.for_each(|row| observed.error(job, now, error(row), 1));
@@ -143,10 +143,10 @@ impl Dispatcher {
         }
     }
 
-    /// Notes the failures that the leader has found itself in a step.
+    /// Records the failures that the leader has proposed in this step.
     pub(in crate::dispatch) fn note_proposals(&mut self, state: &State, actions: &[Action]) {
         for action in actions {
-            // What kills an executor is noted at each try.
+            // Executor deaths and timeouts are already recorded at each try.
             if let Action::Propose(Command::Fail { batch, range, failed }) = action
                 && !matches!(failed.cause, Cause::ExecutorDied { .. } | Cause::TimedOut { .. })
             {
@@ -169,7 +169,7 @@ impl Dispatcher {
         observed.error(known.job, self.records.now, error, range.len().into());
     }
 
-    /// Notes for each job that a worker holds tasks of that the worker is lost.
+    /// Records the loss of a worker for each job that had attempts on it.
     pub(in crate::dispatch) fn note_worker_lost(&mut self, worker: WorkerId, held: &[AttemptId]) {
         let jobs = held.iter().filter_map(|attempt| Some(self.attempts.get(attempt)?.job));
         for job in jobs.collect::<BTreeSet<_>>() {
@@ -178,7 +178,7 @@ impl Dispatcher {
     }
 }
 
-/// What runs out first for tasks of a policy, on a worker that has `total` in a cluster of so many `slots`.
+/// The limit that tasks of a policy reach first, on a worker with `total` in a cluster with `slots`.
 pub(in crate::dispatch) fn queued_for(policy: &Policy, total: &Resources, slots: u32) -> QueuedFor {
     let need = &policy.resources;
     let by_slots = u64::from(total.cpus / need.cpus.max(1));

@@ -1,7 +1,7 @@
-//! What tasks say to people: the last lines of each job, how far its tasks are, and who is told at once.
+//! Messages from tasks to users: each job's latest log lines, the progress of its tasks, and forwarding to its client.
 //!
-//! Nothing of it is replicated, and nothing waits for it: a client that hears more than it should gets a count
-//! instead, and a new leader begins with nothing.
+//! None of this is replicated, and nothing waits for it. A client over its rate limit gets a count of dropped lines instead.
+//! A new leader starts empty.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::vec::Vec;
@@ -18,26 +18,26 @@ use allhands_common::wire::record::Moment;
 use crate::dispatch::Dispatcher;
 use crate::{Action, State};
 
-/// Lines of a job, ...
+/// Maximum number of lines kept per job.
 const LINES_MAX: usize = 1024;
 
-/// ... and their bytes: a quarter of what a reply may have.
+/// Maximum bytes of lines kept per job: a quarter of a reply's limit.
 const LINES_BYTES_MAX: usize = 256 << 10;
 
-/// Tasks of a job whose progress is known.
+/// Maximum number of tasks per job whose progress is kept.
 const PROGRESS_MAX: usize = 4096;
 
-/// Jobs of which anything is known: the oldest is forgotten beyond it.
+/// Maximum number of jobs. Beyond it the oldest is forgotten.
 const JOBS_MAX: usize = 64;
 
-/// Bytes that a client is told in a second; what is beyond waits for nobody. One that does not read is let go
-/// after its lease, and this much a second is what it may cost until then.
+/// Rate limit per client. Excess messages are dropped. This bounds what a client that does not read can cost until its lease
+/// ends.
 const HEARD_BYTES_PER_SECOND_MAX: usize = 256 << 10;
 
-/// What a note has besides its line.
+/// Size of a note without its line.
 const NOTE_BYTES: usize = 48;
 
-/// What tasks have said, by job.
+/// The messages of tasks, by job.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct TaskMessages {
     jobs: BTreeMap<JobId, OfJob>,
@@ -51,19 +51,19 @@ struct OfJob {
     progress: BTreeMap<TaskId, (u64, u64)>,
 }
 
-/// What a client is told of what its tasks say.
+/// The rate limiter for task messages to one client.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct MessageBudget {
-    /// In the second that began then, ...
+    /// Start of the current second.
     since: Instant,
-    /// ... so many bytes.
+    /// Bytes counted in the current second.
     bytes: usize,
-    /// How many lines it was not told, and whose the last was.
+    /// A `Dropped` note with the number of unsent lines, and the task of the last one.
     dropped: Option<Note>,
 }
 
 impl MessageBudget {
-    /// Whether a note may be told now.
+    /// Counts `bytes`, and returns whether they are within the limit.
     fn admit(&mut self, now: Instant, bytes: usize) -> bool {
         if now.since(self.since).as_secs() >= 1 {
             (self.since, self.bytes) = (now, 0);
@@ -98,7 +98,7 @@ impl TaskMessages {
         }
     }
 
-    /// Tasks are not with their attempt any more: how far they were is nothing to know.
+    /// Forgets the progress of tasks that have left their attempt.
     pub(in crate::dispatch) fn ended(&mut self, job: JobId, batch: BatchId, range: TaskRange) {
         let known = self.jobs.get_mut(&job).filter(|known| !known.progress.is_empty());
         let Some(known) = known else { return };
@@ -110,7 +110,7 @@ impl TaskMessages {
 }
 
 impl Dispatcher {
-    /// Tasks of a worker say something. Only of its own are they believed.
+    /// Stores and forwards messages from a worker's tasks. Ignores tasks that are not open on that worker.
     pub(in crate::dispatch) fn handle_notes(
         &mut self,
         now: Instant,
@@ -134,7 +134,7 @@ impl Dispatcher {
             let Some(session) = state.jobs.get(&job).map(|job| job.session) else { continue };
             let Some(client) = self.clients.get_mut(&session) else { continue };
             let message_budget = &mut client.message_budget;
-            // That something is missing is short, and should not be missing as well.
+            // A `Dropped` note is short, and is never dropped itself.
             let counts = matches!(note.said, TaskMessage::Dropped(_));
             if !message_budget.admit(now, bytes_of(&note)) && !counts {
                 let before = message_budget.dropped.as_ref().map_or(0, lines_of);
@@ -152,7 +152,7 @@ impl Dispatcher {
         }
     }
 
-    /// What the tasks of a job say. `None`: there is no such job, and nothing is known of it (any more).
+    /// The stored messages of a job's tasks. `None` if the job neither exists nor has messages.
     pub fn said(&self, now: Instant, state: &State, job: JobId) -> Option<SaidView> {
         let now = self.moment(now);
         let Some(known) = self.diagnostics.messages.jobs.get(&job) else {
@@ -178,7 +178,7 @@ const fn lines_of(note: &Note) -> u32 {
     }
 }
 
-/// What a note has, about.
+/// Approximate size of a note.
 fn bytes_of(note: &Note) -> usize {
     let line = match &note.said {
         TaskMessage::Line(line) => line.bytes(),

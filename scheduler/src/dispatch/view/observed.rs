@@ -1,4 +1,4 @@
-//! What the leader has observed and the history has not taken yet. It is bounded: what is too much is left out.
+//! A bounded buffer of observations that the history has not taken yet. Excess items are dropped.
 
 use alloc::collections::BTreeMap;
 use alloc::string::String;
@@ -8,22 +8,22 @@ use allhands_common::id::{JobId, TaskId};
 use allhands_common::wire::history::{Details, Error, Event, Observation, QueuedFor, Span};
 use allhands_common::wire::record::{Moment, Stretch};
 
-/// About what one [`Details`] may have: a message holds four.
+/// Approximate size limit of one [`Details`]. A message holds four.
 const DETAILS_BYTES_MAX: usize = 256 << 10;
 
-/// About what may wait, of all jobs.
+/// Approximate size limit of the buffer, for all jobs.
 const BYTES_MAX: usize = 16 << 20;
 
-/// Errors of a job that wait one by one. Those beyond are counted with the last of their kind.
+/// Number of errors per job that are buffered singly. Further ones are counted with the last of their kind.
 const ERRORS_MAX: usize = 256;
 
-/// What a span or an event takes besides its lists and texts, at most.
+/// Maximum size of a span or event without its lists and texts.
 const ITEM_BYTES: usize = 192;
 
-/// What a task takes that a span names.
+/// Size of a task id in a span.
 const TASK_BYTES: usize = 32;
 
-/// How tasks were given out.
+/// What a span's tasks queued for, and how many slots they got.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::dispatch) struct SpanPlacement {
     pub(in crate::dispatch) queued_for: QueuedFor,
@@ -42,7 +42,7 @@ struct OfJob {
     open: Details,
     open_bytes: usize,
     errors: Vec<(Moment, Error, u64)>,
-    /// Where the last error of each kind is.
+    /// Index in `errors` of the last error of each kind.
     kinds: BTreeMap<String, usize>,
 }
 
@@ -84,7 +84,7 @@ impl Observed {
         }
     }
 
-    /// So many tries have failed as this one.
+    /// Adds `count` tries that failed with this error.
     pub(in crate::dispatch) fn error(&mut self, job: JobId, at: Moment, error: Error, count: u64) {
         let (known, kind) = (self.jobs.entry(job).or_default(), error.kind());
         match known.kinds.get(&kind) {
@@ -109,7 +109,7 @@ impl Observed {
         })
     }
 
-    /// Where a span or an event with so many bytes of lists and texts goes.
+    /// Reserves room for a span or event with `bytes` of lists and texts. `None` if the buffer is full.
     fn room(&mut self, job: JobId, bytes: usize) -> Option<&mut Details> {
         let known = self.jobs.entry(job).or_default();
         if self.bytes > BYTES_MAX {

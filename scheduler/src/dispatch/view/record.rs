@@ -1,12 +1,11 @@
-//! What happened to tasks, and when: for people who ask, and for nothing else.
+//! The record: what happened to tasks, and when. It is only for display and never affects scheduling.
 //!
-//! Of each job the newest [`STRETCHES_MAX`] stretches are kept. A *stretch* is what an attempt was given, until its
-//! tasks fare differently: then it is cut there. Outcomes that come in order make one stretch grow, so that of
-//! a large range there is one; the tasks of kept batches, which people tell apart, stay as they were reported. So
-//! all of this costs something a range or a report, and nothing a task.
+//! The newest [`STRETCHES_MAX`] stretches of each job are kept. A *stretch* starts as the range of an attempt, and is split
+//! where its tasks fare differently. Outcomes that arrive in order are merged, so a large range stays one stretch. Tasks of
+//! kept batches are not merged, because users tell them apart. The cost is therefore per range or report, never per task.
 //!
-//! A record outlives its job: whoever looks has often waited for the program to end.
-//! Where there is a history, it gets the stretches of each attempt when that is over.
+//! A record outlives its job, because users often look after the program has ended. The history, if there is one, gets an
+//! attempt's stretches when the attempt is over.
 
 use alloc::collections::{BTreeMap, VecDeque};
 use alloc::sync::Arc;
@@ -26,74 +25,74 @@ use super::observed::{Observed, SpanPlacement};
 use crate::dispatch::workers::report::Origin;
 use crate::state::Batch;
 
-/// Stretches of one job: of some 250 bytes, so a megabyte.
+/// Maximum stretches per job. At about 250 bytes each, that is a megabyte.
 const STRETCHES_MAX: usize = 4096;
 
-/// Dependencies of one job, of 28 bytes.
+/// Maximum dependencies per job, at 28 bytes each.
 const EDGES_MAX: usize = 16_384;
 
-/// Stretches of all jobs: the oldest jobs are forgotten beyond it.
+/// Maximum stretches of all jobs. Beyond it the oldest jobs are forgotten.
 const STRETCHES_IN_ALL_MAX: usize = 16 * STRETCHES_MAX;
 
-/// Jobs of which anything is kept.
+/// Maximum number of recorded jobs.
 const JOBS_MAX: usize = 256;
 
-/// Ranges that became ready and are not given out yet: of those beyond it is not known when.
+/// Maximum number of unassigned ranges whose ready time is remembered.
 const READY_MAX: usize = 16_384;
 
-/// Stretches of a job that are counted when the books are checked.
+/// The invariant check recounts only records with at most this many stretches.
 const CHECKED_MAX: usize = 200;
 
 /// What is recorded of all jobs.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Records {
-    /// The moment of the step that is being taken.
+    /// The time of the current step.
     pub(in crate::dispatch) now: Moment,
-    /// What waits for the history, if there is one.
+    /// The buffer for the history, if there is one.
     pub(in crate::dispatch) observed: Option<Observed>,
     jobs: BTreeMap<JobId, Record>,
-    /// Stretches of the attempts that there are.
+    /// The stretches of open attempts.
     live: BTreeMap<AttemptId, OpenAttempt>,
-    /// First task of ranges that became ready after they came: the end of each, and when.
+    /// Ranges that became ready after submission, by first task: the range's end, and the time.
     ready: BTreeMap<(BatchId, u32), (u32, Moment)>,
-    /// Stretches of all jobs.
+    /// Number of stretches of all jobs.
     stretches: usize,
 }
 
 /// What is recorded of a job.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Record {
-    /// Number of the first stretch that is here.
+    /// Number of the first retained stretch.
     first: u64,
-    /// In the order in which they were given out. One without a task has become part of another.
+    /// In order of assignment. An empty stretch was merged into another.
     stretches: VecDeque<Stretch>,
-    /// Older ones whose attempts are not over, by their numbers: the history wants them.
+    /// Evicted stretches of open attempts, by number. The history still needs them.
     overdue: BTreeMap<u64, Stretch>,
     /// Batches of these stretches.
     batches: BTreeMap<BatchId, RecordedBatch>,
     edges: usize,
 }
 
-/// A batch that stretches are of.
+/// A batch that has recorded stretches.
 #[derive(Debug)]
 pub(in crate::dispatch) struct RecordedBatch {
     pub(in crate::dispatch) spec: Arc<BatchSpec>,
     pub(in crate::dispatch) parent: Option<TaskId>,
-    /// How many of them.
+    /// Number of its stretches.
     stretches: usize,
 }
 
 #[derive(Debug)]
 struct OpenAttempt {
     job: JobId,
-    /// Whether outcomes that come in order make one stretch.
+    /// Whether outcomes that arrive in order are merged into one stretch.
     joins: bool,
     placement: SpanPlacement,
     numbers: SmallVec<[u64; 2]>,
 }
 
 impl Records {
-    /// Tasks of a batch are with a worker, since so many microseconds.
+    /// Records that tasks were assigned to a worker `since_us` microseconds ago.
     pub(in crate::dispatch) fn assigned(
         &mut self,
         origin: Origin,
@@ -120,7 +119,7 @@ impl Records {
         self.make_room(batch.job);
     }
 
-    /// Tasks ended of which no attempt was made.
+    /// Records tasks that ended without an attempt.
     pub(in crate::dispatch) fn not_run(
         &mut self,
         id: BatchId,
@@ -145,7 +144,7 @@ impl Records {
         self.make_room(batch.job);
     }
 
-    /// Tasks that had to wait could start now, or at `at`.
+    /// Records when waiting tasks became ready.
     pub(in crate::dispatch) fn became_ready(
         &mut self,
         batch: BatchId,
@@ -157,13 +156,13 @@ impl Records {
         }
     }
 
-    /// When a task that is given to nobody became ready, if that was noted.
+    /// When an unassigned task became ready, if that was recorded.
     pub(in crate::dispatch) fn ready_at(&self, batch: BatchId, index: u32) -> Option<Moment> {
         let before = self.ready.range((batch, 0)..=(batch, index)).next_back();
         before.filter(|(_, (end, _))| index < *end).map(|(_, (_, at))| *at)
     }
 
-    /// The worker of an attempt says that it runs: not later than now it has begun.
+    /// Records that an attempt has started by now.
     pub(in crate::dispatch) fn runs(&mut self, attempt: AttemptId) {
         let now = self.now;
         let Some(live) = self.live.get(&attempt) else { return };
@@ -175,7 +174,7 @@ impl Records {
         }
     }
 
-    /// The task of an attempt waits for others, since so many microseconds; it ran for `run_us` before.
+    /// Records that a task blocked `since_us` microseconds ago, after running for `run_us`.
     pub(in crate::dispatch) fn blocked(
         &mut self,
         attempt: AttemptId,
@@ -202,7 +201,7 @@ impl Records {
         });
     }
 
-    /// The task of an attempt goes on.
+    /// Records that a blocked task has resumed.
     pub(in crate::dispatch) fn resumed(&mut self, attempt: AttemptId, index: u32) {
         let now = self.now;
         self.each(attempt, TaskRange::new(index, index + 1), |stretch| {
@@ -212,7 +211,7 @@ impl Records {
         });
     }
 
-    /// Tasks of an attempt have ended, after they ran for so long in all, in so many lanes.
+    /// Records the end of tasks that ran for `run_us` in total, on `lanes` threads.
     pub(in crate::dispatch) fn ended(
         &mut self,
         attempt: AttemptId,
@@ -249,12 +248,12 @@ impl Records {
         }
     }
 
-    /// Nobody waits for the outcome of these tasks any more: the worker is lost, or they have another.
+    /// Records that no outcome is expected from this attempt: its worker is lost, or the tasks have ended otherwise.
     pub(in crate::dispatch) fn given_up(&mut self, attempt: AttemptId, range: TaskRange) {
         self.ended(attempt, range, End::GivenUp, 0, 1);
     }
 
-    /// So many of the tasks that have just ended are without a value: they failed, or are to have another round.
+    /// Records how many of the tasks that just ended have failed, and how many need another round.
     pub(in crate::dispatch) fn without_value(
         &mut self,
         attempt: AttemptId,
@@ -268,13 +267,13 @@ impl Records {
         });
     }
 
-    /// Outcomes of an attempt are committed.
+    /// Records that outcomes of an attempt are committed.
     pub(in crate::dispatch) fn committed(&mut self, attempt: AttemptId, range: TaskRange) {
         let now = self.now;
         self.ran(attempt, range, |stretch| stretch.committed = Some(now));
     }
 
-    /// An attempt is over: what of it has not ended is given up.
+    /// Closes an attempt. Its unfinished tasks count as given up.
     pub(in crate::dispatch) fn close(&mut self, attempt: AttemptId) {
         self.given_up(attempt, TaskRange::new(0, u32::MAX));
         let Some((live, observed)) = self.live.remove(&attempt).zip(self.observed.as_mut()) else {
@@ -285,25 +284,25 @@ impl Records {
         live.numbers.iter().for_each(|number| record.drop_overdue(*number));
     }
 
-    /// The stretches of a job's attempts that are not over.
+    /// Copies the stretches of a job's open attempts.
     pub(super) fn open_spans(&self, job: JobId, into: &mut Observed) {
         let Some(record) = self.jobs.get(&job) else { return };
         self.live.values().filter(|live| live.job == job).for_each(|live| record.spans(live, into));
     }
 
-    /// Something has happened to a job: for the history, if there is one.
+    /// Passes an event of a job to the history, if there is one.
     pub(in crate::dispatch) fn event(&mut self, job: JobId, event: impl FnOnce() -> Event) {
         if let Some(observed) = &mut self.observed {
             observed.event(job, self.now, event());
         }
     }
 
-    /// The attempts that something is recorded of and that are not over.
+    /// The open attempts that have stretches.
     pub(in crate::dispatch) fn live(&self) -> impl Iterator<Item = &AttemptId> {
         self.live.keys()
     }
 
-    /// Whether what is counted is what is there.
+    /// Whether the counters match the contents.
     pub(in crate::dispatch) fn is_counted_right(&self) -> bool {
         let all: usize = self.jobs.values().map(|record| record.stretches.len()).sum();
         all == self.stretches && self.jobs.values().all(Record::is_counted_right)
@@ -314,7 +313,7 @@ impl Records {
         self.jobs.get(&job)
     }
 
-    /// Does `change` to the stretches of an attempt that have not ended, cut to `range`.
+    /// Applies `change` to an attempt's unfinished stretches within `range`, splitting them at its ends.
     fn each(&mut self, attempt: AttemptId, range: TaskRange, mut change: impl FnMut(&mut Stretch)) {
         let Some(live) = self.live.get_mut(&attempt) else { return };
         let Some(record) = self.jobs.get_mut(&live.job) else { return };
@@ -348,7 +347,7 @@ impl Records {
         self.make_room(self.live[&attempt].job);
     }
 
-    /// Does `change` to the stretches that outcomes of a range were noted in.
+    /// Applies `change` to an attempt's stretches that ran and overlap `range`.
     fn ran(&mut self, attempt: AttemptId, range: TaskRange, mut change: impl FnMut(&mut Stretch)) {
         let Some(live) = self.live.get(&attempt) else { return };
         let Some(record) = self.jobs.get_mut(&live.job) else { return };
@@ -360,7 +359,7 @@ impl Records {
         }
     }
 
-    /// Outcomes that come in order make one stretch: `range`, which has just ended, becomes part of the one before it.
+    /// Merges the stretch of `range`, which has just ended, into the one before it.
     fn join(&mut self, attempt: AttemptId, range: TaskRange) {
         let Some(live) = self.live.get_mut(&attempt).filter(|live| live.joins) else { return };
         let Some(record) = self.jobs.get_mut(&live.job) else { return };
@@ -389,12 +388,12 @@ impl Records {
         self.stretches -= length - record.stretches.len();
     }
 
-    /// When the last of the tasks of `range` became ready, if that was noted; it is noted no more.
+    /// Removes the ready times of `range`, and returns the latest.
     fn take_ready(&mut self, batch: BatchId, range: TaskRange) -> Option<Moment> {
         if self.ready.is_empty() {
             return None;
         }
-        // One that begins before may reach into it.
+        // An entry that begins earlier may overlap the range.
         let before = self.ready.range((batch, 0)..(batch, range.start)).next_back();
         let reaches = before.filter(|(_, (end, _))| *end > range.start).map(|((_, at), _)| *at);
         let first = reaches.unwrap_or(range.start);
@@ -413,7 +412,7 @@ impl Records {
         noted.iter().map(|(_, _, at)| *at).max()
     }
 
-    /// A batch is forgotten: what is noted of its tasks that were not given out goes.
+    /// Drops the ready times of a forgotten batch.
     pub(in crate::dispatch) fn forget_batch(&mut self, batch: BatchId) {
         if !self.ready.is_empty() {
             self.take_ready(batch, TaskRange::new(0, u32::MAX));
@@ -432,7 +431,7 @@ impl Records {
         number
     }
 
-    /// Forgets what is too much: the oldest of a job, and the oldest jobs.
+    /// Enforces the limits by dropping the job's oldest stretches, and then the oldest jobs.
     fn make_room(&mut self, job: JobId) {
         let is_wanted = |attempt| self.observed.is_some() && self.live.contains_key(&attempt);
         if let Some(record) = self.jobs.get_mut(&job) {
@@ -458,7 +457,7 @@ impl Records {
 }
 
 impl Record {
-    /// How many stretches there were before those that are here.
+    /// Number of stretches that were dropped from the front.
     pub(in crate::dispatch) const fn forgotten(&self) -> u64 {
         self.first
     }
@@ -476,7 +475,7 @@ impl Record {
     }
 
     fn is_counted_right(&self) -> bool {
-        // It is looked at after each step: a long one is as right as it was when it was short.
+        // This runs after each step, so long records are skipped. They were checked while short.
         if self.stretches.len() > CHECKED_MAX {
             return true;
         }
@@ -532,7 +531,7 @@ impl Record {
         }
     }
 
-    /// A stretch has become part of another. It had no edges.
+    /// Drops a stretch that was merged into another. It had no edges.
     fn drop_joined(&mut self, number: u64) {
         self.drop_overdue(number);
         if let Some(stretch) = self.get_mut(number) {
@@ -553,7 +552,7 @@ impl Record {
     }
 }
 
-/// Tasks of a batch of which nothing is known but when they came.
+/// A stretch with only its submission time and dependencies.
 pub(in crate::dispatch) fn new_stretch(id: BatchId, batch: &Batch, range: TaskRange) -> Stretch {
     let links = batch.links().into_iter();
     let named = links.flat_map(|links| links.mentions.range(range.start..range.end));
@@ -583,7 +582,7 @@ pub(in crate::dispatch) fn new_stretch(id: BatchId, batch: &Batch, range: TaskRa
     }
 }
 
-/// When tasks are ready that their policy puts off.
+/// When a stretch's tasks become ready, if their policy delays them.
 fn delayed_until(batch: &Batch, stretch: &Stretch) -> Option<Moment> {
     let delay_ms = batch.spec.policy.delay_ms?;
     Some(Moment(stretch.submitted.0.saturating_add(delay_ms.saturating_mul(1000))))

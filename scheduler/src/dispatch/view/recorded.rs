@@ -1,4 +1,4 @@
-//! What of the record is told to who asks.
+//! Pages of the record, for operators.
 
 use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
@@ -15,15 +15,14 @@ use crate::dispatch::Dispatcher;
 use crate::dispatch::view::record::new_stretch;
 use crate::state::Batch;
 
-/// About what a stretch and its batch have in a page, besides dependencies and waits.
+/// Approximate size of a stretch and its batch in a page, without dependencies and waits.
 const STRETCH_BYTES: usize = 400;
 
-/// What a dependency, or a task that another waits for, has there.
+/// Size of a dependency or awaited task in a page.
 const EDGE_BYTES: usize = 32;
 
 impl Dispatcher {
-    /// What is recorded of a job, from stretch `from` on, as much as a page holds. `None`: there is no such job, and
-    /// nothing of it is recorded (any more).
+    /// One page of a job's record, from stretch `from` on. `None` if the job neither exists nor has a record.
     pub fn record(&self, now: Instant, state: &State, job: JobId, from: u64) -> Option<Page> {
         let record = self.records.of(job);
         if record.is_none() && !state.jobs.contains_key(&job) {
@@ -69,7 +68,7 @@ impl Dispatcher {
         Some(page)
     }
 
-    /// Tasks that are with nobody and wait. Looks at each batch once, until it has so many of the job.
+    /// Adds the job's unassigned tasks to a page, from at most `batches_max` batches.
     pub(super) fn add_waiting(&self, state: &State, page: &mut Page, batches_max: usize) {
         let open = state
             .batches_of(page.job)

@@ -1,9 +1,8 @@
-//! Single tasks that nobody wants any more, and attempts that hold them.
+//! Cancelling single tasks that belong to attempts.
 //!
-//! A cancelled task has ended in the state; its attempt keeps it on the books until the worker has let
-//! go of it, so that no cap is exceeded meanwhile. What is not started of the attempt comes back, its
-//! other tasks included; once nothing else is left of it, it is stopped. Orders may be lost, so each
-//! inventory is an occasion to give them again.
+//! A cancelled task has ended in the state. It stays in its attempt until the worker has dropped it, so that no cap is
+//! exceeded meanwhile. All unstarted tasks of the attempt are retracted, cancelled or not. The attempt is stopped once only
+//! cancelled tasks remain. Orders may be lost, so they are repeated on each inventory.
 
 use alloc::vec::Vec;
 
@@ -17,7 +16,7 @@ use crate::dispatch::Dispatcher;
 use crate::dispatch::attempt::UNSENT;
 
 impl Dispatcher {
-    /// Tasks were cancelled that attempts may hold.
+    /// Handles cancelled tasks that may belong to attempts.
     pub(in crate::dispatch) fn call_off(
         &mut self,
         now: Instant,
@@ -41,7 +40,7 @@ impl Dispatcher {
                 self.stop_called_off(now, state, attempt);
                 continue;
             }
-            // Its start is on its way to the log: what is left of it is not sent as it is.
+            // The attempt's start is still being committed. The rest of its range will not be sent as it is.
             known.called_off = true;
             if parts.iter().map(|part| part.len()).sum::<u32>() == known.open.len() {
                 for part in parts {
@@ -52,7 +51,7 @@ impl Dispatcher {
         }
     }
 
-    /// What a worker holds has to be looked at for tasks that were cancelled.
+    /// Repeats [`Self::stop_called_off`] for a worker's attempts with cancelled tasks.
     pub(in crate::dispatch) fn stop_all_called_off(
         &mut self,
         now: Instant,
@@ -65,8 +64,7 @@ impl Dispatcher {
         attempts.into_iter().for_each(|attempt| self.stop_called_off(now, state, attempt));
     }
 
-    /// Of an attempt of which tasks were cancelled: all that is not started is called back; the rest is
-    /// stopped if all of it was cancelled.
+    /// Stops an attempt if all its open tasks were cancelled. If only some were, retracts its unstarted tasks.
     pub(in crate::dispatch) fn stop_called_off(
         &mut self,
         now: Instant,

@@ -17,16 +17,16 @@ use crate::dispatch::workers::report::Origin;
 use crate::dispatch::{Dispatcher, Timer};
 use crate::{Action, Charge, Command, State};
 
-/// Lost workers that are remembered, the latest: enough to see what has happened.
+/// Number of lost workers that are remembered for display.
 const LOST_MAX: usize = 256;
 
-/// A worker that was lost and has not come back, for people.
+/// A worker that was lost and has not come back, for display.
 #[derive(Debug)]
 pub(in crate::dispatch) struct LostWorker {
     pub(in crate::dispatch) name: String,
     pub(in crate::dispatch) resources: Resources,
     pub(in crate::dispatch) at: Instant,
-    /// Whether its connection stood.
+    /// Whether it was still connected.
     pub(in crate::dispatch) silent: bool,
 }
 
@@ -56,7 +56,7 @@ impl Dispatcher {
         }
     }
 
-    /// A worker is gone for good, or has lost its memory: what it held goes to others.
+    /// Gives up a worker that is gone or has restarted. Its tasks go to other workers.
     pub(in crate::dispatch) fn lose_worker(
         &mut self,
         now: Instant,
@@ -66,7 +66,7 @@ impl Dispatcher {
     ) {
         self.note_peer_lost(now);
         let connected = self.workers.get(&id).is_some_and(|worker| worker.present);
-        // One that drains was told to go.
+        // A draining worker was told to leave, so it is not shown as lost.
         if let Some(worker) = self.workers.get(&id).filter(|worker| !worker.draining) {
             let (name, resources) = (worker.name.clone(), worker.total.clone());
             self.note_loss(id, LostWorker { name, resources, at: now, silent: connected });
@@ -100,7 +100,7 @@ impl Dispatcher {
         self.blobs.locations.retain(id, |_| false);
     }
 
-    /// A worker's connection is gone.
+    /// Handles a worker's disconnection.
     pub(in crate::dispatch) fn worker_gone(&mut self, id: WorkerId) {
         self.forget_wants(id);
         if self.workers.get(&id).is_some_and(|worker| worker.given_up) {
@@ -110,7 +110,7 @@ impl Dispatcher {
         self.keeper_is_away(id);
     }
 
-    /// A worker that was given up is heard again, over the connection that it had.
+    /// Restores a worker that was given up and has reappeared on its old connection.
     pub(in crate::dispatch) fn take_back(
         &mut self,
         now: Instant,
@@ -130,7 +130,7 @@ impl Dispatcher {
         }));
         self.change_worker(id, |worker| worker.present = true);
         self.timers.set(now + self.config.worker_lost, Timer::Worker(id));
-        // What it owes it has reported, and will not again: there is nothing to wait for.
+        // It has already reported the outcomes that it owes, and will not repeat them.
         let open: Vec<Held> =
             held.iter().map(|held| Held { owed: Vec::new(), ..held.clone() }).collect();
         self.adopt(now, state, id, &open);
@@ -138,7 +138,7 @@ impl Dispatcher {
         self.announce_slots(out);
     }
 
-    /// An attempt will never report again. What it has reported goes its way.
+    /// Gives up an attempt. Outcomes that it has already reported are still committed.
     fn lose_attempt(&mut self, now: Instant, state: &State, id: AttemptId, out: &mut Vec<Action>) {
         let Some(attempt) = self.attempts.get(&id) else { return };
         let origin = Origin { batch: attempt.batch, attempt: id, worker: attempt.worker };
@@ -171,13 +171,12 @@ impl Dispatcher {
         if crate::planted("lost_worker_not_requeued") {
             return;
         }
-        // What waited for others did not run.
+        // Blocked tasks were not running, so they are not charged.
         let (blocked, open): (Vec<TaskRange>, Vec<TaskRange>) =
             open.iter().partition(|range| blocked.covers(**range));
         blocked.iter().for_each(|range| self.put_back(state, origin.batch, *range));
         let mut rest = open.iter();
-        // Only what was running can have been the reason; nobody knows where a silent range stands,
-        // so it is the first task that is charged.
+        // Only a running task can have caused the loss. The range's progress is unknown, so its first task is charged.
         if let Some(first) = rest.next() {
             self.charge_loss(now, state, origin, first.start, out);
             self.put_back(state, origin.batch, TaskRange::new(first.start + 1, first.end));

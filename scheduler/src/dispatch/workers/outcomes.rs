@@ -1,4 +1,4 @@
-//! Outcomes on their way to the log: what failed and may be tried again does not go there.
+//! Reported outcomes: failures that will be retried are charged, and the rest is proposed to the log.
 
 use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
@@ -21,7 +21,7 @@ use crate::dispatch::workers::report::{Origin, RunInfo, propose_finish};
 use crate::state::Batch;
 use crate::{Action, Charge, State};
 
-/// A task whose failure does not end it.
+/// A task that is run again instead of ending.
 #[derive(Debug, Clone, Copy)]
 struct Retry {
     index: u32,
@@ -33,24 +33,24 @@ struct Retry {
 /// Why a task is to be run again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum RetryReason {
-    /// It failed of itself.
+    /// The task itself failed.
     Failed,
-    /// Its worker could not provide what it maps: not at once, or that would be asked again.
+    /// Its worker could not provide its data. The retry is delayed, or the same worker would be asked again.
     Unlent,
-    /// A blob that it maps is lost, and is made again.
+    /// A blob that it maps is lost and is being recomputed.
     Lost(BlobId),
-    /// It has had a round, and is to have another.
+    /// A recurring task needs another round.
     Round,
 }
 
-/// How long a task waits whose worker could not provide its data; twice as long the second time, and so on.
+/// Delay of the retry when a worker could not provide a task's data. It is multiplied by the number of failures.
 const UNLENT_WAIT_MS: u64 = 500;
 
-/// How long a task waits before it looks again for what is made again.
+/// Delay of the retry while a lost blob is recomputed.
 const LOST_WAIT_MS: u64 = 1_000;
 
 impl Dispatcher {
-    /// Outcomes: what is to be tried again is charged, the rest goes to the log.
+    /// Charges the tasks that will be retried, and proposes the other outcomes.
     #[expect(clippy::too_many_arguments, reason = "who, what, where of one report")]
     pub(in crate::dispatch) fn outcomes(
         &mut self,
@@ -70,7 +70,7 @@ impl Dispatcher {
             self.unsettle(origin, range);
             return self.fail(state, origin, range, Cause::Program { message }, out);
         };
-        // What is kept is fetched when somebody asks, and not before.
+        // Results of kept batches are fetched only on demand, so they are not counted.
         if let Some(active) = self.active.get_mut(&batch).filter(|_| !known.kept) {
             active.unfetched.note(range, &segment);
         }
@@ -131,7 +131,7 @@ impl Dispatcher {
         lost.into_iter().for_each(|blob| self.tell_lost(blob, out));
     }
 
-    /// An outcome that has come does not go to the log: its worker need not keep it.
+    /// Drops reported outcomes without committing them, and tells the worker that it may do so too.
     fn unsettle(&mut self, origin: Origin, range: TaskRange) {
         let Origin { attempt, worker, .. } = origin;
         if let Some(known) = self.attempts.get_mut(&attempt) {
@@ -142,7 +142,7 @@ impl Dispatcher {
     }
 }
 
-/// The runs of `segment`, of the tasks `range`, that are values.
+/// The runs of tasks in `range` whose outcomes in `segment` are values.
 pub(in crate::dispatch) fn values(
     segment: &Segment,
     range: TaskRange,
@@ -151,8 +151,8 @@ pub(in crate::dispatch) fn values(
     runs.map(move |(_, rows)| TaskRange::new(range.start + rows.start, range.start + rows.end))
 }
 
-/// The outcomes of `range`, where some of them are errors of tasks that were tried before: an executor
-/// knows of its own try only. `None` where there is nothing to correct, as nearly always.
+/// Corrects the try counts in the errors of retried tasks, because an executor knows only its own try. `None` if there is
+/// nothing to correct, as is usual.
 fn with_tries(known: &Batch, range: TaskRange, segment: &Segment) -> Option<Segment> {
     let mut tried = known.progress()?.exceptions.range(range.start..range.end);
     tried.next()?;
@@ -173,8 +173,8 @@ fn with_tries(known: &Batch, range: TaskRange, segment: &Segment) -> Option<Segm
     Segment::parse(builder.finish()).ok()
 }
 
-/// The outcomes of `range` as the log has them, and which of the failures the function itself does not want to be tried
-/// again.
+/// Replaces the `*_FOR_GOOD` tags with the plain ones that the log stores. Also returns the tasks that had them, which must
+/// not be retried.
 fn strip_for_good_tags(range: TaskRange, segment: Segment) -> (Segment, RangeSet) {
     let mut for_good = RangeSet::new();
     for (tag, rows) in segment.runs() {
@@ -199,9 +199,8 @@ fn strip_for_good_tags(range: TaskRange, segment: Segment) -> (Segment, RangeSet
     (Segment::parse(builder.finish()).unwrap_or(segment), for_good)
 }
 
-/// Tasks of a segment that are to be run again: those that have had a round, those that failed of themselves as often as
-/// their policy says, those whose worker could not provide their data a few times in any case, and those of which some
-/// is made again until it is there.
+/// The tasks of a segment that are run again. Own failures are retried as the policy says, and `Unlent` at least
+/// [`SYSTEM_RETRIES`] times. Rounds, and waits for a blob that is recomputed, have no limit.
 fn to_try_again(
     known: &Batch,
     origin: Origin,
@@ -225,7 +224,7 @@ fn to_try_again(
         if (tag != AGAIN || crate::planted("round_taken_for_result")) && !is_tried {
             continue;
         }
-        // Many tasks may have ended of the very same: it is read once.
+        // Many tasks may have the same error, which is decoded only once.
         let mut last = (&[][..], (0, RetryReason::Failed));
         for row in rows.start..rows.end {
             let index = range.start + row;

@@ -1,8 +1,7 @@
-//! What a worker says that it holds against what the leader believes.
+//! Reconciles a worker's inventory with the leader's attempts.
 //!
-//! Only what was sent at or below the last message that the worker has processed and is in no list is
-//! lost: it waits again. A new leader adopts what it did not know of; where a task turns up twice, the
-//! attempt that was there first stays.
+//! A range counts as lost only if the worker has processed its message and does not list it. It then becomes pending again.
+//! A new leader adopts unknown attempts. If a task turns up in two, the first attempt stays.
 
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
@@ -23,7 +22,7 @@ use crate::dispatch::{Attempt, Dispatcher};
 use crate::{Action, State};
 
 impl Dispatcher {
-    /// Compares an inventory with the books.
+    /// Compares an inventory with the worker's attempts.
     pub(in crate::dispatch) fn reconcile(
         &mut self,
         state: &State,
@@ -68,15 +67,15 @@ impl Dispatcher {
         }
     }
 
-    /// A worker has processed the messages up to a number: who waits there for an outcome that came with one
-    /// of them has not got it, and is given it again.
+    /// Forgets the outcomes sent in messages up to `processed`. A task that still waits for one has missed it, and gets it
+    /// again.
     pub(in crate::dispatch) fn forget_given(&mut self, id: WorkerId, processed: u64) {
         if let Some(worker) = self.workers.get_mut(&id) {
             worker.given.retain(|_, number| *number > processed);
         }
     }
 
-    /// Which tasks of an attempt wait for others: what the worker says counts.
+    /// Takes an attempt's set of blocked tasks from the inventory.
     fn take_blocked(&mut self, state: &State, worker: WorkerId, held: &Held) {
         let Some(attempt) = self.attempts.get_mut(&held.attempt) else { return };
         let mut blocked = RangeSet::new();
@@ -102,7 +101,7 @@ impl Dispatcher {
         }
     }
 
-    /// A range was sent, and the worker does not have it: the message was lost, or the news of its end.
+    /// Handles a sent range that the worker does not have. The order or the report was lost.
     fn lost_on_the_way(
         &mut self,
         state: &State,
@@ -115,15 +114,15 @@ impl Dispatcher {
         self.withdraw(state, attempt, range, false);
         self.forget_batch_sent(worker, batch);
         if state.batches.get(&batch).is_some_and(|known| !known.spec.policy.idempotent) {
-            // It may have been started: nobody can say any more.
+            // It may have been started, and there is no way to tell.
             self.fail(state, Origin { batch, attempt, worker }, range, Cause::Abandoned, out);
         } else {
             self.put_back(state, batch, range);
         }
     }
 
-    /// A worker holds an attempt that nobody wants: it is to drop it. What it owes has been reported
-    /// before and is decided, unless it has `just_come`: then the report follows.
+    /// Tells a worker to drop an unwanted attempt. Its owed outcomes were already reported and decided, unless the worker
+    /// has just registered (`just_come`), in which case the report follows.
     fn disown(&mut self, state: &State, worker: WorkerId, held: &Held, just_come: bool) {
         if !held.open.is_empty() {
             self.order(worker, Order::Cancel { attempt: held.attempt });
@@ -140,7 +139,7 @@ impl Dispatcher {
         }
     }
 
-    /// Takes over what a worker brings from an earlier leader, or from before it was given up.
+    /// Adopts the attempts that a worker brings from an earlier leader, or from before it was given up.
     pub(in crate::dispatch) fn adopt(
         &mut self,
         now: Instant,
@@ -152,8 +151,8 @@ impl Dispatcher {
             return;
         };
         let roster = u32::try_from(state.workers.len()).unwrap_or(u32::MAX).max(1);
-        // A worker that was given up may have got a range unnoticed, and another since that needs the same GPU. The one
-        // that has begun stays, unless the other must not be tried again.
+        // A worker that was given up may hold an unnoticed range and a later one that needs the same GPU. The running one
+        // stays, unless the other is not idempotent.
         let mut inventory: Vec<&Held> = inventory.iter().collect();
         inventory.sort_by_key(|held| {
             let batch = state.batches.get(&held.batch);
@@ -216,7 +215,7 @@ impl Dispatcher {
                 called_off: false,
                 since: now,
                 short: false,
-                // Its worker knows, and gives it back as a whole.
+                // The worker knows whether it is a chain, and returns a chain only as a whole.
                 chained: false,
                 threads: threads(policy, roster),
                 need,
@@ -232,8 +231,8 @@ impl Dispatcher {
             }
             self.attempts.insert(held.attempt, attempt);
             if behind {
-                // Some of it has ended otherwise, was cancelled perhaps, and may go on for ever: what
-                // waits behind that comes back. With nothing open it is one that nobody wants.
+                // Some of its tasks have ended otherwise, perhaps by cancellation, and may run for ever. Retract the tasks
+                // queued behind them. An attempt with nothing open is cancelled by `reconcile`.
                 let (attempt, tasks) = (held.attempt, ALL_TASKS);
                 self.order(worker, Order::Retract { attempt, tasks });
             }
@@ -242,8 +241,8 @@ impl Dispatcher {
         }
     }
 
-    /// The roster had its time: what nobody brought is given out anew, but for what may have been
-    /// started and must not be again.
+    /// Ends a new leader's wait for the roster. Tasks that no worker brought are assigned again. Non-idempotent ones that
+    /// may have started fail instead.
     pub(in crate::dispatch) fn finish_resume(
         &mut self,
         now: Instant,
@@ -276,7 +275,7 @@ impl Dispatcher {
     }
 }
 
-/// How many threads an earlier leader gave each of so many workers, at most: nobody says how many.
+/// Upper estimate of the threads that an earlier leader gave each of `workers` workers. Inventories do not report them.
 fn threads(policy: &Policy, workers: u32) -> u16 {
     match (policy.prefer, u32::try_from(policy.n_jobs)) {
         (Prefer::Threads, Ok(wanted)) => {

@@ -1,7 +1,7 @@
 //! What workers report: outcomes, deaths, ranges given back.
 //!
-//! A report may come twice, or from an attempt that was given up. Only what the books have with the
-//! attempt is news; of the rest, values of tasks that have none yet count, and nothing else.
+//! A report may be a duplicate, or come from an attempt that was given up. It is fully handled only for tasks that the
+//! attempt still has. For other tasks, only values are accepted, and only if the task is unfinished.
 
 use alloc::vec::Vec;
 
@@ -22,7 +22,7 @@ use crate::dispatch::{Dispatcher, Timer};
 use crate::state::Batch;
 use crate::{Action, Charge, Command, State};
 
-/// Whose news it is.
+/// The attempt that a report or log entry is about.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::dispatch) struct Origin {
     pub(in crate::dispatch) batch: BatchId,
@@ -39,7 +39,7 @@ struct LateReport<'a> {
 }
 
 impl Dispatcher {
-    /// Takes one piece of news about an attempt.
+    /// Handles one item of a worker's report.
     pub(in crate::dispatch) fn report(
         &mut self,
         now: Instant,
@@ -85,7 +85,7 @@ impl Dispatcher {
         self.stop_called_off(now, state, attempt);
     }
 
-    /// Tasks that are with an attempt, by the books, have ended.
+    /// Handles the end of tasks that the attempt still has.
     fn handle_end(
         &mut self,
         now: Instant,
@@ -96,7 +96,7 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         let Origin { batch, attempt, worker } = origin;
-        // What comes back of itself was not begun because of one before it, or its batch is not known there.
+        // Tasks that come back unasked were held up by an earlier task, or the worker does not know their batch.
         let unasked =
             |known: &crate::dispatch::Attempt| known.retract_sent.is_none() && !known.chained;
         let is_unknown = self.attempts.get(&attempt).is_none_or(unasked);
@@ -118,7 +118,7 @@ impl Dispatcher {
                 let info = RunInfo::new(&mentions, run_us, range);
                 self.outcomes(now, state, known, origin, range, segment.bytes, info, out);
             }
-            // Not ends: `report` has seen to them.
+            // `report` has handled these.
             How::Blocked { .. } | How::Resumed => {}
             How::Returned => {
                 self.needs_recalled(worker, batch, range);
@@ -131,7 +131,7 @@ impl Dispatcher {
             How::Cancelled | How::Bystander | How::Interrupted if !known.spec.policy.idempotent => {
                 self.fail(state, origin, range, Cause::Abandoned, out);
             }
-            // What it has called and cancelled is in the log before it is tried again.
+            // Go through the log, so that the task's calls and cancels are committed before its retry.
             How::Interrupted if known.has_called(range) => {
                 (range.start..range.end).for_each(|index| {
                     self.charge(now, state, origin, index, Charge::Return, 0, out);
@@ -151,7 +151,7 @@ impl Dispatcher {
         }
     }
 
-    /// Takes `range` out of what an attempt has open or owes; what has `come` waits for the log.
+    /// Removes `range` from an attempt's open and owed tasks. If their outcomes have `come`, they move to `settling`.
     pub(in crate::dispatch) fn withdraw(
         &mut self,
         state: &State,
@@ -177,7 +177,7 @@ impl Dispatcher {
         self.deactivate(state, batch);
     }
 
-    /// Tasks of an attempt have ended: for the record.
+    /// Adds the end of tasks to the record.
     fn note_end(&mut self, id: AttemptId, range: TaskRange, how: &How) {
         let (end, run_us) = match how {
             How::Ran { run_us, .. } => (End::Ran, *run_us),
@@ -193,7 +193,7 @@ impl Dispatcher {
         self.records.ended(id, range, end, run_us, lanes);
     }
 
-    /// A task has begun and waits for others: its slot is free.
+    /// Handles a task that has blocked, which frees its slot.
     fn blocked(
         &mut self,
         state: &State,
@@ -214,7 +214,7 @@ impl Dispatcher {
         self.block(state, worker, TaskId { batch, index }, on);
     }
 
-    /// A task that waited goes on, whatever else runs there now.
+    /// Handles a blocked task that has resumed, even if the worker's slots are all taken.
     fn resumed(&mut self, state: &State, origin: Origin, index: u32) {
         let Origin { batch, attempt, worker } = origin;
         let one = TaskRange::new(index, index + 1);
@@ -241,7 +241,7 @@ impl Dispatcher {
         }
     }
 
-    /// Outcomes of tasks that the books do not have with this attempt (any more).
+    /// Handles outcomes of `part`, whose tasks the attempt does not have (any more).
     fn late(
         &mut self,
         state: &State,
@@ -273,7 +273,7 @@ impl Dispatcher {
         }
     }
 
-    /// One task killed its executor, or had to be killed with it.
+    /// Handles a task that killed its executor, or whose executor had to be killed.
     #[expect(clippy::too_many_arguments, reason = "who, what, where of one death")]
     fn killed(
         &mut self,
@@ -306,7 +306,7 @@ impl Dispatcher {
         self.fail(state, origin, one, cause, out);
     }
 
-    /// A worker cannot run the program: others may.
+    /// Handles a worker's refusal to run a program. The tasks fail unless another worker suits them.
     #[expect(clippy::too_many_arguments, reason = "who, what and why of one refusal")]
     fn refused(
         &mut self,
@@ -328,8 +328,7 @@ impl Dispatcher {
         }
     }
 
-    /// Tasks that were not started wait again; of a batch that must not run twice, the log has to
-    /// know first that they are with nobody.
+    /// Makes unstarted tasks pending again. For a non-idempotent batch, the log must first record their return.
     pub(in crate::dispatch) fn put_back_unstarted(
         &mut self,
         now: Instant,
@@ -348,7 +347,7 @@ impl Dispatcher {
         }
     }
 
-    /// A task is to be tried again in `wait_ms`: once the log knows.
+    /// Proposes to charge a try to a task. Once that is applied, the task is retried `wait_ms` from now.
     #[expect(clippy::too_many_arguments, reason = "who, what, why and when of one charge")]
     pub(in crate::dispatch) fn charge(
         &mut self,
@@ -373,7 +372,7 @@ impl Dispatcher {
         out.push(Action::Propose(command));
     }
 
-    /// Tasks end without a value: once the log knows.
+    /// Proposes to fail tasks.
     pub(in crate::dispatch) fn fail(
         &mut self,
         state: &State,
@@ -393,7 +392,7 @@ impl Dispatcher {
         out.push(Action::Propose(Command::Fail { batch, range, failed }));
     }
 
-    /// A charge has come back from the log: the task waits again.
+    /// Makes a task pending or delayed after its charge was applied.
     pub(in crate::dispatch) fn charge_applied(
         &mut self,
         now: Instant,
@@ -424,18 +423,18 @@ impl Dispatcher {
     }
 }
 
-/// What a worker says of outcomes besides them.
+/// The metadata of reported outcomes.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::dispatch) struct RunInfo<'a> {
     mentions: &'a [Mention],
-    /// How long each task ran, about, in microseconds.
+    /// Mean run time of a task, in microseconds.
     task_us: u32,
-    /// Whether the books have the attempt, with that worker.
+    /// Whether the leader knows the attempt, on that worker.
     is_held: bool,
 }
 
 impl<'a> RunInfo<'a> {
-    /// Of tasks that ran for `run_us` together.
+    /// Metadata for tasks that ran for `run_us` together.
     fn new(mentions: &'a [Mention], run_us: u64, range: TaskRange) -> Self {
         let task_us = run_us / u64::from(range.len().max(1));
         let task_us = u32::try_from(task_us).unwrap_or(u32::MAX);
@@ -453,7 +452,7 @@ pub(in crate::dispatch) fn propose_finish(
     let Origin { batch, attempt, worker } = origin;
     let segment = segment.into();
     let mentions = mentions.iter().filter(|m| range.contains(m.index)).copied().collect();
-    // The shell says when: this core has no clock but the cluster's.
+    // The shell fills in the wall-clock time.
     let at_ms = 0;
     out.push(Action::Propose(Command::Finish {
         batch,
@@ -468,7 +467,7 @@ pub(in crate::dispatch) fn propose_finish(
     }));
 }
 
-/// What `how` says of `part` of its `range`.
+/// Restricts a report about `range` to `part`.
 fn part_of(how: &How, range: TaskRange, part: TaskRange) -> How {
     match how {
         How::Ran { segment, run_us, mentions } if part != range => {

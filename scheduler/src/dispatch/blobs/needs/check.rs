@@ -1,4 +1,4 @@
-//! The invariants of what tasks map, and of who was seen to have it.
+//! The invariants of [`Needs`](super::Needs).
 
 use alloc::collections::BTreeMap;
 use alloc::format;
