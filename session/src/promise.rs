@@ -346,9 +346,9 @@ impl Drop for Promise {
 impl fmt::Debug for Promise {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.of {
-            Of::Task(of) => write!(f, "Slot({}, {:?})", of.task, self.settled()),
+            Of::Task(of) => write!(f, "Promise({}, {:?})", of.task, self.settled()),
             // To name its task would submit it.
-            Of::Unsent(_) => write!(f, "Slot(unsent, {:?})", self.settled()),
+            Of::Unsent(_) => write!(f, "Promise(unsent, {:?})", self.settled()),
         }
     }
 }

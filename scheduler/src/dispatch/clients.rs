@@ -207,16 +207,16 @@ impl Dispatcher {
                 let failed = cancelled("its caller wants no more of it".into());
                 Command::CancelTasks { batch, range, failed }
             }
-            FromClientEntry::Append { .. }
-            | FromClientEntry::Seal { .. }
-            | FromClientEntry::Cancel { .. }
-            | FromClientEntry::CancelTasks { .. }
-            | FromClientEntry::Fetched { .. } => return,
-            FromClientEntry::Offer { blobs } => return self.offered(session, &owner, &blobs, out),
-            FromClientEntry::Withdraw { blobs } => return self.withdrawn(session, &blobs),
+            FromClient::Append { .. }
+            | FromClient::Seal { .. }
+            | FromClient::Cancel { .. }
+            | FromClient::CancelTasks { .. }
+            | FromClient::Fetched { .. } => return,
+            FromClient::Offer { blobs } => return self.offered(session, &owner, &blobs, out),
+            FromClient::Withdraw { blobs } => return self.withdrawn(session, &blobs),
             // The shell answers this.
-            FromClientEntry::AskCache { .. } => return,
-            FromClientEntry::WantBlob { blob, pass_on } => {
+            FromClient::AskCache { .. } => return,
+            FromClient::WantBlob { blob, pass_on } => {
                 if !self.try_relay(now, Asker::Session(session), blob, pass_on, out) {
                     self.session_wants(session, blob, out);
                 }
@@ -225,11 +225,11 @@ impl Dispatcher {
             FromClientEntry::UnwantBlob { blob } => {
                 return self.blobs.remove_session_want(session, blob);
             }
-            FromClientEntry::Await(of) => return self.client_awaits(state, session, of),
-            FromClientEntry::Unawait(of) => return self.client_unawaits(state, session, &of),
-            FromClientEntry::Keep { blobs, all } => return self.keep(session, blobs, all),
-            FromClientEntry::LetGo { blobs } => return self.let_go(session, &blobs),
-            FromClientEntry::Needs { batch, first, needs } if mine(&batch) => {
+            FromClient::Await(of) => return self.client_awaits(state, session, of),
+            FromClient::Unawait(of) => return self.client_unawaits(state, session, &of),
+            FromClient::Keep { blobs, all } => return self.keep(session, blobs, all),
+            FromClient::LetGo { blobs } => return self.let_go(session, &blobs),
+            FromClient::Needs { batch, first, needs } if mine(&batch) => {
                 return self.needs_said(state, session, batch, first, needs);
             }
             FromClientEntry::Needs { .. } => return,
@@ -281,7 +281,7 @@ impl Dispatcher {
         session: SessionId,
         out: &mut Vec<Action>,
     ) {
-        let message = ToClientEntry::Attached {
+        let message = ToClient::Attached {
             term: self.config.term,
             batches: Vec::new(),
             slots: self.slots.total,
@@ -322,7 +322,7 @@ impl Dispatcher {
         let batches: Vec<(BatchId, u32)> =
             named.keys().filter_map(|id| Some((*id, theirs(id)?.tasks))).collect();
         let message =
-            ToClientEntry::Attached { term: self.config.term, batches, slots: self.slots.total };
+            ToClient::Attached { term: self.config.term, batches, slots: self.slots.total };
         self.tell(session, message, out);
         self.name_workers(state, session, out);
         // A batch that is not named is left alone: this may be a late `Attach` of an old connection. A client that is done
@@ -361,12 +361,7 @@ impl Dispatcher {
     }
 
     /// Sends a message to a client if it is attached.
-    pub(super) fn tell(
-        &mut self,
-        session: SessionId,
-        message: ToClientEntry,
-        out: &mut Vec<Action>,
-    ) {
+    pub(super) fn tell(&mut self, session: SessionId, message: ToClient, out: &mut Vec<Action>) {
         if self.clients.get(&session).is_some_and(|client| client.attached) {
             self.to_notify.messaged.insert(session);
             out.push(Action::Tell { session, message });

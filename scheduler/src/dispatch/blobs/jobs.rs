@@ -104,7 +104,7 @@ impl Dispatcher {
     pub(in super::super) fn tell_entrusted(&mut self, out: &mut Vec<Action>) {
         let mut news: BTreeMap<SessionId, Vec<(BlobId, Placement)>> = BTreeMap::new();
         for blob in core::mem::take(&mut self.blobs.replanned) {
-            let Some(storement) = self.storement(blob) else { continue };
+            let Some(placement) = self.placement(blob) else { continue };
             let Some(kept) = self.blobs.claimed.get_mut(&blob) else { continue };
             kept.entrusting.told.retain(|session, told| {
                 if told.as_ref() != Some(&storement) {
@@ -122,7 +122,7 @@ impl Dispatcher {
     }
 
     /// The current placement of a claimed blob.
-    fn storement(&self, blob: BlobId) -> Option<Placement> {
+    fn placement(&self, blob: BlobId) -> Option<Placement> {
         let kept = self.blobs.claimed.get(&blob)?;
         let keeping = kept.keepers.iter().filter(|(id, _)| self.is_usable(**id));
         let (have, coming): (Vec<_>, Vec<_>) =

@@ -213,7 +213,7 @@ fn to_try_again(
     let mut again = Vec::new();
     let retries_of = |cause: &Cause| match cause {
         Cause::Unlent { .. } => (policy.retries.max(SYSTEM_RETRIES.into()), RetryReason::Unlent),
-        Cause::BlobLostWorker { blob: Some(blob), .. } if is_made_again(blob) => {
+        Cause::BlobLost { blob: Some(blob), .. } if is_made_again(blob) => {
             (u32::MAX, RetryReason::Lost(*blob))
         }
         cause if cause.is_users() => (policy.retries, RetryReason::Failed),
