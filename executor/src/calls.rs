@@ -21,7 +21,7 @@ pub use outcomes::{glance, home, park, when_done};
 /// How long a polling task yields its slot, and how long a task with too many open calls waits for one group of them.
 const TURN: Duration = Duration::from_millis(50);
 
-/// Submits `called`, a single call of `function`, from this thread's task. Returns the slot that receives its outcome.
+/// Submits `called`, a single call of `function`, from this thread's task. Returns the promise that receives its outcome.
 ///
 /// # Errors
 /// No task runs on this thread, it was cancelled, or it has made too many calls.
@@ -69,7 +69,7 @@ fn wait_for_calls() -> Result<(), TaskCallError> {
     }
 }
 
-/// Creates the slot for the outcome of a single call.
+/// Creates the promise for the outcome of a single call.
 fn promise_of(batch: BatchId, function: Option<&'static dyn Function>) -> Arc<Promise> {
     Promise::new(Beginning {
         of: Awaited { task: TaskId { batch, index: 0 }, follow: false },

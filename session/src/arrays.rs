@@ -1,9 +1,10 @@
-//! Arrays that tasks read where they lie: one copy a machine, mapped by everybody who uses them.
+//! Arrays that tasks read in place: one copy per machine, mapped by every process that uses them.
 //!
-//! * [`whole`] is the mapped bytes that handles look at, and finds them again when a handle is decoded.
-//! * [`kept`] is what an executor keeps mapped, [`task`] what the running task uses, [`loans`] where it borrows.
-//! * [`elsewhere`] is what they need of the session, which has them travel.
-//! * [`mention`] notes which handles the arguments of a call hold, so that the call keeps them.
+//! * [`whole`]: the mappings behind handles, and their lookup when a handle is decoded.
+//! * [`kept`]: an executor's cache of mappings. [`task`]: the arrays that the running task uses.
+//! * [`blob_socket`]: an executor's requests to its worker.
+//! * [`elsewhere`]: the traits through which arrays use the session to move between machines.
+//! * [`mention`]: records the handles in a call's arguments, so that the call keeps their arrays alive.
 
 pub mod elsewhere;
 pub mod kept;

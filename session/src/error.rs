@@ -1,7 +1,6 @@
-//! What can go wrong between a program and its cluster, in the words that a user reads.
+//! Errors between a program and its cluster, as users read them.
 //!
-//! Each message names the thing, the cause and what to do; each error says whether the same again
-//! might end otherwise (`retry_can_help`).
+//! Each message names the thing, the cause and the remedy. `retry_can_help` says whether a retry might succeed.
 
 mod message;
 
@@ -17,7 +16,7 @@ use allhands_common::id::{BlobId, ClusterId, JobId, TaskId};
 use allhands_common::wire::client::Placement;
 use allhands_scheduler::client::End;
 
-/// What most functions of this crate return.
+/// The result type of most functions of this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Something is wrong with the cluster, or between this process and it.
@@ -37,7 +36,7 @@ pub enum Kind {
     Address { text: String, cause: String },
     /// The identity's directory cannot be used.
     Identity { directory: String },
-    /// `ALLHANDS_CLUSTER` is set and not what it should be.
+    /// `ALLHANDS_CLUSTER` is set, but the environment is invalid.
     Environment { cause: String },
     /// `init()` was not called.
     NotInitialised,
@@ -49,17 +48,17 @@ pub enum Kind {
     /// The embedded cluster does not start.
     #[cfg(feature = "embedded")]
     Embedded { cause: String },
-    /// The embedded cluster has ended of itself.
+    /// The embedded cluster has ended unexpectedly.
     EmbeddedEnded { cause: String },
-    /// The own thread, socket or executable cannot be had.
+    /// A thread, a socket or the executable of this process is unavailable.
     Own { what: &'static str, cause: String },
     /// The cluster does not run this program.
     ProgramRefused { reason: String },
-    /// The cluster does not take the call.
+    /// The cluster refused the call.
     Refused { reason: String },
-    /// The result cache does not do what it was asked for.
+    /// The result cache has failed or did not answer.
     Cache { cause: String },
-    /// No coordinator has led for so long.
+    /// No leader was found within `waited`.
     Leaderless { waited: Duration, reached: bool, last_words: Option<String> },
     /// The session's lease had run out.
     Expired,
@@ -69,33 +68,33 @@ pub enum Kind {
     Unreadable { reason: String },
     /// The session has ended.
     Closed,
-    /// An array of another shape, or at another place, than can be.
+    /// An array's shape, range or use is invalid.
     Shape(String),
     /// An array cannot be stored, opened or mapped.
     Data,
-    /// A handle on a file in place was written before this process spoke with the cluster.
+    /// A handle on a file in place was serialized before this process connected to the cluster.
     Early,
     /// An array was put into another cluster than the one that is to use it.
     OtherCluster,
-    /// An execution's cluster is not known here; whether another is.
+    /// This process has no session with an execution's cluster. `others`: it has one with another cluster.
     Homeless { cluster: ClusterId, others: bool },
     /// A call names an execution of another cluster.
     OtherExecution { execution: TaskId, cluster: ClusterId },
-    /// A call names more executions than one may.
+    /// A call names too many executions.
     TooManyNamed { function: String, named: usize, limit: usize },
-    /// A job that goes on without this process was asked of an embedded cluster.
+    /// A detached job was requested from an embedded cluster.
     EmbeddedJob,
-    /// A process leaves a job whose calls the cluster does not have.
+    /// The process left a detached job before all its calls were committed.
     Uncommitted { job: JobId, calls: usize },
-    /// Calls of such a job name more arrays and long arguments than they may.
+    /// The calls of a detached job name too many arrays and long arguments.
     TooManyEntrusted,
-    /// A process leaves a job, and workers do not have what its calls name.
+    /// The process left a detached job before workers had the blobs that its calls name.
     Unplaced { job: JobId, blobs: Vec<(BlobId, Placement)> },
-    /// A call was submitted to another's job.
+    /// A call was submitted to a job of another process.
     OthersJob { job: JobId },
     /// Why a task cannot call or wait for another.
     InTask(String),
-    /// An array that a task has left with a worker cannot be had, or one cannot be left there.
+    /// An array cannot be fetched from a worker, or stored with one.
     Blob(Cause),
     /// An array was put on a thread of an executor on which no task runs.
     NoTask,
@@ -145,13 +144,13 @@ impl Error {
         Self::caused(Kind::Data, source)
     }
 
-    /// Data of tasks, for this cause.
+    /// An error about an array that workers store.
     pub fn blob(cause: Cause) -> Self {
         Self::new(Kind::Blob(cause))
     }
 
-    /// What happened to data that lies with workers: [`Cause::BlobLost`] if it is nowhere any more, [`Cause::Unlent`] if it may
-    /// be had later.
+    /// The cause, if the error is about data on workers: [`Cause::BlobLost`] if the data is lost, [`Cause::Unlent`] if it may
+    /// be available later.
     pub fn cause(&self) -> Option<&Cause> {
         match &*self.kind {
             Kind::Blob(cause) => Some(cause),
@@ -159,7 +158,7 @@ impl Error {
         }
     }
 
-    /// Which arrays and long arguments workers do not keep that calls of a detached job name, and how it stands with each.
+    /// The arrays and long arguments of a detached job that workers do not keep, each with its status.
     pub fn unplaced(&self) -> Option<&[(BlobId, Placement)]> {
         match &*self.kind {
             Kind::Unplaced { blobs, .. } => Some(blobs),
@@ -167,7 +166,7 @@ impl Error {
         }
     }
 
-    /// Whether doing the same again, with nothing changed by hand, might succeed.
+    /// Whether a retry might succeed without manual intervention.
     pub fn retry_can_help(&self) -> bool {
         match &*self.kind {
             Kind::Blob(cause) => cause.retry_can_help(),
@@ -209,7 +208,7 @@ impl Error {
     }
 }
 
-/// Why what belongs to a batch that has ended so did not come, if that was about the cluster.
+/// The error for a batch that ended with `end`. Returns `None` if the batch completed.
 pub fn error_of_end(end: &End) -> Option<Error> {
     let kind = match end {
         End::Complete { .. } => return None,
@@ -231,15 +230,15 @@ pub fn error_of_end(end: &End) -> Option<Error> {
 /// Why there is no link to an address.
 #[derive(Debug, Clone)]
 pub struct NoLink {
-    /// For people.
+    /// A message for people.
     pub cause: String,
-    /// Whether there may be one without anybody's doing.
+    /// Whether the link may come up without manual intervention.
     pub retry_can_help: bool,
-    /// Why the process there could not go on, if it has said so.
+    /// The fatal error that the coordinator reported, if any.
     pub last_words: Option<String>,
 }
 
-/// Whether one of these links may come to stand without anybody's doing.
+/// Whether any of these links may come up without manual intervention.
 fn can_come(causes: &[(String, Option<NoLink>)]) -> bool {
     causes.iter().any(|(_, cause)| cause.as_ref().is_none_or(|cause| cause.retry_can_help))
 }

@@ -1,5 +1,5 @@
-//! What the calls of a batch name, kept until their outcomes were taken: an array that nobody else holds any
-//! more must still be there when its task runs.
+//! Keeps alive the values that a batch's calls refer to, until their outcomes are taken. An array must still exist when its
+//! task runs, even if the program has dropped it.
 
 use std::any::Any;
 use std::collections::VecDeque;
@@ -8,23 +8,23 @@ use std::sync::Arc;
 
 use crate::arrays::whole::Whole;
 
-/// Something to be kept.
+/// A value that is held only to keep it alive.
 pub type Kept = Arc<dyn Any + Send + Sync>;
 
-/// Kept arrays, by the places of the calls that name them. Neighbours that name the same are one entry.
+/// Kept values by call index. Neighbouring calls that name the same values share an entry.
 #[derive(Debug, Default)]
 pub struct Keeping(VecDeque<Run>);
 
 #[derive(Debug)]
 struct Run {
     places: Range<usize>,
-    /// Outcomes that were not taken.
+    /// How many outcomes of these calls were not taken yet.
     left: usize,
     named: Vec<Kept>,
 }
 
 impl Keeping {
-    /// The call at `place` names these. Places ascend.
+    /// Keeps `named` for the call at `place`. Places must ascend.
     pub fn keep(&mut self, place: usize, named: Vec<Kept>) {
         let same = |run: &Run| {
             let address = |kept: &Kept| Arc::as_ptr(kept).cast::<()>();
@@ -42,7 +42,7 @@ impl Keeping {
         }
     }
 
-    /// Whether the last call that was kept names `one` as well: then it was provided for that.
+    /// Whether the last kept call names `one` too, in which case the array was already provided to the workers.
     pub fn names(&self, one: &Arc<Whole>) -> bool {
         let address = Arc::as_ptr(one).cast::<()>();
         let last = self.0.back();
@@ -57,14 +57,13 @@ impl Keeping {
         self.0.is_empty()
     }
 
-    /// What is kept for the call at `place`.
+    /// The values kept for the call at `place`.
     pub fn of(&self, place: usize) -> &[Kept] {
         let run = self.0.get(self.0.partition_point(|run| run.places.end <= place));
         run.filter(|run| run.places.contains(&place)).map_or(&[], |run| &run.named)
     }
 
-    /// The outcome of the call at `place` was taken, or its task has ended. What is kept for nobody any more, to be
-    /// dropped when nothing is locked.
+    /// Releases the call at `place`. Returns the values that no call needs any more; drop them while no lock is held.
     #[inline]
     pub fn release(&mut self, place: usize) -> Vec<Kept> {
         if self.0.is_empty() { Vec::new() } else { self.release_one(place) }

@@ -1,11 +1,11 @@
-//! A program's link with a cluster, in bytes: what it calls, what comes of that, and the arrays that it keeps for tasks or
-//! that tasks have left for it.
+//! A program's link with a cluster, in bytes: its calls, their outcomes, and the arrays that it exchanges with tasks.
 //!
-//! * [`session`] is its stay at a cluster, and the thread that speaks for it.
-//! * [`promise`] is where the outcome of one task comes in; [`arrays`] are mapped bytes, and where handles find them again.
-//! * [`data`](session::data) is what this process keeps for a cluster's tasks to map; `embedded` a cluster beside the session.
+//! * [`session`]: the session with a cluster, and its thread.
+//! * [`promise`]: the cell in which one task's outcome arrives.
+//! * [`arrays`]: the mappings behind array handles.
+//! * [`data`](session::data): the blobs that this process stores for tasks to map.
 //!
-//! Types of the user's program are not known here: functions are names, arguments and results are strings of bytes.
+//! This crate knows no type of the user's program: functions are names, arguments and results are byte strings.
 
 pub mod arrays;
 pub mod context;

@@ -1,8 +1,8 @@
-//! Where the outcome of one task comes in, however many handles wait for it.
+//! [`Promise`]: the cell in which one task's outcome arrives, however many handles wait for it.
 //!
-//! Whoever is the [`Home`] of it puts it in, once; whoever waits leaves a [`Waiter`], and nobody polls. All handles
-//! of this process on a task share a slot, or have slots that are asked for alike. With the last handle it is gone,
-//! and its home is told.
+//! Its [`Home`] settles a promise once. Waiting registers a [`Waiter`]; nothing polls. The handles of this process on one
+//! task share a promise, or have promises that share one request. Dropping the last handle drops the promise and notifies its
+//! home.
 
 pub mod named;
 pub mod once;
@@ -26,90 +26,89 @@ use self::once::{Once, Waiter};
 use crate::arrays::whole::Whole;
 use crate::keeping::Kept;
 
-/// Brings outcomes: a session, or the worker of an executor.
+/// The source of outcomes: a session, or the worker of an executor.
 pub trait Home: fmt::Debug + Send + Sync {
-    /// Has the outcome of `promise` put into it when it is there. Said once of a slot.
+    /// Requests the outcome of `promise`, and settles it on arrival. Called at most once per promise.
     fn ask(&self, promise: &Arc<Promise>);
 
-    /// The slot that there is for an outcome; else whether one that is made for it is counted.
+    /// Returns the existing promise for `of`. Otherwise the error says whether a new one is `counted`.
     fn find(&self, of: Awaited) -> Result<Arc<Promise>, bool>;
 
-    /// A slot that was asked for is gone without its outcome.
+    /// Called when a requested promise is dropped without its outcome.
     fn forget(&self, promise: &Promise);
 
-    /// A slot that was counted for a batch is gone.
+    /// Called when a counted promise of `batch` is dropped.
     fn let_go(&self, batch: BatchId);
 
-    /// Ends the task of `promise`, if it has not ended; whether there is anybody to tell.
+    /// Cancels the task of `promise`, unless it has ended. Returns whether the request could be sent.
     fn cancel(&self, promise: &Promise) -> bool;
 
-    /// Has the long result that is the outcome of `promise` put into it.
+    /// Fetches the long result `reference` into `promise`.
     fn fetch(&self, promise: &Arc<Promise>, reference: BlobRef);
 }
 
 /// A function of the user's program.
 pub trait Function: Any + fmt::Debug + Send + Sync {
-    /// The type that it returns, for people.
+    /// The name of its return type, for messages.
     fn result_type_name(&self) -> &'static str;
 }
 
-/// A call that was not sent, because its result was found here.
+/// A call that was not sent, because this process found its result in the cache.
 pub trait Unsent: Any + fmt::Debug + Send + Sync {
-    /// The task that has this result: submitted now, if it was not.
+    /// The call's task. Submits the call first if necessary.
     fn task(&self) -> Awaited;
 }
 
 /// The outcome of one task, as far as this process knows it.
 pub struct Promise {
     of: Of,
-    /// Of which cluster; zero where nobody has said.
+    /// Zero if unknown.
     cluster: ClusterId,
     home: Arc<dyn Home>,
-    /// Whether the home counts it: it is of one of its own batches.
+    /// Whether the home counts this promise, which belongs to one of the home's own batches.
     counted: bool,
-    /// What was called, if that was here.
+    /// The function, if this process made the call.
     function: Option<&'static dyn Function>,
-    /// The type that the function returns, if it is the cluster that says so.
+    /// The function's return type, if the cluster reported it.
     returns: Option<Returned>,
-    /// The execution in whose result this one was: the cluster keeps it no longer than that.
+    /// The execution whose result contained this one. The cluster keeps this one no longer than its origin.
     origin: Option<Arc<Self>>,
-    /// Whether an `Err` of that is none of its own results.
+    /// Whether an `Err` that the origin returns is not a result of this execution.
     flattens: bool,
-    /// Whether it comes of itself, or was asked for.
+    /// Whether the outcome arrives unasked, or was already requested.
     comes: AtomicBool,
     settled: Once<Settled>,
-    /// The long result that the outcome only names, once somebody has asked for its value.
+    /// The long result that the outcome refers to. Set when its value is first requested.
     fetched: OnceLock<Box<Once<Fetched>>>,
 }
 
-/// Whose outcome it is.
+/// The subject of a promise.
 enum Of {
-    /// That of a task.
     Task(Awaited),
-    /// That of a call that was not sent, because its result was cached here.
+    /// A call that was not sent, because its result was cached here.
     Unsent(Box<dyn Unsent>),
 }
 
-/// A long result, or why it cannot be had.
+/// A long result, or why it is unavailable.
 pub type Fetched = Result<Long, String>;
 
-/// A long result that is here.
+/// A long result on this machine.
 #[derive(Debug, Clone)]
 pub enum Long {
-    /// In a store of this process, with what keeps it there.
+    /// In a store of this process, with the guard that keeps it there.
     Here(Blob, Option<Kept>),
     /// Lent to this executor by its worker.
     Lent(Arc<Whole>),
 }
 
-/// What came of a task.
+/// The final state of a promise.
 #[derive(Debug, Clone)]
 pub enum Settled {
-    /// It has an outcome.
+    /// The task has an outcome.
     Outcome(Outcome),
-    /// Nothing more will come of it.
+    /// The batch or the session ended without an outcome for the task.
     Ended(End),
-    /// Nobody knows how to ask for it.
+    /// This process has no session through which to request the outcome.
     Homeless,
 }
 
@@ -119,22 +118,22 @@ pub struct Outcome {
     pub tag: u16,
     pub codec: u8,
     pub bytes: Bytes,
-    /// Where it has no value: the segment of its arguments, and its row there.
+    /// For an outcome without a value: the task's argument segment, and its row there.
     pub arguments: Option<(Bytes, u32)>,
-    /// Arrays that values of its segment hold handles on: kept until these are read.
+    /// Arrays that the values of its segment refer to, kept alive until those are decoded.
     pub arrays: Arc<[Arc<Whole>]>,
     /// The error that its function returned, as text.
     pub error: Option<Box<str>>,
 }
 
-/// The error that the function of a task returned, as its outcome says it.
+/// The text of the error that the function of the task in `row` returned, if any.
 pub fn error_said(segment: &Segment, row: u32) -> Option<Box<str>> {
     let (_, error) = segment.said(row)?.split_once('\n')?;
     Some(error.into())
 }
 
 impl Settled {
-    /// Whether it is an error: the task's, or the function's own.
+    /// Whether the task failed, or its function returned an error.
     pub const fn is_error(&self) -> bool {
         match self {
             Self::Outcome(outcome) => outcome.tag == ERROR || outcome.tag == FAILED,
@@ -143,30 +142,30 @@ impl Settled {
     }
 }
 
-/// The type that a function of another program returns.
+/// The return type of a function that another program called.
 #[derive(Debug, Clone)]
 pub struct Returned {
-    /// Its name there.
+    /// The type's name in that program.
     pub name: Arc<str>,
-    /// What it is made of, as a hash; 0: not known.
+    /// A hash of the type's structure; 0 if unknown.
     pub shape: u64,
 }
 
-/// What a slot begins with.
+/// The parameters of [`Promise::new`].
 #[derive(Debug)]
 pub struct Beginning {
     pub of: Awaited,
     pub cluster: ClusterId,
     pub home: Arc<dyn Home>,
     pub function: Option<&'static dyn Function>,
-    /// The type that it returns, if the function is not known here.
+    /// The return type, if the function is not known here.
     pub returns: Option<Returned>,
     pub origin: Option<Arc<Promise>>,
-    /// It is what the execution leads to that its origin returns in an `Ok`.
+    /// The promise follows the execution that its origin returns in an `Ok`.
     pub flattens: bool,
-    /// Its home counts it.
+    /// The home counts the promise.
     pub counted: bool,
-    /// Its home puts the outcome in without being asked.
+    /// The home delivers the outcome without being asked.
     pub comes: bool,
 }
 
@@ -189,7 +188,7 @@ impl Promise {
         })
     }
 
-    /// One of a call that has no task yet.
+    /// A promise for a call that has no task yet.
     pub fn unsent(
         call: Box<dyn Unsent>,
         (cluster, home, function): (ClusterId, Arc<dyn Home>, &'static dyn Function),
@@ -216,7 +215,7 @@ impl Promise {
         }
     }
 
-    /// The call that it is of, if that was not sent.
+    /// The call, if it was not sent.
     pub fn unsent_call(&self) -> Option<&dyn Unsent> {
         match &self.of {
             Of::Task(_) => None,
@@ -228,7 +227,7 @@ impl Promise {
         self.cluster
     }
 
-    /// Whose own `Err` is none of its results.
+    /// The origin, if this promise flattens it. An `Err` of the origin is then not a result of this execution.
     pub fn outer(&self) -> Option<&Arc<Self>> {
         self.origin.as_ref().filter(|_| self.flattens)
     }
@@ -241,24 +240,24 @@ impl Promise {
         self.function
     }
 
-    /// The name of the type that its function returns, if it is known.
+    /// The name of the function's return type, if known.
     pub fn returns(&self) -> Option<&str> {
         let elsewhere = || self.returned_elsewhere().map(|returned| &*returned.name);
         self.function.map(|function| function.result_type_name()).or_else(elsewhere)
     }
 
-    /// The same, if another program has called the function.
+    /// The function's return type, if another program made the call.
     pub fn returned_elsewhere(&self) -> Option<&Returned> {
         self.returns.as_ref().filter(|returned| !returned.name.is_empty())
     }
 
-    /// What came of it, if it is here.
+    /// The final state, or `None` while the promise is pending.
     #[inline]
     pub fn settled(&self) -> Option<&Settled> {
         self.settled.get()
     }
 
-    /// It is here, and whoever waits is told. A second one is dropped.
+    /// Settles the promise and notifies its waiters. Later calls are ignored.
     pub fn settle(&self, settled: Settled) {
         self.settled.put(settled);
     }
@@ -271,28 +270,28 @@ impl Promise {
         }
     }
 
-    /// Has its home bring the outcome, if it would not.
+    /// Requests the outcome from the home, unless it is here or on its way.
     pub fn ask(self: &Arc<Self>) {
         if self.settled().is_none() && !self.comes.swap(true, Ordering::Relaxed) {
             self.home.ask(self);
         }
     }
 
-    /// Whether it comes without being asked (again).
+    /// Whether the outcome arrives without a further request.
     pub fn comes(&self) -> bool {
         self.comes.load(Ordering::Relaxed)
     }
 
-    /// Leaves `waiter` until the outcome is here, and has it come. What is left when it is, goes at once.
+    /// Registers `waiter` and requests the outcome. If the promise is settled, the waiter is notified at once.
     pub fn tell(self: &Arc<Self>, waiter: Waiter) {
         self.settled.tell(waiter);
         self.ask();
     }
 
-    /// What came of it; `waker` is left if it is not here.
+    /// Returns the final state, or registers `waker` and returns `None`.
     pub fn poll(self: &Arc<Self>, waker: &Waker) -> Option<&Settled> {
         if self.settled().is_none() {
-            // Goes at once if it came meanwhile.
+            // Wakes at once if the outcome arrived meanwhile.
             self.tell(Waiter::Wake(waker.clone()));
         }
         self.settled()
@@ -300,8 +299,8 @@ impl Promise {
 }
 
 impl Promise {
-    /// The long result `reference`, which is its outcome's; `waker` is left if it is not here. It is fetched by
-    /// the first who asks.
+    /// Returns the outcome's long result `reference`, or registers `waker` and returns `None`. The first call starts the
+    /// fetch.
     pub fn poll_long(self: &Arc<Self>, reference: BlobRef, waker: &Waker) -> Option<&Fetched> {
         let mut first = false;
         let fetched = self.fetched.get_or_init(|| {
@@ -317,7 +316,7 @@ impl Promise {
         fetched.get()
     }
 
-    /// A long result that somebody has asked for is here, or cannot be had.
+    /// Completes the fetch of the long result.
     pub fn put_long(&self, long: Fetched) {
         self.fetched.get_or_init(Box::default).put(long);
     }
@@ -335,7 +334,7 @@ impl Drop for Promise {
                 self.home.forget(self);
             }
         }
-        // A long way of results in results is let go of step by step, not one inside the other.
+        // Drops a long chain of origins in a loop, not recursively.
         let mut origin = self.origin.take();
         while let Some(mut last) = origin.and_then(Arc::into_inner) {
             origin = last.origin.take();
@@ -347,13 +346,13 @@ impl fmt::Debug for Promise {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match &self.of {
             Of::Task(of) => write!(f, "Slot({}, {:?})", of.task, self.settled()),
-            // To name its task would submit it.
+            // Asking for its task would submit it.
             Of::Unsent(_) => write!(f, "Slot(unsent, {:?})", self.settled()),
         }
     }
 }
 
-/// What an outcome segment of one task says.
+/// Parses an outcome segment of exactly one task.
 pub fn outcome_of(segment: &Bytes) -> Option<Outcome> {
     let segment = Segment::parse(segment.clone()).ok().filter(|segment| segment.tasks() == 1)?;
     let (tag, string) = segment.value(0)?;

@@ -1,12 +1,12 @@
-//! A session: this process's stay at a cluster, and the thread that speaks for it.
+//! A session: this process's stay at a cluster, and the thread that runs it.
 //!
-//! [`core`] decides what is said; the loop here ([`run`]) owns links and clocks and does it. It can be
-//! spawned wherever `spawn_local` works: the embedded cluster shares its thread with it, because each wake of
-//! another thread costs as much as everything else that a short call does. A caller hands a batch over
-//! through its [`outbox`] and finds the outcomes in its [`inbox`]; what has changed is put into the
-//! session's list, with one wake however many changes there are.
+//! The core, [`Client`](allhands_scheduler::client::Client), decides what to send. The loop ([`run`]) owns links and clocks,
+//! and carries out the core's actions. The loop runs wherever `spawn_local` works. The embedded cluster shares its thread,
+//! because waking another thread costs as much as all the rest of a short call. A caller hands over a batch through its
+//! [`outbox`] and finds the outcomes in its [`inbox`]. Changes are queued in the session, with one wake for any number of
+//! them.
 //!
-//! Nothing here survives the process. What a client leaves behind ends with its lease.
+//! Nothing here survives the process. A program's state in the cluster ends with its lease.
 
 mod asking;
 pub mod caller;
@@ -77,20 +77,20 @@ pub struct Session {
     submits: submits::Submits,
     /// Wakes the session's loop.
     bell: Notify,
-    /// Wakes who waits for the first attach, or for what there is instead.
+    /// Wakes threads that wait for the first attach, or for its failure.
     attached: Condvar,
     /// Slots of the cluster, as last heard.
     slots: AtomicU32,
     /// Whether any task has ended.
     has_run: AtomicBool,
-    /// Results that workers keep for this process.
+    /// The number of handles on blobs that workers keep for this process.
     handles: AtomicU32,
     workers: Mutex<Workers>,
-    /// What it takes to run tasks again.
+    /// The memory taken by lineage.
     budget: recipe::Budget,
-    /// Who listens to what tasks say.
+    /// Receivers of the tasks' log lines and progress.
     pub listeners: Listeners,
-    /// What it is there for, once it has begun.
+    /// Set when a session with a remote cluster starts.
     purpose: OnceLock<Purpose>,
     detached: DetachedJobs,
     asking: Asking,
@@ -99,43 +99,43 @@ pub struct Session {
     lookup: OnceLock<Lookup>,
 }
 
-/// Whether what was lost is there again, or why not.
+/// Whether a lost blob was recomputed, or why not.
 type Remade = Result<(), String>;
 
 #[derive(Debug, Default)]
 struct State {
     /// Batches with changes that the loop has not seen.
     notes: Vec<Arc<Outbox>>,
-    /// Blobs that are offered (or, `None`, not any more) and the loop has not seen, in order.
+    /// New offers and withdrawals (`None`) that the loop has not seen, in order.
     offers: Vec<(BlobId, Option<Offer>)>,
-    /// Who dials workers that want them.
+    /// Tells the data plane which workers want an offered blob.
     wanted: Option<mpsc::Sender<(BlobId, Holder)>>,
-    /// Who fetches results from workers.
+    /// Tells the data plane which results to fetch.
     fetching: Option<mpsc::UnboundedSender<Word>>,
-    /// Questions to the leader who has a blob, and which of them are over, in order.
+    /// `Want` and `Unwant` events, in order: they start and end queries to the leader for a blob's holders.
     wants: Vec<Event>,
-    /// Results on which there is one handle more, ...
+    /// New handles on blobs that workers keep.
     keeps: Vec<Keep>,
-    /// ... or fewer.
+    /// Dropped handles on such blobs.
     let_go: Vec<BlobId>,
-    /// Results that have come, or cannot be had, and the loop has not seen.
+    /// Finished fetches that the loop has not seen.
     fetched: Vec<(BlobId, Result<Arc<Received>, CannotLoad>)>,
-    /// Lost ones whose tasks are to be run again, and who waits for that.
+    /// Lost blobs to recompute, each with the channel for the answer.
     lost: Vec<(BlobId, SyncSender<Remade>)>,
     /// The last handle is gone.
     closing: bool,
-    /// Why the loop has ended: nobody will look at `notes` again.
+    /// Why the loop has ended. Once this is set, `notes` is never read again.
     ended: Option<End>,
-    /// A leader has taken the session, once.
+    /// A leader has accepted the session at least once.
     attached: bool,
-    /// Why links are not there, by address.
+    /// Why each link is down, by peer.
     causes: Vec<Option<NoLink>>,
     /// How many coordinators there are.
     coordinators: usize,
 }
 
 impl State {
-    /// No address will ever have a leader for this process, unless somebody does something.
+    /// Whether every address has failed in a way that retrying cannot fix.
     fn is_hopeless(&self) -> bool {
         let refused = |cause: &Option<NoLink>| cause.as_ref().is_some_and(|c| !c.retry_can_help);
         !self.causes.is_empty() && self.causes.iter().all(refused)
@@ -147,23 +147,22 @@ impl Session {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Why coordinators could not go on, as far as they have said.
+    /// The first fatal error that a coordinator has reported, if any.
     fn last_words(&self) -> Option<String> {
         let state = self.state();
         state.causes.iter().flatten().find_map(|cause| cause.last_words.clone())
     }
 
-    /// What the workers are called.
+    /// The names of the workers.
     pub fn workers(&self) -> MutexGuard<'_, Workers> {
         self.workers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What it is there for.
     pub fn purpose(&self) -> Purpose {
         self.purpose.get().copied().unwrap_or(Purpose::Own)
     }
 
-    /// Puts a batch into the list of what the loop looks at.
+    /// Queues a changed outbox for the loop. If the session has ended, ends the batch instead.
     pub fn note(&self, outbox: &Arc<Outbox>) {
         let mut state = self.state();
         if let Some(end) = state.ended.clone() {
@@ -176,12 +175,12 @@ impl Session {
         self.bell.notify_one();
     }
 
-    /// Offers a blob to the cluster, or says that it was changed.
+    /// Offers a blob to the cluster, or reports that its file has changed.
     pub fn offer(&self, offer: Offer) {
         self.offers(offer.blob.id, Some(offer));
     }
 
-    /// Offers a blob no more.
+    /// Withdraws the offer of a blob.
     pub fn withdraw(&self, blob: BlobId) {
         self.offers(blob, None);
     }
@@ -196,48 +195,48 @@ impl Session {
         self.bell.notify_one();
     }
 
-    /// From now on, whoever wants a blob that is offered is put into `wanted`.
+    /// Sets the channel for workers' requests for offered blobs.
     pub fn tell_wanted(&self, wanted: mpsc::Sender<(BlobId, Holder)>) {
         self.state().wanted = Some(wanted);
     }
 
-    /// From now on, what there is to be fetched is put into `fetching`.
+    /// Sets the channel for orders to fetch results.
     fn tell_fetching(&self, fetching: mpsc::UnboundedSender<Word>) {
         self.state().fetching = Some(fetching);
     }
 
-    /// Tells whoever fetches results; `false` if there is nobody.
+    /// Sends an order to the data plane. Returns `false` if it is not running.
     fn order(&self, word: Word) -> bool {
         let state = self.state();
         state.fetching.as_ref().is_some_and(|fetching| fetching.send(word).is_ok())
     }
 
-    /// Asks the leader who has a blob; `pass_on`: those who were named cannot be reached.
+    /// Asks the leader for the holders of a blob. `pass_on`: the holders named so far are unreachable.
     fn want(&self, blob: BlobRef, pass_on: bool) {
         self.state().wants.push(Event::Want { blob, pass_on });
         self.bell.notify_one();
     }
 
-    /// Does so no more.
+    /// Ends a query that `want` started.
     fn unwant(&self, blob: BlobId) {
         self.state().wants.push(Event::Unwant { blob });
         self.bell.notify_one();
     }
 
-    /// One more handle on a result that workers keep, if that is not one too many.
+    /// Counts a new handle on a blob that workers keep. Returns `false` if the limit is reached.
     fn may_keep(&self) -> bool {
         let most = SESSION_KEEPS_MAX as u32;
         let one_more = |handles: u32| (handles < most).then_some(handles + 1);
         self.handles.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more).is_ok()
     }
 
-    /// A result is here, or cannot be had.
+    /// Reports a finished fetch to the loop.
     fn fetched(&self, blob: BlobId, result: Result<Arc<Received>, CannotLoad>) {
         self.state().fetched.push((blob, result));
         self.bell.notify_one();
     }
 
-    /// Has the task run again that has left a blob which nobody has any more, and waits until that has left it anew.
+    /// Reruns the task that produced the lost `blob`, and waits until the blob exists again.
     pub fn make_again(&self, blob: BlobId) -> Remade {
         let ended = || Err("the session has ended".to_owned());
         let (tell, told) = sync_channel(1);
@@ -251,7 +250,7 @@ impl Session {
         told.recv().unwrap_or_else(|RecvError| ended())
     }
 
-    /// The last handle is gone: detach and end. How many executions end with that, which nobody has cancelled.
+    /// Tells the loop to detach and end. Returns how many running executions this cancels.
     pub fn close(&self) -> usize {
         let first = !std::mem::replace(&mut self.state().closing, true);
         let ends_job = first && self.purpose() == Purpose::Own;
@@ -260,12 +259,12 @@ impl Session {
         left
     }
 
-    /// Whether nothing will come of any call any more.
+    /// Whether the loop has ended.
     pub fn has_ended(&self) -> bool {
         self.state().ended.is_some()
     }
 
-    /// A cached result that this process can read itself, for its cluster.
+    /// Looks up a result directly in the cache of an embedded cluster.
     #[cfg(feature = "embedded")]
     pub fn recall(&self, cluster: ClusterId, caching: &Caching, key: &CacheKey) -> Option<Outcome> {
         let lookup = self.lookup.get()?;
@@ -282,13 +281,13 @@ impl Session {
         Some(Outcome { tag, codec, bytes, arguments: None, arrays: arrays.collect(), error: None })
     }
 
-    /// A cached result that this process can read itself: it has none.
+    /// Returns `None`: without an embedded cluster there is no local cache.
     #[cfg(not(feature = "embedded"))]
     pub const fn recall(&self, _: ClusterId, _: &Caching, _: &CacheKey) -> Option<Outcome> {
         None
     }
 
-    /// What this process has read of the cache itself counts as used.
+    /// Marks the cached results that this process has read directly as used.
     pub fn count_recalled(&self) {
         #[cfg(feature = "embedded")]
         if let Some(lookup) = self.lookup.get() {
@@ -301,10 +300,10 @@ impl Session {
         self.slots.load(Ordering::Relaxed)
     }
 
-    /// Waits for the first attach; else says why there is none, by address.
+    /// Waits until a leader first accepts the session.
     ///
     /// # Errors
-    /// No leader has taken the session in time, or none can.
+    /// No leader accepted it in time, or none can. The error has the cause for each address.
     pub fn wait_attached(&self, patience: Duration) -> Result<(), Vec<Option<NoLink>>> {
         let until = Instant::now() + patience;
         let mut state = self.state();

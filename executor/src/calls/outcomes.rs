@@ -19,7 +19,7 @@ use allhands_session::promise::{Home, Long, Promise, Settled, outcome_of};
 use super::{TURN, prefetch};
 use crate::tasks::{self, TaskCallError};
 
-/// The [`Home`] of slots in an executor: its worker.
+/// The [`Home`] of promises in an executor: its worker.
 #[derive(Debug)]
 struct WorkerHome;
 

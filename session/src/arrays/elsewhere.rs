@@ -1,4 +1,4 @@
-//! What arrays need of whoever has them travel: the session of this process.
+//! The traits through which arrays use this process's session to move between machines.
 
 use std::any::Any;
 use std::fmt::Debug;
@@ -11,38 +11,38 @@ use allhands_common::id::ClusterId;
 use allhands_common::wire::client::Keep;
 use allhands_store::map::{FileRange, Map};
 
-/// Has workers keep blobs for this process.
+/// Makes workers keep blobs for this process.
 pub trait Keeper: Debug + Send + Sync {
-    /// There is one handle more on a blob that workers are to keep; `false` if that is one too many.
+    /// Counts a new handle on a blob that workers must keep. Returns `false` if the limit of handles is reached.
     fn keep(&self, keep: Keep) -> bool;
 
-    /// There is one handle fewer on it.
+    /// Releases one handle on `blob`.
     fn let_go_of(&self, blob: BlobId);
 }
 
-/// Has workers of other machines find something here, until it is dropped.
+/// A guard that offers a local blob to workers on other machines.
 pub trait Offering: Debug + Send + Sync {
-    /// Who speaks for it.
+    /// The session that makes the offer.
     fn keeper(&self) -> Arc<dyn Keeper>;
 }
 
-/// An array that lies on another machine.
+/// An array stored on another machine.
 pub trait Elsewhere: Any + Debug + Send + Sync {
     fn reference(&self) -> BlobRef;
 
-    /// In which cluster it lies.
+    /// The cluster that stores the array.
     fn cluster(&self) -> ClusterId;
 
-    /// Who speaks for it.
+    /// The session with that cluster.
     fn keeper(&self) -> Arc<dyn Keeper>;
 
-    /// The bytes `range`, fetched if they are not here.
+    /// Maps the bytes `range`, and fetches them first if necessary.
     ///
     /// # Errors
-    /// Nobody has them, or they cannot be had now.
+    /// The bytes are lost, or unavailable for now.
     fn load(&self, range: &Range<u64>) -> Result<Map, Cause>;
 
-    /// The same, to be mapped otherwise.
+    /// Like [`load`](Self::load), but returns the file range for the caller to map.
     ///
     /// # Errors
     /// As [`load`](Self::load).

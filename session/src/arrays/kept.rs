@@ -1,5 +1,4 @@
-//! Maps that an executor keeps for tasks that may follow. Those that were used least recently go first, and all of them
-//! when its worker needs their room.
+//! An executor's cache of mappings for later tasks. Eviction is LRU. The cache is emptied when the worker needs the space.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError};
@@ -9,18 +8,18 @@ use rustix::process::{Resource, getrlimit};
 
 use super::whole::Whole;
 
-/// How many: each holds an open file, and most of those that this process may have are for its tasks.
+/// Most cached mappings. Each holds an open file, and most of the process's file limit is left to its tasks.
 static MAPS_MAX: LazyLock<usize> = LazyLock::new(|| {
     let files = getrlimit(Resource::Nofile).current.unwrap_or(u64::MAX);
     usize::try_from(files / 4).map_or(128, |maps| maps.min(128))
 });
 
-/// How long they are together, in bytes.
+/// Most bytes of all cached mappings together.
 const BYTES_MAX: u64 = 8 << 30;
 
 static KEPT: Mutex<Vec<Arc<Whole>>> = Mutex::new(Vec::new());
 
-/// When a map was used last, in uses of all of them.
+/// When a mapping was last used, on a counter that all mappings share.
 #[derive(Debug, Default)]
 pub struct Used(AtomicU64);
 
@@ -35,7 +34,7 @@ impl Used {
     }
 }
 
-/// Keeps `whole`, and lets go of others for it if need be.
+/// Caches `whole`, and evicts others if necessary.
 pub fn keep(whole: &Arc<Whole>) {
     let mut gone = Vec::new();
     let mut kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
@@ -47,13 +46,13 @@ pub fn keep(whole: &Arc<Whole>) {
     kept.push(Arc::clone(whole));
     drop(kept);
     if !gone.is_empty() {
-        // Of an array that nobody else has any more this gives back its space, gibibytes perhaps: the task need not wait for it.
-        // Where there is no thread, it does.
+        // Dropping the last reference to an array frees its space, perhaps gibibytes, and the task should not wait for that.
+        // It does wait if no thread can be started.
         _ = thread::Builder::new().name("allhands-unmap".into()).spawn(move || drop(gone));
     }
 }
 
-/// Lets go of all of them: what tasks use at the moment stays mapped as long as they do.
+/// Empties the cache. Mappings that tasks still use stay mapped.
 pub fn let_go() {
     let gone = std::mem::take(&mut *KEPT.lock().unwrap_or_else(PoisonError::into_inner));
     drop(gone);

@@ -1,7 +1,7 @@
-//! What an executor borrows from its worker, files to map, and what it leaves there: long results, and arrays that
-//! tasks put or write.
+//! The executor's side of its worker's blob socket. An executor borrows files to map through it, and stores long results and
+//! the arrays that tasks put or write.
 //!
-//! Any thread of it may ask; each takes a socket of its own along for the answer, and waits there.
+//! Any thread may send a request. Each request carries its own socket for the reply.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -25,15 +25,15 @@ use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 
 use crate::arrays::kept;
 
-/// The executor's end of the counter.
+/// The executor's end of the blob socket.
 static COUNTER: OnceLock<OwnedFd> = OnceLock::new();
 
-/// From now on `counter` is where this process borrows.
+/// Sets the socket for all requests of this process.
 pub fn open(counter: OwnedFd) {
     _ = COUNTER.set(counter);
 }
 
-/// Lets go of what is kept mapped whenever the worker says that it is in the way.
+/// Starts, once, a thread that empties the cache of mappings whenever the worker sends `CROWDED`.
 fn heed(counter: &'static OwnedFd) {
     static HEEDS: Once = Once::new();
     HEEDS.call_once(|| {
@@ -45,22 +45,22 @@ fn heed(counter: &'static OwnedFd) {
                 kept::let_go();
             }
         };
-        // Without it the worker waits until these maps make room for others.
+        // Without this thread, the worker waits until these mappings are evicted.
         _ = thread.spawn(heed);
     });
 }
 
-/// What a worker has lent.
+/// A file range that the worker has lent.
 #[derive(Debug)]
 pub struct Loan {
-    /// Which bytes of the content.
+    /// The range of the content that `file` holds.
     pub bytes: Range<u64>,
     pub file: FileRange,
-    /// Which file in place they are of, if they are.
+    /// The identity of the file, if it is a file in place.
     pub in_place: Option<FileRef>,
 }
 
-/// The bytes `range` of `content`, and others around them, to be mapped.
+/// Borrows a file that holds at least the bytes `range` of `content`.
 ///
 /// # Errors
 /// The worker cannot provide them, or this process is no executor and has no worker.
@@ -91,10 +91,10 @@ pub fn borrow(content: Content, range: Range<u64>) -> Result<Loan, Cause> {
     }
 }
 
-/// Leaves a long result of a task, or an array that it has put, with the worker.
+/// Hands a task's long result, or an array that it has put, to the worker.
 ///
 /// # Errors
-/// There is no room for it, neither in memory nor in the worker's store.
+/// Memory or the worker's store has no room for the bytes.
 pub fn deposit(task: Begun, result: &[u8]) -> Result<BlobRef, Cause> {
     let bytes = result.len() as u64;
     let failed = |error: io::Error| Cause::BadResult {
@@ -116,7 +116,7 @@ fn kept(reply: Reply) -> Result<BlobRef, Cause> {
     }
 }
 
-/// An array that the worker is storing while it is written. Dropped before its end, it leaves nothing.
+/// An array that the worker stores while it is being written. Dropping it before `finish` discards the array.
 #[derive(Debug)]
 pub struct Pour {
     pieces: PiecesWriter<PipeWriter>,
@@ -124,7 +124,7 @@ pub struct Pour {
     _seat: Seat,
 }
 
-/// One of the arrays that this process may write at a time.
+/// One of the `WRITERS_MAX` permits of this process to write an array.
 #[derive(Debug)]
 struct Seat;
 
@@ -151,10 +151,10 @@ impl Drop for Seat {
     }
 }
 
-/// Has the worker store an array that is still to be written, by a task.
+/// Starts streaming an array from `task` to the worker's store.
 ///
 /// # Errors
-/// There is no worker, or this process has too many files open.
+/// There is no worker, or this process has too many files open or writes too many arrays.
 pub fn pour(task: Begun) -> Result<Pour, Cause> {
     let seat = Seat::take()?;
     let start = || -> io::Result<Pour> {
@@ -172,7 +172,7 @@ fn unpoured(error: &io::Error) -> Cause {
 }
 
 impl Pour {
-    /// The next bytes.
+    /// Appends `bytes`.
     ///
     /// # Errors
     /// The worker has no room for it.
@@ -180,18 +180,18 @@ impl Pour {
         self.pieces.push(bytes).map_err(|error| self.refusal(&error))
     }
 
-    /// All of it was written.
+    /// Ends the array and returns its reference.
     ///
     /// # Errors
     /// As [`push`](Self::push).
     pub fn finish(self) -> Result<BlobRef, Cause> {
         let Self { pieces, reply, _seat } = self;
-        // Whoever does not take the end says why.
+        // If the worker has stopped reading, its reply says why.
         _ = pieces.finish();
         kept(answer(&reply).map_err(|error| unpoured(&error))?.0)
     }
 
-    /// Why nobody takes it any more.
+    /// Explains a failed write, with the worker's refusal if there is one.
     fn refusal(&self, error: &io::Error) -> Cause {
         if error.kind() == io::ErrorKind::BrokenPipe
             && let Ok((Reply::Refused(cause), _)) = answer(&self.reply)
@@ -202,8 +202,7 @@ impl Pour {
     }
 }
 
-/// A memory file of these bytes that nobody can change any more, so that the worker need not copy it before it
-/// looks at it.
+/// Copies `bytes` into a sealed memory file, which the worker can read without copying it first.
 fn sealed(bytes: &[u8]) -> io::Result<OwnedFd> {
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
     let mut file = File::from(memfd_create("allhands-result", flags)?);
@@ -220,14 +219,14 @@ fn apply(
     answer(&say(counter, request, file)?)
 }
 
-/// Says it; where the answer will come.
+/// Sends `request`. Returns the socket on which the reply arrives.
 fn say(counter: &OwnedFd, request: &BlobRequest, file: Option<&OwnedFd>) -> io::Result<OwnedFd> {
     let (mine, theirs) = passing::pair()?;
     let mut message = Vec::new();
     codec::encode(request, &mut message).map_err(io::Error::other)?;
     let files: Vec<_> = [Some(&theirs), file].into_iter().flatten().map(AsFd::as_fd).collect();
     passing::send(counter, &message, &files)?;
-    // Their end is closed here: else this process would wait for ever for a worker that has died.
+    // `theirs` is closed here. Otherwise this process would wait for ever if the worker died.
     Ok(mine)
 }
 

@@ -1,5 +1,5 @@
-//! Which handles the arguments of a call hold: noted while they are written, so that the call keeps what they
-//! name until its tasks have ended.
+//! Records the array handles in a call's arguments during serialization, so that the call keeps those arrays alive until its
+//! tasks have ended.
 
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeSet;
@@ -17,19 +17,19 @@ static ANY: AtomicBool = AtomicBool::new(false);
 thread_local! {
     /// Whether arguments are being written.
     static WRITING: Cell<bool> = const { Cell::new(false) };
-    /// What they have named so far.
+    /// The arrays recorded so far.
     static NAMED: RefCell<Vec<Named>> = const { RefCell::new(Vec::new()) };
 }
 
-/// What a handle looks at, and which bytes of it.
+/// An array that arguments refer to, and the range that their handles cover.
 #[derive(Debug, Clone)]
 pub struct Named {
     pub whole: Arc<Whole>,
-    /// From the first byte of a handle on it to the last: with several handles, also what lies between.
+    /// The smallest range that covers all handles on the array.
     pub bytes: Range<u64>,
 }
 
-/// What a call that holds handles on these needs, each once.
+/// The blob references of `wholes`, without duplicates.
 pub fn arrays<'a>(wholes: impl IntoIterator<Item = &'a Arc<Whole>>) -> Vec<BlobRef> {
     let blobs = wholes.into_iter().map(|whole| match whole.content() {
         Content::Blob { id, bytes } => BlobRef { id, bytes },
@@ -38,18 +38,18 @@ pub fn arrays<'a>(wholes: impl IntoIterator<Item = &'a Arc<Whole>>) -> Vec<BlobR
     BTreeSet::from_iter(blobs).into_iter().collect()
 }
 
-/// From now on there may be something to note.
+/// Turns recording on for this process.
 pub fn begin() {
     ANY.store(true, Ordering::Relaxed);
 }
 
-/// Whether there may be something to note.
+/// Whether recording is on.
 #[inline]
 pub fn is_needed() -> bool {
     ANY.load(Ordering::Relaxed)
 }
 
-/// A handle on the bytes `range` of `whole` is being written.
+/// Records a handle on the bytes `range` of `whole`, if an argument is being written.
 pub fn note(whole: &Arc<Whole>, range: &Range<u64>) {
     if !WRITING.get() {
         return;
@@ -67,12 +67,12 @@ pub fn note(whole: &Arc<Whole>, range: &Range<u64>) {
 /// Runs `write`, which writes an argument.
 #[inline]
 pub fn during<R>(write: impl FnOnce() -> R) -> R {
-    // A value whose `Serialize` makes another call writes that one's arguments meanwhile.
+    // A `Serialize` implementation may make another call, so this can nest.
     let _before = is_needed().then(|| Writing(WRITING.replace(true)));
     write()
 }
 
-/// What it was before, also after a panic of a user's `Serialize`.
+/// Restores `WRITING` on drop, also if a user's `Serialize` panics.
 struct Writing(bool);
 
 impl Drop for Writing {
@@ -81,7 +81,7 @@ impl Drop for Writing {
     }
 }
 
-/// What the arguments named that this thread has written since this was asked last.
+/// Takes the arrays that this thread has recorded since the last call.
 #[inline]
 pub fn take() -> Vec<Named> {
     if is_needed() { NAMED.take() } else { Vec::new() }

@@ -1,5 +1,5 @@
-//! What the task on this thread has to do with shared arrays: which files in place it uses, which of its arguments
-//! are blobs, and why one of its handles was not found.
+//! The array state of the task on this thread: the files in place that it uses, its arguments that are blobs, and the cause
+//! of a failed handle lookup.
 
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -13,13 +13,13 @@ use crate::context;
 
 #[derive(Debug, Default)]
 struct Task {
-    /// Files in place that it uses: to be looked at again when it has ended.
+    /// Files in place that the task uses. They are checked for changes when it ends.
     in_place: Vec<Arc<Whole>>,
     /// Its arguments that are blobs.
     lent: Vec<Arc<Whole>>,
-    /// Why a handle was not found, or is not what it was.
+    /// Why a handle's array was not found, or has changed.
     failure: Option<Cause>,
-    /// It ends of that, whatever it says itself.
+    /// The task fails with `failure`, whatever it returns.
     refused: bool,
 }
 
@@ -29,25 +29,23 @@ thread_local! {
     };
 }
 
-/// Runs a task of which the arguments `lent` are blobs. `is_refused` says of what came of it whether one of its
-/// arguments was.
+/// Runs a task whose blob arguments are `lent`. `is_refused` tells from the task's result whether an argument was refused.
 ///
 /// # Errors
-/// Why a handle was not found, if the task was refused for that; or a file in place that it used was changed: what
-/// was computed from that is worth nothing.
+/// The task was refused because a handle was not found. Or a file in place that it used has changed, which voids the result.
 #[inline]
 pub fn run<R>(
     lent: Vec<Arc<Whole>>,
     run: impl FnOnce() -> R,
     is_refused: impl FnOnce(&R) -> bool,
 ) -> Result<R, Cause> {
-    // A task may itself run tasks, inline: each has its own. One call of `run`, so that it is part of its caller.
+    // A task may run other tasks inline, each with its own state. `run` is called in one place only, so that it is inlined.
     let outer = mention::is_needed().then(|| TASK.replace(Task { lent, ..Task::default() }));
     let ran = run();
     match outer {
         Some(outer) => end(TASK.replace(outer), ran, is_refused),
         None if mention::is_needed() => end(TASK.take(), ran, is_refused),
-        // As a rule it has had no handle either.
+        // The usual case: this process has never had a handle.
         None => Ok(ran),
     }
 }
@@ -62,12 +60,12 @@ fn end<R>(task: Task, ran: R, is_refused: impl FnOnce(&R) -> bool) -> Result<R, 
     Ok(ran)
 }
 
-/// What a task that goes from thread to thread has to do with shared arrays.
+/// The array state of a task that moves between threads.
 #[derive(Debug)]
 pub struct Carried(Task);
 
 impl Carried {
-    /// Of a task of which the arguments `lent` are blobs.
+    /// The state of a task whose blob arguments are `lent`.
     pub fn new(lent: Vec<Arc<Whole>>) -> Self {
         Self(Task { lent, ..Task::default() })
     }
@@ -80,7 +78,7 @@ impl Carried {
         ran
     }
 
-    /// The task has ended: as [`run`].
+    /// Makes the checks of [`run`] after the task has ended.
     ///
     /// # Errors
     /// As [`run`].
@@ -89,9 +87,9 @@ impl Carried {
     }
 }
 
-/// A handle was looked for.
+/// Records the result of a handle lookup for the running task.
 pub fn note(found: &Result<Arc<Whole>, Cause>) {
-    // Elsewhere nobody would ask again.
+    // Outside a task the record would never be read.
     if !context::is_set() {
         return;
     }
@@ -109,7 +107,7 @@ impl Task {
     }
 }
 
-/// Runs `read`, which decodes something for this task and those after it; with the files in place in it.
+/// Runs `read`, which decodes a value for this task and later ones. Also returns the files in place that the value uses.
 pub fn reading<R>(read: impl FnOnce() -> R) -> (R, Vec<Arc<Whole>>) {
     let before = TASK.with_borrow_mut(|task| std::mem::take(&mut task.in_place));
     let value = read();
@@ -120,17 +118,17 @@ pub fn reading<R>(read: impl FnOnce() -> R) -> (R, Vec<Arc<Whole>>) {
     })
 }
 
-/// The task uses what was read before it.
+/// Records that the task uses `files`, from a value that an earlier task decoded.
 ///
 /// # Errors
-/// A file in place is not what it was.
+/// One of the files has changed.
 pub fn uses_again(files: &[Arc<Whole>]) -> Result<(), Cause> {
     files.iter().try_for_each(|file| file.check())?;
     TASK.with_borrow_mut(|task| files.iter().for_each(|file| task.uses(file)));
     Ok(())
 }
 
-/// The task cannot go on: it ends of the handle that was not found, or of `cause`.
+/// Makes the task fail with `cause`, or else with the cause of its failed handle lookup.
 pub fn refuse(cause: Option<Cause>) {
     TASK.with_borrow_mut(|task| {
         task.refused = true;
@@ -140,7 +138,7 @@ pub fn refuse(cause: Option<Cause>) {
     });
 }
 
-/// What an argument is a blob of, if it is one.
+/// The content that the argument `bytes` is mapped from, if the argument is a blob.
 #[inline]
 pub fn lent_at(bytes: &[u8]) -> Option<Content> {
     if !mention::is_needed() {

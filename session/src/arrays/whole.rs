@@ -1,8 +1,8 @@
-//! Mapped bytes, and where handles find them again.
+//! The mappings behind array handles, and their lookup.
 //!
-//! Every map of this process is in one list as long as somebody holds it. A handle that is decoded looks there
-//! first: in the client it finds what was put or opened, in an executor what an earlier task has mapped. What
-//! an executor does not find, it borrows from its worker, and keeps for the tasks that follow.
+//! One list holds every live mapping of this process. Decoding a handle searches it first: a program finds the arrays that it
+//! has put or opened, an executor those that earlier tasks have mapped. An executor borrows any other array from its worker,
+//! and caches the mapping for later tasks.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -30,25 +30,25 @@ use crate::arrays::loans::{self, Loan};
 use crate::context;
 use crate::error::{Error, ErrorKind, Result};
 
-/// Mapped bytes of one content.
+/// A mapping of one blob or file, shared by all handles on it.
 #[derive(Debug)]
 pub struct Whole {
     content: Content,
-    /// Which of its bytes are mapped, or can be.
+    /// The range of the content that `map` covers.
     mapped: Range<u64>,
-    /// Not yet, where nobody has needed them.
+    /// Empty until the bytes are first needed.
     map: OnceLock<Map>,
     origin: Origin,
-    /// Whether a task of this process has left it with the worker.
+    /// Whether a task of this process has stored the array with the worker.
     made_here: AtomicBool,
-    /// Has workers keep it, beyond what its origin needs.
+    /// Replicas on workers, requested with `replicate`.
     copies: Mutex<Option<Copies>>,
-    /// The blob that a file in place is, once somebody had to know.
+    /// The blob identity of a file in place, once it has been hashed.
     as_blob: OnceLock<Content>,
     used: Used,
 }
 
-/// Where the bytes come from, and what keeps them there.
+/// Where the bytes come from, with the guard that keeps them there.
 #[derive(Debug)]
 pub enum Origin {
     /// This process put them into a store.
@@ -57,26 +57,26 @@ pub enum Origin {
     Left(Box<dyn Elsewhere>),
     /// They are in a file that this process has opened.
     InPlace { file: Arc<FileInPlace>, offers: Offers },
-    /// A worker lent them: the file, where the mapped bytes begin in it, and which file in place it is.
+    /// Lent by the worker: the file, the offset of the mapped bytes in it, and its identity if it is a file in place.
     Lent(OwnedFd, u64, Option<FileRef>),
 }
 
-/// A blob that this process has put into a store for a cluster. It stays there as long as this.
+/// A blob that this process has put into a store for a cluster. The store keeps the blob until this is dropped.
 #[derive(Debug)]
 pub struct Stored {
     cluster: ClusterId,
     blob: Blob,
-    /// Has workers of other machines find it here.
+    /// Offers the blob to workers on other machines.
     offering: Option<Box<dyn Offering>>,
 }
 
 impl Stored {
-    /// In the store of an embedded cluster.
+    /// A blob in the store of an embedded cluster.
     pub const fn here(cluster: ClusterId, blob: Blob) -> Self {
         Self { cluster, blob, offering: None }
     }
 
-    /// In a store of this process, which gives it to the workers of `cluster`.
+    /// A blob in this process's store, offered to the workers of `cluster`.
     pub fn offered(cluster: ClusterId, blob: Blob, offering: Box<dyn Offering>) -> Self {
         Self { cluster, blob, offering: Some(offering) }
     }
@@ -85,13 +85,13 @@ impl Stored {
         self.cluster
     }
 
-    /// What a task is given in place of it.
+    /// The reference that a task gets in place of the bytes.
     pub fn reference(&self) -> BlobRef {
         BlobRef { id: self.blob.id(), bytes: self.blob.manifest().bytes() }
     }
 }
 
-/// What workers keep, until this is dropped.
+/// A guard that makes workers keep replicas of a blob.
 #[derive(Debug)]
 struct Copies {
     keeper: Arc<dyn Keeper>,
@@ -105,7 +105,7 @@ impl Drop for Copies {
     }
 }
 
-/// Why no more can be kept by workers.
+/// The error message for reaching `SESSION_KEEPS_MAX`.
 pub fn too_many_kept() -> String {
     format!(
         "this program has handles on {SESSION_KEEPS_MAX} arrays that lie with workers, which is as many as it may: \
@@ -114,7 +114,7 @@ pub fn too_many_kept() -> String {
 }
 
 impl Whole {
-    /// All of a file.
+    /// Maps a whole file.
     pub fn in_place(file: Arc<FileInPlace>) -> Result<Arc<Self>> {
         say_when_cut();
         let identity = file.identity();
@@ -124,7 +124,7 @@ impl Whole {
         Ok(listed(Self::new(content, mapped, Some(map), Origin::InPlace { file, offers })))
     }
 
-    /// All of what this process has put.
+    /// Maps a blob that this process has put.
     pub fn put(stored: Stored) -> Result<Arc<Self>> {
         let reference = stored.reference();
         let mapped = 0..reference.bytes;
@@ -132,14 +132,14 @@ impl Whole {
         Ok(listed(Self::new(reference.content(), mapped, Some(map), Origin::Put(stored))))
     }
 
-    /// All of what a task has left in the store of this process. It is mapped when it is needed.
+    /// Wraps a blob that a task has left in this process's store. It is mapped on first use.
     pub fn claimed(stored: Stored) -> Arc<Self> {
         let reference = stored.reference();
         let all = 0..reference.bytes;
         listed(Self::new(reference.content(), all, None, Origin::Put(stored)))
     }
 
-    /// All of what a task has left on another machine. It is fetched when it is needed.
+    /// Wraps an array that a task has left on another machine. It is fetched on first use.
     pub fn left(left: Box<dyn Elsewhere>) -> Arc<Self> {
         let reference = left.reference();
         let all = 0..reference.bytes;
@@ -157,12 +157,13 @@ impl Whole {
         self.content
     }
 
-    /// By what name handles on it travel. A file in place is hashed for that where they may leave the machine.
+    /// The name under which handles are serialized. If they may leave the machine, a file in place is hashed and named as a
+    /// blob.
     pub fn travels_as(self: &Arc<Self>) -> Result<Content, InPlaceError> {
         match &self.origin {
             Origin::InPlace { file, .. } if may_leave() => {
                 if let Some(known) = self.as_blob.get() {
-                    // Some of it may have travelled already, the rest could not any more.
+                    // If the file has changed, the chunks that were not sent yet can no longer be.
                     file.check()?;
                     return Ok(*known);
                 }
@@ -177,7 +178,7 @@ impl Whole {
         }
     }
 
-    /// The blob that it is, wherever it lies. A file in place is hashed for that, unless it was before.
+    /// The array's blob reference. A file in place is hashed, unless its hash is known.
     pub fn blob(&self) -> Result<BlobRef, InPlaceError> {
         if let Content::Blob { id, bytes } = self.content {
             return Ok(BlobRef { id, bytes });
@@ -210,7 +211,7 @@ impl Whole {
         }
     }
 
-    /// Bytes that lie in what is mapped, if it is already.
+    /// The bytes `range`, which must lie within `mapped`. Returns `None` if they are not mapped yet.
     #[inline]
     pub fn bytes(&self, range: &Range<u64>) -> Option<&[u8]> {
         if range.is_empty() {
@@ -221,11 +222,11 @@ impl Whole {
         Some(&map[at(range.start)..at(range.end)])
     }
 
-    /// Has bytes that are not mapped yet fetched, if need be, and mapped: all of them, or these alone; then that is
-    /// their map.
+    /// Maps bytes that are not mapped yet, and fetches them if necessary. For a part of a remote array, returns a separate
+    /// map of that part. Otherwise maps the whole array and returns `None`.
     ///
     /// # Errors
-    /// They are nowhere any more, or cannot be had at the moment.
+    /// The bytes are lost, or unavailable for now.
     pub fn load(&self, range: &Range<u64>) -> Result<Option<Map>, Cause> {
         let map = match &self.origin {
             Origin::Put(stored) => stored.blob.map(self.mapped.clone()).map_err(|error| {
@@ -247,10 +248,10 @@ impl Whole {
         Ok(None)
     }
 
-    /// Has so many workers keep it, as long as this is there. Nothing where all is on one machine.
+    /// Makes `workers` workers keep the array for as long as `self` lives. Does nothing in an embedded cluster.
     ///
     /// # Errors
-    /// It is a file in place, or there are too many that workers keep.
+    /// The array is a file in place or was lent, or workers already keep too many arrays for this process.
     pub fn replicate(&self, workers: u8) -> Result<()> {
         let (keeper, blob) = match &self.origin {
             Origin::Put(stored) => match &stored.offering {
@@ -273,18 +274,18 @@ impl Whole {
         Ok(())
     }
 
-    /// How many workers are to keep it, if somebody has said.
+    /// The number of replicas requested with `replicate`, if any.
     pub fn replicas(&self) -> Option<u8> {
         let copies = self.copies.lock().unwrap_or_else(PoisonError::into_inner);
         copies.as_ref().map(|copies| copies.workers)
     }
 
-    /// Whether a task of this process has left it with the worker.
+    /// Whether a task of this process has stored the array with the worker.
     pub fn is_made_here(&self) -> bool {
         self.made_here.load(Ordering::Relaxed)
     }
 
-    /// The blob that it is known to be.
+    /// The array's blob id, if it is known without hashing.
     pub fn known_blob(&self) -> Option<BlobId> {
         match self.as_blob.get().unwrap_or(&self.content) {
             Content::Blob { id, .. } => Some(*id),
@@ -309,12 +310,12 @@ impl Whole {
         self.mapped.end - self.mapped.start
     }
 
-    /// All that is mapped.
+    /// All mapped bytes. Empty if nothing is mapped yet.
     pub fn all(&self) -> &[u8] {
         self.map.get().map_or(&[], |map| map)
     }
 
-    /// A map of its own of some of the bytes.
+    /// A private, copy-on-write map of the bytes `range`.
     pub fn private(&self, range: &Range<u64>) -> Result<PrivateMap> {
         let bytes = range.end - range.start;
         let file = match &self.origin {
@@ -329,7 +330,7 @@ impl Whole {
         file.map_private().map_err(Error::data)
     }
 
-    /// Whether it is a file in place that is not any more what it was.
+    /// Fails if the array is a file in place that has changed.
     pub fn check(&self) -> Result<(), Cause> {
         let changed = |path: PathBuf| Cause::SourceChanged { path: path.display().to_string() };
         match &self.origin {
@@ -358,12 +359,12 @@ impl Whole {
     }
 }
 
-/// Offers of a file in place to clusters on other machines, one each, for as long as the file is held.
+/// The offers of a file in place to remote clusters, one per cluster. They last as long as the file is held.
 #[derive(Debug, Default)]
 pub struct Offers(Mutex<Vec<(ClusterId, Box<dyn Offering>)>>);
 
 impl Offers {
-    /// Has `offer` make one to `cluster` unless there is.
+    /// Calls `offer`, unless the file is already offered to `cluster`.
     pub fn offer(
         &self,
         cluster: ClusterId,
@@ -377,10 +378,10 @@ impl Offers {
     }
 }
 
-/// Whether this process speaks with a cluster on other machines, or is set up to.
+/// Whether this process has started a session with a remote cluster.
 static LEAVES: AtomicBool = AtomicBool::new(false);
 
-/// From now on handles may leave this machine.
+/// Records that handles may leave this machine from now on.
 pub fn let_leave() {
     LEAVES.store(true, Ordering::Relaxed);
 }
@@ -390,14 +391,14 @@ fn may_leave() -> bool {
     LEAVES.load(Ordering::Relaxed) || *SET_UP
 }
 
-/// All maps of this process; those that are gone are removed when their content is looked for.
+/// All live mappings of this process. A mapping removes itself when it is dropped.
 static LIVE: Mutex<BTreeMap<Content, Vec<Weak<Whole>>>> = Mutex::new(BTreeMap::new());
 
 fn live() -> MutexGuard<'static, BTreeMap<Content, Vec<Weak<Whole>>>> {
     LIVE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// This process is the child of a fork: the maps that it knows belong to its parent's sessions.
+/// Clears the list in the child of a fork, because the mappings belong to the parent's sessions.
 pub fn forget_live() {
     live().clear();
 }
@@ -425,19 +426,19 @@ impl Drop for Whole {
 
 /// The map that holds `range` of `content`, borrowed from the worker if need be.
 pub fn find(content: Content, range: &Range<u64>) -> Result<Arc<Whole>, Cause> {
-    // Dropped when the list is not locked any more: the last one to let go of a map takes it off the list.
+    // Dropped only after the list is unlocked: dropping the last reference to a mapping locks the list.
     let held: Vec<Arc<Whole>> = {
         let live = live();
         live.get(&content).into_iter().flatten().filter_map(Weak::upgrade).collect()
     };
     let found = nearby(content, range);
     let found = found.or_else(|| held.iter().find(|whole| whole.covers(range)).cloned());
-    // What is borrowed may need the room of the others.
+    // Borrowing may need the space that these mappings take.
     drop(held);
-    // Also where none is found: a task that is refused for that has to be asked.
+    // Also if the lookup fails: `task::run` must then check the task for that failure.
     mention::begin();
     let whole = match found {
-        // A task is not begun before it has all that it was given.
+        // A task does not start before all its arrays are mapped.
         Some(whole) if context::is_set() && whole.bytes(range).is_none() => {
             whole.load(range).map(|_| whole)
         }
@@ -450,7 +451,7 @@ pub fn find(content: Content, range: &Range<u64>) -> Result<Arc<Whole>, Cause> {
     whole
 }
 
-/// The blob that the string of a long result names, all of it.
+/// Like [`lend`], for the encoded reference that stands for a long result.
 pub fn lend_string(reference: &[u8]) -> Result<Arc<Whole>, Cause> {
     let Some(reference) = BlobRef::from_bytes(reference) else {
         return Err(Cause::Program { message: "a result was damaged on the way".into() });
@@ -458,7 +459,7 @@ pub fn lend_string(reference: &[u8]) -> Result<Arc<Whole>, Cause> {
     lend(reference)
 }
 
-/// The blob that `reference` names, all of it.
+/// Maps the whole blob `reference`.
 pub fn lend(reference: BlobRef) -> Result<Arc<Whole>, Cause> {
     find(reference.content(), &(0..reference.bytes))
 }
@@ -476,7 +477,7 @@ fn borrow_for_now(content: Content, range: Range<u64>) -> Result<Arc<Whole>, Cau
     Ok(listed(Whole::new(content, bytes, Some(map), origin)))
 }
 
-/// What a task of this process has just left with its worker. It stays mapped as long as somebody has it.
+/// Maps an array that a task of this process has just stored with its worker. The mapping is not cached.
 pub fn made(reference: BlobRef) -> Result<Arc<Whole>, Cause> {
     let (content, all) = (reference.content(), 0..reference.bytes);
     let whole = match held(content, |_| true) {
@@ -487,7 +488,7 @@ pub fn made(reference: BlobRef) -> Result<Arc<Whole>, Cause> {
     Ok(whole)
 }
 
-/// A whole of all of `content` that this process has for `cluster`, or wherever it is needed.
+/// Finds a live mapping of all of `content` that `cluster` can use.
 pub fn held_for(cluster: ClusterId, content: Content) -> Option<Arc<Whole>> {
     held(content, |whole| match &whole.origin {
         Origin::Put(stored) => stored.cluster() == cluster,
@@ -496,7 +497,7 @@ pub fn held_for(cluster: ClusterId, content: Content) -> Option<Arc<Whole>> {
     })
 }
 
-/// What a task has left for this process, by its name.
+/// Finds the live array `id` that a task has left with a remote worker of `cluster`.
 pub fn left(cluster: ClusterId, id: &BlobId) -> Option<Arc<Whole>> {
     let named = |bytes| Content::Blob { id: *id, bytes };
     let held: Vec<Arc<Whole>> = {
@@ -518,11 +519,12 @@ fn held(content: Content, is_it: impl Fn(&Whole) -> bool) -> Option<Arc<Whole>> 
 }
 
 thread_local! {
-    /// What the handles that this thread decodes are on, where somebody knows.
+    /// Mappings that `find` prefers on this thread; see `near`.
     static NEAR: RefCell<Vec<Arc<Whole>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Runs `read`, which decodes handles on these. Another cluster of this process may have the same.
+/// Runs `read`, and resolves the handles that it decodes to `wholes` first. Another cluster of this process may have the same
+/// content.
 #[inline]
 pub fn near<R>(wholes: &[Arc<Whole>], read: impl FnOnce() -> R) -> R {
     struct Before(Vec<Arc<Whole>>);

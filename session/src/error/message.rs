@@ -7,7 +7,7 @@ use allhands_common::wire::client::Placement;
 
 use super::{Kind, can_come};
 
-/// Blobs that one error names.
+/// Most blobs that one error lists.
 const UNPLACED_NAMED_MAX: usize = 4;
 
 /// Why workers do not keep a blob.

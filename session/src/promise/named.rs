@@ -1,5 +1,5 @@
-//! Which executions are named by what is being written: noted by `Execution`'s `Serialize`, and by arguments that are
-//! made of outcomes, so that the call (or the result) says whom it needs, and keeps them.
+//! Records the executions that a call or a result refers to while it is serialized, so that it can declare them as
+//! dependencies and keep them alive. `Execution`'s `Serialize` records them, and so do arguments that are made of outcomes.
 
 use std::cell::{Cell, RefCell};
 use std::sync::Arc;
@@ -13,9 +13,9 @@ use super::Promise;
 static ANY: AtomicBool = AtomicBool::new(false);
 
 thread_local! {
-    /// Which argument is being written, if one is.
+    /// The index of the argument that is being written, if any.
     static WRITING: Cell<Option<u8>> = const { Cell::new(None) };
-    /// What was named so far.
+    /// The executions recorded so far.
     static NAMED: RefCell<Vec<Named>> = const { RefCell::new(Vec::new()) };
 }
 
@@ -24,36 +24,36 @@ thread_local! {
 pub struct Named {
     pub promise: Arc<Promise>,
     pub need: Need,
-    /// Which argument names it, from 0.
+    /// The index of the argument that names it.
     pub place: u8,
 }
 
 impl Named {
-    /// What is said of it to the cluster, of task `index` of a batch.
+    /// The dependency as it is sent to the cluster, for task `index` of a batch.
     pub fn mention(&self, index: u32) -> Mention {
         Mention { index, on: self.promise.of().task, need: self.need }
     }
 }
 
-/// From now on there may be something to note.
+/// Turns recording on for this process.
 pub fn begin() {
     ANY.store(true, Ordering::Relaxed);
 }
 
-/// Whether there may be something to note.
+/// Whether recording is on.
 #[inline]
 pub fn is_needed() -> bool {
     ANY.load(Ordering::Relaxed)
 }
 
-/// A handle is being written.
+/// Records a handle on `promise`, if an argument or a result is being written.
 pub fn note(promise: &Arc<Promise>) {
     if let Some(place) = WRITING.get() {
         add(promise, Need::Handle, place);
     }
 }
 
-/// The argument at `place` needs this of an execution.
+/// Records that the argument at `place` depends on `promise`.
 pub fn add(promise: &Arc<Promise>, need: Need, place: u8) {
     NAMED.with_borrow_mut(|named| named.push(Named { promise: Arc::clone(promise), need, place }));
 }
@@ -61,12 +61,12 @@ pub fn add(promise: &Arc<Promise>, need: Need, place: u8) {
 /// Runs `write`, which writes the argument at `place`, or a result.
 #[inline]
 pub fn during<R>(place: u8, write: impl FnOnce() -> R) -> R {
-    // A value whose `Serialize` makes another call writes that one's arguments meanwhile.
+    // A `Serialize` implementation may make another call, so this can nest.
     let _before = is_needed().then(|| Writing(WRITING.replace(Some(place))));
     write()
 }
 
-/// What it was before, also after a panic of a user's `Serialize`.
+/// Restores `WRITING` on drop, also if a user's `Serialize` panics.
 struct Writing(Option<u8>);
 
 impl Drop for Writing {
@@ -75,33 +75,33 @@ impl Drop for Writing {
     }
 }
 
-/// Runs `write`, which writes a call or a result; with what was named meanwhile, each once. What the value around it
-/// has named, if its `Serialize` makes this call, stays that one's.
+/// Runs `write`, which writes a call or a result. Also returns the executions recorded meanwhile, without duplicates. If this
+/// call is nested in another value's `Serialize`, that value keeps its own records.
 #[inline(always)]
 pub fn gather<R>(write: impl FnOnce() -> R) -> (R, Vec<Named>) {
-    // One call of `write`, so that it is part of its caller: this is run for every task.
+    // `write` is called in one place only, so that it is inlined: this runs for every task.
     let outer = is_needed().then(|| NAMED.take());
     let written = write();
     let named = match outer {
         Some(outer) => sorted(NAMED.replace(outer)),
-        // The first execution of the process may have been made by it.
+        // `write` may have made the first execution of the process.
         None if is_needed() => sorted(NAMED.take()),
         None => Vec::new(),
     };
     (written, named)
 }
 
-/// The arguments of the call that is being written that name executions, a bit each.
+/// A bit mask of the arguments of the current call that name executions.
 pub fn places() -> u8 {
     if is_needed() { NAMED.with_borrow(|named| places_of(named)) } else { 0 }
 }
 
-/// The arguments that name these, a bit each.
+/// A bit mask of the arguments that name `named`.
 pub fn places_of(named: &[Named]) -> u8 {
     named.iter().fold(0, |places, named| places | 1 << named.place)
 }
 
-/// What was named is written anew.
+/// Discards the records, before the value is written again.
 pub fn begin_anew() {
     if is_needed() {
         NAMED.take();

@@ -1,20 +1,19 @@
-//! Something that comes once, and who waits for it.
+//! A write-once cell with waiters.
 
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::Waker;
 
-/// A value that is put in once. Whoever waits for it is told in no order.
+/// A value that is set once. Waiters are notified in no particular order.
 #[derive(Debug)]
 pub struct Once<T> {
     value: OnceLock<T>,
     waiters: Mutex<Vec<Waiter>>,
 }
 
-/// What is done when the value comes.
+/// An action to take when the value is set.
 pub enum Waiter {
-    /// Somebody is woken.
     Wake(Waker),
-    /// This runs, in the thread that brings it.
+    /// Runs on the thread that sets the value.
     Run(Box<dyn FnOnce() + Send>),
 }
 
@@ -47,13 +46,13 @@ impl<T> Once<T> {
         self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// It, if it is here.
+    /// The value, if it is set.
     #[inline]
     pub fn get(&self) -> Option<&T> {
         self.value.get()
     }
 
-    /// It is here. A second one is dropped.
+    /// Sets the value and notifies the waiters. Later values are dropped.
     pub fn put(&self, value: T) {
         let mut waiters = self.waiters();
         if self.value.set(value).is_err() {
@@ -64,7 +63,7 @@ impl<T> Once<T> {
         told.into_iter().for_each(Waiter::go);
     }
 
-    /// Leaves `waiter` until it is here; what is left when it is, goes at once.
+    /// Registers `waiter`, or notifies it at once if the value is set.
     pub fn tell(&self, waiter: Waiter) {
         let mut waiters = self.waiters();
         if self.value.get().is_some() {

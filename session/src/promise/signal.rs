@@ -4,7 +4,7 @@ use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::task::{Wake, Waker};
 use std::time::Instant;
 
-/// What wakes one thread.
+/// A flag that wakes one thread.
 #[derive(Debug, Default)]
 pub struct Signal {
     given: Mutex<bool>,
@@ -12,7 +12,7 @@ pub struct Signal {
 }
 
 thread_local! {
-    /// This thread's, kept so that what is left of it in a slot is left once.
+    /// This thread's signal. The waker is reused, so that a promise registers it only once.
     static OWN: (Arc<Signal>, Waker) = {
         let signal = Arc::<Signal>::default();
         let waker = Waker::from(Arc::clone(&signal));
@@ -21,19 +21,19 @@ thread_local! {
 }
 
 impl Signal {
-    /// Calls `wait` with this thread's signal, and what gives it.
+    /// Calls `wait` with this thread's signal and a waker that gives it.
     pub fn with_own<R>(wait: impl FnOnce(&Arc<Self>, &Waker) -> R) -> R {
         let (signal, waker) = OWN.with(|(signal, waker)| (Arc::clone(signal), waker.clone()));
         wait(&signal, &waker)
     }
 
-    /// Gives it.
+    /// Sets the flag and wakes the thread.
     pub fn give(&self) {
         *self.given.lock().unwrap_or_else(PoisonError::into_inner) = true;
         self.bell.notify_one();
     }
 
-    /// Waits until it is given, and takes it; `false` when `deadline` has passed before.
+    /// Waits for the flag and clears it. Returns `false` if `deadline` passes first.
     pub fn wait(&self, deadline: Option<Instant>) -> bool {
         let mut given = self.given.lock().unwrap_or_else(PoisonError::into_inner);
         while !*given {

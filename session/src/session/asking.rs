@@ -1,4 +1,4 @@
-//! Who waits for an answer of the result cache.
+//! Questions to the result cache, and the callers that wait for the answers.
 
 use std::collections::BTreeMap;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
@@ -10,7 +10,7 @@ use allhands_scheduler::client::{End, Event};
 use super::Session;
 use crate::error::{Error, ErrorKind, Result, error_of_end};
 
-/// Questions of this process.
+/// The open questions of this process.
 #[derive(Debug, Default)]
 pub(super) struct Asking {
     table: Mutex<Table>,
@@ -21,7 +21,7 @@ pub(super) struct Asking {
 struct Table {
     next: u64,
     answers: BTreeMap<u64, CacheAnswer>,
-    /// What the loop has not seen.
+    /// Events that the loop has not seen.
     events: Vec<Event>,
     ended: Option<End>,
 }
@@ -50,7 +50,7 @@ impl Session {
     /// Asks the cluster's result cache, and waits for its answer.
     ///
     /// # Errors
-    /// There is none in time, or it is that the disk refuses; or the session has ended.
+    /// No answer arrives in time, the cache reports a failure, or the session has ended.
     pub fn ask_cache(&self, question: CacheQuestion, patience: Duration) -> Result<CacheAnswer> {
         let asked = Instant::now();
         let mut table = self.asking.table();

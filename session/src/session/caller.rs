@@ -1,5 +1,5 @@
-//! Who takes calls and brings what comes of them: a program's session with its cluster, or, in a task, the worker that runs
-//! it. Everything about a call is the same in both places, and everything is bytes.
+//! A caller takes calls and brings their outcomes. In a program it is the session, in a task it is the worker. Calls work the
+//! same in both places, and consist of bytes only.
 //!
 //! A call writes its arguments into [`Outbox`]s, one for each policy, and finds its outcomes in its
 //! [`Inbox`].
@@ -13,13 +13,12 @@ use super::Session;
 use super::inbox::{Inbox, Mail, Wanted};
 use super::outbox::{Note, Outbox};
 
-/// Takes calls, and brings what comes of them.
+/// Takes calls and brings their outcomes.
 pub trait Caller: Debug + Send + Sync {
-    /// There is something new in `outbox`: calls that go out, their end, outcomes that were consumed, or that nobody
-    /// wants it any more.
+    /// Picks up the changes in `outbox`: new tasks, the seal, consumed outcomes, or a cancellation.
     fn take(&self, outbox: &Arc<Outbox>);
 
-    /// Waits until what is wanted has come to `inbox`, or `patience` has passed. It may return early.
+    /// Waits until `inbox` meets `wanted`, or `patience` has passed. May return early.
     fn wait<'a>(
         self: Arc<Self>,
         inbox: &'a Inbox,
@@ -27,12 +26,12 @@ pub trait Caller: Debug + Send + Sync {
         patience: Option<Duration>,
     ) -> MutexGuard<'a, Mail>;
 
-    /// Leaves a waker for when what is wanted comes; `false` when it is there already.
+    /// Registers `waker` for when `inbox` meets `wanted`. Returns `false` if it already does.
     fn wake_at(self: Arc<Self>, inbox: &Inbox, wanted: Wanted, waker: &Waker) -> bool;
 }
 
 impl dyn Caller {
-    /// The same as `take`, if `note` says that there is something new.
+    /// Calls `take` if `note` asks for it.
     #[inline]
     pub fn tell(&self, note: Note, outbox: &Arc<Outbox>) {
         if note == Note::Tell {

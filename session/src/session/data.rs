@@ -13,7 +13,7 @@ use crate::arrays::whole::{Origin, Stored, Whole};
 use crate::error::{Error, ErrorKind, Result};
 use crate::session::data_plane::DataPlane;
 
-/// Why something is not in a store of this process.
+/// Why a blob could not be put into this process's store.
 #[derive(Debug, thiserror::Error)]
 pub enum NotPut {
     #[error(
@@ -37,7 +37,6 @@ impl From<PutError> for NotPut {
 
 /// The worker of an embedded cluster. The program uses its store, so no blob has to travel.
 pub trait LocalWorker: Debug + Send + Sync {
-    /// Its store.
     fn store(&self) -> Result<Store>;
 
     /// Takes over a blob that `task` has left.
@@ -54,7 +53,7 @@ pub struct Data {
     workers: Workers,
 }
 
-/// Where the workers are.
+/// How blobs reach the workers.
 #[derive(Debug, Clone)]
 enum Workers {
     Local(Arc<dyn LocalWorker>),
@@ -122,7 +121,7 @@ impl Data {
         }
     }
 
-    /// The way to and from workers, unless they are in this process.
+    /// The data plane, or `None` for an embedded cluster.
     pub const fn data_plane(&self) -> Option<&Arc<DataPlane>> {
         match &self.workers {
             Workers::Local(_) => None,
@@ -167,7 +166,7 @@ impl Data {
     }
 }
 
-/// In place of a worker, where a test plays the coordinator.
+/// A stub worker, for tests that play the coordinator.
 #[cfg(any(test, feature = "played"))]
 #[derive(Debug)]
 pub(super) struct NoWorker;

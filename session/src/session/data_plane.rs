@@ -1,11 +1,10 @@
-//! Giving chunks to workers, and [getting](super::fetching) long results from them: a bulk endpoint that dials
-//! them, and a thread for it, so that calls never wait for bulk. Both start with the first blob that is offered,
-//! or named as a result.
+//! The data plane serves chunks to workers and [fetches](super::fetching) long results from them. It has its own endpoint and
+//! thread, so that calls never wait behind bulk data. Both start when the first blob is offered or fetched.
 //!
-//! Nobody dials a client. A worker that wants one of its blobs is told by the leader that this client has it,
-//! this client is told who wants it ([`ToClient::Wanted`](allhands_common::wire::client::ToClient::Wanted)),
-//! dials, and is asked on its own connection. One connection a worker, and one more to fetch from it if it was
-//! not dialled before.
+//! A program accepts no connections. When a worker wants one of its blobs, the leader tells the program
+//! ([`ToClient::Wanted`](allhands_common::wire::client::ToClient::Wanted)). The program dials the worker, which requests
+//! chunks over that connection. There is one such connection per worker. Fetching from a worker that was not dialled before
+//! opens another.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -39,26 +38,26 @@ use crate::notice::notice;
 /// How long one address of a worker may take to answer; a live one takes a few milliseconds.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
 
-/// Workers that are being dialled at a time.
+/// Most workers being dialled at a time.
 const DIALS_MAX: usize = 64;
 
-/// Workers that wait to be dialled; one beyond it asks again.
+/// Most workers waiting to be dialled. A worker whose request is dropped asks again.
 const WANTED_MAX: usize = 1024;
 
-/// How long the thread may take to take its leave.
+/// How long the thread may take to shut down.
 const GOODBYE: Duration = Duration::from_millis(500);
 
-/// What a session gives to workers: nothing, until something is offered.
+/// A session's bulk transfers to and from workers. Starts on first use.
 #[derive(Debug)]
 pub struct DataPlane {
     session: Arc<Session>,
-    /// Who it is and where its cluster is, for a second socket.
+    /// With `places`, needed to bind a second socket.
     identity: Identity,
     places: Vec<Place>,
     started: Mutex<Option<(Holdings, Node)>>,
 }
 
-/// The thread that gives chunks; it ends with this.
+/// The data plane's thread. Dropping this stops it.
 #[derive(Debug)]
 struct Node {
     stop: Option<oneshot::Sender<()>>,
@@ -71,20 +70,19 @@ impl DataPlane {
         Self { session, identity, places, started: Mutex::new(None) }
     }
 
-    /// Who it is and where its cluster is.
+    /// This process's identity, and the addresses of the coordinators.
     pub fn place(&self) -> (Identity, Vec<Place>) {
         (self.identity.clone(), self.places.clone())
     }
 
-    /// Whose cluster it is.
     pub fn cluster(&self) -> ClusterId {
         self.identity.own().cluster
     }
 
-    /// What this process holds for the cluster, to which it gives it from now on.
+    /// The blobs that this process holds for the cluster. The first call starts the data plane.
     ///
     /// # Errors
-    /// There is no directory, socket or thread for it, or the session has ended.
+    /// The directory, socket or thread cannot be created, or the session has ended.
     pub fn holdings(&self) -> Result<Holdings, Error> {
         if self.session.has_ended() {
             return Err(Error::new(ErrorKind::Closed));
@@ -99,7 +97,7 @@ impl DataPlane {
         Ok(started.insert((holdings, node)).0.clone())
     }
 
-    /// Fetches a result; the session's loop is told when it is here, or cannot be had.
+    /// Starts fetching a result. The session's loop is notified of success or failure.
     ///
     /// # Errors
     /// As [`holdings`](Self::holdings).
@@ -111,11 +109,11 @@ impl DataPlane {
         }
     }
 
-    /// Waits until the bytes `range` of what a task has left are in the store of this process. They stay there as long
-    /// as what is returned, and after that for whoever [receives](Holdings::receive) them while there is room.
+    /// Fetches the bytes `range` of `result` into this process's store, and waits for them. The returned guard keeps them
+    /// there. After that, a [`receive`](Holdings::receive) guard keeps them while there is room.
     ///
     /// # Errors
-    /// Nobody has them, or they cannot be had now.
+    /// The bytes are lost, or unavailable for now.
     pub fn load(&self, result: BlobRef, range: Range<u64>) -> Result<Hold, CannotLoad> {
         let ended = || CannotLoad::Now("the session has ended".into());
         self.holdings().map_err(|error| CannotLoad::Now(chain(&error)))?;
@@ -126,12 +124,11 @@ impl DataPlane {
         told.recv().unwrap_or_else(|blocking::RecvError| Err(ended()))
     }
 
-    /// The session that speaks for it.
     pub const fn session(&self) -> &Arc<Session> {
         &self.session
     }
 
-    /// Gives no more.
+    /// Stops the thread.
     pub fn end(&self) {
         drop(self.started.lock().unwrap_or_else(PoisonError::into_inner).take());
     }
@@ -140,7 +137,7 @@ impl DataPlane {
 impl Node {
     fn start(data_plane: &DataPlane, holdings: Holdings) -> Result<Self, Error> {
         let (wanted, wants) = mpsc::channel(WANTED_MAX);
-        // Bounded by what the session has on its way: `deliveries::FETCHES_MAX` fetches, and what is said of them.
+        // The session bounds this: at most `deliveries::FETCHES_MAX` fetches, and the answers about them.
         let (orders, words) = mpsc::unbounded_channel();
         let (stop, stopped) = oneshot::channel();
         let (begun, begins) = blocking::sync_channel(1);
@@ -183,21 +180,21 @@ impl Node {
 impl Drop for Node {
     fn drop(&mut self) {
         drop(self.stop.take());
-        // Closed or too late: in neither case is there anything left to do.
+        // Whether the thread has ended or the wait timed out, nothing is left to do.
         _ = self.ended.recv_timeout(GOODBYE);
     }
 }
 
-/// The workers and programs of this machine.
+/// The exchange of files with workers and programs on this machine.
 #[derive(Debug)]
 struct Beside {
     neighbours: Neighbours,
-    /// Where they find this one.
+    /// Holds the socket on which they reach this process.
     _directory: Directory,
 }
 
 impl Beside {
-    /// `None` if there can be no socket for them: then what they need goes over the network.
+    /// Returns `None` if the socket cannot be created. Local transfers then use the network.
     fn new(cluster: ClusterId, holdings: &Holdings) -> Option<Self> {
         let started = Directory::for_sockets().and_then(|directory| {
             let (store, lender) = (holdings.store().clone(), Arc::new(holdings.clone()));
@@ -220,7 +217,7 @@ async fn live(
     mut stopped: oneshot::Receiver<()>,
 ) {
     let options = Options { addresses: Vec::new(), config: Config::default() };
-    // What the reports say, the log says too.
+    // The reports are dropped: the log has the same information.
     let store = Arc::new(holdings.clone());
     let (transfer, _) = Transfer::start(endpoint.clone(), store, options);
     let neighbours = beside.as_ref().map(|beside| beside.neighbours.clone());
@@ -256,7 +253,7 @@ struct Dials {
     standing: BTreeMap<String, Connection>,
     dialled: BTreeSet<String>,
     running: JoinSet<(String, Result<Connection, Causes>)>,
-    /// Workers of which the user was told that they cannot be reached.
+    /// Unreachable workers that the user was already told about.
     complained: BTreeSet<String>,
 }
 

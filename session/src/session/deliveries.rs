@@ -1,11 +1,10 @@
-//! Outcomes that wait for long results: which of them are fetched when, and what may be delivered then.
+//! A queue of outcomes that wait for long results. It decides when to fetch each result, and when to deliver.
 //!
-//! A batch's outcomes are delivered in their order, and its end after them: once some of them wait, so do those
-//! that come after them. Other batches do not. What was not delivered is not acknowledged, so that its worker
-//! still keeps it.
+//! A batch's outcomes are delivered in order, and its end after them, so waiting outcomes hold up later ones. Other batches
+//! are not held up. Undelivered outcomes are not acknowledged, so workers still keep their results.
 //!
-//! A queue and nothing else: the session's loop fills it and does what it says. What is here in bytes is bounded
-//! by the leader, who sends no more of a batch than its credit; what is fetched at a time, here.
+//! The queue does no I/O: the session's loop drives it. The leader bounds the queued bytes through each batch's credit. This
+//! module bounds the concurrent fetches.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -20,36 +19,35 @@ use allhands_scheduler::client::End;
 use super::outcomes::{named, result_of, with_outcome};
 use crate::arrays::whole::Whole;
 
-/// Results that are fetched at a time, at most: enough for as many workers to be busy, few enough for the leader
-/// to know of all of them.
+/// Most concurrent fetches: enough to keep that many workers busy, few enough for the leader to track all of them.
 pub(super) const FETCHES_MAX: usize = 64;
 
-/// And together so many bytes, unless it is one: the first ones are delivered before the last ones come.
+/// Most bytes of concurrent fetches, unless there is only one. Early results are thus delivered before the last ones arrive.
 pub(super) const FETCH_BYTES_MAX: u64 = 256 << 20;
 
-/// Outcomes that wait; `T` is a result that is here.
+/// Outcomes that wait for long results. `T` is a fetched result.
 #[derive(Debug)]
 pub(super) struct Deliveries<T> {
     batches: BTreeMap<BatchId, VecDeque<Waiting<T>>>,
-    /// What is being fetched or is to be.
+    /// Results that are queued or being fetched.
     blobs: BTreeMap<BlobId, Needed>,
-    /// What is to be fetched, in order; also what nobody needs any more.
+    /// Results to fetch, in order. May contain some that are no longer needed.
     queue: VecDeque<BlobId>,
     fetching: usize,
     fetching_bytes: u64,
     next: u64,
 }
 
-/// A result that somebody waits for.
+/// A result that outcomes wait for.
 #[derive(Debug)]
 struct Needed {
     reference: BlobRef,
-    /// By batch and number, each once.
+    /// The waiting entries, by batch and number, without duplicates.
     by: Vec<(BatchId, u64)>,
     fetching: bool,
 }
 
-/// The next of a batch.
+/// An entry of a batch's queue.
 #[derive(Debug)]
 enum Waiting<T> {
     Outcomes { number: u64, missing: usize, outcomes: Ready<T> },
@@ -57,7 +55,7 @@ enum Waiting<T> {
 }
 
 impl<T> Waiting<T> {
-    /// The outcomes, if it is the one of this number.
+    /// The range and the segment, if this is entry `number`.
     const fn numbered(&self, number: u64) -> Option<(TaskRange, &Segment)> {
         match self {
             Self::Outcomes { number: its, outcomes, .. } if *its == number => {
@@ -68,21 +66,21 @@ impl<T> Waiting<T> {
     }
 }
 
-/// Outcomes with what they name.
+/// Outcomes with their long results.
 #[derive(Debug)]
 pub(super) struct Ready<T> {
     pub(super) range: TaskRange,
-    /// With what they hold handles on.
+    /// The segment, and the arrays that its values refer to.
     pub(super) outcomes: (Segment, Vec<Arc<Whole>>),
-    /// Each once.
+    /// The finished fetches, one per blob.
     pub(super) stored: Vec<(BlobId, Result<T, String>)>,
 }
 
-/// What is to be handed on.
+/// An item that is ready for delivery.
 #[derive(Debug)]
 pub(super) enum Delivery<T> {
     Outcomes(Ready<T>),
-    /// Nothing more will come of the batch.
+    /// The end of the batch.
     End(End),
 }
 
@@ -100,12 +98,12 @@ impl<T> Default for Deliveries<T> {
 }
 
 impl<T: Clone> Deliveries<T> {
-    /// Whether outcomes of a batch wait, so that what follows has to.
+    /// Whether outcomes of `batch` are queued, so that later ones must queue too.
     pub(super) fn is_waiting(&self, batch: &BatchId) -> bool {
         self.batches.contains_key(batch)
     }
 
-    /// The next outcomes of a batch, which name these results or follow some that do.
+    /// Queues the next outcomes of a batch. `names` are their long results, and may be empty.
     pub(super) fn add(
         &mut self,
         batch: BatchId,
@@ -136,7 +134,7 @@ impl<T: Clone> Deliveries<T> {
         self.blobs.contains_key(blob)
     }
 
-    /// A task that has this result, if it may be run again for it; and whether no other has it.
+    /// A task that produced `blob`, if it may be rerun, and whether it is the only task with this result.
     pub(super) fn made_by(&self, blob: &BlobId) -> Option<(TaskId, bool)> {
         let needed = self.blobs.get(blob)?;
         let (batch, number) = *needed.by.first()?;
@@ -150,10 +148,11 @@ impl<T: Clone> Deliveries<T> {
         (!names.has_called).then_some((task, alone))
     }
 
-    /// The one task that has this result has another outcome instead, a segment of one row: what may be delivered now.
+    /// Replaces the outcome of the only task that produced `blob` by `outcome`, a segment of one row. Returns the items that
+    /// are now ready.
     ///
     /// # Errors
-    /// It is not one of these outcomes.
+    /// `outcome` cannot be merged into the queued segment.
     pub(super) fn replace(
         &mut self,
         blob: &BlobId,
@@ -183,12 +182,12 @@ impl<T: Clone> Deliveries<T> {
         Ok(ready)
     }
 
-    /// The end of a batch that waits.
+    /// Queues the end of a batch behind its outcomes.
     pub(super) fn end(&mut self, batch: BatchId, end: End) {
         self.batches.entry(batch).or_default().push_back(Waiting::End(end));
     }
 
-    /// What is to be fetched now.
+    /// Returns the results to fetch now, and counts them as being fetched.
     pub(super) fn start(&mut self) -> Vec<BlobRef> {
         let mut start = Vec::new();
         while let Some(blob) = self.queue.front() {
@@ -209,13 +208,13 @@ impl<T: Clone> Deliveries<T> {
         start
     }
 
-    /// A result is here, or cannot be had: what may be delivered now, in order.
+    /// Records a finished fetch. Returns the items that are now ready, in order.
     pub(super) fn fetched(
         &mut self,
         blob: BlobId,
         result: &Result<T, String>,
     ) -> Vec<(BatchId, Delivery<T>)> {
-        // One that was cancelled may have come all the same.
+        // A cancelled fetch may still have finished.
         let Some(needed) = self.remove(&blob) else { return Vec::new() };
         let mut ready = Vec::new();
         for (batch, number) in needed.by {
@@ -233,7 +232,7 @@ impl<T: Clone> Deliveries<T> {
         ready
     }
 
-    /// A batch wants nothing any more: what need not be fetched any longer.
+    /// Drops a batch's queue. Returns the fetches to cancel.
     pub(super) fn forget(&mut self, batch: &BatchId) -> Vec<BlobId> {
         if self.batches.remove(batch).is_none() {
             return Vec::new();

@@ -1,5 +1,5 @@
-//! Jobs that go on without their client, on the callers' side: the one that this session has opened, or attached to,
-//! and what comes of its batches for whoever reads them.
+//! The callers' side of detached jobs, which outlive their program: the job that this session has opened or attached to, and
+//! the outcomes read from its batches.
 
 mod entrusting;
 
@@ -22,13 +22,13 @@ use crate::promise::{Outcome, Settled, error_said};
 use entrusting::Entrusting;
 pub use entrusting::Unplaced;
 
-/// How long after the first look whether all of a job has ended the second follows; ...
+/// The first pause between checks whether the whole job has ended.
 const LOOK_FIRST: Duration = Duration::from_millis(2);
 
-/// ... and any other after the one before it, at most: a leader looks at each batch for that.
+/// The longest such pause. Each check makes the leader look at every batch.
 const LOOK_LAST: Duration = Duration::from_millis(250);
 
-/// What callers want of the session's job, and what came of it.
+/// Callers' requests about the session's job, and the answers.
 #[derive(Debug, Default)]
 pub(super) struct DetachedJobs {
     table: Mutex<Table>,
@@ -41,17 +41,17 @@ struct Table {
     job: Option<Result<AttachedJob, String>>,
     /// How many coordinators have its program.
     held_by: usize,
-    /// What its calls name, and workers are to keep.
+    /// The blobs that workers must keep for the job's calls.
     entrusting: Entrusting,
-    /// How far it is, if somebody has asked since.
+    /// The job's progress, once the latest request is answered.
     seen: Option<JobSummary>,
-    /// What the loop has not seen, in order.
+    /// Events that the loop has not seen, in order.
     events: Vec<Event>,
-    /// Batches that are to be read: of which the loop does not know.
+    /// Batches to read that the loop has not seen yet.
     to_read: BTreeMap<BatchId, Read>,
-    /// Those that are being read. What comes of others was for a reader that has gone.
+    /// Batches being read. Outcomes of any other batch were meant for a reader that is gone.
     reading: BTreeMap<BatchId, Read>,
-    /// What has come and nobody has taken, in order.
+    /// Arrivals that were not taken yet, in order.
     came: VecDeque<Came>,
     ended: Option<End>,
 }
@@ -59,16 +59,16 @@ struct Table {
 /// A batch that is being read.
 #[derive(Debug)]
 struct Read {
-    /// Tasks of which nothing has come.
+    /// Tasks whose outcomes have not arrived.
     left: RangeSet,
     /// Outcome segments that were taken.
     taken: u32,
 }
 
-/// What has come of a batch.
+/// Outcomes of a batch, or its end.
 #[derive(Debug)]
 enum Came {
-    /// Outcomes; those of the first `row` tasks were taken.
+    /// Outcomes. Those of the first `row` tasks were taken.
     Outcomes {
         range: TaskRange,
         row: u32,
@@ -76,18 +76,18 @@ enum Came {
         arrays: Arc<[Arc<Whole>]>,
         batch: BatchId,
     },
-    /// These tasks have none, because the batch has ended so.
+    /// The batch has ended with `end`, and the tasks `left` have no outcome.
     Rest { batch: BatchId, left: RangeSet, end: End },
 }
 
-/// Why something about a job is not known.
+/// Why a question about a job has no answer.
 #[derive(Debug)]
 pub enum Unknown {
     /// There is no such job for this session.
     Refused(String),
-    /// The session has ended so.
+    /// The session has ended.
     Ended(End),
-    /// Nobody has said in time.
+    /// No answer arrived in time.
     Late,
 }
 
@@ -96,13 +96,13 @@ impl DetachedJobs {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Changes what is known, and wakes whoever waits for that.
+    /// Changes the table and wakes all waiters.
     fn change(&self, change: impl FnOnce(&mut Table)) {
         change(&mut self.table());
         self.bell.notify_all();
     }
 
-    /// Waits until `find` finds something, for so long at most.
+    /// Waits until `find` returns a value, for at most `patience`.
     fn wait<T>(
         &self,
         patience: Option<Duration>,
@@ -155,7 +155,7 @@ impl DetachedJobs {
         self.table().reading.contains_key(batch)
     }
 
-    /// Outcomes have come of a batch that is being read.
+    /// Queues outcomes, if their batch is being read.
     pub(super) fn came(
         &self,
         batch: BatchId,
@@ -172,7 +172,7 @@ impl DetachedJobs {
         });
     }
 
-    /// Nothing more comes of a batch.
+    /// Queues the end of a batch, if it is being read.
     pub(super) fn end(&self, batch: BatchId, end: &End) {
         self.change(|table| {
             if let Some(read) = table.reading.get_mut(&batch) {
@@ -182,7 +182,7 @@ impl DetachedJobs {
         });
     }
 
-    /// The loop has ended: nothing more comes.
+    /// Ends all reads and waits, because the loop has ended.
     pub(super) fn ended(&self, end: &End) {
         self.take_events();
         let open: Vec<BatchId> = self.table().reading.keys().copied().collect();
@@ -192,7 +192,7 @@ impl DetachedJobs {
 }
 
 impl Table {
-    /// The next task that has ended; `None` in it: nothing more will come.
+    /// Takes the next finished task. Returns `Some(None)` if no more will come, and `None` if the caller must wait.
     fn take(&mut self) -> Option<Option<(TaskId, Settled)>> {
         loop {
             match self.came.front_mut() {
@@ -249,7 +249,7 @@ impl Session {
     /// The job that this session has opened, or attached to.
     ///
     /// # Errors
-    /// There is none, or it is not known in time whether there is.
+    /// There is no such job, or no answer arrives in time.
     pub fn wait_job(&self, patience: Duration) -> Result<AttachedJob, Unknown> {
         self.detached.wait(Some(patience), |table| match &table.job {
             Some(Ok(job)) => Some(job.clone()),
@@ -257,19 +257,19 @@ impl Session {
         })
     }
 
-    /// Waits until a majority of the coordinators has the program of that job, for so long at most.
+    /// Waits until a majority of the coordinators has the job's program, for at most `patience`.
     ///
     /// # Errors
-    /// It has not.
+    /// The wait timed out, or the job or the session is gone.
     pub fn wait_program(&self, patience: Duration) -> Result<(), Unknown> {
         let coordinators = self.state().coordinators;
         self.detached.wait(Some(patience), |table| (2 * table.held_by > coordinators).then_some(()))
     }
 
-    /// How far that job is.
+    /// Asks the leader for the job's progress.
     ///
     /// # Errors
-    /// It is not known in time.
+    /// No answer arrives in time.
     pub fn look_at_job(&self, patience: Duration) -> Result<JobSummary, Unknown> {
         self.tell_of_job(|table| {
             table.seen = None;
@@ -278,16 +278,16 @@ impl Session {
         self.detached.wait(Some(patience), |table| table.seen.clone())
     }
 
-    /// Waits until all that was submitted one by one has ended, and all that tasks have called.
+    /// Waits until all submitted calls have ended, and all calls that their tasks made.
     ///
     /// # Errors
-    /// The session has ended, or it is not known whether they have.
+    /// The session has ended, or the leader does not answer.
     pub fn wait_all(&self) -> Result<(), Unknown> {
         self.wait_ended();
         if !self.has_run.load(Ordering::Relaxed) {
             return Ok(());
         }
-        // What nobody waits for goes on when its caller has ended, and only the leader sees that.
+        // A call that is not awaited may outlive the task that made it. Only the leader knows of such calls.
         let mut pause = LOOK_FIRST;
         while self.look_at_job(PATIENCE)?.open > 0 {
             match self.detached.wait(Some(pause), |_| None::<()>) {
@@ -299,13 +299,13 @@ impl Session {
         Ok(())
     }
 
-    /// Ends that job.
+    /// Cancels the job.
     pub fn cancel_job(&self, reason: String) {
         self.submits_unwanted();
         self.tell_of_job(|table| table.events.push(Event::CancelJob { reason }));
     }
 
-    /// Reads batches of that job, with so many tasks: [`next_read`](Self::next_read).
+    /// Starts reading batches of the job, each given with its number of tasks. See [`next_read`](Self::next_read).
     pub fn read_batches(&self, batches: impl Iterator<Item = (BatchId, u32)>) {
         self.tell_of_job(|table| {
             let read = |tasks| Read { left: RangeSet::of(TaskRange::new(0, tasks)), taken: 0 };
@@ -316,13 +316,13 @@ impl Session {
         });
     }
 
-    /// The next task of these batches that has ended; `None` when all have been taken, or their session has ended and
-    /// they were told so. Waits for it.
+    /// Waits for the next finished task of the batches being read. Returns `None` after the last one. If the session ends,
+    /// each remaining task is first returned with that end.
     pub fn next_read(&self) -> Option<(TaskId, Settled)> {
-        // Where nothing more can come, all that is read has ended.
+        // When the session ends, every batch being read gets its end first.
         let next = self.detached.wait(None, |table| {
             let next = table.take();
-            // Also before it waits: what was taken makes room for what is to come.
+            // Also before waiting: consumed outcomes give the leader credit to send more.
             if !table.events.is_empty() {
                 self.bell.notify_one();
             }
@@ -331,7 +331,7 @@ impl Session {
         next.unwrap_or_default()
     }
 
-    /// Nobody reads any more.
+    /// Stops reading, and drops the outcomes that were not taken.
     pub fn stop_reading(&self) {
         self.tell_of_job(|table| {
             (table.to_read, table.reading) = (BTreeMap::new(), BTreeMap::new());

@@ -32,16 +32,16 @@ use crate::session::link::ClientLink;
 use crate::session::program::SCRIPT;
 use crate::session::thread::{EmbeddedConfig, random_id};
 
-/// Frames that a link inside the process holds: an entry's worth of small ones.
+/// The capacity of an in-process link, in frames: one log entry's worth of small ones.
 const LINK_FRAMES: usize = 256;
 
-/// How long executors may take to be gone: what the worker itself grants them, and its own end.
+/// How long shutdown may take: the worker's grace period for executors, plus its own exit.
 const END_MAX: Duration = Duration::from_millis(2_300);
 
-/// Whose jobs and results those of this process are: there are no certificates.
+/// The owner of this process's jobs and results. There is no certificate to name one.
 const OWNER: &str = "embedded";
 
-/// Why a cluster ended of itself: known before its link ends.
+/// Why the cluster ended unexpectedly. Set before its link closes.
 pub(super) type Why = Rc<OnceCell<String>>;
 
 /// A cluster on this thread.
@@ -56,19 +56,19 @@ pub(super) struct Embedded {
 }
 
 impl Embedded {
-    /// What its tasks map.
+    /// The worker's blobs.
     pub(super) fn blobs(&self) -> Blobs {
         self.blobs.clone()
     }
 
-    /// Its cached results, for who calls.
+    /// Direct access to the result cache, for callers.
     pub(super) fn lookup(&self) -> cache::Lookup {
         cache::Lookup::new(self.results.clone(), OWNER, self.beside.clone())
     }
 
-    /// Ends it: executors first, then what they wrote to.
+    /// Ends the cluster: first the executors, then the directories that they write to.
     pub(super) async fn end(self) {
-        // Its links end with it, and a worker whose links have ended ends its executors.
+        // This closes the coordinator's links. The worker then ends its executors.
         self.coordinator.abort();
         if !self.worker.is_finished() {
             _ = tokio::time::timeout(END_MAX, self.worker).await;
@@ -90,7 +90,7 @@ impl LocalWorker for Blobs {
     }
 }
 
-/// Starts a cluster as tasks of this thread (`spawn_local`); with the client's link to its coordinator.
+/// Starts a cluster as tasks of this thread (`spawn_local`). Also returns the session's link to the coordinator.
 ///
 /// # Errors
 /// The temporary directory cannot be written.

@@ -1,14 +1,13 @@
-//! Getting long results from the workers that keep them, on the thread that gives chunks to workers
-//! ([`data_plane`](super::data_plane)).
+//! Fetches long results from the workers that keep them, on the thread of the [`data_plane`](super::data_plane).
 //!
 //! ```text
-//! session's loop ── Word ──► Fetching ── fetch ──► Transfer ◄══► workers
-//!       ▲                       │
-//!       └─── wants, fetched ────┘
+//! session's loop ── FetchOrder ──► Fetching ── fetch ──► Transfer ◄══► workers
+//!       ▲                             │
+//!       └────── wants, fetched ───────┘
 //! ```
 //!
-//! The loop says what to fetch, and what the leader answers; a fetch asks the leader by way of the loop. However
-//! it ends, and however this thread ends, the loop is told: nobody waits for ever.
+//! The session's loop orders fetches, and relays their questions to the leader and its answers. The loop is notified however
+//! a fetch or this thread ends, so no caller waits for ever.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -29,27 +28,27 @@ use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use super::Session;
 use super::holdings::{HoldError, Holdings, Received};
 
-/// What is said to whoever fetches.
+/// A message to the fetcher.
 #[derive(Debug)]
 pub(super) enum Word {
-    /// Fetch all of it.
+    /// Fetch a whole result.
     Fetch(BlobRef),
-    /// Fetch these bytes of what a handle is on, and tell whoever waits for them.
+    /// Fetch the bytes `range` of an array, and answer on `tell`.
     Load { result: BlobRef, range: Range<u64>, tell: SyncSender<Result<Hold, CannotLoad>> },
-    /// Nobody waits for it any more.
+    /// Cancel the fetch of a whole result.
     Cancel(BlobId),
-    /// The leader has answered.
+    /// The leader has named the holders of `blob`.
     Holders { blob: BlobId, holders: Vec<(Holder, bool)> },
-    /// A new leader was asked.
+    /// The open questions were repeated to a new leader.
     AskedAnew,
 }
 
-/// Why bytes of a result are not here.
+/// Why bytes of a result could not be fetched.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum CannotLoad {
-    /// They are nowhere any more.
+    /// No holder is left.
     Lost(String),
-    /// It may be tried again.
+    /// A retry may succeed.
     Now(String),
 }
 
@@ -77,10 +76,10 @@ impl From<FetchError> for CannotLoad {
     }
 }
 
-/// A result that is here, or why it is not.
+/// A fetched result, or why the fetch failed.
 pub(super) type FetchedResult = Result<Arc<Received>, String>;
 
-/// Why a result is not here.
+/// Why a fetch failed.
 #[derive(Debug, thiserror::Error)]
 enum FetchError {
     #[error(
@@ -101,7 +100,7 @@ enum FetchError {
     Stopped { blob: BlobId },
 }
 
-/// From where results come.
+/// The sources of results.
 #[derive(Debug, Clone)]
 struct Sources {
     transfer: Transfer,
@@ -117,7 +116,7 @@ pub(super) struct Fetching {
     session: Arc<Session>,
     open: Open,
     running: JoinSet<(BlobId, Result<Arc<Received>, FetchError>)>,
-    /// Loads: several may be of one blob.
+    /// Fetches of byte ranges. One blob may have several.
     loads: BTreeMap<(BlobId, u64), Inquiry>,
     loading: JoinSet<(BlobId, u64)>,
     next_load: u64,
@@ -195,19 +194,19 @@ impl Fetching {
         let sources = self.sources.clone();
         self.loading.spawn(async move {
             let loaded = obtain(result, Some(range), sources, want).await;
-            // Whoever waits has room for one answer.
+            // The channel has room for this one answer.
             _ = tell.try_send(loaded.map_err(CannotLoad::from));
             key
         });
     }
 
-    /// Waits for the end of a fetch; for ever if there is none.
+    /// Waits until a fetch ends. Never returns if none is running.
     pub(super) async fn next(&mut self) {
         tokio::select! {
             () = next_of(&mut self.running, &mut self.open, &self.session) => {}
             Some(ended) = self.loading.join_next() => match ended {
                 Ok(key) => _ = self.loads.remove(&key),
-                // It has panicked, and whoever waits for it was told by that; its question is forgotten with this.
+                // The load panicked, which closed its caller's channel. Its inquiry stays in `loads`.
                 Err(error) => tracing::error!(%error, "a load has ended"),
             },
         }
@@ -231,7 +230,7 @@ async fn next_of(
                     session.fetched(blob, result.map_err(CannotLoad::from));
                 }
             }
-            // Cancelled, or it has panicked: then somebody waits for it.
+            // The fetch was cancelled, or it panicked. After a panic it is still open, and must be reported.
             Some(Err(error)) => {
                 let found = open.iter().find(|(_, (_, task))| task.id() == error.id());
                 if let Some(blob) = found.map(|(blob, _)| *blob) {
@@ -252,7 +251,7 @@ impl Drop for Fetching {
     }
 }
 
-/// A question to the leader, for as long as this is there.
+/// A query to the leader for the holders of a blob. Dropping this ends it.
 #[derive(Debug)]
 struct Want {
     blob: BlobRef,
@@ -277,7 +276,8 @@ async fn fetch(
     complete(received).await?.map_err(|_| FetchError::Gone { blob })
 }
 
-/// Has bytes of a blob, or all of it, in the store: from a neighbour, or whoever the leader names.
+/// Fetches `bytes` of a blob (`None`: all) into the store, from a process on this machine or from holders that the leader
+/// names.
 async fn obtain(
     reference: BlobRef,
     bytes: Option<Range<u64>>,
@@ -295,7 +295,7 @@ async fn obtain(
     obtain::obtain(&transfer, &fetch, &mut want).await
 }
 
-/// It, if all of it is here; or it again.
+/// Returns `Ok(Ok(_))` if the whole blob is in the store. Otherwise hands `received` back as `Ok(Err(_))`.
 async fn complete(mut received: Received) -> Result<Result<Arc<Received>, Received>, FetchError> {
     let looked = spawn_blocking(move || {
         Ok(match received.complete()?.is_some() {

@@ -1,10 +1,10 @@
-//! Blobs of this process that a cluster on other machines may want: bytes in a store of its own, and files
-//! where they are. Each is offered to the cluster for as long as somebody here has its guard ([`Offered`]): handles and calls,
-//! and the session itself where tasks have given it to calls of theirs.
+//! The blobs that this process holds for a remote cluster: bytes in its own store, and files in place. A blob is offered to
+//! the cluster while an [`Offered`] guard on it exists. Handles and calls hold such guards. The session holds one when tasks
+//! have passed the blob to their own calls.
 //!
-//! The store lies in a temporary directory. It is removed with this, and by the next program of the same user
-//! if this one is killed. Nothing has to survive: what a program has put ends with the program, but
-//! for what workers keep by then for a job that goes on ([`entrusting`](super::detached)).
+//! The store is in a temporary directory, which is removed on drop. If the program is killed, the user's next program removes
+//! it. Nothing has to survive: a program's blobs end with it, except those that workers already keep for a
+//! [detached](super::detached) job.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -28,7 +28,7 @@ use super::Session;
 use crate::arrays::elsewhere::{Keeper, Offering};
 use crate::session::data::NotPut;
 
-/// What this process holds for the cluster. Cheap to clone; the files go with the last clone.
+/// The blobs that this process holds for the cluster. Cheap to clone. Dropping the last clone removes the store.
 #[derive(Debug, Clone)]
 pub struct Holdings(Arc<Shared>);
 
@@ -37,23 +37,23 @@ struct Shared {
     store: Store,
     books: Mutex<Books>,
     session: Arc<Session>,
-    /// Removed after all that is in it was closed.
+    /// Declared last, so that it is removed after the store is closed.
     _folder: Directory,
 }
 
 #[derive(Debug, Default)]
 struct Books {
-    /// How many guards each blob that is offered has.
+    /// The number of guards on each offered blob.
     offers: BTreeMap<BlobId, usize>,
-    /// Files in place, by what they hold; there may be copies.
+    /// Files in place, by content. Several files may have the same content.
     files: BTreeMap<BlobId, Vec<Arc<FileInPlace>>>,
-    /// Of which the cluster was told that their files were changed.
+    /// Blobs whose files were reported to the cluster as changed.
     changed: BTreeSet<BlobId>,
-    /// How many guards each result has that comes from a worker.
+    /// The number of guards on each result from a worker.
     received: BTreeMap<BlobId, usize>,
-    /// Puts that have begun and not ended: they may have a handle on a blob that nobody offers at the moment.
+    /// Puts in progress. They may hold a blob that is not offered at the moment.
     putting: usize,
-    /// Blobs that nobody offers any more, to be removed.
+    /// Blobs that are no longer offered, and are to be removed.
     doomed: BTreeSet<BlobId>,
 }
 
@@ -66,7 +66,7 @@ pub enum HoldError {
     /// The file cannot be used.
     #[error(transparent)]
     File(#[from] InPlaceError),
-    /// There are too many.
+    /// The limit of offers is reached.
     #[error(
         "this program offers {SESSION_OFFERS_MAX} blobs to the cluster, which is as many as it may at a \
          time: drop some, or put them together"
@@ -89,18 +89,18 @@ pub enum OpenError {
     Store(#[from] OpenStoreError),
 }
 
-/// A blob that the cluster can have from this process, until this is dropped.
+/// A guard that keeps a blob offered to the cluster.
 #[derive(Debug)]
 pub struct Offered {
     holdings: Holdings,
     blob: BlobId,
-    /// Where its bytes are.
+    /// `None` for a file in place.
     stored: Option<Blob>,
     file: Option<Arc<FileInPlace>>,
 }
 
 impl Holdings {
-    /// An empty store among the temporary files.
+    /// Opens an empty store in a temporary directory.
     pub(super) fn open(cluster: ClusterId, session: Arc<Session>) -> Result<Self, OpenError> {
         let folder = Directory::temporary().map_err(OpenError::Folder)?;
         let quota_bytes = room_bytes(folder.path()).map_err(OpenError::Folder)?;
@@ -124,8 +124,8 @@ impl Holdings {
         self.offer(reference(blob.manifest()), Some(blob), None)
     }
 
-    /// Offers a file where it is. It is read now, to learn what blob it is, unless this process knows that
-    /// already; and again, chunk by chunk, by whoever wants some of it.
+    /// Offers a file in place. The file is hashed now, unless its hash is known. Chunks are read again when they are
+    /// requested.
     pub fn add_file(&self, file: Arc<FileInPlace>) -> Result<Offered, HoldError> {
         let manifest = file.manifest()?;
         self.offer(reference(&manifest), None, Some(file))
@@ -157,7 +157,7 @@ impl Holdings {
         Ok(Offered { holdings: self.clone(), blob, stored, file })
     }
 
-    /// One guard more on a blob that is offered, if it is.
+    /// Returns another guard on `blob`, or `None` if it is not offered.
     pub(super) fn hold(&self, blob: BlobId) -> Option<Offered> {
         let mut books = self.0.books();
         *books.offers.get_mut(&blob)? += 1;
@@ -182,7 +182,7 @@ impl Shared {
         self.books.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Removes what nobody offers any more. What somebody still maps stays mapped.
+    /// Removes the blobs that are no longer offered. Existing mappings stay valid.
     fn tidy(&self, mut books: MutexGuard<'_, Books>) {
         let mut removed = Vec::new();
         for blob in std::mem::take(&mut books.doomed) {
@@ -193,7 +193,7 @@ impl Shared {
             if books.putting > 0 {
                 removed.extend(self.store.remove_unused(&blob));
                 if self.store.hold(&blob).is_some() {
-                    // When this put ends it is either offered, or doomed still.
+                    // When the put ends, the blob is either offered or still doomed.
                     books.doomed.insert(blob);
                 }
                 continue;
@@ -203,13 +203,13 @@ impl Shared {
                 Err(error) => tracing::debug!(%blob, %error, "a blob is not removed"),
             }
         }
-        // Others need the books while the space of long arrays is given back.
+        // Unlock first: freeing the space of long arrays is slow.
         drop(books);
         drop(removed);
     }
 }
 
-/// A result of a worker that is in the store, or being fetched into it: until this is dropped.
+/// A guard that keeps a worker's result in the store, during and after its fetch.
 #[derive(Debug)]
 pub struct Received {
     holdings: Holdings,
@@ -218,7 +218,7 @@ pub struct Received {
 }
 
 impl Holdings {
-    /// From now on what comes of a blob stays.
+    /// Returns a guard that keeps the fetched chunks of blob `id`.
     pub fn receive(&self, id: BlobId) -> Received {
         *self.0.books().received.entry(id).or_default() += 1;
         Received { holdings: self.clone(), id, blob: None }
@@ -226,7 +226,7 @@ impl Holdings {
 }
 
 impl Received {
-    /// All of it, if it is here. Blocks on the disk where it is a file in place that happens to be the same.
+    /// Returns the blob if all of it is here. If a file in place has the same content, blocks while copying that file.
     pub(super) fn complete(&mut self) -> Result<Option<&Blob>, HoldError> {
         let shared = &self.holdings.0;
         if self.blob.is_none() {
@@ -244,13 +244,13 @@ impl Received {
         Ok(self.blob.as_ref())
     }
 
-    /// Its bytes `range`, if they are all here.
+    /// Maps the bytes `range`, if they are all here.
     pub fn map(&self, range: Range<u64>) -> Option<Map> {
         let stored = |range| self.holdings.0.store.get(&self.id)?.map(range).ok();
         stored(range.clone()).or_else(|| self.copy_of_file(range.clone())?.blob().map(range).ok())
     }
 
-    /// The same, to be mapped otherwise.
+    /// Like [`map`](Self::map), but returns the file range for the caller to map.
     pub fn file_range(&self, range: Range<u64>) -> Option<FileRange> {
         let stored = |range| self.holdings.0.store.get(&self.id)?.file_range(range).ok();
         let copied =
@@ -258,14 +258,14 @@ impl Received {
         stored(range.clone()).or_else(|| copied(range))
     }
 
-    /// Has the store copy bytes of a file in place that happens to be the same: a result does not change as that may.
+    /// Copies `bytes` into the store from a file in place with the same content. The file may change, and a result must not.
     fn copy_of_file(&self, bytes: Range<u64>) -> Option<InUse> {
         let Lent { manifest, file, .. } = self.holdings.lend_file(self.id)?;
         let blob = self.holdings.0.store.reserve_part(&manifest, 0..0).ok()?;
         blob.gather_beside(bytes, Some(&file.into())).ok()
     }
 
-    /// Where its bytes are, once it is complete.
+    /// The blob, once `complete` has found all of it.
     pub const fn blob(&self) -> Option<&Blob> {
         self.blob.as_ref()
     }
@@ -289,7 +289,7 @@ impl Drop for Received {
     }
 }
 
-/// A put that has begun.
+/// A guard that counts a put in progress.
 struct Putting<'a>(&'a Shared);
 
 impl<'a> Putting<'a> {
@@ -313,7 +313,7 @@ impl Offered {
         self.blob
     }
 
-    /// Where its bytes are, if they were put; else they are in a file.
+    /// The blob in the store, or `None` for a file in place.
     pub const fn stored(&self) -> Option<&Blob> {
         self.stored.as_ref()
     }
@@ -353,7 +353,7 @@ impl Drop for Offered {
     }
 }
 
-/// As a source of chunks. What is fetched into it is kept as anywhere else.
+/// Serves chunks from files in place and from the store. Fetched chunks go to the store.
 impl ChunkStore for Holdings {
     fn manifest(&self, blob: BlobId) -> Result<Option<Arc<Manifest>>, StoreError> {
         for file in self.files(blob) {
@@ -408,7 +408,7 @@ impl ChunkStore for Holdings {
     }
 }
 
-/// For workers of this machine.
+/// Lends files to workers on this machine.
 impl Lender for Holdings {
     fn lend(&self, blob: BlobId) -> Option<Lent> {
         self.lend_file(blob).or_else(|| self.0.store.lend(blob))
@@ -416,12 +416,11 @@ impl Lender for Holdings {
 }
 
 impl Holdings {
-    /// What is kept here, as a store of this machine.
     pub(super) fn store(&self) -> &Store {
         &self.0.store
     }
 
-    /// A file in place that is this blob.
+    /// Lends a file in place whose content is `blob`.
     fn lend_file(&self, blob: BlobId) -> Option<Lent> {
         self.files(blob).iter().find_map(|file| {
             let manifest = file.manifest().ok().filter(|manifest| manifest.id() == blob)?;
@@ -430,7 +429,7 @@ impl Holdings {
         })
     }
 
-    /// All chunks of a blob that is a file which is still what it was.
+    /// All chunks of `blob`, if an unchanged file in place holds it.
     fn all_of_file(&self, blob: BlobId) -> Option<ChunkSet> {
         let files = self.files(blob);
         let file = files.iter().find(|file| file.check().is_ok())?;
@@ -438,8 +437,8 @@ impl Holdings {
         Some(ChunkSet::from_iter([ChunkRange::new(0, u32::try_from(chunks).unwrap_or(u32::MAX))]))
     }
 
-    /// A file does not give what it had: to whoever asked for that it counts as absent. If it was changed and there is
-    /// nothing else to take it from, the cluster is told, so that no task waits for it.
+    /// Handles a failed read of a file in place, which the requester sees as absent. If the file has changed and there is no
+    /// other source, tells the cluster, so that no task waits for the blob.
     fn not_served(&self, blob: BlobId, file: &FileInPlace, error: &InPlaceError) {
         let shared = &self.0;
         let mut books = shared.books();

@@ -1,4 +1,4 @@
-//! A session brings the outcomes of what it has submitted, and of what it is asked for.
+//! The session as the [`Home`] of promises.
 
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ impl Home for Session {
     }
 }
 
-/// Has the session with the cluster of `promise` put its long result into it.
+/// Fetches the long result of `promise` through the session with its cluster.
 pub fn fetch(promise: &Arc<Promise>, reference: BlobRef) {
     match known(promise.cluster()) {
         Some(running) => running.session.fetch_long(&running.data, promise, reference),

@@ -1,8 +1,7 @@
-//! What comes back to a call: outcome segments of its parts, and their ends.
+//! The inbox of a call: the outcome segments of its parts (one part per outbox), and their ends.
 //!
-//! The session puts in, one caller takes out. The caller says what it waits for, so that it is woken
-//! once and not for every segment; it parks on a condition variable of its own (or leaves a waker),
-//! never in a runtime.
+//! The session writes and one caller reads. The caller states what it waits for, so that it is woken once, not for every
+//! segment. It parks on its own condition variable or leaves a waker, and never blocks in a runtime.
 
 mod kept;
 
@@ -19,7 +18,7 @@ use bytes::Bytes;
 use super::outcomes::Outcomes;
 pub use kept::{Kept, KeptSegment};
 
-/// Where a call finds what comes back.
+/// Receives the outcomes of one call.
 #[derive(Debug)]
 pub struct Inbox {
     mail: Mutex<Mail>,
@@ -29,25 +28,25 @@ pub struct Inbox {
     call: OnceLock<u32>,
 }
 
-/// How a call takes what comes.
+/// How a call treats its outcomes.
 #[derive(Debug, Clone, Copy)]
 pub struct Rules {
-    /// Everything is kept until the end: outcomes count as consumed as they come.
+    /// The caller keeps all outcomes until the end, so they count as consumed on arrival.
     pub hold: bool,
     /// The call is over after this many failures.
     pub stop_after: Option<u64>,
     /// Whether a function's own `Err` is a failure.
     pub errors_count: bool,
-    /// How many workers are to keep what its tasks leave, if the caller said so.
+    /// How many workers keep the arrays that its tasks leave, if the caller chose a number.
     pub replicas: Option<u8>,
 }
 
-/// What has come.
+/// The contents of an inbox.
 #[derive(Debug, Default)]
 pub struct Mail {
     /// Segments that the caller has not taken.
     pub arrived: VecDeque<Arrived>,
-    /// Why a part is over, by part.
+    /// The parts that have ended, each with the reason.
     pub ends: Vec<(u32, End)>,
     /// Arguments of unfinished tasks, by part.
     pub kept: Vec<Kept>,
@@ -71,22 +70,22 @@ pub struct Arrived {
     pub part: u32,
     pub range: TaskRange,
     pub outcomes: Outcomes,
-    /// Argument segments of these tasks, where one of them has no value.
+    /// The argument segments of these tasks, if any task has no value.
     pub arguments: Vec<KeptSegment>,
 }
 
-/// What a caller waits for; the end of a part, and one failure too many, always wake it.
+/// The condition that a caller waits for. It is also woken when the call is over or reaches its failure limit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Wanted {
     /// Any outcome.
     Outcome,
-    /// At most so many bytes of arguments of unfinished tasks.
+    /// At most this many bytes of arguments of unfinished tasks.
     KeptBelow(usize),
-    /// At most so many bytes of arguments that are not committed.
+    /// At most this many bytes of uncommitted arguments.
     UncommittedBelow(usize),
-    /// At least so many tasks that ended.
+    /// At least this many finished tasks.
     Finished(u64),
-    /// The end of a part.
+    /// The end of the call.
     End,
 }
 
@@ -95,7 +94,7 @@ impl Inbox {
         Self { mail: Mutex::default(), bell: Condvar::new(), rules, call: OnceLock::new() }
     }
 
-    /// The number of the call, a batch of which is opened as the session's `sequence`-th.
+    /// The call's number: the `sequence` of the first batch that was opened for it.
     pub(super) fn number_call(&self, sequence: u32) -> u32 {
         *self.call.get_or_init(|| sequence)
     }
@@ -110,7 +109,7 @@ impl Inbox {
         self.mail.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits until what is wanted has come, or `patience` has passed. It may return early.
+    /// Waits until `wanted` is met, or `patience` has passed. May return early.
     pub fn wait(&self, wanted: Wanted, patience: Option<Duration>) -> MutexGuard<'_, Mail> {
         let mut mail = self.mail();
         if mail.has(wanted, self.rules) {
@@ -127,7 +126,7 @@ impl Inbox {
         mail
     }
 
-    /// Leaves a waker for when what is wanted comes; `false` when it is there already.
+    /// Registers `waker` for when `wanted` is met. Returns `false` if it already is.
     pub fn wake_at(&self, wanted: Wanted, waker: &Waker) -> bool {
         let mut mail = self.mail();
         if mail.has(wanted, self.rules) {
@@ -143,19 +142,19 @@ impl Inbox {
         mail.sealed && mail.parts == 1
     }
 
-    /// Arguments have gone out; what was stored for them counts as so many bytes more.
+    /// Keeps an argument segment that was cut. `stored` is the extra weight of its stored arguments, in bytes.
     pub(super) fn keep(&self, part: u32, tasks: u32, arguments: Bytes, stored: usize) {
         self.mail().kept_of(part).push(tasks, arguments, stored);
     }
 
-    /// The cluster has so many tasks of a part.
+    /// Records that the first `tasks` tasks of a part are committed.
     pub fn commit(&self, part: u32, tasks: u32) {
         let mut mail = self.mail();
         mail.kept_of(part).commit(tasks);
         self.ring(mail);
     }
 
-    /// Outcomes have come. Whether they are one failure too many.
+    /// Adds outcomes. Returns whether the call has reached its failure limit.
     pub fn deliver(&self, part: u32, range: TaskRange, outcomes: Outcomes) -> bool {
         let mail = self.put_in(part, range, outcomes);
         let stopped = mail.is_stopped(self.rules);
@@ -163,7 +162,7 @@ impl Inbox {
         stopped
     }
 
-    /// The outcome of a part of one task has come, and with it the part's end.
+    /// Adds the outcome of a one-task part, and ends the part.
     pub(super) fn finish(&self, part: u32, outcome: Outcomes) {
         let mut mail = self.put_in(part, TaskRange::new(0, 1), outcome);
         mail.ends.push((part, End::Complete { rest: None }));
@@ -189,14 +188,14 @@ impl Inbox {
         mail
     }
 
-    /// A part is over.
+    /// Ends a part.
     pub fn end(&self, part: u32, end: End) {
         let mut mail = self.mail();
         mail.ends.push((part, end));
         self.ring(mail);
     }
 
-    /// Wakes the caller if what it waits for is there.
+    /// Wakes the caller if its condition is met.
     fn ring(&self, mut mail: MutexGuard<'_, Mail>) {
         let is_due = |wanted: Wanted| mail.has(wanted, self.rules);
         let parked = mail.waiting.is_some_and(is_due);
@@ -216,13 +215,13 @@ impl Inbox {
 }
 
 impl Mail {
-    /// As many failures as end the call.
+    /// Whether the call has reached its failure limit.
     #[inline]
     pub fn is_stopped(&self, rules: Rules) -> bool {
         rules.stop_after.is_some_and(|most| self.failures >= most)
     }
 
-    /// Nothing more will come: every part is over, or one before its time.
+    /// Whether the call is over: every part has ended, or one has ended early.
     #[inline]
     pub fn is_over(&self) -> bool {
         if self.sealed && self.ends.len() >= self.parts as usize {
@@ -237,7 +236,6 @@ impl Mail {
         self.ends.iter().any(|(_, end)| !in_order(end))
     }
 
-    /// Whether what is wanted has come.
     #[inline]
     pub fn is_met(&self, wanted: Wanted) -> bool {
         match wanted {
@@ -249,7 +247,7 @@ impl Mail {
         }
     }
 
-    /// Whether nobody need wait for what is wanted: it has come, or never will.
+    /// Whether waiting can stop: `wanted` is met, or never will be.
     #[inline]
     pub fn has(&self, wanted: Wanted, rules: Rules) -> bool {
         self.is_over() || self.is_stopped(rules) || self.is_met(wanted)
@@ -265,7 +263,7 @@ impl Mail {
         self.kept.iter().map(Kept::uncommitted_bytes).sum()
     }
 
-    /// The arguments that are kept of a part.
+    /// The pending arguments of a part.
     pub fn kept_of(&mut self, part: u32) -> &mut Kept {
         let part = part as usize;
         if self.kept.len() <= part {

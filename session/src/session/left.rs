@@ -1,8 +1,7 @@
 //! An array that a task has left with a worker on another machine, and of which this process has a handle.
 //!
-//! As long as this is there, the session says so to the leader, who has workers keep the array. Nothing of it travels
-//! before somebody reads it, and then only the chunks that are read; they stay in this process's own store for the
-//! next one who does.
+//! While a [`Left`] exists, the leader makes workers keep the array. Chunks are fetched only when they are read, and then
+//! stay in this process's store for later reads.
 
 use std::any::Any;
 use std::ops::Range;
@@ -21,31 +20,31 @@ use crate::session::data_plane::DataPlane;
 use crate::session::holdings::Received;
 use crate::session::recipe::{NO_RECIPE, Recipe};
 
-/// Which array, where from.
+/// An array on a remote worker.
 #[derive(Debug)]
 pub struct Left {
     reference: BlobRef,
     maker: Maker,
-    /// How its task is run again, if it may be.
+    /// `None` if the task cannot be rerun.
     recipe: Option<Arc<Recipe>>,
-    /// Why that did not help.
+    /// Why a rerun failed to restore the array.
     unmakeable: OnceLock<String>,
     data_plane: Arc<DataPlane>,
-    /// Keeps what was fetched of it in the store.
+    /// Keeps the fetched chunks in the store.
     received: Mutex<Option<Arc<Received>>>,
 }
 
-/// Who has left it.
+/// The task that produced an array.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Maker {
-    /// Nobody knows of an array that was cached.
+    /// `None` for a cached result.
     pub worker: Option<WorkerId>,
     pub batch: BatchId,
     pub task: u32,
 }
 
 impl Left {
-    /// The session has been told that workers are to keep it.
+    /// The caller must already have counted the handle with the session. Dropping the value releases it.
     pub fn new(
         reference: BlobRef,
         maker: Maker,
@@ -56,10 +55,10 @@ impl Left {
         Self { reference, maker, recipe, unmakeable, data_plane, received }
     }
 
-    /// How its task is run again.
+    /// The lineage with which to rerun the task.
     ///
     /// # Errors
-    /// It is not, for this reason.
+    /// The reason why the task is not rerun.
     fn recipe(&self) -> Result<&Arc<Recipe>, String> {
         match (self.unmakeable.get(), &self.recipe) {
             (Some(why), _) => Err(why.clone()),
@@ -68,7 +67,7 @@ impl Left {
         }
     }
 
-    /// Its task was run again, which did not help.
+    /// Records that a rerun failed to restore the array.
     fn cannot_be_made(&self, why: &str) {
         self.unmakeable.get_or_init(|| why.to_owned());
     }
@@ -116,7 +115,7 @@ impl Left {
         Cause::Unlent { message: format!("{}: {why}", self.origin()) }
     }
 
-    /// What a user knows it by.
+    /// Describes the array for error messages.
     fn origin(&self) -> String {
         let BlobRef { id, bytes } = self.reference;
         let Maker { worker, batch, task } = self.maker;
@@ -155,7 +154,7 @@ impl Elsewhere for Left {
     }
 }
 
-/// Calls `look` with what a task has left for `cluster`; nothing if this process has no handle on it.
+/// Calls `look` with the array `id` of `cluster`. Returns `None` if this process has no handle on it.
 fn with_left<R>(cluster: ClusterId, id: &BlobId, look: impl FnOnce(&Left) -> R) -> Option<R> {
     let whole = whole::left(cluster, id)?;
     let Origin::Left(elsewhere) = whole.origin() else { return None };
@@ -163,13 +162,12 @@ fn with_left<R>(cluster: ClusterId, id: &BlobId, look: impl FnOnce(&Left) -> R) 
     elsewhere.downcast_ref().map(look)
 }
 
-/// How the task is run again that has left this for `cluster`, or why it is not; nothing if this process has no handle
-/// on it.
+/// The lineage of the array `id`, or why its task is not rerun. Returns `None` if this process has no handle on it.
 pub(super) fn recipe_for(cluster: ClusterId, id: &BlobId) -> Option<Result<Arc<Recipe>, String>> {
     with_left(cluster, id, |left| left.recipe().cloned())
 }
 
-/// The task that has left this was run again, which did not help.
+/// Records that a rerun failed to restore the array `id`.
 pub(super) fn cannot_be_made(cluster: ClusterId, id: &BlobId, why: &str) {
     with_left(cluster, id, |left| left.cannot_be_made(why));
 }

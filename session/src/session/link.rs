@@ -1,5 +1,5 @@
-//! Links to coordinators, for as long as the session lives: [`dial`] keeps them, here is said what happens
-//! on them. What may pile up before a writer is bounded by the session's credit.
+//! The session's links to the coordinators. [`dial`] keeps them up, and this module turns their events into [`LinkEvent`]s.
+//! The session's credit bounds the queue of outgoing messages.
 
 use std::cell::{Cell, RefCell};
 use std::future::{pending, ready};
@@ -26,18 +26,18 @@ use super::NoLink;
 /// The client's end of a link.
 pub type ClientLink = Link<FromClient, ToClient>;
 
-/// What happens on the links.
+/// An event on the links, for the session's loop.
 #[derive(Debug)]
 pub enum LinkEvent {
-    /// A link is there; what is put into `out` is sent.
+    /// A link is up. Messages put into `out` are sent over it.
     Up { peer: Peer, coordinator: Option<CoordinatorId>, out: UnboundedSender<FromClient> },
     /// A message has come.
     Said { peer: Peer, message: ToClient },
-    /// There is no link, or no longer.
+    /// A link failed to connect, or was lost.
     Down { peer: Peer, why: NoLink },
-    /// The cluster was in this process and has ended.
+    /// The embedded cluster has ended.
     Lost { cause: String },
-    /// There are so many coordinators to have links to.
+    /// The current number of coordinators.
     Count(usize),
 }
 
@@ -53,7 +53,7 @@ pub(super) struct Links {
     endpoint: Endpoint,
     events: UnboundedSender<LinkEvent>,
     roster: RefCell<Roster>,
-    /// By the links' numbers.
+    /// The task of each link, by peer number.
     keepers: RefCell<Vec<JoinHandle<()>>>,
 }
 
@@ -70,7 +70,7 @@ impl Links {
         links
     }
 
-    /// The session is gone: what its links still had to say is sent, then they end.
+    /// Waits for the links to flush and close, after the session has ended.
     pub(super) async fn end(&self) {
         for keeper in self.keepers.take() {
             _ = timeout(END_MAX, keeper).await;
@@ -82,8 +82,8 @@ impl Links {
         self.keepers.borrow_mut().push(tokio::task::spawn_local(keeper));
     }
 
-    /// Keeps a link to the coordinator at `place` until the session has ended. Then a link that stands still
-    /// sends what was put in; one that does not is given up.
+    /// Keeps a link to the coordinator at `place` until the session ends. A connected link then flushes its queue. An
+    /// unconnected one is abandoned.
     async fn keep(self: Rc<Self>, peer: Peer, place: Place) {
         let endpoint = self.endpoint.clone();
         let dialler = Dialler { endpoint, place, purpose: Purpose::Client, build: BUILD };
@@ -120,12 +120,12 @@ impl Links {
         }
     }
 
-    /// Dials coordinators that came later, and lets go of those that were removed.
+    /// Dials new coordinators, and drops the links to removed ones.
     fn learn(self: &Rc<Self>, members: &Members) {
         let Turnover { come, gone } = self.roster.borrow_mut().learn(members);
         come.into_iter().for_each(|(number, place)| self.begin_one(number, place));
         gone.into_iter().for_each(|number| self.end_one(number));
-        // Nobody listens when the session has ended.
+        // The receiver is gone once the session has ended.
         _ = self.events.send(LinkEvent::Count(self.roster.borrow().count()));
     }
 
@@ -139,7 +139,7 @@ impl Links {
     }
 }
 
-/// Serves a link inside this process until it is gone, and says why; `None` once the session has ended.
+/// Serves an in-process link until it closes, and returns the cause. Returns `None` if the session ended first.
 #[cfg_attr(
     not(any(feature = "embedded", test)),
     expect(dead_code, reason = "the cluster is never in this process")
@@ -153,7 +153,7 @@ pub(super) async fn serve(
     ended.map(|down| chain(&down))
 }
 
-/// Tells the session's loop; `false` when it has ended.
+/// Forwards an event to the session's loop. Returns `false` if the loop has ended.
 fn tell(
     events: &UnboundedSender<LinkEvent>,
     peer: Peer,

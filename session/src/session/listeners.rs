@@ -1,5 +1,5 @@
-//! Who hears what tasks say: callbacks of the program, each in a thread of its own, so that a slow one keeps nobody
-//! waiting. Where there is none, lines become events of `tracing`. What tasks have printed is printed here, if it comes at all.
+//! Passes the notes of tasks to the program's callbacks. Each callback has its own thread, so a slow one blocks nothing else.
+//! Without callbacks, log lines become `tracing` events. Forwarded output of tasks is printed.
 
 use std::io::{self, Write};
 use std::sync::mpsc::{SyncSender, TrySendError, sync_channel};
@@ -8,10 +8,10 @@ use std::thread::JoinHandle;
 
 use allhands_common::wire::note::{Level, Line, Note, PRINTED, TaskMessage};
 
-/// Notes that wait for a callback: what comes while so many do is not heard by it.
+/// Most notes queued for one callback. Further ones are dropped.
 const WAITING_MAX: usize = 1024;
 
-/// The callbacks of a session, and who prints.
+/// The callbacks of a session, and the thread that prints the tasks' output.
 #[derive(Debug, Default)]
 pub struct Listeners {
     callbacks: Mutex<Vec<SyncSender<Note>>>,
@@ -19,17 +19,17 @@ pub struct Listeners {
 }
 
 impl Listeners {
-    /// Calls `hear` with all that is said from now on, until the session ends.
+    /// Calls `hear` with every note from now on, until the session ends.
     ///
     /// # Errors
-    /// There is no thread for it.
+    /// The thread cannot be started.
     pub fn add(&self, hear: impl FnMut(Note) + Send + 'static) -> io::Result<()> {
         let (tell, _) = start("allhands-listen", hear)?;
         lock(&self.callbacks).push(tell);
         Ok(())
     }
 
-    /// Tasks say this.
+    /// Distributes notes from tasks.
     pub fn tell(&self, mut notes: Vec<Note>) {
         for printed in notes.extract_if(.., |note| stream(note).is_some()) {
             self.print(printed);
@@ -40,26 +40,26 @@ impl Listeners {
         }
         for note in notes {
             listeners.retain(|listener| {
-                // One whose callback has panicked listens no more.
+                // A callback that has panicked is removed.
                 let told = listener.try_send(note.clone());
                 !matches!(told, Err(TrySendError::Disconnected(_)))
             });
         }
     }
 
-    /// Prints as tasks have, from a thread of its own: somebody may read slowly.
+    /// Prints a task's output on a separate thread, because the reader may be slow.
     fn print(&self, note: Note) {
         let mut printer = lock(&self.printer);
         if printer.is_none() {
             *printer = start("allhands-print", |note| print(&note)).ok();
         }
         if let Some((tell, _)) = &*printer {
-            // As for callbacks.
+            // Dropped if the queue is full, as for callbacks.
             _ = tell.try_send(note);
         }
     }
 
-    /// The session has ended. What tasks have printed is printed to the end.
+    /// Drops the callbacks, and waits until all queued output is printed.
     pub fn end(&self) {
         lock(&self.callbacks).clear();
         if let Some((tell, printer)) = lock(&self.printer).take() {
@@ -73,7 +73,7 @@ fn lock<T>(of: &Mutex<T>) -> MutexGuard<'_, T> {
     of.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// A thread that hears notes until nobody can tell any.
+/// Starts a thread that calls `hear` for each note until the sender is dropped.
 fn start(
     name: &str,
     mut hear: impl FnMut(Note) + Send + 'static,
@@ -83,7 +83,7 @@ fn start(
     Ok((tell, std::thread::Builder::new().name(name.into()).spawn(listen)?))
 }
 
-/// Where a task has printed a line, if that is what it did.
+/// The name of the stream, if `note` is a printed line.
 fn stream(note: &Note) -> Option<&str> {
     let TaskMessage::Line(line) = &note.said else { return None };
     let (_, stream) = line.fields.iter().find(|(name, _)| name == PRINTED)?;
@@ -92,7 +92,7 @@ fn stream(note: &Note) -> Option<&str> {
 
 fn print(note: &Note) {
     let TaskMessage::Line(line) = &note.said else { return };
-    // Nobody reads it any more: as for any program, that is no reason to stop.
+    // A closed stream is no reason to stop.
     _ = match stream(note) {
         Some("stderr") => writeln!(io::stderr(), "{}", line.text),
         _ => writeln!(io::stdout(), "{}", line.text),
@@ -110,7 +110,7 @@ fn trace(note: &Note) {
     }
 }
 
-/// A line as an event of this process.
+/// Emits a task's log line as a `tracing` event.
 pub fn event(line: &Line, text: &std::fmt::Arguments<'_>) {
     match line.level {
         Level::Error => tracing::error!(target: "allhands::task", "{text}"),

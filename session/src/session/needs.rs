@@ -1,5 +1,5 @@
-//! What tasks map, on its way to the leader (`common::wire::needs`): gathered while a segment is written, in as few
-//! runs as say it, and in fewer where they are too many.
+//! Tells the leader which chunks tasks map (`common::wire::needs`). The needs are collected as runs of equal tasks while a
+//! segment is written. If there are too many runs, neighbours are merged.
 
 use std::ops::Range;
 
@@ -10,12 +10,12 @@ use allhands_common::wire::needs::{BLOB_BYTES_MIN, BlobPart, Needs, PARTS_MAX, R
 
 use crate::arrays::mention::Named;
 
-/// Chunks that a task maps, by blob: those of which it maps most come first.
+/// The chunks that a task maps, by blob, largest range first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ChunkNeeds(Vec<(BlobId, ChunkRange)>);
 
 impl ChunkNeeds {
-    /// What handles look at, and arguments that are blobs.
+    /// The chunks of the arrays `named`, and of the blob arguments `lifted`.
     pub fn of(named: &[Named], lifted: impl IntoIterator<Item = BlobRef>) -> Self {
         let mut parts = Self::default();
         for Named { whole, bytes } in named {
@@ -30,7 +30,7 @@ impl ChunkNeeds {
         parts
     }
 
-    /// What the first task of a segment maps.
+    /// The needs of a segment's first task.
     pub fn of_first(needs: &Needs) -> Option<Self> {
         let parts = needs.runs.first()?.parts.iter();
         let named =
@@ -45,7 +45,7 @@ impl ChunkNeeds {
         }
     }
 
-    /// Adds chunks of a blob, with those in between.
+    /// Extends the blob's range to cover `chunks`.
     fn add(&mut self, blob: BlobId, chunks: ChunkRange) {
         match self.0.iter_mut().find(|(known, _)| *known == blob) {
             Some((_, known)) => {
@@ -66,16 +66,16 @@ impl ChunkNeeds {
     }
 }
 
-/// What the tasks of one segment map, as they come.
+/// Collects the needs of the tasks of one segment.
 #[derive(Debug, Default)]
 pub struct Gathering {
-    /// Consecutive tasks that map the same, from the first on.
+    /// Runs of consecutive tasks with equal needs, from the first task on.
     runs: Vec<(u32, ChunkNeeds)>,
     tasks: u32,
 }
 
 impl Gathering {
-    /// The segment's task `task` maps these; those before it that were not named map nothing.
+    /// Records the needs of the segment's task `task`. Skipped tasks map nothing.
     pub fn add(&mut self, task: u32, parts: ChunkNeeds) {
         let gap = task.saturating_sub(self.tasks);
         if gap > 0 {
@@ -91,7 +91,7 @@ impl Gathering {
         }
     }
 
-    /// What all of them map, and `common`, which each of them maps; `None` where that is nothing.
+    /// Takes the needs of all `tasks` tasks, with `common` added to each. Returns `None` if they map nothing.
     pub fn take(&mut self, tasks: u32, common: &ChunkNeeds) -> Option<Box<Needs>> {
         let Self { runs, tasks: named } = std::mem::take(self);
         let mut rest = Self { runs, tasks: named };
@@ -118,7 +118,7 @@ impl Gathering {
         (!needs.is_empty()).then(|| Box::new(needs))
     }
 
-    /// Makes one run of two: what they map, and what lies between.
+    /// Merges the runs in pairs. A merged range also covers the gap between its two ranges.
     fn halve(&mut self) {
         let pairs = self.runs.chunks(2).map(|pair| {
             let tasks = pair.iter().map(|(tasks, _)| tasks).sum();

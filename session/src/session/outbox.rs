@@ -1,9 +1,8 @@
-//! One batch between the thread that calls and the thread of the session.
+//! The outbox passes one batch from the calling thread to the session's thread.
 //!
-//! The caller writes tasks into the open segment; the session cuts it when the caller says so, when it
-//! is full, or when it has lain open for one beat, so that a caller whose iterator blocks does not hold
-//! back the tasks before. Therefore the open segment stands behind a lock, which is nearly always
-//! free: taking it costs a task some ten nanoseconds, and nothing else is shared per task.
+//! The caller writes tasks into the open segment. The segment is cut when the caller asks, when it is full, or when it has
+//! been open for one beat. The last rule keeps a blocking iterator from holding back earlier tasks, and requires a lock on
+//! the open segment. That lock is nearly always free and costs a task some ten nanoseconds. Nothing else is shared per task.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -29,47 +28,47 @@ use crate::promise::named::Named;
 #[derive(Debug)]
 pub struct Outbox {
     feed: Mutex<Feed>,
-    /// Where what comes back is put.
+    /// Receives the outcomes.
     pub inbox: Arc<Inbox>,
-    /// Which part of the call it is.
+    /// The index of this batch among the parts of the call.
     pub part: u32,
-    /// How many workers are to keep what its tasks leave for this process.
+    /// How many workers keep the arrays that its tasks leave for this process.
     replicas: u8,
-    /// Where it goes, once the session has said so.
+    /// Set when the session takes the batch.
     place: OnceLock<Place>,
-    /// Whether the session will look at it at the next beat. Its own note, nobody else's.
+    /// Whether the session checks this outbox at the next beat. Only the session uses it.
     beating: AtomicBool,
 }
 
-/// Where a batch of the caller's goes.
+/// The batch of the cluster that an outbox feeds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Place {
-    /// It is one of the cluster.
+    /// A batch of its own.
     Whole(BatchId),
-    /// It is one task of this batch, which it shares with others.
+    /// One task of a batch that is shared with other calls.
     Task(BatchId, u32),
 }
 
-/// What goes from the caller to the session.
+/// The state that the caller writes and the session takes.
 #[derive(Debug)]
 struct Feed {
-    /// What is to be opened; gone once the session has taken it.
+    /// The batch's specification and context, until the session takes them.
     spec: Option<(BatchSpec, Bytes)>,
     writer: Writer,
-    /// What the task maps that is added next.
+    /// The chunks that the next task maps.
     next_maps: Option<ChunkNeeds>,
-    /// What the tasks without an outcome name, ...
+    /// Values kept alive for each task without an outcome.
     keeping: Keeping,
-    /// ... and what all do.
+    /// Values kept alive for all tasks.
     all_keep: Vec<Kept>,
     ready: Vec<Cut>,
     /// Counts cuts, so that a beat can tell an old open segment from a new one.
     cuts: u64,
     /// How many cuts there were at the last beat.
     beat: u64,
-    /// The session looks at it at every beat.
+    /// The session checks the outbox at every beat.
     watched: bool,
-    /// It stands in the list of what the session has to look at.
+    /// The outbox is already queued for the session.
     noted: bool,
     sealed: bool,
     seal_taken: bool,
@@ -77,11 +76,11 @@ struct Feed {
     /// Bytes consumed since the session last looked.
     consumed_bytes: usize,
     cancel: Option<String>,
-    /// Nothing more of it will run.
+    /// No further task will run.
     stopped: bool,
 }
 
-/// What the session takes at a time.
+/// The changes that the session takes in one step.
 #[derive(Debug, Default)]
 pub struct Taken {
     pub open: Option<(BatchSpec, Bytes)>,
@@ -89,17 +88,17 @@ pub struct Taken {
     pub sealed: bool,
     pub consumed: u32,
     pub cancel: Option<String>,
-    /// It has to be looked at after a beat.
+    /// The outbox must be checked after a beat.
     pub watched: bool,
 }
 
-/// What is left to do after a change.
+/// Whether the caller must notify the session after a change.
 #[must_use]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Note {
-    /// Nothing: the session need not know, or has been told.
+    /// No: the session need not know, or was already notified.
     Quiet,
-    /// Put it into the session's list.
+    /// Yes: queue the outbox for the session.
     Tell,
     /// The call is over; the task was not taken.
     Stopped,
@@ -107,7 +106,7 @@ pub enum Note {
 
 impl Outbox {
     pub fn new(spec: BatchSpec, context: Bytes, inbox: Arc<Inbox>, part: u32) -> Self {
-        // What cannot be computed again is kept twice.
+        // Arrays that cannot be recomputed are kept twice.
         let least = if spec.policy.idempotent { 1 } else { 2 };
         let replicas = inbox.rules().replicas.unwrap_or(least);
         let feed = Feed {
@@ -137,28 +136,27 @@ impl Outbox {
         self.feed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How many workers are to keep what its tasks leave for this process.
+    /// How many workers keep the arrays that its tasks leave for this process.
     pub(super) const fn replicas(&self) -> u8 {
         self.replicas
     }
 
-    /// Where it goes, once the session has taken it.
+    /// The destination, once the session has taken the batch.
     pub(super) fn place(&self) -> Option<Place> {
         self.place.get().copied()
     }
 
-    /// Says where it goes.
     pub(super) fn set_place(&self, place: Place) {
         self.place.get_or_init(|| place);
     }
 
-    /// Whether it shares a batch with others: then its outcome counts as consumed when it comes.
+    /// Whether the call shares a batch with others. Its outcome then counts as consumed on arrival.
     #[inline]
     pub fn is_shared(&self) -> bool {
         matches!(self.place(), Some(Place::Task(..)))
     }
 
-    /// Whether the session will look at it at the next beat.
+    /// Whether the session checks this outbox at the next beat.
     pub(super) fn is_beating(&self) -> bool {
         self.beating.load(Ordering::Relaxed)
     }
@@ -167,8 +165,8 @@ impl Outbox {
         self.beating.store(beating, Ordering::Relaxed);
     }
 
-    /// Adds a function; its number. `None` once the batch is open, for then its functions are fixed, and
-    /// when the specification cannot hold it.
+    /// Adds a function and returns its index. Returns `None` if the batch is already open, which fixes its functions, or if
+    /// the specification is full.
     pub fn add_function(&self, function: Function) -> Option<u8> {
         let mut feed = self.feed();
         let (spec, _) = feed.spec.as_mut()?;
@@ -181,14 +179,14 @@ impl Outbox {
         Some(tag)
     }
 
-    /// Each task maps these, and names what is to be kept for that.
+    /// Sets the chunks that every task maps, and the values to keep alive for them.
     pub fn all_map(&self, parts: ChunkNeeds, keeps: Vec<Kept>) {
         let mut feed = self.feed();
         feed.writer.all_map(parts);
         feed.all_keep = keeps;
     }
 
-    /// The task that is added next maps these, and names what is to be kept for that.
+    /// Sets the chunks that the next task maps, and the values to keep alive for it.
     pub fn maps(&self, parts: ChunkNeeds, keeps: Vec<Kept>) {
         let mut feed = self.feed();
         feed.next_maps = Some(parts);
@@ -198,7 +196,7 @@ impl Outbox {
         }
     }
 
-    /// A task without an outcome, as it was called, if its arguments are still here.
+    /// The arguments of a task without an outcome, if they are still here.
     pub(super) fn called(&self, task: u32) -> Option<Called> {
         let arguments = self.inbox.mail().kept_of(self.part).of(task)?;
         let row = task - arguments.range.start;
@@ -207,7 +205,7 @@ impl Outbox {
         Some(Called { arguments, row, keeps })
     }
 
-    /// Arrays on which the arguments of these tasks hold handles, and what they share.
+    /// The arrays that the arguments of `tasks` and the batch's context refer to.
     pub fn arrays_of(&self, tasks: TaskRange) -> Vec<BlobRef> {
         let feed = self.feed();
         let places = tasks.start as usize..tasks.end as usize;
@@ -217,7 +215,7 @@ impl Outbox {
         mention::arrays(&wholes.collect::<Vec<_>>())
     }
 
-    /// These tasks have outcomes, which were delivered; or they are a task's, which has called them.
+    /// Releases the values kept for `tasks`, once their outcomes are delivered or, inside a task, the calls are handed over.
     pub fn release(&self, tasks: TaskRange) {
         let mut feed = self.feed();
         if feed.keeping.is_empty() {
@@ -229,8 +227,7 @@ impl Outbox {
         drop(gone);
     }
 
-    /// Adds a task, and what counts for it beside its arguments. `last` is said when the caller knows that no other
-    /// follows.
+    /// Adds a task. `stored` is the extra weight of its stored arguments. `last` means that no other task follows.
     #[inline]
     pub fn push<'a>(
         &self,
@@ -267,7 +264,7 @@ impl Outbox {
         if feed.ready.is_empty() { Note::Quiet } else { feed.note() }
     }
 
-    /// There are no more tasks.
+    /// Declares that no more tasks follow.
     pub fn seal(&self) -> Note {
         let mut feed = self.feed();
         self.cut(&mut feed);
@@ -275,8 +272,8 @@ impl Outbox {
         feed.note()
     }
 
-    /// The caller has taken more outcome segments, of so many bytes. The session is told when it
-    /// matters to the cluster; else it sees it when it looks for another reason.
+    /// Records that the caller has consumed `segments` more outcome segments of `bytes` bytes. The session is notified only
+    /// once that matters to the cluster. Until then it sees the count with the next change.
     pub fn consume(&self, segments: u32, bytes: usize) -> Note {
         let mut feed = self.feed();
         feed.consumed += segments;
@@ -284,19 +281,19 @@ impl Outbox {
         if feed.consumed_bytes >= CONSUMED_BYTES { feed.note() } else { Note::Quiet }
     }
 
-    /// Nothing more of it will run: tasks need not be given.
+    /// Rejects further tasks, because none would run.
     pub(super) fn stop(&self) {
         self.feed().stopped = true;
     }
 
-    /// The caller wants no more of it.
+    /// Cancels the batch.
     pub fn cancel(&self, reason: &str) -> Note {
         let mut feed = self.feed();
         feed.cancel = Some(reason.to_owned());
         feed.note()
     }
 
-    /// What the session has to know, after the caller told.
+    /// Takes the changes after a notification. The first time, also cuts the open segment.
     pub fn take(&self) -> Taken {
         let mut feed = self.feed();
         feed.noted = false;
@@ -306,14 +303,14 @@ impl Outbox {
         feed.taken()
     }
 
-    /// The same, but nothing is cut for it.
+    /// Like [`take`](Self::take), but never cuts the open segment.
     pub fn take_cut(&self) -> Taken {
         let mut feed = self.feed();
         feed.noted = false;
         feed.taken()
     }
 
-    /// The same, after a beat: an open segment that is as old as the beat is cut.
+    /// Takes the changes at a beat. Cuts the open segment if nothing was cut since the previous beat.
     pub fn take_beat(&self) -> Taken {
         let mut feed = self.feed();
         if feed.writer.open_tasks() == 0 {
@@ -325,8 +322,7 @@ impl Outbox {
         feed.taken()
     }
 
-    /// Cuts the open segment. Its arguments are kept until its tasks have ended: that is the measure
-    /// of how much is on its way.
+    /// Cuts the open segment. The inbox keeps its arguments until its tasks have ended, to measure how much is in flight.
     fn cut(&self, feed: &mut Feed) {
         if let Some(cut) = feed.writer.cut() {
             self.inbox.keep(self.part, cut.tasks, cut.segment.clone(), cut.stored);
@@ -336,18 +332,17 @@ impl Outbox {
     }
 }
 
-/// Consumed bytes that the session is told of at once: an eighth of what may be on its way.
+/// The session is notified after this many consumed bytes: an eighth of the delivery window.
 const CONSUMED_BYTES: usize = DELIVER_BYTES_MAX / 8;
 
-/// Longest encoded specification of a batch. With its context and first segment it makes up one
-/// command, and this is what an entry has room for beside the longest of these, less 16 KiB for the
-/// entry's own.
+/// Longest encoded specification of a batch. It forms one command with the context and the first segment. The limit is the
+/// room in an entry beside the longest segment, less 16 KiB for the entry's own fields.
 pub const SPEC_BYTES_MAX: usize = ENTRY_BYTES_MAX - SEGMENT_BYTES_MAX - (16 << 10);
 
-/// How long a specification is when it is sent.
+/// The encoded length of `spec`.
 pub fn spec_bytes(spec: &BatchSpec) -> usize {
     let mut bytes = Vec::new();
-    // Strings and numbers: nothing in it can refuse.
+    // Encoding strings and numbers cannot fail.
     _ = codec::encode(spec, &mut bytes);
     bytes.len()
 }

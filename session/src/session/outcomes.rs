@@ -1,4 +1,4 @@
-//! Outcomes as they come to a caller: a segment, and the long results that it only names.
+//! Outcomes as a caller receives them: a segment, and the long results that it refers to.
 
 use std::ops::Deref;
 use std::sync::Arc;
@@ -17,17 +17,17 @@ use crate::arrays::whole::{self, Whole};
 /// Bytes in the store that count as one byte in memory, as for arguments.
 const STORED_SHARE: u64 = 64;
 
-/// An outcome segment with what it names.
+/// An outcome segment with its long results and arrays.
 #[derive(Debug, Clone)]
 pub struct Outcomes {
     segment: Segment,
-    /// Held, so that they stay in the store. Few: such results are longer than a mebibyte.
+    /// Held so that they stay in the store. There are few: each is longer than a mebibyte.
     stored: Vec<Stored>,
-    /// What its values hold handles on.
+    /// The arrays that its values refer to.
     named: Vec<Arc<Whole>>,
 }
 
-/// A long result that is here.
+/// A long result in a local store.
 #[derive(Debug, Clone)]
 pub enum Stored {
     /// Taken over from the worker in this process.
@@ -49,24 +49,24 @@ impl Stored {
     }
 }
 
-/// A long result that cannot be had.
+/// Why a long result is unavailable.
 #[derive(Debug, thiserror::Error)]
 pub enum StoredError {
-    /// The string is no reference, or what it names was not claimed.
+    /// The string is not a reference, or its blob was not claimed.
     #[error("its bytes are not in the store of the worker that ran it any more")]
     Gone,
-    /// It is there, and cannot be mapped.
+    /// The blob cannot be mapped.
     #[error("its bytes cannot be read: {0}")]
     Read(#[from] ReadError),
 }
 
 impl Outcomes {
-    /// A segment that names none.
+    /// Wraps a segment without long results.
     pub const fn plain(segment: Segment) -> Self {
         Self { segment, stored: Vec::new(), named: Vec::new() }
     }
 
-    /// The same, with what its values hold handles on.
+    /// Attaches the arrays that the values refer to.
     pub fn naming(self, named: Vec<Arc<Whole>>) -> Self {
         Self { named, ..self }
     }
@@ -77,21 +77,21 @@ impl Outcomes {
         whole::near(&self.named, read)
     }
 
-    /// Bytes of its longest result; of those in the segment itself, their average.
+    /// The length of the longest result. Results inside the segment count with their average length.
     pub fn longest(&self) -> u64 {
         let stored = self.stored.iter().filter_map(Stored::blob);
         let stored = stored.map(|blob| blob.manifest().bytes()).max().unwrap_or(0);
         stored.max(self.segment.bytes().len() as u64 / u64::from(self.segment.tasks()).max(1))
     }
 
-    /// Bytes that are kept for it, in memory and, by a fraction, in a store.
+    /// The bytes held in memory, plus a fraction of those held in a store.
     pub fn weight(&self) -> usize {
         let stored = self.stored.iter().filter_map(Stored::blob);
         let stored: u64 = stored.map(|blob| blob.manifest().bytes()).sum();
         self.segment.bytes().len() + usize::try_from(stored / STORED_SHARE).unwrap_or(usize::MAX)
     }
 
-    /// A segment with what `claim` gives of the long results that it names.
+    /// Wraps a segment, and takes over its long results with `claim`.
     pub fn claimed(segment: Segment, claim: impl Fn(u32, &BlobId) -> Option<Blob>) -> Self {
         let claimed = named(&segment).filter_map(|(row, reference)| claim(row, &reference.id));
         let stored = claimed.map(Stored::Claimed).collect();
@@ -103,10 +103,10 @@ impl Outcomes {
         named(segment).map(|(_, reference)| reference).collect()
     }
 
-    /// A segment with the results that it names. A task whose result cannot be had has an error in place of it.
+    /// Wraps a segment with its fetched results. A task whose fetch failed gets an error as its outcome.
     ///
     /// # Errors
-    /// What is made of the segment is none.
+    /// The rewritten segment is invalid.
     pub fn received(
         segment: Segment,
         results: Vec<(BlobId, Result<Arc<Received>, String>)>,
@@ -127,7 +127,7 @@ impl Outcomes {
         Ok(Self { segment, stored, named: Vec::new() })
     }
 
-    /// The result that `reference` names.
+    /// Maps the long result that `reference` names.
     pub fn stored(&self, reference: &[u8]) -> Result<Map, StoredError> {
         let reference = BlobRef::from_bytes(reference).ok_or(StoredError::Gone)?;
         let stored = self.stored.iter().find(|stored| stored.is(&reference.id));
@@ -135,7 +135,7 @@ impl Outcomes {
         Ok(blob.ok_or(StoredError::Gone)?.map(0..reference.bytes)?)
     }
 
-    /// One row alone.
+    /// Extracts one row.
     ///
     /// # Errors
     /// There is no such row.
@@ -145,7 +145,7 @@ impl Outcomes {
         let id = named.and_then(|(_, string)| BlobRef::from_bytes(string)).map(|named| named.id);
         let is_named = |stored: &&Stored| id.is_some_and(|id| stored.is(&id));
         let stored = self.stored.iter().filter(is_named).cloned().collect();
-        // Those of others as well, for a little longer: whose is whose would have to be read.
+        // Keeps the other rows' arrays a little longer too: telling them apart would need decoding.
         Ok(Self { segment, stored, named: self.named.clone() })
     }
 }
@@ -158,22 +158,22 @@ impl Deref for Outcomes {
     }
 }
 
-/// Rows whose results are long, and what they are called.
+/// The rows with long results, and their references.
 pub(super) fn named(segment: &Segment) -> impl Iterator<Item = (u32, BlobRef)> + '_ {
     let stored = segment.runs().filter(|(tag, _)| *tag == STORED);
     let rows = stored.flat_map(|(_, rows)| rows.start..rows.end);
     rows.filter_map(|row| Some((row, result_of(segment, row)?)))
 }
 
-/// What the result of a row is called, if it is long.
+/// The reference of a row's result, if the result is long.
 pub(super) fn result_of(segment: &Segment, row: u32) -> Option<BlobRef> {
     BlobRef::from_bytes(segment.value(row).filter(|(tag, _)| *tag == STORED)?.1)
 }
 
-/// The same outcomes, with another one of the task whose result is this blob.
+/// Copies `segment`, with the first row of `other` in place of each row whose result is `blob`.
 ///
 /// # Errors
-/// The other one is not written as these are, or they are none.
+/// The codecs differ, or a segment is invalid.
 #[cold]
 pub(super) fn with_outcome(
     segment: &Segment,
@@ -194,7 +194,7 @@ pub(super) fn with_outcome(
     Segment::parse(builder.finish())
 }
 
-/// The same outcomes, with an error of each task of which `why` says, by row, tag and string, why its result is lost.
+/// Copies `segment`, with a `ResultLost` error in each row for which `why(row, tag, string)` returns a reason.
 #[cold]
 pub(super) fn without(
     segment: &Segment,
@@ -209,7 +209,7 @@ pub(super) fn without(
                 let cause = Cause::ResultLost { message: format!("{why}; call it again") };
                 let failed = Failed { cause, worker: None, attempt: None, tries: 1 };
                 let mut string = Vec::new();
-                // It has no field that could refuse; an empty string decodes as damage, not as a value.
+                // Encoding this cannot fail. If it did, the empty string would decode as damage, not as a value.
                 if codec::encode(&failed, &mut string).is_err() {
                     string.clear();
                 }

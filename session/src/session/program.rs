@@ -1,4 +1,4 @@
-//! The user's executable: what the cluster is told of it, and its bytes when it asks for them.
+//! The user's executable: its description for the cluster, and its bytes on request.
 //!
 //! The file is opened once, so that a rebuild while the program runs changes nothing: the process, the
 //! hash and the bytes that are shipped stay those of one build.
@@ -14,14 +14,14 @@ use allhands_store::program::{id_of, manifest_of};
 use bytes::Bytes;
 use rustix::fs::{MemfdFlags, memfd_create};
 
-/// What stands for the executable in an interpreter that has loaded this library.
+/// The substitute for the executable when an interpreter has loaded this library.
 #[derive(Debug)]
 pub struct Script {
-    /// What people call the program.
+    /// The program's display name.
     pub name: String,
-    /// What the workers of a cluster start. It begins with `#!`.
+    /// The script that remote workers start. It begins with `#!`.
     pub text: String,
-    /// What an embedded cluster starts.
+    /// The program that an embedded cluster starts.
     pub interpreter: PathBuf,
 }
 
@@ -32,13 +32,13 @@ pub static SCRIPT: OnceLock<Script> = OnceLock::new();
 #[derive(Debug)]
 pub struct Executable {
     file: File,
-    /// What it consists of, where a cluster may fetch it.
+    /// `None` for an embedded cluster, which does not fetch the file.
     manifest: Option<Manifest>,
     pub program: Program,
 }
 
 impl Executable {
-    /// For a cluster that fetches it: named by what it consists of.
+    /// Opens the executable for a remote cluster, and names it by its content hash.
     ///
     /// # Errors
     /// The file cannot be read, or is not one that the cluster can run.
@@ -58,11 +58,11 @@ impl Executable {
         Ok(Self { file, manifest: Some(manifest), program })
     }
 
-    /// For the embedded cluster, which starts the running file itself: named by which file it is, so
-    /// that nothing has to be read before the first task.
+    /// Opens the executable for the embedded cluster, which starts the running file itself. The name comes from the file's
+    /// metadata, so nothing has to be read before the first task.
     ///
     /// # Errors
-    /// The file cannot be looked at.
+    /// The file or its metadata cannot be read.
     #[cfg(feature = "embedded")]
     pub fn named() -> io::Result<Self> {
         use std::os::unix::fs::MetadataExt;
@@ -80,7 +80,7 @@ impl Executable {
         Ok(Self { file, manifest: None, program: program(id, data.size(), None) })
     }
 
-    /// A piece of it, for a coordinator.
+    /// Reads a piece of the file, for a coordinator.
     pub fn read(&self, piece: Piece) -> io::Result<Bytes> {
         let unsent = "it is run where it is, and no cluster fetches it";
         let manifest = self.manifest.as_ref().ok_or_else(|| io::Error::other(unsent))?;
@@ -88,7 +88,7 @@ impl Executable {
     }
 }
 
-/// What a cluster would call this process's executable, for what holds for one build of it. The file is read once.
+/// The id that a cluster would give this executable, which identifies one build. The file is read once.
 pub fn own_id() -> Option<ProgramId> {
     static ID: LazyLock<Option<ProgramId>> = LazyLock::new(|| {
         let file = File::open("/proc/self/exe").ok()?;

@@ -1,8 +1,8 @@
-//! What it takes to run a task again, for what it has left with a worker that is lost: its *recipe* (lineage).
+//! Lineage: everything needed to rerun a task whose output was lost with a worker. `shell/lineage.rs` does the rerun.
 //!
-//! Whoever may need that holds it: a handle on an array, the session of a long result that was not delivered. It holds
-//! in turn what the arguments name, so that they are there when they are needed. Memory of this process, bounded:
-//! where there is no room for a recipe, what is lost stays lost.
+//! A handle on an array holds the array's lineage. For an undelivered long result, the session does. The lineage in turn
+//! keeps alive the values that the arguments refer to. It lives in this process's memory, within a budget. If the budget is
+//! used up, lost data stays lost.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -17,49 +17,49 @@ use bytes::Bytes;
 use super::inbox::KeptSegment;
 use crate::keeping::Kept;
 
-/// Arguments of all recipes of a session, in bytes, at most; what was stored for them counts by its share.
+/// Most bytes of arguments in the lineage of one session. Stored arguments count with their weight.
 const BYTES_MAX: usize = 64 << 20;
 
-/// Why a task is not run again.
+/// The error message for a task without lineage.
 pub const NO_RECIPE: &str = "the task is not run again for it: it may not be, has called others, or its arguments \
                                     are not here any more";
 
-/// How a task is run again.
+/// Everything needed to rerun one task.
 #[derive(Debug)]
 pub struct Recipe {
     spec: Arc<BatchSpec>,
     context: Bytes,
     /// A segment of one task.
     arguments: Bytes,
-    /// What it names.
+    /// Values that the arguments refer to.
     _keeps: Vec<Kept>,
     _room: Room,
 }
 
-/// What the recipes of a session take.
+/// The bytes that the lineage of a session takes.
 #[derive(Debug, Clone, Default)]
 pub struct Budget(Arc<AtomicUsize>);
 
-/// Part of it, as long as this is there.
+/// A share of the budget, returned on drop.
 #[derive(Debug)]
 struct Room {
     budget: Budget,
     bytes: usize,
 }
 
-/// A task as it was called, while its arguments are still here.
+/// The arguments of a task, while they are still here.
 #[derive(Debug)]
 pub(super) struct Called {
-    /// The segment of them, ...
+    /// The segment that contains them.
     pub(super) arguments: KeptSegment,
-    /// ... which task it is there, ...
+    /// The task's row in that segment.
     pub(super) row: u32,
-    /// ... and what they name.
+    /// Values that the arguments refer to.
     pub(super) keeps: Vec<Kept>,
 }
 
 impl Recipe {
-    /// Of a task of a batch with this specification and context, if it may run twice and there is room.
+    /// Returns `None` if the task is not idempotent or the budget is used up.
     pub(super) fn new(
         budget: &Budget,
         (spec, context): (Arc<BatchSpec>, Bytes),
@@ -75,12 +75,12 @@ impl Recipe {
         Some(Self { spec, context, arguments: one, _keeps: keeps, _room: room })
     }
 
-    /// The specification, the context and the arguments of a batch that runs it once more, before others that wait.
+    /// The specification, context and arguments of a batch that reruns the task with a higher priority.
     pub(super) fn call(&self) -> (Arc<BatchSpec>, Bytes, Bytes) {
         let caching = self.spec.policy.caching.clone();
         let policy = Policy {
             priority: self.spec.policy.priority.saturating_add(1),
-            // It is not one of a call any more: what that has waited for, and how long it might take, is over.
+            // The rerun is not part of the original call, whose delays and limits no longer apply.
             equal_calls: None,
             delay_ms: None,
             queue_timeout_ms: None,
@@ -89,7 +89,7 @@ impl Recipe {
             n_jobs: -1,
             batch_size: None,
             fail_after: None,
-            // What the cache has is what is lost.
+            // The cached result refers to the lost data.
             caching: caching.map(|caching| Caching { refresh: true, ..caching }),
             ..self.spec.policy.clone()
         };
@@ -108,7 +108,7 @@ impl Recipe {
             Some(StandIn::Outcomes(filling)) => filling.of,
             Some(StandIn::Blob(_)) | None => Vec::new(),
         };
-        // It has run, so that what it took was a value to it, an `Err` too.
+        // The task has already run, so it accepted each dependency as a value, even an `Err`.
         let mention = |on| Mention { index: 0, on, need: Need::Returned };
         (0..arity).filter(stands_in).flat_map(outcomes).map(mention).collect()
     }

@@ -1,4 +1,4 @@
-//! The session's loop: one event, one step of the core, its actions; again.
+//! The session's loop: it feeds events to the core (`Client`) and carries out the resulting actions.
 
 mod lineage;
 mod naming;
@@ -33,14 +33,14 @@ use super::{NoLink, Session};
 use crate::notice::notice;
 use crate::session::data::Data;
 
-/// After so long an open segment is sent although it is not full: half of the 5 ms after which a user
-/// would notice, because it takes two beats to tell that it is old.
+/// The interval at which open segments are checked. It takes two beats to see that a segment is old and send it, so this is
+/// half of the 5 ms that a user would notice.
 const BEAT: Duration = Duration::from_micros(2_500);
 
-/// When nothing is to be done by itself.
+/// The deadline when no timer is due.
 const NEVER: Instant = Instant(u64::MAX);
 
-/// What a session begins with.
+/// The parameters of [`run`].
 #[derive(Debug)]
 pub struct Beginning {
     pub config: Config,
@@ -51,7 +51,7 @@ pub struct Beginning {
     pub links: UnboundedReceiver<LinkEvent>,
 }
 
-/// Pieces of the program, most of a mebibyte, that travel before the user is told why nothing runs yet.
+/// After sending this many pieces of the program (most are a mebibyte), the user is told why nothing runs yet.
 const PIECES_SILENT: u32 = 32;
 
 struct Shell {
@@ -66,35 +66,35 @@ struct Shell {
     open_singles: Vec<BatchId>,
     /// Outcomes that wait for results on other machines.
     deliveries: Deliveries<Arc<Received>>,
-    /// Batches whose outcomes name what lies with workers.
+    /// Batches whose outcomes refer to blobs on workers.
     naming: BTreeSet<BatchId>,
-    /// Tasks that run again for what they had left, each in a batch of its own; ...
+    /// Tasks being rerun for lost data, each in its own batch.
     remaking: BTreeMap<BatchId, Remaking>,
-    /// ... and the batches of those whose long result is to be fetched.
+    /// The batches of finished reruns whose long result is still being fetched.
     unread: BTreeMap<BlobId, BatchId>,
-    /// What this process has put, and calls of tasks need.
+    /// Blobs of this process that calls made by tasks need.
     held: BTreeMap<BlobId, Offered>,
-    /// Batches whose open segment is looked at after a beat.
+    /// Outboxes whose open segment is checked at the next beat.
     watched: Vec<Arc<Outbox>>,
     beat: Option<Instant>,
-    /// Of the program.
+    /// Pieces of the program sent so far.
     pieces_sent: u32,
-    /// What has happened in the step that is being taken.
+    /// Events for the core's next step.
     events: Vec<Event>,
     actions: Vec<Action>,
-    /// It is time to end, and callers are told this.
+    /// Set to end the loop. Callers get this as the reason.
     end: Option<End>,
 }
 
-/// A batch that is not over.
+/// An unfinished batch.
 enum Opened {
-    /// All or part of one call; and outcome segments handed on to it, if it holds them all.
+    /// All or part of one call, and the number of delivered outcome segments if the call holds them all.
     Call(Arc<Outbox>, u32),
     /// Calls of one task each.
     Singles(Box<Singles>),
 }
 
-/// Speaks for `session` until it is closed. Whatever ends it, no caller is left waiting.
+/// Runs `session` until it is closed. However the loop ends, no caller is left waiting.
 pub async fn run(session: Arc<Session>, beginning: Beginning) {
     let Beginning { config, executable, data, peers, mut links } = beginning;
     {
@@ -124,7 +124,7 @@ pub async fn run(session: Arc<Session>, beginning: Beginning) {
         session,
     };
     let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
-    // When the alarm rings; an alarm that has rung would ring for ever, and is not listened to.
+    // The alarm's deadline. An elapsed alarm is always ready, so it is not polled until it is set again.
     let mut armed = Instant(0);
     while shell.end.is_none() {
         tokio::select! {
@@ -145,8 +145,7 @@ pub async fn run(session: Arc<Session>, beginning: Beginning) {
                 armed = NEVER;
             }
         }
-        // An alarm that rings early is put right when it rings: a deadline that only moves on costs
-        // nothing.
+        // The alarm is only moved earlier. If it rings too early it is set again, so postponing a deadline costs nothing.
         let next = shell.next_alarm();
         if next < armed {
             shell.set(alarm.as_mut(), next);
@@ -156,7 +155,7 @@ pub async fn run(session: Arc<Session>, beginning: Beginning) {
 }
 
 impl Drop for Shell {
-    /// The loop has ended, in order or not: nobody waits for what will not come.
+    /// Wakes every waiter, whether or not the loop ended normally.
     fn drop(&mut self) {
         let mut state = self.session.state();
         let end = state.ended.insert(self.end.take().unwrap_or(End::Closed)).clone();
@@ -194,7 +193,7 @@ impl Shell {
         alarm.reset(self.started + Duration::from_micros(at.0));
     }
 
-    /// Takes what has happened through the core, and what follows from that.
+    /// Runs the core and its actions until no event is left.
     fn step(&mut self) {
         while !self.events.is_empty() {
             let now = self.now();
@@ -203,7 +202,7 @@ impl Shell {
         }
     }
 
-    /// Looks at what callers have changed.
+    /// Turns the callers' changes into events.
     fn look(&mut self) {
         let now = self.now();
         let mut state = self.session.state();
@@ -216,7 +215,7 @@ impl Shell {
         let let_go = std::mem::take(&mut state.let_go);
         let closing = state.closing;
         drop(state);
-        // Before the batches of the notes, which may name executions.
+        // These come first, because the batches in `notes` may name executions.
         self.events.extend(self.session.take_submits(now));
         self.events.extend(self.session.detached.take_events());
         self.events.extend(self.session.asking.take_events());
@@ -343,7 +342,7 @@ impl Shell {
             state.causes.resize(peer.0 + 1, None);
         }
         let place = &mut state.causes[peer.0];
-        // That nothing answers where a process has ended says less than what it said before.
+        // Keep a coordinator's fatal error: it says more than the failed connections that follow.
         let said = place.take().and_then(|before| before.last_words);
         *place = cause.map(|cause| NoLink { last_words: cause.last_words.or(said), ..cause });
         drop(state);
@@ -360,7 +359,7 @@ impl Shell {
                         Some(Opened::Call(outbox, _)) => {
                             outbox.inbox.commit(outbox.part, tasks);
                         }
-                        // Who has one task does not wait for room for another.
+                        // A call of one task never waits for room for another.
                         Some(Opened::Singles(_)) => {}
                         None => self.session.submits_committed(batch, tasks),
                     }
@@ -382,11 +381,11 @@ impl Shell {
                 Action::Workers(names) => self.session.workers().learn(names),
                 Action::Wanted { blob, by } => {
                     let wanted = self.session.state().wanted.clone();
-                    // One that is lost, the worker asks for again.
+                    // If the request is dropped, the worker asks again.
                     _ = wanted.map(|wanted| wanted.try_send((blob, by)));
                 }
                 Action::Holders { blob, holders } => {
-                    // Whoever fetches it has told the loop if it does no more.
+                    // If the fetcher has ended, it has already notified the loop.
                     _ = self.session.order(Word::Holders { blob, holders });
                 }
                 Action::Recalled { batch, range, segment } => {
@@ -429,7 +428,7 @@ impl Shell {
 
     fn send(&self, peer: Peer, message: FromClient) {
         if let Some(out) = self.out.get(&peer) {
-            // A link that is gone is told by its own event.
+            // A closed link is reported by its own event.
             _ = out.send(message);
         }
     }
@@ -450,7 +449,7 @@ impl Shell {
 }
 
 impl Opened {
-    /// Hands outcomes on; how many segments count as consumed, if that is more than before.
+    /// Delivers outcomes. Returns the new total of consumed segments, if delivery counts as consuming.
     fn deliver(
         &mut self,
         range: TaskRange,

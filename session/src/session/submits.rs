@@ -1,15 +1,14 @@
-//! Calls that are submitted one by one, on the callers' side: each becomes a task of a *kept* batch.
+//! The callers' side of calls that are submitted one by one. Each becomes a task of a *kept* batch: the cluster keeps its
+//! outcomes until this process has dropped all executions of it.
 //!
 //! ```text
 //! caller ── submit ──► the open batch of its specification ── events ──► the session's loop
 //!   ▲                                                                        │
-//!   └────── slot ◄──── deliver, given ◄──────────────────────────────────────┘
+//!   └─── promise ◄──── deliver, given ◄──────────────────────────────────────┘
 //! ```
-//! A caller names the task, writes its arguments into the open segment and goes on: all in its own thread, behind
-//! one lock, which is nearly always free. The loop is woken once for many calls, cuts what is open, and takes the
-//! events in order; no task is said before those that it names. A batch is joined by calls of the same
-//! function and policy, until nobody has for a while or it is long. The cluster keeps its outcomes until nobody here
-//! has an execution of it any more.
+//! A caller picks the task's id and writes its arguments into the open segment. It does so on its own thread, under one lock
+//! that is nearly always free. The loop is woken once for many calls, cuts the open segments, and takes the events in order.
+//! No task is sent before its dependencies. Calls with the same function and policy join one batch, until it is idle or full.
 
 mod batch;
 mod foreign;
@@ -46,23 +45,23 @@ pub(super) use batch::string_of;
 pub use batch::{Keeps, Key};
 use foreign::Foreign;
 
-/// Batches that calls may join, at most: each is a specification that calls share just now.
+/// Most open batches, one per specification in current use.
 const OPEN_MAX: usize = 16;
 
-/// A batch that nobody joins is sealed after so long: a pause between two calls of a loop is shorter, and nobody
-/// wants to see a batch that runs for ever.
+/// A batch that no call joins is sealed after this time. Pauses between calls in a loop are shorter, and a batch should not
+/// appear to run for ever.
 const IDLE: Duration = Duration::from_secs(1);
 
-/// Calls that are not committed, at most: a hundred bytes each of their slots and places.
+/// Most uncommitted calls. Each takes about a hundred bytes for its promise and bookkeeping.
 const AHEAD_CALLS_MAX: usize = 1 << 17;
 
-/// What callers have submitted.
+/// The submitted calls of a session.
 #[derive(Debug, Default)]
 pub struct Submits {
     table: Mutex<Table>,
-    /// Wakes who waits for room.
+    /// Wakes threads that wait for calls to be committed, or for room.
     room: Condvar,
-    /// Wakes who waits for the end of all.
+    /// Wakes threads that wait for all calls to end.
     ended: Condvar,
 }
 
@@ -71,59 +70,59 @@ struct Table {
     /// Known once the session has begun.
     names: Option<Names>,
     batches: BTreeMap<BatchId, Submitted>,
-    /// Those that calls may join, oldest first.
+    /// Batches that calls may join, oldest first.
     open: Vec<BatchId>,
-    /// What the loop has not seen, in order.
+    /// Events that the loop has not seen, in order.
     events: Vec<Event>,
-    /// The loop was told that there is something.
+    /// The loop was already woken.
     noted: bool,
-    /// Outcomes that are asked for.
+    /// Outcomes that were requested individually.
     foreign: Foreign,
-    /// Long results that are being fetched, and for whom.
+    /// Long results being fetched, and the promises that wait for each.
     fetching: BTreeMap<BlobId, Vec<Weak<Promise>>>,
     unheard: Unheard,
-    /// Of what is not committed.
+    /// Bytes of uncommitted calls.
     ahead_bytes: usize,
     ahead_calls: usize,
     /// Batches that are not over.
     unfinished: usize,
     /// Calls that have not ended.
     running: usize,
-    /// Who waits for room.
+    /// The number of threads that wait on `Submits::room`.
     waiting: usize,
-    /// Whether the user was told that somebody waits for batches to end.
+    /// Whether the user was told that a call waits for batches to end.
     has_said: bool,
-    /// Who waits for the end of all.
+    /// The number of threads that wait on `Submits::ended`.
     waiting_for_all: usize,
-    /// Nobody will look at `events` again.
+    /// Why the loop has ended. Once this is set, `events` is never read again.
     ended: Option<End>,
 }
 
 /// A call as it is submitted.
 #[derive(Debug)]
 pub struct Submission<'a> {
-    /// Its function, and what was said of it besides.
+    /// The function and its settings.
     pub key: &'a dyn Key,
     pub codec: u8,
     pub tag: u16,
     pub strings: &'a [&'a [u8]],
     pub needs: &'a [Named],
-    /// What it maps, if the cluster has to know.
+    /// The chunks that the task maps, if the cluster has to know.
     pub maps: Option<ChunkNeeds>,
-    /// What has to be there until it has ended, ...
+    /// Values to keep alive until the task has ended.
     pub keeps: Keeps,
-    /// ... and what of it was stored counts as so many bytes.
+    /// The extra weight of its stored arguments, in bytes.
     pub stored_bytes: usize,
 }
 
-/// Why a call is not taken.
+/// Why a call was rejected.
 #[derive(Debug)]
 pub enum Untaken {
-    /// The session has ended so.
+    /// The session has ended.
     Ended(End),
-    /// It names more executions than one may.
+    /// The call names too many executions.
     TooManyNamed { named: usize, limit: usize },
-    /// It is longer than one may be.
+    /// The call is too long.
     TooLong { bytes: usize, limit: usize },
 }
 
@@ -132,12 +131,12 @@ impl Submits {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The next batch's name.
+    /// Allocates the next batch's id and sequence number. Returns `None` before `begin_submits`.
     pub(super) fn name_batch(&self) -> Option<(BatchId, u32)> {
         self.table().names.as_mut().map(Names::next_batch)
     }
 
-    /// Waits until there is room for a call of so many bytes.
+    /// Waits until there is room for a call of `bytes` bytes, or the session ends.
     fn with_room(&self, bytes: usize) -> MutexGuard<'_, Table> {
         let mut table = self.table();
         while table.ended.is_none() && !table.has_room(bytes) {
@@ -155,10 +154,10 @@ impl Submits {
         table
     }
 
-    /// Waits until all calls that were taken are committed, for so long at most.
+    /// Waits until all accepted calls are committed, for at most `patience`.
     ///
     /// # Errors
-    /// So many are not.
+    /// The number of calls that are still uncommitted.
     fn wait_committed(&self, patience: Duration) -> Result<(), usize> {
         let until = std::time::Instant::now() + patience;
         let mut table = self.table();
@@ -196,7 +195,7 @@ impl Submits {
 }
 
 impl Table {
-    /// Whether a call of so many bytes may be taken. One that is longer than all room is taken alone.
+    /// Whether a call of `bytes` bytes can be accepted. A call longer than the whole window is accepted alone.
     const fn has_room(&self, bytes: usize) -> bool {
         let alone = self.ahead_calls == 0;
         let fits =
@@ -204,13 +203,13 @@ impl Table {
         (alone || fits) && self.unfinished < KEPT_BATCHES_MAX
     }
 
-    /// So many calls more have ended; whether somebody waits for the last of them.
+    /// Counts `calls` calls as ended. Returns whether none is left and a thread waits for that.
     const fn end_calls(&mut self, calls: usize) -> bool {
         self.running -= calls;
         self.running == 0 && self.waiting_for_all > 0
     }
 
-    /// Gives what is open of a batch to the loop.
+    /// Cuts a batch's open segment, and queues it for the loop.
     fn cut(&mut self, id: BatchId) {
         if let Some(batch) = self.batches.get_mut(&id)
             && let Some(Cut { tasks, segment, mentions, needs, .. }) = batch.cut()
@@ -219,7 +218,7 @@ impl Table {
         }
     }
 
-    /// Nobody joins the batch in this place of the list any more.
+    /// Seals the batch at index `at` of `open`.
     fn seal(&mut self, at: usize) {
         let id = self.open.remove(at);
         self.cut(id);
@@ -230,7 +229,7 @@ impl Table {
         self.tidy(id);
     }
 
-    /// Says that a batch is released, and forgets it, as far as it is time for that.
+    /// Releases a sealed batch that has no promise left, and forgets it once it is over too.
     fn tidy(&mut self, id: BatchId) {
         let Some(batch) = self.batches.get_mut(&id) else { return };
         if batch.is_open || batch.alive > 0 {
@@ -245,7 +244,7 @@ impl Table {
         }
     }
 
-    /// A batch that calls like this one may join.
+    /// Finds an open batch for `call`, and makes room in its open segment.
     fn find_open(&mut self, call: &Submission<'_>, bytes: usize) -> Option<BatchId> {
         let is_theirs =
             |id: &BatchId| self.batches.get(id).is_some_and(|batch| batch.key.is_same(call.key));
@@ -278,10 +277,10 @@ impl Table {
 }
 
 impl Session {
-    /// Waits until all calls that were submitted one by one are committed, for so long at most.
+    /// Waits until all submitted calls are committed, for at most `patience`.
     ///
     /// # Errors
-    /// So many are not.
+    /// The number of calls that are still uncommitted.
     pub fn wait_committed(&self, patience: Duration) -> Result<(), usize> {
         self.submits.wait_committed(patience)
     }
@@ -291,23 +290,23 @@ impl Session {
         self.submits.wait_ended();
     }
 
-    /// How many of these calls have not ended, and were not cancelled here.
+    /// The number of submitted calls that have not ended, and were not cancelled here.
     pub(super) fn left_running(&self) -> usize {
         let table = self.submits.table();
         table.batches.values().filter(|batch| !batch.is_over).map(Submitted::left_running).sum()
     }
 
-    /// The whole job is not wanted any more.
+    /// Marks all submitted calls as cancelled.
     pub(super) fn submits_unwanted(&self) {
         self.submits.table().batches.values_mut().for_each(Submitted::want_none);
     }
 
-    /// It is called so. To be said before anybody submits; the first word counts.
+    /// Sets the ids from which batch ids are derived. Must precede any submission. Only the first call has an effect.
     pub(super) fn begin_submits(&self, cluster: ClusterId, session: SessionId) {
         self.submits.table().names.get_or_insert_with(|| Names::new(cluster, session));
     }
 
-    /// Rings for the loop, if it has to be.
+    /// Wakes the loop, unless it was already woken.
     fn note_submits(&self, mut table: MutexGuard<'_, Table>) {
         let first = !std::mem::replace(&mut table.noted, true);
         drop(table);
@@ -316,8 +315,8 @@ impl Session {
         }
     }
 
-    /// Takes a call; `make` makes the slot of its task. `spec` is asked when a batch has to be opened. Waits while
-    /// more than may be is not committed.
+    /// Accepts a call. `make` creates the promise of its task. `spec` is called if a batch must be opened. Blocks while too
+    /// many calls are uncommitted.
     pub fn take_call(
         &self,
         call: Submission<'_>,
@@ -340,7 +339,7 @@ impl Session {
             Some(id) => id,
             None => table.open(call.key.to_box(), spec()).ok_or(Untaken::Ended(End::Closed))?,
         };
-        // Whom it names is said before it.
+        // The call's dependencies must be sent before it.
         for named in call.needs {
             let on = named.promise.of().task;
             let is_uncut = |batch: &Submitted| batch.is_uncut(on.index);
@@ -364,7 +363,7 @@ impl Session {
         Ok(promise)
     }
 
-    /// What callers have done, in order.
+    /// Cuts all open segments, and takes the queued events.
     pub(super) fn take_submits(&self, now: Instant) -> Vec<Event> {
         let mut table = self.submits.table();
         table.noted = false;
@@ -378,14 +377,14 @@ impl Session {
         std::mem::take(&mut table.events)
     }
 
-    /// When a batch that calls may join will have been left alone for long enough.
+    /// When the next open batch becomes idle.
     pub(super) fn submits_idle_at(&self) -> Option<Instant> {
         let table = self.submits.table();
         let joined = table.open.iter().filter_map(|id| table.batches.get(id)?.joined);
         joined.min().map(|joined| joined + IDLE)
     }
 
-    /// Seals what was left alone.
+    /// Seals the idle batches.
     pub(super) fn seal_idle_submits(&self, now: Instant) {
         let mut table = self.submits.table();
         for at in (0..table.open.len()).rev() {
@@ -397,7 +396,7 @@ impl Session {
         }
     }
 
-    /// A task of a kept batch that has no outcome, as it was called, if its arguments are still here.
+    /// The arguments of a submitted task without an outcome, if they are still here.
     pub(super) fn submits_called(&self, task: TaskId) -> Option<Called> {
         self.submits.table().batches.get(&task.batch)?.called(task.index)
     }
@@ -407,7 +406,7 @@ impl Session {
         self.submits.table().batches.contains_key(&id)
     }
 
-    /// The cluster has so many tasks of a batch.
+    /// Records that the first `tasks` tasks of a batch are committed.
     pub(super) fn submits_committed(&self, id: BatchId, tasks: u32) {
         let mut table = self.submits.table();
         let Some(batch) = table.batches.get_mut(&id) else { return };
@@ -415,11 +414,11 @@ impl Session {
         table.ahead_calls -= committed.calls;
         table.ahead_bytes -= committed.bytes;
         self.submits.ring(table);
-        // What it has named may be the last of its slots, whose end takes the lock again.
+        // This may drop the last reference to a promise, which takes the lock again.
         drop(committed);
     }
 
-    /// The cache has outcomes of a batch whose tasks are not committed.
+    /// Settles promises with cached outcomes, before their tasks are committed.
     pub(super) fn submits_recalled(&self, id: BatchId, range: TaskRange, segment: Bytes) {
         let Ok(segment) = Segment::parse(segment) else { return };
         let mut table = self.submits.table();
@@ -428,7 +427,7 @@ impl Session {
         recalled.into_iter().flatten().for_each(|(promise, settled)| promise.settle(settled));
     }
 
-    /// Outcomes of a batch have come; how many segments of it that are in all.
+    /// Settles promises with outcomes. Returns how many outcome segments of the batch have arrived in total.
     pub(super) fn submits_came(
         &self,
         id: BatchId,
@@ -453,12 +452,12 @@ impl Session {
         delivered
     }
 
-    /// Calls that have failed without anybody hearing of it.
+    /// Takes the record of failed calls that had no handle.
     pub(super) fn unheard(&self) -> Unheard {
         std::mem::take(&mut self.submits.table().unheard)
     }
 
-    /// Nothing more will come of a batch.
+    /// Ends a batch, and settles its remaining promises with `end`.
     pub(super) fn submits_end(&self, id: BatchId, end: &End) {
         let mut table = self.submits.table();
         table.open.retain(|open| *open != id);
@@ -482,13 +481,13 @@ impl Session {
         ended.settle(end);
     }
 
-    /// The lease has run out: another stay has begun, in which nothing of the former one is known.
+    /// Switches to a new session id after the lease has expired. All unfinished batches end as `Expired`.
     pub(super) fn submits_renamed(&self, session: SessionId) {
         let mut table = self.submits.table();
         if let Some(names) = &mut table.names {
             names.rename(session);
         }
-        // What the loop has not seen was named after the former stay.
+        // The other queued events use ids of the old session.
         table.events.retain(|event| matches!(event, Event::Await(_) | Event::Unawait(_)));
         let open = table.batches.iter().filter(|(_, batch)| !batch.is_over);
         let open: Vec<BatchId> = open.map(|(id, _)| *id).collect();
@@ -496,7 +495,7 @@ impl Session {
         open.into_iter().for_each(|id| self.submits_end(id, &End::Expired));
     }
 
-    /// The loop has ended: nobody waits for what will not come.
+    /// Ends all batches, promises and waits, because the loop has ended.
     pub(super) fn submits_ended(&self, end: &End) {
         let mut table = self.submits.table();
         table.ended = Some(end.clone());
@@ -516,7 +515,7 @@ impl Session {
         }
     }
 
-    /// A slot that was counted for a batch is gone.
+    /// Records that a counted promise of a batch was dropped.
     pub fn let_go_promise(&self, id: BatchId) {
         let mut table = self.submits.table();
         if let Some(batch) = table.batches.get_mut(&id) {
@@ -529,7 +528,7 @@ impl Session {
         }
     }
 
-    /// Ends a task, if it has not ended.
+    /// Cancels a task, unless it has ended.
     pub fn cancel_task(&self, task: TaskId) {
         let mut table = self.submits.table();
         table.cut(task.batch);
@@ -541,13 +540,13 @@ impl Session {
         self.note_submits(table);
     }
 
-    /// Ends the calls of a group that have not ended, and those that tasks have made in it.
+    /// Cancels the unfinished calls of a group, including those that tasks have made.
     pub fn cancel_group(&self, group: &str) {
         let mut table = self.submits.table();
         let theirs = table.batches.iter().filter(|(_, batch)| batch.key.group() == Some(group));
         let theirs: Vec<BatchId> = theirs.map(|(id, _)| *id).collect();
         for id in theirs {
-            // What the cluster has not heard of, nobody but this can end.
+            // The cluster cannot cancel calls that it has not received, so they are cancelled by range.
             table.cut(id);
             let Some(batch) = table.batches.get_mut(&id) else { continue };
             batch.want_none();
@@ -558,7 +557,7 @@ impl Session {
         self.note_submits(table);
     }
 
-    /// The slot that there is for an outcome; else whether one that is made for it is counted.
+    /// Returns the existing promise for `of`. Otherwise the error says whether a new one is counted.
     pub fn find(&self, of: Awaited) -> Result<Arc<Promise>, bool> {
         let mut table = self.submits.table();
         let Some(batch) = table.batches.get_mut(&of.task.batch) else { return Err(false) };

@@ -1,4 +1,4 @@
-//! The thread of a session, and what it begins with: links to dial, or a cluster to start beside it.
+//! Starts a session's thread, with links to a remote cluster or with an embedded cluster.
 
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak, mpsc};
@@ -28,19 +28,19 @@ use crate::session::data::Data;
 /// user's own patience.
 pub const PATIENCE: Duration = Duration::from_secs(30);
 
-/// How long the last handle waits for the thread to say goodbye and end its executors.
+/// How long the last handle waits for the thread to detach and end its executors.
 const GOODBYE: Duration = Duration::from_secs(3);
 
-/// What an embedded cluster needs to know.
+/// The settings of an embedded cluster.
 #[derive(Debug)]
 pub struct EmbeddedConfig {
-    /// Its name: 128 random bits.
+    /// 128 random bits.
     pub cluster: ClusterId,
     /// Tasks at once.
     pub slots: u32,
-    /// Where cached results are, ...
+    /// The directory of the result cache.
     pub cache: PathBuf,
-    /// ... and what they may take.
+    /// The size limit of the result cache.
     pub cache_bytes: u64,
     /// Arguments with which this program becomes an executor: none, or those that make a test binary
     /// run just the test that enters.
@@ -56,10 +56,10 @@ pub enum Source {
     Embedded(EmbeddedConfig),
 }
 
-/// What a session is there for.
+/// The name and purpose of a session's job.
 #[derive(Debug)]
 pub struct Stay {
-    /// What its job is called: after the program, if nobody says.
+    /// The job's name. Defaults to the program's name.
     pub name: Option<String>,
     pub purpose: Purpose,
 }
@@ -69,12 +69,12 @@ impl Stay {
     pub const ATTACHED: Self = Self { name: None, purpose: Purpose::Own };
 }
 
-/// How long a session may be away.
+/// How long a session may be without a leader.
 #[derive(Debug, Clone, Copy)]
 pub struct Absence {
     /// How long its calls wait for a leader.
     pub patience: Duration,
-    /// How long the cluster keeps them, if the program says it.
+    /// How long the cluster keeps its calls. `None` selects the default.
     pub lease: Option<Duration>,
 }
 
@@ -88,7 +88,7 @@ impl Default for Absence {
 #[derive(Debug)]
 pub struct Running {
     pub session: Arc<Session>,
-    /// What it keeps for tasks to map.
+    /// The session's blobs.
     pub data: Data,
     /// Closed when the thread has ended.
     ended: Mutex<mpsc::Receiver<()>>,
@@ -101,7 +101,7 @@ fn all_known() -> MutexGuard<'static, Vec<Weak<Running>>> {
     KNOWN.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// This process is the child of a fork: the sessions that it knows are its parent's.
+/// Clears the list in the child of a fork, because the sessions belong to the parent.
 pub fn forget_known() {
     all_known().clear();
 }
@@ -111,12 +111,12 @@ pub fn any_known() -> bool {
     all_known().iter().any(|running| running.strong_count() > 0)
 }
 
-/// The session with the cluster of this id, if this process has one; of none (zero), the only one.
+/// This process's session with the cluster `id`. A zero id matches if all sessions are with one cluster.
 pub fn known(id: ClusterId) -> Option<Arc<Running>> {
-    // The last handle of another one may be dropped meanwhile: not under the lock.
+    // Collected first: this may drop the last handle of a session, which must not happen under the lock.
     let all: Vec<Arc<Running>> = all_known().iter().filter_map(Weak::upgrade).collect();
     if id == ClusterId::default() {
-        // A task does not know what its cluster is called. Where there is one, it is that.
+        // A task does not know its cluster's id. If there is only one cluster, it must be that one.
         let mut clusters = all.iter().map(|known| known.data.cluster());
         let first = clusters.next();
         return all.first().filter(|_| clusters.all(|other| Some(other) == first)).cloned();
@@ -127,7 +127,7 @@ pub fn known(id: ClusterId) -> Option<Arc<Running>> {
 /// Starts a session on a thread of its own.
 ///
 /// # Errors
-/// What it begins with cannot be had. That coordinators do not answer is not one: see
+/// The thread, socket, executable or embedded cluster is unavailable. Unreachable coordinators are not an error here: see
 /// [`Session::wait_attached`].
 pub fn start(source: Source, absence: Absence) -> Result<Running, Error> {
     let session = Arc::new(Session::default());
@@ -148,7 +148,7 @@ pub fn start(source: Source, absence: Absence) -> Result<Running, Error> {
 }
 
 impl Running {
-    /// It, for everybody in this process who looks for its cluster.
+    /// Registers the session, so that [`known`] finds it.
     pub fn listed(self) -> Arc<Self> {
         let running = Arc::new(self);
         let mut known = all_known();
@@ -158,7 +158,7 @@ impl Running {
         running
     }
 
-    /// Ends it, however many handles there are, and waits for that; not for ever.
+    /// Ends the session, however many handles exist. Waits a limited time for its thread.
     pub fn end(&self) {
         let left = self.session.close();
         if left > 0 {
@@ -177,7 +177,7 @@ impl Running {
                 "calls that have failed and for which nobody waited: {calls}; the first: {first}"
             ));
         }
-        // Closed or too late: in neither case is there anything left to do.
+        // Whether the thread has ended or the wait timed out, nothing is left to do.
         let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
         _ = ended.recv_timeout(GOODBYE);
         drop(ended);
@@ -208,7 +208,7 @@ fn live(
         }
     });
     if let Err(error) = lived {
-        // Too late for one that has begun: nobody listens any more.
+        // If the session had already started, the receiver is gone.
         _ = tell.try_send(Err(Error::thread(error)));
     }
 }
@@ -270,7 +270,7 @@ async fn embedded(
     cluster.end().await;
 }
 
-/// Speaks with a coordinator on this thread, which says why before it ends of itself.
+/// Runs the session against a coordinator on this thread. The coordinator sets `why` before it ends unexpectedly.
 #[cfg(any(feature = "embedded", test, feature = "played"))]
 async fn beside(
     session: Arc<Session>,
@@ -291,7 +291,7 @@ async fn beside(
     _ = tokio::time::timeout(Duration::from_millis(500), served).await;
 }
 
-/// A session beside a coordinator that a test plays.
+/// Starts a session against a coordinator that a test plays.
 #[cfg(any(test, feature = "played"))]
 #[expect(clippy::unwrap_used, reason = "a test that cannot set up its session fails")]
 pub fn start_beside<F: Future<Output = ()> + 'static>(

@@ -1,23 +1,23 @@
-//! What workers are called, as the leader has told: people know a worker by its name, not by its number.
+//! The names of workers, as reported by the leader. Messages for people show names, not ids.
 
 use std::collections::BTreeMap;
 
 use allhands_common::id::WorkerId;
 
-/// Workers whose names are remembered, also of those that have left: more than a cluster has. Of 64 bytes
-/// each that is 10 MiB at most; whoever comes beyond is shown by number.
+/// Most names remembered, including those of workers that have left: more than a cluster has. At 64 bytes per name, that is
+/// at most 10 MiB. Further workers are shown by id.
 const WORKERS_MAX: usize = 1 << 16;
 
 /// Names of workers.
 #[derive(Debug, Default)]
 pub struct Workers {
     names: BTreeMap<WorkerId, String>,
-    /// How many of them have a name.
+    /// The number of workers with each name.
     namesakes: BTreeMap<String, u32>,
 }
 
 impl Workers {
-    /// These are called so from now on.
+    /// Records new or changed names.
     pub(super) fn learn(&mut self, names: Vec<(WorkerId, String)>) {
         for (worker, name) in names {
             if self.names.get(&worker) == Some(&name) {
@@ -38,7 +38,7 @@ impl Workers {
         }
     }
 
-    /// What people call a worker: its name, and its number beside it where others had that name too.
+    /// A worker's display name. It includes the id if another worker has had the same name.
     pub fn name(&self, worker: WorkerId) -> Option<String> {
         let name = self.names.get(&worker)?;
         Some(match self.namesakes.get(name) {

@@ -1,5 +1,5 @@
-//! Calls on their way out: their arguments in one open segment, and what counts for them besides. All ways to call write
-//! with it; when a segment goes out is up to them.
+//! Writes the arguments of outgoing calls into one open segment, and collects their dependencies and chunk needs. Every way
+//! of calling uses this writer, and decides itself when to cut a segment.
 
 use allhands_common::execution::Mention;
 use allhands_common::limit::{
@@ -12,16 +12,16 @@ use bytes::Bytes;
 use super::needs::{ChunkNeeds, Gathering};
 use crate::promise::named::Named;
 
-/// What one mention takes in a command of the log, at most.
+/// Most bytes of one mention in a command of the log.
 pub const MENTION_BYTES: usize = 26;
 
-/// What an array takes there on which a call of a task holds a handle, at most.
+/// Most bytes in such a command for one array that a task's call refers to.
 pub const ARRAY_BYTES: usize = 48;
 
-/// Of a segment, besides payload: its header, and columns of a run whose lengths differ.
+/// Bytes of a segment reserved for its header, and for the length columns of runs whose lengths differ.
 const ROOM_BYTES: usize = 64 << 10;
 
-/// What one call may have of arguments, and of executions that it names.
+/// Most bytes of one call's arguments and mentions.
 pub const CALL_BYTES_MAX: usize = SEGMENT_BYTES_MAX - ROOM_BYTES;
 
 /// The calls of one batch, as they are written.
@@ -30,24 +30,24 @@ pub(super) struct Writer {
     open: SegmentBuilder,
     mentions: Vec<Mention>,
     maps: Gathering,
-    /// What each of them maps.
+    /// The chunks that every call maps.
     all_map: ChunkNeeds,
-    /// What was stored for those of the open segment counts as so many bytes.
+    /// The extra weight of the open segment's stored arguments, in bytes.
     stored: usize,
     /// Calls so far.
     tasks: u32,
 }
 
-/// Calls that go out together.
+/// A finished segment of calls, with its metadata.
 #[derive(Debug)]
 pub struct Cut {
     pub tasks: u32,
     pub segment: Bytes,
-    /// Whom they name.
+    /// The executions that the calls depend on.
     pub mentions: Vec<Mention>,
-    /// What they map.
+    /// The chunks that the calls map.
     pub needs: Option<Box<Needs>>,
-    /// What was stored for them counts as so many bytes.
+    /// The extra weight of their stored arguments, in bytes.
     pub stored: usize,
 }
 
@@ -71,18 +71,18 @@ impl Writer {
         self.tasks
     }
 
-    /// Those of them that have not gone out.
+    /// Calls in the open segment.
     #[inline]
     pub(super) const fn open_tasks(&self) -> u32 {
         self.open.tasks()
     }
 
-    /// From now on each of them maps these.
+    /// Sets the chunks that every call maps.
     pub(super) fn all_map(&mut self, parts: ChunkNeeds) {
         self.all_map = parts;
     }
 
-    /// Whether a call of so many bytes, mentions included, fits what is open.
+    /// Whether a call of `bytes` bytes, mentions included, fits into the open segment.
     #[inline]
     pub(super) fn fits(&self, codec: u8, bytes: usize, mentions: usize) -> bool {
         self.open.tasks() == 0
@@ -96,12 +96,12 @@ impl Writer {
         self.open.bytes() + self.mentions.len() * MENTION_BYTES
     }
 
-    /// The next call maps these.
+    /// Sets the chunks that the next call maps.
     pub(super) fn maps(&mut self, parts: ChunkNeeds) {
         self.maps.add(self.open.tasks(), parts);
     }
 
-    /// Adds a call that fits, which names these executions, and for which so many bytes count that were stored.
+    /// Adds a call, which must fit. `named` are its dependencies, and `stored` is the extra weight of its stored arguments.
     #[inline]
     pub(super) fn push<'a>(
         &mut self,
@@ -121,14 +121,14 @@ impl Writer {
         self.tasks += 1;
     }
 
-    /// Whether what is open is as much as should go out at once.
+    /// Whether the open segment has reached its target size.
     #[inline]
     pub(super) fn is_due(&self) -> bool {
         self.open_bytes() + self.stored >= SEGMENT_BYTES_TARGET
             || self.open.tasks() >= SEGMENT_TASKS_MAX
     }
 
-    /// What is open, if anything is.
+    /// Cuts the open segment, unless it is empty.
     pub(super) fn cut(&mut self) -> Option<Cut> {
         (self.open.tasks() > 0).then(|| self.take())
     }
@@ -146,7 +146,7 @@ impl Writer {
 }
 
 impl Cut {
-    /// A call that goes out alone, and names these executions.
+    /// A segment of one call that depends on `named`.
     pub fn of_one<'a>(
         call: (u8, u16),
         strings: impl ExactSizeIterator<Item = &'a [u8]>,

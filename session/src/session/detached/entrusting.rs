@@ -1,5 +1,4 @@
-//! Arrays and long arguments that calls of a job name which goes on without this process: this process has them until
-//! workers do.
+//! Hands the arrays and long arguments of a detached job over to workers. This process holds each blob until workers keep it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -16,35 +15,35 @@ use crate::arrays::mention::Named;
 use crate::error::{Error, ErrorKind};
 use crate::keeping::Kept;
 
-/// What calls name, and how it stands with each.
+/// The blobs that the job's calls name, and their status.
 #[derive(Debug, Default)]
 pub(super) struct Entrusting {
     blobs: BTreeMap<BlobId, Given>,
-    /// How many workers keep.
+    /// How many of the blobs workers keep.
     kept: usize,
 }
 
 #[derive(Debug)]
 struct Given {
-    /// `None`: no leader has said.
+    /// `None` until a leader reports it.
     placement: Option<Placement>,
-    /// Has this process offer it, until workers have it.
+    /// Keeps the blob offered until workers have it.
     held: Vec<Kept>,
 }
 
-/// Why a job cannot be left.
+/// Why this process cannot leave its job yet.
 #[derive(Debug)]
 pub enum Unplaced {
-    /// These are on their way to workers.
+    /// These blobs are still on their way to workers.
     Coming(Vec<(BlobId, Placement)>),
-    /// These are not with workers, and nothing shows that they will be.
+    /// These blobs are not with workers, and are not expected to get there.
     Stuck(Vec<(BlobId, Placement)>),
-    /// It is not known.
+    /// The status is unknown.
     Unknown(Unknown),
 }
 
 impl Entrusting {
-    /// What is not with workers, if that is to be told: at once where trying again cannot help.
+    /// The blobs that failed to reach workers. With `at_once`, only those for which waiting cannot help.
     fn stuck(&self, at_once: bool) -> Vec<(BlobId, Placement)> {
         let is_stuck = |placement: &Placement| match placement {
             Placement::Refused(_) | Placement::TooMany => true,
@@ -56,7 +55,7 @@ impl Entrusting {
         said.filter(|(_, placement)| is_stuck(placement)).collect()
     }
 
-    /// What is on its way to workers, as far as is known.
+    /// The blobs that are on their way to workers, or have no status yet.
     fn coming(&self) -> Vec<(BlobId, Placement)> {
         let waits = |given: &Given| matches!(given.placement, None | Some(Placement::Coming));
         let coming = self.blobs.iter().filter(|(_, given)| waits(given));
@@ -65,11 +64,11 @@ impl Entrusting {
 }
 
 impl Session {
-    /// A call names these arrays, and has these long arguments, for which `held` is there: where its job goes on without
-    /// this process, workers are to keep them.
+    /// In a detached job, asks workers to keep a call's arrays (`named`) and long arguments (`long`). `held` keeps the long
+    /// arguments alive until then.
     ///
     /// # Errors
-    /// There are too many.
+    /// The job would have more than `JOB_BLOBS_MAX` blobs.
     pub fn entrust(
         &self,
         named: &[Named],
@@ -100,7 +99,7 @@ impl Session {
         Ok(())
     }
 
-    /// The leader says how it stands with some of them.
+    /// Records the status of blobs, as reported by the leader.
     pub(in super::super) fn placed(&self, news: Vec<(BlobId, Placement)>) {
         let mut free = Vec::new();
         self.detached.change(|table| {
@@ -113,14 +112,14 @@ impl Session {
                 given.placement = Some(placement);
             }
         });
-        // What goes with the last of them takes other locks.
+        // Dropping these may take other locks.
         drop(free);
     }
 
-    /// Waits until workers keep all of them. Nothing may change for so long at most.
+    /// Waits until workers keep all entrusted blobs. Gives up after `patience` without progress.
     ///
     /// # Errors
-    /// They do not.
+    /// Workers do not keep all of them.
     pub fn wait_placed(&self, patience: Duration) -> Result<(), Unplaced> {
         loop {
             let before = self.detached.table().entrusting.kept;

@@ -1,13 +1,13 @@
-//! Argument segments of tasks that have not ended: what the window of a call is measured by, and what
-//! the error of a task shows its arguments from. A step a segment, never one a task.
+//! The argument segments of unfinished tasks. Their size measures a call's window, and a task's error shows its arguments
+//! from them. Costs are per segment, never per task.
 
 use std::collections::VecDeque;
 
 use allhands_common::range::TaskRange;
 use bytes::Bytes;
 
-/// Committed segments beyond this many bytes are let go, oldest first, although their tasks have not
-/// ended: their errors then show no arguments. Calls with a smaller window never reach it.
+/// Beyond this many bytes, committed segments are dropped, oldest first, even if their tasks have not ended. Errors of those
+/// tasks show no arguments. Calls with a smaller window never reach this.
 const COMMITTED_BYTES_MAX: usize = 32 << 20;
 
 /// Argument segments of one part, in order.
@@ -21,14 +21,14 @@ pub struct Kept {
     tasks: u32,
 }
 
-/// One of them.
+/// An argument segment with unfinished tasks.
 #[derive(Debug, Clone)]
 pub struct KeptSegment {
     pub range: TaskRange,
-    /// Tasks of it that have not ended.
+    /// The number of its unfinished tasks.
     open: u32,
     pub arguments: Bytes,
-    /// What was stored for it counts as so many bytes more.
+    /// The extra weight of its stored arguments, in bytes.
     stored: usize,
 }
 
@@ -37,7 +37,7 @@ impl KeptSegment {
         self.arguments.len() + self.stored
     }
 
-    /// What was stored for one of its tasks counts as so many bytes, on average.
+    /// The average share of `stored` per task.
     pub(in crate::session) fn stored_for_one(&self) -> usize {
         self.stored / self.range.len().max(1) as usize
     }
@@ -60,7 +60,7 @@ impl Kept {
         self.bytes - self.committed_bytes
     }
 
-    /// The cluster has the first `tasks`.
+    /// Records that the first `tasks` tasks are committed.
     pub(in crate::session) fn commit(&mut self, tasks: u32) {
         let from = self.segments.partition_point(|kept| kept.range.end <= self.committed);
         self.committed = self.committed.max(tasks);
@@ -74,7 +74,7 @@ impl Kept {
         }
     }
 
-    /// These tasks have ended.
+    /// Marks `range` as ended, and drops the segments that have no unfinished task left.
     pub(in crate::session) fn finish(&mut self, range: TaskRange) {
         let from = self.segments.partition_point(|kept| kept.range.end <= range.start);
         let mut ended = from;

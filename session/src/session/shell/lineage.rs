@@ -1,8 +1,8 @@
-//! Lineage: where what a task has left is lost with the worker that kept it, the task is run again.
+//! Reruns a task from its lineage when its output was lost with the worker that kept it.
 //!
-//! It runs as another one, in a batch of its own: its first outcome was accepted, and stays. So it has to leave the very
-//! same bytes, because others may have read the first ones. Only a long result of a `Parallel` that was not delivered
-//! has had no reader: there, whatever comes this time is the outcome.
+//! The rerun is a new task in its own batch, because the first outcome was accepted and stays. It must produce the same
+//! bytes, because others may have read the first ones. The exception is an undelivered long result of a `Parallel`: it has
+//! had no reader, so any new outcome replaces the old one.
 //!
 //! ```text
 //! a caller reads it ──────────► make_again ── batch of one task ──► leader
@@ -31,30 +31,30 @@ use crate::session::left;
 use crate::session::outcomes::result_of;
 use crate::session::recipe::{NO_RECIPE, Recipe};
 
-/// A task that runs again.
+/// A task that is being rerun.
 #[derive(Debug)]
 pub(super) struct Remaking {
     blob: BlobId,
     waiting: Vec<For>,
-    /// Nobody has read what it had left.
+    /// The lost output has had no reader.
     is_unread: bool,
-    /// Keeps what its arguments name.
+    /// Keeps alive the values that the arguments refer to.
     _recipe: Arc<Recipe>,
 }
 
-/// Who wants what is lost.
+/// The party that needs a lost blob.
 #[derive(Debug)]
 pub(super) enum For {
-    /// A task, which looks for it again by itself.
+    /// A task. It retries the lookup by itself.
     Task,
-    /// A caller.
+    /// A caller that waits on this channel.
     Caller(SyncSender<Remade>),
-    /// Outcomes, for which it could not be fetched for this reason.
+    /// Queued outcomes, with the reason why the fetch failed.
     Outcomes(String),
 }
 
 impl Shell {
-    /// How a task is run again that has no outcome yet, as far as this process knows.
+    /// The lineage of a task whose outcome this process has not delivered yet.
     pub(super) fn recipe_of(&self, task: TaskId) -> Option<Recipe> {
         let called = match self.batches.get(&task.batch) {
             Some(Opened::Call(outbox, _)) => outbox.called(task.index),
@@ -64,7 +64,7 @@ impl Shell {
         Recipe::new(&self.session.budget, self.core.shared_by(&task.batch)?, called?)
     }
 
-    /// How the task is run again that has left this; and whether nobody has read it.
+    /// The lineage of the task that produced `blob`, and whether the blob has had no reader.
     fn recipe_for(&self, blob: &BlobId) -> Result<(Arc<Recipe>, bool), String> {
         if let Some(recipe) = left::recipe_for(self.data.cluster(), blob) {
             return recipe.map(|recipe| (recipe, false));
@@ -74,7 +74,7 @@ impl Shell {
         recipe.ok_or_else(|| NO_RECIPE.into())
     }
 
-    /// Nobody has `blob` any more: runs its task again, if that does not run already.
+    /// Reruns the task that produced the lost `blob`, unless a rerun is under way.
     pub(super) fn make_again(&mut self, blob: BlobId, whom: For) {
         if let Some(running) = self.remaking.values_mut().find(|running| running.blob == blob) {
             return running.waiting.push(whom);
@@ -83,7 +83,7 @@ impl Shell {
             Ok(found) => found,
             Err(why) => return self.not_again(blob, vec![whom], &why),
         };
-        // Names were given before links are listened to.
+        // Cannot fail: `begin_submits` runs before the loop.
         let Some((batch, sequence)) = self.session.submits.name_batch() else { return };
         tracing::info!(%blob, %batch, "what a task has left is lost: it is run again");
         let (spec, context, segment) = recipe.call();
@@ -97,7 +97,7 @@ impl Shell {
         self.remaking.insert(batch, Remaking { blob, waiting, is_unread, _recipe: recipe });
     }
 
-    /// What came of a batch, if that is a task that was run again.
+    /// Handles the outcome of a rerun. Returns `false` if `batch` is not a rerun.
     pub(super) fn remade(&mut self, batch: BatchId, segment: &Bytes) -> bool {
         let Some(remaking) = self.remaking.remove(&batch) else { return false };
         let Remaking { blob, waiting, is_unread, _recipe } = remaking;
@@ -109,8 +109,8 @@ impl Shell {
         let (made, by) = made_in(&outcome);
         let result = result_of(&outcome, 0);
         if made.contains(&blob) {
-            // All that its first run has left was lost together. It is kept before the batch is over, with which it
-            // would go.
+            // All outputs of the first run were lost together. They must be kept before the batch ends, which would release
+            // them.
             self.events.extend(made.into_iter().map(|blob| Event::Remade { blob, by }));
             let is_fetched = waiting.iter().any(For::is_outcomes) && self.is_awaited(&blob);
             waiting.into_iter().for_each(|whom| whom.tell(Ok(())));
@@ -134,7 +134,7 @@ impl Shell {
         true
     }
 
-    /// A task that was run again has ended without an outcome, if this is one.
+    /// Handles a rerun that ended without an outcome. Returns `false` if `batch` is not a rerun.
     pub(super) fn remaking_ended(&mut self, batch: BatchId, end: &End) -> bool {
         let Some(Remaking { blob, waiting, .. }) = self.remaking.remove(&batch) else {
             return false;
@@ -148,7 +148,7 @@ impl Shell {
         true
     }
 
-    /// A blob that is lost stays it.
+    /// Gives up on a lost blob, and tells the requesters why.
     fn not_again(&mut self, blob: BlobId, waiting: Vec<For>, why: &str) {
         left::cannot_be_made(self.data.cluster(), &blob, why);
         self.events.push(Event::Remade { blob, by: None });
@@ -160,7 +160,7 @@ impl Shell {
         }
     }
 
-    /// The task of a long result that nobody has read has had another outcome: it has that.
+    /// Replaces the outcome of a task whose lost long result had no reader by the outcome of its rerun.
     fn replace(&mut self, blob: BlobId, batch: BatchId, outcome: Segment) {
         let replaced = self
             .keep_named(batch, TaskRange::new(0, 1), outcome)
@@ -174,7 +174,7 @@ impl Shell {
         }
     }
 
-    /// What was fetched anew is here, or not wanted any more: its batch may be forgotten. Whether it was.
+    /// Releases the rerun's batch once its result is fetched or no longer wanted. Returns whether `blob` came from a rerun.
     pub(super) fn was_remade(&mut self, blob: &BlobId) -> bool {
         let batch = self.unread.remove(blob);
         self.events.extend(batch.map(|batch| Event::Consumed { batch, segments: 1 }));
@@ -189,13 +189,13 @@ impl For {
 
     fn tell(self, remade: Remade) {
         if let Self::Caller(tell) = self {
-            // One that does not wait any more wants no answer.
+            // The caller may have stopped waiting.
             _ = tell.try_send(remade);
         }
     }
 }
 
-/// What a task has left with its worker, and who that is.
+/// The blobs that a task has left with its worker, and that worker.
 fn made_in(outcome: &Segment) -> (Vec<BlobId>, Option<WorkerId>) {
     let Some(Ok(names)) = outcome.names(0).map(Names::read) else { return (Vec::new(), None) };
     let arrays = names.contents.iter().filter_map(|(content, made)| match content {
@@ -206,7 +206,7 @@ fn made_in(outcome: &Segment) -> (Vec<BlobId>, Option<WorkerId>) {
     (arrays.chain(result).collect(), names.worker)
 }
 
-/// Why an outcome does not help.
+/// Explains why the outcome of a rerun did not restore the blob.
 fn why_not(outcome: &Segment) -> String {
     let failed = match outcome.value(0) {
         Some((ERROR, text)) => codec::decode::<Failed>(text).ok(),

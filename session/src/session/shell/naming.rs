@@ -1,5 +1,5 @@
-//! Keeping what outcomes hold handles on, before anything else is said of them: once their batch is over, their
-//! workers would let go of it.
+//! Keeps the arrays that outcomes refer to. This must happen before the outcomes are acknowledged, because workers release
+//! the arrays when the batch ends.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,11 +20,11 @@ use crate::session::outcomes::{result_of, without};
 use crate::session::recipe::Recipe;
 
 impl Shell {
-    /// The outcomes of tasks `range` of a batch, with what they hold handles on. A task of which that cannot be kept
-    /// has an error in place of its outcome.
+    /// Keeps the arrays that the outcomes of `range` refer to, and returns them with the segment. A task whose array cannot
+    /// be kept gets an error as its outcome.
     ///
     /// # Errors
-    /// What is made of the segment is none.
+    /// The rewritten segment is invalid.
     pub(super) fn keep_named(
         &mut self,
         batch: BatchId,
@@ -36,11 +36,11 @@ impl Shell {
         let rows = segment.naming().flat_map(|rows| rows.start..rows.end);
         for row in rows {
             let names = segment.names(row).map(Names::read);
-            // A handle that was not noted is not found when it is read: that is an error of its task.
+            // An unrecorded handle is not found when it is decoded, which is an error of its task.
             let Some(Ok(names)) = names else { continue };
             let task = TaskId { batch, index: range.start + row };
             let maker = Maker { worker: names.worker, batch, task: task.index };
-            // The long result of an execution goes from task to task as an array does.
+            // The long result of an execution passes between tasks like an array.
             let is_kept = || self.data.data_plane().is_some() && self.session.has_submitted(batch);
             let long = result_of(&segment, row).filter(|_| is_kept());
             let made_any = long.is_some() || names.contents.iter().any(|(_, made)| *made);
@@ -54,7 +54,7 @@ impl Shell {
                     Err(why) => _ = lost.insert(row, why),
                 }
             }
-            // Where that is one too many, its worker has it all the same, as long as the execution is there.
+            // If the limit of handles is reached, the worker still keeps the result as long as the execution exists.
             let long = long.map(|long| long.content());
             let kept = long.map(|long| self.keep_one(long, true, (maker, &recipe), &mut keeps));
             named.extend(kept.and_then(Result::ok).flatten());
@@ -68,7 +68,7 @@ impl Shell {
         Ok((without(&segment, |row, _, _| lost.get(&row).cloned())?, named))
     }
 
-    /// Outcomes of tasks of other batches, whose results this process may read.
+    /// Delivers outcomes that were requested individually, and keeps their arrays.
     pub(super) fn given(&mut self, given: Vec<Given>) {
         let keep = |mut given: Given| {
             let task = given.of.task;
@@ -80,7 +80,7 @@ impl Shell {
                     given.outcome = segment.bytes().clone().into();
                     named
                 }
-                // Whoever reads it finds the damage.
+                // The reader will report the damage.
                 Err(_) => Vec::new(),
             };
             (given, named)
@@ -96,7 +96,7 @@ impl Shell {
         (maker, recipe): (Maker, &Option<Arc<Recipe>>),
         keeps: &mut Vec<Keep>,
     ) -> Result<Option<Arc<Whole>>, String> {
-        // What this process has given the task, or has of another one.
+        // This process may already hold the array: it passed it to the task, or got it from another task.
         let held = whole::held_for(self.data.cluster(), content);
         let Content::Blob { id, bytes } = content else { return Ok(held) };
         if held.is_some() {
@@ -116,7 +116,7 @@ impl Shell {
         Ok(Some(Whole::left(Box::new(Left::new(blob, maker, recipe, Arc::clone(data_plane))))))
     }
 
-    /// How many workers are to keep what a task has left.
+    /// How many workers keep the arrays that a task has left.
     fn replicas_of(&self, batch: BatchId, task: u32) -> u8 {
         match self.batches.get(&batch) {
             Some(Opened::Call(outbox, _)) => outbox.replicas(),

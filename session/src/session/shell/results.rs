@@ -1,4 +1,4 @@
-//! Handing outcomes on, some of them when the long results have come that they name.
+//! Delivers outcomes to callers. Outcomes with long results wait until those are fetched.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,7 +18,7 @@ use crate::session::holdings::Received;
 use crate::session::outcomes::Outcomes;
 
 impl Shell {
-    /// The next outcomes of a batch.
+    /// Handles the next outcomes of a batch.
     pub(super) fn came(&mut self, batch: BatchId, range: TaskRange, segment: Bytes) {
         if !self.remaking.is_empty() && self.remade(batch, &segment) {
             return;
@@ -34,7 +34,7 @@ impl Shell {
             Err(error) => return self.unreadable(batch, &error.to_string()),
         };
         self.session.has_run.store(true, Ordering::Relaxed);
-        // Before anything else is said of it: what is not kept goes with the batch.
+        // Before any acknowledgement: arrays that are not kept are released with the batch.
         let (segment, named) = match self.keep_named(batch, range, segment) {
             Ok(kept) => kept,
             Err(error) => return self.unreadable(batch, &error.to_string()),
@@ -63,13 +63,13 @@ impl Shell {
         self.fetch_more();
     }
 
-    /// Results have come, or cannot be had.
+    /// Handles finished fetches.
     pub(super) fn take_results(
         &mut self,
         fetched: Vec<(BlobId, Result<Arc<Received>, CannotLoad>)>,
     ) {
         for (blob, result) in fetched {
-            // Once is enough: who cannot be reached is not reached the next time either.
+            // Rerun only once: a worker that was unreachable would be unreachable again.
             let was_remade = self.was_remade(&blob);
             match result {
                 Err(CannotLoad::Lost(why)) if !was_remade && self.is_awaited(&blob) => {
@@ -80,7 +80,7 @@ impl Shell {
         }
     }
 
-    /// Calls of tasks need these blobs of this process, or do not any more.
+    /// Holds or releases blobs of this process for calls that tasks have made.
     pub(super) fn hold(&mut self, blobs: Vec<BlobId>, held: bool) {
         let holdings = self.data.data_plane().and_then(|data_plane| data_plane.holdings().ok());
         for blob in blobs {
@@ -92,19 +92,19 @@ impl Shell {
         }
     }
 
-    /// Whether somebody waits for a long result.
+    /// Whether outcomes or promises wait for this long result.
     pub(super) fn is_awaited(&self, blob: &BlobId) -> bool {
         self.deliveries.awaits(blob) || self.session.submits_fetch(blob)
     }
 
-    /// A result is here, or cannot be had.
+    /// Passes a finished fetch to the promises and outcomes that wait for it.
     pub(super) fn result_is(&mut self, blob: BlobId, result: &FetchedResult) {
         self.session.submits_fetched(blob, result);
         let ready = self.deliveries.fetched(blob, result);
         self.hand_on(ready);
     }
 
-    /// Hands on what waits for nothing any more, and fetches what there is room for now.
+    /// Delivers `ready`, and starts further fetches.
     pub(super) fn hand_on(&mut self, ready: Vec<(BatchId, Delivery<Arc<Received>>)>) {
         for (batch, delivery) in ready {
             match delivery {
@@ -120,7 +120,7 @@ impl Shell {
         self.fetch_more();
     }
 
-    /// Fetches what there is room for.
+    /// Starts as many fetches as the limits allow.
     fn fetch_more(&mut self) {
         loop {
             let start = self.deliveries.start();
@@ -165,7 +165,7 @@ impl Shell {
         self.events.push(Event::Cancel { batch, reason: "its outcomes cannot be read".into() });
     }
 
-    /// Ends a batch: in order, when what still waits was delivered; otherwise at once.
+    /// Ends a batch. A completed batch ends after its queued outcomes, any other at once.
     pub(super) fn end_in_order(&mut self, batch: BatchId, end: End) {
         match end {
             End::Complete { .. } if self.deliveries.is_waiting(&batch) => {
@@ -176,7 +176,7 @@ impl Shell {
         }
     }
 
-    /// Nothing more is handed on to a batch.
+    /// Removes a batch, and cancels the fetches that only it needed.
     pub(super) fn forget(&mut self, batch: &BatchId) -> Option<Opened> {
         let opened = self.batches.remove(batch);
         self.naming.remove(batch);
@@ -185,7 +185,7 @@ impl Shell {
             unneeded.into_iter().filter(|blob| !self.session.submits_fetch(blob)).collect();
         for blob in &unneeded {
             self.was_remade(blob);
-            // If nobody fetches any more, there is nothing to cancel.
+            // If the fetcher has ended, there is nothing to cancel.
             _ = self.session.order(Word::Cancel(*blob));
         }
         if !unneeded.is_empty() {

@@ -1,9 +1,8 @@
-//! Single calls: `Parallel`s of one task. Those that have their specification in common travel in one batch: each then
-//! costs what a task costs, and not what a batch does.
+//! Single calls: `Parallel`s of one task. Single calls with equal specifications share a batch, so that each costs as much as
+//! a task, not as a batch.
 //!
-//! The batch stays open for those who come, and is sealed when nobody has come for a while. A caller
-//! notices nothing of it: its exchange gets its one outcome and its end. Who wants no more of its call
-//! cancels a task of the batch.
+//! The batch stays open for further calls, and is sealed after an idle period. Callers see no difference: each inbox gets one
+//! outcome and its end. Cancelling a call cancels its task in the batch.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -23,34 +22,34 @@ use crate::session::outbox::{Outbox, Place, Taken};
 use crate::session::outcomes::Outcomes;
 use crate::session::writer::{Cut, Writer};
 
-/// Such a batch takes at most so many appends: each leaves a record in the state until its tasks have ended,
-/// and all of them are looked at when one has.
+/// Most appends to one batch. Each leaves a record in the state until its tasks have ended, and all records are scanned when
+/// a task ends.
 const APPENDS_MAX: u32 = 512;
 
-/// Batches that calls may join, at most: each is a specification that calls share just now.
+/// Most open batches, one per specification in current use.
 const OPEN_MAX: usize = 16;
 
-/// A batch without a call is sealed after so long: a pause between two calls of a loop is
-/// shorter, and nobody wants to see a batch that runs for ever.
+/// A batch without calls is sealed after this time. Pauses between calls in a loop are shorter, and a batch should not appear
+/// to run for ever.
 const IDLE: Duration = Duration::from_secs(1);
 
 /// One batch of single calls.
 #[derive(Debug)]
 pub(super) struct Singles {
     spec: Arc<BatchSpec>,
-    /// Calls without an outcome, by their task, from `first` on.
+    /// Calls without an outcome, by task index, from `first` on.
     calls: VecDeque<Option<Arc<Outbox>>>,
     first: u32,
     writer: Writer,
     appends: u32,
-    /// Outcome segments handed on.
+    /// The number of delivered outcome segments.
     pub(super) held: u32,
-    /// Since when it has no call.
+    /// When the last call left.
     empty_since: Instant,
 }
 
-/// What the calls of such a batch share, if one that begins so may join it: it has one task, so that how many of
-/// them run at once, how they are cut and how many may fail means nothing.
+/// The specification of the shared batch that this call can join, or `None` if it needs its own. Concurrency, range size and
+/// failure limit mean nothing for one task, so they are normalized.
 pub(super) fn shared_spec(outbox: &Outbox, taken: &Taken) -> Option<BatchSpec> {
     let (spec, context) = taken.open.as_ref()?;
     let lone = |cut: &Cut| cut.tasks == 1 && cut.mentions.is_empty();
@@ -84,19 +83,19 @@ impl Singles {
         }
     }
 
-    /// Whether another has to follow it.
+    /// Whether the batch is full, and a new one must follow.
     const fn is_long(&self) -> bool {
         self.appends >= APPENDS_MAX
     }
 
-    /// The tasks that came, as one segment.
+    /// Cuts the tasks added since the last cut into a segment.
     fn cut(&mut self) -> Option<Cut> {
         let cut = self.writer.cut()?;
         self.appends += 1;
         Some(cut)
     }
 
-    /// A call leaves, with its outcome or without; `None` when it has left before.
+    /// Removes a call, with or without its outcome. Returns `None` if it was already removed.
     fn leave(&mut self, task: u32, now: Instant) -> Option<Arc<Outbox>> {
         let at = task.checked_sub(self.first)? as usize;
         let call = self.calls.get_mut(at)?.take();
@@ -110,7 +109,7 @@ impl Singles {
         call
     }
 
-    /// Whose task it is, if it has not left.
+    /// The call of `task`, unless it was removed.
     pub(super) fn call(&self, task: u32) -> Option<&Arc<Outbox>> {
         let at = task.checked_sub(self.first)? as usize;
         self.calls.get(at)?.as_ref()
@@ -119,7 +118,7 @@ impl Singles {
     /// Gives each call its outcome.
     ///
     /// # Errors
-    /// A row of the outcomes cannot be had.
+    /// A row cannot be extracted from `outcomes`.
     pub(super) fn deliver(
         &mut self,
         range: TaskRange,
@@ -140,12 +139,12 @@ impl Singles {
         Ok(())
     }
 
-    /// When nobody will have come for long enough, if nobody comes.
+    /// When to seal the batch if no call joins it. Returns `None` while it has calls.
     pub(super) fn idle_at(&self) -> Option<Instant> {
         self.calls.is_empty().then(|| self.empty_since + IDLE)
     }
 
-    /// The batch has ended: so have the calls in it.
+    /// Ends all remaining calls.
     pub(super) fn end(self, end: &End) {
         for call in self.calls.into_iter().flatten() {
             call.inbox.end(call.part, end.clone());
@@ -168,7 +167,7 @@ impl Shell {
         }
     }
 
-    /// A call of one task, which is in `cut`, joins those of its specification.
+    /// Adds the single call in `cut` to the open batch for `spec`.
     pub(super) fn join_singles(&mut self, call: Arc<Outbox>, spec: BatchSpec, cut: Cut) {
         let Ok(arguments) = Segment::parse(cut.segment) else {
             let end = End::Unreadable("its argument segment is damaged".into());
@@ -184,7 +183,7 @@ impl Shell {
             Some(at) => Some(self.open_singles[at]),
             None => self.open_singles(spec),
         };
-        // Names were given before links are listened to.
+        // Cannot fail: `begin_submits` runs before the loop.
         let Some(batch) = batch else { return };
         let fits =
             |singles: &Singles| singles.writer.fits(arguments.codec(), arguments.bytes().len(), 0);
@@ -194,7 +193,7 @@ impl Shell {
         let Some(singles) = self.singles_mut(&batch) else { return };
         call.set_place(Place::Task(batch, singles.writer.tasks()));
         let mut strings = [&[][..]; ARITY_MAX];
-        // What its own caller has written can be read.
+        // This process wrote the segment, so the row is valid.
         let (tag, arity) = arguments.row(0, &mut strings).unwrap_or_default();
         if let Some(parts) = cut.needs.and_then(|needs| ChunkNeeds::of_first(&needs)) {
             singles.writer.maps(parts);
@@ -228,14 +227,14 @@ impl Shell {
         }
     }
 
-    /// Nobody joins the batch in this place of the list any more.
+    /// Seals the batch at index `at` of `open_singles`.
     fn seal_singles(&mut self, at: usize) {
         let batch = self.open_singles.remove(at);
         self.send_singles(batch);
         self.events.push(Event::Seal { batch });
     }
 
-    /// Seals those that have had no call for long enough.
+    /// Seals the batches that have been idle for `IDLE`.
     pub(super) fn seal_idle_singles(&mut self, now: Instant) {
         for at in (0..self.open_singles.len()).rev() {
             let idle = self.singles(&self.open_singles[at]).and_then(Singles::idle_at);
@@ -245,7 +244,7 @@ impl Shell {
         }
     }
 
-    /// The caller of a task wants no more of it.
+    /// Cancels one single call.
     pub(super) fn leave_singles(&mut self, batch: BatchId, task: u32) {
         let now = self.now();
         if self.singles_mut(&batch).and_then(|singles| singles.leave(task, now)).is_some() {

@@ -1,4 +1,4 @@
-//! A session's loop without a cluster: when who waits is told, and that it sleeps otherwise.
+//! A session's loop without a cluster: when waiters are woken, and that it sleeps otherwise.
 
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::mpsc::unbounded_channel;
@@ -29,7 +29,7 @@ fn down(peer: usize, retry_can_help: bool) -> LinkEvent {
     LinkEvent::Down { peer: Peer(peer), why }
 }
 
-/// Tells a session of its links while somebody waits for as long as `patience`; what he learns.
+/// Sends link events to a session while a thread waits for at most `patience`. Returns the result of that wait.
 fn waited(patience: Duration, events: Vec<LinkEvent>) -> Vec<Option<NoLink>> {
     let (beginning, sender) = beginning(2);
     let session = Arc::new(Session::default());

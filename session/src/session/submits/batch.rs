@@ -23,40 +23,40 @@ use crate::session::outcomes::named;
 use crate::session::recipe::Called;
 use crate::session::writer::{Cut, Writer};
 
-/// A batch takes at most so many appends: each leaves a record in the state until its tasks have ended.
+/// Most appends to one batch. Each leaves a record in the state until its tasks have ended.
 const APPENDS_MAX: u32 = 512;
 
-/// ... and so many tasks: the cluster keeps the outcomes of all of them for as long as one is held.
+/// Most tasks in one batch. The cluster keeps all their outcomes while any one execution is held.
 const TASKS_MAX: u32 = 1 << 13;
 
-/// A batch takes no more calls once its results have so many bytes. A loop that waits for one call after the other would else
-/// leave hundreds of long results in the cluster.
+/// A batch takes no more calls once its results have this many bytes. Otherwise a loop that waits for one call after another
+/// would leave hundreds of long results in the cluster.
 const RESULT_BYTES_MAX: u64 = 4 << 20;
 
-/// An outcome that is longer is not copied out of its segment, which it keeps.
+/// A longer outcome is not copied out of its segment, and keeps the segment alive.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
-/// By what calls join a batch: the same function, and the same said of it.
+/// Decides which calls share a batch: those with the same function and settings.
 pub trait Key: Any + fmt::Debug + Send + Sync {
-    /// Whether the other is of such calls too.
+    /// Whether calls with the key `other` may share a batch with these.
     fn is_same(&self, other: &dyn Key) -> bool;
 
-    /// The group of such calls.
+    /// The group of these calls.
     fn group(&self) -> Option<&str>;
 
-    /// Where the number is kept under which the cluster counts several batches together, for `n_jobs`.
+    /// The cell for the call number under which the cluster counts several batches together, for `n_jobs`.
     fn call(&self) -> Option<&OnceLock<u32>> {
         None
     }
 
-    /// One that lasts.
+    /// An owned copy.
     fn to_box(&self) -> Box<dyn Key>;
 }
 
-/// What is kept for a task until it has ended.
+/// Values kept alive until a task has ended.
 pub type Keeps = Vec<Arc<dyn Any + Send + Sync>>;
 
-/// A kept batch that somebody may join, that is not over, or of which somebody has an execution.
+/// A kept batch. It exists while it is open, unfinished, or referred to by an execution.
 #[derive(Debug)]
 pub(super) struct Submitted {
     pub(super) key: Box<dyn Key>,
@@ -65,28 +65,28 @@ pub(super) struct Submitted {
     result_bytes: u64,
     /// Arguments of tasks that have not ended, for their errors.
     arguments: Kept,
-    /// Slots of tasks without an outcome, from `first` on.
+    /// Promises of tasks without an outcome, from `first` on.
     promises: VecDeque<Weak<Promise>>,
     first: u32,
     keeps: BTreeMap<u32, Keeps>,
-    /// What is not committed, in order.
+    /// Uncommitted calls, in order.
     ahead: VecDeque<Ahead>,
     committed: u32,
     /// Outcome segments that have come.
     pub(super) delivered: u32,
     /// Tasks that have ended.
     pub(super) ended: u32,
-    /// Tasks whose outcome is here, or that nobody in this process wants any more.
+    /// Tasks whose outcome is here, or that this process has cancelled.
     pub(super) settled: RangeSet,
-    /// Slots of it that there are.
+    /// The number of live counted promises.
     pub(super) alive: usize,
     /// Calls may join it.
     pub(super) is_open: bool,
-    /// The loop was told that nobody has an execution of it any more.
+    /// The loop was told that no execution of the batch is left.
     pub(super) is_released: bool,
-    /// Nothing more will come of it.
+    /// The batch has ended.
     pub(super) is_over: bool,
-    /// The last time that the loop saw that somebody had joined, once it has.
+    /// When the loop last saw a new call in the batch.
     pub(super) joined: Option<Instant>,
     seen: u32,
 }
@@ -95,12 +95,11 @@ pub(super) struct Submitted {
 #[derive(Debug)]
 struct Ahead {
     bytes: usize,
-    /// Executions that it names: its mention keeps them once it is committed.
+    /// The call's dependencies, kept alive until the commit. After that its mentions keep them.
     named: Vec<Arc<Promise>>,
 }
 
-/// Calls that need no room any more. To be dropped when nothing is locked: what they named may be the last of its
-/// slots.
+/// Calls that no longer take room. Drop this while no lock is held: it may hold the last reference to a promise.
 #[derive(Debug, Default)]
 pub(super) struct Committed {
     pub(super) calls: usize,
@@ -108,19 +107,19 @@ pub(super) struct Committed {
     named: Vec<Arc<Promise>>,
 }
 
-/// Outcomes that have come, to be put into their slots when nothing is locked.
+/// Outcomes that have arrived. Their promises are settled after the lock is released.
 #[derive(Debug, Default)]
 pub(super) struct Came {
     settled: Vec<(Arc<Promise>, Settled)>,
-    /// Slots of calls that are the same as others: their outcomes are still to come.
+    /// Promises of calls that were merged with equal calls. Their outcomes must still be requested.
     same: Vec<Arc<Promise>>,
     keeps: Keeps,
     pub(super) unheard: Unheard,
-    /// Calls because of which others have failed, of which somebody hears.
+    /// Failed calls that are reported through the failure of a dependent call.
     pub(super) roots: Vec<TaskId>,
 }
 
-/// What is left of a batch that has ended, to be dealt with when nothing is locked.
+/// The remains of an ended batch, to be settled after the lock is released.
 #[derive(Debug)]
 pub(super) struct Ended {
     promises: Vec<Arc<Promise>>,
@@ -129,7 +128,7 @@ pub(super) struct Ended {
 }
 
 impl Came {
-    /// The slots whose outcomes have to be asked for.
+    /// Takes the promises whose outcomes must still be requested.
     pub(super) fn take_same(&mut self) -> Vec<Arc<Promise>> {
         std::mem::take(&mut self.same)
     }
@@ -141,7 +140,7 @@ impl Came {
 }
 
 impl Ended {
-    /// Says to whoever waits why nothing more will come.
+    /// Settles the remaining promises with the reason why they have no outcome.
     pub(super) fn settle(self, end: &End) {
         let end = match end {
             End::Complete { rest: None } => {
@@ -181,7 +180,7 @@ impl Submitted {
         }
     }
 
-    /// Whether another has to follow it.
+    /// Whether the batch is full, and a new one must follow.
     pub(super) const fn is_long(&self) -> bool {
         self.appends >= APPENDS_MAX
             || self.tasks() >= TASKS_MAX
@@ -193,17 +192,17 @@ impl Submitted {
         self.writer.tasks()
     }
 
-    /// Whether what is open has to go out before a call of so many bytes, mentions included.
+    /// Whether the open segment must be cut before a call of `bytes` bytes, mentions included.
     pub(super) fn is_full(&self, codec: u8, bytes: usize, mentions: usize) -> bool {
         !self.writer.fits(codec, bytes, mentions)
     }
 
-    /// Whether a task has not gone to the loop.
+    /// Whether `task` is still in the open segment.
     pub(super) const fn is_uncut(&self, task: u32) -> bool {
         task >= self.writer.tasks() - self.writer.open_tasks()
     }
 
-    /// Adds a call; whether what is open is to go out.
+    /// Adds a call. Returns whether the open segment should be cut.
     pub(super) fn push(
         &mut self,
         call: Submission<'_>,
@@ -223,7 +222,7 @@ impl Submitted {
         self.writer.is_due()
     }
 
-    /// What is open, for the loop.
+    /// Cuts the open segment, unless it is empty.
     pub(super) fn cut(&mut self) -> Option<Cut> {
         let cut = self.writer.cut()?;
         self.arguments.push(cut.tasks, cut.segment.clone(), cut.stored);
@@ -231,7 +230,7 @@ impl Submitted {
         Some(cut)
     }
 
-    /// The loop has looked: it was joined since, or not.
+    /// Updates `joined` if a call has joined since the last time.
     pub(super) fn look(&mut self, now: Instant) {
         if std::mem::replace(&mut self.seen, self.writer.tasks()) != self.tasks()
             || self.joined.is_none()
@@ -240,7 +239,7 @@ impl Submitted {
         }
     }
 
-    /// The cluster has so many tasks of it.
+    /// Records that the first `tasks` tasks are committed.
     pub(super) fn commit(&mut self, tasks: u32) -> Committed {
         let tasks = tasks.min(self.tasks());
         let calls = (tasks.saturating_sub(self.committed) as usize).min(self.ahead.len());
@@ -254,17 +253,17 @@ impl Submitted {
         committed
     }
 
-    /// Tasks that have not ended, and that somebody may want.
+    /// The number of tasks that have neither ended nor been cancelled here.
     pub(super) fn left_running(&self) -> usize {
         (self.tasks() - self.settled.len()) as usize
     }
 
-    /// Nobody here wants any of its tasks any more.
+    /// Marks all tasks as cancelled.
     pub(super) fn want_none(&mut self) {
         self.settled.insert(TaskRange::new(0, self.tasks()));
     }
 
-    /// Outcomes of these tasks were cached: for whoever waits. They have not ended for the cluster.
+    /// Pairs cached outcomes with their promises. For the cluster, these tasks have not ended yet.
     pub(super) fn recalled(
         &mut self,
         range: TaskRange,
@@ -283,14 +282,14 @@ impl Submitted {
         settled.collect()
     }
 
-    /// A task that has not ended, as it was called.
+    /// The arguments of an unfinished task, if they are still here.
     pub(super) fn called(&self, task: u32) -> Option<Called> {
         let arguments = self.arguments.of(task)?;
         let row = task - arguments.range.start;
         Some(Called { arguments, row, keeps: self.keeps.get(&task).cloned().unwrap_or_default() })
     }
 
-    /// These tasks have ended.
+    /// Records the outcomes of the tasks `range`.
     pub(super) fn came(
         &mut self,
         id: BatchId,
@@ -340,7 +339,7 @@ impl Submitted {
         came
     }
 
-    /// Nothing more will come of it.
+    /// Ends the batch.
     pub(super) fn end(&mut self) -> Ended {
         (self.is_over, self.is_open) = (true, false);
         self.ended = self.tasks();
@@ -352,14 +351,14 @@ impl Submitted {
         Ended { promises, committed, keeps: std::mem::take(&mut self.keeps) }
     }
 
-    /// The slot of a task that has no outcome yet.
+    /// The promise of a task that has no outcome yet.
     pub(super) fn promise(&self, of: Awaited) -> Option<Arc<Promise>> {
         let at = of.task.index.checked_sub(self.first)? as usize;
         self.promises.get(at).filter(|_| !of.follow)?.upgrade()
     }
 }
 
-/// A string of a segment, without the segment unless it is long.
+/// Copies `string` out of `segment`. A long string shares the segment's buffer instead.
 pub(in crate::session) fn string_of(segment: &Segment, string: &[u8]) -> Bytes {
     match string.len() <= COPIED_BYTES_MAX {
         true => Bytes::copy_from_slice(string),

@@ -1,6 +1,5 @@
-//! Outcomes that do not come of themselves: of tasks that others have submitted, and of those that are followed to
-//! where they were forwarded; and long results, which come when somebody asks for the value. Each is asked for once,
-//! however many slots wait for it.
+//! Outcomes that must be requested: those of tasks that others submitted, and of forwarded tasks. Also long results, which
+//! are fetched when their value is needed. Each is requested once, however many promises wait for it.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -16,19 +15,19 @@ use crate::session::Session;
 use crate::session::data::Data;
 use crate::session::fetching::FetchedResult;
 
-/// Who waits for which outcome.
+/// The promises that wait for each requested outcome.
 #[derive(Debug, Default)]
 pub(super) struct Foreign(BTreeMap<Awaited, Vec<Weak<Promise>>>);
 
 impl Foreign {
-    /// Adds one that waits; whether it is the first.
+    /// Adds a promise. Returns whether it is the first for its outcome.
     fn add(&mut self, promise: &Arc<Promise>) -> bool {
         let waiting = self.0.entry(promise.of()).or_default();
         waiting.push(Arc::downgrade(promise));
         waiting.len() == 1
     }
 
-    /// One that waited is gone; whether it was the last.
+    /// Removes the dropped promises for `of`. Returns whether that was the last one.
     fn remove(&mut self, of: Awaited) -> bool {
         let Some(waiting) = self.0.get_mut(&of) else { return false };
         waiting.retain(|promise| promise.strong_count() > 0);
@@ -49,7 +48,7 @@ impl Foreign {
 }
 
 impl Session {
-    /// Has the outcome of `promise` put into it.
+    /// Requests the outcome of `promise`.
     pub fn await_outcome(&self, promise: &Arc<Promise>) {
         let mut table = self.submits.table();
         if let Some(end) = table.ended.clone() {
@@ -63,7 +62,7 @@ impl Session {
         }
     }
 
-    /// A slot that was waited for is gone.
+    /// Withdraws the request for `of`, if its last promise was dropped.
     pub fn unawait(&self, of: Awaited) {
         let mut table = self.submits.table();
         if table.foreign.remove(of) {
@@ -72,7 +71,7 @@ impl Session {
         }
     }
 
-    /// Outcomes that were awaited have come.
+    /// Settles the promises of requested outcomes.
     pub(in crate::session) fn submits_given(&self, given: Vec<(Given, Vec<Arc<Whole>>)>) {
         for (Given { of, outcome, .. }, arrays) in given {
             let promises = self.submits.table().foreign.take(of);
@@ -86,7 +85,7 @@ impl Session {
         }
     }
 
-    /// Has the long result that is the outcome of `promise` put into it.
+    /// Fetches the long result `reference` into `promise`.
     pub fn fetch_long(&self, data: &Data, promise: &Arc<Promise>, reference: BlobRef) {
         let Some(data_plane) = data.data_plane() else {
             let gone = "its bytes are not in the store of the worker that ran it any more";
@@ -104,12 +103,12 @@ impl Session {
         }
     }
 
-    /// Whether somebody waits for this long result.
+    /// Whether a promise waits for this long result.
     pub(in crate::session) fn submits_fetch(&self, blob: &BlobId) -> bool {
         self.submits.table().fetching.contains_key(blob)
     }
 
-    /// A long result is here, or cannot be had.
+    /// Passes a finished fetch to the promises that wait for it.
     pub(in crate::session) fn submits_fetched(&self, blob: BlobId, result: &FetchedResult) {
         let waiting = self.submits.table().fetching.remove(&blob).unwrap_or_default();
         for promise in waiting.iter().filter_map(Weak::upgrade) {

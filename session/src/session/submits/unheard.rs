@@ -1,29 +1,29 @@
-//! Calls that have failed without anybody hearing of it: the program says so at its end.
+//! Failed calls that the program never saw. They are reported when the session ends.
 
 use allhands_common::codec;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::TaskId;
 use allhands_common::segment::{ERROR, Segment, is_value};
 
-/// Calls of which it is known what they were; the others are counted.
+/// Most calls recorded in detail. Further ones are only counted.
 const KNOWN_MAX: usize = 64;
 
-/// Calls that have failed, and nobody had a handle on them.
+/// Calls that failed after their last handle was dropped.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct Unheard {
-    /// What the first of them were, and why they have failed.
+    /// The first such calls, each with a description of the call and its error.
     known: Vec<(TaskId, String)>,
     more: usize,
 }
 
 impl Unheard {
-    /// How many it are, and what the first was.
+    /// The number of calls, and the description of the first.
     pub(crate) fn first(&self) -> Option<(usize, &str)> {
         let (_, first) = self.known.first()?;
         Some((self.known.len() + self.more, first))
     }
 
-    /// The outcome of `task`, in this row of `segment`, is heard by nobody.
+    /// Records the outcome of `task`, in `row` of `segment`, if it is a failure.
     pub(super) fn note(&mut self, task: TaskId, segment: &Segment, row: u32) {
         let Some((tag, bytes)) = segment.value(row).filter(|(tag, _)| !is_value(*tag)) else {
             return;
@@ -33,7 +33,7 @@ impl Unheard {
             .and_then(|said| said.split_once('\n'))
             .unwrap_or_else(|| (segment.said(row).unwrap_or("a call"), ""));
         let why = match (tag, codec::decode::<Failed>(bytes).map(|failed| failed.cause)) {
-            // It was to end, or another one is at fault.
+            // The call was cancelled on purpose, or another call is at fault.
             (ERROR, Ok(Cause::Cancelled { .. } | Cause::DependencyFailed { .. })) => return,
             (ERROR, Ok(cause)) => cause.to_string(),
             _ => format!("returned Err({error})"),
@@ -53,7 +53,7 @@ impl Unheard {
         others.known.into_iter().for_each(|call| self.add(call));
     }
 
-    /// Somebody hears of these after all: of a call that has failed because of them.
+    /// Forgets `roots`: the program learns of them through the failure of a dependent call.
     pub(super) fn hear_of(&mut self, roots: &[TaskId]) {
         if !roots.is_empty() {
             self.known.retain(|(task, _)| !roots.contains(task));
@@ -61,7 +61,7 @@ impl Unheard {
     }
 }
 
-/// The task because of which another one did not run, if that is what this outcome says.
+/// The root cause of a `DependencyFailed` outcome. Returns `None` for any other outcome.
 pub(super) fn root_of(tag: u16, bytes: &[u8]) -> Option<TaskId> {
     match codec::decode::<Failed>(bytes).ok().filter(|_| tag == ERROR)?.cause {
         Cause::DependencyFailed { root, .. } => Some(root),
