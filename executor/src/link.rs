@@ -10,7 +10,7 @@ use allhands_common::wire::executor::{
     FromExecutor, HEADER_BYTES, OLDEST_VERSION, ToExecutor, VERSION, read_frame, read_header,
     write_frame,
 };
-use allhands_session::arrays::loans;
+use allhands_session::arrays::blob_socket;
 use allhands_store::cell::{Cell, LANES_MAX};
 use allhands_store::passing;
 use bytes::Bytes;
@@ -53,7 +53,7 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
         return Err(io::Error::other("no cell and counter came with its welcome"));
     };
     let cell = Cell::open(cell).map_err(io::Error::other)?;
-    loans::open(counter);
+    blob_socket::open(counter);
     Ok(Link { reader, writer, cell, worker, lanes })
 }
 

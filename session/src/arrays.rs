@@ -6,9 +6,9 @@
 //! * [`elsewhere`]: the traits through which arrays use the session to move between machines.
 //! * [`mention`]: records the handles in a call's arguments, so that the call keeps their arrays alive.
 
+pub mod blob_socket;
 pub mod elsewhere;
 pub mod kept;
-pub mod loans;
 pub mod mention;
 pub mod task;
 pub mod whole;

@@ -73,7 +73,7 @@ pub struct Promise {
     returns: Option<Returned>,
     /// The execution whose result contained this one. The cluster keeps this one no longer than its origin.
     origin: Option<Arc<Self>>,
-    /// Whether an `Err` that the origin returns is not a result of this execution.
+    /// Whether the origin returns this execution in an `Ok`. Its `Err` has another type than this execution's results.
     flattens: bool,
     /// Whether the outcome arrives unasked, or was already requested.
     comes: AtomicBool,
@@ -227,7 +227,7 @@ impl Promise {
         self.cluster
     }
 
-    /// The origin, if this promise flattens it. An `Err` of the origin is then not a result of this execution.
+    /// The origin, if it returns this execution in an `Ok`. It may return an `Err` of its own instead.
     pub fn outer(&self) -> Option<&Arc<Self>> {
         self.origin.as_ref().filter(|_| self.flattens)
     }

@@ -21,13 +21,13 @@ pub mod holdings;
 pub mod home;
 pub mod inbox;
 pub mod left;
+pub mod lineage;
 pub mod link;
 pub mod listeners;
 pub mod needs;
 pub mod outbox;
 pub mod outcomes;
 pub mod program;
-pub mod recipe;
 mod shell;
 pub mod submits;
 pub mod thread;
@@ -54,7 +54,7 @@ use allhands_scheduler::client::{End, Event, Purpose};
 use asking::Asking;
 use detached::DetachedJobs;
 pub use fetching::CannotLoad;
-use fetching::Word;
+use fetching::FetchOrder;
 use holdings::Received;
 use listeners::Listeners;
 use outbox::Outbox;
@@ -87,7 +87,7 @@ pub struct Session {
     handles: AtomicU32,
     workers: Mutex<Workers>,
     /// The memory taken by lineage.
-    budget: recipe::Budget,
+    budget: lineage::Budget,
     /// Receivers of the tasks' log lines and progress.
     pub listeners: Listeners,
     /// Set when a session with a remote cluster starts.
@@ -111,7 +111,7 @@ struct State {
     /// Tells the data plane which workers want an offered blob.
     wanted: Option<mpsc::Sender<(BlobId, Holder)>>,
     /// Tells the data plane which results to fetch.
-    fetching: Option<mpsc::UnboundedSender<Word>>,
+    fetching: Option<mpsc::UnboundedSender<FetchOrder>>,
     /// `Want` and `Unwant` events, in order: they start and end queries to the leader for a blob's holders.
     wants: Vec<Event>,
     /// New handles on blobs that workers keep.
@@ -201,14 +201,14 @@ impl Session {
     }
 
     /// Sets the channel for orders to fetch results.
-    fn tell_fetching(&self, fetching: mpsc::UnboundedSender<Word>) {
+    fn tell_fetching(&self, fetching: mpsc::UnboundedSender<FetchOrder>) {
         self.state().fetching = Some(fetching);
     }
 
     /// Sends an order to the data plane. Returns `false` if it is not running.
-    fn order(&self, word: Word) -> bool {
+    fn order(&self, order: FetchOrder) -> bool {
         let state = self.state();
-        state.fetching.as_ref().is_some_and(|fetching| fetching.send(word).is_ok())
+        state.fetching.as_ref().is_some_and(|fetching| fetching.send(order).is_ok())
     }
 
     /// Asks the leader for the holders of a blob. `pass_on`: the holders named so far are unreachable.

@@ -5,7 +5,7 @@ use std::io::Read;
 
 use allhands_common::wire::executor::Begun;
 use allhands_executor::{self as executor, tasks};
-use allhands_session::arrays::loans;
+use allhands_session::arrays::blob_socket;
 use allhands_session::arrays::whole::{self, Whole};
 use bytemuck::Pod;
 
@@ -85,7 +85,7 @@ pub fn put<T: Pod>(elements: &[T]) -> Result<Shared<[T]>> {
         Place::Cluster(cluster) => cluster.put(elements),
         Place::Worker(task) => {
             let bytes = bytemuck::cast_slice(elements);
-            let left = loans::deposit(task, bytes).and_then(whole::made);
+            let left = blob_socket::deposit(task, bytes).and_then(whole::made);
             Shared::new(left.map_err(Error::blob)?, 0, &[elements.len() as u64])
         }
     }

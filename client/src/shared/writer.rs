@@ -5,8 +5,8 @@ use std::io::{self, PipeWriter};
 use std::marker::PhantomData;
 use std::thread::JoinHandle;
 
-use allhands_session::arrays::loans;
-use allhands_session::arrays::loans::Pour;
+use allhands_session::arrays::blob_socket;
+use allhands_session::arrays::blob_socket::Pour;
 use allhands_session::arrays::whole::{self, Stored, Whole};
 use allhands_store::pieces::{Pieces, PiecesWriter};
 use bytemuck::Pod;
@@ -75,7 +75,7 @@ impl<T: Pod> ArrayWriter<T> {
     pub fn of_rows(row: &[usize]) -> Result<Self> {
         match Place::here()? {
             Place::Worker(task) => {
-                let sink = loans::pour(task).map_err(Error::blob)?;
+                let sink = blob_socket::pour(task).map_err(Error::blob)?;
                 Self::with(row, Sink::Worker(sink))
             }
             Place::Cluster(cluster) => Self::of_rows_on(&cluster, row),

@@ -13,7 +13,7 @@ use allhands_common::segment::{
     Segment, split_argument_tag,
 };
 use allhands_common::wire::executor::{Begun, Common};
-use allhands_session::arrays::loans;
+use allhands_session::arrays::blob_socket;
 use allhands_session::arrays::mention;
 use allhands_session::arrays::task;
 use allhands_session::promise::named::{self, Named};
@@ -317,7 +317,7 @@ fn store_result(identity: Identity, out: &mut Vec<u8>, names: &mut Vec<u8>) -> u
 fn deposit(task: Begun, result: &[u8]) -> Result<BlobRef, Cause> {
     let begun = Instant::now();
     loop {
-        match loans::deposit(task, result) {
+        match blob_socket::deposit(task, result) {
             Err(Cause::Unlent { .. }) if begun.elapsed() < ROOM_PATIENCE => {
                 std::thread::sleep(ROOM_LOOK);
             }

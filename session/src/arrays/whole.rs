@@ -26,7 +26,7 @@ use allhands_store::map::{FileRange, Map, PrivateMap, say_when_cut};
 use super::elsewhere::{Elsewhere, Keeper, Offering};
 use super::kept::{self, Used};
 use super::{mention, task};
-use crate::arrays::loans::{self, Loan};
+use crate::arrays::blob_socket::{self, LentRange};
 use crate::context;
 use crate::error::{Error, ErrorKind, Result};
 
@@ -471,7 +471,7 @@ fn borrow(content: Content, range: Range<u64>) -> Result<Arc<Whole>, Cause> {
 }
 
 fn borrow_for_now(content: Content, range: Range<u64>) -> Result<Arc<Whole>, Cause> {
-    let Loan { bytes, file, in_place } = loans::borrow(content, range)?;
+    let LentRange { bytes, file, in_place } = blob_socket::borrow(content, range)?;
     let map = file.map().map_err(|error| Cause::Unlent { message: chain(&error) })?;
     let origin = Origin::Lent(file.file, file.offset, in_place);
     Ok(listed(Whole::new(content, bytes, Some(map), origin)))
@@ -527,8 +527,8 @@ thread_local! {
 /// content.
 #[inline]
 pub fn near<R>(wholes: &[Arc<Whole>], read: impl FnOnce() -> R) -> R {
-    struct Before(Vec<Arc<Whole>>);
-    impl Drop for Before {
+    struct Restore(Vec<Arc<Whole>>);
+    impl Drop for Restore {
         fn drop(&mut self) {
             NEAR.set(std::mem::take(&mut self.0));
         }
@@ -536,7 +536,7 @@ pub fn near<R>(wholes: &[Arc<Whole>], read: impl FnOnce() -> R) -> R {
     if wholes.is_empty() {
         return read();
     }
-    let _before = Before(NEAR.replace(wholes.to_vec()));
+    let _restore = Restore(NEAR.replace(wholes.to_vec()));
     read()
 }
 

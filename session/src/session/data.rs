@@ -50,12 +50,12 @@ pub trait LocalWorker: Debug + Send + Sync {
 #[derive(Debug, Clone)]
 pub struct Data {
     cluster: ClusterId,
-    workers: Workers,
+    workers: WorkerAccess,
 }
 
 /// How blobs reach the workers.
 #[derive(Debug, Clone)]
-enum Workers {
+enum WorkerAccess {
     Local(Arc<dyn LocalWorker>),
     Remote(Arc<DataPlane>),
 }
@@ -63,12 +63,12 @@ enum Workers {
 impl Data {
     /// For a cluster in this process.
     pub fn local(cluster: ClusterId, worker: impl LocalWorker + 'static) -> Self {
-        Self { cluster, workers: Workers::Local(Arc::new(worker)) }
+        Self { cluster, workers: WorkerAccess::Local(Arc::new(worker)) }
     }
 
     /// For a cluster whose workers fetch from a store of this process.
     pub fn remote(data_plane: DataPlane) -> Self {
-        Self { cluster: data_plane.cluster(), workers: Workers::Remote(Arc::new(data_plane)) }
+        Self { cluster: data_plane.cluster(), workers: WorkerAccess::Remote(Arc::new(data_plane)) }
     }
 
     pub const fn cluster(&self) -> ClusterId {
@@ -87,11 +87,11 @@ impl Data {
 
     fn put(&self, put: impl FnOnce(&Store) -> Result<Blob, PutError>) -> Result<Stored> {
         match &self.workers {
-            Workers::Local(worker) => {
+            WorkerAccess::Local(worker) => {
                 let blob = put(&worker.store()?).map_err(NotPut::from).map_err(Error::data)?;
                 Ok(Stored::here(self.cluster, blob))
             }
-            Workers::Remote(data_plane) => {
+            WorkerAccess::Remote(data_plane) => {
                 let offered = data_plane.holdings()?.put(put).map_err(Error::data)?;
                 let blob = offered.stored().cloned().ok_or_else(|| Error::new(ErrorKind::Data))?;
                 Ok(Stored::offered(self.cluster, blob, Box::new(offered)))
@@ -116,16 +116,16 @@ impl Data {
 
     fn local_worker(&self) -> Option<&dyn LocalWorker> {
         match &self.workers {
-            Workers::Local(worker) => Some(&**worker),
-            Workers::Remote(_) => None,
+            WorkerAccess::Local(worker) => Some(&**worker),
+            WorkerAccess::Remote(_) => None,
         }
     }
 
     /// The data plane, or `None` for an embedded cluster.
     pub const fn data_plane(&self) -> Option<&Arc<DataPlane>> {
         match &self.workers {
-            Workers::Local(_) => None,
-            Workers::Remote(data_plane) => Some(data_plane),
+            WorkerAccess::Local(_) => None,
+            WorkerAccess::Remote(data_plane) => Some(data_plane),
         }
     }
 
@@ -142,14 +142,14 @@ impl Data {
                 Err(Error::new(ErrorKind::OtherCluster))
             }
             (Origin::Put(_) | Origin::Left(_) | Origin::Lent(..), _) => Ok(()),
-            (Origin::InPlace { file, .. }, Workers::Local(worker)) => {
+            (Origin::InPlace { file, .. }, WorkerAccess::Local(worker)) => {
                 worker.register(file, whole.known_blob());
                 Ok(())
             }
-            (Origin::InPlace { .. }, Workers::Remote(_)) if whole.known_blob().is_none() => {
+            (Origin::InPlace { .. }, WorkerAccess::Remote(_)) if whole.known_blob().is_none() => {
                 Err(Error::new(ErrorKind::Early))
             }
-            (Origin::InPlace { file, offers }, Workers::Remote(data_plane)) => {
+            (Origin::InPlace { file, offers }, WorkerAccess::Remote(data_plane)) => {
                 offers.offer(self.cluster, || {
                     let offered = data_plane.holdings()?.add_file(Arc::clone(file));
                     Ok(Box::new(offered.map_err(Error::data)?) as _)

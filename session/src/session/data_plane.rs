@@ -29,7 +29,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use super::Session;
-use super::fetching::{CannotLoad, Fetching, Word};
+use super::fetching::{CannotLoad, FetchOrder, Fetching};
 use super::holdings::Holdings;
 use crate::arrays::whole;
 use crate::error::{Error, ErrorKind};
@@ -103,7 +103,7 @@ impl DataPlane {
     /// As [`holdings`](Self::holdings).
     pub(super) fn fetch(&self, result: BlobRef) -> Result<(), Error> {
         self.holdings()?;
-        match self.session.order(Word::Fetch(result)) {
+        match self.session.order(FetchOrder::Fetch(result)) {
             true => Ok(()),
             false => Err(Error::data_plane("its thread has ended".into())),
         }
@@ -118,7 +118,7 @@ impl DataPlane {
         let ended = || CannotLoad::Now("the session has ended".into());
         self.holdings().map_err(|error| CannotLoad::Now(chain(&error)))?;
         let (tell, told) = blocking::sync_channel(1);
-        if !self.session.order(Word::Load { result, range, tell }) {
+        if !self.session.order(FetchOrder::Load { result, range, tell }) {
             return Err(ended());
         }
         told.recv().unwrap_or_else(|blocking::RecvError| Err(ended()))
@@ -138,7 +138,7 @@ impl Node {
     fn start(data_plane: &DataPlane, holdings: Holdings) -> Result<Self, Error> {
         let (wanted, wants) = mpsc::channel(WANTED_MAX);
         // The session bounds this: at most `deliveries::FETCHES_MAX` fetches, and the answers about them.
-        let (orders, words) = mpsc::unbounded_channel();
+        let (fetching, orders) = mpsc::unbounded_channel();
         let (stop, stopped) = oneshot::channel();
         let (begun, begins) = blocking::sync_channel(1);
         let (alive, ended) = blocking::sync_channel(1);
@@ -152,9 +152,9 @@ impl Node {
                     match Endpoint::bind_bulk_to_dial(identity, &places) {
                         Ok(endpoint) => {
                             _ = begun.send(Ok(()));
-                            let beside = Beside::new(cluster, &holdings);
-                            let own = (holdings, session, beside);
-                            live(endpoint, own, (wants, words), stopped).await;
+                            let local_peers = LocalPeers::new(cluster, &holdings);
+                            live(endpoint, holdings, session, local_peers, wants, orders, stopped)
+                                .await;
                         }
                         Err(error) => _ = begun.send(Err(Error::data_plane(chain(&error)))),
                     }
@@ -172,7 +172,7 @@ impl Node {
             }
         }
         data_plane.session.tell_wanted(wanted);
-        data_plane.session.tell_fetching(orders);
+        data_plane.session.tell_fetching(fetching);
         Ok(Self { stop: Some(stop), ended })
     }
 }
@@ -185,15 +185,15 @@ impl Drop for Node {
     }
 }
 
-/// The exchange of files with workers and programs on this machine.
+/// Shares files with workers and programs on this machine.
 #[derive(Debug)]
-struct Beside {
+struct LocalPeers {
     neighbours: Neighbours,
     /// Holds the socket on which they reach this process.
     _directory: Directory,
 }
 
-impl Beside {
+impl LocalPeers {
     /// Returns `None` if the socket cannot be created. Local transfers then use the network.
     fn new(cluster: ClusterId, holdings: &Holdings) -> Option<Self> {
         let started = Directory::for_sockets().and_then(|directory| {
@@ -212,16 +212,19 @@ impl Beside {
 /// Serves until it is stopped.
 async fn live(
     endpoint: Endpoint,
-    (holdings, session, beside): (Holdings, Arc<Session>, Option<Beside>),
-    (mut wants, mut words): (mpsc::Receiver<(BlobId, Holder)>, mpsc::UnboundedReceiver<Word>),
+    holdings: Holdings,
+    session: Arc<Session>,
+    local_peers: Option<LocalPeers>,
+    mut wants: mpsc::Receiver<(BlobId, Holder)>,
+    mut orders: mpsc::UnboundedReceiver<FetchOrder>,
     mut stopped: oneshot::Receiver<()>,
 ) {
     let options = Options { addresses: Vec::new(), config: Config::default() };
     // The reports are dropped: the log has the same information.
     let store = Arc::new(holdings.clone());
     let (transfer, _) = Transfer::start(endpoint.clone(), store, options);
-    let neighbours = beside.as_ref().map(|beside| beside.neighbours.clone());
-    let mut fetching = Fetching::new((transfer.clone(), neighbours), holdings, session);
+    let neighbours = local_peers.as_ref().map(|local_peers| local_peers.neighbours.clone());
+    let mut fetching = Fetching::new(transfer.clone(), neighbours, holdings, session);
     let mut dials = Dials::default();
     loop {
         tokio::select! {
@@ -234,7 +237,7 @@ async fn live(
                     transfer.adopt(connection).await;
                 }
             }
-            Some(word) = words.recv() => fetching.take(word),
+            Some(order) = orders.recv() => fetching.take(order),
             () = fetching.next() => {}
             _ = &mut stopped => break,
         }

@@ -52,7 +52,7 @@ struct Table {
     /// Batches being read. Outcomes of any other batch were meant for a reader that is gone.
     reading: BTreeMap<BatchId, Read>,
     /// Arrivals that were not taken yet, in order.
-    came: VecDeque<Came>,
+    arrivals: VecDeque<Arrival>,
     ended: Option<End>,
 }
 
@@ -67,7 +67,7 @@ struct Read {
 
 /// Outcomes of a batch, or its end.
 #[derive(Debug)]
-enum Came {
+enum Arrival {
     /// Outcomes. Those of the first `row` tasks were taken.
     Outcomes {
         range: TaskRange,
@@ -167,7 +167,13 @@ impl DetachedJobs {
             if let Some(read) = table.reading.get_mut(&batch) {
                 read.left.remove(range);
                 let arrays = arrays.into();
-                table.came.push_back(Came::Outcomes { range, row: 0, segment, arrays, batch });
+                table.arrivals.push_back(Arrival::Outcomes {
+                    range,
+                    row: 0,
+                    segment,
+                    arrays,
+                    batch,
+                });
             }
         });
     }
@@ -177,7 +183,7 @@ impl DetachedJobs {
         self.change(|table| {
             if let Some(read) = table.reading.get_mut(&batch) {
                 let (left, end) = (std::mem::take(&mut read.left), end.clone());
-                table.came.push_back(Came::Rest { batch, left, end });
+                table.arrivals.push_back(Arrival::Rest { batch, left, end });
             }
         });
     }
@@ -195,32 +201,32 @@ impl Table {
     /// Takes the next finished task. Returns `Some(None)` if no more will come, and `None` if the caller must wait.
     fn take(&mut self) -> Option<Option<(TaskId, Settled)>> {
         loop {
-            match self.came.front_mut() {
+            match self.arrivals.front_mut() {
                 None => {
                     let over = self.reading.is_empty() && self.to_read.is_empty();
                     return over.then_some(None);
                 }
-                Some(Came::Outcomes { range, row, segment, arrays, batch }) => {
+                Some(Arrival::Outcomes { range, row, segment, arrays, batch }) => {
                     let (id, at) = (*batch, *row);
                     if at < range.len() {
                         *row += 1;
                         let task = TaskId { batch: id, index: range.start + at };
                         return Some(Some((task, settled(segment, at, arrays))));
                     }
-                    self.came.pop_front();
+                    self.arrivals.pop_front();
                     if let Some(read) = self.reading.get_mut(&id) {
                         read.taken += 1;
                         let segments = read.taken;
                         self.events.push(Event::Consumed { batch: id, segments });
                     }
                 }
-                Some(Came::Rest { batch, left, end }) => {
+                Some(Arrival::Rest { batch, left, end }) => {
                     let id = *batch;
                     if let Some(next) = left.take_front(1).map(|range| range.start) {
                         let settled = Settled::Ended(end.clone());
                         return Some(Some((TaskId { batch: id, index: next }, settled)));
                     }
-                    self.came.pop_front();
+                    self.arrivals.pop_front();
                     self.reading.remove(&id);
                 }
             }
@@ -335,7 +341,7 @@ impl Session {
     pub fn stop_reading(&self) {
         self.tell_of_job(|table| {
             (table.to_read, table.reading) = (BTreeMap::new(), BTreeMap::new());
-            table.came.clear();
+            table.arrivals.clear();
             table.events.push(Event::StopReading);
         });
     }

@@ -30,7 +30,7 @@ use super::holdings::{HoldError, Holdings, Received};
 
 /// A message to the fetcher.
 #[derive(Debug)]
-pub(super) enum Word {
+pub(super) enum FetchOrder {
     /// Fetch a whole result.
     Fetch(BlobRef),
     /// Fetch the bytes `range` of an array, and answer on `tell`.
@@ -124,7 +124,8 @@ pub(super) struct Fetching {
 
 impl Fetching {
     pub(super) fn new(
-        (transfer, neighbours): (Transfer, Option<Neighbours>),
+        transfer: Transfer,
+        neighbours: Option<Neighbours>,
         holdings: Holdings,
         session: Arc<Session>,
     ) -> Self {
@@ -140,16 +141,16 @@ impl Fetching {
         }
     }
 
-    pub(super) fn take(&mut self, word: Word) {
-        match word {
-            Word::Fetch(reference) => self.fetch(reference),
-            Word::Cancel(blob) => {
+    pub(super) fn take(&mut self, order: FetchOrder) {
+        match order {
+            FetchOrder::Fetch(reference) => self.fetch(reference),
+            FetchOrder::Cancel(blob) => {
                 if let Some((_, task)) = self.open.remove(&blob) {
                     task.abort();
                 }
             }
-            Word::Load { result, range, tell } => self.load(result, range, tell),
-            Word::Holders { blob, holders } => {
+            FetchOrder::Load { result, range, tell } => self.load(result, range, tell),
+            FetchOrder::Holders { blob, holders } => {
                 if let Some((inquiry, _)) = self.open.get(&blob) {
                     inquiry.answered(holders.clone());
                 }
@@ -157,7 +158,7 @@ impl Fetching {
                     inquiry.answered(holders.clone());
                 }
             }
-            Word::AskedAnew => {
+            FetchOrder::AskedAnew => {
                 self.open.values().for_each(|(inquiry, _)| inquiry.asked_anew());
                 self.loads.values().for_each(Inquiry::asked_anew);
             }

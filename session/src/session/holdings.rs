@@ -35,14 +35,14 @@ pub struct Holdings(Arc<Shared>);
 #[derive(Debug)]
 struct Shared {
     store: Store,
-    books: Mutex<Books>,
+    inventory: Mutex<Inventory>,
     session: Arc<Session>,
     /// Declared last, so that it is removed after the store is closed.
     _folder: Directory,
 }
 
 #[derive(Debug, Default)]
-struct Books {
+struct Inventory {
     /// The number of guards on each offered blob.
     offers: BTreeMap<BlobId, usize>,
     /// Files in place, by content. Several files may have the same content.
@@ -105,8 +105,8 @@ impl Holdings {
         let folder = Directory::temporary().map_err(OpenError::Folder)?;
         let quota_bytes = room_bytes(folder.path()).map_err(OpenError::Folder)?;
         let store = Store::open(folder.path(), cluster, quota_bytes)?;
-        let books = Mutex::default();
-        Ok(Self(Arc::new(Shared { store, books, session, _folder: folder })))
+        let inventory = Mutex::default();
+        Ok(Self(Arc::new(Shared { store, inventory, session, _folder: folder })))
     }
 
     /// Keeps bytes and offers them.
@@ -138,63 +138,63 @@ impl Holdings {
         file: Option<Arc<FileInPlace>>,
     ) -> Result<Offered, HoldError> {
         let blob = reference.id;
-        let mut books = self.0.books();
-        if books.offers.len() >= SESSION_OFFERS_MAX && !books.offers.contains_key(&blob) {
-            books.doomed.extend(stored.map(|stored| stored.id()));
+        let mut inventory = self.0.inventory();
+        if inventory.offers.len() >= SESSION_OFFERS_MAX && !inventory.offers.contains_key(&blob) {
+            inventory.doomed.extend(stored.map(|stored| stored.id()));
             return Err(HoldError::TooMany);
         }
-        let guards = books.offers.entry(blob).or_default();
+        let guards = inventory.offers.entry(blob).or_default();
         *guards += 1;
         let is_new = *guards == 1;
-        if books.changed.remove(&blob) || is_new {
+        if inventory.changed.remove(&blob) || is_new {
             self.0.session.offer(Offer { blob: reference, changed: None, held: false });
         }
-        books.doomed.remove(&blob);
+        inventory.doomed.remove(&blob);
         if let Some(file) = &file {
-            books.files.entry(blob).or_default().push(Arc::clone(file));
+            inventory.files.entry(blob).or_default().push(Arc::clone(file));
         }
-        drop(books);
+        drop(inventory);
         Ok(Offered { holdings: self.clone(), blob, stored, file })
     }
 
     /// Returns another guard on `blob`, or `None` if it is not offered.
     pub(super) fn hold(&self, blob: BlobId) -> Option<Offered> {
-        let mut books = self.0.books();
-        *books.offers.get_mut(&blob)? += 1;
-        let files = books.files.get_mut(&blob);
+        let mut inventory = self.0.inventory();
+        *inventory.offers.get_mut(&blob)? += 1;
+        let files = inventory.files.get_mut(&blob);
         let file = files.and_then(|files| {
             let file = files.first().cloned()?;
             files.push(Arc::clone(&file));
             Some(file)
         });
-        drop(books);
+        drop(inventory);
         let stored = if file.is_none() { self.0.store.hold(&blob) } else { None };
         Some(Offered { holdings: self.clone(), blob, stored, file })
     }
 
     fn files(&self, blob: BlobId) -> Vec<Arc<FileInPlace>> {
-        self.0.books().files.get(&blob).cloned().unwrap_or_default()
+        self.0.inventory().files.get(&blob).cloned().unwrap_or_default()
     }
 }
 
 impl Shared {
-    fn books(&self) -> MutexGuard<'_, Books> {
-        self.books.lock().unwrap_or_else(PoisonError::into_inner)
+    fn inventory(&self) -> MutexGuard<'_, Inventory> {
+        self.inventory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Removes the blobs that are no longer offered. Existing mappings stay valid.
-    fn tidy(&self, mut books: MutexGuard<'_, Books>) {
+    fn tidy(&self, mut inventory: MutexGuard<'_, Inventory>) {
         let mut removed = Vec::new();
-        for blob in std::mem::take(&mut books.doomed) {
+        for blob in std::mem::take(&mut inventory.doomed) {
             // Its last guard dooms it again.
-            if books.received.contains_key(&blob) {
+            if inventory.received.contains_key(&blob) {
                 continue;
             }
-            if books.putting > 0 {
+            if inventory.putting > 0 {
                 removed.extend(self.store.remove_unused(&blob));
                 if self.store.hold(&blob).is_some() {
                     // When the put ends, the blob is either offered or still doomed.
-                    books.doomed.insert(blob);
+                    inventory.doomed.insert(blob);
                 }
                 continue;
             }
@@ -204,7 +204,7 @@ impl Shared {
             }
         }
         // Unlock first: freeing the space of long arrays is slow.
-        drop(books);
+        drop(inventory);
         drop(removed);
     }
 }
@@ -220,7 +220,7 @@ pub struct Received {
 impl Holdings {
     /// Returns a guard that keeps the fetched chunks of blob `id`.
     pub fn receive(&self, id: BlobId) -> Received {
-        *self.0.books().received.entry(id).or_default() += 1;
+        *self.0.inventory().received.entry(id).or_default() += 1;
         Received { holdings: self.clone(), id, blob: None }
     }
 }
@@ -275,15 +275,15 @@ impl Drop for Received {
     fn drop(&mut self) {
         let shared = &self.holdings.0;
         let blob = self.blob.take();
-        let mut books = shared.books();
-        let Some(guards) = books.received.get_mut(&self.id) else { return };
+        let mut inventory = shared.inventory();
+        let Some(guards) = inventory.received.get_mut(&self.id) else { return };
         *guards -= 1;
         if *guards == 0 {
-            books.received.remove(&self.id);
+            inventory.received.remove(&self.id);
             drop(blob);
-            if !books.offers.contains_key(&self.id) {
-                books.doomed.insert(self.id);
-                shared.tidy(books);
+            if !inventory.offers.contains_key(&self.id) {
+                inventory.doomed.insert(self.id);
+                shared.tidy(inventory);
             }
         }
     }
@@ -294,16 +294,16 @@ struct Putting<'a>(&'a Shared);
 
 impl<'a> Putting<'a> {
     fn begin(shared: &'a Shared) -> Self {
-        shared.books().putting += 1;
+        shared.inventory().putting += 1;
         Self(shared)
     }
 }
 
 impl Drop for Putting<'_> {
     fn drop(&mut self) {
-        let mut books = self.0.books();
-        books.putting -= 1;
-        self.0.tidy(books);
+        let mut inventory = self.0.inventory();
+        inventory.putting -= 1;
+        self.0.tidy(inventory);
     }
 }
 
@@ -329,26 +329,26 @@ impl Drop for Offered {
     fn drop(&mut self) {
         let shared = &self.holdings.0;
         let stored = self.stored.take();
-        let mut books = shared.books();
+        let mut inventory = shared.inventory();
         if let Some(file) = &self.file
-            && let Some(files) = books.files.get_mut(&self.blob)
+            && let Some(files) = inventory.files.get_mut(&self.blob)
         {
             if let Some(at) = files.iter().position(|other| Arc::ptr_eq(other, file)) {
                 files.swap_remove(at);
             }
             if files.is_empty() {
-                books.files.remove(&self.blob);
+                inventory.files.remove(&self.blob);
             }
         }
-        let Some(guards) = books.offers.get_mut(&self.blob) else { return };
+        let Some(guards) = inventory.offers.get_mut(&self.blob) else { return };
         *guards -= 1;
         if *guards == 0 {
-            books.offers.remove(&self.blob);
-            books.changed.remove(&self.blob);
+            inventory.offers.remove(&self.blob);
+            inventory.changed.remove(&self.blob);
             shared.session.withdraw(self.blob);
-            books.doomed.insert(self.blob);
+            inventory.doomed.insert(self.blob);
             drop(stored);
-            shared.tidy(books);
+            shared.tidy(inventory);
         }
     }
 }
@@ -441,15 +441,15 @@ impl Holdings {
     /// other source, tells the cluster, so that no task waits for the blob.
     fn not_served(&self, blob: BlobId, file: &FileInPlace, error: &InPlaceError) {
         let shared = &self.0;
-        let mut books = shared.books();
+        let mut inventory = shared.inventory();
         let is_whole = |other: &Arc<FileInPlace>| other.check().is_ok();
-        let is_there = books.files.get(&blob).is_some_and(|files| files.iter().any(is_whole))
+        let is_there = inventory.files.get(&blob).is_some_and(|files| files.iter().any(is_whole))
             || shared.store.has_all(&blob);
         let is_changed = matches!(error, InPlaceError::Changed { .. });
-        if !is_changed || is_there || !books.offers.contains_key(&blob) {
+        if !is_changed || is_there || !inventory.offers.contains_key(&blob) {
             let error = chain(error);
             tracing::warn!(%blob, error, "a file that was given to the cluster cannot be read");
-        } else if books.changed.insert(blob) {
+        } else if inventory.changed.insert(blob) {
             let mut path = file.path().display().to_string();
             path.truncate(path.floor_char_boundary(CHANGED_PATH_BYTES_MAX));
             tracing::warn!(%blob, path, "a file that was given to the cluster was changed");

@@ -3,7 +3,7 @@
 //! The session writes and one caller reads. The caller states what it waits for, so that it is woken once, not for every
 //! segment. It parks on its own condition variable or leaves a waker, and never blocks in a runtime.
 
-mod kept;
+mod arguments;
 
 use std::collections::VecDeque;
 use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -16,7 +16,7 @@ use allhands_scheduler::client::End;
 use bytes::Bytes;
 
 use super::outcomes::Outcomes;
-pub use kept::{Kept, KeptSegment};
+pub use arguments::{KeptSegment, PendingArguments};
 
 /// Receives the outcomes of one call.
 #[derive(Debug)]
@@ -49,10 +49,10 @@ pub struct Mail {
     /// The parts that have ended, each with the reason.
     pub ends: Vec<(u32, End)>,
     /// Arguments of unfinished tasks, by part.
-    pub kept: Vec<Kept>,
+    pub kept: Vec<PendingArguments>,
     /// Tasks that ended, of all parts.
     pub finished: u64,
-    /// Tasks that ended without a value.
+    /// Failed tasks. A function's own `Err` counts only with `errors_count`.
     pub failures: u64,
     /// Bytes of `arrived`.
     pub arrived_bytes: usize,
@@ -255,19 +255,19 @@ impl Mail {
 
     /// Bytes of arguments of unfinished tasks.
     pub fn kept_bytes(&self) -> usize {
-        self.kept.iter().map(Kept::bytes).sum()
+        self.kept.iter().map(PendingArguments::bytes).sum()
     }
 
     /// Bytes of arguments that are not committed.
     pub fn uncommitted_bytes(&self) -> usize {
-        self.kept.iter().map(Kept::uncommitted_bytes).sum()
+        self.kept.iter().map(PendingArguments::uncommitted_bytes).sum()
     }
 
     /// The pending arguments of a part.
-    pub fn kept_of(&mut self, part: u32) -> &mut Kept {
+    pub fn kept_of(&mut self, part: u32) -> &mut PendingArguments {
         let part = part as usize;
         if self.kept.len() <= part {
-            self.kept.resize_with(part + 1, Kept::default);
+            self.kept.resize_with(part + 1, PendingArguments::default);
         }
         &mut self.kept[part]
     }

@@ -18,7 +18,7 @@ use crate::arrays::whole::{self, Origin};
 use crate::error::chain;
 use crate::session::data_plane::DataPlane;
 use crate::session::holdings::Received;
-use crate::session::recipe::{NO_RECIPE, Recipe};
+use crate::session::lineage::{Lineage, NO_LINEAGE};
 
 /// An array on a remote worker.
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub struct Left {
     reference: BlobRef,
     maker: Maker,
     /// `None` if the task cannot be rerun.
-    recipe: Option<Arc<Recipe>>,
+    lineage: Option<Arc<Lineage>>,
     /// Why a rerun failed to restore the array.
     unmakeable: OnceLock<String>,
     data_plane: Arc<DataPlane>,
@@ -48,22 +48,22 @@ impl Left {
     pub fn new(
         reference: BlobRef,
         maker: Maker,
-        recipe: Option<Arc<Recipe>>,
+        lineage: Option<Arc<Lineage>>,
         data_plane: Arc<DataPlane>,
     ) -> Self {
         let (unmakeable, received) = (OnceLock::new(), Mutex::new(None));
-        Self { reference, maker, recipe, unmakeable, data_plane, received }
+        Self { reference, maker, lineage, unmakeable, data_plane, received }
     }
 
     /// The lineage with which to rerun the task.
     ///
     /// # Errors
     /// The reason why the task is not rerun.
-    fn recipe(&self) -> Result<&Arc<Recipe>, String> {
-        match (self.unmakeable.get(), &self.recipe) {
+    fn lineage(&self) -> Result<&Arc<Lineage>, String> {
+        match (self.unmakeable.get(), &self.lineage) {
             (Some(why), _) => Err(why.clone()),
-            (None, Some(recipe)) => Ok(recipe),
-            (None, None) => Err(NO_RECIPE.into()),
+            (None, Some(lineage)) => Ok(lineage),
+            (None, None) => Err(NO_LINEAGE.into()),
         }
     }
 
@@ -163,8 +163,8 @@ fn with_left<R>(cluster: ClusterId, id: &BlobId, look: impl FnOnce(&Left) -> R) 
 }
 
 /// The lineage of the array `id`, or why its task is not rerun. Returns `None` if this process has no handle on it.
-pub(super) fn recipe_for(cluster: ClusterId, id: &BlobId) -> Option<Result<Arc<Recipe>, String>> {
-    with_left(cluster, id, |left| left.recipe().cloned())
+pub(super) fn lineage_for(cluster: ClusterId, id: &BlobId) -> Option<Result<Arc<Lineage>, String>> {
+    with_left(cluster, id, |left| left.lineage().cloned())
 }
 
 /// Records that a rerun failed to restore the array `id`.

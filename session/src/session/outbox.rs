@@ -16,8 +16,8 @@ use allhands_common::range::TaskRange;
 use bytes::Bytes;
 
 use super::inbox::Inbox;
+use super::lineage::Called;
 use super::needs::ChunkNeeds;
-use super::recipe::Called;
 use super::writer::{Cut, Writer};
 use crate::arrays::mention;
 use crate::arrays::whole::Whole;
@@ -35,14 +35,14 @@ pub struct Outbox {
     /// How many workers keep the arrays that its tasks leave for this process.
     replicas: u8,
     /// Set when the session takes the batch.
-    place: OnceLock<Place>,
+    destination: OnceLock<Destination>,
     /// Whether the session checks this outbox at the next beat. Only the session uses it.
     beating: AtomicBool,
 }
 
 /// The batch of the cluster that an outbox feeds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Place {
+pub enum Destination {
     /// A batch of its own.
     Whole(BatchId),
     /// One task of a batch that is shared with other calls.
@@ -127,8 +127,8 @@ impl Outbox {
             cancel: None,
             stopped: false,
         };
-        let (place, beating) = (OnceLock::new(), AtomicBool::new(false));
-        Self { feed: Mutex::new(feed), inbox, part, replicas, place, beating }
+        let (destination, beating) = (OnceLock::new(), AtomicBool::new(false));
+        Self { feed: Mutex::new(feed), inbox, part, replicas, destination, beating }
     }
 
     #[inline]
@@ -142,18 +142,18 @@ impl Outbox {
     }
 
     /// The destination, once the session has taken the batch.
-    pub(super) fn place(&self) -> Option<Place> {
-        self.place.get().copied()
+    pub(super) fn destination(&self) -> Option<Destination> {
+        self.destination.get().copied()
     }
 
-    pub(super) fn set_place(&self, place: Place) {
-        self.place.get_or_init(|| place);
+    pub(super) fn set_destination(&self, destination: Destination) {
+        self.destination.get_or_init(|| destination);
     }
 
     /// Whether the call shares a batch with others. Its outcome then counts as consumed on arrival.
     #[inline]
     pub fn is_shared(&self) -> bool {
-        matches!(self.place(), Some(Place::Task(..)))
+        matches!(self.destination(), Some(Destination::Task(..)))
     }
 
     /// Whether the session checks this outbox at the next beat.
@@ -247,7 +247,7 @@ impl Outbox {
         if let Some(parts) = feed.next_maps.take() {
             feed.writer.maps(parts);
         }
-        feed.writer.push((codec, tag), strings, needs, stored);
+        feed.writer.push(codec, tag, strings, needs, stored);
         if feed.writer.is_due() {
             self.cut(&mut feed);
         } else if feed.watched || last {

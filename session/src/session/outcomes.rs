@@ -22,21 +22,21 @@ const STORED_SHARE: u64 = 64;
 pub struct Outcomes {
     segment: Segment,
     /// Held so that they stay in the store. There are few: each is longer than a mebibyte.
-    stored: Vec<Stored>,
+    stored: Vec<LongResult>,
     /// The arrays that its values refer to.
     named: Vec<Arc<Whole>>,
 }
 
 /// A long result in a local store.
 #[derive(Debug, Clone)]
-pub enum Stored {
+pub enum LongResult {
     /// Taken over from the worker in this process.
     Claimed(Blob),
     /// Fetched from another machine.
     Received(Arc<Received>),
 }
 
-impl Stored {
+impl LongResult {
     fn blob(&self) -> Option<&Blob> {
         match self {
             Self::Claimed(blob) => Some(blob),
@@ -79,14 +79,14 @@ impl Outcomes {
 
     /// The length of the longest result. Results inside the segment count with their average length.
     pub fn longest(&self) -> u64 {
-        let stored = self.stored.iter().filter_map(Stored::blob);
+        let stored = self.stored.iter().filter_map(LongResult::blob);
         let stored = stored.map(|blob| blob.manifest().bytes()).max().unwrap_or(0);
         stored.max(self.segment.bytes().len() as u64 / u64::from(self.segment.tasks()).max(1))
     }
 
     /// The bytes held in memory, plus a fraction of those held in a store.
     pub fn weight(&self) -> usize {
-        let stored = self.stored.iter().filter_map(Stored::blob);
+        let stored = self.stored.iter().filter_map(LongResult::blob);
         let stored: u64 = stored.map(|blob| blob.manifest().bytes()).sum();
         self.segment.bytes().len() + usize::try_from(stored / STORED_SHARE).unwrap_or(usize::MAX)
     }
@@ -94,7 +94,7 @@ impl Outcomes {
     /// Wraps a segment, and takes over its long results with `claim`.
     pub fn claimed(segment: Segment, claim: impl Fn(u32, &BlobId) -> Option<Blob>) -> Self {
         let claimed = named(&segment).filter_map(|(row, reference)| claim(row, &reference.id));
-        let stored = claimed.map(Stored::Claimed).collect();
+        let stored = claimed.map(LongResult::Claimed).collect();
         Self { segment, stored, named: Vec::new() }
     }
 
@@ -114,7 +114,7 @@ impl Outcomes {
         let (mut stored, mut lost) = (Vec::new(), Vec::new());
         for (id, result) in results {
             match result {
-                Ok(received) => stored.push(Stored::Received(received)),
+                Ok(received) => stored.push(LongResult::Received(received)),
                 Err(why) => lost.push((id, why)),
             }
         }
@@ -131,7 +131,7 @@ impl Outcomes {
     pub fn stored(&self, reference: &[u8]) -> Result<Map, StoredError> {
         let reference = BlobRef::from_bytes(reference).ok_or(StoredError::Gone)?;
         let stored = self.stored.iter().find(|stored| stored.is(&reference.id));
-        let blob = stored.and_then(Stored::blob);
+        let blob = stored.and_then(LongResult::blob);
         Ok(blob.ok_or(StoredError::Gone)?.map(0..reference.bytes)?)
     }
 
@@ -143,7 +143,7 @@ impl Outcomes {
         let segment = Segment::parse(self.segment.slice(TaskRange::new(row, row + 1))?)?;
         let named = segment.value(0).filter(|(tag, _)| *tag == STORED);
         let id = named.and_then(|(_, string)| BlobRef::from_bytes(string)).map(|named| named.id);
-        let is_named = |stored: &&Stored| id.is_some_and(|id| stored.is(&id));
+        let is_named = |stored: &&LongResult| id.is_some_and(|id| stored.is(&id));
         let stored = self.stored.iter().filter(is_named).cloned().collect();
         // Keeps the other rows' arrays a little longer too: telling them apart would need decoding.
         Ok(Self { segment, stored, named: self.named.clone() })

@@ -16,16 +16,16 @@ use allhands_common::segment::SegmentError;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{FromClient, Offer};
 use allhands_scheduler::client::{Action, Client, Config, End, Event, Peer};
-use lineage::{For, Remaking};
+use lineage::{Requester, Rerun};
 use singles::{Singles, shared_spec};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::Sleep;
 
 use super::deliveries::Deliveries;
-use super::fetching::Word;
+use super::fetching::FetchOrder;
 use super::holdings::{Offered, Received};
 use super::link::LinkEvent;
-use super::outbox::{Outbox, Place, Taken};
+use super::outbox::{Destination, Outbox, Taken};
 use super::outcomes::Outcomes;
 use super::program::Executable;
 use super::writer::Cut;
@@ -69,7 +69,7 @@ struct Shell {
     /// Batches whose outcomes refer to blobs on workers.
     naming: BTreeSet<BatchId>,
     /// Tasks being rerun for lost data, each in its own batch.
-    remaking: BTreeMap<BatchId, Remaking>,
+    reruns: BTreeMap<BatchId, Rerun>,
     /// The batches of finished reruns whose long result is still being fetched.
     unread: BTreeMap<BlobId, BatchId>,
     /// Blobs of this process that calls made by tasks need.
@@ -112,7 +112,7 @@ pub async fn run(session: Arc<Session>, beginning: Beginning) {
         open_singles: Vec::new(),
         deliveries: Deliveries::default(),
         naming: BTreeSet::new(),
-        remaking: BTreeMap::new(),
+        reruns: BTreeMap::new(),
         unread: BTreeMap::new(),
         held: BTreeMap::new(),
         watched: Vec::new(),
@@ -235,7 +235,7 @@ impl Shell {
         }
         self.take_results(fetched);
         for (blob, tell) in lost {
-            self.make_again(blob, For::Caller(tell));
+            self.make_again(blob, Requester::Caller(tell));
         }
         for outbox in notes {
             let taken = outbox.take();
@@ -264,15 +264,15 @@ impl Shell {
         }
         if let Some((spec, context)) = taken.open {
             let Some((batch, sequence)) = self.session.submits.name_batch() else { return };
-            outbox.set_place(Place::Whole(batch));
+            outbox.set_destination(Destination::Whole(batch));
             self.batches.insert(batch, Opened::Call(Arc::clone(&outbox), 0));
             let (spec, call) = (Arc::new(spec), outbox.inbox.number_call(sequence));
             let kept = false;
             self.events.push(Event::Open { batch, sequence, call, spec, context, kept });
         }
-        let batch = match outbox.place() {
-            Some(Place::Whole(batch)) => batch,
-            Some(Place::Task(batch, task)) => {
+        let batch = match outbox.destination() {
+            Some(Destination::Whole(batch)) => batch,
+            Some(Destination::Task(batch, task)) => {
                 if taken.cancel.is_some() {
                     self.leave_singles(batch, task);
                 }
@@ -386,7 +386,7 @@ impl Shell {
                 }
                 Action::Holders { blob, holders } => {
                     // If the fetcher has ended, it has already notified the loop.
-                    _ = self.session.order(Word::Holders { blob, holders });
+                    _ = self.session.order(FetchOrder::Holders { blob, holders });
                 }
                 Action::Recalled { batch, range, segment } => {
                     self.session.submits_recalled(batch, range, segment);
@@ -394,7 +394,7 @@ impl Shell {
                 Action::CacheSays { request, answer } => {
                     self.session.asking.answer(request, answer);
                 }
-                Action::Lost(blob) => self.make_again(blob, For::Task),
+                Action::Lost(blob) => self.make_again(blob, Requester::Task),
                 Action::Given(given) => self.given(given),
                 Action::JobOpen(attached) => self.session.detached.job_is(Ok(attached)),
                 Action::ProgramHeld(by) => self.session.detached.program_held(by),
@@ -403,7 +403,7 @@ impl Shell {
                 Action::Placed(news) => self.session.placed(news),
                 Action::Hold { blobs, held } => self.hold(blobs, held),
                 Action::Renamed(session) => self.session.submits_renamed(session),
-                Action::AskedAnew => _ = self.session.order(Word::AskedAnew),
+                Action::AskedAnew => _ = self.session.order(FetchOrder::AskedAnew),
                 Action::NoWorkers => notice(
                     "no worker is there, so calls wait: start `allhands worker` on some machine \
                      (`allhands status` shows who has joined)",
@@ -434,7 +434,7 @@ impl Shell {
     }
 
     fn end(&mut self, batch: BatchId, end: End) {
-        if self.remaking_ended(batch, &end) {
+        if self.rerun_ended(batch, &end) {
             return;
         }
         self.open_singles.retain(|open| *open != batch);

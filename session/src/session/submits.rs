@@ -33,8 +33,8 @@ use bytes::Bytes;
 
 use self::unheard::Unheard;
 use super::Session;
+use super::lineage::Called;
 use super::needs::ChunkNeeds;
-use super::recipe::Called;
 use super::writer::{CALL_BYTES_MAX, Cut, MENTION_BYTES};
 use crate::arrays::whole::Whole;
 use crate::notice::notice;

@@ -202,7 +202,7 @@ fn live(
     let lived = local::run(async move {
         match source {
             Source::Remote { identity, places, stay } => {
-                remote(session, identity, (places, stay), absence, &begun).await;
+                remote(session, identity, places, stay, absence, &begun).await;
             }
             Source::Embedded(config) => embedded(session, config, absence, &begun).await,
         }
@@ -216,7 +216,8 @@ fn live(
 async fn remote(
     session: Arc<Session>,
     identity: Identity,
-    (places, stay): (Vec<Place>, Stay),
+    places: Vec<Place>,
+    stay: Stay,
     absence: Absence,
     begun: &mpsc::SyncSender<Result<Data, Error>>,
 ) {
@@ -266,7 +267,7 @@ async fn embedded(
     session.lookup.get_or_init(|| cluster.lookup());
     session.begin_submits(config.cluster, config.session);
     _ = begun.send(Ok(data.clone()));
-    beside(session, (config, executable, data), client, why).await;
+    beside(session, config, executable, data, client, why).await;
     cluster.end().await;
 }
 
@@ -274,7 +275,9 @@ async fn embedded(
 #[cfg(any(feature = "embedded", test, feature = "played"))]
 async fn beside(
     session: Arc<Session>,
-    (config, executable, data): (Config, Executable, Data),
+    config: Config,
+    executable: Executable,
+    data: Data,
     client: link::ClientLink,
     why: std::rc::Rc<std::cell::OnceCell<String>>,
 ) {
@@ -316,7 +319,7 @@ pub fn start_beside<F: Future<Output = ()> + 'static>(
             let (config, executable) =
                 config(cluster, Stay::ATTACHED, Absence::default(), executable).unwrap();
             let data = Data::local(cluster, NoWorker);
-            beside(own, (config, executable, data), client, Default::default()).await;
+            beside(own, config, executable, data, client, Default::default()).await;
         })
         .unwrap();
         drop(alive);

@@ -105,7 +105,8 @@ impl Writer {
     #[inline]
     pub(super) fn push<'a>(
         &mut self,
-        (codec, tag): (u8, u16),
+        codec: u8,
+        tag: u16,
         strings: impl ExactSizeIterator<Item = &'a [u8]>,
         named: &[Named],
         stored: usize,
@@ -153,7 +154,8 @@ impl Cut {
         named: &[Named],
     ) -> Self {
         let mut writer = Writer::default();
-        writer.push(call, strings, named, 0);
+        let (codec, tag) = call;
+        writer.push(codec, tag, strings, named, 0);
         writer.take()
     }
 }

@@ -18,13 +18,13 @@ use crate::keeping::Kept;
 /// The blobs that the job's calls name, and their status.
 #[derive(Debug, Default)]
 pub(super) struct Entrusting {
-    blobs: BTreeMap<BlobId, Given>,
+    blobs: BTreeMap<BlobId, EntrustedBlob>,
     /// How many of the blobs workers keep.
     kept: usize,
 }
 
 #[derive(Debug)]
-struct Given {
+struct EntrustedBlob {
     /// `None` until a leader reports it.
     placement: Option<Placement>,
     /// Keeps the blob offered until workers have it.
@@ -57,7 +57,8 @@ impl Entrusting {
 
     /// The blobs that are on their way to workers, or have no status yet.
     fn coming(&self) -> Vec<(BlobId, Placement)> {
-        let waits = |given: &Given| matches!(given.placement, None | Some(Placement::Coming));
+        let waits =
+            |given: &EntrustedBlob| matches!(given.placement, None | Some(Placement::Coming));
         let coming = self.blobs.iter().filter(|(_, given)| waits(given));
         coming.map(|(id, _)| (*id, Placement::Coming)).collect()
     }
@@ -90,7 +91,7 @@ impl Session {
             if table.entrusting.blobs.len() >= JOB_BLOBS_MAX {
                 return Err(Error::new(ErrorKind::TooManyEntrusted));
             }
-            table.entrusting.blobs.insert(blob.id, Given { placement: None, held });
+            table.entrusting.blobs.insert(blob.id, EntrustedBlob { placement: None, held });
             let replicas = replicas.unwrap_or(JOB_REPLICAS);
             table.events.push(Event::Entrust { blobs: vec![Entrusted { blob, replicas }] });
             drop(table);

@@ -231,7 +231,7 @@ fn there_is_a_bound() {
         id[..8].copy_from_slice(&(number as u64).to_le_bytes());
         (BlobId(id), 1)
     });
-    holdings.0.books().offers = many.collect();
+    holdings.0.inventory().offers = many.collect();
     let error = holdings.put_bytes(b"one more").unwrap_err();
     assert!(matches!(error, HoldError::TooMany), "{error}");
     assert!(holdings.0.store.list().is_empty(), "what is not offered takes no room");

@@ -28,23 +28,23 @@ use super::{Opened, Shell};
 use crate::error::error_of_end;
 use crate::session::Remade;
 use crate::session::left;
+use crate::session::lineage::{Lineage, NO_LINEAGE};
 use crate::session::outcomes::result_of;
-use crate::session::recipe::{NO_RECIPE, Recipe};
 
 /// A task that is being rerun.
 #[derive(Debug)]
-pub(super) struct Remaking {
+pub(super) struct Rerun {
     blob: BlobId,
-    waiting: Vec<For>,
+    waiting: Vec<Requester>,
     /// The lost output has had no reader.
     is_unread: bool,
     /// Keeps alive the values that the arguments refer to.
-    _recipe: Arc<Recipe>,
+    _lineage: Arc<Lineage>,
 }
 
 /// The party that needs a lost blob.
 #[derive(Debug)]
-pub(super) enum For {
+pub(super) enum Requester {
     /// A task. It retries the lookup by itself.
     Task,
     /// A caller that waits on this channel.
@@ -55,52 +55,54 @@ pub(super) enum For {
 
 impl Shell {
     /// The lineage of a task whose outcome this process has not delivered yet.
-    pub(super) fn recipe_of(&self, task: TaskId) -> Option<Recipe> {
+    pub(super) fn lineage_of(&self, task: TaskId) -> Option<Lineage> {
         let called = match self.batches.get(&task.batch) {
             Some(Opened::Call(outbox, _)) => outbox.called(task.index),
             Some(Opened::Singles(singles)) => singles.call(task.index)?.called(0),
             None => self.session.submits_called(task),
         };
-        Recipe::new(&self.session.budget, self.core.shared_by(&task.batch)?, called?)
+        let (spec, context) = self.core.shared_by(&task.batch)?;
+        Lineage::new(&self.session.budget, spec, context, called?)
     }
 
     /// The lineage of the task that produced `blob`, and whether the blob has had no reader.
-    fn recipe_for(&self, blob: &BlobId) -> Result<(Arc<Recipe>, bool), String> {
-        if let Some(recipe) = left::recipe_for(self.data.cluster(), blob) {
-            return recipe.map(|recipe| (recipe, false));
+    fn lineage_for(&self, blob: &BlobId) -> Result<(Arc<Lineage>, bool), String> {
+        if let Some(lineage) = left::lineage_for(self.data.cluster(), blob) {
+            return lineage.map(|lineage| (lineage, false));
         }
         let made = self.deliveries.made_by(blob);
-        let recipe = made.and_then(|(task, alone)| Some((Arc::new(self.recipe_of(task)?), alone)));
-        recipe.ok_or_else(|| NO_RECIPE.into())
+        let lineage =
+            made.and_then(|(task, alone)| Some((Arc::new(self.lineage_of(task)?), alone)));
+        lineage.ok_or_else(|| NO_LINEAGE.into())
     }
 
     /// Reruns the task that produced the lost `blob`, unless a rerun is under way.
-    pub(super) fn make_again(&mut self, blob: BlobId, whom: For) {
-        if let Some(running) = self.remaking.values_mut().find(|running| running.blob == blob) {
-            return running.waiting.push(whom);
+    pub(super) fn make_again(&mut self, blob: BlobId, requester: Requester) {
+        if let Some(running) = self.reruns.values_mut().find(|running| running.blob == blob) {
+            return running.waiting.push(requester);
         }
-        let (recipe, is_unread) = match self.recipe_for(&blob) {
+        let (lineage, is_unread) = match self.lineage_for(&blob) {
             Ok(found) => found,
-            Err(why) => return self.not_again(blob, vec![whom], &why),
+            Err(why) => return self.not_again(blob, vec![requester], &why),
         };
         // Cannot fail: `begin_submits` runs before the loop.
         let Some((batch, sequence)) = self.session.submits.name_batch() else { return };
         tracing::info!(%blob, %batch, "what a task has left is lost: it is run again");
-        let (spec, context, segment) = recipe.call();
-        let (call, mentions) = (sequence, recipe.mentions());
+        let (spec, context, segment) = lineage.call();
+        let (call, mentions) = (sequence, lineage.mentions());
         self.events.extend([
             Event::Open { batch, sequence, call, spec, context, kept: false },
             Event::Append { batch, tasks: 1, segment, mentions, needs: None },
             Event::Seal { batch },
         ]);
-        let waiting = vec![whom];
-        self.remaking.insert(batch, Remaking { blob, waiting, is_unread, _recipe: recipe });
+        let waiting = vec![requester];
+        self.reruns.insert(batch, Rerun { blob, waiting, is_unread, _lineage: lineage });
     }
 
     /// Handles the outcome of a rerun. Returns `false` if `batch` is not a rerun.
     pub(super) fn remade(&mut self, batch: BatchId, segment: &Bytes) -> bool {
-        let Some(remaking) = self.remaking.remove(&batch) else { return false };
-        let Remaking { blob, waiting, is_unread, _recipe } = remaking;
+        let Some(rerun) = self.reruns.remove(&batch) else { return false };
+        let Rerun { blob, waiting, is_unread, _lineage } = rerun;
         let outcome = Segment::parse(segment.clone()).ok().filter(|segment| segment.tasks() == 1);
         let Some(outcome) = outcome else {
             self.not_again(blob, waiting, "its outcome was damaged on the way");
@@ -112,8 +114,8 @@ impl Shell {
             // All outputs of the first run were lost together. They must be kept before the batch ends, which would release
             // them.
             self.events.extend(made.into_iter().map(|blob| Event::Remade { blob, by }));
-            let is_fetched = waiting.iter().any(For::is_outcomes) && self.is_awaited(&blob);
-            waiting.into_iter().for_each(|whom| whom.tell(Ok(())));
+            let is_fetched = waiting.iter().any(Requester::is_outcomes) && self.is_awaited(&blob);
+            waiting.into_iter().for_each(|requester| requester.tell(Ok(())));
             match result.filter(|_| is_fetched) {
                 Some(result) => {
                     self.unread.insert(blob, batch);
@@ -121,7 +123,7 @@ impl Shell {
                 }
                 None => self.events.push(Event::Consumed { batch, segments: 1 }),
             }
-        } else if is_unread && waiting.iter().all(For::is_outcomes) {
+        } else if is_unread && waiting.iter().all(Requester::is_outcomes) {
             self.replace(blob, batch, outcome);
             match result.filter(|result| self.is_awaited(&result.id)) {
                 Some(result) => _ = self.unread.insert(result.id, batch),
@@ -135,8 +137,8 @@ impl Shell {
     }
 
     /// Handles a rerun that ended without an outcome. Returns `false` if `batch` is not a rerun.
-    pub(super) fn remaking_ended(&mut self, batch: BatchId, end: &End) -> bool {
-        let Some(Remaking { blob, waiting, .. }) = self.remaking.remove(&batch) else {
+    pub(super) fn rerun_ended(&mut self, batch: BatchId, end: &End) -> bool {
+        let Some(Rerun { blob, waiting, .. }) = self.reruns.remove(&batch) else {
             return false;
         };
         let why = match (end, error_of_end(end)) {
@@ -149,13 +151,13 @@ impl Shell {
     }
 
     /// Gives up on a lost blob, and tells the requesters why.
-    fn not_again(&mut self, blob: BlobId, waiting: Vec<For>, why: &str) {
+    fn not_again(&mut self, blob: BlobId, waiting: Vec<Requester>, why: &str) {
         left::cannot_be_made(self.data.cluster(), &blob, why);
         self.events.push(Event::Remade { blob, by: None });
-        for whom in waiting {
-            match whom {
-                For::Outcomes(lost) => self.result_is(blob, &Err(format!("{lost}; {why}"))),
-                whom => whom.tell(Err(why.to_owned())),
+        for requester in waiting {
+            match requester {
+                Requester::Outcomes(lost) => self.result_is(blob, &Err(format!("{lost}; {why}"))),
+                requester => requester.tell(Err(why.to_owned())),
             }
         }
     }
@@ -182,7 +184,7 @@ impl Shell {
     }
 }
 
-impl For {
+impl Requester {
     const fn is_outcomes(&self) -> bool {
         matches!(self, Self::Outcomes(_))
     }

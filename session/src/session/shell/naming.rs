@@ -16,8 +16,8 @@ use allhands_scheduler::client::Event;
 use super::{Opened, Shell};
 use crate::arrays::whole::{self, Whole};
 use crate::session::left::{Left, Maker};
+use crate::session::lineage::Lineage;
 use crate::session::outcomes::{result_of, without};
-use crate::session::recipe::Recipe;
 
 impl Shell {
     /// Keeps the arrays that the outcomes of `range` refer to, and returns them with the segment. A task whose array cannot
@@ -44,19 +44,20 @@ impl Shell {
             let is_kept = || self.data.data_plane().is_some() && self.session.has_submitted(batch);
             let long = result_of(&segment, row).filter(|_| is_kept());
             let made_any = long.is_some() || names.contents.iter().any(|(_, made)| *made);
-            let recipe = match made_any && !names.has_called {
-                true => self.recipe_of(task).map(Arc::new),
+            let lineage = match made_any && !names.has_called {
+                true => self.lineage_of(task).map(Arc::new),
                 false => None,
             };
             for (content, made) in names.contents {
-                match self.keep_one(content, made, (maker, &recipe), &mut keeps) {
+                match self.keep_one(content, made, maker, lineage.as_ref(), &mut keeps) {
                     Ok(whole) => named.extend(whole),
                     Err(why) => _ = lost.insert(row, why),
                 }
             }
             // If the limit of handles is reached, the worker still keeps the result as long as the execution exists.
             let long = long.map(|long| long.content());
-            let kept = long.map(|long| self.keep_one(long, true, (maker, &recipe), &mut keeps));
+            let kept =
+                long.map(|long| self.keep_one(long, true, maker, lineage.as_ref(), &mut keeps));
             named.extend(kept.and_then(Result::ok).flatten());
         }
         if !keeps.is_empty() {
@@ -93,7 +94,8 @@ impl Shell {
         &self,
         content: Content,
         made: bool,
-        (maker, recipe): (Maker, &Option<Arc<Recipe>>),
+        maker: Maker,
+        lineage: Option<&Arc<Lineage>>,
         keeps: &mut Vec<Keep>,
     ) -> Result<Option<Arc<Whole>>, String> {
         // This process may already hold the array: it passed it to the task, or got it from another task.
@@ -110,10 +112,10 @@ impl Shell {
             return Err(whole::too_many_kept());
         }
         let replicas = self.replicas_of(maker.batch, maker.task);
-        let recipe = recipe.clone().filter(|_| made);
-        let again = recipe.is_some();
+        let lineage = lineage.filter(|_| made).cloned();
+        let again = lineage.is_some();
         keeps.push(Keep { blob, replicas, at: maker.worker.filter(|_| made), again });
-        Ok(Some(Whole::left(Box::new(Left::new(blob, maker, recipe, Arc::clone(data_plane))))))
+        Ok(Some(Whole::left(Box::new(Left::new(blob, maker, lineage, Arc::clone(data_plane))))))
     }
 
     /// How many workers keep the arrays that a task has left.

@@ -10,17 +10,17 @@ use allhands_common::segment::{Segment, SegmentError};
 use allhands_scheduler::client::{End, Event};
 use bytes::Bytes;
 
-use super::lineage::For;
+use super::lineage::Requester;
 use super::{Opened, Shell};
 use crate::session::deliveries::Delivery;
-use crate::session::fetching::{CannotLoad, FetchedResult, Word};
+use crate::session::fetching::{CannotLoad, FetchOrder, FetchedResult};
 use crate::session::holdings::Received;
 use crate::session::outcomes::Outcomes;
 
 impl Shell {
     /// Handles the next outcomes of a batch.
     pub(super) fn came(&mut self, batch: BatchId, range: TaskRange, segment: Bytes) {
-        if !self.remaking.is_empty() && self.remade(batch, &segment) {
+        if !self.reruns.is_empty() && self.remade(batch, &segment) {
             return;
         }
         let called = self.batches.contains_key(&batch);
@@ -73,7 +73,7 @@ impl Shell {
             let was_remade = self.was_remade(&blob);
             match result {
                 Err(CannotLoad::Lost(why)) if !was_remade && self.is_awaited(&blob) => {
-                    self.make_again(blob, For::Outcomes(why));
+                    self.make_again(blob, Requester::Outcomes(why));
                 }
                 result => self.result_is(blob, &result.map_err(CannotLoad::into_text)),
             }
@@ -186,7 +186,7 @@ impl Shell {
         for blob in &unneeded {
             self.was_remade(blob);
             // If the fetcher has ended, there is nothing to cancel.
-            _ = self.session.order(Word::Cancel(*blob));
+            _ = self.session.order(FetchOrder::Cancel(*blob));
         }
         if !unneeded.is_empty() {
             self.fetch_more();

@@ -18,7 +18,7 @@ use bytes::Bytes;
 
 use super::{Opened, Shell};
 use crate::session::needs::ChunkNeeds;
-use crate::session::outbox::{Outbox, Place, Taken};
+use crate::session::outbox::{Destination, Outbox, Taken};
 use crate::session::outcomes::Outcomes;
 use crate::session::writer::{Cut, Writer};
 
@@ -191,7 +191,7 @@ impl Shell {
             self.send_singles(batch);
         }
         let Some(singles) = self.singles_mut(&batch) else { return };
-        call.set_place(Place::Task(batch, singles.writer.tasks()));
+        call.set_destination(Destination::Task(batch, singles.writer.tasks()));
         let mut strings = [&[][..]; ARITY_MAX];
         // This process wrote the segment, so the row is valid.
         let (tag, arity) = arguments.row(0, &mut strings).unwrap_or_default();
@@ -199,7 +199,7 @@ impl Shell {
             singles.writer.maps(parts);
         }
         let strings = strings[..arity].iter().copied();
-        singles.writer.push((arguments.codec(), tag), strings, &[], 0);
+        singles.writer.push(arguments.codec(), tag, strings, &[], 0);
         singles.calls.push_back(Some(call));
         if singles.writer.is_due() {
             self.send_singles(batch);

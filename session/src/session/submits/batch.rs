@@ -18,9 +18,9 @@ use super::Submission;
 use super::unheard::{Unheard, root_of};
 use crate::arrays::whole::Whole;
 use crate::promise::{Outcome, Promise, Settled, error_said};
-use crate::session::inbox::Kept;
+use crate::session::inbox::PendingArguments;
+use crate::session::lineage::Called;
 use crate::session::outcomes::named;
-use crate::session::recipe::Called;
 use crate::session::writer::{Cut, Writer};
 
 /// Most appends to one batch. Each leaves a record in the state until its tasks have ended.
@@ -64,7 +64,7 @@ pub(super) struct Submitted {
     appends: u32,
     result_bytes: u64,
     /// Arguments of tasks that have not ended, for their errors.
-    arguments: Kept,
+    arguments: PendingArguments,
     /// Promises of tasks without an outcome, from `first` on.
     promises: VecDeque<Weak<Promise>>,
     first: u32,
@@ -109,7 +109,7 @@ pub(super) struct Committed {
 
 /// Outcomes that have arrived. Their promises are settled after the lock is released.
 #[derive(Debug, Default)]
-pub(super) struct Came {
+pub(super) struct Settlements {
     settled: Vec<(Arc<Promise>, Settled)>,
     /// Promises of calls that were merged with equal calls. Their outcomes must still be requested.
     same: Vec<Arc<Promise>>,
@@ -121,13 +121,13 @@ pub(super) struct Came {
 
 /// The remains of an ended batch, to be settled after the lock is released.
 #[derive(Debug)]
-pub(super) struct Ended {
+pub(super) struct EndedBatch {
     promises: Vec<Arc<Promise>>,
     pub(super) committed: Committed,
     keeps: BTreeMap<u32, Keeps>,
 }
 
-impl Came {
+impl Settlements {
     /// Takes the promises whose outcomes must still be requested.
     pub(super) fn take_same(&mut self) -> Vec<Arc<Promise>> {
         std::mem::take(&mut self.same)
@@ -139,7 +139,7 @@ impl Came {
     }
 }
 
-impl Ended {
+impl EndedBatch {
     /// Settles the remaining promises with the reason why they have no outcome.
     pub(super) fn settle(self, end: &End) {
         let end = match end {
@@ -162,7 +162,7 @@ impl Submitted {
             writer: Writer::default(),
             appends: 0,
             result_bytes: 0,
-            arguments: Kept::default(),
+            arguments: PendingArguments::default(),
             promises: VecDeque::new(),
             first: 0,
             keeps: BTreeMap::new(),
@@ -214,7 +214,7 @@ impl Submitted {
         }
         call.maps.into_iter().for_each(|parts| self.writer.maps(parts));
         let strings = call.strings.iter().copied();
-        self.writer.push((call.codec, call.tag), strings, call.needs, call.stored_bytes);
+        self.writer.push(call.codec, call.tag, strings, call.needs, call.stored_bytes);
         let named = call.needs.iter().map(|named| Arc::clone(&named.promise)).collect();
         self.ahead.push_back(Ahead { bytes, named });
         self.promises.push_back(Arc::downgrade(promise));
@@ -296,7 +296,7 @@ impl Submitted {
         range: TaskRange,
         segment: &Segment,
         arrays: &Arc<[Arc<Whole>]>,
-    ) -> Came {
+    ) -> Settlements {
         self.ended += range.len();
         let long = named(segment).map(|(_, result)| result.bytes);
         let long = long.chain(arrays.iter().map(|array| array.content().bytes()));
@@ -305,7 +305,7 @@ impl Submitted {
         let valueless = segment.runs().any(|(tag, _)| !is_value(tag));
         let kept = if valueless { self.arguments.covering(range) } else { Vec::new() };
         self.arguments.finish(range);
-        let mut came = Came::default();
+        let mut came = Settlements::default();
         for (row, task) in (0u32..).zip(range.start..range.end) {
             came.keeps.extend(self.keeps.remove(&task).unwrap_or_default());
             let at = task.checked_sub(self.first).map(|at| at as usize);
@@ -340,15 +340,15 @@ impl Submitted {
     }
 
     /// Ends the batch.
-    pub(super) fn end(&mut self) -> Ended {
+    pub(super) fn end(&mut self) -> EndedBatch {
         (self.is_over, self.is_open) = (true, false);
         self.ended = self.tasks();
         let committed = self.commit(self.tasks());
-        self.arguments = Kept::default();
+        self.arguments = PendingArguments::default();
         drop(self.writer.cut());
         let promises = std::mem::take(&mut self.promises);
         let promises = promises.iter().filter_map(Weak::upgrade).collect();
-        Ended { promises, committed, keeps: std::mem::take(&mut self.keeps) }
+        EndedBatch { promises, committed, keeps: std::mem::take(&mut self.keeps) }
     }
 
     /// The promise of a task that has no outcome yet.

@@ -21,19 +21,19 @@ use crate::keeping::Kept;
 const BYTES_MAX: usize = 64 << 20;
 
 /// The error message for a task without lineage.
-pub const NO_RECIPE: &str = "the task is not run again for it: it may not be, has called others, or its arguments \
+pub const NO_LINEAGE: &str = "the task is not run again for it: it may not be, has called others, or its arguments \
                                     are not here any more";
 
 /// Everything needed to rerun one task.
 #[derive(Debug)]
-pub struct Recipe {
+pub struct Lineage {
     spec: Arc<BatchSpec>,
     context: Bytes,
     /// A segment of one task.
     arguments: Bytes,
     /// Values that the arguments refer to.
     _keeps: Vec<Kept>,
-    _room: Room,
+    _reservation: Reservation,
 }
 
 /// The bytes that the lineage of a session takes.
@@ -42,7 +42,7 @@ pub struct Budget(Arc<AtomicUsize>);
 
 /// A share of the budget, returned on drop.
 #[derive(Debug)]
-struct Room {
+struct Reservation {
     budget: Budget,
     bytes: usize,
 }
@@ -58,11 +58,12 @@ pub(super) struct Called {
     pub(super) keeps: Vec<Kept>,
 }
 
-impl Recipe {
+impl Lineage {
     /// Returns `None` if the task is not idempotent or the budget is used up.
     pub(super) fn new(
         budget: &Budget,
-        (spec, context): (Arc<BatchSpec>, Bytes),
+        spec: Arc<BatchSpec>,
+        context: Bytes,
         called: Called,
     ) -> Option<Self> {
         let Called { arguments, row, keeps } = called;
@@ -71,8 +72,8 @@ impl Recipe {
         }
         let segment = Segment::parse(arguments.arguments.clone()).ok()?;
         let one = segment.slice(TaskRange::new(row, row + 1)).ok()?;
-        let room = budget.room(one.len() + arguments.stored_for_one())?;
-        Some(Self { spec, context, arguments: one, _keeps: keeps, _room: room })
+        let reservation = budget.reserve(one.len() + arguments.stored_for_one())?;
+        Some(Self { spec, context, arguments: one, _keeps: keeps, _reservation: reservation })
     }
 
     /// The specification, context and arguments of a batch that reruns the task with a higher priority.
@@ -115,14 +116,14 @@ impl Recipe {
 }
 
 impl Budget {
-    fn room(&self, bytes: usize) -> Option<Room> {
+    fn reserve(&self, bytes: usize) -> Option<Reservation> {
         let more = |taken: usize| Some(taken + bytes).filter(|taken| *taken <= BYTES_MAX);
         self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, more).ok()?;
-        Some(Room { budget: self.clone(), bytes })
+        Some(Reservation { budget: self.clone(), bytes })
     }
 }
 
-impl Drop for Room {
+impl Drop for Reservation {
     fn drop(&mut self) {
         self.budget.0.fetch_sub(self.bytes, Ordering::Relaxed);
     }

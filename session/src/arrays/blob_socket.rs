@@ -26,33 +26,33 @@ use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use crate::arrays::kept;
 
 /// The executor's end of the blob socket.
-static COUNTER: OnceLock<OwnedFd> = OnceLock::new();
+static SOCKET: OnceLock<OwnedFd> = OnceLock::new();
 
 /// Sets the socket for all requests of this process.
-pub fn open(counter: OwnedFd) {
-    _ = COUNTER.set(counter);
+pub fn open(socket: OwnedFd) {
+    _ = SOCKET.set(socket);
 }
 
 /// Starts, once, a thread that empties the cache of mappings whenever the worker sends `CROWDED`.
-fn heed(counter: &'static OwnedFd) {
-    static HEEDS: Once = Once::new();
-    HEEDS.call_once(|| {
+fn evict_when_crowded(socket: &'static OwnedFd) {
+    static STARTED: Once = Once::new();
+    STARTED.call_once(|| {
         let thread = thread::Builder::new().name("allhands-maps".into()).stack_size(64 << 10);
-        let heed = move || {
-            while let Ok((word, _)) = passing::receive(counter, CROWDED.len())
-                && word == CROWDED
+        let listen = move || {
+            while let Ok((message, _)) = passing::receive(socket, CROWDED.len())
+                && message == CROWDED
             {
                 kept::let_go();
             }
         };
         // Without this thread, the worker waits until these mappings are evicted.
-        _ = thread.spawn(heed);
+        _ = thread.spawn(listen);
     });
 }
 
 /// A file range that the worker has lent.
 #[derive(Debug)]
-pub struct Loan {
+pub struct LentRange {
     /// The range of the content that `file` holds.
     pub bytes: Range<u64>,
     pub file: FileRange,
@@ -64,23 +64,26 @@ pub struct Loan {
 ///
 /// # Errors
 /// The worker cannot provide them, or this process is no executor and has no worker.
-pub fn borrow(content: Content, range: Range<u64>) -> Result<Loan, Cause> {
-    let Some(counter) = COUNTER.get() else {
+pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
+    let Some(socket) = SOCKET.get() else {
         let message = format!(
             "{content} is not held by this process: a handle is good as long as the one that it was \
              made from"
         );
         return Err(Cause::BlobLost { message, blob: None });
     };
-    heed(counter);
+    evict_when_crowded(socket);
     let unlent = |what: &dyn Display| Cause::Unlent { message: format!("{content}: {what}") };
-    match apply(counter, &BlobRequest::Borrow { content, start: range.start, end: range.end }, None)
-    {
+    match round_trip(
+        socket,
+        &BlobRequest::Borrow { content, start: range.start, end: range.end },
+        None,
+    ) {
         Ok((Reply::Lent { start, end, offset, in_place }, Some(file)))
             if start <= range.start && range.end <= end =>
         {
             let file = FileRange { file, offset, bytes: end - start };
-            Ok(Loan { bytes: start..end, file, in_place })
+            Ok(LentRange { bytes: start..end, file, in_place })
         }
         Ok((Reply::Lent { .. }, Some(_))) => Err(unlent(&"the worker has lent other bytes of it")),
         Ok((Reply::Refused(cause), _)) => Err(cause),
@@ -100,10 +103,10 @@ pub fn deposit(task: Begun, result: &[u8]) -> Result<BlobRef, Cause> {
     let failed = |error: io::Error| Cause::BadResult {
         message: format!("its {bytes} bytes cannot be handed to the worker: {error}"),
     };
-    let counter = COUNTER.get().ok_or_else(|| failed(io::ErrorKind::NotConnected.into()))?;
+    let socket = SOCKET.get().ok_or_else(|| failed(io::ErrorKind::NotConnected.into()))?;
     let file = sealed(result).map_err(failed)?;
     let request = BlobRequest::Deposit { task, bytes };
-    kept(apply(counter, &request, Some(&file)).map_err(failed)?.0)
+    kept(round_trip(socket, &request, Some(&file)).map_err(failed)?.0)
 }
 
 fn kept(reply: Reply) -> Result<BlobRef, Cause> {
@@ -121,16 +124,16 @@ fn kept(reply: Reply) -> Result<BlobRef, Cause> {
 pub struct Pour {
     pieces: PiecesWriter<PipeWriter>,
     reply: OwnedFd,
-    _seat: Seat,
+    _permit: WriterPermit,
 }
 
 /// One of the `WRITERS_MAX` permits of this process to write an array.
 #[derive(Debug)]
-struct Seat;
+struct WriterPermit;
 
 static WRITERS: AtomicUsize = AtomicUsize::new(0);
 
-impl Seat {
+impl WriterPermit {
     fn take() -> Result<Self, Cause> {
         let one_more = |writers| (writers < WRITERS_MAX).then_some(writers + 1);
         match WRITERS.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more) {
@@ -145,7 +148,7 @@ impl Seat {
     }
 }
 
-impl Drop for Seat {
+impl Drop for WriterPermit {
     fn drop(&mut self) {
         WRITERS.fetch_sub(1, Ordering::Relaxed);
     }
@@ -156,13 +159,13 @@ impl Drop for Seat {
 /// # Errors
 /// There is no worker, or this process has too many files open or writes too many arrays.
 pub fn pour(task: Begun) -> Result<Pour, Cause> {
-    let seat = Seat::take()?;
+    let permit = WriterPermit::take()?;
     let start = || -> io::Result<Pour> {
-        let counter = COUNTER.get().ok_or(io::ErrorKind::NotConnected)?;
+        let socket = SOCKET.get().ok_or(io::ErrorKind::NotConnected)?;
         let (theirs, mine) = io::pipe()?;
         let request = BlobRequest::Pour { task };
-        let reply = say(counter, &request, Some(&theirs.into()))?;
-        Ok(Pour { pieces: PiecesWriter::new(mine), reply, _seat: seat })
+        let reply = send_request(socket, &request, Some(&theirs.into()))?;
+        Ok(Pour { pieces: PiecesWriter::new(mine), reply, _permit: permit })
     };
     start().map_err(|error| unpoured(&error))
 }
@@ -185,16 +188,16 @@ impl Pour {
     /// # Errors
     /// As [`push`](Self::push).
     pub fn finish(self) -> Result<BlobRef, Cause> {
-        let Self { pieces, reply, _seat } = self;
+        let Self { pieces, reply, _permit } = self;
         // If the worker has stopped reading, its reply says why.
         _ = pieces.finish();
-        kept(answer(&reply).map_err(|error| unpoured(&error))?.0)
+        kept(receive_reply(&reply).map_err(|error| unpoured(&error))?.0)
     }
 
     /// Explains a failed write, with the worker's refusal if there is one.
     fn refusal(&self, error: &io::Error) -> Cause {
         if error.kind() == io::ErrorKind::BrokenPipe
-            && let Ok((Reply::Refused(cause), _)) = answer(&self.reply)
+            && let Ok((Reply::Refused(cause), _)) = receive_reply(&self.reply)
         {
             return cause;
         }
@@ -211,26 +214,30 @@ fn sealed(bytes: &[u8]) -> io::Result<OwnedFd> {
     Ok(file.into())
 }
 
-fn apply(
-    counter: &OwnedFd,
+fn round_trip(
+    socket: &OwnedFd,
     request: &BlobRequest,
     file: Option<&OwnedFd>,
 ) -> io::Result<(Reply, Option<OwnedFd>)> {
-    answer(&say(counter, request, file)?)
+    receive_reply(&send_request(socket, request, file)?)
 }
 
 /// Sends `request`. Returns the socket on which the reply arrives.
-fn say(counter: &OwnedFd, request: &BlobRequest, file: Option<&OwnedFd>) -> io::Result<OwnedFd> {
+fn send_request(
+    socket: &OwnedFd,
+    request: &BlobRequest,
+    file: Option<&OwnedFd>,
+) -> io::Result<OwnedFd> {
     let (mine, theirs) = passing::pair()?;
     let mut message = Vec::new();
     codec::encode(request, &mut message).map_err(io::Error::other)?;
     let files: Vec<_> = [Some(&theirs), file].into_iter().flatten().map(AsFd::as_fd).collect();
-    passing::send(counter, &message, &files)?;
+    passing::send(socket, &message, &files)?;
     // `theirs` is closed here. Otherwise this process would wait for ever if the worker died.
     Ok(mine)
 }
 
-fn answer(reply: &OwnedFd) -> io::Result<(Reply, Option<OwnedFd>)> {
+fn receive_reply(reply: &OwnedFd) -> io::Result<(Reply, Option<OwnedFd>)> {
     let (answer, files) = passing::receive(reply, BLOB_REQUEST_BYTES_MAX)?;
     if answer.is_empty() {
         return Err(io::Error::other("the worker does not answer"));

@@ -12,7 +12,7 @@ const COMMITTED_BYTES_MAX: usize = 32 << 20;
 
 /// Argument segments of one part, in order.
 #[derive(Debug, Default)]
-pub struct Kept {
+pub struct PendingArguments {
     segments: VecDeque<KeptSegment>,
     bytes: usize,
     /// Bytes of `segments` below `committed`.
@@ -43,7 +43,7 @@ impl KeptSegment {
     }
 }
 
-impl Kept {
+impl PendingArguments {
     pub(in crate::session) fn push(&mut self, tasks: u32, arguments: Bytes, stored: usize) {
         let range = TaskRange::new(self.tasks, self.tasks + tasks);
         self.tasks = range.end;
@@ -114,8 +114,8 @@ impl Kept {
 mod tests {
     use super::*;
 
-    fn three() -> Kept {
-        let mut kept = Kept::default();
+    fn three() -> PendingArguments {
+        let mut kept = PendingArguments::default();
         [10, 20, 30].into_iter().for_each(|tasks| {
             kept.push(tasks, Bytes::from(vec![0; tasks as usize]), 0);
         });
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn what_was_stored_counts_until_its_tasks_have_ended() {
-        let mut kept = Kept::default();
+        let mut kept = PendingArguments::default();
         kept.push(2, Bytes::from_static(b"abc"), 100);
         kept.commit(2);
         assert_eq!((kept.bytes(), kept.uncommitted_bytes()), (103, 0));
