@@ -17,7 +17,7 @@ use allhands_common::execution::Awaited;
 use allhands_common::failure::Cause;
 use allhands_session::arrays::mention;
 use allhands_session::arrays::task::Carried;
-use allhands_session::slot::named::{self, Named};
+use allhands_session::promise::named::{self, Named};
 
 use super::call::{self, Call, Completion};
 use super::fill::Filled;
