@@ -1,10 +1,10 @@
-//! Blobs of this process that a cluster on other machines may want: bytes in a store of its own, and files
-//! where they are. Each is offered to the cluster for as long as somebody here has its guard ([`Offered`]): handles and calls,
-//! and the session itself where tasks have given it to calls of theirs.
+//! The blobs that this process holds for a remote cluster: bytes in its own store, and files in place. A blob is offered to
+//! the cluster while an [`Offered`] guard on it exists. Handles and calls hold such guards. The session holds one when tasks
+//! have passed the blob to their own calls.
 //!
-//! The store lies in a temporary directory. It is removed with this, and by the next program of the same user
-//! if this one is killed. Nothing has to survive: what a program has put ends with the program, but
-//! for what workers keep by then for a job that goes on ([`entrusting`](super::detached)).
+//! The store is in a temporary directory, which is removed on drop. If the program is killed, the user's next program removes
+//! it. Nothing has to survive: a program's blobs end with it, except those that workers already keep for a
+//! [detached](super::detached) job.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -28,32 +28,32 @@ use super::Session;
 use crate::arrays::elsewhere::{Keeper, Offering};
 use crate::session::data::NotPut;
 
-/// What this process holds for the cluster. Cheap to clone; the files go with the last clone.
+/// The blobs that this process holds for the cluster. Cheap to clone. Dropping the last clone removes the store.
 #[derive(Debug, Clone)]
 pub struct Holdings(Arc<Shared>);
 
 #[derive(Debug)]
 struct Shared {
     store: Store,
-    books: Mutex<Books>,
+    inventory: Mutex<Inventory>,
     session: Arc<Session>,
-    /// Removed after all that is in it was closed.
+    /// Declared last, so that it is removed after the store is closed.
     _folder: Directory,
 }
 
 #[derive(Debug, Default)]
-struct Books {
-    /// How many guards each blob that is offered has.
+struct Inventory {
+    /// The number of guards on each offered blob.
     offers: BTreeMap<BlobId, usize>,
-    /// Files in place, by what they hold; there may be copies.
+    /// Files in place, by content. Several files may have the same content.
     files: BTreeMap<BlobId, Vec<Arc<FileInPlace>>>,
-    /// Of which the cluster was told that their files were changed.
+    /// Blobs whose files were reported to the cluster as changed.
     changed: BTreeSet<BlobId>,
-    /// How many guards each result has that comes from a worker.
+    /// The number of guards on each result from a worker.
     received: BTreeMap<BlobId, usize>,
-    /// Puts that have begun and not ended: they may have a handle on a blob that nobody offers at the moment.
+    /// Puts in progress. They may hold a blob that is not offered at the moment.
     putting: usize,
-    /// Blobs that nobody offers any more, to be removed.
+    /// Blobs that are no longer offered, and are to be removed.
     doomed: BTreeSet<BlobId>,
 }
 
@@ -66,7 +66,7 @@ pub enum HoldError {
     /// The file cannot be used.
     #[error(transparent)]
     File(#[from] InPlaceError),
-    /// There are too many.
+    /// The limit of offers is reached.
     #[error(
         "this program offers {SESSION_OFFERS_MAX} blobs to the cluster, which is as many as it may at a \
          time: drop some, or put them together"
@@ -89,24 +89,24 @@ pub enum OpenError {
     Store(#[from] OpenStoreError),
 }
 
-/// A blob that the cluster can have from this process, until this is dropped.
+/// A guard that keeps a blob offered to the cluster.
 #[derive(Debug)]
 pub struct Offered {
     holdings: Holdings,
     blob: BlobId,
-    /// Where its bytes are.
+    /// `None` for a file in place.
     stored: Option<Blob>,
     file: Option<Arc<FileInPlace>>,
 }
 
 impl Holdings {
-    /// An empty store among the temporary files.
+    /// Opens an empty store in a temporary directory.
     pub(super) fn open(cluster: ClusterId, session: Arc<Session>) -> Result<Self, OpenError> {
         let folder = Directory::temporary().map_err(OpenError::Folder)?;
         let quota_bytes = room_bytes(folder.path()).map_err(OpenError::Folder)?;
         let store = Store::open(folder.path(), cluster, quota_bytes)?;
-        let books = Mutex::default();
-        Ok(Self(Arc::new(Shared { store, books, session, _folder: folder })))
+        let inventory = Mutex::default();
+        Ok(Self(Arc::new(Shared { store, inventory, session, _folder: folder })))
     }
 
     /// Keeps bytes and offers them.
@@ -124,8 +124,8 @@ impl Holdings {
         self.offer(reference(blob.manifest()), Some(blob), None)
     }
 
-    /// Offers a file where it is. It is read now, to learn what blob it is, unless this process knows that
-    /// already; and again, chunk by chunk, by whoever wants some of it.
+    /// Offers a file in place. The file is hashed now, unless its hash is known. Chunks are read again when they are
+    /// requested.
     pub fn add_file(&self, file: Arc<FileInPlace>) -> Result<Offered, HoldError> {
         let manifest = file.manifest()?;
         self.offer(reference(&manifest), None, Some(file))
@@ -138,63 +138,63 @@ impl Holdings {
         file: Option<Arc<FileInPlace>>,
     ) -> Result<Offered, HoldError> {
         let blob = reference.id;
-        let mut books = self.0.books();
-        if books.offers.len() >= SESSION_OFFERS_MAX && !books.offers.contains_key(&blob) {
-            books.doomed.extend(stored.map(|stored| stored.id()));
+        let mut inventory = self.0.inventory();
+        if inventory.offers.len() >= SESSION_OFFERS_MAX && !inventory.offers.contains_key(&blob) {
+            inventory.doomed.extend(stored.map(|stored| stored.id()));
             return Err(HoldError::TooMany);
         }
-        let guards = books.offers.entry(blob).or_default();
+        let guards = inventory.offers.entry(blob).or_default();
         *guards += 1;
         let is_new = *guards == 1;
-        if books.changed.remove(&blob) || is_new {
+        if inventory.changed.remove(&blob) || is_new {
             self.0.session.offer(Offer { blob: reference, changed: None, held: false });
         }
-        books.doomed.remove(&blob);
+        inventory.doomed.remove(&blob);
         if let Some(file) = &file {
-            books.files.entry(blob).or_default().push(Arc::clone(file));
+            inventory.files.entry(blob).or_default().push(Arc::clone(file));
         }
-        drop(books);
+        drop(inventory);
         Ok(Offered { holdings: self.clone(), blob, stored, file })
     }
 
-    /// One guard more on a blob that is offered, if it is.
+    /// Returns another guard on `blob`, or `None` if it is not offered.
     pub(super) fn hold(&self, blob: BlobId) -> Option<Offered> {
-        let mut books = self.0.books();
-        *books.offers.get_mut(&blob)? += 1;
-        let files = books.files.get_mut(&blob);
+        let mut inventory = self.0.inventory();
+        *inventory.offers.get_mut(&blob)? += 1;
+        let files = inventory.files.get_mut(&blob);
         let file = files.and_then(|files| {
             let file = files.first().cloned()?;
             files.push(Arc::clone(&file));
             Some(file)
         });
-        drop(books);
+        drop(inventory);
         let stored = if file.is_none() { self.0.store.hold(&blob) } else { None };
         Some(Offered { holdings: self.clone(), blob, stored, file })
     }
 
     fn files(&self, blob: BlobId) -> Vec<Arc<FileInPlace>> {
-        self.0.books().files.get(&blob).cloned().unwrap_or_default()
+        self.0.inventory().files.get(&blob).cloned().unwrap_or_default()
     }
 }
 
 impl Shared {
-    fn books(&self) -> MutexGuard<'_, Books> {
-        self.books.lock().unwrap_or_else(PoisonError::into_inner)
+    fn inventory(&self) -> MutexGuard<'_, Inventory> {
+        self.inventory.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Removes what nobody offers any more. What somebody still maps stays mapped.
-    fn tidy(&self, mut books: MutexGuard<'_, Books>) {
+    /// Removes the blobs that are no longer offered. Existing mappings stay valid.
+    fn tidy(&self, mut inventory: MutexGuard<'_, Inventory>) {
         let mut removed = Vec::new();
-        for blob in std::mem::take(&mut books.doomed) {
+        for blob in std::mem::take(&mut inventory.doomed) {
             // Its last guard dooms it again.
-            if books.received.contains_key(&blob) {
+            if inventory.received.contains_key(&blob) {
                 continue;
             }
-            if books.putting > 0 {
+            if inventory.putting > 0 {
                 removed.extend(self.store.remove_unused(&blob));
                 if self.store.hold(&blob).is_some() {
-                    // When this put ends it is either offered, or doomed still.
-                    books.doomed.insert(blob);
+                    // When the put ends, the blob is either offered or still doomed.
+                    inventory.doomed.insert(blob);
                 }
                 continue;
             }
@@ -203,13 +203,13 @@ impl Shared {
                 Err(error) => tracing::debug!(%blob, %error, "a blob is not removed"),
             }
         }
-        // Others need the books while the space of long arrays is given back.
-        drop(books);
+        // Unlock first: freeing the space of long arrays is slow.
+        drop(inventory);
         drop(removed);
     }
 }
 
-/// A result of a worker that is in the store, or being fetched into it: until this is dropped.
+/// A guard that keeps a worker's result in the store, during and after its fetch.
 #[derive(Debug)]
 pub struct Received {
     holdings: Holdings,
@@ -218,15 +218,15 @@ pub struct Received {
 }
 
 impl Holdings {
-    /// From now on what comes of a blob stays.
+    /// Returns a guard that keeps the fetched chunks of blob `id`.
     pub fn receive(&self, id: BlobId) -> Received {
-        *self.0.books().received.entry(id).or_default() += 1;
+        *self.0.inventory().received.entry(id).or_default() += 1;
         Received { holdings: self.clone(), id, blob: None }
     }
 }
 
 impl Received {
-    /// All of it, if it is here. Blocks on the disk where it is a file in place that happens to be the same.
+    /// Returns the blob if all of it is here. If a file in place has the same content, blocks while copying that file.
     pub(super) fn complete(&mut self) -> Result<Option<&Blob>, HoldError> {
         let shared = &self.holdings.0;
         if self.blob.is_none() {
@@ -244,13 +244,13 @@ impl Received {
         Ok(self.blob.as_ref())
     }
 
-    /// Its bytes `range`, if they are all here.
+    /// Maps the bytes `range`, if they are all here.
     pub fn map(&self, range: Range<u64>) -> Option<Map> {
         let stored = |range| self.holdings.0.store.get(&self.id)?.map(range).ok();
         stored(range.clone()).or_else(|| self.copy_of_file(range.clone())?.blob().map(range).ok())
     }
 
-    /// The same, to be mapped otherwise.
+    /// Like [`map`](Self::map), but returns the file range for the caller to map.
     pub fn file_range(&self, range: Range<u64>) -> Option<FileRange> {
         let stored = |range| self.holdings.0.store.get(&self.id)?.file_range(range).ok();
         let copied =
@@ -258,14 +258,14 @@ impl Received {
         stored(range.clone()).or_else(|| copied(range))
     }
 
-    /// Has the store copy bytes of a file in place that happens to be the same: a result does not change as that may.
+    /// Copies `bytes` into the store from a file in place with the same content. The file may change, and a result must not.
     fn copy_of_file(&self, bytes: Range<u64>) -> Option<InUse> {
         let Lent { manifest, file, .. } = self.holdings.lend_file(self.id)?;
         let blob = self.holdings.0.store.reserve_part(&manifest, 0..0).ok()?;
         blob.gather_beside(bytes, Some(&file.into())).ok()
     }
 
-    /// Where its bytes are, once it is complete.
+    /// The blob, once `complete` has found all of it.
     pub const fn blob(&self) -> Option<&Blob> {
         self.blob.as_ref()
     }
@@ -275,35 +275,35 @@ impl Drop for Received {
     fn drop(&mut self) {
         let shared = &self.holdings.0;
         let blob = self.blob.take();
-        let mut books = shared.books();
-        let Some(guards) = books.received.get_mut(&self.id) else { return };
+        let mut inventory = shared.inventory();
+        let Some(guards) = inventory.received.get_mut(&self.id) else { return };
         *guards -= 1;
         if *guards == 0 {
-            books.received.remove(&self.id);
+            inventory.received.remove(&self.id);
             drop(blob);
-            if !books.offers.contains_key(&self.id) {
-                books.doomed.insert(self.id);
-                shared.tidy(books);
+            if !inventory.offers.contains_key(&self.id) {
+                inventory.doomed.insert(self.id);
+                shared.tidy(inventory);
             }
         }
     }
 }
 
-/// A put that has begun.
+/// A guard that counts a put in progress.
 struct Putting<'a>(&'a Shared);
 
 impl<'a> Putting<'a> {
     fn begin(shared: &'a Shared) -> Self {
-        shared.books().putting += 1;
+        shared.inventory().putting += 1;
         Self(shared)
     }
 }
 
 impl Drop for Putting<'_> {
     fn drop(&mut self) {
-        let mut books = self.0.books();
-        books.putting -= 1;
-        self.0.tidy(books);
+        let mut inventory = self.0.inventory();
+        inventory.putting -= 1;
+        self.0.tidy(inventory);
     }
 }
 
@@ -313,7 +313,7 @@ impl Offered {
         self.blob
     }
 
-    /// Where its bytes are, if they were put; else they are in a file.
+    /// The blob in the store, or `None` for a file in place.
     pub const fn stored(&self) -> Option<&Blob> {
         self.stored.as_ref()
     }
@@ -329,31 +329,31 @@ impl Drop for Offered {
     fn drop(&mut self) {
         let shared = &self.holdings.0;
         let stored = self.stored.take();
-        let mut books = shared.books();
+        let mut inventory = shared.inventory();
         if let Some(file) = &self.file
-            && let Some(files) = books.files.get_mut(&self.blob)
+            && let Some(files) = inventory.files.get_mut(&self.blob)
         {
             if let Some(at) = files.iter().position(|other| Arc::ptr_eq(other, file)) {
                 files.swap_remove(at);
             }
             if files.is_empty() {
-                books.files.remove(&self.blob);
+                inventory.files.remove(&self.blob);
             }
         }
-        let Some(guards) = books.offers.get_mut(&self.blob) else { return };
+        let Some(guards) = inventory.offers.get_mut(&self.blob) else { return };
         *guards -= 1;
         if *guards == 0 {
-            books.offers.remove(&self.blob);
-            books.changed.remove(&self.blob);
+            inventory.offers.remove(&self.blob);
+            inventory.changed.remove(&self.blob);
             shared.session.withdraw(self.blob);
-            books.doomed.insert(self.blob);
+            inventory.doomed.insert(self.blob);
             drop(stored);
-            shared.tidy(books);
+            shared.tidy(inventory);
         }
     }
 }
 
-/// As a source of chunks. What is fetched into it is kept as anywhere else.
+/// Serves chunks from files in place and from the store. Fetched chunks go to the store.
 impl ChunkStore for Holdings {
     fn manifest(&self, blob: BlobId) -> Result<Option<Arc<Manifest>>, StoreError> {
         for file in self.files(blob) {
@@ -408,7 +408,7 @@ impl ChunkStore for Holdings {
     }
 }
 
-/// For workers of this machine.
+/// Lends files to workers on this machine.
 impl Lender for Holdings {
     fn lend(&self, blob: BlobId) -> Option<Lent> {
         self.lend_file(blob).or_else(|| self.0.store.lend(blob))
@@ -416,12 +416,11 @@ impl Lender for Holdings {
 }
 
 impl Holdings {
-    /// What is kept here, as a store of this machine.
     pub(super) fn store(&self) -> &Store {
         &self.0.store
     }
 
-    /// A file in place that is this blob.
+    /// Lends a file in place whose content is `blob`.
     fn lend_file(&self, blob: BlobId) -> Option<Lent> {
         self.files(blob).iter().find_map(|file| {
             let manifest = file.manifest().ok().filter(|manifest| manifest.id() == blob)?;
@@ -430,7 +429,7 @@ impl Holdings {
         })
     }
 
-    /// All chunks of a blob that is a file which is still what it was.
+    /// All chunks of `blob`, if an unchanged file in place holds it.
     fn all_of_file(&self, blob: BlobId) -> Option<ChunkSet> {
         let files = self.files(blob);
         let file = files.iter().find(|file| file.check().is_ok())?;
@@ -438,19 +437,19 @@ impl Holdings {
         Some(ChunkSet::from_iter([ChunkRange::new(0, u32::try_from(chunks).unwrap_or(u32::MAX))]))
     }
 
-    /// A file does not give what it had: to whoever asked for that it counts as absent. If it was changed and there is
-    /// nothing else to take it from, the cluster is told, so that no task waits for it.
+    /// Handles a failed read of a file in place, which the requester sees as absent. If the file has changed and there is no
+    /// other source, tells the cluster, so that no task waits for the blob.
     fn not_served(&self, blob: BlobId, file: &FileInPlace, error: &InPlaceError) {
         let shared = &self.0;
-        let mut books = shared.books();
+        let mut inventory = shared.inventory();
         let is_whole = |other: &Arc<FileInPlace>| other.check().is_ok();
-        let is_there = books.files.get(&blob).is_some_and(|files| files.iter().any(is_whole))
+        let is_there = inventory.files.get(&blob).is_some_and(|files| files.iter().any(is_whole))
             || shared.store.has_all(&blob);
         let is_changed = matches!(error, InPlaceError::Changed { .. });
-        if !is_changed || is_there || !books.offers.contains_key(&blob) {
+        if !is_changed || is_there || !inventory.offers.contains_key(&blob) {
             let error = chain(error);
             tracing::warn!(%blob, error, "a file that was given to the cluster cannot be read");
-        } else if books.changed.insert(blob) {
+        } else if inventory.changed.insert(blob) {
             let mut path = file.path().display().to_string();
             path.truncate(path.floor_char_boundary(CHANGED_PATH_BYTES_MAX));
             tracing::warn!(%blob, path, "a file that was given to the cluster was changed");

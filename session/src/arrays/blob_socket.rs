@@ -1,7 +1,7 @@
-//! What an executor borrows from its worker, files to map, and what it leaves there: long results, and arrays that
-//! tasks put or write.
+//! The executor's side of its worker's blob socket. An executor borrows files to map through it, and stores long results and
+//! the arrays that tasks put or write.
 //!
-//! Any thread of it may ask; each takes a socket of its own along for the answer, and waits there.
+//! Any thread may send a request. Each request carries its own socket for the reply.
 
 use std::fmt::Display;
 use std::fs::File;
@@ -25,62 +25,65 @@ use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 
 use crate::arrays::kept;
 
-/// The executor's end of the counter.
-static COUNTER: OnceLock<OwnedFd> = OnceLock::new();
+/// The executor's end of the blob socket.
+static SOCKET: OnceLock<OwnedFd> = OnceLock::new();
 
-/// From now on `counter` is where this process borrows.
-pub fn open(counter: OwnedFd) {
-    _ = COUNTER.set(counter);
+/// Sets the socket for all requests of this process.
+pub fn open(socket: OwnedFd) {
+    _ = SOCKET.set(socket);
 }
 
-/// Lets go of what is kept mapped whenever the worker says that it is in the way.
-fn heed(counter: &'static OwnedFd) {
-    static HEEDS: Once = Once::new();
-    HEEDS.call_once(|| {
+/// Starts, once, a thread that empties the cache of mappings whenever the worker sends `CROWDED`.
+fn evict_when_crowded(socket: &'static OwnedFd) {
+    static STARTED: Once = Once::new();
+    STARTED.call_once(|| {
         let thread = thread::Builder::new().name("allhands-maps".into()).stack_size(64 << 10);
-        let heed = move || {
-            while let Ok((word, _)) = passing::receive(counter, CROWDED.len())
-                && word == CROWDED
+        let listen = move || {
+            while let Ok((message, _)) = passing::receive(socket, CROWDED.len())
+                && message == CROWDED
             {
                 kept::let_go();
             }
         };
-        // Without it the worker waits until these maps make room for others.
-        _ = thread.spawn(heed);
+        // Without this thread, the worker waits until these mappings are evicted.
+        _ = thread.spawn(listen);
     });
 }
 
-/// What a worker has lent.
+/// A file range that the worker has lent.
 #[derive(Debug)]
-pub struct Loan {
-    /// Which bytes of the content.
+pub struct LentRange {
+    /// The range of the content that `file` holds.
     pub bytes: Range<u64>,
     pub file: FileRange,
-    /// Which file in place they are of, if they are.
+    /// The identity of the file, if it is a file in place.
     pub in_place: Option<FileRef>,
 }
 
-/// The bytes `range` of `content`, and others around them, to be mapped.
+/// Borrows a file that holds at least the bytes `range` of `content`.
 ///
 /// # Errors
 /// The worker cannot provide them, or this process is no executor and has no worker.
-pub fn borrow(content: Content, range: Range<u64>) -> Result<Loan, Cause> {
-    let Some(counter) = COUNTER.get() else {
+pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
+    let Some(socket) = SOCKET.get() else {
         let message = format!(
             "{content} is not held by this process: a handle is good as long as the one that it was \
              made from"
         );
         return Err(Cause::BlobLost { message, blob: None });
     };
-    heed(counter);
+    evict_when_crowded(socket);
     let unlent = |what: &dyn Display| Cause::Unlent { message: format!("{content}: {what}") };
-    match apply(counter, &BlobRequest::Borrow { content, start: range.start, end: range.end }, None)
-    {
+    match round_trip(
+        socket,
+        &BlobRequest::Borrow { content, start: range.start, end: range.end },
+        None,
+    ) {
         Ok((Reply::Lent { start, end, offset, in_place }, Some(file)))
             if start <= range.start && range.end <= end =>
         {
             let file = FileRange { file, offset, bytes: end - start };
-            Ok(Loan { bytes: start..end, file, in_place })
+            Ok(LentRange { bytes: start..end, file, in_place })
         }
         Ok((Reply::Lent { .. }, Some(_))) => Err(unlent(&"the worker has lent other bytes of it")),
         Ok((Reply::Refused(cause), _)) => Err(cause),
@@ -91,19 +94,19 @@ pub fn borrow(content: Content, range: Range<u64>) -> Result<Loan, Cause> {
     }
 }
 
-/// Leaves a long result of a task, or an array that it has put, with the worker.
+/// Hands a task's long result, or an array that it has put, to the worker.
 ///
 /// # Errors
-/// There is no room for it, neither in memory nor in the worker's store.
+/// Memory or the worker's store has no room for the bytes.
 pub fn deposit(task: Begun, result: &[u8]) -> Result<BlobRef, Cause> {
     let bytes = result.len() as u64;
     let failed = |error: io::Error| Cause::BadResult {
         message: format!("its {bytes} bytes cannot be handed to the worker: {error}"),
     };
-    let counter = COUNTER.get().ok_or_else(|| failed(io::ErrorKind::NotConnected.into()))?;
+    let socket = SOCKET.get().ok_or_else(|| failed(io::ErrorKind::NotConnected.into()))?;
     let file = sealed(result).map_err(failed)?;
     let request = BlobRequest::Deposit { task, bytes };
-    kept(apply(counter, &request, Some(&file)).map_err(failed)?.0)
+    kept(round_trip(socket, &request, Some(&file)).map_err(failed)?.0)
 }
 
 fn kept(reply: Reply) -> Result<BlobRef, Cause> {
@@ -116,21 +119,21 @@ fn kept(reply: Reply) -> Result<BlobRef, Cause> {
     }
 }
 
-/// An array that the worker is storing while it is written. Dropped before its end, it leaves nothing.
+/// An array that the worker stores while it is being written. Dropping it before `finish` discards the array.
 #[derive(Debug)]
 pub struct Pour {
     pieces: PiecesWriter<PipeWriter>,
     reply: OwnedFd,
-    _seat: Seat,
+    _permit: WriterPermit,
 }
 
-/// One of the arrays that this process may write at a time.
+/// One of the `WRITERS_MAX` permits of this process to write an array.
 #[derive(Debug)]
-struct Seat;
+struct WriterPermit;
 
 static WRITERS: AtomicUsize = AtomicUsize::new(0);
 
-impl Seat {
+impl WriterPermit {
     fn take() -> Result<Self, Cause> {
         let one_more = |writers| (writers < WRITERS_MAX).then_some(writers + 1);
         match WRITERS.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more) {
@@ -145,24 +148,24 @@ impl Seat {
     }
 }
 
-impl Drop for Seat {
+impl Drop for WriterPermit {
     fn drop(&mut self) {
         WRITERS.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-/// Has the worker store an array that is still to be written, by a task.
+/// Starts streaming an array from `task` to the worker's store.
 ///
 /// # Errors
-/// There is no worker, or this process has too many files open.
+/// There is no worker, or this process has too many files open or writes too many arrays.
 pub fn pour(task: Begun) -> Result<Pour, Cause> {
-    let seat = Seat::take()?;
+    let permit = WriterPermit::take()?;
     let start = || -> io::Result<Pour> {
-        let counter = COUNTER.get().ok_or(io::ErrorKind::NotConnected)?;
+        let socket = SOCKET.get().ok_or(io::ErrorKind::NotConnected)?;
         let (theirs, mine) = io::pipe()?;
         let request = BlobRequest::Pour { task };
-        let reply = say(counter, &request, Some(&theirs.into()))?;
-        Ok(Pour { pieces: PiecesWriter::new(mine), reply, _seat: seat })
+        let reply = send_request(socket, &request, Some(&theirs.into()))?;
+        Ok(Pour { pieces: PiecesWriter::new(mine), reply, _permit: permit })
     };
     start().map_err(|error| unpoured(&error))
 }
@@ -172,7 +175,7 @@ fn unpoured(error: &io::Error) -> Cause {
 }
 
 impl Pour {
-    /// The next bytes.
+    /// Appends `bytes`.
     ///
     /// # Errors
     /// The worker has no room for it.
@@ -180,21 +183,21 @@ impl Pour {
         self.pieces.push(bytes).map_err(|error| self.refusal(&error))
     }
 
-    /// All of it was written.
+    /// Ends the array and returns its reference.
     ///
     /// # Errors
     /// As [`push`](Self::push).
     pub fn finish(self) -> Result<BlobRef, Cause> {
-        let Self { pieces, reply, _seat } = self;
-        // Whoever does not take the end says why.
+        let Self { pieces, reply, _permit } = self;
+        // If the worker has stopped reading, its reply says why.
         _ = pieces.finish();
-        kept(answer(&reply).map_err(|error| unpoured(&error))?.0)
+        kept(receive_reply(&reply).map_err(|error| unpoured(&error))?.0)
     }
 
-    /// Why nobody takes it any more.
+    /// Explains a failed write, with the worker's refusal if there is one.
     fn refusal(&self, error: &io::Error) -> Cause {
         if error.kind() == io::ErrorKind::BrokenPipe
-            && let Ok((Reply::Refused(cause), _)) = answer(&self.reply)
+            && let Ok((Reply::Refused(cause), _)) = receive_reply(&self.reply)
         {
             return cause;
         }
@@ -202,8 +205,7 @@ impl Pour {
     }
 }
 
-/// A memory file of these bytes that nobody can change any more, so that the worker need not copy it before it
-/// looks at it.
+/// Copies `bytes` into a sealed memory file, which the worker can read without copying it first.
 fn sealed(bytes: &[u8]) -> io::Result<OwnedFd> {
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
     let mut file = File::from(memfd_create("allhands-result", flags)?);
@@ -212,26 +214,30 @@ fn sealed(bytes: &[u8]) -> io::Result<OwnedFd> {
     Ok(file.into())
 }
 
-fn apply(
-    counter: &OwnedFd,
+fn round_trip(
+    socket: &OwnedFd,
     request: &BlobRequest,
     file: Option<&OwnedFd>,
 ) -> io::Result<(Reply, Option<OwnedFd>)> {
-    answer(&say(counter, request, file)?)
+    receive_reply(&send_request(socket, request, file)?)
 }
 
-/// Says it; where the answer will come.
-fn say(counter: &OwnedFd, request: &BlobRequest, file: Option<&OwnedFd>) -> io::Result<OwnedFd> {
+/// Sends `request`. Returns the socket on which the reply arrives.
+fn send_request(
+    socket: &OwnedFd,
+    request: &BlobRequest,
+    file: Option<&OwnedFd>,
+) -> io::Result<OwnedFd> {
     let (mine, theirs) = passing::pair()?;
     let mut message = Vec::new();
     codec::encode(request, &mut message).map_err(io::Error::other)?;
     let files: Vec<_> = [Some(&theirs), file].into_iter().flatten().map(AsFd::as_fd).collect();
-    passing::send(counter, &message, &files)?;
-    // Their end is closed here: else this process would wait for ever for a worker that has died.
+    passing::send(socket, &message, &files)?;
+    // `theirs` is closed here. Otherwise this process would wait for ever if the worker died.
     Ok(mine)
 }
 
-fn answer(reply: &OwnedFd) -> io::Result<(Reply, Option<OwnedFd>)> {
+fn receive_reply(reply: &OwnedFd) -> io::Result<(Reply, Option<OwnedFd>)> {
     let (answer, files) = passing::receive(reply, BLOB_REQUEST_BYTES_MAX)?;
     if answer.is_empty() {
         return Err(io::Error::other("the worker does not answer"));

@@ -1,18 +1,18 @@
-//! Argument segments of tasks that have not ended: what the window of a call is measured by, and what
-//! the error of a task shows its arguments from. A step a segment, never one a task.
+//! The argument segments of unfinished tasks. Their size measures a call's window, and a task's error shows its arguments
+//! from them. Costs are per segment, never per task.
 
 use std::collections::VecDeque;
 
 use allhands_common::range::TaskRange;
 use bytes::Bytes;
 
-/// Committed segments beyond this many bytes are let go, oldest first, although their tasks have not
-/// ended: their errors then show no arguments. Calls with a smaller window never reach it.
+/// Beyond this many bytes, committed segments are dropped, oldest first, even if their tasks have not ended. Errors of those
+/// tasks show no arguments. Calls with a smaller window never reach this.
 const COMMITTED_BYTES_MAX: usize = 32 << 20;
 
 /// Argument segments of one part, in order.
 #[derive(Debug, Default)]
-pub struct Kept {
+pub struct PendingArguments {
     segments: VecDeque<KeptSegment>,
     bytes: usize,
     /// Bytes of `segments` below `committed`.
@@ -21,14 +21,14 @@ pub struct Kept {
     tasks: u32,
 }
 
-/// One of them.
+/// An argument segment with unfinished tasks.
 #[derive(Debug, Clone)]
 pub struct KeptSegment {
     pub range: TaskRange,
-    /// Tasks of it that have not ended.
+    /// The number of its unfinished tasks.
     open: u32,
     pub arguments: Bytes,
-    /// What was stored for it counts as so many bytes more.
+    /// The extra weight of its stored arguments, in bytes.
     stored: usize,
 }
 
@@ -37,13 +37,13 @@ impl KeptSegment {
         self.arguments.len() + self.stored
     }
 
-    /// What was stored for one of its tasks counts as so many bytes, on average.
+    /// The average share of `stored` per task.
     pub(in crate::session) fn stored_for_one(&self) -> usize {
         self.stored / self.range.len().max(1) as usize
     }
 }
 
-impl Kept {
+impl PendingArguments {
     pub(in crate::session) fn push(&mut self, tasks: u32, arguments: Bytes, stored: usize) {
         let range = TaskRange::new(self.tasks, self.tasks + tasks);
         self.tasks = range.end;
@@ -60,7 +60,7 @@ impl Kept {
         self.bytes - self.committed_bytes
     }
 
-    /// The cluster has the first `tasks`.
+    /// Records that the first `tasks` tasks are committed.
     pub(in crate::session) fn commit(&mut self, tasks: u32) {
         let from = self.segments.partition_point(|kept| kept.range.end <= self.committed);
         self.committed = self.committed.max(tasks);
@@ -74,7 +74,7 @@ impl Kept {
         }
     }
 
-    /// These tasks have ended.
+    /// Marks `range` as ended, and drops the segments that have no unfinished task left.
     pub(in crate::session) fn finish(&mut self, range: TaskRange) {
         let from = self.segments.partition_point(|kept| kept.range.end <= range.start);
         let mut ended = from;
@@ -114,8 +114,8 @@ impl Kept {
 mod tests {
     use super::*;
 
-    fn three() -> Kept {
-        let mut kept = Kept::default();
+    fn three() -> PendingArguments {
+        let mut kept = PendingArguments::default();
         [10, 20, 30].into_iter().for_each(|tasks| {
             kept.push(tasks, Bytes::from(vec![0; tasks as usize]), 0);
         });
@@ -134,7 +134,7 @@ mod tests {
 
     #[test]
     fn what_was_stored_counts_until_its_tasks_have_ended() {
-        let mut kept = Kept::default();
+        let mut kept = PendingArguments::default();
         kept.push(2, Bytes::from_static(b"abc"), 100);
         kept.commit(2);
         assert_eq!((kept.bytes(), kept.uncommitted_bytes()), (103, 0));
