@@ -13,7 +13,7 @@ use core::time::Duration;
 use allhands_common::id::{BatchId, RequestId, SessionId, WorkerId};
 use allhands_common::limit::SUBMIT_BYTES_MAX;
 use allhands_common::time::Instant;
-use allhands_common::wire::client::{Appended, FromClientEntry, ToClientEntry};
+use allhands_common::wire::client::{Appended, FromClient, ToClient};
 
 use super::timers::Silence;
 use super::{Dispatcher, Timer, cancelled};
@@ -87,10 +87,10 @@ impl Dispatcher {
         state: &State,
         session: SessionId,
         owner: String,
-        message: FromClientEntry,
+        message: FromClient,
         out: &mut Vec<Action>,
     ) {
-        if let FromClientEntry::Attach { low, batches, .. } = message {
+        if let FromClient::Attach { low, batches, .. } = message {
             let notices = Notices::default();
             let message_budget = MessageBudget::default();
             let (attached, was_attached, last_heard) = (true, true, now);
@@ -107,7 +107,7 @@ impl Dispatcher {
         }
         let Some(client) = self.clients.get_mut(&session) else {
             // Its session was closed while it was away.
-            out.push(Action::Tell { session, message: ToClientEntry::SessionExpired });
+            out.push(Action::Tell { session, message: ToClient::SessionExpired });
             return;
         };
         if !client.attached {
@@ -119,26 +119,24 @@ impl Dispatcher {
             known.is_none_or(|job| job.session == session)
         };
         let command = match message {
-            FromClientEntry::Attach { .. }
-            | FromClientEntry::Alive
-            | FromClientEntry::Program(_)
-            | FromClientEntry::ProgramPiece { .. } => return,
-            FromClientEntry::OpenJob { request, program, name, detached } => {
+            FromClient::Attach { .. }
+            | FromClient::Alive
+            | FromClient::Program(_)
+            | FromClient::ProgramPiece { .. } => return,
+            FromClient::OpenJob { request, program, name, detached } => {
                 let low = client.low;
                 Command::OpenJob { session, request, low, program, name, detached }
             }
-            FromClientEntry::AttachJob { request, job } => {
-                Command::AttachJob { session, request, job }
-            }
-            FromClientEntry::Read(batches) => return self.read(state, session, batches, out),
-            FromClientEntry::LookAtJob(job) => return self.look_at_job(state, session, job, out),
-            FromClientEntry::CancelJob { job, reason } => {
+            FromClient::AttachJob { request, job } => Command::AttachJob { session, request, job },
+            FromClient::Read(batches) => return self.read(state, session, batches, out),
+            FromClient::LookAtJob(job) => return self.look_at_job(state, session, job, out),
+            FromClient::CancelJob { job, reason } => {
                 if state.jobs.get(&job).is_none_or(|known| known.session != session) {
                     return;
                 }
                 Command::StopJob { job, rest: cancelled(reason) }
             }
-            FromClientEntry::CancelGroup { group } => {
+            FromClient::CancelGroup { group } => {
                 let jobs = state.jobs.iter().filter(|(_, known)| known.session == session);
                 for (job, _) in jobs {
                     let failed = cancelled("its group is not wanted any more".into());
@@ -147,7 +145,7 @@ impl Dispatcher {
                 }
                 return;
             }
-            FromClientEntry::OpenBatch {
+            FromClient::OpenBatch {
                 batch,
                 sequence,
                 call,
@@ -162,8 +160,7 @@ impl Dispatcher {
             } => {
                 if let Some(reason) = refusal(&spec) {
                     self.needs.forget(batch);
-                    let refused =
-                        ToClientEntry::Refused { batch: Some(batch), request: None, reason };
+                    let refused = ToClient::Refused { batch: Some(batch), request: None, reason };
                     return self.tell(session, refused, out);
                 }
                 Command::OpenBatch {
@@ -181,13 +178,11 @@ impl Dispatcher {
                     mentions,
                 }
             }
-            FromClientEntry::Append { batch, first, tasks, segment, mentions } if mine(&batch) => {
+            FromClient::Append { batch, first, tasks, segment, mentions } if mine(&batch) => {
                 Command::Append { batch, first, tasks, segment, mentions }
             }
-            FromClientEntry::Seal { batch, tasks } if mine(&batch) => {
-                Command::Seal { batch, tasks }
-            }
-            FromClientEntry::Acknowledge(mut batches) => {
+            FromClient::Seal { batch, tasks } if mine(&batch) => Command::Seal { batch, tasks },
+            FromClient::Acknowledge(mut batches) => {
                 batches.retain(|(batch, _)| mine(batch));
                 for (batch, segments) in &batches {
                     self.consumed(state, *batch, *segments, out);
@@ -197,13 +192,13 @@ impl Dispatcher {
                 }
                 Command::Acknowledge(batches)
             }
-            FromClientEntry::Cancel { batch, reason } if mine(&batch) => {
+            FromClient::Cancel { batch, reason } if mine(&batch) => {
                 Command::Stop { batch, rest: cancelled(reason) }
             }
-            FromClientEntry::Fetched { batch, tasks } if mine(&batch) => {
+            FromClient::Fetched { batch, tasks } if mine(&batch) => {
                 return self.fetched(state, batch, tasks);
             }
-            FromClientEntry::CancelTasks { batch, range } if mine(&batch) => {
+            FromClient::CancelTasks { batch, range } if mine(&batch) => {
                 let failed = cancelled("its caller wants no more of it".into());
                 Command::CancelTasks { batch, range, failed }
             }
@@ -222,7 +217,7 @@ impl Dispatcher {
                 }
                 return;
             }
-            FromClientEntry::UnwantBlob { blob } => {
+            FromClient::UnwantBlob { blob } => {
                 return self.blobs.remove_session_want(session, blob);
             }
             FromClient::Await(of) => return self.client_awaits(state, session, of),
@@ -232,11 +227,11 @@ impl Dispatcher {
             FromClient::Needs { batch, first, needs } if mine(&batch) => {
                 return self.needs_said(state, session, batch, first, needs);
             }
-            FromClientEntry::Needs { .. } => return,
-            FromClientEntry::Entrust { job, blobs } => Command::Entrust { session, job, blobs },
-            FromClientEntry::Lease(ms) if state.leases.get(&session) == Some(&ms) => return,
-            FromClientEntry::Lease(ms) => Command::Lease { session, ms },
-            FromClientEntry::Detach => Command::CloseSession { session },
+            FromClient::Needs { .. } => return,
+            FromClient::Entrust { job, blobs } => Command::Entrust { session, job, blobs },
+            FromClient::Lease(ms) if state.leases.get(&session) == Some(&ms) => return,
+            FromClient::Lease(ms) => Command::Lease { session, ms },
+            FromClient::Detach => Command::CloseSession { session },
         };
         out.push(Action::Propose(command));
     }
@@ -251,12 +246,12 @@ impl Dispatcher {
     ) {
         let known = state.sessions.get(&session);
         if known.is_none() && (!client.batches.is_empty() || client.low > RequestId(0)) {
-            out.push(Action::Tell { session, message: ToClientEntry::SessionExpired });
+            out.push(Action::Tell { session, message: ToClient::SessionExpired });
             return;
         }
         if known.is_some_and(|known| known.owner != owner) {
             let reason = "this session belongs to another identity".to_string();
-            let message = ToClientEntry::Refused { batch: None, request: None, reason };
+            let message = ToClient::Refused { batch: None, request: None, reason };
             out.push(Action::Tell { session, message });
             return;
         }
@@ -298,7 +293,7 @@ impl Dispatcher {
             if names.is_empty() {
                 return;
             }
-            self.tell(session, ToClientEntry::Workers(names), out);
+            self.tell(session, ToClient::Workers(names), out);
         }
     }
 
@@ -308,7 +303,7 @@ impl Dispatcher {
         let sessions: Vec<SessionId> = self.clients.keys().copied().collect();
         for session in sessions {
             let names = vec![(worker, record.short_name())];
-            self.tell(session, ToClientEntry::Workers(names), out);
+            self.tell(session, ToClient::Workers(names), out);
         }
     }
 
@@ -401,7 +396,7 @@ impl Dispatcher {
                 .filter_map(|id| state.batches.get(&id).map(|known| appended(id, known)))
                 .collect();
             if !appended.is_empty() && client.attached {
-                out.push(Action::Tell { session, message: ToClientEntry::Appended(appended) });
+                out.push(Action::Tell { session, message: ToClient::Appended(appended) });
             }
         }
         self.to_notify.with_notices = waiting;

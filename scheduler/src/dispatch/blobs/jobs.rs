@@ -107,11 +107,11 @@ impl Dispatcher {
             let Some(placement) = self.placement(blob) else { continue };
             let Some(kept) = self.blobs.claimed.get_mut(&blob) else { continue };
             kept.entrusting.told.retain(|session, told| {
-                if told.as_ref() != Some(&storement) {
-                    *told = Some(storement.clone());
-                    news.entry(*session).or_default().push((blob, storement.clone()));
+                if told.as_ref() != Some(&placement) {
+                    *told = Some(placement.clone());
+                    news.entry(*session).or_default().push((blob, placement.clone()));
                 }
-                storement != Placement::Kept && self.clients.contains_key(session)
+                placement != Placement::Kept && self.clients.contains_key(session)
             });
         }
         for (session, news) in news {

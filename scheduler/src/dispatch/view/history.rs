@@ -173,7 +173,7 @@ impl Dispatcher {
     pub(in crate::dispatch) fn note_worker_lost(&mut self, worker: WorkerId, held: &[AttemptId]) {
         let jobs = held.iter().filter_map(|attempt| Some(self.attempts.get(attempt)?.job));
         for job in jobs.collect::<BTreeSet<_>>() {
-            self.records.event(job, || Event::WorkerLostWorker { worker });
+            self.records.event(job, || Event::WorkerLost { worker });
         }
     }
 }

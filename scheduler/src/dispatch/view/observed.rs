@@ -76,7 +76,7 @@ impl Observed {
             Event::Observed { what: Observation::Call { text, .. }, .. } => text.len(),
             Event::Observed { .. }
             | Event::Returned { .. }
-            | Event::WorkerLostWorker { .. }
+            | Event::WorkerLost { .. }
             | Event::Unread => 0,
         };
         if let Some(details) = self.room(job, bytes) {
