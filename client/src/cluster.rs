@@ -1,6 +1,6 @@
 //! The handle on a cluster: one session, however many clones.
 //!
-//! Where calls run that name no cluster is decided by the environment ([`Cluster::from_env`]):
+//! Calls that name no cluster use the one from the environment ([`Cluster::from_env`]):
 //!
 //! | variable | value |
 //! |---|---|
@@ -37,7 +37,7 @@ use crate::error::{Error, ErrorKind, Result};
 /// How long the first contact may take: two attempts, and an election of a cluster that just starts.
 const CONNECT_PATIENCE: Duration = Duration::from_secs(6);
 
-/// The cluster of calls that name none.
+/// The process's default cluster.
 static SHARED: Mutex<Option<Cluster>> = Mutex::new(None);
 
 pub(crate) fn shared() -> MutexGuard<'static, Option<Cluster>> {
@@ -153,10 +153,10 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// Another session with the same cluster, whose job is this.
+    /// Opens another session with the same cluster, for a job with this name and purpose.
     ///
     /// # Errors
-    /// It is an embedded one, which has one session; or a session cannot be had.
+    /// The cluster is embedded, and so has only one session. Or the session cannot be started.
     pub(crate) fn again(&self, name: Option<String>, purpose: Purpose) -> Result<Self> {
         let Some(data_plane) = self.data().data_plane() else {
             return Err(Error::new(ErrorKind::EmbeddedJob));
@@ -166,12 +166,12 @@ impl Cluster {
         Ok(Self::of(start(Source::Remote { identity, places, stay }, Absence::default())?))
     }
 
-    /// The handle on a session that has begun.
+    /// Wraps a started session, and registers it for [`known`](Self::known).
     pub(crate) fn of(running: Running) -> Self {
         Self(running.listed())
     }
 
-    /// The cluster of this id, if this process has a session with it; of none (zero), the only one.
+    /// The cluster with this id, if this process has a session with it. A zero id selects the only cluster.
     pub(crate) fn known(id: ClusterId) -> Option<Self> {
         thread::known(id).map(Self)
     }
@@ -221,7 +221,7 @@ fn identity_variable() -> Option<PathBuf> {
     std::env::var_os(IDENTITY_VARIABLE).filter(|value| !value.is_empty()).map(PathBuf::from)
 }
 
-/// Addresses and identity; `None` for an embedded cluster.
+/// Reads addresses and identity from the values of the variables. Returns `None` for an embedded cluster.
 fn place(
     cluster: Option<OsString>,
     identity: Option<PathBuf>,
@@ -260,7 +260,7 @@ fn place(
     Ok(Some((addresses.trim().to_owned(), identity)))
 }
 
-/// The places of a list.
+/// Resolves a list of addresses.
 fn resolve(list: &str) -> Result<Vec<Place>> {
     place::resolve(list).map_err(|error| {
         Error::new(ErrorKind::Address { text: list.to_owned(), cause: chain(&error) })

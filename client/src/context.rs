@@ -1,4 +1,4 @@
-//! What a task can learn of itself while it runs.
+//! The context of a running task.
 
 use std::fmt;
 use std::future::Future;
@@ -179,7 +179,7 @@ mod tests {
         let context = context();
         assert_eq!((context.task(), context.attempt(), context.job()), (None, None, None));
         assert_eq!(context.deadline(), None);
-        // Nothing that could go wrong.
+        // Neither call may panic.
         context.progress(1, 2);
         context.log(Level::Info, "nobody listens", &[("n", &1)]);
         assert_eq!(context.idempotency_key(), None);

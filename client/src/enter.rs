@@ -39,13 +39,13 @@ pub fn init() {
     entered::note(Vec::new);
 }
 
-/// The same for the whole of `main`.
+/// Calls [`init`], and returns a guard for the rest of `main`.
 pub fn enter_main() -> Entered {
     init();
     Entered
 }
 
-/// Ends what calls have started when `main` is left, with whatever result.
+/// Calls `shutdown` when `main` ends, with any result.
 #[derive(Debug)]
 #[must_use = "`main` is left when this is dropped"]
 pub struct Entered;
@@ -56,7 +56,7 @@ impl Drop for Entered {
     }
 }
 
-/// The same for the test `path`, whose binary runs that test alone if it is told so.
+/// Like [`init`], for the test `path`. Executors are started with arguments that run only that test.
 pub fn enter_test(path: &str) {
     enter_if_executor();
     entered::note(|| entered::test_arguments(path));

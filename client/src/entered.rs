@@ -1,37 +1,36 @@
-//! Whether this program enters the executor, so that workers may start it.
+//! Tracks whether this program can become an executor, so that workers may start it.
 //!
-//! A worker starts the user's program again to be an executor. What makes the difference is the first
-//! statement of `main` (or of a test): it never returns in a process that a worker started. Whoever
-//! forgets it would start a copy of the whole program for each slot; so the client looks at a flag
-//! before it lets anything be started.
+//! A worker starts the user's program again to get an executor. In such a process, the first statement of `main` (or of
+//! a test) never returns. Without that statement, each slot would run a copy of the whole program. So the client checks
+//! a flag before it lets anything be started.
 
 use std::sync::OnceLock;
 
 use crate::error::{Error, ErrorKind, Result};
 
-/// The tests of this binary that enter, by their paths.
+/// The paths of this binary's `#[allhands::test]` functions.
 #[linkme::distributed_slice]
 pub static TESTS: [&'static str];
 
-/// Arguments with which this program, started again, comes to the statement that enters.
+/// The command-line arguments with which a copy of this program reaches the entry statement.
 static ENTERED: OnceLock<Vec<String>> = OnceLock::new();
 
-/// This process has passed the statement that enters, which a copy of it comes to with these arguments.
+/// Records that this process has passed the entry statement, and the arguments with which a copy reaches it.
 pub(crate) fn note(arguments: impl FnOnce() -> Vec<String>) {
     ENTERED.get_or_init(arguments);
 }
 
-/// The path of a test begins with its crate, which the harness leaves out.
+/// The harness arguments that run only the test `path`. The harness names tests without their crate.
 pub(crate) fn test_arguments(path: &str) -> Vec<String> {
     let name = path.split_once("::").map_or(path, |(_, name)| name);
     let flags = ["--include-ignored", "--nocapture", "--quiet", "--test-threads=1"];
     ["--exact", name].into_iter().chain(flags).map(str::to_owned).collect()
 }
 
-/// Whether executors of this program would enter; the arguments with which they do.
+/// Returns the arguments with which a copy of this program becomes an executor.
 ///
 /// # Errors
-/// They would not, or this process is one.
+/// The program has no entry statement, or this process is itself an executor.
 pub(crate) fn check() -> Result<Vec<String>> {
     allhands_executor::refuse_cluster_api();
     if allhands_executor::is_executor() {

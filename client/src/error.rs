@@ -1,9 +1,8 @@
-//! What can go wrong, in the words that a user reads.
+//! The errors that users see.
 //!
-//! Three layers: [`Error`] is about the cluster, [`TaskError`] about one task, [`RunError`] about one
-//! call of [`Parallel`](crate::Parallel), which may be either and still carries what had finished.
-//! Each message names the thing, the cause and what to do; each error says whether the same again
-//! might end otherwise (`retry_can_help`).
+//! There are three layers. [`Error`] is about the cluster, [`TaskError`] about one task, and [`RunError`] about one
+//! call of [`Parallel`](crate::Parallel). A `RunError` may wrap either of the others, and carries the finished results.
+//! Each message names the thing, the cause and what to do. `retry_can_help` says whether a repeat might succeed.
 
 mod run;
 mod task;
@@ -44,12 +43,12 @@ impl Error {
         ClusterError::new(kind).into()
     }
 
-    /// An array cannot be stored, opened or mapped, for this reason.
+    /// The error for an array that cannot be stored, opened or mapped.
     pub(crate) fn data(source: impl StdError + Send + Sync + 'static) -> Self {
         ClusterError::data(source).into()
     }
 
-    /// Data of tasks, for this cause.
+    /// The error for data that cannot be fetched from, or stored with, a worker.
     pub(crate) fn blob(cause: Cause) -> Self {
         ClusterError::blob(cause).into()
     }
@@ -90,7 +89,7 @@ impl Error {
     }
 }
 
-/// Why what belongs to a batch that has ended so did not come, if that was about the cluster.
+/// The cluster error that ended a batch, if there was one.
 pub(crate) fn error_of_end(end: &End) -> Option<Error> {
     error::error_of_end(end).map(Error::from)
 }
@@ -151,7 +150,7 @@ pub struct NotInExecutable {
     pub function: &'static str,
 }
 
-/// Why nobody says how far the tasks of a job are.
+/// The error for a query about a job that got no answer.
 pub(crate) fn unknown(unknown: Unknown) -> Error {
     match unknown {
         Unknown::Refused(reason) => Error::new(ErrorKind::Refused { reason }),

@@ -1,13 +1,13 @@
-//! Executions: calls that were submitted one by one, as handles on what comes of them.
+//! Executions: handles on calls that were submitted one by one.
 //!
-//! * `promise` is where an outcome comes in, `once` and `signal` how others wait for it, `home` who brings it.
-//! * `handle` is how an execution travels, `named` notes which a call names, so that the cluster keeps them.
-//! * `convert` and `layers` make arguments of executions, `fill` is how an executor turns outcomes into them.
-//! * `outcome` reads what came, `future` and `done` tell whoever does not wait, `many` and `watch` are about several, `cancel` ends what
-//!   nobody wants any more.
-//! * `submit` is how a call goes out, `within` what is different inside a task.
+//! * An outcome arrives in a [`Promise`]. `home` finds the session or task that delivers it.
+//! * `submit` sends a call, `within` does so inside a task, and `cache_hit` answers a call from the local cache.
+//! * `handle` serialises an execution.
+//! * `convert` and `layers` turn executions into arguments. `fill` builds those arguments from outcomes in the executor.
+//! * `outcome` decodes an outcome. `future` and `done` deliver it without blocking.
+//! * `many` and `watch` wait for several executions. `cancel` cancels one on drop.
 //!
-//! Nothing here survives the process: the cluster keeps what is submitted for as long as its session lasts.
+//! Nothing here survives the process: the cluster keeps submitted calls only as long as their session lasts.
 
 mod cancel;
 pub(crate) mod convert;
@@ -103,12 +103,12 @@ impl<R> Execution<R> {
         Self { promise, ties, result: PhantomData }
     }
 
-    /// One that keeps nothing but its slot.
+    /// An execution that holds its promise, but does not keep the cluster alive.
     pub(crate) fn of_promise(promise: &Arc<Promise>) -> Self {
         Self::new(Arc::clone(promise), Ties::none())
     }
 
-    /// One on what the execution in `promise` leads to, if it returns an execution.
+    /// An execution of the final outcome: it follows any execution that the task of `promise` returns.
     pub(crate) fn leading_to(promise: &Arc<Promise>) -> Self {
         Self::leading(promise, false)
     }
@@ -185,7 +185,7 @@ impl<R> Execution<R> {
     where
         R: 'static,
     {
-        // It keeps the slot, but not the cluster, which ends when everybody else has let go of it.
+        // The callback holds the promise but not the cluster, so that it does not keep the session open.
         let own = Self::of_promise(&self.promise);
         home::when_done(&self.promise, Box::new(move || done::run(Box::new(move || f(own)))));
     }
@@ -213,7 +213,7 @@ impl<R: DeserializeOwned> Execution<R> {
     pub fn result(&self) -> Result<R, TaskError> {
         match self.wait_read(None) {
             Some(read) => self.read(read),
-            // Only deadlines pass.
+            // Unreachable: there is no deadline.
             None => Err(self.overdue(Duration::MAX)),
         }
     }
@@ -257,7 +257,7 @@ impl<T: DeserializeOwned, E: DeserializeOwned + fmt::Debug> Execution<Result<T, 
         let bytes = bytes::Bytes::copy_from_slice(value.bytes());
         match self.read(Ok((tag, codec, value)))? {
             Ok(ok) => Ok(ok),
-            // An `Err` that the executor did not take for one: the type's own serde.
+            // An `Err` that the executor did not detect, because the type has a custom `Serialize`.
             Err(_) => Err(self.own_error(codec, &bytes)),
         }
     }
@@ -317,12 +317,12 @@ impl<T: DeserializeOwned, E: DeserializeOwned + fmt::Debug> Execution<Result<T, 
     }
 }
 
-/// What a function that may fail returns, for `call` of a `#[task]`: one error in place of two.
+/// A `Result` type. Lets `call` of a `#[task]` merge the function's error and the task's error into one.
 pub trait Fallible: Sized {
-    /// What is in its `Ok`.
+    /// The `Ok` type.
     type Ok;
 
-    /// Waits for that.
+    /// Waits for the `Ok` value.
     ///
     /// # Errors
     /// As [`Execution::ok`].
@@ -366,7 +366,7 @@ impl<R> fmt::Debug for Execution<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.promise.unsent_call() {
             None => write!(f, "Execution({}", self.id())?,
-            // To name its task would submit it.
+            // Asking for its id would submit a task.
             Some(_) => f.write_str("Execution(cached")?,
         }
         if let Some(function) = entry::of_promise(&self.promise) {

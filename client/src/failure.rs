@@ -69,9 +69,9 @@ impl<E: AnyError> From<E> for Failure {
     }
 }
 
-/// What `?` makes a [`Failure`] of: every [`std::error::Error`].
+/// The errors that `?` converts to a [`Failure`]: every [`std::error::Error`].
 #[doc(hidden)]
-// Of all that could be said here the compiler shows the label alone.
+// The compiler shows only the label here.
 #[diagnostic::on_unimplemented(
     label = "not a `std::error::Error`. If it is anyhow's, let the task return `anyhow::Result<T>`"
 )]
@@ -86,7 +86,7 @@ impl<E: Error + 'static> AnyError for E {
     }
 }
 
-/// [`Failure`] as an `Error`, its causes as `source()`.
+/// A [`Failure`] as an `Error`, with its causes as `source()`.
 struct Link {
     text: String,
     source: Option<Box<Self>>,

@@ -1,4 +1,4 @@
-//! What `delayed` accepts: functions, their arguments, their results.
+//! The functions, arguments and results that `delayed` accepts.
 //!
 //! The bounds are split over three traits so that an error names the culprit: [`Function`] is bound
 //! by nothing but `Fn`, [`Args`] and [`Arg`] judge each argument, [`Ret`] the result, and
@@ -34,17 +34,17 @@ use crate::payload::{ArgWriter, Codec, EncodeError, read_argument, value_text};
             as `&str` write `delayed(|s: String| f(&s))`, or put `#[allhands::task]` on the function"
 )]
 pub trait Function<A> {
-    /// What it returns.
+    /// The return type.
     type Ret;
 
-    /// The type of a function with its arguments that returns a `Delayed<V>`: a plain `fn`.
+    /// A plain `fn` that takes the same arguments and returns a `Delayed<V>`.
     type Call<V>;
 
-    /// Calls it.
+    /// Calls the function.
     #[doc(hidden)]
     fn invoke(&self, args: A) -> Self::Ret;
 
-    /// The function with its arguments that makes a call instead of calling.
+    /// Returns a function that takes the same arguments, and builds a `Delayed` from them.
     #[doc(hidden)]
     fn into_call<K>(self) -> Self::Call<<Self::Ret as Ret<K>>::Value>
     where
@@ -66,34 +66,34 @@ impl<F: Copy + Send + Sync + 'static> NoCapture for F {}
 
 /// All arguments of a function, as a tuple.
 pub trait Args: Sized {
-    /// How many they are.
+    /// The number of arguments.
     #[doc(hidden)]
     const ARITY: u8;
 
-    /// Writes them, one byte string each.
+    /// Encodes the arguments, one byte string each.
     #[doc(hidden)]
     fn put(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError>;
 
-    /// Hands them over as they are, once all are written that have to be.
+    /// Moves the arguments whose encoding `put` has postponed into the call.
     #[doc(hidden)]
     fn give(self, writer: &ArgWriter<'_>);
 
-    /// Whether they can be read back, those aside for which something stands in, a bit each.
+    /// Checks that the arguments decode. Skips those whose bit is set in `stand_ins`.
     #[doc(hidden)]
     fn check(codec: Codec, args: &[&[u8]], stand_ins: u8) -> Result<(), BadArgument>;
 
-    /// Says them to people, in parentheses, with as many `names` as there are.
+    /// Formats the arguments in parentheses, each with its name if `names` has one.
     #[doc(hidden)]
     fn text(codec: Codec, args: &[&[u8]], names: &[&str]) -> String;
 
-    /// Reads them back. What stands behind them is the key of a call whose result is cached.
+    /// Decodes the arguments. Ignores a trailing cache key.
     #[doc(hidden)]
     fn take(codec: Codec, args: &[&[u8]]) -> Result<Self, BadArgument>;
 
-    /// A function that takes them one by one: `Box<dyn Fn(A, B) -> R>`.
+    /// A boxed function of these arguments: `Box<dyn Fn(A, B) -> R>`.
     type Taker<R: 'static>;
 
-    /// Has `make` called with what the function is given.
+    /// Wraps `make`, which takes a tuple, in a function that takes separate arguments.
     #[doc(hidden)]
     fn taker<R: 'static>(make: impl Fn(Self) -> R + Send + Sync + 'static) -> Self::Taker<R>;
 }
@@ -102,7 +102,7 @@ pub trait Args: Sized {
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct BadArgument {
-    /// Which one, from 0.
+    /// The argument's index, from 0.
     pub position: u8,
     pub message: String,
 }
@@ -122,7 +122,7 @@ pub trait Ret<K> {
     /// The type that the caller receives.
     type Value: Serialize + DeserializeOwned;
 
-    /// Waits for it if it is a future, and makes it a serde type.
+    /// Converts the result to a serde type. Blocks on a future.
     #[doc(hidden)]
     fn into_value(self) -> Self::Value;
 }
@@ -193,7 +193,7 @@ fn take_one<T: Arg>(codec: Codec, args: &[&[u8]], position: usize) -> Result<T, 
     }
 }
 
-/// There may be one more than wanted: a key.
+/// An extra string is allowed: it is the cache key.
 #[inline]
 const fn are_too_few(args: &[&[u8]], wanted: usize) -> bool {
     args.len() < wanted

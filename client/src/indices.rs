@@ -1,26 +1,26 @@
-//! Which task of a call a task of one of its parts is. A call has one part as a rule, and then both
-//! counts agree; calls with policies of their own lie in parts of their own.
+//! Maps a task's index in its part (one batch of a `Parallel` call) to its index in the whole call. Usually a call has
+//! one part, and the indices are equal. Calls with their own policies go into separate parts.
 
 use std::ops::Range;
 
 /// Contiguous tasks of a part that are contiguous in the call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct IndexRun {
-    /// First row, or task of the part.
+    /// The first row, or the first task's index in the part.
     pub(crate) first: u32,
     pub(crate) tasks: u32,
-    /// The first one's place in the call.
+    /// The first task's index in the call.
     pub(crate) index: usize,
 }
 
 impl IndexRun {
-    /// Each row with its place in the call.
+    /// Each row with its index in the call.
     pub(crate) fn rows(self) -> impl Iterator<Item = (u32, usize)> {
         (0..self.tasks).map(move |offset| (self.first + offset, self.index + offset as usize))
     }
 }
 
-/// All tasks of a part.
+/// The call indices of all tasks of a part.
 #[derive(Debug, Default)]
 pub(crate) struct Indices {
     runs: Vec<IndexRun>,
@@ -33,7 +33,7 @@ impl Indices {
         self.tasks
     }
 
-    /// The part's next task is the call's `index`-th.
+    /// Appends a task that has `index` in the call.
     #[inline]
     pub(crate) fn push(&mut self, index: usize) {
         match self.runs.last_mut() {
@@ -43,13 +43,13 @@ impl Indices {
         self.tasks += 1;
     }
 
-    /// The place in the call of the part's task.
+    /// The index in the call of the part's `task`.
     pub(crate) fn index(&self, task: u32) -> usize {
         let at = self.runs.partition_point(|run| run.first + run.tasks <= task);
         self.runs.get(at).map_or(0, |run| run.index + (task - run.first) as usize)
     }
 
-    /// The tasks `range` of the part, as rows that count from its first.
+    /// The runs for the part's tasks in `range`, with rows counted from `range.start`.
     pub(crate) fn rows(&self, range: Range<u32>) -> Vec<IndexRun> {
         let from = self.runs.partition_point(|run| run.first + run.tasks <= range.start);
         let inside = self.runs[from..].iter().take_while(|run| run.first < range.end);

@@ -1,4 +1,4 @@
-//! What the extension of an interpreter needs beyond the API. No part of the API.
+//! Hooks for an interpreter's extension module. Not part of the public API.
 //!
 //! An extension has one Rust function that runs all functions of its language. Each of these is an [`alias`] of it.
 
@@ -33,7 +33,7 @@ pub fn list(function: &'static Entry) {
     _ = listed::LIST.set([entry::of_return(), function].into_iter().chain(judge).collect());
 }
 
-/// Says how executors are started. An embedded cluster gives the interpreter these `arguments`. The first call counts.
+/// Sets how executors are started. An embedded cluster passes `arguments` to the interpreter. Only the first call counts.
 pub fn describe(script: Script, arguments: Vec<String>) {
     _ = SCRIPT.set(script);
     entered::note(|| arguments);
@@ -53,12 +53,12 @@ pub fn call<R: DeserializeOwned>(
     Delayed::new(function, |writer| arguments.put(writer)).patched(|patch| patch.env = Some(env))
 }
 
-/// Makes `cluster` that of calls which name none.
+/// Makes `cluster` the default cluster.
 pub fn adopt(cluster: Cluster) {
     *cluster::shared() = Some(cluster);
 }
 
-/// This process is the child of a fork. It forgets its parent's session without ending it, and may start its own.
+/// Call this in the child of a fork. It forgets the parent's session without ending it, so the child can start its own.
 pub fn forked() {
     std::mem::forget(cluster::shared().take());
     thread::forget_known();

@@ -71,14 +71,14 @@ impl Detached {
     pub fn leave(mut self) -> Result<JobId> {
         self.left = true;
         while let Some(_coming) = self.settle(PATIENCE)? {
-            // Somebody leads who would have said if it came no more.
+            // Keep waiting only while a leader answers: a leader would report a transfer that has failed.
             self.cluster.session().look_at_job(PATIENCE).map_err(unknown)?;
         }
         Ok(self.job)
     }
 
-    /// Waits until the cluster needs nothing of this process; an error if that takes longer because of what is on its way
-    /// to workers.
+    /// Waits until the cluster no longer needs this process. Returns `Ok(Some(error))` if transfers to workers are
+    /// still running after `patience`.
     fn settle(&self, patience: Duration) -> Result<Option<Error>> {
         let job = self.job;
         let session = self.cluster.session();
@@ -132,7 +132,7 @@ impl Drop for Detached {
 pub struct Job {
     cluster: Cluster,
     job: AttachedJob,
-    /// What the functions of its batches return.
+    /// The return type of each batch's function.
     returns: HashMap<BatchId, Returned>,
     attached: Instant,
 }
@@ -247,7 +247,7 @@ impl Job {
 #[must_use = "it reads when it is asked for the next"]
 pub struct Results<'a, R> {
     job: &'a Job,
-    /// A task that returns another's execution has its result.
+    /// Whether to follow an execution that a task returns.
     follows: bool,
     result: PhantomData<fn() -> R>,
 }

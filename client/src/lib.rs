@@ -82,11 +82,11 @@ pub use shared::Number;
 pub use shared::{ArrayWriter, Shared, SharedMut, put};
 pub use task_ref::{Slice, TaskRef};
 
-// The compiler names it where an argument borrows.
+// The compiler names this trait in the error for a borrowed argument.
 #[doc(hidden)]
 pub use payload::to_borrow_put_allhands_task_on_the_function_and_call_its_delayed;
 
-// Names of the first release, which go on working.
+// Aliases for the names of the first release.
 #[doc(hidden)]
 pub use allhands_common::caching::{CacheLimits as Room, CacheSelection as Which};
 #[doc(hidden)]
@@ -117,13 +117,13 @@ mod manual {
     struct ComingFrom;
 }
 
-/// How this crate's own tests enter. No part of the API.
+/// The executor entry for this crate's own tests. Not part of the API.
 #[doc(hidden)]
 pub mod executor {
     pub use crate::enter::enter_if_executor;
 }
 
-/// What the macros' output names. No part of the API.
+/// Items that the macros' output refers to. Not part of the API.
 #[doc(hidden)]
 pub mod __private {
     pub use crate::enter::{enter_main, enter_test};

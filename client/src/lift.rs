@@ -1,4 +1,4 @@
-//! Long arguments: lifted out of the segment into the chunk store, a stand-in of 41 bytes in their place.
+//! Moves ("lifts") long arguments from the segment into the chunk store, and leaves a stand-in of 41 bytes.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -14,10 +14,10 @@ use crate::error::Result;
 use crate::function::entry::Entry;
 use crate::payload::Arguments;
 
-/// After so many calls with equal long arguments, the user is told that there is a better way.
+/// After this many calls with equal long arguments, the user is advised to share them.
 const EQUAL_MAX: u32 = 10;
 
-/// Different long arguments of which it is counted how often they occur.
+/// The most distinct long arguments whose repeats are counted.
 const COUNTED_MAX: usize = 1024;
 
 /// Lifts the long arguments of one call of `Parallel`.
@@ -25,7 +25,7 @@ const COUNTED_MAX: usize = 1024;
 pub(crate) struct Lifting {
     /// How long an argument may be, in bytes, without being lifted.
     above: usize,
-    /// How often equal ones came by value.
+    /// How often each long argument was passed by value.
     equal: BTreeMap<BlobId, u32>,
     told: bool,
 }
@@ -34,11 +34,11 @@ pub(crate) struct Lifting {
 #[derive(Debug)]
 pub(crate) struct Lifted<'a> {
     pub(crate) strings: Vec<Cow<'a, [u8]>>,
-    /// For which of them something stands in, a bit each.
+    /// A bit for each argument that is a stand-in.
     pub(crate) which: u8,
-    /// Bytes that were stored for it.
+    /// Bytes that were newly stored for this task.
     pub(crate) stored_bytes: usize,
-    /// What must be there until the task has ended.
+    /// Data that must stay alive until the task has ended.
     pub(crate) kept: Vec<Kept>,
 }
 
@@ -49,7 +49,7 @@ impl<'a> Lifted<'a> {
         Self { strings, which: arguments.stand_ins(), stored_bytes: 0, kept: Vec::new() }
     }
 
-    /// The references.
+    /// The blobs that the stand-ins refer to.
     pub(crate) fn references(&self) -> impl Iterator<Item = BlobRef> + '_ {
         let lifted = |place: usize| u16::from(self.which) & 1 << place != 0;
         let strings = self.strings.iter().enumerate().filter(move |(place, _)| lifted(*place));
@@ -65,13 +65,13 @@ impl Lifting {
         Self { above: max_nbytes.unwrap_or(usize::MAX), equal: BTreeMap::new(), told: false }
     }
 
-    /// Arguments that together are no longer need not be looked at.
+    /// The threshold. A call whose arguments together are no longer than this needs no lifting.
     #[inline]
     pub(crate) const fn above(&self) -> usize {
         self.above
     }
 
-    /// Stores the long ones among a call's arguments, each once.
+    /// Stores a call's long arguments, each only once.
     pub(crate) fn lift<'a>(
         &mut self,
         data: &Data,
@@ -108,7 +108,7 @@ impl Lifting {
         Ok(lifted)
     }
 
-    /// Counts an argument that came by value; whether it is the first of its kind.
+    /// Counts an argument that was passed by value. Returns whether it is new.
     fn count(&mut self, reference: &BlobRef, entry: &'static Entry) -> bool {
         if self.equal.len() >= COUNTED_MAX && !self.equal.contains_key(&reference.id) {
             return true;

@@ -1,4 +1,4 @@
-//! Results of any function, cached in a cluster: for functions that `#[task(cache)]` is not on.
+//! [`Memory`]: caching for functions without `#[task(cache)]`.
 
 use std::panic::Location;
 use std::sync::Arc;

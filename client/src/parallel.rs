@@ -1,10 +1,10 @@
 //! `Parallel`: runs calls on every slot of a cluster.
 //!
-//! * `options` is what may be said about a call, `on_error` what failures mean.
-//! * `call` gives tasks out, one part for each policy; `outcome` reads what comes back.
-//! * `home` says who runs them: a cluster or, inside a task, that task's own, cut into `groups`.
-//! * `gather` is `run`, `iter` is `run_iter` and `run_unordered` on top of `stream`, `inline` is
-//!   `n_jobs(1)`, `map` lends a context, `reduce` combines results where they are.
+//! * `options` has the builder's options, `on_error` the modes for failures.
+//! * `call` sends tasks, in one batch ("part") for each policy. `outcome` decodes their outcomes.
+//! * `backend` is the way to the cluster: a session or, inside a task, the worker. `groups` cuts a task's calls.
+//! * `gather` implements `run`. `iter` implements `run_iter` and `run_unordered`, on top of `stream`.
+//! * `inline` implements `n_jobs(1)`, `map` implements `map_with`, and `reduce` combines results on the workers.
 //!
 //! The iterator of calls is always pulled on the caller's thread, so it need be neither `Send` nor
 //! `'static`. No method enters a runtime, so all of them work inside of one.
@@ -138,7 +138,7 @@ impl<M: OnError> Parallel<M> {
                 for (index, result) in results.into_iter().enumerate() {
                     match result {
                         Ok(value) => values.push(value),
-                        // An `Err` that the executor did not take for one: the type's own serde.
+                        // An `Err` that the executor did not detect, because the type has a custom `Serialize`.
                         Err(error) => {
                             return Err(TryError::Failed { error, run: unnoticed(index) });
                         }
@@ -375,7 +375,7 @@ impl<M: OnError> Parallel<M> {
         gathered::<M, R>(&call, given, display).map_err(|(error, _)| error)
     }
 
-    /// `run` and its like.
+    /// The common body of `run`, `try_run` and `map_with`.
     fn gather<R>(
         &self,
         calls: impl Iterator<Item = Delayed<R>>,
@@ -401,7 +401,7 @@ impl<M: OnError> Parallel<M> {
         gathered::<M, R>(&call, given, display)
     }
 
-    /// The calls as they go out.
+    /// Wraps the calls so that their cached results are validated before they are sent.
     fn validated<R, I>(&self, calls: I) -> Validated<R, I::IntoIter>
     where
         I: IntoIterator<Item = Delayed<R>>,
@@ -488,7 +488,7 @@ fn fail(reason: Reason) -> RunError {
     RunError::new(reason, Finished::default())
 }
 
-/// The failure of a call by an `Err` of which nothing but its place is known.
+/// The error for an `Err` that the executor did not detect. Only its index is known.
 fn unnoticed(index: usize) -> RunError {
     let cause = Cause::BadResult { message: "it is an `Err` that was not written as one".into() };
     TaskError::new(index, "the function".into(), String::new(), TaskErrorKind::Ended(cause)).into()

@@ -1,4 +1,4 @@
-//! How values of the user become bytes: arguments and results, one byte string each.
+//! Encodes the user's arguments and results, one byte string each.
 //!
 //! Two codecs. bincode (fixed-size integers) is the default: it is as fast as memory and needs no
 //! names. It also has no way to say "this field is missing", so a type with `skip_serializing_if`
@@ -7,10 +7,10 @@
 //! ([`guard`]), the second is found by reading back ([`check_round_trip`]) and by asking the type
 //! ([`shape`]). A function that bincode cannot serve uses CBOR, which names its fields.
 //!
-//! What stands behind an `Arc` is written [`once`]. Calls whose results are cached are written a second time, in a form
-//! that nobody reads: [`canonical`].
+//! A long array behind an `Arc` is encoded only [`once`]. Cached calls are encoded a second time for their key, in a
+//! form that is never decoded: [`canonical`].
 //!
-//! Our own messages do not pass here: their codec is `allhands_common::codec`.
+//! The cluster's own messages use `allhands_common::codec` instead.
 
 mod arg;
 mod arguments;
@@ -46,7 +46,7 @@ const fn config() -> Configuration<LittleEndian, Fixint> {
     standard().with_fixed_int_encoding()
 }
 
-/// Appends `value` to `out`. After an error `out` ends in bytes that mean nothing.
+/// Appends `value` to `out`. After an error, `out` ends in garbage.
 ///
 /// # Errors
 ///
@@ -90,8 +90,8 @@ impl Writer for Growing<'_> {
     }
 }
 
-/// Reads one value, which must take all of `bytes`. For bytes that this program's own processes made:
-/// nothing bounds what a value may claim, so a result may be 100 MiB, a tree, a `Vec<()>`.
+/// Reads one value, which must take all of `bytes`. Use it only for bytes from this program's own processes: claimed
+/// lengths are not limited, so a result may be 100 MiB, a tree, a `Vec<()>`.
 ///
 /// # Errors
 ///
@@ -105,13 +105,12 @@ pub(crate) fn decode<T: DeserializeOwned>(codec: Codec, bytes: &[u8]) -> Result<
     }
 }
 
-/// Reads one value that came over the network: what it makes the reader allocate is bounded by the
-/// number of bytes received (see [`budget`]). Elements that take no bytes (`Vec<()>`) are read for as
-/// long as the length says.
+/// Reads one value that came over the network. Allocations are bounded by the number of bytes received (see
+/// [`budget`]). Elements that take no bytes (`Vec<()>`) are read for as long as the length says.
 ///
 /// # Errors
 ///
-/// The bytes are not a `T`, or claim far more than they are.
+/// The bytes are not a `T`, or claim a length far beyond their own.
 pub(crate) fn decode_received<T: DeserializeOwned>(
     codec: Codec,
     bytes: &[u8],
@@ -145,12 +144,12 @@ fn decode_cbor<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     }
 }
 
-/// Whether `bytes`, just encoded from a `T`, can be read back: what a client does with the first call
-/// of a function, so that a type which only *encodes* is found before anything is sent.
+/// Checks that `bytes`, just encoded from a `T`, can be decoded. This finds a type that only *encodes* before anything
+/// is sent.
 ///
 /// # Errors
 ///
-/// Why they cannot.
+/// The bytes do not decode as a `T`.
 pub(crate) fn check_round_trip<T: DeserializeOwned>(
     codec: Codec,
     bytes: &[u8],

@@ -1,4 +1,4 @@
-//! How far a call is, shown while it runs.
+//! The progress of a running call.
 
 mod show;
 

@@ -1,12 +1,13 @@
-//! Arrays that tasks read where they lie: one copy a machine, mapped by everybody who uses them.
+//! Shared arrays: each machine has one copy, which all its tasks map.
 //!
-//! A [`Shared`] is a handle: what it belongs to (a blob, or a file in place), which bytes of it, and a shape.
-//! Serialised it is a hundred bytes. In an executor it maps the same pages as everybody else on the machine.
+//! A [`Shared`] is a handle: a content (a blob, or a file in place), a byte range in it, and a shape. It serialises to
+//! about a hundred bytes.
 //!
-//! * `whole` is the mapped bytes that handles look at, and finds them again when a handle is decoded.
-//! * `kept` is what an executor keeps mapped, `task` what the running task uses.
-//! * `put` and `writer` make arrays, in tasks and outside of them; `left` is one that a task has left with a worker.
-//! * `mention` notes which handles the arguments of a call hold, so that the call keeps them.
+//! * `handle` serialises and validates a handle. `identity` writes it for a cache key.
+//! * `put` and `writer` make arrays, in tasks and in the program.
+//! * `mutable`, `view` and `npy` are private copies, `ndarray` views and NumPy files.
+//!
+//! The maps behind the handles are managed in `allhands_session::arrays`.
 
 mod handle;
 mod identity;
@@ -92,11 +93,11 @@ use crate::error::{Error, ErrorKind, Result};
 /// arguments are fetched before the task starts.
 pub struct Shared<T: ?Sized> {
     whole: Arc<Whole>,
-    /// Which bytes of the content; they lie in what the whole has mapped.
+    /// The array's byte range in the content.
     bytes: Range<u64>,
     /// Elements along each axis, the first one outermost; their product is the number of elements.
     shape: Box<[u64]>,
-    /// The map of these bytes alone, where the whole is not mapped.
+    /// A map of only this range, if the whole content is not mapped.
     part: OnceLock<Arc<Map>>,
     elements: PhantomData<fn() -> Box<T>>,
 }
@@ -213,7 +214,7 @@ impl<T: Pod> Shared<[T]> {
         let rows = self.shape.first().copied().unwrap_or(0);
         let (start, end) = (range.start as u64, range.end as u64);
         assert!(start <= end && end <= rows, "the rows {range:?} of a shared array of {rows}");
-        // Where there are no rows, one may be longer than anything.
+        // An array without rows may have a row length that overflows.
         let row = self
             .shape
             .iter()
@@ -310,15 +311,15 @@ impl<T: Pod> Shared<[T]> {
     }
 }
 
-/// As a number of bytes. An element without any is refused when this is compiled.
+/// The size of an element in bytes. Zero-sized elements are a compile error.
 const fn size_of_element<T>() -> u64 {
     const { assert!(size_of::<T>() > 0, "an array's elements have to have bytes") };
     size_of::<T>() as u64
 }
 
-/// Bytes whose length and alignment were looked at when their handle was made.
+/// Casts bytes whose length and alignment were checked when their handle was made.
 fn elements_of<T: Pod>(bytes: &[u8]) -> &[T] {
-    // No bytes lie nowhere, at no alignment.
+    // An empty slice may not be aligned.
     if bytes.is_empty() { &[] } else { bytemuck::cast_slice(bytes) }
 }
 
@@ -335,7 +336,7 @@ impl<T: Pod> Deref for Shared<[T]> {
     }
 }
 
-/// Nothing else can be done where a slice is expected. A task ends of the cause, not of the panic.
+/// Panics, because `deref` cannot return an error. A task then fails with `cause`, not with the panic.
 #[cold]
 fn lost(cause: Cause) -> ! {
     let words = cause.to_string();

@@ -1,14 +1,14 @@
 //! The digest of a task's source: the part of it that is known only when the user's crate is compiled.
 //!
-//! `#[task]` hashes the function's tokens. What `cfg`s say, what `include_str!` reads and what `env!`
-//! finds is decided after the macro ran, so it emits a constant that mixes these in. The hash is
-//! FNV-1a with 128 bits, in a `const fn`: it tells versions of honest source apart, no more.
+//! `#[task]` hashes the function's tokens. The values of `cfg`, `include_str!` and `env!` are known only after the
+//! macro has run, so it emits a constant that mixes them in. The hash is 128-bit FNV-1a, in a `const fn`. It tells
+//! versions of source code apart, but does not resist deliberate collisions.
 
 /// Digest of a task's source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Digest(pub u128);
 
-/// A function with `#[task]` on it, by the type of the same name that the attribute makes.
+/// Implemented by the type that `#[task]` generates beside its function.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a task",
     label = "no function with `#[task]` on it",
@@ -23,17 +23,17 @@ pub trait Source {
 const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
 
 impl Digest {
-    /// The digest in the order of its bytes, for keys.
+    /// The digest as little-endian bytes, for keys.
     pub const fn to_bytes(self) -> [u8; 16] {
         self.0.to_le_bytes()
     }
 
-    /// The same in half as many bits, and never 0.
+    /// The digest folded to 64 bits. Never 0.
     pub(crate) const fn short(self) -> u64 {
         ((self.0 >> 64) as u64 ^ self.0 as u64) | 1
     }
 
-    /// Mixes in bytes and their number.
+    /// Mixes in bytes and their length.
     #[must_use]
     pub const fn bytes(self, bytes: &[u8]) -> Self {
         let mut state = self.0;
@@ -45,13 +45,13 @@ impl Digest {
         Self((state ^ bytes.len() as u128).wrapping_mul(PRIME))
     }
 
-    /// Mixes in what a `cfg!` said.
+    /// Mixes in the value of a `cfg!`.
     #[must_use]
     pub const fn flag(self, flag: bool) -> Self {
         self.bytes(&[flag as u8])
     }
 
-    /// Mixes in what an `option_env!` said; unset differs from empty.
+    /// Mixes in the value of an `option_env!`. Unset differs from empty.
     #[must_use]
     pub const fn option(self, text: Option<&str>) -> Self {
         match text {

@@ -1,4 +1,4 @@
-//! Parameters of `#[task]` functions that are references: what the executor owns and lends.
+//! Reference parameters of `#[task]` functions. The executor owns the value, and lends it to the function.
 
 use std::fmt;
 use std::ops::Deref;

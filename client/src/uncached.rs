@@ -1,18 +1,18 @@
-//! Which results cannot be cached, as far as their type says it: an execution is a handle on a task that another program
-//! does not know. `#[task(cache)]` asks it of its function's type when that is compiled.
+//! Detects result types that cannot be cached: an execution refers to a task that other programs do not know.
+//! `#[task(cache)]` checks its function's return type at compile time.
 
 use std::marker::PhantomData;
 
 use crate::execution::Execution;
 
-/// Says of the type `T` whether it holds executions: `Handles::<T>::ARE` is the constant here where it is, and else that of
-/// [`IsHandle`].
+/// `Handles::<T>::ARE` says whether `T` holds executions. It resolves to the inherent constant for the types listed
+/// below, and otherwise to that of [`IsHandle`].
 #[derive(Debug)]
 pub struct Handles<T>(PhantomData<T>);
 
-/// The answer for all other types.
+/// The fallback for all other types.
 pub trait IsHandle {
-    /// No.
+    /// The type is not known to hold executions.
     const ARE: bool = false;
 }
 
@@ -21,7 +21,7 @@ impl<T> IsHandle for Handles<T> {}
 macro_rules! handles {
     ($([$($generic:tt)*] $handle:ty;)*) => {$(
         impl<$($generic)*> Handles<$handle> {
-            /// Yes.
+            /// The type holds executions.
             pub const ARE: bool = true;
         }
     )*};

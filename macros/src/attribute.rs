@@ -1,4 +1,4 @@
-//! What stands in `#[task(...)]`, and in `#[main(...)]` and `#[test(...)]`.
+//! Parses the arguments of `#[task(...)]`, `#[main(...)]` and `#[test(...)]`.
 
 mod cache;
 
@@ -15,14 +15,14 @@ use cache::Cache;
 use crate::signature::Parameter;
 use crate::units;
 
-/// `#[task(...)]`, read.
+/// The parsed arguments of `#[task(...)]`.
 #[derive(Default)]
 pub(crate) struct TaskAttribute {
     pub(crate) name: Option<LitStr>,
     pub(crate) retries: Option<u32>,
     /// First and longest wait, in milliseconds.
     pub(crate) backoff: Option<(u64, u64)>,
-    /// The predicate that says when it is tried again.
+    /// The predicate that decides whether a failure is retried.
     pub(crate) when: Option<Path>,
     pub(crate) delay_ms: Option<u64>,
     pub(crate) memo: bool,
@@ -38,7 +38,7 @@ pub(crate) struct TaskAttribute {
     pub(crate) codec: Option<Codec>,
     pub(crate) wait: Option<Wait>,
     pub(crate) cache: Option<Cache>,
-    /// Other tasks whose source is a part of its own.
+    /// Other tasks whose source is mixed into this task's digest.
     pub(crate) depends_on: Vec<Path>,
     krate: Option<Path>,
 }
@@ -54,7 +54,7 @@ pub(crate) struct Resources {
 pub(crate) enum Wait {
     /// For all executions among the arguments.
     All,
-    /// For those in these.
+    /// For the executions in these parameters.
     Only(Vec<Ident>),
 }
 
@@ -279,8 +279,8 @@ fn resources(meta: &ParseNestedMeta<'_>) -> syn::Result<Resources> {
 }
 
 impl TaskAttribute {
-    /// The policy as a constant `TaskPolicy`, of a function that returns `output`; `ignored` has a bit for each
-    /// parameter that its cache ignores.
+    /// The expression for the `TaskPolicy` of a function that returns `output`. `ignored` has a bit for each parameter
+    /// that is left out of the cache key.
     pub(crate) fn policy(&self, private: &Tokens, output: &Type, ignored: u8) -> Tokens {
         let depends_on = self.digest_with(&quote!(#private::Digest(0)), private);
         let depends_on = option((!self.depends_on.is_empty()).then_some(depends_on));
@@ -333,7 +333,7 @@ impl TaskAttribute {
         })
     }
 
-    /// The `Digest` of a source, with those that it depends on mixed in.
+    /// The expression for the digest `own`, with the digests from `depends_on` mixed in.
     pub(crate) fn digest_with(&self, own: &Tokens, private: &Tokens) -> Tokens {
         let others = self.depends_on.iter().map(
             |other| quote_spanned!(other.span()=> <#other as #private::Source>::DIGEST.to_bytes()),
@@ -341,7 +341,7 @@ impl TaskAttribute {
         quote!(#own #(.bytes(&#others))*)
     }
 
-    /// In which arguments executions have to have ended, a bit each.
+    /// A bit for each argument whose executions must end before the task starts.
     pub(crate) fn waits(&self, parameters: &[Parameter]) -> syn::Result<u8> {
         match &self.wait {
             None => Ok(0),
@@ -350,7 +350,7 @@ impl TaskAttribute {
         }
     }
 
-    /// Which arguments its cache ignores, a bit each.
+    /// A bit for each argument that is left out of the cache key.
     pub(crate) fn ignored(&self, parameters: &[Parameter]) -> syn::Result<u8> {
         self.cache.as_ref().map_or(Ok(0), |cache| places(&cache.ignore, parameters))
     }
@@ -364,7 +364,7 @@ impl TaskAttribute {
     }
 }
 
-/// A bit for each of the parameters of these names.
+/// A mask with a bit for each parameter in `names`.
 fn places(names: &[Ident], parameters: &[Parameter]) -> syn::Result<u8> {
     let bit = |name: &Ident| {
         let place = parameters.iter().position(|parameter| parameter.name == *name);

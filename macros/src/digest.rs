@@ -1,13 +1,13 @@
-//! The digest of a task's source, as far as its tokens say it.
+//! Computes the part of a task's source digest that depends only on its tokens.
 //!
-//! Hashed is the kind, length and text of each token, so that the digest does not change with the
+//! The hash covers the kind, length and text of each token, so the digest does not change with the
 //! compiler, with line ends, comments or whitespace. Runs of joint punctuation are cut greedily by
 //! rustc's list of operators: `a && b` differs from `a & &b`, and no other spacing counts. Groups
 //! without delimiters (from `macro_rules`) are transparent; a trailing comma in a group and doc
 //! comments do not count. `TokenStream::to_string()` differs between compilers: it is never hashed.
 //!
-//! A macro sees code before `cfg`s are decided and before files are included. What these will say is
-//! mixed in at compile time, by the constant that [`constant`] writes.
+//! A macro sees code before `cfg`s are evaluated and files are included. The expression that [`constant`] generates
+//! mixes their values in at compile time.
 
 use std::iter::Peekable;
 
@@ -21,11 +21,11 @@ const OPERATORS: [&str; 25] = [
     "^=", "&=", "|=", "<<", ">>", "..", "::", "->", "=>", "<-",
 ];
 
-/// FNV-1a with 128 bits: its start and its prime. The other half is `allhands::__private::Digest`.
+/// The offset basis and prime of 128-bit FNV-1a. `allhands::__private::Digest` continues the same hash.
 const START: u128 = 0x6c62_272e_07bb_0142_62b8_2175_6295_c58d;
 const PRIME: u128 = 0x0000_0000_0100_0000_0000_0000_0000_013b;
 
-/// A constant `Digest` of the function `item`, whose calls use the codec that `codec` says.
+/// The expression for the `Digest` of the function `item`. The name of its `codec` is hashed too.
 pub(crate) fn constant(item: Tokens, codec: &str, private: &Tokens) -> Tokens {
     let mut walker = Walker { state: START, decided_later: Vec::new() };
     walker.token(b'C', codec);
@@ -36,7 +36,7 @@ pub(crate) fn constant(item: Tokens, codec: &str, private: &Tokens) -> Tokens {
 
 struct Walker {
     state: u128,
-    /// Calls on the `Digest` for what only the compiler knows.
+    /// Method calls on the `Digest` that mix in values which only the compiler knows.
     decided_later: Vec<Tokens>,
 }
 
@@ -93,7 +93,7 @@ impl Walker {
         self.token(b'G', close);
     }
 
-    /// Takes a run of punctuation, and the attribute that it opens, if it does.
+    /// Hashes a run of punctuation, and handles the attribute that it opens, if any.
     fn punctuation(&mut self, run: &str, rest: &mut Peekable<IntoIter>) {
         let before = run.strip_suffix("#!").or_else(|| run.strip_suffix('#'));
         let Some(before) = before else {
@@ -122,7 +122,7 @@ impl Walker {
         }
     }
 
-    /// `#[cfg(p)]` and `#[cfg_attr(p, ...)]`: what `p` says is mixed in.
+    /// Mixes in the value of `p` in `#[cfg(p)]` and `#[cfg_attr(p, ...)]`.
     fn attribute(&mut self, group: &Group) {
         let mut inside = group.stream().into_iter();
         let (Some(TokenTree::Ident(name)), Some(TokenTree::Group(arguments))) =
@@ -137,7 +137,7 @@ impl Walker {
         }
     }
 
-    /// `cfg!(..)`, `include_str!(..)`, `env!(..)` and their like: what they yield is mixed in.
+    /// Mixes in the value of `cfg!(..)`, `include_str!(..)`, `env!(..)` and similar macros.
     fn macro_call(&mut self, name: &str, rest: &Peekable<IntoIter>) {
         let kinds = ["cfg", "env", "include", "include_bytes", "include_str", "option_env"];
         if !kinds.contains(&name) {
@@ -244,7 +244,7 @@ mod tests {
 
     #[test]
     fn the_digest_of_a_known_source_never_changes() {
-        // What is cached under it would be lost.
+        // A change would invalidate cached results.
         let made = digest("pub fn f(a: u64) -> u64 { a * 2 }");
         assert!(
             made.starts_with("p :: Digest (209634768621116538387785720056470760043u128)"),

@@ -1,6 +1,6 @@
-//! `#[main]` and `#[test]`: a process that was started as an executor becomes one at their first
-//! statement; and what a program has started ends with its `main`. Each test is also in a list, so that executors of a test
-//! without the attribute can enter by way of another one.
+//! `#[main]` and `#[test]`. Both insert a first statement that turns the process into an executor, if it was started as
+//! one. `#[main]` also shuts the default cluster down when `main` ends. `#[test]` also registers the test, so that
+//! tests without the attribute can start executors through it.
 
 use proc_macro2::TokenStream as Tokens;
 use quote::quote;
@@ -8,8 +8,8 @@ use syn::{Attribute, Error, ItemFn};
 
 use crate::attribute::only_crate;
 
-/// `fn main() { enter; <the original, renamed>; }`, so that what makes `main` async goes on the inner.
-/// The guard outlives the original, so that what calls have started ends with it.
+/// Generates `fn main() { enter; <the original, renamed>; }`, with attributes such as `#[tokio::main]` on the inner
+/// function. The guard outlives that function, and shuts down afterwards.
 pub(crate) fn main(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
     let krate = only_crate(attribute, "allhands::main")?;
     let function = function(item, "#[allhands::main] goes on `fn main()`")?;
@@ -68,7 +68,7 @@ fn function(item: Tokens, says: &str) -> syn::Result<ItemFn> {
     }
 }
 
-/// A function of the same name and result that says `first`, then calls the original inside of it.
+/// Generates a function with the same name and return type, which runs `first` and then calls the original.
 fn around(function: &ItemFn, outer: &Tokens, inner: &[Attribute], first: &Tokens) -> Tokens {
     let ItemFn { vis, sig, block, .. } = function;
     let (name, output) = (&sig.ident, &sig.output);
@@ -86,7 +86,7 @@ fn around(function: &ItemFn, outer: &Tokens, inner: &[Attribute], first: &Tokens
     }
 }
 
-/// Whether the attribute makes an async function one that can be called: `#[tokio::main]` and others.
+/// Whether the attribute starts an async runtime, as `#[tokio::main]` does.
 fn is_runtime(attribute: &Attribute) -> bool {
     ends_with(attribute, "main")
 }

@@ -1,11 +1,10 @@
 //! `#[task]`, `#[main]` and `#[test]` of allhands. Users get them from the crate `allhands`, where
 //! they are documented with the rest.
 //!
-//! `task.rs` is the map: it reads the attribute (`attribute.rs`), judges the signature
-//! (`signature.rs`), hashes the source (`digest.rs`) and writes the items. `enter.rs` has the two
-//! attributes by which a program, or a test, becomes an executor when it was started as one.
+//! Start at `task.rs`: it parses the attribute (`attribute.rs`), checks the signature (`signature.rs`), hashes the
+//! source (`digest.rs`) and generates the items. `enter.rs` has `#[main]` and `#[test]`.
 //!
-//! On an error the user's own tokens are handed back with it, so that the editor goes on.
+//! On an error, the user's tokens are returned with it, so that editors can still analyse them.
 
 mod attribute;
 mod digest;
@@ -124,7 +123,7 @@ use quote::quote;
 pub fn task(attribute: TokenStream, item: TokenStream) -> TokenStream {
     let item = Tokens::from(item);
     let made = task::expand(attribute.into(), item.clone());
-    // The function itself is never touched, whatever becomes of the rest.
+    // The function itself is always emitted unchanged, even after an error.
     let rest = made.unwrap_or_else(|error| error.to_compile_error());
     quote!(#item #rest).into()
 }

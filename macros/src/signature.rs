@@ -1,4 +1,4 @@
-//! Judges the signature of a task: which functions cannot be one, and what each parameter sends.
+//! Checks that a function's signature can be that of a task, and finds the type that each parameter sends.
 
 use proc_macro2::Span;
 use quote::format_ident;
@@ -10,14 +10,14 @@ use syn::{
     Type, TypeImplTrait, TypeReference, parse_quote,
 };
 
-/// Most parameters, as in `allhands::Function`.
+/// The most parameters, as in `allhands::Function`.
 const PARAMETERS_MAX: usize = 8;
 
 /// One parameter of a task.
 pub(crate) struct Parameter {
-    /// What the made functions call it: its own name, where its pattern is one.
+    /// The name in generated functions: the parameter's own if its pattern is an identifier, otherwise `argN`.
     pub(crate) name: Ident,
-    /// The type that travels, or what is behind the reference.
+    /// The parameter's type, without its outer reference.
     pub(crate) ty: Type,
     /// Whether the function takes a reference to it.
     pub(crate) lent: bool,
@@ -120,7 +120,7 @@ fn refuse_impl_trait(ty: &Type, what: &str, errors: &mut Errors) {
     Find(errors, what).visit_type(ty);
 }
 
-/// Lifetimes have no place in what travels: all become `'static`.
+/// Replaces all lifetimes by `'static`, because values that are sent cannot borrow.
 struct StaticLifetimes;
 
 impl VisitMut for StaticLifetimes {
@@ -129,11 +129,11 @@ impl VisitMut for StaticLifetimes {
     }
 
     fn visit_type_bare_fn_mut(&mut self, _: &mut syn::TypeBareFn) {
-        // Its lifetimes are its own.
+        // A `fn` pointer binds its own lifetimes.
     }
 }
 
-/// Whether a function that returns this may fail, by the name of the type: `io::Result` is one too.
+/// Whether the type is named `Result`. That includes aliases such as `io::Result`.
 pub(crate) fn is_result(output: &Type) -> bool {
     let Type::Path(path) = output else { return false };
     path.path.segments.last().is_some_and(|last| last.ident == "Result")
@@ -151,7 +151,7 @@ pub(crate) fn output(signature: &Signature) -> Type {
     }
 }
 
-/// The generics that the made functions have: types and constants, no lifetimes.
+/// The generics of the generated functions: types and constants, no lifetimes.
 pub(crate) fn generics(signature: &Signature) -> Generics {
     let mut generics = signature.generics.clone();
     let kept = |parameter: &GenericParam| !matches!(parameter, GenericParam::Lifetime(_));
@@ -165,7 +165,7 @@ pub(crate) fn generics(signature: &Signature) -> Generics {
     generics
 }
 
-/// All that is wrong, as one error.
+/// Combines all errors into one.
 #[derive(Default)]
 struct Errors(Option<Error>);
 

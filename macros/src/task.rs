@@ -1,6 +1,6 @@
-//! Writes what `#[task]` makes beside the untouched function `heavy`: an empty enum `heavy` (it lives
-//! in the type namespace, where the function does not) with `heavy::delayed`, and in an unnamed
-//! constant the task's record, its registration and the checks of its types.
+//! Generates the items that `#[task]` adds beside the unchanged function `heavy`. An empty enum `heavy` carries
+//! `heavy::delayed`; it does not clash with the function, because types have their own namespace. An unnamed constant
+//! holds the task's record, its registration and the checks of its types.
 
 use proc_macro2::TokenStream as Tokens;
 use quote::{quote, quote_spanned};
@@ -11,7 +11,7 @@ use crate::attribute::{Codec, TaskAttribute};
 use crate::digest;
 use crate::signature::{self, Parameter};
 
-/// The items that stand beside the function.
+/// Returns the items to add beside the function.
 pub(crate) fn expand(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
     let function: ItemFn = syn::parse2(item.clone()).map_err(|error| {
         syn::Error::new(error.span(), format!("#[task] goes on free functions: {error}"))
@@ -47,9 +47,9 @@ struct Task<'a> {
     output: Type,
     generics: Generics,
     parameters: Vec<Parameter>,
-    /// In which arguments executions have to have ended, a bit each.
+    /// A bit for each argument whose executions must end before the task starts.
     wait: u8,
-    /// Which arguments its cache ignores, a bit each.
+    /// A bit for each argument that is left out of the cache key.
     ignored: u8,
     attribute: TaskAttribute,
     function: &'a ItemFn,
@@ -115,7 +115,7 @@ impl Task<'_> {
         }
     }
 
-    /// What asks how its calls begin, where it is async; of a generic one that is not asked.
+    /// The expression for `Task::begin`. It is `None` unless the function is async and not generic.
     fn begin(&self) -> Tokens {
         let Self { private, name, function, .. } = self;
         if function.sig.asyncness.is_none() || self.is_generic() {
@@ -145,7 +145,7 @@ impl Task<'_> {
         }
     }
 
-    /// For a function that borrows: one that owns, and lends.
+    /// For a function with reference parameters: a wrapper that takes owned values and lends them.
     fn wrapper(&self) -> Tokens {
         if !self.lends() {
             return Tokens::new();
@@ -180,8 +180,8 @@ impl Task<'_> {
         let names: Vec<&Ident> = self.parameters.iter().map(|parameter| &parameter.name).collect();
         let types: Vec<Tokens> =
             self.parameters.iter().map(|parameter| self.owned(parameter)).collect();
-        // What kind of result it is, is for inference to find; but a generic function is called with
-        // its own parameters in a turbofish, which leaves no room for one more.
+        // Inference finds the kind of result. A generic function is called with a turbofish, though, which leaves no
+        // room for an extra parameter. So its kind is always `Value`.
         let mut generics = self.generics.clone();
         let kind = if self.is_generic() {
             quote!(#krate::Value)
@@ -258,7 +258,7 @@ impl Task<'_> {
         }
     }
 
-    /// Each type on its own, so that an error points at it even if the task is never used.
+    /// Checks each type separately, so that an error points at it even if the task is never used.
     fn checks(&self) -> Tokens {
         let Self { krate, output, generics, .. } = self;
         let bounds = &generics.where_clause;
@@ -300,7 +300,7 @@ impl Task<'_> {
         }
     }
 
-    /// The type of a parameter that travels.
+    /// The owned type that is sent for a parameter.
     fn owned(&self, parameter: &Parameter) -> Tokens {
         let (krate, ty) = (&self.krate, &parameter.ty);
         match parameter.lent {
@@ -309,7 +309,7 @@ impl Task<'_> {
         }
     }
 
-    /// The function that takes what travels.
+    /// The function that takes the owned values: the wrapper, or the user's own.
     fn called(&self) -> Tokens {
         let name = self.name;
         if self.lends() { quote!(__allhands_lend) } else { quote!(#name) }

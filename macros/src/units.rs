@@ -1,4 +1,4 @@
-//! Times and sizes in attributes, as people write them; the command line reads them alike.
+//! Parses times and sizes in attributes. The command line accepts the same forms.
 
 use std::time::Duration;
 
@@ -17,7 +17,7 @@ pub(crate) fn millis(text: &LitStr) -> syn::Result<u64> {
 
 /// `"2GiB"` in bytes.
 pub(crate) fn bytes(text: &LitStr) -> syn::Result<u64> {
-    // What is more than fits becomes as much as fits.
+    // The parser saturates, so `u64::MAX` means overflow.
     let size = text.value().parse::<ByteSize>().ok().filter(|size| *size != ByteSize(u64::MAX));
     size.map(|size| size.0).ok_or_else(|| {
         let says =

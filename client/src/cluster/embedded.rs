@@ -1,4 +1,4 @@
-//! What may be said about the embedded cluster.
+//! Options for the embedded cluster.
 
 use std::path::PathBuf;
 
@@ -66,7 +66,7 @@ impl EmbeddedBuilder {
             cache_bytes: self.cache_bytes.unwrap_or(CACHE_BYTES_DEFAULT),
         };
         let running = start(Source::Embedded(config), Absence::default())?;
-        // It leads from the beginning; this waits for its first word, which says the slots.
+        // The embedded coordinator leads from the start. Its first message reports the slots.
         _ = running.session.wait_attached(PATIENCE);
         Ok(Cluster::of(running))
     }

@@ -1,4 +1,4 @@
-//! What may be said about the session with a cluster of other processes.
+//! Options for a session with a real cluster.
 
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Why a call of `Parallel` did not end well, and what had finished until then.
+//! The error of a `Parallel` call, with the results that had finished.
 
 use std::fmt;
 
@@ -28,7 +28,7 @@ pub(crate) enum Reason {
     Task(TaskError),
     /// Too many tasks have no value.
     TooMany { failures: u64, first: TaskError },
-    /// The cluster is not there, or does not take it.
+    /// The cluster is unavailable, or rejects the call.
     Cluster(Error),
     /// An argument cannot be encoded.
     Argument { index: usize, source: ArgumentError },
@@ -38,9 +38,9 @@ pub(crate) enum Reason {
     Function { index: usize, source: NotInExecutable },
     /// The arguments of one task do not fit a segment.
     TooLarge { what: String, bytes: usize, limit: usize },
-    /// What is said of all tasks does not fit.
+    /// The batch's spec (name, environment and functions) is too large.
     SpecTooLarge { bytes: usize, limit: usize },
-    /// An option has a value that makes no sense.
+    /// An option is invalid.
     Option(&'static str),
 }
 

@@ -101,19 +101,19 @@ impl TaskError {
         self
     }
 
-    /// Says that it is an execution's, not one of many tasks of a call.
+    /// Marks the error as that of an execution, not of a task of a `Parallel`.
     pub(crate) fn of_execution(mut self, execution: TaskId) -> Self {
         self.0.execution = Some(execution);
         self
     }
 
-    /// Says what people call the worker, where somebody knows.
+    /// Sets the worker's name, if it is known.
     pub(crate) fn on(mut self, worker_name: Option<String>) -> Self {
         self.0.worker_name = worker_name;
         self
     }
 
-    /// Says what the function's own error is, where somebody knows.
+    /// Sets the text of the function's own error.
     pub(crate) fn describe(&mut self, text: String) {
         if let TaskErrorKind::Failed(error) = &mut self.0.kind {
             error.text = Some(text);
@@ -213,7 +213,7 @@ impl TaskErrorKind {
 impl FunctionError {
     /// Decodes the error, if `E` is its type.
     pub fn decode<E: DeserializeOwned>(&self) -> Option<E> {
-        // The bytes are those of an `Err`, so what the `Ok` would be does not matter.
+        // The bytes hold an `Err`, so the `Ok` type does not matter.
         decode_received::<Result<(), E>>(self.codec, &self.bytes).ok()?.err()
     }
 }

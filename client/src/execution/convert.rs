@@ -1,9 +1,9 @@
-//! Executions as arguments: what a parameter is made of when it is given an execution of its type, of a `Result` of
-//! it, of an execution of it, or several.
+//! Executions as arguments. A parameter of type `T` accepts an execution of a `T`, of a `Result` of it, or of an
+//! execution of it. A `Vec` or a slice accepts several executions.
 //!
-//! The parameter's type decides. Where it is a value, the argument is a stand-in: the cluster starts the task when
-//! the outcome is there, and the executor makes the argument of it, with the [`Conversion`] that the stand-in names.
-//! Where it is itself an `Execution`, the handle is the argument, and nothing is waited for.
+//! If the parameter is a value, the argument is a stand-in. The cluster starts the task when the outcome exists, and
+//! the executor builds the argument with the [`Conversion`] that the stand-in names. If the parameter is itself an
+//! `Execution`, the argument is the handle, and the task does not wait.
 
 use std::any::type_name;
 use std::marker::PhantomData;
@@ -24,19 +24,19 @@ use crate::function::registry::known;
 use crate::payload::{ArgWriter, Codec, EncodeError, needs_names};
 use crate::task_ref::Slice;
 
-/// How an argument is made of outcomes. Each has an entry in the program, by which executors find it.
+/// Builds an argument from outcomes. Each conversion has an entry in the program, by which executors find it.
 pub(crate) trait Conversion: 'static {
-    /// What each outcome is.
+    /// The type of each outcome.
     type Reads: DeserializeOwned + 'static;
-    /// What the parameter is.
+    /// The type of the parameter.
     type Writes: Serialize + DeserializeOwned + 'static;
-    /// Whether the bytes of the one outcome are those of the argument.
+    /// Whether the single outcome's bytes can be used as the argument unchanged.
     const PLAIN: bool;
 
-    /// Makes it.
+    /// Builds the argument.
     ///
     /// # Errors
-    /// The outcomes are not those that there should be.
+    /// The number of outcomes is wrong, or one of them is an unexpected `Err`.
     fn convert(read: Vec<Self::Reads>) -> Result<Self::Writes, String>;
 }
 
@@ -51,19 +51,19 @@ impl<C: Conversion> Converts<C> {
 
 /// The value of one outcome.
 struct Same<T>(PhantomData<T>);
-/// What is in its `Ok`.
+/// The `Ok` value of one outcome.
 struct OkOf<T, E>(PhantomData<(T, E)>);
 /// A `Vec` to be lent as a slice.
 struct Lent<T>(PhantomData<T>);
-/// What is in its `Ok`, to be lent as a slice.
+/// The `Ok` value of one outcome, lent as a slice.
 struct OkLent<T, E>(PhantomData<(T, E)>);
-/// The values of several.
+/// The values of several outcomes.
 struct Many<T>(PhantomData<T>);
-/// The values of several, to be lent as a slice.
+/// The values of several outcomes, lent as a slice.
 struct ManyLent<T>(PhantomData<T>);
-/// What is in the `Ok` of each.
+/// The `Ok` values of several outcomes.
 struct OkMany<T, E>(PhantomData<(T, E)>);
-/// What is in the `Ok` of each, to be lent as a slice.
+/// The `Ok` values of several outcomes, lent as a slice.
 struct OkManyLent<T, E>(PhantomData<(T, E)>);
 
 fn one<T>(read: Vec<T>) -> Result<T, String> {
@@ -112,7 +112,7 @@ conversions! {
     [T, E] OkManyLent<T, E>: Result<T, E> => Slice<T>, false, |read| all_ok(read).map(Slice::from);
 }
 
-/// Whether what a conversion reads and writes needs a codec with field names; asked of the types once.
+/// Whether a conversion's input or output needs a codec with field names. Computed once per conversion.
 fn needs_cbor<C: Conversion>() -> bool {
     let entry = Converts::<C>::ENTRY;
     let known = known(entry);
@@ -127,7 +127,7 @@ fn needs_cbor<C: Conversion>() -> bool {
     codec == Codec::Cbor
 }
 
-/// Takes what `C` makes of the outcomes of `promises` as the next argument.
+/// Writes the next argument, which `C` builds from the outcomes of `promises`.
 fn put<'a, C: Conversion>(
     writer: &mut ArgWriter<'_>,
     promises: impl Iterator<Item = &'a Arc<Promise>> + Clone,
@@ -136,7 +136,7 @@ fn put<'a, C: Conversion>(
     let refused = |cause: &str| EncodeError::new(type_name::<C::Writes>(), cause);
     match layers::of::<C::Reads>() {
         Layers::Value => {}
-        // Of an execution of executions the handle on what they lead to; nobody waits for that.
+        // The parameter wants the inner execution. Pass a handle that follows the outer one, without waiting.
         Layers::Execution => {
             let handle = |promise| Execution::<()>::leading_to(promise);
             let handles: Vec<Execution<()>> = promises.map(handle).collect();
@@ -152,7 +152,7 @@ fn put<'a, C: Conversion>(
             ));
         }
     }
-    // What is here already is the argument, whatever the cache has by now.
+    // Local cache hits are passed by value, so later changes of the cache do not matter.
     if let Some(Ok(value)) = remembered::values(promises.clone()).map(C::convert) {
         return writer.put(&value);
     }
@@ -188,7 +188,7 @@ macro_rules! of_one {
 }
 
 of_one! {
-    // If `T` is a `Result`, its `Err` is passed on as it is; if not, there is none.
+    // If `T` is a `Result`, its `Err` is passed on as a value.
     [T] T => T: Same<T>, Returned;
     [T, E] Result<T, E> => T: OkOf<T, E>, Value;
     [T] Execution<T> => T: Same<T>, Returned;
@@ -221,7 +221,7 @@ of_many! {
     [T, E] &Vec<Execution<Result<T, E>>> => Slice<T>: OkManyLent<T, E>, Value;
 }
 
-/// By reference: the task has the handle, and asks itself.
+/// Passes the handle. The task fetches the outcome itself.
 #[diagnostic::do_not_recommend]
 impl<T> IntoArg<Execution<T>> for &Execution<T>
 where

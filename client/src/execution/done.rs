@@ -1,5 +1,5 @@
-//! The thread that runs `on_done` callbacks. They are the user's, and may wait for anything: on the thread that
-//! brings outcomes, one that waits for another outcome would wait for ever.
+//! The thread that runs `on_done` callbacks. They are user code and may block. On the thread that delivers outcomes, a
+//! callback that waits for another outcome would deadlock.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::LazyLock;
@@ -8,19 +8,19 @@ use std::sync::mpsc::{Sender, channel};
 /// A callback that is due.
 pub(super) type Callback = Box<dyn FnOnce() + Send>;
 
-/// Bounded by the executions that there are, each with as many callbacks as its user gave.
+/// The queue needs no bound: it holds at most the callbacks that the user has registered.
 static DUE: LazyLock<Option<Sender<Callback>>> = LazyLock::new(|| {
     let (due, callbacks) = channel::<Callback>();
     let run = move || {
         for callback in callbacks {
-            // The panic hook has shown it; the others are not to blame.
+            // The panic hook has reported the panic. The other callbacks still run.
             _ = catch_unwind(AssertUnwindSafe(callback));
         }
     };
     std::thread::Builder::new().name("allhands-done".into()).spawn(run).ok().map(|_| due)
 });
 
-/// Runs it there.
+/// Runs `callback` on the callback thread, or here if that thread could not start.
 pub(super) fn run(callback: Callback) {
     match DUE.as_ref() {
         // The thread lives as long as the process.

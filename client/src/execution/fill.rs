@@ -1,5 +1,5 @@
-//! Making arguments of outcomes: the trampoline of a [`Conversion`], which executors call, and the same in the
-//! caller's thread (`n_jobs(1)`).
+//! Builds arguments from outcomes: in an executor, through the trampoline of a [`Conversion`], or on the caller's
+//! thread for `n_jobs(1)`.
 
 use std::borrow::Cow;
 
@@ -15,7 +15,7 @@ use crate::function::delayed::Delayed;
 use crate::function::entry::{CallStatus, Entry};
 use crate::payload::{Codec, decode, encode};
 
-/// Writes the argument that `C` makes of outcomes: a string each, a byte of its codec before its own bytes.
+/// Encodes the argument that `C` builds from outcomes. Each string is one outcome: a codec byte, then the value.
 pub(crate) fn convert<C: Conversion>(
     codec: Codec,
     strings: &[&[u8]],
@@ -47,10 +47,10 @@ pub(crate) fn convert<C: Conversion>(
     }
 }
 
-/// The arguments of a call, with what its stand-ins stand for: waits for the outcomes.
+/// Waits for the outcomes that a call depends on, and returns its arguments with the stand-ins replaced.
 ///
 /// # Errors
-/// One of them is none that an argument can be made of: the call does not run.
+/// A dependency failed, or its value cannot be converted. The call must not run.
 pub(crate) fn here<'a, R>(call: &'a Delayed<R>) -> Result<Vec<Cow<'a, [u8]>>, Cause> {
     let stand_ins = call.encoded().stand_ins();
     let fill = |(place, string): (usize, &'a [u8])| match stand_ins & 1 << place {
@@ -88,7 +88,7 @@ fn fill(string: &[u8], codec: Codec, needs: &[Named], place: usize) -> Result<Ve
     }
 }
 
-/// The outcome of an execution as a conversion reads it.
+/// Waits for an execution, and returns its outcome as a conversion reads it: a codec byte, then the value.
 fn string_of(named: &Named) -> Result<Vec<u8>, Cause> {
     let Awaited { task: root, .. } = named.promise.of();
     let failed = |message: String| Cause::DependencyFailed { root, message };

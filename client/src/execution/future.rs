@@ -16,7 +16,7 @@ use crate::error::TaskError;
 #[must_use = "a future does nothing until it is awaited"]
 pub struct Outcome<R> {
     of: Execution<R>,
-    /// While it is not there.
+    /// In a task: registers the wait while the outcome is pending.
     awaiting: Option<Awaiting>,
 }
 

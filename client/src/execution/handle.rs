@@ -1,4 +1,4 @@
-//! How an execution travels: as a [handle](crate::payload::handle) on its task.
+//! Serialises an execution as a [handle](crate::payload::handle) on its task.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -15,7 +15,7 @@ use super::Execution;
 use super::home::{self, Ties};
 use crate::payload::handle::{HANDLE_BYTES, NAME, read, write};
 
-/// A byte string as serde has it.
+/// Serialises a slice as a byte string, not as a sequence.
 struct Bytes<'a>(&'a [u8]);
 
 impl Serialize for Bytes<'_> {
@@ -42,7 +42,7 @@ impl<'de, R> Deserialize<'de> for Execution<R> {
     }
 }
 
-/// Reads a handle, out of whatever a format makes of a string of bytes.
+/// Reads a handle from any form in which a format presents a byte string.
 struct Handle;
 
 impl<'de> Visitor<'de> for Handle {
@@ -76,7 +76,7 @@ impl<'de> Visitor<'de> for Handle {
     }
 }
 
-/// What is being read: the result of an execution.
+/// The execution whose result is being decoded.
 #[derive(Debug, Clone)]
 struct Origin {
     promise: Arc<Promise>,
@@ -87,8 +87,8 @@ thread_local! {
     static ORIGIN: RefCell<Option<Origin>> = const { RefCell::new(None) };
 }
 
-/// Runs `read`, which reads the result of the execution in `promise`: those that are found in it keep that one, and
-/// have their home where it has its own.
+/// Runs `read`, which decodes the result in `promise`. Executions inside that result keep `promise` alive, and share
+/// its home.
 pub(super) fn reading<R>(promise: &Arc<Promise>, ties: &Ties, read: impl FnOnce() -> R) -> R {
     if !named::is_needed() {
         return read();
@@ -98,7 +98,7 @@ pub(super) fn reading<R>(promise: &Arc<Promise>, ties: &Ties, read: impl FnOnce(
     read()
 }
 
-/// What was being read before, also after a panic of a user's `Deserialize`.
+/// Restores the previous origin, even if a user's `Deserialize` panics.
 struct Before(Option<Origin>);
 
 impl Drop for Before {
@@ -107,11 +107,11 @@ impl Drop for Before {
     }
 }
 
-/// The slot for an outcome of which a handle was read.
+/// Finds or creates the promise for a decoded handle.
 fn find(of: Awaited, cluster: ClusterId) -> (Arc<Promise>, Ties) {
     named::begin();
     let origin = ORIGIN.with_borrow(Clone::clone);
-    // One that was made where the cluster has no name is of that in which it is read.
+    // A zero cluster id means that the writer did not know its cluster. It matches any cluster.
     let near = |origin: &Origin| {
         let its = origin.promise.cluster();
         cluster == its || cluster == ClusterId::default() || its == ClusterId::default()

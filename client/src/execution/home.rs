@@ -1,6 +1,6 @@
-//! Who brings the outcomes of executions: the session of a client with its cluster.
+//! The home of an execution delivers its outcome: the session in a program, the executor in a task.
 //!
-//! What the rest of [`execution`](super) asks of it is all here, so that there may be another.
+//! This module chooses between the two for the rest of [`execution`](super).
 
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
@@ -23,7 +23,7 @@ use crate::entered;
 use crate::error::{Error, ErrorKind, Result};
 use crate::function::delayed::Encoded;
 
-/// Nobody: a handle that was read where nothing is known of its cluster, which may have come since.
+/// The home of a handle whose cluster was unknown when it was decoded. It looks for a session again on each use.
 #[derive(Debug)]
 struct Nowhere;
 
@@ -52,23 +52,23 @@ impl Home for Nowhere {
     }
 }
 
-/// Where nobody brings an outcome.
+/// The home for executions without a session.
 pub(super) fn nowhere() -> Arc<dyn Home> {
     static HOME: LazyLock<Arc<dyn Home>> = LazyLock::new(|| Arc::new(Nowhere));
     Arc::clone(&HOME)
 }
 
-/// What an execution holds so that its outcome can come: the cluster, which ends with the last of its handles.
+/// Keeps an execution's session open, so that its outcome can arrive. A session ends with its last `Cluster` handle.
 #[derive(Debug, Clone)]
 pub(crate) struct Ties(Option<Cluster>);
 
 impl Ties {
-    /// To this cluster.
+    /// Keeps `cluster` alive.
     pub(crate) const fn to(cluster: Cluster) -> Self {
         Self(Some(cluster))
     }
 
-    /// To nothing.
+    /// Keeps nothing alive.
     pub(crate) const fn none() -> Self {
         Self(None)
     }
@@ -78,7 +78,7 @@ impl Ties {
     }
 }
 
-/// The home of executions that are read here and name `cluster`, or nobody (zero).
+/// The home for a decoded handle that names `cluster`. A zero id means that the cluster is not known.
 pub(crate) fn of_read(cluster: ClusterId) -> (Arc<dyn Home>, Ties) {
     if executor::is_executor() {
         return (calls::home(), Ties::none());
@@ -89,10 +89,10 @@ pub(crate) fn of_read(cluster: ClusterId) -> (Arc<dyn Home>, Ties) {
     }
 }
 
-/// Sends a call: to `on`, or where calls go that say nothing.
+/// Sends a call to `on`, or else to the default cluster. In a task, it goes through the worker.
 ///
 /// # Errors
-/// It cannot be sent, or there is nobody to send it to.
+/// The call cannot be sent, or the cluster is unavailable.
 pub(crate) fn submit(call: &Encoded<'_>, on: Option<&Cluster>) -> Result<(Arc<Promise>, Ties)> {
     if executor::is_executor() {
         return Ok((within::submit(call)?, Ties::none()));
@@ -102,15 +102,15 @@ pub(crate) fn submit(call: &Encoded<'_>, on: Option<&Cluster>) -> Result<(Arc<Pr
     Ok((promise, Ties::to(cluster)))
 }
 
-/// Where a call goes.
+/// Returns `on`, or else the default cluster.
 ///
 /// # Errors
-/// Nobody says it, and what the environment names cannot be had.
+/// The default cluster is needed, and is unavailable.
 pub(super) fn cluster(on: Option<&Cluster>) -> Result<Cluster> {
     on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))
 }
 
-/// Waits in this thread until `signal` is given, for one of `on`, or until `deadline` has passed: `false`.
+/// Blocks until `signal` is set for one of the outcomes `on`. Returns `false` if `deadline` passes first.
 ///
 /// # Errors
 /// The task of this thread cannot wait, or was cancelled.
@@ -121,7 +121,7 @@ pub(crate) fn park(
 ) -> std::result::Result<bool, TaskCallError> {
     if executor::is_executor() {
         let on = on();
-        // What is on its way already comes without a word.
+        // An empty list means that the data is already on its way, so there is nothing to request.
         if !on.is_empty() {
             return calls::park(signal, on, deadline);
         }
@@ -129,8 +129,8 @@ pub(crate) fn park(
     Ok(signal.wait(deadline))
 }
 
-/// Notes that a future awaits the outcomes of `promises`, until what is returned is dropped: in a task, which lets go of its slot
-/// for them.
+/// In a task, registers that a future awaits `promises`, so that the task can free its slot. The registration ends when
+/// the returned guard is dropped.
 pub(super) fn awaiting<'a>(promises: impl Iterator<Item = &'a Arc<Promise>>) -> Option<Awaiting> {
     let of = |promise: &'a Arc<Promise>| {
         promise.outer().into_iter().chain([promise]).map(|promise| promise.of())
@@ -138,16 +138,15 @@ pub(super) fn awaiting<'a>(promises: impl Iterator<Item = &'a Arc<Promise>>) -> 
     executor::is_executor().then(|| tasks::awaiting(promises.flat_map(of).collect::<Vec<_>>()))
 }
 
-/// Whether what awaits an outcome on this thread, that is not here, is polled again when it is; else the thread is to
-/// wait for it.
+/// Whether a pending future on this thread is polled again when its outcome arrives. If not, the thread must block.
 ///
 /// # Errors
-/// It is a task that was cancelled, or, in an executor, no task.
+/// The task was cancelled, or this thread of an executor runs no task.
 pub(crate) fn is_polled() -> std::result::Result<bool, TaskCallError> {
     if executor::is_executor() { tasks::is_polled() } else { Ok(true) }
 }
 
-/// Calls `run` when the outcome of `promise` is there.
+/// Calls `run` when the outcome of `promise` has arrived.
 pub(super) fn when_done(promise: &Arc<Promise>, run: Box<dyn FnOnce() + Send>) {
     if executor::is_executor() {
         calls::when_done(promise, run);
@@ -156,14 +155,14 @@ pub(super) fn when_done(promise: &Arc<Promise>, run: Box<dyn FnOnce() + Send>) {
     }
 }
 
-/// Whoever is about to look whether the outcome of `promise` is there may have to ask for it first.
+/// Call this before a non-blocking check of `promise`: a task has to ask for the outcome first.
 pub(super) fn glance(promise: &Arc<Promise>) {
     if executor::is_executor() {
         calls::glance(promise);
     }
 }
 
-/// Why the outcome of an execution without a home cannot be had.
+/// The error for an execution whose cluster this process has no session with.
 pub(super) fn homeless(cluster: ClusterId) -> Error {
     match entered::check() {
         Err(error) => error,

@@ -1,7 +1,7 @@
-//! Asks a type, without a value of it, whether it is an execution, or a `Result` of one.
+//! Detects, without a value, whether a type is an execution or a `Result` of one.
 //!
-//! The cluster follows executions that were returned to where they lead, so that an argument of these types cannot be
-//! made of an outcome: it is made of a handle.
+//! The cluster follows returned executions to their final outcome. So an argument of these types cannot be built from
+//! an outcome, only from a handle.
 
 use std::fmt;
 
@@ -13,7 +13,7 @@ use serde::forward_to_deserialize_any;
 
 use crate::payload::handle;
 
-/// What a type is.
+/// Whether a type is or wraps an execution.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Layers {
     /// Neither.
@@ -27,7 +27,7 @@ pub(crate) enum Layers {
 pub(crate) fn of<T: DeserializeOwned>() -> Layers {
     match T::deserialize(Probe { in_result: false }) {
         Err(Answer(layers)) => layers,
-        // It has no content.
+        // The type deserialised without reading anything.
         Ok(_) => Layers::Value,
     }
 }

@@ -1,5 +1,4 @@
-//! Several executions at once: waiting for some of them, taking them as they end, and calls that go out as results
-//! are taken.
+//! Several executions at once: waiting for some of them, taking them as they end, and submitting calls as results are taken.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -22,7 +21,7 @@ use crate::error::{Result as ClusterResult, RunError, TaskError, TaskErrorKind};
 use crate::function::delayed::Delayed;
 use crate::progress::Display;
 
-/// Executions that a task waits for at a time where it needs all of more: each wait names them.
+/// How many executions a task names in one wait, when it waits for all of a longer list.
 const TOGETHER: usize = 32;
 
 /// When [`wait`] returns.
@@ -49,7 +48,7 @@ pub struct Waited {
 }
 
 impl Waited {
-    /// There is nothing to wait for.
+    /// Lists all executions as done, for a task that cannot wait.
     fn all(executions: usize) -> Self {
         Self { done: (0..executions).collect(), open: Vec::new() }
     }
@@ -78,11 +77,11 @@ pub fn wait_timeout<R>(executions: &[Execution<R>], until: Until, timeout: Durat
 
 fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Instant>) -> Waited {
     let promises = executions.iter().map(|execution| &execution.promise);
-    // Asked for before any is waited for: they come together.
+    // Request all outcomes before the first wait, so that they arrive together.
     promises.clone().for_each(Promise::ask);
     match until {
         Until::All => {
-            // The next one that has not ended, then the one after it. Those behind it come along.
+            // Wait for each in turn. Each wait also names the next few, so that their outcomes come along.
             for at in 0..executions.len() {
                 let near = || open(&executions[at..executions.len().min(at + TOGETHER)]);
                 let ended = |waker: &Waker| executions[at].promise.poll(waker).map(|_| ());
@@ -121,12 +120,12 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
     Waited { done, open }
 }
 
-/// How a task names many executions each time that it waits for any of them: all at first, then those from which on it is told
-/// of the others without naming them ([`BLOCKED_ON_MAX`]).
+/// Chooses the executions that a task names when it waits for any of many. The first wait names all open ones. Later
+/// waits name at most [`BLOCKED_ON_MAX`]: from that number on, the task is also told about the others.
 #[derive(Debug, Default)]
 struct Names {
     said: bool,
-    /// All before this place have ended.
+    /// All executions before this index have ended.
     from: usize,
 }
 
@@ -142,7 +141,7 @@ impl Names {
     }
 }
 
-/// The places of executions that have ended, as they do.
+/// A queue of the indices of executions, in the order in which they end.
 #[derive(Debug, Clone)]
 struct Ended(Arc<Mutex<Queue>>);
 
@@ -156,7 +155,7 @@ impl Ended {
     fn of<'a>(promises: impl Iterator<Item = &'a Arc<Promise>>) -> Self {
         let ended = Self(Arc::default());
         for (place, promise) in promises.enumerate() {
-            // Who does not look any more is gone before the slot is.
+            // Weak, because a promise may outlive the reader of the queue.
             let queue = Arc::downgrade(&ended.0);
             let put = move || {
                 let Some(queue) = queue.upgrade() else { return };
@@ -177,7 +176,7 @@ impl Ended {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The next one; `waker` is left if there is none.
+    /// Takes the next index, or registers `waker` if there is none.
     fn next(&self, waker: &Waker) -> Option<usize> {
         let mut queue = self.queue();
         let next = queue.places.pop_front();
@@ -225,15 +224,15 @@ pub struct AsCompleted<R> {
     of: Arc<[Execution<R>]>,
     ended: Ended,
     left: Left,
-    /// One that has ended, of which a long result may still have to come.
+    /// An execution that has ended, but whose long result may still be on its way.
     next: Option<usize>,
     names: Names,
-    /// Once it was not ready.
+    /// In a task: registers the wait, from the first pending poll on.
     awaiting: Option<Awaiting>,
-    /// Why the task of this thread cannot wait for the others, once it could not.
+    /// Set when this thread's task turns out to be unable to wait.
     stopped: Option<TaskCallError>,
     display: Option<Display>,
-    /// Without a value, so far.
+    /// The number of errors yielded so far.
     failed: u64,
 }
 
@@ -255,7 +254,7 @@ impl<R> AsCompleted<R> {
         self
     }
 
-    /// One more was taken.
+    /// Updates the display after a result was taken.
     fn show(&mut self, failed: bool) {
         let (done, left) = ((self.of.len() - self.left.count) as u64, self.left.count);
         self.failed += u64::from(failed);
@@ -267,12 +266,12 @@ impl<R> AsCompleted<R> {
     }
 }
 
-/// The places that were not given.
+/// The indices that were not yielded yet.
 #[derive(Debug)]
 struct Left {
     given: Vec<bool>,
     count: usize,
-    /// All before this place were.
+    /// All indices before this one were yielded.
     from: usize,
 }
 
@@ -286,7 +285,7 @@ impl Left {
         self.count -= 1;
     }
 
-    /// The first of them.
+    /// The first remaining index.
     fn first(&mut self) -> Option<usize> {
         self.from += self.given[self.from..].iter().take_while(|given| **given).count();
         (self.from < self.given.len()).then_some(self.from)
@@ -313,7 +312,7 @@ impl<R: DeserializeOwned> AsCompleted<R> {
         Some(Some((place, result)))
     }
 
-    /// The task of this thread cannot wait: each that is left has that error, if it has not ended.
+    /// Yields the next remaining execution when the task cannot wait. An unfinished one gets `error`.
     fn stop(&mut self, error: TaskCallError) -> Option<(usize, Result<R, TaskError>)> {
         self.stopped = Some(error);
         let place = self.left.first()?;
@@ -417,7 +416,7 @@ impl Cluster {
 #[derive(Debug)]
 pub struct Buffered<R, I> {
     cluster: Cluster,
-    /// Until it has ended.
+    /// `None` once the iterator of calls has ended.
     calls: Option<I>,
     buffer: usize,
     sent: VecDeque<ClusterResult<Execution<R>>>,

@@ -1,4 +1,4 @@
-//! From what came of a task to its value, or its error.
+//! Decodes an execution's outcome into a value or an error.
 
 use std::slice;
 use std::sync::Arc;
@@ -43,20 +43,19 @@ impl Value {
     }
 }
 
-/// How the names of types begin that are, or hold, executions.
+/// The prefix of the type name of an `Execution`.
 const EXECUTION: &str = "allhands::execution::Execution<";
 
-/// Its tag, its codec and its bytes.
+/// An outcome's tag, codec and bytes.
 pub(super) type Read = (u16, u8, Value);
 
 fn undecodable(message: impl std::fmt::Display) -> TaskErrorKind {
     TaskErrorKind::Undecodable { message: message.to_string() }
 }
 
-/// The outcome with all its bytes; a long one is fetched for that, and is then [`DONE`]. `waker` is left if it is
-/// not here.
+/// Returns the outcome with all its bytes, or registers `waker`. A long outcome is fetched first, and gets the tag [`DONE`].
 fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<Read, TaskErrorKind>> {
-    // What an outer execution returns in an `Err` leads nowhere, and is of another type.
+    // If the outer execution returned an `Err`, there is no inner one, and the error has another type.
     if let Some(outer) = promise.outer()
         && let Settled::Outcome(Outcome { tag: FAILED, codec, bytes, .. }) = outer.poll(waker)?
     {
@@ -86,7 +85,7 @@ fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<Read, TaskErrorK
     Some(long.map(|map| (DONE, *codec, Value::Long(map))).map_err(lost))
 }
 
-/// The outcome that [`poll`] waits for. A task gets only those that it names.
+/// The outcome that [`poll`] waits for. A task receives only the outcomes that it names.
 pub(super) fn missing(promise: &Arc<Promise>) -> Option<Awaited> {
     let mut needed = promise.outer().into_iter().chain([promise]);
     needed.find(|promise| promise.settled().is_none()).map(|promise| promise.of())
@@ -100,7 +99,7 @@ pub(super) fn own_error(codec: u8, bytes: &[u8]) -> TaskErrorKind {
     }
 }
 
-/// Why a task cannot wait for another.
+/// The error for a task that cannot wait for another.
 pub(super) fn kind_of_task(error: TaskCallError) -> TaskErrorKind {
     match error {
         TaskCallError::Cancelled => {
@@ -113,7 +112,7 @@ pub(super) fn kind_of_task(error: TaskCallError) -> TaskErrorKind {
     }
 }
 
-/// What happened to a task whose batch has ended so.
+/// The error for a task whose batch ended without its outcome.
 fn kind_of(end: &End) -> TaskErrorKind {
     match (end, error_of_end(end)) {
         (_, Some(error)) => TaskErrorKind::Cluster(Arc::new(error)),
@@ -122,8 +121,8 @@ fn kind_of(end: &End) -> TaskErrorKind {
     }
 }
 
-/// Calls `poll` until it answers, in this thread; `None` when `deadline` has passed before. `open` says for which outcomes
-/// it waits.
+/// Blocks this thread until `poll` returns a value. Returns `None` if `deadline` passes first. `open` lists the awaited
+/// outcomes.
 ///
 /// # Errors
 /// The task of this thread cannot wait, or was cancelled.
@@ -150,8 +149,8 @@ pub(super) fn open<R>(executions: &[Execution<R>]) -> Vec<Awaited> {
     open.map(|execution| execution.promise.of()).collect()
 }
 
-/// Whether two types are certainly different ones. Of types that are not the standard library's only the names are
-/// known, and the program that reads may have its own for what another one returns.
+/// Whether two type names certainly denote different types. This is known only for standard types: the reading program
+/// may define its own type for another program's result.
 fn differ(one: &str, other: &str) -> bool {
     let is_std = |name: &str| {
         let mut paths = name.split(|c: char| !(c.is_alphanumeric() || c == '_' || c == ':'));
@@ -163,13 +162,13 @@ fn differ(one: &str, other: &str) -> bool {
     one != other && is_std(one) && is_std(other)
 }
 
-/// How a type that a function returns is not what is read as `R`, if that is certain.
+/// Describes the mismatch between a function's return type and `R`, if there certainly is one.
 fn unlike<R: DeserializeOwned>(Returned { name, shape }: &Returned) -> Option<String> {
     let wanted = std::any::type_name::<R>();
     if differ(name, wanted) {
         return Some(format!("it returns `{name}`, and is read as `{wanted}`"));
     }
-    // What an execution leads to is of another type.
+    // A returned execution is followed, and its result has another type.
     let is_known = *shape != 0 && !name.contains(EXECUTION);
     (is_known && shape_digest::<R>().short() != *shape).then(|| {
         format!(
@@ -180,7 +179,7 @@ fn unlike<R: DeserializeOwned>(Returned { name, shape }: &Returned) -> Option<St
 }
 
 impl<R> Execution<R> {
-    /// Waits for the outcome; `None` when `deadline` has passed before.
+    /// Waits for the outcome. Returns `None` if `deadline` passes first.
     pub(super) fn wait_read(
         &self,
         deadline: Option<Instant>,
@@ -190,14 +189,14 @@ impl<R> Execution<R> {
         read.unwrap_or_else(|error| Some(Err(kind_of_task(error))))
     }
 
-    /// Waits until it has ended, in whatever way; `false` when `deadline` has passed before.
+    /// Waits until the execution has ended in any way. Returns `false` if `deadline` passes first, or the task cannot wait.
     pub(super) fn wait_end(&self, deadline: Option<Instant>) -> bool {
         let ended = |waker: &Waker| self.promise.poll(waker).map(|_| ());
         let ended = block(|| open(slice::from_ref(self)), deadline, ended);
         ended.is_ok_and(|ended| ended.is_some())
     }
 
-    /// What it returned, or why it did not. `waker` is left if that is not known.
+    /// Returns the result if it has arrived, or registers `waker`.
     pub(super) fn poll_result(&self, waker: &Waker) -> Option<Result<R, TaskError>>
     where
         R: DeserializeOwned,
@@ -205,13 +204,13 @@ impl<R> Execution<R> {
         poll(&self.promise, waker).map(|read| self.read(read))
     }
 
-    /// Reads an outcome.
+    /// Decodes an outcome.
     pub(super) fn read(&self, read: Result<Read, TaskErrorKind>) -> Result<R, TaskError>
     where
         R: DeserializeOwned,
     {
         let (tag, codec, value) = read.map_err(|kind| self.error_of(kind))?;
-        // One that is followed may have met an `Err` on the way.
+        // A followed chain of executions may have ended in an `Err` on the way.
         if tag == FAILED && self.promise.of().follow && !layers::is_result::<R>() {
             return Err(self.error_of(own_error(codec, value.bytes())));
         }
@@ -236,7 +235,7 @@ impl<R> Execution<R> {
         read.map_err(|message| self.error_of(undecodable(message)))
     }
 
-    /// That the result is not of the type that this execution has, with the one that it should have.
+    /// The message for a result that does not decode as `R`. It names the function's return type, if that is known.
     fn unlike(&self, error: &dyn std::fmt::Display) -> String {
         let wanted = std::any::type_name::<R>();
         match self.promise.returns() {
@@ -251,7 +250,7 @@ impl<R> Execution<R> {
         }
     }
 
-    /// The error of an outcome without a value, or of the function's own `Err`.
+    /// The error for an outcome without a value.
     pub(super) fn failure(&self, tag: u16, bytes: &[u8]) -> TaskError {
         match tag {
             ERROR => match codec::decode::<Failed>(bytes) {
@@ -269,7 +268,7 @@ impl<R> Execution<R> {
         }
     }
 
-    /// That it has not ended in time.
+    /// The error for a wait that timed out.
     pub(super) fn overdue(&self, waited: Duration) -> TaskError {
         self.error_of(TaskErrorKind::Overdue { waited })
     }
@@ -280,7 +279,7 @@ impl<R> Execution<R> {
         TaskError::new(0, label, arguments, kind).of_execution(self.id())
     }
 
-    /// The arguments of one without a value, for people.
+    /// The arguments of a failed task, as text.
     fn arguments_text(&self) -> Option<String> {
         let Some(Settled::Outcome(Outcome { arguments: Some((segment, row)), .. })) =
             self.promise.settled()
@@ -313,7 +312,7 @@ mod tests {
         }
     }
 
-    /// The same with its fields the other way round.
+    /// `before::Point` with its fields swapped.
     #[derive(Debug, Serialize, Deserialize)]
     struct Point {
         y: u64,

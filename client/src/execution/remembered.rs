@@ -1,6 +1,8 @@
-//! Calls whose results this process finds in the cache itself: nothing is sent. An execution of such a call has no task,
-//! until somebody names it: then one is submitted that returns what was found, whatever the cache has by then. Where what
-//! was found is long, or holds arrays, the call itself is submitted, and the cluster finds the same result.
+//! Calls whose results this process finds in the cache itself, without sending anything.
+//!
+//! The execution of such a call has no task until its id is needed. Then a task is submitted that returns the value
+//! found, whatever the cache holds by then. If the value is long or holds arrays, the original call is submitted
+//! instead, and the cluster finds the same result.
 
 use std::any::Any;
 use std::sync::{Arc, OnceLock};
@@ -21,17 +23,17 @@ use crate::function::delayed::{Delayed, Made};
 use crate::function::entry;
 use crate::payload::{Arguments, Codec, decode_received};
 
-/// Arguments of a call that was not sent are freed by another thread from this length on.
+/// From this size on, the arguments of an unsent call are freed on another thread.
 const LONG_BYTES: usize = 16 << 20;
 
-/// A call that was not sent.
+/// A call that was answered from the local cache, and not sent.
 #[derive(Debug)]
 pub(crate) struct Remembered {
     cluster: Cluster,
-    /// Only where what was found is not all of its result.
+    /// The original call. Kept only if `found` is not the complete result.
     call: Option<Made>,
     found: Outcome,
-    /// Its execution in the cluster, once somebody has asked for its task.
+    /// The execution in the cluster, once its task id was needed.
     submitted: OnceLock<Option<Arc<Promise>>>,
 }
 
@@ -47,7 +49,7 @@ impl Unsent for Remembered {
         };
         match self.submitted.get_or_init(submit) {
             Some(promise) => promise.of(),
-            // The session has ended: nobody will find this one, as nobody would find any other.
+            // The session has ended, so no task can be found anyway. Any id will do.
             None => Awaited { task: TaskId { batch: BatchId::default(), index: 0 }, follow: false },
         }
     }
@@ -60,7 +62,7 @@ impl Remembered {
         call.downcast_ref()
     }
 
-    /// What was found, unless that is long.
+    /// The cached value, unless it is long.
     fn value<T: DeserializeOwned>(&self) -> Option<T> {
         let Outcome { tag, codec, bytes, arrays, .. } = &self.found;
         let codec = Codec::from_byte(*codec).filter(|_| *tag == DONE)?;
@@ -68,7 +70,7 @@ impl Remembered {
     }
 }
 
-/// Whether what was found is all of a result, and can be passed on as it is.
+/// Whether `found` holds the complete result, and can be passed on as it is.
 fn is_all(found: &Outcome) -> bool {
     found.tag == DONE && found.arrays.is_empty() && Codec::from_byte(found.codec).is_some()
 }
@@ -77,16 +79,15 @@ fn as_argument(found: &Outcome) -> Option<Arguments> {
     Arguments::written(Codec::from_byte(found.codec)?, &found.bytes).ok()
 }
 
-/// Nobody needs this call any more. To give back the pages of a long vector takes half as long as to hash it: nobody waits for
-/// that.
+/// Drops a call. Freeing the pages of a long vector takes half as long as hashing it, so another thread does that.
 fn let_go(call: Made) {
     if call.encoded().arguments.bytes() >= LONG_BYTES {
-        // Where no thread can be made it goes here.
+        // If the thread cannot start, the call is dropped here.
         _ = thread::Builder::new().name("allhands-free".into()).spawn(move || drop(call));
     }
 }
 
-/// The values of executions, if each is of a call that was not sent: they can be written as they are.
+/// The values of `promises`, if all of them are local cache hits. They can then be passed by value.
 pub(super) fn values<'a, T: DeserializeOwned>(
     promises: impl Iterator<Item = &'a Arc<Promise>>,
 ) -> Option<Vec<T>> {
@@ -94,7 +95,7 @@ pub(super) fn values<'a, T: DeserializeOwned>(
     values.filter(|values| !values.is_empty())
 }
 
-/// The execution of a call whose result is in the cache of this process; or the call, if it has to be sent.
+/// Looks up a call in this process's cache. Returns the call as `Err` if it has to be sent.
 #[expect(clippy::result_large_err, reason = "it is no error, and is sent at once")]
 pub(super) fn recall<R>(call: Delayed<R>, cluster: &Cluster) -> Result<Execution<R>, Delayed<R>> {
     let key = call.encoded().key();

@@ -1,4 +1,4 @@
-//! How a call goes out: what it says of itself, and what is stored for it.
+//! Submitting a single call: choosing its batch, and storing its long arguments.
 
 use std::any::Any;
 use std::ptr;
@@ -25,13 +25,13 @@ use crate::function::delayed::{Delayed, Encoded, Patch};
 use crate::function::entry::Entry;
 use crate::lift::{Lifted, Lifting};
 
-/// Bytes in the chunk store that count as one byte of arguments that are on their way, as for a batch.
+/// This many stored bytes count as one byte of arguments in flight, as for a `Parallel`.
 const STORED_SHARE: usize = 64;
 
-/// A longer argument is stored, once: as for a batch.
+/// A longer argument is stored once, as for a `Parallel`.
 const LIFTED_BYTES_MIN: usize = 1 << 20;
 
-/// What calls of one batch have in common: the function, and what is said at the call.
+/// Submitted calls share a batch if they have the same function and options.
 #[derive(Debug, Clone)]
 struct Alike {
     entry: &'static Entry,

@@ -12,7 +12,7 @@ use super::outcome::block;
 use super::{Execution, within};
 use crate::error::Result;
 
-/// Executions, each under a number. Any thread may change the set; one at a time waits.
+/// A set of executions, each with a number. Any thread may change the set, but only one may wait at a time.
 #[derive(Debug, Default)]
 pub struct Watch(Arc<Mutex<State>>);
 
@@ -24,7 +24,7 @@ struct State {
 }
 
 impl Watch {
-    /// [`wait`](Self::wait) will give `number` when `execution` has ended.
+    /// Makes [`wait`](Self::wait) return `number` when `execution` has ended.
     pub fn add<R>(&self, number: u64, execution: &Execution<R>) {
         self.state().open.insert(number, Arc::clone(&execution.promise));
         let state = Arc::downgrade(&self.0);
@@ -37,14 +37,14 @@ impl Watch {
         })));
     }
 
-    /// Takes one out; `false` if it has ended, or was not there.
+    /// Removes an execution. Returns `false` if it has ended, or was not in the set.
     pub fn remove(&self, number: u64) -> bool {
-        // A slot that goes tells its session: not under the lock.
+        // Dropping a promise calls into its session, so drop it outside the lock.
         let promise = self.state().open.remove(&number);
         promise.is_some()
     }
 
-    /// [`wait`](Self::wait) gives `number` now.
+    /// Makes [`wait`](Self::wait) return `number` now.
     pub fn give(&self, number: u64) {
         let mut state = self.state();
         state.ended.push(number);
@@ -53,7 +53,7 @@ impl Watch {
         waker.into_iter().for_each(Waker::wake);
     }
 
-    /// The numbers of those that have ended since the last call; `None` when `deadline` has passed before one did.
+    /// Returns the numbers of the executions that have ended since the last call, or `None` if `deadline` passes first.
     ///
     /// # Errors
     /// The task of this thread cannot wait, or was cancelled.

@@ -1,4 +1,4 @@
-//! How a call of a task goes out.
+//! Submitting a call from inside a task.
 
 use std::sync::{Arc, OnceLock};
 
@@ -44,7 +44,7 @@ pub(super) fn submit(call: &Encoded<'_>) -> Result<Arc<Promise>> {
     Ok(promise)
 }
 
-/// Why a task cannot call another.
+/// The error for a task that cannot call or wait.
 pub(super) fn not_here(error: TaskCallError) -> Error {
     Error::new(ErrorKind::InTask(error.to_string()))
 }

@@ -1,7 +1,7 @@
 //! A call that has not been made: a function's entry and its encoded arguments.
 //!
-//! Making one of `fn(u64) -> u64` costs about as much as writing eight bytes: the arguments are kept
-//! in place, what is known of the function is one comparison away, and nothing is formatted.
+//! Building a call of `fn(u64) -> u64` costs about as much as writing eight bytes: the arguments are stored inline, the
+//! function's state is found with one comparison, and nothing is formatted.
 
 mod encoded;
 mod first;
@@ -37,12 +37,11 @@ use crate::payload::{
     stand_ins_text,
 };
 
-/// Makes of a function one that is not called but noted: `delayed(f)(a, b)` is the call `f(a, b)`, to
-/// be run somewhere by [`Parallel`](crate::Parallel).
+/// Turns a function into one that records its calls: `delayed(f)(a, b)` is the call `f(a, b)`, which
+/// [`Parallel`](crate::Parallel) can run later.
 ///
 /// `f` is a safe `fn` item or a closure that captures nothing, of up to eight owned serde arguments.
-/// What it returns may be a serde value, a `Result`, or a future of such. A `#[task]` function keeps
-/// its policy.
+/// It may return a serde value, a `Result`, or a future of either. A `#[task]` function keeps its policy.
 ///
 /// ```
 /// use allhands::{Delayed, delayed};
@@ -54,10 +53,10 @@ use crate::payload::{
 /// assert_eq!(calls.len(), 10);
 /// ```
 ///
-/// A closure that captures is an error: mostly at once, for a `move` of a `Copy` value only in
-/// `cargo build` (the check needs code generation). A captured value of size zero cannot be told from
-/// none: do not capture proof tokens (CPU features, "initialised" markers), for they would be
-/// re-created in another process.
+/// Closures must not capture. `cargo check` reports it, except for moved `Copy` values, which `cargo build` reports.
+///
+/// A captured value of size zero is not detected. Do not capture proof tokens (CPU features, "initialised" markers):
+/// they would be re-created in another process.
 #[inline]
 #[track_caller]
 pub fn delayed<F, A, K>(f: F) -> F::Call<<F::Ret as Ret<K>>::Value>
@@ -70,8 +69,8 @@ where
     f.into_call::<K>()
 }
 
-/// The call of `f` with a tuple of arguments, each of which may be what
-/// [`IntoArg`](crate::IntoArg) converts: a `&str` for a `String`, a slice for a `Vec`.
+/// Builds a call of `f` from a tuple of arguments. [`IntoArg`](crate::IntoArg) converts each one: a `&str` to a
+/// `String`, a slice to a `Vec`.
 ///
 /// ```
 /// use allhands::call;
@@ -96,7 +95,7 @@ where
     Delayed::given(entry, args, IntoArgs::put_all, IntoArgs::give_all)
 }
 
-/// The call of a function with `#[task]` on it; `M` is the type that the attribute made beside it.
+/// Builds a call of a `#[task]` function. `M` is the marker type that the attribute generated.
 #[doc(hidden)]
 #[inline]
 pub fn task_call<M, F, A, K, X>(f: F, args: X) -> Delayed<<F::Ret as Ret<K>>::Value>
@@ -113,8 +112,8 @@ where
 
 /// A call that has not been made, of a function that returns `R`.
 ///
-/// Nothing runs until it is handed to [`Parallel`](crate::Parallel). Its policy is that of its batch,
-/// then that of the function's `#[task]`, then what is said here:
+/// Nothing runs until the call is passed to [`Parallel`](crate::Parallel). Options set on the call override the
+/// function's `#[task]`, which overrides the batch's policy:
 ///
 /// ```
 /// # use std::time::Duration;
@@ -131,18 +130,18 @@ pub struct Delayed<R> {
     extra: Option<Box<Extra>>,
 }
 
-/// What most calls do not have.
+/// Rarely used fields of a call, boxed to keep `Delayed` small.
 #[derive(Debug, Clone, Default)]
 struct Extra {
     patch: Patch,
     error: Option<ArgumentError>,
-    /// What the handles among its arguments look at.
+    /// Arrays that the arguments refer to.
     named: Vec<mention::Named>,
-    /// Executions that its arguments are made of, or hold.
+    /// Executions that the arguments depend on or contain.
     needs: Vec<Named>,
-    /// Where it is submitted to, if it was made for one.
+    /// The cluster to submit to, if the call is bound to one.
     cluster: Option<Cluster>,
-    /// Which results that are cached are good.
+    /// Decides whether a cached result may be used.
     validation: Option<Validation>,
 }
 
@@ -157,8 +156,8 @@ impl<R: DeserializeOwned> Delayed<R> {
         call
     }
 
-    /// A call with the arguments `args`, which `put` writes. What of them is long, and is needed only when the call is sent,
-    /// `give` hands over.
+    /// Builds a call that owns `args`. `put` encodes them, but may postpone long ones until the call is sent. `give`
+    /// then moves those into the call.
     #[inline]
     pub(crate) fn given<X>(
         entry: &'static Entry,
@@ -181,7 +180,7 @@ impl<R: DeserializeOwned> Delayed<R> {
         Self { entry, arguments, decode, extra: None }
     }
 
-    /// Writes its arguments where they will stay: a copy of what was just written would wait for the writes.
+    /// Encodes the arguments in their final place: copying freshly written bytes would stall on the stores.
     #[inline(always)]
     fn write(
         &mut self,
@@ -207,17 +206,17 @@ impl<R: DeserializeOwned> Delayed<R> {
     }
 }
 
-/// What the calls of one function have of their memory.
+/// The settings that a `Memory` gives to the calls of one function.
 #[derive(Debug)]
 pub(crate) struct Remembering {
     pub(crate) cluster: Cluster,
-    /// Nothing where nobody can say which version of the function it is.
+    /// `None` if the function's version cannot be determined.
     pub(crate) cached: Option<Arc<Cached>>,
     pub(crate) validation: Option<Validation>,
 }
 
 impl<R: DeserializeOwned> Delayed<R> {
-    /// A call whose result is cached as `memory` says.
+    /// Builds a call whose result is cached with the settings in `memory`.
     pub(crate) fn remembered(
         entry: &'static Entry,
         memory: &Remembering,
@@ -238,7 +237,7 @@ impl<R: DeserializeOwned> Delayed<R> {
     }
 }
 
-/// What a call needs, if its function wants the executions in some of its arguments, a bit each, to have ended.
+/// Makes the call wait for the executions in those arguments whose bit is set in `waits`.
 fn waiting(mut needs: Vec<Named>, waits: u8) -> Vec<Named> {
     for named in &mut needs {
         if named.need == Need::Handle && waits & 1 << named.place != 0 {
@@ -248,7 +247,7 @@ fn waiting(mut needs: Vec<Named>, waits: u8) -> Vec<Named> {
     needs
 }
 
-/// A call, whatever it returns.
+/// A call without the type of its result.
 #[derive(Debug)]
 pub(crate) struct Made {
     entry: &'static Entry,
@@ -257,7 +256,7 @@ pub(crate) struct Made {
 }
 
 impl Made {
-    /// As it is submitted.
+    /// Borrows the call for submitting.
     pub(crate) fn encoded(&self) -> Encoded<'_> {
         let extra = self.extra.as_deref();
         Encoded {
@@ -271,18 +270,18 @@ impl Made {
 }
 
 impl<R> Delayed<R> {
-    /// The call without the type of its result.
+    /// Erases the type of the result.
     pub(crate) fn into_made(self) -> Made {
         Made { entry: self.entry, arguments: self.arguments, extra: self.extra }
     }
 
-    /// How its result is cached, if it is.
+    /// The cache settings, if the result is cached.
     pub(crate) fn caching(&self) -> Option<&Caching> {
         let at_call = self.extra.as_ref().and_then(|extra| extra.patch.cached.as_deref());
         at_call.or_else(|| known(self.entry).cached()).map(|cached| &cached.caching)
     }
 
-    /// The same, if a result that is there may be used.
+    /// The cache settings, if a cached result may be used: not for `refresh` or recurrent calls.
     pub(crate) fn recalled(&self) -> Option<&Caching> {
         let patch = self.extra.as_ref().map(|extra| &extra.patch);
         let anew = patch.is_some_and(|patch| patch.refresh || patch.recurs.is_some());
@@ -301,85 +300,83 @@ impl<R> Delayed<R> {
         self.entry
     }
 
-    /// The codec of its arguments; the outcome comes back in the same.
+    /// The codec of the arguments and of the outcome.
     #[inline]
     pub(crate) const fn codec(&self) -> Codec {
         self.arguments.codec()
     }
 
-    /// Its encoded arguments, one byte string each.
+    /// The encoded arguments, one byte string each.
     #[inline]
     pub(crate) fn arguments(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         self.arguments.iter()
     }
 
-    /// Its encoded arguments as one buffer with ends.
+    /// The encoded arguments in their buffer.
     #[inline]
     pub(crate) const fn encoded(&self) -> &Arguments {
         &self.arguments
     }
 
-    /// Why it cannot be sent, if it cannot: an argument refused to be encoded. To be asked before it
-    /// is sent; `run` and `submit` return it.
+    /// Takes the error from encoding the arguments. Check it before sending the call: `run` and `submit` return it.
     #[inline]
     pub(crate) fn take_error(&mut self) -> Option<ArgumentError> {
         self.extra.as_mut().and_then(|extra| extra.error.take())
     }
 
-    /// What the handles among its arguments look at: to be kept until it has ended.
+    /// Arrays that the arguments refer to. They must be kept until the call has ended.
     #[inline]
     pub(crate) fn named(&self) -> &[mention::Named] {
         self.extra.as_ref().map_or(&[], |extra| &extra.named)
     }
 
-    /// Executions that its arguments are made of, or hold.
+    /// Executions that the arguments depend on or contain.
     #[inline]
     pub(crate) fn needs(&self) -> &[Named] {
         self.extra.as_ref().map_or(&[], |extra| &extra.needs)
     }
 
-    /// The cluster that it was made for, if it was for one.
+    /// Takes the cluster that the call is bound to, if any.
     pub(crate) fn take_cluster(&mut self) -> Option<Cluster> {
         self.extra.as_mut()?.cluster.take()
     }
 
-    /// What was said at the call.
+    /// The options set on the call, if any.
     pub(crate) fn patch(&self) -> Option<&Patch> {
         self.extra.as_ref().map(|extra| &extra.patch).filter(|patch| !patch.is_empty())
     }
 
-    /// Changes the policy of its batch into its own: what `#[task]` says, then what the call says.
+    /// Applies the `#[task]` options, then the call's options, to the batch's `policy`.
     pub(crate) fn apply_policy(&self, policy: &mut Policy) {
         apply_policy(self.entry, self.patch(), policy);
     }
 
-    /// What other processes call its function, if they can find that and all that belongs to it.
+    /// The function's name between processes.
     ///
     /// # Errors
-    /// They cannot.
+    /// The function, or a predicate of the call, is not in the executable.
     pub(crate) fn function_name(&self) -> Result<FunctionName, NotInExecutable> {
         function_name(self.entry, self.patch())
     }
 
-    /// What people call its function.
+    /// The function's display name.
     pub(crate) fn label(&self) -> String {
         self.entry.label()
     }
 
-    /// Its arguments as text, for an error: what `Debug` says where `#[task]` is on the function,
-    /// else the length and first bytes of each.
+    /// Formats the arguments for an error message.
     pub(crate) fn debug_text(&self) -> String {
         let stand_ins = self.arguments.stand_ins();
         self.arguments.with_slices(|args| self.entry.text(self.codec(), args, stand_ins))
     }
 
-    /// What reads its result, for as long as the call itself is not kept.
+    /// A decoder for the result that can outlive the call.
     #[inline]
     pub(crate) const fn result_decoder(&self) -> ResultDecoder<R> {
         self.decode
     }
 
-    /// Reads its result. A `Failed` outcome holds the whole `Result`, so it is read alike.
+    /// Decodes the result. Also decodes a `Failed` outcome, which holds the whole `Result`.
     pub(crate) fn decode_result(&self, codec: Codec, bytes: &[u8]) -> Result<R, DecodeError> {
         self.decode.decode(codec, bytes)
     }
@@ -391,7 +388,7 @@ impl<R> fmt::Debug for Delayed<R> {
     }
 }
 
-/// Changes a policy into that of a call: what `#[task]` says, then what the call says.
+/// Applies the `#[task]` options, then the call's options, to `policy`.
 pub(crate) fn apply_policy(entry: &'static Entry, patch: Option<&Patch>, policy: &mut Policy) {
     let known = known(entry);
     if let Some(task) = known.task() {
@@ -403,10 +400,10 @@ pub(crate) fn apply_policy(entry: &'static Entry, patch: Option<&Patch>, policy:
     }
 }
 
-/// What other processes call a function, if they can find it and what is said at its call.
+/// The function's name between processes.
 ///
 /// # Errors
-/// They cannot.
+/// The function, or a predicate in `patch`, is not in the executable.
 pub(crate) fn function_name(
     entry: &'static Entry,
     patch: Option<&Patch>,
@@ -416,7 +413,7 @@ pub(crate) fn function_name(
     entry.name()
 }
 
-/// What a call is made of, for tests and benchmarks that run one by hand.
+/// The parts of a call, for tests and benchmarks that run one by hand.
 #[derive(Debug)]
 pub struct Parts<'a, R> {
     /// The function.
@@ -425,15 +422,15 @@ pub struct Parts<'a, R> {
     pub codec: Codec,
     /// The arguments.
     pub args: Vec<&'a [u8]>,
-    /// The key of its result, if that is cached.
+    /// The cache key, if the result is cached.
     pub key: Option<CacheKey>,
     /// Reads the result.
     pub decode: fn(Codec, &[u8]) -> Result<R, DecodeError>,
     /// The policy, on top of the default one.
     pub policy: Policy,
-    /// What people call it.
+    /// The function's display name.
     pub label: String,
-    /// The arguments for people.
+    /// The arguments as text.
     pub text: String,
 }
 
@@ -478,7 +475,7 @@ impl<R> fmt::Debug for ResultDecoder<R> {
 }
 
 impl Entry {
-    /// What people call the function: the task's name, else its path, for a closure with its place.
+    /// The function's display name: the task's name, or else its path. A closure also gets its file and line.
     pub(crate) fn label(&'static self) -> String {
         let known = known(self);
         if let Some(task) = known.task() {
@@ -493,7 +490,7 @@ impl Entry {
         }
     }
 
-    /// Encoded arguments as text, in parentheses; for some of them something stands in. A key behind them is none.
+    /// Formats encoded arguments in parentheses, without the cache key. `stand_ins` has a bit for each stand-in.
     pub(crate) fn text(&self, codec: Codec, args: &[&[u8]], stand_ins: u8) -> String {
         let args = &args[..args.len().min(usize::from(self.arity()))];
         match stand_ins {

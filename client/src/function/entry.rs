@@ -1,11 +1,11 @@
 //! The record of a function in the program, and its name between processes.
 //!
-//! Every function that is delayed somewhere has one read-only [`Entry`] in the executable: its
-//! trampoline and what is known of its types. It is named by the record's offset from the ELF header
-//! of its module, so the name is the same in every process that runs the same executable. Code has no
-//! name: a release build merges functions with equal code, and then several share an address.
+//! Every function that is delayed somewhere has one read-only [`Entry`] in the executable, with its trampoline and type
+//! information. The function's name is the record's offset from the ELF header of its module, so it is the same in
+//! every process that runs the same executable. A code address would not work as a name: a release build merges
+//! functions with equal code.
 //!
-//! An offset that came from outside is believed only if it lies in a readable segment of the file, is
+//! An offset from another process is trusted only if it lies in a readable segment of the file, is
 //! aligned, and the record there carries the magic and points into executable code.
 //!
 //! This file holds the crate's `unsafe`: reading the process's own ELF headers and records, and
@@ -45,20 +45,20 @@ use allhands_executor::said;
 
 pub(crate) use own::{of_recurrence, of_return};
 
-/// Names of generic types can be of any length, and stand in the log.
+/// Limit on the name of a result type. Names of generic types can have any length, and are stored in the log.
 const RETURNS_BYTES_MAX: usize = 256;
 
-/// Begins a function whose future may be polled by any thread: reads one byte string per argument, and polls nothing
-/// yet. It does not catch panics.
+/// Starts an `async fn` whose future is `Send`: decodes one byte string per argument, and returns the future unpolled.
+/// It does not catch panics.
 pub type BeginFn = fn(&'static Entry, Codec, &[&[u8]]) -> CallFuture;
 
-/// Reads encoded arguments, those aside for which something stands in.
+/// Checks that encoded arguments decode. Skips stand-ins.
 type CheckFn = fn(Codec, &[&[u8]], u8) -> Result<(), BadArgument>;
 
-/// Says encoded arguments to people, with the names of their parameters where they are known.
+/// Formats encoded arguments, with the names of their parameters if known.
 type TextFn = fn(codec: Codec, args: &[&[u8]], names: &[&str]) -> String;
 
-/// What marks a record. Stored by every entry, and looked for before one is believed.
+/// The first bytes of every entry. Checked before an offset is trusted.
 const MAGIC: [u8; 16] = *b"\x7fallhands-entry\x01";
 
 /// The record of one function of the program.
@@ -70,7 +70,7 @@ pub struct Entry {
     result_needs_names: fn() -> bool,
     result_shape: fn() -> Digest,
     text: TextFn,
-    /// Of the parameters, where `#[task]` has read them.
+    /// The names of the parameters. Empty without `#[task]`.
     names: &'static [&'static str],
     task: Option<&'static Task>,
     type_name: fn() -> &'static str,
@@ -85,28 +85,28 @@ impl Entry {
         self.call
     }
 
-    /// Arguments that the function takes.
+    /// The number of arguments.
     pub const fn arity(&self) -> u8 {
         self.arity
     }
 
-    /// The function's type, for people: its path.
+    /// The function's path, from `std::any::type_name`.
     pub fn type_name(&self) -> &'static str {
         (self.type_name)()
     }
 
-    /// The type of its result, for people.
+    /// The name of the result type.
     pub fn result_type_name(&self) -> &'static str {
         (self.result_type_name)()
     }
 
-    /// The same, no longer than what a batch says of each of its functions.
+    /// The name of the result type, cut to the length that a batch's spec allows.
     pub(crate) fn returns(&self) -> &'static str {
         let name = self.result_type_name();
         &name[..name.floor_char_boundary(RETURNS_BYTES_MAX)]
     }
 
-    /// Encoded arguments for people, in parentheses.
+    /// Formats encoded arguments in parentheses.
     pub(crate) fn debug_text(&self, codec: Codec, args: &[&[u8]]) -> String {
         (self.text)(codec, args, self.names)
     }
@@ -116,12 +116,12 @@ impl Entry {
         self.type_id
     }
 
-    /// The `#[task]` that made this entry; [`registry`](crate::function::registry) knows those of `delayed`.
+    /// The `#[task]` that generated this entry. For an entry from `delayed`, ask the [`registry`](crate::function::registry).
     pub(crate) const fn own_task(&self) -> Option<&'static Task> {
         self.task
     }
 
-    /// Whether encoded arguments can be read back, those aside for which something stands in, a bit each.
+    /// Checks that encoded arguments decode. Skips those whose bit is set in `stand_ins`.
     pub(crate) fn check(
         &self,
         codec: Codec,
@@ -131,12 +131,12 @@ impl Entry {
         (self.check)(codec, args, stand_ins)
     }
 
-    /// Whether its result cannot travel as bincode.
+    /// Whether bincode cannot carry the result.
     pub(crate) fn result_needs_names(&self) -> bool {
         (self.result_needs_names)()
     }
 
-    /// What its result is made of: another digest after a change of the type.
+    /// A digest of the result type's structure. It changes when the type does.
     pub(crate) fn result_shape(&self) -> Digest {
         (self.result_shape)()
     }
@@ -159,7 +159,7 @@ impl Entry {
         Ok(FunctionName { module: 0, offset })
     }
 
-    /// The function of that name in this program.
+    /// Finds the function with this name.
     ///
     /// # Errors
     ///
@@ -221,7 +221,7 @@ impl promise::Function for Entry {
     }
 }
 
-/// The record of the function whose outcome comes into `promise`, if it was called here.
+/// The record of the function whose outcome `promise` receives, if this process made the call.
 pub(crate) fn of_promise(promise: &promise::Promise) -> Option<&'static Entry> {
     let function: &'static dyn Any = promise.function()?;
     function.downcast_ref()
@@ -240,7 +240,7 @@ pub struct UnknownFunction {
     pub name: FunctionName,
 }
 
-/// What `#[task]` knows at compile time of the function that it is on.
+/// Compile-time information that `#[task]` generates for its function.
 pub trait Marker: 'static {
     /// The task.
     const TASK: Option<&'static Task>;
@@ -312,7 +312,7 @@ where
     R: Serialize + DeserializeOwned,
 {
     let start = out.len();
-    // What it holds handles on is noted: executions by their tasks, arrays for whoever passes it on.
+    // Collect the executions and arrays that the result refers to: the executor reports them with the outcome.
     let encoded = named::during(0, || mention::during(|| encode(codec, value, out)));
     if let Err(error) = encoded {
         out.truncate(start);
@@ -331,9 +331,9 @@ where
     status
 }
 
-/// What `#[task]` asks whether calls of an `async fn` may go from thread to thread: where the future is `Send`, `begin`
-/// is the one here, else that of [`Stays`]. A bound would ask too early: an `async fn` whose body submits itself has no
-/// future yet of which that could be known.
+/// Lets `#[task]` detect whether the future of an `async fn` is `Send`. If it is, `begin` resolves to the inherent
+/// method, otherwise to [`Stays`]. A trait bound would be checked too early: the future of an `async fn` that submits
+/// itself is not known yet at that point.
 #[derive(Debug)]
 pub struct Begins<F, A, K>(PhantomData<(F, A, K)>);
 
@@ -341,15 +341,15 @@ impl<F, A, K> Begins<F, A, K>
 where
     F: Function<A, Ret: Future<Output: Ret<K>>>,
 {
-    /// Of this function.
+    /// Infers the type parameters from a function.
     pub fn of(_function: &F) -> Self {
         Self(PhantomData)
     }
 }
 
-/// The answer for a future that stays with its thread.
+/// The fallback for a future that is not `Send`.
 pub trait Stays {
-    /// None.
+    /// Returns `None`.
     fn begin(&self) -> Option<BeginFn>;
 }
 
@@ -364,7 +364,7 @@ where
     F: Function<A, Ret: Future<Output: Ret<K>> + Send + 'static> + NoCapture,
     A: Args,
 {
-    /// What begins its calls.
+    /// Returns the function that starts a call.
     pub fn begin(&self) -> Option<BeginFn> {
         const { assert!(size_of::<F>() == 0, "a function item holds nothing") };
         Some(Self::call)
@@ -416,7 +416,7 @@ impl<R, K, F: RetryWhen<R, K>> Judges<F, R, K> {
         }
     };
 
-    /// `Done` means yes, anything else no.
+    /// Returns `Done` to retry, `Failed` not to.
     fn call(codec: Codec, strings: &[&[u8]], _: &mut Vec<u8>) -> CallStatus {
         // SAFETY: `F` has size 0 (asserted by `ENTRY`), so any aligned non-null address holds one.
         // It is inhabited: the only way to this code, `judge_of`, was given a value. It is
@@ -424,7 +424,7 @@ impl<R, K, F: RetryWhen<R, K>> Judges<F, R, K> {
         let predicate: &F = unsafe { NonNull::dangling().as_ref() };
         let answer = judge::judged(strings).and_then(|judged| predicate.judge(codec, judged));
         match answer {
-            // Who cannot tell says nothing against it.
+            // A failure that cannot be decoded is retried.
             Some(true) | None => CallStatus::Done,
             Some(false) => CallStatus::Failed,
         }
@@ -436,7 +436,7 @@ pub(crate) const fn judge_of<R, F: RetryWhen<R, K>, K>(_predicate: &F) -> Judge 
     Judge(Judges::<F, R, K>::ENTRY)
 }
 
-/// The same, for what `#[task]` knows: the type `O` that its function returns.
+/// The entry of a predicate, for `#[task]`, which knows only the function's return type `O`.
 pub const fn judge_of_output<O: Ret<L>, L, F: RetryWhen<O::Value, K>, K>(predicate: &F) -> Judge {
     judge_of::<O::Value, F, K>(predicate)
 }
@@ -453,8 +453,8 @@ where
     Typed::<F, A, K, M>::ENTRY
 }
 
-/// The entry of functions of type `F`. For the plain `fn` that `Function::into_call` returns: it has
-/// no place for the value that `into_call` was given.
+/// The entry of functions of type `F`. Used by the plain `fn` that `Function::into_call` returns, which cannot hold a
+/// value of `F`.
 #[inline]
 pub(crate) fn of_type<F, A, K, M>() -> &'static Entry
 where
@@ -476,7 +476,7 @@ struct Program {
 struct Segment {
     /// Offset of its first byte from the ELF header, in memory.
     start: u64,
-    /// Bytes of it that come from the file.
+    /// How many of its bytes come from the file.
     length: u64,
     flags: u32,
 }
@@ -525,8 +525,8 @@ impl Program {
         }
         let count = usize::from(u16_at(elf, 56)?);
         let table = std::ptr::with_exposed_provenance::<u8>(usize::try_from(table).ok()?);
-        // SAFETY: the kernel says that the executable's program headers are mapped at this address,
-        // and the ELF header how many they are.
+        // SAFETY: the kernel says that the executable's program headers are mapped at this address, and the ELF header
+        // gives their number.
         let table = unsafe { std::slice::from_raw_parts(table, count * PROGRAM_HEADER_BYTES) };
         let loads: Vec<&[u8]> = table
             .chunks_exact(PROGRAM_HEADER_BYTES)

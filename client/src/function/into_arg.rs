@@ -1,6 +1,6 @@
-//! What a parameter of a `#[task]` function may be made of.
+//! Conversions from a caller's values to the parameters of a `#[task]` function.
 //!
-//! One rule keeps inference alive: conversions start from references and arrays, never from a second
+//! One rule keeps type inference working: conversions start from references and arrays, never from a second
 //! *owned* type of the same constructor, and never go between numbers. (One owned conversion into
 //! `Vec<T>` breaks `vec![]` for every `Vec` parameter; `u32` into `u64` breaks every literal.)
 
@@ -12,10 +12,10 @@ use crate::function::{Arg, Args};
 use crate::payload::{ArgWriter, EncodeError};
 use crate::task_ref::Slice;
 
-/// Something that can be the argument of a parameter of type `T`.
+/// A value that can be passed for a parameter of type `T`.
 ///
-/// The argument is written where it is, from the borrow: a slice is not copied into a `Vec` first. It
-/// is taken by reference because a call that turns out to need another codec is written a second time.
+/// The argument is encoded directly from the borrow: a slice is not copied into a `Vec` first. `put` takes a reference
+/// because a call is encoded again if it turns out to need another codec.
 #[diagnostic::on_unimplemented(
     message = "a task argument of type `{T}` cannot be made of `{Self}`",
     label = "expected `{T}`, or an `&Execution<{T}>`",
@@ -29,14 +29,14 @@ pub trait IntoArg<T> {
     #[doc(hidden)]
     const GIVES: bool = false;
 
-    /// Writes it as the next argument.
+    /// Encodes the value as the next argument.
     ///
     /// # Errors
     ///
-    /// It cannot be encoded.
+    /// The value cannot be encoded.
     fn put(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError>;
 
-    /// Hands it over as it is, if that is how it is kept.
+    /// Moves the value into the call, if `put` has postponed its encoding.
     #[doc(hidden)]
     fn give(self, _writer: &ArgWriter<'_>, _place: usize)
     where
@@ -113,14 +113,14 @@ paths! { &str, &Path, &PathBuf, }
     note = "one argument is written `(x,)`, none `()`"
 )]
 pub trait IntoArgs<A> {
-    /// Writes them in order.
+    /// Encodes the arguments in order.
     ///
     /// # Errors
     ///
-    /// One of them cannot be encoded: the one after those that the writer has.
+    /// An argument cannot be encoded. The writer then holds the arguments before it.
     fn put_all(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError>;
 
-    /// Hands over those that are kept as they are.
+    /// Moves the arguments whose encoding was postponed into the call.
     #[doc(hidden)]
     fn give_all(self, writer: &ArgWriter<'_>)
     where

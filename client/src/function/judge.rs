@@ -1,8 +1,8 @@
-//! Functions of the program that judge what a task has come to: whether a failure is tried again
-//! ([`RetryWhen`]), and whether a result is one ([`Recurs`]).
+//! Functions that judge a task's outcome: whether a failure is retried ([`RetryWhen`]), and whether a recurrent task
+//! has finished ([`Recurs`]).
 //!
-//! They run in the executor, where the types are known, right after the task; the cluster learns the answer and nothing
-//! else. Each has a record in the program like the tasks' functions, and travels by its name.
+//! They run in the executor right after the task, because the types are known there. The cluster sees only the answer.
+//! Like a task's function, each has a record in the program and is sent by name.
 
 use std::fmt::Display;
 use std::hash::{Hash, Hasher};
@@ -34,12 +34,12 @@ use crate::payload::{Codec, decode, encode, kind_status};
             `fn(&str) -> bool`; as a closure it captures nothing and says the type of its parameter"
 )]
 pub trait RetryWhen<R, K>: NoCapture {
-    /// Whether it is to be tried again; `None`: that cannot be told.
+    /// Whether to retry. `None` if the failure cannot be decoded.
     #[doc(hidden)]
     fn judge(&self, codec: Codec, judged: Judged<'_>) -> Option<bool>;
 }
 
-/// What a task has failed of, still encoded.
+/// A task's failure, still encoded.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy)]
 pub enum Judged<'a> {
@@ -99,7 +99,7 @@ pub trait Recurs: Serialize + DeserializeOwned + 'static {
     /// The call's result: `T`, or `Result<T, E>`.
     type Value: Serialize + DeserializeOwned + 'static;
 
-    /// That, once it is there.
+    /// The call's result, or `None` for another round.
     #[doc(hidden)]
     fn value(self) -> Option<Self::Value>;
 }
@@ -126,7 +126,7 @@ where
     }
 }
 
-/// What the strings say that a predicate was called with.
+/// Parses the byte strings that the executor passes to a predicate.
 pub(crate) fn judged<'a>(strings: &[&'a [u8]]) -> Option<Judged<'a>> {
     match strings {
         [first, bytes] if *first == RETURNED => Some(Judged::Returned(bytes)),
@@ -149,7 +149,7 @@ pub(crate) fn call_recurs<R: Recurs>(
     };
     let Some(value) = value else { return CallStatus::Again };
     let start = out.len();
-    // What it holds handles on is noted, as by the task itself.
+    // Collect the executions and arrays that the value refers to, as for a task's result.
     let encoded = allhands_session::promise::named::during(0, || {
         mention::during(|| encode(codec, &value, out))
     });
@@ -162,13 +162,13 @@ pub(crate) fn call_recurs<R: Recurs>(
     }
 }
 
-/// The record of a function that judges.
+/// The record of a retry predicate, or of the function that unwraps a recurrent task's result.
 #[doc(hidden)]
 #[derive(Debug, Clone, Copy)]
 pub struct Judge(pub(crate) &'static Entry);
 
 impl Judge {
-    /// What other processes call it.
+    /// The function's name between processes.
     pub(crate) fn name(self) -> Result<FunctionName, NotInExecutable> {
         self.0.name()
     }

@@ -1,8 +1,8 @@
-//! The program's `#[task]` functions, and what this process has learned of each function it calls.
+//! The program's `#[task]` functions, and this process's state for each function that it calls.
 //!
-//! `#[task]` puts a [`Task`] into a slice that the linker collects, so that `delayed(heavy)` finds by
-//! its type the name and policy that the attribute on `heavy` gave. What is found is kept per entry
-//! in a [`KnownFunction`]: a call that follows another of the same function pays for one comparison.
+//! `#[task]` puts a [`Task`] into a slice that the linker collects. So `delayed(heavy)` can find, by the type of
+//! `heavy`, the name and policy from its attribute. The result is kept per entry in a [`KnownFunction`]: consecutive
+//! calls of one function pay for one comparison each.
 
 mod cached;
 mod known;
@@ -26,22 +26,22 @@ use crate::source::Digest;
 #[linkme::distributed_slice]
 pub static TASKS: [Task];
 
-/// What `#[task(...)]` says of a function.
+/// The data that `#[task(...)]` generates for a function.
 #[derive(Debug)]
 pub struct Task {
     /// Its stable name: the path of the function, or `name = "..."`.
     pub name: &'static str,
     /// Digest of its source.
     pub digest: Digest,
-    /// How its calls are run, where the attribute says it.
+    /// The options in the attribute.
     pub policy: TaskPolicy,
-    /// In which of its arguments executions have to have ended before it starts, a bit each.
+    /// A bit for each argument whose executions must end before the task starts.
     pub wait: u8,
-    /// The codec of its calls, where the attribute says it.
+    /// The codec, if the attribute sets one.
     pub codec: Option<Codec>,
-    /// Types of the functions that it stands for; none for a generic function.
+    /// Types of the functions that this task applies to. Empty for a generic function.
     pub functions: &'static [TypeId],
-    /// Asks what begins its calls, where it is an `async fn`.
+    /// For an `async fn`: returns the function that starts a call, if the future is `Send`.
     pub begin: Option<fn() -> Option<BeginFn>>,
 }
 
@@ -85,23 +85,23 @@ pub struct TaskCaching {
     pub namespace: &'static str,
     /// `max_age = "1h"`
     pub max_age_ms: Option<u64>,
-    /// `ignore(...)`: arguments that do not count, a bit each.
+    /// `ignore(...)`: a bit for each argument that is left out of the key.
     pub ignored: u8,
 }
 
-/// What tells one version of a function from another.
+/// How the cache tells versions of a function apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Version {
     /// The digest of its source.
     Source,
-    /// What its author says, ...
+    /// An explicit version.
     Number {
-        /// ... which is this, ...
+        /// `version = 2`
         number: u32,
-        /// ... and the digest of what it depends on.
+        /// The digest of the sources in `depends_on`.
         depends_on: Option<Digest>,
     },
-    /// The program's file: each build is another.
+    /// The hash of the executable: each build is a new version.
     Program,
 }
 
@@ -112,7 +112,7 @@ pub struct TaskResources {
     pub cpus: u32,
     /// Memory, in bytes; 0 = not counted.
     pub memory_bytes: u64,
-    /// Counted things by name.
+    /// Custom resources: name and count.
     pub custom: &'static [(&'static str, u32)],
 }
 
@@ -123,12 +123,12 @@ impl From<TaskResources> for Resources {
     }
 }
 
-/// The type of a function that is named by value.
+/// The `TypeId` of a function item.
 pub const fn type_id_of<F: 'static>(_: &F) -> TypeId {
     TypeId::of::<F>()
 }
 
-/// The task that the function of this type has on it.
+/// Finds the `#[task]` of the function with this type.
 pub(crate) fn task_of(function: TypeId) -> Option<&'static Task> {
     static BY_TYPE: LazyLock<HashMap<TypeId, &'static Task>> = LazyLock::new(|| {
         let pairs = |task: &'static Task| task.functions.iter().map(move |id| (*id, task));

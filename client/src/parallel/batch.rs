@@ -1,4 +1,4 @@
-//! A call that is on its way: `.await` it, take from it as a stream, or wait for it.
+//! A running `Parallel` call that can be awaited, read as a stream, or waited for.
 
 use std::future::{Future, IntoFuture};
 use std::marker::PhantomData;
@@ -36,14 +36,14 @@ pub struct Batch<R, M = FailFast> {
     stage: Stage<R>,
     mode: PhantomData<M>,
     display: Option<Display>,
-    /// Errors that the stream may still give.
+    /// How many more errors the stream may yield before it ends.
     errors_left: Option<u32>,
 }
 
 enum Stage<R> {
     /// On a cluster.
     Sent(Box<Outcomes<R>>),
-    /// It ran in the caller's thread; the next outcome's place, and the outcomes.
+    /// The batch ran on the caller's thread. Holds the next outcome's index, and the remaining outcomes.
     Ran(usize, std::vec::IntoIter<Result<R, TaskError>>),
 }
 

@@ -1,5 +1,4 @@
-//! One call of `Parallel` on a cluster: its calls go out, into one part for each policy that occurs,
-//! and its outcomes come in.
+//! The state of one `Parallel` call on a cluster. Its tasks are sent in *parts*: one batch for each distinct policy.
 //!
 //! The caller's thread pulls the iterator and writes arguments straight into the open segment of the
 //! part; nothing else is done per task, and no clock is read.
@@ -35,39 +34,38 @@ use crate::indices::Indices;
 use crate::lift::{Lifted, Lifting};
 use crate::progress::Display;
 
-/// What one task may have of arguments, and a call of context.
+/// The size limit for one task's arguments, and for a context that is sent inline.
 pub(super) const TASK_BYTES_MAX: usize = CALL_BYTES_MAX;
 
-/// Bytes in the chunk store that count as one byte of arguments that are on their way: a gibibyte of them in a window
-/// of 16 MiB.
+/// This many stored bytes count as one byte of arguments in flight. So a window of 16 MiB allows 1 GiB of stored arguments.
 const STORED_SHARE: usize = 64;
 
-/// Tasks of one part: half of what the counters of a batch hold. Few in tests, which go beyond it.
+/// The most tasks in one part: half of what a batch's counters hold. Small in tests, so that they can exceed it.
 pub(super) const PART_TASKS_MAX: u32 = if cfg!(test) { 20_000 } else { 1 << 31 };
 
-/// A call whose tasks are on their way.
+/// A running `Parallel` call.
 pub(crate) struct Call<R> {
     pub(super) home: Home,
     pub(super) inbox: Arc<Inbox>,
     pub(super) parts: Vec<OpenBatch>,
-    /// Where the last call went that said nothing of its own.
+    /// The target of the last task without options of its own.
     memo: Option<Memo>,
-    /// The same of the last one that said something, and what.
+    /// The options and target of the last task with options of its own.
     said: Option<(Patch, Memo)>,
     base: Base,
     begun: Instant,
     /// Tasks that were taken from the iterator.
     pub(super) given: usize,
-    /// Tasks that had ended when the window was last looked at.
+    /// Tasks that had ended at the last check of the window.
     pub(super) seen: u64,
-    /// Reads results; known with the first call.
+    /// Decodes results. Set by the first task.
     pub(super) decoder: Option<Decoder<R>>,
-    /// What its tasks map.
+    /// Keeps the arrays and executions that unfinished tasks refer to.
     pub(super) keeping: Keeping,
     lifting: Lifting,
-    /// Arrivals in the inbox whose tasks were let go of.
+    /// How many of the inbox's segments were already released from `keeping`.
     released: usize,
-    /// Segments went out since [`has_told`](Self::has_told) was asked last.
+    /// Whether segments were sent since the last call of [`has_told`](Self::has_told).
     told: bool,
     groups: Groups,
     result: PhantomData<fn() -> R>,
@@ -86,27 +84,27 @@ struct Base {
 pub(super) struct Common {
     /// The encoded context.
     pub(super) context: Bytes,
-    /// What the handles in it look at.
+    /// Arrays that the context refers to.
     pub(super) named: Vec<mention::Named>,
-    /// What people call its function, where the entry's own name would tell them nothing.
+    /// The function's display name. The entry's own name would be that of an internal wrapper.
     pub(super) label: Option<&'static str>,
 }
 
 impl Common {
-    /// What people call the function.
+    /// The function's display name.
     pub(super) fn label(&self, entry: &'static Entry) -> String {
         self.label.map_or_else(|| entry.label(), ToOwned::to_owned)
     }
 }
 
-/// Tasks of one policy: a batch.
+/// One part of the call: a batch of tasks with one policy.
 pub(super) struct OpenBatch {
     pub(super) outbox: Arc<Outbox>,
     policy: Policy,
     /// Its functions, by number.
     pub(super) entries: Vec<&'static Entry>,
     pub(super) indices: Indices,
-    /// It takes no more tasks.
+    /// Whether the batch is closed to new tasks.
     sealed: bool,
 }
 
@@ -118,17 +116,17 @@ struct Memo {
     function: u8,
 }
 
-/// What came of giving a task.
+/// The result of adding a task to the call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Given {
-    /// It goes out.
+    /// The task will be sent.
     Yes,
-    /// The call is over: it need not be run.
+    /// The call is over, so the task was not added.
     Stopped,
 }
 
 impl<R> Call<R> {
-    /// A call without tasks. `hold`: nobody takes outcomes before the end.
+    /// Creates a call without tasks. With `hold`, outcomes are kept until the end instead of being taken one by one.
     pub(super) fn new<M: OnError>(
         parallel: &Parallel<M>,
         hold: bool,
@@ -182,7 +180,7 @@ impl<R> Call<R> {
         self.base.policy.deadline_ms
     }
 
-    /// What people call a function of the call.
+    /// The display name of a function of this call.
     pub(super) fn label(&self, entry: &'static Entry) -> String {
         self.base.shared.label(entry)
     }
@@ -192,12 +190,12 @@ impl<R> Call<R> {
         self.home.slots()
     }
 
-    /// What people call a worker of the cluster.
+    /// The display name of a worker.
     pub(super) fn worker_name(&self, worker: Option<WorkerId>) -> Option<String> {
         self.home.worker_name(worker)
     }
 
-    /// Gives a task out. `last` is said when no other follows.
+    /// Adds a task to the call. `last` says that no other task follows.
     #[inline]
     pub(super) fn give(&mut self, mut call: Delayed<R>, last: bool) -> Result<Given, Reason> {
         let memo = match self.memo {
@@ -218,7 +216,7 @@ impl<R> Call<R> {
         self.push(&call, memo, tag, (bytes, 0), call.arguments(), last)
     }
 
-    /// Gives a task out that maps data, or whose arguments are long.
+    /// Adds a task that has long arguments, or refers to arrays or executions.
     #[cold]
     fn give_with_data(
         &mut self,
@@ -229,7 +227,7 @@ impl<R> Call<R> {
         let data = self.home.data();
         let lifted = match data {
             Some(data) => {
-                // Calls with parts of one array name the same, one after the other.
+                // Consecutive calls often use slices of the same array. Provide it only once.
                 let mut new = call.named().iter().filter(|named| !self.keeping.names(&named.whole));
                 new.try_for_each(|named| data.provide(&named.whole)).map_err(of_cluster)?;
                 let lifted = self.lifting.lift(data, call.encoded(), call.entry());
@@ -249,7 +247,7 @@ impl<R> Call<R> {
         if bytes > TASK_BYTES_MAX {
             return Err(self.too_large(call, bytes));
         }
-        // A program knows that everything is there where there is but one machine; a task does not.
+        // An embedded cluster has all data already. A task cannot know that, so it always lists the chunks.
         let is_told = data.is_none_or(|data| data.data_plane().is_some());
         let parts = is_told.then(|| ChunkNeeds::of(call.named(), lifted.references()));
         let named = call.named().iter().map(|named| Arc::clone(&named.whole) as Kept);
@@ -298,7 +296,7 @@ impl<R> Call<R> {
         Ok(Given::Yes)
     }
 
-    /// Sends what there is, whatever part it is of.
+    /// Ends the current group, and sends the open segments of all parts.
     #[cold]
     fn end_group(&mut self) {
         self.groups.next();
@@ -312,7 +310,7 @@ impl<R> Call<R> {
         }
     }
 
-    /// Finds the part and the function's number of a call whose function or policy is not that of the last one.
+    /// Finds or creates the part and the function number for a task whose function or options differ from the last one's.
     #[cold]
     fn place(&mut self, call: &Delayed<R>) -> Result<Memo, Reason> {
         if let (Some((said, memo)), Some(patch)) = (&self.said, call.patch())
@@ -340,7 +338,7 @@ impl<R> Call<R> {
                 return Ok(self.remember(call, place, number));
             }
         }
-        // The deadline is the call's: a later part has less time.
+        // The deadline applies to the whole call, so a later part has less time.
         let passed = self.parts.first().map_or(Duration::ZERO, |_| self.begun.elapsed());
         let passed = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
         let deadline_ms = policy.deadline_ms.map(|limit| limit.saturating_sub(passed));
@@ -376,7 +374,7 @@ impl<R> Call<R> {
 
     fn remember(&mut self, call: &Delayed<R>, part: usize, function: u8) -> Memo {
         let memo = Memo { entry: call.entry(), part, function };
-        // What is said at one call need not be said of the next.
+        // One task's own options do not apply to the next task.
         match call.patch() {
             None => self.memo = Some(memo),
             Some(patch) => self.said = Some((patch.clone(), memo)),
@@ -390,14 +388,14 @@ impl<R> Call<R> {
         Reason::TooLarge { what, bytes, limit: TASK_BYTES_MAX }
     }
 
-    /// Sends what is written, unless it is part of a group: the caller is going to wait.
+    /// Sends the open segments before the caller waits. Does nothing in a task, where only whole groups are sent.
     pub(super) fn flush(&self) {
         if self.groups.size == 0 {
             self.send();
         }
     }
 
-    /// There are no more tasks.
+    /// Marks the end of the tasks.
     pub(super) fn seal(&mut self) {
         self.inbox.mail().sealed = true;
         self.seal_parts(|_| true);
@@ -410,29 +408,30 @@ impl<R> Call<R> {
         }
     }
 
-    /// Outcome segments of a part were consumed.
+    /// Acknowledges outcome segments of a part.
     pub(super) fn consumed(&self, part: usize, segments: u32, bytes: usize) {
         let outbox = &self.parts[part].outbox;
         self.home.tell(outbox.consume(segments, bytes), outbox);
     }
 
-    /// Nothing more will come of it.
+    /// Whether the call has ended, or was stopped by failures.
     pub(crate) fn is_over(&self) -> bool {
         let mail = self.inbox.mail();
         mail.is_over() || mail.is_stopped(self.inbox.rules())
     }
 
-    /// Tasks that have to be on their way, or those of a fixed `batch_size` would wait for their range
-    /// to be complete, and the caller for them: a whole range of each part. None where it is adaptive. In a task as many as
-    /// go out together.
+    /// The fewest tasks that must be in flight before the caller may wait. With a fixed `batch_size` that is one range
+    /// per part: an incomplete range would wait for the caller, and the caller for it. In a task it is at least one
+    /// group.
     pub(super) fn least_ahead(&self) -> usize {
         let size = self.base.policy.batch_size.map_or(0, |size| size as usize);
         size.saturating_mul(self.parts.len().max(1)).max(self.groups.size)
     }
 
-    /// The caller is going to wait. Where calls have several policies and ranges a fixed length, it may be for a range
-    /// that nobody fills: once nothing else is on its way, such ranges run as they are. Returns how many tasks have ended
-    /// when it is time to ask again, if ranges are left that are not full. In a task every group is complete.
+    /// Prevents a deadlock before the caller waits. With several parts and a fixed `batch_size`, the caller may wait
+    /// for a range that is never filled. Once nothing else is in flight, this seals such parts, so that their short
+    /// ranges run. Until then it returns the count of ended tasks at which to call it again. In a task, every group is
+    /// complete.
     pub(super) fn complete_ranges(&mut self) -> Option<u64> {
         let size = self.base.policy.batch_size?;
         if self.parts.len() < 2 || self.groups.size > 0 {
@@ -449,14 +448,14 @@ impl<R> Call<R> {
         None
     }
 
-    /// Looks at how far it is; whether nothing more will come of it.
+    /// Updates the count of ended tasks, and releases their data. Returns whether the call is over.
     pub(super) fn look(&mut self) -> bool {
         self.seen = self.inbox.mail().finished;
         self.release_ended();
         self.is_over()
     }
 
-    /// Lets go of what tasks have named whose outcomes are kept here to the end.
+    /// Releases the data of tasks whose outcomes are held in the inbox until the end.
     fn release_ended(&mut self) {
         if self.keeping.is_empty() {
             return;
@@ -475,7 +474,7 @@ impl<R> Call<R> {
         }
     }
 
-    /// Shows how far it is, if anybody wants to know.
+    /// Updates the progress display, if there is one.
     pub(crate) fn show(&self, display: &mut Option<Display>) {
         if let Some(display) = display {
             let (finished, failures) = self.counts();
@@ -483,7 +482,7 @@ impl<R> Call<R> {
         }
     }
 
-    /// Shows its end.
+    /// Shows the final progress.
     pub(crate) fn show_end(&self, display: Option<Display>) {
         if let Some(display) = display {
             let (finished, failures) = self.counts();
@@ -496,13 +495,13 @@ impl<R> Call<R> {
         (mail.finished, mail.failures)
     }
 
-    /// Whether segments went out since this was asked last: time to look at the window.
+    /// Whether segments were sent since the last call. If so, the caller should check the window.
     #[inline]
     pub(super) const fn has_told(&mut self) -> bool {
         std::mem::replace(&mut self.told, false)
     }
 
-    /// What had finished, for the error of the call.
+    /// Collects the finished outcomes for the call's error.
     pub(super) fn finished(&self, arrived: impl IntoIterator<Item = Arrived>) -> Finished {
         let segment = |arrived: Arrived| {
             let indices = &self.parts[arrived.part as usize].indices;
@@ -513,7 +512,7 @@ impl<R> Call<R> {
 }
 
 impl<R> Drop for Call<R> {
-    /// Whatever is not over is cancelled, and what was not taken counts as taken.
+    /// Cancels the unfinished parts. Outcomes that were not taken count as consumed.
     fn drop(&mut self) {
         let mail = self.inbox.mail();
         let hold = self.inbox.rules().hold;
@@ -530,10 +529,10 @@ impl<R> Drop for Call<R> {
     }
 }
 
-/// The policy of a call among others of a `Parallel`.
+/// The policy of one task: `base` with the task's own options applied.
 ///
 /// # Errors
-/// It says what makes no sense there.
+/// An option is invalid, or not allowed in a `Parallel`.
 pub(super) fn policy_of<R>(base: &Policy, call: &Delayed<R>) -> Result<Policy, Reason> {
     let patch = call.patch();
     patch.map_or(Ok(()), Patch::check).map_err(Reason::Option)?;
@@ -545,7 +544,7 @@ pub(super) fn policy_of<R>(base: &Policy, call: &Delayed<R>) -> Result<Policy, R
     }
     let mut policy = base.clone();
     call.apply_policy(&mut policy);
-    // What `#[task]` says of it is of calls that are submitted.
+    // `memo` and `defer` in `#[task]` apply only to submitted calls.
     policy.equal_calls = None;
     Ok(policy)
 }

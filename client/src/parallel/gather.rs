@@ -1,7 +1,7 @@
-//! `run`: everything goes out, everything is kept, and is decoded in order at the end.
+//! `run`: sends all calls, keeps all outcomes, and decodes them in order at the end.
 //!
-//! The caller is woken when the window has room again, when a failure ends the call, and at the end;
-//! not for every segment. `run_async` is the same with another way to wait.
+//! The caller is not woken for every segment: only when the window has room again, when a failure ends the call, and at
+//! the end. `run_async` differs only in how it waits.
 
 use allhands_session::session::inbox::{Arrived, Mail, Wanted};
 
@@ -11,14 +11,14 @@ use crate::error::{Reason, RunError};
 use crate::function::delayed::Delayed;
 use crate::progress::Display;
 
-/// Arguments on their way of one call: as much as a session may have uncommitted, so that one call
-/// can use all of the link, and enough for half a second of the smallest tasks.
+/// The most argument bytes in flight for one call. It equals a session's limit on uncommitted bytes, so that one call
+/// can use the whole link. It is enough for half a second of the smallest tasks.
 pub(super) const WINDOW_BYTES: usize = 16 << 20;
 
-/// A caller that has met the window goes on when a quarter of it is free: one wake for many segments.
+/// After the window was full, the caller resumes when a quarter is free: one wake-up for many segments.
 const ROOM_BYTES: usize = WINDOW_BYTES / 4;
 
-/// Sends all of `calls`, as the window allows; returns when they are all given, or the call is over.
+/// Sends `calls` as the window allows. Returns when all are sent, or the call is over.
 pub(super) fn give_all<R>(
     call: &mut Call<R>,
     calls: impl Iterator<Item = Delayed<R>>,
@@ -35,7 +35,7 @@ pub(super) fn give_all<R>(
     Ok(())
 }
 
-/// The same without holding up a thread.
+/// The async form of [`give_all`].
 pub(super) async fn give_all_async<R>(
     call: &mut Call<R>,
     calls: impl Iterator<Item = Delayed<R>>,
@@ -53,15 +53,15 @@ pub(super) async fn give_all_async<R>(
     Ok(())
 }
 
-/// Why tasks are not given for a while.
+/// Why sending pauses.
 enum Pause {
-    /// Enough for one time.
+    /// A segment was sent. The caller may show progress, or let other futures run.
     Breath,
-    /// The window is full until this has come.
+    /// The window is full until this condition is met.
     Full(Wanted),
 }
 
-/// Sends some of `calls`; `None` when they are all given, or the call is over.
+/// Sends calls until the next pause. Returns `None` when all are sent, or the call is over.
 fn give_some<R>(
     call: &mut Call<R>,
     calls: &mut impl Iterator<Item = Delayed<R>>,
@@ -97,14 +97,14 @@ fn give_some<R>(
     Ok(None)
 }
 
-/// Whether what is on its way may be less than a range of the fixed length that the user asked for.
+/// Whether fewer tasks are in flight than [`Call::least_ahead`] requires.
 #[cold]
 fn is_short_of_a_range<R>(call: &Call<R>) -> bool {
     let least = call.least_ahead() as u64;
     least > 0 && call.given as u64 - call.inbox.mail().finished < least
 }
 
-/// How many tasks an iterator has, if it says so.
+/// The iterator's length, if its size hint is exact.
 pub(super) fn total_of<T>(calls: &impl Iterator<Item = T>) -> Option<u64> {
     match calls.size_hint() {
         (low, Some(high)) if low == high => Some(low as u64),
@@ -115,21 +115,21 @@ pub(super) fn total_of<T>(calls: &impl Iterator<Item = T>) -> Option<u64> {
 /// How far the iterator is consumed ahead.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Window {
-    /// At most so many tasks on their way.
+    /// The most tasks in flight.
     pub(super) tasks: Option<usize>,
-    /// What is not committed counts, not what has not ended: nobody takes outcomes meanwhile.
+    /// Count uncommitted bytes instead of unfinished ones. Used by `start`, which takes no outcomes while it sends.
     pub(super) until_committed: bool,
 }
 
 impl Window {
-    /// What has to come before the call goes on, if it has gone as far as the window.
+    /// The condition to wait for, if the window is full.
     #[cold]
     fn overrun<R>(self, call: &Call<R>) -> Option<Wanted> {
         let (enough, wanted) = match self.tasks {
             // A quarter of a large window at a time, as with bytes.
             Some(tasks) => {
                 let ahead = tasks - (tasks / 4).max(1);
-                // Those of a range that is not complete would never end.
+                // The tasks of an incomplete range would never end.
                 let ahead = ahead.max(call.least_ahead().saturating_sub(1));
                 let wanted = Wanted::Finished(call.given.saturating_sub(ahead) as u64);
                 (wanted, wanted)
@@ -144,7 +144,7 @@ impl Window {
     }
 }
 
-/// Waits until what is wanted has come, or never will.
+/// Waits until `wanted` is met, or the call is over.
 pub(super) fn wait<R>(call: &Call<R>, wanted: Wanted, display: &mut Option<Display>) {
     loop {
         let mail = call.wait(wanted, display.as_ref().map(Display::patience));
@@ -157,11 +157,11 @@ pub(super) fn wait<R>(call: &Call<R>, wanted: Wanted, display: &mut Option<Displ
     }
 }
 
-/// Waits for the end of a call, without holding up a thread.
+/// Waits for the end of a call, without blocking the thread.
 pub(super) async fn end<R>(call: &Call<R>, display: &mut Option<Display>) {
     while !call.is_over() {
         let wanted = match display {
-            // Each outcome is an occasion to show it.
+            // Wake for each outcome, to update the display.
             Some(_) => Wanted::Finished(call.inbox.mail().finished + 1),
             None => Wanted::End,
         };
@@ -170,11 +170,10 @@ pub(super) async fn end<R>(call: &Call<R>, display: &mut Option<Display>) {
     }
 }
 
-/// A call that failed, with the value that counts as its failure where there is one (`try_run`).
+/// A call's error, and for `try_run` the `Err` value that caused it.
 pub(crate) type Failure<R> = (RunError, Option<R>);
 
-/// The result of a call that holds its outcomes: its calls were given and it is over, or one of them
-/// could not be given.
+/// The result of a call that holds its outcomes. Either the call is over, or `given` says why a task could not be sent.
 pub(super) fn gathered<M: OnError, R>(
     call: &Call<R>,
     given: Result<(), Reason>,
@@ -188,7 +187,7 @@ pub(super) fn gathered<M: OnError, R>(
     conclude::<M, R>(call, arrived.into())
 }
 
-/// The result of a call that is over. `M` says what failures mean.
+/// Decodes the result of a call that is over. `M` decides how failures are handled.
 pub(crate) fn conclude<M: OnError, R>(
     call: &Call<R>,
     mut arrived: Vec<Arrived>,

@@ -1,36 +1,36 @@
-//! How many calls of a task go out together.
+//! Cuts the calls that a task makes into groups, each of which is sent together.
 //!
-//! A task that is run again has to make the same batches again, or what they have done would be done twice. So nothing
-//! is cut when time has passed or a window is full, as for a client, but by the count of calls alone: few at first, that
-//! they soon begin, then more, that they cost little.
+//! A task that runs again must make the same batches, or their work would be done twice. So groups depend only on the
+//! count of calls, never on time or on a full window as in a program. Early groups are small, so that they start soon.
+//! Later ones are larger, so that they cost less.
 
 use allhands_common::limit::SEGMENT_TASKS_MAX;
 
 use super::Options;
 
-/// The first group: less than that is not worth a batch of its own.
+/// The size of the first group. A smaller one is not worth a batch.
 const FIRST: usize = 16;
 
-/// The longest, where results are taken while calls are given: a quarter of what is on its way.
+/// The largest group when results are taken while calls are sent: a quarter of the calls in flight.
 const STREAMED_MAX: usize = 1024;
 
 /// Where the calls of a task are cut.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Groups {
-    /// The calls that were given when the open group is complete.
+    /// The total count of calls at which the open group is complete.
     pub(super) end: usize,
-    /// How many it has; 0: there are none.
+    /// The size of the open group. 0 if calls are not grouped.
     pub(super) size: usize,
-    /// How many one has at most, and of what each is a multiple.
+    /// The largest group. Each size is rounded up to a multiple of `of`.
     most: usize,
     of: usize,
 }
 
 impl Groups {
-    /// For a client: the session cuts when it likes.
+    /// No groups, for a program: the session decides when to send.
     pub(super) const NONE: Self = Self { end: usize::MAX, size: 0, most: 0, of: 1 };
 
-    /// `hold`: nobody takes results before the end.
+    /// With `hold`, no results are taken before the end.
     pub(super) fn of(options: &Options, hold: bool) -> Self {
         let most = match options.pre_dispatch {
             Some(tasks) => (tasks / 4).max(1),
@@ -42,7 +42,7 @@ impl Groups {
         Self { end: size, size, most, of }
     }
 
-    /// The open group is complete: begins the next.
+    /// Starts the next group.
     pub(super) fn next(&mut self) {
         self.size = (self.end / 2).clamp(FIRST.min(self.most), self.most).next_multiple_of(self.of);
         self.end += self.size;

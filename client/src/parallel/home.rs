@@ -1,5 +1,5 @@
-//! Who runs the calls of a `Parallel`: a cluster, by way of this process's session with it; or, inside a task, the
-//! cluster that runs this one, by way of its worker. Everything else about a call is the same in both places.
+//! How the calls of a `Parallel` reach the cluster: through this process's session or, inside a task, through the
+//! worker. The rest of a call works alike in both cases.
 
 use std::future::poll_fn;
 use std::sync::{Arc, MutexGuard};
@@ -19,22 +19,22 @@ use super::call::Call;
 use crate::cluster::Cluster;
 use crate::error::{Finished, RunError};
 
-/// What a task counts on, which does not know its cluster: it has as many calls on their way as keep so many slots busy.
+/// The number of slots that a task assumes, because it does not know its cluster. It sizes the window.
 const SLOTS_PRESUMED: u32 = 256;
 
-/// How long a task that only looks whether its calls have ended lets others in: these may need its slot.
+/// How long a task yields its slot when it checks whether its calls have ended. Those calls may need the slot.
 const GLANCE: Duration = Duration::from_millis(50);
 
-/// Who runs the calls.
+/// The caller that takes a `Parallel`'s tasks, and its cluster.
 #[derive(Debug)]
 pub(super) struct Home {
     caller: Arc<dyn Caller>,
-    /// Not known to a task.
+    /// `None` inside a task.
     cluster: Option<Cluster>,
 }
 
 impl Home {
-    /// Where a call goes of which `options` are said, and what comes of it to `inbox`.
+    /// The backend for a call with `options`. Its outcomes go to `inbox`.
     pub(super) fn of(options: &Options, inbox: &Arc<Inbox>) -> Result<Self, RunError> {
         if executor::is_executor() {
             options.check_in_task().map_err(|wrong| RunError::new(wrong, Finished::default()))?;
@@ -47,13 +47,13 @@ impl Home {
         Ok(Self { caller: Arc::clone(cluster.session()) as _, cluster: Some(cluster) })
     }
 
-    /// Whether they are what the task of this thread has called.
+    /// Whether the calls are made by this thread's task.
     pub(super) const fn is_task(&self) -> bool {
         self.cluster.is_none()
     }
 
-    /// Where what calls map is provided, and long arguments go. A task has what it maps from its worker, where its calls
-    /// find it too.
+    /// The store for arrays and long arguments. `None` in a task: its arrays come from its worker, where its calls find
+    /// them too.
     pub(super) fn data(&self) -> Option<&Data> {
         self.cluster.as_ref().map(Cluster::data)
     }
@@ -63,19 +63,19 @@ impl Home {
         self.cluster.as_ref().map_or(SLOTS_PRESUMED, Cluster::slots)
     }
 
-    /// What people call a worker of the cluster.
+    /// The display name of a worker.
     pub(super) fn worker_name(&self, worker: Option<WorkerId>) -> Option<String> {
         self.cluster.as_ref()?.session().workers().name(worker?)
     }
 
-    /// There is something new in `outbox`, if `note` says so.
+    /// Tells the caller about new data in `outbox`, if `note` asks for that.
     pub(super) fn tell(&self, note: Note, outbox: &Arc<Outbox>) {
         self.caller.tell(note, outbox);
     }
 }
 
 impl<R> Call<R> {
-    /// Whether nothing more will come of it. A task hears of its calls while it waits for them, so it does, for a moment.
+    /// Whether the call is over. A task gets outcomes only while it waits, so it waits briefly here.
     pub(crate) fn has_ended(&self) -> bool {
         if self.home.is_task() && !self.is_over() {
             drop(self.wait(Wanted::End, Some(GLANCE)));
@@ -83,17 +83,17 @@ impl<R> Call<R> {
         self.is_over()
     }
 
-    /// Waits until what is wanted has come, or `patience` has passed. It may return early.
+    /// Waits until `wanted` is met, or `patience` has passed. May return early.
     pub(crate) fn wait(&self, wanted: Wanted, patience: Option<Duration>) -> MutexGuard<'_, Mail> {
         Arc::clone(&self.home.caller).wait(&self.inbox, wanted, patience)
     }
 
-    /// Leaves a waker for when what is wanted comes; `false` when it is there already.
+    /// Registers a waker for `wanted`. Returns `false` if it is met already.
     pub(crate) fn wake_at(&self, wanted: Wanted, waker: &Waker) -> bool {
         Arc::clone(&self.home.caller).wake_at(&self.inbox, wanted, waker)
     }
 
-    /// What is wanted has come.
+    /// Completes when `wanted` is met.
     pub(super) async fn until(&self, wanted: Wanted) {
         poll_fn(|context| match self.wake_at(wanted, context.waker()) {
             true => Poll::Pending,

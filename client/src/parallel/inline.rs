@@ -36,20 +36,19 @@ pub(super) struct Inline {
     shared: Common,
     /// Whether a function's own `Err` counts as a failure.
     errors_count: bool,
-    /// Names the context, so that it is decoded once.
+    /// A made-up batch id for the context, so that it is decoded only once.
     batch: BatchId,
     /// Tasks so far.
     pub(super) given: usize,
     /// Encoded result of the last task.
     out: Vec<u8>,
-    /// What it holds handles on.
+    /// Arrays that the last result refers to.
     named: Vec<Arc<Whole>>,
-    /// Where its tasks put arrays, if the call says so.
+    /// The cluster in which tasks put arrays, if the call names one.
     cluster: Option<Cluster>,
 }
 
-/// What came of a task: its value, or why it has none; with the value that counts as none
-/// (`try_run`), where it is one.
+/// A task's value, or its error. For `try_run`, the error comes with the `Err` value that caused it.
 pub(super) type Ran<R> = Result<R, (TaskError, Option<R>)>;
 
 impl Inline {
@@ -112,7 +111,7 @@ impl Inline {
                     failures = 0;
                     back_off(Duration::from_millis(policy.round_wait_ms()));
                 }
-                // A call in this thread leads nowhere: the execution is its value.
+                // Inline calls are not forwarded: a returned execution is the value.
                 Ok(status @ (CallStatus::Done | CallStatus::Failed | CallStatus::Forwarded(_))) => {
                     let failed = self.errors_count && status == CallStatus::Failed;
                     return Ok(self.read(&call, failed).map_err(|(kind, value)| {
@@ -135,7 +134,7 @@ impl Inline {
         }
     }
 
-    /// Whether the call's own predicate has nothing against another try.
+    /// Whether the call's `retry_when` predicate, if any, allows another try.
     fn may_be_tried_again<R>(
         &self,
         call: &Delayed<R>,
@@ -152,11 +151,11 @@ impl Inline {
             [] => None,
             _ => Some(fill::here(call)?),
         };
-        // A task may itself run a call inline: it leaves its own context behind.
+        // This may itself run inside a task, whose context is restored below.
         let outer = context::swap(Some((self.shared.context.clone(), self.batch)));
         let run = call.entry().call();
         drop(mention::take());
-        // What executions its result names is named by nobody else: it does not leave this process.
+        // Ignore the executions that the result names: the result does not leave this process.
         let (status, _) = named::gather(|| {
             task::run(
                 Vec::new(),
@@ -174,7 +173,7 @@ impl Inline {
                 |status| matches!(status, Ok(CallStatus::BadArgument { .. })),
             )
         });
-        // Until the result is read: nobody else may have it.
+        // Keep the arrays until the result is decoded. These may be the only references.
         self.named = mention::take().into_iter().map(|named| named.whole).collect();
         context::swap(outer);
         match policy.recurs.and_then(|name| Entry::resolve(name).ok()) {
@@ -183,7 +182,7 @@ impl Inline {
         }
     }
 
-    /// The encoded result of the last task, and what it holds handles on.
+    /// The encoded result of the last task, and the arrays that it refers to.
     pub(super) fn encoded(&self) -> (&[u8], &[Arc<Whole>]) {
         (&self.out, &self.named)
     }
@@ -214,13 +213,13 @@ fn back_off(pause: Duration) {
     std::thread::sleep(pause);
 }
 
-/// Encoded outcomes of what has run, for the error of a call that fails later.
+/// The encoded outcomes so far, for the error if the call fails later.
 pub(super) struct Done {
     open: SegmentBuilder,
-    /// Place in the call of the open segment's first task.
+    /// The index in the call of the open segment's first task.
     first: usize,
     tasks: usize,
-    /// What the open segment holds handles on.
+    /// Arrays that the open segment refers to.
     named: Vec<Arc<Whole>>,
     segments: Vec<(Vec<IndexRun>, Outcomes)>,
 }
@@ -231,7 +230,7 @@ impl Done {
         Self { open, first: 0, tasks: 0, named: Vec::new(), segments: Vec::new() }
     }
 
-    /// The next task has this value.
+    /// Appends a task's value.
     pub(super) fn push(&mut self, codec: Codec, (value, named): (&[u8], &[Arc<Whole>])) {
         if self.open.codec() != codec.byte() || self.open.bytes() >= SEGMENT_BYTES_TARGET {
             self.cut();
@@ -242,7 +241,7 @@ impl Done {
         self.tasks += 1;
     }
 
-    /// The next task has none.
+    /// Appends a task without a value.
     pub(super) fn skip(&mut self) {
         self.open.push(ERROR, std::iter::once(&[][..]));
         self.tasks += 1;
@@ -258,7 +257,7 @@ impl Done {
         self.first = self.tasks;
     }
 
-    /// For an error; one more task was begun.
+    /// Returns the outcomes for a `RunError`.
     pub(super) fn finish(mut self) -> Finished {
         self.cut();
         Finished { tasks: self.tasks, segments: self.segments }

@@ -1,5 +1,5 @@
-//! `run_iter` and `run_unordered`: results while the call goes on, as many tasks ahead as the window
-//! allows, as an iterator or a stream. Dropping it cancels the rest.
+//! `run_iter` and `run_unordered`: an iterator or stream of results that sends calls as far ahead as the window allows.
+//! Dropping it cancels the rest.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -18,17 +18,17 @@ use crate::error::{Reason, RunError, TaskError};
 use crate::function::delayed::{Delayed, Validated};
 use crate::progress::Display;
 
-/// Tasks ahead at first, for each slot and at least: enough that no executor waits for the next.
+/// The initial window, in tasks per slot: enough that no executor waits for its next task.
 const TASKS_PER_SLOT: usize = 4;
 const TASKS_MIN: usize = 64;
 
-/// Tasks ahead at most: what is kept of each may be nothing but its place.
+/// The largest window, in tasks. A task may take no bytes but its index, so the byte limit is not enough.
 const TASKS_MAX: usize = 1 << 20;
 
-/// With less room than this for temporary files, in bytes, the first tasks are few: how long results are is not known.
+/// With fewer free bytes than this for temporary files, the window starts small: the size of results is not known yet.
 const ROOM_SMALL: u64 = 1 << 30;
 
-/// A window that is worked off faster than this is too small: it doubles.
+/// The window doubles if it is worked off faster than this. One such pass is a *lap*.
 const LAP: Duration = Duration::from_millis(250);
 
 /// The outcomes of a call, one by one.
@@ -36,9 +36,9 @@ pub(super) struct Results<R, I> {
     engine: Engine<R>,
     calls: Option<I>,
     display: Option<Display>,
-    /// Tasks that ended without a value, as far as they were taken.
+    /// The number of errors yielded so far.
     failed: u64,
-    /// Failures that may still be handed out; the iterator ends with the last.
+    /// How many more errors may be yielded before the iterator ends.
     failures_left: Option<u32>,
     over: bool,
 }
@@ -48,13 +48,13 @@ enum Engine<R> {
     Cluster {
         outcomes: Box<Outcomes<R>>,
         window: Ahead,
-        /// Why a call could not be given; it is the last.
+        /// Why a call could not be sent. This error is yielded last.
         refused: Option<Reason>,
     },
     Failed(Option<Box<RunError>>),
 }
 
-/// An outcome and its place, if there is another.
+/// The next outcome and its index, or `None` at the end.
 type Outcome<R> = Option<(usize, Result<R, TaskError>)>;
 
 enum Step<R> {
@@ -85,7 +85,7 @@ impl<R, I: Iterator<Item = Delayed<R>>> Results<R, Validated<R, I>> {
 }
 
 impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
-    /// Shows how far the call is, at most at its end.
+    /// Updates the progress display, and finishes it at the end.
     fn show(&mut self) {
         match &self.engine {
             Engine::Failed(_) => {}
@@ -106,7 +106,7 @@ impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
         }
     }
 
-    /// Goes on as far as it goes without waiting.
+    /// Advances as far as possible without waiting.
     fn step(&mut self) -> Step<R> {
         Step::Next(match &mut self.engine {
             Engine::Failed(error) => error.take().map(|error| (0, Err(call_failed(0, *error)))),
@@ -126,7 +126,7 @@ impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
                     return Step::Next(Some(outcome));
                 }
                 if let Err(reason) = window.fill(outcomes, &mut self.calls) {
-                    // Those before it are on their way, and come first.
+                    // The earlier calls are in flight, and their outcomes come first.
                     *refused = Some(reason);
                     self.calls = None;
                     outcomes.call.seal();
@@ -141,7 +141,7 @@ impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
                     outcomes.call.complete_ranges();
                     return Step::Wait;
                 }
-                // Of a call that ended before its time: those that it has not taken have an outcome all the same.
+                // The call ended early. Calls that were never sent still get an outcome.
                 if window.has_ungiven(&mut self.calls) {
                     let index = outcomes.call.given + window.ungiven;
                     window.ungiven += 1;
@@ -156,7 +156,7 @@ impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
         })
     }
 
-    /// Counts what is handed out.
+    /// Counts an outcome that is yielded.
     fn hand_out(&mut self, next: Outcome<R>) -> Outcome<R> {
         match &next {
             Some((_, Ok(_))) => {}
@@ -245,14 +245,14 @@ struct Ahead {
     fixed: bool,
     /// Bytes that results may take among the temporary files.
     room: u64,
-    /// Since the last lap, the caller had to wait for an outcome.
+    /// Whether the caller had to wait for an outcome in this lap.
     starved: bool,
     lap_begun: Option<Instant>,
-    /// Tasks taken when the lap is over.
+    /// The count of taken outcomes at which this lap ends.
     lap_end: usize,
-    /// A call was taken from the iterator, and no longer by the cluster.
+    /// A call was read from the iterator, but not sent because the `Parallel` call had ended.
     refused_one: bool,
-    /// Such calls whose outcomes were handed out.
+    /// The number of unsent calls whose errors were yielded.
     ungiven: usize,
 }
 
@@ -277,12 +277,12 @@ impl Ahead {
         }
     }
 
-    /// Whether there is another call that the cluster has not taken.
+    /// Consumes the next unsent call, and returns whether there was one.
     fn has_ungiven(&mut self, calls: &mut Option<impl Iterator>) -> bool {
         std::mem::take(&mut self.refused_one) || calls.as_mut().and_then(Iterator::next).is_some()
     }
 
-    /// Gives calls out as far as the window goes.
+    /// Sends calls until the window is full.
     fn fill<R, I: Iterator<Item = Delayed<R>>>(
         &mut self,
         outcomes: &mut Outcomes<R>,
@@ -327,7 +327,7 @@ impl Ahead {
         Ok(())
     }
 
-    /// A window that was worked off at once is doubled; a clock is read once in a lap.
+    /// Doubles the window if the last lap was fast and the caller had to wait. Reads the clock once per lap.
     fn grow(&mut self, taken: usize) {
         if self.fixed || taken < self.lap_end {
             return;

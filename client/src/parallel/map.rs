@@ -1,7 +1,7 @@
-//! `map_with`: the function of a task that is lent what all tasks share.
+//! `map_with`: runs a function that borrows a context which all tasks share.
 //!
-//! The context travels once with the batch; a long one is stored, and a handle on it travels. Each thread of an
-//! executor decodes it once a batch and lends it to every call.
+//! The context is sent once, with the batch. A long context is stored, and only its handle is sent. Each thread of an
+//! executor decodes it once per batch, and lends it to every call.
 
 use std::any::Any;
 use std::cell::RefCell;
@@ -27,10 +27,10 @@ use crate::payload::{
 use crate::shared::put::inline_on;
 use crate::shared::{Shared, put};
 
-/// In place of the codec: what follows is a handle on a stored context.
+/// Replaces the codec byte when a handle on a stored context follows.
 const STORED: u8 = u8::MAX;
 
-/// A function `F` of a context `C` and an item, as a function of the item. As large as `F`: nothing.
+/// Adapts a function `F` of a context `C` and an item to a function of the item alone. Zero-sized, like `F`.
 struct Lent<C, F>(F, PhantomData<fn() -> C>);
 
 impl<C, F: Copy> Clone for Lent<C, F> {
@@ -89,7 +89,7 @@ where
     items.into_iter().map(Lent::<C, F>(f, PhantomData).into_call::<K>())
 }
 
-/// A context as it travels: the codec, then its bytes.
+/// Encodes a context: a codec byte, then the value.
 pub(super) fn encode_context<C: Arg>(context: &C) -> Result<Bytes, EncodeError> {
     let write = |codec: Codec| {
         let mut bytes = vec![codec.byte()];
@@ -104,7 +104,7 @@ pub(super) fn encode_context<C: Arg>(context: &C) -> Result<Bytes, EncodeError> 
     write(Codec::Cbor).map(Bytes::from)
 }
 
-/// Stores a long context where tasks of `cluster`, or those that this task calls, can map it; what travels in its place.
+/// Stores a long context in `cluster` or, in a task, with the worker. Returns the handle to send instead.
 pub(super) fn store_context(context: &[u8], cluster: Option<&Cluster>) -> Result<Bytes, Error> {
     let stored = inline_on(cluster, || put(context))?;
     let mut bytes = vec![STORED];
@@ -122,11 +122,11 @@ thread_local! {
 struct Decoded {
     batch: BatchId,
     context: Rc<dyn Any>,
-    /// What every task that is lent it uses.
+    /// Arrays in the context that are used in place. Every task that borrows the context uses them.
     in_place: Vec<Arc<Whole>>,
 }
 
-/// The context of the running task. It is kept for the next one.
+/// The running task's context. It is cached for the next task.
 fn lend<C: Arg + 'static>() -> Rc<C> {
     let lent = with_context(|bytes, batch| {
         let kept = DECODED.with_borrow(|kept| {
@@ -153,12 +153,12 @@ fn lend<C: Arg + 'static>() -> Rc<C> {
     }
 }
 
-/// A context that does not decode fails the task as a panic does: with this text.
+/// Decodes the context. Panics if that fails, which fails the task.
 fn read<C: Arg>(bytes: &[u8]) -> C {
     match decode_context(bytes) {
         Some(Ok(context)) => context,
         Some(Err(error)) => {
-            // It may be for a handle that was not found: then that is what the task ends of.
+            // If the cause was an array that was not found, the task fails with that cause instead of the panic.
             task::refuse(None);
             panic!("the context of `map_with` does not decode: {error}")
         }

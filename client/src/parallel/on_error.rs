@@ -1,4 +1,4 @@
-//! What a call does when tasks fail: a type, because it decides what `run` returns.
+//! How a call handles failed tasks. The mode is a type, because it decides what `run` returns.
 
 use crate::error::TaskError;
 
@@ -56,7 +56,7 @@ impl OnError for FailFast {
         tasks: usize,
     ) -> Result<Vec<R>, TaskError> {
         let mut values = Vec::with_capacity(tasks);
-        // Inner iteration: `outcomes` is a chain of chains, and this is the loop over all tasks.
+        // `try_for_each` is faster than `next` on nested chains, and this loop runs for every task.
         outcomes.try_for_each(|outcome| outcome.map(|value| values.push(value)))?;
         Ok(values)
     }

@@ -1,4 +1,4 @@
-//! What a user may say about a call, besides the calls themselves.
+//! The options of a `Parallel`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -33,7 +33,7 @@ impl From<u32> for BatchSize {
 /// Arguments beyond this are stored and sent once, as in joblib.
 const MAX_NBYTES: usize = 1 << 20;
 
-/// Everything but what is done about errors.
+/// All options except the `OnError` mode.
 #[derive(Clone)]
 pub(crate) struct Options {
     pub(crate) policy: Policy,
@@ -45,17 +45,17 @@ pub(crate) struct Options {
     pub(crate) verbose: u32,
     pub(crate) progress: Option<Callback>,
     pub(crate) cluster: Option<Cluster>,
-    /// `ALLHANDS_N_JOBS` is set, and says nothing that makes sense.
+    /// `ALLHANDS_N_JOBS` is set, but is 0 or not an integer.
     is_n_jobs_unread: bool,
 }
 
-/// How many tasks of a call may run at once, where the program does not say it.
+/// The variable with the default for `n_jobs`.
 const N_JOBS_VARIABLE: &str = "ALLHANDS_N_JOBS";
 
 impl Options {
     pub(super) fn new() -> Self {
         let mut policy = Policy::default();
-        // It is said of the program, not of what its tasks call.
+        // The variable applies to the program, not to calls that its tasks make.
         let said = std::env::var(N_JOBS_VARIABLE)
             .ok()
             .filter(|said| !said.is_empty() && !executor::is_executor());
@@ -77,7 +77,7 @@ impl Options {
         }
     }
 
-    /// What shows how far a call of `total` tasks is, if anything is to.
+    /// The progress display for a call of `total` tasks, if one is wanted.
     pub(super) fn display(&self, total: Option<u64>) -> Option<Display> {
         Display::of(self.progress.as_ref(), self.verbose, self.name.as_deref(), total)
     }
@@ -89,7 +89,7 @@ impl Options {
 }
 
 impl<M: OnError> Parallel<M> {
-    /// Options that make no sense are an error of the call, so that the builder never panics.
+    /// Validates the options. Invalid ones fail the call, so that the builder never panics.
     pub(super) fn check(&self) -> Result<(), Reason> {
         let Options { policy, pre_dispatch, .. } = &self.options;
         if self.options.is_n_jobs_unread {
@@ -138,7 +138,7 @@ impl<M: OnError> Parallel<M> {
 }
 
 impl Options {
-    /// What cannot be said inside a task is an error of the call, too.
+    /// Rejects options that are not allowed inside a task.
     pub(super) fn check_in_task(&self) -> Result<(), Reason> {
         match self.replicas {
             Some(_) => Err(Reason::Option(

@@ -1,5 +1,5 @@
-//! From encoded outcomes to values and errors. What a task that has a value costs is the decoding of
-//! it; everything else is looked for when a task has none.
+//! Decodes outcomes into values and errors. A successful task costs only its decoding: details such as arguments and
+//! worker names are looked up only for failures.
 
 use allhands_common::codec;
 use allhands_common::execution::TASK_ID_BYTES;
@@ -21,7 +21,7 @@ use crate::payload::Codec;
 pub(super) type Decoder<R> = ResultDecoder<R>;
 
 impl<R> Call<R> {
-    /// The outcome of a row of a segment: the call's `index`-th.
+    /// Decodes the outcome in `row` of a segment. `index` is the task's index in the call.
     #[inline]
     pub(super) fn outcome(
         &self,
@@ -64,7 +64,7 @@ impl<R> Call<R> {
         decode(&arrived.outcomes.stored(reference).map_err(|error| undecodable(&error))?)
     }
 
-    /// The error of a row that has no value, or whose value is an error that counts as none.
+    /// The error of a row without a value, or with an `Err` that counts as a failure.
     #[cold]
     pub(super) fn failure(&self, arrived: &Arrived, row: u32, index: usize) -> TaskError {
         let codec = Codec::from_byte(arrived.outcomes.codec());
@@ -88,8 +88,7 @@ impl<R> Call<R> {
         }
     }
 
-    /// The first failure among what has come, in the order of the call: its error, the outcome that
-    /// it is, and its row.
+    /// The arrived failure with the lowest index in the call: its error, its segment and its row.
     pub(super) fn first_failure<'a>(
         &self,
         arrived: impl IntoIterator<Item = &'a Arrived>,
@@ -133,7 +132,7 @@ impl<R> Call<R> {
             }
         };
         let Failed { cause, worker, attempt, tries } = failed;
-        // A later part was given what was left of it.
+        // Report the call's deadline: a later part got only the remaining time.
         let cause = match (cause, self.deadline_ms()) {
             (Cause::DeadlinePassed { .. }, Some(limit_ms)) => Cause::DeadlinePassed { limit_ms },
             (cause, _) => cause,
@@ -168,7 +167,7 @@ impl<R> Call<R> {
         TaskError::new(index, function, arguments, kind)
     }
 
-    /// Why the call went wrong as a whole, if it did.
+    /// The cluster error that ended the whole call, if any.
     pub(super) fn disorder(&self) -> Option<Error> {
         let mail = self.inbox.mail();
         mail.ends.iter().find_map(|(_, end)| error_of_end(end))

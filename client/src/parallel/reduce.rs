@@ -1,4 +1,4 @@
-//! `reduce` and `fold`: results are combined where they are, by tasks that each take some neighbours.
+//! `reduce` and `fold`: a tree of tasks combines neighbouring results on the workers.
 
 use std::sync::{Arc, OnceLock};
 
@@ -12,7 +12,7 @@ use crate::function::delayed::{Base, Delayed, call};
 use crate::function::entry::{self, NotATask};
 use crate::function::{Arg, Args, Function, NoCapture, Ret, Value};
 
-/// Results that one task combines: with fewer there are more tasks, with more each waits for more.
+/// The results that one task combines. Fewer would mean more tasks, more would make each task wait longer.
 const TOGETHER: usize = 16;
 
 /// Combines neighbours with `F`.

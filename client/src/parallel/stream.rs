@@ -1,6 +1,5 @@
-//! Outcomes one by one, in the order of the call or as they come: what `run_iter`, `run_unordered`
-//! and a `Batch` are made of. What is taken here is acknowledged, so that a call whose results are
-//! larger than memory runs in a bounded part of it.
+//! Yields outcomes one by one, in the order of the call or of arrival. This underlies `run_iter`, `run_unordered` and
+//! `Batch`. Taken outcomes are acknowledged, so memory stays bounded even if the results together do not fit into it.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,38 +13,38 @@ use super::call::Call;
 use crate::error::{Reason, RunError, TaskError, TaskErrorKind};
 use crate::indices::IndexRun;
 
-/// The outcomes of a call that have come and were not taken.
+/// The outcomes of a call that have arrived, but were not taken yet.
 pub(crate) struct Outcomes<R> {
     pub(crate) call: Call<R>,
     ordered: bool,
-    /// Pieces by the place of their first task; or, where order does not matter, by their arrival.
+    /// Pieces by the index of their first task or, if unordered, by arrival.
     pieces: BTreeMap<usize, Piece>,
     current: Option<Piece>,
-    /// Tasks whose outcome has come, by part.
+    /// Tasks whose outcome has arrived, for each part.
     come: Vec<RangeSet>,
-    /// What the cluster is told of its outcome segments, by part.
+    /// Counts of outcome segments, for each part.
     owed: Vec<Owed>,
     arrivals: usize,
     /// Tasks taken.
     pub(super) taken: usize,
-    /// Bytes of outcomes that are here.
+    /// Bytes of buffered outcomes.
     pub(super) bytes: usize,
     /// The length of the longest result so far.
     pub(super) longest: u64,
-    /// Tasks that have no outcome, once the call is over; the last first.
+    /// Once the call is over: the tasks without an outcome, as (part, task), in reverse order.
     missing: Option<Vec<(u32, u32)>>,
-    /// Nothing more will come than what was taken over.
+    /// Whether the call is over and all its outcomes were moved here.
     over: bool,
-    /// Everything is kept to the end: it counts as taken when it comes.
+    /// Whether outcomes are kept until the end. They are then acknowledged on arrival.
     hold: bool,
 }
 
-/// Outcome segments of a part.
+/// How many outcome segments of a part have arrived, were taken, and were acknowledged.
 #[derive(Debug, Clone, Copy, Default)]
 struct Owed {
     come: u32,
     taken: u32,
-    /// Those that were said to be consumed.
+    /// Segments that were acknowledged.
     counted: u32,
 }
 
@@ -81,18 +80,18 @@ impl<R> Outcomes<R> {
         self.taken > 0
     }
 
-    /// From now on everything is kept to the end.
+    /// Keeps all outcomes until the end from now on.
     pub(crate) const fn hold(&mut self) {
         self.hold = true;
     }
 
-    /// Takes over what has come; whether nothing more will come.
+    /// Moves arrived outcomes here. Returns whether the call is over.
     pub(crate) fn collect(&mut self) -> bool {
         self.absorb();
         self.call.is_over()
     }
 
-    /// The next outcome, with its place in the call, if one is here. Does not wait.
+    /// The next outcome and its index in the call, if it has arrived. Does not wait.
     #[inline]
     pub(crate) fn next(&mut self) -> Option<(usize, Result<R, TaskError>)> {
         if let Some(piece) = &mut self.current
@@ -122,7 +121,7 @@ impl<R> Outcomes<R> {
         self.next_missing()
     }
 
-    /// What was taken whole is acknowledged.
+    /// Ends the current piece. Acknowledges its segment if all of that was taken.
     fn finish_piece(&mut self) {
         if let Some(piece) = self.current.take()
             && let Some(arrived) = Arc::into_inner(piece.arrived)
@@ -134,7 +133,7 @@ impl<R> Outcomes<R> {
         }
     }
 
-    /// Says that the first `segments` of a part are consumed.
+    /// Acknowledges the first `segments` segments of a part.
     fn count(&mut self, part: usize, segments: u32, bytes: usize) {
         let owed = &mut self.owed[part];
         if segments > owed.counted {
@@ -143,20 +142,19 @@ impl<R> Outcomes<R> {
         }
     }
 
-    /// The next outcome in order is not here, and may not be sent for as long as what is here counts
-    /// as unread: it is kept here, and counts as consumed. How much that can be is bounded by how far
-    /// the calls are consumed ahead.
+    /// Acknowledges all buffered segments, although they were not taken. Otherwise flow control could hold back the
+    /// next outcome in order. The read-ahead window bounds how much is buffered.
     pub(super) fn make_room(&mut self) {
         for part in 0..self.owed.len() {
             self.count(part, self.owed[part].come, DELIVER_BYTES_MAX);
         }
     }
 
-    /// Takes over what has come.
+    /// Moves arrived outcomes from the inbox into `pieces`.
     fn absorb(&mut self) {
         let come = {
             let mut mail = self.call.inbox.mail();
-            // Under the same lock: what came with the end is not missed.
+            // Read under the same lock, so that outcomes which arrived with the end are not missed.
             self.over = mail.is_over() && mail.sealed;
             mail.arrived_bytes = 0;
             std::mem::take(&mut mail.arrived)
@@ -185,7 +183,7 @@ impl<R> Outcomes<R> {
         }
     }
 
-    /// Once the call is over: the tasks that have no outcome, in order.
+    /// Once the call is over, yields an error for the next task without an outcome.
     fn next_missing(&mut self) -> Option<(usize, Result<R, TaskError>)> {
         if !self.over {
             return None;
@@ -224,31 +222,30 @@ impl<R> Outcomes<R> {
         missing
     }
 
-    /// Everything was taken, and nothing more will come.
+    /// Whether the call is over and all outcomes were taken.
     pub(crate) fn is_done(&self) -> bool {
         self.taken >= self.call.given && self.over
     }
 
-    /// All outcomes that are here and will not be handed out one by one.
+    /// Returns the call and its buffered segments, to decode them all at once.
     pub(crate) fn into_rest(mut self) -> (Call<R>, Vec<Arrived>) {
         self.current = None;
         self.absorb();
         let pieces = std::mem::take(&mut self.pieces);
-        // Pieces of one segment lie next to one another only in a call of one part; the last one
-        // frees it in any case.
+        // Several pieces may share a segment. The last of them yields it.
         let arrived = pieces.into_values().filter_map(|piece| Arc::into_inner(piece.arrived));
         (self.call, arrived.collect())
     }
 }
 
 impl<R> Call<R> {
-    /// The error of a task that went down with the cluster, if the call did.
+    /// The error for a task, if a cluster error ended the whole call.
     fn lost(&self, index: usize) -> Option<TaskError> {
         let run = RunError::new(Reason::Cluster(self.disorder()?), self.finished([]));
         Some(call_failed(index, run))
     }
 
-    /// The error of a call that came after the end.
+    /// The error for a task that was never sent, because the call had ended.
     pub(super) fn never_given(&self, index: usize) -> TaskError {
         self.lost(index).unwrap_or_else(|| {
             let reason = "the others were cancelled before it was submitted".to_owned();
@@ -258,7 +255,7 @@ impl<R> Call<R> {
     }
 }
 
-/// The error of a task that the call's own failure took with it.
+/// The error for a task that failed because the whole call did.
 pub(super) fn call_failed(index: usize, error: RunError) -> TaskError {
     let kind = TaskErrorKind::Call(Arc::new(error));
     TaskError::new(index, "the call".into(), String::new(), kind)

@@ -1,4 +1,4 @@
-//! What an argument of a task is.
+//! The trait for a task's arguments.
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

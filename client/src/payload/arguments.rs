@@ -1,5 +1,5 @@
-//! The encoded arguments of one call: one byte string each, without a heap allocation if they are small; and behind them
-//! the call's key, where its result is cached.
+//! The encoded arguments of one call: one byte string each, followed by the key if the call is cached. Small arguments
+//! need no heap allocation.
 
 use std::any::type_name;
 use std::cell::Cell;
@@ -20,42 +20,42 @@ use super::Arg;
 use super::once::{self, Once};
 use super::{Codec, EncodeError, canonical, encode, encode_bincode, row};
 
-/// Most arguments of a function.
+/// The most arguments that a function may have.
 const ARGUMENTS_MAX: usize = 8;
 
-/// Bytes of arguments kept in place: four numbers, or a short string. More would cost each call of a
-/// function of one number the copying of it.
+/// Bytes of arguments stored inline: four numbers, or a short string. A larger buffer would have to be copied for every
+/// call, even one with a single number.
 const INLINE_BYTES_MAX: usize = 32;
 
 /// An argument of this size is not copied out of the buffer that it was written in: copying it costs
 /// more than allocating the next buffer.
 const MOVED_BYTES_MIN: usize = 4 << 10;
 
-/// A buffer that grows to this size is copied on its way: there has to be room for a longer argument first.
+/// From this size on, an argument's buffer is allocated in advance: growing it would copy it.
 const ROOM_BYTES_MIN: usize = 1 << 20;
 
-/// What may come behind a long argument without moving it: a few short ones, and the key.
+/// Spare capacity after a long argument, so that a few short ones and the key fit without a reallocation.
 const BEHIND_BYTES: usize = 256;
 
-/// Room that a thread keeps for its next argument.
+/// The largest scratch buffer that a thread keeps for its next argument.
 const ASIDE_BYTES_MAX: usize = 64 << 10;
 
-/// Arguments of a call: their byte strings end to end, and where each ends.
+/// The arguments of a call: their byte strings concatenated, and the offset at which each ends.
 #[derive(Clone)]
 pub(crate) struct Arguments {
     buffer: Buffer,
     ends: [u32; ARITY_MAX],
-    /// Byte strings: the arguments, and their key if there is one.
+    /// The number of byte strings: the arguments, and the key if there is one.
     count: u8,
     has_key: bool,
     codec: Codec,
-    /// For which of them something stands in, a bit each: they are made of outcomes. In a key: which do not count.
+    /// A bit for each argument that is a stand-in for outcomes of executions. In canonical form: for each ignored argument.
     stand_ins: u8,
-    /// Those that are written once for many calls, or when the call is sent; their own byte strings are empty.
+    /// Arguments that are encoded once for many calls, or when the call is sent. Their strings in `buffer` are placeholders.
     once: Option<Box<[Option<Arc<Once>>; ARGUMENTS_MAX]>>,
 }
 
-/// Bytes that move to the heap once they are too many for their place.
+/// Bytes that are stored inline until they outgrow it, then on the heap.
 #[derive(Clone)]
 struct Buffer {
     inline: [u8; INLINE_BYTES_MAX],
@@ -70,7 +70,7 @@ impl Buffer {
         if self.heap.is_empty() { &self.inline[..usize::from(self.inline_len)] } else { &self.heap }
     }
 
-    /// Leaves the first `bytes`, of at least so many.
+    /// Keeps the first `bytes` bytes. The buffer must have at least that many.
     fn truncate(&mut self, bytes: usize) {
         if self.heap.is_empty() || bytes == 0 {
             self.inline_len = bytes as u8;
@@ -113,26 +113,25 @@ impl Writer for InPlace<'_> {
 }
 
 thread_local! {
-    /// Room for one argument, kept from call to call.
+    /// A scratch buffer for one argument, reused from call to call.
     static ASIDE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
-/// Makes room for a row of numbers that take so many bytes, with their number.
+/// Allocates the buffer in advance for a long array of `bytes` bytes and its length prefix.
 fn make_room(aside: &mut Vec<u8>, bytes: usize) {
     if bytes >= ROOM_BYTES_MIN && aside.capacity() < bytes {
         *aside = room_for(size_of::<u64>() + bytes + BEHIND_BYTES);
     }
 }
 
-/// Writes `value` into a buffer of its own, then moves it to `buffer`: a short one by copying, a long
-/// one as it is.
+/// Encodes `value` into the scratch buffer, then appends it to `buffer`. A long first argument is moved, not copied.
 fn encode_aside<T: Serialize + ?Sized>(
     codec: Codec,
     place: u8,
     value: &T,
     buffer: &mut Buffer,
 ) -> Result<(), EncodeError> {
-    // A value whose `Serialize` makes another call finds the place empty, and brings its own.
+    // If a `Serialize` builds another call, that call finds the cell empty and allocates its own buffer.
     let mut aside = ASIDE.take();
     aside.clear();
     make_room(&mut aside, size_of_val(value));
@@ -150,7 +149,7 @@ fn encode_aside<T: Serialize + ?Sized>(
 }
 
 impl Arguments {
-    /// None yet.
+    /// An empty list.
     #[inline(always)]
     pub(crate) const fn new(codec: Codec) -> Self {
         let buffer = Buffer { inline: [0; INLINE_BYTES_MAX], inline_len: 0, heap: Vec::new() };
@@ -158,7 +157,7 @@ impl Arguments {
         Self { buffer, ends, count: 0, has_key: false, codec, stand_ins: 0, once: None }
     }
 
-    /// The only one, which is written already.
+    /// A list of one argument that is already encoded.
     pub(crate) fn written(codec: Codec, bytes: &[u8]) -> Result<Self, EncodeError> {
         let mut arguments = Self::new(codec);
         arguments.buffer.extend(bytes);
@@ -166,20 +165,20 @@ impl Arguments {
         Ok(arguments)
     }
 
-    /// None yet, of which what they are is written; a bit is set for each that does not count.
+    /// An empty list for the canonical form. `ignored` has a bit for each argument that is left out of the key.
     pub(crate) const fn for_key(ignored: u8) -> Self {
         let mut arguments = Self::new(Codec::Canonical);
         arguments.stand_ins = ignored;
         arguments
     }
 
-    /// What they are, for their key.
+    /// The canonical form of all arguments, from which the key is computed.
     pub(crate) fn canonical(&self) -> &[u8] {
         debug_assert!(self.codec == Codec::Canonical && self.once.is_none());
         self.buffer.bytes()
     }
 
-    /// Sets the key of the call: the last of its strings, empty if it has none.
+    /// Sets the cache key, which is the last byte string. `None` is stored as an empty string.
     pub(crate) fn set_key(&mut self, key: Option<CacheKey>) -> Result<(), EncodeError> {
         if self.has_key {
             self.count -= 1;
@@ -197,28 +196,27 @@ impl Arguments {
         Some(CacheKey(last.try_into().ok()?))
     }
 
-    /// What they are written in.
     pub(crate) const fn codec(&self) -> Codec {
         self.codec
     }
 
-    /// For which of them something stands in, a bit each.
+    /// A bit for each argument that is a stand-in.
     #[inline]
     pub(crate) const fn stand_ins(&self) -> u8 {
         self.stand_ins
     }
 
-    /// How many strings there are.
+    /// The number of byte strings, including the key.
     const fn count(&self) -> usize {
         self.count as usize
     }
 
-    /// How many they are.
+    /// The number of arguments, without the key.
     pub(crate) const fn arity(&self) -> usize {
         self.count as usize - self.has_key as usize
     }
 
-    /// One byte string an argument, and the key behind them if there is one: the row of the call.
+    /// The call's row in a segment: one byte string per argument, then the key if there is one.
     #[inline]
     pub(crate) fn iter(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         (0..self.count()).map(|place| self.string(place))
@@ -233,7 +231,7 @@ impl Arguments {
         &self.buffer.bytes()[start as usize..self.ends[place] as usize]
     }
 
-    /// How long all of them are together, in bytes.
+    /// The total length of all byte strings.
     #[inline]
     pub(crate) fn bytes(&self) -> usize {
         let once = self.once.as_ref().map_or(0, |all| {
@@ -243,19 +241,19 @@ impl Arguments {
         self.buffer.bytes().len() + once
     }
 
-    /// Whether any is not written in its place.
+    /// Whether any argument is stored outside the buffer.
     #[inline]
     pub(crate) const fn has_once(&self) -> bool {
         self.once.is_some()
     }
 
-    /// The argument in this place, if it is written once for many calls, or later.
+    /// The argument at index `place`, if it is stored outside the buffer.
     #[inline]
     pub(crate) fn once(&self, place: usize) -> Option<&Arc<Once>> {
         self.once.as_ref()?.get(place)?.as_ref()
     }
 
-    /// Where each argument ends, with those before it.
+    /// The offset at which each byte string ends.
     #[cfg(test)]
     pub(crate) fn ends(&self) -> &[u32] {
         &self.ends[..self.count()]
@@ -277,13 +275,13 @@ impl fmt::Debug for Arguments {
     }
 }
 
-/// Takes the arguments of one call, in order.
+/// Encodes the arguments of one call, in order.
 #[derive(Debug)]
 pub struct ArgWriter<'a> {
     arguments: &'a mut Arguments,
-    /// Whether the call is given its arguments as they are, once all are taken, ...
+    /// Whether the caller moves the arguments into the call after all are written.
     is_given: bool,
-    /// ... and the next one is.
+    /// Whether the next argument can be moved that way.
     is_next_given: bool,
 }
 
@@ -292,18 +290,18 @@ impl<'a> ArgWriter<'a> {
         Self { arguments, is_given: false, is_next_given: false }
     }
 
-    /// One whose caller [`give`](Self::give)s the arguments behind it: a long row of numbers is not written now.
+    /// A writer that postpones the encoding of long vectors of numbers. The caller must [`give`](Self::give) them afterwards.
     pub(crate) const fn of_given(arguments: &'a mut Arguments) -> Self {
         Self { arguments, is_given: true, is_next_given: false }
     }
 
-    /// Whether the next argument is handed over, if the others are.
+    /// Sets whether the next argument can be moved into the call.
     #[inline(always)]
     pub(crate) const fn next_is_given(&mut self, is_given: bool) {
         self.is_next_given = is_given;
     }
 
-    /// The argument in this `place`, as it is.
+    /// Moves `value` into the call, if the encoding of argument `place` was postponed.
     pub(crate) fn give<T: 'static>(&self, place: usize, value: T) {
         if let Some(awaited) = self.arguments.once(place)
             && let Some(row) = row::take(value)
@@ -312,12 +310,12 @@ impl<'a> ArgWriter<'a> {
         }
     }
 
-    /// Arguments taken so far: the place of the next one.
+    /// The index of the next argument.
     pub(crate) const fn position(&self) -> u8 {
         self.arguments.count
     }
 
-    /// Takes `value` as the next argument.
+    /// Encodes `value` as the next argument.
     ///
     /// # Errors
     ///
@@ -330,8 +328,8 @@ impl<'a> ArgWriter<'a> {
     #[inline(always)]
     pub fn put<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), EncodeError> {
         let buffer = &mut self.arguments.buffer;
-        // Known when this is compiled, but for slices: numbers and what is made of them go straight
-        // into their place; what grows is faster to write in a buffer that does not ask where it is.
+        // A compile-time constant, except for slices. Small plain values are written directly into the inline buffer.
+        // Others are faster to write into a `Vec`, which needs no check for inline or heap on each write.
         let is_short = !needs_drop::<T>() && size_of_val(value) <= INLINE_BYTES_MAX;
         match self.arguments.codec {
             Codec::Bincode if is_short => encode_bincode(value, InPlace(buffer))?,
@@ -357,14 +355,14 @@ impl<'a> ArgWriter<'a> {
     /// that carry it.
     #[inline(always)]
     pub(crate) fn put_owned<T: Arg>(&mut self, value: &T) -> Result<(), EncodeError> {
-        // Known when this is compiled: numbers and what is made of them are neither.
+        // A compile-time constant. Only such a type can be a `Vec` or an `Arc`.
         if needs_drop::<T>() && size_of::<T>() <= size_of::<Vec<u8>>() {
             return self.put_long(value);
         }
         self.put(value)
     }
 
-    /// Takes what may be an array, behind an `Arc` or not.
+    /// Encodes a value that may be a long array, behind an `Arc` or not.
     fn put_long<T: Arg>(&mut self, value: &T) -> Result<(), EncodeError> {
         if size_of::<T>() <= size_of::<Arc<str>>()
             && let Some(once) = once::write(self.arguments.codec, value)?
@@ -389,7 +387,7 @@ impl<'a> ArgWriter<'a> {
         self.put(value)
     }
 
-    /// Takes what the next argument is, which `write` writes, unless it does not count.
+    /// Appends the next argument's canonical form, which `write` produces, unless the argument is ignored.
     #[cold]
     fn put_canonical(
         &mut self,
@@ -413,14 +411,14 @@ impl<'a> ArgWriter<'a> {
         self.end_argument::<()>()
     }
 
-    /// Takes what `filling` makes of outcomes as the next argument, in place of its own bytes.
+    /// Appends a stand-in as the next argument. `filling` says how the argument is built from outcomes.
     ///
     /// # Errors
     ///
     /// As [`put`](Self::put).
     pub(crate) fn put_filling(&mut self, filling: Filling) -> Result<(), EncodeError> {
         if self.arguments.codec == Codec::Canonical {
-            // A call has no key if another argument is made of outcomes.
+            // Only an ignored argument gets here: otherwise a call that depends on outcomes has no key.
             return self.put_ignored();
         }
         self.arguments.stand_ins |= 1 << self.arguments.count;
@@ -428,7 +426,6 @@ impl<'a> ArgWriter<'a> {
         self.end_argument::<Filling>()
     }
 
-    /// What the arguments are written in.
     pub(crate) const fn codec(&self) -> Codec {
         self.arguments.codec
     }
@@ -443,7 +440,7 @@ impl<'a> ArgWriter<'a> {
 
     fn put_behind(&mut self, once: Arc<Once>) -> Result<(), EncodeError> {
         let place = usize::from(self.arguments.count);
-        // Its place among the byte strings, as an empty one.
+        // A placeholder among the byte strings.
         self.put(&())?;
         self.arguments.once.get_or_insert_default()[place] = Some(once);
         Ok(())

@@ -1,27 +1,26 @@
 //! Reading results that came over the network.
 //!
-//! bincode reads a string by allocating the length that the bytes claim, so eight hostile bytes could
-//! ask for all memory. Its limit stops that, but is a constant of the type: the next of three steps
-//! above the received length is taken. A limit is four times its step because bincode counts a `char`
-//! as four bytes. (Sequences need no limit for that: serde allocates 1 MiB ahead of the elements that
-//! are really there, at most.)
+//! bincode reads a string by allocating the length that the bytes claim, so eight hostile bytes could ask for all
+//! memory. bincode's limit prevents that, but it is a const generic. So there are three size classes, and the smallest
+//! one that fits the received length is used. A limit is four times its class, because bincode counts a `char` as four
+//! bytes. (Sequences need no limit: serde allocates at most 1 MiB ahead of the elements that are really there.)
 
 use bincode::config::{Configuration, Fixint, Limit, LittleEndian};
 use bincode::error::DecodeError;
 use serde::de::DeserializeOwned;
 
-/// Most results are smaller than this; what they may claim is not worth a finer step.
+/// Most results are smaller than this. A finer class would save little.
 const SMALL_BYTES_MAX: usize = 64 << 10;
 /// Results that travel inline.
 const MEDIUM_BYTES_MAX: usize = 16 << 20;
-/// What one byte string may have: its ends are `u32`.
+/// The longest byte string: offsets are `u32`.
 const LARGE_BYTES_MAX: usize = u32::MAX as usize;
 
 const fn limited<const BYTES: usize>() -> Configuration<LittleEndian, Fixint, Limit<BYTES>> {
     super::config().with_limit::<BYTES>()
 }
 
-/// Reads a `T` from the front of `bytes`; also says how many bytes it took.
+/// Reads a `T` from the front of `bytes`. Also returns the number of bytes read.
 pub(super) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, usize), DecodeError> {
     use bincode::serde::decode_from_slice as read;
     match bytes.len() {

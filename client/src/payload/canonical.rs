@@ -1,16 +1,16 @@
-//! What a value *is*, whatever it travels in: the form that the keys of cached results are made of.
+//! The canonical form of a value: an encoding that is independent of the codec, from which cache keys are computed.
 //!
-//! It is written and never read. Each value says its kind, so that equal values of different types differ; numbers
-//! are little-endian, floats by their bits; names of types, fields and variants are part of it, so that a type that
-//! was changed gives other keys. Maps and sets are written in the order of their entries' bytes.
+//! It is never decoded. Each value starts with its kind, so that equal values of different types differ. Numbers are
+//! little-endian, floats are written as their bits. Names of types, fields and variants are included, so that a changed
+//! type gives other keys. Maps and sets are written in the order of their entries' bytes.
 //!
-//! It is short however long the value: numbers in a row are named by the [blob](allhands_common::blob) that they
-//! would be ([`array`]), and so are long texts; of other sequences each 64 KiB become a hash.
+//! The form stays short for any value. Arrays of numbers ([`array`]) and long texts are replaced by the id that they
+//! would have as a [blob](allhands_common::blob). In other sequences, each 64 KiB are replaced by a hash.
 //!
 //! # The key
 //!
-//! The client makes it, where the types are known, and puts it behind the arguments of the call: 32 bytes, the last string of
-//! its row. It is empty where an argument is, or holds, an execution: what that will be nobody knows yet.
+//! The client computes the key, because it knows the types. The key has 32 bytes and is the last string of the call's
+//! row. It is empty if an argument is or contains an execution, whose value is not known yet.
 //!
 //! ```text
 //! function = blake3-derive-key("allhands 2026 cached function",
@@ -28,8 +28,8 @@
 //! | shape of the result | a digest of the kinds, names, fields and variants that its `Deserialize` asks for: what was cached before the type was changed is not read as the new one |
 //! | value | each argument, as below; one that `ignore` names is the byte `00` |
 //!
-//! The codec in which the call travels, the order in which a `HashMap` iterates, the machine and the compiler are no part of
-//! it. (The compiler writes the type's name in *instance*: for generic tasks another one may mean to compute again.)
+//! The key does not depend on the call's codec, the iteration order of a `HashMap`, the machine or the compiler. The
+//! exception is *instance*, which the compiler writes: with another compiler, a generic task may be recomputed.
 //!
 //! # Values
 //!
@@ -57,8 +57,9 @@
 //! | `Shared<[T]>`, all of a blob, one axis, numbers | the same: it is what a `Vec` of them is |
 //! | another `Shared<[T]>` | the tuple struct `part of a blob` of the type's name (or an element's bytes as a `u64`), the blob id, the first byte as a `u64`, and the shape as numbers in a row |
 //!
-//! Once the parts of a value (the entries of a map) have 64 KiB, these are replaced by `22` and their blake3, after the part
-//! with which they have. So what is hashed is never in memory as a whole; a long array is copied a mebibyte at a time, or not at all.
+//! When the elements of a value (or the entries of a map) reach 64 KiB, they are replaced by `22` and their blake3. The
+//! check follows each element. So the hashed bytes are never all in memory. A long array is copied a mebibyte at a
+//! time, or not at all.
 
 pub(crate) mod array;
 mod unordered;
@@ -77,17 +78,17 @@ use super::EncodeError;
 use array::Number;
 use unordered::{Entries, has_no_order};
 
-/// A text of more bytes is named by its blob.
+/// A longer text is replaced by its blob id.
 const TEXT_BYTES_MAX: usize = 1 << 10;
 
-/// So many bytes of a sequence's elements become a hash.
+/// When a sequence's elements reach this size, they are replaced by a hash.
 const PAGE_BYTES: usize = 64 << 10;
 
-/// What comes next. Never changed, only added to: what is cached would be lost.
+/// The tag before each value. Only add tags: changing one would invalidate cached results.
 #[derive(Debug, Clone, Copy)]
 #[repr(u8)]
 enum Kind {
-    /// An argument that does not count.
+    /// An argument that is left out of the key.
     Ignored = 0x00,
     False = 0x01,
     True = 0x02,
@@ -131,21 +132,20 @@ thread_local! {
     static WRITING: Cell<bool> = const { Cell::new(false) };
 }
 
-/// Whether it is this form in which a value is being written by this thread: a handle then says what it is on, and not
-/// where that is.
+/// Whether this thread is writing a canonical form. A handle then serialises its content's identity, not its location.
 pub(crate) fn is_written() -> bool {
     WRITING.get()
 }
 
-/// Appends what `value` is to `out`.
+/// Appends the canonical form of `value` to `out`.
 ///
 /// # Errors
-/// It refuses to be serialised.
+/// The value's `Serialize` fails.
 pub(super) fn encode<T: Serialize + ?Sized>(
     value: &T,
     out: &mut Vec<u8>,
 ) -> Result<(), EncodeError> {
-    /// What it was before, also after a panic of a user's `Serialize`.
+    /// Restores the flag, even if a user's `Serialize` panics.
     struct Before(bool);
     impl Drop for Before {
         fn drop(&mut self) {
@@ -156,7 +156,7 @@ pub(super) fn encode<T: Serialize + ?Sized>(
     value.serialize(Canonical(out)).map_err(|Refused(why)| EncodeError::new(type_name::<T>(), why))
 }
 
-/// The same of a vector of numbers of type `number`, whose bytes these are.
+/// Appends the canonical form of a vector of numbers, given as the name of their type and their bytes.
 pub(super) fn encode_row(
     number: &'static str,
     bytes: &[u8],
@@ -169,7 +169,7 @@ pub(super) fn encode_row(
         .map_err(refused)
 }
 
-/// Says in place of an argument that it does not count.
+/// The canonical form of an ignored argument.
 pub(super) const IGNORED: u8 = Kind::Ignored as u8;
 
 /// Why a value cannot be written.
@@ -198,7 +198,7 @@ impl<'a> Canonical<'a> {
         self.0.push(kind as u8);
     }
 
-    /// The name of a type, field or variant. No text has the byte that ends it.
+    /// Writes the name of a type, field or variant. The terminator `ff` cannot occur in UTF-8.
     fn name(&mut self, name: &str) {
         self.0.extend_from_slice(name.as_bytes());
         self.kind(Kind::End);
@@ -216,7 +216,7 @@ impl<'a> Canonical<'a> {
         Ok(())
     }
 
-    /// Begins a value of several, of these names.
+    /// Starts a compound value with its tag and names.
     fn parts(mut self, kind: Kind, names: &[&str]) -> Parts<'a> {
         self.kind(kind);
         names.iter().for_each(|name| self.name(name));
@@ -351,7 +351,7 @@ impl<'a> Serializer for Canonical<'a> {
         Ok(self.parts(Kind::TupleVariant, &[name, variant]))
     }
 
-    /// Of a map whose type is not known: one without an order, as most are that write themselves so.
+    /// The map's type is not known here. It is treated as unordered, which most such maps are.
     fn serialize_map(mut self, _: Option<usize>) -> Result<Entries<'a>, Refused> {
         self.kind(Kind::Map);
         Ok(Entries::new(self.0))
@@ -371,7 +371,7 @@ impl<'a> Serializer for Canonical<'a> {
         Ok(self.parts(Kind::StructVariant, &[name, variant]))
     }
 
-    /// Of all that can be iterated over, and whose type is known: arrays of numbers, sets, and others.
+    /// The collection's type is known here, so sets and arrays of numbers get their own forms.
     fn collect_seq<I>(mut self, iter: I) -> Result<(), Refused>
     where
         I: IntoIterator<Item: Serialize>,
@@ -392,7 +392,7 @@ impl<'a> Serializer for Canonical<'a> {
         Ok(())
     }
 
-    /// As the above: maps whose order nobody chose, and others.
+    /// Sorts the entries of known unordered maps. Other maps keep their order.
     fn collect_map<K, V, I>(self, iter: I) -> Result<(), Refused>
     where
         K: Serialize,
@@ -411,16 +411,16 @@ impl<'a> Serializer for Canonical<'a> {
         Ok(())
     }
 
-    /// As for the codecs of calls: what is written is what travels.
+    /// Matches the codecs of calls, so that the key covers the same data that is sent.
     fn is_human_readable(&self) -> bool {
         false
     }
 }
 
-/// The parts of a value, one after the other.
+/// Writes the elements or fields of a compound value.
 struct Parts<'a> {
     out: &'a mut Vec<u8>,
-    /// Where those begin that are not hashed.
+    /// The offset of the first element that is not hashed yet.
     page: usize,
 }
 
@@ -443,7 +443,7 @@ impl Parts<'_> {
     }
 }
 
-/// Puts a hash in place of the bytes from `page` on, once they are many; where the next ones begin.
+/// Replaces the bytes from `page` on by their hash, if they fill a page. Returns the start of the current page.
 fn fold(out: &mut Vec<u8>, page: usize) -> usize {
     if out.len() - page < PAGE_BYTES {
         return page;

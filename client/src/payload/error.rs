@@ -1,4 +1,4 @@
-//! What can go wrong between a value and its bytes.
+//! Errors of encoding and decoding.
 
 use std::any::type_name;
 use std::fmt::Display;
@@ -11,7 +11,7 @@ use thiserror::Error;
 pub struct EncodeError {
     /// Type of the whole value.
     pub type_name: &'static str,
-    /// What its `Serialize`, or the codec, said.
+    /// The message from its `Serialize`, or from the codec.
     pub cause: String,
 }
 
@@ -48,7 +48,7 @@ impl EncodeError {
 pub struct DecodeError {
     /// The type that was wanted.
     pub type_name: &'static str,
-    /// What its `Deserialize`, or the codec, said.
+    /// The message from its `Deserialize`, or from the codec.
     pub cause: String,
 }
 
@@ -57,7 +57,7 @@ impl DecodeError {
         Self { type_name, cause: cause.to_string() }
     }
 
-    /// Says a CBOR error in words.
+    /// Converts a CBOR error to a readable message.
     #[cold]
     pub(super) fn cbor<T>(cause: ciborium::de::Error<std::io::Error>) -> Self {
         use ciborium::de::Error as Cbor;
@@ -88,7 +88,7 @@ impl DecodeError {
         )
     }
 
-    /// Turns the kinds that users meet into words; bincode prints itself as a debug value.
+    /// Converts the common bincode errors to readable messages. bincode prints them as debug values.
     #[cold]
     pub(super) fn bincode<T>(cause: bincode::error::DecodeError) -> Self {
         use bincode::error::DecodeError as Bincode;
@@ -116,7 +116,7 @@ impl DecodeError {
 pub struct ArgumentError {
     /// Name of the function.
     pub function: String,
-    /// Which argument, from 0.
+    /// The argument's index, from 0.
     pub position: u8,
     pub cause: String,
 }

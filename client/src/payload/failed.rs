@@ -1,10 +1,9 @@
-//! Asks a value whether it is an `Err`, or an execution, without knowing its type.
+//! Detects whether a value of any type is an `Err` or an execution.
 //!
-//! Retries, fail-fast and the cache must see the `Err` of a function's `Result`, and the cluster follows an
-//! execution that was returned; stable Rust has no specialisation. But serde writes the one as the newtype variant
-//! `("Result", "Err")`, and the other as a newtype of its own name, alone or in an `Ok`: a serializer
-//! that answers only these, and refuses everything else at the first call, costs a fraction of a
-//! nanosecond whatever the size of the value.
+//! Retries, fail-fast and the cache must see the `Err` of a function's `Result`, and the cluster follows a returned
+//! execution. Stable Rust has no specialisation, so a serializer detects both. serde writes an `Err` as the newtype
+//! variant `("Result", "Err")`, and an execution as a newtype with a reserved name, alone or in an `Ok`. The serializer
+//! rejects everything else at the first call, so it costs a fraction of a nanosecond for a value of any size.
 
 use std::fmt;
 
@@ -15,24 +14,24 @@ use serde::ser::{Impossible, Serializer};
 
 use super::handle;
 
-/// What a result is, as far as the cluster has to know.
+/// The kinds of result that the cluster distinguishes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Kind {
     /// A value.
     Value,
     /// A `Result::Err`.
     Failed,
-    /// An execution, or an `Ok` of one: what comes of this task is the result.
+    /// An execution, or an `Ok` of one. That task's outcome becomes the result.
     Forwarded(TaskId),
 }
 
-/// What `value` is.
+/// Classifies `value`.
 #[inline]
 pub(crate) fn kind<T: Serialize + ?Sized>(value: &T) -> Kind {
     value.serialize(Probe::Result).unwrap_or(Kind::Value)
 }
 
-/// How a call ended that returned `value`, which could be encoded.
+/// The status of a call that returned `value`, once the value is encoded.
 #[inline]
 pub(crate) fn kind_status<T: Serialize + ?Sized>(value: &T) -> CallStatus {
     match kind(value) {
@@ -42,7 +41,7 @@ pub(crate) fn kind_status<T: Serialize + ?Sized>(value: &T) -> CallStatus {
     }
 }
 
-/// The task whose outcome is that of one that returned `value`, if that is an execution or an `Ok` of one.
+/// The task that `value` forwards to, if it is an execution or an `Ok` of one.
 #[cfg(test)]
 pub(crate) fn forwarded<T: Serialize + ?Sized>(value: &T) -> Option<TaskId> {
     match kind(value) {
@@ -51,14 +50,14 @@ pub(crate) fn forwarded<T: Serialize + ?Sized>(value: &T) -> Option<TaskId> {
     }
 }
 
-/// What is being asked.
+/// The serializer. The variant says which level of the value it inspects.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Probe {
     /// The whole result.
     Result,
-    /// What is in its `Ok`.
+    /// The content of an `Ok`.
     Ok,
-    /// What is in an execution: the bytes of its handle.
+    /// The content of an execution: the bytes of its handle.
     Handle,
 }
 

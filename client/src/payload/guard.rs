@@ -1,8 +1,8 @@
-//! Refuses, while a value is encoded, what bincode would write and read back as something else.
+//! Rejects, during encoding, values that bincode would read back as something else.
 //!
-//! [`Guarded`] wraps a value and each value inside it; what it hands on is the serializer behind, so
-//! that a scalar costs nothing. Two things are refused: a field left out (`skip_serializing_if`: the
-//! derive tells the serializer) and a sequence or map whose length is not known before (`flatten`).
+//! [`Guarded`] wraps a value and each value inside it. Scalars go straight to the inner serializer, so they cost
+//! nothing. Two things are rejected: a skipped field (`skip_serializing_if`, which the derive reports to the
+//! serializer), and a sequence or map whose length is not known in advance (`flatten`).
 
 use std::any::type_name;
 
@@ -14,10 +14,10 @@ use serde::ser::{
 use super::canonical::array::Number;
 use super::numbers::fill;
 
-/// Rows of fewer numbers are written one by one.
+/// Shorter arrays of numbers are written element by element.
 const ROW_MIN: usize = 64;
 
-/// Numbers that are copied before they are handed on: a loop that does nothing else takes many at once.
+/// The buffer through which numbers are copied. A loop that only copies can be vectorised.
 const ROOM_BYTES: usize = 4096;
 
 /// A value that serialises itself through the guard.
@@ -32,7 +32,7 @@ impl<T: Serialize + ?Sized> Serialize for Guarded<'_, T> {
 
 struct Guard<S>(S);
 
-/// A compound value under way; `of` names the struct or variant for the error.
+/// A compound value being written. `of` names the struct or variant for the error.
 struct Parts<S> {
     inner: S,
     of: &'static str,
@@ -190,7 +190,7 @@ impl<S: Serializer> Serializer for Guard<S> {
         Ok(Parts { inner, of: variant })
     }
 
-    /// Numbers in a row go on sixteen bytes at a time: what is behind writes each element by itself.
+    /// Writes arrays of numbers sixteen bytes at a time, because the inner serializer has a cost per element.
     #[inline(always)]
     fn collect_seq<I>(self, elements: I) -> Result<S::Ok, S::Error>
     where
@@ -222,7 +222,7 @@ impl<S: Serializer> Serializer for Guard<S> {
     }
 }
 
-/// Hands on all of these numbers, of `BYTES` bytes each. They have no more room than that, and no marks between them.
+/// Writes numbers of `BYTES` bytes each as `u128` words. The bytes are the same: fixed-size integers have no separators.
 fn hand_on<const BYTES: usize, S: Serializer>(
     mut row: S::SerializeSeq,
     mut numbers: impl Iterator<Item: Serialize>,
@@ -240,7 +240,7 @@ fn hand_on<const BYTES: usize, S: Serializer>(
     }
 }
 
-/// The compound kinds whose parts have places and no names.
+/// Implements the compound kinds whose elements have no names.
 macro_rules! elements {
     ($($kind:ident.$method:ident,)*) => {$(
         impl<S: $kind> $kind for Parts<S> {

@@ -1,9 +1,9 @@
-//! The bytes of an execution's handle, by which it travels.
+//! The wire format of an execution's handle.
 //!
 //! ```text
 //! version u8 | flags u8 | task 20 bytes | cluster 16 bytes
 //! ```
-//! It is one string of bytes behind a newtype of this name, by which a result that *is* an execution is known
+//! A handle is one byte string in a newtype named [`NAME`]. That name identifies a result that *is* an execution
 //! ([`failed`](super::failed)).
 
 use allhands_common::execution::{Awaited, TASK_ID_BYTES};
@@ -13,9 +13,9 @@ use allhands_common::id::{ClusterId, TaskId};
 pub(crate) const NAME: &str = "allhands::Execution";
 
 const VERSION: u8 = 1;
-/// Flag: forwarded ones are followed to where they lead.
+/// Flag: follow forwarded outcomes to the final one.
 const FOLLOW: u8 = 1;
-/// How long it is.
+/// The length of a handle.
 pub(crate) const HANDLE_BYTES: usize = 2 + TASK_ID_BYTES + 16;
 
 /// The task that the bytes of a handle name.
@@ -23,7 +23,7 @@ pub(crate) fn task_of(bytes: &[u8]) -> Option<TaskId> {
     read(bytes).map(|(of, _)| of.task)
 }
 
-/// The handle on an outcome in a cluster.
+/// Encodes a handle.
 pub(crate) fn write(of: Awaited, cluster: ClusterId) -> [u8; HANDLE_BYTES] {
     let mut bytes = [0; HANDLE_BYTES];
     bytes[0] = VERSION;
@@ -33,7 +33,7 @@ pub(crate) fn write(of: Awaited, cluster: ClusterId) -> [u8; HANDLE_BYTES] {
     bytes
 }
 
-/// The outcome that a handle names, and its cluster; `None`: these bytes are none.
+/// Decodes a handle into the awaited outcome and its cluster. Returns `None` for invalid bytes.
 pub(crate) fn read(bytes: &[u8]) -> Option<(Awaited, ClusterId)> {
     let (head, rest) = bytes.split_first_chunk::<2>()?;
     let (task, rest) = rest.split_first_chunk::<TASK_ID_BYTES>()?;

@@ -1,16 +1,15 @@
-//! Numbers in a row as their bytes, as quick as to copy them: `serde` shows them one by one, and the compiler sees through
-//! that where a serializer does nothing but return their bytes.
+//! Copies an array of numbers to bytes as fast as `memcpy`. serde passes numbers one by one, but the compiler optimises
+//! that away if the serializer only returns their bytes.
 
 use std::fmt::{self, Display};
 
 use serde::ser::{Impossible, Serialize, Serializer};
 
-/// Copies numbers of `BYTES` bytes each into `room`, as many as there are or have room; how many bytes, and the rest of the
-/// numbers. They come and go by value: what is behind a reference may lie in the room, for all that the compiler knows, and
-/// is read again for each of them.
+/// Copies numbers of `BYTES` bytes each into `room`, until either runs out. Returns the bytes written and the iterator.
+/// The iterator is passed by value: behind a reference it could alias `room`, and would be reloaded for each number.
 ///
 /// # Errors
-/// They are no such numbers.
+/// An element is not a number of that size.
 #[inline]
 pub(super) fn fill<const BYTES: usize, I: Iterator<Item: Serialize>>(
     room: &mut [u8],
@@ -24,7 +23,7 @@ pub(super) fn fill<const BYTES: usize, I: Iterator<Item: Serialize>>(
     Ok((filled, numbers))
 }
 
-/// A value is no number of the length that was expected.
+/// A value is not a number of the expected size.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct OtherNumber;
 
@@ -121,7 +120,7 @@ impl<const BYTES: usize> Serializer for Bytes<BYTES> {
         Err(OtherNumber)
     }
 
-    /// As the codec that they are written in.
+    /// Matches the codec that the numbers are written in.
     #[inline(always)]
     fn is_human_readable(&self) -> bool {
         false

@@ -1,8 +1,7 @@
-//! Values that are one and the same whoever holds them, because they are behind an [`Arc`]: written once and
-//! read once, however many calls carry them.
+//! Long values behind an [`Arc`] are encoded once and decoded once, however many calls carry them.
 //!
-//! Only arrays of numbers and texts are looked at. They are what is long, and nothing in them can change while
-//! somebody holds the `Arc`. A long [`row`](super::row) that a call was given stands here as well until it is written.
+//! This applies only to arrays of numbers and to texts: they can be long, and cannot change while the `Arc` is held. A
+//! long [`row`](super::row) that was moved into a call is also kept here until it is encoded.
 
 use std::any::{Any, TypeId};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
@@ -18,40 +17,40 @@ use serde::de::DeserializeOwned;
 use super::row::Row;
 use super::{Codec, DecodeError, EncodeError, decode, encode};
 
-/// Shorter values are written each time: as quick as to look whether they were.
+/// Shorter values are encoded each time: that is as fast as the lookup.
 const BYTES_MIN: usize = 64 << 10;
 
 /// Values that an executor keeps decoded: the most recently read ones.
 const READ_MAX: usize = 4;
 
-/// A long value, and all that was made of it.
+/// A long argument, with its encoded, canonical and stored forms.
 pub(crate) struct Once {
     bytes: OnceLock<Vec<u8>>,
-    /// How long they are, written or not.
+    /// The encoded length, known even before encoding.
     length: usize,
-    /// What it is, once a key was made of it.
+    /// The canonical form, once a cache key has needed it.
     canonical: OnceLock<Vec<u8>>,
-    /// What it was stored as, and where.
+    /// The blob that holds the encoded value, while that blob is in use.
     stored: Mutex<Option<Weak<Stored>>>,
     value: OnceLock<Value>,
 }
 
-/// What is held of it.
+/// The original value.
 enum Value {
-    /// The `Arc`: as long as it is there, its address means this value.
+    /// A clone of the `Arc`. It keeps the address from being reused for another value.
     Arc(#[expect(dead_code, reason = "it is held")] Box<dyn Any + Send + Sync>),
-    /// A row of numbers that was moved here, and is written when its call is sent.
+    /// A vector of numbers that was moved here. It is encoded when its call is sent.
     Row(Box<dyn Row>),
 }
 
 impl Once {
-    /// One that is not here yet, whose bytes will be so many.
+    /// A placeholder for a vector whose encoding will have `length` bytes.
     pub(super) fn awaited(length: usize) -> Self {
         let (bytes, canonical) = (OnceLock::new(), OnceLock::new());
         Self { bytes, length, canonical, stored: Mutex::default(), value: OnceLock::new() }
     }
 
-    /// Here it is.
+    /// Fills the placeholder.
     pub(super) fn give(&self, row: Box<dyn Row>) {
         _ = self.value.set(Value::Row(row));
     }
@@ -67,17 +66,17 @@ impl Once {
         })
     }
 
-    /// Whether it may be in many calls.
+    /// Whether the value is behind an `Arc`, and so may be in many calls.
     pub(crate) fn is_shared(&self) -> bool {
         matches!(self.value.get(), Some(Value::Arc(_)))
     }
 
-    /// How long that is.
+    /// The encoded length.
     pub(super) const fn length(&self) -> usize {
         self.length
     }
 
-    /// Appends what it is, for a key, to `out`; `value` is the value.
+    /// Appends the canonical form to `out`. The first call computes it from `value`.
     pub(super) fn put_canonical<T: Serialize>(
         &self,
         value: &T,
@@ -86,14 +85,14 @@ impl Once {
         if self.canonical.get().is_none() {
             let mut canonical = Vec::new();
             encode(Codec::Canonical, value, &mut canonical)?;
-            // Another thread may have been faster, with the same.
+            // Another thread may have set the same bytes already.
             _ = self.canonical.set(canonical);
         }
         out.extend_from_slice(self.canonical.get().map_or(&[], Vec::as_slice));
         Ok(())
     }
 
-    /// What it is as a blob of `cluster`, stored with `store` unless it is; and whether it was stored now.
+    /// The value as a blob of `cluster`. Calls `store` unless the blob exists. Also returns whether it was stored now.
     pub(crate) fn stored<E>(
         &self,
         cluster: ClusterId,
@@ -117,7 +116,7 @@ impl std::fmt::Debug for Once {
     }
 }
 
-/// An `Arc` that was recognised.
+/// An `Arc` of a supported type.
 struct Recognised {
     address: usize,
     bytes: usize,
@@ -144,14 +143,14 @@ fn known<T: 'static>(value: &T) -> Option<Recognised> {
     None
 }
 
-/// Which value: its `Arc`'s address and type, and the codec.
+/// The identity of an encoded value: its `Arc`'s address and type, and the codec.
 type Key = (usize, TypeId, Codec);
 
-/// What was written and is still held.
+/// Encoded values that a call may still hold.
 static WRITTEN: Mutex<Vec<(Key, Weak<Once>)>> = Mutex::new(Vec::new());
 
-/// `value` as it was written before, or is now; `None` if it is to be written as any other. For a key, which is made of
-/// what was just written, that is as good.
+/// Returns the shared encoding of `value`, and creates it if needed. Returns `None` if the value is short or of another
+/// type. For the canonical codec, this only finds an existing encoding, in any codec.
 pub(super) fn write<T: Serialize + 'static>(
     codec: Codec,
     value: &T,
@@ -182,18 +181,17 @@ pub(super) fn write<T: Serialize + 'static>(
     Ok(Some(once))
 }
 
-/// A value that was read, of which content.
+/// A decoded value, and the content that it came from.
 struct Read {
     content: Content,
     codec: Codec,
     value: Box<dyn Any + Send + Sync>,
 }
 
-/// What was read last, the latest behind.
+/// Recently decoded values, the newest last.
 static READ: Mutex<Vec<Read>> = Mutex::new(Vec::new());
 
-/// The value in `bytes`, which are those of an argument. An `Arc` of a blob is the same for all calls that
-/// carry it.
+/// Decodes an argument. If `bytes` are a blob and `T` is a supported `Arc`, all calls that carry the blob share one value.
 #[inline]
 pub(crate) fn read<T: DeserializeOwned + 'static>(
     codec: Codec,
@@ -238,7 +236,7 @@ fn read_lent<T: DeserializeOwned + 'static>(
     Ok(value)
 }
 
-/// A batch is over, and with it most likely what was read for it.
+/// Drops the decoded values at the end of a batch: they are unlikely to be needed again.
 pub(crate) fn forget_what_was_read() {
     let forgotten = std::mem::take(&mut *READ.lock().unwrap_or_else(PoisonError::into_inner));
     drop(forgotten);
@@ -272,7 +270,7 @@ mod tests {
         encode(Codec::Canonical, &*array, &mut plain).unwrap();
         once.put_canonical(&array, &mut first).unwrap();
         assert_eq!(first, plain);
-        // What is given now is not looked at.
+        // The second value is ignored.
         once.put_canonical(&0u8, &mut again).unwrap();
         assert_eq!(again, plain);
     }

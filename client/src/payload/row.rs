@@ -1,5 +1,5 @@
-//! Vectors of numbers: their bytes are what they are written as, and a long one that a call was given need not be written
-//! before the call is sent. One whose result is found in the cache never is.
+//! Vectors of numbers ("rows"), whose memory is also their encoding. A long row that a call owns is encoded only when
+//! the call is sent, so never on a cache hit.
 
 use std::any::Any;
 
@@ -10,7 +10,7 @@ use super::{Codec, encode};
 
 /// A vector of numbers.
 pub(super) trait Row: Send + Sync {
-    /// Writes it: so many bytes.
+    /// Encodes the vector, which takes `length` bytes.
     fn write(&self, length: usize) -> Vec<u8>;
 }
 
@@ -23,7 +23,7 @@ impl<T: Serialize + Send + Sync> Row for Vec<T> {
     }
 }
 
-/// Returns what `$found` makes of the vector that a value is and of the name of its numbers, if it is one.
+/// If the value is a vector of numbers, returns `$found(vector, name of the number type)`.
 macro_rules! rows {
     ($value:ident.$downcast:ident, $found:ident) => {
         rows!($value.$downcast, $found; u8 => "u8", u16 => "u16", u32 => "u32", u64 => "u64", usize => "u64",
@@ -36,10 +36,10 @@ macro_rules! rows {
     )*};
 }
 
-/// Whether numbers lie in memory as they are written.
+/// Whether numbers have the same layout in memory as in bincode.
 const AS_WRITTEN: bool = cfg!(all(target_endian = "little", target_pointer_width = "64"));
 
-/// The bytes of a vector of numbers, and of which; `None` of anything else.
+/// The element type's name and the bytes of `value`, if it is a vector of numbers.
 #[inline]
 pub(super) fn bytes_of<T: 'static>(value: &T) -> Option<(&'static str, &[u8])> {
     fn found<'a, N: bytemuck::NoUninit>(
@@ -56,7 +56,7 @@ pub(super) fn bytes_of<T: 'static>(value: &T) -> Option<(&'static str, &[u8])> {
     None
 }
 
-/// A value that is a vector of numbers.
+/// Boxes `value`, if it is a vector of numbers.
 pub(super) fn take<T: 'static>(value: T) -> Option<Box<dyn Row>> {
     fn found<N: Serialize + Send + Sync + 'static>(row: &mut Vec<N>, _: &str) -> Box<dyn Row> {
         Box::new(std::mem::take(row))
@@ -67,7 +67,7 @@ pub(super) fn take<T: 'static>(value: T) -> Option<Box<dyn Row>> {
     None
 }
 
-/// How long it is, written.
+/// The encoded length of a vector with these bytes.
 pub(super) const fn written_length(bytes: &[u8]) -> usize {
     size_of::<u64>() + bytes.len()
 }

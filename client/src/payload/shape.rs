@@ -1,13 +1,11 @@
-//! Asks a type, without a value of it, whether it can be read from bincode.
+//! Inspects a type, without a value of it, to find out whether bincode can decode it.
 //!
-//! A client can read back the arguments that it has just encoded, but a result exists only in the
-//! executor. So the result type's `Deserialize` is run here against a deserializer that has an answer
-//! for everything (zero, "", one element, each variant in turn) and notes whether the type ever asks
-//! a question that bincode cannot answer: "what comes next?". A type that refuses the made-up values,
-//! or is too deep to walk, counts as fine; the executor reads its first result back.
+//! A client can decode the arguments that it has just encoded, but a result exists only in the executor. So the result
+//! type's `Deserialize` is run against a deserializer that makes up values (zero, "", one element, each variant in
+//! turn). It records whether the type needs a self-describing format, which bincode is not. A type that rejects the
+//! made-up values, or is too deep to walk, passes; the executor also decodes its first result.
 //!
-//! The same walks tell what a type is made of ([`digest`]): what is cached of a type that was changed since is not read
-//! as the new one.
+//! The same walks give a [`digest`] of the type's structure, so that a cached result is not read as a type that has changed.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -22,9 +20,9 @@ use crate::source::Digest;
 
 /// Levels of nesting that are walked: a recursive type has no end.
 const DEPTH_MAX: u8 = 12;
-/// Questions that are answered in one walk, before a wide recursive type is given up.
+/// The most values in one walk. This ends the walk of a wide recursive type.
 const STEPS_MAX: u32 = 4096;
-/// Walks, each with the next variant of every enum.
+/// The most walks of one type. Each walk takes the next variant of every enum.
 const WALKS_MAX: u32 = 64;
 
 /// Whether values of `T` need a codec with field names.
@@ -33,8 +31,8 @@ pub(crate) fn needs_names<T: DeserializeOwned>() -> bool {
     look::<T>(&mut None)
 }
 
-/// A digest of what `T` is made of, as far as it says so: kinds of values, names of structs and enums, of their fields
-/// and variants.
+/// A digest of the structure that the `Deserialize` of `T` reveals: kinds of values, and names of structs, enums,
+/// fields and variants.
 #[cold]
 pub(crate) fn digest<T: DeserializeOwned>() -> Digest {
     let mut seen = Some(Digest(0));
@@ -42,7 +40,7 @@ pub(crate) fn digest<T: DeserializeOwned>() -> Digest {
     seen.unwrap_or(Digest(0))
 }
 
-/// Walks through `T`; whether it needs names. What it asks for is mixed into `seen`, if somebody wants to know.
+/// Walks `T`, and returns whether it needs field names. Mixes its structure into `seen`, if that is `Some`.
 fn look<T: DeserializeOwned>(seen: &mut Option<Digest>) -> bool {
     let mut walks = 1;
     let mut walk = 0;
@@ -64,13 +62,13 @@ struct Walk<'a> {
     /// Which variant enums take in this walk.
     variant: u32,
     steps: u32,
-    /// Most variants of an enum that was met.
+    /// The largest number of variants in an enum so far.
     variants: u32,
     seen: &'a mut Option<Digest>,
 }
 
 impl Walk<'_> {
-    /// The type has asked for a value of this kind, with parts of these names.
+    /// Mixes a requested value into the digest: its kind, its name, and the names of its fields or variants.
     fn saw(&mut self, kind: &str, name: &str, parts: &[&str]) {
         if let Some(seen) = &mut *self.seen {
             let own = seen.bytes(kind.as_bytes()).bytes(name.as_bytes());
@@ -115,7 +113,7 @@ impl Probe<'_, '_> {
         Ok(())
     }
 
-    /// Whether something optional may be left out here to end a recursion.
+    /// Whether to leave out optional values here, to end a recursion.
     fn is_deep(&self) -> bool {
         self.depth + 4 > DEPTH_MAX
     }
@@ -255,7 +253,7 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
         self.walk.saw("enum", name, variants);
         let count = u32::try_from(variants.len()).unwrap_or(u32::MAX);
         self.walk.variants = self.walk.variants.max(count);
-        // All enums take the same turn: what nests them is walked once for each variant.
+        // All enums use the same index, so the number of walks is that of the largest enum.
         let variant = self.walk.variant % count.max(1);
         self.depth += 1;
         visitor.visit_enum(Choice { probe: self, variant })

@@ -1,4 +1,4 @@
-//! Arguments as text, for the error of a task. Made on demand, from their bytes.
+//! Formats encoded arguments for a task's error message, on demand.
 
 use std::cell::RefCell;
 use std::fmt::{self, Write};
@@ -18,7 +18,7 @@ const SHOWN_BYTES_MAX: usize = 16;
 /// Text shown of a value, in bytes: a line or two of a terminal.
 const TEXT_BYTES_MAX: usize = 200;
 
-/// What an argument is shown as that cannot be read: its length and its first bytes.
+/// Formats an argument that cannot be decoded: its length and first bytes.
 pub(crate) fn bytes_text(bytes: &[u8]) -> String {
     let mut text = format!("<{} bytes", bytes.len());
     if !bytes.is_empty() {
@@ -33,7 +33,7 @@ pub(crate) fn bytes_text(bytes: &[u8]) -> String {
     text
 }
 
-/// The argument at `position`, of type `T`, as it says itself to serde.
+/// Decodes the argument at `position` as a `T`, and formats it through its `Serialize`.
 pub(crate) fn value_text<T: Arg>(codec: Codec, args: &[&[u8]], position: usize) -> String {
     let bytes = args.get(position).copied().unwrap_or_default();
     ARRAY.set(allhands_executor::is_executor().then(String::new));
@@ -46,11 +46,11 @@ pub(crate) fn value_text<T: Arg>(codec: Codec, args: &[&[u8]], position: usize) 
 }
 
 thread_local! {
-    /// There while an executor reads an argument just for its text: the array that it has met.
+    /// `Some` while an executor decodes an argument only to format it. Holds the text of the array in that argument, if any.
     static ARRAY: RefCell<Option<String>> = const { RefCell::new(None) };
 }
 
-/// Whether an array is read just for its text, for which no worker should fetch it. Its shape stands for the argument then.
+/// Whether an array is decoded only to be formatted, and so must not be fetched. Its shape then becomes the argument's text.
 pub(crate) fn is_only_shown(element: &str, shape: &[u64]) -> bool {
     ARRAY.with_borrow_mut(|array| {
         array.iter_mut().for_each(|text| *text = format!("<array {element}{shape:?}>"));
@@ -58,7 +58,7 @@ pub(crate) fn is_only_shown(element: &str, shape: &[u64]) -> bool {
     })
 }
 
-/// What is in a `Result` that is an `Err`, as it says itself to serde; `bytes` are the same, encoded.
+/// Formats the error in an `Err` through its `Serialize`. `bytes` is the encoded `result`.
 pub(crate) fn error_text<R: Serialize>(codec: Codec, result: &R, bytes: &[u8]) -> String {
     let text = shown(format_args!("{:?}", to_debug(result)));
     if text.starts_with("Err(Failure {")
@@ -72,7 +72,7 @@ pub(crate) fn error_text<R: Serialize>(codec: Codec, result: &R, bytes: &[u8]) -
 
 fn shown(text: fmt::Arguments<'_>) -> String {
     let mut short = Short { text: String::new(), is_full: false };
-    // The only error is that the text is full; and what made it so may go on to write.
+    // The only error is that the text is full. The formatter may go on writing after it.
     _ = short.write_fmt(text);
     if short.is_full {
         short.text.push('…');
@@ -97,7 +97,7 @@ impl Write for Short {
     }
 }
 
-/// Arguments as text, in parentheses; for some of them something stands in.
+/// Formats arguments in parentheses. `stand_ins` has a bit for each stand-in.
 pub(crate) fn stand_ins_text(strings: &[&[u8]], stand_ins: u8) -> String {
     let text = |(place, string): (usize, &&[u8])| match StandIn::from_bytes(string) {
         Some(StandIn::Blob(reference)) if stand_ins & 1 << place != 0 => {

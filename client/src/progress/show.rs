@@ -1,4 +1,4 @@
-//! A bar on a terminal, lines otherwise, or a function of the user.
+//! Shows progress: as a bar on a terminal, as lines elsewhere, or through the user's callback.
 
 use std::fmt;
 use std::io::IsTerminal;
@@ -10,10 +10,10 @@ use indicatif::{ProgressBar, ProgressStyle};
 
 use super::Progress;
 
-/// A bar is redrawn, and a function called, so often: the eye sees no more.
+/// The interval for redrawing a bar or calling the callback. Faster updates would not be visible.
 const REDRAW: Duration = Duration::from_millis(100);
 
-/// Lines come so often at `verbose(1)`, and `n` times as often at `verbose(n)`.
+/// The interval between lines at `verbose(1)`. `verbose(n)` divides it by `n`.
 const LINES: Duration = Duration::from_secs(10);
 
 /// A user's own display of progress.
@@ -24,7 +24,7 @@ pub(crate) struct Display {
     begun: Instant,
     shown: Instant,
     every: Duration,
-    /// Tasks in all, where the iterator says it.
+    /// The total number of tasks, if it is known.
     total: Option<u64>,
     means: Means,
 }
@@ -36,7 +36,7 @@ enum Means {
 }
 
 impl Display {
-    /// By a function of the user, or as `verbose` as he wants it, of the call of this name; `None` if nothing is to be shown.
+    /// Uses the user's `function` if there is one, or else `verbose`. Returns `None` if nothing is to be shown.
     pub(crate) fn of(
         function: Option<&Callback>,
         verbose: u32,
@@ -57,12 +57,12 @@ impl Display {
         Some(Self { begun: now, shown: now, every, total, means })
     }
 
-    /// How long one may wait before it is time to show something.
+    /// The time until the next update is due.
     pub(crate) fn patience(&self) -> Duration {
         self.every.saturating_sub(self.shown.elapsed()).max(Duration::from_millis(1))
     }
 
-    /// Shows how far the call is, if it is time.
+    /// Shows the progress, if an update is due.
     pub(crate) fn show(&mut self, done: u64, failed: u64) {
         let now = Instant::now();
         if now - self.shown >= self.every {

@@ -1,4 +1,4 @@
-//! How a [`Shared`] travels, and what makes one valid.
+//! Serialises and validates the handle of a [`Shared`].
 
 use std::ops::Range;
 use std::path::Path;
@@ -14,7 +14,7 @@ use crate::error::{Error, ErrorKind, Result};
 use crate::function::into_arg::IntoArg;
 use crate::payload::{Arg, ArgWriter, EncodeError, canonical, is_only_shown};
 
-/// Axes of an array, at most: as many as anybody has a name for, and then some.
+/// The most axes of an array: more than any real use needs.
 const AXES_MAX: usize = 16;
 
 /// The serialised form: about a hundred bytes.
@@ -25,7 +25,7 @@ struct Handle {
     /// First byte in the content.
     offset: u64,
     shape: Vec<u64>,
-    /// Bytes of an element: read as another type, it would be another array.
+    /// The size of an element, to detect a handle that is read with another type.
     element_bytes: u32,
 }
 
@@ -102,7 +102,7 @@ pub(super) fn bytes_of<T: Pod>(
         })
 }
 
-/// A handle on a handle is the argument that this one is.
+/// A reference to a handle is passed as the handle itself.
 #[diagnostic::do_not_recommend]
 impl<T: ?Sized> IntoArg<Shared<T>> for &Shared<T>
 where

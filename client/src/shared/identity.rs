@@ -1,4 +1,4 @@
-//! What a [`Shared`] is, for the key of a call that is given one: its blob, of which nothing is read.
+//! The canonical form of a [`Shared`] for a cache key. It uses the blob's id, and does not read the blob.
 
 use allhands_common::blob::BlobRef;
 use bytemuck::Pod;
@@ -8,8 +8,8 @@ use serde::{Serialize, Serializer};
 use super::Shared;
 use crate::payload::canonical::array::{Array, Id, Number};
 
-/// Writes it. All of a blob, as numbers in a row, is what a `Vec` of them is; else it is named by the blob, by where it
-/// lies in it, and by its shape. A file in place is hashed for that, once.
+/// Writes the canonical form. A whole one-dimensional blob of numbers equals a `Vec` of them. Any other array is
+/// written as its blob, offset and shape. A file in place is hashed once to get its blob id.
 pub(super) fn write<T: Pod, S: Serializer>(
     shared: &Shared<[T]>,
     serializer: S,

@@ -36,7 +36,7 @@ impl<T: Pod> Deref for SharedMut<[T]> {
 
 impl<T: Pod> DerefMut for SharedMut<[T]> {
     fn deref_mut(&mut self) -> &mut [T] {
-        // No bytes lie nowhere, at no alignment.
+        // An empty slice may not be aligned.
         if self.pages.is_empty() { &mut [] } else { bytemuck::cast_slice_mut(&mut self.pages) }
     }
 }

@@ -1,4 +1,4 @@
-//! Arrays in NumPy's files (feature `npy`), as people save them: by row or by column, of any number and byte order.
+//! NumPy's `.npy` files (feature `npy`): row-major or column-major, with any number type and byte order.
 
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Cursor, Read, Write as _};
@@ -13,7 +13,7 @@ use crate::error::{Error, ErrorKind, Result};
 /// Elements that are converted at a time.
 const CONVERTED: usize = 64 << 10;
 
-/// Memory for rows of an array that lies by column, in bytes.
+/// The buffer size for converting a column-major array to row-major order.
 const TURNED_BYTES: usize = 16 << 20;
 
 /// A number type that [`Shared::convert_npy`] can convert to.
@@ -40,7 +40,7 @@ macro_rules! numbers {
 
 numbers!(u8, u16, u32, u64, i8, i16, i32, i64, f32, f64);
 
-/// What a file says before its elements.
+/// The header of a `.npy` file.
 struct Head {
     bytes: Vec<u8>,
     dtype: DType,
@@ -86,7 +86,7 @@ impl Head {
         Ok(Self { bytes, dtype, order, shape })
     }
 
-    /// A file that was cut has fewer elements than it says.
+    /// Rejects a truncated file, which has fewer elements than its header says.
     fn check_length(&self, path: &Path, file: &File) -> Result<()> {
         let there = file.metadata().map_err(|error| wrong(path, error))?.len();
         let elements = self.shape.iter().map(|axis| *axis as u64).product::<u64>();
@@ -103,7 +103,7 @@ impl Head {
     }
 }
 
-/// Python 2 wrote `(2L,)`.
+/// Removes the suffix `L` from the header's numbers: Python 2 wrote `(2L,)`.
 fn without_long_numbers(header: &mut [u8]) {
     for at in 1..header.len() {
         if header[at] == b'L' && header[at - 1].is_ascii_digit() {
@@ -145,7 +145,7 @@ impl<T: Pod + AutoSerialize> Shared<[T]> {
         Self::open_part(path, offset, &head.shape)
     }
 
-    /// The array of `shape` that lies here column by column, row by row.
+    /// Copies these elements, a column-major array of `shape`, into row-major order.
     fn turned(&self, shape: &[usize]) -> Result<Self> {
         let [rows, row @ ..] = shape else { return self.reshape(shape) };
         if self.is_empty() {
@@ -159,7 +159,7 @@ impl<T: Pod + AutoSerialize> Shared<[T]> {
             let some = at_once.min(rows - first);
             let mut place = vec![0; row.len()];
             for at in 0..length {
-                // Neighbours in a column are those of neighbouring rows.
+                // Consecutive elements of a column belong to consecutive rows.
                 let column = place.iter().zip(row).rev().fold(0, |sum, (at, axis)| sum * axis + at);
                 let from = column * rows + first;
                 for (number, element) in self[from..from + some].iter().enumerate() {
@@ -284,7 +284,7 @@ mod tests {
         assert!(error.contains("is no .npy file"), "{error}");
     }
 
-    /// A file that says this of itself before `data`.
+    /// Writes a `.npy` file with the header `says` and the elements `data`.
     fn saved(path: &Path, says: &str, data: &[u8]) {
         let mut bytes = b"\x93NUMPY\x01\x00".to_vec();
         let padded = format!("{{{says}, }}{:>40}\n", "");

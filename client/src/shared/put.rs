@@ -1,4 +1,4 @@
-//! `put`: an array into the store that is nearest: in a task that of its worker, elsewhere that of the cluster.
+//! `put` copies an array into the nearest store: the worker's in a task, otherwise the cluster's.
 
 use std::cell::RefCell;
 use std::io::Read;
@@ -14,15 +14,15 @@ use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, Result};
 
 thread_local! {
-    /// The cluster that a call runs on whose tasks run on this thread, inline.
+    /// The cluster of the `n_jobs(1)` call that is running on this thread.
     static INLINE: RefCell<Option<Cluster>> = const { RefCell::new(None) };
 }
 
 /// Where this thread puts arrays.
 pub(super) enum Place {
-    /// With the worker that has given it this task.
+    /// The worker that runs this thread's task.
     Worker(Begun),
-    /// Into a cluster of this process.
+    /// A cluster that this process has a session with.
     Cluster(Cluster),
 }
 
@@ -39,7 +39,7 @@ impl Place {
     }
 }
 
-/// Runs a task inline of a call that names `cluster`, if it names one.
+/// Calls `run` with `cluster`, if there is one, as this thread's destination for arrays.
 pub(crate) fn inline_on<R>(cluster: Option<&Cluster>, run: impl FnOnce() -> R) -> R {
     struct Before(Option<Cluster>);
     impl Drop for Before {

@@ -1,4 +1,4 @@
-//! Shared arrays as those of the crate `ndarray` (feature `ndarray`).
+//! `ndarray` views of shared arrays (feature `ndarray`).
 
 use bytemuck::Pod;
 use ndarray::{ArrayViewD, IxDyn};

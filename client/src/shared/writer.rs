@@ -44,16 +44,16 @@ pub struct ArrayWriter<T: Pod> {
     /// Elements along each axis but the first.
     row: Vec<u64>,
     elements: u64,
-    /// Nothing once it has failed.
+    /// `None` after a write has failed.
     sink: Option<Sink>,
     of: PhantomData<fn(T)>,
 }
 
 /// Where the bytes of the array go.
 enum Sink {
-    /// The worker that has given this process the task.
+    /// The worker that runs this task.
     Worker(Pour),
-    /// A thread, in a store of this process.
+    /// A thread that writes them to this process's store.
     Here { pieces: PiecesWriter<PipeWriter>, stored: JoinHandle<Result<Stored>> },
 }
 
@@ -125,7 +125,7 @@ impl<T: Pod> ArrayWriter<T> {
                 self.elements += elements.len() as u64;
                 Ok(())
             }
-            // The thread knows why nobody takes it any more.
+            // The storing thread has the real cause of the broken pipe.
             Err(error) => Err(match self.sink.take() {
                 Some(Sink::Here { pieces, stored }) => {
                     drop(pieces);
@@ -156,7 +156,7 @@ impl<T: Pod> ArrayWriter<T> {
         let whole = match sink.ok_or_else(failed_before)? {
             Sink::Worker(pour) => pour.finish().and_then(whole::made).map_err(Error::blob)?,
             Sink::Here { pieces, stored } => {
-                // If it is not taken, the thread says why.
+                // If this fails, the storing thread reports the cause.
                 _ = pieces.finish();
                 Whole::put(joined(stored)?)?
             }
@@ -180,7 +180,7 @@ impl io::Write for ArrayWriter<u8> {
         pushed.map(|()| bytes.len()).map_err(|error| io::Error::other(chain(&error)))
     }
 
-    /// Nothing is to be seen of it before [`finish`](ArrayWriter::finish).
+    /// Does nothing: the array is not visible before [`finish`](ArrayWriter::finish).
     fn flush(&mut self) -> io::Result<()> {
         Ok(())
     }

@@ -12,14 +12,14 @@ use crate::units;
 
 /// How the results of a task are cached.
 pub(crate) struct Cache {
-    /// Where it is said.
+    /// The span of `cache`, for errors.
     span: Span,
     version: Option<u32>,
     /// `key = "program"`
     of_program: bool,
     namespace: Option<LitStr>,
     max_age_ms: Option<u64>,
-    /// Parameters that do not count.
+    /// Parameters that are left out of the key.
     pub(crate) ignore: Vec<Ident>,
 }
 
@@ -66,7 +66,7 @@ impl Cache {
         Ok(read)
     }
 
-    /// Whether it makes sense beside what else is said of the task.
+    /// Rejects `cache` together with options that contradict it.
     pub(crate) fn check(&self, beside: &TaskAttribute) -> syn::Result<()> {
         let says = if beside.recurrent {
             "a recurrent task is run until what it waits for is there, which is not the same each time: cache a \
@@ -81,8 +81,8 @@ impl Cache {
         Err(syn::Error::new(self.span, says))
     }
 
-    /// The constant `TaskCaching`; `ignored` has a bit for each parameter that does not count, `depends_on` is an
-    /// `Option<Digest>`.
+    /// The expression for the `TaskCaching`. `ignored` has a bit for each parameter that is left out of the key.
+    /// `depends_on` is an `Option<Digest>`.
     pub(crate) fn constant(&self, private: &Tokens, ignored: u8, depends_on: &Tokens) -> Tokens {
         let version = match self.version {
             Some(number) => {

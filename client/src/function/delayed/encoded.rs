@@ -1,4 +1,4 @@
-//! A call as it is submitted, whatever it returns.
+//! A borrowed, untyped view of a call, for submitting.
 
 use allhands_common::function::FunctionName;
 use allhands_common::policy::{BatchSpec, Policy};
@@ -11,24 +11,24 @@ use crate::function::entry::Entry;
 use crate::function::registry::described;
 use crate::payload::Arguments;
 
-/// A call as it is submitted, whatever it returns.
+/// A borrowed, untyped view of a call.
 #[derive(Debug)]
 pub(crate) struct Encoded<'a> {
     pub(crate) entry: &'static Entry,
     pub(crate) arguments: &'a Arguments,
-    /// What is said at the call.
+    /// The options set on the call.
     pub(crate) patch: Option<&'a Patch>,
-    /// Arrays that its arguments name.
+    /// Arrays that the arguments refer to.
     pub(crate) named: &'a [mention::Named],
-    /// Executions that they name.
+    /// Executions that the arguments refer to.
     pub(crate) needs: &'a [Named],
 }
 
 impl Encoded<'_> {
-    /// What its function is called between processes.
+    /// The function's name between processes.
     ///
     /// # Errors
-    /// Other processes cannot find it.
+    /// An option is invalid, or the function is not in the executable.
     pub(crate) fn function(&self) -> Result<FunctionName> {
         let said = self.patch.map_or(Ok(()), Patch::check);
         said.map_err(|wrong| fail(Reason::Option(wrong)))?;
@@ -36,7 +36,7 @@ impl Encoded<'_> {
             .map_err(|source| fail(Reason::Function { index: 0, source }))
     }
 
-    /// What its batch is, which runs in this environment.
+    /// The spec of a batch for this call. The call's own variables are appended to `env`.
     pub(crate) fn spec(&self, name: FunctionName, mut env: Vec<(String, String)>) -> BatchSpec {
         let base = self.patch.and_then(|patch| patch.base.as_deref());
         let mut policy = base.map_or_else(Policy::default, |base| base.policy.clone());

@@ -1,10 +1,10 @@
-//! The first call of a function, and one that its codec refused: which codec serves it?
+//! The slow path of encoding arguments. It chooses the codec on a function's first call, or when the codec fails.
 //!
 //! bincode is tried first: it must be able to write the arguments, to read them back, and to carry
 //! the result's type. If it cannot, the function uses CBOR from then on. `#[task(codec = "...")]`
 //! leaves no choice, but is read back as well.
 //!
-//! Every call of a function whose results are cached comes here, and gets its key.
+//! Every call of a cached function also takes this path, to get its key.
 
 use std::fmt::Display;
 
@@ -17,8 +17,8 @@ use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, EncodeError};
 
 pub(super) type Put<'a> = &'a dyn Fn(&mut ArgWriter<'_>) -> Result<(), EncodeError>;
 
-/// Writes the arguments in the codec of the function, or in the first one that serves, and the key of the call if it has
-/// one; if that cannot be, the extra holds the error. Where the call `is_given` its arguments behind that, long ones may wait.
+/// Encodes the arguments in the function's codec, or in the first one that works, and appends the cache key if there is
+/// one. An error is stored in `extra`. With `is_given`, the encoding of long arguments may be postponed.
 #[cold]
 pub(super) fn write(
     entry: &'static Entry,
@@ -47,7 +47,7 @@ pub(super) fn write(
     }
 }
 
-/// Writes them in the first codec that serves, which is that of the function from then on.
+/// Encodes the arguments in the first codec that works, and makes it the function's codec.
 fn choose(
     entry: &'static Entry,
     known: &KnownFunction,
@@ -57,7 +57,7 @@ fn choose(
     let serves = others.iter().find_map(|codec| Some((*codec, write_in(*codec, entry, put).ok()?)));
     let (codec, written) = match serves {
         Some(serves) => serves,
-        // The last codec's word counts: CBOR refuses only what is wrong with the value itself.
+        // Report the last codec's error: CBOR fails only if the value itself is at fault.
         None => (last, write_in(last, entry, put)?),
     };
     known.set_codec(codec);
@@ -75,7 +75,7 @@ fn candidates(entry: &'static Entry, known: &KnownFunction) -> (Codec, &'static 
     }
 }
 
-/// Writes them, and reads them back.
+/// Encodes the arguments, and checks that they decode.
 fn write_in(codec: Codec, entry: &'static Entry, put: Put<'_>) -> Result<Arguments, ArgumentError> {
     let arguments = encode_in(codec, entry, (put, false))?;
     let stand_ins = arguments.stand_ins();
@@ -102,7 +102,7 @@ fn encode_in(
     }
 }
 
-/// The error of an argument.
+/// The error for an argument that cannot be encoded.
 pub(super) fn refused(entry: &'static Entry, position: u8, cause: &dyn Display) -> ArgumentError {
     ArgumentError { function: entry.label(), position, cause: cause.to_string() }
 }

@@ -1,12 +1,12 @@
-//! The key of a call whose result is cached: its arguments are written once more, as what they are.
+//! Computes the cache key of a call, by encoding its arguments again in canonical form.
 
 use super::first::{Put, refused};
 use crate::function::entry::Entry;
 use crate::function::registry::Cached;
 use crate::payload::{ArgWriter, ArgumentError, Arguments};
 
-/// Sets the key of the call whose arguments are `arguments`. Those in the places `named`, a bit each, name executions:
-/// what these are nobody knows yet, so that the call has none, unless they do not count.
+/// Sets the cache key in `arguments`. `named` has a bit for each argument that refers to an execution. The value of
+/// such an argument is not known yet, so the call gets no key unless the cache ignores that argument.
 pub(super) fn write(
     entry: &'static Entry,
     cached: &Cached,

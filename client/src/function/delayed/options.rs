@@ -1,4 +1,4 @@
-//! What a caller may say about one call.
+//! The options of one call.
 
 use std::time::{Duration, SystemTime};
 

@@ -1,4 +1,4 @@
-//! What a call, or its `#[task]`, changes in the policy of its batch.
+//! Overrides that a call, or its `#[task]`, applies to the policy of its batch.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -10,7 +10,7 @@ use allhands_common::resources::Resources;
 use crate::function::judge::Judge;
 use crate::function::registry::{Cached, TaskPolicy};
 
-/// What is said at the call; `None` leaves what was there.
+/// The options set on a call. `None` keeps the previous value.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Patch {
     pub(crate) retries: Option<u32>,
@@ -24,13 +24,13 @@ pub(crate) struct Patch {
     pub(crate) deadline_ms: Option<u64>,
     pub(crate) equal_calls: Option<EqualCalls>,
     pub(crate) cached: Option<Arc<Cached>>,
-    /// What is cached of it is not used.
+    /// Ignore a cached result.
     pub(crate) refresh: bool,
     pub(crate) group: Option<String>,
     pub(crate) detached: bool,
     pub(crate) priority: Option<i16>,
     pub(crate) resources: Option<Resources>,
-    /// Variables of its executor, if it is submitted.
+    /// Environment variables for the executor of a submitted call.
     pub(crate) env: Option<Arc<[(String, String)]>>,
     pub(crate) base: Option<Arc<Base>>,
 }
@@ -54,7 +54,7 @@ impl Patch {
         self.base.as_ref().map(|base| &base.call)
     }
 
-    /// What of it makes no sense, wherever the call goes.
+    /// Rejects options that are invalid on any cluster.
     pub(crate) fn check(&self) -> Result<(), &'static str> {
         self.resources.as_ref().map_or(Ok(()), check_resources)?;
         self.group.as_deref().map_or(Ok(()), check_group)
@@ -64,7 +64,7 @@ impl Patch {
         self.backoff = Some((millis(first), millis(max)));
     }
 
-    /// Changes `policy`.
+    /// Applies the options to `policy`.
     pub(crate) fn apply(&self, policy: &mut Policy) {
         if let Some((first_ms, max_ms)) = self.backoff {
             policy.backoff = Backoff { first_ms, max_ms };
@@ -84,7 +84,7 @@ impl Patch {
         if let Some(cached) = &self.cached {
             policy.caching = Some(cached.caching.clone());
         }
-        // What such a call returns is something else than what its function returns.
+        // A recurrent call's result has another type than its function's, so it is not cached.
         policy.caching.take_if(|_| policy.recurs.is_some());
         if let Some(caching) = &mut policy.caching {
             caching.refresh |= self.refresh;
@@ -92,14 +92,13 @@ impl Patch {
     }
 }
 
-/// What other processes call a function that judges. That they can find it was looked at together with the call's own
-/// function, without which there is no policy.
+/// The name of a predicate between processes. The error can be dropped: `function_name` reports it before a policy is built.
 fn name(judge: Option<Judge>) -> Option<FunctionName> {
     judge.and_then(|judge| judge.name().ok())
 }
 
 impl TaskPolicy {
-    /// Changes `policy`.
+    /// Applies the options to `policy`.
     pub(crate) fn apply(&self, policy: &mut Policy) {
         set(&mut policy.retries, self.retries);
         set(&mut policy.backoff, self.backoff);
@@ -122,7 +121,7 @@ fn set<T>(there: &mut T, said: Option<T>) {
     }
 }
 
-/// Whether a task can need so much.
+/// Rejects a task that needs no cpu.
 pub(crate) const fn check_resources(resources: &Resources) -> Result<(), &'static str> {
     match resources.cpus {
         0 => Err("a task needs at least one cpu: that is the slot in which it runs"),
@@ -130,7 +129,7 @@ pub(crate) const fn check_resources(resources: &Resources) -> Result<(), &'stati
     }
 }
 
-/// Whether a group can be called so.
+/// Checks the length of a group's name.
 pub(crate) const fn check_group(name: &str) -> Result<(), &'static str> {
     match name.len() {
         1..=GROUP_BYTES_MAX => Ok(()),
@@ -138,8 +137,7 @@ pub(crate) const fn check_group(name: &str) -> Result<(), &'static str> {
     }
 }
 
-/// Whole milliseconds, not less than `time` and at least one; what is longer than the cluster can count
-/// means "for ever".
+/// Rounds `time` up to whole milliseconds, at least one. Saturates at `u64::MAX`, which means "for ever".
 pub(crate) fn millis(time: Duration) -> u64 {
     u64::try_from(time.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX).max(1)
 }

@@ -1,4 +1,4 @@
-//! Whether a result that is cached is still good, as a caller says: [`Delayed::cache_validation`].
+//! Lets the caller reject cached results: [`Delayed::cache_validation`].
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -14,13 +14,13 @@ use super::Delayed;
 use crate::cluster::Cluster;
 use crate::error::Result;
 
-/// Calls that are asked for together, ...
+/// The most calls in one cache lookup.
 const CALLS_MAX: usize = 256;
 
-/// ... as long as their arguments are no longer than this: they are in memory meanwhile.
+/// A lookup takes no further call once its arguments have this size: they stay in memory meanwhile.
 const BYTES_MAX: usize = 1 << 20;
 
-/// What judges a result.
+/// The caller's predicate on a cached result.
 #[derive(Clone)]
 pub(crate) struct Validation(Arc<dyn Fn(&CachedResult) -> bool + Send + Sync>);
 
@@ -66,13 +66,13 @@ impl<R> Delayed<R> {
         self
     }
 
-    /// Who judges what is cached of it, if there may be something.
+    /// The call's predicate, if it has one and may use a cached result.
     fn judged(&self) -> Option<&Validation> {
         let extra = self.extra.as_deref().filter(|extra| !extra.patch.refresh)?;
         extra.validation.as_ref().filter(|_| self.encoded().key().is_some())
     }
 
-    /// Looks whether what is cached of it is good, if its caller has said what is.
+    /// Runs the call's predicate, if any, on its cached result.
     pub(crate) fn validate(&mut self, on: Option<&Cluster>) {
         if self.judged().is_some() {
             validate(slice::from_mut(self), on);
@@ -80,7 +80,7 @@ impl<R> Delayed<R> {
     }
 }
 
-/// Has those of `calls` computed anew whose results are not good.
+/// Sets `refresh` on the calls whose cached result is rejected, or cannot be looked up.
 fn validate<R>(calls: &mut [Delayed<R>], on: Option<&Cluster>) {
     let judged = |call: &Delayed<R>| call.judged().and_then(|_| call.encoded().key());
     let found = find(calls.iter().filter_map(judged).collect(), on).inspect_err(|error| {
@@ -89,7 +89,7 @@ fn validate<R>(calls: &mut [Delayed<R>], on: Option<&Cluster>) {
     let mut found = found.unwrap_or_default().into_iter();
     for call in calls {
         let Some(Validation(is_good)) = call.judged() else { continue };
-        // What is not there is computed anyway.
+        // A missing result is computed anyway.
         let is_good = found.next().is_some_and(|found| found.as_ref().is_none_or(|it| is_good(it)));
         if !is_good && let Some(extra) = &mut call.extra {
             extra.patch.refresh = true;
@@ -97,7 +97,7 @@ fn validate<R>(calls: &mut [Delayed<R>], on: Option<&Cluster>) {
     }
 }
 
-/// What there is for these keys; nothing at all in a task, which has nobody to ask.
+/// Looks up `keys` in the cache. Returns an empty list in a task, which cannot query the cache.
 fn find(keys: Vec<CacheKey>, on: Option<&Cluster>) -> Result<Vec<Option<CachedResult>>> {
     if executor::is_executor() {
         return Ok(Vec::new());
@@ -111,19 +111,19 @@ fn find(keys: Vec<CacheKey>, on: Option<&Cluster>) -> Result<Vec<Option<CachedRe
     }
 }
 
-/// The calls of an iterator, as they go out.
+/// An iterator that validates the cached results of calls before it yields them.
 #[derive(Debug)]
 pub(crate) struct Validated<R, I> {
     calls: Fuse<I>,
-    /// Those that were asked for together.
+    /// Calls that were read ahead for one lookup.
     ahead: VecDeque<Delayed<R>>,
-    /// Where they go, if it was said; and whether they run in this thread instead.
+    /// The chosen cluster, if any.
     on: Option<Cluster>,
     inline: bool,
 }
 
 impl<R, I: Iterator<Item = Delayed<R>>> Validated<R, I> {
-    /// `inline`: in this thread, unless the results of the first are cached. A cluster has the cache.
+    /// `inline` is ignored if the first call is cached, because only a cluster has a cache.
     pub(crate) fn new(calls: I, on: Option<Cluster>, inline: bool) -> Self {
         let mut calls = Self { calls: calls.fuse(), ahead: VecDeque::new(), on, inline };
         if inline && let Some(first) = calls.calls.next() {
@@ -136,12 +136,12 @@ impl<R, I: Iterator<Item = Delayed<R>>> Validated<R, I> {
         calls
     }
 
-    /// Whether they are to run in this thread.
+    /// Whether the calls run in this thread.
     pub(crate) const fn inline(&self) -> bool {
         self.inline
     }
 
-    /// Reads some more, and looks at all of them.
+    /// Reads more calls after `first`, and validates them in one lookup.
     #[cold]
     fn look(&mut self, first: Delayed<R>) {
         let mut bytes = first.encoded().bytes();

@@ -11,7 +11,7 @@ use crate::payload::decode;
 
 const MODULE: u16 = 1;
 
-/// Which argument is the call as text.
+/// The index of the argument that holds the call as text.
 const TEXT: usize = 3;
 
 /// All functions, if this library is part of an extension.
@@ -27,14 +27,14 @@ pub(super) fn find(name: FunctionName) -> Option<&'static Entry> {
     list.get(usize::try_from(name.offset).ok()?).copied()
 }
 
-/// The same function with the name and the policy of `task`, for as long as the process lives. Its arguments are not shown:
-/// only the interpreter can read them.
+/// A copy of `entry` with the name and policy of `task`. The copy is leaked. It shows no arguments, because only the
+/// interpreter can read them.
 pub(crate) fn alias(entry: &Entry, task: Task) -> &'static Entry {
     let task = Some(&*Box::leak(Box::new(task)));
     Box::leak(Box::new(Entry { task, text: |_, _, _| String::new(), ..*entry }))
 }
 
-/// The same function as executors know it: they have no aliases, and show a call as its text says.
+/// A copy of `entry` for executors, which have no aliases. It shows a call by its text argument.
 pub(crate) fn with_text(entry: &Entry) -> &'static Entry {
     Box::leak(Box::new(Entry {
         text: |codec, args, _| {

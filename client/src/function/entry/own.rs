@@ -1,5 +1,4 @@
-//! Records of what this library itself has called: what makes results of what a recurrent task
-//! returns, and what returns what was cached.
+//! Records of this library's own functions: one unwraps the result of a recurrent task, one returns a cached result.
 
 use std::any::{TypeId, type_name};
 use std::marker::PhantomData;
@@ -11,7 +10,7 @@ use crate::function::judge::{self, Judge, Recurs};
 use crate::payload::shape_digest;
 
 impl Entry {
-    /// The record of a function of this library that `call` runs: `F` for people, and a `W` comes of it.
+    /// The record of a library function that `call` runs. `F` gives its display name, and `W` is its result type.
     pub(crate) const fn own<F: 'static, W: DeserializeOwned + 'static>(
         call: CallFn,
         result_needs_names: fn() -> bool,
@@ -33,19 +32,19 @@ impl Entry {
     }
 }
 
-/// The record of what makes a result of what a recurrent task returns.
+/// Holds the record of the function that unwraps the result of a recurrent task.
 struct Recurrence<R>(PhantomData<R>);
 
 impl<R: Recurs> Recurrence<R> {
     const ENTRY: &'static Entry = &Entry::own::<R, R::Value>(judge::call_recurs::<R>, || false);
 }
 
-/// The entry of what makes a result of an `R`.
+/// The entry of the function that unwraps an `R`.
 pub(crate) const fn of_recurrence<R: Recurs>() -> Judge {
     Judge(Recurrence::<R>::ENTRY)
 }
 
-/// The record of what returns its only argument, whatever that is.
+/// The record of the identity function on encoded bytes.
 static RETURNS: Entry = Entry {
     magic: MAGIC,
     call: |_, args, out| {
@@ -59,13 +58,13 @@ static RETURNS: Entry = Entry {
     names: &[],
     task: None,
     type_name: || "a result that was cached",
-    // Nobody is to compare it with the type that he wants.
+    // Empty, so that it is never compared with the type that a caller expects.
     result_type_name: || "",
     type_id: TypeId::of::<NotATask>(),
     arity: 1,
 };
 
-/// The entry of what returns an encoded argument as it is.
+/// The entry of the identity function on encoded bytes.
 pub(crate) const fn of_return() -> &'static Entry {
     &RETURNS
 }

@@ -5,7 +5,7 @@
 //!                namespace | name | version | instance, each after its length u64 LE | shape of the result u128 LE)
 //! key      = blake3-derive-key("allhands 2026 cached call", function | canonical form of each argument)
 //! ```
-//! `payload/canonical.rs` says what belongs to which of them, and why.
+//! `payload/canonical.rs` explains each part.
 
 use std::sync::LazyLock;
 
@@ -16,24 +16,24 @@ use blake3::hazmat::{ContextKey, HasherExt, hash_derive_key_context};
 use crate::function::entry::Entry;
 use crate::function::registry::{Task, TaskCaching, Version};
 
-/// What is known of a function whose results are cached.
+/// The cache settings of a function.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Cached {
     pub(crate) caching: Caching,
-    /// Arguments that do not count, a bit each.
+    /// A bit for each argument that is left out of the key.
     pub(crate) ignored: u8,
-    /// What all keys of its calls begin with.
+    /// The function's hash, which is the first input of every key.
     function: [u8; 32],
 }
 
 impl Cached {
-    /// As its `#[task]` says, if it says so.
+    /// The settings from `#[task(cache)]`, if the task has them.
     pub(crate) fn of_task(task: &Task, entry: &'static Entry) -> Option<Self> {
         let said = task.policy.caching.as_ref()?;
         Self::new(entry, Some(task), Some(said), said.namespace, said.max_age_ms)
     }
 
-    /// As a caller says of any function; what he does not say is as its `#[task]` has it.
+    /// The settings that a caller gives for any function. Missing ones come from its `#[task]`.
     pub(crate) fn at_call(
         entry: &'static Entry,
         namespace: Option<&str>,
@@ -46,7 +46,7 @@ impl Cached {
         Self::new(entry, task, said, namespace, max_age_ms)
     }
 
-    /// `None` where nobody can say which version it is.
+    /// Returns `None` if the function's version cannot be determined.
     fn new(
         entry: &'static Entry,
         task: Option<&Task>,
@@ -69,7 +69,7 @@ impl Cached {
             Some(task) => task.name.to_owned(),
             None => entry.label(),
         };
-        // One `#[task]` stands for all functions that a generic one is.
+        // All instances of a generic function share one `#[task]`.
         let instance = match task {
             Some(task) if task.functions.is_empty() => entry.type_name(),
             _ => "",
@@ -88,7 +88,7 @@ impl Cached {
         })
     }
 
-    /// The key of a call whose arguments are, in their canonical form, `arguments`.
+    /// The key of a call, from its `arguments` in canonical form.
     pub(crate) fn key(&self, arguments: &[u8]) -> CacheKey {
         static CONTEXT: LazyLock<ContextKey> =
             LazyLock::new(|| hash_derive_key_context("allhands 2026 cached call"));

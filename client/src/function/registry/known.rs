@@ -1,5 +1,5 @@
-//! What this process has learned of a function: its task, the codec that serves it, where it was
-//! delayed. One record per entry, kept for good: functions are few and live as long as the program.
+//! This process's state for each function: its task, its codec, and where it was delayed. There is one record per
+//! entry. Records are never freed: functions are few and live as long as the program.
 
 use std::cell::Cell;
 use std::collections::HashMap;
@@ -15,18 +15,18 @@ use crate::function::entry::Entry;
 use crate::function::registry::{Cached, Task, task_of};
 use crate::payload::Codec;
 
-/// What is known of one function.
+/// This process's state for one function.
 #[derive(Debug)]
 pub(crate) struct KnownFunction {
     task: Option<&'static Task>,
-    /// How its results are cached, if its task says that they are.
+    /// The settings from `#[task(cache)]`.
     cached: Option<Cached>,
     /// The codec's byte; 0 until the first call has been read back.
     codec: AtomicU8,
-    /// The same, but 0 for good where calls have a key besides: so the others are not asked whether they have.
+    /// Like `codec`, but always 0 for a cached function. So the fast path needs no separate check for a cache key.
     plain_codec: AtomicU8,
     result_checked: AtomicBool,
-    /// What its result is made of, as other programs are told.
+    /// The short digest of the result type, by which other programs check it.
     shape: OnceLock<u64>,
     place: OnceLock<&'static Location<'static>>,
 }
@@ -50,7 +50,7 @@ impl KnownFunction {
         self.task
     }
 
-    /// How its results are cached, if its task says that they are.
+    /// The settings from `#[task(cache)]`.
     pub(crate) const fn cached(&self) -> Option<&Cached> {
         self.cached.as_ref()
     }
@@ -60,13 +60,13 @@ impl KnownFunction {
         Codec::from_byte(self.codec.load(Ordering::Relaxed))
     }
 
-    /// The same, if there is nothing to a call but its arguments.
+    /// Like `codec`, but `None` for a cached function, whose calls need a key.
     #[inline]
     pub(crate) fn plain_codec(&self) -> Option<Codec> {
         Codec::from_byte(self.plain_codec.load(Ordering::Relaxed))
     }
 
-    /// From now on its calls are written in `codec`.
+    /// Sets the codec for all later calls.
     pub(crate) fn set_codec(&self, codec: Codec) {
         self.codec.store(codec.byte(), Ordering::Relaxed);
         if self.cached.is_none() {
@@ -74,14 +74,14 @@ impl KnownFunction {
         }
     }
 
-    /// Whether no result of it has been read back in this process; asked once, then `false`.
+    /// Returns `true` once per process, for the result that is checked by decoding it.
     #[inline]
     pub(crate) fn is_first_result(&self) -> bool {
         !self.result_checked.load(Ordering::Relaxed)
             && !self.result_checked.swap(true, Ordering::Relaxed)
     }
 
-    /// Notes where `delayed` was called with it, the first time.
+    /// Records the first place where `delayed` was called with the function.
     #[inline]
     pub(crate) fn set_place(&self, place: &'static Location<'static>) {
         if self.place.get().is_none() {
@@ -95,9 +95,9 @@ impl KnownFunction {
     }
 }
 
-/// What the cluster is told of a function that a batch has.
+/// Describes a function for a batch's spec.
 pub(crate) fn described(entry: &'static Entry, name: FunctionName, label: String) -> Function {
-    // What tasks have called no other program reads.
+    // No other program reads the results of a task's calls.
     let shape = match executor::is_executor() {
         true => 0,
         false => *known(entry).shape.get_or_init(|| entry.result_shape().short()),
@@ -110,7 +110,7 @@ thread_local! {
     static LAST: Cell<Option<(&'static Entry, &'static KnownFunction)>> = const { Cell::new(None) };
 }
 
-/// What is known of `entry`'s function.
+/// This process's state for the function of `entry`.
 #[inline]
 pub(crate) fn known(entry: &'static Entry) -> &'static KnownFunction {
     match LAST.get() {

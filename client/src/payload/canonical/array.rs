@@ -1,6 +1,5 @@
-//! Numbers in a row: what they are is their type, and the id of the blob that their bytes would be. So an array is the
-//! same whether it comes as a `Vec`, as a slice, or as a [`Shared`](crate::Shared) whose blob is known and of which
-//! nothing has to be read.
+//! The canonical form of an array of numbers: the element type, and the id that its bytes would have as a blob. So a
+//! `Vec`, a slice and a [`Shared`](crate::Shared) with equal contents are equal, and a `Shared` need not be read.
 
 use std::num::NonZero;
 use std::sync::mpsc::{TrySendError, sync_channel};
@@ -13,7 +12,7 @@ use serde::ser::{Error as _, Serialize, SerializeTupleStruct, Serializer};
 use super::Refused;
 use crate::payload::numbers::fill;
 
-/// Threads that hash one array, at most.
+/// The most threads that hash one array.
 const THREADS_MAX: usize = 4;
 
 /// An array of more chunks is hashed by several threads.
@@ -21,7 +20,7 @@ const ALONE_CHUNKS_MAX: usize = 4;
 
 const CHUNK: usize = CHUNK_BYTES as usize;
 
-/// A type of numbers, as it is called everywhere.
+/// A number type, with a name that is the same on every platform.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Number {
     name: &'static str,
@@ -29,13 +28,13 @@ pub(crate) struct Number {
 }
 
 impl Number {
-    /// The type of this name, or of references to it.
+    /// Parses the name of a number type, or of a reference to one.
     pub(crate) fn of(type_name: &str) -> Option<Self> {
         let (name, bytes) = match type_name.trim_start_matches('&') {
             "u8" => ("u8", 1),
             "u16" => ("u16", 2),
             "u32" => ("u32", 4),
-            // It travels as one.
+            // serde writes a `usize` as a `u64`.
             "u64" | "usize" => ("u64", 8),
             "u128" => ("u128", 16),
             "i8" => ("i8", 1),
@@ -50,7 +49,7 @@ impl Number {
         Some(Self { name, bytes })
     }
 
-    /// How many it takes.
+    /// The size of one number.
     pub(crate) const fn bytes(self) -> usize {
         self.bytes
     }
@@ -62,7 +61,7 @@ impl Serialize for Number {
     }
 }
 
-/// What an array is.
+/// The canonical form of an array.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Array {
     pub(crate) of: Number,
@@ -89,7 +88,7 @@ impl Serialize for Array {
     }
 }
 
-/// What the array of these numbers is.
+/// Hashes an array that is given as an iterator.
 pub(super) fn of(
     number: Number,
     numbers: impl Iterator<Item: Serialize>,
@@ -104,7 +103,7 @@ pub(super) fn of(
     Ok(Array { of: number, bytes: manifest.bytes(), blob: manifest.id() })
 }
 
-/// The same of numbers whose bytes these are, little-endian: several threads hash them where they lie.
+/// Hashes an array that is given as little-endian bytes, in place. A long one is hashed by several threads.
 pub(super) fn of_bytes(number: Number, bytes: &[u8]) -> Result<Array, Refused> {
     let mut chunks = vec![ChunkId([0; 32]); bytes.len().div_ceil(CHUNK)];
     let threads = match chunks.len() {
@@ -120,7 +119,7 @@ pub(super) fn of_bytes(number: Number, bytes: &[u8]) -> Result<Array, Refused> {
     };
     thread::scope(|scope| {
         for _ in 1..threads {
-            // A thread that cannot be had is one fewer.
+            // If a thread cannot start, the others do its work.
             _ = thread::Builder::new().spawn_scoped(scope, help);
         }
         help();
@@ -129,7 +128,7 @@ pub(super) fn of_bytes(number: Number, bytes: &[u8]) -> Result<Array, Refused> {
     Ok(Array { of: number, bytes: manifest.bytes(), blob: manifest.id() })
 }
 
-/// Numbers of `BYTES` bytes each. They are copied chunk by chunk: the array itself is nobody's slice here.
+/// Hashes numbers of `BYTES` bytes each. They are copied chunk by chunk, because there is only an iterator.
 fn manifest<const BYTES: usize>(
     mut numbers: impl Iterator<Item: Serialize>,
 ) -> Result<Manifest, Refused> {
@@ -142,7 +141,7 @@ fn manifest<const BYTES: usize>(
                 fill::<BYTES, _>(&mut room, numbers).map_err(Refused::custom)?;
             numbers = rest;
             if filled == room.len() && filled < CHUNK {
-                // There may be more than it has said.
+                // The iterator may be longer than its size hint.
                 room.resize(CHUNK, 0);
                 let more =
                     fill::<BYTES, _>(&mut room[filled..], numbers).map_err(Refused::custom)?;
@@ -160,8 +159,8 @@ fn manifest<const BYTES: usize>(
     by_several::<BYTES>(numbers)
 }
 
-/// This thread copies, the others hash; where they do not keep up, it hashes as well. Rooms go round: to get a new one from
-/// the system takes longer than to fill it.
+/// This thread copies chunks and the others hash them. If they fall behind, this thread hashes too. Buffers are reused:
+/// allocating one takes longer than filling it.
 fn by_several<const BYTES: usize>(
     mut numbers: impl Iterator<Item: Serialize>,
 ) -> Result<Manifest, Refused> {
@@ -173,7 +172,7 @@ fn by_several<const BYTES: usize>(
         lock(&hashed).push((index, id));
         lock(&spare).push(room);
     };
-    // Enough that nobody waits while this thread hashes one.
+    // Enough chunks to keep the others busy while this thread hashes one.
     let (give, take) = sync_channel(2 * others);
     let take = Mutex::new(take);
     let help = || {
@@ -184,7 +183,7 @@ fn by_several<const BYTES: usize>(
     };
     let bytes = thread::scope(|scope| {
         for _ in 0..others {
-            // A thread that cannot be had is one fewer.
+            // If a thread cannot start, the others do its work.
             _ = thread::Builder::new().spawn_scoped(scope, help);
         }
         let mut bytes = 0;

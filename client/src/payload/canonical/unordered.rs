@@ -4,22 +4,22 @@ use serde::ser::{Serialize, SerializeMap};
 
 use super::{Canonical, Kind, Refused, fold};
 
-/// Types whose order is of no account, or always the same.
+/// Types whose order is arbitrary, or determined by their contents.
 const WITHOUT_ORDER: [&str; 4] = ["HashMap", "HashSet", "BTreeMap", "BTreeSet"];
 
-/// Whether the order in which a value of this type is iterated over says nothing. Where nobody knows it does: what is
-/// then computed twice is right both times.
+/// Whether the iteration order of this type carries no meaning. Unknown types count as ordered: at worst, a result is
+/// computed twice.
 pub(super) fn has_no_order(type_name: &str) -> bool {
     let path = type_name.split('<').next().unwrap_or_default();
     let name = path.rsplit(':').next().unwrap_or_default().trim_start_matches('&');
     WITHOUT_ORDER.contains(&name)
 }
 
-/// Entries under way.
+/// Collects entries, and sorts them at the end.
 pub(super) struct Entries<'a> {
     out: &'a mut Vec<u8>,
     start: usize,
-    /// Where each entry ends, with its key first.
+    /// The offset at which each entry (key, then value) ends.
     ends: Vec<usize>,
 }
 
@@ -28,7 +28,7 @@ impl<'a> Entries<'a> {
         Self { start: out.len(), out, ends: Vec::new() }
     }
 
-    /// The element of a set.
+    /// Adds an element of a set, or the value that completes an entry of a map.
     pub(super) fn add<T: Serialize + ?Sized>(&mut self, element: &T) -> Result<(), Refused> {
         element.serialize(Canonical(self.out))?;
         self.ends.push(self.out.len());
