@@ -9,6 +9,7 @@
 //!
 //! Nothing here survives the process: the cluster keeps submitted calls only as long as their session lasts.
 
+mod cache_hit;
 mod cancel;
 pub(crate) mod convert;
 mod done;
@@ -19,7 +20,6 @@ pub(crate) mod home;
 pub(crate) mod layers;
 mod many;
 mod outcome;
-mod remembered;
 mod submit;
 pub(crate) mod watch;
 mod within;
@@ -35,7 +35,7 @@ use allhands_common::segment::{ERROR, FAILED};
 use allhands_session::promise::{self, Beginning, Promise, Settled, named};
 use serde::de::DeserializeOwned;
 
-use self::home::Ties;
+use self::home::KeepAlive;
 use crate::error::TaskError;
 #[expect(unused_imports, reason = "the documentation names it")]
 use crate::error::TaskErrorKind;
@@ -93,19 +93,19 @@ pub use many::{AsCompleted, Buffered, Until, Waited, as_completed, select, wait,
 pub struct Execution<R> {
     promise: Arc<Promise>,
     /// Keeps the cluster from ending.
-    ties: Ties,
+    keep_alive: KeepAlive,
     result: PhantomData<fn() -> R>,
 }
 
 impl<R> Execution<R> {
-    pub(crate) fn new(promise: Arc<Promise>, ties: Ties) -> Self {
+    pub(crate) fn new(promise: Arc<Promise>, keep_alive: KeepAlive) -> Self {
         named::begin();
-        Self { promise, ties, result: PhantomData }
+        Self { promise, keep_alive, result: PhantomData }
     }
 
     /// An execution that holds its promise, but does not keep the cluster alive.
     pub(crate) fn of_promise(promise: &Arc<Promise>) -> Self {
-        Self::new(Arc::clone(promise), Ties::none())
+        Self::new(Arc::clone(promise), KeepAlive::none())
     }
 
     /// An execution of the final outcome: it follows any execution that the task of `promise` returns.
@@ -304,7 +304,7 @@ impl<T: DeserializeOwned, E: DeserializeOwned + fmt::Debug> Execution<Result<T, 
         fn ok<T>(value: T) -> T {
             value
         }
-        let cluster = self.ties.cluster().cloned();
+        let cluster = self.keep_alive.cluster().cloned();
         submit::submit(call::<_, _, Value, _>(ok::<T>, (self,)), cluster.as_ref())
     }
 
@@ -341,7 +341,7 @@ impl<T> Execution<Execution<T>> {
     /// Returns a handle on the execution that this task returns, without waiting.
     pub fn flatten(self) -> Execution<T> {
         let leads = Execution::<T>::leading_to(&self.promise);
-        Execution::new(leads.promise, self.ties)
+        Execution::new(leads.promise, self.keep_alive)
     }
 }
 
@@ -352,13 +352,17 @@ impl<T, E> Execution<Result<Execution<T>, E>> {
     /// `result` fails.
     pub fn flatten(self) -> Execution<T> {
         let leads = Execution::<T>::leading(&self.promise, true);
-        Execution::new(leads.promise, self.ties)
+        Execution::new(leads.promise, self.keep_alive)
     }
 }
 
 impl<R> Clone for Execution<R> {
     fn clone(&self) -> Self {
-        Self { promise: Arc::clone(&self.promise), ties: self.ties.clone(), result: PhantomData }
+        Self {
+            promise: Arc::clone(&self.promise),
+            keep_alive: self.keep_alive.clone(),
+            result: PhantomData,
+        }
     }
 }
 

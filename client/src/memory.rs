@@ -11,7 +11,7 @@ use allhands_session::session::thread::PATIENCE;
 
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, Result};
-use crate::function::delayed::{Delayed, Remembering, Validation, millis};
+use crate::function::delayed::{Delayed, MemorySettings, Validation, millis};
 use crate::function::entry::{self, NotATask};
 use crate::function::registry::{Cached, known};
 use crate::function::{Args, Function, NoCapture, Ret};
@@ -100,8 +100,8 @@ impl Memory {
         let cached =
             Cached::at_call(entry, self.namespace.as_deref(), self.max_age_ms).map(Arc::new);
         let (cluster, validation) = (self.cluster.clone(), self.validation.clone());
-        let remembering = Remembering { cluster, cached, validation };
-        A::taker(move |args: A| Delayed::remembered(entry, &remembering, |writer| args.put(writer)))
+        let settings = MemorySettings { cluster, cached, validation };
+        A::taker(move |args: A| Delayed::with_memory(entry, &settings, |writer| args.put(writer)))
     }
 }
 

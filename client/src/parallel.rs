@@ -9,11 +9,11 @@
 //! The iterator of calls is always pulled on the caller's thread, so it need be neither `Send` nor
 //! `'static`. No method enters a runtime, so all of them work inside of one.
 
+mod backend;
 pub(crate) mod batch;
 pub(crate) mod call;
 mod gather;
 mod groups;
-mod home;
 mod inline;
 mod iter;
 mod map;
@@ -30,12 +30,12 @@ pub(crate) use options::Options;
 use allhands_common::failure::Cause;
 use allhands_session::arrays::mention;
 use allhands_session::session::inbox::Wanted;
-use call::{Call, Common, TASK_BYTES_MAX};
+use call::{Call, MapContext, TASK_BYTES_MAX};
 use futures_util::{Stream, StreamExt};
 
 pub(crate) use gather::conclude;
 use gather::{Failure, Window, end, gathered, give_all, give_all_async, total_of, wait};
-use inline::{Done, Inline};
+use inline::{DoneSegments, Inline};
 use iter::Results;
 use stream::Outcomes;
 
@@ -118,7 +118,7 @@ impl<M: OnError> Parallel<M> {
         &self,
         calls: impl IntoIterator<Item = Delayed<R>>,
     ) -> Result<M::Out<R>, RunError> {
-        self.gather(calls.into_iter(), false, Common::default()).map_err(|(error, _)| error)
+        self.gather(calls.into_iter(), false, MapContext::default()).map_err(|(error, _)| error)
     }
 
     /// Runs calls that return a `Result`, and returns the `Ok` values in order.
@@ -132,7 +132,7 @@ impl<M: OnError> Parallel<M> {
         calls: impl IntoIterator<Item = Delayed<Result<T, E>>>,
     ) -> Result<Vec<T>, TryError<E>> {
         let fast = self.clone().on_error(FailFast);
-        match fast.gather(calls.into_iter(), true, Common::default()) {
+        match fast.gather(calls.into_iter(), true, MapContext::default()) {
             Ok(results) => {
                 let mut values = Vec::with_capacity(results.len());
                 for (index, result) in results.into_iter().enumerate() {
@@ -299,7 +299,7 @@ impl<M: OnError> Parallel<M> {
             bytes = map::store_context(&bytes, cluster.as_ref())?;
         }
         let label = Some(std::any::type_name::<F>());
-        let shared = Common { context: bytes, named: mention::take(), label };
+        let shared = MapContext { context: bytes, named: mention::take(), label };
         let calls = map::calls::<C, I, F, R, K>(items, f);
         self.gather(calls, false, shared).map_err(|(error, _)| error)
     }
@@ -335,7 +335,7 @@ impl<M: OnError> Parallel<M> {
         if calls.inline() {
             return Ok(Batch::ran(self.start_inline(calls, display).map_err(fail)?, self.mode));
         }
-        let mut call = Call::new(self, false, false, Common::default())?;
+        let mut call = Call::new(self, false, false, MapContext::default())?;
         let window = Window { tasks: None, until_committed: true };
         match give_all(&mut call, calls, window, &mut display) {
             Ok(()) => Ok(Batch::sent(Outcomes::new(call, false), self.mode, display)),
@@ -364,10 +364,10 @@ impl<M: OnError> Parallel<M> {
         let calls = self.validated(calls);
         let mut display = self.options.display(total_of(&calls));
         if calls.inline() {
-            let ran = self.gather_inline(calls, false, Common::default(), display);
+            let ran = self.gather_inline(calls, false, MapContext::default(), display);
             return ran.map_err(|(error, _)| error);
         }
-        let mut call = Call::new(self, true, false, Common::default())?;
+        let mut call = Call::new(self, true, false, MapContext::default())?;
         let given = give_all_async(&mut call, calls, self.window(), &mut display).await;
         if given.is_ok() {
             end(&call, &mut display).await;
@@ -380,7 +380,7 @@ impl<M: OnError> Parallel<M> {
         &self,
         calls: impl Iterator<Item = Delayed<R>>,
         errors_count: bool,
-        shared: Common,
+        shared: MapContext,
     ) -> Result<M::Out<R>, Failure<R>> {
         self.check().map_err(|reason| (fail(reason), None))?;
         let calls = self.validated(calls);
@@ -419,7 +419,7 @@ impl<M: OnError> Parallel<M> {
         calls: impl Iterator<Item = Delayed<R>>,
         mut display: Option<Display>,
     ) -> Result<Vec<Result<R, TaskError>>, Reason> {
-        let mut inline = Inline::new(self, false, Common::default());
+        let mut inline = Inline::new(self, false, MapContext::default());
         let (mut outcomes, mut failures) = (Vec::new(), 0);
         for call in calls {
             let outcome = inline.run(call)?.map_err(|(error, _)| error);
@@ -439,11 +439,11 @@ impl<M: OnError> Parallel<M> {
         &self,
         calls: impl Iterator<Item = Delayed<R>>,
         errors_count: bool,
-        shared: Common,
+        shared: MapContext,
         mut display: Option<Display>,
     ) -> Result<M::Out<R>, Failure<R>> {
         let mut inline = Inline::new(self, errors_count, shared);
-        let (mut done, mut outcomes, mut failures) = (Done::new(), Vec::new(), 0u32);
+        let (mut done, mut outcomes, mut failures) = (DoneSegments::new(), Vec::new(), 0u32);
         for call in calls {
             let codec = call.codec();
             let ran = match inline.run(call) {
@@ -452,7 +452,8 @@ impl<M: OnError> Parallel<M> {
             };
             match ran {
                 Ok(value) => {
-                    done.push(codec, inline.encoded());
+                    let (bytes, named) = inline.encoded();
+                    done.push(codec, bytes, named);
                     outcomes.push(Ok(value));
                 }
                 Err((error, value)) => {

@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::layers::{self, Layers};
-use super::{Execution, fill, remembered};
+use super::{Execution, cache_hit, fill};
 use crate::function::Arg;
 use crate::function::entry::Entry;
 use crate::function::into_arg::IntoArg;
@@ -153,7 +153,7 @@ fn put<'a, C: Conversion>(
         }
     }
     // Local cache hits are passed by value, so later changes of the cache do not matter.
-    if let Some(Ok(value)) = remembered::values(promises.clone()).map(C::convert) {
+    if let Some(Ok(value)) = cache_hit::values(promises.clone()).map(C::convert) {
         return writer.put(&value);
     }
     if writer.codec() == Codec::Bincode && needs_cbor::<C>() {

@@ -12,7 +12,7 @@ use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::Execution;
-use super::home::{self, Ties};
+use super::home::{self, KeepAlive};
 use crate::payload::handle::{HANDLE_BYTES, NAME, read, write};
 
 /// Serialises a slice as a byte string, not as a sequence.
@@ -37,8 +37,8 @@ impl<R> Serialize for Execution<R> {
 impl<'de, R> Deserialize<'de> for Execution<R> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let (of, cluster) = deserializer.deserialize_newtype_struct(NAME, Handle)?;
-        let (promise, ties) = find(of, cluster);
-        Ok(Self::new(promise, ties))
+        let (promise, keep_alive) = find(of, cluster);
+        Ok(Self::new(promise, keep_alive))
     }
 }
 
@@ -80,7 +80,7 @@ impl<'de> Visitor<'de> for Handle {
 #[derive(Debug, Clone)]
 struct Origin {
     promise: Arc<Promise>,
-    ties: Ties,
+    keep_alive: KeepAlive,
 }
 
 thread_local! {
@@ -89,26 +89,30 @@ thread_local! {
 
 /// Runs `read`, which decodes the result in `promise`. Executions inside that result keep `promise` alive, and share
 /// its home.
-pub(super) fn reading<R>(promise: &Arc<Promise>, ties: &Ties, read: impl FnOnce() -> R) -> R {
+pub(super) fn reading<R>(
+    promise: &Arc<Promise>,
+    keep_alive: &KeepAlive,
+    read: impl FnOnce() -> R,
+) -> R {
     if !named::is_needed() {
         return read();
     }
-    let origin = Origin { promise: Arc::clone(promise), ties: ties.clone() };
-    let _before = Before(ORIGIN.replace(Some(origin)));
+    let origin = Origin { promise: Arc::clone(promise), keep_alive: keep_alive.clone() };
+    let _restore = RestoreOrigin(ORIGIN.replace(Some(origin)));
     read()
 }
 
 /// Restores the previous origin, even if a user's `Deserialize` panics.
-struct Before(Option<Origin>);
+struct RestoreOrigin(Option<Origin>);
 
-impl Drop for Before {
+impl Drop for RestoreOrigin {
     fn drop(&mut self) {
         ORIGIN.replace(self.0.take());
     }
 }
 
 /// Finds or creates the promise for a decoded handle.
-fn find(of: Awaited, cluster: ClusterId) -> (Arc<Promise>, Ties) {
+fn find(of: Awaited, cluster: ClusterId) -> (Arc<Promise>, KeepAlive) {
     named::begin();
     let origin = ORIGIN.with_borrow(Clone::clone);
     // A zero cluster id means that the writer did not know its cluster. It matches any cluster.
@@ -116,11 +120,11 @@ fn find(of: Awaited, cluster: ClusterId) -> (Arc<Promise>, Ties) {
         let its = origin.promise.cluster();
         cluster == its || cluster == ClusterId::default() || its == ClusterId::default()
     };
-    let (home, ties, origin) = match origin.filter(near) {
-        Some(Origin { promise, ties }) => (promise.home().clone(), ties, Some(promise)),
+    let (home, keep_alive, origin) = match origin.filter(near) {
+        Some(Origin { promise, keep_alive }) => (promise.home().clone(), keep_alive, Some(promise)),
         None => {
-            let (home, ties) = home::of_read(cluster);
-            (home, ties, None)
+            let (home, keep_alive) = home::of_read(cluster);
+            (home, keep_alive, None)
         }
     };
     let cluster = match &origin {
@@ -143,5 +147,5 @@ fn find(of: Awaited, cluster: ClusterId) -> (Arc<Promise>, Ties) {
             comes,
         })
     });
-    (promise, ties)
+    (promise, keep_alive)
 }

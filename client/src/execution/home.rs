@@ -60,9 +60,9 @@ pub(super) fn nowhere() -> Arc<dyn Home> {
 
 /// Keeps an execution's session open, so that its outcome can arrive. A session ends with its last `Cluster` handle.
 #[derive(Debug, Clone)]
-pub(crate) struct Ties(Option<Cluster>);
+pub(crate) struct KeepAlive(Option<Cluster>);
 
-impl Ties {
+impl KeepAlive {
     /// Keeps `cluster` alive.
     pub(crate) const fn to(cluster: Cluster) -> Self {
         Self(Some(cluster))
@@ -79,13 +79,13 @@ impl Ties {
 }
 
 /// The home for a decoded handle that names `cluster`. A zero id means that the cluster is not known.
-pub(crate) fn of_read(cluster: ClusterId) -> (Arc<dyn Home>, Ties) {
+pub(crate) fn of_read(cluster: ClusterId) -> (Arc<dyn Home>, KeepAlive) {
     if executor::is_executor() {
-        return (calls::home(), Ties::none());
+        return (calls::home(), KeepAlive::none());
     }
     match Cluster::known(cluster) {
-        Some(known) => (Arc::clone(known.session()) as _, Ties::to(known)),
-        None => (nowhere(), Ties::none()),
+        Some(known) => (Arc::clone(known.session()) as _, KeepAlive::to(known)),
+        None => (nowhere(), KeepAlive::none()),
     }
 }
 
@@ -93,13 +93,16 @@ pub(crate) fn of_read(cluster: ClusterId) -> (Arc<dyn Home>, Ties) {
 ///
 /// # Errors
 /// The call cannot be sent, or the cluster is unavailable.
-pub(crate) fn submit(call: &Encoded<'_>, on: Option<&Cluster>) -> Result<(Arc<Promise>, Ties)> {
+pub(crate) fn submit(
+    call: &Encoded<'_>,
+    on: Option<&Cluster>,
+) -> Result<(Arc<Promise>, KeepAlive)> {
     if executor::is_executor() {
-        return Ok((within::submit(call)?, Ties::none()));
+        return Ok((within::submit(call)?, KeepAlive::none()));
     }
     let cluster = cluster(on)?;
     let promise = cluster.send(call)?;
-    Ok((promise, Ties::to(cluster)))
+    Ok((promise, KeepAlive::to(cluster)))
 }
 
 /// Returns `on`, or else the default cluster.

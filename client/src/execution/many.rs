@@ -93,10 +93,10 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
             }
         }
         Until::First | Until::FirstError => {
-            let ended = Ended::of(promises.clone());
-            let (mut left, mut names) = (executions.len(), Names::default());
+            let ended = EndedQueue::of(promises.clone());
+            let (mut left, mut cursor) = (executions.len(), WaitCursor::default());
             let waited = block(
-                || names.next(executions),
+                || cursor.next(executions),
                 deadline,
                 |waker| {
                     while left > 0 {
@@ -123,15 +123,15 @@ fn wait_for<R>(executions: &[Execution<R>], until: Until, deadline: Option<Insta
 /// Chooses the executions that a task names when it waits for any of many. The first wait names all open ones. Later
 /// waits name at most [`BLOCKED_ON_MAX`]: from that number on, the task is also told about the others.
 #[derive(Debug, Default)]
-struct Names {
-    said: bool,
+struct WaitCursor {
+    named_all: bool,
     /// All executions before this index have ended.
     from: usize,
 }
 
-impl Names {
+impl WaitCursor {
     fn next<R>(&mut self, executions: &[Execution<R>]) -> Vec<Awaited> {
-        if !std::mem::replace(&mut self.said, true) {
+        if !std::mem::replace(&mut self.named_all, true) {
             return open(executions);
         }
         let is_open = |execution: &&Execution<R>| execution.promise.settled().is_none();
@@ -143,7 +143,7 @@ impl Names {
 
 /// A queue of the indices of executions, in the order in which they end.
 #[derive(Debug, Clone)]
-struct Ended(Arc<Mutex<Queue>>);
+struct EndedQueue(Arc<Mutex<Queue>>);
 
 #[derive(Debug, Default)]
 struct Queue {
@@ -151,7 +151,7 @@ struct Queue {
     waker: Option<Waker>,
 }
 
-impl Ended {
+impl EndedQueue {
     fn of<'a>(promises: impl Iterator<Item = &'a Arc<Promise>>) -> Self {
         let ended = Self(Arc::default());
         for (place, promise) in promises.enumerate() {
@@ -201,16 +201,16 @@ impl Ended {
 /// # Ok::<(), allhands::Error>(())
 /// ```
 pub fn as_completed<R>(executions: &[Execution<R>]) -> AsCompleted<R> {
-    let ended = Ended::of(executions.iter().map(|execution| &execution.promise));
+    let ended = EndedQueue::of(executions.iter().map(|execution| &execution.promise));
     let of = Arc::from(executions);
-    let (names, left) = (Names::default(), Left::of(executions.len()));
+    let (cursor, left) = (WaitCursor::default(), Remaining::of(executions.len()));
     let display = None;
     AsCompleted {
         of,
         ended,
         left,
         next: None,
-        names,
+        cursor,
         awaiting: None,
         stopped: None,
         display,
@@ -222,11 +222,11 @@ pub fn as_completed<R>(executions: &[Execution<R>]) -> AsCompleted<R> {
 #[derive(Debug)]
 pub struct AsCompleted<R> {
     of: Arc<[Execution<R>]>,
-    ended: Ended,
-    left: Left,
+    ended: EndedQueue,
+    left: Remaining,
     /// An execution that has ended, but whose long result may still be on its way.
     next: Option<usize>,
-    names: Names,
+    cursor: WaitCursor,
     /// In a task: registers the wait, from the first pending poll on.
     awaiting: Option<Awaiting>,
     /// Set when this thread's task turns out to be unable to wait.
@@ -268,14 +268,14 @@ impl<R> AsCompleted<R> {
 
 /// The indices that were not yielded yet.
 #[derive(Debug)]
-struct Left {
+struct Remaining {
     given: Vec<bool>,
     count: usize,
     /// All indices before this one were yielded.
     from: usize,
 }
 
-impl Left {
+impl Remaining {
     fn of(count: usize) -> Self {
         Self { given: vec![false; count], count, from: 0 }
     }
@@ -328,9 +328,9 @@ impl<R: DeserializeOwned> Iterator for AsCompleted<R> {
 
     fn next(&mut self) -> Option<Self::Item> {
         let of = Arc::clone(&self.of);
-        let mut names = std::mem::take(&mut self.names);
-        let next = block(|| names.next(&of), None, |waker| self.poll(waker));
-        self.names = names;
+        let mut cursor = std::mem::take(&mut self.cursor);
+        let next = block(|| cursor.next(&of), None, |waker| self.poll(waker));
+        self.cursor = cursor;
         match next {
             Ok(next) => next.flatten(),
             Err(error) => self.stop(error),

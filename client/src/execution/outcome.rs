@@ -227,7 +227,7 @@ impl<R> Execution<R> {
             (Some(bytes), Some(codec)) => {
                 let arrays = self.promise.arrays();
                 let decode = || whole::near(arrays, || decode_received::<R>(codec, bytes));
-                handle::reading(&self.promise, &self.ties, decode)
+                handle::reading(&self.promise, &self.keep_alive, decode)
                     .map_err(|error| self.unlike(&error))
             }
             _ => Err("its outcome was damaged, or comes from another release of allhands".into()),
@@ -256,7 +256,7 @@ impl<R> Execution<R> {
             ERROR => match codec::decode::<Failed>(bytes) {
                 Ok(Failed { cause, worker, attempt, tries }) => {
                     let name = self
-                        .ties
+                        .keep_alive
                         .cluster()
                         .zip(worker)
                         .and_then(|(cluster, worker)| cluster.session().workers().name(worker));

@@ -16,8 +16,8 @@ use allhands_session::session::submits::{Keeps, Key, Submission, Untaken};
 use serde::de::DeserializeOwned;
 
 use super::Execution;
+use super::cache_hit;
 use super::home;
-use super::remembered;
 use crate::cluster::Cluster;
 use crate::error::unknown;
 use crate::error::{Error, ErrorKind, Finished, Reason, Result, RunError, error_of_end};
@@ -33,12 +33,12 @@ const LIFTED_BYTES_MIN: usize = 1 << 20;
 
 /// Submitted calls share a batch if they have the same function and options.
 #[derive(Debug, Clone)]
-struct Alike {
+struct BatchKey {
     entry: &'static Entry,
     patch: Option<Patch>,
 }
 
-impl Key for Alike {
+impl Key for BatchKey {
     fn is_same(&self, other: &dyn Key) -> bool {
         let other: &dyn Any = other;
         other
@@ -158,14 +158,14 @@ pub(super) fn submit<R>(mut call: Delayed<R>, on: Option<&Cluster>) -> Result<Ex
     call.validate(on);
     if call.encoded().key().is_some() && !executor::is_executor() {
         let cluster = home::cluster(on)?;
-        call = match remembered::recall(call, &cluster) {
+        call = match cache_hit::recall(call, &cluster) {
             Ok(execution) => return Ok(execution),
             Err(call) => call,
         };
     }
-    let call = call.into_made();
-    let (promise, ties) = home::submit(&call.encoded(), on)?;
-    Ok(Execution::new(promise, ties))
+    let call = call.into_untyped();
+    let (promise, keep_alive) = home::submit(&call.encoded(), on)?;
+    Ok(Execution::new(promise, keep_alive))
 }
 
 impl Cluster {
@@ -207,7 +207,7 @@ impl Cluster {
         };
         let entry = call.entry;
         let name = call.function()?;
-        let key = Alike { entry, patch: call.patch.cloned() };
+        let key = BatchKey { entry, patch: call.patch.cloned() };
         let submission = Submission {
             key: &key,
             codec: call.arguments.codec().byte(),

@@ -11,7 +11,7 @@ mod patch;
 mod validation;
 
 pub(crate) use encoded::Encoded;
-pub(crate) use patch::{Base, Patch, check_group, check_resources, millis};
+pub(crate) use patch::{ParallelOptions, Patch, check_group, check_resources, millis};
 pub(crate) use validation::{Validated, Validation};
 
 use std::fmt;
@@ -191,8 +191,14 @@ impl<R: DeserializeOwned> Delayed<R> {
         let is_plain = known.plain_codec().is_some();
         let ((), needs) = named::gather(|| {
             if !is_plain || put(&mut ArgWriter::new(&mut self.arguments)).is_err() {
-                let put = (&put as first::Put<'_>, is_given);
-                first::write(self.entry, known, put, &mut self.arguments, &mut self.extra);
+                first::write(
+                    self.entry,
+                    known,
+                    &put,
+                    is_given,
+                    &mut self.arguments,
+                    &mut self.extra,
+                );
             }
         });
         if !needs.is_empty() {
@@ -208,7 +214,7 @@ impl<R: DeserializeOwned> Delayed<R> {
 
 /// The settings that a `Memory` gives to the calls of one function.
 #[derive(Debug)]
-pub(crate) struct Remembering {
+pub(crate) struct MemorySettings {
     pub(crate) cluster: Cluster,
     /// `None` if the function's version cannot be determined.
     pub(crate) cached: Option<Arc<Cached>>,
@@ -217,9 +223,9 @@ pub(crate) struct Remembering {
 
 impl<R: DeserializeOwned> Delayed<R> {
     /// Builds a call whose result is cached with the settings in `memory`.
-    pub(crate) fn remembered(
+    pub(crate) fn with_memory(
         entry: &'static Entry,
-        memory: &Remembering,
+        memory: &MemorySettings,
         put: impl Fn(&mut ArgWriter<'_>) -> Result<(), EncodeError>,
     ) -> Self {
         let mut call = Self::new(entry, &put);
@@ -249,13 +255,13 @@ fn waiting(mut needs: Vec<Named>, waits: u8) -> Vec<Named> {
 
 /// A call without the type of its result.
 #[derive(Debug)]
-pub(crate) struct Made {
+pub(crate) struct UntypedCall {
     entry: &'static Entry,
     arguments: Arguments,
     extra: Option<Box<Extra>>,
 }
 
-impl Made {
+impl UntypedCall {
     /// Borrows the call for submitting.
     pub(crate) fn encoded(&self) -> Encoded<'_> {
         let extra = self.extra.as_deref();
@@ -271,8 +277,8 @@ impl Made {
 
 impl<R> Delayed<R> {
     /// Erases the type of the result.
-    pub(crate) fn into_made(self) -> Made {
-        Made { entry: self.entry, arguments: self.arguments, extra: self.extra }
+    pub(crate) fn into_untyped(self) -> UntypedCall {
+        UntypedCall { entry: self.entry, arguments: self.arguments, extra: self.extra }
     }
 
     /// The cache settings, if the result is cached.

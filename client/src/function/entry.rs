@@ -151,7 +151,7 @@ impl Entry {
             return Ok(name);
         }
         let refused = || NotInExecutable { function: self.type_name() };
-        let program = Program::this().ok_or_else(refused)?;
+        let program = ElfImage::this().ok_or_else(refused)?;
         let offset = (&raw const *self).addr().wrapping_sub(program.header) as u64;
         if !program.holds(offset, size_of::<Self>(), Access::Read) {
             return Err(refused());
@@ -169,7 +169,7 @@ impl Entry {
     }
 
     fn find(name: FunctionName) -> Option<&'static Self> {
-        let program = Program::this().filter(|_| name.module == 0)?;
+        let program = ElfImage::this().filter(|_| name.module == 0)?;
         if !program.holds(name.offset, size_of::<Self>(), Access::Read) {
             return None;
         }
@@ -467,7 +467,7 @@ where
 }
 
 /// Where the executable's file segments lie in memory.
-struct Program {
+struct ElfImage {
     /// Address of its ELF header.
     header: usize,
     segments: Vec<Segment>,
@@ -504,10 +504,10 @@ const PT_LOAD: u32 = 1;
 const ELF_HEADER_BYTES: usize = 64;
 const PROGRAM_HEADER_BYTES: usize = 56;
 
-impl Program {
+impl ElfImage {
     /// The executable, if this library is part of it.
     fn this() -> Option<&'static Self> {
-        static PROGRAM: LazyLock<Option<Program>> = LazyLock::new(Program::read);
+        static PROGRAM: LazyLock<Option<ElfImage>> = LazyLock::new(ElfImage::read);
         PROGRAM.as_ref()
     }
 

@@ -22,8 +22,8 @@ use allhands_session::session::outbox::{Note, Outbox, SPEC_BYTES_MAX, spec_bytes
 use allhands_session::session::writer::{CALL_BYTES_MAX, MENTION_BYTES};
 use bytes::Bytes;
 
+use super::backend::Backend;
 use super::groups::Groups;
-use super::home::Home;
 use super::outcome::Decoder;
 use super::{OnError, Parallel};
 use crate::error::{Error, Finished, Reason, RunError};
@@ -45,14 +45,14 @@ pub(super) const PART_TASKS_MAX: u32 = if cfg!(test) { 20_000 } else { 1 << 31 }
 
 /// A running `Parallel` call.
 pub(crate) struct Call<R> {
-    pub(super) home: Home,
+    pub(super) backend: Backend,
     pub(super) inbox: Arc<Inbox>,
     pub(super) parts: Vec<OpenBatch>,
     /// The target of the last task without options of its own.
-    memo: Option<Memo>,
+    last_plain: Option<Target>,
     /// The options and target of the last task with options of its own.
-    said: Option<(Patch, Memo)>,
-    base: Base,
+    last_patched: Option<(Patch, Target)>,
+    base: PartDefaults,
     begun: Instant,
     /// Tasks that were taken from the iterator.
     pub(super) given: usize,
@@ -72,16 +72,16 @@ pub(crate) struct Call<R> {
 }
 
 /// What all parts have in common.
-struct Base {
+struct PartDefaults {
     policy: Policy,
     env: Vec<(String, String)>,
     name: Option<String>,
-    shared: Common,
+    shared: MapContext,
 }
 
 /// What `map_with` adds to a call.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Common {
+pub(super) struct MapContext {
     /// The encoded context.
     pub(super) context: Bytes,
     /// Arrays that the context refers to.
@@ -90,7 +90,7 @@ pub(super) struct Common {
     pub(super) label: Option<&'static str>,
 }
 
-impl Common {
+impl MapContext {
     /// The function's display name.
     pub(super) fn label(&self, entry: &'static Entry) -> String {
         self.label.map_or_else(|| entry.label(), ToOwned::to_owned)
@@ -108,8 +108,9 @@ pub(super) struct OpenBatch {
     sealed: bool,
 }
 
+/// The part that a function's tasks go to.
 #[derive(Clone, Copy)]
-struct Memo {
+struct Target {
     entry: &'static Entry,
     part: usize,
     /// The function's number in the part.
@@ -131,7 +132,7 @@ impl<R> Call<R> {
         parallel: &Parallel<M>,
         hold: bool,
         errors_count: bool,
-        shared: Common,
+        shared: MapContext,
     ) -> Result<Self, RunError> {
         let options = &parallel.options;
         let stop_after = parallel.mode.stop_after();
@@ -140,27 +141,27 @@ impl<R> Call<R> {
         policy.errors_count = errors_count;
         let (stop_after, replicas) = (stop_after.map(u64::from), options.replicas);
         let inbox = Arc::new(Inbox::new(Rules { hold, stop_after, errors_count, replicas }));
-        let home = Home::of(options, &inbox)?;
-        if let Some(data) = home.data() {
+        let backend = Backend::of(options, &inbox)?;
+        if let Some(data) = backend.data() {
             let provided = shared.named.iter().try_for_each(|named| data.provide(&named.whole));
             provided.map_err(Error::from)?;
         }
-        let (groups, max_nbytes) = match home.is_task() {
+        let (groups, max_nbytes) = match backend.is_task() {
             false => (Groups::NONE, options.max_nbytes),
             true => (Groups::of(options, hold), None),
         };
-        let elsewhere = home.data().is_some_and(|data| data.data_plane().is_some());
+        let elsewhere = backend.data().is_some_and(|data| data.data_plane().is_some());
         let env =
             surroundings::environment(elsewhere).into_iter().chain(options.env.iter().cloned());
         let env = env.collect();
         let name = options.name.clone();
-        let base = Base { policy, env, name, shared };
+        let base = PartDefaults { policy, env, name, shared };
         Ok(Self {
-            home,
+            backend,
             inbox,
             parts: Vec::new(),
-            memo: None,
-            said: None,
+            last_plain: None,
+            last_patched: None,
             base,
             begun: Instant::now(),
             given: 0,
@@ -187,19 +188,19 @@ impl<R> Call<R> {
 
     /// Slots of the cluster.
     pub(super) fn slots(&self) -> u32 {
-        self.home.slots()
+        self.backend.slots()
     }
 
     /// The display name of a worker.
     pub(super) fn worker_name(&self, worker: Option<WorkerId>) -> Option<String> {
-        self.home.worker_name(worker)
+        self.backend.worker_name(worker)
     }
 
     /// Adds a task to the call. `last` says that no other task follows.
     #[inline]
     pub(super) fn give(&mut self, mut call: Delayed<R>, last: bool) -> Result<Given, Reason> {
-        let memo = match self.memo {
-            Some(memo) if ptr::eq(memo.entry, call.entry()) && call.patch().is_none() => memo,
+        let target = match self.last_plain {
+            Some(target) if ptr::eq(target.entry, call.entry()) && call.patch().is_none() => target,
             _ => self.place(&call)?,
         };
         if let Some(source) = call.take_error() {
@@ -207,13 +208,13 @@ impl<R> Call<R> {
         }
         let bytes = call.encoded().bytes();
         if bytes > self.lifting.above() || !call.named().is_empty() || !call.needs().is_empty() {
-            return self.give_with_data(&call, memo, last);
+            return self.give_with_data(&call, target, last);
         }
         if bytes > TASK_BYTES_MAX {
             return Err(self.too_large(&call, bytes));
         }
-        let tag = argument_tag(memo.function, 0);
-        self.push(&call, memo, tag, (bytes, 0), call.arguments(), last)
+        let tag = argument_tag(target.function, 0);
+        self.push(&call, target, tag, (bytes, 0), call.arguments(), last)
     }
 
     /// Adds a task that has long arguments, or refers to arrays or executions.
@@ -221,10 +222,10 @@ impl<R> Call<R> {
     fn give_with_data(
         &mut self,
         call: &Delayed<R>,
-        memo: Memo,
+        target: Target,
         last: bool,
     ) -> Result<Given, Reason> {
-        let data = self.home.data();
+        let data = self.backend.data();
         let lifted = match data {
             Some(data) => {
                 // Consecutive calls often use slices of the same array. Provide it only once.
@@ -254,40 +255,40 @@ impl<R> Call<R> {
         let needs = call.needs().iter().map(|named| Arc::clone(&named.promise) as Kept);
         let named: Vec<Kept> = named.chain(lifted.kept).chain(needs).collect();
         if let Some(parts) = parts {
-            self.parts[memo.part].outbox.maps(parts, named.clone());
+            self.parts[target.part].outbox.maps(parts, named.clone());
         }
         if !named.is_empty() {
             self.keeping.keep(self.given, named);
         }
-        let tag = argument_tag(memo.function, lifted.which);
+        let tag = argument_tag(target.function, lifted.which);
         let strings = lifted.strings.iter().map(|string| &**string);
         let stored = lifted.stored_bytes / STORED_SHARE;
-        self.push(call, memo, tag, (bytes, stored), strings, last)
+        self.push(call, target, tag, (bytes, stored), strings, last)
     }
 
     #[inline]
     fn push<'a>(
         &mut self,
         call: &Delayed<R>,
-        memo: Memo,
+        target: Target,
         tag: u16,
         bytes: (usize, usize),
         strings: impl ExactSizeIterator<Item = &'a [u8]>,
         last: bool,
     ) -> Result<Given, Reason> {
-        let part = &mut self.parts[memo.part];
+        let part = &mut self.parts[target.part];
         let strings = (strings, call.needs());
         match part.outbox.push(call.codec().byte(), tag, bytes, strings, last) {
             Note::Stopped => return Ok(Given::Stopped),
             Note::Quiet => {}
             Note::Tell => {
-                self.home.tell(Note::Tell, &part.outbox);
+                self.backend.tell(Note::Tell, &part.outbox);
                 self.told = true;
             }
         }
         part.indices.push(self.given);
         if part.indices.tasks() == PART_TASKS_MAX {
-            (self.memo, self.said) = (None, None);
+            (self.last_plain, self.last_patched) = (None, None);
         }
         self.given += 1;
         if self.given == self.groups.end {
@@ -306,18 +307,18 @@ impl<R> Call<R> {
 
     fn send(&self) {
         for part in &self.parts {
-            self.home.tell(part.outbox.flush(), &part.outbox);
+            self.backend.tell(part.outbox.flush(), &part.outbox);
         }
     }
 
     /// Finds or creates the part and the function number for a task whose function or options differ from the last one's.
     #[cold]
-    fn place(&mut self, call: &Delayed<R>) -> Result<Memo, Reason> {
-        if let (Some((said, memo)), Some(patch)) = (&self.said, call.patch())
-            && ptr::eq(memo.entry, call.entry())
-            && said == patch
+    fn place(&mut self, call: &Delayed<R>) -> Result<Target, Reason> {
+        if let (Some((last_patch, target)), Some(patch)) = (&self.last_patched, call.patch())
+            && ptr::eq(target.entry, call.entry())
+            && last_patch == patch
         {
-            return Ok(*memo);
+            return Ok(*target);
         }
         self.decoder.get_or_insert_with(|| call.result_decoder());
         let index = self.given;
@@ -357,7 +358,7 @@ impl<R> Call<R> {
         let inbox = Arc::clone(&self.inbox);
         self.inbox.mail().parts = number + 1;
         let outbox = Outbox::new(spec, self.base.shared.context.clone(), inbox, number);
-        let (data, named) = (self.home.data(), &self.base.shared.named);
+        let (data, named) = (self.backend.data(), &self.base.shared.named);
         let data_plane = data.and_then(Data::data_plane);
         if let Some(data_plane) = data_plane {
             data_plane.session().entrust(named, (&[], &[])).map_err(of_cluster)?;
@@ -372,14 +373,14 @@ impl<R> Call<R> {
         Ok(self.remember(call, place, 0))
     }
 
-    fn remember(&mut self, call: &Delayed<R>, part: usize, function: u8) -> Memo {
-        let memo = Memo { entry: call.entry(), part, function };
+    fn remember(&mut self, call: &Delayed<R>, part: usize, function: u8) -> Target {
+        let target = Target { entry: call.entry(), part, function };
         // One task's own options do not apply to the next task.
         match call.patch() {
-            None => self.memo = Some(memo),
-            Some(patch) => self.said = Some((patch.clone(), memo)),
+            None => self.last_plain = Some(target),
+            Some(patch) => self.last_patched = Some((patch.clone(), target)),
         }
-        memo
+        target
     }
 
     #[cold]
@@ -404,14 +405,14 @@ impl<R> Call<R> {
     fn seal_parts(&mut self, which: impl Fn(&OpenBatch) -> bool) {
         for part in self.parts.iter_mut().filter(|part| !part.sealed && which(part)) {
             part.sealed = true;
-            self.home.tell(part.outbox.seal(), &part.outbox);
+            self.backend.tell(part.outbox.seal(), &part.outbox);
         }
     }
 
     /// Acknowledges outcome segments of a part.
     pub(super) fn consumed(&self, part: usize, segments: u32, bytes: usize) {
         let outbox = &self.parts[part].outbox;
-        self.home.tell(outbox.consume(segments, bytes), outbox);
+        self.backend.tell(outbox.consume(segments, bytes), outbox);
     }
 
     /// Whether the call has ended, or was stopped by failures.
@@ -444,7 +445,7 @@ impl<R> Call<R> {
             return (tails > 0).then_some(others_end);
         }
         self.seal_parts(|part| tail(part) > 0);
-        (self.memo, self.said) = (None, None);
+        (self.last_plain, self.last_patched) = (None, None);
         None
     }
 
@@ -524,7 +525,7 @@ impl<R> Drop for Call<R> {
         drop(mail);
         for part in left {
             let note = part.outbox.cancel("its caller wants no more of it");
-            self.home.tell(note, &part.outbox);
+            self.backend.tell(note, &part.outbox);
         }
     }
 }

@@ -46,7 +46,7 @@ pub(super) async fn give_all_async<R>(
     while let Some(pause) = give_some(call, &mut calls, window)? {
         call.show(display);
         match pause {
-            Pause::Breath => tokio::task::yield_now().await,
+            Pause::Yield => tokio::task::yield_now().await,
             Pause::Full(wanted) => call.until(wanted).await,
         }
     }
@@ -56,7 +56,7 @@ pub(super) async fn give_all_async<R>(
 /// Why sending pauses.
 enum Pause {
     /// A segment was sent. The caller may show progress, or let other futures run.
-    Breath,
+    Yield,
     /// The window is full until this condition is met.
     Full(Wanted),
 }
@@ -90,7 +90,7 @@ fn give_some<R>(
             return Ok(Some(Pause::Full(wanted)));
         }
         if told {
-            return Ok(Some(Pause::Breath));
+            return Ok(Some(Pause::Yield));
         }
     }
     call.seal();
@@ -192,7 +192,7 @@ pub(crate) fn conclude<M: OnError, R>(
     call: &Call<R>,
     mut arrived: Vec<Arrived>,
 ) -> Result<M::Out<R>, Failure<R>> {
-    if let Some(error) = call.disorder() {
+    if let Some(error) = call.cluster_error() {
         return Err((RunError::new(Reason::Cluster(error), call.finished(arrived)), None));
     }
     let (stopped, failures) = {

@@ -18,7 +18,7 @@ use allhands_session::promise::named;
 use allhands_session::session::outcomes::Outcomes;
 use bytes::Bytes;
 
-use super::call::{Common, policy_of};
+use super::call::{MapContext, policy_of};
 use super::{OnError, Parallel};
 use crate::cluster::Cluster;
 use crate::error::{Finished, Reason, TaskError, TaskErrorKind};
@@ -33,7 +33,7 @@ use crate::shared::put::inline_on;
 pub(super) struct Inline {
     policy: Policy,
     begun: Instant,
-    shared: Common,
+    shared: MapContext,
     /// Whether a function's own `Err` counts as a failure.
     errors_count: bool,
     /// A made-up batch id for the context, so that it is decoded only once.
@@ -55,7 +55,7 @@ impl Inline {
     pub(super) fn new<M: OnError>(
         parallel: &Parallel<M>,
         errors_count: bool,
-        shared: Common,
+        shared: MapContext,
     ) -> Self {
         panics::install();
         let policy = parallel.options.policy.clone();
@@ -214,7 +214,7 @@ fn back_off(pause: Duration) {
 }
 
 /// The encoded outcomes so far, for the error if the call fails later.
-pub(super) struct Done {
+pub(super) struct DoneSegments {
     open: SegmentBuilder,
     /// The index in the call of the open segment's first task.
     first: usize,
@@ -224,14 +224,14 @@ pub(super) struct Done {
     segments: Vec<(Vec<IndexRun>, Outcomes)>,
 }
 
-impl Done {
+impl DoneSegments {
     pub(super) fn new() -> Self {
         let open = SegmentBuilder::new(Codec::Bincode.byte());
         Self { open, first: 0, tasks: 0, named: Vec::new(), segments: Vec::new() }
     }
 
     /// Appends a task's value.
-    pub(super) fn push(&mut self, codec: Codec, (value, named): (&[u8], &[Arc<Whole>])) {
+    pub(super) fn push(&mut self, codec: Codec, value: &[u8], named: &[Arc<Whole>]) {
         if self.open.codec() != codec.byte() || self.open.bytes() >= SEGMENT_BYTES_TARGET {
             self.cut();
             self.open = SegmentBuilder::new(codec.byte());

@@ -9,7 +9,7 @@ use allhands_session::session::inbox::Wanted;
 use allhands_store::scratch::room_bytes;
 use futures_util::Stream;
 
-use super::call::{Call, Common, Given};
+use super::call::{Call, Given, MapContext};
 use super::gather::{WINDOW_BYTES, total_of};
 use super::inline::Inline;
 use super::stream::{Outcomes, call_failed};
@@ -47,7 +47,7 @@ enum Engine<R> {
     Inline(Box<Inline>),
     Cluster {
         outcomes: Box<Outcomes<R>>,
-        window: Ahead,
+        window: ReadAhead,
         /// Why a call could not be sent. This error is yielded last.
         refused: Option<Reason>,
     },
@@ -228,19 +228,19 @@ impl<R> Engine<R> {
         let options = &parallel.options;
         parallel.check().map_err(|reason| RunError::new(reason, Default::default()))?;
         if inline {
-            let inline = Inline::new(parallel, false, Common::default());
+            let inline = Inline::new(parallel, false, MapContext::default());
             return Ok(Self::Inline(Box::new(inline)));
         }
         // The consumer sees every outcome and decides; the cluster goes on until the iterator ends.
-        let call = Call::new(&parallel.collecting(), false, false, Common::default())?;
-        let window = Ahead::new(options, call.slots());
+        let call = Call::new(&parallel.collecting(), false, false, MapContext::default())?;
+        let window = ReadAhead::new(options, call.slots());
         let outcomes = Box::new(Outcomes::new(call, ordered));
         Ok(Self::Cluster { outcomes, window, refused: None })
     }
 }
 
 /// How far the calls are consumed ahead of the outcomes that were taken.
-struct Ahead {
+struct ReadAhead {
     tasks: usize,
     fixed: bool,
     /// Bytes that results may take among the temporary files.
@@ -256,7 +256,7 @@ struct Ahead {
     ungiven: usize,
 }
 
-impl Ahead {
+impl ReadAhead {
     fn new(options: &Options, slots: u32) -> Self {
         let room = room_bytes(&std::env::temp_dir()).unwrap_or(u64::MAX) / 2;
         let first = match slots as usize {

@@ -122,7 +122,7 @@ thread_local! {
 struct Decoded {
     batch: BatchId,
     context: Rc<dyn Any>,
-    /// Arrays in the context that are used in place. Every task that borrows the context uses them.
+    /// Files in place that the context refers to. Every task that borrows the context uses them.
     in_place: Vec<Arc<Whole>>,
 }
 

@@ -46,7 +46,7 @@ pub(crate) struct Options {
     pub(crate) progress: Option<Callback>,
     pub(crate) cluster: Option<Cluster>,
     /// `ALLHANDS_N_JOBS` is set, but is 0 or not an integer.
-    is_n_jobs_unread: bool,
+    is_n_jobs_invalid: bool,
 }
 
 /// The variable with the default for `n_jobs`.
@@ -64,7 +64,7 @@ impl Options {
             policy.n_jobs = n_jobs;
         }
         Self {
-            is_n_jobs_unread: matches!(n_jobs, Some(Err(_) | Ok(0))),
+            is_n_jobs_invalid: matches!(n_jobs, Some(Err(_) | Ok(0))),
             policy,
             env: Vec::new(),
             name: None,
@@ -92,7 +92,7 @@ impl<M: OnError> Parallel<M> {
     /// Validates the options. Invalid ones fail the call, so that the builder never panics.
     pub(super) fn check(&self) -> Result<(), Reason> {
         let Options { policy, pre_dispatch, .. } = &self.options;
-        if self.options.is_n_jobs_unread {
+        if self.options.is_n_jobs_invalid {
             return Err(Reason::Option(
                 "the variable ALLHANDS_N_JOBS is 0, or no whole number: it says how many tasks may run at once, -1 for \
                  all slots",
@@ -180,7 +180,7 @@ impl<M: OnError> Parallel<M> {
     /// thread, and none uses the cache.
     pub fn n_jobs(mut self, n: i32) -> Self {
         self.options.policy.n_jobs = n;
-        self.options.is_n_jobs_unread = false;
+        self.options.is_n_jobs_invalid = false;
         self
     }
 

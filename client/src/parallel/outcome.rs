@@ -58,7 +58,7 @@ impl<R> Call<R> {
             let decode = || decoder.decode(codec, bytes);
             arrived.outcomes.reading(decode).map_err(|error| undecodable(&error))
         };
-        if self.home.is_task() {
+        if self.backend.is_task() {
             return decode(lend_string(reference).map_err(TaskErrorKind::Ended)?.all());
         }
         decode(&arrived.outcomes.stored(reference).map_err(|error| undecodable(&error))?)
@@ -168,7 +168,7 @@ impl<R> Call<R> {
     }
 
     /// The cluster error that ended the whole call, if any.
-    pub(super) fn disorder(&self) -> Option<Error> {
+    pub(super) fn cluster_error(&self) -> Option<Error> {
         let mail = self.inbox.mail();
         mail.ends.iter().find_map(|(_, end)| error_of_end(end))
     }

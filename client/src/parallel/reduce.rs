@@ -8,7 +8,7 @@ use super::{OnError, Options, Parallel};
 use crate::cluster::Cluster;
 use crate::error::Result;
 use crate::execution::Execution;
-use crate::function::delayed::{Base, Delayed, call};
+use crate::function::delayed::{Delayed, ParallelOptions, call};
 use crate::function::entry::{self, NotATask};
 use crate::function::{Arg, Args, Function, NoCapture, Ret, Value};
 
@@ -160,7 +160,7 @@ impl<M: OnError> Parallel<M> {
         let policy =
             Policy { deadline_ms: None, task_deadline_ms, batch_size: None, ..policy.clone() };
         let is_plain = policy == Policy::default() && env.is_empty();
-        let base = Base { policy, env: env.clone(), call: OnceLock::new() };
+        let base = ParallelOptions { policy, env: env.clone(), call: OnceLock::new() };
         Ok(Tree { cluster: cluster.as_ref(), base: (!is_plain).then(|| Arc::new(base)) })
     }
 }
@@ -168,7 +168,7 @@ impl<M: OnError> Parallel<M> {
 /// Submits the calls of one `reduce` or `fold`.
 struct Tree<'a> {
     cluster: Option<&'a Cluster>,
-    base: Option<Arc<Base>>,
+    base: Option<Arc<ParallelOptions>>,
 }
 
 impl Tree<'_> {

@@ -23,7 +23,7 @@ pub(crate) struct Outcomes<R> {
     /// Tasks whose outcome has arrived, for each part.
     come: Vec<RangeSet>,
     /// Counts of outcome segments, for each part.
-    owed: Vec<Owed>,
+    counts: Vec<SegmentCounts>,
     arrivals: usize,
     /// Tasks taken.
     pub(super) taken: usize,
@@ -41,11 +41,11 @@ pub(crate) struct Outcomes<R> {
 
 /// How many outcome segments of a part have arrived, were taken, and were acknowledged.
 #[derive(Debug, Clone, Copy, Default)]
-struct Owed {
+struct SegmentCounts {
     come: u32,
     taken: u32,
     /// Segments that were acknowledged.
-    counted: u32,
+    acknowledged: u32,
 }
 
 /// Outcomes of tasks that are contiguous in the call.
@@ -64,7 +64,7 @@ impl<R> Outcomes<R> {
             pieces: BTreeMap::new(),
             current: None,
             come: Vec::new(),
-            owed: Vec::new(),
+            counts: Vec::new(),
             arrivals: 0,
             taken: 0,
             bytes: 0,
@@ -128,25 +128,25 @@ impl<R> Outcomes<R> {
         {
             self.bytes -= arrived.outcomes.weight();
             let part = arrived.part as usize;
-            self.owed[part].taken += 1;
-            self.count(part, self.owed[part].taken, arrived.outcomes.bytes().len());
+            self.counts[part].taken += 1;
+            self.acknowledge(part, self.counts[part].taken, arrived.outcomes.bytes().len());
         }
     }
 
     /// Acknowledges the first `segments` segments of a part.
-    fn count(&mut self, part: usize, segments: u32, bytes: usize) {
-        let owed = &mut self.owed[part];
-        if segments > owed.counted {
-            self.call.consumed(part, segments - owed.counted, bytes);
-            owed.counted = segments;
+    fn acknowledge(&mut self, part: usize, segments: u32, bytes: usize) {
+        let counts = &mut self.counts[part];
+        if segments > counts.acknowledged {
+            self.call.consumed(part, segments - counts.acknowledged, bytes);
+            counts.acknowledged = segments;
         }
     }
 
     /// Acknowledges all buffered segments, although they were not taken. Otherwise flow control could hold back the
     /// next outcome in order. The read-ahead window bounds how much is buffered.
     pub(super) fn make_room(&mut self) {
-        for part in 0..self.owed.len() {
-            self.count(part, self.owed[part].come, DELIVER_BYTES_MAX);
+        for part in 0..self.counts.len() {
+            self.acknowledge(part, self.counts[part].come, DELIVER_BYTES_MAX);
         }
     }
 
@@ -163,14 +163,14 @@ impl<R> Outcomes<R> {
             let part = arrived.part as usize;
             if self.come.len() <= part {
                 self.come.resize_with(part + 1, RangeSet::new);
-                self.owed.resize(part + 1, Owed::default());
+                self.counts.resize(part + 1, SegmentCounts::default());
             }
             self.come[part].insert(arrived.range);
             self.bytes += arrived.outcomes.weight();
             self.longest = self.longest.max(arrived.outcomes.longest());
-            self.owed[part].come += 1;
+            self.counts[part].come += 1;
             if self.hold {
-                self.count(part, self.owed[part].come, arrived.outcomes.bytes().len());
+                self.acknowledge(part, self.counts[part].come, arrived.outcomes.bytes().len());
             }
             let arrived = Arc::new(arrived);
             let range = arrived.range.start..arrived.range.end;
@@ -241,7 +241,7 @@ impl<R> Outcomes<R> {
 impl<R> Call<R> {
     /// The error for a task, if a cluster error ended the whole call.
     fn lost(&self, index: usize) -> Option<TaskError> {
-        let run = RunError::new(Reason::Cluster(self.disorder()?), self.finished([]));
+        let run = RunError::new(Reason::Cluster(self.cluster_error()?), self.finished([]));
         Some(call_failed(index, run))
     }
 

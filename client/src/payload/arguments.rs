@@ -35,10 +35,10 @@ const MOVED_BYTES_MIN: usize = 4 << 10;
 const ROOM_BYTES_MIN: usize = 1 << 20;
 
 /// Spare capacity after a long argument, so that a few short ones and the key fit without a reallocation.
-const BEHIND_BYTES: usize = 256;
+const SPARE_BYTES: usize = 256;
 
 /// The largest scratch buffer that a thread keeps for its next argument.
-const ASIDE_BYTES_MAX: usize = 64 << 10;
+const SCRATCH_BYTES_MAX: usize = 64 << 10;
 
 /// The arguments of a call: their byte strings concatenated, and the offset at which each ends.
 #[derive(Clone)]
@@ -114,35 +114,35 @@ impl Writer for InPlace<'_> {
 
 thread_local! {
     /// A scratch buffer for one argument, reused from call to call.
-    static ASIDE: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+    static SCRATCH: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 
 /// Allocates the buffer in advance for a long array of `bytes` bytes and its length prefix.
-fn make_room(aside: &mut Vec<u8>, bytes: usize) {
-    if bytes >= ROOM_BYTES_MIN && aside.capacity() < bytes {
-        *aside = room_for(size_of::<u64>() + bytes + BEHIND_BYTES);
+fn make_room(scratch: &mut Vec<u8>, bytes: usize) {
+    if bytes >= ROOM_BYTES_MIN && scratch.capacity() < bytes {
+        *scratch = room_for(size_of::<u64>() + bytes + SPARE_BYTES);
     }
 }
 
 /// Encodes `value` into the scratch buffer, then appends it to `buffer`. A long first argument is moved, not copied.
-fn encode_aside<T: Serialize + ?Sized>(
+fn encode_in_scratch<T: Serialize + ?Sized>(
     codec: Codec,
     place: u8,
     value: &T,
     buffer: &mut Buffer,
 ) -> Result<(), EncodeError> {
     // If a `Serialize` builds another call, that call finds the cell empty and allocates its own buffer.
-    let mut aside = ASIDE.take();
-    aside.clear();
-    make_room(&mut aside, size_of_val(value));
-    mention::during(|| named::during(place, || encode(codec, value, &mut aside)))?;
-    if aside.len() >= MOVED_BYTES_MIN && buffer.bytes().is_empty() {
-        aside.shrink_to(aside.len() + BEHIND_BYTES);
-        buffer.heap = aside;
+    let mut scratch = SCRATCH.take();
+    scratch.clear();
+    make_room(&mut scratch, size_of_val(value));
+    mention::during(|| named::during(place, || encode(codec, value, &mut scratch)))?;
+    if scratch.len() >= MOVED_BYTES_MIN && buffer.bytes().is_empty() {
+        scratch.shrink_to(scratch.len() + SPARE_BYTES);
+        buffer.heap = scratch;
     } else {
-        buffer.extend(&aside);
-        if aside.capacity() <= ASIDE_BYTES_MAX {
-            ASIDE.set(aside);
+        buffer.extend(&scratch);
+        if scratch.capacity() <= SCRATCH_BYTES_MAX {
+            SCRATCH.set(scratch);
         }
     }
     Ok(())
@@ -336,7 +336,7 @@ impl<'a> ArgWriter<'a> {
             Codec::Canonical => {
                 return self.put_canonical(|out| encode(Codec::Canonical, value, out));
             }
-            codec => encode_aside(codec, self.arguments.count, value, buffer)?,
+            codec => encode_in_scratch(codec, self.arguments.count, value, buffer)?,
         }
         self.end_argument::<T>()
     }
@@ -378,9 +378,9 @@ impl<'a> ArgWriter<'a> {
                 return self.put_behind(Arc::new(Once::awaited(row::written_length(bytes))));
             }
             (Some((_, bytes)), Codec::Bincode | Codec::Cbor) => {
-                let mut aside = ASIDE.take();
-                make_room(&mut aside, bytes.len());
-                ASIDE.set(aside);
+                let mut scratch = SCRATCH.take();
+                make_room(&mut scratch, bytes.len());
+                SCRATCH.set(scratch);
             }
             (None, _) => {}
         }
@@ -396,12 +396,12 @@ impl<'a> ArgWriter<'a> {
         if self.arguments.stand_ins & 1 << self.arguments.count != 0 {
             return self.put_ignored();
         }
-        let mut aside = ASIDE.take();
-        aside.clear();
-        write(&mut aside)?;
-        self.arguments.buffer.extend(&aside);
-        if aside.capacity() <= ASIDE_BYTES_MAX {
-            ASIDE.set(aside);
+        let mut scratch = SCRATCH.take();
+        scratch.clear();
+        write(&mut scratch)?;
+        self.arguments.buffer.extend(&scratch);
+        if scratch.capacity() <= SCRATCH_BYTES_MAX {
+            SCRATCH.set(scratch);
         }
         self.end_argument::<()>()
     }

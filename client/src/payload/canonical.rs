@@ -146,13 +146,13 @@ pub(super) fn encode<T: Serialize + ?Sized>(
     out: &mut Vec<u8>,
 ) -> Result<(), EncodeError> {
     /// Restores the flag, even if a user's `Serialize` panics.
-    struct Before(bool);
-    impl Drop for Before {
+    struct RestoreWriting(bool);
+    impl Drop for RestoreWriting {
         fn drop(&mut self) {
             WRITING.set(self.0);
         }
     }
-    let _before = Before(WRITING.replace(true));
+    let _restore = RestoreWriting(WRITING.replace(true));
     value.serialize(Canonical(out)).map_err(|Refused(why)| EncodeError::new(type_name::<T>(), why))
 }
 
@@ -217,10 +217,10 @@ impl<'a> Canonical<'a> {
     }
 
     /// Starts a compound value with its tag and names.
-    fn parts(mut self, kind: Kind, names: &[&str]) -> Parts<'a> {
+    fn parts(mut self, kind: Kind, names: &[&str]) -> Compound<'a> {
         self.kind(kind);
         names.iter().for_each(|name| self.name(name));
-        Parts { page: self.0.len(), out: self.0 }
+        Compound { page: self.0.len(), out: self.0 }
     }
 }
 
@@ -238,13 +238,13 @@ macro_rules! numbers {
 impl<'a> Serializer for Canonical<'a> {
     type Ok = ();
     type Error = Refused;
-    type SerializeSeq = Parts<'a>;
-    type SerializeTuple = Parts<'a>;
-    type SerializeTupleStruct = Parts<'a>;
-    type SerializeTupleVariant = Parts<'a>;
+    type SerializeSeq = Compound<'a>;
+    type SerializeTuple = Compound<'a>;
+    type SerializeTupleStruct = Compound<'a>;
+    type SerializeTupleVariant = Compound<'a>;
     type SerializeMap = Entries<'a>;
-    type SerializeStruct = Parts<'a>;
-    type SerializeStructVariant = Parts<'a>;
+    type SerializeStruct = Compound<'a>;
+    type SerializeStructVariant = Compound<'a>;
 
     numbers! {
         serialize_u8: u8 => U8, serialize_u16: u16 => U16, serialize_u32: u32 => U32,
@@ -329,15 +329,15 @@ impl<'a> Serializer for Canonical<'a> {
         value.serialize(self)
     }
 
-    fn serialize_seq(self, _: Option<usize>) -> Result<Parts<'a>, Refused> {
+    fn serialize_seq(self, _: Option<usize>) -> Result<Compound<'a>, Refused> {
         Ok(self.parts(Kind::Sequence, &[]))
     }
 
-    fn serialize_tuple(self, _: usize) -> Result<Parts<'a>, Refused> {
+    fn serialize_tuple(self, _: usize) -> Result<Compound<'a>, Refused> {
         Ok(self.parts(Kind::Tuple, &[]))
     }
 
-    fn serialize_tuple_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Refused> {
+    fn serialize_tuple_struct(self, name: &'static str, _: usize) -> Result<Compound<'a>, Refused> {
         Ok(self.parts(Kind::TupleStruct, &[name]))
     }
 
@@ -347,7 +347,7 @@ impl<'a> Serializer for Canonical<'a> {
         _: u32,
         variant: &'static str,
         _: usize,
-    ) -> Result<Parts<'a>, Refused> {
+    ) -> Result<Compound<'a>, Refused> {
         Ok(self.parts(Kind::TupleVariant, &[name, variant]))
     }
 
@@ -357,7 +357,7 @@ impl<'a> Serializer for Canonical<'a> {
         Ok(Entries::new(self.0))
     }
 
-    fn serialize_struct(self, name: &'static str, _: usize) -> Result<Parts<'a>, Refused> {
+    fn serialize_struct(self, name: &'static str, _: usize) -> Result<Compound<'a>, Refused> {
         Ok(self.parts(Kind::Struct, &[name]))
     }
 
@@ -367,7 +367,7 @@ impl<'a> Serializer for Canonical<'a> {
         _: u32,
         variant: &'static str,
         _: usize,
-    ) -> Result<Parts<'a>, Refused> {
+    ) -> Result<Compound<'a>, Refused> {
         Ok(self.parts(Kind::StructVariant, &[name, variant]))
     }
 
@@ -418,13 +418,13 @@ impl<'a> Serializer for Canonical<'a> {
 }
 
 /// Writes the elements or fields of a compound value.
-struct Parts<'a> {
+struct Compound<'a> {
     out: &'a mut Vec<u8>,
     /// The offset of the first element that is not hashed yet.
     page: usize,
 }
 
-impl Parts<'_> {
+impl Compound<'_> {
     fn add<T: Serialize + ?Sized>(&mut self, part: &T) -> Result<(), Refused> {
         part.serialize(Canonical(self.out))?;
         self.page = fold(self.out, self.page);
@@ -457,7 +457,7 @@ fn fold(out: &mut Vec<u8>, page: usize) -> usize {
 
 macro_rules! elements {
     ($($kind:ident.$method:ident,)*) => {$(
-        impl $kind for Parts<'_> {
+        impl $kind for Compound<'_> {
             type Ok = ();
             type Error = Refused;
 
@@ -482,7 +482,7 @@ elements! {
 
 macro_rules! fields {
     ($($kind:ident,)*) => {$(
-        impl $kind for Parts<'_> {
+        impl $kind for Compound<'_> {
             type Ok = ();
             type Error = Refused;
 

@@ -33,7 +33,7 @@ impl<T: Serialize + ?Sized> Serialize for Guarded<'_, T> {
 struct Guard<S>(S);
 
 /// A compound value being written. `of` names the struct or variant for the error.
-struct Parts<S> {
+struct GuardedCompound<S> {
     inner: S,
     of: &'static str,
 }
@@ -66,13 +66,13 @@ macro_rules! scalars {
 impl<S: Serializer> Serializer for Guard<S> {
     type Ok = S::Ok;
     type Error = S::Error;
-    type SerializeSeq = Parts<S::SerializeSeq>;
-    type SerializeTuple = Parts<S::SerializeTuple>;
-    type SerializeTupleStruct = Parts<S::SerializeTupleStruct>;
-    type SerializeTupleVariant = Parts<S::SerializeTupleVariant>;
-    type SerializeMap = Parts<S::SerializeMap>;
-    type SerializeStruct = Parts<S::SerializeStruct>;
-    type SerializeStructVariant = Parts<S::SerializeStructVariant>;
+    type SerializeSeq = GuardedCompound<S::SerializeSeq>;
+    type SerializeTuple = GuardedCompound<S::SerializeTuple>;
+    type SerializeTupleStruct = GuardedCompound<S::SerializeTupleStruct>;
+    type SerializeTupleVariant = GuardedCompound<S::SerializeTupleVariant>;
+    type SerializeMap = GuardedCompound<S::SerializeMap>;
+    type SerializeStruct = GuardedCompound<S::SerializeStruct>;
+    type SerializeStructVariant = GuardedCompound<S::SerializeStructVariant>;
 
     scalars! {
         serialize_bool: bool, serialize_char: char, serialize_str: &str, serialize_bytes: &[u8],
@@ -132,12 +132,12 @@ impl<S: Serializer> Serializer for Guard<S> {
         if len.is_none() {
             return Err(unknown_length("sequence"));
         }
-        Ok(Parts { inner: self.0.serialize_seq(len)?, of: "" })
+        Ok(GuardedCompound { inner: self.0.serialize_seq(len)?, of: "" })
     }
 
     #[inline(always)]
     fn serialize_tuple(self, len: usize) -> Result<Self::SerializeTuple, S::Error> {
-        Ok(Parts { inner: self.0.serialize_tuple(len)?, of: "" })
+        Ok(GuardedCompound { inner: self.0.serialize_tuple(len)?, of: "" })
     }
 
     #[inline(always)]
@@ -146,7 +146,7 @@ impl<S: Serializer> Serializer for Guard<S> {
         name: &'static str,
         len: usize,
     ) -> Result<Self::SerializeTupleStruct, S::Error> {
-        Ok(Parts { inner: self.0.serialize_tuple_struct(name, len)?, of: name })
+        Ok(GuardedCompound { inner: self.0.serialize_tuple_struct(name, len)?, of: name })
     }
 
     #[inline(always)]
@@ -158,7 +158,7 @@ impl<S: Serializer> Serializer for Guard<S> {
         len: usize,
     ) -> Result<Self::SerializeTupleVariant, S::Error> {
         let inner = self.0.serialize_tuple_variant(name, index, variant, len)?;
-        Ok(Parts { inner, of: variant })
+        Ok(GuardedCompound { inner, of: variant })
     }
 
     #[inline(always)]
@@ -166,7 +166,7 @@ impl<S: Serializer> Serializer for Guard<S> {
         if len.is_none() {
             return Err(unknown_length("map"));
         }
-        Ok(Parts { inner: self.0.serialize_map(len)?, of: "" })
+        Ok(GuardedCompound { inner: self.0.serialize_map(len)?, of: "" })
     }
 
     #[inline(always)]
@@ -175,7 +175,7 @@ impl<S: Serializer> Serializer for Guard<S> {
         name: &'static str,
         len: usize,
     ) -> Result<Self::SerializeStruct, S::Error> {
-        Ok(Parts { inner: self.0.serialize_struct(name, len)?, of: name })
+        Ok(GuardedCompound { inner: self.0.serialize_struct(name, len)?, of: name })
     }
 
     #[inline(always)]
@@ -187,7 +187,7 @@ impl<S: Serializer> Serializer for Guard<S> {
         len: usize,
     ) -> Result<Self::SerializeStructVariant, S::Error> {
         let inner = self.0.serialize_struct_variant(name, index, variant, len)?;
-        Ok(Parts { inner, of: variant })
+        Ok(GuardedCompound { inner, of: variant })
     }
 
     /// Writes arrays of numbers sixteen bytes at a time, because the inner serializer has a cost per element.
@@ -201,10 +201,10 @@ impl<S: Serializer> Serializer for Guard<S> {
         let mut row = self.serialize_seq(most.filter(|most| *most == least))?;
         if least >= ROW_MIN {
             match Number::of(type_name::<I::Item>()).map(Number::bytes) {
-                Some(1) => return hand_on::<1, S>(row.inner, elements),
-                Some(2) => return hand_on::<2, S>(row.inner, elements),
-                Some(4) => return hand_on::<4, S>(row.inner, elements),
-                Some(8) => return hand_on::<8, S>(row.inner, elements),
+                Some(1) => return write_words::<1, S>(row.inner, elements),
+                Some(2) => return write_words::<2, S>(row.inner, elements),
+                Some(4) => return write_words::<4, S>(row.inner, elements),
+                Some(8) => return write_words::<8, S>(row.inner, elements),
                 Some(_) | None => {}
             }
         }
@@ -223,7 +223,7 @@ impl<S: Serializer> Serializer for Guard<S> {
 }
 
 /// Writes numbers of `BYTES` bytes each as `u128` words. The bytes are the same: fixed-size integers have no separators.
-fn hand_on<const BYTES: usize, S: Serializer>(
+fn write_words<const BYTES: usize, S: Serializer>(
     mut row: S::SerializeSeq,
     mut numbers: impl Iterator<Item: Serialize>,
 ) -> Result<S::Ok, S::Error> {
@@ -243,7 +243,7 @@ fn hand_on<const BYTES: usize, S: Serializer>(
 /// Implements the compound kinds whose elements have no names.
 macro_rules! elements {
     ($($kind:ident.$method:ident,)*) => {$(
-        impl<S: $kind> $kind for Parts<S> {
+        impl<S: $kind> $kind for GuardedCompound<S> {
             type Ok = S::Ok;
             type Error = S::Error;
 
@@ -267,7 +267,7 @@ elements! {
     SerializeTupleVariant.serialize_field,
 }
 
-impl<S: SerializeMap> SerializeMap for Parts<S> {
+impl<S: SerializeMap> SerializeMap for GuardedCompound<S> {
     type Ok = S::Ok;
     type Error = S::Error;
 
@@ -289,7 +289,7 @@ impl<S: SerializeMap> SerializeMap for Parts<S> {
 
 macro_rules! fields {
     ($($kind:ident,)*) => {$(
-        impl<S: $kind> $kind for Parts<S> {
+        impl<S: $kind> $kind for GuardedCompound<S> {
             type Ok = S::Ok;
             type Error = S::Error;
 

@@ -61,18 +61,18 @@ macro_rules! others {
     )*};
 }
 
-type Parts<const BYTES: usize> = Impossible<[u8; BYTES], OtherNumber>;
+type Never<const BYTES: usize> = Impossible<[u8; BYTES], OtherNumber>;
 
 impl<const BYTES: usize> Serializer for Bytes<BYTES> {
     type Ok = [u8; BYTES];
     type Error = OtherNumber;
-    type SerializeSeq = Parts<BYTES>;
-    type SerializeTuple = Parts<BYTES>;
-    type SerializeTupleStruct = Parts<BYTES>;
-    type SerializeTupleVariant = Parts<BYTES>;
-    type SerializeMap = Parts<BYTES>;
-    type SerializeStruct = Parts<BYTES>;
-    type SerializeStructVariant = Parts<BYTES>;
+    type SerializeSeq = Never<BYTES>;
+    type SerializeTuple = Never<BYTES>;
+    type SerializeTupleStruct = Never<BYTES>;
+    type SerializeTupleVariant = Never<BYTES>;
+    type SerializeMap = Never<BYTES>;
+    type SerializeStruct = Never<BYTES>;
+    type SerializeStructVariant = Never<BYTES>;
 
     numbers! {
         serialize_u8: u8, serialize_u16: u16, serialize_u32: u32, serialize_u64: u64, serialize_u128: u128,

@@ -213,7 +213,7 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
     ) -> Result<V::Value, Stop> {
         self.step()?;
         self.walk.saw("parts", "", &vec![""; len.min(usize::from(u8::MAX))]);
-        visitor.visit_seq(Parts { walk: self.walk, depth: self.depth + 1, left: len })
+        visitor.visit_seq(Elements { walk: self.walk, depth: self.depth + 1, left: len })
     }
 
     fn deserialize_tuple_struct<V: Visitor<'de>>(
@@ -230,7 +230,7 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
         self.step()?;
         self.walk.saw("map", "", &[]);
         let left = usize::from(!self.is_deep());
-        visitor.visit_map(Parts { walk: self.walk, depth: self.depth + 1, left })
+        visitor.visit_map(Elements { walk: self.walk, depth: self.depth + 1, left })
     }
 
     fn deserialize_struct<V: Visitor<'de>>(
@@ -265,20 +265,20 @@ impl<'de> Deserializer<'de> for Probe<'_, '_> {
 }
 
 /// Elements of a sequence, fields of a struct, entries of a map.
-struct Parts<'a, 'w> {
+struct Elements<'a, 'w> {
     walk: &'a mut Walk<'w>,
     depth: u8,
     left: usize,
 }
 
-impl<'w> Parts<'_, 'w> {
+impl<'w> Elements<'_, 'w> {
     fn next(&mut self) -> Option<Probe<'_, 'w>> {
         self.left = self.left.checked_sub(1)?;
         Some(Probe { walk: self.walk, depth: self.depth })
     }
 }
 
-impl<'de> SeqAccess<'de> for Parts<'_, '_> {
+impl<'de> SeqAccess<'de> for Elements<'_, '_> {
     type Error = Stop;
 
     fn next_element_seed<T: DeserializeSeed<'de>>(
@@ -289,7 +289,7 @@ impl<'de> SeqAccess<'de> for Parts<'_, '_> {
     }
 }
 
-impl<'de> MapAccess<'de> for Parts<'_, '_> {
+impl<'de> MapAccess<'de> for Elements<'_, '_> {
     type Error = Stop;
 
     fn next_key_seed<K: DeserializeSeed<'de>>(

@@ -71,7 +71,7 @@ pub(crate) fn error_text<R: Serialize>(codec: Codec, result: &R, bytes: &[u8]) -
 }
 
 fn shown(text: fmt::Arguments<'_>) -> String {
-    let mut short = Short { text: String::new(), is_full: false };
+    let mut short = Truncated { text: String::new(), is_full: false };
     // The only error is that the text is full. The formatter may go on writing after it.
     _ = short.write_fmt(text);
     if short.is_full {
@@ -81,12 +81,12 @@ fn shown(text: fmt::Arguments<'_>) -> String {
 }
 
 /// A string that stops taking text at [`TEXT_BYTES_MAX`].
-struct Short {
+struct Truncated {
     text: String,
     is_full: bool,
 }
 
-impl Write for Short {
+impl Write for Truncated {
     fn write_str(&mut self, text: &str) -> fmt::Result {
         if !self.is_full {
             let end = text.floor_char_boundary(TEXT_BYTES_MAX - self.text.len());

@@ -26,10 +26,10 @@ pub(crate) struct Display {
     every: Duration,
     /// The total number of tasks, if it is known.
     total: Option<u64>,
-    means: Means,
+    output: Output,
 }
 
-enum Means {
+enum Output {
     Bar(ProgressBar),
     Lines,
     Function(Callback),
@@ -43,18 +43,18 @@ impl Display {
         name: Option<&str>,
         total: Option<u64>,
     ) -> Option<Self> {
-        let means = match function {
-            Some(show) => Means::Function(Arc::clone(show)),
+        let output = match function {
+            Some(show) => Output::Function(Arc::clone(show)),
             None if verbose == 0 => return None,
-            None if std::io::stderr().is_terminal() => Means::Bar(bar(name)),
-            None => Means::Lines,
+            None if std::io::stderr().is_terminal() => Output::Bar(bar(name)),
+            None => Output::Lines,
         };
-        let every = match means {
-            Means::Lines => (LINES / verbose).max(REDRAW),
-            Means::Bar(_) | Means::Function(_) => REDRAW,
+        let every = match output {
+            Output::Lines => (LINES / verbose).max(REDRAW),
+            Output::Bar(_) | Output::Function(_) => REDRAW,
         };
         let now = Instant::now();
-        Some(Self { begun: now, shown: now, every, total, means })
+        Some(Self { begun: now, shown: now, every, total, output })
     }
 
     /// The time until the next update is due.
@@ -74,15 +74,15 @@ impl Display {
     /// Shows the end.
     pub(crate) fn finish(self, done: u64, failed: u64) {
         self.draw(done, failed, self.begun.elapsed());
-        if let Means::Bar(bar) = &self.means {
+        if let Output::Bar(bar) = &self.output {
             bar.abandon();
         }
     }
 
     fn draw(&self, done: u64, failed: u64, elapsed: Duration) {
         let progress = Progress { done, failed, total: self.total, elapsed };
-        match &self.means {
-            Means::Bar(bar) => {
+        match &self.output {
+            Output::Bar(bar) => {
                 if let Some(total) = progress.total {
                     bar.set_length(total);
                 }
@@ -91,8 +91,8 @@ impl Display {
                 }
                 bar.set_position(progress.done);
             }
-            Means::Lines => notice(Line(&progress)),
-            Means::Function(show) => show(&progress),
+            Output::Lines => notice(Line(&progress)),
+            Output::Function(show) => show(&progress),
         }
     }
 }

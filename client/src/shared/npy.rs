@@ -14,7 +14,7 @@ use crate::error::{Error, ErrorKind, Result};
 const CONVERTED: usize = 64 << 10;
 
 /// The buffer size for converting a column-major array to row-major order.
-const TURNED_BYTES: usize = 16 << 20;
+const TRANSPOSE_BYTES: usize = 16 << 20;
 
 /// A number type that [`Shared::convert_npy`] can convert to.
 pub trait Number: Pod + AutoSerialize {
@@ -140,20 +140,20 @@ impl<T: Pod + AutoSerialize> Shared<[T]> {
         let offset = head.bytes.len() as u64;
         if head.is_by_column() {
             let elements = head.shape.iter().product();
-            return Self::open_part(path, offset, &[elements])?.turned(&head.shape);
+            return Self::open_part(path, offset, &[elements])?.to_row_major(&head.shape);
         }
         Self::open_part(path, offset, &head.shape)
     }
 
     /// Copies these elements, a column-major array of `shape`, into row-major order.
-    fn turned(&self, shape: &[usize]) -> Result<Self> {
+    fn to_row_major(&self, shape: &[usize]) -> Result<Self> {
         let [rows, row @ ..] = shape else { return self.reshape(shape) };
         if self.is_empty() {
             return self.reshape(shape);
         }
         let mut turned = ArrayWriter::of_rows(row)?;
         let length: usize = row.iter().product();
-        let at_once = (TURNED_BYTES / (length * size_of::<T>()).max(1)).clamp(1, (*rows).max(1));
+        let at_once = (TRANSPOSE_BYTES / (length * size_of::<T>()).max(1)).clamp(1, (*rows).max(1));
         let mut buffer = vec![T::zeroed(); at_once * length];
         for first in (0..*rows).step_by(at_once) {
             let some = at_once.min(rows - first);
@@ -231,7 +231,7 @@ impl<T: Number> Shared<[T]> {
                 format_args!("holds elements of the type {descr}, which are no numbers"),
             )),
         }?;
-        if head.is_by_column() { flat.turned(&head.shape) } else { flat.reshape(&head.shape) }
+        if head.is_by_column() { flat.to_row_major(&head.shape) } else { flat.reshape(&head.shape) }
     }
 }
 

@@ -19,14 +19,14 @@ thread_local! {
 }
 
 /// Where this thread puts arrays.
-pub(super) enum Place {
+pub(super) enum Destination {
     /// The worker that runs this thread's task.
     Worker(Begun),
     /// A cluster that this process has a session with.
     Cluster(Cluster),
 }
 
-impl Place {
+impl Destination {
     pub(super) fn here() -> Result<Self> {
         if executor::is_executor() {
             let this = tasks::this().ok_or_else(|| Error::new(ErrorKind::NoTask))?;
@@ -41,14 +41,14 @@ impl Place {
 
 /// Calls `run` with `cluster`, if there is one, as this thread's destination for arrays.
 pub(crate) fn inline_on<R>(cluster: Option<&Cluster>, run: impl FnOnce() -> R) -> R {
-    struct Before(Option<Cluster>);
-    impl Drop for Before {
+    struct RestoreInline(Option<Cluster>);
+    impl Drop for RestoreInline {
         fn drop(&mut self) {
             INLINE.set(self.0.take());
         }
     }
     let Some(cluster) = cluster else { return run() };
-    let _before = Before(INLINE.replace(Some(cluster.clone())));
+    let _restore = RestoreInline(INLINE.replace(Some(cluster.clone())));
     run()
 }
 
@@ -81,9 +81,9 @@ pub(crate) fn inline_on<R>(cluster: Option<&Cluster>, run: impl FnOnce() -> R) -
 /// There is no room for the array, or the cluster is unavailable. In an executor, this also fails
 /// on a thread that is not running a task.
 pub fn put<T: Pod>(elements: &[T]) -> Result<Shared<[T]>> {
-    match Place::here()? {
-        Place::Cluster(cluster) => cluster.put(elements),
-        Place::Worker(task) => {
+    match Destination::here()? {
+        Destination::Cluster(cluster) => cluster.put(elements),
+        Destination::Worker(task) => {
             let bytes = bytemuck::cast_slice(elements);
             let left = loans::deposit(task, bytes).and_then(whole::made);
             Shared::new(left.map_err(Error::blob)?, 0, &[elements.len() as u64])

@@ -11,7 +11,7 @@ use allhands_session::arrays::whole::{self, Stored, Whole};
 use allhands_store::pieces::{Pieces, PiecesWriter};
 use bytemuck::Pod;
 
-use super::put::Place;
+use super::put::Destination;
 use super::{Shared, size_of_element};
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, Result, chain};
@@ -73,12 +73,12 @@ impl<T: Pod> ArrayWriter<T> {
     /// # Errors
     /// As for [`new`](Self::new), or a row has no elements.
     pub fn of_rows(row: &[usize]) -> Result<Self> {
-        match Place::here()? {
-            Place::Worker(task) => {
+        match Destination::here()? {
+            Destination::Worker(task) => {
                 let sink = loans::pour(task).map_err(Error::blob)?;
                 Self::with(row, Sink::Worker(sink))
             }
-            Place::Cluster(cluster) => Self::of_rows_on(&cluster, row),
+            Destination::Cluster(cluster) => Self::of_rows_on(&cluster, row),
         }
     }
 

@@ -23,12 +23,13 @@ pub(super) type Put<'a> = &'a dyn Fn(&mut ArgWriter<'_>) -> Result<(), EncodeErr
 pub(super) fn write(
     entry: &'static Entry,
     known: &KnownFunction,
-    (put, is_given): (Put<'_>, bool),
+    put: Put<'_>,
+    is_given: bool,
     arguments: &mut Arguments,
     extra: &mut Option<Box<Extra>>,
 ) {
     let usual = known.codec().filter(|_| known.cached().is_some());
-    let written = match usual.map(|codec| encode_in(codec, entry, (put, is_given))) {
+    let written = match usual.map(|codec| encode_in(codec, entry, put, is_given)) {
         Some(Ok(written)) => Ok(written),
         Some(Err(_)) | None => choose(entry, known, put),
     };
@@ -77,7 +78,7 @@ fn candidates(entry: &'static Entry, known: &KnownFunction) -> (Codec, &'static 
 
 /// Encodes the arguments, and checks that they decode.
 fn write_in(codec: Codec, entry: &'static Entry, put: Put<'_>) -> Result<Arguments, ArgumentError> {
-    let arguments = encode_in(codec, entry, (put, false))?;
+    let arguments = encode_in(codec, entry, put, false)?;
     let stand_ins = arguments.stand_ins();
     match arguments.with_slices(|args| entry.check(codec, args, stand_ins)) {
         Ok(()) => Ok(arguments),
@@ -88,7 +89,8 @@ fn write_in(codec: Codec, entry: &'static Entry, put: Put<'_>) -> Result<Argumen
 fn encode_in(
     codec: Codec,
     entry: &'static Entry,
-    (put, is_given): (Put<'_>, bool),
+    put: Put<'_>,
+    is_given: bool,
 ) -> Result<Arguments, ArgumentError> {
     let mut arguments = Arguments::new(codec);
     named::begin_anew();

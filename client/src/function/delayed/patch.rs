@@ -32,12 +32,12 @@ pub(crate) struct Patch {
     pub(crate) resources: Option<Resources>,
     /// Environment variables for the executor of a submitted call.
     pub(crate) env: Option<Arc<[(String, String)]>>,
-    pub(crate) base: Option<Arc<Base>>,
+    pub(crate) base: Option<Arc<ParallelOptions>>,
 }
 
 /// The options of a `Parallel` that submits its calls one by one. A `#[task]` and the call itself override them.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Base {
+pub(crate) struct ParallelOptions {
     pub(crate) policy: Policy,
     pub(crate) env: Vec<(String, String)>,
     /// Set when the first batch is opened. All batches with this number share one `n_jobs`.

@@ -66,7 +66,7 @@ fn an_entry_outside_the_executable_has_no_name() {
 fn forged_names_are_refused() {
     let honest = entry(twin_a).name().unwrap();
     let forge = |offset| FunctionName { module: 0, offset };
-    let code = (entry(twin_a).call as usize - Program::this().unwrap().header) as u64;
+    let code = (entry(twin_a).call as usize - ElfImage::this().unwrap().header) as u64;
     for name in [
         FunctionName { module: 1, ..honest },
         forge(0),
@@ -98,7 +98,7 @@ fn the_magic_alone_is_not_believed() {
         }
         Forged(bytes)
     };
-    let offset = (FORGED.0.as_ptr().addr() - Program::this().unwrap().header) as u64;
+    let offset = (FORGED.0.as_ptr().addr() - ElfImage::this().unwrap().header) as u64;
     Entry::resolve(FunctionName { module: 0, offset }).unwrap_err();
 }
 

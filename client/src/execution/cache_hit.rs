@@ -16,10 +16,10 @@ use allhands_session::promise::{Outcome, Promise, Settled, Unsent};
 use serde::de::DeserializeOwned;
 
 use super::Execution;
-use super::home::Ties;
+use super::home::KeepAlive;
 use crate::cluster::Cluster;
 use crate::function::delayed::Encoded;
-use crate::function::delayed::{Delayed, Made};
+use crate::function::delayed::{Delayed, UntypedCall};
 use crate::function::entry;
 use crate::payload::{Arguments, Codec, decode_received};
 
@@ -28,16 +28,16 @@ const LONG_BYTES: usize = 16 << 20;
 
 /// A call that was answered from the local cache, and not sent.
 #[derive(Debug)]
-pub(crate) struct Remembered {
+pub(crate) struct CacheHit {
     cluster: Cluster,
     /// The original call. Kept only if `found` is not the complete result.
-    call: Option<Made>,
+    call: Option<UntypedCall>,
     found: Outcome,
     /// The execution in the cluster, once its task id was needed.
     submitted: OnceLock<Option<Arc<Promise>>>,
 }
 
-impl Unsent for Remembered {
+impl Unsent for CacheHit {
     fn task(&self) -> Awaited {
         let submit = || {
             if let Some(call) = &self.call {
@@ -55,7 +55,7 @@ impl Unsent for Remembered {
     }
 }
 
-impl Remembered {
+impl CacheHit {
     /// The call whose outcome is in `promise`, if it was not sent.
     fn of(promise: &Promise) -> Option<&Self> {
         let call: &dyn Any = promise.unsent_call()?;
@@ -71,7 +71,7 @@ impl Remembered {
 }
 
 /// Whether `found` holds the complete result, and can be passed on as it is.
-fn is_all(found: &Outcome) -> bool {
+fn is_complete(found: &Outcome) -> bool {
     found.tag == DONE && found.arrays.is_empty() && Codec::from_byte(found.codec).is_some()
 }
 
@@ -80,7 +80,7 @@ fn as_argument(found: &Outcome) -> Option<Arguments> {
 }
 
 /// Drops a call. Freeing the pages of a long vector takes half as long as hashing it, so another thread does that.
-fn let_go(call: Made) {
+fn let_go(call: UntypedCall) {
     if call.encoded().arguments.bytes() >= LONG_BYTES {
         // If the thread cannot start, the call is dropped here.
         _ = thread::Builder::new().name("allhands-free".into()).spawn(move || drop(call));
@@ -91,7 +91,7 @@ fn let_go(call: Made) {
 pub(super) fn values<'a, T: DeserializeOwned>(
     promises: impl Iterator<Item = &'a Arc<Promise>>,
 ) -> Option<Vec<T>> {
-    let values: Option<Vec<T>> = promises.map(|promise| Remembered::of(promise)?.value()).collect();
+    let values: Option<Vec<T>> = promises.map(|promise| CacheHit::of(promise)?.value()).collect();
     values.filter(|values| !values.is_empty())
 }
 
@@ -106,14 +106,14 @@ pub(super) fn recall<R>(call: Delayed<R>, cluster: &Cluster) -> Result<Execution
     let function = call.entry();
     let home = Arc::clone(cluster.session());
     let (cluster, submitted) = (cluster.clone(), OnceLock::new());
-    let ties = Ties::to(cluster.clone());
+    let keep_alive = KeepAlive::to(cluster.clone());
     let outcome = Settled::Outcome(found.clone());
-    let mut call = Some(call.into_made());
-    if is_all(&found) {
+    let mut call = Some(call.into_untyped());
+    if is_complete(&found) {
         call.take().into_iter().for_each(let_go);
     }
-    let remembered = Remembered { cluster, call, found, submitted };
-    let promise = Promise::unsent(Box::new(remembered), (of_cluster, home, function));
+    let hit = CacheHit { cluster, call, found, submitted };
+    let promise = Promise::unsent(Box::new(hit), (of_cluster, home, function));
     promise.settle(outcome);
-    Ok(Execution::new(promise, ties))
+    Ok(Execution::new(promise, keep_alive))
 }

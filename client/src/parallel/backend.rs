@@ -27,13 +27,13 @@ const GLANCE: Duration = Duration::from_millis(50);
 
 /// The caller that takes a `Parallel`'s tasks, and its cluster.
 #[derive(Debug)]
-pub(super) struct Home {
+pub(super) struct Backend {
     caller: Arc<dyn Caller>,
     /// `None` inside a task.
     cluster: Option<Cluster>,
 }
 
-impl Home {
+impl Backend {
     /// The backend for a call with `options`. Its outcomes go to `inbox`.
     pub(super) fn of(options: &Options, inbox: &Arc<Inbox>) -> Result<Self, RunError> {
         if executor::is_executor() {
@@ -77,7 +77,7 @@ impl Home {
 impl<R> Call<R> {
     /// Whether the call is over. A task gets outcomes only while it waits, so it waits briefly here.
     pub(crate) fn has_ended(&self) -> bool {
-        if self.home.is_task() && !self.is_over() {
+        if self.backend.is_task() && !self.is_over() {
             drop(self.wait(Wanted::End, Some(GLANCE)));
         }
         self.is_over()
@@ -85,12 +85,12 @@ impl<R> Call<R> {
 
     /// Waits until `wanted` is met, or `patience` has passed. May return early.
     pub(crate) fn wait(&self, wanted: Wanted, patience: Option<Duration>) -> MutexGuard<'_, Mail> {
-        Arc::clone(&self.home.caller).wait(&self.inbox, wanted, patience)
+        Arc::clone(&self.backend.caller).wait(&self.inbox, wanted, patience)
     }
 
     /// Registers a waker for `wanted`. Returns `false` if it is met already.
     pub(crate) fn wake_at(&self, wanted: Wanted, waker: &Waker) -> bool {
-        Arc::clone(&self.home.caller).wake_at(&self.inbox, wanted, waker)
+        Arc::clone(&self.backend.caller).wake_at(&self.inbox, wanted, waker)
     }
 
     /// Completes when `wanted` is met.
