@@ -50,7 +50,7 @@ pub struct Task {
 pub struct TaskPolicy {
     /// `retries = 3`
     pub retries: Option<u32>,
-    /// `backoff = "100ms"`, or `backoff("100ms", max = "30s")`
+    /// `backoff = "100ms"`, or `backoff(first = "100ms", max = "30s")`
     pub backoff: Option<Backoff>,
     /// `when = predicate`
     pub retry_when: Option<Judge>,
