@@ -1,19 +1,19 @@
 //! `Parallel`: runs calls on every slot of a cluster.
 //!
-//! * `options` is what may be said about a call, `on_error` what failures mean.
-//! * `call` gives tasks out, one part for each policy; `outcome` reads what comes back.
-//! * `home` says who runs them: a cluster or, inside a task, that task's own, cut into `groups`.
-//! * `gather` is `run`, `iter` is `run_iter` and `run_unordered` on top of `stream`, `inline` is
-//!   `n_jobs(1)`, `map` lends a context, `reduce` combines results where they are.
+//! * `options` has the builder's options, `on_error` the modes for failures.
+//! * `call` sends tasks, in one batch ("part") for each policy. `outcome` decodes their outcomes.
+//! * `backend` is the way to the cluster: a session or, inside a task, the worker. `groups` cuts a task's calls.
+//! * `gather` implements `run`. `iter` implements `run_iter` and `run_unordered`, on top of `stream`.
+//! * `inline` implements `n_jobs(1)`, `map` implements `map_with`, and `reduce` combines results on the workers.
 //!
 //! The iterator of calls is always pulled on the caller's thread, so it need be neither `Send` nor
 //! `'static`. No method enters a runtime, so all of them work inside of one.
 
+mod backend;
 pub(crate) mod batch;
 pub(crate) mod call;
 mod gather;
 mod groups;
-mod home;
 mod inline;
 mod iter;
 mod map;
@@ -30,12 +30,12 @@ pub(crate) use options::Options;
 use allhands_common::failure::Cause;
 use allhands_session::arrays::mention;
 use allhands_session::session::inbox::Wanted;
-use call::{Call, Common, TASK_BYTES_MAX};
+use call::{Call, MapContext, TASK_BYTES_MAX};
 use futures_util::{Stream, StreamExt};
 
 pub(crate) use gather::conclude;
 use gather::{Failure, Window, end, gathered, give_all, give_all_async, total_of, wait};
-use inline::{Done, Inline};
+use inline::{DoneSegments, Inline};
 use iter::Results;
 use stream::Outcomes;
 
@@ -118,7 +118,7 @@ impl<M: OnError> Parallel<M> {
         &self,
         calls: impl IntoIterator<Item = Delayed<R>>,
     ) -> Result<M::Out<R>, RunError> {
-        self.gather(calls.into_iter(), false, Common::default()).map_err(|(error, _)| error)
+        self.gather(calls.into_iter(), false, MapContext::default()).map_err(|(error, _)| error)
     }
 
     /// Runs calls that return a `Result`, and returns the `Ok` values in order.
@@ -132,13 +132,13 @@ impl<M: OnError> Parallel<M> {
         calls: impl IntoIterator<Item = Delayed<Result<T, E>>>,
     ) -> Result<Vec<T>, TryError<E>> {
         let fast = self.clone().on_error(FailFast);
-        match fast.gather(calls.into_iter(), true, Common::default()) {
+        match fast.gather(calls.into_iter(), true, MapContext::default()) {
             Ok(results) => {
                 let mut values = Vec::with_capacity(results.len());
                 for (index, result) in results.into_iter().enumerate() {
                     match result {
                         Ok(value) => values.push(value),
-                        // An `Err` that the executor did not take for one: the type's own serde.
+                        // An `Err` that the executor did not detect, because the type has a custom `Serialize`.
                         Err(error) => {
                             return Err(TryError::Failed { error, run: unnoticed(index) });
                         }
@@ -299,7 +299,7 @@ impl<M: OnError> Parallel<M> {
             bytes = map::store_context(&bytes, cluster.as_ref())?;
         }
         let label = Some(std::any::type_name::<F>());
-        let shared = Common { context: bytes, named: mention::take(), label };
+        let shared = MapContext { context: bytes, named: mention::take(), label };
         let calls = map::calls::<C, I, F, R, K>(items, f);
         self.gather(calls, false, shared).map_err(|(error, _)| error)
     }
@@ -335,7 +335,7 @@ impl<M: OnError> Parallel<M> {
         if calls.inline() {
             return Ok(Batch::ran(self.start_inline(calls, display).map_err(fail)?, self.mode));
         }
-        let mut call = Call::new(self, false, false, Common::default())?;
+        let mut call = Call::new(self, false, false, MapContext::default())?;
         let window = Window { tasks: None, until_committed: true };
         match give_all(&mut call, calls, window, &mut display) {
             Ok(()) => Ok(Batch::sent(Outcomes::new(call, false), self.mode, display)),
@@ -364,10 +364,10 @@ impl<M: OnError> Parallel<M> {
         let calls = self.validated(calls);
         let mut display = self.options.display(total_of(&calls));
         if calls.inline() {
-            let ran = self.gather_inline(calls, false, Common::default(), display);
+            let ran = self.gather_inline(calls, false, MapContext::default(), display);
             return ran.map_err(|(error, _)| error);
         }
-        let mut call = Call::new(self, true, false, Common::default())?;
+        let mut call = Call::new(self, true, false, MapContext::default())?;
         let given = give_all_async(&mut call, calls, self.window(), &mut display).await;
         if given.is_ok() {
             end(&call, &mut display).await;
@@ -375,12 +375,12 @@ impl<M: OnError> Parallel<M> {
         gathered::<M, R>(&call, given, display).map_err(|(error, _)| error)
     }
 
-    /// `run` and its like.
+    /// The common body of `run`, `try_run` and `map_with`.
     fn gather<R>(
         &self,
         calls: impl Iterator<Item = Delayed<R>>,
         errors_count: bool,
-        shared: Common,
+        shared: MapContext,
     ) -> Result<M::Out<R>, Failure<R>> {
         self.check().map_err(|reason| (fail(reason), None))?;
         let calls = self.validated(calls);
@@ -401,7 +401,7 @@ impl<M: OnError> Parallel<M> {
         gathered::<M, R>(&call, given, display)
     }
 
-    /// The calls as they go out.
+    /// Wraps the calls so that their cached results are validated before they are sent.
     fn validated<R, I>(&self, calls: I) -> Validated<R, I::IntoIter>
     where
         I: IntoIterator<Item = Delayed<R>>,
@@ -419,7 +419,7 @@ impl<M: OnError> Parallel<M> {
         calls: impl Iterator<Item = Delayed<R>>,
         mut display: Option<Display>,
     ) -> Result<Vec<Result<R, TaskError>>, Reason> {
-        let mut inline = Inline::new(self, false, Common::default());
+        let mut inline = Inline::new(self, false, MapContext::default());
         let (mut outcomes, mut failures) = (Vec::new(), 0);
         for call in calls {
             let outcome = inline.run(call)?.map_err(|(error, _)| error);
@@ -439,11 +439,11 @@ impl<M: OnError> Parallel<M> {
         &self,
         calls: impl Iterator<Item = Delayed<R>>,
         errors_count: bool,
-        shared: Common,
+        shared: MapContext,
         mut display: Option<Display>,
     ) -> Result<M::Out<R>, Failure<R>> {
         let mut inline = Inline::new(self, errors_count, shared);
-        let (mut done, mut outcomes, mut failures) = (Done::new(), Vec::new(), 0u32);
+        let (mut done, mut outcomes, mut failures) = (DoneSegments::new(), Vec::new(), 0u32);
         for call in calls {
             let codec = call.codec();
             let ran = match inline.run(call) {
@@ -452,7 +452,8 @@ impl<M: OnError> Parallel<M> {
             };
             match ran {
                 Ok(value) => {
-                    done.push(codec, inline.encoded());
+                    let (bytes, named) = inline.encoded();
+                    done.push(codec, bytes, named);
                     outcomes.push(Ok(value));
                 }
                 Err((error, value)) => {
@@ -488,7 +489,7 @@ fn fail(reason: Reason) -> RunError {
     RunError::new(reason, Finished::default())
 }
 
-/// The failure of a call by an `Err` of which nothing but its place is known.
+/// The error for an `Err` that the executor did not detect. Only its index is known.
 fn unnoticed(index: usize) -> RunError {
     let cause = Cause::BadResult { message: "it is an `Err` that was not written as one".into() };
     TaskError::new(index, "the function".into(), String::new(), TaskErrorKind::Ended(cause)).into()

@@ -50,7 +50,7 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
     }
     let mut files = files.into_iter();
     let (Some(cell), Some(counter)) = (files.next(), files.next()) else {
-        return Err(io::Error::other("no cell and counter came with its welcome"));
+        return Err(io::Error::other("no cell and blob socket came with its welcome"));
     };
     let cell = Cell::open(cell).map_err(io::Error::other)?;
     blob_socket::open(counter);

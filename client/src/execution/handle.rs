@@ -1,4 +1,4 @@
-//! How an execution travels: as a [handle](crate::payload::handle) on its task.
+//! Serialises an execution as a [handle](crate::payload::handle) on its task.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -12,10 +12,10 @@ use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::Execution;
-use super::home::{self, Ties};
+use super::home::{self, KeepAlive};
 use crate::payload::handle::{HANDLE_BYTES, NAME, read, write};
 
-/// A byte string as serde has it.
+/// Serialises a slice as a byte string, not as a sequence.
 struct Bytes<'a>(&'a [u8]);
 
 impl Serialize for Bytes<'_> {
@@ -37,12 +37,12 @@ impl<R> Serialize for Execution<R> {
 impl<'de, R> Deserialize<'de> for Execution<R> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let (of, cluster) = deserializer.deserialize_newtype_struct(NAME, Handle)?;
-        let (promise, ties) = find(of, cluster);
-        Ok(Self::new(promise, ties))
+        let (promise, keep_alive) = find(of, cluster);
+        Ok(Self::new(promise, keep_alive))
     }
 }
 
-/// Reads a handle, out of whatever a format makes of a string of bytes.
+/// Reads a handle from any form in which a format presents a byte string.
 struct Handle;
 
 impl<'de> Visitor<'de> for Handle {
@@ -76,51 +76,55 @@ impl<'de> Visitor<'de> for Handle {
     }
 }
 
-/// What is being read: the result of an execution.
+/// The execution whose result is being decoded.
 #[derive(Debug, Clone)]
 struct Origin {
     promise: Arc<Promise>,
-    ties: Ties,
+    keep_alive: KeepAlive,
 }
 
 thread_local! {
     static ORIGIN: RefCell<Option<Origin>> = const { RefCell::new(None) };
 }
 
-/// Runs `read`, which reads the result of the execution in `promise`: those that are found in it keep that one, and
-/// have their home where it has its own.
-pub(super) fn reading<R>(promise: &Arc<Promise>, ties: &Ties, read: impl FnOnce() -> R) -> R {
+/// Runs `read`, which decodes the result in `promise`. Executions inside that result keep `promise` alive, and share
+/// its home.
+pub(super) fn reading<R>(
+    promise: &Arc<Promise>,
+    keep_alive: &KeepAlive,
+    read: impl FnOnce() -> R,
+) -> R {
     if !named::is_needed() {
         return read();
     }
-    let origin = Origin { promise: Arc::clone(promise), ties: ties.clone() };
-    let _before = Before(ORIGIN.replace(Some(origin)));
+    let origin = Origin { promise: Arc::clone(promise), keep_alive: keep_alive.clone() };
+    let _restore = RestoreOrigin(ORIGIN.replace(Some(origin)));
     read()
 }
 
-/// What was being read before, also after a panic of a user's `Deserialize`.
-struct Before(Option<Origin>);
+/// Restores the previous origin, even if a user's `Deserialize` panics.
+struct RestoreOrigin(Option<Origin>);
 
-impl Drop for Before {
+impl Drop for RestoreOrigin {
     fn drop(&mut self) {
         ORIGIN.replace(self.0.take());
     }
 }
 
-/// The slot for an outcome of which a handle was read.
-fn find(of: Awaited, cluster: ClusterId) -> (Arc<Promise>, Ties) {
+/// Finds or creates the promise for a decoded handle.
+fn find(of: Awaited, cluster: ClusterId) -> (Arc<Promise>, KeepAlive) {
     named::begin();
     let origin = ORIGIN.with_borrow(Clone::clone);
-    // One that was made where the cluster has no name is of that in which it is read.
+    // A zero cluster id means that the writer did not know its cluster. It matches any cluster.
     let near = |origin: &Origin| {
         let its = origin.promise.cluster();
         cluster == its || cluster == ClusterId::default() || its == ClusterId::default()
     };
-    let (home, ties, origin) = match origin.filter(near) {
-        Some(Origin { promise, ties }) => (promise.home().clone(), ties, Some(promise)),
+    let (home, keep_alive, origin) = match origin.filter(near) {
+        Some(Origin { promise, keep_alive }) => (promise.home().clone(), keep_alive, Some(promise)),
         None => {
-            let (home, ties) = home::of_read(cluster);
-            (home, ties, None)
+            let (home, keep_alive) = home::of_read(cluster);
+            (home, keep_alive, None)
         }
     };
     let cluster = match &origin {
@@ -143,5 +147,5 @@ fn find(of: Awaited, cluster: ClusterId) -> (Arc<Promise>, Ties) {
             comes,
         })
     });
-    (promise, ties)
+    (promise, keep_alive)
 }

@@ -1,4 +1,4 @@
-//! How a call goes out: what it says of itself, and what is stored for it.
+//! Submitting a single call: choosing its batch, and storing its long arguments.
 
 use std::any::Any;
 use std::ptr;
@@ -16,8 +16,8 @@ use allhands_session::session::submits::{Keeps, Key, Submission, Untaken};
 use serde::de::DeserializeOwned;
 
 use super::Execution;
+use super::cache_hit;
 use super::home;
-use super::remembered;
 use crate::cluster::Cluster;
 use crate::error::unknown;
 use crate::error::{Error, ErrorKind, Finished, Reason, Result, RunError, error_of_end};
@@ -25,20 +25,20 @@ use crate::function::delayed::{Delayed, Encoded, Patch};
 use crate::function::entry::Entry;
 use crate::lift::{Lifted, Lifting};
 
-/// Bytes in the chunk store that count as one byte of arguments that are on their way, as for a batch.
+/// This many stored bytes count as one byte of arguments in flight, as for a `Parallel`.
 const STORED_SHARE: usize = 64;
 
-/// A longer argument is stored, once: as for a batch.
+/// A longer argument is stored once, as for a `Parallel`.
 const LIFTED_BYTES_MIN: usize = 1 << 20;
 
-/// What calls of one batch have in common: the function, and what is said at the call.
+/// Submitted calls share a batch if they have the same function and options.
 #[derive(Debug, Clone)]
-struct Alike {
+struct BatchKey {
     entry: &'static Entry,
     patch: Option<Patch>,
 }
 
-impl Key for Alike {
+impl Key for BatchKey {
     fn is_same(&self, other: &dyn Key) -> bool {
         let other: &dyn Any = other;
         other
@@ -158,14 +158,14 @@ pub(super) fn submit<R>(mut call: Delayed<R>, on: Option<&Cluster>) -> Result<Ex
     call.validate(on);
     if call.encoded().key().is_some() && !executor::is_executor() {
         let cluster = home::cluster(on)?;
-        call = match remembered::recall(call, &cluster) {
+        call = match cache_hit::recall(call, &cluster) {
             Ok(execution) => return Ok(execution),
             Err(call) => call,
         };
     }
-    let call = call.into_made();
-    let (promise, ties) = home::submit(&call.encoded(), on)?;
-    Ok(Execution::new(promise, ties))
+    let call = call.into_untyped();
+    let (promise, keep_alive) = home::submit(&call.encoded(), on)?;
+    Ok(Execution::new(promise, keep_alive))
 }
 
 impl Cluster {
@@ -207,7 +207,7 @@ impl Cluster {
         };
         let entry = call.entry;
         let name = call.function()?;
-        let key = Alike { entry, patch: call.patch.cloned() };
+        let key = BatchKey { entry, patch: call.patch.cloned() };
         let submission = Submission {
             key: &key,
             codec: call.arguments.codec().byte(),

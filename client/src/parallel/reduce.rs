@@ -1,4 +1,4 @@
-//! `reduce` and `fold`: results are combined where they are, by tasks that each take some neighbours.
+//! `reduce` and `fold`: a tree of tasks combines neighbouring results on the workers.
 
 use std::sync::{Arc, OnceLock};
 
@@ -8,11 +8,11 @@ use super::{OnError, Options, Parallel};
 use crate::cluster::Cluster;
 use crate::error::Result;
 use crate::execution::Execution;
-use crate::function::delayed::{Base, Delayed, call};
+use crate::function::delayed::{Delayed, ParallelOptions, call};
 use crate::function::entry::{self, NotATask};
 use crate::function::{Arg, Args, Function, NoCapture, Ret, Value};
 
-/// Results that one task combines: with fewer there are more tasks, with more each waits for more.
+/// The results that one task combines. Fewer would mean more tasks, more would make each task wait longer.
 const TOGETHER: usize = 16;
 
 /// Combines neighbours with `F`.
@@ -160,7 +160,7 @@ impl<M: OnError> Parallel<M> {
         let policy =
             Policy { deadline_ms: None, task_deadline_ms, batch_size: None, ..policy.clone() };
         let is_plain = policy == Policy::default() && env.is_empty();
-        let base = Base { policy, env: env.clone(), call: OnceLock::new() };
+        let base = ParallelOptions { policy, env: env.clone(), call: OnceLock::new() };
         Ok(Tree { cluster: cluster.as_ref(), base: (!is_plain).then(|| Arc::new(base)) })
     }
 }
@@ -168,7 +168,7 @@ impl<M: OnError> Parallel<M> {
 /// Submits the calls of one `reduce` or `fold`.
 struct Tree<'a> {
     cluster: Option<&'a Cluster>,
-    base: Option<Arc<Base>>,
+    base: Option<Arc<ParallelOptions>>,
 }
 
 impl Tree<'_> {

@@ -1,8 +1,8 @@
-//! Refuses, while a value is encoded, what bincode would write and read back as something else.
+//! Rejects, during encoding, values that bincode would read back as something else.
 //!
-//! [`Guarded`] wraps a value and each value inside it; what it hands on is the serializer behind, so
-//! that a scalar costs nothing. Two things are refused: a field left out (`skip_serializing_if`: the
-//! derive tells the serializer) and a sequence or map whose length is not known before (`flatten`).
+//! [`Guarded`] wraps a value and each value inside it. Scalars go straight to the inner serializer, so they cost
+//! nothing. Two things are rejected: a skipped field (`skip_serializing_if`, which the derive reports to the
+//! serializer), and a sequence or map whose length is not known in advance (`flatten`).
 
 use std::any::type_name;
 
@@ -14,10 +14,10 @@ use serde::ser::{
 use super::canonical::array::Number;
 use super::numbers::fill;
 
-/// Rows of fewer numbers are written one by one.
+/// Shorter arrays of numbers are written element by element.
 const ROW_MIN: usize = 64;
 
-/// Numbers that are copied before they are handed on: a loop that does nothing else takes many at once.
+/// The buffer through which numbers are copied. A loop that only copies can be vectorised.
 const ROOM_BYTES: usize = 4096;
 
 /// A value that serialises itself through the guard.
@@ -32,8 +32,8 @@ impl<T: Serialize + ?Sized> Serialize for Guarded<'_, T> {
 
 struct Guard<S>(S);
 
-/// A compound value under way; `of` names the struct or variant for the error.
-struct Parts<S> {
+/// A compound value being written. `of` names the struct or variant for the error.
+struct GuardedCompound<S> {
     inner: S,
     of: &'static str,
 }
@@ -66,13 +66,13 @@ macro_rules! scalars {
 impl<S: Serializer> Serializer for Guard<S> {
     type Ok = S::Ok;
     type Error = S::Error;
-    type SerializeSeq = Parts<S::SerializeSeq>;
-    type SerializeTuple = Parts<S::SerializeTuple>;
-    type SerializeTupleStruct = Parts<S::SerializeTupleStruct>;
-    type SerializeTupleVariant = Parts<S::SerializeTupleVariant>;
-    type SerializeMap = Parts<S::SerializeMap>;
-    type SerializeStruct = Parts<S::SerializeStruct>;
-    type SerializeStructVariant = Parts<S::SerializeStructVariant>;
+    type SerializeSeq = GuardedCompound<S::SerializeSeq>;
+    type SerializeTuple = GuardedCompound<S::SerializeTuple>;
+    type SerializeTupleStruct = GuardedCompound<S::SerializeTupleStruct>;
+    type SerializeTupleVariant = GuardedCompound<S::SerializeTupleVariant>;
+    type SerializeMap = GuardedCompound<S::SerializeMap>;
+    type SerializeStruct = GuardedCompound<S::SerializeStruct>;
+    type SerializeStructVariant = GuardedCompound<S::SerializeStructVariant>;
 
     scalars! {
         serialize_bool: bool, serialize_char: char, serialize_str: &str, serialize_bytes: &[u8],
@@ -132,12 +132,12 @@ impl<S: Serializer> Serializer for Guard<S> {
         if len.is_none() {
             return Err(unknown_length("sequence"));
         }
-        Ok(Parts { inner: self.0.serialize_seq(len)?, of: "" })
+        Ok(GuardedCompound { inner: self.0.serialize_seq(len)?, of: "" })
     }
 
     #[inline(always)]
     fn serialize_tuple(self, len: usize) -> Result<Self::SerializeTuple, S::Error> {
-        Ok(Parts { inner: self.0.serialize_tuple(len)?, of: "" })
+        Ok(GuardedCompound { inner: self.0.serialize_tuple(len)?, of: "" })
     }
 
     #[inline(always)]
@@ -146,7 +146,7 @@ impl<S: Serializer> Serializer for Guard<S> {
         name: &'static str,
         len: usize,
     ) -> Result<Self::SerializeTupleStruct, S::Error> {
-        Ok(Parts { inner: self.0.serialize_tuple_struct(name, len)?, of: name })
+        Ok(GuardedCompound { inner: self.0.serialize_tuple_struct(name, len)?, of: name })
     }
 
     #[inline(always)]
@@ -158,7 +158,7 @@ impl<S: Serializer> Serializer for Guard<S> {
         len: usize,
     ) -> Result<Self::SerializeTupleVariant, S::Error> {
         let inner = self.0.serialize_tuple_variant(name, index, variant, len)?;
-        Ok(Parts { inner, of: variant })
+        Ok(GuardedCompound { inner, of: variant })
     }
 
     #[inline(always)]
@@ -166,7 +166,7 @@ impl<S: Serializer> Serializer for Guard<S> {
         if len.is_none() {
             return Err(unknown_length("map"));
         }
-        Ok(Parts { inner: self.0.serialize_map(len)?, of: "" })
+        Ok(GuardedCompound { inner: self.0.serialize_map(len)?, of: "" })
     }
 
     #[inline(always)]
@@ -175,7 +175,7 @@ impl<S: Serializer> Serializer for Guard<S> {
         name: &'static str,
         len: usize,
     ) -> Result<Self::SerializeStruct, S::Error> {
-        Ok(Parts { inner: self.0.serialize_struct(name, len)?, of: name })
+        Ok(GuardedCompound { inner: self.0.serialize_struct(name, len)?, of: name })
     }
 
     #[inline(always)]
@@ -187,10 +187,10 @@ impl<S: Serializer> Serializer for Guard<S> {
         len: usize,
     ) -> Result<Self::SerializeStructVariant, S::Error> {
         let inner = self.0.serialize_struct_variant(name, index, variant, len)?;
-        Ok(Parts { inner, of: variant })
+        Ok(GuardedCompound { inner, of: variant })
     }
 
-    /// Numbers in a row go on sixteen bytes at a time: what is behind writes each element by itself.
+    /// Writes arrays of numbers sixteen bytes at a time, because the inner serializer has a cost per element.
     #[inline(always)]
     fn collect_seq<I>(self, elements: I) -> Result<S::Ok, S::Error>
     where
@@ -201,10 +201,10 @@ impl<S: Serializer> Serializer for Guard<S> {
         let mut row = self.serialize_seq(most.filter(|most| *most == least))?;
         if least >= ROW_MIN {
             match Number::of(type_name::<I::Item>()).map(Number::bytes) {
-                Some(1) => return hand_on::<1, S>(row.inner, elements),
-                Some(2) => return hand_on::<2, S>(row.inner, elements),
-                Some(4) => return hand_on::<4, S>(row.inner, elements),
-                Some(8) => return hand_on::<8, S>(row.inner, elements),
+                Some(1) => return write_words::<1, S>(row.inner, elements),
+                Some(2) => return write_words::<2, S>(row.inner, elements),
+                Some(4) => return write_words::<4, S>(row.inner, elements),
+                Some(8) => return write_words::<8, S>(row.inner, elements),
                 Some(_) | None => {}
             }
         }
@@ -222,8 +222,8 @@ impl<S: Serializer> Serializer for Guard<S> {
     }
 }
 
-/// Hands on all of these numbers, of `BYTES` bytes each. They have no more room than that, and no marks between them.
-fn hand_on<const BYTES: usize, S: Serializer>(
+/// Writes numbers of `BYTES` bytes each as `u128` words. The bytes are the same: fixed-size integers have no separators.
+fn write_words<const BYTES: usize, S: Serializer>(
     mut row: S::SerializeSeq,
     mut numbers: impl Iterator<Item: Serialize>,
 ) -> Result<S::Ok, S::Error> {
@@ -240,10 +240,10 @@ fn hand_on<const BYTES: usize, S: Serializer>(
     }
 }
 
-/// The compound kinds whose parts have places and no names.
+/// Implements the compound kinds whose elements have no names.
 macro_rules! elements {
     ($($kind:ident.$method:ident,)*) => {$(
-        impl<S: $kind> $kind for Parts<S> {
+        impl<S: $kind> $kind for GuardedCompound<S> {
             type Ok = S::Ok;
             type Error = S::Error;
 
@@ -267,7 +267,7 @@ elements! {
     SerializeTupleVariant.serialize_field,
 }
 
-impl<S: SerializeMap> SerializeMap for Parts<S> {
+impl<S: SerializeMap> SerializeMap for GuardedCompound<S> {
     type Ok = S::Ok;
     type Error = S::Error;
 
@@ -289,7 +289,7 @@ impl<S: SerializeMap> SerializeMap for Parts<S> {
 
 macro_rules! fields {
     ($($kind:ident,)*) => {$(
-        impl<S: $kind> $kind for Parts<S> {
+        impl<S: $kind> $kind for GuardedCompound<S> {
             type Ok = S::Ok;
             type Error = S::Error;
 

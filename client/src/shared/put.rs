@@ -1,4 +1,4 @@
-//! `put`: an array into the store that is nearest: in a task that of its worker, elsewhere that of the cluster.
+//! `put` copies an array into the nearest store: the worker's in a task, otherwise the cluster's.
 
 use std::cell::RefCell;
 use std::io::Read;
@@ -14,19 +14,19 @@ use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, Result};
 
 thread_local! {
-    /// The cluster that a call runs on whose tasks run on this thread, inline.
+    /// The cluster of the `n_jobs(1)` call that is running on this thread.
     static INLINE: RefCell<Option<Cluster>> = const { RefCell::new(None) };
 }
 
 /// Where this thread puts arrays.
-pub(super) enum Place {
-    /// With the worker that has given it this task.
+pub(super) enum Destination {
+    /// The worker that runs this thread's task.
     Worker(Begun),
-    /// Into a cluster of this process.
+    /// A cluster that this process has a session with.
     Cluster(Cluster),
 }
 
-impl Place {
+impl Destination {
     pub(super) fn here() -> Result<Self> {
         if executor::is_executor() {
             let this = tasks::this().ok_or_else(|| Error::new(ErrorKind::NoTask))?;
@@ -39,16 +39,16 @@ impl Place {
     }
 }
 
-/// Runs a task inline of a call that names `cluster`, if it names one.
+/// Calls `run` with `cluster`, if there is one, as this thread's destination for arrays.
 pub(crate) fn inline_on<R>(cluster: Option<&Cluster>, run: impl FnOnce() -> R) -> R {
-    struct Before(Option<Cluster>);
-    impl Drop for Before {
+    struct RestoreInline(Option<Cluster>);
+    impl Drop for RestoreInline {
         fn drop(&mut self) {
             INLINE.set(self.0.take());
         }
     }
     let Some(cluster) = cluster else { return run() };
-    let _before = Before(INLINE.replace(Some(cluster.clone())));
+    let _restore = RestoreInline(INLINE.replace(Some(cluster.clone())));
     run()
 }
 
@@ -81,9 +81,9 @@ pub(crate) fn inline_on<R>(cluster: Option<&Cluster>, run: impl FnOnce() -> R) -
 /// There is no room for the array, or the cluster is unavailable. In an executor, this also fails
 /// on a thread that is not running a task.
 pub fn put<T: Pod>(elements: &[T]) -> Result<Shared<[T]>> {
-    match Place::here()? {
-        Place::Cluster(cluster) => cluster.put(elements),
-        Place::Worker(task) => {
+    match Destination::here()? {
+        Destination::Cluster(cluster) => cluster.put(elements),
+        Destination::Worker(task) => {
             let bytes = bytemuck::cast_slice(elements);
             let left = blob_socket::deposit(task, bytes).and_then(whole::made);
             Shared::new(left.map_err(Error::blob)?, 0, &[elements.len() as u64])
