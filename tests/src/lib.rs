@@ -1,4 +1,4 @@
-//! What tests of several crates share: the simulator of the core, and functions for fuzzing.
+//! Test support for several crates: the simulator of the scheduler, and functions for fuzzing.
 
 pub mod fuzz;
 pub mod sim;

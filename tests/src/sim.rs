@@ -1,12 +1,13 @@
-//! Simulator of the core, level 1: whole clusters in virtual time, from a seed.
+//! The simulator: runs whole clusters in virtual time, from a seed.
 //!
-//! Real: `State` (one a replica), `Dispatcher` (one a leader), `Agent` (one a worker), `Client` (one a
-//! program). Simulated: time, the log, the links, executors and their tasks, who makes calls. A seed gives a climate (how often what
-//! breaks), a cluster and its clients' work. First everything breaks as the climate says (safety
-//! phase), then nothing does any more and, without anybody being restarted, all must end (liveness
-//! phase). The oracle knows what ran and what came out, and every rule is checked at every step.
+//! `State` (one per replica), `Dispatcher` (one per leader), `Agent` (one per worker) and `Client` (one per program) are real.
+//! Time, the log, links, executors, tasks and callers are simulated.
 //!
-//! `world` has the clock and everybody in it; the other files are who they are named after.
+//! A seed determines the cluster, the clients' workload and the *climate*: the rate of each fault. Faults occur in the first
+//! phase (safety). In the second phase (liveness) they stop, and all work must end without a restart. The *oracle* records what
+//! ran and what it returned. Every rule is checked at every step.
+//!
+//! Start with `world`: it has the clock, the event queue and all participants.
 
 mod arrays;
 mod cache;
@@ -35,34 +36,35 @@ use world::World;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
     pub rule: &'static str,
-    /// How, where and when.
+    /// Details: how, where and when.
     pub what: String,
 }
 
-/// What became of a seed.
+/// The result of simulating one seed.
 #[derive(Debug, Clone)]
 pub struct Outcome {
     /// Hash of everything that happened, in order.
     pub trace: u64,
-    /// What was done.
+    /// Counts of events.
     pub stats: Stats,
     /// The first rule that was broken, if one was.
     pub violation: Option<Violation>,
-    /// Everything that happened, where it was asked for.
+    /// The trace as text, if `keep` was set.
     pub lines: Vec<String>,
-    /// With these: what the first client and the first worker said to leaders, and a state that replicas had.
+    /// The messages of the first client and the first worker to leaders, if `keep` was set. Likewise `snapshot`: a replica's
+    /// state.
     pub talk: Vec<u8>,
     pub snapshot: Vec<u8>,
 }
 
-/// Runs the cluster of `seed`; keeps what happens as text where `keep` says so.
+/// Simulates `seed`. With `keep`, also records the trace as text.
 pub fn run(seed: u64, keep: bool) -> Outcome {
     let mut world = World::new(seed, keep);
     let violation = world.run().err();
     world.outcome(violation)
 }
 
-/// Runs `seed` twice: both runs have to be the same.
+/// Runs `seed` twice. Different trace hashes are a violation.
 pub fn run_twice(seed: u64) -> Outcome {
     let first = run(seed, false);
     let second = run(seed, false);

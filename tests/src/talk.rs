@@ -1,5 +1,5 @@
-//! What a client and a worker say to a leader, as bytes: for each message who says it, how long it is, its head, and what travels
-//! behind it.
+//! The messages of a client and a worker to a leader, as bytes for fuzzing. Each has a byte for the sender, the length of its
+//! head (`u16`, little-endian), the head, and the bulk bytes.
 
 use allhands_common::bulk::{self, Carries};
 use allhands_common::codec;
@@ -8,14 +8,14 @@ use allhands_common::wire::client::FromClient;
 use allhands_common::wire::worker::FromWorker;
 use bytes::Bytes;
 
-/// A message, and what travels behind it.
+/// A message and its bulk bytes.
 #[derive(Debug)]
 pub enum Said {
     ByClient(Box<FromClient>, Bytes),
     ByWorker(Box<FromWorker>, Bytes),
 }
 
-/// Writes a conversation.
+/// A recorded conversation.
 #[derive(Debug, Default)]
 pub struct Talk(pub Vec<u8>);
 
@@ -33,14 +33,14 @@ impl Talk {
         let mut head = Vec::new();
         let length =
             codec::encode(&message, &mut head).ok().and_then(|()| head.len().try_into().ok());
-        // Long ones say nothing that short ones do not.
+        // Skip long messages: they exercise nothing that short ones do not.
         let Some(length): Option<u16> = length else { return };
         self.0.push(who);
         self.0.extend(length.to_le_bytes());
         self.0.extend([&head, &bulk[..]].concat());
     }
 
-    /// Reads one, as far as it is one.
+    /// Decodes a conversation, up to the first invalid message.
     pub fn read(mut bytes: &[u8]) -> impl Iterator<Item = Said> + '_ {
         std::iter::from_fn(move || {
             let ([who, low, high], rest) = bytes.split_first_chunk()?;

@@ -1,4 +1,4 @@
-//! `corpus DIR`: writes what fuzzing begins with, a folder for each function.
+//! `corpus DIR`: writes the initial corpus for fuzzing, a folder for each target.
 
 use std::path::PathBuf;
 

@@ -1,5 +1,5 @@
-//! `sim --seeds A..B | --seed N [--trace]`: runs simulated clusters, each twice, and says which rule
-//! was broken and how to see it again.
+//! `sim --seeds A..B | --seed N [--trace]`: runs simulated clusters, each twice. Reports the broken rule, and the command that
+//! reproduces it.
 #![expect(clippy::print_stdout, reason = "its report is what it is for")]
 
 use std::collections::BTreeMap;
@@ -11,7 +11,7 @@ use std::time::Instant;
 use allhands_tests::sim::{self, Outcome, Stats};
 use clap::Parser;
 
-/// How many seeds broke a rule, and the first of them.
+/// How many seeds broke a rule, the first of them, and its outcome.
 type Broken = (u64, u64, Outcome);
 
 /// Simulates clusters from seeds.
@@ -53,7 +53,7 @@ fn one(seed: u64, trace: bool) -> ExitCode {
     if report(seed, &outcome) { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-/// Runs the seeds on all cores, up to the first that fails unless `all` are wanted.
+/// Runs the seeds on all cores. Stops at the first failure, unless `all_of_them` is set.
 fn many(from: u64, to: u64, all_of_them: bool) -> ExitCode {
     let began = Instant::now();
     let next = AtomicU64::new(from);
@@ -100,7 +100,7 @@ fn many(from: u64, to: u64, all_of_them: bool) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Says what was broken; whether anything was.
+/// Prints the violation, and returns whether there was one.
 fn report(seed: u64, outcome: &Outcome) -> bool {
     let Some(violation) = &outcome.violation else { return false };
     println!("seed {seed} BROKEN: {}\n  {}", violation.rule, violation.what);

@@ -1,7 +1,7 @@
-//! Arrays that tasks put for tasks that they call, and give on: what workers have of them, as their shells would. What a
-//! worker need not keep is gone at once.
+//! Arrays that tasks put and pass to their children, and a model of the workers' stores. A store drops an array as soon as it
+//! may.
 //!
-//! Some seeds have them, by numbers of their own: the others are what they would be without.
+//! Only some seeds have arrays. They use separate random numbers, so other seeds are not affected.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,33 +18,33 @@ use super::climate::MS;
 use super::rng::{Rng, mix};
 use super::world::World;
 
-/// Of the seeds that have arrays.
+/// Salt for the random numbers that decide which seeds have arrays.
 const ARRAYS: u64 = 0xa55a_1e57;
 
 const BYTES: u64 = 1 << 20;
 
-/// What one worker has.
+/// The arrays in one worker's store.
 #[derive(Debug, Default)]
 pub(super) struct Arrays {
     here: BTreeMap<BlobId, Here>,
-    /// Counts registrations, ...
+    /// The number of registrations so far.
     round: u64,
-    /// ... and until when what was said in earlier ones holds.
+    /// Until this time, `Keep` orders from earlier registrations still hold.
     grace: u64,
-    /// Whether its worker was told to stop: where nobody can take what it has, it need not keep that.
+    /// Whether the worker drains. It may then drop arrays that no other worker can take.
     pub(super) leaves: bool,
 }
 
 #[derive(Debug, Default)]
 struct Here {
-    /// Tasks that have left it and whose outcome is not decided on.
+    /// Tasks that put the array and whose outcome is not decided yet.
     left: BTreeSet<(BatchId, AttemptId, u32)>,
-    /// In which registration it was said last that it is to be kept.
+    /// The registration in which the last `Keep` order came.
     kept: Option<u64>,
 }
 
 impl Arrays {
-    /// Lets go of what is here for nothing; which these were.
+    /// Drops the arrays that are not needed, and returns their ids.
     fn tidy(&mut self, now: u64) -> Vec<BlobId> {
         let (round, in_grace) = (self.round, now < self.grace);
         let is_needed = |here: &Here| {
@@ -62,19 +62,19 @@ impl Arrays {
     }
 }
 
-/// Whether tasks of a seed put any.
+/// Whether the tasks of a seed put arrays.
 pub(super) fn occur(seed: u64) -> bool {
     Rng::new(mix(seed ^ ARRAYS)).chance(300)
 }
 
-/// Whether a message says what workers keep: links lose none of these while they stand.
+/// Whether a message has a `Keep` or `LetGo` order. An open link never loses those.
 pub(super) fn is_of_arrays(message: &ToWorker) -> bool {
     let ToWorker::Orders { orders, .. } = message else { return false };
     orders.iter().any(|order| matches!(order, Order::Keep { .. } | Order::LetGo { .. }))
 }
 
 impl World {
-    /// What a task gives to the batch that it calls: an array that it has just put, one that it was given itself, or nothing.
+    /// Chooses the arrays that a task passes to a child batch: a new one, those that it was given, both or none.
     pub(super) fn give_arrays(
         &mut self,
         number: usize,
@@ -117,7 +117,7 @@ impl World {
         }
     }
 
-    /// A task begins: somebody has each array that it was given, unless a worker has taken it along.
+    /// Checks, when a task starts, that each of its arrays is on some worker, or was lost with one.
     pub(super) fn check_arrays(&mut self, batch: BatchId) -> Result<(), Violation> {
         for blob in self.arrays_of(batch) {
             let has_it = |arrays: &Arrays| arrays.here.contains_key(&blob.id);
@@ -131,7 +131,7 @@ impl World {
         Ok(())
     }
 
-    /// A worker's shell does what concerns its store.
+    /// Applies a leader's message to the worker's store.
     pub(super) fn look_at_arrays(&mut self, number: usize, message: &ToWorker) {
         if !self.has_arrays {
             return;
@@ -153,14 +153,14 @@ impl World {
         self.tidy_arrays(number, come);
     }
 
-    /// Tasks have come to nothing.
+    /// Releases the arrays of tasks that the agent has abandoned.
     pub(super) fn abandon_arrays(&mut self, number: usize, attempt: AttemptId, range: TaskRange) {
         let arrays = &mut self.workers[number].arrays;
         arrays.end_left(|(_, by, index)| *by == attempt && range.contains(*index));
         self.tidy_arrays(number, Vec::new());
     }
 
-    /// Lets go of what a worker has for nothing, and tells the leader what has come and gone.
+    /// Drops a worker's unneeded arrays, and tells the leader what came and went.
     fn tidy_arrays(&mut self, number: usize, come: Vec<(BlobRef, bool)>) {
         let arrays = &mut self.workers[number].arrays;
         let gone = arrays.tidy(self.now);
@@ -184,7 +184,7 @@ impl World {
         }
         let arrays = &mut self.workers[number].arrays;
         for blob in kept {
-            // It may come from another one.
+            // The array may be fetched from another worker.
             if !arrays.here.contains_key(&blob.id) {
                 come.push((blob, true));
             }
@@ -203,7 +203,7 @@ impl World {
         }
     }
 
-    /// What a worker says of its store when it registers.
+    /// Describes a worker's store for its registration.
     pub(super) fn depot(&self, number: usize) -> Depot {
         let node = Node { role: Role::Worker, name: format!("host{}", number + 1) };
         let Holder { node, addresses } =
@@ -212,7 +212,7 @@ impl World {
         Depot { node: node.name, addresses, blobs, results: Vec::new() }
     }
 
-    /// A worker's process is gone, with what it had.
+    /// Records that a worker's arrays are lost with its process.
     pub(super) fn lose_arrays(&mut self, number: usize) {
         let gone = std::mem::take(&mut self.workers[number].arrays).here;
         self.lost_arrays.extend(gone.into_keys());

@@ -1,7 +1,7 @@
-//! The result cache: what a replica has published, and how a leader's shell answers for it.
+//! The result cache: replicas publish results, and a leader's shell looks them up.
 //!
-//! Few keys are shared by all cached batches of an owner, so that many tasks want the same result at the same time. A
-//! result is an execution's number as ever: it names the one that was computed for all of them.
+//! All cached batches of an owner share a few keys, so that many tasks want the same result at once. A result is the number of
+//! the execution that computed it, as for any task.
 
 use std::collections::BTreeMap;
 
@@ -18,19 +18,19 @@ use super::Violation;
 use super::consensus::Replica;
 use super::world::{Happening, World};
 
-/// How many results an owner's functions have.
+/// The number of distinct keys per owner.
 const KEYS: u32 = 12;
 
-/// Per mille of results that are there and are not found, where things break: they were evicted.
+/// Per mille of lookups that miss an existing result, as after an eviction. Not in a calm climate.
 const EVICTED: u32 = 50;
 
-/// What a client computes for the task at `index` of any of its cached batches; some have none.
+/// The client's key for the task at `index` of any cached batch. Some tasks have none.
 pub(super) fn key(index: u32) -> Option<CacheKey> {
     let number = index % (KEYS + 1);
     (number < KEYS).then_some(CacheKey([number as u8; 32]))
 }
 
-/// The same as the cluster has it.
+/// The cluster's key: the client's `key`, scoped to the batch's owner.
 pub(super) fn own(state: &State, batch: BatchId, key: CacheKey) -> Option<CacheKey> {
     let owner = &state.job_of(state.batches.get(&batch)?)?.owner;
     let mut own = key;
@@ -38,19 +38,19 @@ pub(super) fn own(state: &State, batch: BatchId, key: CacheKey) -> Option<CacheK
     Some(own)
 }
 
-/// What the cache says of tasks.
+/// The cache's answer to a lookup.
 #[derive(Debug, Clone)]
 pub(super) struct Says {
     batch: BatchId,
     range: TaskRange,
-    /// What it is still to look for.
+    /// Tasks that remain to be looked up.
     rest: TaskRange,
     keys: Vec<Option<CacheKey>>,
     found: BTreeMap<u32, Bytes>,
 }
 
 impl Replica {
-    /// Tasks have ended whose results are cached.
+    /// Stores the results of ended tasks in the replica's cache.
     pub(super) fn publish(
         &mut self,
         batch: BatchId,
@@ -84,10 +84,10 @@ fn key_at(arguments: &Segment, row: u32) -> Option<CacheKey> {
 }
 
 impl World {
-    /// A leader has its cache look for results: the answer takes a moment.
+    /// Starts a cache lookup for a leader. The answer comes after a delay.
     pub(super) fn look_up(&mut self, term: Term, batch: BatchId, range: TaskRange) {
         let forgets = !self.climate.is_calm();
-        // Where it finds much it answers in parts.
+        // The real cache answers in parts if it finds much.
         let until = match self.rng.chance(300) {
             true => range.start + self.rng.within(1..u64::from(range.len()) + 1) as u32,
             false => range.end,
@@ -110,7 +110,7 @@ impl World {
         self.plan(at, Happening::CacheSays(term, Box::new(says)));
     }
 
-    /// The cache has answered a leader.
+    /// Hands the cache's answer to the leader.
     pub(super) fn cache_says(&mut self, term: Term, says: Says) -> Result<(), Violation> {
         let Says { batch, range, rest, keys, found } = says;
         let mut there = RangeSet::new();
@@ -127,7 +127,7 @@ impl World {
         Ok(())
     }
 
-    /// Lets tasks end as another has.
+    /// Ends the tasks `with` with the outcome of the task `of`, if that can be shared.
     pub(super) fn share(&mut self, term: Term, of: TaskId, with: Vec<TaskId>) {
         let replica = &self.replicas[self.leaders[term.0 as usize - 1].replica];
         let (tag, string) = match shared(replica, of) {
@@ -147,7 +147,8 @@ impl World {
     }
 }
 
-/// What others may end with too; or whether that it is not for them was its own affair.
+/// The tag and bytes of a task's outcome, if other tasks may share it. Otherwise, whether the outcome
+/// concerns only that task (`its_own` of `Event::NotShared`).
 fn shared(replica: &Replica, of: TaskId) -> Result<(u16, Vec<u8>), bool> {
     let ended = || {
         let known = replica.state.batches.get(&of.batch).and_then(|known| known.progress());

@@ -1,6 +1,6 @@
-//! A program on the cluster. Its half of the protocol is the real one; imitated are its links and whoever makes the calls.
+//! A simulated program. Its half of the protocol is real; its links and its callers are simulated.
 //!
-//! The oracle looks twice: at what the leader says ([`World::hear`]), and at what callers get of it ([`World::carry_out`]).
+//! The oracle checks both the leader's messages ([`World::hear`]) and what reaches the callers ([`World::carry_out`]).
 
 mod absence;
 mod attachment;
@@ -35,7 +35,7 @@ use attachment::Attachment;
 use detached::Opens;
 use keeping::{forwards, make_graphs};
 
-/// Who makes calls here waits for a leader for as long as it takes.
+/// How long a client waits for a leader: longer than any simulation.
 const PATIENCE: Duration = Duration::from_secs(3600);
 
 /// A client process.
@@ -43,35 +43,35 @@ const PATIENCE: Duration = Duration::from_secs(3600);
 pub(super) struct Client {
     pub(super) session: SessionId,
     pub(super) owner: String,
-    /// Its half of the protocol. Who waits for the moment to come to another's job has none.
+    /// Its half of the protocol. `None` while it waits for the time to attach to a job.
     half: Option<half::Client>,
     connection: Option<ConnectionId>,
     told: Term,
-    /// What it last said first over a connection.
+    /// Its last `Attach` message.
     greeting: Option<FromClient>,
     job: Option<JobId>,
     batches: Vec<Batch>,
-    /// What it waits for beyond its batches' outcomes, and whether that is there for sure.
+    /// Outcomes that it awaits outside its batches, and whether each task is sure to exist.
     awaiting: BTreeMap<Awaited, bool>,
-    /// Whether its tasks name others whatever their order.
+    /// Whether its tasks may name any task, also later ones and those of other clients.
     pub(super) wild: bool,
-    /// What its one job is, if that goes on without it.
+    /// Set if it opens a detached job.
     opens: Option<Opens>,
-    /// What it wants of another's job, if it is there for one.
+    /// Set if it attaches to another client's job.
     attachment: Option<Attachment>,
-    /// When it leaves, once it has all that it wanted; it looks then whether anything is left of that.
+    /// When it leaves, after it has all outcomes. It may first check that the state has dropped them.
     leaves_at: Option<u64>,
-    /// When a leader last heard it, and the longest that none did.
+    /// When a leader last heard from it.
     pub(super) last_heard: Option<u64>,
     pub(super) longest_silence: u64,
-    /// Until when it says and hears nothing, and what waits for it.
+    /// Until this time it neither sends nor receives. Events queue in `waiting`.
     silent_until: u64,
     waiting: VecDeque<Event>,
-    /// Whether it has what it wanted, or is gone.
+    /// Whether it has finished or died.
     pub(super) left: bool,
 }
 
-/// A batch as its callers see it, and as the leader has spoken of it.
+/// A client's batch: what the leader has sent, and what the caller has seen.
 #[derive(Debug)]
 pub(super) struct Batch {
     pub(super) id: BatchId,
@@ -80,25 +80,25 @@ pub(super) struct Batch {
     call: u32,
     plan: Rc<Plan>,
     opened: bool,
-    /// How many of its appends were given, and whether the cluster has one for sure.
+    /// Appends submitted so far. `committed` says whether any task is known to be committed.
     given: usize,
     committed: bool,
     sealed: bool,
-    /// Whether its caller wants no more of it.
+    /// Whether the caller has cancelled the batch.
     cancelled: bool,
     unwanted: bool,
-    /// Outcome segments that the leader has sent, ...
+    /// Outcome segments that the leader has sent.
     pub(super) received: u32,
     done: RangeSet,
     counted: u32,
-    /// ... and whether it has said that there are no more.
+    /// Whether the leader has announced the end.
     over: bool,
-    /// Outcome segments that the caller got, and has taken, ...
+    /// Outcome segments delivered to the caller.
     delivered: u32,
     consumed: u32,
-    /// ... and whether it knows that there are no more.
+    /// Whether the caller was told of the end.
     told: bool,
-    /// Whether it lets go of a kept batch as soon as nobody will name it any more, and whether it has.
+    /// Whether a kept batch is released as soon as no further task will name it.
     drops_early: bool,
     dropped: bool,
 }
@@ -133,7 +133,7 @@ impl Batch {
         !self.plan.nodes.is_empty()
     }
 
-    /// Whether its caller waits for nothing of it.
+    /// Whether the caller has stopped waiting for the batch.
     const fn is_finished(&self) -> bool {
         self.told || self.cancelled
     }
@@ -163,7 +163,7 @@ impl Client {
         if rng.chance(600) {
             make_graphs(rng, (climate, biggest), &mut batches, others, wild);
         }
-        // Some are parts of one call, whose `n_jobs` they share.
+        // Some batches belong to one call, and share its `n_jobs`.
         for sequence in 1..batches.len() {
             let part = rng.chance(250);
             if part && !batches[sequence].is_kept() && !batches[sequence - 1].is_kept() {
@@ -180,7 +180,7 @@ impl Client {
         Self { half, batches, wild, opens, ..Self::idle(session, number) }
     }
 
-    /// One that wants something of another's job.
+    /// A client that will attach to another client's job.
     fn attached(owner: usize, rng: &mut Rng, attachment: Attachment) -> Self {
         Self { attachment: Some(attachment), ..Self::idle(session(rng), owner) }
     }
@@ -212,7 +212,7 @@ impl Client {
         self.batches.iter_mut().find(|batch| batch.id == id)
     }
 
-    /// Those whose callers wait for something.
+    /// The batches that callers still wait for.
     pub(super) fn unfinished(&self) -> impl Iterator<Item = &Batch> {
         self.batches.iter().filter(|batch| !batch.is_finished())
     }
@@ -242,7 +242,7 @@ impl World {
     fn say(&mut self, number: usize, id: ConnectionId, message: FromClient) {
         self.trace.say(self.now, format_args!("client {number} says {message:?}"));
         match &message {
-            // Programs do not travel here.
+            // The simulator does not transfer programs.
             FromClient::Program(_) => return,
             FromClient::Attach { .. } => self.clients[number].greeting = Some(message.clone()),
             FromClient::AttachJob { .. } => self.note_asked(number),
@@ -251,7 +251,7 @@ impl World {
         self.send(id, End::Leader, Message::FromClient(message));
     }
 
-    /// Lets a client's half of the protocol do its part about what has happened.
+    /// Feeds events to a client's half of the protocol, and carries out its actions until none are left.
     fn drive(&mut self, number: usize, mut events: Vec<Event>) -> Result<(), Violation> {
         while !events.is_empty() {
             let Some(half) = &mut self.clients[number].half else { return Ok(()) };
@@ -267,7 +267,7 @@ impl World {
         Ok(())
     }
 
-    /// Does what a client's half of the protocol wants done; what callers say to that goes to `events`.
+    /// Carries out one action of a client. The callers' reactions are added to `events`.
     fn carry_out(
         &mut self,
         number: usize,
@@ -314,7 +314,7 @@ impl World {
         Ok(())
     }
 
-    /// The client does the next thing that it has to do, and plans when to look again.
+    /// Lets a client take its next step, and schedules the one after it.
     pub(super) fn client_acts(&mut self, number: usize) -> Result<(), Violation> {
         if self.clients[number].left || self.leaves_job(number)? {
             return Ok(());
@@ -342,7 +342,7 @@ impl World {
         Ok(())
     }
 
-    /// Connects a client to whom it holds for the leader, if that one is there.
+    /// Connects a client to the leader that it knows of, or else to the newest, if that is alive.
     fn seek(&mut self, number: usize) -> Result<(), Violation> {
         let newest = self.leaders.last().map_or(Term(0), |leader| leader.term);
         let there = |term: Term| term.0 > 0 && self.leaders[term.0 as usize - 1].alive;
@@ -359,7 +359,7 @@ impl World {
         self.client_takes(number, Event::LinkUp { peer: half::Peer(id.0), coordinator: None })
     }
 
-    /// What its callers do: they submit, take outcomes and cancel.
+    /// Lets a client's callers submit, consume outcomes and cancel.
     fn make_calls(&mut self, number: usize) -> Result<(), Violation> {
         let mut events = vec![Event::Tick];
         for at in 0..self.clients[number].batches.len() {
@@ -420,7 +420,7 @@ impl World {
             self.oracle.unwanted(id, range);
             events.push(Event::CancelTasks { batch: id, range });
         }
-        // What others name is cancelled once it is there.
+        // Other tasks name those of a kept batch, so it is cancelled only after a commit.
         let is_there = !batch.is_kept() || batch.committed;
         if is_there && plan.cancel_after.is_some_and(|after| batch.done.len() >= after) {
             batch.cancelled = true;
@@ -429,7 +429,7 @@ impl World {
         }
     }
 
-    /// Something comes to a client. While it is silent, that waits.
+    /// Delivers a message to a client, or queues it while the client is silent.
     pub(super) fn client_hears(
         &mut self,
         number: usize,
@@ -461,7 +461,7 @@ impl World {
         self.attach_answered(number)
     }
 
-    /// Looks at what a leader says to a client.
+    /// Checks a leader's message to a client.
     fn hear(&mut self, number: usize, message: &ToClient) -> Result<(), Violation> {
         let attaches = self.clients[number].attachment.is_some();
         match message {
@@ -503,7 +503,7 @@ impl World {
         }
     }
 
-    /// The leader has the session, and these tasks of its batches.
+    /// Checks the task counts that a leader reports for a session's batches: appends are taken whole.
     fn check_known(&mut self, number: usize, known: &[(BatchId, u32)]) -> Result<(), Violation> {
         for (id, tasks) in known {
             let Some(batch) = self.clients[number].batch(*id) else { continue };
@@ -582,7 +582,7 @@ impl World {
         Ok(())
     }
 
-    /// Outcomes reach their caller, who waits for those that they lead to.
+    /// Delivers outcomes to the caller, which then awaits the tasks that they forward to.
     fn caller_gets(
         &mut self,
         number: usize,
@@ -610,7 +610,7 @@ impl World {
         Ok(())
     }
 
-    /// A caller is told that nothing more comes.
+    /// Tells a caller that its batch has ended.
     fn call_ends(&mut self, number: usize, id: BatchId, end: half::End) -> Result<(), Violation> {
         let Some(batch) = self.clients[number].batch(id) else { return Ok(()) };
         let rest = match end {
@@ -620,7 +620,7 @@ impl World {
         };
         let is_late = matches!(rest, Some(Failed { cause: Cause::DeadlinePassed { .. }, .. }));
         if !batch.over && is_late {
-            // There was no leader to say so: the next one is told that nobody waits.
+            // The deadline passed without a leader. The client cancels the batch at the next one.
             batch.cancelled = true;
             self.oracle.cancels(id);
             self.stats.count("deadlines that passed without a leader");

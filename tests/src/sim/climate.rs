@@ -1,12 +1,12 @@
-//! How often what breaks, drawn from the seed. Chances are per mille.
+//! Fault rates, drawn from the seed. Chances are per mille.
 
 use super::rng::Rng;
 
-/// Microseconds of a millisecond and of a second.
+/// A millisecond, in the simulator's unit of time: microseconds.
 pub(super) const MS: u64 = 1_000;
 pub(super) const SECOND: u64 = 1_000_000;
 
-/// What a seed's cluster has to bear.
+/// The faults and delays of one seed.
 #[derive(Debug, Clone)]
 pub(super) struct Climate {
     /// When faults end and the liveness phase begins.
@@ -15,7 +15,7 @@ pub(super) struct Climate {
     pub(super) delay_max: u64,
     /// Longest time from proposal to commit.
     pub(super) commit_max: u64,
-    /// Numbered messages of a worker's connection that vanish, come twice, or are overtaken.
+    /// Chance that a numbered message on a worker's connection is lost. Likewise `repeat` and `overtake`.
     pub(super) lose: u32,
     pub(super) repeat: u32,
     pub(super) overtake: u32,
@@ -32,9 +32,9 @@ pub(super) struct Climate {
 pub(super) enum Fault {
     /// A worker's process is killed and comes back later with a new boot id.
     WorkerCrash,
-    /// A worker's process stands still for a while; its executors go on.
+    /// A worker's process is paused for a while; its executors go on.
     WorkerPause,
-    /// A worker's connection breaks; each side notices when it does.
+    /// A worker's connection breaks; each side notices after its own delay.
     WorkerCut,
     /// A worker is told to stop; another comes in its place.
     WorkerDrain,
@@ -42,9 +42,9 @@ pub(super) enum Fault {
     LeaderChange,
     /// A client's connection breaks.
     ClientCut,
-    /// A client is silent for longer than its lease, or for ever.
+    /// A client is silent for a while, often beyond its lease, or for ever.
     ClientLeave,
-    /// A follower is replaced by a leader's snapshot.
+    /// A follower installs a snapshot of the newest replica.
     Snapshot,
 }
 
@@ -61,7 +61,7 @@ pub(super) const FAULTS: [Fault; 8] = [
 
 impl Climate {
     pub(super) fn of(rng: &mut Rng) -> Self {
-        // A quarter of the seeds are calm: what only holds without faults is checked there.
+        // A quarter of the seeds are calm. They check the rules that hold only without faults.
         let calm = rng.chance(250);
         let noisy = !calm && rng.chance(500);
         let mut every = [0; FAULTS.len()];
@@ -88,7 +88,7 @@ impl Climate {
         FAULTS.iter().zip(self.every).any(|(kind, every)| *kind == fault && every > 0)
     }
 
-    /// Whether workers, their links and the leader are left in peace.
+    /// Whether no fault hits workers, their links or the leader.
     pub(super) fn is_calm(&self) -> bool {
         use Fault::{LeaderChange, WorkerCrash, WorkerCut, WorkerDrain, WorkerPause};
         let worse = [WorkerCrash, WorkerPause, WorkerCut, WorkerDrain, LeaderChange];

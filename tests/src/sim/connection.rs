@@ -1,14 +1,12 @@
-//! Connections between a leader and a worker or client, and what they may do to messages.
+//! Connections between a leader and a worker or client, and the faults that messages suffer.
 //!
-//! One connection is one QUIC stream each way: in order, nothing lost, nothing twice, until it
-//! breaks; then what is under way is gone, each side learns of it in its own time, and nothing of a
-//! dead connection is heard any more. That is all that the client link has to bear: requests are
-//! named and repeated over the next connection.
+//! A connection is one QUIC stream each way: ordered, without loss or duplicates, until it breaks. Then messages in flight may
+//! be lost, and each side notices after its own delay. The client link has to bear no more than that: requests have ids, and are
+//! repeated over the next connection.
 //!
-//! The worker link is built to bear more, so that a mistake in a shell costs a range and not a hang:
-//! orders and heartbeats are numbered, so here they are also lost, repeated and overtaken *within* a
-//! connection. Registrations and reports are not: they are the first message of a connection, and
-//! what a worker repeats after each registration.
+//! The worker link is built to bear more, so that a mistake in a shell costs a range and not a hang. Orders and heartbeats are
+//! numbered, so here they are also lost, repeated and reordered *within* a connection. Registrations and reports are not: a
+//! registration is the first message of a connection, and a worker repeats its reports after each one.
 
 use allhands_common::id::{SessionId, Term};
 use allhands_common::wire::client::{FromClient, ToClient};
@@ -17,11 +15,11 @@ use allhands_common::wire::worker::{FromWorker, ToWorker};
 use super::arrays::is_of_arrays;
 use super::world::{Happening, World};
 
-/// Names a connection.
+/// An index into `World::connections`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ConnectionId(pub(super) usize);
 
-/// Who talks to a leader.
+/// The leader's peer on a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Peer {
     Worker(usize),
@@ -40,18 +38,18 @@ pub(super) enum End {
 pub(super) struct Connection {
     pub(super) peer: Peer,
     pub(super) term: Term,
-    /// Of which session a client has said that it is.
+    /// The session that a client has named in its `Attach`.
     pub(super) session: Option<SessionId>,
-    /// Whether each end still believes in it.
+    /// Whether the leader's end is open. Likewise `peer_open`.
     pub(super) leader_open: bool,
     pub(super) peer_open: bool,
-    /// Whether nothing that is sent arrives any more.
+    /// Whether new messages are dropped.
     cut: bool,
     /// When the last message in each direction arrives.
     last: [u64; 2],
 }
 
-/// What travels.
+/// A message on a connection.
 #[derive(Debug, Clone)]
 pub(super) enum Message {
     FromWorker(FromWorker),
@@ -117,7 +115,7 @@ impl World {
         self.plan(at, Happening::Deliver(id, to, message));
     }
 
-    /// The connection is dead; both ends will learn of it.
+    /// Breaks a connection. Each end notices after a delay.
     pub(super) fn cut(&mut self, id: ConnectionId) {
         if std::mem::replace(&mut self.connections[id.0].cut, true) {
             return;
@@ -128,7 +126,7 @@ impl World {
         }
     }
 
-    /// One end hears of nothing more over a connection; the other learns in its time.
+    /// Closes one end at once. The other end notices after a delay.
     pub(super) fn close(&mut self, id: ConnectionId, end: End) {
         let connection = &mut self.connections[id.0];
         match end {

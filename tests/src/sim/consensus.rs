@@ -1,6 +1,6 @@
-//! The log: what a leader proposes is committed after a while, in order; every replica applies it in
-//! its own time. A change of leader decides at that moment what becomes of proposals in flight: a
-//! first part of them is committed by the next leader, the rest is lost, and nobody is told which.
+//! The simulated log. Proposals are committed in order, after a delay; each replica applies them at its own pace.
+//!
+//! When the leader changes, a prefix of the proposals in flight is committed and the rest is lost. Nobody is told which.
 
 use std::collections::BTreeMap;
 
@@ -19,18 +19,18 @@ use super::world::{Happening, REPLICAS, World};
 /// Entries after which a replica's digest is compared.
 const DIGEST_EVERY: u64 = 16;
 
-/// A replica: the state, and the bytes that it names.
+/// A replica: the state, and the segments that it names.
 #[derive(Debug, Default)]
 pub(super) struct Replica {
     pub(super) state: State,
     pub(super) segments: BTreeMap<SegmentId, Bytes>,
-    /// Its result cache: what follows from the log, and is not in the state.
+    /// Its result cache, which follows from the log but is not part of the state.
     pub(super) cache: BTreeMap<CacheKey, Bytes>,
-    /// Whether it is cut off: with a deposed leader that does not know.
+    /// Whether it is cut off, because its leader is deposed and has not noticed.
     pub(super) frozen: bool,
 }
 
-/// Ended calls that stay batches: few, so that others do not.
+/// How many ended calls stay whole batches. The number is small, so that other calls are shrunk.
 const WHOLE_CALLS: u32 = 2;
 
 impl Replica {
@@ -77,7 +77,7 @@ impl World {
         self.lead(term, Event::Applied(effects))
     }
 
-    /// A replica applies everything there is.
+    /// Lets a replica apply the rest of the log, unless it is frozen.
     pub(super) fn catch_up(&mut self, replica: usize) -> Result<(), Violation> {
         if self.replicas[replica].frozen {
             return Ok(());
@@ -133,7 +133,7 @@ impl World {
         Ok(effects)
     }
 
-    /// Equal index, equal state; and its bytes are just those that it names.
+    /// Checks that replicas at the same index have the same state, and that this one has exactly the segments that it names.
     pub(super) fn check_digest(&mut self, number: usize) -> Result<(), Violation> {
         let replica = &self.replicas[number];
         let (index, digest) = (replica.state.applied.0, replica.state.digest());
@@ -152,7 +152,7 @@ impl World {
         Ok(())
     }
 
-    /// The leader loses its term; it may not know for a while.
+    /// Deposes the leader, which may not notice for a while.
     pub(super) fn depose(&mut self) {
         let Some(leader) = self.leaders.last_mut().filter(|leader| leader.alive && !leader.deposed)
         else {
@@ -181,20 +181,20 @@ impl World {
         self.plan(at, Happening::Elect);
     }
 
-    /// Another coordinator leads: it has everything that was committed, and says so in its own term.
+    /// Elects a new leader. It has all committed entries, and appends one of its own term.
     pub(super) fn elect(&mut self) -> Result<(), Violation> {
         let thawed: Vec<usize> =
             (0..REPLICAS).filter(|replica| !self.replicas[*replica].frozen).collect();
         let replica = self.rng.pick(&thawed);
         let term = Term(self.leaders.len() as u64 + 1);
         let at = self.log.last().map(|entry| entry.at).unwrap_or_default();
-        // Without a clock, as the first release, or with one.
+        // Replica 0 proposes no `Clock`, like the first release.
         let commands =
             (replica > 0).then_some(Command::Clock { clock_ms: 0 }).into_iter().collect();
         self.log.push(Entry { at, commands });
         self.catch_up(replica)?;
         self.last_commit = self.now;
-        // Each leader's own clock starts somewhere else.
+        // Each leader's clock has a different origin.
         let clock = self.rng.within(0..1000) * SECOND;
         let config = Config::new(CoordinatorId(replica as u64), term);
         let now = Instant(clock);
@@ -214,7 +214,7 @@ impl World {
         Ok(())
     }
 
-    /// A replica that is behind gets a snapshot of the newest instead of the log.
+    /// Replaces a follower's state with a snapshot of the newest replica.
     pub(super) fn install_snapshot(&mut self) -> Result<(), Violation> {
         let leading = self.leaders.last().map(|leader| leader.replica);
         let replica = self.rng.within(0..REPLICAS as u64) as usize;
@@ -228,7 +228,7 @@ impl World {
             rule: "a snapshot can be read",
             what: error.to_string(),
         })?;
-        // What it has cached is its own.
+        // The cache is not part of a snapshot.
         let cache = std::mem::take(&mut self.replicas[replica].cache);
         self.replicas[replica] = Replica { state, segments, cache, frozen: false };
         self.check_digest(replica)

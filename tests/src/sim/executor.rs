@@ -1,9 +1,8 @@
-//! Simulated executors: lanes that take tasks from a cell as real ones do, outcomes that are flushed
-//! together, deaths.
+//! Simulated executors: lanes that take tasks from a cell as real ones do, buffered outcomes, and deaths.
 //!
-//! A load's tasks are taken one by one below its limit; taking back lowers the limit. Outcomes wait
-//! for the end of the load or for 10 ms; those of tasks that must not run twice do not wait. A
-//! process that dies leaves behind what it had flushed, and sometimes the rest.
+//! Lanes take the tasks of a load one by one, up to its limit. Taking tasks back lowers the limit. Outcomes are flushed at the
+//! end of the load or after 10 ms, and at once for tasks that must not run twice. When a process dies, its flushed outcomes
+//! survive, and sometimes the others too.
 
 mod outcome;
 
@@ -24,28 +23,28 @@ use super::scripts::Act;
 use super::workload::{Fate, argument};
 use super::world::{Happening, World};
 
-/// How long outcomes wait for others.
+/// How long outcomes are buffered.
 const FLUSH: u64 = 10 * MS;
 
-/// Per mille of the times at which tasks wait to go on and no lane is free that one goes on beyond them.
+/// Per mille chance that a task resumes on an extra lane when none is free.
 const BEYOND: u32 = 300;
 
-/// A moment in an executor's life.
+/// An event in an executor.
 #[derive(Debug, Clone)]
 pub(super) enum Moment {
-    /// A program is in the worker's store.
+    /// A program has arrived in the worker's store.
     Fetched(ProgramId),
-    /// It has started, well or not.
+    /// The process has started, or failed to.
     Started,
     /// The task of a lane has ended.
     TaskEnds { lane: usize, execution: ExecutionId },
-    /// A task of a graph does the next thing.
+    /// A task of a graph takes its next step.
     Step { execution: ExecutionId },
     /// The task of a lane has run too long.
     TimesOut { lane: usize, execution: ExecutionId, limit_ms: u64 },
-    /// Outcomes have waited long enough.
+    /// Buffered outcomes are due.
     Flush,
-    /// Its news reaches the agent.
+    /// An event of the executor reaches the agent.
     News(ExecutorEvent),
 }
 
@@ -54,15 +53,15 @@ pub(super) enum Moment {
 pub(super) struct Executor {
     spawn: Spawn,
     ready: bool,
-    /// Those beyond its threads are for tasks that go on.
+    /// Lanes beyond the number of threads are added for tasks that resume.
     pub(super) lanes: Vec<Option<Running>>,
     loads: VecDeque<Loaded>,
-    /// How far its tasks of graphs have come.
+    /// The progress of its tasks of graphs.
     pub(super) acts: BTreeMap<ExecutionId, Act>,
-    /// Tasks that wait for others, and those that have what they waited for and no lane.
+    /// Tasks that wait for others. They move to `resuming` when only a lane is missing.
     pub(super) suspended: Vec<Running>,
     pub(super) resuming: VecDeque<Running>,
-    /// When its last news arrives: they stay in order.
+    /// When its last event reaches the agent. Keeps events in order.
     last_news: u64,
     flush_planned: bool,
 }
@@ -75,7 +74,7 @@ pub(super) struct Running {
     pub(super) index: u32,
     pub(super) fate: Fate,
     pub(super) run_us: u64,
-    /// Whether it has waited for others: it is of no load any more.
+    /// Whether the task has waited for others, and so no longer belongs to a load.
     pub(super) late: bool,
     pub(super) made: Made,
 }
@@ -84,7 +83,7 @@ pub(super) struct Running {
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Made {
     Nothing,
-    /// A value, and a handle in it.
+    /// A value, which may contain a handle on a task.
     Value(u64, Option<TaskId>),
     Forward(TaskId),
 }
@@ -97,9 +96,9 @@ struct Loaded {
     limit: u32,
     /// Ended and not flushed.
     ended: Vec<Running>,
-    /// Of a chain: what the task that has just ended hands on.
+    /// In a chain: the outcome that the last task hands to the next.
     last: Option<Given>,
-    /// ... and what was not begun because that was nothing.
+    /// In a chain: the tasks that were not started because there was no such outcome.
     closed: TaskRange,
 }
 
@@ -113,7 +112,7 @@ impl Executor {
         self.running().chain(self.suspended.iter().chain(&self.resuming).copied())
     }
 
-    /// A lane for a task that goes on: a free one, or, now and then, one beyond them.
+    /// A lane for a task that resumes: a free one, or sometimes a new one.
     fn lane_ahead(&mut self, beyond: impl FnOnce() -> bool) -> Option<usize> {
         let free = self.lanes.iter().position(Option::is_none);
         if free.is_none() && beyond() {
@@ -123,7 +122,7 @@ impl Executor {
         free
     }
 
-    /// A lane for a task that begins, if not too many run.
+    /// A lane for a new task, if fewer tasks run than there are threads.
     fn lane(&self) -> Option<usize> {
         let has_room = self.running().count() < usize::from(self.spawn.threads);
         self.lanes.iter().position(Option::is_none).filter(|_| has_room)
@@ -133,7 +132,7 @@ impl Executor {
         self.spawn.cpus
     }
 
-    /// What was not begun of a load.
+    /// Removes the unstarted tasks from a load, and returns them.
     pub(super) fn give_up_rest(&mut self, attempt: AttemptId) -> TaskRange {
         let load = self.loads.iter_mut().find(|loaded| loaded.load.attempt == attempt);
         let Some(loaded) = load else { return TaskRange::default() };
@@ -151,7 +150,7 @@ impl Loaded {
         Some(strings[0].to_vec())
     }
 
-    /// The next task of a chain takes this; where it is nothing, none is begun.
+    /// Hands an outcome to the next task of a chain. `None` cuts the chain.
     fn hand_on(&mut self, last: Option<Given>) {
         if last.is_none() {
             self.closed = TaskRange::new(self.next, self.limit);
@@ -187,7 +186,7 @@ impl World {
         self.plan(at, Happening::Executor(number, start, id, Moment::Started));
     }
 
-    /// Something happens in an executor, or is told of it.
+    /// Handles an event of an executor, unless its worker has ended or restarted since.
     pub(super) fn moment(
         &mut self,
         number: usize,
@@ -234,7 +233,7 @@ impl World {
         }
     }
 
-    /// Its agent will hear.
+    /// Sends an executor's event to its agent.
     pub(super) fn news(&mut self, number: usize, id: ExecutorId, event: ExecutorEvent) {
         let delay = self.rng.skewed(5..200);
         let worker = &mut self.workers[number];
@@ -250,8 +249,8 @@ impl World {
         let worker = &mut self.workers[number];
         let Some(executor) = worker.executors.get_mut(&id) else { return };
         let program = executor.spawn.program.id;
-        // One false start of a worker is bad luck; two that are heard of before a start that went well would
-        // mean that the program cannot run there.
+        // At most one false start in a row per worker and program: after two, the agent would conclude that the program cannot
+        // run there.
         if false_start && worker.doubtful.insert(program) {
             self.stats.count("fault: false starts of executors");
             return self.kill(number, id, None, Cause::Program { message: "bad luck".into() });
@@ -403,7 +402,7 @@ impl World {
         self.take_tasks(number, id)
     }
 
-    /// What has ended goes to the agent, contiguous tasks together.
+    /// Sends buffered outcomes to the agent, one segment per run of neighbouring tasks.
     pub(super) fn flush(&mut self, number: usize, id: ExecutorId) {
         let worker_id = self.workers[number].id;
         let Some(executor) = self.workers[number].executors.get_mut(&id) else { return };
@@ -428,7 +427,7 @@ impl World {
         news.into_iter().for_each(|event| self.news(number, id, event));
     }
 
-    /// Loads of which nothing is left are over. That word may wait for the next one's.
+    /// Reports finished loads. With `waits`, the report is put off while another load follows.
     fn finish_loads(&mut self, number: usize, id: ExecutorId, waits: bool) {
         loop {
             let Some(executor) = self.workers[number].executors.get(&id) else { return };
@@ -443,7 +442,7 @@ impl World {
             self.flush(number, id);
             let executor = self.workers[number].executors.get_mut(&id);
             let gone = executor.and_then(|executor| executor.loads.pop_front());
-            // What of a chain had nothing to begin with.
+            // The unstarted rest of a chain that was cut.
             let rest = gone.map_or_else(TaskRange::default, |gone| gone.closed);
             if !rest.is_empty() {
                 self.stats.count("chains that were cut");
@@ -470,7 +469,7 @@ impl World {
         self.finish_loads(number, id, false);
     }
 
-    /// The process dies; sometimes what it had not flushed is found.
+    /// Kills an executor. Sometimes its unflushed outcomes survive.
     pub(super) fn kill(
         &mut self,
         number: usize,

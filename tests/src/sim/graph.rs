@@ -1,5 +1,7 @@
-//! Tasks that name others, call others and wait for them: what each does is a function of the seed, and what
-//! it returns one of that and of the outcomes that it has seen, so that the oracle can compute it as well.
+//! Graphs: tasks that name, call and wait for other tasks.
+//!
+//! A task's steps are a function of the seed. Its value is a function of the seed and of the outcomes that it has seen, so the
+//! oracle can compute it too.
 
 use std::rc::Rc;
 
@@ -9,10 +11,10 @@ use allhands_common::range::TaskRange;
 
 use super::rng::{Rng, mix};
 
-/// Calls of tasks that clients have submitted are so deep at most, unless they are a chain.
+/// How deep calls nest, except in a chain of calls.
 const DEPTH_MAX: u32 = 3;
 
-/// Links of a chain of calls.
+/// The bound on the length of a chain of calls.
 const CHAIN_MAX: u32 = 24;
 
 /// A task that another names.
@@ -20,31 +22,31 @@ const CHAIN_MAX: u32 = 24;
 pub(super) struct Named {
     pub(super) on: TaskId,
     pub(super) need: Need,
-    /// Whether it is there for as long as it is named.
+    /// Whether the task is sure to exist for as long as it is named.
     pub(super) sure: bool,
 }
 
-/// Whom a task waits for or forwards to.
+/// The task that another waits for or forwards to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Whom {
-    /// One that it names.
+    /// An index into `Node::names`.
     Named(usize),
-    /// One that it has called.
+    /// The number of a call.
     Child(u32),
 }
 
-/// One thing that a task does.
+/// One step of a task.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Step {
     /// It calls a task.
     Call(u32),
-    /// It does so in its first try only.
+    /// It calls a task, in its first try only.
     CallOnce(u32),
     /// It waits for all of them, or for any.
     Wait { whom: Vec<Whom>, follow: bool, all: bool },
 }
 
-/// What an outcome is, as far as others can see.
+/// An outcome as other tasks see it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Seen {
     Value(u64),
@@ -53,7 +55,7 @@ pub(super) enum Seen {
     Forwarded(TaskId),
 }
 
-/// What a task does.
+/// The script of one task of a graph.
 #[derive(Debug, Clone)]
 pub(super) struct Node {
     pub(super) names: Vec<Named>,
@@ -61,12 +63,12 @@ pub(super) struct Node {
     pub(super) forward: Option<Whom>,
     seed: u64,
     depth: u32,
-    /// Calls that are to be one below the other from here on.
+    /// The remaining length of a chain of nested calls.
     chain: u32,
 }
 
 impl Node {
-    /// A task that names these.
+    /// Draws a top-level task that names `names`.
     pub(super) fn of(rng: &mut Rng, names: Vec<Named>) -> Self {
         let chain = if rng.chance(30) { rng.within(5..u64::from(CHAIN_MAX)) as u32 } else { 0 };
         Self::at(rng, names, 0, chain)
@@ -111,7 +113,7 @@ impl Node {
         Rc::new(Self { names: names.into_iter().collect(), steps, forward, chain: 0, ..*self })
     }
 
-    /// Tasks that are called at once with it: they do nothing, and their caller reads them stretch by stretch.
+    /// The other tasks of the batch in which this one is called. They do nothing; the caller reads their outcomes in stretches.
     pub(super) fn company(&self) -> Vec<Self> {
         let others = match mix(self.seed) % 6 {
             0 if self.depth > 0 && self.chain == 0 => 1 + self.seed % 5,
@@ -122,7 +124,7 @@ impl Node {
         (1..=others).map(|number| Self { seed: mix(self.seed ^ number), ..idle.clone() }).collect()
     }
 
-    /// The first stretches of those that it waits for that were called with others, and of some that were not.
+    /// The first stretches to await: of each child in `whom` that has company, and of some that have none.
     pub(super) fn stretches(&self, task: TaskId, whom: &[Whom]) -> Vec<Awaited> {
         let called = whom.iter().filter_map(|whom| match whom {
             Whom::Child(number) => Some(*number),
@@ -161,12 +163,12 @@ impl Node {
         }
     }
 
-    /// Whether whoever is meant is there for as long as the task runs.
+    /// Whether `on` is sure to exist for as long as this task runs.
     pub(super) fn is_sure(&self, on: TaskId) -> bool {
         self.names.iter().all(|named| named.on != on || named.sure)
     }
 
-    /// What it waits for in a step.
+    /// The outcomes that a `Wait` step awaits.
     pub(super) fn awaited(&self, task: TaskId, whom: &[Whom], follow: bool) -> Vec<Awaited> {
         let of = |whom: &Whom| Awaited { task: self.task_of(task, *whom), follow };
         let mut all: Vec<Awaited> = whom.iter().map(of).collect();
@@ -175,7 +177,7 @@ impl Node {
         all
     }
 
-    /// What it returns, if all that it has seen is known.
+    /// The task's value, or `None` if `seen` lacks an outcome that it depends on.
     pub(super) fn value(
         &self,
         task: TaskId,
@@ -225,15 +227,15 @@ fn need(rng: &mut Rng) -> Need {
 /// Tasks that those of a batch may name.
 #[derive(Debug)]
 pub(super) struct Nameable {
-    /// Those of earlier batches of the same client.
+    /// Tasks of earlier batches of the same client.
     pub(super) earlier: Vec<TaskId>,
-    /// Those of later ones, and of other clients: who names them may wait in vain, or for itself.
+    /// Tasks of later batches and of other clients. Naming one may lead to a vain wait, or to a cycle.
     pub(super) others: Vec<TaskId>,
-    /// Per mille of mentions that are of these, or of tasks of the batch itself whatever their place.
+    /// Per mille of mentions that are of `others`, or of any task of the same batch.
     pub(super) wild: u32,
 }
 
-/// What the tasks of a batch do.
+/// Draws the scripts of a batch's tasks.
 pub(super) fn nodes(rng: &mut Rng, batch: BatchId, tasks: u32, from: &Nameable) -> Vec<Rc<Node>> {
     let node = |index: u32| {
         let mut names = Vec::new();
@@ -256,15 +258,14 @@ pub(super) fn nodes(rng: &mut Rng, batch: BatchId, tasks: u32, from: &Nameable) 
     (0..tasks).map(node).collect()
 }
 
-/// What the same tasks do where they are a chain; for some batches. It is drawn apart, so that the others are what they
-/// would be without.
+/// For some batches, turns the tasks into a chain. Uses separate random numbers, so that other batches are not affected.
 pub(super) fn chain(batch: BatchId, nodes: &[Rc<Node>]) -> Option<Vec<Rc<Node>>> {
     let mut apart = Rng::new(batch.0.iter().fold(0, |seed, byte| mix(seed ^ u64::from(*byte))));
     let links = (0..).zip(nodes).map(|(index, node)| node.link(batch, index));
     apart.chance(300).then(|| links.collect())
 }
 
-/// What the tasks of a range name.
+/// The mentions of the tasks of a range.
 pub(super) fn mentions(nodes: &[Rc<Node>], range: TaskRange) -> Vec<Mention> {
     let theirs = (range.start..range.end).zip(nodes.iter().skip(range.start as usize));
     theirs.flat_map(|(index, node)| node.mentions(index).collect::<Vec<_>>()).collect()

@@ -28,12 +28,12 @@ pub(super) struct Leader {
     pub(super) term: Term,
     pub(super) replica: usize,
     pub(super) dispatcher: Dispatcher,
-    /// Whether its process still believes to lead.
+    /// Whether its process still believes that it leads.
     pub(super) alive: bool,
-    /// Whether what it proposes goes nowhere.
+    /// Whether it has lost its term. Its proposals are then dropped.
     pub(super) deposed: bool,
     pub(super) in_flight: usize,
-    /// When it began, on the world's clock and on its own.
+    /// When it began, on the world's clock. `clock` is that moment on its own.
     began: u64,
     clock: u64,
     proposals: Vec<Command>,
@@ -66,7 +66,7 @@ impl Leader {
         }
     }
 
-    /// The world's time on its own clock.
+    /// Converts the world's time to the leader's clock.
     pub(super) const fn instant(&self, now: u64) -> Instant {
         Instant(self.clock + (now - self.began))
     }
@@ -172,7 +172,7 @@ impl World {
         }
     }
 
-    /// Everything that arrived while the last entries were in flight becomes one.
+    /// Proposes all pending commands as one entry, unless too many entries are in flight.
     fn flush_proposals(&mut self, term: Term) {
         let now = self.now;
         let leader = self.leader(term);
@@ -187,7 +187,7 @@ impl World {
         }
     }
 
-    /// The shell proposes something with the next entry.
+    /// Adds a command of the shell to the next entry.
     pub(super) fn propose_soon(&mut self, term: Term, command: Command) {
         self.leader(term).proposals.push(command);
     }
@@ -292,7 +292,7 @@ impl World {
         Ok(())
     }
 
-    /// A deposed leader knows, or its process is gone: its connections end.
+    /// Stops a deposed leader, and closes its connections.
     pub(super) fn stop_leader(&mut self, term: Term) {
         let leader = self.leader(term);
         leader.alive = false;
@@ -307,7 +307,7 @@ impl World {
     }
 }
 
-/// The outcomes that somebody asks for, or why there are none.
+/// Reads the awaited outcomes from a replica, or encodes why there are none.
 fn answer(replica: &Replica, of: Awaited) -> Result<Given, Violation> {
     let given = |first: u32, outcome: Bytes| Given { of, first, outcome: outcome.into() };
     let read = |segment: SegmentId, rows: TaskRange| {

@@ -1,7 +1,7 @@
-//! What really ran, and what may come of it.
+//! The oracle records what really ran, and checks outcomes against that.
 //!
-//! Every execution has a number, which is all that a simulated task returns: an outcome names the
-//! very execution that made it.
+//! In the simulator, an *execution* is one run of a task. Each has a number, which the task returns, so an outcome identifies
+//! the run that made it.
 
 mod detached;
 mod graphs;
@@ -52,7 +52,7 @@ struct Task {
     deaths: u32,
     /// Executions that ended without a result, or would have.
     rounds: u32,
-    /// Executions that ended, or waited for others, and whose outcome went with their executor.
+    /// Executions that had ended or were waiting when their executor died, and whose outcome was lost.
     lost: u32,
 }
 
@@ -62,19 +62,19 @@ struct KnownBatch {
     plan: Rc<Plan>,
     /// The last byte of its owner's name.
     owner: u8,
-    /// Which call it is part of.
+    /// The call that it belongs to.
     call: (SessionId, u32),
     tasks: Vec<Task>,
     /// Tasks whose arguments are committed.
     committed: u32,
-    /// When the last of them were.
+    /// When the last of those tasks were committed.
     committed_at: u64,
     /// Tasks that are running, anywhere.
     running: u32,
-    /// Tasks that its client has cancelled, and when each was delivered as cancelled.
+    /// Tasks that its client has cancelled. `cancelled` has the time at which each was delivered as cancelled.
     unwanted: RangeSet,
     cancelled: BTreeMap<u32, u64>,
-    /// Whether it was stopped, so far as its client knows: what still runs of it is being ended.
+    /// Whether its client was told that it was stopped. Its running tasks are being ended.
     stopped: bool,
     /// Whether an executor has died with a task of it.
     bereaved: bool,
@@ -83,28 +83,28 @@ struct KnownBatch {
     parent: Option<TaskId>,
     /// Whether the log has stopped it.
     cut: bool,
-    /// Whether it is in the log, has all its tasks, and is over.
+    /// Whether it is in the log.
     opened: bool,
     sealed: bool,
     over: bool,
     /// Tasks that have ended.
     ended: RangeSet,
-    /// Whether somebody wants it to end.
+    /// Whether its client has cancelled it.
     cancel_asked: bool,
 }
 
-/// What really happened.
+/// The record of what really happened.
 #[derive(Debug, Default)]
 pub(super) struct Oracle {
-    /// Entries of the log that somebody has applied.
+    /// Log entries that at least one replica has applied.
     pub(super) applied: usize,
-    /// Crashes, pauses and cuts of workers so far.
+    /// Crashes, pauses, cuts and drains of workers so far.
     pub(super) worker_faults: u32,
-    /// What each worker's machine has.
+    /// The resources of each worker.
     pub(super) machines: Vec<Resources>,
     executions: Vec<Execution>,
     batches: BTreeMap<BatchId, KnownBatch>,
-    /// Committed starts of what must not run twice.
+    /// Attempts whose start is committed, for tasks that must not run twice.
     starts: BTreeSet<AttemptId>,
     forgotten: BTreeSet<BatchId>,
     pub(super) truths: Truths,
@@ -113,7 +113,7 @@ pub(super) struct Oracle {
     jobs: detached::Jobs,
     /// When faults end.
     pub(super) faults_end: u64,
-    /// Which tasks are computing the result of a key just now, by the last byte of their owner's name.
+    /// The tasks that are computing each key now, by the last byte of the owner's name.
     computed: BTreeMap<(u8, CacheKey), Vec<TaskId>>,
 }
 
@@ -162,14 +162,14 @@ impl Oracle {
         }
     }
 
-    /// Somebody cancels a batch.
+    /// Records that a client cancels a batch.
     pub(super) fn cancels(&mut self, batch: BatchId) {
         if let Some(known) = self.batches.get_mut(&batch) {
             known.cancel_asked = true;
         }
     }
 
-    /// Whether somebody has cancelled a task, or one above it: what that has called and returned ends with it.
+    /// Whether a task or one of its ancestors was cancelled. The children of a cancelled task end with it.
     fn may_be_cancelled(&self, task: TaskId) -> bool {
         let mut next = Some(task);
         while let Some(one) = next
@@ -187,7 +187,7 @@ impl Oracle {
         false
     }
 
-    /// What the first replica to apply an entry learned from it.
+    /// Records and checks the effects of an entry, when the first replica applies it.
     pub(super) fn learn(
         &mut self,
         now: u64,
@@ -231,7 +231,7 @@ impl Oracle {
                         }
                         Some(_) => {}
                         None => {
-                            // The state has forgotten it where its client went at once.
+                            // The state has already dropped the batch if its client left at once.
                             let state = state.batches.get(batch);
                             known.cut = state.map_or(has_rest, |known| known.stopped().is_some());
                         }
@@ -275,7 +275,7 @@ impl Oracle {
         self.settle_jobs(now, state)
     }
 
-    /// A range reaches a worker.
+    /// Checks a range that reaches a worker.
     pub(super) fn given(&self, run: &Run, calm: bool) -> Result<(), Violation> {
         let Some(known) = self.batches.get(&run.batch) else { return Ok(()) };
         if run.range.end > known.committed {
@@ -291,10 +291,10 @@ impl Oracle {
             return Ok(());
         };
         let block = run.range.start / size;
-        // One whose client has left it has the tasks that it has.
+        // A batch whose client has left is sealed with fewer tasks than planned.
         let tasks = if known.sealed { known.committed } else { known.plan.tasks() };
         let whole = TaskRange::new(block * size, ((block + 1) * size).min(tasks));
-        // What the cache has leaves gaps.
+        // Cache hits leave gaps.
         let exact = calm
             && policy.caching.is_none()
             && known.plan.nodes.is_empty()
@@ -308,7 +308,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// A task starts: its number, what it will do and for how long.
+    /// Checks the start of a task. Returns the execution's number, its fate and its run time.
     pub(super) fn start(
         &mut self,
         now: u64,
@@ -331,11 +331,11 @@ impl Oracle {
             return Err(broken("what is not idempotent is started once a round", what));
         }
         let policy = &known.plan.spec.policy;
-        // Who has waited for an equal call waits for a slot since that has ended.
+        // For a cached call, the queue time starts only when an equal call has ended.
         let waits =
             climate.is_calm() && policy.idempotent && policy.caching.is_none() && task.starts == 0;
         if let Some(limit) = policy.queue_timeout_ms.filter(|_| waits) {
-            // What it takes to ask for it back.
+            // Allow for the time that it takes to retract the task.
             let limit = limit + policy.delay_ms.unwrap_or(0);
             let late = limit * MS + 3 * climate.delay_max + 2 * climate.commit_max + 2 * MS;
             if known.committed_at + late < now {
@@ -344,7 +344,7 @@ impl Oracle {
             }
         }
         if let Some(since) = known.cancelled.get(&index).filter(|_| climate.is_calm()) {
-            // What it takes to ask for it back.
+            // Allow for the time that it takes to retract the task.
             let late = 3 * climate.delay_max + 2 * climate.commit_max + MS;
             if since + late < now {
                 let what = format!("{batch}:{index} at {} ms", now / MS);
@@ -357,7 +357,7 @@ impl Oracle {
                 format!("{batch}:{index} at {} ms, opened at {} us", now / MS, known.opened_at);
             return Err(broken("nothing starts before its delay is over", what));
         }
-        // Each try but the first follows one that failed, or that somebody has cut short.
+        // Each try but the first follows one that failed or was cut short.
         let ended = task.failures + task.deaths + task.lost + task.rounds;
         if climate.is_calm() && task.starts > ended {
             let what = format!("{batch}:{index}, now as {attempt}: {task:?}");
@@ -368,7 +368,7 @@ impl Oracle {
         task.failures += u32::from(matches!(fate, Fate::Panic | Fate::Err));
         task.rounds += u32::from(fate == Fate::Again);
         known.running += 1;
-        // One that was to begin later keeps nobody waiting.
+        // Equal calls do not wait for a delayed one.
         let is_one = policy.caching.is_some() && policy.delay_ms.is_none();
         let key = cache::key(index).filter(|_| is_one);
         if let Some(key) = key {
@@ -395,7 +395,7 @@ impl Oracle {
             && key == cache::key(execution.index)
     }
 
-    /// Tasks run no more, in whatever way.
+    /// Records that tasks have stopped running, for any reason.
     pub(super) fn gone(&mut self, running: impl Iterator<Item = Running>) {
         for one in running {
             let Some(known) = self.batches.get_mut(&one.batch) else { continue };
@@ -409,7 +409,7 @@ impl Oracle {
         }
     }
 
-    /// A task's executor died while it ran; because it ran too long where `timed_out`.
+    /// Records that a task's executor died while it ran. `timed_out` says that the task's timeout was the cause.
     pub(super) fn killed(&mut self, execution: ExecutionId, timed_out: bool) {
         let Execution { batch, index, .. } = self.executions[execution.0 as usize];
         let Some(known) = self.batches.get_mut(&batch) else { return };
@@ -419,8 +419,7 @@ impl Oracle {
         task.timeouts += u32::from(timed_out);
     }
 
-    /// An outcome segment reaches its client: what each task ended of, and whether that can be. How
-    /// many of them count for `fail_after`.
+    /// Checks that each outcome of a segment is possible, given what ran. Returns how many count for `fail_after`.
     pub(super) fn judge(
         &mut self,
         now: u64,
@@ -444,7 +443,7 @@ impl Oracle {
             let (tag, bytes) = segment.value(index - range.start).ok_or_else(|| wrong("no row"))?;
             let task = known.tasks[index as usize];
             let policy = &known.plan.spec.policy;
-            // What must not run twice has one try, whatever its retries.
+            // A task that must not run twice has one try, whatever its retries.
             let retries = if policy.idempotent { policy.retries } else { 0 };
             let tried = task.failures + task.timeouts > retries;
             let is = |number: u64, fates: &[Fate]| {
@@ -455,7 +454,7 @@ impl Oracle {
                         && fates.contains(&execution.fate)
                 })
             };
-            // Another's failure had the tries of that.
+            // A failure shared by an equal call used the tries of that call.
             let tried = tried || known.plan.spec.policy.caching.is_some();
             let at = if tag == FORWARDED { TASK_ID_BYTES } else { 0 };
             let number = || {
@@ -500,7 +499,7 @@ impl Oracle {
                 Cause::Unplaceable { .. } => {
                     let able =
                         self.machines.iter().filter(|has| policy.resources.fits(has)).count();
-                    // While those that can are away, it looks as if there were none.
+                    // While the able workers are away, it looks as if there were none.
                     able == 0 || !calm && able < self.machines.len()
                 }
                 Cause::Abandoned => !policy.idempotent && (!calm || known.bereaved),
@@ -509,7 +508,7 @@ impl Oracle {
                     self.may_be_cancelled(id)
                 }
                 Cause::DeadlinePassed { limit_ms } => {
-                    // What of it still runs is asked back, as if it had been cancelled.
+                    // The task is retracted, as if it had been cancelled.
                     cancelled.push(index);
                     policy.task_deadline_ms == Some(limit_ms) && passed(limit_ms)
                 }
@@ -525,7 +524,7 @@ impl Oracle {
                         && node.is_some_and(|node| self.depends_on_failed(node, root))
                 }
                 Cause::Expired { .. } => {
-                    // Whom it names may have gone before it is tried again.
+                    // A task that it names may be gone by the time of a retry.
                     let again = task.failures + task.timeouts + task.deaths + task.lost > 0;
                     (task.starts == 0 || again)
                         && node.is_some_and(|node| {
@@ -537,7 +536,7 @@ impl Oracle {
                         })
                 }
                 Cause::Cycle { .. } => task.starts == 0 && node.is_some() && self.truths.wild,
-                // Who calls others needs what they do.
+                // A child needs the same resources as its parent.
                 Cause::ResourceDeadlock { .. } => {
                     node.is_some() && !policy.resources.custom.is_empty()
                 }
@@ -552,7 +551,7 @@ impl Oracle {
         Ok(counted)
     }
 
-    /// Why the rest of a batch has no outcomes, and whether that can be.
+    /// Checks the reason why the rest of a batch has no outcomes.
     pub(super) fn judge_rest(
         &mut self,
         now: u64,

@@ -1,4 +1,4 @@
-//! The one source of chance: SplitMix64.
+//! The only source of randomness: SplitMix64.
 
 use std::ops::Range;
 
@@ -16,7 +16,7 @@ impl Rng {
         mix(self.0)
     }
 
-    /// A number of `range`, which is not empty.
+    /// A number in `range`, which must not be empty.
     pub(crate) const fn within(&mut self, range: Range<u64>) -> u64 {
         range.start + self.next() % (range.end - range.start)
     }
@@ -30,7 +30,7 @@ impl Rng {
         among[self.within(0..among.len() as u64) as usize]
     }
 
-    /// Most often near the start of `range`, seldom near its end: as delays and durations are.
+    /// A number in `range`, most often near its start, like real delays and durations.
     pub(crate) fn skewed(&mut self, range: Range<u64>) -> u64 {
         let span = range.end - range.start;
         let shift = self.within(0..8);
@@ -38,7 +38,7 @@ impl Rng {
     }
 }
 
-/// Spreads the bits of a number over all of it.
+/// Hashes a number: the finalizer of SplitMix64.
 pub(crate) const fn mix(number: u64) -> u64 {
     let mut z = number;
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);

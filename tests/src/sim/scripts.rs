@@ -1,5 +1,4 @@
-//! Tasks of a graph in an executor: they call others, wait for them on no lane, go on when they have what
-//! they waited for and a lane is free.
+//! Runs tasks of graphs in an executor. A task that waits gives up its lane. It resumes when it has the outcomes and a lane.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -18,26 +17,26 @@ use super::workload::{Fate, arguments};
 use super::world::{Happening, World};
 use super::{Violation, truth};
 
-/// Per mille of waits before which a task looks.
+/// Per mille of waits before which a task polls for the outcomes.
 const LOOKS: u32 = 200;
 
-/// How far a task has come.
+/// The progress of a running task of a graph.
 #[derive(Debug)]
 pub(super) struct Act {
     node: Rc<Node>,
     task: TaskId,
-    /// Whether nobody has tried the task before.
+    /// Whether this is the task's first try.
     first: bool,
     step: usize,
     /// Time from step to step.
     pace: u64,
     seen: BTreeMap<Awaited, Seen>,
-    /// What it waits for.
+    /// The outcomes that it waits for.
     waiting: Vec<Awaited>,
 }
 
 impl World {
-    /// A task of a graph starts: it has what its arguments are made of.
+    /// Starts a task of a graph, and checks that it was given the outcomes that its arguments need.
     pub(super) fn begin(
         &mut self,
         number: usize,
@@ -70,7 +69,7 @@ impl World {
         Ok(())
     }
 
-    /// What a task sees of an outcome, which has to be the one there is while it matters.
+    /// Checks an outcome that a task is given against the committed one, unless the task no longer matters.
     fn see(&self, task: TaskId, node: &Node, given: &Given) -> Result<Seen, Violation> {
         let by = format!("task {task}");
         if given.of.task.stretch().is_some() {
@@ -91,7 +90,7 @@ impl World {
         self.plan(at, Happening::Executor(number, start, id, moment));
     }
 
-    /// A task does the next thing.
+    /// Runs a task's script up to its next call or wait, or to its end.
     pub(super) fn step(
         &mut self,
         number: usize,
@@ -134,7 +133,7 @@ impl World {
         self.end_script(number, id, lane, execution)
     }
 
-    /// A task looks for what it waits for before it does: what it learns is what it waits for then.
+    /// Lets a task poll for the outcomes that it is about to wait for.
     fn look(&mut self, number: usize, id: ExecutorId, execution: ExecutionId) {
         self.stats.count("tasks that looked");
         let executor = self.workers[number].executors.get(&id);
@@ -176,7 +175,7 @@ impl World {
         self.news(number, id, ExecutorEvent::Called(child));
     }
 
-    /// The task of a lane waits: what has ended is flushed, what was not begun of its load comes back.
+    /// Suspends the task of a lane. Flushes outcomes, and returns the unstarted rest of its load to the agent.
     fn suspend(&mut self, number: usize, id: ExecutorId, lane: usize) -> Result<(), Violation> {
         self.stats.count("tasks that waited");
         self.flush(number, id);
@@ -198,7 +197,7 @@ impl World {
         self.take_tasks(number, id)
     }
 
-    /// An outcome has come that tasks of an executor wait for.
+    /// Hands an outcome to the tasks of an executor that wait for it.
     pub(super) fn give(
         &mut self,
         number: usize,
@@ -229,7 +228,7 @@ impl World {
         self.take_tasks(number, id)
     }
 
-    /// A task that has what it waited for goes on, on a lane that is free.
+    /// Resumes a task on a free lane.
     pub(super) fn resume(&mut self, number: usize, id: ExecutorId, lane: usize, one: Running) {
         let Some(executor) = self.workers[number].executors.get_mut(&id) else { return };
         executor.lanes[lane] = Some(one);
@@ -239,7 +238,7 @@ impl World {
         self.plan_step(number, id, execution, 1);
     }
 
-    /// A task has done all that it does: what it has made of that.
+    /// Ends a task whose script is done, and computes what it returns.
     fn end_script(
         &mut self,
         number: usize,
@@ -266,7 +265,7 @@ impl World {
         self.task_ends(number, id, lane, execution)
     }
 
-    /// A task that has waited has ended: its outcome comes alone.
+    /// Sends the outcome of a task that has waited, in a segment of its own.
     pub(super) fn late_outcome(&mut self, number: usize, id: ExecutorId, running: Running) {
         let worker = self.workers[number].id;
         let (segment, mentions) = running.outcome(worker);

@@ -1,4 +1,4 @@
-//! What was done, counted.
+//! Counts of simulated events.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,17 +8,17 @@ use std::fmt;
 pub struct Stats(BTreeMap<&'static str, u64>);
 
 impl Stats {
-    /// One more of `what`.
+    /// Adds one to the count of `what`.
     pub(super) fn count(&mut self, what: &'static str) {
         self.add(what, 1);
     }
 
-    /// `many` more of `what`.
+    /// Adds `many` to the count of `what`.
     pub(super) fn add(&mut self, what: &'static str, many: u64) {
         *self.0.entry(what).or_insert(0) += many;
     }
 
-    /// How many of `what`.
+    /// The count of `what`.
     pub fn of(&self, what: &str) -> u64 {
         self.0.get(what).copied().unwrap_or(0)
     }

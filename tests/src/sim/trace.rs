@@ -1,4 +1,4 @@
-//! What happened, as a hash, and as text where somebody wants to read it.
+//! The trace of a run: always a hash, and text on request.
 
 use std::fmt::Arguments;
 
@@ -8,15 +8,14 @@ use super::connection::Message;
 use super::rng::mix;
 use crate::talk::Talk;
 
-/// The trace of a run.
 #[derive(Debug)]
 pub(super) struct Trace {
     hash: u64,
     keep: bool,
     pub(super) lines: Vec<String>,
-    /// What the first client and the first worker say to leaders.
+    /// The messages of the first client and the first worker to leaders.
     pub(super) talk: Talk,
-    /// A state that replicas had.
+    /// A snapshot of the first state whose digest was checked.
     pub(super) snapshot: Vec<u8>,
 }
 
@@ -25,28 +24,28 @@ impl Trace {
         Self { hash: 0, keep, lines: Vec::new(), talk: Talk(Vec::new()), snapshot: Vec::new() }
     }
 
-    /// These numbers describe what happened.
+    /// Adds numbers that describe an event to the hash.
     pub(super) fn mix(&mut self, numbers: &[u64]) {
         for number in numbers {
             self.hash = mix(self.hash ^ number).wrapping_add(1);
         }
     }
 
-    /// What happened, in words.
+    /// Adds a line of text, if text is kept.
     pub(super) fn say(&mut self, now: u64, words: Arguments<'_>) {
         if self.keep {
             self.lines.push(format!("{:>10}.{:03} ms  {words}", now / 1000, now % 1000));
         }
     }
 
-    /// A replica has this state.
+    /// Offers a replica's state for `snapshot`.
     pub(super) fn state(&mut self, state: &State) {
         if self.keep && self.snapshot.is_empty() {
             self.snapshot = state.to_snapshot();
         }
     }
 
-    /// A leader hears this.
+    /// Records a message to a leader in `talk`.
     pub(super) fn hears(&mut self, message: &Message) {
         match message {
             Message::FromClient(message) if self.keep => self.talk.client(message),

@@ -1,4 +1,4 @@
-//! What came out of each task that others can see, as the log has it; and whether what they see is that.
+//! The committed outcomes of tasks of graphs, and checks that tasks and clients see exactly those.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +14,7 @@ use super::Violation;
 use super::graph::{Named, Node, Seen};
 use super::oracle::{ExecutionId, Oracle, broken};
 
-/// Forwarded executions that are followed.
+/// How many forwards are followed, at most.
 const FOLLOWED_MAX: usize = 100_000;
 
 /// The committed outcome of a task.
@@ -26,20 +26,20 @@ pub(super) struct Truth {
     pub(super) execution: Option<ExecutionId>,
 }
 
-/// What was committed of tasks that others can see.
+/// The committed outcomes of tasks of graphs.
 #[derive(Debug, Default)]
 pub(super) struct Truths {
     of: BTreeMap<TaskId, Truth>,
-    /// Of executions in a chain: what the one before them was, of which task.
+    /// For each execution in a chain: the task and the execution that handed it its input.
     made_of: BTreeMap<ExecutionId, (TaskId, ExecutionId)>,
-    /// Tasks that have run so: what they made may not count.
+    /// Tasks that ran on such an input. Their outcomes may be discarded.
     handed: BTreeSet<TaskId>,
     /// Whether some client's tasks may wait for themselves.
     pub(super) wild: bool,
 }
 
 impl Truths {
-    /// Whether a task may have run, and not be released now.
+    /// Whether a task ran in a chain, and so possibly before its dependency was committed.
     pub(super) fn was_handed(&self, task: TaskId) -> bool {
         self.handed.contains(&task)
     }
@@ -49,7 +49,7 @@ impl Truths {
     }
 }
 
-/// An outcome as it is in a segment.
+/// Decodes an outcome from a segment's row.
 pub(super) fn read(tag: u16, bytes: &[u8]) -> Option<Truth> {
     let number =
         |from: usize| Some(u64::from_le_bytes(bytes.get(from..from + 8)?.try_into().ok()?));
@@ -82,7 +82,7 @@ pub(super) fn outcome(segment: &Bytes) -> Option<Truth> {
 }
 
 impl Oracle {
-    /// Tasks have ended for good: the first that is heard of each is what it is.
+    /// Records committed outcomes. The first outcome of each task counts.
     pub(super) fn note(
         &mut self,
         now: u64,
@@ -96,7 +96,7 @@ impl Oracle {
             return Ok(());
         };
         let alone = range.len() == 1 || self.is_child(batch);
-        // Where some of them have ended before, the log takes only the others.
+        // If some of the tasks have ended before, the log takes only the others.
         let mut tasks = (range.start..range.end).map(|index| TaskId { batch, index });
         let news = alone && !tasks.any(|task| self.truths.has(task));
         for index in range.start..range.end {
@@ -110,14 +110,14 @@ impl Oracle {
                 self.truths.of.insert(task, truth);
             }
         }
-        // No client hears of what a task has called.
+        // No client receives the outcomes of children, so they are checked here.
         if news && self.is_child(batch) {
             self.judge(now, batch, range, &segment, calm)?;
         }
         Ok(())
     }
 
-    /// A task of a chain has ended: what it was handed is what the one before it has returned.
+    /// Checks that a task of a chain was handed the committed outcome of the task before it.
     fn check_made_of(&self, task: TaskId, truth: &Truth) -> Result<(), Violation> {
         let made_of = truth.execution.and_then(|execution| self.truths.made_of.get(&execution));
         let Some((before, execution)) = made_of else { return Ok(()) };
@@ -129,7 +129,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// A task has ended: what it has called in that attempt was committed before.
+    /// Checks that the calls of a task's attempt were committed before its outcome.
     fn check_calls(&self, task: TaskId, truth: &Truth) -> Result<(), Violation> {
         let by = truth.execution.and_then(|execution| self.attempt_of(execution));
         let Some(by) = by else { return Ok(()) };
@@ -148,7 +148,7 @@ impl Oracle {
         self.truths.of.get(&task)
     }
 
-    /// The task at the end of those that `task` was forwarded to; none where that leads back.
+    /// Follows the forwards of `task` to their end. Returns `None` for a cycle.
     fn end_of(&self, task: TaskId) -> Option<TaskId> {
         let mut end = task;
         for _ in 0..FOLLOWED_MAX {
@@ -161,7 +161,7 @@ impl Oracle {
         None
     }
 
-    /// What whoever asks sees of a task; nothing while it has not ended.
+    /// The outcome that an awaiting task or client should see. `None` while the task has not ended.
     pub(super) fn resolve(&self, of: Awaited) -> Option<Seen> {
         let end = if of.follow { self.end_of(of.task) } else { Some(of.task) };
         let Some(end) = end else { return Some(Seen::Failed) };
@@ -171,7 +171,7 @@ impl Oracle {
         }
     }
 
-    /// Whether all that a task was forwarded to is there for sure.
+    /// Whether a task, and every task that it forwards to, is sure to exist.
     pub(super) fn surely(&self, task: TaskId) -> bool {
         let mut end = task;
         for _ in 0..FOLLOWED_MAX {
@@ -186,7 +186,7 @@ impl Oracle {
         false
     }
 
-    /// A task is given an outcome, or a client is: whether it is the one there is. `by` names it.
+    /// Checks an awaited outcome against the committed one. `by` names the receiver in the report.
     pub(super) fn check_given(
         &self,
         of: Awaited,
@@ -210,7 +210,7 @@ impl Oracle {
         Ok(given.seen)
     }
 
-    /// A task is told of a stretch of what it has called: whether these are the outcomes there are.
+    /// Checks a stretch of a child batch's outcomes against the committed ones.
     pub(super) fn check_stretch(&self, given: &Given, by: &str) -> Result<Seen, Violation> {
         let Given { of, first, outcome } = given;
         let wrong = |what: String| broken("a stretch is what there is", what);
@@ -218,7 +218,7 @@ impl Oracle {
             return Err(wrong(format!("{of:?} to {by}: no outcomes")));
         };
         if *first >= STRETCHES {
-            // None will come: its batch was stopped, or is not known any more, or waits for who asks.
+            // No outcomes will come: the batch was stopped, is forgotten, or waits for the asking task.
             let given = self::outcome(&outcome.bytes).and_then(|given| given.cause);
             let is_circle = self.truths.wild && matches!(given, Some(Cause::Cycle { .. }));
             return match is_circle || self.is_cut(of.task.batch) {
@@ -236,8 +236,8 @@ impl Oracle {
         Ok(Seen::Value(0))
     }
 
-    /// A task starts: all that it waits for has ended as it needs, but for the one before it in a chain, which has
-    /// `handed` it what it returned.
+    /// Checks that a starting task's dependencies have ended as it needs. The exception is the task before it in a chain, whose
+    /// outcome is `handed`.
     pub(super) fn check_start(
         &mut self,
         task: TaskId,
@@ -271,7 +271,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Whether a task can have ended without being run, because of one that it names.
+    /// Whether a task may fail with `DependencyFailed` and this `root`.
     pub(super) fn depends_on_failed(&self, node: &Node, root: TaskId) -> bool {
         node.names.iter().filter(|named| named.need.takes()).any(|named| {
             let end = self.end_of(named.on);
@@ -289,7 +289,7 @@ impl Oracle {
         })
     }
 
-    /// At the end: each value is the one that follows from what its task has seen.
+    /// Checks at the end that each value follows from the committed outcomes. Returns the number of values.
     pub(super) fn check_values(&self) -> Result<u64, Violation> {
         let mut values = 0;
         for (task, truth) in &self.truths.of {
@@ -301,7 +301,7 @@ impl Oracle {
                 return Err(broken("a task forwards to whom it says", what));
             }
             let (Seen::Value(value) | Seen::Err(value)) = truth.seen else { continue };
-            // In a circle, or where what it named was gone, it has seen what nobody sees now.
+            // In a cycle, or if a named task was gone, the task saw something other than the committed outcome.
             let mut gone = self.truths.wild || node.names.iter().any(|named| !named.sure);
             let expected = node.value(*task, &mut |of| {
                 gone |= !self.surely(of.task);
@@ -316,7 +316,7 @@ impl Oracle {
         Ok(values)
     }
 
-    /// A batch that a task has called is stopped: whether its parent did not want it any more.
+    /// Checks that a stopped child batch was no longer wanted by its parent.
     pub(super) fn check_unwanted(&self, child: BatchId, parent: TaskId) -> Result<(), Violation> {
         let wrong = |what: String| {
             let what = format!("{child} of {parent}: {what}");
@@ -333,7 +333,7 @@ impl Oracle {
             Some(truth) => {
                 let by = truth.execution.and_then(|execution| self.attempt_of(execution));
                 let claimed = |by: AttemptId| self.claims.contains(&(by, child));
-                // Nobody knows what an attempt without an outcome would have called.
+                // Without an execution in the outcome, it is unknown which calls count.
                 if by.is_none_or(claimed) { wrong(format!("{truth:?} by {by:?}")) } else { Ok(()) }
             }
         }

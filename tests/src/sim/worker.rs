@@ -1,4 +1,4 @@
-//! A worker's shell: a real agent, its process that may crash or stand still, its connection.
+//! A worker's shell: a real agent, in a simulated process that may crash or pause, with its connection.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -23,17 +23,17 @@ use super::world::{Happening, World};
 pub(super) struct Worker {
     pub(super) id: WorkerId,
     pub(super) resources: Resources,
-    /// Starts of its process.
+    /// How often its process has started.
     pub(super) start: u32,
     /// `None` while its process is down.
     pub(super) agent: Option<Agent>,
     connection: Option<ConnectionId>,
     /// The highest term that it was told of.
     told: Term,
-    /// What waits while the process stands still.
+    /// Events queued while the process is paused. `None` while it runs.
     standing: Option<VecDeque<AgentEvent>>,
     pub(super) executors: BTreeMap<ExecutorId, Executor>,
-    /// Programs of which an executor has died before it was ready, and none has since.
+    /// Programs whose last executor here had a false start.
     pub(super) doubtful: BTreeSet<ProgramId>,
     pub(super) arrays: Arrays,
     ticks: BTreeSet<u64>,
@@ -81,7 +81,7 @@ impl World {
         self.plan(self.now + 100, Happening::WorkerSeeks(number));
     }
 
-    /// The worker looks for the leader that it was told of, or a newer one.
+    /// Connects a worker to the leader that it was told of, or to a newer one.
     pub(super) fn worker_seeks(&mut self, number: usize) -> Result<(), Violation> {
         let newest = self.leaders.last().map_or(Term(0), |leader| leader.term);
         let worker = &mut self.workers[number];
@@ -90,7 +90,7 @@ impl World {
         }
         let there = |term: Term| term.0 > 0 && self.leaders[term.0 as usize - 1].alive;
         if !there(worker.told) {
-            // It asks the other coordinators, who may know.
+            // A real worker asks the other coordinators.
             worker.told = worker.told.max(newest);
         }
         let term = worker.told;
@@ -206,11 +206,11 @@ impl World {
                 },
             ),
             AgentAction::Stop { executor } => self.stop_executor(number, executor),
-            // A task here ends when it ends, told or not.
+            // Simulated tasks ignore cancellation.
             AgentAction::Cancel { .. } => {}
             AgentAction::Opened { .. } => {}
             AgentAction::LetGo { attempt, range } => self.abandon_arrays(number, attempt, range),
-            // One that looks does not act on it.
+            // Simulated tasks ignore the answer to a poll.
             AgentAction::NotYet { .. } => {}
             AgentAction::Give { executor, given } => return self.give(number, executor, &given),
             AgentAction::Exit => {
@@ -243,7 +243,7 @@ impl World {
         if worker.is_up() { self.work(number, AgentEvent::Tick) } else { Ok(()) }
     }
 
-    /// The process goes on: what waited comes at once.
+    /// Resumes a paused worker, and handles its queued events.
     pub(super) fn worker_wakes(&mut self, number: usize) -> Result<(), Violation> {
         let Some(waiting) = self.workers[number].standing.take() else { return Ok(()) };
         self.trace.say(self.now, format_args!("worker {} goes on", number + 1));
@@ -260,7 +260,7 @@ impl World {
         self.work(number, AgentEvent::Tick)
     }
 
-    /// The process is gone, with all its executors; another starts after a while.
+    /// Ends a worker's process and its executors, and schedules a restart.
     fn end_process(&mut self, number: usize, away_max: u64) {
         self.lose_arrays(number);
         let worker = &mut self.workers[number];
@@ -296,7 +296,7 @@ impl World {
         self.workers[number].standing = Some(VecDeque::new());
         let at = self.now + self.rng.skewed(10 * MS..12 * SECOND);
         self.plan(at, Happening::WorkerWakes(number));
-        // Its kernel answers for a while, or its peer's patience ends.
+        // The connection may survive the pause, or time out.
         if let Some(id) = self.workers[number].connection
             && self.rng.chance(500)
         {

@@ -1,5 +1,5 @@
-//! What clients ask for, and what each task does when it runs: functions of the seed, so that the
-//! oracle knows what to expect.
+//! The batches that clients submit, and how their tasks behave. Both are functions of the seed, so the oracle knows what to
+//! expect.
 
 use std::rc::Rc;
 
@@ -20,21 +20,21 @@ use super::climate::{Climate, Fault, MS};
 use super::graph::{self, Nameable, Node};
 use super::rng::{Rng, mix};
 
-/// What a batch is, and how its tasks behave.
+/// A batch's settings, and the behaviour of its tasks.
 #[derive(Debug, Clone)]
 pub(super) struct Plan {
     pub(super) spec: BatchSpec,
     pub(super) context: Bytes,
     /// Tasks of each append.
     pub(super) appends: Vec<u32>,
-    /// After which of its tasks were received the client cancels it.
+    /// The client cancels the batch after this many outcomes.
     pub(super) cancel_after: Option<u32>,
-    /// Tasks that its client cancels, and after how many of its tasks were received.
+    /// Tasks that the client cancels, after `unwanted_after` outcomes.
     pub(super) unwanted: Option<TaskRange>,
     pub(super) unwanted_after: u32,
     /// When it is submitted, at the earliest.
     pub(super) at: u64,
-    /// What its tasks do beyond that, where they are tasks of a graph.
+    /// The scripts of its tasks. Empty unless the batch is a graph.
     pub(super) nodes: Vec<Rc<Node>>,
     behaviour: Behaviour,
 }
@@ -54,7 +54,7 @@ struct Behaviour {
     rounds: u32,
 }
 
-/// Which batches are cached.
+/// Salt for the random numbers that decide which batches are cached.
 const CACHED: u64 = 0x6361_6368_6564;
 
 /// Rounds of a task, at most.
@@ -134,7 +134,7 @@ impl Plan {
             appends,
             nodes: Vec::new(),
         };
-        // Drawn from a number of its own, so that everything else is what it would be without.
+        // Separate random numbers, so that the rest of the plan is not affected.
         let is_cached = Rng::new(mix(plan.behaviour.seed ^ CACHED)).chance(250);
         let policy = &mut plan.spec.policy;
         policy.caching = (is_cached && policy.idempotent && !recurs).then(|| Caching {
@@ -147,7 +147,7 @@ impl Plan {
         plan
     }
 
-    /// A batch whose tasks name those that it may, call others, and wait for them.
+    /// Draws a graph: a batch whose tasks name, call and wait for others.
     pub(super) fn graph(
         rng: &mut Rng,
         climate: &Climate,
@@ -158,24 +158,24 @@ impl Plan {
         plan.appends = (0..rng.within(1..4)).map(|_| rng.skewed(1..12) as u32).collect();
         plan.nodes = graph::nodes(rng, batch, plan.tasks(), from);
         let policy = &mut plan.spec.policy;
-        // How long a task has waited for a slot is not what its limits count here; blocked time is in none.
+        // The oracle does not model these limits for tasks that are blocked or wait for dependencies.
         (policy.timeout_ms, policy.queue_timeout_ms, policy.fail_after) = (None, None, None);
-        // What their tasks return depends on whom they name.
+        // The values of these tasks depend on the tasks that they name.
         policy.caching = None;
         policy.n_jobs = -1;
         policy.priority = 0;
         policy.resources.custom.remove("tpu");
-        // On a worker that drains they wait until somebody ends it.
+        // On a draining worker, waiting tasks that must not run twice would stay until the worker is killed.
         policy.idempotent |= climate.has(Fault::WorkerDrain);
-        // What a task calls in a round is not what it calls in the next, and the nodes know of no rounds.
+        // A task makes different calls in each round, and scripts do not model rounds.
         (policy.recurs, plan.behaviour.rounds) = (None, 0);
         plan.behaviour.hangs = 0;
         plan.behaviour.run_max = plan.behaviour.run_max.min(30 * MS);
         if let Some(chain) = graph::chain(batch, &plan.nodes) {
             plan.nodes = chain;
-            // So that they are given out together.
+            // Short tasks, so that the leader gives out several at once.
             plan.behaviour.run_max = plan.behaviour.run_max.min(MS);
-            // What was made of a task that was cancelled meanwhile does not count: the state has to notice.
+            // Cancel a task: the state must discard outcomes that were computed from its value.
             plan.unwanted = Some(TaskRange::new(0, 1));
             let policy = &mut plan.spec.policy;
             (policy.prefer, policy.batch_size, policy.delay_ms) = (Prefer::Processes, None, None);
@@ -189,7 +189,7 @@ impl Plan {
         plan
     }
 
-    /// The call of a task by one of this batch, perhaps of others with it.
+    /// The plan of a batch that a task of this batch calls: `node` and its company.
     pub(super) fn child(&self, node: Node) -> Self {
         let mut plan = self.clone();
         plan.behaviour.seed = mix(self.behaviour.seed ^ node.seed());
@@ -210,18 +210,18 @@ impl Plan {
         self.spec.policy.n_jobs = n_jobs;
     }
 
-    /// Has its tasks run for longer, where nothing limits that.
+    /// Makes the tasks run longer, unless they have a timeout.
     pub(super) fn lasts(&mut self) {
         if self.spec.policy.timeout_ms.is_none() {
             self.behaviour.run_max = 300 * MS;
         }
     }
 
-    /// Whether all its tasks return a value at once.
+    /// Whether every task returns a value in its first try, and none is delayed or has a deadline.
     pub(super) const fn behaves(&self) -> bool {
         let Behaviour { panics, errs, deadly, hangs, slow, rounds, .. } = self.behaviour;
         let policy = &self.spec.policy;
-        // What is delayed is not all there when its range is cut.
+        // Delayed tasks are not all ready when a range is cut.
         let waits = policy.delay_ms.is_some() || policy.task_deadline_ms.is_some();
         panics + errs + deadly + hangs + rounds == 0
             && !waits
@@ -235,7 +235,7 @@ impl Plan {
         let mut rng = Rng::new(mix(of_task ^ u64::from(tries) << 32));
         let mut run = rng.skewed(1..behaviour.run_max + 2);
         let mut kinds = Rng::new(of_task);
-        // Whether it misbehaves is a property of the task, and for how many tries.
+        // Whether a task misbehaves, and for how many tries, is the same in every try.
         let until = kinds.pick(&[1, 1, 2, 3, u32::MAX]);
         let mut is = |rate: u32| kinds.chance(rate) && tries < until;
         let fate = if is(behaviour.deadly) {
@@ -271,7 +271,7 @@ fn policy(rng: &mut Rng, biggest: &Resources) -> Policy {
         resources = resources.memory(rng.within(1..biggest.memory_bytes + 1));
     }
     if rng.chance(20) {
-        // Nobody has one.
+        // No worker has one.
         resources = resources.with("tpu", 1);
     }
     let prefer = if rng.chance(150) { Prefer::Threads } else { Prefer::Processes };
@@ -314,15 +314,14 @@ pub(super) fn program(number: u8) -> Program {
     Program { id: ProgramId([number; 32]), bytes: 1, platform: platform(), name }
 }
 
-/// The argument of a task: its batch and index, so that no other task's can be taken for it.
+/// The argument of a task: a hash of its batch and index, so that a mix-up is detected.
 pub(super) fn argument(batch: BatchId, index: u32) -> u64 {
     let mut start = [0; 8];
     start.copy_from_slice(&batch.0[..8]);
     mix(u64::from_le_bytes(start) ^ u64::from(index))
 }
 
-/// What tasks `first..first + tasks` map, of every other batch: nobody sends it anywhere, but it decides who runs
-/// them.
+/// The blobs that tasks `first..first + tasks` map, for half of the batches. No blob is transferred, but they affect placement.
 pub(super) fn needs(batch: BatchId, first: u32, tasks: u32) -> Option<Needs> {
     let mut rng = Rng::new(argument(batch, u32::MAX));
     if tasks == 0 || rng.chance(500) {
@@ -352,7 +351,7 @@ pub(super) fn arguments(batch: BatchId, plan: &Plan, first: u32, tasks: u32) -> 
     let mut builder = SegmentBuilder::new(1);
     for index in first..first + tasks {
         let bytes = argument(batch, index).to_le_bytes();
-        // Odd tasks are longer: columns of lengths and of ends both occur.
+        // Every seventh argument is longer, so that both columns of lengths and columns of ends occur.
         let length = if index % 7 == 3 { 9 } else { 8 };
         let mut string = [0; 9];
         string[..8].copy_from_slice(&bytes);

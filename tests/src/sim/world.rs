@@ -1,4 +1,4 @@
-//! The clock, and everybody in it.
+//! The simulated world: the clock, the event queue, and all participants.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, VecDeque};
@@ -28,17 +28,17 @@ pub(super) const REPLICAS: usize = 3;
 /// batch that a client can submit, several times over.
 const LIVENESS: u64 = 150 * SECOND;
 
-/// Of the seeds of jobs that go on without their clients.
+/// Salt for the random numbers of detached jobs.
 const DETACHED: u64 = 0xde7a_c4ed;
 
-/// How long after all clients have gone a cluster is looked at: leases may have to run out, reports to be settled,
-/// snapshots to be taken, jobs to be forgotten.
+/// How long the simulation goes on after the last client has left: leases expire, reports are settled, snapshots are taken and
+/// jobs are forgotten.
 const AFTERWARDS: u64 = 40 * SECOND;
 
-/// Steps after which a cluster counts as going in circles.
+/// Steps after which a run counts as a livelock.
 const STEPS_MAX: u64 = 2_000_000;
 
-/// Everything that can be planned.
+/// An event in the queue.
 #[derive(Debug, Clone)]
 pub(super) enum Happening {
     /// A message arrives.
@@ -47,17 +47,17 @@ pub(super) enum Happening {
     Broken(ConnectionId, End),
     /// The oldest proposal of a term's leader has its quorum.
     Committed(Term),
-    /// A replica applies what it has of the log.
+    /// A replica catches up with the log.
     Apply(usize),
     /// A coordinator becomes leader.
     Elect,
-    /// A deposed leader, which did not know, notices.
+    /// A deposed leader notices that it is deposed.
     Notice(Term),
     /// A leader's deadline.
     LeaderTick(Term),
     /// A leader's cache has answered.
     CacheSays(Term, Box<Says>),
-    /// What a task has ended with is of no use for these.
+    /// These tasks cannot share the outcome of an equal call.
     NotShared { term: Term, tasks: Vec<TaskId>, its_own: bool },
     /// A worker's deadline.
     WorkerTick(usize),
@@ -65,17 +65,17 @@ pub(super) enum Happening {
     WorkerSeeks(usize),
     /// A worker's process is started.
     WorkerStarts(usize),
-    /// A worker's process goes on.
+    /// A paused worker resumes.
     WorkerWakes(usize),
-    /// News of an executor reaches its worker; of which start of the worker.
+    /// An event of an executor: the worker, the worker's `start`, the executor, the event.
     Executor(usize, u32, ExecutorId, Moment),
     /// A worker is told who leads.
     TellWorker(usize, Term),
     /// A client is told who leads.
     TellClient(usize, Term),
-    /// A client does the next thing that it has to do.
+    /// A client takes its next step.
     ClientActs(usize),
-    /// Something breaks.
+    /// A fault occurs.
     Break(Fault),
 }
 
@@ -91,7 +91,7 @@ pub(super) struct World {
     pub(super) connections: Vec<Connection>,
     /// The committed log.
     pub(super) log: Vec<Entry>,
-    /// Digests of the state by index, as the first replica there had them.
+    /// Digests of the state by log index, from the first replica that was checked there.
     pub(super) digests: BTreeMap<u64, [u8; 32]>,
     pub(super) replicas: Vec<Replica>,
     /// Every leader there was, by term from 1.
@@ -100,7 +100,7 @@ pub(super) struct World {
     pub(super) in_flight: VecDeque<Entry>,
     pub(super) last_commit: u64,
     pub(super) workers: Vec<Worker>,
-    /// Whether tasks give arrays to those that they call, and which of these went with a worker.
+    /// Whether tasks pass arrays to their children. `lost_arrays` has those that were lost with a worker.
     pub(super) has_arrays: bool,
     pub(super) lost_arrays: BTreeSet<BlobId>,
     pub(super) clients: Vec<Client>,
@@ -138,7 +138,7 @@ impl World {
         world.trace.say(0, format_args!("seed {seed}: {:?}", world.climate));
         world.plan(0, Happening::Elect);
         let count = world.rng.within(1..5) as usize;
-        // Worker 0 is the biggest: what a task can need, it has.
+        // Worker 0 can run every task, except those that need a TPU.
         let biggest = Resources::cpus(world.rng.within(1..5) as u32).with("gpu", 1).memory(64);
         for number in 0..count {
             let cpus = world.rng.within(1..u64::from(biggest.cpus) + 1) as u32;
@@ -160,7 +160,7 @@ impl World {
             let at = world.rng.skewed(0..SECOND);
             world.plan(at, Happening::ClientActs(number));
         }
-        // Of a stream of their own: seeds without such jobs are what they were before there were any.
+        // Separate random numbers, so that seeds without a detached job are not affected.
         let mut rng = Rng::new(mix(seed ^ DETACHED));
         if rng.chance(300) {
             world.add_detached(&mut rng, &biggest);
@@ -172,7 +172,7 @@ impl World {
         world
     }
 
-    /// Puts `happening` into the calendar.
+    /// Schedules `happening` for the time `at`.
     pub(super) fn plan(&mut self, at: u64, happening: Happening) {
         let number = self.next_planned;
         self.next_planned += 1;
@@ -336,7 +336,7 @@ impl World {
         Ok(())
     }
 
-    /// Nothing is left of anybody.
+    /// The final checks: replicas agree, values are right, and nothing is left in the state, the leader or the workers.
     fn check_end(&mut self) -> Result<(), Violation> {
         for replica in 0..REPLICAS {
             self.replicas[replica].frozen = false;

@@ -1,4 +1,4 @@
-//! Three coordinators and two workers on hosts of their own, what happens to them, and how they are afterwards.
+//! Three coordinators and two workers, each on its own host: starting them, injecting faults, and waiting for recovery.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -22,7 +22,7 @@ const PROGRAM: HostId = 5;
 const ADDRESSES: &str = "c1:7100,c2:7100,c3:7100";
 const MEMBERS: &str = "1=c1:7100,2=c2:7100,3=c3:7100";
 
-/// Packets lost, and how late others are, in a storm.
+/// In a storm: the percentage of lost packets, and the longest delay in milliseconds.
 const STORM: (u64, u64) = (20, 50);
 
 #[derive(Debug)]
@@ -34,9 +34,9 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// Starts it in a new directory. All that it makes is in the namespaces of this process, and ends with them.
+    /// Starts the cluster in a new directory. Its mounts, devices and processes end with this process's namespaces.
     pub(crate) fn start(dir: &Path, allhands: &Path) -> anyhow::Result<Self> {
-        // What is mounted or unmounted later, is so for all hosts: each has a view of its own.
+        // Each host has its own mount namespace. Later mounts and unmounts must reach all of them.
         run("mount", ["--make-rshared", "/"])?;
         // `ip` keeps the names of namespaces there.
         run("mount", ["-t", "tmpfs", "chaos", "/run"])?;
@@ -64,7 +64,7 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// What `allhands init` has made.
+    /// The directory that `allhands init` has made.
     pub(crate) fn home(&self) -> PathBuf {
         self.dir.join("cluster")
     }
@@ -104,7 +104,7 @@ impl Cluster {
         serde_json::from_slice(&command.output().ok()?.stdout).ok()
     }
 
-    /// Whom a fault is for. `turn` chooses among equals.
+    /// The hosts that a fault hits. `turn` chooses among followers, or among workers.
     pub(crate) fn find(&self, whom: Whom, turn: usize) -> anyhow::Result<Vec<HostId>> {
         let leader = || {
             let leader =
@@ -146,7 +146,7 @@ impl Cluster {
             What::Fail => {
                 whom.iter().try_for_each(|id| ioctl::lose_disk(&self.hosts[*id].dir))?;
                 if whom.len() > 1 {
-                    // Without a majority nobody writes any more, and nobody would notice.
+                    // Without a majority nothing is written, so no coordinator would notice its failed disk.
                     whom.iter().try_for_each(|id| self.hosts[*id].kill())?;
                 }
             }
@@ -157,7 +157,7 @@ impl Cluster {
         Ok(())
     }
 
-    /// All is as before, or can be: what was killed starts again.
+    /// Ends a fault: repairs the network and disks, and restarts killed processes.
     pub(crate) fn end(&mut self, fault: Fault, whom: &[HostId]) -> anyhow::Result<()> {
         *self.wire.weather() = Weather::default();
         for &id in whom {
@@ -189,13 +189,13 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until everybody is there and does what he is for.
+    /// Waits until all coordinators and workers are healthy. Fails if a process has ended or panicked.
     pub(crate) fn recovers(&mut self) -> anyhow::Result<()> {
         for host in &mut self.hosts {
             if host.has_ended()? {
                 bail!("{} has ended by itself", host.name);
             }
-            // Of a thread, perhaps: its process goes on.
+            // A thread may panic without ending its process.
             let has_panicked = fs::read_to_string(host.log())?.contains("panicked at");
             ensure!(!has_panicked, "{} has panicked", host.name);
         }

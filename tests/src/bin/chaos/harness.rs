@@ -1,8 +1,8 @@
-//! A cluster of real processes, each on a host of its own, to which something happens all the time. What happens is a
-//! function of a seed (`plan`). A program runs meanwhile that numbers its calls and checks their results (`program`).
+//! The chaos harness: injects one fault after another into a cluster of real processes. The faults are a function of a seed
+//! (`plan`). Meanwhile a program numbers its calls and checks their results (`program`).
 //!
-//! A host is a network namespace. Their packets pass through this process (`wire`), which loses and delays them.
-//! All of it ends with the namespaces of this process, however that ends.
+//! Each process has its own host, which is a network namespace. All packets pass through this process (`wire`), which drops and
+//! delays them. Everything ends with the namespaces of this process, even if it is killed.
 
 use std::path::Path;
 use std::time::Instant;
@@ -17,7 +17,7 @@ use crate::wait::sleep;
 /// Runs a cluster in the new directory `dir`, with the programs of the folder `programs`. `say` gets a line for each event.
 ///
 /// # Errors
-/// A result was lost, came twice or was wrong, or something has not happened that had to.
+/// A result was lost, duplicated or wrong, or the cluster did not recover in time.
 pub(crate) fn run(
     dir: &Path,
     programs: &Path,

@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 use crate::wire::{ADDRESSES, HostId, device};
 
-/// Of the file that is a coordinator's disk. Only what is written takes room.
+/// The size of the sparse file that is a coordinator's disk.
 const DISK_BYTES: u64 = 8 << 30;
 
 #[derive(Debug)]
@@ -19,13 +19,13 @@ pub(crate) struct Host {
     id: HostId,
     /// How often it has changed its address.
     moves: usize,
-    /// What is on its disk.
+    /// Its directory. A coordinator's disk is mounted there.
     pub(crate) dir: PathBuf,
     pub(crate) process: Option<Child>,
 }
 
 impl Host {
-    /// Takes its end of the wire.
+    /// Creates the namespace, and moves the host's network device into it.
     pub(crate) fn new(id: HostId, name: &'static str, all: &Path) -> anyhow::Result<Self> {
         let device = device(id);
         run("ip", ["netns", "add", name])?;
@@ -71,13 +71,13 @@ impl Host {
         )
     }
 
-    /// What was synced is there again.
+    /// Remounts a failed disk. Only synced data survives.
     pub(crate) fn replace_disk(&self) -> anyhow::Result<()> {
         run("umount", [&self.dir])?;
         self.mount()
     }
 
-    /// A command that runs here.
+    /// A command that runs in the host's namespace.
     pub(crate) fn command(&self, program: &Path) -> Command {
         let mut command = Command::new("ip");
         command.args(["netns", "exec", self.name]).arg(program).stdin(Stdio::null());
@@ -87,12 +87,12 @@ impl Host {
         command
     }
 
-    /// Where its process says what happens.
+    /// The log file of its process.
     pub(crate) fn log(&self) -> PathBuf {
         self.dir.with_extension("log")
     }
 
-    /// Its process from now on.
+    /// Starts `command` as the host's process.
     pub(crate) fn start(&mut self, mut command: Command) -> anyhow::Result<()> {
         let log = File::options().create(true).append(true).open(self.log())?;
         self.process = Some(command.stdout(log.try_clone()?).stderr(log).spawn()?);

@@ -1,5 +1,5 @@
-//! `chaos --seed N [--minutes M]`: runs clusters of real processes, to which something happens all the time, and says
-//! whether a program had each of its results, once.
+//! `chaos --seed N [--minutes M]`: injects faults into clusters of real processes, and reports whether a program got each of its
+//! results exactly once.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "its report is what it is for")]
 
 use std::fs;
@@ -25,17 +25,17 @@ mod wire;
 
 use plan::{Fault, Round};
 
-/// It cannot run on this machine.
+/// The exit code if the harness cannot run on this machine.
 const UNABLE: u8 = 77;
 
-/// What builds this program and those that it starts.
+/// The command that builds this program and those that it starts.
 const BUILD: &str = "cargo build --workspace --bin allhands --bin chaos --example steady";
 
-/// What it uses, and starts only where it may.
+/// A shell command that checks for the required tools and privileges.
 const TOOLS: &str =
     "ip link && losetup -f && command -v mkfs.ext4 && command -v setpriv && test -c /dev/net/tun";
 
-/// Namespaces of a process's own. All that is in them ends with it.
+/// Flags for `unshare`: new namespaces, whose contents end with the process.
 const NAMESPACES: [&str; 6] =
     ["--net", "--mount", "--pid", "--mount-proc", "--fork", "--kill-child=KILL"];
 
@@ -104,7 +104,7 @@ fn main() -> anyhow::Result<ExitCode> {
     Ok(if failed { ExitCode::FAILURE } else { ExitCode::SUCCESS })
 }
 
-/// Runs one seed in namespaces of its own; whether all was right.
+/// Runs one seed in new namespaces. Returns whether it passed.
 fn outside(options: &Options, seed: u64, program: &Path) -> anyhow::Result<bool> {
     let dir = options.dir.join(seed.to_string());
     if dir.exists() {
@@ -121,7 +121,7 @@ fn outside(options: &Options, seed: u64, program: &Path) -> anyhow::Result<bool>
         wanted.extend(["--seconds".to_owned(), options.seconds.to_string()]);
     }
     println!("seed {seed}");
-    // It ends with this process, however that ends.
+    // The child ends with this process, even if this process is killed.
     let mut command = Command::new("setpriv");
     command.args(["--pdeathsig", "KILL", "unshare"]).args(NAMESPACES).arg(program);
     command.args(&wanted).arg("--inside").arg("--dir").arg(&dir);

@@ -1,4 +1,4 @@
-//! Which faults come, and when: a function of the seed.
+//! The faults, and their order as a function of the seed.
 
 use std::fmt;
 use std::str::FromStr;
@@ -6,18 +6,18 @@ use std::time::Duration;
 
 use crate::rng::Rng;
 
-/// What happens to somebody.
+/// What happens to a fault's target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum What {
     /// It is killed, and starts again afterwards.
     Kill,
-    /// It stands still.
+    /// It is paused with `SIGSTOP`.
     Pause,
-    /// Nothing comes from it, and nothing to it.
+    /// It can neither send nor receive.
     Cut,
-    /// Nothing comes to it.
+    /// It cannot receive.
     Deafen,
-    /// Nothing comes from it.
+    /// It cannot send.
     Mute,
     /// It is cut off in every other second.
     Flap,
@@ -29,37 +29,35 @@ pub(crate) enum What {
     Fail,
     /// The leader and a follower do not hear each other; the other follower hears both.
     Split,
-    /// Packets are lost, late, and overtake each other.
+    /// Packets are lost, delayed and reordered.
     Storm,
 }
 
-/// To whom.
+/// The target of a fault.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Whom {
-    /// Whichever coordinator leads then.
+    /// The current leader.
     Leader,
-    /// One of the others.
+    /// One of the two followers.
     Follower,
     /// All three.
     Coordinators,
-    /// One of two.
+    /// One of the two workers.
     Worker,
     /// The program whose results are checked.
     Program,
-    /// All.
+    /// All hosts.
     Everybody,
 }
 
-/// One thing that happens.
+/// A fault and its target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Fault {
-    /// What happens.
     pub(crate) what: What,
-    /// To whom.
     pub(crate) whom: Whom,
 }
 
-/// All that may happen, by name. The cluster promises to survive each of them.
+/// All faults, by name. The cluster promises to survive each of them.
 const FAULTS: [(&str, What, Whom); 26] = [
     ("kill-leader", What::Kill, Whom::Leader),
     ("kill-follower", What::Kill, Whom::Follower),
@@ -90,12 +88,12 @@ const FAULTS: [(&str, What, Whom); 26] = [
 ];
 
 impl Fault {
-    /// Others go on meanwhile, so that the program need not wait for the end of it.
+    /// Whether it hits one coordinator or worker, so that the program should make progress during the fault.
     pub(crate) const fn is_of_one(self) -> bool {
         matches!(self.whom, Whom::Leader | Whom::Follower | Whom::Worker)
     }
 
-    /// Another may happen to a worker at the same time.
+    /// Whether a fault of a worker may occur at the same time.
     const fn leaves_workers_alone(self) -> bool {
         matches!(self.whom, Whom::Leader | Whom::Follower)
     }
@@ -123,13 +121,13 @@ impl FromStr for Fault {
 /// Faults that begin and end together. Afterwards the cluster has time to recover.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Round {
-    /// At most one of them is of the coordinators, and one of the workers.
+    /// At most one hits coordinators, and at most one a worker.
     pub(crate) faults: Vec<Fault>,
-    /// Shorter than a program may be away.
+    /// Shorter than a program's lease.
     pub(crate) lasts: Duration,
 }
 
-/// What happens from a seed, without end.
+/// The endless sequence of rounds of a seed.
 pub(crate) fn rounds(seed: u64) -> impl Iterator<Item = Round> {
     let mut rng = Rng::new(seed);
     std::iter::repeat_with(move || {

@@ -12,11 +12,11 @@ use anyhow::{Context as _, anyhow, ensure};
 use crate::cluster::Cluster;
 use crate::wait::eventually;
 
-/// What the program has said last, as in `calls 17, sums 4, pause_ms 20`.
+/// The program's last line of output, such as `calls 17, sums 4, pause_ms 20`.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Report {
     line: String,
-    /// The longest pause since somebody asked.
+    /// The longest pause since the last call of `goes_on`.
     pub(crate) pause_ms: u64,
 }
 
@@ -36,10 +36,10 @@ impl fmt::Display for Report {
 
 #[derive(Debug)]
 pub(crate) struct Program {
-    /// It makes calls for as long as this file is there.
+    /// The program makes calls for as long as this file exists.
     runs: PathBuf,
     last: Arc<Mutex<Report>>,
-    /// Ends with what the program says.
+    /// The thread that reads the program's output.
     reads: JoinHandle<()>,
 }
 
@@ -71,7 +71,7 @@ impl Program {
         self.last.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Waits for new results of both kinds, and gives what it says then.
+    /// Waits for new calls and new sums, and returns the program's report.
     pub(crate) fn goes_on(&self) -> anyhow::Result<Report> {
         let before = self.last().clone();
         let has_more = || {
@@ -87,7 +87,7 @@ impl Program {
         Ok(report)
     }
 
-    /// Lets it end, and gives what it says at last.
+    /// Tells the program to end, and returns its final report.
     pub(crate) fn end(self, cluster: &mut Cluster) -> anyhow::Result<Report> {
         std::fs::remove_file(&self.runs)?;
         let host = cluster.program();

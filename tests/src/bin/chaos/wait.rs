@@ -2,10 +2,10 @@
 
 use std::time::{Duration, Instant};
 
-/// How long anything may take that has to happen: far more than it does on an idle machine.
+/// The timeout of every wait: far longer than anything takes on an idle machine.
 const PATIENCE: Duration = Duration::from_secs(60);
 
-/// Looks until `look` finds something.
+/// Polls `look` until it returns a value. Fails after `PATIENCE`.
 pub(crate) fn eventually<T>(
     mut look: impl FnMut() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<T> {

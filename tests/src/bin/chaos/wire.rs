@@ -1,4 +1,4 @@
-//! The network between the hosts: each has a device whose packets come here, and this is what becomes of them.
+//! The network between the hosts. Each has a TUN device; this module forwards, delays or drops its packets.
 
 use std::collections::{BTreeSet, BinaryHeap};
 use std::fs::File;
@@ -10,28 +10,28 @@ use std::time::{Duration, Instant};
 use crate::ioctl;
 use crate::rng::Rng;
 
-/// A host by its place in the list of all.
+/// A host's index.
 pub(crate) type HostId = usize;
 
 const PACKET_BYTES_MAX: usize = 1500;
-/// Where an IPv4 packet says to whom it goes: the last byte of that address.
+/// The offset of the last byte of the destination address in an IPv4 packet.
 const TO: usize = 19;
-/// Host 0 has the addresses whose last byte is 1, or that and a multiple of this; host 1 those after them.
+/// The stride between a host's addresses: the last byte is `1 + host`, plus a multiple of this.
 pub(crate) const ADDRESSES: usize = 16;
 
-/// What happens to packets now.
+/// The current network faults.
 #[derive(Debug, Default)]
 pub(crate) struct Weather {
-    /// From the one to the other nothing comes.
+    /// Pairs `(from, to)` whose packets are dropped.
     pub(crate) cut: BTreeSet<(HostId, HostId)>,
     /// Cut off in every other second.
     pub(crate) flapping: Option<HostId>,
     pub(crate) loss_percent: u64,
-    /// Each packet takes up to as long as this: they overtake each other.
+    /// The longest random delay of a packet. Delays reorder packets.
     pub(crate) delay_ms: u64,
 }
 
-/// Ordered by when it arrives, the first one greatest.
+/// A delayed packet. The earliest is the greatest, for a max-heap.
 type Late = (std::cmp::Reverse<Instant>, HostId, Vec<u8>);
 
 #[derive(Debug)]
@@ -42,7 +42,7 @@ pub(crate) struct Wire {
 }
 
 impl Wire {
-    /// Makes a device for each host, which is to be moved to it.
+    /// Creates a device for each host, and starts forwarding. `Host::new` moves the device to its host.
     pub(crate) fn new(hosts: usize) -> std::io::Result<Arc<Self>> {
         let devices = (0..hosts).map(|host| ioctl::network_device(&device(host)));
         let devices = devices.collect::<Result<_, _>>()?;
@@ -84,7 +84,7 @@ impl Wire {
         }
     }
 
-    /// How long a packet takes, if it arrives.
+    /// A packet's delay, or `None` if it is lost.
     fn fate(&self, from: HostId, to: HostId, rng: &mut Rng) -> Option<Duration> {
         let weather = self.weather();
         let is_flapping = weather.flapping.is_some_and(|host| host == from || host == to);
@@ -95,7 +95,7 @@ impl Wire {
     }
 
     fn arrive(&self, to: HostId, packet: &[u8]) {
-        // A host that takes no packet loses it, as on any network.
+        // If the write fails, the packet is lost, as on any network.
         _ = (&self.devices[to]).write(packet);
     }
 
@@ -117,7 +117,7 @@ impl Wire {
     }
 }
 
-/// What the device of a host is called.
+/// The name of a host's network device.
 pub(crate) fn device(host: HostId) -> String {
     format!("chaos{host}")
 }

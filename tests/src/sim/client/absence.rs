@@ -1,4 +1,4 @@
-//! Clients that are cut off, silent or gone, and what that does to their sessions.
+//! Client faults: cut connections, silence, death, and expired sessions.
 
 use allhands_common::id::{SessionId, Term};
 use allhands_common::limit::CLIENT_LEASE_MS;
@@ -11,7 +11,7 @@ use crate::sim::oracle::broken;
 use crate::sim::world::World;
 
 impl World {
-    /// The cluster has given up a client's session. One that came to another's job goes on under another name.
+    /// Handles the expiry of a client's session. Only a client that attaches to a job goes on, with the session `next`.
     pub(super) fn expired(&mut self, number: usize, next: SessionId) -> Result<(), Violation> {
         self.client_is_heard(number, false);
         let client = &mut self.clients[number];
@@ -27,7 +27,7 @@ impl World {
         Ok(())
     }
 
-    /// Measures how long no leader has heard a client; whether one does now.
+    /// Updates a client's longest silence. `heard` says whether a leader hears it now.
     pub(in crate::sim) fn client_is_heard(&mut self, number: usize, heard: bool) {
         let now = self.now;
         let client = &mut self.clients[number];
@@ -77,7 +77,7 @@ impl World {
         }
     }
 
-    /// A client is silent for a while; or for ever.
+    /// Silences a client for a while, or for ever.
     pub(in crate::sim) fn leave_client(&mut self) {
         let Some(number) = self.any_client() else { return };
         self.stats.count("fault: clients silent");

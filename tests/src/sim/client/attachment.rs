@@ -1,4 +1,4 @@
-//! A client that has come to another's detached job: it asks until it gets the job, and reads a few batches at a time.
+//! A client that attaches to another client's detached job. It asks until it gets the job, then reads a few batches at a time.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -20,65 +20,65 @@ use crate::sim::rng::Rng;
 use crate::sim::workload::program;
 use crate::sim::world::World;
 
-/// What brings a client to a job of another, and how far it is.
+/// The plan and the progress of a client that attaches to a job.
 #[derive(Debug)]
 pub(in crate::sim) struct Attachment {
-    /// Who has opened it.
+    /// The client that opened the job.
     of: usize,
     comes: Comes,
     goes: Goes,
-    /// After how many outcome segments it does.
+    /// It acts on `goes` after this many outcome segments.
     after: u32,
     /// Batches that it reads at a time.
     window: usize,
-    /// Whether it has asked, and was not answered.
+    /// Whether a request for the job is unanswered.
     asked: bool,
-    /// Whether it has just asked.
+    /// Whether it has sent such a request in this step.
     asks: bool,
-    /// Why it was not let in.
+    /// Why the request was refused.
     refused: Option<String>,
-    /// When it asks (again), at the earliest.
+    /// The earliest time of its next request.
     asks_at: u64,
-    /// What it is attached to.
+    /// The job that it is attached to.
     job: Option<JobId>,
     begun: bool,
     waiting: VecDeque<BatchId>,
     reading: BTreeMap<BatchId, Reading>,
-    /// Outcome segments that it has.
+    /// Outcome segments read so far.
     taken: u32,
 }
 
-/// When it asks for the job.
+/// When a client asks for the job.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Comes {
     Now,
-    /// About when it is to be forgotten: so long before.
+    /// About `ahead` microseconds before the job is forgotten.
     Due {
         ahead: u64,
     },
-    /// When it is.
+    /// After the job is forgotten.
     Late,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Goes {
-    /// When it has read all.
+    /// It leaves after reading everything.
     Last,
-    /// Before it has.
+    /// It leaves before that.
     Leaves,
-    /// Without waiting for an answer.
+    /// It leaves without waiting for an answer.
     AtOnce,
     Dies,
-    /// It ends the job, and reads what there is.
+    /// It cancels the job, and reads what there is.
     Cancels,
     /// Its connection breaks, and it reads on.
     IsCut,
 }
 
-/// What came of a batch.
+/// Progress in reading one batch.
 #[derive(Debug, Default)]
 struct Reading {
-    /// Outcome segments that it got, and has taken.
+    /// Outcome segments delivered to the client.
     delivered: u32,
     consumed: u32,
     done: RangeSet,
@@ -90,9 +90,9 @@ impl Attachment {
         use Goes::{Cancels, Dies, IsCut, Last, Leaves};
         let comes = match rng.within(0..10) {
             0..5 => Comes::Now,
-            // That its question and what forgets the job are on their way to the log together.
+            // The request should race with the log entry that forgets the job.
             5..9 => {
-                // It has to be let into the cluster first.
+                // Allow for the time to open a session first.
                 let ahead = rng.within(0..climate.commit_max + 4 * climate.delay_max);
                 Comes::Due { ahead }
             }
@@ -122,12 +122,12 @@ impl Attachment {
         self.begun && self.waiting.is_empty() && self.reading.is_empty()
     }
 
-    /// Whether it has seen what it wanted to see of it.
+    /// Whether it is time to act on `goes`.
     fn has_enough(&self) -> bool {
         self.job.is_some() && self.taken >= self.after || self.has_all()
     }
 
-    /// Begins to read as many batches as it reads at a time.
+    /// Starts reading more batches, up to `window`.
     fn reads_more(&mut self) -> Option<Event> {
         let room = self.window - self.reading.len().min(self.window);
         let batches: Vec<BatchId> = self.waiting.drain(..room.min(self.waiting.len())).collect();
@@ -141,7 +141,7 @@ impl World {
         self.clients[number].attachment.as_mut()
     }
 
-    /// When a client that waits for the last moment looks whether it has come, or `at`.
+    /// When a client acts next: at `at`, or earlier if its `Comes::Due` time is near.
     pub(super) fn attach_looks_at(&self, number: usize, at: u64) -> u64 {
         let Client { attachment: Some(attachment), half: None, .. } = &self.clients[number] else {
             return at;
@@ -151,7 +151,7 @@ impl World {
         due.map_or(at, |due| at.min(due.max(self.now + MS)))
     }
 
-    /// About when the job of client `of` will be forgotten, if nobody comes to it.
+    /// About when the job of client `of` will be forgotten, if no client attaches.
     fn forgotten_at(&self, of: usize) -> Option<u64> {
         let at = self.oracle.forgets_at(self.oracle.job_of_client(self.clients[of].session)?)?;
         let leader = self.leaders.last()?;
@@ -159,7 +159,7 @@ impl World {
         Some(self.now + at.0.saturating_sub(cluster.0) * MS)
     }
 
-    /// A client comes to the job if it is time, or goes on with its attachment.
+    /// One step of an attaching client: it asks for the job when it is time, or reads on.
     pub(super) fn attach_on(&mut self, number: usize) -> Result<(), Violation> {
         if self.clients[number].half.is_none() {
             self.come(number);
@@ -194,7 +194,7 @@ impl World {
         }
     }
 
-    /// A client that has seen enough of a job goes, ends the job, or is cut off.
+    /// Acts on `goes` once the client has read enough: it dies, cancels the job, or is cut off.
     fn do_what_it_came_for(&mut self, number: usize, job: JobId, events: &mut Vec<Event>) {
         let Some(attachment) = self.attachment(number) else { return };
         if !attachment.has_enough() {
@@ -239,7 +239,7 @@ impl World {
         Ok(())
     }
 
-    /// A client may say twice who it is, and be greeted twice: it says everything again then.
+    /// Repeats a client's `Attach`. After the second answer, the client resends everything.
     fn greet_again(&mut self, number: usize) {
         let client = &self.clients[number];
         if let (Some(id), Some(greeting)) = (client.connection, client.greeting.clone()) {
@@ -281,14 +281,14 @@ impl World {
         self.clients[number].half = Some(half_of(session, program(1), Purpose::Attach(job)));
     }
 
-    /// A client is about to ask for a job.
+    /// Records that a client is about to ask for a job.
     pub(super) fn note_asked(&mut self, number: usize) {
         if let Some(attachment) = self.attachment(number) {
             (attachment.asked, attachment.asks) = (true, true);
         }
     }
 
-    /// What a client does that has asked for a job, or was refused one.
+    /// Lets a client react to a refusal, or follow up on the request that it has just sent.
     pub(super) fn attach_answered(&mut self, number: usize) -> Result<(), Violation> {
         let Some(attachment) = self.attachment(number) else { return Ok(()) };
         if let Some(reason) = attachment.refused.take() {
@@ -311,7 +311,7 @@ impl World {
         }
     }
 
-    /// Who may not have a job asks for what is in it all the same; nothing comes of that.
+    /// A client of another identity tries to read, inspect and cancel the job. None of that may have an effect.
     fn try_what_it_can(&mut self, number: usize) {
         let client = &self.clients[number];
         let (Some(id), Some(attachment)) = (client.connection, &client.attachment) else { return };
@@ -338,7 +338,7 @@ impl World {
         }
     }
 
-    /// Somebody else has the job: a client goes, and comes again later.
+    /// Another client is attached: this one leaves, and tries again later.
     fn come_again(&mut self, number: usize) -> Result<(), Violation> {
         self.stats.count("attached: somebody was there");
         self.drive(number, vec![Event::Detach])?;
@@ -347,7 +347,7 @@ impl World {
         let client = &mut self.clients[number];
         (client.session, client.half) = (session, None);
         (client.last_heard, client.longest_silence) = (None, 0);
-        // What was said over the old connection is not for it.
+        // Queued events belong to the old session.
         client.waiting.clear();
         if let Some(id) = client.connection.take() {
             self.close(id, End::Peer);
@@ -358,7 +358,7 @@ impl World {
         Ok(())
     }
 
-    /// Its lease has run out: it asks for the job under another name, and reads on.
+    /// After its lease has expired, a client asks for the job with a new session, and reads on.
     pub(super) fn attached_is_renamed(&mut self, number: usize) {
         let (session, owner) = (self.clients[number].session, self.clients[number].owner.clone());
         let Some(attachment) = self.attachment(number) else { return };
@@ -369,7 +369,7 @@ impl World {
         }
     }
 
-    /// Who asks is told that it is attached, and of all batches.
+    /// Checks a `JobAttached`: the client has asked, and is told of all batches.
     pub(super) fn check_attachment(
         &mut self,
         number: usize,
@@ -402,7 +402,7 @@ impl World {
         }
     }
 
-    /// Looks at outcomes of a job that a client is attached to, as the leader sends them.
+    /// Checks outcomes that the leader sends to an attached client.
     pub(super) fn check_read(
         &mut self,
         number: usize,
@@ -422,7 +422,7 @@ impl World {
         Ok(())
     }
 
-    /// Outcomes reach who reads them.
+    /// Delivers outcomes to an attached client, and checks them.
     pub(super) fn attached_takes(
         &mut self,
         number: usize,
@@ -438,7 +438,7 @@ impl World {
         let plan = self.oracle.plan_of(id);
         let client = &mut self.clients[number];
         let Some(attachment) = &mut client.attachment else { return Ok(()) };
-        // Who leaves early does not want it any more.
+        // A client that leaves early no longer reads the batch.
         let Some(reading) = attachment.reading.get_mut(&id) else { return Ok(()) };
         reading.counted += self.oracle.judge(self.now, id, range, &segment, calm)?;
         reading.delivered += 1;
@@ -458,7 +458,7 @@ impl World {
         Ok(())
     }
 
-    /// A batch has been read.
+    /// Checks the end of a batch that an attached client has read.
     pub(super) fn has_read(
         &mut self,
         number: usize,
@@ -466,7 +466,7 @@ impl World {
         end: half::End,
         events: &mut Vec<Event>,
     ) -> Result<(), Violation> {
-        // A job that is not to be had any more says so once, for all.
+        // The loss of the job is reported once, not per batch.
         let half::End::Complete { rest } = end else { return Ok(()) };
         let Some(reading) =
             self.attachment(number).and_then(|attachment| attachment.reading.remove(&id))
@@ -507,7 +507,7 @@ impl World {
         Ok(())
     }
 
-    /// What an attachment waits for.
+    /// Describes a client's attachment, for the report of a hang.
     pub(in crate::sim) fn attach_waits(&self, number: usize) -> String {
         self.clients[number]
             .attachment

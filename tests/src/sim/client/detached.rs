@@ -1,4 +1,4 @@
-//! Clients whose job goes on without them: when and how they go, and who comes to read it.
+//! Clients that open a detached job: when and how they leave, and which clients attach later.
 
 use std::rc::Rc;
 
@@ -14,14 +14,14 @@ use crate::sim::climate::{Climate, MS, SECOND};
 use crate::sim::rng::Rng;
 use crate::sim::world::{Happening, World};
 
-/// By how much longer things break where there is such a job: for those who read it.
+/// How much longer faults last in a seed with a detached job, so that they also hit its readers.
 const FAULTS_LAST: u64 = 8 * SECOND;
 
-/// What a client's one job is, which goes on without it.
+/// The plan of a client that opens a detached job.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::sim) struct Opens {
     pub(in crate::sim) retention_ms: u64,
-    /// When it goes, whatever it has submitted by then.
+    /// When the client leaves, whatever it has submitted by then.
     until: u64,
     how: Going,
 }
@@ -30,7 +30,7 @@ pub(in crate::sim) struct Opens {
 enum Going {
     /// It stays until it has everything.
     Last,
-    /// It says so.
+    /// It detaches in an orderly way.
     Leaves,
     Dies,
 }
@@ -46,13 +46,13 @@ impl Opens {
 }
 
 impl World {
-    /// Adds a client whose job goes on without it, and those who come to it.
+    /// Adds a client with a detached job, and the clients that attach to it.
     pub(in crate::sim) fn add_detached(&mut self, rng: &mut Rng, biggest: &Resources) {
         self.climate.faults_end += FAULTS_LAST;
         let of = self.clients.len();
         let opens = Opens::of(rng, &self.climate);
         let mut opener = Client::new(of, rng, &self.climate, biggest, &[], Some(opens));
-        // Others are to find something that goes on.
+        // Longer tasks, so that attaching clients find a running job.
         for batch in opener.batches.iter_mut().filter(|_| rng.chance(500)) {
             Rc::make_mut(&mut batch.plan).lasts();
         }
@@ -66,7 +66,7 @@ impl World {
         self.plan(rng.skewed(0..SECOND), Happening::ClientActs(of));
         for _ in 0..rng.within(1..5) {
             let number = self.clients.len();
-            // Most are of its identity.
+            // Most have the opener's identity.
             let owner = if rng.chance(150) { of + 1 } else { of };
             let attachment = Attachment::of(rng, &self.climate, of);
             self.clients.push(Client::attached(owner, rng, attachment));
@@ -75,15 +75,14 @@ impl World {
         }
     }
 
-    /// What workers are to keep for a job that goes on without its client. Nobody has it; what the state says of it each
-    /// leader has to know.
+    /// Blobs that workers are to keep for a detached job. No worker has them; each leader must still know them from the state.
     pub(super) fn entrust(&self) -> Event {
         let one = |blob| BlobRef { id: BlobId([blob; 32]), bytes: u64::from(blob) << 20 };
         let blobs = (1..4).map(|blob| Entrusted { blob: one(blob), replicas: blob });
         Event::Entrust { blobs: blobs.collect() }
     }
 
-    /// Whether a client leaves its job to the cluster now, or dies.
+    /// Lets the opener of a detached job leave or die if it is time. Returns whether it did.
     pub(super) fn leaves_job(&mut self, number: usize) -> Result<bool, Violation> {
         let client = &self.clients[number];
         let Some(Opens { until, how, .. }) = client.opens else { return Ok(false) };

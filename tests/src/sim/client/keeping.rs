@@ -1,5 +1,5 @@
-//! Kept batches of a client: their tasks name one another, it asks for what their outcomes lead to, and lets
-//! go of them when nobody will name them any more.
+//! A client's kept batches, whose tasks name one another. The client awaits forwarded outcomes, and releases a batch when no
+//! further task will name it.
 
 use std::rc::Rc;
 
@@ -19,10 +19,10 @@ use crate::sim::truth;
 use crate::sim::workload::Plan;
 use crate::sim::world::World;
 
-/// How long a client stays to see that nothing is left: longer than a task is waited for that never comes.
+/// How long a client stays before it checks for leaks. Longer than the wait for a task that is never submitted.
 const STAYS: u64 = 20 * SECOND;
 
-/// Makes some of a client's batches such that their tasks name others.
+/// Turns some of a client's batches into graphs.
 pub(super) fn make_graphs(
     rng: &mut Rng,
     (climate, biggest): (&Climate, &Resources),
@@ -48,7 +48,7 @@ pub(super) fn make_graphs(
     }
 }
 
-/// To whom tasks of a range were forwarded, and whether those are there for sure.
+/// The tasks that the outcomes of `range` forward to, and whether each is sure to exist.
 pub(super) fn forwards(
     nodes: &[Rc<Node>],
     range: TaskRange,
@@ -67,12 +67,12 @@ pub(super) fn forwards(
 }
 
 impl World {
-    /// A client that has all that it wanted looks whether anything is left of that, and leaves.
+    /// Lets a client leave once it has all outcomes. A client with graphs may first check for leaks.
     pub(super) fn leave_if_done(&mut self, number: usize) -> Result<(), Violation> {
         let client = &self.clients[number];
         if client.unfinished().next().is_none() && client.awaiting.is_empty() {
             let until = self.now.max(self.climate.faults_end) + STAYS;
-            // Outcomes that name one another stay until their job ends, and so may those of circles.
+            // Outcomes that name one another stay until their job ends. So may those of cycles.
             let goes = client.opens.is_none() && !self.oracle.truths.wild;
             let looks = goes && client.batches.iter().any(Batch::is_kept);
             let until = if looks { until } else { self.now };
@@ -88,7 +88,7 @@ impl World {
         Ok(())
     }
 
-    /// A client lets go of kept batches: all of them when it has all, or each that nobody will name any more.
+    /// Releases kept batches: all of them at the end, or each as soon as no further task will name it.
     pub(super) fn drop_kept(&mut self, number: usize, events: &mut Vec<Event>) {
         let client = &self.clients[number];
         if !client.awaiting.is_empty() {
@@ -112,7 +112,7 @@ impl World {
         }
     }
 
-    /// Nothing of what a client has consumed is left, while its job is open.
+    /// Checks that the state has none of a client's batches, although its job is open.
     fn check_nothing_left(&self, number: usize) -> Result<(), Violation> {
         let (state, session) = (&self.newest().state, self.clients[number].session);
         let mine = state
@@ -129,7 +129,7 @@ impl World {
         })
     }
 
-    /// A client is given outcomes that it waits for.
+    /// Checks outcomes that a client has awaited.
     pub(super) fn client_is_given(
         &mut self,
         number: usize,

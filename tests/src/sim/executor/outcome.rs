@@ -11,14 +11,14 @@ use super::{Made, Running};
 use crate::sim::workload::Fate;
 
 impl Running {
-    /// Its outcome, and whom that names.
+    /// The task's outcome segment, and the tasks that it names.
     pub(in crate::sim) fn outcome(&self, worker: WorkerId) -> (Bytes, Vec<Mention>) {
         let mut builder = SegmentBuilder::new(1);
         self.write(&mut builder, worker);
         (builder.finish(), self.mention().into_iter().collect())
     }
 
-    /// What the next task of a chain gets of it.
+    /// The outcome for the next task of a chain. `None` unless it is a plain value.
     pub(super) fn handed_on(&self, worker: WorkerId) -> Option<Given> {
         let plain = matches!((self.fate, self.made), (Fate::Value, Made::Value(_, None)));
         let task = TaskId { batch: self.batch, index: self.index };
@@ -36,8 +36,7 @@ impl Running {
         }
     }
 
-    /// Its execution's number is all that a task returns, whatever way it returns; but a task of a graph
-    /// returns what it has made of those of others, too.
+    /// Writes the task's outcome. Every kind of outcome contains the execution's number. A task of a graph adds its value.
     pub(super) fn write(&self, builder: &mut SegmentBuilder, worker: WorkerId) {
         let number = self.execution.0.to_le_bytes();
         let value = match self.made {

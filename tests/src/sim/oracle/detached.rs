@@ -1,5 +1,4 @@
-//! What the oracle knows of jobs that go on without their client: whose they are, who is attached to each, what is in
-//! it, when it was over and left, and what was read of it.
+//! The oracle's record of detached jobs: their owners, attached clients, batches, retention, and what was read of them.
 
 use std::collections::BTreeMap;
 
@@ -13,19 +12,19 @@ use super::{Oracle, broken};
 use crate::sim::Violation;
 use crate::sim::climate::{MS, SECOND};
 
-/// How much longer than it has to a job stays, at most, where nothing breaks: what it takes to commit that.
+/// Without faults, how long a job may outstay its retention: the time to commit its removal.
 const FORGETTING: u64 = 3 * SECOND;
 
-/// All such jobs.
+/// All detached jobs.
 #[derive(Debug, Default)]
 pub(super) struct Jobs {
-    /// Clients that open one: who they are, and for how many milliseconds it is kept.
+    /// For each client that opens one: its owner, and the retention in milliseconds.
     openers: BTreeMap<SessionId, (String, u64)>,
-    /// Which job each client comes for, and who it is.
+    /// For each client that asks to attach: the job, and the client's owner.
     attached: BTreeMap<SessionId, (JobId, String)>,
     of: BTreeMap<JobId, Job>,
     by_opener: BTreeMap<SessionId, JobId>,
-    /// What was first read of each batch, by its place.
+    /// The first outcomes that were read, by batch and sequence number.
     read: BTreeMap<(BatchId, u32), (TaskRange, Bytes)>,
     closed: Vec<SessionId>,
 }
@@ -34,16 +33,16 @@ pub(super) struct Jobs {
 struct Job {
     opener: SessionId,
     attached: Option<SessionId>,
-    /// Batches that are not over, those that tasks have called among them.
+    /// Batches that are not over, including those that tasks have called.
     open: u32,
-    /// When the last of them was, or the last client left, on the cluster's clock and on the world's.
+    /// When a batch last ended or a client last left, on the cluster's clock and on the world's.
     quiet: (ClusterTime, u64),
     cancelled: bool,
     forgotten: bool,
 }
 
 impl Oracle {
-    /// There is a client whose job goes on without it.
+    /// Records a client that will open a detached job.
     pub(in crate::sim) fn opens(&mut self, session: SessionId, owner: &str, retention_ms: u64) {
         self.jobs.openers.insert(session, (owner.into(), retention_ms));
     }
@@ -53,14 +52,14 @@ impl Oracle {
         self.jobs.attached.insert(session, (job, owner.into()));
     }
 
-    /// A client wants a job to end.
+    /// Records that a client cancels a job.
     pub(in crate::sim) fn job_cancelled(&mut self, job: JobId) {
         if let Some(known) = self.jobs.of.get_mut(&job) {
             known.cancelled = true;
         }
     }
 
-    /// Whether somebody wanted all of the job to end that a batch is of.
+    /// Whether the job of a batch was cancelled.
     pub(in crate::sim) fn is_of_cancelled_job(&self, batch: BatchId) -> bool {
         self.job_of(batch).and_then(|job| self.jobs.of.get(&job)).is_some_and(|job| job.cancelled)
     }
@@ -85,7 +84,7 @@ impl Oracle {
         self.jobs.of.get(&job).is_some_and(|job| job.forgotten)
     }
 
-    /// When a job will be forgotten, if nothing of it is open and nobody comes to it.
+    /// When a job will be forgotten. `None` if it has an open batch or an attached client, or is forgotten.
     pub(in crate::sim) fn forgets_at(&self, job: JobId) -> Option<ClusterTime> {
         let known = self.jobs.of.get(&job)?;
         let over = known.open == 0 && known.attached.is_none() && !known.forgotten;
@@ -101,7 +100,7 @@ impl Oracle {
         theirs.map(|(id, known)| (*id, known.committed)).collect()
     }
 
-    /// A session is told something of a job, or of what is in it, by the log.
+    /// Records and checks an effect that concerns a detached job.
     pub(super) fn learn_of_jobs(
         &mut self,
         now: u64,
@@ -174,7 +173,7 @@ impl Oracle {
         }
     }
 
-    /// A client was not let have a job: whether what it is told is so.
+    /// Checks that the reason for refusing a job to a client is true.
     fn check_refusal(
         &self,
         session: SessionId,
@@ -198,7 +197,7 @@ impl Oracle {
         Err(broken("who does not get a job is told why", what))
     }
 
-    /// After an entry: jobs have ended with their clients, or stay for as long as they are to.
+    /// Checks after each entry that ordinary jobs end with their clients, and that detached jobs are not forgotten early.
     pub(super) fn settle_jobs(&mut self, now: u64, state: &State) -> Result<(), Violation> {
         for session in std::mem::take(&mut self.jobs.closed) {
             let goes_on = |job: &JobId| self.jobs.of.contains_key(job);
@@ -219,7 +218,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// A job was forgotten: whether it was time, and all of it had come to its end.
+    /// Checks a forgotten job: all its tasks had ended, and its retention had passed.
     fn check_forgotten(&self, id: JobId, now: u64, state: &State) -> Result<(), Violation> {
         let (Some(job), Some((_, retention_ms))) = (self.jobs.of.get(&id), self.owner_of(id))
         else {
@@ -249,7 +248,7 @@ impl Oracle {
         Ok(())
     }
 
-    /// Outcomes reach somebody who reads them: each place of a batch has the same for everybody, whoever leads.
+    /// Checks that each outcome segment of a batch is the same for every reader, under every leader.
     pub(in crate::sim) fn note_read(
         &mut self,
         batch: BatchId,

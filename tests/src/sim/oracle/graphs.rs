@@ -1,4 +1,4 @@
-//! What the oracle knows of tasks of graphs: who has called whom, what each does, and what became of it so far.
+//! The oracle's record of tasks of graphs: their parents, scripts and progress.
 
 use std::rc::Rc;
 
@@ -26,7 +26,7 @@ impl Oracle {
         }
     }
 
-    /// What a task does, if it is one of a graph.
+    /// The script of a task, if it belongs to a graph.
     pub(in crate::sim) fn node(&self, task: TaskId) -> Option<Rc<Node>> {
         self.batches.get(&task.batch)?.plan.nodes.get(task.index as usize).cloned()
     }
@@ -40,7 +40,7 @@ impl Oracle {
         self.batches.get(&batch).is_some_and(|known| !known.plan.nodes.is_empty())
     }
 
-    /// Whether a task has called it.
+    /// Whether a task has called the batch.
     pub(in crate::sim) fn is_child(&self, batch: BatchId) -> bool {
         self.batches.get(&batch).is_some_and(|known| known.parent.is_some())
     }
@@ -67,7 +67,7 @@ impl Oracle {
         self.batches.get(&batch).map_or(0, |known| known.committed)
     }
 
-    /// Whether a task never comes that was to be of a batch: its client has left that as it was.
+    /// Whether a planned task will never exist, because its batch was sealed without it.
     pub(in crate::sim) fn never_comes(&self, task: TaskId) -> bool {
         let known = self.batches.get(&task.batch);
         known.is_some_and(|known| known.sealed && task.index >= known.committed)
@@ -79,7 +79,7 @@ impl Oracle {
         known.is_some_and(|known| known.committed == known.plan.tasks())
     }
 
-    /// Whether what a task sees does not matter any more: it has ended, or nobody wants it.
+    /// Whether a task's inputs no longer matter: it has ended, or its batch was stopped or forgotten.
     pub(in crate::sim) fn is_moot(&self, task: TaskId) -> bool {
         self.truth(task).is_some()
             || self.is_cut(task.batch)
@@ -96,14 +96,14 @@ impl Oracle {
         known.is_some_and(|known| known.tasks[task.index as usize].starts == 1)
     }
 
-    /// A task that has waited goes on.
+    /// Records that a waiting task resumes.
     pub(in crate::sim) fn goes_on(&mut self, batch: BatchId) {
         if let Some(known) = self.batches.get_mut(&batch) {
             known.running += 1;
         }
     }
 
-    /// What an execution has made, or would have, went with its executor.
+    /// Records that an execution's outcome was lost with its executor.
     pub(in crate::sim) fn lost(&mut self, execution: ExecutionId) {
         let Execution { batch, index, .. } = self.executions[execution.0 as usize];
         let Some(known) = self.batches.get_mut(&batch) else { return };

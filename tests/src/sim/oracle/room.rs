@@ -1,4 +1,4 @@
-//! Whether workers have room for what they run, and calls run no more than they asked for.
+//! Checks of capacity: the resources of workers, and the `n_jobs` of calls.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::sim::executor::Executor;
 use crate::sim::worker::Worker;
 
 impl Oracle {
-    /// What a worker has of custom resources is with no more tasks than there is of it, be they running or not.
+    /// Checks that a worker's tasks, running or waiting, hold no more custom resources than it has.
     fn check_custom(&self, worker: &Worker) -> Result<(), Violation> {
         let begun = worker.executors.values().flat_map(Executor::begun);
         let attempts: BTreeMap<_, _> = begun.map(|one| (one.attempt, one.batch)).collect();
@@ -29,13 +29,13 @@ impl Oracle {
         }
     }
 
-    /// A worker runs no more than it has room for.
+    /// Checks that a worker runs no more than its resources allow.
     pub(in crate::sim) fn check_worker(&self, worker: &Worker) -> Result<(), Violation> {
         self.check_custom(worker)?;
         let mut used = Resources::cpus(0);
         let running = |executor: &Executor| executor.running().collect::<Vec<_>>();
         if worker.executors.values().flat_map(running).any(|one| one.late) {
-            // Who has waited goes on, whatever is occupied.
+            // A task that has waited resumes even if the worker is full.
             return Ok(());
         }
         for executor in worker.executors.values() {
@@ -53,8 +53,7 @@ impl Oracle {
         }
     }
 
-    /// A call runs no more tasks at once than it asked for. Only while nobody is cut off: a worker that
-    /// is given up runs on for a while.
+    /// Checks that a call runs at most `n_jobs` tasks at once. Holds only in a calm climate: a lost worker runs on for a while.
     pub(in crate::sim) fn check_cap(&self, batch: BatchId) -> Result<(), Violation> {
         let Some(known) = self.batches.get(&batch) else { return Ok(()) };
         let policy = &known.plan.spec.policy;
