@@ -1,4 +1,4 @@
-//! The cluster that is measured: embedded, or processes of this very program on loopback.
+//! The cluster that is measured: embedded, or processes of this program on loopback.
 
 use std::io::{BufRead as _, BufReader};
 use std::path::{Path, PathBuf};
@@ -13,13 +13,13 @@ use crate::Arguments;
 /// First argument that makes this program the command `allhands`.
 pub(crate) const AS_ALLHANDS: &str = "allhands";
 
-/// A cluster, and what has to end with it.
+/// A cluster, and the resources that are dropped with it.
 #[derive(Debug)]
 pub(crate) struct Measured {
     pub(crate) cluster: Cluster,
-    /// Processes on loopback, where it is not embedded.
+    /// The processes, unless the cluster is embedded.
     pub(crate) dev: Option<Dev>,
-    /// Cached results, where it is.
+    /// The directory of the result cache, if the cluster is embedded.
     pub(crate) results: Option<TempDir>,
 }
 
@@ -31,7 +31,7 @@ pub(crate) struct Dev {
 }
 
 impl Measured {
-    /// Starts what the arguments say.
+    /// Starts the cluster that the arguments describe.
     pub(crate) fn start(arguments: &Arguments) -> anyhow::Result<Self> {
         Self::with_workers(arguments, arguments.workers)
     }
@@ -75,7 +75,7 @@ impl Dev {
         self.folder.path().join("cluster")
     }
 
-    /// The processes that `allhands dev` has started: their command lines and ids.
+    /// The ids and command lines of the processes that `allhands dev` has started.
     pub(crate) fn processes(&self) -> anyhow::Result<Vec<(u32, String)>> {
         let parent = self.child.id();
         let mut found = Vec::new();
@@ -85,7 +85,7 @@ impl Dev {
                 continue;
             };
             let stat = read(format!("/proc/{id}/stat"));
-            // The name in parentheses may contain spaces: the parent follows its end.
+            // The name in parentheses may contain spaces. The parent's id is the second field after it.
             let after = stat.rsplit_once(") ").map(|(_, rest)| rest.to_owned()).unwrap_or_default();
             let ppid = after.split(' ').nth(1).and_then(|text| text.parse::<u32>().ok());
             if ppid == Some(parent) {
@@ -106,7 +106,7 @@ fn read(path: impl AsRef<Path>) -> String {
 impl Drop for Dev {
     fn drop(&mut self) {
         if let Some(process) = rustix::process::Pid::from_raw(self.child.id().cast_signed()) {
-            // It ends what it started; failing to reach it means that it is gone.
+            // `allhands dev` ends its children. An error means that it is gone already.
             _ = rustix::process::kill_process(process, rustix::process::Signal::TERM);
         }
         _ = self.child.wait();

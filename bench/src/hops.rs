@@ -31,16 +31,16 @@ use tokio::sync::mpsc;
 
 use crate::measure::{AS_PEER, complain};
 
-/// First argument of a process on the way.
+/// First argument that makes this program one of the hops.
 pub(crate) const AS_HOP: &str = "as-hop";
 
 const CONNECT_MAX: Duration = Duration::from_secs(5);
 
-/// What is sent, in bytes: an entry with its head, an order, a report, and the same for the client.
+/// The size of every message: about that of an entry with its head, an order or a report.
 const MESSAGE_BYTES: usize = 160;
-/// What is written to the log.
+/// The size of an entry in the log.
 const ENTRY_BYTES: usize = 168;
-/// What the executor is given.
+/// The size of a message to the executor.
 const PING_BYTES: usize = 64;
 
 type Message = [u8; MESSAGE_BYTES];
@@ -60,7 +60,7 @@ impl Way {
     }
 }
 
-/// The processes on the way, which end with this.
+/// The processes of the hops. They are killed when this is dropped.
 struct Hops {
     folder: TempDir,
     children: Vec<Child>,
@@ -93,7 +93,7 @@ impl Drop for Hops {
     }
 }
 
-/// Goes the way `count` times.
+/// Measures `count` calls through the hops.
 pub(crate) fn bare_calls(count: u64) -> anyhow::Result<Vec<Duration>> {
     let folder = tempfile::tempdir()?;
     Authority::create(ClusterId([1; 16]))?.save(&folder.path().join("authority"))?;
@@ -111,7 +111,7 @@ pub(crate) fn bare_calls(count: u64) -> anyhow::Result<Vec<Duration>> {
             let begun = Instant::now();
             way.send(&[0; MESSAGE_BYTES]).await?;
             way.hear().await?;
-            // The first ones find out how large windows and packets may be.
+            // The first calls are a warm-up: QUIC finds its window and packet sizes.
             if number >= count / 10 {
                 times.push(begun.elapsed());
             }
@@ -120,7 +120,7 @@ pub(crate) fn bare_calls(count: u64) -> anyhow::Result<Vec<Duration>> {
     })?
 }
 
-/// A process on the way.
+/// The `main` of a hop.
 pub(crate) fn be_hop(words: &[String]) -> ExitCode {
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let run = || -> anyhow::Result<()> {
@@ -159,7 +159,7 @@ async fn dial(endpoint: &Endpoint, address: SocketAddr) -> anyhow::Result<Way> {
     Ok(Way(send, receive))
 }
 
-/// Says where it is, and waits for whoever comes.
+/// Prints the endpoint's address, and accepts one connection.
 async fn arrival(endpoint: &Endpoint) -> anyhow::Result<Way> {
     let mut out = std::io::stdout();
     writeln!(out, "{}", endpoint.local_address()?)?;
@@ -170,7 +170,7 @@ async fn arrival(endpoint: &Endpoint) -> anyhow::Result<Way> {
     Ok(Way(send, receive))
 }
 
-/// Writes what comes to a log, fsyncs it, and says so.
+/// A follower: appends each entry to a log, fsyncs it, and acknowledges it.
 fn follow(folder: PathBuf, name: String) -> anyhow::Result<()> {
     let mut log = File::create_new(folder.join(&name))?;
     local::run(async move {
@@ -189,7 +189,7 @@ fn append(log: &mut File) -> anyhow::Result<()> {
     Ok(log.sync_data()?)
 }
 
-/// Has an executor do nothing, and says so.
+/// A worker: passes each order to an executor that does nothing, and reports back.
 fn work(folder: PathBuf, name: String) -> anyhow::Result<()> {
     let path = folder.join("executor");
     let listener = UnixListener::bind(&path)?;
@@ -215,13 +215,13 @@ fn work(folder: PathBuf, name: String) -> anyhow::Result<()> {
     worked
 }
 
-/// What a call needs: a majority, the worker, a majority.
+/// The leader: commits each call, sends it to the worker, commits the report, and answers the client.
 fn lead(folder: PathBuf, name: String, addresses: [SocketAddr; 3]) -> anyhow::Result<()> {
     let mut disk = File::create_new(folder.join(&name))?;
     local::run(async move {
         let endpoint = bind(&folder, &name)?;
         let [one, two, worker] = addresses;
-        // One entry is on its way at a time, and three write it: no more than that waits in these.
+        // These channels stay short: one entry is in flight at a time, and three disks write it.
         let (acknowledge, acknowledged) = mpsc::unbounded_channel();
         let (write, mut writes) = mpsc::unbounded_channel::<()>();
         let written = acknowledge.clone();
@@ -252,7 +252,7 @@ fn lead(folder: PathBuf, name: String, addresses: [SocketAddr; 3]) -> anyhow::Re
     })?
 }
 
-/// Who has written the next entry, or why not: 0 is the leader's own disk.
+/// The disk that has written its next entry, or failed to. 0 is the leader's.
 type Acknowledgement = (usize, anyhow::Result<()>);
 
 async fn listen(
@@ -268,13 +268,13 @@ async fn listen(
     }
 }
 
-/// Three disks.
+/// A log on three disks.
 struct Log {
     followers: Vec<SendStream>,
     write: mpsc::UnboundedSender<()>,
     acknowledged: mpsc::UnboundedReceiver<Acknowledgement>,
     index: u64,
-    /// How far each is.
+    /// The number of entries that each disk has written.
     reached: [u64; 3],
 }
 

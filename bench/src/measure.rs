@@ -1,4 +1,4 @@
-//! What a measurement is written as, and the limits that ours are compared with.
+//! The format of the output, measures of memory, and the bare round trips that calls are compared with.
 
 use std::io::{Read as _, Write as _};
 use std::os::unix::net::{UnixListener, UnixStream};
@@ -12,10 +12,10 @@ use rustix::thread::{CpuSet, sched_setaffinity};
 use serde::Serialize;
 use tempfile::TempDir;
 
-/// First argument of the other end of the bare round trip.
+/// First argument that makes this program the other end of a bare round trip.
 pub(crate) const AS_PEER: &str = "as-peer";
 
-/// Bytes of a bare round trip: about what a call of one number is with its header.
+/// Bytes of a bare round trip: about the size of a call with one number.
 const PING_BYTES: usize = 64;
 
 /// One line of output.
@@ -38,40 +38,40 @@ pub(crate) struct Line {
     pub(crate) bytes_per_task: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) bytes_per_s: Option<f64>,
-    /// Memory of a process that nothing but itself has, ...
+    /// A process's anonymous resident memory.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) anonymous_bytes: Option<u64>,
-    /// ... and all that is resident of it, with pages of files, which the system takes back when it needs them.
+    /// All its resident memory, including pages of files, which the system can reclaim.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) resident_bytes: Option<u64>,
     /// Which of several runs, where a workload has them.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) run: Option<String>,
-    /// Memory of all processes together, beside the length of the array that they share.
+    /// Memory of all processes together, divided by the length of the array that they share.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) pss_ratio: Option<f64>,
-    /// Workers, where it is a matter of the measurement.
+    /// The number of workers, where the measurement depends on it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) workers: Option<u32>,
-    /// What a range costs the core.
+    /// The scheduler's time per range.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) per_range_us: Option<f64>,
-    /// Bytes that one node sent, beside the length of the blob.
+    /// Bytes that one node sent, divided by the length of the blob.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) sent_ratio: Option<f64>,
-    /// Bytes that one node received, beside the length of the blob.
+    /// Bytes that one node received, divided by the length of the blob.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) received_ratio: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) source_sent_ratio: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) received_ratio_max: Option<f64>,
-    /// Bytes that all nodes received, beside the length of the blob.
+    /// Bytes that all nodes received, divided by the length of the blob.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) wire_ratio: Option<f64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) travelled_ratio: Option<f64>,
-    /// Chunks that are not what they were, beside all.
+    /// The fraction of chunks that changed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) changed_ratio: Option<f64>,
 }
@@ -111,21 +111,21 @@ impl Line {
     }
 }
 
-/// Says on standard error what went wrong, with its causes.
+/// Prints an error and its causes to standard error.
 pub(crate) fn complain(error: &anyhow::Error) {
-    // Nobody can be told when standard error is gone.
+    // A failure to write to standard error cannot be reported.
     _ = writeln!(std::io::stderr(), "allhands-bench: {error:#}");
 }
 
-/// The other end of a bare round trip: a process that sends back what comes.
+/// The other end of a bare round trip: an echo process.
 struct Peer {
     process: Child,
-    /// Where its socket is; goes with it.
+    /// The directory of its socket.
     _folder: TempDir,
 }
 
 impl Peer {
-    /// Starts it, and listens for it.
+    /// Starts the process, and returns the listener that it connects to.
     fn spawn() -> anyhow::Result<(Self, UnixListener)> {
         let folder = tempfile::tempdir()?;
         let path = folder.path().join("socket");
@@ -160,8 +160,8 @@ pub(crate) fn bare_round_trips(count: u64) -> anyhow::Result<Vec<Duration>> {
     times
 }
 
-/// The same through a thread in between, which waits for the caller and for the other process at once:
-/// caller to thread to process to thread to caller, with nothing done on the way.
+/// Bare round trips through a relay thread, which polls the caller and the other process at once: caller, thread, process,
+/// thread, caller.
 pub(crate) fn relayed_round_trips(count: u64) -> anyhow::Result<Vec<Duration>> {
     let (mut peer, listener) = Peer::spawn()?;
     let bell = Arc::new(eventfd(0, EventfdFlags::CLOEXEC)?);
@@ -193,7 +193,7 @@ pub(crate) fn relayed_round_trips(count: u64) -> anyhow::Result<Vec<Duration>> {
     Ok(times)
 }
 
-/// The other end: sends back what comes, until nothing does.
+/// The `main` of the echo process. It runs until the socket is closed.
 pub(crate) fn be_peer(words: &[String]) -> ExitCode {
     let echo = || -> anyhow::Result<()> {
         pin(1)?;
@@ -226,7 +226,7 @@ pub(crate) fn resident(process: u32) -> anyhow::Result<u64> {
     memory(process, "VmRSS:")
 }
 
-/// The same without pages of files, be they of its program or of what it has mapped.
+/// Resident memory of a process without pages of files, in bytes.
 pub(crate) fn anonymous(process: u32) -> anyhow::Result<u64> {
     memory(process, "RssAnon:")
 }

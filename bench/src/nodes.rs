@@ -1,5 +1,5 @@
-//! Processes of this very program that each have a chunk store, an address on loopback and a
-//! [`Transfer`](allhands_transfer::node::Transfer), and are told over their standard input what to do.
+//! Nodes: processes of this program that each have a chunk store, an address on loopback and a
+//! [`Transfer`](allhands_transfer::node::Transfer). They take orders on standard input.
 //!
 //! They measure the crates `store` and `transfer` alone, without a cluster.
 
@@ -30,20 +30,20 @@ pub(crate) const AS_NODE: &str = "as-node";
 /// Longest time that one blob may take.
 const FETCH_MAX: Duration = Duration::from_secs(120);
 
-/// What a node is to do.
+/// An order to a node.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 enum Order {
-    /// Store content of `bytes` bytes, every `changed`-th chunk of which is another one; 0: none.
+    /// Store `bytes` bytes, with every `changed`-th chunk altered (0: none).
     Put { bytes: u64, changed: u64 },
     /// Fetch, and say how long it took.
     Fetch { blob: BlobId, length: u64, range: Option<(u64, u64)>, holders: Vec<Holder> },
-    /// Hash what is under the range again, as it is mapped.
+    /// Map the range, and compare it with the expected content.
     Verify { blob: BlobId, length: u64, range: Option<(u64, u64)>, changed: u64 },
     /// Say what was sent and received so far.
     Traffic,
-    /// Send so many bytes from memory to whoever comes, once.
+    /// Send `bytes` bytes from memory to the first peer that connects.
     Serve { raw: Raw, bytes: u64 },
-    /// Take them, and say how long it took.
+    /// Receive such a stream, and say how long it took.
     Take { raw: Raw, address: SocketAddr, bytes: u64 },
 }
 
@@ -52,13 +52,13 @@ enum Order {
 pub(crate) enum Raw {
     /// One QUIC stream between bulk endpoints.
     Quinn,
-    /// The same, and what arrives is hashed in chunks and written to a file: the least that keeping it takes.
+    /// One QUIC stream whose chunks are hashed and written to a file: the least work that storing them takes.
     Kept,
     /// TLS over TCP.
     Tls,
 }
 
-/// What a node says.
+/// A node's reply.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 enum Reply {
     Here { address: SocketAddr },
@@ -98,7 +98,7 @@ impl Nodes {
         Ok(Self { folder, started: 0 })
     }
 
-    /// Starts the next one, on an address of its own.
+    /// Starts another node, on an address of its own.
     pub(crate) fn start(&mut self) -> anyhow::Result<Node> {
         self.started += 1;
         let (number, name) = (self.started, format!("node-{}", self.started));
@@ -106,8 +106,8 @@ impl Nodes {
         Node::start(self.folder.path(), name, ip)
     }
 
-    /// Uses as much of the machine's memory as a blob will, and gives it back. A virtual machine has memory from its host
-    /// only when it touches it, and not for long after: whoever writes next would pay for that, and be measured with it.
+    /// Touches as much memory as a blob will need, and frees it. A virtual machine gets memory from its host on first touch, and
+    /// soon loses it again. Without this, the next measurement would include that cost.
     pub(crate) fn touch_memory(&self, blob_bytes: u64) -> anyhow::Result<()> {
         let mut file = tempfile::tempfile_in(&self.folder)?;
         let bytes = blob_bytes / 4 * 5;
@@ -161,14 +161,14 @@ impl Node {
         }
     }
 
-    /// Stores content, with every `changed`-th chunk another one than without.
+    /// Stores `bytes` bytes, with every `changed`-th chunk altered (0: none).
     pub(crate) fn put(&mut self, bytes: u64, changed: u64) -> anyhow::Result<Put> {
         self.order(&Order::Put { bytes, changed })?;
         let Reply::Put { blob, length } = self.hear()? else { bail!("a put ends otherwise") };
         Ok(Put { blob, length, changed })
     }
 
-    /// Begins to fetch a blob, or these bytes of it, from a node that has all.
+    /// Starts fetching a blob, or a range of it, from nodes that have all of it.
     pub(crate) fn begin_fetch(
         &mut self,
         put: Put,
@@ -179,12 +179,12 @@ impl Node {
         self.order(&Order::Fetch { blob: put.blob, length: put.length, range, holders })
     }
 
-    /// Waits until what was begun is done; how long it took there.
+    /// Waits for the end of a fetch or stream, and returns the time that the node measured.
     pub(crate) fn took(&mut self) -> anyhow::Result<Duration> {
         loop {
             match self.hear()? {
                 Reply::Took { seconds } => return Ok(Duration::from_secs_f64(seconds)),
-                // Asked for before that.
+                // The reply to an earlier order.
                 Reply::Traffic { .. } => {}
                 other => bail!("{other:?} instead of how long it took"),
             }
@@ -209,14 +209,14 @@ impl Node {
         }
     }
 
-    /// Has so many bytes in memory, for who comes for them as one stream: where.
+    /// Lets the node serve `bytes` bytes from memory as one stream, and returns the address.
     pub(crate) fn serve(&mut self, raw: Raw, bytes: u64) -> anyhow::Result<SocketAddr> {
         self.order(&Order::Serve { raw, bytes })?;
         let Reply::Here { address } = self.hear()? else { bail!("no address to stream from") };
         Ok(address)
     }
 
-    /// Takes them; how long that took.
+    /// Lets the node receive such a stream, and returns how long that took.
     pub(crate) fn take(
         &mut self,
         raw: Raw,
@@ -232,7 +232,7 @@ impl Node {
         &self.holder
     }
 
-    /// Ends it as a power cut would.
+    /// Kills the process.
     pub(crate) fn kill(&mut self) -> anyhow::Result<()> {
         self.child.kill()?;
         self.child.wait()?;

@@ -1,4 +1,4 @@
-//! The workloads, one file each where there is something to them.
+//! The workloads. All but the simplest have their own file.
 
 mod array;
 mod broadcast;
@@ -30,7 +30,7 @@ fn noop(n: u64) -> u64 {
     n
 }
 
-/// Runs what the arguments say.
+/// Runs the workload that the arguments name.
 pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     match arguments.workload {
         Workload::Noop => noop_batch(arguments),
@@ -56,7 +56,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     }
 }
 
-/// Executors are warm in every measurement but that of the start.
+/// Starts the executors. Only `startup` includes their start in its measurement.
 fn warm(measured: &Measured, workers: u32) -> anyhow::Result<()> {
     for _ in 0..2 {
         Parallel::new()

@@ -1,4 +1,4 @@
-//! A node, seen from inside: it does what its standard input says, and says on standard output what came of it.
+//! A node's process: it reads orders from standard input, and writes replies to standard output.
 
 use std::io::{BufRead as _, Write as _};
 use std::net::{IpAddr, SocketAddr};
@@ -32,7 +32,7 @@ pub(crate) fn be_node(words: &[String]) -> ExitCode {
     }
 }
 
-/// One node: what it was started with.
+/// The state of a node's process.
 struct Inside {
     store: Store,
     transfer: Transfer,
@@ -47,7 +47,7 @@ fn run(words: &[String]) -> anyhow::Result<()> {
     let authority = Authority::load(&folder.join("authority"))?;
     let files = issue(&authority, name)?;
     let store = Store::open(&folder.join(name), authority.cluster(), u64::MAX / 2)?;
-    // As a worker does.
+    // The same runtime as a worker's.
     let runtime = node::runtime()?;
     let _inside = runtime.enter();
     let endpoint = bind(&files, ip)?;
@@ -64,7 +64,7 @@ fn run(words: &[String]) -> anyhow::Result<()> {
         runtime.spawn(async move {
             let reply = inside.obey(order).await;
             let failed = |error: anyhow::Error| Reply::Failed { error: format!("{error:#}") };
-            // Whoever started this node has ended if it cannot be told.
+            // If the reply cannot be written, the parent has ended.
             _ = say(&reply.unwrap_or_else(failed));
         });
     }
@@ -155,8 +155,7 @@ impl Inside {
     }
 }
 
-/// Bytes that differ from place to place, so that no two chunks are the same; every `changed`-th chunk of them
-/// another one (0: none).
+/// Test data in which no two chunks are equal. Every `changed`-th chunk is altered (0: none).
 pub(crate) fn content(bytes: u64, changed: u64) -> Vec<u8> {
     let mut content = vec![0; usize::try_from(bytes).unwrap_or(usize::MAX)];
     for (at, word) in (0_u64..).zip(content.chunks_mut(8)) {

@@ -1,5 +1,4 @@
-//! What chunks are compared with: one stream from memory, whose bytes are dropped where they arrive, or kept with
-//! nothing else done.
+//! The baselines for chunk transfer: one stream from memory, whose bytes the receiver drops, or just hashes and writes.
 
 use std::fs::File;
 use std::io::{Read as _, Write as _};
@@ -27,7 +26,7 @@ use crate::measure::complain;
 
 const CONNECT_MAX: Duration = Duration::from_secs(5);
 
-/// Pieces of a stream that are taken at a time, as links do.
+/// Pieces of a stream that are read at a time, as real links do.
 const PIECES: usize = 32;
 
 /// Chunks that wait for the keeper.
@@ -81,7 +80,7 @@ pub(super) async fn take_quinn(
     Ok(took)
 }
 
-/// Hands each piece that arrives to `each`; when it asked for the first.
+/// Passes each piece that arrives to `each`. Returns the time at which the stream was requested.
 async fn read_quinn(
     endpoint: Endpoint,
     address: SocketAddr,
@@ -107,7 +106,7 @@ pub(super) struct Keeper {
     threads: Vec<JoinHandle<anyhow::Result<()>>>,
 }
 
-/// The pieces of a chunk, and which it is.
+/// A chunk's index and its pieces.
 type Arrived = (usize, Vec<Bytes>);
 
 impl Keeper {
@@ -123,7 +122,7 @@ impl Keeper {
         let shared = Arc::new((file, hashes, Mutex::new(come)));
         let keep = |shared: Arc<(File, Vec<blake3::Hash>, Mutex<Receiver<Arrived>>)>| {
             let (file, hashes, come) = &*shared;
-            // At the start of a page, where it is written fastest from.
+            // Page-aligned memory is the fastest to write from.
             let mut chunk = memmap2::MmapMut::map_anon(CHUNK_BYTES as usize)?;
             let next = || come.lock().unwrap_or_else(PoisonError::into_inner).recv();
             while let Ok((index, pieces)) = next() {
@@ -163,7 +162,7 @@ pub(super) async fn keep_quinn(
             room -= part.len();
             pieces.push(part);
             if room == 0 || received == bytes && piece.is_empty() {
-                // A runtime of several threads: that this one waits for the keeper does not hold up the others.
+                // Blocking is harmless here: the runtime has other threads.
                 chunks.send((index, std::mem::take(&mut pieces)))?;
                 (index, room) = (index + 1, CHUNK_BYTES as usize);
             }
@@ -187,7 +186,7 @@ fn certificate(
     Ok((chain, PrivateKeyDer::from_pem_slice(&files.key_pem)?))
 }
 
-/// Sends `content` to the first who connects, from a thread of its own.
+/// Sends `content` to the first peer that connects, from a new thread.
 pub(super) fn serve_tls(
     files: &IdentityFiles,
     ip: IpAddr,

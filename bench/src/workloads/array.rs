@@ -1,6 +1,7 @@
-//! The means of 64 slices of one array of `f64`, by tasks that map it: opened in place, put, and again once it
-//! is there; beside it as many threads that go over the same map. And the memory that executors share while
-//! they all use it, and calls without number that carry one array behind an `Arc`.
+//! Tasks compute the means of 64 slices of one array of `f64`: opened in place, put, and again when the workers have it. The
+//! baseline is as many threads over the same map.
+//!
+//! Also measures the memory of executors that share the array, and many calls that carry one array in an `Arc`.
 
 use std::fs::File;
 use std::io::Write as _;
@@ -20,7 +21,7 @@ use crate::measure::Line;
 const MIB: u64 = 512;
 const SLICES: usize = 64;
 
-/// Executors that use the array at once while their memory is looked at.
+/// Executors that use the array at once while their memory is measured.
 const SHARERS: u32 = 8;
 
 /// Bytes of the array that many calls carry.
@@ -40,7 +41,7 @@ fn mean_of(part: &[f64]) -> f64 {
     sums.iter().sum::<f64>() / part.len() as f64
 }
 
-/// Another array for each repeat: none may be known from before.
+/// A different array for each repeat, so that no store has it already.
 fn array(mib: u64, rep: u32) -> Vec<f64> {
     let count = mib * (1 << 20) / size_of::<f64>() as u64;
     (0..count).map(|at| (at ^ u64::from(rep) << 20) as f64).collect()
@@ -50,7 +51,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     let mib = arguments.mib.unwrap_or(MIB);
     let measured = Measured::start(arguments)?;
     warm(&measured, arguments.workers)?;
-    // The program's own functions are known, too.
+    // Warm up the function `mean` too.
     let small = measured.cluster.put(&[1.0; SLICES])?;
     means(&measured, &small)?;
     let folder = tempfile::tempdir()?;
@@ -78,7 +79,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         print("first_put", begun.elapsed())?;
         anyhow::ensure!(found == expected, "a mean is wrong");
 
-        // This process has not touched its own map yet.
+        // A warm-up: this process has not touched its own map yet.
         plain(&shared, arguments.workers);
         let begun = Instant::now();
         let bare = plain(&shared, arguments.workers);
@@ -106,7 +107,7 @@ fn means(measured: &Measured, array: &Shared<[f64]>) -> anyhow::Result<Vec<f64>>
     Ok(Parallel::new().on(&measured.cluster).run(slices(array).map(delayed(mean)))?)
 }
 
-/// The same by threads of this process.
+/// The baseline: the same means, computed by threads of this process.
 fn plain(array: &[f64], threads: u32) -> Vec<f64> {
     let each = array.len() / SLICES;
     let slices: Vec<&[f64]> = array.chunks_exact(each).collect();
@@ -133,7 +134,7 @@ fn write(path: &Path, array: &[f64]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Calls that carry one array behind an `Arc`, by the common names of the language.
+/// Measures calls that carry one array in a plain `Arc<Vec<u8>>`.
 fn carried(measured: &Measured, arguments: &Arguments) -> anyhow::Result<()> {
     fn length(array: Arc<Vec<u8>>, n: u64) -> u64 {
         array.len() as u64 + n
@@ -151,8 +152,7 @@ fn carried(measured: &Measured, arguments: &Arguments) -> anyhow::Result<()> {
     line.print()
 }
 
-/// What this process and its executors have in memory together, for every byte of the array that all of them
-/// have read.
+/// Measures the memory of this process and its executors, per byte of an array that all executors have read.
 fn shared_memory(mib: u64) -> anyhow::Result<()> {
     #[expect(
         clippy::disallowed_methods,
@@ -178,7 +178,7 @@ fn shared_memory(mib: u64) -> anyhow::Result<()> {
     let calls = (0..SHARERS).map(|_| delayed(read_and_stay)(shared.clone(), 4_000));
     let begun = Instant::now();
     let batch = parallel.start(calls)?;
-    // Half of the stay: all have read it, and none has left.
+    // By then all tasks have read the array, and none has ended.
     wait(Duration::from_millis(3_000));
     let mut processes = children_of(std::process::id())?;
     processes.push(std::process::id());
@@ -210,7 +210,7 @@ fn children_of(process: u32) -> anyhow::Result<Vec<u32>> {
     Ok(children)
 }
 
-/// What the system says of a process or a thread; nothing of one that has ended meanwhile.
+/// Turns the error of reading `/proc` for an ended process or thread into an empty string.
 fn unless_ended(said: std::io::Result<String>) -> std::io::Result<String> {
     let ended = |error: &std::io::Error| {
         error.kind() == std::io::ErrorKind::NotFound
@@ -219,7 +219,7 @@ fn unless_ended(said: std::io::Result<String>) -> std::io::Result<String> {
     said.or_else(|error| if ended(&error) { Ok(String::new()) } else { Err(error) })
 }
 
-/// Proportional set sizes: a page that several map counts for each with its share.
+/// The sum of proportional set sizes, which split a shared page among the processes that map it.
 fn pss_bytes(processes: &[u32]) -> anyhow::Result<u64> {
     let mut sum = 0;
     for process in processes {

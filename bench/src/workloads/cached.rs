@@ -1,5 +1,5 @@
-//! Calls whose results are there: one after the other (`cached`), and in one batch (`cached-batch`). The cache is in a
-//! directory of its own, filled before anything is measured.
+//! Cache hits: one after the other (`cached`), and in one batch (`cached-batch`). The cache has its own directory, and is filled
+//! before the measurement.
 
 use std::path::Path;
 use std::process::{Command, ExitCode};
@@ -14,7 +14,7 @@ use crate::Arguments;
 use crate::cluster::Measured;
 use crate::measure::{Line, complain};
 
-/// First argument of another program that has the same results.
+/// First argument that makes this program a second reader of the same cache.
 pub(crate) const AS_READER: &str = "as-reader";
 
 /// Hits on a long result that are measured.
@@ -28,19 +28,19 @@ fn triple(n: u64) -> u64 {
     3 * n
 }
 
-/// 64 MiB.
+/// Returns an array of 64 MiB.
 #[allhands::task(cache)]
 fn numbers(of: f64) -> Result<Shared<[f64]>, Failure> {
     Ok(allhands::put(&vec![of; 8 << 20])?)
 }
 
-/// Of 64 MiB, which come with the call: its key is a hash of them.
+/// Takes an argument of 64 MiB, which is hashed for the key.
 #[allhands::task(cache)]
 fn length(bytes: Vec<u8>) -> u64 {
     bytes.len() as u64
 }
 
-/// How long hits of such calls take, the first of all not counted.
+/// Times hits of calls with a long argument. The first call is not counted.
 fn give(cluster: &Cluster) -> anyhow::Result<Vec<Duration>> {
     let bytes = vec![7u8; 64 << 20];
     let hit = |_| {
@@ -52,12 +52,12 @@ fn give(cluster: &Cluster) -> anyhow::Result<Vec<Duration>> {
         Ok(took)
     };
     hit(0)?;
-    // It is there for this program itself once what is counted of it was asked.
+    // Asking for the cache's statistics makes sure that the result is stored.
     Memory::new(cluster).functions()?;
     (0..ARGUMENT_HITS).map(hit).collect()
 }
 
-/// How long hits on it take, each until its first number was read.
+/// Times hits on the long result, each until its first number is read.
 fn map(cluster: &Cluster) -> anyhow::Result<Vec<Duration>> {
     let hit = |_| {
         let begun = Instant::now();
@@ -69,7 +69,7 @@ fn map(cluster: &Cluster) -> anyhow::Result<Vec<Duration>> {
     (0..LONG_HITS).map(hit).collect()
 }
 
-/// Another program: it prints how long each hit takes, in nanoseconds.
+/// The `main` of the second reader: prints the time of each hit, in nanoseconds.
 pub(crate) fn be_reader(words: &[String]) -> ExitCode {
     let read = || {
         let directory = words.first().context("no directory")?;
@@ -93,12 +93,12 @@ fn map_elsewhere(directory: &Path) -> anyhow::Result<Vec<Duration>> {
     Ok(times.into_iter().map(Duration::from_nanos).collect())
 }
 
-/// Has all results computed, and found once.
+/// Computes all results, and hits each once.
 fn fill(measured: &Measured, tasks: u64) -> anyhow::Result<()> {
     for _ in 0..2 {
         Parallel::new().on(&measured.cluster).run((0..tasks).map(triple::delayed))?;
     }
-    // An embedded one writes results a moment after they were computed.
+    // An embedded cluster writes results a moment after they were computed.
     #[expect(clippy::disallowed_methods, reason = "nobody says when the table is written")]
     std::thread::sleep(Duration::from_millis(300));
     Ok(())
@@ -120,10 +120,10 @@ pub(super) fn one_by_one(arguments: &Arguments) -> anyhow::Result<()> {
         let sum: Duration = times.iter().sum();
         Line::new("allhands", "cached", tasks, rep, sum).spread(times).print()?;
     }
-    // On a cluster of machines it is the network that is measured then: `transfer`.
+    // On a real cluster, long results would measure the network. `transfer` does that.
     let Some(results) = &measured.results else { return Ok(()) };
     map(&measured.cluster)?;
-    // It is there for others once what is counted of it was asked.
+    // Asking for the cache's statistics makes sure that other programs find the result.
     Memory::new(&measured.cluster).functions()?;
     for rep in 0..arguments.repeats {
         line("64 MiB", rep, map(&measured.cluster)?)?;

@@ -1,5 +1,5 @@
-//! A process that has an array fetches it again after one chunk in a hundred has changed: what travels, beside
-//! its length. Measures the crates `store` and `transfer` alone.
+//! A process fetches an array again after one chunk in a hundred has changed. Reports the fraction that is transferred. Measures
+//! the crates `store` and `transfer` alone.
 
 use crate::Arguments;
 use crate::measure::Line;
@@ -7,7 +7,7 @@ use crate::nodes::{Nodes, chunks};
 
 const MIB: u64 = 256;
 
-/// Every so many-th chunk has changed.
+/// One chunk in this many has changed.
 const CHANGED: u64 = 100;
 
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {

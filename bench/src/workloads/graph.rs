@@ -29,7 +29,7 @@ const CHAIN: u64 = 10;
 const LEAVES: u64 = 1 << 16;
 /// Tasks in the middle of the fan.
 const FAN: u64 = 10_000;
-/// The chain of which an edge is measured, and how often.
+/// The length of the chains that measure the cost of an edge. `LONG_CHAINS` is their number.
 const EDGES: u64 = 1_000;
 const LONG_CHAINS: u64 = 20;
 /// How deep and how wide tasks wait for others.
@@ -114,10 +114,10 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     nested(arguments)
 }
 
-/// The same on Dask, a tenth as many tasks: it prints its own lines.
+/// Runs the same graphs on Dask, about a tenth the size. The script prints its own lines.
 fn on_dask(python: &Path, workers: u32, tasks: u64, rep: u32) -> anyhow::Result<()> {
     let sizes = [tasks / 10, LEAVES / 16, FAN / 10, EDGES / 10, workers.into(), rep.into()];
-    // Its workers start as copies of a file, which `-c` would not give them.
+    // Dask's workers import the script's file, which `-c` would not give them.
     let mut script = tempfile::Builder::new().suffix(".py").tempfile()?;
     script.write_all(include_bytes!("../../peers/graph.py"))?;
     let arguments = sizes.iter().map(u64::to_string);

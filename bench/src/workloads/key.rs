@@ -1,5 +1,5 @@
-//! What the key of a cached call costs: calls are made and not run, with a key and without. Beside the long ones
-//! blake3 over the same bytes, by one thread.
+//! The cost of a cached call's key: calls are built and not run, with a key and without. The baseline for long arguments is
+//! blake3 over the same bytes, on one thread.
 
 use std::hint::black_box;
 use std::time::{Duration, Instant};
@@ -15,7 +15,7 @@ use crate::measure::Line;
 const CALLS: u64 = 1_000_000;
 const MIB: u64 = 64;
 
-/// Calls with an array each, of which one alone would be too short to be timed.
+/// The number of calls with a `Shared` argument. One alone would be too short to time.
 const SHARED_CALLS: u64 = 10_000;
 
 mod plain {
@@ -56,7 +56,7 @@ mod cached {
     }
 }
 
-/// How long `calls` calls take to be made.
+/// Times building `calls` calls.
 fn time<R>(calls: u64, make: impl Fn(u64) -> Delayed<R>) -> Duration {
     let begun = Instant::now();
     for n in 0..calls {

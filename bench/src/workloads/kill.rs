@@ -1,6 +1,5 @@
-//! A leader, or a worker, is killed in the middle of a batch of calls that sleep, or that do nothing.
-//! Every result has to come, once; what is measured is the longest time between two results. Each repeat
-//! has a cluster of its own, in which everybody is alive.
+//! Kills a leader or a worker in the middle of a batch of calls that sleep or do nothing. Every result must come exactly once.
+//! Measures the longest time between two results. Each repeat has a fresh cluster.
 
 use std::time::{Duration, Instant};
 

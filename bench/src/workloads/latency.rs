@@ -1,7 +1,8 @@
-//! One call after the other, each awaited; beside it, bare, what the way of a call consists of: `uds`, a
-//! round trip between two processes, and `relay`, the same with another thread in between, as a caller has
-//! it that does not run the cluster's loop itself; and `hops`, where there are coordinators: the same processes,
-//! connections and fsyncs with nothing computed.
+//! The latency of one call at a time, with three baselines:
+//!
+//! * `uds`: a round trip between two processes.
+//! * `relay`: the same through another thread, as for a caller that does not run the cluster's loop itself.
+//! * `hops`, with several coordinators: the cluster's processes, connections and fsyncs, with nothing computed.
 
 use std::time::{Duration, Instant};
 

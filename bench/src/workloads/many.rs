@@ -1,6 +1,5 @@
-//! A cache of many results (`cached-many`): how much memory a process takes that has its table, and how long it looks for one of
-//! them. The table is a file that is mapped: its pages are resident as long as the system has nothing better to do with
-//! them, and are none of the process's own.
+//! A cache of many results (`cached-many`): the memory of a process that opens it, and the time of a lookup. The table is a
+//! mapped file, so its pages are resident but not anonymous: the system can reclaim them.
 
 use std::path::Path;
 use std::process::{Command, ExitCode};
@@ -13,13 +12,13 @@ use serde::{Deserialize, Serialize};
 use crate::Arguments;
 use crate::measure::{Line, anonymous, complain, resident};
 
-/// First argument of the program that looks for results.
+/// First argument that makes this program the one that looks up results.
 pub(crate) const AS_SEEKER: &str = "as-seeker";
 
-/// What the memory for many is compared with.
+/// The size of the small cache, which is the baseline.
 const FEW: u64 = 10_000;
 
-/// Results that it looks for, all over the table.
+/// The number of lookups, spread over the table.
 const SOUGHT: u64 = 100_000;
 
 /// Calls in one batch: the table is written while they run.
@@ -30,7 +29,7 @@ fn triple(n: u64) -> u64 {
     3 * n
 }
 
-/// What the other program says.
+/// The report of the program that looks up results.
 #[derive(Debug, Serialize, Deserialize)]
 struct Found {
     nanoseconds: Vec<u64>,
@@ -59,7 +58,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Has the results computed, by a program that is gone then.
+/// Fills the cache, with a cluster that ends afterwards.
 fn fill(directory: &Path, workers: u32, entries: u64) -> anyhow::Result<()> {
     let cluster = Cluster::embedded().slots(workers).cache(directory).start()?;
     for first in (0..entries).step_by(usize::try_from(FILLED_AT_ONCE)?) {
@@ -69,7 +68,7 @@ fn fill(directory: &Path, workers: u32, entries: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Looks for results here and there, and says what that took.
+/// The `main` of the program that looks up results: prints the times and its memory.
 pub(crate) fn be_seeker(words: &[String]) -> ExitCode {
     let seek = || {
         let [directory, entries] = words else { anyhow::bail!("no directory, or no number") };

@@ -1,5 +1,6 @@
-//! Memory of a coordinator with N queued tasks: one process, no worker, nothing runs. Or with N that a task has called one
-//! by one, and of which it has the results: it may be run again, and is to find them.
+//! Memory of a coordinator with N queued tasks and no worker.
+//!
+//! With `--children`: with N finished calls that one task has made one by one. They are kept in case that task runs again.
 
 use std::time::{Duration, Instant};
 
@@ -12,10 +13,10 @@ use crate::Arguments;
 use crate::cluster::{Dev, Measured};
 use crate::measure::{Line, resident};
 
-/// Single calls that are queued before the count begins: code, buffers and caches come once.
+/// Single calls before the measurement, so that code, buffers and caches are not counted.
 const WARM: u64 = 4_096;
 
-/// Batches of one task each: a program keeps those beyond 196,608 to itself until others are over.
+/// Batches of one task each. Beyond 196,608 open batches, a program holds new ones back.
 const SINGLE: u64 = 190_000;
 
 /// Longest wait until everything is queued.
@@ -79,7 +80,7 @@ fn children(arguments: &Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// By how many bytes the coordinator has grown when this task has all results of its calls, and how long that took.
+/// A task that makes `tasks` calls and waits for them. Returns the coordinator's growth in bytes, and the seconds taken.
 fn calls(coordinator: u32, tasks: u64) -> Result<(u64, f64), String> {
     let call_all = |from: u64, to: u64| {
         let calls = (from..to).map(|n| delayed(noop)(n).submit());

@@ -1,5 +1,5 @@
-//! Putting an array into a chunk store, beside its limit: hashing it, and writing it to the page cache, each measured alone in
-//! the same run by as many threads as the store uses. Measures the crate `store` alone.
+//! Puts an array into a chunk store. The limit is hashing it plus writing it to the page cache, each measured alone with as many
+//! threads as the store uses. Measures the crate `store` alone.
 
 use std::fs::File;
 use std::hint::black_box;
@@ -66,7 +66,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// How long it takes to do something with all chunks, each with its place in bytes.
+/// Times `work` over all chunks, on several threads. `work` gets a chunk and its offset in bytes.
 fn by_several(
     content: &[u8],
     work: impl Fn(&[u8], u64) -> io::Result<()> + Sync,

@@ -1,5 +1,5 @@
-//! The core alone: the real state and dispatcher, a log that applies at once, and workers that answer
-//! each range at once without running anything.
+//! The scheduler alone: the real state and dispatcher, a log that applies at once, and workers that answer each range at once
+//! without running anything.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant as Clock};
@@ -25,7 +25,7 @@ use crate::measure::Line;
 /// Commands that share an entry, as in a busy coordinator.
 const COMMANDS_PER_ENTRY: usize = 256;
 
-/// What a no-op task of a range is said to take, in nanoseconds.
+/// The run time that workers report per task, in nanoseconds.
 const TASK_NS: u64 = 50;
 
 pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
@@ -55,7 +55,7 @@ fn measure(
     line.print()
 }
 
-/// State, dispatcher, and everybody around them.
+/// The state and the dispatcher, with stand-ins for the log, the workers and a client.
 struct Core {
     state: State,
     dispatcher: Dispatcher,
@@ -224,7 +224,7 @@ impl Core {
         }
     }
 
-    /// Applies what was proposed, and what follows from it, until nothing does.
+    /// Applies proposals until the dispatcher makes no more.
     fn commit(&mut self) {
         while !self.commands.is_empty() {
             let commands = std::mem::take(&mut self.commands);
@@ -237,8 +237,7 @@ impl Core {
     }
 }
 
-/// A segment of tasks without a byte each. Making one is the client's and the executor's affair: equal
-/// ones are made once, so that the core alone is measured.
+/// A segment of `tasks` empty rows. Segments are reused, because building them is not the scheduler's work.
 fn empty_segment(made: &mut HashMap<u32, Bytes>, tasks: u32) -> Bytes {
     let make = || {
         let mut builder = SegmentBuilder::new(0);

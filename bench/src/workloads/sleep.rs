@@ -1,4 +1,4 @@
-//! Calls that sleep a millisecond: what remains is the overhead of giving them out.
+//! Calls that sleep a millisecond. The time beyond that of bare threads is the overhead of scheduling.
 
 use std::thread;
 use std::time::{Duration, Instant};

@@ -35,7 +35,7 @@ pub(crate) fn be_fresh() -> ExitCode {
     match first {
         Ok(result) if result == [7] => {
             use std::io::Write as _;
-            // The parent notices when nothing comes.
+            // If the write fails, the parent notices the missing output.
             _ = writeln!(std::io::stdout(), "{}", took.as_micros());
             ExitCode::SUCCESS
         }

@@ -1,7 +1,10 @@
-//! One blob from one process to another, each with a store on disk; beside it the same bytes from memory as
-//! one stream, dropped where they arrive: `quinn` between endpoints with the same settings, `tcp_tls` over TCP. `limit`
-//! is `quinn` with what keeping the bytes takes at the least: each chunk hashed, compared, and written to a file.
-//! Measures the crates `store` and `transfer` alone.
+//! Sends one blob from one process to another, each with a store on disk. Measures the crates `store` and `transfer` alone.
+//!
+//! The baselines send the same bytes from memory, as one stream:
+//!
+//! * `quinn`: over QUIC with the same settings. The receiver drops the bytes.
+//! * `tcp_tls`: the same over TLS and TCP.
+//! * `limit`: `quinn`, with each chunk hashed, compared, and written to a file.
 
 use std::time::Duration;
 
@@ -27,7 +30,7 @@ pub(super) fn run(arguments: &Arguments) -> anyhow::Result<()> {
             nodes.touch_memory(bytes)?;
             print(system, sink.take(raw, address, bytes)?)?;
         }
-        // A small one first: the handshake of the others is not counted either.
+        // A small blob first: the baselines do not count the handshake either.
         let (small, put) = (source.put(1, 0)?, source.put(bytes, 0)?);
         sink.begin_fetch(small, None, &[source.holder()])?;
         sink.took()?;
