@@ -1,0 +1,111 @@
+//! `docs/PROMISES.md` is only as good as the tests that it names: they exist, and each promise has one.
+#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+
+use std::fs;
+use std::path::Path;
+
+/// The column in which each code span is a file, a test of the file before it, or a fault of `chaos`.
+const COLUMN: &str = "Tests";
+
+/// Where the faults have their names.
+const FAULTS: &str = "tests/src/bin/chaos/plan.rs";
+
+#[test]
+fn each_promise_names_a_test_that_exists() {
+    let page = read("docs/PROMISES.md");
+    let (promises, mistakes) = check(&page);
+    assert!(mistakes.is_empty(), "docs/PROMISES.md:\n{}", mistakes.join("\n"));
+    // A column with another name would have nothing checked.
+    assert!(promises >= 90, "{promises}");
+}
+
+#[test]
+fn mistakes_of_a_page_are_found() {
+    let page = "In `tests/tests/promises.rs`, and not in `tests/gone.rs`:
+
+| Fault | Tests |
+|---|---|
+| right | `mistakes_of_a_page_are_found`; chaos `storm` |
+| a helper | `tests/tests/promises.rs`: `is_test` |
+| elsewhere | `tests/tests/sim.rs`: `mistakes_of_a_page_are_found` |
+| no such fault | `tests/tests/promises.rs`: `mistakes_of_a_page_are_found`; chaos `calm` |
+| a file alone | `tests/tests/promises.rs` |";
+    let expected = [
+        "line 1: there is no tests/gone.rs",
+        "line 6: `is_test` is no test of tests/tests/promises.rs, and no fault",
+        "line 6: it names no test",
+        "line 7: `mistakes_of_a_page_are_found` is no test of tests/tests/sim.rs, and no fault",
+        "line 7: it names no test",
+        "line 8: `calm` is no test of tests/tests/promises.rs, and no fault",
+        "line 9: it names no test",
+    ];
+    assert_eq!(check(page).1, expected);
+}
+
+/// How many promises a page has, and what is wrong with it. A test without a file is of the first file that the last
+/// line of prose with any has named.
+fn check(page: &str) -> (usize, Vec<String>) {
+    let (mut promises, mut mistakes) = (0, Vec::new());
+    let (mut file, mut column) = ("", None);
+    for (number, line) in (1..).zip(page.lines()) {
+        let paths = || spans(line).filter(|span| is_path(span));
+        let gone = paths().filter(|path| !root().join(path).exists());
+        let mut found: Vec<String> = gone.map(|path| format!("there is no {path}")).collect();
+        let cells: Vec<&str> = line.split('|').map(str::trim).collect();
+        if !line.starts_with('|') {
+            (file, column) = (paths().next().unwrap_or(file), None);
+        } else if column.is_none() {
+            column = cells.iter().position(|cell| *cell == COLUMN);
+        } else if let Some(column) = column.filter(|_| !line.starts_with("|-")) {
+            promises += 1;
+            found.extend(check_cell(cells[column], file));
+        }
+        mistakes.extend(found.iter().map(|mistake| format!("line {number}: {mistake}")));
+    }
+    (promises, mistakes)
+}
+
+fn check_cell<'a>(cell: &'a str, mut file: &'a str) -> Vec<String> {
+    let (mut has_test, mut mistakes) = (false, Vec::new());
+    for span in spans(cell) {
+        if is_path(span) {
+            file = span;
+        } else if is_test(file, span) {
+            has_test = true;
+        } else if !read(FAULTS).contains(&format!("(\"{span}\", What::")) {
+            mistakes.push(format!("`{span}` is no test of {file}, and no fault"));
+        }
+    }
+    mistakes.extend((!has_test).then(|| "it names no test".to_owned()));
+    mistakes
+}
+
+/// Whether a function has the attribute of a test, or is listed by a program that runs its tests itself.
+fn is_test(file: &str, name: &str) -> bool {
+    let text = read(file);
+    let Some((before, _)) = text.split_once(&format!("fn {name}(")) else { return false };
+    let above = before.rsplit('\n').skip(1).map(str::trim);
+    let mut attributes = above.take_while(|line| !line.is_empty() && !line.ends_with(['{', '}']));
+    let file = Path::new(file);
+    let listed = format!(" {}::{name},", file.file_stem().unwrap().display());
+    attributes.any(|line| line.starts_with("#[test") || line.contains("::test"))
+        || read(file.with_file_name("main.rs")).contains(&listed)
+}
+
+/// What a line has between backticks.
+fn spans(line: &str) -> impl Iterator<Item = &str> {
+    line.split('`').skip(1).step_by(2)
+}
+
+fn is_path(span: &str) -> bool {
+    span.contains('/') && !span.contains(' ')
+}
+
+fn root() -> &'static Path {
+    Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap()
+}
+
+/// Nothing, if there is no such file.
+fn read(path: impl AsRef<Path>) -> String {
+    fs::read_to_string(root().join(path)).unwrap_or_default()
+}
