@@ -31,7 +31,7 @@ pub(crate) fn be_reporter(directory: &str) {
     println!("{:?}", parallel.run(names.map(delayed(variable))).unwrap());
     println!("{:?}", parallel.map([12_000], |n: u64| depth(n, &[0; 1024])).unwrap());
     let with_gpu = delayed(variable)("CUDA_VISIBLE_DEVICES".into());
-    let with_gpu = with_gpu.resources(allhands::Resources::cpus(1).with("gpu", 1));
+    let with_gpu = with_gpu.resources(Resources::cpus(1).with("gpu", 1));
     println!("gpu {:?}", cluster.submit(with_gpu).unwrap().result().unwrap());
 }
 

@@ -3,12 +3,9 @@
 use allhands_common::id::{JobId, RequestId, SessionId};
 use allhands_common::limit::UNREAD_BYTES_MAX;
 use allhands_common::policy::Policy;
-use allhands_common::range::TaskRange;
-use allhands_common::segment::{DONE, SegmentBuilder};
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient, ToClient};
 use allhands_common::wire::worker::How;
 use allhands_scheduler::{Action, Command, Event};
-use bytes::Bytes;
 
 use crate::support::*;
 
@@ -46,13 +43,6 @@ fn attaches(leader: &mut Leader, number: u8, owner: &str, job: JobId) -> Vec<ToC
 /// Ann leaves, in order.
 fn leaves(leader: &mut Leader) {
     leader.client(FromClient::Detach);
-}
-
-/// The same value for each task.
-fn value_of(range: TaskRange, value: &[u8]) -> Bytes {
-    let mut builder = SegmentBuilder::new(0);
-    (0..range.len()).for_each(|_| builder.push(DONE, std::iter::once(value)));
-    builder.finish()
 }
 
 fn refusal(said: &[ToClient]) -> &str {

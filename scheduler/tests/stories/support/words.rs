@@ -130,3 +130,10 @@ pub(crate) const fn ended(attempt: AttemptId, batch: BatchId, range: TaskRange, 
 pub(crate) fn ran(segment: Bytes, range: TaskRange) -> How {
     How::Ran { segment: segment.into(), run_us: range.len().into(), mentions: Vec::new() }
 }
+
+/// The same value for each task.
+pub(crate) fn value_of(range: TaskRange, value: &[u8]) -> Bytes {
+    let mut builder = SegmentBuilder::new(0);
+    (0..range.len()).for_each(|_| builder.push(DONE, std::iter::once(value)));
+    builder.finish()
+}

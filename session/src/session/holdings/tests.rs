@@ -115,7 +115,7 @@ struct DropsAtEnd<'a, F> {
     at_end: F,
 }
 
-impl<F: FnMut()> Read for DropsAtEnd<'_, F> {
+impl<F: FnMut()> io::Read for DropsAtEnd<'_, F> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let read = self.bytes.read(into)?;
         if read == 0 {
