@@ -29,8 +29,10 @@ use crate::buffer::Buffer;
 use crate::map::{FileRange, Map};
 use crate::threads;
 
+mod copies;
 mod error;
 
+pub use copies::Copies;
 pub use error::InPlaceError;
 
 /// Most cached manifests. For 1,024 files of 1 GiB they take 32 MiB.
@@ -48,6 +50,8 @@ pub struct FileInPlace {
     identity: FileRef,
     /// Set once the file was hashed at least `TICK_NS` after its last change. Outlasts the bounded process-wide cache.
     manifest: OnceLock<Arc<Manifest>>,
+    /// Of one of [`Copies`].
+    _removal: Option<copies::Removal>,
 }
 
 impl FileInPlace {
@@ -74,7 +78,8 @@ impl FileInPlace {
         if !FileType::from_raw_mode(stat.stx_mode.into()).is_file() {
             return Err(InPlaceError::NotAFile { path });
         }
-        Ok(Self { identity: identity_of(&stat), file, path, manifest: OnceLock::new() })
+        let (identity, manifest) = (identity_of(&stat), OnceLock::new());
+        Ok(Self { identity, file, path, manifest, _removal: None })
     }
 
     /// Where it was opened, for messages.

@@ -36,8 +36,10 @@ impl Used {
 
 /// Caches `whole`, and evicts others if necessary.
 pub fn keep(whole: &Arc<Whole>) {
-    let mut gone = Vec::new();
     let mut kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
+    // The map of a removed file keeps its disk space. Only long ones are worth a system call.
+    let is_stale = |kept: &mut Arc<Whole>| kept.length() >= 1 << 20 && kept.check().is_err();
+    let mut gone: Vec<_> = kept.extract_if(.., is_stale).collect();
     while !kept.is_empty() && (kept.len() >= *MAPS_MAX || bytes(&kept) + whole.length() > BYTES_MAX)
     {
         let oldest = (0..kept.len()).min_by_key(|at| kept[*at].used().at()).unwrap_or(0);

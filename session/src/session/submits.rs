@@ -61,7 +61,7 @@ pub struct Submits {
     table: Mutex<Table>,
     /// Wakes threads that wait for calls to be committed, or for room.
     room: Condvar,
-    /// Wakes threads that wait for all calls to end.
+    /// Wakes threads that wait for all calls to end, or for cache hits to end.
     ended: Condvar,
 }
 
@@ -94,6 +94,7 @@ struct Table {
     has_said: bool,
     /// The number of threads that wait on `Submits::ended`.
     waiting_for_all: usize,
+    waiting_for_hits: usize,
     /// Why the loop has ended. Once this is set, `events` is never read again.
     ended: Option<End>,
 }
@@ -203,10 +204,10 @@ impl Table {
         (alone || fits) && self.unfinished < KEPT_BATCHES_MAX
     }
 
-    /// Counts `calls` calls as ended. Returns whether none is left and a thread waits for that.
+    /// Counts `calls` calls as ended. Returns whether a thread may wait for that.
     const fn end_calls(&mut self, calls: usize) -> bool {
         self.running -= calls;
-        self.running == 0 && self.waiting_for_all > 0
+        self.running == 0 && self.waiting_for_all > 0 || self.waiting_for_hits > 0
     }
 
     /// Cuts a batch's open segment, and queues it for the loop.
@@ -288,6 +289,23 @@ impl Session {
     /// Waits until all calls that were submitted one by one have ended.
     pub(super) fn wait_ended(&self) {
         self.submits.wait_ended();
+    }
+
+    /// Waits until the calls that the cache has answered early have ended for the cluster too. Returns `false` after `patience`.
+    pub(super) fn wait_for_hits(&self, patience: Duration) -> bool {
+        let mut table = self.submits.table();
+        let early = table.batches.iter().flat_map(|(id, of)| of.early.iter().map(|run| (*id, run)));
+        let early: Vec<(BatchId, TaskRange)> = early.collect();
+        let is_open = |table: &mut Table| {
+            early.iter().any(|(id, run)| {
+                table.batches.get(id).is_some_and(|of| of.early.intersection(*run).next().is_some())
+            })
+        };
+        table.waiting_for_hits += 1;
+        let waited = self.submits.ended.wait_timeout_while(table, patience, is_open);
+        let (mut table, waited) = waited.unwrap_or_else(PoisonError::into_inner);
+        table.waiting_for_hits -= 1;
+        !waited.timed_out()
     }
 
     /// The number of submitted calls that have not ended, and were not cancelled here.
@@ -440,11 +458,11 @@ impl Session {
         batch.delivered += 1;
         let (delivered, mut came) =
             (batch.delivered, batch.came(id, range, segment, &arrays.into()));
-        let is_last = table.end_calls(range.len() as usize);
+        let is_awaited = table.end_calls(range.len() as usize);
         table.unheard.add_all(std::mem::take(&mut came.unheard));
         table.unheard.hear_of(&came.roots);
         drop(table);
-        if is_last {
+        if is_awaited {
             self.submits.ended.notify_all();
         }
         came.take_same().iter().for_each(|promise| self.await_outcome(promise));
@@ -470,9 +488,9 @@ impl Session {
         table.ahead_bytes -= ended.committed.bytes;
         table.tidy(id);
         let noted = std::mem::replace(&mut table.noted, true);
-        let is_last = table.end_calls(without_outcome);
+        let is_awaited = table.end_calls(without_outcome);
         self.submits.ring(table);
-        if is_last {
+        if is_awaited {
             self.submits.ended.notify_all();
         }
         if !noted {

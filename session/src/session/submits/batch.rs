@@ -78,6 +78,8 @@ pub(super) struct Submitted {
     pub(super) ended: u32,
     /// Tasks whose outcome is here, or that this process has cancelled.
     pub(super) settled: RangeSet,
+    /// Tasks whose outcome came from the cache, and that have not ended for the cluster.
+    pub(super) early: RangeSet,
     /// The number of live counted promises.
     pub(super) alive: usize,
     /// Calls may join it.
@@ -171,6 +173,7 @@ impl Submitted {
             delivered: 0,
             ended: 0,
             settled: RangeSet::new(),
+            early: RangeSet::new(),
             alive: 0,
             is_open: true,
             is_released: false,
@@ -273,6 +276,7 @@ impl Submitted {
         let settled = (0u32..).zip(range.start..range.end).filter_map(|(row, task)| {
             let promise = self.promises.get(task.checked_sub(self.first)? as usize)?.upgrade()?;
             let (tag, string) = segment.value(row)?;
+            self.early.insert(TaskRange::new(task, task + 1));
             let (codec, bytes) = (segment.codec(), string_of(segment, string));
             let arrays = Arc::default();
             let error = error_said(segment, row);
@@ -298,6 +302,7 @@ impl Submitted {
         arrays: &Arc<[Arc<Whole>]>,
     ) -> Settlements {
         self.ended += range.len();
+        self.early.remove(range);
         let long = named(segment).map(|(_, result)| result.bytes);
         let long = long.chain(arrays.iter().map(|array| array.content().bytes()));
         self.result_bytes += segment.bytes().len() as u64 + long.sum::<u64>();
@@ -343,6 +348,7 @@ impl Submitted {
     pub(super) fn end(&mut self) -> EndedBatch {
         (self.is_over, self.is_open) = (true, false);
         self.ended = self.tasks();
+        self.early = RangeSet::new();
         let committed = self.commit(self.tasks());
         self.arguments = PendingArguments::default();
         drop(self.writer.cut());
