@@ -4,7 +4,7 @@
   ansible.builtin.systemd_service:
     name: allhands-coordinator
     state: restarted
-  when: _allhands_started.status.ActiveState == 'active'
+  when: _allhands_coordinator_started.status.ActiveState == 'active'
   listen: The coordinator's configuration has changed
 
 - name: Wait until it takes part again
@@ -14,5 +14,5 @@
   until: _allhands_part.status.StatusText is match('leads|follows')
   retries: "{{ allhands_join_timeout }}"
   delay: 1
-  when: _allhands_started.status.ActiveState == 'active'
+  when: _allhands_coordinator_started.status.ActiveState == 'active'
   listen: The coordinator's configuration has changed

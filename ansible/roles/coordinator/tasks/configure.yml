@@ -8,6 +8,8 @@
     mode: '0644'
     # 2 means that a key or a value is not understood. Without an identity it ends in any case.
     validate: /bin/sh -c '/usr/bin/allhands coordinator --identity /dev/null --config %s; test $? -ne 2'
+  register: _allhands_file
+  changed_when: _allhands_file is changed or 'stale coordinator' in _allhands_look.stdout_lines
   notify: The coordinator's configuration has changed
 
 - name: Open the coordinator's ports
@@ -24,4 +26,4 @@
     daemon_reload: true
     enabled: true
     state: started
-  register: _allhands_started
+  register: _allhands_coordinator_started

@@ -4,6 +4,6 @@
   ansible.builtin.systemd_service:
     name: allhands-worker
     state: restarted
-  when: _allhands_started.status.ActiveState == 'active'
+  when: _allhands_worker_started.status.ActiveState == 'active'
   async: "{{ 0 if ansible_check_mode else 86400 }}"
   poll: 2

@@ -8,6 +8,8 @@
     mode: '0644'
     # 2 means that a key or a value is not understood. Without an identity it ends in any case.
     validate: /bin/sh -c '/usr/bin/allhands worker --identity /dev/null --config %s; test $? -ne 2'
+  register: _allhands_file
+  changed_when: _allhands_file is changed or 'stale worker' in _allhands_look.stdout_lines
   notify: Restart the worker
 
 - name: Open the worker's port
@@ -25,4 +27,4 @@
     enabled: true
     state: started
     no_block: true
-  register: _allhands_started
+  register: _allhands_worker_started
