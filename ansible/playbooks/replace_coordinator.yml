@@ -35,6 +35,18 @@
         name: coordinator
         tasks_from: exchange
 
-# The others learn where it is for their next start.
+# The others learn where it is for their next start. A dry run has not written that down.
 - name: Tell everybody
   ansible.builtin.import_playbook: upgrade.yml
+  when: not ansible_check_mode
+
+- name: Clear away the old coordinator, where its machine stays as a worker
+  hosts: allhands_workers:!allhands_coordinators
+  gather_facts: false
+  become: true
+  tasks:
+    - name: Remove it
+      ansible.builtin.include_role:
+        name: coordinator
+        tasks_from: remove
+      when: "'/etc/allhands/coordinator/' in _allhands_look.stdout and not ansible_check_mode"

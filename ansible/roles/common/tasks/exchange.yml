@@ -29,3 +29,4 @@
   ansible.builtin.group_by:
     key: allhands_{{ 'newest' if inventory_hostname == _allhands_coordinators | last else 'others' }}
   changed_when: false
+  when: not ansible_check_mode

@@ -11,7 +11,9 @@
 - name: Have the newest one take the place of the one that is gone
   ansible.builtin.command:
     argv: ["{{ _allhands_command }}", member, replace, "{{ item }}", "{{ _allhands_members | split(',') | last }}", --cluster, "{{ allhands_dir }}"]
-  loop: "{{ (_allhands_status.stdout | from_json).coordinators | map(attribute='id') | map('string') | reject('in', _allhands_numbers) | list }}"
+  loop: "{{ (_allhands_status.stdout | from_json).coordinators | map(attribute='id') }}"
+  # Not one that somebody has added without the playbooks.
+  when: _allhands_order[item - 1] | default('') == '-'
   delegate_to: localhost
   become: false
   changed_when: true
