@@ -10,7 +10,8 @@
 
 - name: Have the newest one take the place of the one that is gone
   ansible.builtin.command:
-    argv: ["{{ _allhands_command }}", member, replace, "{{ item }}", "{{ _allhands_members | split(',') | last }}", --cluster, "{{ allhands_dir }}"]
+    argv: ["{{ _allhands_command }}", member, replace, "{{ item }}", "{{ _allhands_members | split(',') | last }}", --cluster, "{{ allhands_dir }}",
+           --patience, "{{ allhands_join_timeout }}"]
   loop: "{{ (_allhands_status.stdout | from_json).coordinators | map(attribute='id') }}"
   # Not one that somebody has added without the playbooks.
   when: _allhands_order[item - 1] | default('') == '-'
