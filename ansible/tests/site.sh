@@ -1,11 +1,13 @@
 #!/usr/bin/env bash
 # From bare machines to a cluster, and back: what the README promises, and what is refused. `just dist` comes before it.
 #
-#     tests/site.sh EXAMPLES         where the built examples are; boots four machines, and ends them
-#     tests/site.sh EXAMPLES DIR     takes those that `tests/machines up 4 DIR/machines` has booted
+#     tests/site.sh EXAMPLES             where the built examples are; boots four machines, and ends them
+#     tests/site.sh EXAMPLES DIR         takes those that `tests/machines up 4 DIR/machines` has booted
+#     tests/site.sh EXAMPLES DIR STEP…   only these of $STEPS, on what earlier ones have left; `cluster` needs none before it
 #
 # DIR/logs keeps what every playbook has said.
 set -euo pipefail
+readonly STEPS=(refusals dry_run cluster again harm examples workers stranger certificates upgrade replace_running replace_lost end)
 examples=$(realpath -- "${1:?where are the examples?}")
 cd "$(dirname "$0")/.."
 
@@ -21,12 +23,11 @@ if [[ ! -v MACHINES_INSIDE ]]; then
     # shellcheck source=/dev/null
     . "$dir/machines/env"
     export MACHINES_INSIDE
-    exec $MACHINES_INSIDE tests/site.sh "$examples" "$dir"
+    exec $MACHINES_INSIDE tests/site.sh "$examples" "$dir" "${@:3}"
 fi
 
 inventory=$dir/machines/inventory.yml
 export ANSIBLE_NOCOLOR=1 ALLHANDS_CLUSTER=$dir/cluster
-rm -rf "$ALLHANDS_CLUSTER"
 mkdir -p "$dir/logs"
 log=
 
@@ -51,11 +52,14 @@ groups() {
     } > "$dir/$1"
 }
 
-# play NAME PLAYBOOK [ARGUMENT…]: runs a playbook with the usual groups, or with those that $groups names.
+# play NAME PLAYBOOK [ARGUMENT…]: runs a playbook with the usual groups, or with those that $groups names. The release is the
+# next one as soon as that is there.
 play() {
+    local release=()
+    [[ ! -e $dir/next.tar.gz ]] || release=(-e "allhands_archive=$dir/next.tar.gz")
     log=$dir/logs/$1.log
     ansible-playbook -i "$inventory" -i "$dir/${groups:-groups.yml}" -e "allhands_dir=$ALLHANDS_CLUSTER" \
-        "playbooks/$2.yml" "${@:3}" > "$log" 2>&1
+        "${release[@]}" "playbooks/$2.yml" "${@:3}" > "$log" 2>&1
 }
 
 unchanged() { ! grep -E 'changed=[1-9]' "$log" && grep -qE 'changed=0' "$log"; }
@@ -73,155 +77,281 @@ refused() {
 on() { ssh -F "$dir/machines/ssh" "$@"; }
 everywhere() { for name in "${names[@]}"; do on "$name" "$@" || return; done; }
 
+# status EXPRESSION: what Python makes of `s`, which is what `allhands status` says.
+status() { "$ALLHANDS_CLUSTER/allhands" status --json | python3 -c "import json, sys; s = json.load(sys.stdin); print($1)"; }
+
 # ready: the names of the workers that take tasks.
-ready() {
-    "$ALLHANDS_CLUSTER/allhands" status --json |
-        python3 -c 'import json, sys; print(*(w["name"] for w in json.load(sys.stdin)["workers"] if w["state"] == "ready"))'
+ready() { status '*sorted(w["name"] for w in s["workers"] if w["state"] == "ready")'; }
+
+# leader: the name of the machine that leads.
+leader() { sed -n "$(status 's["leader"]')p" "$ALLHANDS_CLUSTER/coordinators"; }
+
+processes() { everywhere 'systemctl show --property=MainPID allhands-coordinator allhands-worker'; }
+
+# bare: there is no cluster yet, and the last machine is not to be of it.
+bare() {
+    rm -rf "$ALLHANDS_CLUSTER" "$dir/next.tar.gz"
+    groups groups.yml "${coordinators[*]}" "${names[*]:0:${#names[@]}-1}"
 }
 
-step "what is refused, on bare machines"
-groups groups.yml "${coordinators[*]}" "${names[*]:0:${#names[@]}-1}"
-groups two.yml "${names[*]:0:2}" "${names[*]}"
-groups nobody.yml "" "${names[*]}"
-groups=two.yml refused even 'A cluster has 1, 3 or 5 coordinators.* has 2: add or remove' site
-groups=nobody.yml refused nobody 'A cluster has 1, 3 or 5 coordinators.* has 0: add or remove' site
-refused user 'stranger cannot log in to .* become root and run Python 3 there: correct' site -e ansible_user=stranger
-refused archive 'There is no release at /nowhere: make one' site -e allhands_archive=/nowhere
-refused type 'allhands_port.* cannot be converted to an int|allhands_port.*int' site -e allhands_port=seven
+# begin_job NAME: starts a job that checks each of its results, and waits for the first ones.
+begin_job() {
+    job_log=$dir/logs/steady-$1.log
+    touch "$dir/runs"
+    "$examples/steady" "$dir/runs" > "$job_log" 2>&1 &
+    job=$!
+    trap 'kill "$job"' EXIT
+    for _ in {1..120}; do
+        grep -q '^calls [1-9].* sums [1-9]' "$job_log" && return
+        sleep 0.5
+    done
+    log=$job_log fail "the job has no results"
+}
 
-on "$last" 'cat > /usr/local/bin/python-old && chmod +x /usr/local/bin/python-old' <<< '#!/bin/sh
+# end_job: each call has had its own value, once. The gap is printed only: it depends on what else this machine does.
+end_job() {
+    local log=$job_log
+    rm "$dir/runs"
+    timeout 120 tail --pid="$job" -f /dev/null || fail "the job does not end"
+    trap - EXIT
+    wait "$job" || fail "the job's results are lost, wrong or came twice"
+    # The first line has the time in which the program travels to the workers.
+    awk -F '[ ,]+' '/^calls / { if (lines++ && $12 > gap) gap = $12; said = $2 " calls, " $4 " sums, " $10 " failed or wrong, " $6 " lost, " $8 " twice" }
+        END { print "the job: " said "; the longest gap " gap + 0 " ms" }' "$log"
+}
+
+# replace OLD NEW WORKER…: has the inventory name NEW in the place of the coordinator OLD.
+replace() {
+    groups groups.yml "$(grep -vxe - -e "$1" "$ALLHANDS_CLUSTER/coordinators" | xargs) $2" "${*:3}"
+}
+
+# spare: a machine that has no coordinator.
+spare() { printf '%s\n' "${names[@]}" | grep -m 1 -vxFf "$ALLHANDS_CLUSTER/coordinators"; }
+
+# replaced: the coordinators are those that the playbooks have written down, and each of them takes part.
+replaced() {
+    [[ $(status '*(c["id"] for c in s["coordinators"] if c["state"] in ("leader", "follower"))') == \
+        "$(grep -nvxe - "$ALLHANDS_CLUSTER/coordinators" | cut -d : -f 1 | xargs)" ]] || fail "the coordinators are $(status 's["coordinators"]')"
+    play replaced-again replace_coordinator || fail "replace_coordinator.yml, again"
+    unchanged || fail "replace_coordinator.yml has changed something again"
+}
+
+step_refusals() {
+    step "what is refused, on bare machines"
+    bare
+    groups two.yml "${names[*]:0:2}" "${names[*]}"
+    groups nobody.yml "" "${names[*]}"
+    groups=two.yml refused even 'A cluster has 1, 3 or 5 coordinators.* has 2: add or remove' site
+    groups=nobody.yml refused nobody 'A cluster has 1, 3 or 5 coordinators.* has 0: add or remove' site
+    refused user 'stranger cannot log in to .* become root and run Python 3 there: correct' site -e ansible_user=stranger
+    refused archive 'There is no release at /nowhere: make one' site -e allhands_archive=/nowhere
+    refused type 'allhands_port.* cannot be converted to an int|allhands_port.*int' site -e allhands_port=seven
+
+    on "$last" 'cat > /usr/local/bin/python-old && chmod +x /usr/local/bin/python-old' <<< '#!/bin/sh
 exec setarch i686 /usr/bin/python3 "$@"'
-groups old.yml "${coordinators[*]}" "${names[*]}"
-printf '      ansible_python_interpreter: /usr/local/bin/python-old\n' >> "$dir/old.yml"
-groups=old.yml refused architecture "$last is Linux on i[36]86.* take this machine out" site
+    groups old.yml "${coordinators[*]}" "${names[*]}"
+    printf '      ansible_python_interpreter: /usr/local/bin/python-old\n' >> "$dir/old.yml"
+    groups=old.yml refused architecture "$last is Linux on i[36]86.* take this machine out" site
 
-on "${names[0]}" 'cat > /tmp/squatter.py && systemd-run --quiet --unit=squatter python3 /tmp/squatter.py' <<< '
+    on "${names[0]}" 'cat > /tmp/squatter.py && systemd-run --quiet --unit=squatter python3 /tmp/squatter.py' <<< '
 import socket, time
 taken = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
 taken.bind(("", 7100))
 time.sleep(600)'
-refused port "UDP port 7100 or 7101 of ${names[0]} is in use by python3.*: end that" site
-on "${names[0]}" systemctl stop squatter
+    refused port "UDP port 7100 or 7101 of ${names[0]} is in use by python3.*: end that" site
+    on "${names[0]}" systemctl stop squatter
 
-on "${names[1]}" 'cat > /usr/local/bin/date && chmod +x /usr/local/bin/date' <<< '#!/bin/sh
+    on "${names[1]}" 'cat > /usr/local/bin/date && chmod +x /usr/local/bin/date' <<< '#!/bin/sh
 exec /usr/bin/date -d "2 hours" "$@"'
-refused clock "The clock of ${names[1]} is 7[12][0-9][0-9] s ahead" site
-on "${names[1]}" rm /usr/local/bin/date
-
-step "a dry run on bare machines"
-play bare-check site --check || fail "--check on bare machines"
-everywhere 'test ! -e /usr/bin/allhands && test ! -e /etc/allhands' || fail "--check has changed something"
-[[ ! -e $ALLHANDS_CLUSTER ]] || fail "--check has made $ALLHANDS_CLUSTER"
-
-step "a cluster"
-began=$SECONDS
-play site site || fail "site.yml"
-"$examples/quickstart" > "$dir/logs/quickstart.log" 2>&1 || { log=$dir/logs/quickstart.log; fail "the quickstart"; }
-grep -q '^10000 factorials' "$dir/logs/quickstart.log" || fail "the quickstart's result"
-echo "from bare machines to the quickstart's result: $((SECONDS - began)) s"
-[[ $(ready) == "${names[*]:0:${#names[@]}-1}" ]] || fail "workers are $(ready)"
-
-step "the same again changes nothing"
-began=$SECONDS
-play again site || fail "the second run"
-unchanged || fail "the second run has changed something"
-echo "the second run: $((SECONDS - began)) s"
-play check site --check || fail "--check"
-unchanged || fail "--check of what is there sees changes"
-
-step "what would harm a cluster is refused"
-refused other "belongs to another cluster than the one in $dir/other" site -e "allhands_dir=$dir/other"
-refused typo "unexpected argument '--store-byte'" scale -e '{"allhands_worker_settings": {"store-byte": "40GiB"}}'
-[[ $(ready) == "${names[*]:0:${#names[@]}-1}" ]] || fail "after that workers are $(ready)"
-
-step "every example runs from here"
-# Where this side is for the machines.
-here=10.77.0.1
-example() {
-    log=$dir/logs/$1.log
-    "$examples/$1" "${@:3}" > "$log" 2>&1 || fail "$1 has failed"
-    grep -qE "$2" "$log" || fail "$1 does not say $2"
-    echo "$1: $(grep -m 1 -E "$2" "$log")"
+    refused clock "The clock of ${names[1]} is 7[12][0-9][0-9] s ahead" site
+    on "${names[1]}" rm /usr/local/bin/date
 }
-example broadcast '^200 predictions by'
-example cube '^64 images'
-example db_updates 'has to be a file of the machine that runs the tasks'
-example fetch_urls '^40 pages' "$here"
-example files 'see .files FOLDER'
-example orders '^returned: '
-example pipeline '^[0-9]+ letters in 8 books'
-example rates '^a second later: a euro is 1.09' "$here"
-example transform '^[0-9]+ items'
-example two_tasks '^9592 primes'
-example walks '^16 walks'
 
-step "a worker comes and another goes, while a job runs that checks itself"
-touch "$dir/runs"
-"$examples/steady" "$dir/runs" > "$dir/logs/steady.log" 2>&1 &
-job=$!
-groups groups.yml "${coordinators[*]}" "${names[*]}"
-play join scale || fail "scale.yml"
-[[ $(ready) == "${names[*]}" ]] || fail "after scale.yml workers are $(ready)"
-play drain scale --limit "$last" -e allhands_state=drained || fail "draining"
-[[ $(ready) == "${names[*]:0:${#names[@]}-1}" ]] || fail "after draining workers are $(ready)"
-on "$last" 'touch /var/lib/other /etc/other'
-play leave scale --limit "$last" -e allhands_state=absent || fail "removing a worker"
-on "$last" 'test -e /var/lib/other && test -e /etc/other && test ! -e /usr/bin/allhands && test ! -e /etc/allhands/worker' ||
-    fail "what removing a worker leaves"
-play gone scale --limit "$last" -e allhands_state=absent || fail "removing a worker that is gone"
-unchanged || fail "removing a worker that is gone has changed something"
-rm "$dir/runs"
-log=$dir/logs/steady.log
-wait "$job" || fail "a job, while workers came and went"
-tail -n 1 "$log"
+step_dry_run() {
+    step "a dry run on bare machines"
+    bare
+    play bare-check site --check || fail "--check on bare machines"
+    everywhere 'test ! -e /usr/bin/allhands && test ! -e /etc/allhands' || fail "--check has changed something"
+    [[ ! -e $ALLHANDS_CLUSTER ]] || fail "--check has made $ALLHANDS_CLUSTER"
+}
 
-step "a machine that cannot join is named"
-on "$last" ip route add blackhole "$(on "${names[0]}" hostname -I | cut -d " " -f 1)/32"
-on "$last" ip route add blackhole "$(on "${names[1]}" hostname -I | cut -d " " -f 1)/32"
-on "$last" ip route add blackhole "$(on "${names[2]}" hostname -I | cut -d " " -f 1)/32"
-if play lost scale --limit "$last" -e allhands_join_timeout=10; then fail "a worker has joined without a way"; fi
-tr -s ' \n' ' ' < "$log" | grep -q "allhands-worker on $last has not joined the cluster within 10 s. Its log says: .* no route to any coordinator" || fail "it does not say why"
-on "$last" ip route flush type blackhole
+step_cluster() {
+    step "a cluster"
+    bare
+    began=$SECONDS
+    play site site || fail "site.yml"
+    "$examples/quickstart" > "$dir/logs/quickstart.log" 2>&1 || { log=$dir/logs/quickstart.log; fail "the quickstart"; }
+    grep -q '^10000 factorials' "$dir/logs/quickstart.log" || fail "the quickstart's result"
+    echo "from bare machines to the quickstart's result: $((SECONDS - began)) s"
+    [[ $(ready) == "${names[*]:0:${#names[@]}-1}" ]] || fail "workers are $(ready)"
+}
 
-step "certificates, release and a coordinator are replaced, while a job runs that checks itself"
-touch "$dir/runs"
-"$examples/steady" "$dir/runs" > "$dir/logs/steady-on.log" 2>&1 &
-job=$!
-processes() { everywhere 'systemctl show --property=MainPID allhands-coordinator allhands-worker'; }
-before=$(processes)
-play certificates rotate_certificates || fail "rotate_certificates.yml"
-[[ $(processes) == "$before" ]] || fail "new certificates have started something again"
+step_again() {
+    step "the same again changes nothing"
+    began=$SECONDS
+    play again site || fail "the second run"
+    unchanged || fail "the second run has changed something"
+    echo "the second run: $((SECONDS - began)) s"
+    play check site --check || fail "--check"
+    unchanged || fail "--check of what is there sees changes"
+}
 
-mkdir "$dir/next"
-tar -C "$dir/next" -xzf ../target/dist/allhands-*-x86_64.tar.gz
-printf next >> "$dir/next/usr/bin/allhands"
-tar -C "$dir/next" -czf "$dir/next.tar.gz" usr
-rm -r "$dir/next"
-next=(-e "allhands_archive=$dir/next.tar.gz")
-play upgrade upgrade "${next[@]}" || fail "upgrade.yml"
-everywhere 'pidof allhands | xargs -n 1 | xargs -I{} cmp /usr/bin/allhands /proc/{}/exe' ||
-    fail "after upgrade.yml the former release runs"
-play upgraded upgrade "${next[@]}" || fail "upgrade.yml, again"
-unchanged || fail "upgrade.yml has changed something again"
+step_harm() {
+    step "what would harm a cluster is refused"
+    refused other "belongs to another cluster than the one in $dir/other" site -e "allhands_dir=$dir/other"
+    refused typo "unexpected argument '--store-byte'" scale -e '{"allhands_worker_settings": {"store-byte": "40GiB"}}'
+    [[ $(ready) == "${names[*]:0:${#names[@]}-1}" ]] || fail "after that workers are $(ready)"
+}
 
-on "${names[1]}" 'systemctl disable --quiet --now allhands-coordinator && rm -r /var/lib/allhands/coordinator'
-coordinators[1]=$last
-groups groups.yml "${coordinators[*]}" "${names[*]}"
-refused exchanged 'run replace_coordinator.yml to have another machine in the place of one' site
-play replaced replace_coordinator "${next[@]}" || fail "replace_coordinator.yml"
-[[ $("$ALLHANDS_CLUSTER/allhands" status --json |
-    python3 -c 'import json, sys; print(*(c["id"] for c in json.load(sys.stdin)["coordinators"]))') == "1 3 4" ]] || fail "the coordinators are others"
-rm "$dir/runs"
-log=$dir/logs/steady-on.log
-wait "$job" || fail "a job, while all was replaced"
-tail -n 1 "$log"
+step_examples() {
+    step "every example runs from here"
+    # Where this side is for the machines.
+    here=10.77.0.1
+    example() {
+        log=$dir/logs/$1.log
+        "$examples/$1" "${@:3}" > "$log" 2>&1 || fail "$1 has failed"
+        grep -qE "$2" "$log" || fail "$1 does not say $2"
+        echo "$1: $(grep -m 1 -E "$2" "$log")"
+    }
+    example broadcast '^200 predictions by'
+    example cube '^64 images'
+    example db_updates 'has to be a file of the machine that runs the tasks'
+    example fetch_urls '^40 pages' "$here"
+    example files 'see .files FOLDER'
+    example orders '^returned: '
+    example pipeline '^[0-9]+ letters in 8 books'
+    example rates '^a second later: a euro is 1.09' "$here"
+    example transform '^[0-9]+ items'
+    example two_tasks '^9592 primes'
+    example walks '^16 walks'
+}
 
-step "the end"
-refused destroy 'say it with -e allhands_destroy=true' destroy
-[[ $(ready) ]] || fail "the cluster is gone without a confirmation"
-play destroyed destroy -e allhands_destroy=true || fail "destroy.yml"
-everywhere 'test ! -e /usr/bin/allhands && test ! -e /etc/allhands && test ! -e /var/lib/allhands && ! pgrep allhands' ||
-    fail "destroy.yml has left something"
-play rise site || fail "site.yml after destroy.yml"
+step_workers() {
+    step "a worker comes and another goes, while a job runs that checks itself"
+    begin_job workers
+    groups groups.yml "${coordinators[*]}" "${names[*]}"
+    play join scale || fail "scale.yml"
+    [[ $(ready) == "${names[*]}" ]] || fail "after scale.yml workers are $(ready)"
+    play drain scale --limit "$last" -e allhands_state=drained || fail "draining"
+    [[ $(ready) == "${names[*]:0:${#names[@]}-1}" ]] || fail "after draining workers are $(ready)"
+    on "$last" 'touch /var/lib/other /etc/other'
+    play leave scale --limit "$last" -e allhands_state=absent || fail "removing a worker"
+    on "$last" 'test -e /var/lib/other && test -e /etc/other && test ! -e /usr/bin/allhands && test ! -e /etc/allhands/worker' ||
+        fail "what removing a worker leaves"
+    play gone scale --limit "$last" -e allhands_state=absent || fail "removing a worker that is gone"
+    unchanged || fail "removing a worker that is gone has changed something"
+    end_job
+}
 
+step_stranger() {
+    step "a machine that cannot join is named"
+    on "$last" ip route add blackhole "$(on "${names[0]}" hostname -I | cut -d " " -f 1)/32"
+    on "$last" ip route add blackhole "$(on "${names[1]}" hostname -I | cut -d " " -f 1)/32"
+    on "$last" ip route add blackhole "$(on "${names[2]}" hostname -I | cut -d " " -f 1)/32"
+    if play lost scale --limit "$last" -e allhands_join_timeout=10; then fail "a worker has joined without a way"; fi
+    tr -s ' \n' ' ' < "$log" | grep -q "allhands-worker on $last has not joined the cluster within 10 s. Its log says: .* no route to any coordinator" || fail "it does not say why"
+    on "$last" ip route flush type blackhole
+}
+
+step_certificates() {
+    step "new certificates, while a job runs"
+    groups groups.yml "${coordinators[*]}" "${names[*]}"
+    play all scale || fail "scale.yml"
+    keys() { cat "$ALLHANDS_CLUSTER"/{client,admin}/key.pem | grep -v KEY && everywhere 'grep -hv KEY /etc/allhands/*/key.pem'; }
+    local before old
+    before=$(processes) old=$(keys)
+    play certificates-check rotate_certificates --check || fail "rotate_certificates.yml --check"
+    [[ $(keys) == "$old" ]] || fail "--check has changed keys"
+    begin_job certificates
+    play certificates rotate_certificates || fail "rotate_certificates.yml"
+    end_job
+    [[ $(processes) == "$before" ]] || fail "new certificates have started something again"
+    [[ $(keys | grep -cxFf <(echo "$old")) == 0 ]] || fail "somebody has its old key"
+}
+
+step_upgrade() {
+    step "the next release, while a job runs"
+    local before protocol leader unit
+    before=$(processes) protocol=$(status 's["protocol"]')
+    mkdir "$dir/next"
+    tar -C "$dir/next" -xzf ../target/dist/allhands-*-x86_64.tar.gz
+    date >> "$dir/next/usr/bin/allhands"
+    # A debug build can claim the next protocol.
+    if grep -q ALLHANDS_TEST_PROTOCOL "$dir/next/usr/bin/allhands"; then
+        protocol=$((protocol + 1))
+        for unit in "$dir"/next/usr/lib/systemd/system/*; do
+            sed -i "/^ExecStart=/i Environment=ALLHANDS_TEST_PROTOCOL=$protocol" "$unit"
+        done
+    fi
+    tar -C "$dir/next" -czf "$dir/next.tar.gz" usr
+    rm -r "$dir/next"
+    play upgrade-check upgrade --check || fail "upgrade.yml --check"
+    # It ends on the first machine, between the coordinator's new file and its restart.
+    if play upgrade-typo upgrade -e '{"allhands_worker_settings": {"store-byte": "40GiB"}}'; then fail "a typo was taken"; fi
+    [[ $(processes) == "$before" ]] || fail "a dry run, or one that has failed, has started something again"
+
+    begin_job upgrade
+    leader=$(leader)
+    play upgrade upgrade || fail "upgrade.yml"
+    end_job
+    [[ $(grep -oP '^(ok|changed): \[\K[^] ]+' "$log" | tail -n 1) == "$leader" ]] || fail "$leader has led, and was not the last"
+    everywhere 'pidof allhands | xargs -n 1 | xargs -I{} cmp /usr/bin/allhands /proc/{}/exe' ||
+        fail "after upgrade.yml the former release runs"
+    [[ $(status 's["protocol"]') == "$protocol" ]] || fail "the protocol is not $protocol"
+    echo "the protocol is $protocol"
+    play upgraded upgrade || fail "upgrade.yml, again"
+    unchanged || fail "upgrade.yml has changed something again"
+}
+
+step_replace_running() {
+    step "another machine in the place of the leader, while a job runs"
+    local old before
+    old=$(leader) before=$(processes)
+    replace "$old" "$(spare)" "${names[@]}"
+    refused exchanged 'run replace_coordinator.yml to have another machine in the place of one' site
+    play replace-check replace_coordinator --check || fail "replace_coordinator.yml --check"
+    [[ $(processes) == "$before" ]] || fail "--check has started something again"
+    grep -qx "$old" "$ALLHANDS_CLUSTER/coordinators" || fail "--check has written down other coordinators"
+    begin_job replace-running
+    play replace-running replace_coordinator || fail "replace_coordinator.yml"
+    end_job
+    on "$old" '! systemctl is-enabled --quiet allhands-coordinator && test ! -e /etc/allhands/coordinator' || fail "$old has its coordinator still"
+    replaced
+    [[ $(ready) == "${names[*]}" ]] || fail "after that workers are $(ready)"
+}
+
+# A bare machine takes its place, as coordinator and as worker.
+step_replace_lost() {
+    step "the leader's machine is lost and replaced, while a job runs"
+    local old others
+    play spare scale --limit "$(spare)" -e allhands_state=absent || fail "removing a worker"
+    begin_job replace-lost
+    old=$(leader)
+    on "$old" 'systemctl kill --signal=KILL allhands-coordinator allhands-worker
+        systemctl disable --quiet --now allhands-coordinator allhands-worker && rm -r /etc/allhands /var/lib/allhands'
+    mapfile -t others < <(printf '%s\n' "${names[@]}" | grep -vx "$old")
+    replace "$old" "$(spare)" "${others[@]}"
+    play replace-lost replace_coordinator || fail "replace_coordinator.yml"
+    end_job
+    replaced
+    [[ $(ready) == "${others[*]}" ]] || fail "after that workers are $(ready)"
+    replace "$old" "" "${names[@]}"
+}
+
+step_end() {
+    step "the end"
+    refused destroy 'say it with -e allhands_destroy=true' destroy
+    [[ $(ready) ]] || fail "the cluster is gone without a confirmation"
+    play destroyed destroy -e allhands_destroy=true || fail "destroy.yml"
+    everywhere 'test ! -e /usr/bin/allhands && test ! -e /etc/allhands && test ! -e /var/lib/allhands && ! pgrep allhands' ||
+        fail "destroy.yml has left something"
+    play rise site || fail "site.yml after destroy.yml"
+}
+
+steps=("${@:3}")
+((${#steps[@]})) || steps=("${STEPS[@]}")
+for one in "${steps[@]}"; do
+    [[ " ${STEPS[*]} " == *" $one "* ]] || fail "there is no step $one, only ${STEPS[*]}"
+done
+for one in "${steps[@]}"; do "step_$one"; done
 step "done"
