@@ -58,6 +58,18 @@ def test_clearing(memory, whose):
         shelved.get()
 
 
+@pytest.mark.parametrize("whose", ["result", "memory"])
+def test_a_hit_does_not_run_when_the_cache_is_cleared_at_once(memory, tmp_path, whose):
+    run = memory.cache(lambda: (tmp_path / uuid4().hex).touch())
+    for _ in range(20):
+        shelved = run.call_and_shelve()
+        run(), run()
+        {"result": shelved, "memory": memory}[whose].clear()
+        allhands.wait_all()
+        assert not run.check_call_in_cache()
+    assert len(list(tmp_path.iterdir())) == 20
+
+
 def test_validation(memory, tmp_path):
     def count():
         (tmp_path / uuid4().hex).touch()

@@ -10,6 +10,9 @@ use allhands_scheduler::client::{End, Event};
 use super::Session;
 use crate::error::{Error, ErrorKind, Result, error_of_end};
 
+/// A hit ends for the cluster with the next log entry. One that takes longer is being computed after all.
+const HITS_PATIENCE: Duration = Duration::from_secs(5);
+
 /// Questions of this process.
 #[derive(Debug, Default)]
 pub(super) struct Asking {
@@ -52,6 +55,10 @@ impl Session {
     /// # Errors
     /// There is none in time, or it is that the disk refuses; or the session has ended.
     pub fn ask_cache(&self, question: CacheQuestion, patience: Duration) -> Result<CacheAnswer> {
+        if matches!(question, CacheQuestion::Reduce { .. }) {
+            // The leader looks for a hit once more when its call is in the log. It would run what it does not find then.
+            self.wait_for_hits(HITS_PATIENCE);
+        }
         let asked = Instant::now();
         let mut table = self.asking.table();
         let request = table.next;

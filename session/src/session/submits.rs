@@ -62,7 +62,7 @@ pub struct Submits {
     table: Mutex<Table>,
     /// Wakes who waits for room.
     room: Condvar,
-    /// Wakes who waits for the end of all.
+    /// Wakes who waits for the end of all, or of hits.
     ended: Condvar,
 }
 
@@ -95,6 +95,7 @@ struct Table {
     has_said: bool,
     /// Who waits for the end of all.
     waiting_for_all: usize,
+    waiting_for_hits: usize,
     /// Nobody will look at `events` again.
     ended: Option<End>,
 }
@@ -204,10 +205,10 @@ impl Table {
         (alone || fits) && self.unfinished < KEPT_BATCHES_MAX
     }
 
-    /// So many calls more have ended; whether somebody waits for the last of them.
+    /// So many calls more have ended; whether somebody may wait for that.
     const fn end_calls(&mut self, calls: usize) -> bool {
         self.running -= calls;
-        self.running == 0 && self.waiting_for_all > 0
+        self.running == 0 && self.waiting_for_all > 0 || self.waiting_for_hits > 0
     }
 
     /// Gives what is open of a batch to the loop.
@@ -289,6 +290,24 @@ impl Session {
     /// Waits until all calls that were submitted one by one have ended.
     pub(super) fn wait_ended(&self) {
         self.submits.wait_ended();
+    }
+
+    /// Waits until the calls that the cache has answered early have ended for the cluster too, for so long at most; whether
+    /// they have.
+    pub(super) fn wait_for_hits(&self, patience: Duration) -> bool {
+        let mut table = self.submits.table();
+        let early = table.batches.iter().flat_map(|(id, of)| of.early.iter().map(|run| (*id, run)));
+        let early: Vec<(BatchId, TaskRange)> = early.collect();
+        let is_open = |table: &mut Table| {
+            early.iter().any(|(id, run)| {
+                table.batches.get(id).is_some_and(|of| of.early.intersection(*run).next().is_some())
+            })
+        };
+        table.waiting_for_hits += 1;
+        let waited = self.submits.ended.wait_timeout_while(table, patience, is_open);
+        let (mut table, waited) = waited.unwrap_or_else(PoisonError::into_inner);
+        table.waiting_for_hits -= 1;
+        !waited.timed_out()
     }
 
     /// How many of these calls have not ended, and were not cancelled here.
@@ -441,11 +460,11 @@ impl Session {
         batch.delivered += 1;
         let (delivered, mut came) =
             (batch.delivered, batch.came(id, range, segment, &arrays.into()));
-        let is_last = table.end_calls(range.len() as usize);
+        let is_awaited = table.end_calls(range.len() as usize);
         table.unheard.add_all(std::mem::take(&mut came.unheard));
         table.unheard.hear_of(&came.roots);
         drop(table);
-        if is_last {
+        if is_awaited {
             self.submits.ended.notify_all();
         }
         came.take_same().iter().for_each(|slot| self.await_outcome(slot));
@@ -471,9 +490,9 @@ impl Session {
         table.ahead_bytes -= ended.committed.bytes;
         table.tidy(id);
         let noted = std::mem::replace(&mut table.noted, true);
-        let is_last = table.end_calls(without_outcome);
+        let is_awaited = table.end_calls(without_outcome);
         self.submits.ring(table);
-        if is_last {
+        if is_awaited {
             self.submits.ended.notify_all();
         }
         if !noted {

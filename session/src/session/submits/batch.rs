@@ -67,6 +67,8 @@ pub(super) struct Submitted {
     pub(super) ended: u32,
     /// Tasks whose outcome is here, or that nobody in this process wants any more.
     pub(super) settled: RangeSet,
+    /// Tasks whose outcome came from the cache, and that have not ended for the cluster.
+    pub(super) early: RangeSet,
     /// Slots of it that there are.
     pub(super) alive: usize,
     /// Calls may join it.
@@ -160,6 +162,7 @@ impl Submitted {
             delivered: 0,
             ended: 0,
             settled: RangeSet::new(),
+            early: RangeSet::new(),
             alive: 0,
             is_open: true,
             is_released: false,
@@ -255,6 +258,7 @@ impl Submitted {
         let settled = (0u32..).zip(range.start..range.end).filter_map(|(row, task)| {
             let slot = self.slots.get(task.checked_sub(self.first)? as usize)?.upgrade()?;
             let (tag, string) = segment.value(row)?;
+            self.early.insert(TaskRange::new(task, task + 1));
             let (codec, bytes) = (segment.codec(), string_of(segment, string));
             let arrays = Arc::default();
             let error = error_said(segment, row);
@@ -280,6 +284,7 @@ impl Submitted {
         arrays: &Arc<[Arc<Whole>]>,
     ) -> Came {
         self.ended += range.len();
+        self.early.remove(range);
         self.settled.insert(range);
         let valueless = segment.runs().any(|(tag, _)| !is_value(tag));
         let kept = if valueless { self.arguments.covering(range) } else { Vec::new() };
@@ -322,6 +327,7 @@ impl Submitted {
     pub(super) fn end(&mut self) -> Ended {
         (self.is_over, self.is_open) = (true, false);
         self.ended = self.tasks();
+        self.early = RangeSet::new();
         let committed = self.commit(self.tasks());
         self.arguments = Kept::default();
         drop(self.writer.cut());

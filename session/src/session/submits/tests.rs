@@ -158,6 +158,22 @@ fn an_outcome_comes_into_the_slot_and_is_found_while_it_is_awaited() {
 }
 
 #[test]
+fn a_hit_is_waited_for_until_it_has_ended_for_the_cluster() {
+    let session = session();
+    let slots: Vec<_> = (0..2).map(|_| submit(&session, "one", &[]).unwrap()).collect();
+    let (batch, first) = (slots[0].of().task.batch, TaskRange::new(0, 1));
+    let mut builder = SegmentBuilder::new(1);
+    builder.push(DONE, std::iter::once(&b"7"[..]));
+    let segment = Segment::parse(builder.finish()).unwrap();
+    session.submits_recalled(batch, first, segment.bytes().clone());
+    assert!(slots[0].settled().is_some() && !session.wait_for_hits(Duration::ZERO));
+    std::thread::scope(|scope| {
+        scope.spawn(|| session.submits_came(batch, first, &segment, Vec::new()));
+        assert!(session.wait_for_hits(Duration::MAX), "the other call is no hit");
+    });
+}
+
+#[test]
 fn who_is_too_far_ahead_waits_until_something_is_committed() {
     let session = session();
     let long = vec![0; 1 << 20];
