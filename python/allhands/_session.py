@@ -11,7 +11,6 @@ import pickle
 import sys
 import threading
 from collections.abc import Mapping
-from concurrent.futures import Future
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeVar, overload
 
@@ -205,18 +204,7 @@ def effective_n_jobs(n_jobs: int) -> int:
 def wait_all() -> None:
     """Wait for everything that this program and its tasks have submitted."""
     session()
-    ended: Future[None] = Future()
-
-    def wait() -> None:
-        try:
-            _native.wait_all()
-            ended.set_result(None)
-        except ClusterError as error:
-            ended.set_exception(error)
-
-    # This thread has to hear Ctrl-C.
-    threading.Thread(target=wait, name="allhands-wait", daemon=True).start()
-    ended.result()
+    _native.wait_all()
 
 
 @overload

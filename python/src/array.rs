@@ -11,6 +11,7 @@ use pyo3::ffi;
 use pyo3::prelude::*;
 
 use crate::error::of_cluster;
+use crate::execution::apart;
 use crate::fork::Local;
 
 #[pyclass(frozen, module = "allhands._native")]
@@ -56,7 +57,7 @@ impl Array {
     fn map(&self, py: Python<'_>, writable: bool) -> PyResult<Map> {
         let shared = self.0.get()?.clone();
         let bytes = shared.len();
-        let map = || {
+        let map = move || {
             let mut private = writable.then(|| shared.to_mut()).transpose()?;
             let address = match &mut private {
                 Some(pages) => pages.as_mut_ptr().expose_provenance(),
@@ -64,7 +65,7 @@ impl Array {
             };
             Ok(Map { shared: (!writable).then(|| Local::new(shared)), private, address, bytes })
         };
-        py.detach(map).map_err(of_cluster)
+        apart(py, map)
     }
 }
 

@@ -1,5 +1,8 @@
 //! What calls carry and return, and waiting for it.
 
+use std::sync::Mutex;
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::thread;
 use std::time::{Duration, Instant};
 
 use allhands::interpreter::{self, is_executor};
@@ -10,7 +13,7 @@ use serde::{Deserialize, Serialize, Serializer};
 use serde_bytes::ByteBuf;
 
 use crate::array::Array;
-use crate::error::{of_cluster, of_task};
+use crate::error::{of_cluster, of_task, refusal};
 use crate::fork::Local;
 
 /// How often a program that waits looks for Ctrl-C.
@@ -164,6 +167,25 @@ fn interruptible<T: Send>(
         }
         py.check_signals()?;
     }
+}
+
+/// Does what may wait for the cluster and takes no timeout. In a program another thread does it, and goes on after Ctrl-C.
+pub(crate) fn apart<T: Send + 'static>(
+    py: Python<'_>,
+    work: impl FnOnce() -> allhands::Result<T> + Send + 'static,
+) -> PyResult<T> {
+    if is_executor() {
+        return py.detach(work).map_err(of_cluster);
+    }
+    let (tell, told) = sync_channel(1);
+    thread::Builder::new().name("allhands-wait".into()).spawn(move || _ = tell.send(work()))?;
+    let told = Mutex::new(told);
+    let wait = |time| match told.lock().map(|told| told.recv_timeout(time)) {
+        Ok(Ok(done)) => done.map(Some).map_err(of_cluster),
+        Ok(Err(RecvTimeoutError::Timeout)) => Ok(None),
+        Ok(Err(RecvTimeoutError::Disconnected)) | Err(_) => Err(refusal("a thread has panicked")),
+    };
+    Ok(interruptible(py, None, wait)?.expect("there is no timeout"))
 }
 
 pub(crate) fn duration(seconds: f64) -> Duration {

@@ -9,6 +9,7 @@ use allhands::{CacheLimits, CacheSelection, Cluster, Level, Line, Memory, TaskMe
 use pyo3::prelude::*;
 
 use crate::error::of_cluster;
+use crate::execution::apart;
 use crate::fork::{Local, forget_parent};
 
 #[pyfunction]
@@ -52,7 +53,7 @@ pub(crate) fn slots() -> PyResult<u32> {
 
 #[pyfunction]
 pub(crate) fn wait_all(py: Python<'_>) -> PyResult<()> {
-    py.detach(|| Cluster::from_env()?.wait_all()).map_err(of_cluster)
+    apart(py, || Cluster::from_env()?.wait_all())
 }
 
 pub(crate) fn memory() -> allhands::Result<Memory> {
@@ -72,8 +73,7 @@ pub(crate) fn reduce_cache(
         Some(function) => CacheSelection::Function { namespace, function },
         None => CacheSelection::Namespace(namespace),
     };
-    py.detach(|| memory()?.reduce(which, CacheLimits { results, bytes, age_ms }))
-        .map_err(of_cluster)
+    apart(py, move || memory()?.reduce(which, CacheLimits { results, bytes, age_ms }))
 }
 
 #[pyfunction]

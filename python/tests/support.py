@@ -33,8 +33,11 @@ class DevCluster:
         self._process.terminate()
         self._process.communicate()
 
+    def pid(self, member):
+        return int(re.search(rf"{member}\b.*?pid (\d+)", self._said)[1])
+
     def kill(self, member):
-        os.kill(int(re.search(rf"{member}\b.*?pid (\d+)", self._said)[1]), signal.SIGKILL)
+        os.kill(self.pid(member), signal.SIGKILL)
 
     def kill_leader(self):
         status = subprocess.check_output([COMMAND, "status", "--json", "--cluster", self.folder])

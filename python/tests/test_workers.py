@@ -134,6 +134,31 @@ def test_a_random_result_that_is_lost_with_its_worker(program, tmp_path):
         assert program(text, ALLHANDS_CLUSTER=str(dev.folder)).stdout == "3\n"
 
 
+def test_ctrl_c_while_an_array_is_fetched(program, tmp_path):
+    text = """
+        import os, signal, sys, allhands
+        def tell_workers(what):
+            for pid in sys.argv[1:]:
+                os.kill(int(pid), what)
+        made = allhands.task(os.urandom).submit(3 << 20)
+        allhands.wait_all()
+        tell_workers(signal.SIGSTOP)
+        signal.signal(signal.SIGALRM, signal.default_int_handler)
+        try:
+            signal.setitimer(signal.ITIMER_REAL, 0.3)
+            made.result()
+        except KeyboardInterrupt:
+            print("interrupted")
+        finally:
+            tell_workers(signal.SIGCONT)
+        print(len(made.result()) >> 20)
+    """
+    with DevCluster(tmp_path, 1, "--apart") as dev:
+        workers = [str(dev.pid(f"worker-{n}")) for n in (1, 2)]
+        ended = program(text, *workers, ALLHANDS_CLUSTER=str(dev.folder))
+    assert ended.stdout == "interrupted\n3\n"
+
+
 def test_the_history_has_a_failed_call_with_its_arguments(program, dev):
     text = """
         import allhands
