@@ -37,8 +37,9 @@ impl Used {
 
 /// Keeps `whole`, and lets go of others for it if need be.
 pub fn keep(whole: &Arc<Whole>) {
-    let mut gone = Vec::new();
     let mut kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
+    // A file in place that was changed or removed is of no use to any task, and its map keeps its space.
+    let mut gone: Vec<_> = kept.extract_if(.., |kept| kept.check().is_err()).collect();
     while !kept.is_empty() && (kept.len() >= *MAPS_MAX || bytes(&kept) + whole.length() > BYTES_MAX)
     {
         let oldest = (0..kept.len()).min_by_key(|at| kept[*at].used().at()).unwrap_or(0);
