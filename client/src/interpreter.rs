@@ -12,14 +12,17 @@ use serde::de::DeserializeOwned;
 pub use crate::execution::watch::Watch;
 pub use allhands_executor::is_executor;
 pub use allhands_session::session::program::Script;
+pub use allhands_store::in_place::Copies;
 
 use crate::cluster::{self, Cluster};
 use crate::enter::ThisProgram;
 use crate::entered;
+use crate::error::{Error, Result};
 use crate::function::Args;
 use crate::function::delayed::Delayed;
 use crate::function::entry::{self, Entry, listed};
 use crate::function::registry::Task;
+use crate::shared::Shared;
 
 /// The function that `sample` calls, under the name and with the policy of `task`. It is never freed.
 pub fn alias<R>(sample: &Delayed<R>, task: Task) -> &'static Entry {
@@ -51,6 +54,15 @@ pub fn call<R: DeserializeOwned>(
     env: Arc<[(String, String)]>,
 ) -> Delayed<R> {
     Delayed::new(function, |writer| arguments.put(writer)).patched(|patch| patch.env = Some(env))
+}
+
+/// A copy of `bytes` among `copies`, as a file in place.
+///
+/// # Errors
+/// As [`Copies::put`].
+pub fn copy(copies: &Copies, bytes: &[u8]) -> Result<Shared<[u8]>> {
+    let file = Arc::new(copies.put(bytes).map_err(Error::data)?);
+    Shared::new(whole::Whole::in_place(file)?, 0, &[bytes.len() as u64])
 }
 
 /// Makes `cluster` that of calls which name none.

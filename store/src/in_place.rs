@@ -30,8 +30,10 @@ use crate::buffer::Buffer;
 use crate::map::{FileRange, Map};
 use crate::threads;
 
+mod copies;
 mod error;
 
+pub use copies::Copies;
 pub use error::InPlaceError;
 
 /// Manifests that are remembered, at most: of 1,024 files of 1 GiB they are 32 MiB.
@@ -49,6 +51,8 @@ pub struct FileInPlace {
     identity: FileRef,
     /// What blob it is, once it was hashed and quiet: the process remembers that of so many files only.
     manifest: OnceLock<Arc<Manifest>>,
+    /// Of one of [`Copies`].
+    _removal: Option<copies::Removal>,
 }
 
 impl FileInPlace {
@@ -75,7 +79,8 @@ impl FileInPlace {
         if !FileType::from_raw_mode(stat.stx_mode.into()).is_file() {
             return Err(InPlaceError::NotAFile { path });
         }
-        Ok(Self { identity: identity_of(&stat), file, path, manifest: OnceLock::new() })
+        let (identity, manifest) = (identity_of(&stat), OnceLock::new());
+        Ok(Self { identity, file, path, manifest, _removal: None })
     }
 
     /// Where it was opened, for messages.

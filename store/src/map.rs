@@ -17,7 +17,7 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::ptr;
 use std::sync::{Once, OnceLock};
 
-use memmap2::{Mmap, MmapMut, MmapOptions};
+use memmap2::{Advice, Mmap, MmapMut, MmapOptions};
 
 /// A file that cannot be mapped.
 #[derive(Debug, thiserror::Error)]
@@ -185,6 +185,17 @@ fn map_private(file: BorrowedFd<'_>, offset: u64, bytes: u64) -> Result<PrivateM
     // SAFETY: as in `map`; what is written goes to pages of this process alone.
     let pages = unsafe { options.map_copy(file.as_raw_fd()) };
     Ok(PrivateMap { pages: Some(pages.map_err(|source| MapError::System { bytes, source })?) })
+}
+
+/// Copies `bytes` into a new file from `offset` on, through a map; whether that could be done.
+#[expect(unsafe_code, reason = "a file's pages are seen through a pointer")]
+pub(crate) fn fill(file: BorrowedFd<'_>, offset: u64, bytes: &[u8]) -> bool {
+    let Ok(Some(options)) = options(file, offset, bytes.len() as u64) else { return false };
+    // SAFETY: the map lies within the file, which nobody else has seen, and no other thread writes this part of it.
+    let Ok(mut pages) = (unsafe { options.map_mut(file.as_raw_fd()) }) else { return false };
+    _ = pages.advise(Advice::HugePage);
+    // So a full disk is an error here, and no SIGBUS below.
+    pages.advise(Advice::PopulateWrite).map(|()| pages.copy_from_slice(bytes)).is_ok()
 }
 
 /// What is to be mapped, if it lies within the file; `None` where there is nothing.

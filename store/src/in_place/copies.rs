@@ -1,0 +1,113 @@
+//! Copies of arrays as plain files, to be used in place. Unlike a blob a copy is not hashed for tasks of this machine.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::fd::AsFd as _;
+use std::os::unix::fs::FileExt as _;
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use super::FileInPlace;
+use crate::disk::DiskFile;
+use crate::scratch::{self, Directory};
+use crate::{file_system, map, threads};
+
+/// What a thread copies at a time: whole huge pages.
+const PIECE_BYTES: usize = 8 << 20;
+
+/// Copies that a process has at once: each holds an open file, and most of those are for its program.
+const OPEN_MAX: usize = 64;
+
+static OPEN: AtomicUsize = AtomicUsize::new(0);
+
+/// A directory of copies. It is removed when this and all of them are dropped, or the process ends.
+#[derive(Debug)]
+pub struct Copies {
+    directory: Arc<Directory>,
+    made: AtomicU64,
+}
+
+impl Copies {
+    /// A new directory in `parent`.
+    ///
+    /// # Errors
+    /// It cannot be made. Or `parent` is on a network file system, where a file's time may change after it was written.
+    pub fn within(parent: &Path) -> io::Result<Self> {
+        if file_system::is_shared(parent) {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
+        let directory = Arc::new(Directory::within(&std::path::absolute(parent)?)?);
+        Ok(Self { directory, made: AtomicU64::new(0) })
+    }
+
+    /// A file with these bytes, which is removed when it is dropped.
+    ///
+    /// # Errors
+    /// The disk has no room or fails, or there are too many copies.
+    pub fn put(&self, bytes: &[u8]) -> io::Result<FileInPlace> {
+        let path =
+            self.directory.path().join(self.made.fetch_add(1, Ordering::Relaxed).to_string());
+        let open = OPEN.fetch_add(1, Ordering::Relaxed);
+        let removal = Removal { path: path.clone(), _directory: Arc::clone(&self.directory) };
+        if open >= OPEN_MAX || scratch::room_bytes(&path)? < bytes.len() as u64 {
+            return Err(io::ErrorKind::StorageFull.into());
+        }
+        write(&File::create_new(&path)?, bytes)?;
+        let file = FileInPlace::open(&path).map_err(io::Error::other)?;
+        Ok(FileInPlace { _removal: Some(removal), ..file })
+    }
+}
+
+fn write(file: &File, bytes: &[u8]) -> io::Result<()> {
+    file.allocate(0..bytes.len() as u64)?;
+    let (pieces, writing) = (Mutex::new(bytes.chunks(PIECE_BYTES).enumerate()), Mutex::new(()));
+    let next = || pieces.lock().unwrap_or_else(PoisonError::into_inner).next();
+    threads::run(bytes.len().div_ceil(PIECE_BYTES), || {
+        while let Some((number, piece)) = next() {
+            let offset = (number * PIECE_BYTES) as u64;
+            // To write is quicker, but the kernel lets one thread at a time do it. The others go through maps.
+            let turn = writing.try_lock();
+            if turn.is_ok() || !map::fill(file.as_fd(), offset, piece) {
+                file.write_all_at(piece, offset)?;
+            }
+        }
+        Ok(())
+    })
+}
+
+/// Removes a copy when it is dropped.
+#[derive(Debug)]
+pub(super) struct Removal {
+    path: PathBuf,
+    _directory: Arc<Directory>,
+}
+
+impl Drop for Removal {
+    fn drop(&mut self) {
+        _ = fs::remove_file(&self.path);
+        OPEN.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn copies_are_few_and_go_with_their_last_holders() {
+        let parent = tempfile::tempdir().unwrap();
+        let copies = Copies::within(parent.path()).unwrap();
+        let long: Vec<u8> = (0..(20 << 20) + 7).map(|at| (at / 999) as u8).collect();
+        let kept = copies.put(&long).unwrap();
+        let mut others: Vec<_> = (1..OPEN_MAX).map(|_| copies.put(b"abc").unwrap()).collect();
+        assert!(copies.put(b"one too many").is_err());
+        let gone = others.pop().unwrap().path().to_owned();
+        assert!(!gone.exists());
+        assert_eq!(copies.put(b"").unwrap().identity().bytes, 0);
+        drop((copies, others));
+        assert!(*kept.map(0..long.len() as u64).unwrap() == *long);
+        drop(kept);
+        assert_eq!(fs::read_dir(parent.path()).unwrap().count(), 0);
+    }
+}
