@@ -1,21 +1,45 @@
 //! The three things that `Parallel` does for each call. In Python they take twice as long.
 
-use std::time::Instant;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList, PyTuple, PyType};
 use pyo3::{PyTraverseError, PyVisit};
-
-use crate::execution::duration;
+use rustix::time::{ClockId, clock_gettime};
 
 type Call<'py> = (Bound<'py, PyAny>, Bound<'py, PyTuple>, Bound<'py, PyDict>);
 type OrNone = Option<Py<PyAny>>;
 
 /// `delayed(f)(x)` is the call `f(x)`, for `Parallel` to make.
 #[pyfunction]
-pub(crate) const fn delayed(function: Py<PyAny>) -> Delayed {
-    Delayed(function)
+pub(crate) fn delayed(function: &Bound<'_, PyAny>) -> PyResult<Py<Delayed>> {
+    let py = function.py();
+    if let Some(last) = last().as_ref().filter(|last| function.is(&last.get().0)) {
+        return Ok(last.clone_ref(py));
+    }
+    let new = Py::new(py, Delayed(function.clone().unbind()))?;
+    if TAKING.load(Ordering::Relaxed) > 0 {
+        remember(Some(new.clone_ref(py)));
+    }
+    Ok(new)
+}
+
+/// Calls of [`take_alike`] that are under way.
+static TAKING: AtomicUsize = AtomicUsize::new(0);
+
+/// What [`delayed`] has made last: a generator asks for the same with each call. Kept only while one is read, as it holds its
+/// function.
+fn last() -> MutexGuard<'static, Option<Py<Delayed>>> {
+    static LAST: Mutex<Option<Py<Delayed>>> = Mutex::new(None);
+    LAST.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn remember(new: Option<Py<Delayed>>) {
+    // Its end may run any code: not under the lock.
+    let old = std::mem::replace(&mut *last(), new);
+    drop(old);
 }
 
 #[pyclass(frozen, module = "allhands._native")]
@@ -53,17 +77,21 @@ pub(crate) fn take_alike<'py>(
     calls: &Bound<'py, PyAny>,
     items: &Bound<'py, PyList>,
 ) -> PyResult<(OrNone, OrNone)> {
+    TAKING.fetch_add(1, Ordering::Relaxed);
+    let taken = take(calls, items);
+    TAKING.fetch_sub(1, Ordering::Relaxed);
+    remember(None);
+    taken
+}
+
+fn take<'py>(calls: &Bound<'py, PyAny>, items: &Bound<'py, PyList>) -> PyResult<(OrNone, OrNone)> {
     let mut first: OrNone = None;
     for call in calls.try_iter()? {
         let call = call?;
-        match call.extract::<Call<'_>>() {
-            Ok((function, args, kwargs))
-                if args.len() == 1
-                    && kwargs.is_empty()
-                    && first.as_ref().is_none_or(|first| function.is(first)) =>
-            {
+        match of_one_argument(&call) {
+            Some((function, args)) if first.as_ref().is_none_or(|first| function.is(first)) => {
                 items.append(args.get_borrowed_item(0)?)?;
-                first.get_or_insert_with(|| function.unbind());
+                first.get_or_insert_with(|| function.to_owned().unbind());
             }
             _ if call.len().is_ok_and(|len| len == 3) => return Ok((first, Some(call.unbind()))),
             _ => {
@@ -77,19 +105,35 @@ pub(crate) fn take_alike<'py>(
     Ok((first, None))
 }
 
+/// `f` and `(x,)` of a call `f(x)`. In the stable ABI each count of a reference and each look at a subclass is a function call.
+fn of_one_argument<'a, 'py>(
+    call: &'a Bound<'py, PyAny>,
+) -> Option<(Borrowed<'a, 'py, PyAny>, Borrowed<'a, 'py, PyTuple>)> {
+    let call = call.cast_exact::<PyTuple>().ok().filter(|call| call.len() == 3)?;
+    let args = call.get_borrowed_item(1).ok()?.cast_exact::<PyTuple>().ok()?;
+    let kwargs = call.get_borrowed_item(2).ok()?.cast_exact::<PyDict>().ok()?;
+    (args.len() == 1 && kwargs.is_empty()).then_some((call.get_borrowed_item(0).ok()?, args))
+}
+
 #[pyfunction]
 pub(crate) fn call_each<'py>(
     function: &Bound<'py, PyAny>,
     items: &Bound<'py, PyList>,
     seconds: f64,
 ) -> PyResult<Bound<'py, PyList>> {
-    let deadline = Instant::now().checked_add(duration(seconds));
+    let deadline = coarse_now() + seconds;
     let results = PyList::empty(items.py());
     for item in items {
         results.append(function.call1((item,))?)?;
-        if deadline.is_some_and(|deadline| Instant::now() > deadline) {
+        if coarse_now() > deadline {
             break;
         }
     }
     Ok(results)
+}
+
+/// Seconds, to a few milliseconds: to read the exact clock takes as long as a short call.
+fn coarse_now() -> f64 {
+    let now = clock_gettime(ClockId::MonotonicCoarse);
+    now.tv_sec as f64 + now.tv_nsec as f64 * 1e-9
 }

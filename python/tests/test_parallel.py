@@ -1,6 +1,7 @@
 """`allhands.Parallel` and joblib's `Parallel` over the backend."""
 
 import functools
+import gc
 import itertools
 import math
 import multiprocessing
@@ -9,6 +10,7 @@ import pickle
 import signal
 import threading
 import time
+import weakref
 
 import joblib
 import pytest
@@ -134,6 +136,16 @@ def test_a_forgotten_delayed():
 
 def test_a_delayed_function_travels():
     assert allhands.task(lambda later: allhands.Parallel()([later(-1)]))(delayed(abs)) == [1]
+
+
+def test_delayed_keeps_no_function():
+    def function():
+        pass
+
+    gone = weakref.ref(function)
+    assert allhands.Parallel()(delayed(one)() for one in [function, int] * 3) == [None, 0] * 3
+    del function
+    until(lambda: gc.collect() >= 0 and gone() is None)
 
 
 def test_endless_input():
