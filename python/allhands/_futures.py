@@ -39,12 +39,13 @@ class Executor(futures.Executor):
 
     At most `max_workers` calls run at once, by default as many as the cluster has slots.
     `initializer(*initargs)` runs once in each process, before its first call.
+    `mp_context` has no effect: workers start the processes.
     """
 
     def __init__(
         self,
         max_workers: int | None = None,
-        *,
+        mp_context: object = None,
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
     ) -> None:

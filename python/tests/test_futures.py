@@ -85,7 +85,7 @@ def test_an_initializer_sets_globals_and_the_program_waits_at_its_end(program):
 
 
 def test_an_initializer_that_fails():
-    with allhands.Executor(initializer=int, initargs=("x",)) as executor:
+    with allhands.Executor(None, None, int, ("x",)) as executor:
         assert isinstance(executor.submit(abs, 1).exception(), futures.BrokenExecutor)
 
 
