@@ -9,10 +9,11 @@ import mmap
 import os
 import weakref
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from allhands._errors import ClusterError
-from allhands._native import Array, Map
+from allhands._native import Array, Copies, Map
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -23,9 +24,34 @@ INLINE_BYTES_MAX = 1 << 20
 #: A shorter part of what is stored already costs less as a copy than as a handle.
 PART_BYTES_MIN = 16 << 10
 
+#: Without a cluster a longer array is copied to a plain file: nobody needs its hash.
+PLAIN_BYTES_MIN = 32 << 20
+
 #: The copies of the program's last arrays, by `id`, for as long as these live. They take disk.
 recent: dict[int, tuple[weakref.ref[Any], Array]] = {}
 RECENT_MAX, RECENT_BYTES_MAX = 16, 2 << 30
+
+
+class Folder:
+    """Plain copies of arrays, in `parent` or among the temporary files."""
+
+    def __init__(self, parent: str | None = None) -> None:
+        self.parent = parent
+        self._copies: Copies | None = None
+
+    @classmethod
+    def of_joblib(cls, temp_folder: str | os.PathLike[str] | None) -> Folder:
+        parent = temp_folder or os.environ.get("JOBLIB_TEMP_FOLDER")
+        return cls(os.path.expanduser(parent) if parent else None)
+
+    def put(self, content: bytes | memoryview) -> Array | None:
+        """None if it cannot take them. The store has them then, or says what is wrong."""
+        if self.parent is not None:
+            os.makedirs(self.parent, exist_ok=True)
+        with suppress(ClusterError, OSError):
+            self._copies = self._copies or Copies(self.parent)
+            return self._copies.put(content)
+        return None
 
 
 class Arrays:
@@ -33,7 +59,7 @@ class Arrays:
 
     `writable`: the receiver gets copies on write. `as_memmap`: it gets the type that joblib gives.
     `parts`: views of stored arrays are not stored again.
-    `in_program`: nor are read-only files, and arrays that earlier calls have stored.
+    `folder`: that of a program. Nor are read-only files then, and what earlier calls have stored.
     `same_machine`: the receiver may write to the files that the sender writes to.
     """
 
@@ -44,7 +70,7 @@ class Arrays:
         writable: bool = False,
         as_memmap: bool = False,
         parts: bool = False,
-        in_program: bool = False,
+        folder: Folder | None = None,
         same_machine: bool = False,
     ) -> None:
         self.inline_bytes_max = inline_bytes_max
@@ -52,7 +78,7 @@ class Arrays:
         self.stored_bytes = 0
         self._as_memmap = as_memmap
         self._parts = parts
-        self._in_program = in_program
+        self._folder = folder
         self._same_machine = same_machine
         self._stored: dict[int, tuple[weakref.ref[Any], Array]] = {}
         self._opened: dict[mmap.mmap, Array | None] = {}
@@ -64,6 +90,9 @@ class Arrays:
 
     def put(self, content: bytes | memoryview) -> Array:
         self.stored_bytes += len(content)
+        folder, is_plain = self._folder, self._same_machine and len(content) >= PLAIN_BYTES_MIN
+        if folder and (folder.parent or is_plain) and (array := folder.put(content)):
+            return array
         try:
             return Array.put(content)
         except ClusterError:
@@ -126,7 +155,7 @@ class Arrays:
             if root.mode in ("r+", "w+") and self._same_machine and self._open(root):
                 return _writable_file, (root.filename, start, length, *layout)
             # Writes through a map do not always change a file's time, which the cluster goes by.
-            whole = self._open(root) if root.mode == "r" and self._in_program else None
+            whole = self._open(root) if root.mode == "r" and self._folder else None
         if whole is None or array.nbytes < PART_BYTES_MIN:
             return None
         return _ndarray, (whole.slice(start, start + length), self.writable, kind, *layout)
@@ -142,10 +171,9 @@ class Arrays:
         if key not in stored:
             # Neither the array nor its copy is kept for longer than the caller keeps the array.
             gone = weakref.ref(owner, lambda _: stored.pop(key, None))
-            stored[key] = (
-                gone,
-                self._reuse(owner, content()) if self._in_program else self.put(content()),
-            )
+            # A folder that the program has named is empty after its calls, as with joblib.
+            is_kept = self._folder and not self._folder.parent
+            stored[key] = gone, self._reuse(owner, content()) if is_kept else self.put(content())
         return stored[key][1]
 
     def _reuse(self, owner: object, content: bytes | memoryview) -> Array:

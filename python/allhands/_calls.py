@@ -10,7 +10,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple, TypeAlias, overload
 
 from allhands import _native, _session
-from allhands._arrays import INLINE_BYTES_MAX, Arrays
+from allhands._arrays import INLINE_BYTES_MAX, Arrays, Folder
 from allhands._errors import ClusterError, ResultLostError
 from allhands._pickling import Parcel, load_exception, pack, unpack, unpicklable
 from allhands._text import call_text
@@ -44,6 +44,7 @@ class Caller:
         max_nbytes: int | None = INLINE_BYTES_MAX,
         mmap_mode: str | None = "r",
         as_memmap: bool = False,
+        folder: Folder | None = None,
         initializer: Callable[..., object] | None = None,
         initargs: Sequence[object] = (),
         env: Mapping[str, str] | None = None,
@@ -54,7 +55,7 @@ class Caller:
             writable=mmap_mode != "r",
             as_memmap=as_memmap and mmap_mode is not None,
             parts=True,
-            in_program=not _session.in_task(),
+            folder=None if _session.in_task() else folder or Folder(),
             same_machine=_session.is_embedded(),
         )
         self._has_history = not _session.is_embedded()

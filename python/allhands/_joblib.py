@@ -8,6 +8,7 @@ from joblib import ParallelBackendBase, register_parallel_backend
 from joblib.parallel import AutoBatchingMixin, FallbackToBackend, SequentialBackend
 
 from allhands import _session
+from allhands._arrays import Folder
 from allhands._calls import Caller, name_of
 from allhands._errors import TaskTimeoutError
 from allhands._pool import Future, Pool
@@ -44,6 +45,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         options = self.backend_kwargs | options
         known = ("max_nbytes", "mmap_mode", "initializer", "initargs")
         self._settings = {name: options[name] for name in known if name in options}
+        self._settings["folder"] = Folder.of_joblib(options.get("temp_folder"))
         self._env = dict.fromkeys(self.MAX_NUM_THREADS_VARS, str(threads)) if threads else {}
         self._running_max = None if n_jobs == -1 else effective
         self.parallel = parallel
@@ -87,6 +89,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
 
     def terminate(self) -> None:
         self.stop_call()
+        self._settings = {}
         self.reset_batch_stats()
 
     def get_nested_backend(self) -> tuple["AllhandsBackend", None]:

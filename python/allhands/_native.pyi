@@ -25,6 +25,14 @@ class Array:
         """Fetch the bytes if need be. A writable map is a copy on write."""
 
 @final
+class Copies:
+    """A new directory in `parent`, or among the temporary files. It goes with its last array."""
+
+    def __init__(self, parent: str | None) -> None: ...
+    def put(self, buffer: bytes | memoryview) -> Array:
+        """Copy it to a file that is used in place, and is removed with its last handle."""
+
+@final
 class Map:
     @property
     def address(self) -> int: ...

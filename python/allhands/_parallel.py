@@ -5,6 +5,7 @@ Everything happens on the caller's thread, which sleeps until a chunk ends.
 
 import math
 import operator
+import os
 import time
 import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator
@@ -13,6 +14,7 @@ from itertools import chain
 from typing import Any, Literal, Self
 
 from allhands import _chunks, _native, _session
+from allhands._arrays import Folder
 from allhands._calls import Call, Caller, Sent, name_of, named
 from allhands._errors import TaskTimeoutError
 from allhands._units import size_in_bytes
@@ -26,7 +28,7 @@ class Parallel:
     verbose: any number above 0 shows a progress bar.
     pre_dispatch: how many chunks are with the cluster.
     prefer: with "threads" `n_jobs` may be more than the slots, which run several threads each.
-    temp_folder: has no effect, arrays are in the cluster's store.
+    idle_worker_timeout: has no effect, workers decide that.
     """
 
     def __init__(
@@ -38,7 +40,7 @@ class Parallel:
         timeout: float | None = None,
         pre_dispatch: int | str = "2 * n_jobs",
         batch_size: int | Literal["auto"] = "auto",
-        temp_folder: object = None,
+        temp_folder: str | os.PathLike[str] | None = None,
         max_nbytes: int | str | None = "1M",
         mmap_mode: Literal["r", "r+", "w+", "c"] | None = "r",
         prefer: Literal["processes", "threads"] | None = None,
@@ -46,6 +48,7 @@ class Parallel:
         *,
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
+        idle_worker_timeout: float | None = None,
     ) -> None:
         _check(
             "backend",
@@ -68,6 +71,7 @@ class Parallel:
         self.n_jobs = 1 if backend == "sequential" else -1 if n_jobs is None else int(n_jobs)
         self.return_as, self.verbose, self.timeout = return_as, verbose, timeout
         self.pre_dispatch, self.batch_size = pre_dispatch, batch_size
+        self._temp_folder = temp_folder
         self._prefers_threads = prefer == "threads"
         self._shares_memory = backend == "threading" or require == "sharedmem"
         self._settings: dict[str, Any] = {
@@ -117,7 +121,8 @@ class Parallel:
         if self._prefers_threads and self.n_jobs > 0:
             threads = math.ceil(self.n_jobs / max(_session.slots(), 1))
         size = None if self.batch_size == "auto" else int(self.batch_size)
-        run = _Run(Caller(**self._settings), calls, size, threads)
+        caller = Caller(folder=Folder.of_joblib(self._temp_folder), **self._settings)
+        run = _Run(caller, calls, size, threads)
         early: dict[int, list[Any]] = {}
         given = 0
         with _progress(self.verbose, calls) as advance, closing(run):

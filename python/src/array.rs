@@ -4,7 +4,7 @@
 use std::ffi::c_int;
 use std::path::PathBuf;
 
-use allhands::{Shared, SharedMut};
+use allhands::{Shared, SharedMut, interpreter};
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyBufferError;
 use pyo3::ffi;
@@ -69,10 +69,28 @@ impl Array {
     }
 }
 
+/// A directory for copies of arrays that are not in the store.
+#[pyclass(frozen, module = "allhands._native")]
+pub(crate) struct Copies(Local<interpreter::Copies>);
+
+#[pymethods]
+impl Copies {
+    #[new]
+    fn new(py: Python<'_>, parent: Option<PathBuf>) -> PyResult<Self> {
+        let parent = parent.unwrap_or_else(std::env::temp_dir);
+        Ok(Self(Local::new(py.detach(|| interpreter::Copies::within(&parent))?)))
+    }
+
+    fn put(&self, py: Python<'_>, buffer: PyBuffer<u8>) -> PyResult<Array> {
+        let (copies, bytes) = (self.0.get()?, bytes_of(&buffer)?);
+        py.detach(|| interpreter::copy(copies, bytes)).map(Array::new).map_err(of_cluster)
+    }
+}
+
 fn bytes_of(buffer: &PyBuffer<u8>) -> PyResult<&[u8]> {
     let bytes = buffer.as_slice_ptr().ok_or_else(|| PyBufferError::new_err("not contiguous"))?;
     // SAFETY: `buffer` keeps these bytes where they are. Python cannot keep other threads from writing them, as with a
-    // mapped file: the store compares its copy with what it has hashed, and fails then.
+    // mapped file: the store compares its copy with what it has hashed, and fails then. A plain copy has some of both.
     Ok(unsafe { bytes.as_ref() })
 }
 

@@ -13,7 +13,7 @@ mod session;
 #[pyo3::pymodule]
 mod _native {
     #[pymodule_export]
-    use crate::array::{Array, Map};
+    use crate::array::{Array, Copies, Map};
     #[pymodule_export]
     use crate::calls::{Delayed, call_each, delayed, take_alike};
     #[pymodule_export]

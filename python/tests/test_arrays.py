@@ -1,14 +1,18 @@
 """Arrays are mapped, and sent once."""
 
 import array
+import os
 import pickle
+from pathlib import Path
 
+import joblib
 import numpy as np
 import pytest
+from support import until
 
 import allhands
 from allhands import Parallel, delayed
-from allhands._arrays import Arrays, _mapped_path
+from allhands._arrays import PLAIN_BYTES_MIN, Arrays, _mapped_path
 
 pytestmark = pytest.mark.usefixtures("cluster")
 
@@ -41,6 +45,45 @@ def test_a_long_array_is_stored_once_until_it_changes(matrix, stored):
         assert stored == [matrix.nbytes]
         matrix[0, 0] = -1
         assert run([delayed(np.min)(matrix)]) == [-1]
+
+
+def test_a_plain_copy_goes_with_its_array(cluster):
+    def where(a):
+        return a[-1], _mapped_path(a.ctypes.data), os.getpid()
+
+    long = np.ones(PLAIN_BYTES_MIN // 8)
+    last, path, pid = call(where, long)
+    assert (last, call(where, long)[1] == path or cluster == "remote") == (1, True)
+    long[-1] = 2
+    assert call(where, long)[0] == 2
+    if cluster == "embedded":
+        until(lambda: not os.path.exists(path))
+        # Its executor lets go of it for the next array.
+        while call(where, long.copy())[2] != pid:
+            pass
+        until(lambda: path not in Path(f"/proc/{pid}/maps").read_text())
+
+
+def test_a_plain_copy_lasts_for_calls_that_a_task_has_left():
+    total = allhands.task(np.sum, delay=0.2)
+    left = allhands.task(lambda a: total.submit(a))(np.ones(PLAIN_BYTES_MIN // 8))
+    assert left.result() == PLAIN_BYTES_MIN // 8
+
+
+@pytest.mark.parametrize("library", [allhands, joblib])
+def test_temp_folder_has_the_arrays_for_as_long_as_the_call(library, matrix, tmp_path):
+    def look(a):
+        return a.sum(), [file.stat().st_size for file in tmp_path.glob("new/*/*")]
+
+    run = library.Parallel(2, "allhands", temp_folder=tmp_path / "new")
+    assert run([delayed(look)(matrix)] * 3) == [(matrix.sum(), [matrix.nbytes])] * 3
+    until(lambda: not os.listdir(tmp_path / "new"))
+
+
+def test_more_arrays_than_a_temp_folder_takes(tmp_path):
+    arrays = [np.full(10, n) for n in range(100)]
+    run = Parallel(max_nbytes=1, temp_folder=tmp_path)
+    assert run(map(delayed(np.max), arrays)) == list(range(100))
 
 
 def test_layouts_and_types_go_there_and_back(matrix):

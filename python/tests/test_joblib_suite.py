@@ -12,7 +12,6 @@ import pytest
 #: The cases that fail, and why.
 EXCEPTIONS = {
     "test_error_capture[allhands]": "reads the private `_workers` of loky's backend",
-    "test_memmapping_leaks[allhands]": "looks for loky's files in `temp_folder`",
 }
 
 
