@@ -12,7 +12,7 @@ from typing import Any, NamedTuple, TypeAlias, overload
 from allhands import _native, _session
 from allhands._arrays import INLINE_BYTES_MAX, Arrays, Folder
 from allhands._errors import ClusterError, ResultLostError
-from allhands._pickling import Parcel, load_exception, pack, unpack, unpicklable
+from allhands._pickling import PLAIN, Parcel, is_named, load_exception, pack, unpack, unpicklable
 from allhands._text import call_text
 
 Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
@@ -99,6 +99,13 @@ class Caller:
             self._look_around()
         main: dict[str, Any] = {}
         try:
+            function, args, kwargs = call
+            if (
+                not (kwargs or retry_when)
+                and PLAIN.issuperset(map(type, args))
+                and is_named(function)
+            ):
+                return pickle.dumps((call, main, None, is_cached)), [], []
             return pack(
                 (call, main, retry_when, is_cached),
                 self.arrays,

@@ -9,7 +9,7 @@ import traceback
 from collections.abc import Iterator
 from contextlib import suppress
 from contextvars import ContextVar
-from types import CodeType
+from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
 from typing import Any, TypeAlias
 
 import cloudpickle
@@ -19,6 +19,9 @@ from allhands._errors import ClusterError, RemoteTraceback, TaskError
 from allhands._native import Array, Execution
 
 Parcel: TypeAlias = tuple[bytes, list[Array], list[Execution]]
+
+#: Values that need nothing of `pack`.
+PLAIN = frozenset({type(None), bool, int, float})
 
 _unpacking: ContextVar[Parcel] = ContextVar("unpacking")
 
@@ -78,7 +81,21 @@ def pack(
     return data, named, executions
 
 
+def is_named(function: Any) -> bool:
+    """Whether `pickle` and `pack` alike send nothing but its name."""
+    if type(function) is BuiltinFunctionType:
+        return type(function.__self__) is ModuleType
+    return (
+        type(function) is FunctionType
+        and function.__module__ != "__main__"
+        and getattr(sys.modules.get(function.__module__), function.__qualname__, None) is function
+        and not cloudpickle.list_registry_pickle_by_value()
+    )
+
+
 def unpack(parcel: Parcel) -> Any:
+    if not parcel[1] and not parcel[2]:
+        return pickle.loads(parcel[0])
     token = _unpacking.set(parcel)
     try:
         return pickle.loads(parcel[0])

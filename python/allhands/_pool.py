@@ -35,7 +35,9 @@ class Future(futures.Future[Any]):
 
     def result(self, timeout: float | None = None) -> Any:
         begun = time.monotonic()
-        self._pool.attend(self, timeout)
+        outcome = self._pool.attend(self, timeout)
+        if outcome is not None and outcome.error is None:
+            return outcome.value
         return super().result(None if timeout is None else timeout - (time.monotonic() - begun))
 
 
@@ -111,11 +113,11 @@ class Pool:
         """Let the thread end now, if it has nothing to do."""
         self._watch.give(0)
 
-    def attend(self, future: Future, timeout: float | None) -> None:
+    def attend(self, future: Future, timeout: float | None) -> Outcome | None:
         """Complete a future on this thread, which saves waking another one."""
         sent, outcome = future._work, None
         if not isinstance(sent, Sent) or not self._watch.remove(future._number):
-            return
+            return None
         try:
             outcome = sent.wait(timeout)
         finally:
@@ -123,6 +125,7 @@ class Pool:
                 self._watch.add(future._number, sent.execution)
             else:
                 self._complete(future, outcome)
+        return outcome
 
     def _send(self) -> None:
         while self._queued and len(self._running) < self._limit():

@@ -16,11 +16,8 @@ from typing import Any
 from allhands import _native, _output, _session
 from allhands._arrays import Arrays
 from allhands._calls import SECONDS, name_of
-from allhands._pickling import Parcel, dump_exception, pack, unpack, unpicklable
+from allhands._pickling import PLAIN, Parcel, dump_exception, pack, unpack, unpicklable
 from allhands._sources import Importer
-
-#: Results that need nothing of `pack`.
-_PLAIN = {type(None), bool, int, float}
 
 
 def main() -> None:
@@ -61,7 +58,7 @@ class _Runner:
 
                 value = asyncio.run(value)
             seconds = SECONDS.pack(time.perf_counter() - begun)
-            if type(value) in _PLAIN and not said.take():
+            if type(value) in PLAIN and not said.warned and not said.lines:
                 return (pickle.dumps((value, None)) + seconds, [], []), None
             try:
                 data, arrays, executions = pack(
