@@ -18,6 +18,7 @@ import numpy as np
 from support import DevCluster
 
 import allhands
+from allhands._calls import Caller, named
 
 
 def timed(work, *args):
@@ -27,12 +28,16 @@ def timed(work, *args):
 
 
 def compare(title, scale, rounds, candidates):
-    """Each candidate returns seconds. The first one is the peer, and the first round warms up."""
+    """Each candidate returns seconds. The first one is the peer, and the first round warms up.
+
+    The ratio is the median of those within each round: a machine's speed changes between rounds.
+    """
     times = [[measure() for measure in candidates.values()] for _ in range(rounds + 1)][1:]
-    medians = [statistics.median(column) for column in zip(*times, strict=True)]
     print(f"{title}, median of {rounds}")
-    for name, median in zip(candidates, medians, strict=True):
-        print(f"  {name:32}{median * scale:10.2f}{median / medians[0]:8.2f} x", flush=True)
+    for place, name in enumerate(candidates):
+        median = statistics.median(row[place] for row in times)
+        ratio = statistics.median(row[place] / row[0] for row in times)
+        print(f"  {name:32}{median * scale:10.2f}{ratio:8.3f} x", flush=True)
 
 
 def sqrt():
@@ -46,6 +51,7 @@ def sqrt():
         "loky": partial(run, joblib),
         "joblib's Parallel": partial(run, joblib, backend="allhands"),
         "allhands.Parallel": partial(run, allhands),
+        "limit: a plain loop": lambda: timed(lambda: [math.sqrt(n) for n in range(100_000)]),
     }
     compare("100,000 x sqrt, microseconds a call", 10, 11, candidates)
 
@@ -61,16 +67,25 @@ def submit():
             lambda: [one.result() for one in [executor.submit(abs, n) for n in range(5000)]]
         )
 
+    def bare():
+        """The round trip of a call that is pickled already, without a future."""
+        caller, function = Caller(), named("abs", None)
+        parcels = [caller.pack("abs", (abs, (1,), {})), *caller._common]
+        return statistics.median(
+            timed(lambda: function.submit(caller._options, parcels, "abs").wait(None))
+            for _ in range(500)
+        )
+
     with ProcessPoolExecutor() as pool, allhands.Executor() as executor:
-        for title, scale, run in (
-            ("submit().result(), p50 of 500", 1e6, one),
-            ("one of 5,000 futures", 200, many),
+        for title, scale, run, limit in (
+            ("submit().result(), p50 of 500", 1e6, one, {"limit: the extension alone": bare}),
+            ("one of 5,000 futures", 200, many, {}),
         ):
             candidates = {
                 "process pool": partial(run, pool),
                 "allhands.Executor": partial(run, executor),
             }
-            compare(f"{title}, microseconds", scale, 11, candidates)
+            compare(f"{title}, microseconds", scale, 11, candidates | limit)
 
 
 def array():
@@ -86,8 +101,15 @@ def array():
             given += 1
         return timed(parallel, ((lambda a, n: a[n].mean(), (given, n), {}) for n in range(16)))
 
+    def write():
+        time.sleep(0.5)
+        with tempfile.TemporaryFile() as file:
+            return timed(file.write, data)
+
     for case in ("first call", "changed", "later calls"):
         candidates = {name: partial(run, data, name, case) for name in ("loky", "allhands")}
+        if case == "first call":
+            candidates["one write of it to a new file"] = write
         if case == "later calls":
             candidates["allhands, after put"] = partial(run, allhands.put(data), "allhands", case)
         compare(f"500 MB for 16 tasks, {case}, milliseconds", 1e3, 7, candidates)
