@@ -144,6 +144,17 @@ def test_ctrl_c_ends_the_program_and_its_tasks(call):
     until(lambda: not executor.exists())
 
 
+def test_a_daemon_thread_may_wait_while_the_program_ends(program):
+    program("""
+        import threading, time, allhands
+        class Slow:
+            def __del__(self, sleep=time.sleep):
+                sleep(0.2)
+        slow = Slow()
+        threading.Thread(target=allhands._native.Watch().wait, args=(None,), daemon=True).start()
+    """)
+
+
 def test_a_fork_has_a_session_of_its_own(program):
     ended = program("""
         import os, sys, allhands
