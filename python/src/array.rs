@@ -4,13 +4,14 @@
 use std::ffi::c_int;
 use std::path::PathBuf;
 
-use allhands::{Shared, SharedMut};
+use allhands::{Shared, SharedMut, interpreter};
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyBufferError;
 use pyo3::ffi;
 use pyo3::prelude::*;
 
 use crate::error::of_cluster;
+use crate::execution::apart;
 use crate::fork::Local;
 
 #[pyclass(frozen, module = "allhands._native")]
@@ -56,7 +57,7 @@ impl Array {
     fn map(&self, py: Python<'_>, writable: bool) -> PyResult<Map> {
         let shared = self.0.get()?.clone();
         let bytes = shared.len();
-        let map = || {
+        let map = move || {
             let mut private = writable.then(|| shared.to_mut()).transpose()?;
             let address = match &mut private {
                 Some(pages) => pages.as_mut_ptr().expose_provenance(),
@@ -64,14 +65,32 @@ impl Array {
             };
             Ok(Map { shared: (!writable).then(|| Local::new(shared)), private, address, bytes })
         };
-        py.detach(map).map_err(of_cluster)
+        apart(py, map)
+    }
+}
+
+/// A directory for copies of arrays that are not in the store.
+#[pyclass(frozen, module = "allhands._native")]
+pub(crate) struct Copies(Local<interpreter::Copies>);
+
+#[pymethods]
+impl Copies {
+    #[new]
+    fn new(py: Python<'_>, parent: Option<PathBuf>) -> PyResult<Self> {
+        let parent = parent.unwrap_or_else(std::env::temp_dir);
+        Ok(Self(Local::new(py.detach(|| interpreter::Copies::within(&parent))?)))
+    }
+
+    fn put(&self, py: Python<'_>, buffer: PyBuffer<u8>) -> PyResult<Array> {
+        let (copies, bytes) = (self.0.get()?, bytes_of(&buffer)?);
+        py.detach(|| interpreter::copy(copies, bytes)).map(Array::new).map_err(of_cluster)
     }
 }
 
 fn bytes_of(buffer: &PyBuffer<u8>) -> PyResult<&[u8]> {
     let bytes = buffer.as_slice_ptr().ok_or_else(|| PyBufferError::new_err("not contiguous"))?;
     // SAFETY: `buffer` keeps these bytes where they are. Python cannot keep other threads from writing them, as with a
-    // mapped file: the store compares its copy with what it has hashed, and fails then.
+    // mapped file: the store compares its copy with what it has hashed, and fails then. A plain copy has some of both.
     Ok(unsafe { bytes.as_ref() })
 }
 
