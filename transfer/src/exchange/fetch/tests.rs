@@ -33,7 +33,9 @@ impl Wants {
         self.0.handle(Instant(now_ms * 1000), event, &mut out);
         self.0.check().unwrap();
         let asked = out.into_iter().filter_map(|action| match action {
-            Action::Ask { peer, request, .. } => Some((peer, Some(request))),
+            Action::Ask { peer, request, .. } | Action::AskManifest { peer, request, .. } => {
+                Some((peer, Some(request)))
+            }
             Action::GiveUp { peer } => Some((peer, None)),
             _ => None,
         });
