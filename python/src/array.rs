@@ -11,8 +11,8 @@ use pyo3::ffi;
 use pyo3::prelude::*;
 
 use crate::error::of_cluster;
-use crate::execution::apart;
 use crate::fork::Local;
+use crate::wait::apart;
 
 #[pyclass(frozen, module = "allhands._native")]
 pub(crate) struct Array(pub(crate) Local<Shared<[u8]>>);

@@ -1,9 +1,6 @@
 //! What calls carry and return, and waiting for it.
 
-use std::sync::Mutex;
-use std::sync::mpsc::{RecvTimeoutError, sync_channel};
-use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use allhands::interpreter::{self, is_executor};
 use allhands::{Shared, TaskErrorKind};
@@ -13,11 +10,9 @@ use serde::{Deserialize, Serialize, Serializer};
 use serde_bytes::ByteBuf;
 
 use crate::array::Array;
-use crate::error::{of_cluster, of_task, refusal};
+use crate::error::{of_cluster, of_task};
 use crate::fork::Local;
-
-/// How often a program that waits looks for Ctrl-C.
-const SIGNALS_EVERY: Duration = Duration::from_millis(50);
+use crate::wait::interruptible;
 
 /// A pickle, and what it refers to. The cluster sees the handles, and keeps what they name.
 #[derive(Serialize, Deserialize)]
@@ -148,46 +143,4 @@ impl Watch {
         let wait = |time| watch.wait(Instant::now().checked_add(time)).map_err(of_cluster);
         Ok(interruptible(py, timeout, wait)?.unwrap_or_default())
     }
-}
-
-/// Calls `wait` until it answers, `timeout` seconds have passed, or the handler of a signal raises.
-fn interruptible<T: Send>(
-    py: Python<'_>,
-    timeout: Option<f64>,
-    wait: impl Fn(Duration) -> PyResult<Option<T>> + Sync,
-) -> PyResult<Option<T>> {
-    let (begun, timeout) = (Instant::now(), timeout.map_or(Duration::MAX, duration));
-    // A task that wakes takes a slot.
-    let step = if is_executor() { Duration::MAX } else { SIGNALS_EVERY };
-    loop {
-        let left = timeout.saturating_sub(begun.elapsed());
-        let answer = py.detach(|| wait(left.min(step)))?;
-        if answer.is_some() || left <= step {
-            return Ok(answer);
-        }
-        py.check_signals()?;
-    }
-}
-
-/// Does what may wait for the cluster and takes no timeout. In a program another thread does it, and goes on after Ctrl-C.
-pub(crate) fn apart<T: Send + 'static>(
-    py: Python<'_>,
-    work: impl FnOnce() -> allhands::Result<T> + Send + 'static,
-) -> PyResult<T> {
-    if is_executor() {
-        return py.detach(work).map_err(of_cluster);
-    }
-    let (tell, told) = sync_channel(1);
-    thread::Builder::new().name("allhands-wait".into()).spawn(move || _ = tell.send(work()))?;
-    let told = Mutex::new(told);
-    let wait = |time| match told.lock().map(|told| told.recv_timeout(time)) {
-        Ok(Ok(done)) => done.map(Some).map_err(of_cluster),
-        Ok(Err(RecvTimeoutError::Timeout)) => Ok(None),
-        Ok(Err(RecvTimeoutError::Disconnected)) | Err(_) => Err(refusal("a thread has panicked")),
-    };
-    Ok(interruptible(py, None, wait)?.expect("there is no timeout"))
-}
-
-pub(crate) fn duration(seconds: f64) -> Duration {
-    Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX)
 }

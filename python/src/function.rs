@@ -10,8 +10,9 @@ use allhands::{Delayed, Resources, Value, delayed, interpreter};
 use pyo3::prelude::*;
 
 use crate::error::of_cluster;
-use crate::execution::{Execution, Given, Handle, Outcome, Parcel, Raised, duration, handles};
+use crate::execution::{Execution, Given, Handle, Outcome, Parcel, Raised, handles};
 use crate::session::memory;
+use crate::wait::duration;
 
 /// Arguments of [`run`], a bit each.
 const PARCELS: u8 = 1;

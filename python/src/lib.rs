@@ -9,6 +9,7 @@ mod execution;
 mod fork;
 mod function;
 mod session;
+mod wait;
 
 #[pyo3::pymodule]
 mod _native {

@@ -9,8 +9,8 @@ use allhands::{CacheLimits, CacheSelection, Cluster, Level, Line, Memory, TaskMe
 use pyo3::prelude::*;
 
 use crate::error::of_cluster;
-use crate::execution::apart;
 use crate::fork::{Local, forget_parent};
+use crate::wait::apart;
 
 #[pyfunction]
 pub(crate) fn start(

@@ -1,0 +1,56 @@
+//! Waiting that Ctrl-C interrupts.
+
+use std::sync::Mutex;
+use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use allhands::interpreter::is_executor;
+use pyo3::prelude::*;
+
+use crate::error::{of_cluster, refusal};
+
+/// How often a program that waits looks for Ctrl-C.
+const SIGNALS_EVERY: Duration = Duration::from_millis(50);
+
+/// Calls `wait` until it answers, `timeout` seconds have passed, or the handler of a signal raises.
+pub(crate) fn interruptible<T: Send>(
+    py: Python<'_>,
+    timeout: Option<f64>,
+    wait: impl Fn(Duration) -> PyResult<Option<T>> + Sync,
+) -> PyResult<Option<T>> {
+    let (begun, timeout) = (Instant::now(), timeout.map_or(Duration::MAX, duration));
+    // A task that wakes takes a slot.
+    let step = if is_executor() { Duration::MAX } else { SIGNALS_EVERY };
+    loop {
+        let left = timeout.saturating_sub(begun.elapsed());
+        let answer = py.detach(|| wait(left.min(step)))?;
+        if answer.is_some() || left <= step {
+            return Ok(answer);
+        }
+        py.check_signals()?;
+    }
+}
+
+/// Does what may wait for the cluster and takes no timeout. In a program another thread does it, and goes on after Ctrl-C.
+pub(crate) fn apart<T: Send + 'static>(
+    py: Python<'_>,
+    work: impl FnOnce() -> allhands::Result<T> + Send + 'static,
+) -> PyResult<T> {
+    if is_executor() {
+        return py.detach(work).map_err(of_cluster);
+    }
+    let (tell, told) = sync_channel(1);
+    thread::Builder::new().name("allhands-wait".into()).spawn(move || _ = tell.send(work()))?;
+    let told = Mutex::new(told);
+    let wait = |time| match told.lock().map(|told| told.recv_timeout(time)) {
+        Ok(Ok(done)) => done.map(Some).map_err(of_cluster),
+        Ok(Err(RecvTimeoutError::Timeout)) => Ok(None),
+        Ok(Err(RecvTimeoutError::Disconnected)) | Err(_) => Err(refusal("a thread has panicked")),
+    };
+    Ok(interruptible(py, None, wait)?.expect("there is no timeout"))
+}
+
+pub(crate) fn duration(seconds: f64) -> Duration {
+    Duration::try_from_secs_f64(seconds.max(0.0)).unwrap_or(Duration::MAX)
+}
