@@ -8,6 +8,7 @@ mod support;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use allhands_common::chain::chain;
 use allhands_common::id::{ClusterId, SegmentId};
@@ -122,6 +123,27 @@ async fn a_restart_brings_back_no_segment_that_was_discarded() {
     cluster.applied(1, after).await;
     let read = |index| cluster.running[&1].segments.read(SegmentId(index)).ok();
     assert_eq!([kept, gone, late].map(read), [Some("kept".into()), None, Some("late".into())]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_newcomer_that_answers_slowly_catches_up() {
+    let mut cluster = Cluster::start(1).await;
+    let mut last = 0;
+    // More than one append holds.
+    for number in 0..3 {
+        last = cluster.write(vec![number; ENTRY_BYTES_MAX / 2 + 4096]).await;
+    }
+    cluster.start_node(2).await;
+    cluster.slow_down(2);
+    cluster.node(1).add_learner(2, member(2)).await.unwrap();
+    let has = || cluster.node(1).followers().get(&2).and_then(|newcomer| newcomer.last_index);
+    hang(async {
+        while has() < Some(last) {
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    })
+    .await;
+    assert_eq!(cluster.applied(2, last).await, cluster.applied(1, last).await);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

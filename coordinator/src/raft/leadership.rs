@@ -3,10 +3,10 @@
 
 use std::time::Duration;
 
-use allhands_server::log::Leadership;
+use allhands_server::log::{Leader, Leadership};
 use openraft::async_runtime::WatchReceiver as _;
 use tokio::sync::watch;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::sleep;
 
 use openraft::{Instant as _, ServerState};
 
@@ -16,36 +16,43 @@ use super::types::{TypeConfig, leader_of};
 
 type Raft = openraft::Raft<TypeConfig, Machine>;
 
-/// The current leadership, and whether this node leads but has yet to hear from its quorum.
-fn now(raft: &Raft) -> (Leadership, bool) {
+/// How long a quorum's answer lets the leader accept proposals.
+const LEASE: Duration = Duration::from_millis(ELECTION_MS.1);
+
+/// Longest pause between two checks whether openraft still runs.
+const POLL_INTERVAL: Duration = Duration::from_millis(HEARTBEAT_MS);
+
+/// The leader that a quorum has elected. If that is this node, also the rest of its lease.
+fn elected(raft: &Raft) -> (Option<Leader>, Option<Duration>) {
     // Read in this order: openraft publishes in the opposite one.
     let server = raft.server_metrics().borrow_watched().clone();
     let acked = raft.data_metrics().borrow_watched().last_quorum_acked;
-    // A committed vote is a leader that a quorum has elected.
-    let elected = server.vote.committed && server.current_leader.is_some();
-    let leader = elected.then(|| leader_of(server.vote.leader_id));
-    let leads = server.state == ServerState::Leader && leader.is_some();
+    let is_elected = server.vote.committed && server.current_leader.is_some();
+    let leader = is_elected.then(|| leader_of(server.vote.leader_id));
     // A lone voter is its own quorum, and sends no heartbeat whose answer would say so.
-    let alone = server.membership_config.membership().voter_ids().eq([server.id]);
-    let heard =
-        alone || acked.is_some_and(|at| at.elapsed() < Duration::from_millis(ELECTION_MS.1));
-    (Leadership { leader, am_leader: leads && heard }, leads && !heard)
+    let lease = match server.membership_config.membership().voter_ids().eq([server.id]) {
+        true => LEASE,
+        false => acked.map_or(Duration::ZERO, |at| LEASE.saturating_sub(at.elapsed())),
+    };
+    (leader, (is_elected && server.state == ServerState::Leader).then_some(lease))
 }
 
 /// Keeps `leadership` up to date until openraft stops.
 pub(crate) async fn follow(raft: Raft, leadership: watch::Sender<Leadership>) {
     // Not `metrics`: openraft publishes those at each turn of its loop, changed or not.
     let (mut server, mut data) = (raft.server_metrics(), raft.data_metrics());
-    // A quorum that falls silent changes no metric.
-    let mut tick = interval(Duration::from_millis(HEARTBEAT_MS));
-    tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     while raft.metrics().borrow_watched().running_state.is_ok() {
-        let (seen, awaits_quorum) = now(&raft);
+        let (leader, lease) = elected(&raft);
+        let rest = lease.filter(|rest| !rest.is_zero());
+        let seen = Leadership { leader, am_leader: rest.is_some() };
         leadership.send_if_modified(|known| std::mem::replace(known, seen) != seen);
+        let awaits_quorum = lease.is_some() && rest.is_none();
         tokio::select! {
             changed = server.changed() => if changed.is_err() { break },
             changed = data.changed(), if awaits_quorum => if changed.is_err() { break },
-            _ = tick.tick() => {}
+            // The end of a lease changes no metric. The core loop must hear of it at once: otherwise it takes the lead again
+            // after each refused proposal.
+            () = sleep(rest.map_or(POLL_INTERVAL, |rest| rest.min(POLL_INTERVAL))) => {}
         }
     }
     leadership.send_replace(Leadership::NONE);

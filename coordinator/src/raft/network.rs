@@ -35,15 +35,13 @@ use allhands_common::id::ClusterId;
 
 /// Appends sent and not yet answered, per peer: each at most 4 MiB, so 16 MiB per peer.
 pub const APPENDS_IN_FLIGHT_MAX: usize = 4;
-/// openraft's ttl for appends is the heartbeat interval, which is for empty ones. Entries also wait for the
-/// receiver's disk and for the appends before them: a slow disk must not make the leader send everything again.
-const APPEND_DISK_TIME: Duration = Duration::from_millis(500);
+/// Timeout of an append. After a timeout the leader sends the same entries again, so a peer that always needs longer never
+/// catches up. A dead peer is noticed much earlier, because its connection ends.
+const APPEND_DEADLINE: Duration = Duration::from_secs(10);
 /// How long a commit notice may wait for an append to carry it. It only affects what the follower has applied, which matters
 /// when it becomes the leader. openraft would send each notice at once: half of all messages between coordinators, just when
 /// the leader has to act on the entry.
 const COMMIT_PATIENCE: Duration = Duration::from_millis(10);
-/// Assumed throughput of a slow link, for the ttl of an append.
-const LINK_BYTES_PER_SECOND: u64 = 8 << 20;
 
 /// Makes clients for peers.
 #[derive(Debug)]
@@ -149,11 +147,6 @@ impl<T: PeerTransport> Peer<T> {
     {
         let AppendEntriesRequest { vote, prev_log_id: previous, entries, leader_commit } = request;
         let (entries, bulk) = message::pack(entries);
-        let transfer_time = Duration::from_millis(bulk.len() as u64 * 1000 / LINK_BYTES_PER_SECOND);
-        let ttl = match turn {
-            Some(_) => ttl + APPEND_DISK_TIME + transfer_time,
-            None => ttl,
-        };
         let append = Append { turn, vote, previous, committed: leader_commit, entries };
         let answer = self.call(self.lane, PeerCall::Append(append), bulk, ttl);
         async move {
@@ -208,7 +201,8 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
         let pipeline = Pipeline {
             turn,
             peer: &*self,
-            ttl: option.soft_ttl(),
+            // openraft's ttl is the heartbeat interval, also for entries.
+            ttl: if turn.is_some() { APPEND_DEADLINE } else { option.hard_ttl() },
             input: Some(input),
             in_flight: InFlight::new(),
             ends: VecDeque::new(),

@@ -26,6 +26,8 @@ use tokio::sync::{mpsc, watch};
 pub(crate) const CLUSTER: ClusterId = ClusterId([7; 16]);
 /// Nothing here takes long; a test that waits this long hangs.
 const HANG: Duration = Duration::from_secs(60);
+/// Longer than any heartbeat, election or lease.
+const SLOW: Duration = Duration::from_secs(1);
 
 /// What a core has applied.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -112,6 +114,8 @@ struct Net {
     cut: Mutex<BTreeSet<NodeId>>,
     /// Makes appends wait up to so many milliseconds, each another time.
     jitter_ms: AtomicU64,
+    /// The node that needs [`SLOW`] for each append.
+    slow: AtomicU64,
     calls: AtomicU64,
     pub(crate) overtaken: AtomicU64,
 }
@@ -145,6 +149,9 @@ impl PeerTransport for Wire {
         let node = self.net.nodes.lock().unwrap().get(&target).cloned();
         let node = node.filter(|_| reachable()).ok_or_else(unreachable)?;
         let reply = node.serve(request, bulk).await;
+        if lane == Lane::Append && self.net.slow.load(Ordering::Relaxed) == target {
+            tokio::time::sleep(SLOW).await;
+        }
         if matches!(&reply, PeerReply::Refused(_)) {
             self.net.overtaken.fetch_add(1, Ordering::Relaxed);
         }
@@ -242,6 +249,10 @@ impl Cluster {
 
     pub(crate) fn jitter(&self, ms: u64) {
         self.net.jitter_ms.store(ms, Ordering::Relaxed);
+    }
+
+    pub(crate) fn slow_down(&self, id: NodeId) {
+        self.net.slow.store(id, Ordering::Relaxed);
     }
 
     pub(crate) fn node(&self, id: NodeId) -> &Node {
