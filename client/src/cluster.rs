@@ -30,7 +30,7 @@ use allhands_scheduler::client::Purpose;
 use allhands_session::error::Error as ClusterError;
 use allhands_session::session::Session;
 use allhands_session::session::data::Data;
-use allhands_session::session::thread::{self, Absence, Running, Source, Stay, start};
+use allhands_session::session::thread::{self, Absence, JobSpec, Running, Source, start};
 
 use crate::error::{Error, ErrorKind, Result};
 
@@ -162,8 +162,8 @@ impl Cluster {
             return Err(Error::new(ErrorKind::EmbeddedJob));
         };
         let (identity, places) = data_plane.place();
-        let stay = Stay { name, purpose };
-        Ok(Self::of(start(Source::Remote { identity, places, stay }, Absence::default())?))
+        let job = JobSpec { name, purpose };
+        Ok(Self::of(start(Source::Remote { identity, places, job }, Absence::default())?))
     }
 
     /// Wraps a started session, and registers it for [`known`](Self::known).

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use allhands_session::arrays::whole;
+use allhands_session::arrays::mapping;
 use allhands_session::session::program::SCRIPT;
 use allhands_session::session::thread;
 use serde::de::DeserializeOwned;
@@ -62,7 +62,7 @@ pub fn call<R: DeserializeOwned>(
 /// As [`Copies::put`].
 pub fn copy(copies: &Copies, bytes: &[u8]) -> Result<Shared<[u8]>> {
     let file = Arc::new(copies.put(bytes).map_err(Error::data)?);
-    Shared::new(whole::Whole::in_place(file)?, 0, &[bytes.len() as u64])
+    Shared::new(mapping::Mapping::in_place(file)?, 0, &[bytes.len() as u64])
 }
 
 /// Makes `cluster` the default cluster.
@@ -74,5 +74,5 @@ pub fn adopt(cluster: Cluster) {
 pub fn forked() {
     std::mem::forget(cluster::shared().take());
     thread::forget_known();
-    whole::forget_live();
+    mapping::forget_live();
 }

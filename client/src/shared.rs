@@ -29,8 +29,8 @@ use std::sync::{Arc, OnceLock};
 
 use allhands_common::blob::Content;
 use allhands_common::failure::Cause;
+use allhands_session::arrays::mapping::Mapping;
 use allhands_session::arrays::task;
-use allhands_session::arrays::whole::Whole;
 use allhands_session::context;
 use allhands_store::in_place::FileInPlace;
 use allhands_store::map::Map;
@@ -92,7 +92,7 @@ use crate::error::{Error, ErrorKind, Result};
 /// and cannot be recomputed. [`load`](Self::load) returns an error instead. Arrays in a task's
 /// arguments are fetched before the task starts.
 pub struct Shared<T: ?Sized> {
-    whole: Arc<Whole>,
+    mapping: Arc<Mapping>,
     /// The array's byte range in the content.
     bytes: Range<u64>,
     /// Elements along each axis, the first one outermost; their product is the number of elements.
@@ -130,7 +130,7 @@ impl<T: Pod> Shared<[T]> {
                 size_of::<T>()
             ))));
         }
-        Self::new(Whole::in_place(file)?, 0, &[elements])
+        Self::new(Mapping::in_place(file)?, 0, &[elements])
     }
 
     /// Like [`open`](Self::open), but uses an array of `shape` that starts `offset` bytes into the
@@ -142,17 +142,17 @@ impl<T: Pod> Shared<[T]> {
     pub fn open_part(path: impl AsRef<Path>, offset: u64, shape: &[usize]) -> Result<Self> {
         let file = Arc::new(FileInPlace::open(path.as_ref()).map_err(Error::data)?);
         let shape: Vec<u64> = shape.iter().map(|axis| *axis as u64).collect();
-        Self::new(Whole::in_place(file)?, offset, &shape)
+        Self::new(Mapping::in_place(file)?, offset, &shape)
     }
 
-    /// The elements of `whole` from byte `offset` of its content on.
-    pub(crate) fn new(whole: Arc<Whole>, offset: u64, shape: &[u64]) -> Result<Self> {
-        let bytes = handle::bytes_of::<T>(offset, shape, whole.content(), whole.path())?;
-        Ok(Self::of(whole, bytes, shape.into()))
+    /// The elements of `mapping` from byte `offset` of its content on.
+    pub(crate) fn new(mapping: Arc<Mapping>, offset: u64, shape: &[u64]) -> Result<Self> {
+        let bytes = handle::bytes_of::<T>(offset, shape, mapping.content(), mapping.path())?;
+        Ok(Self::of(mapping, bytes, shape.into()))
     }
 
-    pub(crate) const fn of(whole: Arc<Whole>, bytes: Range<u64>, shape: Box<[u64]>) -> Self {
-        Self { whole, bytes, shape, part: OnceLock::new(), elements: PhantomData }
+    pub(crate) const fn of(mapping: Arc<Mapping>, bytes: Range<u64>, shape: Box<[u64]>) -> Self {
+        Self { mapping, bytes, shape, part: OnceLock::new(), elements: PhantomData }
     }
 
     /// Returns the elements as a slice. Unlike dereferencing, this returns an error instead of
@@ -175,7 +175,7 @@ impl<T: Pod> Shared<[T]> {
 
     #[inline]
     fn held(&self) -> Result<&[u8], Cause> {
-        match self.whole.bytes(&self.bytes) {
+        match self.mapping.bytes(&self.bytes) {
             Some(bytes) => Ok(bytes),
             None => self.fetched(),
         }
@@ -186,9 +186,9 @@ impl<T: Pod> Shared<[T]> {
         if let Some(part) = self.part.get() {
             return Ok(part);
         }
-        match self.whole.load(&self.bytes)? {
+        match self.mapping.load(&self.bytes)? {
             Some(part) => Ok(self.part.get_or_init(|| Arc::new(part))),
-            None => Ok(self.whole.bytes(&self.bytes).unwrap_or_default()),
+            None => Ok(self.mapping.bytes(&self.bytes).unwrap_or_default()),
         }
     }
 
@@ -227,15 +227,15 @@ impl<T: Pod> Shared<[T]> {
     }
 
     #[cfg(test)]
-    pub(crate) const fn whole(&self) -> &Arc<Whole> {
-        &self.whole
+    pub(crate) const fn mapping(&self) -> &Arc<Mapping> {
+        &self.mapping
     }
 
     fn part(&self, elements: Range<u64>, shape: Box<[u64]>) -> Self {
         let size = size_of_element::<T>();
         let start = self.bytes.start;
         let bytes = start + elements.start * size..start + elements.end * size;
-        Self::of(Arc::clone(&self.whole), bytes, shape)
+        Self::of(Arc::clone(&self.mapping), bytes, shape)
     }
 
     /// Returns a handle on the same elements with another shape.
@@ -267,7 +267,7 @@ impl<T: Pod> Shared<[T]> {
                 size_of::<U>()
             ))));
         }
-        Shared::new(Arc::clone(&self.whole), self.bytes.start, &[elements])
+        Shared::new(Arc::clone(&self.mapping), self.bytes.start, &[elements])
     }
 
     /// Has `workers` workers keep a copy of the whole array, for as long as a handle on it exists.
@@ -283,7 +283,7 @@ impl<T: Pod> Shared<[T]> {
     /// # Errors
     /// The array is a file in place, or workers already keep too many arrays for this program.
     pub fn replicate(&self, workers: u8) -> Result<()> {
-        Ok(self.whole.replicate(workers)?)
+        Ok(self.mapping.replicate(workers)?)
     }
 
     /// The number of elements. This fetches no data.
@@ -307,7 +307,7 @@ impl<T: Pod> Shared<[T]> {
     /// # Errors
     /// The system cannot create another map, or a file in place has changed.
     pub fn to_mut(&self) -> Result<SharedMut<[T]>> {
-        Ok(SharedMut::of(self.whole.private(&self.bytes)?, self.shape()))
+        Ok(SharedMut::of(self.mapping.private(&self.bytes)?, self.shape()))
     }
 }
 
@@ -355,7 +355,7 @@ impl<T: Pod> AsRef<[T]> for Shared<[T]> {
 impl<T: ?Sized> Clone for Shared<T> {
     fn clone(&self) -> Self {
         Self {
-            whole: Arc::clone(&self.whole),
+            mapping: Arc::clone(&self.mapping),
             bytes: self.bytes.clone(),
             shape: self.shape.clone(),
             part: self.part.clone(),
@@ -366,11 +366,11 @@ impl<T: ?Sized> Clone for Shared<T> {
 
 impl<T: ?Sized> fmt::Debug for Shared<T> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (element, content) = (std::any::type_name::<T>(), self.whole.content());
+        let (element, content) = (std::any::type_name::<T>(), self.mapping.content());
         write!(f, "Shared({element} {:?}, ", self.shape)?;
         match content {
             Content::Blob { .. } => write!(f, "{content}, ")?,
-            Content::File(_) => match self.whole.path() {
+            Content::File(_) => match self.mapping.path() {
                 Some(path) => write!(f, "{}, ", path.display())?,
                 None => write!(f, "{content}, ")?,
             },

@@ -160,7 +160,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
             directory: config.dir.join("cache"),
             bytes_max: config.cache_bytes,
             namespace_bytes_max: config.cache_namespace_bytes.unwrap_or(config.cache_bytes),
-            beside: None,
+            local_store: None,
         },
         recorder: Box::new(history::Writer(history.clone())),
     };

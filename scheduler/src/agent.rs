@@ -402,7 +402,7 @@ impl Agent {
             draining: self.draining,
             held,
             // The shell fills this in: it owns the store.
-            depot: Box::default(),
+            store_info: Box::default(),
         })));
     }
 

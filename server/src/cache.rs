@@ -76,18 +76,18 @@ pub struct Config {
     /// Size limit for the results of one namespace, in bytes.
     pub namespace_bytes_max: u64,
     /// The worker's store, in an embedded cluster.
-    pub beside: Option<Beside>,
+    pub local_store: Option<LocalStore>,
 }
 
 /// The store of the worker in this process, where tasks leave long results. Opened on first use.
 #[derive(Clone)]
-pub struct Beside {
+pub struct LocalStore {
     open: Arc<dyn Fn() -> Option<Store> + Send + Sync>,
     /// Keys that the program must not read from the table yet.
     unwritten: Arc<Unwritten>,
 }
 
-impl Beside {
+impl LocalStore {
     /// Uses `open` to get the store.
     pub fn new(open: impl Fn() -> Option<Store> + Send + Sync + 'static) -> Self {
         Self { open: Arc::new(open), unwritten: Arc::default() }
@@ -98,9 +98,9 @@ impl Beside {
     }
 }
 
-impl std::fmt::Debug for Beside {
+impl std::fmt::Debug for LocalStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Beside")
+        f.write_str("LocalStore")
     }
 }
 
@@ -342,7 +342,7 @@ impl Cache {
 
     /// Holds the blobs that these outcomes need in the embedded worker's store, which might otherwise drop them.
     pub(crate) fn hold(&self, outcomes: &Rows) -> Vec<Blob> {
-        let Some(beside) = &self.config.beside else { return Vec::new() };
+        let Some(local_store) = &self.config.local_store else { return Vec::new() };
         let Rows { segment, rows, .. } = outcomes;
         let naming = segment.naming().flat_map(|some| {
             let some = some.intersection(*rows);
@@ -355,7 +355,7 @@ impl Cache {
         });
         let needs: Vec<BlobRef> = needs.flatten().collect();
         // Do not open the store unless there is a long result.
-        let store = if needs.is_empty() { None } else { beside.store() };
+        let store = if needs.is_empty() { None } else { local_store.store() };
         let hold = |store: Store| needs.iter().filter_map(|blob| store.hold(&blob.id)).collect();
         store.map(hold).unwrap_or_default()
     }
@@ -368,10 +368,11 @@ impl Cache {
         owner: &str,
         caching: &Caching,
     ) -> Option<Arc<PendingRefresh>> {
-        let beside = self.config.beside.as_ref()?;
+        let local_store = self.config.local_store.as_ref()?;
         let may_be_there = caching.refresh || caching.max_age_ms.is_some();
-        may_be_there
-            .then(|| Arc::new(PendingRefresh::new(keys_for(owner, arguments), &beside.unwritten)))
+        may_be_there.then(|| {
+            Arc::new(PendingRefresh::new(keys_for(owner, arguments), &local_store.unwritten))
+        })
     }
 
     /// Holds blobs until `batch` is forgotten.
@@ -472,9 +473,9 @@ pub fn ask_directory(directory: &Path, question: CacheQuestion) -> Result<CacheA
     // Kept open, so that the service shares this handle.
     let _table = Table::open(directory)?;
     let (bytes_max, namespace_bytes_max) = (u64::MAX, u64::MAX);
-    let beside = Some(Beside::new(|| None));
+    let local_store = Some(LocalStore::new(|| None));
     let directory = directory.to_owned();
-    let mut cache = Cache::new(Config { directory, bytes_max, namespace_bytes_max, beside });
+    let mut cache = Cache::new(Config { directory, bytes_max, namespace_bytes_max, local_store });
     let (answer, answered) = mpsc::channel();
     let responder = Responder::new(move |said| _ = answer.send(said));
     let now_ms = machine_ms();

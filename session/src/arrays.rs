@@ -1,14 +1,14 @@
 //! Arrays that tasks read in place: one copy per machine, mapped by every process that uses them.
 //!
-//! * [`whole`]: the mappings behind handles, and their lookup when a handle is decoded.
+//! * [`mapping`]: the mappings behind handles, and their lookup when a handle is decoded.
 //! * [`kept`]: an executor's cache of mappings. [`task`]: the arrays that the running task uses.
 //! * [`blob_socket`]: an executor's requests to its worker.
-//! * [`elsewhere`]: the traits through which arrays use the session to move between machines.
+//! * [`transport`]: the traits through which arrays use the session to move between machines.
 //! * [`mention`]: records the handles in a call's arguments, so that the call keeps their arrays alive.
 
 pub mod blob_socket;
-pub mod elsewhere;
 pub mod kept;
+pub mod mapping;
 pub mod mention;
 pub mod task;
-pub mod whole;
+pub mod transport;

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-use crate::arrays::whole::Whole;
+use crate::arrays::mapping::Mapping;
 
 /// A value that is held only to keep it alive.
 pub type Kept = Arc<dyn Any + Send + Sync>;
@@ -43,7 +43,7 @@ impl Keeping {
     }
 
     /// Whether the last kept call names `one` too, in which case the array was already provided to the workers.
-    pub fn names(&self, one: &Arc<Whole>) -> bool {
+    pub fn names(&self, one: &Arc<Mapping>) -> bool {
         let address = Arc::as_ptr(one).cast::<()>();
         let last = self.0.back();
         last.is_some_and(|run| {
@@ -89,11 +89,11 @@ mod tests {
 
     use super::*;
 
-    fn array(length: usize) -> (tempfile::NamedTempFile, Arc<Whole>) {
+    fn array(length: usize) -> (tempfile::NamedTempFile, Arc<Mapping>) {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), vec![1u8; length]).unwrap();
-        let whole = Whole::in_place(Arc::new(FileInPlace::open(file.path()).unwrap())).unwrap();
-        (file, whole)
+        let mapping = Mapping::in_place(Arc::new(FileInPlace::open(file.path()).unwrap())).unwrap();
+        (file, mapping)
     }
 
     #[test]

@@ -23,7 +23,7 @@ use allhands_store::blobs::Blob;
 use bytes::Bytes;
 
 use self::once::{Once, Waiter};
-use crate::arrays::whole::Whole;
+use crate::arrays::mapping::Mapping;
 use crate::keeping::Kept;
 
 /// The source of outcomes: a session, or the worker of an executor.
@@ -98,7 +98,7 @@ pub enum Long {
     /// In a store of this process, with the guard that keeps it there.
     Here(Blob, Option<Kept>),
     /// Lent to this executor by its worker.
-    Lent(Arc<Whole>),
+    Lent(Arc<Mapping>),
 }
 
 /// The final state of a promise.
@@ -121,7 +121,7 @@ pub struct Outcome {
     /// For an outcome without a value: the task's argument segment, and its row there.
     pub arguments: Option<(Bytes, u32)>,
     /// Arrays that the values of its segment refer to, kept alive until those are decoded.
-    pub arrays: Arc<[Arc<Whole>]>,
+    pub arrays: Arc<[Arc<Mapping>]>,
     /// The error that its function returned, as text.
     pub error: Option<Box<str>>,
 }
@@ -263,7 +263,7 @@ impl Promise {
     }
 
     /// Arrays that its value may hold handles on.
-    pub fn arrays(&self) -> &[Arc<Whole>] {
+    pub fn arrays(&self) -> &[Arc<Mapping>] {
         match self.settled() {
             Some(Settled::Outcome(outcome)) => &outcome.arrays,
             Some(Settled::Ended(_) | Settled::Homeless) | None => &[],

@@ -20,7 +20,6 @@ pub mod fetching;
 pub mod holdings;
 pub mod home;
 pub mod inbox;
-pub mod left;
 pub mod lineage;
 pub mod link;
 pub mod listeners;
@@ -28,6 +27,7 @@ pub mod needs;
 pub mod outbox;
 pub mod outcomes;
 pub mod program;
+pub mod remote;
 mod shell;
 pub mod submits;
 pub mod thread;
@@ -61,10 +61,10 @@ use outbox::Outbox;
 pub use shell::{Beginning, run};
 use workers::Workers;
 
-use crate::arrays::elsewhere::Keeper;
+use crate::arrays::transport::Keeper;
 
 #[cfg(feature = "embedded")]
-use crate::arrays::whole::{Stored, Whole};
+use crate::arrays::mapping::{Mapping, Stored};
 #[cfg(feature = "embedded")]
 use crate::notice::notice;
 use crate::promise::Outcome;
@@ -277,7 +277,7 @@ impl Session {
             ));
         }
         let Found { tag, codec, value: bytes, blobs } = found?;
-        let arrays = blobs.into_iter().map(|blob| Whole::claimed(Stored::here(cluster, blob)));
+        let arrays = blobs.into_iter().map(|blob| Mapping::claimed(Stored::here(cluster, blob)));
         Some(Outcome { tag, codec, bytes, arguments: None, arrays: arrays.collect(), error: None })
     }
 

@@ -51,7 +51,7 @@ pub struct Answers {
 
 /// What a waiter should do next.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Heard {
+pub enum NextStep {
     /// Fetch from these holders. The flag says whether a holder has the whole blob.
     Holders(Vec<(Holder, bool)>),
     /// Ask again, and keep waiting.
@@ -111,13 +111,13 @@ impl Answers {
     ///
     /// # Errors
     /// The wait timed out, or the inquiry was dropped.
-    pub async fn next(&mut self) -> Result<Heard, NoHolder> {
+    pub async fn next(&mut self) -> Result<NextStep, NoHolder> {
         loop {
             self.stale &= !self.latest.has_changed().unwrap_or(false);
             let LeaderAnswer { unanswered, holders } = self.latest.borrow_and_update().clone();
             let unanswered = unanswered || self.stale;
             if !unanswered && !holders.is_empty() {
-                return Ok(Heard::Holders(holders));
+                return Ok(NextStep::Holders(holders));
             }
             if self.since.0 != unanswered {
                 self.since = (unanswered, Instant::now());
@@ -132,7 +132,7 @@ impl Answers {
                 }
                 () = sleep_until(self.ask_at) => {
                     self.ask_at = Instant::now() + ASK_AGAIN;
-                    return Ok(Heard::AskAgain);
+                    return Ok(NextStep::AskAgain);
                 }
                 () = sleep_until(self.since.1 + waited) => return Err(match unanswered {
                     true => NoHolder::Leaderless(waited),
@@ -173,14 +173,14 @@ mod tests {
     async fn it_is_asked_again_until_somebody_is_named() {
         let inquiry = Inquiry::default();
         let mut answers = inquiry.answers();
-        assert_eq!(answers.next().await, Ok(Heard::AskAgain), "also while nobody has answered");
+        assert_eq!(answers.next().await, Ok(NextStep::AskAgain), "also while nobody has answered");
         inquiry.answered(Vec::new());
-        assert_eq!(answers.next().await, Ok(Heard::AskAgain));
+        assert_eq!(answers.next().await, Ok(NextStep::AskAgain));
         inquiry.answered(holders());
-        assert_eq!(answers.next().await, Ok(Heard::Holders(holders())));
+        assert_eq!(answers.next().await, Ok(NextStep::Holders(holders())));
         assert_eq!(
             inquiry.answers().next().await,
-            Ok(Heard::Holders(holders())),
+            Ok(NextStep::Holders(holders())),
             "who comes later"
         );
         drop(inquiry);
@@ -193,16 +193,20 @@ mod tests {
         let inquiry = Inquiry::default();
         inquiry.answered(holders());
         let mut answers = inquiry.answers();
-        assert_eq!(answers.next().await, Ok(Heard::Holders(holders())));
+        assert_eq!(answers.next().await, Ok(NextStep::Holders(holders())));
         answers.anew();
-        assert_eq!(answers.next().await, Ok(Heard::AskAgain), "what was said before is not enough");
+        assert_eq!(
+            answers.next().await,
+            Ok(NextStep::AskAgain),
+            "what was said before is not enough"
+        );
         // The same again is an answer: they may have it now.
         inquiry.answered(holders());
-        assert_eq!(answers.next().await, Ok(Heard::Holders(holders())));
+        assert_eq!(answers.next().await, Ok(NextStep::Holders(holders())));
         inquiry.answered(holders());
         answers.anew();
         inquiry.answered(holders());
-        assert_eq!(answers.next().await, Ok(Heard::Holders(holders())), "it came in between");
+        assert_eq!(answers.next().await, Ok(NextStep::Holders(holders())), "it came in between");
     }
 
     #[tokio::test]

@@ -4,7 +4,7 @@
 use allhands_common::chain::chain;
 use allhands_common::wire::data::Holder;
 
-use crate::inquiry::{Answers, Heard, NoHolder, ROUNDS_MAX};
+use crate::inquiry::{Answers, NextStep, NoHolder, ROUNDS_MAX};
 use crate::node::{Fetch, FetchError, Transfer};
 use crate::store::Hold;
 
@@ -61,8 +61,8 @@ pub async fn obtain<A: Asks>(
 async fn holders<A: Asks>(asks: &mut A, pass_on: bool) -> Result<Vec<(Holder, bool)>, A::Error> {
     loop {
         match asks.answers().next().await {
-            Ok(Heard::Holders(holders)) => return Ok(holders),
-            Ok(Heard::AskAgain) => asks.ask(pass_on).await?,
+            Ok(NextStep::Holders(holders)) => return Ok(holders),
+            Ok(NextStep::AskAgain) => asks.ask(pass_on).await?,
             Err(why) => return Err(asks.unnamed(why)),
         }
     }

@@ -33,7 +33,7 @@ use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::trust::Revoked;
 use allhands_common::wire::data::{ADDRESSES_MAX, Holder};
-use allhands_common::wire::worker::{Depot, FromWorker};
+use allhands_common::wire::worker::{FromWorker, StoreInfo};
 use allhands_store::blobs::Store;
 use allhands_transfer::exchange::Config;
 use allhands_transfer::inquiry::WITHIN;
@@ -207,10 +207,10 @@ impl Plane {
     }
 
     /// The store's part of a registration. The caller fills in `results`.
-    pub(crate) fn depot(&self) -> Depot {
+    pub(crate) fn store_info(&self) -> StoreInfo {
         let (addresses, blobs) = (self.addresses.clone(), self.fetcher.reporter.register());
         // The coordinator knows the name, by the certificate.
-        Depot { node: String::new(), addresses, blobs, results: Vec::new() }
+        StoreInfo { node: String::new(), addresses, blobs, results: Vec::new() }
     }
 
     /// Messages for a leader that has accepted the registration: changes of the store since then, and all open questions.

@@ -14,7 +14,7 @@ use allhands_common::id::{ExecutorId, WorkerId};
 use allhands_common::limit::{DRAIN_MOVES_MS, KEEP_GRACE_MS};
 use allhands_common::program::ProgramId;
 use allhands_common::time::Instant;
-use allhands_common::wire::worker::{Depot, FromWorker, Order, ToWorker};
+use allhands_common::wire::worker::{FromWorker, Order, StoreInfo, ToWorker};
 use allhands_scheduler::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent};
 use allhands_store::open_files;
 use allhands_store::program::AssemblyError;
@@ -351,7 +351,8 @@ impl Shell {
         if let FromWorker::Register(registration) = &mut message
             && let Some(plane) = &self.plane
         {
-            *registration.depot = Depot { results: self.pool.results(), ..plane.depot() };
+            *registration.store_info =
+                StoreInfo { results: self.pool.results(), ..plane.store_info() };
         }
         self.session.send(message);
     }

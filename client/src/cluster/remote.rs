@@ -6,7 +6,7 @@ use std::time::Duration;
 use allhands_common::net::identity::Identity;
 use allhands_session::error::Error as ClusterError;
 use allhands_session::session::thread::PATIENCE;
-use allhands_session::session::thread::{Absence, Source, Stay, start};
+use allhands_session::session::thread::{Absence, JobSpec, Source, start};
 
 use super::{CONNECT_PATIENCE, Cluster, resolve};
 use crate::entered;
@@ -54,7 +54,7 @@ impl RemoteBuilder {
         let names: Vec<String> = places.iter().map(|place| place.name().to_owned()).collect();
         let least = self.lease.map_or(PATIENCE, |lease| lease.max(PATIENCE));
         let absence = Absence { patience: self.patience.unwrap_or(least), lease: self.lease };
-        let running = start(Source::Remote { identity, places, stay: Stay::ATTACHED }, absence)?;
+        let running = start(Source::Remote { identity, places, job: JobSpec::ATTACHED }, absence)?;
         running.session.wait_attached(CONNECT_PATIENCE).map_err(|causes| {
             let causes = names.into_iter().zip(causes).collect();
             Error::new(ErrorKind::NoCluster { causes })

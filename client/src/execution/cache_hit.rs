@@ -11,7 +11,7 @@ use std::thread;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::segment::DONE;
-use allhands_session::arrays::whole;
+use allhands_session::arrays::mapping;
 use allhands_session::promise::{Outcome, Promise, Settled, Unsent};
 use serde::de::DeserializeOwned;
 
@@ -66,7 +66,7 @@ impl CacheHit {
     fn value<T: DeserializeOwned>(&self) -> Option<T> {
         let Outcome { tag, codec, bytes, arrays, .. } = &self.found;
         let codec = Codec::from_byte(*codec).filter(|_| *tag == DONE)?;
-        whole::near(arrays, || decode_received(codec, bytes)).ok()
+        mapping::near(arrays, || decode_received(codec, bytes)).ok()
     }
 }
 

@@ -7,7 +7,7 @@ use allhands_common::codec;
 use allhands_common::execution::{Awaited, Filling, Need, StandIn};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::segment::{DONE, ERROR, FAILED};
-use allhands_session::promise::named::Named;
+use allhands_session::promise::named::NamedExecution;
 
 use super::Execution;
 use super::convert::Conversion;
@@ -63,7 +63,12 @@ pub(crate) fn here<'a, R>(call: &'a Delayed<R>) -> Result<Vec<Cow<'a, [u8]>>, Ca
     call.arguments().take(call.encoded().arity()).enumerate().map(fill).collect()
 }
 
-fn fill(string: &[u8], codec: Codec, needs: &[Named], place: usize) -> Result<Vec<u8>, Cause> {
+fn fill(
+    string: &[u8],
+    codec: Codec,
+    needs: &[NamedExecution],
+    place: usize,
+) -> Result<Vec<u8>, Cause> {
     let damaged = || Cause::Program { message: "a stand-in was damaged".into() };
     let Some(StandIn::Outcomes(Filling { made_by, of, .. })) = StandIn::from_bytes(string) else {
         return Err(damaged());
@@ -89,7 +94,7 @@ fn fill(string: &[u8], codec: Codec, needs: &[Named], place: usize) -> Result<Ve
 }
 
 /// Waits for an execution, and returns its outcome as a conversion reads it: a codec byte, then the value.
-fn string_of(named: &Named) -> Result<Vec<u8>, Cause> {
+fn string_of(named: &NamedExecution) -> Result<Vec<u8>, Cause> {
     let Awaited { task: root, .. } = named.promise.of();
     let failed = |message: String| Cause::DependencyFailed { root, message };
     let execution = Execution::<()>::leading_to(&named.promise);

@@ -12,7 +12,7 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::segment::{ARITY_MAX, DONE, ERROR, FAILED, FORWARDED, STORED, Segment};
 use allhands_executor::tasks::TaskCallError;
 use allhands_scheduler::client::End;
-use allhands_session::arrays::whole::{self, Whole};
+use allhands_session::arrays::mapping::{self, Mapping};
 use allhands_session::promise::signal::Signal;
 use allhands_session::promise::{Long, Outcome, Promise, Returned, Settled};
 use allhands_store::map::Map;
@@ -30,7 +30,7 @@ use crate::payload::{Codec, decode_received, shape_digest};
 pub(super) enum Value {
     Short(Bytes),
     Long(Map),
-    Lent(Arc<Whole>),
+    Lent(Arc<Mapping>),
 }
 
 impl Value {
@@ -38,7 +38,7 @@ impl Value {
         match self {
             Self::Short(bytes) => bytes,
             Self::Long(map) => map,
-            Self::Lent(whole) => whole.all(),
+            Self::Lent(mapping) => mapping.all(),
         }
     }
 }
@@ -78,7 +78,9 @@ fn poll(promise: &Arc<Promise>, waker: &Waker) -> Option<Result<Read, TaskErrorK
     };
     let long = match promise.poll_long(reference, waker)? {
         Ok(Long::Here(blob, _)) => blob.map(0..reference.bytes).map_err(|error| error.to_string()),
-        Ok(Long::Lent(whole)) => return Some(Ok((DONE, *codec, Value::Lent(Arc::clone(whole))))),
+        Ok(Long::Lent(mapping)) => {
+            return Some(Ok((DONE, *codec, Value::Lent(Arc::clone(mapping)))));
+        }
         Err(why) => Err(why.clone()),
     };
     let lost = |why| undecodable(format!("its {} bytes: {why}", reference.bytes));
@@ -226,7 +228,7 @@ impl<R> Execution<R> {
         let read = match (bytes, Codec::from_byte(codec)) {
             (Some(bytes), Some(codec)) => {
                 let arrays = self.promise.arrays();
-                let decode = || whole::near(arrays, || decode_received::<R>(codec, bytes));
+                let decode = || mapping::near(arrays, || decode_received::<R>(codec, bytes));
                 handle::reading(&self.promise, &self.keep_alive, decode)
                     .map_err(|error| self.unlike(&error))
             }

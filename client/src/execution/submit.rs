@@ -12,7 +12,7 @@ use allhands_executor::surroundings;
 use allhands_scheduler::client::Purpose;
 use allhands_session::promise::{Beginning, Promise};
 use allhands_session::session::needs::ChunkNeeds;
-use allhands_session::session::submits::{Keeps, Key, Submission, Untaken};
+use allhands_session::session::submits::{Keeps, Key, Submission, SubmitRefusal};
 use serde::de::DeserializeOwned;
 
 use super::Execution;
@@ -182,7 +182,7 @@ impl Cluster {
         if let Purpose::Attach(job) = session.purpose() {
             return Err(Error::new(ErrorKind::OthersJob { job }));
         }
-        call.named.iter().try_for_each(|named| data.provide(&named.whole))?;
+        call.named.iter().try_for_each(|named| data.provide(&named.mapping))?;
         let lifted = match call.arguments.bytes() > LIFTED_BYTES_MIN {
             true => {
                 Some(Lifting::new(Some(LIFTED_BYTES_MIN)).lift(data, call.arguments, call.entry)?)
@@ -195,7 +195,7 @@ impl Cluster {
         let is_told = data.data_plane().is_some() && (!call.named.is_empty() || lifted.is_some());
         let maps = is_told.then(|| ChunkNeeds::of(call.named, long));
         let mut keeps: Keeps =
-            call.named.iter().map(|named| Arc::clone(&named.whole) as _).collect();
+            call.named.iter().map(|named| Arc::clone(&named.mapping) as _).collect();
         let (mut stand_ins, mut stored_bytes) = (call.arguments.stand_ins(), 0);
         let strings: Vec<&[u8]> = match &lifted {
             Some(lifted) => {
@@ -234,13 +234,13 @@ impl Cluster {
         };
         let spec = || call.spec(name, surroundings::environment(data.data_plane().is_some()));
         session.take_call(submission, spec, make).map_err(|untaken| match untaken {
-            Untaken::Ended(end) => {
+            SubmitRefusal::Ended(end) => {
                 error_of_end(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed))
             }
-            Untaken::TooManyNamed { named, limit } => {
+            SubmitRefusal::TooManyNamed { named, limit } => {
                 Error::new(ErrorKind::TooManyNamed { function: entry.label(), named, limit })
             }
-            Untaken::TooLong { bytes, limit } => {
+            SubmitRefusal::TooLong { bytes, limit } => {
                 let what = format!("the call of {}: its arguments", entry.label());
                 fail(Reason::TooLarge { what, bytes, limit })
             }

@@ -18,7 +18,7 @@ use crate::function::delayed::{Encoded, Patch};
 pub(super) fn submit(call: &Encoded<'_>) -> Result<Arc<Promise>> {
     let name = call.function()?;
     let label = call.entry.label();
-    let arrays = mention::arrays(call.named.iter().map(|named| &named.whole));
+    let arrays = mention::arrays(call.named.iter().map(|named| &named.mapping));
     let named_bytes = call.needs.len() * MENTION_BYTES + arrays.len() * ARRAY_BYTES;
     let bytes = call.arguments.bytes() + named_bytes;
     if call.needs.len() > MENTIONS_MAX {

@@ -23,7 +23,7 @@ use allhands_common::execution::Need;
 use allhands_common::function::FunctionName;
 use allhands_common::policy::Policy;
 use allhands_session::arrays::mention;
-use allhands_session::promise::named::{self, Named};
+use allhands_session::promise::named::{self, NamedExecution};
 use serde::de::DeserializeOwned;
 
 use crate::cluster::Cluster;
@@ -136,9 +136,9 @@ struct Extra {
     patch: Patch,
     error: Option<ArgumentError>,
     /// Arrays that the arguments refer to.
-    named: Vec<mention::Named>,
+    named: Vec<mention::NamedArray>,
     /// Executions that the arguments depend on or contain.
-    needs: Vec<Named>,
+    needs: Vec<NamedExecution>,
     /// The cluster to submit to, if the call is bound to one.
     cluster: Option<Cluster>,
     /// Decides whether a cached result may be used.
@@ -244,7 +244,7 @@ impl<R: DeserializeOwned> Delayed<R> {
 }
 
 /// Makes the call wait for the executions in those arguments whose bit is set in `waits`.
-fn waiting(mut needs: Vec<Named>, waits: u8) -> Vec<Named> {
+fn waiting(mut needs: Vec<NamedExecution>, waits: u8) -> Vec<NamedExecution> {
     for named in &mut needs {
         if named.need == Need::Handle && waits & 1 << named.place != 0 {
             named.need = Need::End;
@@ -332,13 +332,13 @@ impl<R> Delayed<R> {
 
     /// Arrays that the arguments refer to. They must be kept until the call has ended.
     #[inline]
-    pub(crate) fn named(&self) -> &[mention::Named] {
+    pub(crate) fn named(&self) -> &[mention::NamedArray] {
         self.extra.as_ref().map_or(&[], |extra| &extra.named)
     }
 
     /// Executions that the arguments depend on or contain.
     #[inline]
-    pub(crate) fn needs(&self) -> &[Named] {
+    pub(crate) fn needs(&self) -> &[NamedExecution] {
         self.extra.as_ref().map_or(&[], |extra| &extra.needs)
     }
 

@@ -12,7 +12,7 @@ use allhands_executor::calls::children::Children;
 use allhands_session::session::caller::Caller;
 use allhands_session::session::data::Data;
 use allhands_session::session::inbox::{Inbox, Mail, Wanted};
-use allhands_session::session::outbox::{Note, Outbox};
+use allhands_session::session::outbox::{Notify, Outbox};
 
 use super::Options;
 use super::call::Call;
@@ -68,9 +68,9 @@ impl Backend {
         self.cluster.as_ref()?.session().workers().name(worker?)
     }
 
-    /// Tells the caller about new data in `outbox`, if `note` asks for that.
-    pub(super) fn tell(&self, note: Note, outbox: &Arc<Outbox>) {
-        self.caller.tell(note, outbox);
+    /// Tells the caller about new data in `outbox`, if `notify` asks for that.
+    pub(super) fn tell(&self, notify: Notify, outbox: &Arc<Outbox>) {
+        self.caller.tell(notify, outbox);
     }
 }
 

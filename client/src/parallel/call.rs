@@ -18,7 +18,7 @@ use allhands_session::keeping::{Keeping, Kept};
 use allhands_session::session::data::Data;
 use allhands_session::session::inbox::{Arrived, Inbox, Rules};
 use allhands_session::session::needs::ChunkNeeds;
-use allhands_session::session::outbox::{Note, Outbox, SPEC_BYTES_MAX, spec_bytes};
+use allhands_session::session::outbox::{Notify, Outbox, SPEC_BYTES_MAX, spec_bytes};
 use allhands_session::session::writer::{CALL_BYTES_MAX, MENTION_BYTES};
 use bytes::Bytes;
 
@@ -85,7 +85,7 @@ pub(super) struct MapContext {
     /// The encoded context.
     pub(super) context: Bytes,
     /// Arrays that the context refers to.
-    pub(super) named: Vec<mention::Named>,
+    pub(super) named: Vec<mention::NamedArray>,
     /// The function's display name. The entry's own name would be that of an internal wrapper.
     pub(super) label: Option<&'static str>,
 }
@@ -143,7 +143,7 @@ impl<R> Call<R> {
         let inbox = Arc::new(Inbox::new(Rules { hold, stop_after, errors_count, replicas }));
         let backend = Backend::of(options, &inbox)?;
         if let Some(data) = backend.data() {
-            let provided = shared.named.iter().try_for_each(|named| data.provide(&named.whole));
+            let provided = shared.named.iter().try_for_each(|named| data.provide(&named.mapping));
             provided.map_err(Error::from)?;
         }
         let (groups, max_nbytes) = match backend.is_task() {
@@ -229,8 +229,9 @@ impl<R> Call<R> {
         let lifted = match data {
             Some(data) => {
                 // Consecutive calls often use slices of the same array. Provide it only once.
-                let mut new = call.named().iter().filter(|named| !self.keeping.names(&named.whole));
-                new.try_for_each(|named| data.provide(&named.whole)).map_err(of_cluster)?;
+                let mut new =
+                    call.named().iter().filter(|named| !self.keeping.names(&named.mapping));
+                new.try_for_each(|named| data.provide(&named.mapping)).map_err(of_cluster)?;
                 let lifted = self.lifting.lift(data, call.encoded(), call.entry());
                 let lifted = lifted.map_err(Reason::Cluster)?;
                 if let Some(data_plane) = data.data_plane() {
@@ -251,7 +252,7 @@ impl<R> Call<R> {
         // An embedded cluster has all data already. A task cannot know that, so it always lists the chunks.
         let is_told = data.is_none_or(|data| data.data_plane().is_some());
         let parts = is_told.then(|| ChunkNeeds::of(call.named(), lifted.references()));
-        let named = call.named().iter().map(|named| Arc::clone(&named.whole) as Kept);
+        let named = call.named().iter().map(|named| Arc::clone(&named.mapping) as Kept);
         let needs = call.needs().iter().map(|named| Arc::clone(&named.promise) as Kept);
         let named: Vec<Kept> = named.chain(lifted.kept).chain(needs).collect();
         if let Some(parts) = parts {
@@ -279,10 +280,10 @@ impl<R> Call<R> {
         let part = &mut self.parts[target.part];
         let strings = (strings, call.needs());
         match part.outbox.push(call.codec().byte(), tag, bytes, strings, last) {
-            Note::Stopped => return Ok(Given::Stopped),
-            Note::Quiet => {}
-            Note::Tell => {
-                self.backend.tell(Note::Tell, &part.outbox);
+            Notify::Stopped => return Ok(Given::Stopped),
+            Notify::Quiet => {}
+            Notify::Tell => {
+                self.backend.tell(Notify::Tell, &part.outbox);
                 self.told = true;
             }
         }
@@ -364,7 +365,7 @@ impl<R> Call<R> {
             data_plane.session().entrust(named, (&[], &[])).map_err(of_cluster)?;
         }
         if data_plane.is_some() || data.is_none() {
-            let keeps = named.iter().map(|named| Arc::clone(&named.whole) as Kept).collect();
+            let keeps = named.iter().map(|named| Arc::clone(&named.mapping) as Kept).collect();
             outbox.all_map(ChunkNeeds::of(named, []), keeps);
         }
         let outbox = Arc::new(outbox);
@@ -524,8 +525,8 @@ impl<R> Drop for Call<R> {
         let left: Vec<&OpenBatch> = self.parts.iter().filter(|part| !over(&part.outbox)).collect();
         drop(mail);
         for part in left {
-            let note = part.outbox.cancel("its caller wants no more of it");
-            self.backend.tell(note, &part.outbox);
+            let notify = part.outbox.cancel("its caller wants no more of it");
+            self.backend.tell(notify, &part.outbox);
         }
     }
 }

@@ -10,9 +10,9 @@ use allhands_common::limit::SEGMENT_BYTES_TARGET;
 use allhands_common::policy::Policy;
 use allhands_common::segment::{DONE, ERROR, Segment, SegmentBuilder};
 use allhands_executor::{judge, panics};
+use allhands_session::arrays::mapping::{self, Mapping};
 use allhands_session::arrays::mention;
 use allhands_session::arrays::task;
-use allhands_session::arrays::whole::{self, Whole};
 use allhands_session::context;
 use allhands_session::promise::named;
 use allhands_session::session::outcomes::Outcomes;
@@ -43,7 +43,7 @@ pub(super) struct Inline {
     /// Encoded result of the last task.
     out: Vec<u8>,
     /// Arrays that the last result refers to.
-    named: Vec<Arc<Whole>>,
+    named: Vec<Arc<Mapping>>,
     /// The cluster in which tasks put arrays, if the call names one.
     cluster: Option<Cluster>,
 }
@@ -174,7 +174,7 @@ impl Inline {
             )
         });
         // Keep the arrays until the result is decoded. These may be the only references.
-        self.named = mention::take().into_iter().map(|named| named.whole).collect();
+        self.named = mention::take().into_iter().map(|named| named.mapping).collect();
         context::swap(outer);
         match policy.recurs.and_then(|name| Entry::resolve(name).ok()) {
             Some(recurs) => judge::value_of(recurs.call(), call.codec(), status??, &mut self.out),
@@ -183,13 +183,13 @@ impl Inline {
     }
 
     /// The encoded result of the last task, and the arrays that it refers to.
-    pub(super) fn encoded(&self) -> (&[u8], &[Arc<Whole>]) {
+    pub(super) fn encoded(&self) -> (&[u8], &[Arc<Mapping>]) {
         (&self.out, &self.named)
     }
 
     /// Reads the result of the last task.
     fn read<R>(&self, call: &Delayed<R>, failed: bool) -> Result<R, (TaskErrorKind, Option<R>)> {
-        match whole::near(&self.named, || call.decode_result(call.codec(), &self.out)) {
+        match mapping::near(&self.named, || call.decode_result(call.codec(), &self.out)) {
             Ok(value) if failed => {
                 let bytes = Bytes::copy_from_slice(&self.out);
                 Err((TaskErrorKind::failed(bytes, call.codec()), Some(value)))
@@ -220,7 +220,7 @@ pub(super) struct DoneSegments {
     first: usize,
     tasks: usize,
     /// Arrays that the open segment refers to.
-    named: Vec<Arc<Whole>>,
+    named: Vec<Arc<Mapping>>,
     segments: Vec<(Vec<IndexRun>, Outcomes)>,
 }
 
@@ -231,7 +231,7 @@ impl DoneSegments {
     }
 
     /// Appends a task's value.
-    pub(super) fn push(&mut self, codec: Codec, value: &[u8], named: &[Arc<Whole>]) {
+    pub(super) fn push(&mut self, codec: Codec, value: &[u8], named: &[Arc<Mapping>]) {
         if self.open.codec() != codec.byte() || self.open.bytes() >= SEGMENT_BYTES_TARGET {
             self.cut();
             self.open = SegmentBuilder::new(codec.byte());

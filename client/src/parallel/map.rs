@@ -10,9 +10,9 @@ use std::rc::Rc;
 use std::sync::Arc;
 
 use allhands_common::id::BatchId;
+use allhands_session::arrays::mapping::Mapping;
 use allhands_session::arrays::mention;
 use allhands_session::arrays::task;
-use allhands_session::arrays::whole::Whole;
 use allhands_session::context::with_context;
 use bytes::Bytes;
 
@@ -123,7 +123,7 @@ struct Decoded {
     batch: BatchId,
     context: Rc<dyn Any>,
     /// Files in place that the context refers to. Every task that borrows the context uses them.
-    in_place: Vec<Arc<Whole>>,
+    in_place: Vec<Arc<Mapping>>,
 }
 
 /// The running task's context. It is cached for the next task.

@@ -8,7 +8,7 @@ use allhands_common::segment::{
     ARITY_MAX, DONE, ERROR, FAILED, FORWARDED, STORED, Segment, split_argument_tag,
 };
 use allhands_scheduler::client::End;
-use allhands_session::arrays::whole::lend_string;
+use allhands_session::arrays::mapping::lend_string;
 use allhands_session::session::inbox::{Arrived, KeptSegment};
 use bytes::Bytes;
 

@@ -8,8 +8,8 @@ use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
 use allhands_common::blob::Content;
 use allhands_common::id::ClusterId;
+use allhands_session::arrays::mapping::Stored;
 use allhands_session::arrays::task::lent_at;
-use allhands_session::arrays::whole::Stored;
 use allhands_store::room::room_for;
 use serde::Serialize;
 use serde::de::DeserializeOwned;

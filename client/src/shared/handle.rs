@@ -4,8 +4,8 @@ use std::ops::Range;
 use std::path::Path;
 
 use allhands_common::blob::Content;
+use allhands_session::arrays::mapping;
 use allhands_session::arrays::mention;
-use allhands_session::arrays::whole;
 use bytemuck::Pod;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -36,8 +36,8 @@ impl<T: Pod> Serialize for Shared<[T]> {
         if canonical::is_written() {
             return identity::write(self, serializer);
         }
-        mention::note(&self.whole, &self.bytes);
-        let content = self.whole.travels_as().map_err(S::Error::custom)?;
+        mention::note(&self.mapping, &self.bytes);
+        let content = self.mapping.travels_as().map_err(S::Error::custom)?;
         let offset = self.bytes.start;
         let (shape, element_bytes) = (self.shape.to_vec(), size_of::<T>() as u32);
         Handle { content, offset, shape, element_bytes }.serialize(serializer)
@@ -60,8 +60,8 @@ impl<'de, T: Pod> Deserialize<'de> for Shared<[T]> {
         if is_only_shown(std::any::type_name::<T>(), &shape) {
             return Err(D::Error::custom("an array is not fetched for its text"));
         }
-        let whole = whole::find(content, &bytes).map_err(D::Error::custom)?;
-        Ok(Self::of(whole, bytes, shape.into()))
+        let mapping = mapping::find(content, &bytes).map_err(D::Error::custom)?;
+        Ok(Self::of(mapping, bytes, shape.into()))
     }
 }
 

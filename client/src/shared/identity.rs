@@ -14,7 +14,7 @@ pub(super) fn write<T: Pod, S: Serializer>(
     shared: &Shared<[T]>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    let BlobRef { id: blob, bytes } = shared.whole.blob().map_err(S::Error::custom)?;
+    let BlobRef { id: blob, bytes } = shared.mapping.blob().map_err(S::Error::custom)?;
     let number = Number::of(std::any::type_name::<T>());
     match number {
         Some(of) if shared.bytes == (0..bytes) && shared.shape.len() == 1 => {

@@ -6,7 +6,7 @@ use std::io::Read;
 use allhands_common::wire::executor::Begun;
 use allhands_executor::{self as executor, tasks};
 use allhands_session::arrays::blob_socket;
-use allhands_session::arrays::whole::{self, Whole};
+use allhands_session::arrays::mapping::{self, Mapping};
 use bytemuck::Pod;
 
 use super::Shared;
@@ -85,7 +85,7 @@ pub fn put<T: Pod>(elements: &[T]) -> Result<Shared<[T]>> {
         Destination::Cluster(cluster) => cluster.put(elements),
         Destination::Worker(task) => {
             let bytes = bytemuck::cast_slice(elements);
-            let left = blob_socket::deposit(task, bytes).and_then(whole::made);
+            let left = blob_socket::deposit(task, bytes).and_then(mapping::made);
             Shared::new(left.map_err(Error::blob)?, 0, &[elements.len() as u64])
         }
     }
@@ -102,8 +102,8 @@ impl Cluster {
     /// # Errors
     /// There is no room for the array, or the disk fails.
     pub fn put<T: Pod>(&self, elements: &[T]) -> Result<Shared<[T]>> {
-        let whole = Whole::put(self.data().put_bytes(bytemuck::cast_slice(elements))?)?;
-        Shared::new(whole, 0, &[elements.len() as u64])
+        let mapping = Mapping::put(self.data().put_bytes(bytemuck::cast_slice(elements))?)?;
+        Shared::new(mapping, 0, &[elements.len() as u64])
     }
 
     /// Like [`put`](Self::put), but reads the bytes from `reader`. The data may be larger than
@@ -112,8 +112,8 @@ impl Cluster {
     /// # Errors
     /// As for [`put`](Self::put), or `reader` fails.
     pub fn put_reader(&self, reader: impl Read + Send) -> Result<Shared<[u8]>> {
-        let whole = Whole::put(self.data().put_reader(reader)?)?;
-        let bytes = whole.content().bytes();
-        Shared::new(whole, 0, &[bytes])
+        let mapping = Mapping::put(self.data().put_reader(reader)?)?;
+        let bytes = mapping.content().bytes();
+        Shared::new(mapping, 0, &[bytes])
     }
 }

@@ -42,7 +42,7 @@ fn slices_rows_and_shapes_are_parts_of_one_map() {
     let plane = rows.reshape(&[3, 4]).unwrap();
     assert_eq!(&*plane.rows(1..3), &(16..24).collect::<Vec<u64>>()[..]);
     assert_eq!(&*plane.cast::<[u64; 4]>().unwrap().slice(2..3), &[[20, 21, 22, 23]]);
-    assert!(Arc::ptr_eq(all.whole(), plane.whole()));
+    assert!(Arc::ptr_eq(all.mapping(), plane.mapping()));
 }
 
 #[test]
@@ -90,7 +90,7 @@ fn a_handle_is_small_and_finds_its_map_again() {
         assert!(bytes.len() < 200, "{} bytes", bytes.len());
         let again: Shared<[u64]> = decode(codec, &bytes).unwrap();
         assert_eq!((again.shape(), &*again), (vec![32, 32], &*part));
-        assert!(Arc::ptr_eq(all.whole(), again.whole()));
+        assert!(Arc::ptr_eq(all.mapping(), again.mapping()));
     }
 }
 
@@ -131,8 +131,8 @@ fn a_call_keeps_what_its_arguments_name_wherever_they_name_it() {
     let ((_one, a), (_other, b)) = (numbers(8), numbers(9));
     let call =
         crate::delayed(total)(vec![Some(a.slice(0..2)), None, Some(b.clone()), Some(a.clone())], 1);
-    let named: Vec<_> = call.named().iter().map(|named| Arc::as_ptr(&named.whole)).collect();
-    assert_eq!(named, [Arc::as_ptr(a.whole()), Arc::as_ptr(b.whole())]);
+    let named: Vec<_> = call.named().iter().map(|named| Arc::as_ptr(&named.mapping)).collect();
+    assert_eq!(named, [Arc::as_ptr(a.mapping()), Arc::as_ptr(b.mapping())]);
     let bytes: Vec<_> = call.named().iter().map(|named| named.bytes.clone()).collect();
     assert_eq!(bytes, [0..64, 0..72], "of `a` what both handles look at");
     assert_eq!(crate::delayed(|n: u64| n)(1).named().len(), 0);

@@ -6,8 +6,8 @@ use std::marker::PhantomData;
 use std::thread::JoinHandle;
 
 use allhands_session::arrays::blob_socket;
-use allhands_session::arrays::blob_socket::Pour;
-use allhands_session::arrays::whole::{self, Stored, Whole};
+use allhands_session::arrays::blob_socket::BlobStream;
+use allhands_session::arrays::mapping::{self, Mapping, Stored};
 use allhands_store::pieces::{Pieces, PiecesWriter};
 use bytemuck::Pod;
 
@@ -52,7 +52,7 @@ pub struct ArrayWriter<T: Pod> {
 /// Where the bytes of the array go.
 enum Sink {
     /// The worker that runs this task.
-    Worker(Pour),
+    Worker(BlobStream),
     /// A thread that writes them to this process's store.
     Here { pieces: PiecesWriter<PipeWriter>, stored: JoinHandle<Result<Stored>> },
 }
@@ -75,7 +75,7 @@ impl<T: Pod> ArrayWriter<T> {
     pub fn of_rows(row: &[usize]) -> Result<Self> {
         match Destination::here()? {
             Destination::Worker(task) => {
-                let sink = blob_socket::pour(task).map_err(Error::blob)?;
+                let sink = blob_socket::stream(task).map_err(Error::blob)?;
                 Self::with(row, Sink::Worker(sink))
             }
             Destination::Cluster(cluster) => Self::of_rows_on(&cluster, row),
@@ -117,7 +117,7 @@ impl<T: Pod> ArrayWriter<T> {
     pub fn push(&mut self, elements: &[T]) -> Result<()> {
         let bytes = bytemuck::cast_slice(elements);
         let pushed = match self.sink.as_mut().ok_or_else(failed_before)? {
-            Sink::Worker(pour) => pour.push(bytes).map_err(Error::blob),
+            Sink::Worker(stream) => stream.push(bytes).map_err(Error::blob),
             Sink::Here { pieces, .. } => pieces.push(bytes).map_err(Error::data),
         };
         match pushed {
@@ -153,16 +153,16 @@ impl<T: Pod> ArrayWriter<T> {
                 "{elements} elements were written, which are no whole rows of the shape {row:?}"
             ))));
         }
-        let whole = match sink.ok_or_else(failed_before)? {
-            Sink::Worker(pour) => pour.finish().and_then(whole::made).map_err(Error::blob)?,
+        let mapping = match sink.ok_or_else(failed_before)? {
+            Sink::Worker(stream) => stream.finish().and_then(mapping::made).map_err(Error::blob)?,
             Sink::Here { pieces, stored } => {
                 // If this fails, the storing thread reports the cause.
                 _ = pieces.finish();
-                Whole::put(joined(stored)?)?
+                Mapping::put(joined(stored)?)?
             }
         };
         let shape: Vec<u64> = std::iter::once(elements / of_row).chain(row).collect();
-        Shared::new(whole, 0, &shape)
+        Shared::new(mapping, 0, &shape)
     }
 }
 

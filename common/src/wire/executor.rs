@@ -255,7 +255,7 @@ pub const BLOB_REQUEST_BYTES_MAX: usize = 8 << 10;
 /// executor keeps mapped for later tasks.
 pub const CROWDED: &[u8] = b"crowded";
 
-/// Most arrays that the tasks of one executor may write at a time ([`BlobRequest::Pour`]).
+/// Most arrays that the tasks of one executor may write at a time ([`BlobRequest::Stream`]).
 pub const WRITERS_MAX: usize = 16;
 
 /// An executor's request on the counter socket.
@@ -271,7 +271,7 @@ pub enum BlobRequest {
     },
     /// Streams an array of unknown length through a pipe, whose descriptor follows that of the reply socket. For the
     /// framing, see `allhands_store::pieces`.
-    Pour {
+    Stream {
         /// The task that writes it.
         task: Begun,
     },

@@ -164,12 +164,12 @@ pub struct Registration {
     pub draining: bool,
     /// The inventory.
     pub held: Vec<Held>,
-    pub depot: Box<Depot>,
+    pub store_info: Box<StoreInfo>,
 }
 
 /// A description of a worker's blob store. Empty if the worker has no store that others can use.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Depot {
+pub struct StoreInfo {
     /// The name in the worker's certificate. The receiving coordinator overwrites it.
     pub node: String,
     /// Addresses of its bulk endpoint; at most [`crate::wire::data::ADDRESSES_MAX`].
@@ -216,12 +216,12 @@ pub struct Ended {
     pub attempt: AttemptId,
     pub batch: BatchId,
     pub range: TaskRange,
-    pub how: How,
+    pub how: RangeEnd,
 }
 
 /// How tasks of an attempt ended.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub enum How {
+pub enum RangeEnd {
     /// They ran.
     Ran {
         /// Their outcome segment.
@@ -316,17 +316,17 @@ impl Ended {
     /// keeps a bundle's head within a quarter of the bulk limit.
     pub fn bytes(&self) -> usize {
         match &self.how {
-            How::Ran { segment, mentions, .. } => {
+            RangeEnd::Ran { segment, mentions, .. } => {
                 segment.bytes.len() + 4 * Mention::BYTES * mentions.len()
             }
-            How::Blocked { on, .. } => 4 * Awaited::BYTES * on.len(),
-            How::Returned
-            | How::Resumed
-            | How::Cancelled
-            | How::Killed { .. }
-            | How::Bystander
-            | How::Interrupted
-            | How::Refused { .. } => 0,
+            RangeEnd::Blocked { on, .. } => 4 * Awaited::BYTES * on.len(),
+            RangeEnd::Returned
+            | RangeEnd::Resumed
+            | RangeEnd::Cancelled
+            | RangeEnd::Killed { .. }
+            | RangeEnd::Bystander
+            | RangeEnd::Interrupted
+            | RangeEnd::Refused { .. } => 0,
         }
     }
 }
@@ -334,15 +334,15 @@ impl Ended {
 impl Carries for Ended {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match &mut self.how {
-            How::Ran { segment, .. } => visit(segment),
-            How::Returned
-            | How::Blocked { .. }
-            | How::Resumed
-            | How::Cancelled
-            | How::Killed { .. }
-            | How::Bystander
-            | How::Interrupted
-            | How::Refused { .. } => {}
+            RangeEnd::Ran { segment, .. } => visit(segment),
+            RangeEnd::Returned
+            | RangeEnd::Blocked { .. }
+            | RangeEnd::Resumed
+            | RangeEnd::Cancelled
+            | RangeEnd::Killed { .. }
+            | RangeEnd::Bystander
+            | RangeEnd::Interrupted
+            | RangeEnd::Refused { .. } => {}
         }
     }
 }

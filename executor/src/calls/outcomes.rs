@@ -11,7 +11,7 @@ use allhands_common::blob::BlobRef;
 use allhands_common::execution::{Awaited, Given};
 use allhands_common::id::BatchId;
 use allhands_common::range::TaskRange;
-use allhands_session::arrays::whole;
+use allhands_session::arrays::mapping;
 use allhands_session::promise::once::Waiter;
 use allhands_session::promise::signal::Signal;
 use allhands_session::promise::{Home, Long, Promise, Settled, outcome_of};
@@ -45,7 +45,7 @@ impl Home for WorkerHome {
     }
 
     fn fetch(&self, promise: &Arc<Promise>, reference: BlobRef) {
-        let lent = whole::lend(reference).map(Long::Lent);
+        let lent = mapping::lend(reference).map(Long::Lent);
         promise.put_long(lent.map_err(|cause| cause.to_string()));
     }
 }

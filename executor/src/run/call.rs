@@ -16,7 +16,7 @@ use allhands_common::wire::executor::{Begun, Common};
 use allhands_session::arrays::blob_socket;
 use allhands_session::arrays::mention;
 use allhands_session::arrays::task;
-use allhands_session::promise::named::{self, Named};
+use allhands_session::promise::named::{self, NamedExecution};
 
 use super::fill::{Filled, GivenOutcomes};
 use super::tasks;
@@ -219,7 +219,7 @@ pub(super) fn conclude(
     codec: u8,
     identity: Identity,
     answer: Result<CallStatus, Cause>,
-    named: Vec<Named>,
+    named: Vec<NamedExecution>,
     out: &mut Vec<u8>,
     names: &mut Vec<u8>,
 ) -> Completion {
@@ -259,7 +259,7 @@ pub(super) fn conclude(
 /// Encodes the list of arrays that a result refers to.
 #[cold]
 fn write_arrays(
-    named: &[mention::Named],
+    named: &[mention::NamedArray],
     status: CallStatus,
     identity: Identity,
     names: &mut Vec<u8>,
@@ -274,8 +274,8 @@ fn write_arrays(
             named.len()
         )));
     }
-    let wholes = named.iter().map(|named| &named.whole);
-    let contents = wholes.map(|whole| (whole.content(), whole.is_made_here())).collect();
+    let mappings = named.iter().map(|named| &named.mapping);
+    let contents = mappings.map(|mapping| (mapping.content(), mapping.is_made_here())).collect();
     write_names(identity, contents, names).map_err(|error| bad(error.to_string()))?;
     Ok(status)
 }

@@ -9,7 +9,7 @@ use allhands_common::execution::{Filling, Given, StandIn};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::TaskId;
 use allhands_common::segment::{ARITY_MAX, DONE, ERROR, STORED, Segment, SegmentBuilder};
-use allhands_session::arrays::whole::{self, Whole};
+use allhands_session::arrays::mapping::{self, Mapping};
 use bytes::Bytes;
 
 use crate::collect::Outcome;
@@ -32,7 +32,7 @@ enum Filler {
     /// The argument is in the segment.
     InPlace,
     /// The argument is a blob.
-    Lent(Arc<Whole>),
+    Lent(Arc<Mapping>),
     /// The argument is an outcome, unchanged.
     Given(Bytes),
     /// The argument was built from outcomes.
@@ -111,7 +111,7 @@ impl Filled {
                 continue;
             }
             *filler = match StandIn::from_bytes(string) {
-                Some(StandIn::Blob(blob)) => Filler::Lent(whole::lend(blob)?),
+                Some(StandIn::Blob(blob)) => Filler::Lent(mapping::lend(blob)?),
                 Some(StandIn::Outcomes(filling)) => fill(&filling, codec, outcomes, position)?,
                 None => {
                     let message = "its arguments were damaged on the way".into();
@@ -137,7 +137,7 @@ impl Filled {
     }
 
     /// The arguments that are blobs.
-    pub(super) fn blobs(&self) -> Vec<Arc<Whole>> {
+    pub(super) fn blobs(&self) -> Vec<Arc<Mapping>> {
         let lent = |filler: &Filler| match filler {
             Filler::Lent(lent) => Some(Arc::clone(lent)),
             Filler::InPlace | Filler::Given(_) | Filler::Made(_) => None,
@@ -158,7 +158,7 @@ fn fill(
         let (tag, theirs, bytes) = outcomes.get(*task)?;
         let plain = filling.plain && theirs == codec && filling.of.len() == 1;
         let blob = match tag {
-            STORED => Some(whole::lend_string(&bytes)?),
+            STORED => Some(mapping::lend_string(&bytes)?),
             _ => None,
         };
         match blob {

@@ -17,7 +17,7 @@ use allhands_common::execution::Awaited;
 use allhands_common::failure::Cause;
 use allhands_session::arrays::mention;
 use allhands_session::arrays::task::Carried;
-use allhands_session::promise::named::{self, Named};
+use allhands_session::promise::named::{self, NamedExecution};
 
 use super::call::{self, Call, Completion};
 use super::fill::Filled;
@@ -76,7 +76,7 @@ fn conclude(
     current: &Current,
     codec: Codec,
     answer: Result<CallStatus, Cause>,
-    named: Vec<Named>,
+    named: Vec<NamedExecution>,
     out: &mut Vec<u8>,
     names: &mut Vec<u8>,
 ) -> Completion {
@@ -181,7 +181,7 @@ impl FutureTask {
         &mut self,
         current: &Current,
         out: &mut Vec<u8>,
-    ) -> Option<(Result<CallStatus, Cause>, Vec<Named>)> {
+    ) -> Option<(Result<CallStatus, Cause>, Vec<NamedExecution>)> {
         let waker = Waker::from(Arc::clone(&self.waker));
         let mut context = Context::from_waker(&waker);
         let Self { future, arrays, codec, .. } = self;

@@ -12,7 +12,7 @@ use allhands_common::id::{AttemptId, BatchId, ExecutorId, TaskId};
 use allhands_common::limit::BUNDLE_BYTES_MAX;
 use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
-use allhands_common::wire::worker::{Blocked, ChildCall, Ended, FromWorker, How};
+use allhands_common::wire::worker::{Blocked, ChildCall, Ended, FromWorker, RangeEnd};
 use bytes::Bytes;
 
 use super::executors::{Executor, TaskKey};
@@ -309,13 +309,18 @@ impl Agent {
         }
         self.release_if_idle(executor);
         let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
-        self.reports.push(Ended { attempt, batch, range: one, how: How::Blocked { on, run_us } });
+        self.reports.push(Ended {
+            attempt,
+            batch,
+            range: one,
+            how: RangeEnd::Blocked { on, run_us },
+        });
         // The blocked task keeps the range's resources, so unstarted pieces would run without any.
         let parts =
             if self.is_undivided(attempt) { self.take_waiting(attempt) } else { Vec::new() };
         let cancelled = self.attempts.get(&attempt).is_some_and(|attempt| attempt.cancelled);
         for range in parts.into_iter().chain([returned]).filter(|range| !range.is_empty()) {
-            let how = if cancelled { How::Cancelled } else { How::Returned };
+            let how = if cancelled { RangeEnd::Cancelled } else { RangeEnd::Returned };
             self.end(attempt, range, how);
         }
     }
@@ -336,7 +341,7 @@ impl Agent {
         known.resumed.insert((attempt, index));
         let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
         let range = TaskRange::new(index, index + 1);
-        self.reports.push(Ended { attempt, batch, range, how: How::Resumed });
+        self.reports.push(Ended { attempt, batch, range, how: RangeEnd::Resumed });
     }
 
     /// Passes an outcome to the executors whose tasks wait for, watch or poll it. With `owner`, only to that owner's executors.

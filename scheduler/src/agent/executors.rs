@@ -12,7 +12,7 @@ use allhands_common::program::ProgramId;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
-use allhands_common::wire::worker::{FromWorker, How};
+use allhands_common::wire::worker::{FromWorker, RangeEnd};
 
 use super::balance::STEAL_DELAY;
 use super::holdings::Piece;
@@ -311,7 +311,7 @@ impl Agent {
             }
         }
         match self.attempts.get(&attempt) {
-            Some(known) if known.cancelled => self.end(attempt, range, How::Cancelled),
+            Some(known) if known.cancelled => self.end(attempt, range, RangeEnd::Cancelled),
             Some(known) => {
                 let wanted = known.wanted_back > 0;
                 self.waiting.push_front(Piece { attempt, range });
@@ -391,15 +391,17 @@ impl Agent {
             }
             rest.remove(one);
             let how = match culprit {
-                _ if cancelled => How::Cancelled,
-                Some(culprit) if culprit == (id, *index) => How::Killed { cause: cause.clone() },
-                Some(_) | None => How::Bystander,
+                _ if cancelled => RangeEnd::Cancelled,
+                Some(culprit) if culprit == (id, *index) => {
+                    RangeEnd::Killed { cause: cause.clone() }
+                }
+                Some(_) | None => RangeEnd::Bystander,
             };
             self.end(id, one, how);
         }
         for range in rest.iter() {
             if cancelled {
-                self.end(id, range, How::Cancelled);
+                self.end(id, range, RangeEnd::Cancelled);
                 continue;
             }
             let begun = if waited { range.end } else { begun.unwrap_or(0) };
@@ -411,7 +413,11 @@ impl Agent {
             }
             // The next try is a new attempt, which the leader must number.
             if !begun.is_empty() {
-                self.end(id, begun, if idempotent { How::Interrupted } else { How::Bystander });
+                self.end(
+                    id,
+                    begun,
+                    if idempotent { RangeEnd::Interrupted } else { RangeEnd::Bystander },
+                );
             }
         }
     }

@@ -9,7 +9,7 @@ use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
 use allhands_common::time::Instant;
-use allhands_common::wire::worker::{Ended, FromWorker, Held, How, Shared};
+use allhands_common::wire::worker::{Ended, FromWorker, Held, RangeEnd, Shared};
 use bytes::Bytes;
 
 use super::{Agent, AgentAction};
@@ -140,11 +140,12 @@ impl Agent {
     }
 
     /// Closes tasks of an attempt that have ended or are returned, and queues their report.
-    pub(super) fn end(&mut self, id: AttemptId, range: TaskRange, how: How) {
+    pub(super) fn end(&mut self, id: AttemptId, range: TaskRange, how: RangeEnd) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         let batch = attempt.batch;
         attempt.open.remove(range);
-        let may_have_left = !matches!(how, How::Ran { .. } | How::Returned | How::Refused { .. });
+        let may_have_left =
+            !matches!(how, RangeEnd::Ran { .. } | RangeEnd::Returned | RangeEnd::Refused { .. });
         self.reports.push(Ended { attempt: id, batch, range, how });
         if may_have_left && !self.calls.has_any_of(id, range) {
             self.abandoned.push((id, range));
@@ -157,7 +158,7 @@ impl Agent {
         let (range, segment, run_us) = (owed.range, owed.segment.clone(), owed.run_us);
         let mentions = owed.mentions.clone();
         self.owed.insert((id, range.start), owed);
-        self.end(id, range, How::Ran { segment: segment.into(), run_us, mentions });
+        self.end(id, range, RangeEnd::Ran { segment: segment.into(), run_us, mentions });
     }
 
     /// Queues all owed outcomes again, for a new leader.
@@ -166,7 +167,7 @@ impl Agent {
             attempt: *attempt,
             batch: owed.batch,
             range: owed.range,
-            how: How::Ran {
+            how: RangeEnd::Ran {
                 segment: owed.segment.clone().into(),
                 run_us: owed.run_us,
                 mentions: owed.mentions.clone(),
@@ -246,7 +247,7 @@ impl Agent {
             .collect();
         self.waiting.retain(|piece| !refused.contains(piece));
         for piece in refused {
-            self.end(piece.attempt, piece.range, How::Refused { cause: cause.clone() });
+            self.end(piece.attempt, piece.range, RangeEnd::Refused { cause: cause.clone() });
         }
     }
 }

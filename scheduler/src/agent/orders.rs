@@ -9,7 +9,7 @@ use allhands_common::id::{AttemptId, BatchId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
 use allhands_common::time::Instant;
-use allhands_common::wire::worker::{ALL_TASKS, Ended, How, Order, Run, ToWorker};
+use allhands_common::wire::worker::{ALL_TASKS, Ended, Order, RangeEnd, Run, ToWorker};
 
 use super::calls::Calls;
 use super::executors::{Executor, Loaded};
@@ -132,14 +132,14 @@ impl Agent {
         };
         if self.draining || !self.batches.contains_key(&batch) {
             // If the batch is unknown, its order was lost, and the leader will send it again.
-            return refuse(self, How::Returned);
+            return refuse(self, RangeEnd::Returned);
         }
         let mut arguments = Vec::with_capacity(segments.len());
         let mut first = range.start;
         for bytes in segments {
             let Ok(segment) = Segment::parse(bytes.bytes) else {
                 let message = "the leader sent arguments that cannot be read: see its log".into();
-                return refuse(self, How::Refused { cause: Cause::Program { message } });
+                return refuse(self, RangeEnd::Refused { cause: Cause::Program { message } });
             };
             let tasks = segment.tasks();
             arguments.push((first, segment));
@@ -147,7 +147,7 @@ impl Agent {
         }
         if first != range.end {
             // Some tasks were cancelled while the order was built, and their arguments are gone. The others are placed again.
-            return refuse(self, How::Returned);
+            return refuse(self, RangeEnd::Returned);
         }
         if let Some(known) = self.batches.get_mut(&batch) {
             known.attempts += 1;
@@ -225,7 +225,7 @@ impl Agent {
             if piece.range.is_empty() {
                 self.waiting.remove(at);
             }
-            self.end(id, back, How::Returned);
+            self.end(id, back, RangeEnd::Returned);
         }
     }
 
@@ -252,7 +252,7 @@ impl Agent {
         self.kills.insert(id, now + UNNOTIFIED_GRACE);
         self.unload(id);
         for range in self.take_waiting(id) {
-            self.end(id, range, How::Cancelled);
+            self.end(id, range, RangeEnd::Cancelled);
         }
         for (executor, known) in &self.executors {
             let executor = *executor;

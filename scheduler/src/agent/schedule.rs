@@ -8,7 +8,7 @@ use allhands_common::id::{AttemptId, ExecutorId};
 use allhands_common::policy::Prefer;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
-use allhands_common::wire::worker::{How, Shared};
+use allhands_common::wire::worker::{RangeEnd, Shared};
 
 use super::executors::{Executor, ExecutorKind};
 use super::holdings::{Attempt, Piece};
@@ -33,7 +33,7 @@ impl Agent {
                 .get(&piece.attempt)
                 .is_some_and(|known| known.starts_mid_chain(piece.range))
             {
-                self.end(piece.attempt, piece.range, How::Returned);
+                self.end(piece.attempt, piece.range, RangeEnd::Returned);
             } else if !self.place(now, piece, out) {
                 kept.push_back(piece);
             }

@@ -9,7 +9,7 @@ use allhands_common::id::JobId;
 use allhands_common::limit::STDERR_TAIL_BYTES_MAX;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::segment::{DONE, SegmentBuilder};
-use allhands_common::wire::worker::{Ended, How, Order, Run};
+use allhands_common::wire::worker::{Ended, Order, RangeEnd, Run};
 use proptest::prelude::*;
 
 use super::*;
@@ -196,7 +196,7 @@ fn the_last_words_of_many_executors_fit_as_well() {
         attempt: attempt(index.into()),
         batch: BATCH,
         range: TaskRange::new(index, index + 1),
-        how: How::Killed { cause: cause.clone() },
+        how: RangeEnd::Killed { cause: cause.clone() },
     }));
     let said = reports(step(&mut agent, AgentEvent::Tick));
     assert_eq!(attempts(&said), (0..1000).collect::<Vec<_>>());
@@ -212,7 +212,7 @@ proptest! {
         step(&mut agent, AgentEvent::Connected { term: TERM });
         step(&mut agent, AgentEvent::Leader(ToWorker::Registered { term: TERM }));
         for (index, bytes) in (0u32..).zip(&lengths) {
-            let how = How::Ran { segment: Bytes::from(vec![0; *bytes]).into(), run_us: 1, mentions: Vec::new() };
+            let how = RangeEnd::Ran { segment: Bytes::from(vec![0; *bytes]).into(), run_us: 1, mentions: Vec::new() };
             let range = TaskRange::new(index, index + 1);
             agent.reports.push(Ended { attempt: attempt(index.into()), batch: BATCH, range, how });
         }
@@ -233,6 +233,6 @@ fn what_was_cancelled_while_its_order_was_made_is_no_fault_of_its_program() {
     let orders = vec![run(1, Vec::new()), run(2, vec![Bytes::new()])];
     let orders = ToWorker::Orders { term: TERM, number: 2, orders };
     let said = reports(step(&mut agent, AgentEvent::Leader(orders)));
-    let hows: Vec<&How> = said.iter().flatten().map(|ended| &ended.how).collect();
-    assert!(matches!(hows[..], [How::Returned, How::Refused { .. }]), "{hows:?}");
+    let hows: Vec<&RangeEnd> = said.iter().flatten().map(|ended| &ended.how).collect();
+    assert!(matches!(hows[..], [RangeEnd::Returned, RangeEnd::Refused { .. }]), "{hows:?}");
 }

@@ -34,7 +34,7 @@ use allhands_common::role::Role;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::data::{ADDRESSES_MAX, ChunkRange, Holder, Node};
-use allhands_common::wire::worker::Depot;
+use allhands_common::wire::worker::StoreInfo;
 
 use self::locations::ChunkLocations;
 use super::Dispatcher;
@@ -332,11 +332,11 @@ impl Dispatcher {
         &mut self,
         state: &State,
         worker: WorkerId,
-        depot: Depot,
+        store_info: StoreInfo,
         out: &mut Vec<Action>,
     ) {
         self.blobs.remove_worker(worker);
-        let Depot { node, mut addresses, blobs, results } = depot;
+        let StoreInfo { node, mut addresses, blobs, results } = store_info;
         addresses.truncate(ADDRESSES_MAX);
         let holder = Holder { node: Node { role: Role::Worker, name: node }, addresses };
         let (blobs_of, wants) = (BTreeSet::new(), BTreeSet::new());

@@ -20,7 +20,7 @@ use allhands_common::resources::Resources;
 use allhands_common::role::Role;
 use allhands_common::wire::client::{FromClient, Offer, ToClient};
 use allhands_common::wire::data::{Holder, Node};
-use allhands_common::wire::worker::{Depot, FromWorker};
+use allhands_common::wire::worker::{FromWorker, StoreInfo};
 use allhands_scheduler::{Action, Config, Event};
 
 use crate::support::*;
@@ -48,14 +48,14 @@ fn named_with_length(blobs: &[(BlobId, bool)]) -> Vec<(BlobRef, bool)> {
     blobs.iter().map(|(id, whole)| (BlobRef { id: *id, bytes: BYTES }, *whole)).collect()
 }
 
-fn depot(worker: u64, blobs: &[(BlobId, bool)]) -> Depot {
+fn store_info(worker: u64, blobs: &[(BlobId, bool)]) -> StoreInfo {
     let Holder { node, addresses } = holder(worker);
-    Depot { node: node.name, addresses, blobs: named_with_length(blobs), results: Vec::new() }
+    StoreInfo { node: node.name, addresses, blobs: named_with_length(blobs), results: Vec::new() }
 }
 
 fn register(leader: &mut Leader, worker: u64, blobs: &[(BlobId, bool)]) -> Vec<Action> {
     let mut registration = registration(worker, Resources::cpus(1), Vec::new());
-    *registration.depot = depot(worker, blobs);
+    *registration.store_info = store_info(worker, blobs);
     leader.worker(worker, FromWorker::Register(registration))
 }
 
@@ -292,7 +292,7 @@ fn a_worker_that_starts_anew_has_what_it_says() {
     let mut leader = with_workers(2);
     have(&mut leader, 2, true);
     let mut new = registration(2, Resources::cpus(1), Vec::new());
-    (new.boot, *new.depot) = (BootId([2; 16]), depot(2, &[]));
+    (new.boot, *new.store_info) = (BootId([2; 16]), store_info(2, &[]));
     leader.worker(2, FromWorker::Register(new));
     assert_eq!(named(&want(&mut leader, 1)), [(1, vec![])]);
 }
@@ -324,7 +324,7 @@ fn whose_want_is_over_is_not_told() {
 fn who_cannot_be_dialled_is_no_holder_and_clients_cannot_reach_it() {
     let mut leader = with_workers(1);
     let mut alone = registration(2, Resources::cpus(1), Vec::new());
-    *alone.depot = Depot { addresses: Vec::new(), ..depot(2, &[(BLOB, true)]) };
+    *alone.store_info = StoreInfo { addresses: Vec::new(), ..store_info(2, &[(BLOB, true)]) };
     leader.worker(2, FromWorker::Register(alone));
     assert_eq!(named(&want(&mut leader, 1)), [(1, vec![])]);
     offer(&mut leader);

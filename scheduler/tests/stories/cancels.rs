@@ -6,7 +6,7 @@ use allhands_common::id::{JobId, TaskId};
 use allhands_common::policy::{EqualCalls, Policy};
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::FromClient;
-use allhands_common::wire::worker::{ALL_TASKS, ChildCall, How, Order};
+use allhands_common::wire::worker::{ALL_TASKS, ChildCall, Order, RangeEnd};
 use allhands_scheduler::{Action, Command, Event, Fate};
 
 use crate::support::*;
@@ -38,7 +38,7 @@ fn of_an_attempt_the_rest_comes_back_and_runs_again() {
     let actions = cancel_tasks(&mut leader, 0, 1);
     let retract = Order::Retract { attempt: attempt(0), tasks: ALL_TASKS };
     assert_eq!(orders(&actions), [(1, retract)]);
-    let actions = leader.end(1, attempt(0), 0, range(1, 2), How::Returned);
+    let actions = leader.end(1, attempt(0), 0, range(1, 2), RangeEnd::Returned);
     assert_eq!(runs(&actions), [(1, attempt(1), range(1, 2))], "the worker knows the batch");
     // The cancelled one still runs there, and the order to stop it is given again until it does not.
     let stop = (1, Order::Cancel { attempt: attempt(0) });
@@ -48,7 +48,7 @@ fn of_an_attempt_the_rest_comes_back_and_runs_again() {
         held(attempt(1), batch(0), &[range(1, 2)], &[]),
     ];
     assert_eq!(orders(&leader.heartbeat(1, 1, 9, held)), [stop]);
-    let actions = leader.end(1, attempt(0), 0, range(0, 1), How::Cancelled);
+    let actions = leader.end(1, attempt(0), 0, range(0, 1), RangeEnd::Cancelled);
     assert_eq!(runs(&actions), []);
 }
 

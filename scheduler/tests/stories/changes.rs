@@ -9,7 +9,7 @@ use allhands_common::policy::Policy;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{Appended, DONE_WITH_BATCH, FromClient, ToClient};
-use allhands_common::wire::worker::{FromWorker, How, Order};
+use allhands_common::wire::worker::{FromWorker, Order, RangeEnd};
 use allhands_scheduler::{Action, Command, Config, Event, Explanation, State};
 use bytes::Bytes;
 
@@ -380,7 +380,7 @@ fn what_a_draining_worker_returns_goes_elsewhere() {
     let mut leader = Leader::with_workers(2, 1);
     leader.submit(0, 4, single());
     leader.worker(1, FromWorker::Draining);
-    let actions = leader.end(1, attempt(2), 0, range(2, 3), How::Returned);
+    let actions = leader.end(1, attempt(2), 0, range(2, 3), RangeEnd::Returned);
     assert_eq!(runs(&actions), []);
     let actions = leader.finish(2, attempt(1), 0, range(1, 2));
     assert_eq!(runs(&actions), [(2, attempt(4), range(2, 3))]);

@@ -4,7 +4,7 @@ use allhands_common::id::{JobId, RequestId, SessionId};
 use allhands_common::limit::UNREAD_BYTES_MAX;
 use allhands_common::policy::Policy;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient, ToClient};
-use allhands_common::wire::worker::How;
+use allhands_common::wire::worker::RangeEnd;
 use allhands_scheduler::{Action, Command, Event};
 
 use crate::support::*;
@@ -165,7 +165,7 @@ fn results_that_nobody_reads_hold_up_nothing() {
     leaves(&mut leader);
     let (mut made, long) = (0u64, vec![0; 1 << 20]);
     while let Some((worker, attempt, range)) = given.pop() {
-        let how = How::Ran {
+        let how = RangeEnd::Ran {
             segment: value_of(range, &long).into(),
             run_us: 1_000_000,
             mentions: Vec::new(),

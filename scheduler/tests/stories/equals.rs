@@ -6,7 +6,7 @@ use allhands_common::id::TaskId;
 use allhands_common::policy::{EqualCalls, Policy};
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
-use allhands_common::wire::worker::{ChildCall, How, Order};
+use allhands_common::wire::worker::{ChildCall, Order, RangeEnd};
 use allhands_scheduler::{Action, Fate, Located, State};
 
 use crate::support::*;
@@ -257,7 +257,7 @@ fn what_a_worker_has_and_has_not_begun_is_called_back() {
         orders.filter(|(_, order)| matches!(order, Order::Retract { .. })).count()
     };
     assert_eq!(retracted(&asked), 1);
-    leader.end(1, attempt(0), 0, range(0, 1), How::Returned);
+    leader.end(1, attempt(0), 0, range(0, 1), RangeEnd::Returned);
     assert_eq!(ends_as(&leader, task(0, 0)), task(1, 0));
     assert_eq!(given_out(&leader.live(&[1], 1100)).len(), 1);
 }

@@ -4,7 +4,7 @@ use allhands_common::failure::Cause;
 use allhands_common::id::{BootId, JobId, TaskId, WorkerId};
 use allhands_common::policy::{Backoff, Policy};
 use allhands_common::resources::Resources;
-use allhands_common::wire::worker::{FromWorker, How, Registration};
+use allhands_common::wire::worker::{FromWorker, RangeEnd, Registration};
 use allhands_scheduler::Explanation;
 
 use crate::support::*;
@@ -101,7 +101,7 @@ fn a_task_that_kills_three_executors_fails_alone() {
     let mut leader = one_slot();
     leader.submit(0, 3, Policy { batch_size: Some(3), ..Policy::default() });
     leader.finish(1, attempt(0), 0, range(0, 1));
-    let killed = || How::Killed { cause: death() };
+    let killed = || RangeEnd::Killed { cause: death() };
     let actions = leader.end(1, attempt(0), 0, range(1, 2), killed());
     assert_eq!(runs(&actions), [(1, attempt(1), range(1, 2))], "it is tried again, alone");
     leader.finish(1, attempt(0), 0, range(2, 3));
@@ -116,7 +116,7 @@ fn a_task_that_kills_three_executors_fails_alone() {
 fn suspects_run_alone_one_at_a_time() {
     let mut leader = one_slot();
     leader.submit(0, 2, Policy { batch_size: Some(2), ..Policy::default() });
-    let actions = leader.end(1, attempt(0), 0, range(0, 2), How::Bystander);
+    let actions = leader.end(1, attempt(0), 0, range(0, 2), RangeEnd::Bystander);
     let given = full_runs(&actions);
     assert!(given.iter().all(|(_, run)| run.alone && run.range.len() == 1), "{given:?}");
     assert_eq!(given.len(), 2);

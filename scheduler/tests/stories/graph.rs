@@ -6,7 +6,7 @@ use allhands_common::id::{JobId, RequestId, SessionId};
 use allhands_common::policy::{Backoff, Policy};
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient, ToClient};
-use allhands_common::wire::worker::{FromWorker, How, Order};
+use allhands_common::wire::worker::{FromWorker, Order, RangeEnd};
 use allhands_scheduler::{Action, Ending, Event, Explanation, Located, State};
 use bytes::Bytes;
 
@@ -217,9 +217,11 @@ fn outcomes_that_name_one_another_go_together() {
     leader.kept(1, 1, &[]);
     leader.tell(1, attempt(0), task(0, 0), forwarded(0, task(0, 1)));
     leader.tell(1, attempt(1), task(0, 1), forwarded(1, task(1, 0)));
-    let How::Ran { segment, run_us, .. } = ran(values(range(0, 1)), range(0, 1)) else { panic!() };
+    let RangeEnd::Ran { segment, run_us, .. } = ran(values(range(0, 1)), range(0, 1)) else {
+        panic!()
+    };
     let mentions = vec![names(0, task(0, 0), Need::Handle)];
-    leader.tell(1, attempt(2), task(1, 0), How::Ran { segment, run_us, mentions });
+    leader.tell(1, attempt(2), task(1, 0), RangeEnd::Ran { segment, run_us, mentions });
     leader.acknowledge(0, DONE_WITH_BATCH);
     assert_eq!(leader.state.batches.len(), 2);
     leader.acknowledge(1, DONE_WITH_BATCH);

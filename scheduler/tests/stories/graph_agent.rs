@@ -13,7 +13,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{
-    ChildCall, Ended, FromWorker, How, Order, Run, Shared, ToWorker,
+    ChildCall, Ended, FromWorker, Order, RangeEnd, Run, Shared, ToWorker,
 };
 use allhands_scheduler::{AgentAction, AgentEvent, ExecutorEvent};
 use bytes::Bytes;
@@ -219,7 +219,7 @@ fn a_blocked_task_leaves_its_executor_to_others_and_goes_on_beside_them() {
     block(&mut worker, parent);
     let ends = reported(&mut worker);
     let waits = ended(attempt(0), batch(0), range(0, 1), blocked(&[child(parent, 0)]));
-    assert_eq!(ends, [waits, ended(attempt(0), batch(0), range(1, 4), How::Returned)]);
+    assert_eq!(ends, [waits, ended(attempt(0), batch(0), range(1, 4), RangeEnd::Returned)]);
     order(&mut worker, 1, 2, vec![run(1, 0, range(1, 4))]);
     assert_eq!(worker.loads.len(), 1, "on the same executor");
     let given = |task| Given { of: of(task), first: 0, outcome: Bytes::new().into() };
@@ -235,7 +235,7 @@ fn a_blocked_task_leaves_its_executor_to_others_and_goes_on_beside_them() {
     hear(&mut worker, ExecutorEvent::Resumed { attempt: attempt(0), index: 0 });
     hear(&mut worker, outcome(0));
     let hows: Vec<_> = reported(&mut worker).into_iter().map(|ended| ended.how).collect();
-    assert!(matches!(hows.as_slice(), [How::Resumed, How::Ran { .. }]), "{hows:?}");
+    assert!(matches!(hows.as_slice(), [RangeEnd::Resumed, RangeEnd::Ran { .. }]), "{hows:?}");
 }
 
 #[test]
@@ -289,7 +289,7 @@ fn what_waited_in_an_executor_that_died_is_another_attempt() {
     block(&mut worker, task(0, 0));
     reported(&mut worker);
     hear(&mut worker, ExecutorEvent::Died { running: Vec::new(), culprit: None, cause: death() });
-    let interrupted = ended(attempt(0), batch(0), range(0, 1), How::Interrupted);
+    let interrupted = ended(attempt(0), batch(0), range(0, 1), RangeEnd::Interrupted);
     assert_eq!(reported(&mut worker), [interrupted], "its leader names the next");
     assert!(worker.loads.is_empty());
     worker.agent.check().unwrap();
@@ -311,8 +311,8 @@ fn who_is_killed_with_a_cancelled_task_that_waits_is_innocent() {
     let running = vec![(attempt(1), 1)];
     hear(&mut worker, ExecutorEvent::Died { running, culprit: None, cause: death() });
     let ends = reported(&mut worker);
-    let innocent = ended(attempt(1), batch(0), range(1, 2), How::Interrupted);
-    assert_eq!(ends, [innocent, ended(attempt(0), batch(0), range(0, 1), How::Cancelled)]);
+    let innocent = ended(attempt(1), batch(0), range(1, 2), RangeEnd::Interrupted);
+    assert_eq!(ends, [innocent, ended(attempt(0), batch(0), range(0, 1), RangeEnd::Cancelled)]);
 }
 
 #[test]
@@ -355,7 +355,7 @@ fn a_worker_that_drains_does_not_wait_for_ever() {
             reported(&mut worker);
             let running = Vec::new();
             hear(&mut worker, ExecutorEvent::Died { running, culprit: None, cause: death() });
-            let back = ended(attempt(0), batch(0), range(0, 1), How::Interrupted);
+            let back = ended(attempt(0), batch(0), range(0, 1), RangeEnd::Interrupted);
             assert_eq!(reported(&mut worker), [back]);
             assert!(worker.other.contains(&AgentAction::Exit));
         }

@@ -6,7 +6,7 @@ use allhands_common::id::{AttemptId, BatchId, BootId, JobId, RequestId, SessionI
 use allhands_common::policy::Policy;
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
-use allhands_common::wire::worker::{ChildCall, FromWorker, How, Order};
+use allhands_common::wire::worker::{ChildCall, FromWorker, Order, RangeEnd};
 use allhands_scheduler::{Action, Event, Fate, Located};
 use bytes::Bytes;
 
@@ -52,7 +52,7 @@ fn a_blocked_task_leaves_its_slot_to_what_it_has_called() {
     let given = given_out(&leader.tell(1, attempt(2), on, blocked(&[deeper])));
     assert_eq!(given, [(deeper.batch, range(0, 1), attempt(3))]);
     assert_eq!(gives(&leader.done(1, attempt(3), deeper)), [(1, deeper)]);
-    leader.tell(1, attempt(2), on, How::Resumed);
+    leader.tell(1, attempt(2), on, RangeEnd::Resumed);
     assert_eq!(gives(&leader.done(1, attempt(2), on)), [(1, on)]);
 }
 
@@ -63,7 +63,7 @@ fn what_was_not_started_of_a_blocked_range_comes_back_and_its_batch_is_not_sent_
     leader.keep(0, 4, true, &[], policy);
     let parent = task(0, 1);
     leader.call(1, vec![call(parent, attempt(0), 0)]);
-    let rest = ended(attempt(0), batch(0), range(2, 4), How::Returned);
+    let rest = ended(attempt(0), batch(0), range(2, 4), RangeEnd::Returned);
     let waits = ended(attempt(0), batch(0), range(1, 2), blocked(&[child(parent, 0)]));
     let first = ended(attempt(0), batch(0), range(0, 1), ran(values(range(0, 1)), range(0, 1)));
     let actions = leader.report(1, vec![first, waits, rest]);
@@ -331,7 +331,7 @@ fn a_task_that_is_tried_again_calls_anew_what_came_to_nothing() {
     let (owner, batch, tasks) = ("ann".into(), cancelled.batch, range(0, 1));
     leader.worker(1, FromWorker::Cancel { owner, batch, tasks });
     // Its process dies of something else.
-    let rerun = leader.tell(1, attempt(0), parent, How::Interrupted);
+    let rerun = leader.tell(1, attempt(0), parent, RangeEnd::Interrupted);
     let runs = full_runs(&rerun).into_iter().chain(full_runs(&leader.live(&[1, 2], 300)));
     let again = runs.map(|(_, run)| run).find(|run| run.batch == parent.batch).unwrap();
     assert!(again.attempt > attempt(0), "another attempt");

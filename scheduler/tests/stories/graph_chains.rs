@@ -8,7 +8,7 @@ use allhands_common::policy::{Backoff, Policy};
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::FromClient;
-use allhands_common::wire::worker::How;
+use allhands_common::wire::worker::RangeEnd;
 use allhands_scheduler::Action;
 use bytes::Bytes;
 
@@ -32,13 +32,13 @@ fn chained(policy: Policy) -> (Leader, AttemptId) {
 }
 
 /// Tasks of a chain ran, as its worker says it: each but the first was made of the one before it.
-fn made(segment: Bytes, tasks: TaskRange) -> How {
-    let How::Ran { segment, run_us, .. } = ran(segment, tasks) else { unreachable!() };
-    How::Ran { segment, run_us, mentions: links(tasks) }
+fn made(segment: Bytes, tasks: TaskRange) -> RangeEnd {
+    let RangeEnd::Ran { segment, run_us, .. } = ran(segment, tasks) else { unreachable!() };
+    RangeEnd::Ran { segment, run_us, mentions: links(tasks) }
 }
 
 fn back(leader: &mut Leader, attempt: AttemptId, tasks: TaskRange) -> Vec<Action> {
-    leader.end(1, attempt, 1, tasks, How::Returned)
+    leader.end(1, attempt, 1, tasks, RangeEnd::Returned)
 }
 
 #[test]

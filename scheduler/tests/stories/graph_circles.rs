@@ -64,7 +64,7 @@ fn who_blocks_on_a_task_that_waits_for_it_is_told() {
     let Located::Failed(failed) = located else { panic!("{located:?}") };
     assert!(matches!(failed.cause, Cause::Cycle { .. }));
     // That opens the circle: the first gets what the second makes of it.
-    leader.tell(1, attempt(1), task(0, 1), allhands_common::wire::worker::How::Resumed);
+    leader.tell(1, attempt(1), task(0, 1), allhands_common::wire::worker::RangeEnd::Resumed);
     assert_eq!(gives(&leader.done(1, attempt(1), task(0, 1))), [(1, task(0, 1))]);
 }
 

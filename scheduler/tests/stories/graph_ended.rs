@@ -3,7 +3,7 @@
 use allhands_common::execution::{Awaited, Mention, Need};
 use allhands_common::id::{BatchId, JobId, SegmentId, TaskId};
 use allhands_common::wire::client::FromClient;
-use allhands_common::wire::worker::How;
+use allhands_common::wire::worker::RangeEnd;
 use allhands_scheduler::{Command, Ending, Explanation, Fate, Located, State};
 
 use crate::support::*;
@@ -95,7 +95,7 @@ fn one_that_failed_stays_whole() {
     let (mut leader, parent, _) = with_ended_calls();
     let failed = child(parent, 3);
     let given = given_out(&leader.call(1, vec![call(parent, attempt(0), 3)]));
-    leader.tell(1, given[0].2, failed, How::Killed { cause: death() });
+    leader.tell(1, given[0].2, failed, RangeEnd::Killed { cause: death() });
     for number in 4..8 {
         let given = given_out(&leader.call(1, vec![call(parent, attempt(0), number)]));
         for (batch, _, attempt) in given {

@@ -4,7 +4,7 @@ use allhands_common::id::{LogIndex, WorkerId};
 use allhands_common::policy::Policy;
 use allhands_common::time::ClusterTime;
 use allhands_common::wire::client::FromClient;
-use allhands_common::wire::worker::How;
+use allhands_common::wire::worker::RangeEnd;
 use allhands_scheduler::{Command, Entry, Event, Fate};
 
 use crate::support::*;
@@ -38,8 +38,8 @@ fn who_waits_for_the_first_goes_no_step_twice() {
     leader.client(FromClient::Await(vec![of(task(0, 0))]));
     assert_eq!(runs(&leader.kept(1, 1, &[value(0, task(0, 0))])), []);
     // Without the checks after each step: they look at all tasks.
-    let mut tell = |index: u32, how: How| {
-        let How::Ran { segment, mentions, .. } = how else { panic!() };
+    let mut tell = |index: u32, how: RangeEnd| {
+        let RangeEnd::Ran { segment, mentions, .. } = how else { panic!() };
         let (batch, attempt, worker) = (batch(0), attempt(0), WorkerId(1));
         let finish = Command::Finish {
             batch,

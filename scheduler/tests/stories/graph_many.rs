@@ -6,7 +6,7 @@ use allhands_common::id::{AttemptId, TaskId};
 use allhands_common::policy::Policy;
 use allhands_common::range::TaskRange;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
-use allhands_common::wire::worker::{Blocked, ChildCall, FromWorker, Held, How};
+use allhands_common::wire::worker::{Blocked, ChildCall, FromWorker, Held, RangeEnd};
 use allhands_scheduler::{Action, Located};
 
 use crate::support::*;
@@ -28,9 +28,9 @@ fn many(parent: TaskId, number: u32, tasks: u32, policy: Policy) -> ChildCall {
 }
 
 /// The task waits for the `number`-th stretch of its `call`-th call.
-fn next(parent: TaskId, call: u32, number: u32) -> How {
+fn next(parent: TaskId, call: u32, number: u32) -> RangeEnd {
     let on = vec![Awaited::stretch(child(parent, call).batch, number)];
-    How::Blocked { on, run_us: None }
+    RangeEnd::Blocked { on, run_us: None }
 }
 
 fn stretch(parent: TaskId, number: u32) -> TaskId {
@@ -54,7 +54,7 @@ fn their_caller_is_told_of_them_as_they_end() {
     assert_eq!(gives(&first), [(1, stretch(parent, 0))]);
     assert_eq!(located(&leader, stretch(parent, 0)), range(2, 3), "whoever is the first");
     leader.done(1, given[0].1, at(0));
-    leader.tell(1, attempt(0), parent, How::Resumed);
+    leader.tell(1, attempt(0), parent, RangeEnd::Resumed);
     let late = leader.tell(1, attempt(0), parent, next(parent, 0, 1));
     assert_eq!(gives(&late), [(1, stretch(parent, 1))], "it is there");
     assert_eq!(located(&leader, stretch(parent, 1)), range(0, 1));
@@ -72,7 +72,7 @@ fn a_new_leader_goes_on_where_the_last_one_was() {
     leader.done(1, given[1].1, at(1));
     leader.tell(1, attempt(0), parent, next(parent, 0, 1));
     let mut leader = leader.succeed();
-    let How::Blocked { on, .. } = next(parent, 0, 1) else { panic!() };
+    let RangeEnd::Blocked { on, .. } = next(parent, 0, 1) else { panic!() };
     let blocked = vec![Blocked { index: 0, on, since_us: 0 }];
     let waits = Held { blocked, ..held(attempt(0), parent.batch, &[range(0, 1)], &[]) };
     let other = held(given[0].1, at(0).batch, &[range(0, 1)], &[]);

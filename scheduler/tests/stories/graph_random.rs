@@ -7,7 +7,7 @@ use allhands_common::execution::Need;
 use allhands_common::id::{AttemptId, TaskId};
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
-use allhands_common::wire::worker::{Held, How, Run};
+use allhands_common::wire::worker::{Held, RangeEnd, Run};
 use allhands_scheduler::Action;
 use proptest::prelude::*;
 
@@ -98,7 +98,7 @@ impl World {
             }
             if begins < end {
                 let rest = range(begins, end);
-                let actions = self.leader.end(worker, attempt, 0, rest, How::Returned);
+                let actions = self.leader.end(worker, attempt, 0, rest, RangeEnd::Returned);
                 self.obey(&actions);
             }
         }
@@ -113,7 +113,7 @@ impl World {
             }
         }
         for (worker, attempt, index) in goes_on {
-            let actions = self.leader.tell(worker, attempt, task(0, index), How::Resumed);
+            let actions = self.leader.tell(worker, attempt, task(0, index), RangeEnd::Resumed);
             self.obey(&actions);
         }
     }

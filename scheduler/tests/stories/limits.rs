@@ -8,7 +8,7 @@ use allhands_common::id::{AttemptId, ExecutorId, JobId, Term, WorkerId};
 use allhands_common::policy::{Policy, Prefer};
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::{FromClient, ToClient};
-use allhands_common::wire::worker::{ALL_TASKS, FromWorker, How, Order};
+use allhands_common::wire::worker::{ALL_TASKS, FromWorker, Order, RangeEnd};
 use allhands_scheduler::{Action, AgentAction, AgentEvent, Event, ExecutorEvent, Share};
 
 use crate::support::*;
@@ -63,7 +63,7 @@ fn a_worker_that_joins_gets_threads_when_others_have_left_some() {
     let theirs: Vec<_> = given.into_iter().filter(|(worker, _, _)| *worker == 1).collect();
     leader.worker(1, FromWorker::Draining);
     let (_, id, tasks) = theirs[1];
-    leader.end(1, id, 0, tasks, How::Returned);
+    leader.end(1, id, 0, tasks, RangeEnd::Returned);
     let (_, id, tasks) = theirs[0];
     let actions = leader.finish(1, id, 0, tasks);
     assert_eq!(threads(&actions), [(3, 2)].into());
@@ -211,7 +211,7 @@ fn queue_timeout_ends_what_waits_here_or_at_a_worker_and_not_what_runs() {
     let actions = leader.wait(501);
     assert_eq!(delivered(&actions), [(0, range(2, 5))]);
     assert_eq!(asked_back(&actions), [attempt(0), attempt(1)], "one runs; the worker knows which");
-    let actions = leader.end(1, attempt(1), 0, range(1, 2), How::Returned);
+    let actions = leader.end(1, attempt(1), 0, range(1, 2), RangeEnd::Returned);
     assert_eq!((delivered(&actions), runs(&actions)), (vec![(1, range(1, 2))], vec![]));
     assert_eq!(asked_back(&leader.live(&[1], 2000)), [attempt(0); 2], "the question may be lost");
     assert!(!leader.state.batches[&batch(0)].over());
@@ -304,7 +304,7 @@ fn cancel_is_committed_then_called_back_and_told() {
     leader.finish(1, attempt(0), 0, range(0, 1));
     let committed = Order::Committed { attempt: attempt(0), range: range(0, 1) };
     assert_eq!(orders(&leader.wait(5)), [(1, committed)]);
-    leader.end(1, attempt(1), 0, range(1, 2), How::Cancelled);
+    leader.end(1, attempt(1), 0, range(1, 2), RangeEnd::Cancelled);
     assert_eq!(leader.dispatcher.status(leader.now, &leader.state).running, 0);
 }
 
@@ -312,7 +312,7 @@ fn cancel_is_committed_then_called_back_and_told() {
 fn a_program_that_one_worker_refuses_runs_on_another() {
     let mut leader = Leader::with_workers(2, 1);
     leader.submit(0, 1, Policy::default());
-    let refused = || How::Refused { cause: Cause::Program { message: "no".into() } };
+    let refused = || RangeEnd::Refused { cause: Cause::Program { message: "no".into() } };
     let actions = leader.end(1, attempt(0), 0, range(0, 1), refused());
     assert_eq!(runs(&actions), [(2, attempt(1), range(0, 1))]);
     let actions = leader.end(2, attempt(1), 0, range(0, 1), refused());
@@ -323,7 +323,7 @@ fn a_program_that_one_worker_refuses_runs_on_another() {
 fn a_worker_that_has_refused_a_program_is_asked_again_later() {
     let mut leader = Leader::with_workers(1, 1);
     leader.submit(0, 1, Policy::default());
-    let refused = || How::Refused { cause: Cause::Program { message: "no space".into() } };
+    let refused = || RangeEnd::Refused { cause: Cause::Program { message: "no space".into() } };
     assert_eq!(delivered(&leader.end(1, attempt(0), 0, range(0, 1), refused())).len(), 1);
     assert_eq!(runs(&leader.submit(1, 1, Policy::default())), []);
     assert_eq!(delivered(&leader.live(&[1], 5100)), [(0, range(0, 1))]);

@@ -11,7 +11,7 @@ use allhands_common::resources::Resources;
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::data::ChunkRange;
 use allhands_common::wire::needs::{BlobPart, Needs, Run};
-use allhands_common::wire::worker::{FromWorker, How, Order};
+use allhands_common::wire::worker::{FromWorker, Order, RangeEnd};
 use allhands_scheduler::{Action, Event};
 
 use crate::support::*;
@@ -59,8 +59,8 @@ fn have(leader: &mut Leader, worker: u64, whole: bool) {
 }
 
 /// The tasks of `range` ran for so many milliseconds each.
-fn took(range: TaskRange, ms: u64) -> How {
-    How::Ran {
+fn took(range: TaskRange, ms: u64) -> RangeEnd {
+    RangeEnd::Ran {
         segment: values(range).into(),
         run_us: u64::from(range.len()) * ms * 1000,
         mentions: Vec::new(),
@@ -173,7 +173,7 @@ fn a_range_ends_where_others_have_the_bytes() {
         id,
         0,
         tasks,
-        How::Ran { segment: values(tasks).into(), run_us: 1, mentions: Vec::new() },
+        RangeEnd::Ran { segment: values(tasks).into(), run_us: 1, mentions: Vec::new() },
     );
     let mut given = runs(&submit(&mut leader, 1, 100, needs()));
     given.sort_by_key(|(_, _, range)| range.start);
@@ -287,7 +287,7 @@ fn what_waits_at_a_holder_is_not_asked_back_while_the_bytes_would_travel() {
     let late = asked(&leader.live(&[1, 2], 200));
     assert!(late.contains(&(1, waiting)), "{late:?}");
     // Nobody sends it to where it came from.
-    let actions = leader.end(1, waiting, 2, range(0, 1), How::Returned);
+    let actions = leader.end(1, waiting, 2, range(0, 1), RangeEnd::Returned);
     assert_eq!(runs(&actions).iter().map(|run| run.0).collect::<Vec<_>>(), [2]);
 }
 
@@ -295,7 +295,7 @@ fn what_waits_at_a_holder_is_not_asked_back_while_the_bytes_would_travel() {
 fn a_worker_that_could_not_provide_the_data_is_not_the_first_to_try_again() {
     let mut leader = Leader::with_workers(2, 2);
     let (first, id, tasks) = runs(&submit(&mut leader, 0, 1, whole(1, 4)))[0];
-    let unlent = How::Ran {
+    let unlent = RangeEnd::Ran {
         segment: error(Cause::Unlent { message: "its disk is full".into() }).into(),
         run_us: 1,
         mentions: Vec::new(),
@@ -310,7 +310,7 @@ fn a_worker_that_could_not_provide_the_data_is_not_the_first_to_try_again() {
     // Where there is no other, it is tried there.
     let mut leader = Leader::with_workers(1, 1);
     let (_, id, tasks) = runs(&leader.submit(0, 1, Policy::default()))[0];
-    let unlent = How::Ran {
+    let unlent = RangeEnd::Ran {
         segment: error(Cause::Unlent { message: "its disk is full".into() }).into(),
         run_us: 1,
         mentions: Vec::new(),
@@ -323,7 +323,7 @@ fn a_worker_that_could_not_provide_the_data_is_not_the_first_to_try_again() {
 fn a_new_leader_learns_from_the_workers_what_they_have() {
     let mut leader = Leader::with_workers(2, 1).succeed();
     let mut registration = registration(2, Resources::cpus(1), Vec::new());
-    registration.depot.blobs = vec![(reference(BLOB), false)];
+    registration.store_info.blobs = vec![(reference(BLOB), false)];
     leader.register(1, Resources::cpus(1), Vec::new());
     leader.worker(2, FromWorker::Register(registration));
     leader.attach(&[]);

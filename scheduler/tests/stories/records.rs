@@ -9,7 +9,7 @@ use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
 use allhands_common::wire::record::{End, Moment, PAUSES_MAX, Page, STRETCH_EDGES_MAX, Stretch};
-use allhands_common::wire::worker::{Held, How};
+use allhands_common::wire::worker::{Held, RangeEnd};
 
 use crate::support::*;
 
@@ -43,9 +43,9 @@ fn ranges(stretches: &[Stretch]) -> Vec<(BatchId, TaskRange, Option<End>)> {
     stretches.iter().map(|one| (one.batch, one.range, one.end)).collect()
 }
 
-fn ran_for(range: TaskRange, run_us: u64) -> How {
-    let How::Ran { segment, mentions, .. } = ran(values(range), range) else { panic!() };
-    How::Ran { segment, run_us, mentions }
+fn ran_for(range: TaskRange, run_us: u64) -> RangeEnd {
+    let RangeEnd::Ran { segment, mentions, .. } = ran(values(range), range) else { panic!() };
+    RangeEnd::Ran { segment, run_us, mentions }
 }
 
 #[test]
@@ -112,12 +112,12 @@ fn a_task_that_waits_has_its_waits() {
     later(&mut leader, 10);
     leader.call(1, vec![call(parent, attempt(0), 0)]);
     leader.tell(1, attempt(0), task(0, 0), ran_for(range(0, 1), 1000));
-    let How::Blocked { on: waits, .. } = blocked(&[on]) else { panic!() };
-    leader.tell(1, attempt(0), parent, How::Blocked { on: waits, run_us: Some(8_000) });
-    leader.tell(1, attempt(0), task(0, 2), How::Returned);
+    let RangeEnd::Blocked { on: waits, .. } = blocked(&[on]) else { panic!() };
+    leader.tell(1, attempt(0), parent, RangeEnd::Blocked { on: waits, run_us: Some(8_000) });
+    leader.tell(1, attempt(0), task(0, 2), RangeEnd::Returned);
     later(&mut leader, 30);
     leader.done(1, attempt(1), on);
-    leader.tell(1, attempt(0), parent, How::Resumed);
+    leader.tell(1, attempt(0), parent, RangeEnd::Resumed);
     later(&mut leader, 5);
     leader.tell(1, attempt(0), parent, ran_for(range(1, 2), 0));
 
@@ -321,7 +321,7 @@ fn many_waits_and_dependencies_are_counted_beyond_a_bound() {
     for _ in 0..PAUSES_MAX + 5 {
         leader.tell(1, id, task(1, 0), blocked(&[task(0, 0)]));
         later(&mut leader, 1);
-        leader.tell(1, id, task(1, 0), How::Resumed);
+        leader.tell(1, id, task(1, 0), RangeEnd::Resumed);
     }
     let page = record(&leader);
     let waits = page.stretches.iter().find(|one| one.batch == batch(1)).unwrap();

@@ -5,7 +5,7 @@ use allhands_common::id::{AttemptId, JobId, LogIndex, RequestId, Term, WorkerId}
 use allhands_common::policy::Policy;
 use allhands_common::range::TaskRange;
 use allhands_common::time::ClusterTime;
-use allhands_common::wire::worker::How;
+use allhands_common::wire::worker::RangeEnd;
 use allhands_scheduler::{Charge, Command, Effect, Entry, State};
 use proptest::prelude::*;
 
@@ -89,7 +89,9 @@ fn command() -> impl Strategy<Value = Command> {
             }
             13 => {
                 let of = if detail < 128 { id } else { child(task(1, first), 0).batch };
-                let How::Ran { segment, mentions, .. } = forwarded(first, on) else { panic!() };
+                let RangeEnd::Ran { segment, mentions, .. } = forwarded(first, on) else {
+                    panic!()
+                };
                 let range = TaskRange::new(first, first + 1);
                 let (attempt, batch) = (tried, of);
                 Command::Finish {

@@ -5,7 +5,7 @@ use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, TaskId};
 use allhands_common::policy::Policy;
 use allhands_common::resources::Resources;
-use allhands_common::wire::worker::{ChildCall, Held, How, Order};
+use allhands_common::wire::worker::{ChildCall, Held, Order, RangeEnd};
 use allhands_scheduler::Action;
 
 use crate::support::*;
@@ -68,7 +68,7 @@ fn begun(actions: &[Action]) -> Vec<TaskId> {
 }
 
 fn goes_on_and_ends(leader: &mut Leader, (task, by): (TaskId, AttemptId)) -> Vec<Action> {
-    leader.tell(1, by, task, How::Resumed);
+    leader.tell(1, by, task, RangeEnd::Resumed);
     leader.done(1, by, task)
 }
 
@@ -137,7 +137,7 @@ fn all_that_was_called_at_once_ends_so() {
     let parent = starts(&mut leader, 0, gpu());
     leader.call(1, vec![called(parent, 0, 5000, gpu())]);
     let stretch = Awaited::stretch(child(parent.0, 0).batch, 0);
-    let waits = How::Blocked { on: vec![stretch], run_us: None };
+    let waits = RangeEnd::Blocked { on: vec![stretch], run_us: None };
     leader.tell(1, parent.1, parent.0, waits);
     assert_eq!(begun(&leader.live(&[1], LONG_MS)), []);
     let progress = leader.state.batches[&stretch.task.batch].progress().unwrap();

@@ -7,7 +7,7 @@ use allhands_common::policy::{Backoff, Policy};
 use allhands_common::resources::Resources;
 use allhands_common::segment::{AGAIN, ERROR_FOR_GOOD, FAILED_FOR_GOOD, SegmentBuilder};
 use allhands_common::wire::record::End;
-use allhands_common::wire::worker::{How, Order};
+use allhands_common::wire::worker::{Order, RangeEnd};
 
 use crate::support::*;
 
@@ -17,13 +17,13 @@ fn recurrent() -> Policy {
 }
 
 /// One task's outcome has this tag.
-fn tagged(tag: u16, string: &[u8]) -> How {
+fn tagged(tag: u16, string: &[u8]) -> RangeEnd {
     let mut segment = SegmentBuilder::new(0);
     segment.push(tag, [string].into_iter());
     ran(segment.finish(), range(0, 1))
 }
 
-fn again() -> How {
+fn again() -> RangeEnd {
     tagged(AGAIN, &[])
 }
 
@@ -132,7 +132,7 @@ fn what_an_attempt_has_called_that_was_lost_in_a_round_is_called_off() {
     let parent = task(0, 0);
     leader.call(1, vec![call(parent, attempt(0), 0)]);
     let cause = death();
-    let given = given_out(&leader.tell(1, attempt(0), parent, How::Killed { cause }));
+    let given = given_out(&leader.tell(1, attempt(0), parent, RangeEnd::Killed { cause }));
     let (_, _, second) = *given.iter().find(|(id, ..)| *id == batch(0)).unwrap();
     leader.tell(1, second, parent, again());
     assert!(!leader.state.batches.contains_key(&child(parent, 0).batch));

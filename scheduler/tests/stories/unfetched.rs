@@ -6,7 +6,7 @@ use allhands_common::policy::Policy;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{STORED, SegmentBuilder};
 use allhands_common::wire::client::FromClient;
-use allhands_common::wire::worker::{How, Order};
+use allhands_common::wire::worker::{Order, RangeEnd};
 use allhands_scheduler::Explanation;
 use bytes::Bytes;
 
@@ -42,14 +42,18 @@ fn no_more_is_made_than_was_fetched_and_workers_are_told_what_was() {
     let mut given = runs(&leader.submit(0, 20, policy));
     // The first is fetched at once: so will the others be.
     let (worker, attempt, first) = given.remove(0);
-    let how = How::Ran { segment: stored(1, 1).into(), run_us: 1_000_000, mentions: Vec::new() };
+    let how =
+        RangeEnd::Ran { segment: stored(1, 1).into(), run_us: 1_000_000, mentions: Vec::new() };
     given.extend(runs(&leader.end(worker, attempt, 0, first, how)));
     given.extend(runs(&fetched(&mut leader, first)));
     let each = UNFETCHED_BYTES_MAX / 3;
     let mut made = 0;
     while let Some((worker, attempt, range)) = given.pop() {
-        let how =
-            How::Ran { segment: stored(1, each).into(), run_us: 1_000_000, mentions: Vec::new() };
+        let how = RangeEnd::Ran {
+            segment: stored(1, each).into(),
+            run_us: 1_000_000,
+            mentions: Vec::new(),
+        };
         given.extend(runs(&leader.end(worker, attempt, 0, range, how)));
         made += 1;
     }
@@ -67,7 +71,7 @@ fn results_that_their_client_leaves_where_they_are_hold_up_nothing() {
     let mut given = runs(&leader.submit(0, 20, policy));
     let mut made = 0;
     while let Some((worker, attempt, range)) = given.pop() {
-        let how = How::Ran {
+        let how = RangeEnd::Ran {
             segment: stored(1, UNFETCHED_BYTES_MAX).into(),
             run_us: 1_000_000,
             mentions: Vec::new(),
@@ -85,7 +89,7 @@ fn a_task_that_ran_twice_counts_once() {
     let given = runs(&leader.submit(0, 2, policy));
     let (worker, attempt, tasks) = given[0];
     for _ in 0..9 {
-        let how = How::Ran {
+        let how = RangeEnd::Ran {
             segment: stored(1, UNFETCHED_BYTES_MAX / 3).into(),
             run_us: 1,
             mentions: Vec::new(),
@@ -106,7 +110,7 @@ fn a_client_that_reads_nothing_holds_up_its_batch_until_it_reads() {
     let (mut made, mut sent, long) = (0, 0, vec![0; 1 << 20]);
     while let Some((worker, attempt, range)) = given.pop() {
         let segment = value_of(range, &long).into();
-        let how = How::Ran { segment, run_us: 1_000_000, mentions: Vec::new() };
+        let how = RangeEnd::Ran { segment, run_us: 1_000_000, mentions: Vec::new() };
         let actions = leader.end(worker, attempt, 0, range, how);
         given.extend(runs(&actions));
         (made, sent) = (made + 1, sent + delivered(&actions).len() as u32);

@@ -12,14 +12,14 @@ use bytes::Bytes;
 
 use super::entry::{Head, hour_of};
 use super::table::{Changes, Table};
-use super::{Beside, Owner, is_young_enough, machine_ms};
+use super::{LocalStore, Owner, is_young_enough, machine_ms};
 
 /// The results of one owner in a directory.
 #[derive(Debug)]
 pub struct Lookup {
     directory: PathBuf,
     owner: Owner,
-    beside: Beside,
+    local_store: LocalStore,
     /// The table, opened on the first lookup, or the reason why that failed.
     table: OnceLock<Result<Arc<Table>, String>>,
     /// Whether that failure was reported.
@@ -44,13 +44,13 @@ pub struct Found {
 }
 
 impl Lookup {
-    /// Looks up results of `owner` in `directory`. Their blobs go to the store `beside`.
-    pub fn new(directory: PathBuf, owner: &str, beside: Beside) -> Self {
+    /// Looks up results of `owner` in `directory`. Their blobs go to the store `local_store`.
+    pub fn new(directory: PathBuf, owner: &str, local_store: LocalStore) -> Self {
         let (owner, used) = (Owner::of(owner), Mutex::default());
         Self {
             directory,
             owner,
-            beside,
+            local_store,
             table: OnceLock::new(),
             has_said: AtomicBool::new(false),
             used,
@@ -66,7 +66,7 @@ impl Lookup {
         if self.written_h.swap(hour_of(now_ms), Ordering::Relaxed) != hour_of(now_ms) {
             self.count();
         }
-        if self.beside.unwritten.has(&key) {
+        if self.local_store.unwritten.has(&key) {
             return None;
         }
         let reader = table.as_ref().ok()?.read().ok()?;
@@ -74,7 +74,7 @@ impl Lookup {
             reader.get(&key).filter(|(head, _)| is_young_enough(caching, head, now_ms))?;
         let blobs = match &*outcome.blobs()? {
             [] => Vec::new(),
-            needs => reader.lend(needs, &self.beside.store()?)?,
+            needs => reader.lend(needs, &self.local_store.store()?)?,
         };
         self.note(key, head, now_ms);
         let value = Bytes::copy_from_slice(outcome.value);

@@ -421,12 +421,12 @@ impl Service {
         index: u32,
         found: &mut Outcomes,
     ) -> bool {
-        let Some(beside) = &self.config.beside else {
+        let Some(local_store) = &self.config.local_store else {
             // The leader knows which workers have them.
             found.needs.push((index, needs.into_iter().map(|blob| blob.id).collect()));
             return true;
         };
-        let lent = beside.store().and_then(|store| reader?.lend(&needs, &store));
+        let lent = local_store.store().and_then(|store| reader?.lend(&needs, &store));
         lent.map(|lent| found.lent.extend(lent)).is_some()
     }
 
@@ -473,7 +473,7 @@ impl Service {
             }
             let names = without_worker(names);
             let bytes = entry::encode(&key, &head, Outcome { names: &names, ..outcome });
-            if self.config.beside.is_none() {
+            if self.config.local_store.is_none() {
                 self.add(key, Some(bytes));
                 needed.extend(needs);
             } else if !self.import(key, bytes, pending_refresh.cloned(), &needs, held) {
@@ -519,7 +519,7 @@ impl Service {
 
     /// Tells the loop which blobs workers must keep, and which they no longer need to keep.
     fn tell_needed(&self, blobs: Vec<BlobRef>, no_more: Vec<BlobId>) {
-        if self.config.beside.is_none() && !(blobs.is_empty() && no_more.is_empty()) {
+        if self.config.local_store.is_none() && !(blobs.is_empty() && no_more.is_empty()) {
             // Only a leader uses this.
             _ = self.answers.send(Answer::Needed { blobs, no_more });
         }

@@ -20,7 +20,7 @@ const BATCH: BatchId = BatchId([1; 16]);
 
 fn config(directory: &Path, bytes_max: u64) -> Config {
     let directory = directory.to_owned();
-    Config { directory, bytes_max, namespace_bytes_max: u64::MAX, beside: None }
+    Config { directory, bytes_max, namespace_bytes_max: u64::MAX, local_store: None }
 }
 
 /// What the cache says next that is an answer to a question.
@@ -365,10 +365,10 @@ fn refresh(cache: &mut Cache, number: u32, tag: u16, strings: &[&[u8]]) {
 #[test]
 fn a_program_reads_nothing_older_than_what_is_about_to_be_written() {
     let dir = tempfile::tempdir().unwrap();
-    let beside = Beside::new(|| None);
-    let config = Config { beside: Some(beside.clone()), ..config(dir.path(), u64::MAX) };
+    let local_store = LocalStore::new(|| None);
+    let config = Config { local_store: Some(local_store.clone()), ..config(dir.path(), u64::MAX) };
     let mut cache = Cache::new(config);
-    let lookup = Lookup::new(dir.path().to_owned(), "ann", beside);
+    let lookup = Lookup::new(dir.path().to_owned(), "ann", local_store);
     let find = || lookup.find(&caching("f"), &key(1)).map(|found| found.value.to_vec());
     publish(&mut cache, "ann", &[1], 1, 0);
     functions(&mut cache);

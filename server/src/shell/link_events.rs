@@ -155,7 +155,7 @@ impl Shell {
         let Some(mut message) = message.joined(&mut link.held) else { return };
         if let FromWorker::Register(registration) = &mut message {
             // Others dial the worker by the name in its certificate, not by a name that it chooses.
-            registration.depot.node = link.node.clone();
+            registration.store_info.node = link.node.clone();
             link.worker = Some(registration.worker);
             link.register = Some(message);
             return self.register_worker(id);

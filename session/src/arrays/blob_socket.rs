@@ -121,7 +121,7 @@ fn kept(reply: Reply) -> Result<BlobRef, Cause> {
 
 /// An array that the worker stores while it is being written. Dropping it before `finish` discards the array.
 #[derive(Debug)]
-pub struct Pour {
+pub struct BlobStream {
     pieces: PiecesWriter<PipeWriter>,
     reply: OwnedFd,
     _permit: WriterPermit,
@@ -158,14 +158,14 @@ impl Drop for WriterPermit {
 ///
 /// # Errors
 /// There is no worker, or this process has too many files open or writes too many arrays.
-pub fn pour(task: Begun) -> Result<Pour, Cause> {
+pub fn stream(task: Begun) -> Result<BlobStream, Cause> {
     let permit = WriterPermit::take()?;
-    let start = || -> io::Result<Pour> {
+    let start = || -> io::Result<BlobStream> {
         let socket = SOCKET.get().ok_or(io::ErrorKind::NotConnected)?;
         let (theirs, mine) = io::pipe()?;
-        let request = BlobRequest::Pour { task };
+        let request = BlobRequest::Stream { task };
         let reply = send_request(socket, &request, Some(&theirs.into()))?;
-        Ok(Pour { pieces: PiecesWriter::new(mine), reply, _permit: permit })
+        Ok(BlobStream { pieces: PiecesWriter::new(mine), reply, _permit: permit })
     };
     start().map_err(|error| unpoured(&error))
 }
@@ -174,7 +174,7 @@ fn unpoured(error: &io::Error) -> Cause {
     Cause::BadResult { message: format!("the array cannot be handed to the worker: {error}") }
 }
 
-impl Pour {
+impl BlobStream {
     /// Appends `bytes`.
     ///
     /// # Errors

@@ -6,7 +6,7 @@ use std::thread;
 
 use rustix::process::{Resource, getrlimit};
 
-use super::whole::Whole;
+use super::mapping::Mapping;
 
 /// Most cached mappings. Each holds an open file, and most of the process's file limit is left to its tasks.
 static MAPS_MAX: LazyLock<usize> = LazyLock::new(|| {
@@ -17,7 +17,7 @@ static MAPS_MAX: LazyLock<usize> = LazyLock::new(|| {
 /// Most bytes of all cached mappings together.
 const BYTES_MAX: u64 = 8 << 30;
 
-static KEPT: Mutex<Vec<Arc<Whole>>> = Mutex::new(Vec::new());
+static KEPT: Mutex<Vec<Arc<Mapping>>> = Mutex::new(Vec::new());
 
 /// When a mapping was last used, on a counter that all mappings share.
 #[derive(Debug, Default)]
@@ -34,18 +34,19 @@ impl Used {
     }
 }
 
-/// Caches `whole`, and evicts others if necessary.
-pub fn keep(whole: &Arc<Whole>) {
+/// Caches `mapping`, and evicts others if necessary.
+pub fn keep(mapping: &Arc<Mapping>) {
     let mut kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
     // The map of a removed file keeps its disk space. Only long ones are worth a system call.
-    let is_stale = |kept: &mut Arc<Whole>| kept.length() >= 1 << 20 && kept.check().is_err();
+    let is_stale = |kept: &mut Arc<Mapping>| kept.length() >= 1 << 20 && kept.check().is_err();
     let mut gone: Vec<_> = kept.extract_if(.., is_stale).collect();
-    while !kept.is_empty() && (kept.len() >= *MAPS_MAX || bytes(&kept) + whole.length() > BYTES_MAX)
+    while !kept.is_empty()
+        && (kept.len() >= *MAPS_MAX || bytes(&kept) + mapping.length() > BYTES_MAX)
     {
         let oldest = (0..kept.len()).min_by_key(|at| kept[*at].used().at()).unwrap_or(0);
         gone.push(kept.swap_remove(oldest));
     }
-    kept.push(Arc::clone(whole));
+    kept.push(Arc::clone(mapping));
     drop(kept);
     if !gone.is_empty() {
         // Dropping the last reference to an array frees its space, perhaps gibibytes, and the task should not wait for that.
@@ -60,6 +61,6 @@ pub fn let_go() {
     drop(gone);
 }
 
-fn bytes(kept: &[Arc<Whole>]) -> u64 {
-    kept.iter().map(|whole| whole.length()).sum()
+fn bytes(kept: &[Arc<Mapping>]) -> u64 {
+    kept.iter().map(|mapping| mapping.length()).sum()
 }

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use allhands_common::blob::{BlobRef, Content};
 
-use super::whole::Whole;
+use super::mapping::Mapping;
 
 /// Whether this process has ever had a handle. While it has not, a call pays nothing.
 static ANY: AtomicBool = AtomicBool::new(false);
@@ -18,20 +18,20 @@ thread_local! {
     /// Whether arguments are being written.
     static WRITING: Cell<bool> = const { Cell::new(false) };
     /// The arrays recorded so far.
-    static NAMED: RefCell<Vec<Named>> = const { RefCell::new(Vec::new()) };
+    static NAMED: RefCell<Vec<NamedArray>> = const { RefCell::new(Vec::new()) };
 }
 
 /// An array that arguments refer to, and the range that their handles cover.
 #[derive(Debug, Clone)]
-pub struct Named {
-    pub whole: Arc<Whole>,
+pub struct NamedArray {
+    pub mapping: Arc<Mapping>,
     /// The smallest range that covers all handles on the array.
     pub bytes: Range<u64>,
 }
 
-/// The blob references of `wholes`, without duplicates.
-pub fn arrays<'a>(wholes: impl IntoIterator<Item = &'a Arc<Whole>>) -> Vec<BlobRef> {
-    let blobs = wholes.into_iter().map(|whole| match whole.content() {
+/// The blob references of `mappings`, without duplicates.
+pub fn arrays<'a>(mappings: impl IntoIterator<Item = &'a Arc<Mapping>>) -> Vec<BlobRef> {
+    let blobs = mappings.into_iter().map(|mapping| match mapping.content() {
         Content::Blob { id, bytes } => BlobRef { id, bytes },
         Content::File(file) => file.name(),
     });
@@ -49,17 +49,17 @@ pub fn is_needed() -> bool {
     ANY.load(Ordering::Relaxed)
 }
 
-/// Records a handle on the bytes `range` of `whole`, if an argument is being written.
-pub fn note(whole: &Arc<Whole>, range: &Range<u64>) {
+/// Records a handle on the bytes `range` of `mapping`, if an argument is being written.
+pub fn note(mapping: &Arc<Mapping>, range: &Range<u64>) {
     if !WRITING.get() {
         return;
     }
     NAMED.with_borrow_mut(|named| {
-        match named.iter_mut().find(|there| Arc::ptr_eq(&there.whole, whole)) {
-            Some(Named { bytes, .. }) => {
+        match named.iter_mut().find(|there| Arc::ptr_eq(&there.mapping, mapping)) {
+            Some(NamedArray { bytes, .. }) => {
                 *bytes = bytes.start.min(range.start)..bytes.end.max(range.end);
             }
-            None => named.push(Named { whole: Arc::clone(whole), bytes: range.clone() }),
+            None => named.push(NamedArray { mapping: Arc::clone(mapping), bytes: range.clone() }),
         }
     });
 }
@@ -83,6 +83,6 @@ impl Drop for Writing {
 
 /// Takes the arrays that this thread has recorded since the last call.
 #[inline]
-pub fn take() -> Vec<Named> {
+pub fn take() -> Vec<NamedArray> {
     if is_needed() { NAMED.take() } else { Vec::new() }
 }

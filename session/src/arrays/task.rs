@@ -7,16 +7,16 @@ use std::sync::Arc;
 use allhands_common::blob::Content;
 use allhands_common::failure::Cause;
 
+use super::mapping::Mapping;
 use super::mention;
-use super::whole::Whole;
 use crate::context;
 
 #[derive(Debug, Default)]
 struct Task {
     /// Files in place that the task uses. They are checked for changes when it ends.
-    in_place: Vec<Arc<Whole>>,
+    in_place: Vec<Arc<Mapping>>,
     /// Its arguments that are blobs.
-    lent: Vec<Arc<Whole>>,
+    lent: Vec<Arc<Mapping>>,
     /// Why a handle's array was not found, or has changed.
     failure: Option<Cause>,
     /// The task fails with `failure`, whatever it returns.
@@ -35,7 +35,7 @@ thread_local! {
 /// The task was refused because a handle was not found. Or a file in place that it used has changed, which voids the result.
 #[inline]
 pub fn run<R>(
-    lent: Vec<Arc<Whole>>,
+    lent: Vec<Arc<Mapping>>,
     run: impl FnOnce() -> R,
     is_refused: impl FnOnce(&R) -> bool,
 ) -> Result<R, Cause> {
@@ -66,7 +66,7 @@ pub struct Carried(Task);
 
 impl Carried {
     /// The state of a task whose blob arguments are `lent`.
-    pub fn new(lent: Vec<Arc<Whole>>) -> Self {
+    pub fn new(lent: Vec<Arc<Mapping>>) -> Self {
         Self(Task { lent, ..Task::default() })
     }
 
@@ -88,32 +88,32 @@ impl Carried {
 }
 
 /// Records the result of a handle lookup for the running task.
-pub fn note(found: &Result<Arc<Whole>, Cause>) {
+pub fn note(found: &Result<Arc<Mapping>, Cause>) {
     // Outside a task the record would never be read.
     if !context::is_set() {
         return;
     }
     TASK.with_borrow_mut(|task| match found {
         Err(cause) => task.failure = Some(cause.clone()),
-        Ok(whole) => task.uses(whole),
+        Ok(mapping) => task.uses(mapping),
     });
 }
 
 impl Task {
-    fn uses(&mut self, whole: &Arc<Whole>) {
-        if whole.is_in_place() && !self.in_place.iter().any(|file| Arc::ptr_eq(file, whole)) {
-            self.in_place.push(Arc::clone(whole));
+    fn uses(&mut self, mapping: &Arc<Mapping>) {
+        if mapping.is_in_place() && !self.in_place.iter().any(|file| Arc::ptr_eq(file, mapping)) {
+            self.in_place.push(Arc::clone(mapping));
         }
     }
 }
 
 /// Runs `read`, which decodes a value for this task and later ones. Also returns the files in place that the value uses.
-pub fn reading<R>(read: impl FnOnce() -> R) -> (R, Vec<Arc<Whole>>) {
+pub fn reading<R>(read: impl FnOnce() -> R) -> (R, Vec<Arc<Mapping>>) {
     let before = TASK.with_borrow_mut(|task| std::mem::take(&mut task.in_place));
     let value = read();
     TASK.with_borrow_mut(|task| {
         let read = std::mem::replace(&mut task.in_place, before);
-        read.iter().for_each(|whole| task.uses(whole));
+        read.iter().for_each(|mapping| task.uses(mapping));
         (value, read)
     })
 }
@@ -122,7 +122,7 @@ pub fn reading<R>(read: impl FnOnce() -> R) -> (R, Vec<Arc<Whole>>) {
 ///
 /// # Errors
 /// One of the files has changed.
-pub fn uses_again(files: &[Arc<Whole>]) -> Result<(), Cause> {
+pub fn uses_again(files: &[Arc<Mapping>]) -> Result<(), Cause> {
     files.iter().try_for_each(|file| file.check())?;
     TASK.with_borrow_mut(|task| files.iter().for_each(|file| task.uses(file)));
     Ok(())
@@ -145,7 +145,7 @@ pub fn lent_at(bytes: &[u8]) -> Option<Content> {
         return None;
     }
     TASK.with_borrow(|task| {
-        let is_it = |whole: &&Arc<Whole>| std::ptr::eq(bytes, whole.all());
-        task.lent.iter().find(is_it).map(|whole| whole.content())
+        let is_it = |mapping: &&Arc<Mapping>| std::ptr::eq(bytes, mapping.all());
+        task.lent.iter().find(is_it).map(|mapping| mapping.content())
     })
 }

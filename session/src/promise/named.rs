@@ -16,19 +16,19 @@ thread_local! {
     /// The index of the argument that is being written, if any.
     static WRITING: Cell<Option<u8>> = const { Cell::new(None) };
     /// The executions recorded so far.
-    static NAMED: RefCell<Vec<Named>> = const { RefCell::new(Vec::new()) };
+    static NAMED: RefCell<Vec<NamedExecution>> = const { RefCell::new(Vec::new()) };
 }
 
 /// An execution that an argument or a result names.
 #[derive(Debug, Clone)]
-pub struct Named {
+pub struct NamedExecution {
     pub promise: Arc<Promise>,
     pub need: Need,
     /// The index of the argument that names it.
     pub place: u8,
 }
 
-impl Named {
+impl NamedExecution {
     /// The dependency as it is sent to the cluster, for task `index` of a batch.
     pub fn mention(&self, index: u32) -> Mention {
         Mention { index, on: self.promise.of().task, need: self.need }
@@ -55,7 +55,9 @@ pub fn note(promise: &Arc<Promise>) {
 
 /// Records that the argument at `place` depends on `promise`.
 pub fn add(promise: &Arc<Promise>, need: Need, place: u8) {
-    NAMED.with_borrow_mut(|named| named.push(Named { promise: Arc::clone(promise), need, place }));
+    NAMED.with_borrow_mut(|named| {
+        named.push(NamedExecution { promise: Arc::clone(promise), need, place })
+    });
 }
 
 /// Runs `write`, which writes the argument at `place`, or a result.
@@ -78,7 +80,7 @@ impl Drop for Writing {
 /// Runs `write`, which writes a call or a result. Also returns the executions recorded meanwhile, without duplicates. If this
 /// call is nested in another value's `Serialize`, that value keeps its own records.
 #[inline(always)]
-pub fn gather<R>(write: impl FnOnce() -> R) -> (R, Vec<Named>) {
+pub fn gather<R>(write: impl FnOnce() -> R) -> (R, Vec<NamedExecution>) {
     // `write` is called in one place only, so that it is inlined: this runs for every task.
     let outer = is_needed().then(|| NAMED.take());
     let written = write();
@@ -97,7 +99,7 @@ pub fn places() -> u8 {
 }
 
 /// A bit mask of the arguments that name `named`.
-pub fn places_of(named: &[Named]) -> u8 {
+pub fn places_of(named: &[NamedExecution]) -> u8 {
     named.iter().fold(0, |places, named| places | 1 << named.place)
 }
 
@@ -108,9 +110,9 @@ pub fn begin_anew() {
     }
 }
 
-fn sorted(mut named: Vec<Named>) -> Vec<Named> {
+fn sorted(mut named: Vec<NamedExecution>) -> Vec<NamedExecution> {
     if named.len() > 1 {
-        let key = |named: &Named| (named.promise.of().task, named.need, named.place);
+        let key = |named: &NamedExecution| (named.promise.of().task, named.need, named.place);
         named.sort_by_key(key);
         named.dedup_by_key(|named| key(named));
     }

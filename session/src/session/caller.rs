@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use super::Session;
 use super::inbox::{Inbox, Mail, Wanted};
-use super::outbox::{Note, Outbox};
+use super::outbox::{Notify, Outbox};
 
 /// Takes calls and brings their outcomes.
 pub trait Caller: Debug + Send + Sync {
@@ -31,10 +31,10 @@ pub trait Caller: Debug + Send + Sync {
 }
 
 impl dyn Caller {
-    /// Calls `take` if `note` asks for it.
+    /// Calls `take` if `notify` asks for it.
     #[inline]
-    pub fn tell(&self, note: Note, outbox: &Arc<Outbox>) {
-        if note == Note::Tell {
+    pub fn tell(&self, notify: Notify, outbox: &Arc<Outbox>) {
+        if notify == Notify::Tell {
             self.take(outbox);
         }
     }

@@ -9,7 +9,7 @@ use allhands_common::id::{ClusterId, TaskId};
 use allhands_store::blobs::{Blob, PutError, Store};
 use allhands_store::in_place::FileInPlace;
 
-use crate::arrays::whole::{Origin, Stored, Whole};
+use crate::arrays::mapping::{Mapping, Origin, Stored};
 use crate::error::{Error, ErrorKind, Result};
 use crate::session::data_plane::DataPlane;
 
@@ -110,8 +110,8 @@ impl Data {
     }
 
     /// As [`claim`](Self::claim), for an array.
-    pub fn adopt(&self, task: TaskId, id: &BlobId) -> Option<Arc<Whole>> {
-        Some(Whole::claimed(Stored::here(self.cluster, self.claim(task, id)?)))
+    pub fn adopt(&self, task: TaskId, id: &BlobId) -> Option<Arc<Mapping>> {
+        Some(Mapping::claimed(Stored::here(self.cluster, self.claim(task, id)?)))
     }
 
     fn local_worker(&self) -> Option<&dyn LocalWorker> {
@@ -133,20 +133,20 @@ impl Data {
     ///
     /// # Errors
     /// The array is in another cluster, or its file cannot be read.
-    pub fn provide(&self, whole: &Whole) -> Result<()> {
-        match (whole.origin(), &self.workers) {
+    pub fn provide(&self, mapping: &Mapping) -> Result<()> {
+        match (mapping.origin(), &self.workers) {
             (Origin::Put(stored), _) if stored.cluster() != self.cluster => {
                 Err(Error::new(ErrorKind::OtherCluster))
             }
-            (Origin::Left(left), _) if left.cluster() != self.cluster => {
+            (Origin::Remote(remote), _) if remote.cluster() != self.cluster => {
                 Err(Error::new(ErrorKind::OtherCluster))
             }
-            (Origin::Put(_) | Origin::Left(_) | Origin::Lent(..), _) => Ok(()),
+            (Origin::Put(_) | Origin::Remote(_) | Origin::Lent(..), _) => Ok(()),
             (Origin::InPlace { file, .. }, WorkerAccess::Local(worker)) => {
-                worker.register(file, whole.known_blob());
+                worker.register(file, mapping.known_blob());
                 Ok(())
             }
-            (Origin::InPlace { .. }, WorkerAccess::Remote(_)) if whole.known_blob().is_none() => {
+            (Origin::InPlace { .. }, WorkerAccess::Remote(_)) if mapping.known_blob().is_none() => {
                 Err(Error::new(ErrorKind::Early))
             }
             (Origin::InPlace { file, offers }, WorkerAccess::Remote(data_plane)) => {

@@ -31,7 +31,7 @@ use tokio::task::JoinSet;
 use super::Session;
 use super::fetching::{CannotLoad, FetchOrder, Fetching};
 use super::holdings::Holdings;
-use crate::arrays::whole;
+use crate::arrays::mapping;
 use crate::error::{Error, ErrorKind};
 use crate::notice::notice;
 
@@ -66,7 +66,7 @@ struct Node {
 
 impl DataPlane {
     pub(super) fn new(session: Arc<Session>, identity: Identity, places: Vec<Place>) -> Self {
-        whole::let_leave();
+        mapping::let_leave();
         Self { session, identity, places, started: Mutex::new(None) }
     }
 

@@ -17,7 +17,7 @@ use allhands_common::segment::{Segment, SegmentError};
 use allhands_scheduler::client::End;
 
 use super::outcomes::{named, result_of, with_outcome};
-use crate::arrays::whole::Whole;
+use crate::arrays::mapping::Mapping;
 
 /// Most concurrent fetches: enough to keep that many workers busy, few enough for the leader to track all of them.
 pub(super) const FETCHES_MAX: usize = 64;
@@ -71,7 +71,7 @@ impl<T> Waiting<T> {
 pub(super) struct Ready<T> {
     pub(super) range: TaskRange,
     /// The segment, and the arrays that its values refer to.
-    pub(super) outcomes: (Segment, Vec<Arc<Whole>>),
+    pub(super) outcomes: (Segment, Vec<Arc<Mapping>>),
     /// The finished fetches, one per blob.
     pub(super) stored: Vec<(BlobId, Result<T, String>)>,
 }
@@ -108,7 +108,7 @@ impl<T: Clone> Deliveries<T> {
         &mut self,
         batch: BatchId,
         range: TaskRange,
-        segment: (Segment, Vec<Arc<Whole>>),
+        segment: (Segment, Vec<Arc<Mapping>>),
         mut names: Vec<BlobRef>,
     ) {
         names.sort_unstable_by_key(|name| name.id);
@@ -157,7 +157,7 @@ impl<T: Clone> Deliveries<T> {
         &mut self,
         blob: &BlobId,
         outcome: &Segment,
-        arrays: Vec<Arc<Whole>>,
+        arrays: Vec<Arc<Mapping>>,
     ) -> Result<Vec<(BatchId, Delivery<T>)>, SegmentError> {
         let Some(by) = self.blobs.get(blob).and_then(|needed| needed.by.first().copied()) else {
             return Ok(Vec::new());

@@ -17,7 +17,7 @@ use allhands_scheduler::client::{AttachedJob, End, Event};
 use super::Session;
 use super::submits::string_of;
 use super::thread::PATIENCE;
-use crate::arrays::whole::Whole;
+use crate::arrays::mapping::Mapping;
 use crate::promise::{Outcome, Settled, error_said};
 use entrusting::Entrusting;
 pub use entrusting::Unplaced;
@@ -73,7 +73,7 @@ enum Arrival {
         range: TaskRange,
         row: u32,
         segment: Segment,
-        arrays: Arc<[Arc<Whole>]>,
+        arrays: Arc<[Arc<Mapping>]>,
         batch: BatchId,
     },
     /// The batch has ended with `end`, and the tasks `left` have no outcome.
@@ -161,7 +161,7 @@ impl DetachedJobs {
         batch: BatchId,
         range: TaskRange,
         segment: Segment,
-        arrays: Vec<Arc<Whole>>,
+        arrays: Vec<Arc<Mapping>>,
     ) {
         self.change(|table| {
             if let Some(read) = table.reading.get_mut(&batch) {
@@ -234,7 +234,7 @@ impl Table {
     }
 }
 
-fn settled(segment: &Segment, row: u32, arrays: &Arc<[Arc<Whole>]>) -> Settled {
+fn settled(segment: &Segment, row: u32, arrays: &Arc<[Arc<Mapping>]>) -> Settled {
     match segment.value(row) {
         Some((tag, string)) => {
             let (codec, bytes) = (segment.codec(), string_of(segment, string));

@@ -51,7 +51,7 @@ pub(super) struct Embedded {
     worker: JoinHandle<()>,
     blobs: Blobs,
     results: PathBuf,
-    beside: cache::Beside,
+    local_store: cache::LocalStore,
     _folders: [Directory; 2],
 }
 
@@ -63,7 +63,7 @@ impl Embedded {
 
     /// Direct access to the result cache, for callers.
     pub(super) fn lookup(&self) -> cache::Lookup {
-        cache::Lookup::new(self.results.clone(), OWNER, self.beside.clone())
+        cache::Lookup::new(self.results.clone(), OWNER, self.local_store.clone())
     }
 
     /// Ends the cluster: first the executors, then the directories that they write to.
@@ -111,13 +111,13 @@ pub(super) fn start(config: EmbeddedConfig) -> Result<(Embedded, ClientLink, Why
     let store = StorePlace::temporary(store, config.cluster).map_err(failed)?;
     let blobs = Blobs::embedded(store);
     let of_worker = blobs.clone();
-    let beside = cache::Beside::new(move || of_worker.store().ok());
+    let local_store = cache::LocalStore::new(move || of_worker.store().ok());
     let results = config.cache;
     let cache = cache::Config {
         directory: results.clone(),
         bytes_max: config.cache_bytes,
         namespace_bytes_max: config.cache_bytes,
-        beside: Some(beside.clone()),
+        local_store: Some(local_store.clone()),
     };
     let (entrance, core) = allhands_server::embedded(&segments, cache)
         .map_err(|error| Error::embedded(chain(&error)))?;
@@ -166,7 +166,7 @@ pub(super) fn start(config: EmbeddedConfig) -> Result<(Embedded, ClientLink, Why
         }
     });
     let folders = [data, scratch];
-    let embedded = Embedded { coordinator, worker, blobs, results, beside, _folders: folders };
+    let embedded = Embedded { coordinator, worker, blobs, results, local_store, _folders: folders };
     Ok((embedded, client, why))
 }
 

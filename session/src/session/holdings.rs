@@ -25,7 +25,7 @@ use allhands_transfer::neighbours::{Lender, Lent};
 use allhands_transfer::store::{ChunkStore, Found, Hold, StoreError, Verified};
 
 use super::Session;
-use crate::arrays::elsewhere::{Keeper, Offering};
+use crate::arrays::transport::{Keeper, Offering};
 use crate::session::data::NotPut;
 
 /// The blobs that this process holds for the cluster. Cheap to clone. Dropping the last clone removes the store.

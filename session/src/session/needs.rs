@@ -8,7 +8,7 @@ use allhands_common::id::BlobId;
 use allhands_common::wire::data::ChunkRange;
 use allhands_common::wire::needs::{BLOB_BYTES_MIN, BlobPart, Needs, PARTS_MAX, RUNS_MAX, Run};
 
-use crate::arrays::mention::Named;
+use crate::arrays::mention::NamedArray;
 
 /// The chunks that a task maps, by blob, largest range first.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -16,11 +16,11 @@ pub struct ChunkNeeds(Vec<(BlobId, ChunkRange)>);
 
 impl ChunkNeeds {
     /// The chunks of the arrays `named`, and of the blob arguments `lifted`.
-    pub fn of(named: &[Named], lifted: impl IntoIterator<Item = BlobRef>) -> Self {
+    pub fn of(named: &[NamedArray], lifted: impl IntoIterator<Item = BlobRef>) -> Self {
         let mut parts = Self::default();
-        for Named { whole, bytes } in named {
-            if let Some(blob) = whole.known_blob() {
-                parts.add_bytes(blob, whole.content().bytes(), bytes.clone());
+        for NamedArray { mapping, bytes } in named {
+            if let Some(blob) = mapping.known_blob() {
+                parts.add_bytes(blob, mapping.content().bytes(), bytes.clone());
             }
         }
         for BlobRef { id, bytes } in lifted {

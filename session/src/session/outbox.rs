@@ -19,10 +19,10 @@ use super::inbox::Inbox;
 use super::lineage::Called;
 use super::needs::ChunkNeeds;
 use super::writer::{Cut, Writer};
+use crate::arrays::mapping::Mapping;
 use crate::arrays::mention;
-use crate::arrays::whole::Whole;
 use crate::keeping::{Keeping, Kept};
-use crate::promise::named::Named;
+use crate::promise::named::NamedExecution;
 
 /// A batch, shared by its caller and the session.
 #[derive(Debug)]
@@ -95,7 +95,7 @@ pub struct Taken {
 /// Whether the caller must notify the session after a change.
 #[must_use]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Note {
+pub enum Notify {
     /// No: the session need not know, or was already notified.
     Quiet,
     /// Yes: queue the outbox for the session.
@@ -211,8 +211,8 @@ impl Outbox {
         let places = tasks.start as usize..tasks.end as usize;
         let places = if feed.keeping.is_empty() { 0..0 } else { places };
         let kept = places.flat_map(|place| feed.keeping.of(place)).chain(&feed.all_keep);
-        let wholes = kept.filter_map(|kept| Arc::clone(kept).downcast::<Whole>().ok());
-        mention::arrays(&wholes.collect::<Vec<_>>())
+        let mappings = kept.filter_map(|kept| Arc::clone(kept).downcast::<Mapping>().ok());
+        mention::arrays(&mappings.collect::<Vec<_>>())
     }
 
     /// Releases the values kept for `tasks`, once their outcomes are delivered or, inside a task, the calls are handed over.
@@ -234,12 +234,12 @@ impl Outbox {
         codec: u8,
         tag: u16,
         (bytes, stored): (usize, usize),
-        (strings, needs): (impl ExactSizeIterator<Item = &'a [u8]>, &[Named]),
+        (strings, needs): (impl ExactSizeIterator<Item = &'a [u8]>, &[NamedExecution]),
         last: bool,
-    ) -> Note {
+    ) -> Notify {
         let mut feed = self.feed();
         if feed.stopped {
-            return Note::Stopped;
+            return Notify::Stopped;
         }
         if !feed.writer.fits(codec, bytes, needs.len()) {
             self.cut(&mut feed);
@@ -251,34 +251,34 @@ impl Outbox {
         if feed.writer.is_due() {
             self.cut(&mut feed);
         } else if feed.watched || last {
-            return Note::Quiet;
+            return Notify::Quiet;
         }
         feed.watched = true;
-        feed.note()
+        feed.notify()
     }
 
     /// Cuts the open segment: the caller is going to wait.
-    pub fn flush(&self) -> Note {
+    pub fn flush(&self) -> Notify {
         let mut feed = self.feed();
         self.cut(&mut feed);
-        if feed.ready.is_empty() { Note::Quiet } else { feed.note() }
+        if feed.ready.is_empty() { Notify::Quiet } else { feed.notify() }
     }
 
     /// Declares that no more tasks follow.
-    pub fn seal(&self) -> Note {
+    pub fn seal(&self) -> Notify {
         let mut feed = self.feed();
         self.cut(&mut feed);
         feed.sealed = true;
-        feed.note()
+        feed.notify()
     }
 
     /// Records that the caller has consumed `segments` more outcome segments of `bytes` bytes. The session is notified only
     /// once that matters to the cluster. Until then it sees the count with the next change.
-    pub fn consume(&self, segments: u32, bytes: usize) -> Note {
+    pub fn consume(&self, segments: u32, bytes: usize) -> Notify {
         let mut feed = self.feed();
         feed.consumed += segments;
         feed.consumed_bytes += bytes;
-        if feed.consumed_bytes >= CONSUMED_BYTES { feed.note() } else { Note::Quiet }
+        if feed.consumed_bytes >= CONSUMED_BYTES { feed.notify() } else { Notify::Quiet }
     }
 
     /// Rejects further tasks, because none would run.
@@ -287,10 +287,10 @@ impl Outbox {
     }
 
     /// Cancels the batch.
-    pub fn cancel(&self, reason: &str) -> Note {
+    pub fn cancel(&self, reason: &str) -> Notify {
         let mut feed = self.feed();
         feed.cancel = Some(reason.to_owned());
-        feed.note()
+        feed.notify()
     }
 
     /// Takes the changes after a notification. The first time, also cuts the open segment.
@@ -349,12 +349,12 @@ pub fn spec_bytes(spec: &BatchSpec) -> usize {
 
 impl Feed {
     #[inline]
-    const fn note(&mut self) -> Note {
+    const fn notify(&mut self) -> Notify {
         if self.noted {
-            return Note::Quiet;
+            return Notify::Quiet;
         }
         self.noted = true;
-        Note::Tell
+        Notify::Tell
     }
 
     fn taken(&mut self) -> Taken {

@@ -12,7 +12,7 @@ use allhands_store::blobs::{Blob, ReadError};
 use allhands_store::map::Map;
 
 use super::holdings::Received;
-use crate::arrays::whole::{self, Whole};
+use crate::arrays::mapping::{self, Mapping};
 
 /// Bytes in the store that count as one byte in memory, as for arguments.
 const STORED_SHARE: u64 = 64;
@@ -24,7 +24,7 @@ pub struct Outcomes {
     /// Held so that they stay in the store. There are few: each is longer than a mebibyte.
     stored: Vec<LongResult>,
     /// The arrays that its values refer to.
-    named: Vec<Arc<Whole>>,
+    named: Vec<Arc<Mapping>>,
 }
 
 /// A long result in a local store.
@@ -67,14 +67,14 @@ impl Outcomes {
     }
 
     /// Attaches the arrays that the values refer to.
-    pub fn naming(self, named: Vec<Arc<Whole>>) -> Self {
+    pub fn naming(self, named: Vec<Arc<Mapping>>) -> Self {
         Self { named, ..self }
     }
 
     /// Runs `read`, which decodes some of its values.
     #[inline]
     pub fn reading<R>(&self, read: impl FnOnce() -> R) -> R {
-        whole::near(&self.named, read)
+        mapping::near(&self.named, read)
     }
 
     /// The length of the longest result. Results inside the segment count with their average length.

@@ -12,7 +12,7 @@
 
 mod batch;
 mod foreign;
-mod unheard;
+mod unobserved;
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
@@ -31,14 +31,14 @@ use allhands_scheduler::client::{End, Event, KEPT_BATCHES_MAX};
 use batch::Submitted;
 use bytes::Bytes;
 
-use self::unheard::Unheard;
+use self::unobserved::Unobserved;
 use super::Session;
 use super::lineage::Called;
 use super::needs::ChunkNeeds;
 use super::writer::{CALL_BYTES_MAX, Cut, MENTION_BYTES};
-use crate::arrays::whole::Whole;
+use crate::arrays::mapping::Mapping;
 use crate::notice::notice;
-use crate::promise::named::Named;
+use crate::promise::named::NamedExecution;
 use crate::promise::{Promise, Settled};
 
 pub(super) use batch::string_of;
@@ -80,7 +80,7 @@ struct Table {
     foreign: Foreign,
     /// Long results being fetched, and the promises that wait for each.
     fetching: BTreeMap<BlobId, Vec<Weak<Promise>>>,
-    unheard: Unheard,
+    unobserved: Unobserved,
     /// Bytes of uncommitted calls.
     ahead_bytes: usize,
     ahead_calls: usize,
@@ -107,7 +107,7 @@ pub struct Submission<'a> {
     pub codec: u8,
     pub tag: u16,
     pub strings: &'a [&'a [u8]],
-    pub needs: &'a [Named],
+    pub needs: &'a [NamedExecution],
     /// The chunks that the task maps, if the cluster has to know.
     pub maps: Option<ChunkNeeds>,
     /// Values to keep alive until the task has ended.
@@ -118,7 +118,7 @@ pub struct Submission<'a> {
 
 /// Why a call was rejected.
 #[derive(Debug)]
-pub enum Untaken {
+pub enum SubmitRefusal {
     /// The session has ended.
     Ended(End),
     /// The call names too many executions.
@@ -340,22 +340,27 @@ impl Session {
         call: Submission<'_>,
         spec: impl FnOnce() -> BatchSpec,
         make: impl FnOnce(TaskId) -> Arc<Promise>,
-    ) -> Result<Arc<Promise>, Untaken> {
+    ) -> Result<Arc<Promise>, SubmitRefusal> {
         if call.needs.len() > MENTIONS_MAX {
-            return Err(Untaken::TooManyNamed { named: call.needs.len(), limit: MENTIONS_MAX });
+            return Err(SubmitRefusal::TooManyNamed {
+                named: call.needs.len(),
+                limit: MENTIONS_MAX,
+            });
         }
         let strings: usize = call.strings.iter().map(|string| string.len()).sum();
         let bytes = strings + call.needs.len() * MENTION_BYTES;
         if bytes > CALL_BYTES_MAX {
-            return Err(Untaken::TooLong { bytes, limit: CALL_BYTES_MAX });
+            return Err(SubmitRefusal::TooLong { bytes, limit: CALL_BYTES_MAX });
         }
         let mut table = self.submits.with_room(bytes);
         if let Some(end) = table.ended.clone() {
-            return Err(Untaken::Ended(end));
+            return Err(SubmitRefusal::Ended(end));
         }
         let id = match table.find_open(&call, bytes) {
             Some(id) => id,
-            None => table.open(call.key.to_box(), spec()).ok_or(Untaken::Ended(End::Closed))?,
+            None => {
+                table.open(call.key.to_box(), spec()).ok_or(SubmitRefusal::Ended(End::Closed))?
+            }
         };
         // The call's dependencies must be sent before it.
         for named in call.needs {
@@ -366,7 +371,7 @@ impl Session {
             }
         }
         let Some(batch) = table.batches.get_mut(&id) else {
-            return Err(Untaken::Ended(End::Closed));
+            return Err(SubmitRefusal::Ended(End::Closed));
         };
         let task = TaskId { batch: id, index: batch.tasks() };
         let promise = make(task);
@@ -451,7 +456,7 @@ impl Session {
         id: BatchId,
         range: TaskRange,
         segment: &Segment,
-        arrays: Vec<Arc<Whole>>,
+        arrays: Vec<Arc<Mapping>>,
     ) -> u32 {
         let mut table = self.submits.table();
         let Some(batch) = table.batches.get_mut(&id) else { return 0 };
@@ -459,8 +464,8 @@ impl Session {
         let (delivered, mut came) =
             (batch.delivered, batch.came(id, range, segment, &arrays.into()));
         let is_awaited = table.end_calls(range.len() as usize);
-        table.unheard.add_all(std::mem::take(&mut came.unheard));
-        table.unheard.hear_of(&came.roots);
+        table.unobserved.add_all(std::mem::take(&mut came.unobserved));
+        table.unobserved.observe(&came.roots);
         drop(table);
         if is_awaited {
             self.submits.ended.notify_all();
@@ -471,8 +476,8 @@ impl Session {
     }
 
     /// Takes the record of failed calls that had no handle.
-    pub(super) fn unheard(&self) -> Unheard {
-        std::mem::take(&mut self.submits.table().unheard)
+    pub(super) fn unobserved(&self) -> Unobserved {
+        std::mem::take(&mut self.submits.table().unobserved)
     }
 
     /// Ends a batch, and settles its remaining promises with `end`.

@@ -51,20 +51,20 @@ pub struct EmbeddedConfig {
 #[derive(Debug)]
 pub enum Source {
     /// At these addresses, for the holder of this identity.
-    Remote { identity: Identity, places: Vec<Place>, stay: Stay },
+    Remote { identity: Identity, places: Vec<Place>, job: JobSpec },
     /// In this process.
     Embedded(EmbeddedConfig),
 }
 
 /// The name and purpose of a session's job.
 #[derive(Debug)]
-pub struct Stay {
+pub struct JobSpec {
     /// The job's name. Defaults to the program's name.
     pub name: Option<String>,
     pub purpose: Purpose,
 }
 
-impl Stay {
+impl JobSpec {
     /// A job of its own.
     pub const ATTACHED: Self = Self { name: None, purpose: Purpose::Own };
 }
@@ -172,7 +172,7 @@ impl Running {
                 "executions that had not ended, and are cancelled: {left}. Wait for them with {how}"
             ));
         }
-        if let Some((calls, first)) = self.session.unheard().first() {
+        if let Some((calls, first)) = self.session.unobserved().first() {
             notice(format_args!(
                 "calls that have failed and for which nobody waited: {calls}; the first: {first}"
             ));
@@ -201,8 +201,8 @@ fn live(
     let tell = begun.clone();
     let lived = local::run(async move {
         match source {
-            Source::Remote { identity, places, stay } => {
-                remote(session, identity, places, stay, absence, &begun).await;
+            Source::Remote { identity, places, job } => {
+                remote(session, identity, places, job, absence, &begun).await;
             }
             Source::Embedded(config) => embedded(session, config, absence, &begun).await,
         }
@@ -217,12 +217,12 @@ async fn remote(
     session: Arc<Session>,
     identity: Identity,
     places: Vec<Place>,
-    stay: Stay,
+    job: JobSpec,
     absence: Absence,
     begun: &mpsc::SyncSender<Result<Data, Error>>,
 ) {
     let prepared =
-        config(identity.own().cluster, stay, absence, Executable::hashed()).and_then(|prepared| {
+        config(identity.own().cluster, job, absence, Executable::hashed()).and_then(|prepared| {
             let data_plane = DataPlane::new(Arc::clone(&session), identity.clone(), places.clone());
             let data = Data::remote(data_plane);
             let bound = Endpoint::bind_to_dial(identity, &places);
@@ -254,7 +254,7 @@ async fn embedded(
     absence: Absence,
     begun: &mpsc::SyncSender<Result<Data, Error>>,
 ) {
-    let prepared = config(embedded.cluster, Stay::ATTACHED, absence, Executable::named())
+    let prepared = config(embedded.cluster, JobSpec::ATTACHED, absence, Executable::named())
         .and_then(|prepared| Ok((prepared, super::embedded::start(embedded)?)));
     let ((config, executable), (cluster, client, why)) = match prepared {
         Ok(prepared) => prepared,
@@ -317,7 +317,7 @@ pub fn start_beside<F: Future<Output = ()> + 'static>(
             tokio::task::spawn_local(coordinator(theirs));
             let executable = Executable::hashed();
             let (config, executable) =
-                config(cluster, Stay::ATTACHED, Absence::default(), executable).unwrap();
+                config(cluster, JobSpec::ATTACHED, Absence::default(), executable).unwrap();
             let data = Data::local(cluster, NoWorker);
             beside(own, config, executable, data, client, Default::default()).await;
         })
@@ -339,14 +339,14 @@ async fn embedded(
 
 pub(super) fn config(
     cluster: ClusterId,
-    stay: Stay,
+    job: JobSpec,
     absence: Absence,
     executable: std::io::Result<Executable>,
 ) -> Result<(Config, Executable), Error> {
     let executable = executable.map_err(Error::executable)?;
     let session = SessionId(random_id().map_err(Error::thread)?);
     let program = executable.program.clone();
-    let Stay { name, purpose } = stay;
+    let JobSpec { name, purpose } = job;
     let (name, batches_max) = (name.unwrap_or_else(program_name), BATCHES_MAX);
     let Absence { patience, lease } = absence;
     let config = Config { cluster, session, program, name, purpose, patience, lease, batches_max };

@@ -10,7 +10,7 @@ use allhands_common::wire::needs::Needs;
 use bytes::Bytes;
 
 use super::needs::{ChunkNeeds, Gathering};
-use crate::promise::named::Named;
+use crate::promise::named::NamedExecution;
 
 /// Most bytes of one mention in a command of the log.
 pub const MENTION_BYTES: usize = 26;
@@ -108,7 +108,7 @@ impl Writer {
         codec: u8,
         tag: u16,
         strings: impl ExactSizeIterator<Item = &'a [u8]>,
-        named: &[Named],
+        named: &[NamedExecution],
         stored: usize,
     ) {
         if self.open.codec() != codec {
@@ -151,7 +151,7 @@ impl Cut {
     pub fn of_one<'a>(
         call: (u8, u16),
         strings: impl ExactSizeIterator<Item = &'a [u8]>,
-        named: &[Named],
+        named: &[NamedExecution],
     ) -> Self {
         let mut writer = Writer::default();
         let (codec, tag) = call;

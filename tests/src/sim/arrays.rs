@@ -11,7 +11,7 @@ use allhands_common::limit::KEEP_GRACE_MS;
 use allhands_common::range::TaskRange;
 use allhands_common::role::Role;
 use allhands_common::wire::data::{Holder, Node};
-use allhands_common::wire::worker::{Depot, FromWorker, Order, ToWorker};
+use allhands_common::wire::worker::{FromWorker, Order, StoreInfo, ToWorker};
 
 use super::Violation;
 use super::climate::MS;
@@ -204,12 +204,12 @@ impl World {
     }
 
     /// Describes a worker's store for its registration.
-    pub(super) fn depot(&self, number: usize) -> Depot {
+    pub(super) fn store_info(&self, number: usize) -> StoreInfo {
         let node = Node { role: Role::Worker, name: format!("host{}", number + 1) };
         let Holder { node, addresses } =
             Holder { node, addresses: vec![([10, 0, 0, 1], 7000 + number as u16).into()] };
         let blobs = self.workers[number].arrays.references();
-        Depot { node: node.name, addresses, blobs, results: Vec::new() }
+        StoreInfo { node: node.name, addresses, blobs, results: Vec::new() }
     }
 
     /// Records that a worker's arrays are lost with its process.

@@ -179,7 +179,7 @@ impl World {
                 if let FromWorker::Register(registration) = &mut message
                     && self.has_arrays
                 {
-                    *registration.depot = self.depot(number);
+                    *registration.store_info = self.store_info(number);
                 }
                 self.say_to_leader(number, message);
             }

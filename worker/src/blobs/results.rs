@@ -117,10 +117,10 @@ impl Blobs {
 
     /// Stores an array that a task writes through a pipe, however long that takes. An unfinished array is discarded. The array
     /// stays as long as a [long result](Self::keep) does.
-    pub(crate) fn pour(&self, of: Producer, pipe: OwnedFd) -> Result<BlobRef, Cause> {
+    pub(crate) fn stream(&self, of: Producer, pipe: OwnedFd) -> Result<BlobRef, Cause> {
         let store = self.store().map_err(|error| full(&error))?;
-        let poured = store.put_slowly(Pieces::new(File::from(pipe)));
-        Ok(self.hold_new(of, poured.map_err(|error| full(&error))?))
+        let streamed = store.put_slowly(Pieces::new(File::from(pipe)));
+        Ok(self.hold_new(of, streamed.map_err(|error| full(&error))?))
     }
 
     fn hold_new(&self, of: Producer, blob: Blob) -> BlobRef {

@@ -39,7 +39,7 @@ use crate::blobs::{Blobs, Lent, Producer};
 const REQUESTS_MAX: usize = LANES_MAX as usize;
 
 /// Arrays that one executor may write at a time, including those being abandoned. Each occupies a thread until it is written.
-const POURS_MAX: usize = 2 * WRITERS_MAX;
+const STREAMS_MAX: usize = 2 * WRITERS_MAX;
 
 /// Shorter waits for data are not recorded in the history.
 const FETCH_NOTED: Duration = Duration::from_millis(10);
@@ -70,7 +70,7 @@ pub(super) async fn serve(
     rustix::io::ioctl_fionbio(&blob_socket, true)?;
     #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
     let blob_socket = AsyncFd::with_interest(blob_socket, Interest::READABLE)?;
-    let (mut requests, mut pours) = (JoinSet::new(), JoinSet::new());
+    let (mut requests, mut streams) = (JoinSet::new(), JoinSet::new());
     let mut crowded = blobs.crowded();
     loop {
         let receiving = blob_socket.async_io(Interest::READABLE, |socket| {
@@ -103,13 +103,13 @@ pub(super) async fn serve(
         };
         let file = files.next();
         let others = match request {
-            BlobRequest::Pour { .. } => {
-                while pours.try_join_next().is_some() {}
-                if pours.len() >= POURS_MAX {
-                    _ = send_reply(&reply, &Reply::Refused(too_many_pours()), None);
+            BlobRequest::Stream { .. } => {
+                while streams.try_join_next().is_some() {}
+                if streams.len() >= STREAMS_MAX {
+                    _ = send_reply(&reply, &Reply::Refused(too_many_streams()), None);
                     continue;
                 }
-                &mut pours
+                &mut streams
             }
             BlobRequest::Borrow { .. } | BlobRequest::Deposit { .. } => {
                 if requests.len() >= REQUESTS_MAX {
@@ -133,10 +133,10 @@ pub(super) async fn serve(
                         None,
                     )
                 }
-                BlobRequest::Pour { task } => {
-                    let pour = move |(of, file)| on_a_thread(move || blobs.pour(of, file));
+                BlobRequest::Stream { task } => {
+                    let stream = move |(of, file)| on_a_thread(move || blobs.stream(of, file));
                     (
-                        reply_when_stored(check_deposit(handle.find(task), file).map(pour)).await,
+                        reply_when_stored(check_deposit(handle.find(task), file).map(stream)).await,
                         None,
                     )
                 }
@@ -216,9 +216,9 @@ async fn on_a_thread<T: Send + 'static>(job: impl FnOnce() -> T + Send + 'static
     told.await.map_err(io::Error::other)
 }
 
-fn too_many_pours() -> Cause {
+fn too_many_streams() -> Cause {
     let message = format!(
-        "its executor writes {POURS_MAX} arrays at the moment, more than it may: finish some first"
+        "its executor writes {STREAMS_MAX} arrays at the moment, more than it may: finish some first"
     );
     Cause::BadResult { message }
 }

@@ -7,7 +7,7 @@ use allhands_common::id::{BootId, CoordinatorId, Term, WorkerId};
 use allhands_common::net::link::Link;
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
-use allhands_common::wire::worker::{Ended, FromWorker, How, Order, Run, ToWorker};
+use allhands_common::wire::worker::{Ended, FromWorker, Order, RangeEnd, Run, ToWorker};
 use allhands_scheduler::AgentConfig;
 use allhands_store::scratch::Directory;
 use allhands_worker::pool::{ExecutorCommand, Launch, output};
@@ -110,7 +110,7 @@ async fn outcomes(link: &mut Leader, tasks: u32) -> Outcomes {
     while outcomes.len() < tasks as usize {
         let Some(FromWorker::Report { ended, .. }) = hear(link).await else { panic!() };
         for Ended { range, how, .. } in ended {
-            let How::Ran { segment, .. } = how else { panic!("{how:?}") };
+            let RangeEnd::Ran { segment, .. } = how else { panic!("{how:?}") };
             note(&mut outcomes, range, segment.bytes);
         }
     }

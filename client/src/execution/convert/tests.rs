@@ -136,7 +136,7 @@ fn a_vec_is_lent_as_a_slice() {
 fn a_handle_is_an_argument_and_what_is_nested_is_named() {
     let execution = unknown::<u8>(task(1));
     let handle = given::<Execution<u8>>(&execution);
-    let needs = |call: &[named::Named]| -> Vec<(TaskId, Need)> {
+    let needs = |call: &[named::NamedExecution]| -> Vec<(TaskId, Need)> {
         call.iter().map(|named| (named.promise.of().task, named.need)).collect()
     };
     assert_eq!(handle.encoded().stand_ins(), 0);

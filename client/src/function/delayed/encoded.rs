@@ -3,7 +3,7 @@
 use allhands_common::function::FunctionName;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_session::arrays::mention;
-use allhands_session::promise::named::Named;
+use allhands_session::promise::named::NamedExecution;
 
 use super::{Patch, apply_policy, function_name};
 use crate::error::{Error, Finished, Reason, Result, RunError};
@@ -19,9 +19,9 @@ pub(crate) struct Encoded<'a> {
     /// The options set on the call.
     pub(crate) patch: Option<&'a Patch>,
     /// Arrays that the arguments refer to.
-    pub(crate) named: &'a [mention::Named],
+    pub(crate) named: &'a [mention::NamedArray],
     /// Executions that the arguments refer to.
-    pub(crate) needs: &'a [Named],
+    pub(crate) needs: &'a [NamedExecution],
 }
 
 impl Encoded<'_> {

@@ -25,7 +25,7 @@ use allhands_coordinator::{Coordinator, RunError};
 use allhands_scheduler::AgentConfig;
 use allhands_server::Durability;
 use allhands_session::session::holdings::Holdings;
-use allhands_session::session::thread::{Absence, Source, Stay, random_id, start};
+use allhands_session::session::thread::{Absence, JobSpec, Source, random_id, start};
 use allhands_store::blobs::Store;
 use allhands_worker::blobs;
 use allhands_worker::fetch::{self, Bulk, FetchError, Fetcher};
@@ -258,7 +258,8 @@ impl TestCluster {
 
     pub(super) fn client(&self) -> Cluster {
         let identity = identity(&self.authority, Role::Client, "client");
-        let source = Source::Remote { identity, places: self.places.clone(), stay: Stay::ATTACHED };
+        let source =
+            Source::Remote { identity, places: self.places.clone(), job: JobSpec::ATTACHED };
         let running = start(source, Absence { patience: DEADLINE, lease: None }).unwrap();
         running.session.wait_attached(DEADLINE).unwrap();
         Cluster::of(running)

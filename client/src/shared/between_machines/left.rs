@@ -8,9 +8,9 @@ use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, WorkerId};
 use allhands_common::wire::client::Keep;
-use allhands_session::arrays::elsewhere::Keeper;
-use allhands_session::arrays::whole::Whole;
-use allhands_session::session::left::{Left, Maker};
+use allhands_session::arrays::mapping::Mapping;
+use allhands_session::arrays::transport::Keeper;
+use allhands_session::session::remote::{Maker, RemoteArray};
 use allhands_store::blobs::{BlobInfo, PutError};
 
 use super::*;
@@ -29,8 +29,9 @@ fn handle(client: &Cluster, blob: BlobRef, replicas: u8) -> Shared<[u8]> {
     let data_plane = client.data().data_plane().unwrap();
     assert!(data_plane.session().keep(Keep { blob, replicas, at: None, again: false }));
     let maker = Maker { worker: Some(WorkerId(7)), batch: BatchId([1; 16]), task: 3 };
-    let whole = Whole::left(Box::new(Left::new(blob, maker, None, Arc::clone(data_plane))));
-    Shared::new(whole, 0, &[blob.bytes]).unwrap()
+    let mapping =
+        Mapping::remote(Box::new(RemoteArray::new(blob, maker, None, Arc::clone(data_plane))));
+    Shared::new(mapping, 0, &[blob.bytes]).unwrap()
 }
 
 fn until_whole(worker: &TestWorker, blob: BlobRef) {
@@ -120,7 +121,7 @@ fn what_was_put_is_kept_by_as_many_workers_as_are_wanted() {
     let content = content(3 * MIB + 1);
     let array = client.put(&content).unwrap();
     array.replicate(2).unwrap();
-    let Some(id) = array.whole().known_blob() else { panic!("it was put") };
+    let Some(id) = array.mapping().known_blob() else { panic!("it was put") };
     let blob = BlobRef { id, bytes: content.len() as u64 };
     cluster.until_held(id, 2);
     array.clone().replicate(3).unwrap();

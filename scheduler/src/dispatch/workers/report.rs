@@ -14,7 +14,7 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
 use allhands_common::time::Instant;
 use allhands_common::wire::record::End;
-use allhands_common::wire::worker::{Ended, How, Order};
+use allhands_common::wire::worker::{Ended, Order, RangeEnd};
 use bytes::Bytes;
 
 use crate::dispatch::workers::outcomes::values;
@@ -51,17 +51,17 @@ impl Dispatcher {
         let Ended { attempt, batch, range, how } = ended;
         let origin = Origin { batch, attempt, worker };
         match how {
-            How::Blocked { on, run_us } => {
+            RangeEnd::Blocked { on, run_us } => {
                 return self.blocked(state, origin, range.start, on, run_us);
             }
-            How::Resumed => return self.resumed(state, origin, range.start),
-            How::Ran { .. }
-            | How::Returned
-            | How::Cancelled
-            | How::Killed { .. }
-            | How::Bystander
-            | How::Interrupted
-            | How::Refused { .. } => {}
+            RangeEnd::Resumed => return self.resumed(state, origin, range.start),
+            RangeEnd::Ran { .. }
+            | RangeEnd::Returned
+            | RangeEnd::Cancelled
+            | RangeEnd::Killed { .. }
+            | RangeEnd::Bystander
+            | RangeEnd::Interrupted
+            | RangeEnd::Refused { .. } => {}
         }
         let is_mine =
             |known: &&crate::dispatch::Attempt| known.worker == worker && known.batch == batch;
@@ -73,7 +73,7 @@ impl Dispatcher {
             let known_here = news.iter().chain(mine.settling.intersection(range));
             known_here.for_each(|part| known.insert(part));
         }
-        if let How::Ran { segment, mentions, run_us } = &how {
+        if let RangeEnd::Ran { segment, mentions, run_us } = &how {
             let info = RunInfo { is_held, ..RunInfo::new(mentions, *run_us, range) };
             let late: Vec<TaskRange> = known.gaps(range).collect();
             let report = LateReport { range, bytes: segment, info };
@@ -92,7 +92,7 @@ impl Dispatcher {
         state: &State,
         origin: Origin,
         range: TaskRange,
-        how: How,
+        how: RangeEnd,
         out: &mut Vec<Action>,
     ) {
         let Origin { batch, attempt, worker } = origin;
@@ -100,7 +100,7 @@ impl Dispatcher {
         let unasked =
             |known: &crate::dispatch::Attempt| known.retract_sent.is_none() && !known.chained;
         let is_unknown = self.attempts.get(&attempt).is_none_or(unasked);
-        let ran = matches!(how, How::Ran { .. });
+        let ran = matches!(how, RangeEnd::Ran { .. });
         let Some(known) = state.batches.get(&batch).filter(|known| known.stopped().is_none())
         else {
             self.withdraw(state, attempt, range, false);
@@ -112,15 +112,15 @@ impl Dispatcher {
         self.note_end(attempt, range, &how);
         self.withdraw(state, attempt, range, ran);
         match how {
-            How::Ran { segment, run_us, mentions } => {
+            RangeEnd::Ran { segment, run_us, mentions } => {
                 self.learn_cost(state, batch, range.len(), run_us);
                 self.needs_there(worker, batch, range);
                 let info = RunInfo::new(&mentions, run_us, range);
                 self.outcomes(now, state, known, origin, range, segment.bytes, info, out);
             }
             // `report` has handled these.
-            How::Blocked { .. } | How::Resumed => {}
-            How::Returned => {
+            RangeEnd::Blocked { .. } | RangeEnd::Resumed => {}
+            RangeEnd::Returned => {
                 self.needs_recalled(worker, batch, range);
                 if is_unknown && !self.active.get(&batch).is_some_and(|active| active.has_blocked) {
                     self.forget_batch_sent(worker, batch);
@@ -128,26 +128,30 @@ impl Dispatcher {
                 self.put_back_unstarted(now, state, origin, range, out);
                 self.supersede_returned(now, state, batch, range, out);
             }
-            How::Cancelled | How::Bystander | How::Interrupted if !known.spec.policy.idempotent => {
+            RangeEnd::Cancelled | RangeEnd::Bystander | RangeEnd::Interrupted
+                if !known.spec.policy.idempotent =>
+            {
                 self.fail(state, origin, range, Cause::Abandoned, out);
             }
             // Go through the log, so that the task's calls and cancels are committed before its retry.
-            How::Interrupted if known.has_called(range) => {
+            RangeEnd::Interrupted if known.has_called(range) => {
                 (range.start..range.end).for_each(|index| {
                     self.charge(now, state, origin, index, Charge::Return, 0, out);
                 });
             }
-            How::Cancelled | How::Interrupted => self.put_back(state, batch, range),
-            How::Bystander => (range.start..range.end).for_each(|index| {
+            RangeEnd::Cancelled | RangeEnd::Interrupted => self.put_back(state, batch, range),
+            RangeEnd::Bystander => (range.start..range.end).for_each(|index| {
                 self.charge(now, state, origin, index, Charge::Suspicion, 0, out);
             }),
-            How::Killed { cause } => {
+            RangeEnd::Killed { cause } => {
                 self.note_failure(state, batch, range, &cause);
                 for index in range.start..range.end {
                     self.killed(now, state, known, origin, index, cause.clone(), out);
                 }
             }
-            How::Refused { cause } => self.refused(now, state, known, origin, range, cause, out),
+            RangeEnd::Refused { cause } => {
+                self.refused(now, state, known, origin, range, cause, out)
+            }
         }
     }
 
@@ -178,15 +182,15 @@ impl Dispatcher {
     }
 
     /// Adds the end of tasks to the record.
-    fn note_end(&mut self, id: AttemptId, range: TaskRange, how: &How) {
+    fn note_end(&mut self, id: AttemptId, range: TaskRange, how: &RangeEnd) {
         let (end, run_us) = match how {
-            How::Ran { run_us, .. } => (End::Ran, *run_us),
-            How::Returned => (End::Returned, 0),
-            How::Cancelled => (End::Cancelled, 0),
-            How::Killed { .. } => (End::Killed, 0),
-            How::Bystander | How::Interrupted => (End::Bystander, 0),
-            How::Refused { .. } => (End::Refused, 0),
-            How::Blocked { .. } | How::Resumed => return,
+            RangeEnd::Ran { run_us, .. } => (End::Ran, *run_us),
+            RangeEnd::Returned => (End::Returned, 0),
+            RangeEnd::Cancelled => (End::Cancelled, 0),
+            RangeEnd::Killed { .. } => (End::Killed, 0),
+            RangeEnd::Bystander | RangeEnd::Interrupted => (End::Bystander, 0),
+            RangeEnd::Refused { .. } => (End::Refused, 0),
+            RangeEnd::Blocked { .. } | RangeEnd::Resumed => return,
         };
         let lanes = self.attempts.get(&id).map_or(1, |attempt| u32::from(attempt.threads));
         let lanes = lanes.min(range.len()).into();
@@ -468,14 +472,14 @@ pub(in crate::dispatch) fn propose_finish(
 }
 
 /// Restricts a report about `range` to `part`.
-fn part_of(how: &How, range: TaskRange, part: TaskRange) -> How {
+fn part_of(how: &RangeEnd, range: TaskRange, part: TaskRange) -> RangeEnd {
     match how {
-        How::Ran { segment, run_us, mentions } if part != range => {
+        RangeEnd::Ran { segment, run_us, mentions } if part != range => {
             let rows = TaskRange::new(part.start - range.start, part.end - range.start);
             let slice = Segment::parse(segment.bytes.clone()).and_then(|all| all.slice(rows));
             let run_us = run_us * u64::from(part.len()) / u64::from(range.len().max(1));
             let mentions = mentions.clone();
-            How::Ran { segment: slice.unwrap_or_default().into(), run_us, mentions }
+            RangeEnd::Ran { segment: slice.unwrap_or_default().into(), run_us, mentions }
         }
         whole => whole.clone(),
     }

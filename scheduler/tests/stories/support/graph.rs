@@ -8,7 +8,7 @@ use allhands_common::policy::Policy;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, FAILED, FORWARDED, Segment, SegmentBuilder};
 use allhands_common::wire::client::FromClient;
-use allhands_common::wire::worker::{Blocked, ChildCall, FromWorker, Held, How, Order};
+use allhands_common::wire::worker::{Blocked, ChildCall, FromWorker, Held, Order, RangeEnd};
 use allhands_scheduler::{Action, Located};
 use bytes::Bytes;
 
@@ -59,22 +59,22 @@ pub(crate) fn call_many(parent: TaskId, attempt: AttemptId, number: u32, tasks: 
 }
 
 /// One task returned another's execution.
-pub(crate) fn forwarded(index: u32, to: TaskId) -> How {
+pub(crate) fn forwarded(index: u32, to: TaskId) -> RangeEnd {
     let mut segment = SegmentBuilder::new(0);
     segment.push(FORWARDED, [&to.to_bytes()[..]].into_iter());
     let mentions = vec![names(index, to, Need::Handle)];
-    How::Ran { segment: segment.finish().into(), run_us: 1, mentions }
+    RangeEnd::Ran { segment: segment.finish().into(), run_us: 1, mentions }
 }
 
 /// One task's function returned `Err`.
-pub(crate) fn returned_err() -> How {
+pub(crate) fn returned_err() -> RangeEnd {
     let mut segment = SegmentBuilder::new(0);
     segment.push(FAILED, [&b"err"[..]].into_iter());
     ran(segment.finish(), range(0, 1))
 }
 
-pub(crate) fn blocked(on: &[TaskId]) -> How {
-    How::Blocked { on: on.iter().map(|task| of(*task)).collect(), run_us: None }
+pub(crate) fn blocked(on: &[TaskId]) -> RangeEnd {
+    RangeEnd::Blocked { on: on.iter().map(|task| of(*task)).collect(), run_us: None }
 }
 
 /// An entry of an inventory: one task, which waits.
@@ -160,7 +160,7 @@ impl Leader {
         worker: u64,
         attempt: AttemptId,
         task: TaskId,
-        how: How,
+        how: RangeEnd,
     ) -> Vec<Action> {
         let one = range(task.index, task.index + 1);
         self.report(worker, vec![ended(attempt, task.batch, one, how)])

@@ -13,7 +13,7 @@ use allhands_common::resources::Resources;
 use allhands_common::segment::{ERROR, Segment};
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{FromClient, ToClient};
-use allhands_common::wire::worker::{Ended, FromWorker, Held, How, Order, Run};
+use allhands_common::wire::worker::{Ended, FromWorker, Held, Order, RangeEnd, Run};
 use allhands_scheduler::{Action, Command, Config, Dispatcher, Effect, Entry, Event, State};
 use bytes::Bytes;
 
@@ -264,7 +264,7 @@ impl Leader {
         id: AttemptId,
         sequence: u32,
         range: TaskRange,
-        how: How,
+        how: RangeEnd,
     ) -> Vec<Action> {
         self.report(worker, vec![ended(id, batch(sequence), range, how)])
     }

@@ -8,7 +8,7 @@ use allhands_common::program::{Platform, Program, ProgramId};
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::segment::{DONE, ERROR, SegmentBuilder};
-use allhands_common::wire::worker::{Ended, Held, How, Registration};
+use allhands_common::wire::worker::{Ended, Held, RangeEnd, Registration};
 use bytes::Bytes;
 
 pub(crate) const SESSION: SessionId = SessionId([9; 16]);
@@ -100,7 +100,7 @@ pub(crate) fn registration(worker: u64, resources: Resources, held: Vec<Held>) -
         platform: platform(),
         draining: false,
         held,
-        depot: Box::default(),
+        store_info: Box::default(),
     }
 }
 
@@ -122,13 +122,18 @@ pub(crate) fn held(
     }
 }
 
-pub(crate) const fn ended(attempt: AttemptId, batch: BatchId, range: TaskRange, how: How) -> Ended {
+pub(crate) const fn ended(
+    attempt: AttemptId,
+    batch: BatchId,
+    range: TaskRange,
+    how: RangeEnd,
+) -> Ended {
     Ended { attempt, batch, range, how }
 }
 
 /// The tasks of `range` ran for a microsecond each.
-pub(crate) fn ran(segment: Bytes, range: TaskRange) -> How {
-    How::Ran { segment: segment.into(), run_us: range.len().into(), mentions: Vec::new() }
+pub(crate) fn ran(segment: Bytes, range: TaskRange) -> RangeEnd {
+    RangeEnd::Ran { segment: segment.into(), run_us: range.len().into(), mentions: Vec::new() }
 }
 
 /// The same value for each task.

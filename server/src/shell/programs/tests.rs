@@ -68,7 +68,7 @@ fn rig_in(dir: TempDir) -> Rig {
         directory: dir.path().join("cache"),
         bytes_max: u64::MAX,
         namespace_bytes_max: u64::MAX,
-        beside: None,
+        local_store: None,
     });
     let mut shell = Shell::new(CoordinatorId(1), segments, store, cache, Log::Direct);
     shell.lead_alone(u64::MAX);

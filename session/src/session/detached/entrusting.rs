@@ -11,7 +11,7 @@ use allhands_common::wire::client::{Entrusted, Placement};
 use allhands_scheduler::client::{Event, Purpose};
 
 use super::{Session, Unknown};
-use crate::arrays::mention::Named;
+use crate::arrays::mention::NamedArray;
 use crate::error::{Error, ErrorKind};
 use crate::keeping::Kept;
 
@@ -72,15 +72,15 @@ impl Session {
     /// The job would have more than `JOB_BLOBS_MAX` blobs.
     pub fn entrust(
         &self,
-        named: &[Named],
+        named: &[NamedArray],
         (long, held): (&[BlobRef], &[Kept]),
     ) -> Result<(), Error> {
         if !matches!(self.purpose(), Purpose::Detached { .. }) {
             return Ok(());
         }
-        let arrays = named.iter().filter_map(|Named { whole, .. }| {
-            let blob = BlobRef { id: whole.known_blob()?, bytes: whole.content().bytes() };
-            Some((blob, whole.replicas(), vec![Arc::clone(whole) as Kept]))
+        let arrays = named.iter().filter_map(|NamedArray { mapping, .. }| {
+            let blob = BlobRef { id: mapping.known_blob()?, bytes: mapping.content().bytes() };
+            Some((blob, mapping.replicas(), vec![Arc::clone(mapping) as Kept]))
         });
         let long = long.iter().map(|blob| (*blob, None, held.to_vec()));
         for (blob, replicas, held) in arrays.chain(long) {

@@ -11,7 +11,7 @@ use allhands_common::wire::needs::Needs;
 use allhands_store::in_place::FileInPlace;
 
 use super::*;
-use crate::arrays::whole::Whole;
+use crate::arrays::mapping::Mapping;
 use crate::session::inbox::Rules;
 use crate::session::writer::CALL_BYTES_MAX;
 
@@ -26,15 +26,15 @@ fn outbox() -> Outbox {
     Outbox::new(spec, Bytes::new(), Arc::new(Inbox::new(rules)), 0)
 }
 
-fn push(outbox: &Outbox, bytes: &[u8], last: bool) -> Note {
+fn push(outbox: &Outbox, bytes: &[u8], last: bool) -> Notify {
     outbox.push(1, 0, (bytes.len(), 0), (std::iter::once(bytes), &[]), last)
 }
 
 #[test]
 fn a_lone_task_is_told_once_with_everything() {
     let outbox = outbox();
-    assert_eq!(push(&outbox, b"a", true), Note::Quiet);
-    assert_eq!(outbox.seal(), Note::Tell);
+    assert_eq!(push(&outbox, b"a", true), Notify::Quiet);
+    assert_eq!(outbox.seal(), Notify::Tell);
     let taken = outbox.take();
     assert!(taken.open.is_some() && taken.sealed && !taken.watched);
     assert_eq!(taken.segments.len(), 1);
@@ -43,18 +43,18 @@ fn a_lone_task_is_told_once_with_everything() {
 #[test]
 fn the_first_of_many_is_told_and_an_old_segment_goes_with_the_second_beat() {
     let outbox = outbox();
-    assert_eq!(push(&outbox, b"a", false), Note::Tell);
-    assert_eq!(push(&outbox, b"b", false), Note::Quiet);
+    assert_eq!(push(&outbox, b"a", false), Notify::Tell);
+    assert_eq!(push(&outbox, b"b", false), Notify::Quiet);
     let taken = outbox.take();
     assert_eq!((taken.segments[0].tasks, taken.watched), (2, true));
 
-    assert_eq!(push(&outbox, b"c", false), Note::Quiet);
+    assert_eq!(push(&outbox, b"c", false), Notify::Quiet);
     outbox.take_beat();
     let taken = outbox.take_beat();
     assert_eq!((taken.segments.len(), taken.watched), (1, true));
     // Nothing more: the session sleeps, and is told of the next.
     assert!(!outbox.take_beat().watched);
-    assert_eq!(push(&outbox, b"d", false), Note::Tell);
+    assert_eq!(push(&outbox, b"d", false), Notify::Tell);
 }
 
 #[test]
@@ -89,8 +89,8 @@ fn a_full_segment_is_told() {
     _ = push(&outbox, b"a", false);
     outbox.take();
     let task = vec![0; SEGMENT_BYTES_TARGET / 4];
-    let notes: Vec<Note> = (0..4).map(|_| push(&outbox, &task, false)).collect();
-    assert_eq!(notes[3], Note::Tell);
+    let notes: Vec<Notify> = (0..4).map(|_| push(&outbox, &task, false)).collect();
+    assert_eq!(notes[3], Notify::Tell);
     assert_eq!(outbox.take().segments.len(), 1);
     assert!(outbox.inbox.mail().kept_bytes() > SEGMENT_BYTES_TARGET);
 }
@@ -142,7 +142,7 @@ fn functions_that_do_not_fit_the_specification_go_elsewhere() {
 fn a_stopped_batch_takes_no_tasks() {
     let outbox = outbox();
     outbox.stop();
-    assert_eq!(push(&outbox, b"a", false), Note::Stopped);
+    assert_eq!(push(&outbox, b"a", false), Notify::Stopped);
     let waited = outbox.inbox.wait(crate::session::inbox::Wanted::End, Some(Duration::ZERO));
     assert_eq!(waited.kept_bytes(), 0);
 }
@@ -152,10 +152,10 @@ fn a_task_says_which_arrays_the_calls_of_a_segment_have() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), b"abc").unwrap();
     // Two handles on one file are two maps of one array.
-    let open = || Whole::in_place(Arc::new(FileInPlace::open(file.path()).unwrap())).unwrap();
+    let open = || Mapping::in_place(Arc::new(FileInPlace::open(file.path()).unwrap())).unwrap();
     let [one, other] = [open(), open()];
     let outbox = outbox();
-    let keep = |array: &Arc<Whole>| vec![Arc::clone(array) as Kept];
+    let keep = |array: &Arc<Mapping>| vec![Arc::clone(array) as Kept];
     assert_eq!(outbox.arrays_of(TaskRange::new(0, 3)), []);
     _ = push(&outbox, b"a", false);
     outbox.maps(ChunkNeeds::default(), keep(&one));

@@ -27,9 +27,9 @@ use bytes::Bytes;
 use super::{Opened, Shell};
 use crate::error::error_of_end;
 use crate::session::Remade;
-use crate::session::left;
 use crate::session::lineage::{Lineage, NO_LINEAGE};
 use crate::session::outcomes::result_of;
+use crate::session::remote;
 
 /// A task that is being rerun.
 #[derive(Debug)]
@@ -67,7 +67,7 @@ impl Shell {
 
     /// The lineage of the task that produced `blob`, and whether the blob has had no reader.
     fn lineage_for(&self, blob: &BlobId) -> Result<(Arc<Lineage>, bool), String> {
-        if let Some(lineage) = left::lineage_for(self.data.cluster(), blob) {
+        if let Some(lineage) = remote::lineage_for(self.data.cluster(), blob) {
             return lineage.map(|lineage| (lineage, false));
         }
         let made = self.deliveries.made_by(blob);
@@ -152,7 +152,7 @@ impl Shell {
 
     /// Gives up on a lost blob, and tells the requesters why.
     fn not_again(&mut self, blob: BlobId, waiting: Vec<Requester>, why: &str) {
-        left::cannot_be_made(self.data.cluster(), &blob, why);
+        remote::cannot_be_made(self.data.cluster(), &blob, why);
         self.events.push(Event::Remade { blob, by: None });
         for requester in waiting {
             match requester {

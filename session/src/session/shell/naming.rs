@@ -14,10 +14,10 @@ use allhands_common::wire::client::Keep;
 use allhands_scheduler::client::Event;
 
 use super::{Opened, Shell};
-use crate::arrays::whole::{self, Whole};
-use crate::session::left::{Left, Maker};
+use crate::arrays::mapping::{self, Mapping};
 use crate::session::lineage::Lineage;
 use crate::session::outcomes::{result_of, without};
+use crate::session::remote::{Maker, RemoteArray};
 
 impl Shell {
     /// Keeps the arrays that the outcomes of `range` refer to, and returns them with the segment. A task whose array cannot
@@ -30,7 +30,7 @@ impl Shell {
         batch: BatchId,
         range: TaskRange,
         segment: Segment,
-    ) -> Result<(Segment, Vec<Arc<Whole>>), SegmentError> {
+    ) -> Result<(Segment, Vec<Arc<Mapping>>), SegmentError> {
         let (mut named, mut keeps) = (Vec::new(), Vec::new());
         let mut lost = BTreeMap::new();
         let rows = segment.naming().flat_map(|rows| rows.start..rows.end);
@@ -50,7 +50,7 @@ impl Shell {
             };
             for (content, made) in names.contents {
                 match self.keep_one(content, made, maker, lineage.as_ref(), &mut keeps) {
-                    Ok(whole) => named.extend(whole),
+                    Ok(mapping) => named.extend(mapping),
                     Err(why) => _ = lost.insert(row, why),
                 }
             }
@@ -97,9 +97,9 @@ impl Shell {
         maker: Maker,
         lineage: Option<&Arc<Lineage>>,
         keeps: &mut Vec<Keep>,
-    ) -> Result<Option<Arc<Whole>>, String> {
+    ) -> Result<Option<Arc<Mapping>>, String> {
         // This process may already hold the array: it passed it to the task, or got it from another task.
-        let held = whole::held_for(self.data.cluster(), content);
+        let held = mapping::held_for(self.data.cluster(), content);
         let Content::Blob { id, bytes } = content else { return Ok(held) };
         if held.is_some() {
             return Ok(held);
@@ -109,13 +109,18 @@ impl Shell {
             return Ok(self.data.adopt(TaskId { batch: maker.batch, index: maker.task }, &id));
         };
         if !self.session.may_keep() {
-            return Err(whole::too_many_kept());
+            return Err(mapping::too_many_kept());
         }
         let replicas = self.replicas_of(maker.batch, maker.task);
         let lineage = lineage.filter(|_| made).cloned();
         let again = lineage.is_some();
         keeps.push(Keep { blob, replicas, at: maker.worker.filter(|_| made), again });
-        Ok(Some(Whole::left(Box::new(Left::new(blob, maker, lineage, Arc::clone(data_plane))))))
+        Ok(Some(Mapping::remote(Box::new(RemoteArray::new(
+            blob,
+            maker,
+            lineage,
+            Arc::clone(data_plane),
+        )))))
     }
 
     /// How many workers keep the arrays that a task has left.

@@ -4,14 +4,14 @@ use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::*;
-use crate::session::thread::{Absence, Stay, config};
+use crate::session::thread::{Absence, JobSpec, config};
 
 /// A session that is about to begin with `peers` coordinators, and what it hears of its links.
 fn beginning(peers: usize) -> (Beginning, UnboundedSender<LinkEvent>) {
     let (events, links) = unbounded_channel();
     let cluster = allhands_common::id::ClusterId([9; 16]);
     let (config, executable) =
-        config(cluster, Stay::ATTACHED, Absence::default(), Executable::hashed()).unwrap();
+        config(cluster, JobSpec::ATTACHED, Absence::default(), Executable::hashed()).unwrap();
     (
         Beginning {
             config,

@@ -15,8 +15,8 @@ use allhands_scheduler::client::End;
 use bytes::Bytes;
 
 use super::Submission;
-use super::unheard::{Unheard, root_of};
-use crate::arrays::whole::Whole;
+use super::unobserved::{Unobserved, root_of};
+use crate::arrays::mapping::Mapping;
 use crate::promise::{Outcome, Promise, Settled, error_said};
 use crate::session::inbox::PendingArguments;
 use crate::session::lineage::Called;
@@ -116,7 +116,7 @@ pub(super) struct Settlements {
     /// Promises of calls that were merged with equal calls. Their outcomes must still be requested.
     same: Vec<Arc<Promise>>,
     keeps: Keeps,
-    pub(super) unheard: Unheard,
+    pub(super) unobserved: Unobserved,
     /// Failed calls that are reported through the failure of a dependent call.
     pub(super) roots: Vec<TaskId>,
 }
@@ -299,7 +299,7 @@ impl Submitted {
         id: BatchId,
         range: TaskRange,
         segment: &Segment,
-        arrays: &Arc<[Arc<Whole>]>,
+        arrays: &Arc<[Arc<Mapping>]>,
     ) -> Settlements {
         self.ended += range.len();
         self.early.remove(range);
@@ -316,7 +316,7 @@ impl Submitted {
             let at = task.checked_sub(self.first).map(|at| at as usize);
             let promise = at.and_then(|at| self.promises.get_mut(at)).map(std::mem::take);
             let Some(promise) = promise.and_then(|promise| promise.upgrade()) else {
-                came.unheard.note(TaskId { batch: id, index: task }, segment, row);
+                came.unobserved.note(TaskId { batch: id, index: task }, segment, row);
                 continue;
             };
             let settled = match segment.value(row) {

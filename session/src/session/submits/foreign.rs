@@ -9,7 +9,7 @@ use allhands_common::chain::chain;
 use allhands_common::execution::{Awaited, Given};
 use allhands_scheduler::client::{End, Event};
 
-use crate::arrays::whole::Whole;
+use crate::arrays::mapping::Mapping;
 use crate::promise::{Long, Outcome, Promise, Settled, outcome_of};
 use crate::session::Session;
 use crate::session::data::Data;
@@ -72,7 +72,7 @@ impl Session {
     }
 
     /// Settles the promises of requested outcomes.
-    pub(in crate::session) fn submits_given(&self, given: Vec<(Given, Vec<Arc<Whole>>)>) {
+    pub(in crate::session) fn submits_given(&self, given: Vec<(Given, Vec<Arc<Mapping>>)>) {
         for (Given { of, outcome, .. }, arrays) in given {
             let promises = self.submits.table().foreign.take(of);
             let settled = match outcome_of(&outcome.bytes) {

@@ -126,14 +126,14 @@ fn what_can_still_be_written_is_no_result() {
 }
 
 #[test]
-fn what_is_poured_is_kept_when_it_is_finished_and_leaves_nothing_before() {
+fn a_streamed_array_is_kept_only_once_it_is_finished() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let bytes: Vec<u8> = (0..5_000_000u32).map(|at| (at / 7) as u8).collect();
-    let poured = |finish: bool| {
+    let streamed = |finish: bool| {
         let (reader, writer) = std::io::pipe().unwrap();
         std::thread::scope(|scope| {
-            let poured = scope.spawn(|| blobs.pour(of(1), reader.into()));
+            let streamed = scope.spawn(|| blobs.stream(of(1), reader.into()));
             let mut writer = PiecesWriter::new(writer);
             bytes.chunks(777_777).for_each(|some| writer.push(some).unwrap());
             if finish {
@@ -141,15 +141,15 @@ fn what_is_poured_is_kept_when_it_is_finished_and_leaves_nothing_before() {
             } else {
                 drop(writer);
             }
-            poured.join().unwrap()
+            streamed.join().unwrap()
         })
     };
-    let kept = poured(true).unwrap();
+    let kept = streamed(true).unwrap();
     let map = blobs.store().unwrap().get(&kept.id).unwrap().map(0..kept.bytes).unwrap();
     assert!(*map == bytes[..]);
     blobs.forget(BATCH);
 
-    let cause = poured(false).unwrap_err();
+    let cause = streamed(false).unwrap_err();
     assert!(cause.to_string().contains("has not finished it"), "{cause}");
     assert_eq!(blobs.store().unwrap().list(), []);
     let files = std::fs::read_dir(dir.path().join("blobs/incoming"));
@@ -157,17 +157,17 @@ fn what_is_poured_is_kept_when_it_is_finished_and_leaves_nothing_before() {
 }
 
 #[test]
-fn an_array_that_finds_no_room_is_refused_while_it_is_poured() {
+fn a_streamed_array_without_room_is_refused_at_once() {
     let dir = tempfile::tempdir().unwrap();
     let blobs = blobs(&dir);
     let (reader, writer) = std::io::pipe().unwrap();
     std::thread::scope(|scope| {
-        let poured = scope.spawn(|| blobs.pour(of(1), reader.into()));
+        let streamed = scope.spawn(|| blobs.stream(of(1), reader.into()));
         let mut writer = PiecesWriter::new(writer);
         let some = vec![7; 1 << 20];
         let refused = (0..200).find_map(|_| writer.push(&some).err());
         assert_eq!(refused.unwrap().kind(), std::io::ErrorKind::BrokenPipe);
-        let cause = poured.join().unwrap().unwrap_err();
+        let cause = streamed.join().unwrap().unwrap_err();
         assert!(matches!(cause, Cause::Unlent { .. }), "{cause:?}");
     });
     assert_eq!(blobs.store().unwrap().list(), []);

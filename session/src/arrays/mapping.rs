@@ -23,8 +23,8 @@ use allhands_store::blobs::Blob;
 use allhands_store::in_place::{FileInPlace, InPlaceError};
 use allhands_store::map::{FileRange, Map, PrivateMap, say_when_cut};
 
-use super::elsewhere::{Elsewhere, Keeper, Offering};
 use super::kept::{self, Used};
+use super::transport::{Keeper, Offering, OnWorkers};
 use super::{mention, task};
 use crate::arrays::blob_socket::{self, LentRange};
 use crate::context;
@@ -32,7 +32,7 @@ use crate::error::{Error, ErrorKind, Result};
 
 /// A mapping of one blob or file, shared by all handles on it.
 #[derive(Debug)]
-pub struct Whole {
+pub struct Mapping {
     content: Content,
     /// The range of the content that `map` covers.
     mapped: Range<u64>,
@@ -54,7 +54,7 @@ pub enum Origin {
     /// This process put them into a store.
     Put(Stored),
     /// A task has left them with a worker on another machine.
-    Left(Box<dyn Elsewhere>),
+    Remote(Box<dyn OnWorkers>),
     /// They are in a file that this process has opened.
     InPlace { file: Arc<FileInPlace>, offers: Offers },
     /// Lent by the worker: the file, the offset of the mapped bytes in it, and its identity if it is a file in place.
@@ -113,7 +113,7 @@ pub fn too_many_kept() -> String {
     )
 }
 
-impl Whole {
+impl Mapping {
     /// Maps a whole file.
     pub fn in_place(file: Arc<FileInPlace>) -> Result<Arc<Self>> {
         say_when_cut();
@@ -140,10 +140,10 @@ impl Whole {
     }
 
     /// Wraps an array that a task has left on another machine. It is fetched on first use.
-    pub fn left(left: Box<dyn Elsewhere>) -> Arc<Self> {
-        let reference = left.reference();
+    pub fn remote(remote: Box<dyn OnWorkers>) -> Arc<Self> {
+        let reference = remote.reference();
         let all = 0..reference.bytes;
-        listed(Self::new(reference.content(), all, None, Origin::Left(left)))
+        listed(Self::new(reference.content(), all, None, Origin::Remote(remote)))
     }
 
     fn new(content: Content, mapped: Range<u64>, map: Option<Map>, origin: Origin) -> Self {
@@ -185,7 +185,7 @@ impl Whole {
         }
         let manifest = match &self.origin {
             Origin::Put(stored) => return Ok(stored.reference()),
-            Origin::Left(left) => return Ok(left.reference()),
+            Origin::Remote(remote) => return Ok(remote.reference()),
             Origin::InPlace { file, .. } => file.manifest()?,
             Origin::Lent(file, ..) => {
                 let copying = |source| InPlaceError::Io {
@@ -207,7 +207,7 @@ impl Whole {
     pub fn path(&self) -> Option<&Path> {
         match &self.origin {
             Origin::InPlace { file, .. } => Some(file.path()),
-            Origin::Put(_) | Origin::Left(_) | Origin::Lent(..) => None,
+            Origin::Put(_) | Origin::Remote(_) | Origin::Lent(..) => None,
         }
     }
 
@@ -238,8 +238,8 @@ impl Whole {
                 );
                 Cause::BlobLost { message, blob: None }
             })?,
-            Origin::Left(left) if *range == self.mapped => left.load(range)?,
-            Origin::Left(left) => return left.load(range).map(Some),
+            Origin::Remote(remote) if *range == self.mapped => remote.load(range)?,
+            Origin::Remote(remote) => return remote.load(range).map(Some),
             // They are mapped from the beginning.
             Origin::InPlace { .. } | Origin::Lent(..) => return Ok(None),
         };
@@ -258,7 +258,7 @@ impl Whole {
                 Some(offering) => (offering.keeper(), stored.reference()),
                 None => return Ok(()),
             },
-            Origin::Left(left) => (left.keeper(), left.reference()),
+            Origin::Remote(remote) => (remote.keeper(), remote.reference()),
             Origin::InPlace { .. } | Origin::Lent(..) => {
                 let what = "only workers' copies of what was put, or is a task's result, can be counted; a file \
                             that is used in place is its program's: `put` it";
@@ -297,7 +297,7 @@ impl Whole {
     pub const fn is_in_place(&self) -> bool {
         match &self.origin {
             Origin::InPlace { .. } | Origin::Lent(_, _, Some(_)) => true,
-            Origin::Put(_) | Origin::Left(_) | Origin::Lent(_, _, None) => false,
+            Origin::Put(_) | Origin::Remote(_) | Origin::Lent(_, _, None) => false,
         }
     }
 
@@ -320,7 +320,7 @@ impl Whole {
         let bytes = range.end - range.start;
         let file = match &self.origin {
             Origin::Put(stored) => stored.blob.file_range(range.clone()).map_err(Error::data)?,
-            Origin::Left(left) => left.file_range(range).map_err(Error::blob)?,
+            Origin::Remote(remote) => remote.file_range(range).map_err(Error::blob)?,
             Origin::InPlace { file, .. } => file.file_range(range.clone()).map_err(Error::data)?,
             Origin::Lent(file, offset, _) => {
                 let file = file.try_clone().map_err(Error::data)?;
@@ -350,7 +350,7 @@ impl Whole {
                     false => Err(changed(path())),
                 }
             }
-            Origin::Put(_) | Origin::Left(_) | Origin::Lent(_, _, None) => Ok(()),
+            Origin::Put(_) | Origin::Remote(_) | Origin::Lent(_, _, None) => Ok(()),
         }
     }
 
@@ -392,9 +392,9 @@ fn may_leave() -> bool {
 }
 
 /// All live mappings of this process. A mapping removes itself when it is dropped.
-static LIVE: Mutex<BTreeMap<Content, Vec<Weak<Whole>>>> = Mutex::new(BTreeMap::new());
+static LIVE: Mutex<BTreeMap<Content, Vec<Weak<Mapping>>>> = Mutex::new(BTreeMap::new());
 
-fn live() -> MutexGuard<'static, BTreeMap<Content, Vec<Weak<Whole>>>> {
+fn live() -> MutexGuard<'static, BTreeMap<Content, Vec<Weak<Mapping>>>> {
     LIVE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
@@ -403,14 +403,14 @@ pub fn forget_live() {
     live().clear();
 }
 
-fn listed(whole: Whole) -> Arc<Whole> {
+fn listed(mapping: Mapping) -> Arc<Mapping> {
     mention::begin();
-    let whole = Arc::new(whole);
-    live().entry(whole.content).or_default().push(Arc::downgrade(&whole));
-    whole
+    let mapping = Arc::new(mapping);
+    live().entry(mapping.content).or_default().push(Arc::downgrade(&mapping));
+    mapping
 }
 
-impl Drop for Whole {
+impl Drop for Mapping {
     fn drop(&mut self) {
         let mut live = live();
         for name in [Some(&self.content), self.as_blob.get()].into_iter().flatten() {
@@ -425,34 +425,34 @@ impl Drop for Whole {
 }
 
 /// The map that holds `range` of `content`, borrowed from the worker if need be.
-pub fn find(content: Content, range: &Range<u64>) -> Result<Arc<Whole>, Cause> {
+pub fn find(content: Content, range: &Range<u64>) -> Result<Arc<Mapping>, Cause> {
     // Dropped only after the list is unlocked: dropping the last reference to a mapping locks the list.
-    let held: Vec<Arc<Whole>> = {
+    let held: Vec<Arc<Mapping>> = {
         let live = live();
         live.get(&content).into_iter().flatten().filter_map(Weak::upgrade).collect()
     };
     let found = nearby(content, range);
-    let found = found.or_else(|| held.iter().find(|whole| whole.covers(range)).cloned());
+    let found = found.or_else(|| held.iter().find(|mapping| mapping.covers(range)).cloned());
     // Borrowing may need the space that these mappings take.
     drop(held);
     // Also if the lookup fails: `task::run` must then check the task for that failure.
     mention::begin();
-    let whole = match found {
+    let mapping = match found {
         // A task does not start before all its arrays are mapped.
-        Some(whole) if context::is_set() && whole.bytes(range).is_none() => {
-            whole.load(range).map(|_| whole)
+        Some(mapping) if context::is_set() && mapping.bytes(range).is_none() => {
+            mapping.load(range).map(|_| mapping)
         }
-        Some(whole) => Ok(whole),
+        Some(mapping) => Ok(mapping),
         None => borrow(content, range.clone()),
     };
-    let whole = whole.and_then(|whole| whole.check().map(|()| whole));
-    whole.iter().for_each(|whole| whole.used.now());
-    task::note(&whole);
-    whole
+    let mapping = mapping.and_then(|mapping| mapping.check().map(|()| mapping));
+    mapping.iter().for_each(|mapping| mapping.used.now());
+    task::note(&mapping);
+    mapping
 }
 
 /// Like [`lend`], for the encoded reference that stands for a long result.
-pub fn lend_string(reference: &[u8]) -> Result<Arc<Whole>, Cause> {
+pub fn lend_string(reference: &[u8]) -> Result<Arc<Mapping>, Cause> {
     let Some(reference) = BlobRef::from_bytes(reference) else {
         return Err(Cause::Program { message: "a result was damaged on the way".into() });
     };
@@ -460,91 +460,91 @@ pub fn lend_string(reference: &[u8]) -> Result<Arc<Whole>, Cause> {
 }
 
 /// Maps the whole blob `reference`.
-pub fn lend(reference: BlobRef) -> Result<Arc<Whole>, Cause> {
+pub fn lend(reference: BlobRef) -> Result<Arc<Mapping>, Cause> {
     find(reference.content(), &(0..reference.bytes))
 }
 
-fn borrow(content: Content, range: Range<u64>) -> Result<Arc<Whole>, Cause> {
-    let whole = borrow_for_now(content, range)?;
-    kept::keep(&whole);
-    Ok(whole)
+fn borrow(content: Content, range: Range<u64>) -> Result<Arc<Mapping>, Cause> {
+    let mapping = borrow_for_now(content, range)?;
+    kept::keep(&mapping);
+    Ok(mapping)
 }
 
-fn borrow_for_now(content: Content, range: Range<u64>) -> Result<Arc<Whole>, Cause> {
+fn borrow_for_now(content: Content, range: Range<u64>) -> Result<Arc<Mapping>, Cause> {
     let LentRange { bytes, file, in_place } = blob_socket::borrow(content, range)?;
     let map = file.map().map_err(|error| Cause::Unlent { message: chain(&error) })?;
     let origin = Origin::Lent(file.file, file.offset, in_place);
-    Ok(listed(Whole::new(content, bytes, Some(map), origin)))
+    Ok(listed(Mapping::new(content, bytes, Some(map), origin)))
 }
 
 /// Maps an array that a task of this process has just stored with its worker. The mapping is not cached.
-pub fn made(reference: BlobRef) -> Result<Arc<Whole>, Cause> {
+pub fn made(reference: BlobRef) -> Result<Arc<Mapping>, Cause> {
     let (content, all) = (reference.content(), 0..reference.bytes);
-    let whole = match held(content, |_| true) {
-        Some(whole) => whole,
+    let mapping = match held(content, |_| true) {
+        Some(mapping) => mapping,
         None => borrow_for_now(content, all)?,
     };
-    whole.made_here.store(true, Ordering::Relaxed);
-    Ok(whole)
+    mapping.made_here.store(true, Ordering::Relaxed);
+    Ok(mapping)
 }
 
 /// Finds a live mapping of all of `content` that `cluster` can use.
-pub fn held_for(cluster: ClusterId, content: Content) -> Option<Arc<Whole>> {
-    held(content, |whole| match &whole.origin {
+pub fn held_for(cluster: ClusterId, content: Content) -> Option<Arc<Mapping>> {
+    held(content, |mapping| match &mapping.origin {
         Origin::Put(stored) => stored.cluster() == cluster,
-        Origin::Left(left) => left.cluster() == cluster,
+        Origin::Remote(remote) => remote.cluster() == cluster,
         Origin::InPlace { .. } | Origin::Lent(..) => true,
     })
 }
 
 /// Finds the live array `id` that a task has left with a remote worker of `cluster`.
-pub fn left(cluster: ClusterId, id: &BlobId) -> Option<Arc<Whole>> {
+pub fn remote(cluster: ClusterId, id: &BlobId) -> Option<Arc<Mapping>> {
     let named = |bytes| Content::Blob { id: *id, bytes };
-    let held: Vec<Arc<Whole>> = {
+    let held: Vec<Arc<Mapping>> = {
         let live = live();
-        let named = live.range(named(0)..=named(u64::MAX)).flat_map(|(_, wholes)| wholes);
+        let named = live.range(named(0)..=named(u64::MAX)).flat_map(|(_, mappings)| mappings);
         named.filter_map(Weak::upgrade).collect()
     };
-    let is_it = |whole: &&Arc<Whole>| matches!(&whole.origin, Origin::Left(left) if left.cluster() == cluster);
+    let is_it = |mapping: &&Arc<Mapping>| matches!(&mapping.origin, Origin::Remote(remote) if remote.cluster() == cluster);
     held.iter().find(is_it).cloned()
 }
 
-fn held(content: Content, is_it: impl Fn(&Whole) -> bool) -> Option<Arc<Whole>> {
+fn held(content: Content, is_it: impl Fn(&Mapping) -> bool) -> Option<Arc<Mapping>> {
     let all = 0..content.bytes();
-    let held: Vec<Arc<Whole>> = {
+    let held: Vec<Arc<Mapping>> = {
         let live = live();
         live.get(&content).into_iter().flatten().filter_map(Weak::upgrade).collect()
     };
-    held.iter().find(|whole| whole.covers(&all) && is_it(whole)).cloned()
+    held.iter().find(|mapping| mapping.covers(&all) && is_it(mapping)).cloned()
 }
 
 thread_local! {
     /// Mappings that `find` prefers on this thread; see `near`.
-    static NEAR: RefCell<Vec<Arc<Whole>>> = const { RefCell::new(Vec::new()) };
+    static NEAR: RefCell<Vec<Arc<Mapping>>> = const { RefCell::new(Vec::new()) };
 }
 
-/// Runs `read`, and resolves the handles that it decodes to `wholes` first. Another cluster of this process may have the same
+/// Runs `read`, and resolves the handles that it decodes to `mappings` first. Another cluster of this process may have the same
 /// content.
 #[inline]
-pub fn near<R>(wholes: &[Arc<Whole>], read: impl FnOnce() -> R) -> R {
-    struct Restore(Vec<Arc<Whole>>);
+pub fn near<R>(mappings: &[Arc<Mapping>], read: impl FnOnce() -> R) -> R {
+    struct Restore(Vec<Arc<Mapping>>);
     impl Drop for Restore {
         fn drop(&mut self) {
             NEAR.set(std::mem::take(&mut self.0));
         }
     }
-    if wholes.is_empty() {
+    if mappings.is_empty() {
         return read();
     }
-    let _restore = Restore(NEAR.replace(wholes.to_vec()));
+    let _restore = Restore(NEAR.replace(mappings.to_vec()));
     read()
 }
 
-fn nearby(content: Content, range: &Range<u64>) -> Option<Arc<Whole>> {
+fn nearby(content: Content, range: &Range<u64>) -> Option<Arc<Mapping>> {
     NEAR.with_borrow(|near| {
-        let is_it = |whole: &&Arc<Whole>| {
-            whole.covers(range)
-                && (whole.content == content || whole.as_blob.get() == Some(&content))
+        let is_it = |mapping: &&Arc<Mapping>| {
+            mapping.covers(range)
+                && (mapping.content == content || mapping.as_blob.get() == Some(&content))
         };
         near.iter().find(is_it).cloned()
     })

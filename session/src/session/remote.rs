@@ -1,6 +1,6 @@
 //! An array that a task has left with a worker on another machine, and of which this process has a handle.
 //!
-//! While a [`Left`] exists, the leader makes workers keep the array. Chunks are fetched only when they are read, and then
+//! While a [`RemoteArray`] exists, the leader makes workers keep the array. Chunks are fetched only when they are read, and then
 //! stay in this process's store for later reads.
 
 use std::any::Any;
@@ -13,8 +13,8 @@ use allhands_common::id::{BatchId, ClusterId, WorkerId};
 use allhands_store::map::{FileRange, Map};
 
 use super::CannotLoad;
-use crate::arrays::elsewhere::{Elsewhere, Keeper};
-use crate::arrays::whole::{self, Origin};
+use crate::arrays::mapping::{self, Origin};
+use crate::arrays::transport::{Keeper, OnWorkers};
 use crate::error::chain;
 use crate::session::data_plane::DataPlane;
 use crate::session::holdings::Received;
@@ -22,7 +22,7 @@ use crate::session::lineage::{Lineage, NO_LINEAGE};
 
 /// An array on a remote worker.
 #[derive(Debug)]
-pub struct Left {
+pub struct RemoteArray {
     reference: BlobRef,
     maker: Maker,
     /// `None` if the task cannot be rerun.
@@ -43,7 +43,7 @@ pub struct Maker {
     pub task: u32,
 }
 
-impl Left {
+impl RemoteArray {
     /// The caller must already have counted the handle with the session. Dropping the value releases it.
     pub fn new(
         reference: BlobRef,
@@ -132,7 +132,7 @@ impl Left {
     }
 }
 
-impl Elsewhere for Left {
+impl OnWorkers for RemoteArray {
     fn reference(&self) -> BlobRef {
         self.reference
     }
@@ -155,24 +155,28 @@ impl Elsewhere for Left {
 }
 
 /// Calls `look` with the array `id` of `cluster`. Returns `None` if this process has no handle on it.
-fn with_left<R>(cluster: ClusterId, id: &BlobId, look: impl FnOnce(&Left) -> R) -> Option<R> {
-    let whole = whole::left(cluster, id)?;
-    let Origin::Left(elsewhere) = whole.origin() else { return None };
-    let elsewhere: &dyn Any = &**elsewhere;
-    elsewhere.downcast_ref().map(look)
+fn with_remote<R>(
+    cluster: ClusterId,
+    id: &BlobId,
+    look: impl FnOnce(&RemoteArray) -> R,
+) -> Option<R> {
+    let mapping = mapping::remote(cluster, id)?;
+    let Origin::Remote(remote) = mapping.origin() else { return None };
+    let remote: &dyn Any = &**remote;
+    remote.downcast_ref().map(look)
 }
 
 /// The lineage of the array `id`, or why its task is not rerun. Returns `None` if this process has no handle on it.
 pub(super) fn lineage_for(cluster: ClusterId, id: &BlobId) -> Option<Result<Arc<Lineage>, String>> {
-    with_left(cluster, id, |left| left.lineage().cloned())
+    with_remote(cluster, id, |remote| remote.lineage().cloned())
 }
 
 /// Records that a rerun failed to restore the array `id`.
 pub(super) fn cannot_be_made(cluster: ClusterId, id: &BlobId, why: &str) {
-    with_left(cluster, id, |left| left.cannot_be_made(why));
+    with_remote(cluster, id, |remote| remote.cannot_be_made(why));
 }
 
-impl Drop for Left {
+impl Drop for RemoteArray {
     fn drop(&mut self) {
         self.data_plane.session().let_go_of(self.reference.id);
     }

@@ -10,13 +10,13 @@ const KNOWN_MAX: usize = 64;
 
 /// Calls that failed after their last handle was dropped.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Unheard {
+pub(crate) struct Unobserved {
     /// The first such calls, each with a description of the call and its error.
     known: Vec<(TaskId, String)>,
     more: usize,
 }
 
-impl Unheard {
+impl Unobserved {
     /// The number of calls, and the description of the first.
     pub(crate) fn first(&self) -> Option<(usize, &str)> {
         let (_, first) = self.known.first()?;
@@ -54,7 +54,7 @@ impl Unheard {
     }
 
     /// Forgets `roots`: the program learns of them through the failure of a dependent call.
-    pub(super) fn hear_of(&mut self, roots: &[TaskId]) {
+    pub(super) fn observe(&mut self, roots: &[TaskId]) {
         if !roots.is_empty() {
             self.known.retain(|(task, _)| !roots.contains(task));
         }
@@ -93,10 +93,10 @@ mod tests {
         segment.push(ERROR, [&timed_out[..], b"", b"f(3)"].into_iter());
         let segment = Segment::parse(segment.finish()).unwrap();
         let task = |index| TaskId { batch: BatchId([7; 16]), index };
-        let mut unheard = Unheard::default();
-        (0..4).for_each(|row| unheard.note(task(row), &segment, row));
-        assert_eq!(unheard.first(), Some((2, "f(2): returned Err(no such page)")));
-        unheard.hear_of(&[task(2)]);
-        assert_eq!(unheard.first().unwrap().0, 1, "a call that needed it has said so");
+        let mut unobserved = Unobserved::default();
+        (0..4).for_each(|row| unobserved.note(task(row), &segment, row));
+        assert_eq!(unobserved.first(), Some((2, "f(2): returned Err(no such page)")));
+        unobserved.observe(&[task(2)]);
+        assert_eq!(unobserved.first().unwrap().0, 1, "a call that needed it has said so");
     }
 }
