@@ -26,6 +26,7 @@ pub use admission::Admission;
 pub use allhands_history::Retention;
 pub use config::Config;
 pub use observer::{Observer, RaftStatus};
+pub use peers::{PeerFrame, PeerFrameBack};
 pub use recovery::{RecoveryError, Survivor};
 pub use secrets::Secrets;
 pub use start::{Coordinator, RunError, run};

@@ -61,7 +61,7 @@ const QUIET_DEADLINE: Duration = Duration::from_secs(2);
 
 /// A request from one coordinator to another.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum PeerFrame {
+pub enum PeerFrame {
     /// A raft call.
     Log { request: PeerRequest, bulk: Bulk },
     /// A piece of a program.
@@ -84,7 +84,7 @@ pub(crate) enum PeerFrame {
 
 /// The reply.
 #[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum PeerFrameBack {
+pub enum PeerFrameBack {
     Log(PeerReply),
     /// The piece; `None` if it is not here.
     Program(Option<Bulk>),

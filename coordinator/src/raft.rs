@@ -24,6 +24,6 @@ mod replicated_log;
 mod send_snapshot;
 mod serve;
 pub mod snapshot;
-pub(crate) mod standing;
+pub mod standing;
 pub mod transport;
 pub mod types;
