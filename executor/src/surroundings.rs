@@ -3,6 +3,7 @@
 //! These travel as environment variables. Executors of an embedded cluster inherit the program's whole environment anyway.
 
 use std::io::{self, Write};
+use std::path::Path;
 use std::sync::LazyLock;
 
 use allhands_common::wire::note::{ECHO, Level, Line};
@@ -46,15 +47,18 @@ const FOLLOWING: [&str; 18] = [
 ];
 
 /// The time zone of this machine, such as `Europe/Berlin`.
-static ZONE: LazyLock<Option<String>> = LazyLock::new(|| {
-    let file = std::fs::read_link("/etc/localtime").ok()?;
-    Some(file.to_str()?.split_once("zoneinfo/")?.1.to_owned())
-});
+static ZONE: LazyLock<Option<String>> = LazyLock::new(|| zone_of(Path::new("/etc/localtime")));
 
 static STACK_OF_MAIN: LazyLock<usize> = LazyLock::new(|| {
     let limit = getrlimit(Resource::Stack).current;
     limit.and_then(|bytes| usize::try_from(bytes).ok()).unwrap_or(UNLIMITED_STACK_BYTES)
 });
+
+/// The time zone that a link into the zone database names.
+fn zone_of(link: &Path) -> Option<String> {
+    let file = std::fs::read_link(link).ok()?;
+    Some(file.to_str()?.split_once("zoneinfo/")?.1.to_owned())
+}
 
 /// The stack of a thread that runs tasks, in bytes: a recursion that works in the program's `main` works in a task.
 pub(crate) fn stack_bytes() -> usize {
@@ -139,4 +143,19 @@ impl Log for ToProgram {
     }
 
     fn flush(&self) {}
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_link_into_the_zone_database_names_the_zone() {
+        let dir = tempfile::tempdir().unwrap();
+        let (link, copy) = (dir.path().join("link"), dir.path().join("copy"));
+        std::os::unix::fs::symlink("../usr/share/zoneinfo/Europe/Berlin", &link).unwrap();
+        std::fs::write(&copy, "TZif").unwrap();
+        assert_eq!(zone_of(&link).as_deref(), Some("Europe/Berlin"));
+        assert_eq!(zone_of(&copy), None);
+    }
 }

@@ -23,7 +23,7 @@ pub fn server(bytes: &[u8]) {
             directory: dir.path().join("cache"),
             bytes_max: 1 << 20,
             namespace_bytes_max: 1 << 20,
-            beside: None,
+            local_store: None,
         };
         let (entrance, core) =
             allhands_server::embedded(&dir.path().join("segments"), cache).expect("it starts");
