@@ -115,6 +115,10 @@ mod manual {
     struct Cache;
     #[doc = include_str!("../../docs/COMING_FROM.md")]
     struct ComingFrom;
+    #[doc = include_str!("../../docs/SURROUNDINGS.md")]
+    struct Surroundings;
+    #[doc = include_str!("../../docs/ERRORS.md")]
+    struct Errors;
 }
 
 /// The executor entry for this crate's own tests. Not part of the API.

@@ -73,8 +73,15 @@ pub fn headers(bytes: &[u8]) {
 
 /// Messages and entries of the log: the first byte says of which kind.
 pub fn messages(bytes: &[u8]) {
-    let Some((kind, bytes)) = bytes.split_first() else { return };
-    match kind % 20 {
+    is_message(bytes);
+}
+
+/// How many kinds [`messages`] reads.
+const KINDS: u8 = 20;
+
+fn is_message(bytes: &[u8]) -> bool {
+    let Some((kind, bytes)) = bytes.split_first() else { return false };
+    match kind % KINDS {
         0 => read::<FromClient>(bytes),
         1 => read::<FromWorker>(bytes),
         2 => read::<ToClient>(bytes),
@@ -98,12 +105,13 @@ pub fn messages(bytes: &[u8]) {
     }
 }
 
-/// Whoever understands a value understands it when it is passed on.
-fn read<T: Serialize + DeserializeOwned>(bytes: &[u8]) {
-    let Ok(value) = codec::decode::<T>(bytes) else { return };
+/// Whether the bytes are a `T`. If so, the value must survive being written and read again.
+fn read<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> bool {
+    let Ok(value) = codec::decode::<T>(bytes) else { return false };
     let written = write(&value);
     let again: T = codec::decode(&written).expect("what was written can be read");
     assert_eq!(write(&again), written);
+    true
 }
 
 fn write<T: Serialize>(value: &T) -> Vec<u8> {

@@ -1,10 +1,14 @@
 //! More results than there is memory, and more programs than a coordinator serves.
 
+use std::fs::File;
+use std::io::Write as _;
+use std::path::PathBuf;
+
 use allhands::prelude::*;
 use rustix::process::{Resource, Rlimit, prlimit};
 
 use crate::batch::connect;
-use crate::support::{Dev, kill_9};
+use crate::support::{Dev, eventually, kill_9};
 
 /// Of a coordinator and of a worker, which has 55 MB at its start.
 const MEMORY_BYTES: u64 = 160 << 20;
@@ -19,29 +23,32 @@ fn long(n: u64) -> String {
     format!("{n:>60000}")
 }
 
-/// They wait on the coordinators' disks, others are served meanwhile, and all come to who reads them late.
+/// Adds a byte to the file `tally`, which so counts the results.
+fn counted_long(n: u64, tally: PathBuf) -> String {
+    File::options().append(true).open(tally).unwrap().write_all(b".").unwrap();
+    long(n)
+}
+
+/// The results wait on the coordinators' disks, other programs are served meanwhile, and a late reader gets them all.
 pub(crate) fn results_longer_than_memory_wait_for_who_reads_them() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     for name in ["coordinator-1", "worker-1"] {
         let limit = Rlimit { current: Some(MEMORY_BYTES), maximum: Some(MEMORY_BYTES) };
         prlimit(Some(dev.pid(name)), Resource::Data, limit).unwrap();
     }
-    let late = connect(&dev);
-    let unread: Vec<_> = (0..BATCHES)
-        .map(|batch| {
-            let calls = (batch..batch + RESULTS).map(delayed(long));
-            Parallel::new().on(&late).run_iter(calls)
-        })
-        .collect();
+    let (late, tally) = (connect(&dev), tempfile::NamedTempFile::new().unwrap());
+    let numbers = |batch: u64| batch..batch + RESULTS;
+    let start = |batch| {
+        let calls = numbers(batch).map(|n| delayed(counted_long)(n, tally.path().to_owned()));
+        Parallel::new().on(&late).start(calls).unwrap()
+    };
+    let unread: Vec<_> = (0..BATCHES).map(start).collect();
+    let made = || tally.as_file().metadata().unwrap().len();
+    eventually("all results", || (made() >= BATCHES * RESULTS).then_some(()));
     let short = Parallel::new().on(&connect(&dev)).run((0..1_000).map(delayed(i64::abs))).unwrap();
     assert_eq!(short.len(), 1_000);
     for (batch, results) in (0..).zip(unread) {
-        let mut count = 0;
-        for (n, result) in (batch..).zip(results) {
-            assert_eq!(result.unwrap(), long(n));
-            count += 1;
-        }
-        assert_eq!(count, RESULTS);
+        assert!(results.wait().unwrap().into_iter().eq(numbers(batch).map(long)), "batch {batch}");
     }
 }
 

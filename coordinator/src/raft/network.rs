@@ -202,7 +202,7 @@ impl<T: PeerTransport> RaftNetworkV2<TypeConfig> for Peer<T> {
             turn,
             peer: &*self,
             // openraft's ttl is the heartbeat interval, also for entries.
-            ttl: if turn.is_some() { APPEND_DEADLINE } else { option.hard_ttl() },
+            ttl: if turn.is_some() { APPEND_DEADLINE } else { option.soft_ttl() },
             input: Some(input),
             in_flight: InFlight::new(),
             ends: VecDeque::new(),

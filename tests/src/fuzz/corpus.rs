@@ -6,7 +6,7 @@ use allhands_common::blob::Manifest;
 use allhands_common::bulk::Carries;
 use allhands_common::frame::{Header, Kind};
 
-use super::{files, joining, log, write};
+use super::{KINDS, files, is_message, joining, log, write};
 use crate::sim;
 use crate::talk::{Said, Talk};
 
@@ -30,6 +30,7 @@ pub fn corpus() -> BTreeMap<&'static str, BTreeSet<Vec<u8>>> {
         add("manifests", write(&manifest));
     }
     for (name, corpus) in [
+        ("messages", (0..KINDS).flat_map(blank_messages).collect()),
         ("state_files", files::corpus_of_state_files()),
         ("log", log::corpus()),
         ("segment_files", files::corpus_of_segment_files()),
@@ -51,6 +52,19 @@ pub fn corpus() -> BTreeMap<&'static str, BTreeSet<Vec<u8>>> {
         add("server", outcome.talk);
         add("snapshots", outcome.snapshot);
     }
+    all
+}
+
+/// A message of each variant of `kind` whose fields may all be zero or empty. The simulator sends only two of the kinds.
+fn blank_messages(kind: u8) -> Vec<Vec<u8>> {
+    const VARIANTS_MAX: u8 = 48;
+    const FIELD_BYTES_MAX: usize = 160;
+    let blank = |variant| {
+        let padded = |zeros| [vec![kind, variant], vec![0; zeros]].concat();
+        (0..FIELD_BYTES_MAX).map(padded).find(|bytes| is_message(bytes))
+    };
+    let all: Vec<_> = (0..VARIANTS_MAX).filter_map(blank).collect();
+    assert!(!all.is_empty(), "no message of kind {kind}");
     all
 }
 
