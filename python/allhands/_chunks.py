@@ -7,6 +7,7 @@ from itertools import islice
 from time import perf_counter
 from typing import Any, NamedTuple
 
+from allhands import _output
 from allhands._calls import Call
 from allhands._native import call_each, take_alike
 
@@ -92,6 +93,6 @@ def run(
     if threads > 1:
         from concurrent.futures import ThreadPoolExecutor
 
-        with ThreadPoolExecutor(threads) as pool:
+        with ThreadPoolExecutor(threads, "", _output.help_with, (_output.thread.said,)) as pool:
             return list(pool.map(call, items))
     return call_each(call, items, math.inf if whole else SECONDS_MAX)

@@ -63,11 +63,18 @@ class Said:
 class _Thread(threading.local):
     #: Of the task that runs on this thread.
     said: Said | None = None
+    #: Whether this thread only helps the task. It cannot send lines then.
+    is_helper = False
 
 
 thread = _Thread()
 
 _registries: dict[str, dict[Any, Any]] = {}
+
+
+def help_with(said: Said | None) -> None:
+    """Make this thread's records and warnings come with the outcome of another thread's task."""
+    thread.said, thread.is_helper = said, True
 
 
 def levels() -> dict[str, int]:
@@ -92,7 +99,8 @@ class _ToProgram(logging.Handler):
             self._burst_lines += 1
             data = text.encode(errors="replace")
             fits = self._burst_lines <= BURST_LINES and len(data) <= TEXT_BYTES_MAX
-            if fits or said.is_cached or len(said.lines) >= HELD_LINES_MAX:
+            goes_now = (fits or said.is_cached) and not thread.is_helper
+            if goes_now or len(said.lines) >= HELD_LINES_MAX:
                 _native.log(record.levelno, data[:TEXT_BYTES_MAX].decode(errors="ignore"), fields)
             else:
                 said.lines.append((text, fields))

@@ -117,9 +117,7 @@ class Parallel:
 
     def _on_cluster(self, calls: Iterable[Call]) -> Generator[list[Any], None, None]:
         """Nothing when the first chunks are sent, then the results of each chunk."""
-        threads = 1
-        if self._prefers_threads and self.n_jobs > 0:
-            threads = math.ceil(self.n_jobs / max(_session.slots(), 1))
+        threads = self._threads()
         size = None if self.batch_size == "auto" else int(self.batch_size)
         caller = Caller(folder=Folder.of_joblib(self._temp_folder), **self._settings)
         run = _Run(caller, calls, size, threads)
@@ -145,8 +143,15 @@ class Parallel:
                     yield results
                     since = time.monotonic()
 
+    def _threads(self) -> int:
+        """How many calls of a chunk run at once. It divides `n_jobs`, so that all jobs are used."""
+        if not self._prefers_threads or self.n_jobs < 0:
+            return 1
+        slots = range(1, max(_session.slots(), 1) + 1)
+        return self.n_jobs // max(used for used in slots if self.n_jobs % used == 0)
+
     def _window(self, threads: int) -> float:
-        """How many chunks may be with the cluster. Workers may join while they run."""
+        """How many chunks may be with the cluster."""
         jobs = _session.effective_n_jobs(self.n_jobs) // threads
         ahead: Any = self.pre_dispatch
         if ahead == "2 * n_jobs":
@@ -157,7 +162,7 @@ class Parallel:
             from joblib.parallel import eval_expr
 
             ahead = eval_expr(ahead.replace("n_jobs", str(jobs)))
-        is_capped = self.n_jobs != -1 and not 0 < _session.slots() <= jobs
+        is_capped = self.n_jobs != -1 and _session.may_exceed(jobs)
         return float(max(min(ahead, jobs) if is_capped else ahead, 1))
 
 

@@ -44,7 +44,8 @@ class Future(futures.Future[Any]):
 class Pool:
     def __init__(self, caller: Caller, running_max: int | None) -> None:
         self.caller = caller
-        self._running_max = running_max
+        is_capped = running_max is not None and _session.may_exceed(running_max)
+        self._running_max = running_max if is_capped else None
         self._ahead = AHEAD_MIN
         self._in_task = _session.in_task()
         self._slots = _session.slots()
@@ -149,9 +150,8 @@ class Pool:
             return error
 
     def _limit(self) -> int:
-        if self._running_max is not None and not 0 < self._slots <= self._running_max:
-            return self._running_max
-        return max(self._slots, 1) * self._ahead
+        useful = max(self._slots, 1) * self._ahead
+        return min(useful, self._running_max or useful)
 
     def _collect(self) -> None:
         while True:

@@ -182,6 +182,11 @@ def slots() -> int:
     return _native.slots()
 
 
+def may_exceed(calls: int) -> bool:
+    """Whether the cluster may run more than so many calls at once. Workers can join at any time."""
+    return not is_embedded() or slots() > calls
+
+
 def slots_now() -> int:
     """The same without beginning a session; 0 if there is none."""
     with _lock, suppress(ClusterError):

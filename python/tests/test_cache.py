@@ -18,6 +18,17 @@ def memory(tmp_path):
     return allhands.Memory(tmp_path, verbose=0)
 
 
+@pytest.mark.parametrize("other", [np, {}.keys()])
+def test_a_value_counts_beside_one_that_only_cloudpickle_knows(memory, other):
+    def scaled(scale):
+        settings = {"other": other, "scale": scale}
+        return memory.cache(lambda: settings["scale"])
+
+    apply = memory.cache(lambda function: function())
+    assert [scaled(scale)() for scale in (2, 3)] == [2, 3]
+    assert [apply(lambda n=n, other=other: n) for n in (2, 3)] == [2, 3]
+
+
 def test_which_calls_are_equal(memory):
     run = memory.cache(ignore=["loud", "**"])(lambda x, y=2, loud=False, **rest: uuid4())
     assert run(1) == run(x=1) == run(1, 2, True, z=3) != run(1.0)

@@ -126,3 +126,13 @@ def test_values_that_cannot_travel(executor):
 def test_a_task_is_told_what_to_use_instead(executor):
     with pytest.raises(allhands.ClusterError, match=r"use allhands\.Parallel"):
         executor.submit(allhands.Executor).result()
+
+
+def test_workers_that_join_find_no_more_calls_than_max_workers(tmp_path, cluster):
+    if cluster == "embedded":
+        pytest.skip("no worker can join")
+    with allhands.Executor(max_workers=2) as executor:
+        sent = [executor.submit(until, (tmp_path / "go").exists) for _ in range(6)]
+        running = sum(future.running() for future in sent)
+        (tmp_path / "go").touch()
+    assert running == 2

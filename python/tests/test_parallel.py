@@ -3,6 +3,7 @@
 import functools
 import gc
 import itertools
+import logging
 import math
 import multiprocessing
 import os
@@ -10,6 +11,7 @@ import pickle
 import signal
 import threading
 import time
+import warnings
 import weakref
 
 import joblib
@@ -169,9 +171,20 @@ def test_stop_iteration_does_not_cut_the_results_short():
         allhands.Parallel()([delayed(next)(iter(()))])
 
 
-def test_threads_may_be_more_than_slots(tmp_path):
-    run = allhands.Parallel(n_jobs=6, prefer="threads")
-    assert run(delayed(meet)(tmp_path, n, 6) for n in range(6)) == [True] * 6
+@pytest.mark.parametrize("jobs", [6, 7])
+def test_threads_may_be_more_than_slots(tmp_path, jobs):
+    run = allhands.Parallel(n_jobs=jobs, prefer="threads")
+    assert run(delayed(meet)(tmp_path, n, jobs) for n in range(jobs)) == [True] * jobs
+
+
+def test_threads_log_and_warn_to_the_program(caplog):
+    def speak():
+        logging.getLogger("shop").warning("sold out")
+        warnings.warn("late", stacklevel=1)
+
+    with pytest.warns(UserWarning, match="late"):
+        allhands.Parallel(n_jobs=7, prefer="threads")([delayed(speak)()])
+    assert ("shop", logging.WARNING, "sold out") in caplog.record_tuples
 
 
 def test_pre_dispatch_limits_what_runs(tmp_path):
