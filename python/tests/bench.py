@@ -118,7 +118,7 @@ def array():
 def search():
     from sklearn import datasets, model_selection, svm
 
-    data = datasets.make_classification(10_000, 40, random_state=1)
+    data = datasets.make_classification(5_000, 40, random_state=1)
     scores = set()
 
     def fit(backend):
@@ -150,7 +150,7 @@ def search():
         "3 coordinators": partial(on_cluster, False),
         "the leader killed after 2 s": partial(on_cluster, True),
     }
-    compare("GridSearchCV, 18 fits, seconds", 1, 3, candidates)
+    compare("GridSearchCV, 18 fits, seconds", 1, 5, candidates)
 
 
 if __name__ == "__main__":
