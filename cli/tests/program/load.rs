@@ -10,17 +10,17 @@ use rustix::process::{Resource, Rlimit, prlimit};
 use crate::batch::connect;
 use crate::support::{Dev, eventually, kill_9};
 
-/// Of a coordinator and of a worker, which has 55 MB at its start.
-const MEMORY_BYTES: u64 = 160 << 20;
+/// The memory of each process, in MiB. A coordinator caches 256 MiB of segments.
+const MEMORY: [(&str, u64); 2] = [("coordinator-1", 448), ("worker-1", 192)];
 
 /// Results of a batch, of 60 kB each.
 const RESULTS: u64 = 2_500;
 
-/// Batches. Their results are three times as long as the memory.
-const BATCHES: u64 = 3;
+/// Batches. Their results are longer than the memory of any process.
+const BATCHES: u64 = 4;
 
 fn long(n: u64) -> String {
-    format!("{n:>60000}")
+    format!("{n:>10}").repeat(6_000)
 }
 
 /// Adds a byte to the file `tally`, which so counts the results.
@@ -32,8 +32,8 @@ fn counted_long(n: u64, tally: PathBuf) -> String {
 /// The results wait on the coordinators' disks, other programs are served meanwhile, and a late reader gets them all.
 pub(crate) fn results_longer_than_memory_wait_for_who_reads_them() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
-    for name in ["coordinator-1", "worker-1"] {
-        let limit = Rlimit { current: Some(MEMORY_BYTES), maximum: Some(MEMORY_BYTES) };
+    for (name, mebibytes) in MEMORY {
+        let limit = Rlimit { current: Some(mebibytes << 20), maximum: Some(mebibytes << 20) };
         prlimit(Some(dev.pid(name)), Resource::Data, limit).unwrap();
     }
     let (late, tally) = (connect(&dev), tempfile::NamedTempFile::new().unwrap());
@@ -44,7 +44,10 @@ pub(crate) fn results_longer_than_memory_wait_for_who_reads_them() {
     };
     let unread: Vec<_> = (0..BATCHES).map(start).collect();
     let made = || tally.as_file().metadata().unwrap().len();
-    eventually("all results", || (made() >= BATCHES * RESULTS).then_some(()));
+    let mut known = 0;
+    while known < BATCHES * RESULTS {
+        known = eventually("more results", || Some(made()).filter(|made| *made > known));
+    }
     let short = Parallel::new().on(&connect(&dev)).run((0..1_000).map(delayed(i64::abs))).unwrap();
     assert_eq!(short.len(), 1_000);
     for (batch, results) in (0..).zip(unread) {
