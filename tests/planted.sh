@@ -9,7 +9,7 @@ RUSTFLAGS="--cfg planted" cargo build --quiet --release -p allhands-tests --bin 
 missed=0
 for bug in ${*:-$all}; do
     # What counts is the report of a broken rule: a simulator that cannot run exits non-zero as well.
-    report=$(PLANTED=$bug target/planted/release/sim --seeds 0..5000 2>&1) || true
+    report=$(PLANTED=$bug target/planted/release/sim --once --seeds 0..5000 2>&1) || true
     if found=$(echo "$report" | grep -m 1 BROKEN); then
         echo "$bug: $found"
     else

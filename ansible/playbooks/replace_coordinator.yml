@@ -49,4 +49,7 @@
       ansible.builtin.include_role:
         name: coordinator
         tasks_from: remove
-      when: "'/etc/allhands/coordinator/' in _allhands_look.stdout and not ansible_check_mode"
+      # In this order: a dry run has skipped the last look.
+      when:
+        - not ansible_check_mode
+        - "'/etc/allhands/coordinator/' in _allhands_look.stdout"

@@ -26,6 +26,9 @@ struct Options {
     /// Do not stop at the first seed that fails: count which rules are broken.
     #[arg(long)]
     all: bool,
+    /// Run each seed once: twice as fast, but nothing checks that a seed repeats.
+    #[arg(long)]
+    once: bool,
     /// Print everything that happens; with --seed.
     #[arg(long)]
     trace: bool,
@@ -41,7 +44,7 @@ fn main() -> ExitCode {
     let options = Options::parse();
     match options.seed {
         Some(seed) => one(seed, options.trace),
-        None => many(options.seeds.0, options.seeds.1, options.all),
+        None => many(&options),
     }
 }
 
@@ -53,8 +56,8 @@ fn one(seed: u64, trace: bool) -> ExitCode {
     if report(seed, &outcome) { ExitCode::FAILURE } else { ExitCode::SUCCESS }
 }
 
-/// Runs the seeds on all cores. Stops at the first failure, unless `all_of_them` is set.
-fn many(from: u64, to: u64, all_of_them: bool) -> ExitCode {
+/// Runs the seeds on all cores. Stops at the first failure, unless `all` is set.
+fn many(&Options { seeds: (from, to), all: all_of_them, once, .. }: &Options) -> ExitCode {
     let began = Instant::now();
     let next = AtomicU64::new(from);
     let all = Mutex::new((Stats::default(), BTreeMap::<&str, Broken>::new()));
@@ -64,7 +67,7 @@ fn many(from: u64, to: u64, all_of_them: bool) -> ExitCode {
             if seed >= to {
                 return;
             }
-            let outcome = sim::run_twice(seed);
+            let outcome = if once { sim::run(seed, false) } else { sim::run_twice(seed) };
             let Ok(mut all) = all.lock() else { return };
             all.0.merge(&outcome.stats);
             if let Some(violation) = &outcome.violation {
@@ -96,7 +99,8 @@ fn many(from: u64, to: u64, all_of_them: bool) -> ExitCode {
     if !failed.is_empty() {
         return ExitCode::FAILURE;
     }
-    println!("{seeds} seeds, each twice, in {seconds:.1} s: {:.0} seeds/s", seeds as f64 / seconds);
+    let (each, rate) = (if once { "once" } else { "twice" }, seeds as f64 / seconds);
+    println!("{seeds} seeds, each {each}, in {seconds:.1} s: {rate:.0} seeds/s");
     ExitCode::SUCCESS
 }
 
