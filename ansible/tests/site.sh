@@ -102,7 +102,7 @@ begin_job() {
     job=$!
     trap 'kill "$job"' EXIT
     for _ in {1..120}; do
-        grep -q '^calls [1-9].* sums [1-9]' "$job_log" && return
+        grep -qs '^calls [1-9].* sums [1-9]' "$job_log" && return
         sleep 0.5
     done
     log=$job_log fail "the job has no results"

@@ -35,7 +35,7 @@ use allhands_common::segment::{ERROR, FAILED};
 use allhands_session::promise::{self, Beginning, Promise, Settled, named};
 use serde::de::DeserializeOwned;
 
-use self::home::KeepAlive;
+use self::home::ClusterRef;
 use crate::error::TaskError;
 #[expect(unused_imports, reason = "the documentation names it")]
 use crate::error::TaskErrorKind;
@@ -93,19 +93,19 @@ pub use many::{AsCompleted, Buffered, Until, Waited, as_completed, select, wait,
 pub struct Execution<R> {
     promise: Arc<Promise>,
     /// Keeps the cluster from ending.
-    keep_alive: KeepAlive,
+    keep_alive: ClusterRef,
     result: PhantomData<fn() -> R>,
 }
 
 impl<R> Execution<R> {
-    pub(crate) fn new(promise: Arc<Promise>, keep_alive: KeepAlive) -> Self {
+    pub(crate) fn new(promise: Arc<Promise>, keep_alive: ClusterRef) -> Self {
         named::begin();
         Self { promise, keep_alive, result: PhantomData }
     }
 
     /// An execution that holds its promise, but does not keep the cluster alive.
     pub(crate) fn of_promise(promise: &Arc<Promise>) -> Self {
-        Self::new(Arc::clone(promise), KeepAlive::none())
+        Self::new(Arc::clone(promise), ClusterRef::none())
     }
 
     /// An execution of the final outcome: it follows any execution that the task of `promise` returns.

@@ -22,7 +22,7 @@ use crate::cluster::Cluster;
 use crate::error::unknown;
 use crate::error::{Error, ErrorKind, Result};
 use crate::execution::Execution;
-use crate::execution::home::KeepAlive;
+use crate::execution::home::ClusterRef;
 use crate::execution::layers::{self, Layers};
 use crate::progress::Progress;
 
@@ -239,7 +239,7 @@ impl Job {
         if let Some(settled) = settled {
             promise.settle(settled);
         }
-        Execution::new(promise, KeepAlive::to(self.cluster.clone()))
+        Execution::new(promise, ClusterRef::to(self.cluster.clone()))
     }
 }
 

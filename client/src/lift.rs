@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::execution::StandIn;
-use allhands_session::keeping::Kept;
+use allhands_session::keep_alive::KeepAlive;
 use allhands_session::notice::notice;
 use allhands_session::session::data::Data;
 
@@ -39,14 +39,14 @@ pub(crate) struct Lifted<'a> {
     /// Bytes that were newly stored for this task.
     pub(crate) stored_bytes: usize,
     /// Data that must stay alive until the task has ended.
-    pub(crate) kept: Vec<Kept>,
+    pub(crate) keep_alives: Vec<KeepAlive>,
 }
 
 impl<'a> Lifted<'a> {
     /// The arguments as they are.
     pub(crate) fn nothing_of(arguments: &'a Arguments) -> Self {
         let strings = arguments.iter().map(Cow::from).collect();
-        Self { strings, which: arguments.stand_ins(), stored_bytes: 0, kept: Vec::new() }
+        Self { strings, which: arguments.stand_ins(), stored_bytes: 0, keep_alives: Vec::new() }
     }
 
     /// The blobs that the stand-ins refer to.
@@ -79,7 +79,8 @@ impl Lifting {
         entry: &'static Entry,
     ) -> Result<Lifted<'a>> {
         let which = arguments.stand_ins();
-        let mut lifted = Lifted { strings: Vec::new(), which, stored_bytes: 0, kept: Vec::new() };
+        let mut lifted =
+            Lifted { strings: Vec::new(), which, stored_bytes: 0, keep_alives: Vec::new() };
         for (place, string) in arguments.iter().enumerate() {
             let is_key = place == arguments.arity();
             if string.len() <= self.above || is_key || which & 1 << place != 0 {
@@ -89,7 +90,7 @@ impl Lifting {
             let shared = arguments.once(place).filter(|once| once.is_shared());
             let (stored, is_new) = match shared {
                 Some(once) => {
-                    lifted.kept.push(once.clone());
+                    lifted.keep_alives.push(once.clone());
                     once.stored(data.cluster(), |bytes| data.put_bytes(bytes).map(Arc::new))?
                 }
                 None => {
@@ -103,7 +104,7 @@ impl Lifting {
             }
             lifted.strings.push(StandIn::Blob(stored.reference()).to_bytes().into());
             lifted.which |= 1 << place;
-            lifted.kept.push(stored);
+            lifted.keep_alives.push(stored);
         }
         Ok(lifted)
     }

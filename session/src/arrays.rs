@@ -1,13 +1,13 @@
 //! Arrays that tasks read in place: one copy per machine, mapped by every process that uses them.
 //!
 //! * [`mapping`]: the mappings behind handles, and their lookup when a handle is decoded.
-//! * [`kept`]: an executor's cache of mappings. [`task`]: the arrays that the running task uses.
+//! * [`cache`]: an executor's cache of mappings. [`task`]: the arrays that the running task uses.
 //! * [`blob_socket`]: an executor's requests to its worker.
 //! * [`transport`]: the traits through which arrays use the session to move between machines.
 //! * [`mention`]: records the handles in a call's arguments, so that the call keeps their arrays alive.
 
 pub mod blob_socket;
-pub mod kept;
+pub mod cache;
 pub mod mapping;
 pub mod mention;
 pub mod task;

@@ -10,7 +10,7 @@
 pub mod arrays;
 pub mod context;
 pub mod error;
-pub mod keeping;
+pub mod keep_alive;
 pub mod notice;
 pub mod promise;
 pub mod session;

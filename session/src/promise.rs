@@ -24,7 +24,7 @@ use bytes::Bytes;
 
 use self::once::{Once, Waiter};
 use crate::arrays::mapping::Mapping;
-use crate::keeping::Kept;
+use crate::keep_alive::KeepAlive;
 
 /// The source of outcomes: a session, or the worker of an executor.
 pub trait Home: fmt::Debug + Send + Sync {
@@ -96,7 +96,7 @@ pub type Fetched = Result<Long, String>;
 #[derive(Debug, Clone)]
 pub enum Long {
     /// In a store of this process, with the guard that keeps it there.
-    Here(Blob, Option<Kept>),
+    Here(Blob, Option<KeepAlive>),
     /// Lent to this executor by its worker.
     Lent(Arc<Mapping>),
 }

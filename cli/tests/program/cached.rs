@@ -10,7 +10,7 @@ use allhands::{CacheSelection, Failure, Memory};
 
 use crate::batch::{cluster, connect, connect_to};
 use crate::http::get;
-use crate::left::holders;
+use crate::remote_arrays::holders;
 use crate::support::{Dev, allhands, eventually, kill_9, output, run};
 
 pub(crate) const AS_CALLER: &str = "caller";

@@ -8,7 +8,7 @@ use allhands::prelude::*;
 use allhands::{Execution, Failure};
 
 use crate::batch::{cluster, connect};
-use crate::left::{blobs, holders};
+use crate::remote_arrays::{blobs, holders};
 use crate::support::{Dev, eventually, kill_9};
 
 /// Of one array: 2 MiB.

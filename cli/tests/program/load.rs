@@ -11,7 +11,7 @@ use crate::batch::connect;
 use crate::support::{Dev, eventually, kill_9};
 
 /// The memory of each process, in MiB. A coordinator caches 256 MiB of segments.
-const MEMORY: [(&str, u64); 2] = [("coordinator-1", 448), ("worker-1", 192)];
+const MEMORY: [(&str, u64); 2] = [("coordinator-1", 448), ("worker-1", 160)];
 
 /// Results of a batch, of 60 kB each.
 const RESULTS: u64 = 2_500;

@@ -20,7 +20,6 @@ mod full;
 mod graphs;
 mod http;
 mod joining;
-mod left;
 mod lifetimes;
 mod limits;
 mod load;
@@ -31,6 +30,7 @@ mod places;
 mod policy;
 mod record;
 mod recover;
+mod remote_arrays;
 mod renewal;
 mod results;
 mod surroundings;
@@ -92,13 +92,13 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         results::a_result_whose_worker_is_lost_is_made_again,
         results::a_result_that_may_not_be_made_again_is_an_error,
         results::a_result_outlives_its_workers_process,
-        left::arrays_that_tasks_leave_are_read_from_workers,
-        left::arrays_that_tasks_leave_outlive_their_call_and_a_leader,
-        left::an_array_with_two_holders_survives_one,
-        left::a_worker_that_is_drained_hands_its_arrays_on,
-        left::arrays_that_are_lost_are_made_again,
-        left::an_array_that_cannot_be_made_again_is_an_error,
-        left::results_longer_than_the_store_come,
+        remote_arrays::arrays_that_tasks_leave_are_read_from_workers,
+        remote_arrays::arrays_that_tasks_leave_outlive_their_call_and_a_leader,
+        remote_arrays::an_array_with_two_holders_survives_one,
+        remote_arrays::a_worker_that_is_drained_hands_its_arrays_on,
+        remote_arrays::arrays_that_are_lost_are_made_again,
+        remote_arrays::an_array_that_cannot_be_made_again_is_an_error,
+        remote_arrays::results_longer_than_the_store_come,
         lifetimes::arrays_for_calls_go_when_these_are_over,
         lifetimes::an_array_waits_for_a_call_that_outlives_its_maker_and_its_leader,
         lifetimes::an_array_of_the_program_outlives_its_handles,

@@ -16,7 +16,7 @@ use allhands_session::promise::{Outcome, Promise, Settled, Unsent};
 use serde::de::DeserializeOwned;
 
 use super::Execution;
-use super::home::KeepAlive;
+use super::home::ClusterRef;
 use crate::cluster::Cluster;
 use crate::function::delayed::Encoded;
 use crate::function::delayed::{Delayed, UntypedCall};
@@ -106,7 +106,7 @@ pub(super) fn recall<R>(call: Delayed<R>, cluster: &Cluster) -> Result<Execution
     let function = call.entry();
     let home = Arc::clone(cluster.session());
     let (cluster, submitted) = (cluster.clone(), OnceLock::new());
-    let keep_alive = KeepAlive::to(cluster.clone());
+    let keep_alive = ClusterRef::to(cluster.clone());
     let outcome = Settled::Outcome(found.clone());
     let mut call = Some(call.into_untyped());
     if is_complete(&found) {

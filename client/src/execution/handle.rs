@@ -12,7 +12,7 @@ use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::Execution;
-use super::home::{self, KeepAlive};
+use super::home::{self, ClusterRef};
 use crate::payload::handle::{HANDLE_BYTES, NAME, read, write};
 
 /// Serialises a slice as a byte string, not as a sequence.
@@ -80,7 +80,7 @@ impl<'de> Visitor<'de> for Handle {
 #[derive(Debug, Clone)]
 struct Origin {
     promise: Arc<Promise>,
-    keep_alive: KeepAlive,
+    keep_alive: ClusterRef,
 }
 
 thread_local! {
@@ -91,7 +91,7 @@ thread_local! {
 /// its home.
 pub(super) fn reading<R>(
     promise: &Arc<Promise>,
-    keep_alive: &KeepAlive,
+    keep_alive: &ClusterRef,
     read: impl FnOnce() -> R,
 ) -> R {
     if !named::is_needed() {
@@ -112,7 +112,7 @@ impl Drop for RestoreOrigin {
 }
 
 /// Finds or creates the promise for a decoded handle.
-fn find(of: Awaited, cluster: ClusterId) -> (Arc<Promise>, KeepAlive) {
+fn find(of: Awaited, cluster: ClusterId) -> (Arc<Promise>, ClusterRef) {
     named::begin();
     let origin = ORIGIN.with_borrow(Clone::clone);
     // A zero cluster id means that the writer did not know its cluster. It matches any cluster.

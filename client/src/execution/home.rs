@@ -60,9 +60,9 @@ pub(super) fn nowhere() -> Arc<dyn Home> {
 
 /// Keeps an execution's session open, so that its outcome can arrive. A session ends with its last `Cluster` handle.
 #[derive(Debug, Clone)]
-pub(crate) struct KeepAlive(Option<Cluster>);
+pub(crate) struct ClusterRef(Option<Cluster>);
 
-impl KeepAlive {
+impl ClusterRef {
     /// Keeps `cluster` alive.
     pub(crate) const fn to(cluster: Cluster) -> Self {
         Self(Some(cluster))
@@ -79,13 +79,13 @@ impl KeepAlive {
 }
 
 /// The home for a decoded handle that names `cluster`. A zero id means that the cluster is not known.
-pub(crate) fn of_read(cluster: ClusterId) -> (Arc<dyn Home>, KeepAlive) {
+pub(crate) fn of_read(cluster: ClusterId) -> (Arc<dyn Home>, ClusterRef) {
     if executor::is_executor() {
-        return (calls::home(), KeepAlive::none());
+        return (calls::home(), ClusterRef::none());
     }
     match Cluster::known(cluster) {
-        Some(known) => (Arc::clone(known.session()) as _, KeepAlive::to(known)),
-        None => (nowhere(), KeepAlive::none()),
+        Some(known) => (Arc::clone(known.session()) as _, ClusterRef::to(known)),
+        None => (nowhere(), ClusterRef::none()),
     }
 }
 
@@ -96,13 +96,13 @@ pub(crate) fn of_read(cluster: ClusterId) -> (Arc<dyn Home>, KeepAlive) {
 pub(crate) fn submit(
     call: &Encoded<'_>,
     on: Option<&Cluster>,
-) -> Result<(Arc<Promise>, KeepAlive)> {
+) -> Result<(Arc<Promise>, ClusterRef)> {
     if executor::is_executor() {
-        return Ok((within::submit(call)?, KeepAlive::none()));
+        return Ok((within::submit(call)?, ClusterRef::none()));
     }
     let cluster = cluster(on)?;
     let promise = cluster.send(call)?;
-    Ok((promise, KeepAlive::to(cluster)))
+    Ok((promise, ClusterRef::to(cluster)))
 }
 
 /// Returns `on`, or else the default cluster.

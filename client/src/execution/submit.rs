@@ -10,9 +10,11 @@ use allhands_common::segment::argument_tag;
 use allhands_executor as executor;
 use allhands_executor::surroundings;
 use allhands_scheduler::client::Purpose;
+use allhands_session::keep_alive::KeepAlive;
 use allhands_session::promise::{Beginning, Promise};
 use allhands_session::session::needs::ChunkNeeds;
-use allhands_session::session::submits::{Keeps, Key, Submission, SubmitRefusal};
+use allhands_session::session::submits::{Key, Submission, SubmitRefusal};
+use allhands_session::session::writer::STORED_SHARE;
 use serde::de::DeserializeOwned;
 
 use super::Execution;
@@ -24,9 +26,6 @@ use crate::error::{Error, ErrorKind, Finished, Reason, Result, RunError, error_o
 use crate::function::delayed::{Delayed, Encoded, Patch};
 use crate::function::entry::Entry;
 use crate::lift::{Lifted, Lifting};
-
-/// This many stored bytes count as one byte of arguments in flight, as for a `Parallel`.
-const STORED_SHARE: usize = 64;
 
 /// A longer argument is stored once, as for a `Parallel`.
 const LIFTED_BYTES_MIN: usize = 1 << 20;
@@ -190,16 +189,16 @@ impl Cluster {
             false => None,
         };
         let long: Vec<BlobRef> = lifted.iter().flat_map(Lifted::references).collect();
-        let held = lifted.as_ref().map_or(&[][..], |lifted| &lifted.kept);
+        let held = lifted.as_ref().map_or(&[][..], |lifted| &lifted.keep_alives);
         session.entrust(call.named, (&long, held))?;
         let is_told = data.data_plane().is_some() && (!call.named.is_empty() || lifted.is_some());
         let maps = is_told.then(|| ChunkNeeds::of(call.named, long));
-        let mut keeps: Keeps =
+        let mut keep_alives: Vec<KeepAlive> =
             call.named.iter().map(|named| Arc::clone(&named.mapping) as _).collect();
         let (mut stand_ins, mut stored_bytes) = (call.arguments.stand_ins(), 0);
         let strings: Vec<&[u8]> = match &lifted {
             Some(lifted) => {
-                keeps.extend(lifted.kept.iter().cloned());
+                keep_alives.extend(lifted.keep_alives.iter().cloned());
                 (stand_ins, stored_bytes) = (lifted.which, lifted.stored_bytes / STORED_SHARE);
                 lifted.strings.iter().map(|string| &**string).collect()
             }
@@ -215,7 +214,6 @@ impl Cluster {
             strings: &strings,
             needs: call.needs,
             maps,
-            keeps,
             stored_bytes,
         };
         let (home, of_cluster) = (Arc::clone(session), data.cluster());
@@ -233,7 +231,7 @@ impl Cluster {
             })
         };
         let spec = || call.spec(name, surroundings::environment(data.data_plane().is_some()));
-        session.take_call(submission, spec, make).map_err(|untaken| match untaken {
+        session.take_call(submission, keep_alives, spec, make).map_err(|untaken| match untaken {
             SubmitRefusal::Ended(end) => {
                 error_of_end(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed))
             }

@@ -14,12 +14,12 @@ use allhands_common::segment::argument_tag;
 use allhands_executor::surroundings;
 use allhands_session::arrays::mention;
 use allhands_session::error::Error as ClusterError;
-use allhands_session::keeping::{Keeping, Kept};
+use allhands_session::keep_alive::{KeepAlive, KeepAlives};
 use allhands_session::session::data::Data;
 use allhands_session::session::inbox::{Arrived, Inbox, Rules};
 use allhands_session::session::needs::ChunkNeeds;
 use allhands_session::session::outbox::{Notify, Outbox, SPEC_BYTES_MAX, spec_bytes};
-use allhands_session::session::writer::{CALL_BYTES_MAX, MENTION_BYTES};
+use allhands_session::session::writer::{CALL_BYTES_MAX, MENTION_BYTES, STORED_SHARE};
 use bytes::Bytes;
 
 use super::backend::Backend;
@@ -36,9 +36,6 @@ use crate::progress::Display;
 
 /// The size limit for one task's arguments, and for a context that is sent inline.
 pub(super) const TASK_BYTES_MAX: usize = CALL_BYTES_MAX;
-
-/// This many stored bytes count as one byte of arguments in flight. So a window of 16 MiB allows 1 GiB of stored arguments.
-const STORED_SHARE: usize = 64;
 
 /// The most tasks in one part: half of what a batch's counters hold. Small in tests, so that they can exceed it.
 pub(super) const PART_TASKS_MAX: u32 = if cfg!(test) { 20_000 } else { 1 << 31 };
@@ -61,9 +58,9 @@ pub(crate) struct Call<R> {
     /// Decodes results. Set by the first task.
     pub(super) decoder: Option<Decoder<R>>,
     /// Keeps the arrays and executions that unfinished tasks refer to.
-    pub(super) keeping: Keeping,
+    pub(super) keep_alives: KeepAlives,
     lifting: Lifting,
-    /// How many of the inbox's segments were already released from `keeping`.
+    /// How many of the inbox's segments were already released from `keep_alives`.
     released: usize,
     /// Whether segments were sent since the last call of [`has_told`](Self::has_told).
     told: bool,
@@ -167,7 +164,7 @@ impl<R> Call<R> {
             given: 0,
             seen: 0,
             decoder: None,
-            keeping: Keeping::default(),
+            keep_alives: KeepAlives::default(),
             lifting: Lifting::new(max_nbytes),
             released: 0,
             told: false,
@@ -230,14 +227,14 @@ impl<R> Call<R> {
             Some(data) => {
                 // Consecutive calls often use slices of the same array. Provide it only once.
                 let mut new =
-                    call.named().iter().filter(|named| !self.keeping.names(&named.mapping));
+                    call.named().iter().filter(|named| !self.keep_alives.names(&named.mapping));
                 new.try_for_each(|named| data.provide(&named.mapping)).map_err(of_cluster)?;
                 let lifted = self.lifting.lift(data, call.encoded(), call.entry());
                 let lifted = lifted.map_err(Reason::Cluster)?;
                 if let Some(data_plane) = data.data_plane() {
                     let long: Vec<_> = lifted.references().collect();
                     let entrusted =
-                        data_plane.session().entrust(call.named(), (&long, &lifted.kept));
+                        data_plane.session().entrust(call.named(), (&long, &lifted.keep_alives));
                     entrusted.map_err(of_cluster)?;
                 }
                 lifted
@@ -252,14 +249,14 @@ impl<R> Call<R> {
         // An embedded cluster has all data already. A task cannot know that, so it always lists the chunks.
         let is_told = data.is_none_or(|data| data.data_plane().is_some());
         let parts = is_told.then(|| ChunkNeeds::of(call.named(), lifted.references()));
-        let named = call.named().iter().map(|named| Arc::clone(&named.mapping) as Kept);
-        let needs = call.needs().iter().map(|named| Arc::clone(&named.promise) as Kept);
-        let named: Vec<Kept> = named.chain(lifted.kept).chain(needs).collect();
+        let named = call.named().iter().map(|named| Arc::clone(&named.mapping) as KeepAlive);
+        let needs = call.needs().iter().map(|named| Arc::clone(&named.promise) as KeepAlive);
+        let named: Vec<KeepAlive> = named.chain(lifted.keep_alives).chain(needs).collect();
         if let Some(parts) = parts {
             self.parts[target.part].outbox.maps(parts, named.clone());
         }
         if !named.is_empty() {
-            self.keeping.keep(self.given, named);
+            self.keep_alives.keep(self.given, named);
         }
         let tag = argument_tag(target.function, lifted.which);
         let strings = lifted.strings.iter().map(|string| &**string);
@@ -365,8 +362,9 @@ impl<R> Call<R> {
             data_plane.session().entrust(named, (&[], &[])).map_err(of_cluster)?;
         }
         if data_plane.is_some() || data.is_none() {
-            let keeps = named.iter().map(|named| Arc::clone(&named.mapping) as Kept).collect();
-            outbox.all_map(ChunkNeeds::of(named, []), keeps);
+            let keep_alives =
+                named.iter().map(|named| Arc::clone(&named.mapping) as KeepAlive).collect();
+            outbox.all_map(ChunkNeeds::of(named, []), keep_alives);
         }
         let outbox = Arc::new(outbox);
         let (entries, indices) = (vec![entry], Indices::default());
@@ -459,7 +457,7 @@ impl<R> Call<R> {
 
     /// Releases the data of tasks whose outcomes are held in the inbox until the end.
     fn release_ended(&mut self) {
-        if self.keeping.is_empty() {
+        if self.keep_alives.is_empty() {
             return;
         }
         let mail = self.inbox.mail();
@@ -471,7 +469,7 @@ impl<R> Call<R> {
             let indices = &self.parts[part as usize].indices;
             for (_, index) in indices.rows(range.start..range.end).iter().flat_map(|run| run.rows())
             {
-                self.keeping.release(index);
+                self.keep_alives.release(index);
             }
         }
     }

@@ -138,7 +138,10 @@ impl Window {
                 Wanted::UncommittedBelow(WINDOW_BYTES),
                 Wanted::UncommittedBelow(WINDOW_BYTES - ROOM_BYTES),
             ),
-            None => (Wanted::KeptBelow(WINDOW_BYTES), Wanted::KeptBelow(WINDOW_BYTES - ROOM_BYTES)),
+            None => (
+                Wanted::PendingBelow(WINDOW_BYTES),
+                Wanted::PendingBelow(WINDOW_BYTES - ROOM_BYTES),
+            ),
         };
         (!call.inbox.mail().is_met(enough)).then_some(wanted)
     }

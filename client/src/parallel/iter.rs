@@ -300,7 +300,7 @@ impl ReadAhead {
         }
         let bytes = outcomes.bytes + {
             let mail = outcomes.call.inbox.mail();
-            mail.arrived_bytes + mail.kept_bytes()
+            mail.arrived_bytes + mail.pending_bytes()
         };
         let mut full = bytes >= WINDOW_BYTES;
         let call = &mut outcomes.call;
@@ -321,7 +321,7 @@ impl ReadAhead {
                 call.seal();
                 return Ok(());
             }
-            full = call.has_told() && call.inbox.mail().kept_bytes() >= WINDOW_BYTES;
+            full = call.has_told() && call.inbox.mail().pending_bytes() >= WINDOW_BYTES;
         }
         call.flush();
         Ok(())

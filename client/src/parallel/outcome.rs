@@ -9,7 +9,7 @@ use allhands_common::segment::{
 };
 use allhands_scheduler::client::End;
 use allhands_session::arrays::mapping::lend_string;
-use allhands_session::session::inbox::{Arrived, KeptSegment};
+use allhands_session::session::inbox::{Arrived, PendingSegment};
 use bytes::Bytes;
 
 use super::call::Call;
@@ -111,8 +111,8 @@ impl<R> Call<R> {
     #[cold]
     fn error(&self, arrived: &Arrived, row: u32, index: usize, kind: TaskErrorKind) -> TaskError {
         let task = arrived.range.start + row;
-        let kept = arrived.arguments.iter().find(|kept| kept.range.contains(task));
-        self.error_of(arrived.part, task, index, kept, kind)
+        let pending = arrived.arguments.iter().find(|pending| pending.range.contains(task));
+        self.error_of(arrived.part, task, index, pending, kind)
     }
 
     /// The error of a task that has no outcome, in a part that is over.
@@ -120,7 +120,7 @@ impl<R> Call<R> {
     pub(super) fn missing(&self, part: u32, task: u32) -> TaskError {
         let mail = self.inbox.mail();
         let end = mail.ends.iter().find(|(ended, _)| *ended == part).map(|(_, end)| end.clone());
-        let kept = mail.kept.get(part as usize).and_then(|kept| kept.of(task));
+        let pending = mail.pending.get(part as usize).and_then(|pending| pending.of(task));
         drop(mail);
         let index = self.parts[part as usize].indices.index(task);
         let failed = match end {
@@ -137,7 +137,7 @@ impl<R> Call<R> {
             (Cause::DeadlinePassed { .. }, Some(limit_ms)) => Cause::DeadlinePassed { limit_ms },
             (cause, _) => cause,
         };
-        self.error_of(part, task, index, kept.as_ref(), TaskErrorKind::Ended(cause))
+        self.error_of(part, task, index, pending.as_ref(), TaskErrorKind::Ended(cause))
             .at(worker, attempt, tries)
             .on(self.worker_name(worker))
     }
@@ -147,15 +147,15 @@ impl<R> Call<R> {
         part: u32,
         task: u32,
         index: usize,
-        kept: Option<&KeptSegment>,
+        pending: Option<&PendingSegment>,
         kind: TaskErrorKind,
     ) -> TaskError {
         let entries = &self.parts[part as usize].entries;
-        let found = kept.and_then(|kept| {
-            let segment = Segment::parse(kept.arguments.clone()).ok()?;
+        let found = pending.and_then(|pending| {
+            let segment = Segment::parse(pending.arguments.clone()).ok()?;
             let codec = Codec::from_byte(segment.codec())?;
             let mut strings = [&[][..]; ARITY_MAX];
-            let (tag, arity) = segment.row(task - kept.range.start, &mut strings)?;
+            let (tag, arity) = segment.row(task - pending.range.start, &mut strings)?;
             let (function, stand_ins) = split_argument_tag(tag);
             let entry = *entries.get(usize::from(function))?;
             Some((self.label(entry), entry.text(codec, &strings[..arity], stand_ins)))

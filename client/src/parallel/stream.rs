@@ -102,7 +102,7 @@ impl<R> Outcomes<R> {
             piece.taken += 1;
             self.taken += 1;
             let outcome = self.call.outcome(&piece.arrived, row, index);
-            self.call.keeping.release(index);
+            self.call.keep_alives.release(index);
             return Some((index, outcome));
         }
         self.next_piece()
@@ -202,7 +202,7 @@ impl<R> Outcomes<R> {
         }
         missing.pop();
         self.taken += 1;
-        self.call.keeping.release(index);
+        self.call.keep_alives.release(index);
         let error = self.call.lost(index).unwrap_or_else(|| self.call.missing(part, task));
         Some((index, Err(error)))
     }

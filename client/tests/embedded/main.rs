@@ -10,14 +10,14 @@ mod equals;
 mod executions;
 mod first_contact;
 mod graphs;
-mod left;
 mod lifetimes;
+mod logs;
 mod nested;
 #[cfg(feature = "npy")]
 mod npy;
 mod parallel_async;
 mod parallel_run;
 mod policy;
-mod says;
+mod returned_arrays;
 mod tally;
 mod waits;

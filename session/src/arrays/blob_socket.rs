@@ -23,7 +23,7 @@ use allhands_store::passing;
 use allhands_store::pieces::PiecesWriter;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 
-use crate::arrays::kept;
+use crate::arrays::cache;
 
 /// The executor's end of the blob socket.
 static SOCKET: OnceLock<OwnedFd> = OnceLock::new();
@@ -42,7 +42,7 @@ fn evict_when_crowded(socket: &'static OwnedFd) {
             while let Ok((message, _)) = passing::receive(socket, CROWDED.len())
                 && message == CROWDED
             {
-                kept::let_go();
+                cache::let_go();
             }
         };
         // Without this thread, the worker waits until these mappings are evicted.

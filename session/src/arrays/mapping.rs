@@ -23,7 +23,7 @@ use allhands_store::blobs::Blob;
 use allhands_store::in_place::{FileInPlace, InPlaceError};
 use allhands_store::map::{FileRange, Map, PrivateMap, say_when_cut};
 
-use super::kept::{self, Used};
+use super::cache::{self, Used};
 use super::transport::{Keeper, Offering, OnWorkers};
 use super::{mention, task};
 use crate::arrays::blob_socket::{self, LentRange};
@@ -466,7 +466,7 @@ pub fn lend(reference: BlobRef) -> Result<Arc<Mapping>, Cause> {
 
 fn borrow(content: Content, range: Range<u64>) -> Result<Arc<Mapping>, Cause> {
     let mapping = borrow_for_now(content, range)?;
-    kept::keep(&mapping);
+    cache::keep(&mapping);
     Ok(mapping)
 }
 

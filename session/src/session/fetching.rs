@@ -69,7 +69,7 @@ impl From<FetchError> for CannotLoad {
             }
             FetchError::Leaderless { .. }
             | FetchError::Transfer(_)
-            | FetchError::Kept(_)
+            | FetchError::KeepAlive(_)
             | FetchError::Gone { .. }
             | FetchError::Stopped { .. } => Self::Now(why),
         }
@@ -93,7 +93,7 @@ enum FetchError {
     #[error(transparent)]
     Transfer(#[from] Unfetched),
     #[error(transparent)]
-    Kept(#[from] HoldError),
+    KeepAlive(#[from] HoldError),
     #[error("blob {blob} came and is gone again: is something removing files in {}?", std::env::temp_dir().display())]
     Gone { blob: BlobId },
     #[error("blob {blob} was not fetched: the session ends")]

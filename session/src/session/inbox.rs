@@ -16,7 +16,7 @@ use allhands_scheduler::client::End;
 use bytes::Bytes;
 
 use super::outcomes::Outcomes;
-pub use arguments::{KeptSegment, PendingArguments};
+pub use arguments::{PendingArguments, PendingSegment};
 
 /// Receives the outcomes of one call.
 #[derive(Debug)]
@@ -49,7 +49,7 @@ pub struct Mail {
     /// The parts that have ended, each with the reason.
     pub ends: Vec<(u32, End)>,
     /// Arguments of unfinished tasks, by part.
-    pub kept: Vec<PendingArguments>,
+    pub pending: Vec<PendingArguments>,
     /// Tasks that ended, of all parts.
     pub finished: u64,
     /// Failed tasks. A function's own `Err` counts only with `errors_count`.
@@ -71,7 +71,7 @@ pub struct Arrived {
     pub range: TaskRange,
     pub outcomes: Outcomes,
     /// The argument segments of these tasks, if any task has no value.
-    pub arguments: Vec<KeptSegment>,
+    pub arguments: Vec<PendingSegment>,
 }
 
 /// The condition that a caller waits for. It is also woken when the call is over or reaches its failure limit.
@@ -80,7 +80,7 @@ pub enum Wanted {
     /// Any outcome.
     Outcome,
     /// At most this many bytes of arguments of unfinished tasks.
-    KeptBelow(usize),
+    PendingBelow(usize),
     /// At most this many bytes of uncommitted arguments.
     UncommittedBelow(usize),
     /// At least this many finished tasks.
@@ -144,13 +144,13 @@ impl Inbox {
 
     /// Keeps an argument segment that was cut. `stored` is the extra weight of its stored arguments, in bytes.
     pub(super) fn keep(&self, part: u32, tasks: u32, arguments: Bytes, stored: usize) {
-        self.mail().kept_of(part).push(tasks, arguments, stored);
+        self.mail().pending_of(part).push(tasks, arguments, stored);
     }
 
     /// Records that the first `tasks` tasks of a part are committed.
     pub fn commit(&self, part: u32, tasks: u32) {
         let mut mail = self.mail();
-        mail.kept_of(part).commit(tasks);
+        mail.pending_of(part).commit(tasks);
         self.ring(mail);
     }
 
@@ -178,9 +178,9 @@ impl Inbox {
             }
         }
         let mut mail = self.mail();
-        let kept = mail.kept_of(part);
-        let arguments = if valueless { kept.covering(range) } else { Vec::new() };
-        kept.finish(range);
+        let pending = mail.pending_of(part);
+        let arguments = if valueless { pending.covering(range) } else { Vec::new() };
+        pending.finish(range);
         mail.finished += u64::from(range.len());
         mail.failures += failures;
         mail.arrived_bytes += outcomes.weight();
@@ -240,7 +240,7 @@ impl Mail {
     pub fn is_met(&self, wanted: Wanted) -> bool {
         match wanted {
             Wanted::Outcome => !self.arrived.is_empty(),
-            Wanted::KeptBelow(bytes) => self.kept_bytes() <= bytes,
+            Wanted::PendingBelow(bytes) => self.pending_bytes() <= bytes,
             Wanted::UncommittedBelow(bytes) => self.uncommitted_bytes() <= bytes,
             Wanted::Finished(tasks) => self.finished >= tasks,
             Wanted::End => false,
@@ -254,22 +254,22 @@ impl Mail {
     }
 
     /// Bytes of arguments of unfinished tasks.
-    pub fn kept_bytes(&self) -> usize {
-        self.kept.iter().map(PendingArguments::bytes).sum()
+    pub fn pending_bytes(&self) -> usize {
+        self.pending.iter().map(PendingArguments::bytes).sum()
     }
 
     /// Bytes of arguments that are not committed.
     pub fn uncommitted_bytes(&self) -> usize {
-        self.kept.iter().map(PendingArguments::uncommitted_bytes).sum()
+        self.pending.iter().map(PendingArguments::uncommitted_bytes).sum()
     }
 
     /// The pending arguments of a part.
-    pub fn kept_of(&mut self, part: u32) -> &mut PendingArguments {
+    pub fn pending_of(&mut self, part: u32) -> &mut PendingArguments {
         let part = part as usize;
-        if self.kept.len() <= part {
-            self.kept.resize_with(part + 1, PendingArguments::default);
+        if self.pending.len() <= part {
+            self.pending.resize_with(part + 1, PendingArguments::default);
         }
-        &mut self.kept[part]
+        &mut self.pending[part]
     }
 }
 

@@ -14,8 +14,8 @@ use allhands_common::range::TaskRange;
 use allhands_common::segment::{ARITY_MAX, Segment, split_argument_tag};
 use bytes::Bytes;
 
-use super::inbox::KeptSegment;
-use crate::keeping::Kept;
+use super::inbox::PendingSegment;
+use crate::keep_alive::KeepAlive;
 
 /// Most bytes of arguments in the lineage of one session. Stored arguments count with their weight.
 const BYTES_MAX: usize = 64 << 20;
@@ -32,7 +32,7 @@ pub struct Lineage {
     /// A segment of one task.
     arguments: Bytes,
     /// Values that the arguments refer to.
-    _keeps: Vec<Kept>,
+    _keep_alives: Vec<KeepAlive>,
     _reservation: Reservation,
 }
 
@@ -51,11 +51,11 @@ struct Reservation {
 #[derive(Debug)]
 pub(super) struct Called {
     /// The segment that contains them.
-    pub(super) arguments: KeptSegment,
+    pub(super) arguments: PendingSegment,
     /// The task's row in that segment.
     pub(super) row: u32,
     /// Values that the arguments refer to.
-    pub(super) keeps: Vec<Kept>,
+    pub(super) keep_alives: Vec<KeepAlive>,
 }
 
 impl Lineage {
@@ -66,14 +66,20 @@ impl Lineage {
         context: Bytes,
         called: Called,
     ) -> Option<Self> {
-        let Called { arguments, row, keeps } = called;
+        let Called { arguments, row, keep_alives } = called;
         if !spec.policy.idempotent {
             return None;
         }
         let segment = Segment::parse(arguments.arguments.clone()).ok()?;
         let one = segment.slice(TaskRange::new(row, row + 1)).ok()?;
         let reservation = budget.reserve(one.len() + arguments.stored_for_one())?;
-        Some(Self { spec, context, arguments: one, _keeps: keeps, _reservation: reservation })
+        Some(Self {
+            spec,
+            context,
+            arguments: one,
+            _keep_alives: keep_alives,
+            _reservation: reservation,
+        })
     }
 
     /// The specification, context and arguments of a batch that reruns the task with a higher priority.

@@ -21,7 +21,7 @@ use super::needs::ChunkNeeds;
 use super::writer::{Cut, Writer};
 use crate::arrays::mapping::Mapping;
 use crate::arrays::mention;
-use crate::keeping::{Keeping, Kept};
+use crate::keep_alive::{KeepAlive, KeepAlives};
 use crate::promise::named::NamedExecution;
 
 /// A batch, shared by its caller and the session.
@@ -58,9 +58,9 @@ struct Feed {
     /// The chunks that the next task maps.
     next_maps: Option<ChunkNeeds>,
     /// Values kept alive for each task without an outcome.
-    keeping: Keeping,
+    keep_alives: KeepAlives,
     /// Values kept alive for all tasks.
-    all_keep: Vec<Kept>,
+    all_keep_alives: Vec<KeepAlive>,
     ready: Vec<Cut>,
     /// Counts cuts, so that a beat can tell an old open segment from a new one.
     cuts: u64,
@@ -113,8 +113,8 @@ impl Outbox {
             spec: Some((spec, context)),
             writer: Writer::default(),
             next_maps: None,
-            keeping: Keeping::default(),
-            all_keep: Vec::new(),
+            keep_alives: KeepAlives::default(),
+            all_keep_alives: Vec::new(),
             ready: Vec::new(),
             cuts: 0,
             beat: 0,
@@ -180,49 +180,57 @@ impl Outbox {
     }
 
     /// Sets the chunks that every task maps, and the values to keep alive for them.
-    pub fn all_map(&self, parts: ChunkNeeds, keeps: Vec<Kept>) {
+    pub fn all_map(&self, parts: ChunkNeeds, keep_alives: Vec<KeepAlive>) {
         let mut feed = self.feed();
         feed.writer.all_map(parts);
-        feed.all_keep = keeps;
+        feed.all_keep_alives = keep_alives;
     }
 
     /// Sets the chunks that the next task maps, and the values to keep alive for it.
-    pub fn maps(&self, parts: ChunkNeeds, keeps: Vec<Kept>) {
+    pub fn maps(&self, parts: ChunkNeeds, keep_alives: Vec<KeepAlive>) {
         let mut feed = self.feed();
         feed.next_maps = Some(parts);
-        if !keeps.is_empty() {
+        if !keep_alives.is_empty() {
             let place = feed.writer.tasks() as usize;
-            feed.keeping.keep(place, keeps);
+            feed.keep_alives.keep(place, keep_alives);
         }
     }
 
     /// The arguments of a task without an outcome, if they are still here.
     pub(super) fn called(&self, task: u32) -> Option<Called> {
-        let arguments = self.inbox.mail().kept_of(self.part).of(task)?;
+        let arguments = self.inbox.mail().pending_of(self.part).of(task)?;
         let row = task - arguments.range.start;
         let feed = self.feed();
-        let keeps = feed.keeping.of(task as usize).iter().chain(&feed.all_keep).cloned().collect();
-        Some(Called { arguments, row, keeps })
+        let keep_alives = feed
+            .keep_alives
+            .of(task as usize)
+            .iter()
+            .chain(&feed.all_keep_alives)
+            .cloned()
+            .collect();
+        Some(Called { arguments, row, keep_alives })
     }
 
     /// The arrays that the arguments of `tasks` and the batch's context refer to.
     pub fn arrays_of(&self, tasks: TaskRange) -> Vec<BlobRef> {
         let feed = self.feed();
         let places = tasks.start as usize..tasks.end as usize;
-        let places = if feed.keeping.is_empty() { 0..0 } else { places };
-        let kept = places.flat_map(|place| feed.keeping.of(place)).chain(&feed.all_keep);
-        let mappings = kept.filter_map(|kept| Arc::clone(kept).downcast::<Mapping>().ok());
+        let places = if feed.keep_alives.is_empty() { 0..0 } else { places };
+        let values =
+            places.flat_map(|place| feed.keep_alives.of(place)).chain(&feed.all_keep_alives);
+        let mappings = values.filter_map(|value| Arc::clone(value).downcast::<Mapping>().ok());
         mention::arrays(&mappings.collect::<Vec<_>>())
     }
 
     /// Releases the values kept for `tasks`, once their outcomes are delivered or, inside a task, the calls are handed over.
     pub fn release(&self, tasks: TaskRange) {
         let mut feed = self.feed();
-        if feed.keeping.is_empty() {
+        if feed.keep_alives.is_empty() {
             return;
         }
         let places = tasks.start as usize..tasks.end as usize;
-        let gone: Vec<Kept> = places.flat_map(|place| feed.keeping.release(place)).collect();
+        let gone: Vec<KeepAlive> =
+            places.flat_map(|place| feed.keep_alives.release(place)).collect();
         drop(feed);
         drop(gone);
     }

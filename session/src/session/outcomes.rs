@@ -12,10 +12,8 @@ use allhands_store::blobs::{Blob, ReadError};
 use allhands_store::map::Map;
 
 use super::holdings::Received;
+use super::writer::STORED_SHARE;
 use crate::arrays::mapping::{self, Mapping};
-
-/// Bytes in the store that count as one byte in memory, as for arguments.
-const STORED_SHARE: u64 = 64;
 
 /// An outcome segment with its long results and arrays.
 #[derive(Debug, Clone)]
@@ -88,7 +86,7 @@ impl Outcomes {
     pub fn weight(&self) -> usize {
         let stored = self.stored.iter().filter_map(LongResult::blob);
         let stored: u64 = stored.map(|blob| blob.manifest().bytes()).sum();
-        self.segment.bytes().len() + usize::try_from(stored / STORED_SHARE).unwrap_or(usize::MAX)
+        self.segment.bytes().len() + usize::try_from(stored).unwrap_or(usize::MAX) / STORED_SHARE
     }
 
     /// Wraps a segment, and takes over its long results with `claim`.

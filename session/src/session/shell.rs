@@ -28,7 +28,6 @@ use super::link::LinkEvent;
 use super::outbox::{Destination, Outbox, Taken};
 use super::outcomes::Outcomes;
 use super::program::Executable;
-use super::writer::Cut;
 use super::{NoLink, Session};
 use crate::notice::notice;
 use crate::session::data::Data;
@@ -62,8 +61,6 @@ struct Shell {
     started: tokio::time::Instant,
     out: BTreeMap<Peer, UnboundedSender<FromClient>>,
     batches: BTreeMap<BatchId, Opened>,
-    /// Batches that single calls may join, oldest first.
-    open_singles: Vec<BatchId>,
     /// Outcomes that wait for results on other machines.
     deliveries: Deliveries<Arc<Received>>,
     /// Batches whose outcomes refer to blobs on workers.
@@ -91,38 +88,12 @@ enum Opened {
     /// All or part of one call, and the number of delivered outcome segments if the call holds them all.
     Call(Arc<Outbox>, u32),
     /// Calls of one task each.
-    Singles(Box<Singles>),
+    Singles(Singles),
 }
 
 /// Runs `session` until it is closed. However the loop ends, no caller is left waiting.
 pub async fn run(session: Arc<Session>, beginning: Beginning) {
-    let Beginning { config, executable, data, peers, mut links } = beginning;
-    {
-        let mut state = session.state();
-        (state.causes, state.coordinators) = (vec![None; peers], peers);
-    }
-    session.begin_submits(config.cluster, config.session);
-    let mut shell = Shell {
-        core: Client::new(config, Instant(0)),
-        executable,
-        data,
-        started: tokio::time::Instant::now(),
-        out: BTreeMap::new(),
-        batches: BTreeMap::new(),
-        open_singles: Vec::new(),
-        deliveries: Deliveries::default(),
-        naming: BTreeSet::new(),
-        reruns: BTreeMap::new(),
-        unread: BTreeMap::new(),
-        held: BTreeMap::new(),
-        watched: Vec::new(),
-        beat: None,
-        pieces_sent: 0,
-        events: Vec::new(),
-        actions: Vec::new(),
-        end: None,
-        session,
-    };
+    let (mut shell, mut links) = Shell::new(session, beginning);
     let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
     // The alarm's deadline. An elapsed alarm is always ready, so it is not polled until it is set again.
     let mut armed = Instant(0);
@@ -178,15 +149,44 @@ impl Drop for Shell {
 }
 
 impl Shell {
+    fn new(session: Arc<Session>, beginning: Beginning) -> (Self, UnboundedReceiver<LinkEvent>) {
+        let Beginning { config, executable, data, peers, links } = beginning;
+        {
+            let mut state = session.state();
+            (state.causes, state.coordinators) = (vec![None; peers], peers);
+        }
+        session.begin_submits(config.cluster, config.session);
+        let shell = Self {
+            core: Client::new(config, Instant(0)),
+            executable,
+            data,
+            started: tokio::time::Instant::now(),
+            out: BTreeMap::new(),
+            batches: BTreeMap::new(),
+            deliveries: Deliveries::default(),
+            naming: BTreeSet::new(),
+            reruns: BTreeMap::new(),
+            unread: BTreeMap::new(),
+            held: BTreeMap::new(),
+            watched: Vec::new(),
+            beat: None,
+            pieces_sent: 0,
+            events: Vec::new(),
+            actions: Vec::new(),
+            end: None,
+            session,
+        };
+        (shell, links)
+    }
+
     fn now(&self) -> Instant {
         Instant(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX))
     }
 
     fn next_alarm(&self) -> Instant {
         let deadline = self.core.next_deadline().into_iter();
-        let idle = self.open_singles.iter().filter_map(|batch| self.singles(batch)?.idle_at());
         let submits = self.session.submits_idle_at();
-        deadline.chain(self.beat).chain(idle).chain(submits).min().unwrap_or(NEVER)
+        deadline.chain(self.beat).chain(submits).min().unwrap_or(NEVER)
     }
 
     fn set(&self, alarm: std::pin::Pin<&mut Sleep>, at: Instant) {
@@ -204,7 +204,6 @@ impl Shell {
 
     /// Turns the callers' changes into events.
     fn look(&mut self) {
-        let now = self.now();
         let mut state = self.session.state();
         let notes = std::mem::take(&mut state.notes);
         let offers = std::mem::take(&mut state.offers);
@@ -215,8 +214,6 @@ impl Shell {
         let let_go = std::mem::take(&mut state.let_go);
         let closing = state.closing;
         drop(state);
-        // These come first, because the batches in `notes` may name executions.
-        self.events.extend(self.session.take_submits(now));
         self.events.extend(self.session.detached.take_events());
         self.events.extend(self.session.asking.take_events());
         for some in offers.chunk_by(|(_, one), (_, next)| one.is_some() == next.is_some()) {
@@ -241,13 +238,18 @@ impl Shell {
             let taken = outbox.take();
             self.take(outbox, taken);
         }
-        for at in 0..self.open_singles.len() {
-            self.send_singles(self.open_singles[at]);
-        }
+        self.take_submits();
         if closing {
             self.events.push(Event::Detach);
             self.end = Some(End::Closed);
         }
+    }
+
+    /// Takes the single calls, and puts their events first. Call it after taking outboxes: their tasks may name executions
+    /// that were submitted a moment ago, and the cluster would not know them.
+    fn take_submits(&mut self) {
+        let submits = self.session.take_submits(self.now());
+        self.events.splice(..0, submits);
     }
 
     fn take(&mut self, outbox: Arc<Outbox>, mut taken: Taken) {
@@ -260,7 +262,7 @@ impl Shell {
         if let Some(spec) = shared_spec(&outbox, &taken).filter(|_| self.core.has_leader())
             && let Some(cut) = taken.segments.pop()
         {
-            return self.join_singles(outbox, spec, cut);
+            return self.join_singles(outbox, &spec, cut);
         }
         if let Some((spec, context)) = taken.open {
             let Some((batch, sequence)) = self.session.submits.name_batch() else { return };
@@ -280,9 +282,7 @@ impl Shell {
             }
             None => return,
         };
-        for cut in taken.segments {
-            self.append(batch, cut);
-        }
+        self.events.extend(taken.segments.into_iter().map(|cut| cut.append_to(batch)));
         if taken.sealed {
             self.events.push(Event::Seal { batch });
         }
@@ -295,18 +295,9 @@ impl Shell {
         }
     }
 
-    fn append(&mut self, batch: BatchId, cut: Cut) {
-        let Cut { tasks, segment, mentions, needs, .. } = cut;
-        self.events.push(Event::Append { batch, tasks, segment, mentions, needs });
-    }
-
     fn pass_time(&mut self) {
         let now = self.now();
-        self.seal_idle_singles(now);
-        if self.session.submits_idle_at().is_some_and(|idle| idle <= now) {
-            self.session.seal_idle_submits(now);
-            self.events.extend(self.session.take_submits(now));
-        }
+        self.session.seal_idle_submits(now);
         if self.beat.is_some_and(|beat| beat <= now) {
             for outbox in std::mem::take(&mut self.watched) {
                 let taken = outbox.take_beat();
@@ -315,6 +306,7 @@ impl Shell {
             }
             self.beat = (!self.watched.is_empty()).then(|| now + BEAT);
         }
+        self.take_submits();
         self.events.push(Event::Tick);
     }
 
@@ -437,7 +429,7 @@ impl Shell {
         if self.rerun_ended(batch, &end) {
             return;
         }
-        self.open_singles.retain(|open| *open != batch);
+        self.session.close_batch(batch);
         match self.forget(&batch) {
             Some(opened) => opened.end(&end),
             None => {
@@ -454,11 +446,10 @@ impl Opened {
         &mut self,
         range: TaskRange,
         outcomes: Outcomes,
-        now: Instant,
     ) -> Result<Option<u32>, SegmentError> {
         match self {
             Self::Singles(singles) => {
-                singles.deliver(range, &outcomes, now)?;
+                singles.deliver(range, &outcomes)?;
                 Ok(Some(singles.held))
             }
             Self::Call(outbox, held) => {

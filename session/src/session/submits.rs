@@ -8,10 +8,11 @@
 //! ```
 //! A caller picks the task's id and writes its arguments into the open segment. It does so on its own thread, under one lock
 //! that is nearly always free. The loop is woken once for many calls, cuts the open segments, and takes the events in order.
-//! No task is sent before its dependencies. Calls with the same function and policy join one batch, until it is idle or full.
+//! `open` decides which batch a call joins.
 
 mod batch;
 mod foreign;
+mod open;
 mod unobserved;
 
 use std::collections::BTreeMap;
@@ -25,7 +26,6 @@ use allhands_common::limit::{MENTIONS_MAX, SUBMIT_BYTES_MAX};
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::Segment;
-use allhands_common::time::Instant;
 use allhands_scheduler::client::Names;
 use allhands_scheduler::client::{End, Event, KEPT_BATCHES_MAX};
 use batch::Submitted;
@@ -35,22 +35,17 @@ use self::unobserved::Unobserved;
 use super::Session;
 use super::lineage::Called;
 use super::needs::ChunkNeeds;
-use super::writer::{CALL_BYTES_MAX, Cut, MENTION_BYTES};
+use super::writer::{CALL_BYTES_MAX, MENTION_BYTES};
 use crate::arrays::mapping::Mapping;
+use crate::keep_alive::KeepAlive;
 use crate::notice::notice;
 use crate::promise::named::NamedExecution;
 use crate::promise::{Promise, Settled};
 
 pub(super) use batch::string_of;
-pub use batch::{Keeps, Key};
 use foreign::Foreign;
-
-/// Most open batches, one per specification in current use.
-const OPEN_MAX: usize = 16;
-
-/// A batch that no call joins is sealed after this time. Pauses between calls in a loop are shorter, and a batch should not
-/// appear to run for ever.
-const IDLE: Duration = Duration::from_secs(1);
+pub use open::Key;
+use open::OpenBatch;
 
 /// Most uncommitted calls. Each takes about a hundred bytes for its promise and bookkeeping.
 const AHEAD_CALLS_MAX: usize = 1 << 17;
@@ -69,9 +64,10 @@ pub struct Submits {
 struct Table {
     /// Known once the session has begun.
     names: Option<Names>,
+    /// The kept batches.
     batches: BTreeMap<BatchId, Submitted>,
     /// Batches that calls may join, oldest first.
-    open: Vec<BatchId>,
+    open: Vec<OpenBatch>,
     /// Events that the loop has not seen, in order.
     events: Vec<Event>,
     /// The loop was already woken.
@@ -110,10 +106,16 @@ pub struct Submission<'a> {
     pub needs: &'a [NamedExecution],
     /// The chunks that the task maps, if the cluster has to know.
     pub maps: Option<ChunkNeeds>,
-    /// Values to keep alive until the task has ended.
-    pub keeps: Keeps,
     /// The extra weight of its stored arguments, in bytes.
     pub stored_bytes: usize,
+}
+
+impl Submission<'_> {
+    /// The length of its arguments and mentions.
+    fn bytes(&self) -> usize {
+        let strings: usize = self.strings.iter().map(|string| string.len()).sum();
+        strings + self.needs.len() * MENTION_BYTES
+    }
 }
 
 /// Why a call was rejected.
@@ -210,26 +212,6 @@ impl Table {
         self.running == 0 && self.waiting_for_all > 0 || self.waiting_for_hits > 0
     }
 
-    /// Cuts a batch's open segment, and queues it for the loop.
-    fn cut(&mut self, id: BatchId) {
-        if let Some(batch) = self.batches.get_mut(&id)
-            && let Some(Cut { tasks, segment, mentions, needs, .. }) = batch.cut()
-        {
-            self.events.push(Event::Append { batch: id, tasks, segment, mentions, needs });
-        }
-    }
-
-    /// Seals the batch at index `at` of `open`.
-    fn seal(&mut self, at: usize) {
-        let id = self.open.remove(at);
-        self.cut(id);
-        self.events.push(Event::Seal { batch: id });
-        if let Some(batch) = self.batches.get_mut(&id) {
-            batch.is_open = false;
-        }
-        self.tidy(id);
-    }
-
     /// Releases a sealed batch that has no promise left, and forgets it once it is over too.
     fn tidy(&mut self, id: BatchId) {
         let Some(batch) = self.batches.get_mut(&id) else { return };
@@ -243,37 +225,6 @@ impl Table {
         if batch.is_over {
             self.batches.remove(&id);
         }
-    }
-
-    /// Finds an open batch for `call`, and makes room in its open segment.
-    fn find_open(&mut self, call: &Submission<'_>, bytes: usize) -> Option<BatchId> {
-        let is_theirs =
-            |id: &BatchId| self.batches.get(id).is_some_and(|batch| batch.key.is_same(call.key));
-        let at = self.open.iter().position(is_theirs)?;
-        let id = self.open[at];
-        if self.batches.get(&id).is_some_and(Submitted::is_long) {
-            self.seal(at);
-            return None;
-        }
-        let is_full = |batch: &Submitted| batch.is_full(call.codec, bytes, call.needs.len());
-        if self.batches.get(&id).is_some_and(is_full) {
-            self.cut(id);
-        }
-        Some(id)
-    }
-
-    fn open(&mut self, key: Box<dyn Key>, spec: BatchSpec) -> Option<BatchId> {
-        if self.open.len() >= OPEN_MAX {
-            self.seal(0);
-        }
-        let (id, sequence) = self.names.as_mut()?.next_batch();
-        let call = key.call().map_or(sequence, |call| *call.get_or_init(|| sequence));
-        self.batches.insert(id, Submitted::new(key));
-        self.open.push(id);
-        self.unfinished += 1;
-        let (spec, context) = (Arc::new(spec), Bytes::new());
-        self.events.push(Event::Open { batch: id, sequence, call, spec, context, kept: true });
-        Some(id)
     }
 }
 
@@ -333,11 +284,12 @@ impl Session {
         }
     }
 
-    /// Accepts a call. `make` creates the promise of its task. `spec` is called if a batch must be opened. Blocks while too
-    /// many calls are uncommitted.
+    /// Accepts a call, and holds `keep_alives` until its task has ended. `make` creates the task's promise. `spec` is called if a
+    /// batch must be opened. Blocks while too many calls are uncommitted.
     pub fn take_call(
         &self,
         call: Submission<'_>,
+        keep_alives: Vec<KeepAlive>,
         spec: impl FnOnce() -> BatchSpec,
         make: impl FnOnce(TaskId) -> Arc<Promise>,
     ) -> Result<Arc<Promise>, SubmitRefusal> {
@@ -347,8 +299,7 @@ impl Session {
                 limit: MENTIONS_MAX,
             });
         }
-        let strings: usize = call.strings.iter().map(|string| string.len()).sum();
-        let bytes = strings + call.needs.len() * MENTION_BYTES;
+        let (bytes, needs) = (call.bytes(), call.needs);
         if bytes > CALL_BYTES_MAX {
             return Err(SubmitRefusal::TooLong { bytes, limit: CALL_BYTES_MAX });
         }
@@ -356,67 +307,15 @@ impl Session {
         if let Some(end) = table.ended.clone() {
             return Err(SubmitRefusal::Ended(end));
         }
-        let id = match table.find_open(&call, bytes) {
-            Some(id) => id,
-            None => {
-                table.open(call.key.to_box(), spec()).ok_or(SubmitRefusal::Ended(End::Closed))?
-            }
-        };
-        // The call's dependencies must be sent before it.
-        for named in call.needs {
-            let on = named.promise.of().task;
-            let is_uncut = |batch: &Submitted| batch.is_uncut(on.index);
-            if on.batch != id && table.batches.get(&on.batch).is_some_and(is_uncut) {
-                table.cut(on.batch);
-            }
-        }
-        let Some(batch) = table.batches.get_mut(&id) else {
-            return Err(SubmitRefusal::Ended(End::Closed));
-        };
-        let task = TaskId { batch: id, index: batch.tasks() };
+        let task = table.join(call, spec).ok_or(SubmitRefusal::Ended(End::Closed))?;
+        let batch = table.batches.get_mut(&task.batch).ok_or(SubmitRefusal::Ended(End::Closed))?;
         let promise = make(task);
-        let full = batch.push(call, bytes, &promise);
+        batch.push(&promise, bytes, needs, keep_alives);
         table.ahead_calls += 1;
         table.ahead_bytes += bytes;
         table.running += 1;
-        if full {
-            table.cut(id);
-        }
         self.note_submits(table);
         Ok(promise)
-    }
-
-    /// Cuts all open segments, and takes the queued events.
-    pub(super) fn take_submits(&self, now: Instant) -> Vec<Event> {
-        let mut table = self.submits.table();
-        table.noted = false;
-        for at in 0..table.open.len() {
-            let id = table.open[at];
-            table.cut(id);
-            if let Some(batch) = table.batches.get_mut(&id) {
-                batch.look(now);
-            }
-        }
-        std::mem::take(&mut table.events)
-    }
-
-    /// When the next open batch becomes idle.
-    pub(super) fn submits_idle_at(&self) -> Option<Instant> {
-        let table = self.submits.table();
-        let joined = table.open.iter().filter_map(|id| table.batches.get(id)?.joined);
-        joined.min().map(|joined| joined + IDLE)
-    }
-
-    /// Seals the idle batches.
-    pub(super) fn seal_idle_submits(&self, now: Instant) {
-        let mut table = self.submits.table();
-        for at in (0..table.open.len()).rev() {
-            let batch = table.batches.get(&table.open[at]);
-            let joined = batch.and_then(|batch| batch.joined);
-            if joined.is_some_and(|joined| joined + IDLE <= now) {
-                table.seal(at);
-            }
-        }
     }
 
     /// The arguments of a submitted task without an outcome, if they are still here.
@@ -483,10 +382,10 @@ impl Session {
     /// Ends a batch, and settles its remaining promises with `end`.
     pub(super) fn submits_end(&self, id: BatchId, end: &End) {
         let mut table = self.submits.table();
-        table.open.retain(|open| *open != id);
+        table.close(id);
         let Some(batch) = table.batches.get_mut(&id) else { return };
         let first = !batch.is_over;
-        let without_outcome = if first { (batch.tasks() - batch.ended) as usize } else { 0 };
+        let without_outcome = if first { (batch.tasks - batch.ended) as usize } else { 0 };
         let ended = batch.end();
         table.unfinished -= usize::from(first);
         table.ahead_calls -= ended.committed.calls;
@@ -566,14 +465,15 @@ impl Session {
     /// Cancels the unfinished calls of a group, including those that tasks have made.
     pub fn cancel_group(&self, group: &str) {
         let mut table = self.submits.table();
-        let theirs = table.batches.iter().filter(|(_, batch)| batch.key.group() == Some(group));
+        let theirs =
+            table.batches.iter().filter(|(_, batch)| batch.group.as_deref() == Some(group));
         let theirs: Vec<BatchId> = theirs.map(|(id, _)| *id).collect();
         for id in theirs {
             // The cluster cannot cancel calls that it has not received, so they are cancelled by range.
             table.cut(id);
             let Some(batch) = table.batches.get_mut(&id) else { continue };
             batch.want_none();
-            let range = TaskRange::new(0, batch.tasks());
+            let range = TaskRange::new(0, batch.tasks);
             table.events.push(Event::CancelTasks { batch: id, range });
         }
         table.events.push(Event::CancelGroup { group: group.into() });
@@ -596,4 +496,4 @@ impl Session {
 }
 
 #[cfg(test)]
-mod tests;
+pub(super) mod tests;

@@ -2,11 +2,13 @@
 //! of calling uses this writer, and decides itself when to cut a segment.
 
 use allhands_common::execution::Mention;
+use allhands_common::id::BatchId;
 use allhands_common::limit::{
     MENTIONS_MAX, SEGMENT_BYTES_MAX, SEGMENT_BYTES_TARGET, SEGMENT_TASKS_MAX,
 };
 use allhands_common::segment::SegmentBuilder;
 use allhands_common::wire::needs::Needs;
+use allhands_scheduler::client::Event;
 use bytes::Bytes;
 
 use super::needs::{ChunkNeeds, Gathering};
@@ -20,6 +22,9 @@ pub const ARRAY_BYTES: usize = 48;
 
 /// Bytes of a segment reserved for its header, and for the length columns of runs whose lengths differ.
 const ROOM_BYTES: usize = 64 << 10;
+
+/// This many bytes in a store count as one byte in flight. So a window of 16 MiB allows 1 GiB of stored arguments or results.
+pub const STORED_SHARE: usize = 64;
 
 /// Most bytes of one call's arguments and mentions.
 pub const CALL_BYTES_MAX: usize = SEGMENT_BYTES_MAX - ROOM_BYTES;
@@ -147,6 +152,12 @@ impl Writer {
 }
 
 impl Cut {
+    /// The event that appends it to `batch`.
+    pub(super) fn append_to(self, batch: BatchId) -> Event {
+        let Self { tasks, segment, mentions, needs, .. } = self;
+        Event::Append { batch, tasks, segment, mentions, needs }
+    }
+
     /// A segment of one call that depends on `named`.
     pub fn of_one<'a>(
         call: (u8, u16),

@@ -13,7 +13,7 @@ use allhands_scheduler::client::{Event, Purpose};
 use super::{Session, Unknown};
 use crate::arrays::mention::NamedArray;
 use crate::error::{Error, ErrorKind};
-use crate::keeping::Kept;
+use crate::keep_alive::KeepAlive;
 
 /// The blobs that the job's calls name, and their status.
 #[derive(Debug, Default)]
@@ -28,7 +28,7 @@ struct EntrustedBlob {
     /// `None` until a leader reports it.
     placement: Option<Placement>,
     /// Keeps the blob offered until workers have it.
-    held: Vec<Kept>,
+    held: Vec<KeepAlive>,
 }
 
 /// Why this process cannot leave its job yet.
@@ -73,14 +73,14 @@ impl Session {
     pub fn entrust(
         &self,
         named: &[NamedArray],
-        (long, held): (&[BlobRef], &[Kept]),
+        (long, held): (&[BlobRef], &[KeepAlive]),
     ) -> Result<(), Error> {
         if !matches!(self.purpose(), Purpose::Detached { .. }) {
             return Ok(());
         }
         let arrays = named.iter().filter_map(|NamedArray { mapping, .. }| {
             let blob = BlobRef { id: mapping.known_blob()?, bytes: mapping.content().bytes() };
-            Some((blob, mapping.replicas(), vec![Arc::clone(mapping) as Kept]))
+            Some((blob, mapping.replicas(), vec![Arc::clone(mapping) as KeepAlive]))
         });
         let long = long.iter().map(|blob| (*blob, None, held.to_vec()));
         for (blob, replicas, held) in arrays.chain(long) {

@@ -13,7 +13,7 @@ const COMMITTED_BYTES_MAX: usize = 32 << 20;
 /// Argument segments of one part, in order.
 #[derive(Debug, Default)]
 pub struct PendingArguments {
-    segments: VecDeque<KeptSegment>,
+    segments: VecDeque<PendingSegment>,
     bytes: usize,
     /// Bytes of `segments` below `committed`.
     committed_bytes: usize,
@@ -23,7 +23,7 @@ pub struct PendingArguments {
 
 /// An argument segment with unfinished tasks.
 #[derive(Debug, Clone)]
-pub struct KeptSegment {
+pub struct PendingSegment {
     pub range: TaskRange,
     /// The number of its unfinished tasks.
     open: u32,
@@ -32,7 +32,7 @@ pub struct KeptSegment {
     stored: usize,
 }
 
-impl KeptSegment {
+impl PendingSegment {
     fn bytes(&self) -> usize {
         self.arguments.len() + self.stored
     }
@@ -47,9 +47,9 @@ impl PendingArguments {
     pub(in crate::session) fn push(&mut self, tasks: u32, arguments: Bytes, stored: usize) {
         let range = TaskRange::new(self.tasks, self.tasks + tasks);
         self.tasks = range.end;
-        let kept = KeptSegment { range, open: tasks, arguments, stored };
-        self.bytes += kept.bytes();
-        self.segments.push_back(kept);
+        let pending = PendingSegment { range, open: tasks, arguments, stored };
+        self.bytes += pending.bytes();
+        self.segments.push_back(pending);
     }
 
     pub(in crate::session) const fn bytes(&self) -> usize {
@@ -62,10 +62,10 @@ impl PendingArguments {
 
     /// Records that the first `tasks` tasks are committed.
     pub(in crate::session) fn commit(&mut self, tasks: u32) {
-        let from = self.segments.partition_point(|kept| kept.range.end <= self.committed);
+        let from = self.segments.partition_point(|pending| pending.range.end <= self.committed);
         self.committed = self.committed.max(tasks);
-        let newly = self.segments.range(from..).take_while(|kept| kept.range.end <= tasks);
-        self.committed_bytes += newly.map(KeptSegment::bytes).sum::<usize>();
+        let newly = self.segments.range(from..).take_while(|pending| pending.range.end <= tasks);
+        self.committed_bytes += newly.map(PendingSegment::bytes).sum::<usize>();
         while self.committed_bytes > COMMITTED_BYTES_MAX
             && let Some(oldest) = self.segments.pop_front()
         {
@@ -76,13 +76,13 @@ impl PendingArguments {
 
     /// Marks `range` as ended, and drops the segments that have no unfinished task left.
     pub(in crate::session) fn finish(&mut self, range: TaskRange) {
-        let from = self.segments.partition_point(|kept| kept.range.end <= range.start);
+        let from = self.segments.partition_point(|pending| pending.range.end <= range.start);
         let mut ended = from;
-        for kept in self.segments.range_mut(from..) {
-            if kept.range.start >= range.end {
+        for pending in self.segments.range_mut(from..) {
+            if pending.range.start >= range.end {
                 break;
             }
-            kept.open = kept.open.saturating_sub(kept.range.intersection(range).len());
+            pending.open = pending.open.saturating_sub(pending.range.intersection(range).len());
             ended += 1;
         }
         for at in (from..ended).rev() {
@@ -98,14 +98,15 @@ impl PendingArguments {
     }
 
     /// The segments that hold tasks of `range`.
-    pub(in crate::session) fn covering(&self, range: TaskRange) -> Vec<KeptSegment> {
-        let from = self.segments.partition_point(|kept| kept.range.end <= range.start);
-        let there = self.segments.range(from..).take_while(|kept| kept.range.start < range.end);
+    pub(in crate::session) fn covering(&self, range: TaskRange) -> Vec<PendingSegment> {
+        let from = self.segments.partition_point(|pending| pending.range.end <= range.start);
+        let there =
+            self.segments.range(from..).take_while(|pending| pending.range.start < range.end);
         there.cloned().collect()
     }
 
     /// The segment that holds a task, for the error of one that has no outcome.
-    pub fn of(&self, task: u32) -> Option<KeptSegment> {
+    pub fn of(&self, task: u32) -> Option<PendingSegment> {
         self.covering(TaskRange::new(task, task.saturating_add(1))).pop()
     }
 }
@@ -115,49 +116,49 @@ mod tests {
     use super::*;
 
     fn three() -> PendingArguments {
-        let mut kept = PendingArguments::default();
+        let mut pending = PendingArguments::default();
         [10, 20, 30].into_iter().for_each(|tasks| {
-            kept.push(tasks, Bytes::from(vec![0; tasks as usize]), 0);
+            pending.push(tasks, Bytes::from(vec![0; tasks as usize]), 0);
         });
-        kept
+        pending
     }
 
     #[test]
     fn a_segment_goes_with_the_last_of_its_tasks() {
-        let mut kept = three();
-        kept.finish(TaskRange::new(5, 35));
-        assert_eq!(kept.bytes(), 10 + 30);
-        kept.finish(TaskRange::new(0, 5));
-        kept.finish(TaskRange::new(35, 60));
-        assert_eq!(kept.bytes(), 0);
+        let mut pending = three();
+        pending.finish(TaskRange::new(5, 35));
+        assert_eq!(pending.bytes(), 10 + 30);
+        pending.finish(TaskRange::new(0, 5));
+        pending.finish(TaskRange::new(35, 60));
+        assert_eq!(pending.bytes(), 0);
     }
 
     #[test]
     fn what_was_stored_counts_until_its_tasks_have_ended() {
-        let mut kept = PendingArguments::default();
-        kept.push(2, Bytes::from_static(b"abc"), 100);
-        kept.commit(2);
-        assert_eq!((kept.bytes(), kept.uncommitted_bytes()), (103, 0));
-        kept.finish(TaskRange::new(0, 2));
-        assert_eq!((kept.bytes(), kept.uncommitted_bytes()), (0, 0));
+        let mut pending = PendingArguments::default();
+        pending.push(2, Bytes::from_static(b"abc"), 100);
+        pending.commit(2);
+        assert_eq!((pending.bytes(), pending.uncommitted_bytes()), (103, 0));
+        pending.finish(TaskRange::new(0, 2));
+        assert_eq!((pending.bytes(), pending.uncommitted_bytes()), (0, 0));
     }
 
     #[test]
     fn committed_bytes_follow_in_any_order() {
-        let mut kept = three();
-        kept.commit(30);
-        assert_eq!(kept.uncommitted_bytes(), 30);
-        kept.finish(TaskRange::new(30, 60));
-        assert_eq!((kept.bytes(), kept.uncommitted_bytes()), (30, 0));
-        kept.commit(60);
-        kept.finish(TaskRange::new(0, 30));
-        assert_eq!((kept.bytes(), kept.uncommitted_bytes()), (0, 0));
+        let mut pending = three();
+        pending.commit(30);
+        assert_eq!(pending.uncommitted_bytes(), 30);
+        pending.finish(TaskRange::new(30, 60));
+        assert_eq!((pending.bytes(), pending.uncommitted_bytes()), (30, 0));
+        pending.commit(60);
+        pending.finish(TaskRange::new(0, 30));
+        assert_eq!((pending.bytes(), pending.uncommitted_bytes()), (0, 0));
     }
 
     #[test]
     fn a_task_is_found_in_its_segment() {
-        let kept = three();
-        assert_eq!(kept.of(29).unwrap().range, TaskRange::new(10, 30));
-        assert!(kept.of(60).is_none());
+        let pending = three();
+        assert_eq!(pending.of(29).unwrap().range, TaskRange::new(10, 30));
+        assert!(pending.of(60).is_none());
     }
 }

@@ -35,7 +35,7 @@ fn arguments_come_along_where_a_task_has_no_value() {
     let mail = inbox.mail();
     assert!(mail.arrived[0].arguments.is_empty());
     assert_eq!(mail.arrived[1].arguments[0].arguments, "second");
-    assert_eq!(mail.kept_bytes(), 0);
+    assert_eq!(mail.pending_bytes(), 0);
 }
 
 #[test]

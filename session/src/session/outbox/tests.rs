@@ -92,7 +92,7 @@ fn a_full_segment_is_told() {
     let notes: Vec<Notify> = (0..4).map(|_| push(&outbox, &task, false)).collect();
     assert_eq!(notes[3], Notify::Tell);
     assert_eq!(outbox.take().segments.len(), 1);
-    assert!(outbox.inbox.mail().kept_bytes() > SEGMENT_BYTES_TARGET);
+    assert!(outbox.inbox.mail().pending_bytes() > SEGMENT_BYTES_TARGET);
 }
 
 #[test]
@@ -144,7 +144,7 @@ fn a_stopped_batch_takes_no_tasks() {
     outbox.stop();
     assert_eq!(push(&outbox, b"a", false), Notify::Stopped);
     let waited = outbox.inbox.wait(crate::session::inbox::Wanted::End, Some(Duration::ZERO));
-    assert_eq!(waited.kept_bytes(), 0);
+    assert_eq!(waited.pending_bytes(), 0);
 }
 
 #[test]
@@ -155,7 +155,7 @@ fn a_task_says_which_arrays_the_calls_of_a_segment_have() {
     let open = || Mapping::in_place(Arc::new(FileInPlace::open(file.path()).unwrap())).unwrap();
     let [one, other] = [open(), open()];
     let outbox = outbox();
-    let keep = |array: &Arc<Mapping>| vec![Arc::clone(array) as Kept];
+    let keep = |array: &Arc<Mapping>| vec![Arc::clone(array) as KeepAlive];
     assert_eq!(outbox.arrays_of(TaskRange::new(0, 3)), []);
     _ = push(&outbox, b"a", false);
     outbox.maps(ChunkNeeds::default(), keep(&one));

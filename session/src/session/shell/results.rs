@@ -145,7 +145,6 @@ impl Shell {
         range: TaskRange,
         outcomes: Result<Outcomes, SegmentError>,
     ) {
-        let now = self.now();
         let Some(opened) = self.batches.get_mut(&batch) else { return };
         if let Opened::Call(outbox, _) = opened {
             outbox.release(range);
@@ -153,7 +152,7 @@ impl Shell {
         if self.naming.contains(&batch) {
             self.events.push(Event::Fetched { batch, tasks: range });
         }
-        match outcomes.and_then(|outcomes| opened.deliver(range, outcomes, now)) {
+        match outcomes.and_then(|outcomes| opened.deliver(range, outcomes)) {
             Ok(Some(segments)) => self.events.push(Event::Consumed { batch, segments }),
             Ok(None) => {}
             Err(error) => self.unreadable(batch, &error.to_string()),
@@ -169,7 +168,7 @@ impl Shell {
     pub(super) fn end_in_order(&mut self, batch: BatchId, end: End) {
         match end {
             End::Complete { .. } if self.deliveries.is_waiting(&batch) => {
-                self.open_singles.retain(|open| *open != batch);
+                self.session.close_batch(batch);
                 self.deliveries.end(batch, end);
             }
             end => self.end(batch, end),

@@ -1,9 +1,14 @@
 //! A session's loop without a cluster: when waiters are woken, and that it sleeps otherwise.
 
+use allhands_common::execution::Need;
+use bytes::Bytes;
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::*;
+use crate::promise::named::NamedExecution;
+use crate::session::inbox::{Inbox, Rules};
+use crate::session::submits::tests::{spec, submit};
 use crate::session::thread::{Absence, JobSpec, config};
 
 /// A session that is about to begin with `peers` coordinators, and what it hears of its links.
@@ -108,4 +113,33 @@ fn who_waits_for_nothing_does_nothing() {
     assert!(ended.is_err());
     let used = used() - before;
     assert!(used < Duration::from_millis(100), "{used:?} of a core in 300 ms");
+}
+
+/// An iterator of a `Parallel` may submit a call and pass on its execution, while the loop is between two looks.
+#[test]
+fn a_task_that_is_cut_at_a_beat_follows_the_execution_that_it_names() {
+    let session = Arc::new(Session::default());
+    let (mut shell, _) = Shell::new(Arc::clone(&session), beginning(1).0);
+    let rules = Rules { hold: true, stop_after: None, errors_count: false, replicas: None };
+    let outbox = Arc::new(Outbox::new(spec(), Bytes::new(), Arc::new(Inbox::new(rules)), 0));
+    let push = |needs| _ = outbox.push(1, 0, (1, 0), ([&b"7"[..]].into_iter(), needs), false);
+    push(&[]);
+    session.note(&outbox);
+    shell.look();
+    shell.events.clear();
+
+    let promise = submit(&session, "one", &[]).unwrap();
+    let named = promise.of().task.batch;
+    let needs = [NamedExecution { promise, need: Need::Value, place: 0 }];
+    push(&needs);
+    for _ in 0..2 {
+        shell.beat = Some(Instant(0));
+        shell.pass_time();
+    }
+    let appended = shell.events.iter().filter_map(|event| match event {
+        Event::Append { batch, .. } => Some(Destination::Whole(*batch)),
+        _ => None,
+    });
+    let expected = [Destination::Whole(named), outbox.destination().unwrap()];
+    assert_eq!(appended.collect::<Vec<_>>(), expected);
 }

@@ -1,33 +1,24 @@
 //! One kept batch on the callers' side.
 
-use std::any::Any;
 use std::collections::{BTreeMap, VecDeque};
-use std::fmt;
-use std::sync::{Arc, OnceLock, Weak};
+use std::sync::{Arc, Weak};
 
 use allhands_common::execution::Awaited;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::{SAME, Segment, is_value};
-use allhands_common::time::Instant;
 use allhands_scheduler::client::End;
 use bytes::Bytes;
 
-use super::Submission;
 use super::unobserved::{Unobserved, root_of};
 use crate::arrays::mapping::Mapping;
+use crate::keep_alive::KeepAlive;
+use crate::promise::named::NamedExecution;
 use crate::promise::{Outcome, Promise, Settled, error_said};
 use crate::session::inbox::PendingArguments;
 use crate::session::lineage::Called;
 use crate::session::outcomes::named;
-use crate::session::writer::{Cut, Writer};
-
-/// Most appends to one batch. Each leaves a record in the state until its tasks have ended.
-const APPENDS_MAX: u32 = 512;
-
-/// Most tasks in one batch. The cluster keeps all their outcomes while any one execution is held.
-const TASKS_MAX: u32 = 1 << 13;
 
 /// A batch takes no more calls once its results have this many bytes. Otherwise a loop that waits for one call after another
 /// would leave hundreds of long results in the cluster.
@@ -36,39 +27,19 @@ const RESULT_BYTES_MAX: u64 = 4 << 20;
 /// A longer outcome is not copied out of its segment, and keeps the segment alive.
 const COPIED_BYTES_MAX: usize = 16 << 10;
 
-/// Decides which calls share a batch: those with the same function and settings.
-pub trait Key: Any + fmt::Debug + Send + Sync {
-    /// Whether calls with the key `other` may share a batch with these.
-    fn is_same(&self, other: &dyn Key) -> bool;
-
-    /// The group of these calls.
-    fn group(&self) -> Option<&str>;
-
-    /// The cell for the call number under which the cluster counts several batches together, for `n_jobs`.
-    fn call(&self) -> Option<&OnceLock<u32>> {
-        None
-    }
-
-    /// An owned copy.
-    fn to_box(&self) -> Box<dyn Key>;
-}
-
-/// Values kept alive until a task has ended.
-pub type Keeps = Vec<Arc<dyn Any + Send + Sync>>;
-
 /// A kept batch. It exists while it is open, unfinished, or referred to by an execution.
 #[derive(Debug)]
 pub(super) struct Submitted {
-    pub(super) key: Box<dyn Key>,
-    writer: Writer,
-    appends: u32,
+    pub(super) group: Option<String>,
+    /// Its tasks so far.
+    pub(super) tasks: u32,
     result_bytes: u64,
     /// Arguments of tasks that have not ended, for their errors.
-    arguments: PendingArguments,
+    pub(super) arguments: PendingArguments,
     /// Promises of tasks without an outcome, from `first` on.
     promises: VecDeque<Weak<Promise>>,
     first: u32,
-    keeps: BTreeMap<u32, Keeps>,
+    keep_alives: BTreeMap<u32, Vec<KeepAlive>>,
     /// Uncommitted calls, in order.
     ahead: VecDeque<Ahead>,
     committed: u32,
@@ -88,9 +59,6 @@ pub(super) struct Submitted {
     pub(super) is_released: bool,
     /// The batch has ended.
     pub(super) is_over: bool,
-    /// When the loop last saw a new call in the batch.
-    pub(super) joined: Option<Instant>,
-    seen: u32,
 }
 
 /// A call that is not committed.
@@ -115,7 +83,7 @@ pub(super) struct Settlements {
     settled: Vec<(Arc<Promise>, Settled)>,
     /// Promises of calls that were merged with equal calls. Their outcomes must still be requested.
     same: Vec<Arc<Promise>>,
-    keeps: Keeps,
+    keep_alives: Vec<KeepAlive>,
     pub(super) unobserved: Unobserved,
     /// Failed calls that are reported through the failure of a dependent call.
     pub(super) roots: Vec<TaskId>,
@@ -126,7 +94,7 @@ pub(super) struct Settlements {
 pub(super) struct EndedBatch {
     promises: Vec<Arc<Promise>>,
     pub(super) committed: Committed,
-    keeps: BTreeMap<u32, Keeps>,
+    keep_alives: BTreeMap<u32, Vec<KeepAlive>>,
 }
 
 impl Settlements {
@@ -137,7 +105,7 @@ impl Settlements {
 
     pub(super) fn settle(self) {
         self.settled.into_iter().for_each(|(promise, settled)| promise.settle(settled));
-        drop(self.keeps);
+        drop(self.keep_alives);
     }
 }
 
@@ -153,21 +121,20 @@ impl EndedBatch {
             end => end.clone(),
         };
         self.promises.iter().for_each(|promise| promise.settle(Settled::Ended(end.clone())));
-        drop(self.keeps);
+        drop(self.keep_alives);
     }
 }
 
 impl Submitted {
-    pub(super) fn new(key: Box<dyn Key>) -> Self {
+    pub(super) fn new(group: Option<&str>) -> Self {
         Self {
-            key,
-            writer: Writer::default(),
-            appends: 0,
+            group: group.map(str::to_owned),
+            tasks: 0,
             result_bytes: 0,
             arguments: PendingArguments::default(),
             promises: VecDeque::new(),
             first: 0,
-            keeps: BTreeMap::new(),
+            keep_alives: BTreeMap::new(),
             ahead: VecDeque::new(),
             committed: 0,
             delivered: 0,
@@ -178,73 +145,35 @@ impl Submitted {
             is_open: true,
             is_released: false,
             is_over: false,
-            joined: None,
-            seen: 0,
         }
     }
 
-    /// Whether the batch is full, and a new one must follow.
-    pub(super) const fn is_long(&self) -> bool {
-        self.appends >= APPENDS_MAX
-            || self.tasks() >= TASKS_MAX
-            || self.result_bytes >= RESULT_BYTES_MAX
+    /// Whether its results are so long that no call may join it.
+    pub(super) const fn has_long_results(&self) -> bool {
+        self.result_bytes >= RESULT_BYTES_MAX
     }
 
-    /// Its tasks so far.
-    pub(super) const fn tasks(&self) -> u32 {
-        self.writer.tasks()
-    }
-
-    /// Whether the open segment must be cut before a call of `bytes` bytes, mentions included.
-    pub(super) fn is_full(&self, codec: u8, bytes: usize, mentions: usize) -> bool {
-        !self.writer.fits(codec, bytes, mentions)
-    }
-
-    /// Whether `task` is still in the open segment.
-    pub(super) const fn is_uncut(&self, task: u32) -> bool {
-        task >= self.writer.tasks() - self.writer.open_tasks()
-    }
-
-    /// Adds a call. Returns whether the open segment should be cut.
+    /// Records the next task: a call of `bytes` bytes that depends on `needs`.
     pub(super) fn push(
         &mut self,
-        call: Submission<'_>,
-        bytes: usize,
         promise: &Arc<Promise>,
-    ) -> bool {
-        if !call.keeps.is_empty() {
-            self.keeps.insert(self.tasks(), call.keeps);
+        bytes: usize,
+        needs: &[NamedExecution],
+        keep_alives: Vec<KeepAlive>,
+    ) {
+        if !keep_alives.is_empty() {
+            self.keep_alives.insert(self.tasks, keep_alives);
         }
-        call.maps.into_iter().for_each(|parts| self.writer.maps(parts));
-        let strings = call.strings.iter().copied();
-        self.writer.push(call.codec, call.tag, strings, call.needs, call.stored_bytes);
-        let named = call.needs.iter().map(|named| Arc::clone(&named.promise)).collect();
+        let named = needs.iter().map(|named| Arc::clone(&named.promise)).collect();
         self.ahead.push_back(Ahead { bytes, named });
         self.promises.push_back(Arc::downgrade(promise));
+        self.tasks += 1;
         self.alive += 1;
-        self.writer.is_due()
-    }
-
-    /// Cuts the open segment, unless it is empty.
-    pub(super) fn cut(&mut self) -> Option<Cut> {
-        let cut = self.writer.cut()?;
-        self.arguments.push(cut.tasks, cut.segment.clone(), cut.stored);
-        self.appends += 1;
-        Some(cut)
-    }
-
-    /// Updates `joined` if a call has joined since the last time.
-    pub(super) fn look(&mut self, now: Instant) {
-        if std::mem::replace(&mut self.seen, self.writer.tasks()) != self.tasks()
-            || self.joined.is_none()
-        {
-            self.joined = Some(now);
-        }
     }
 
     /// Records that the first `tasks` tasks are committed.
     pub(super) fn commit(&mut self, tasks: u32) -> Committed {
-        let tasks = tasks.min(self.tasks());
+        let tasks = tasks.min(self.tasks);
         let calls = (tasks.saturating_sub(self.committed) as usize).min(self.ahead.len());
         self.committed = self.committed.max(tasks);
         self.arguments.commit(tasks);
@@ -258,12 +187,12 @@ impl Submitted {
 
     /// The number of tasks that have neither ended nor been cancelled here.
     pub(super) fn left_running(&self) -> usize {
-        (self.tasks() - self.settled.len()) as usize
+        (self.tasks - self.settled.len()) as usize
     }
 
     /// Marks all tasks as cancelled.
     pub(super) fn want_none(&mut self) {
-        self.settled.insert(TaskRange::new(0, self.tasks()));
+        self.settled.insert(TaskRange::new(0, self.tasks));
     }
 
     /// Pairs cached outcomes with their promises. For the cluster, these tasks have not ended yet.
@@ -290,7 +219,11 @@ impl Submitted {
     pub(super) fn called(&self, task: u32) -> Option<Called> {
         let arguments = self.arguments.of(task)?;
         let row = task - arguments.range.start;
-        Some(Called { arguments, row, keeps: self.keeps.get(&task).cloned().unwrap_or_default() })
+        Some(Called {
+            arguments,
+            row,
+            keep_alives: self.keep_alives.get(&task).cloned().unwrap_or_default(),
+        })
     }
 
     /// Records the outcomes of the tasks `range`.
@@ -308,11 +241,11 @@ impl Submitted {
         self.result_bytes += segment.bytes().len() as u64 + long.sum::<u64>();
         self.settled.insert(range);
         let valueless = segment.runs().any(|(tag, _)| !is_value(tag));
-        let kept = if valueless { self.arguments.covering(range) } else { Vec::new() };
+        let pending = if valueless { self.arguments.covering(range) } else { Vec::new() };
         self.arguments.finish(range);
         let mut came = Settlements::default();
         for (row, task) in (0u32..).zip(range.start..range.end) {
-            came.keeps.extend(self.keeps.remove(&task).unwrap_or_default());
+            came.keep_alives.extend(self.keep_alives.remove(&task).unwrap_or_default());
             let at = task.checked_sub(self.first).map(|at| at as usize);
             let promise = at.and_then(|at| self.promises.get_mut(at)).map(std::mem::take);
             let Some(promise) = promise.and_then(|promise| promise.upgrade()) else {
@@ -326,9 +259,11 @@ impl Submitted {
                 }
                 Some((tag, string)) => {
                     came.roots.extend(root_of(tag, string));
-                    let of = kept.iter().find(|kept| !is_value(tag) && kept.range.contains(task));
+                    let of = pending
+                        .iter()
+                        .find(|pending| !is_value(tag) && pending.range.contains(task));
                     let arguments =
-                        of.map(|kept| (kept.arguments.clone(), task - kept.range.start));
+                        of.map(|pending| (pending.arguments.clone(), task - pending.range.start));
                     let bytes = string_of(segment, string);
                     let (codec, arrays) = (segment.codec(), arrays.clone());
                     let error = error_said(segment, row);
@@ -347,14 +282,13 @@ impl Submitted {
     /// Ends the batch.
     pub(super) fn end(&mut self) -> EndedBatch {
         (self.is_over, self.is_open) = (true, false);
-        self.ended = self.tasks();
+        self.ended = self.tasks;
         self.early = RangeSet::new();
-        let committed = self.commit(self.tasks());
+        let committed = self.commit(self.tasks);
         self.arguments = PendingArguments::default();
-        drop(self.writer.cut());
         let promises = std::mem::take(&mut self.promises);
         let promises = promises.iter().filter_map(Weak::upgrade).collect();
-        EndedBatch { promises, committed, keeps: std::mem::take(&mut self.keeps) }
+        EndedBatch { promises, committed, keep_alives: std::mem::take(&mut self.keep_alives) }
     }
 
     /// The promise of a task that has no outcome yet.

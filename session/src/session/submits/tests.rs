@@ -5,6 +5,9 @@ use std::any::Any;
 use allhands_common::execution::Need;
 use allhands_common::segment::{DONE, SegmentBuilder};
 
+use allhands_common::time::Instant;
+
+use super::open::{IDLE, OPEN_MAX};
 use super::*;
 use crate::promise::Beginning;
 
@@ -27,13 +30,22 @@ impl Key for Of {
     }
 }
 
+pub(in crate::session) fn spec() -> BatchSpec {
+    BatchSpec {
+        name: "b".into(),
+        functions: Vec::new(),
+        policy: Default::default(),
+        env: Vec::new(),
+    }
+}
+
 fn session() -> Arc<Session> {
     let session = Arc::<Session>::default();
     session.begin_submits(ClusterId([1; 16]), SessionId([2; 16]));
     session
 }
 
-fn submit(
+pub(in crate::session) fn submit(
     session: &Arc<Session>,
     function: &str,
     names: &[&Arc<Promise>],
@@ -60,17 +72,10 @@ fn submit_with(
         strings: &[argument],
         needs: &needs,
         maps: None,
-        keeps: Vec::new(),
         stored_bytes: 0,
     };
-    let spec = || BatchSpec {
-        name: "b".into(),
-        functions: Vec::new(),
-        policy: Default::default(),
-        env: Vec::new(),
-    };
     let home = Arc::clone(session);
-    session.take_call(submission, spec, |task| {
+    session.take_call(submission, Vec::new(), spec, |task| {
         Promise::new(Beginning {
             of: Awaited { task, follow: false },
             cluster: ClusterId([1; 16]),
@@ -116,6 +121,31 @@ fn calls_of_one_function_share_a_batch_and_nothing_is_said_before_what_it_names(
     ];
     assert_eq!(seen(&session, 0), expected);
     assert_eq!(seen(&session, 0), []);
+}
+
+#[test]
+fn a_batch_that_is_not_kept_is_joined_and_sealed_alike_and_leaves_nothing() {
+    let session = session();
+    let join = || {
+        let (key, strings) = (&spec(), &[&b"7"[..]]);
+        let call =
+            Submission { key, codec: 1, tag: 0, strings, needs: &[], maps: None, stored_bytes: 0 };
+        session.join(call, spec).unwrap()
+    };
+    let batch = join().batch;
+    assert_eq!(join(), TaskId { batch, index: 1 });
+    let events = session.take_submits(Instant(0));
+    assert!(matches!(
+        events[..],
+        [Event::Open { kept: false, .. }, Event::Append { tasks: 2, .. }]
+    ));
+    session.seal_idle_submits(Instant(0) + IDLE);
+    assert_eq!(seen(&session, 0), [("seal", batch, 0)]);
+    assert!(!session.has_submitted(batch) && session.wait_committed(Duration::ZERO).is_ok());
+    // The cluster may end an open batch.
+    let ended = join().batch;
+    session.close_batch(ended);
+    assert_ne!(join().batch, ended);
 }
 
 #[test]

@@ -9,25 +9,25 @@ use std::sync::Arc;
 use crate::arrays::mapping::Mapping;
 
 /// A value that is held only to keep it alive.
-pub type Kept = Arc<dyn Any + Send + Sync>;
+pub type KeepAlive = Arc<dyn Any + Send + Sync>;
 
 /// Kept values by call index. Neighbouring calls that name the same values share an entry.
 #[derive(Debug, Default)]
-pub struct Keeping(VecDeque<Run>);
+pub struct KeepAlives(VecDeque<Run>);
 
 #[derive(Debug)]
 struct Run {
     places: Range<usize>,
     /// How many outcomes of these calls were not taken yet.
     left: usize,
-    named: Vec<Kept>,
+    named: Vec<KeepAlive>,
 }
 
-impl Keeping {
+impl KeepAlives {
     /// Keeps `named` for the call at `place`. Places must ascend.
-    pub fn keep(&mut self, place: usize, named: Vec<Kept>) {
+    pub fn keep(&mut self, place: usize, named: Vec<KeepAlive>) {
         let same = |run: &Run| {
-            let address = |kept: &Kept| Arc::as_ptr(kept).cast::<()>();
+            let address = |value: &KeepAlive| Arc::as_ptr(value).cast::<()>();
             run.named.iter().map(address).eq(named.iter().map(address))
         };
         match self.0.back_mut() {
@@ -47,7 +47,7 @@ impl Keeping {
         let address = Arc::as_ptr(one).cast::<()>();
         let last = self.0.back();
         last.is_some_and(|run| {
-            run.named.iter().any(|kept| Arc::as_ptr(kept).cast::<()>() == address)
+            run.named.iter().any(|value| Arc::as_ptr(value).cast::<()>() == address)
         })
     }
 
@@ -58,18 +58,18 @@ impl Keeping {
     }
 
     /// The values kept for the call at `place`.
-    pub fn of(&self, place: usize) -> &[Kept] {
+    pub fn of(&self, place: usize) -> &[KeepAlive] {
         let run = self.0.get(self.0.partition_point(|run| run.places.end <= place));
         run.filter(|run| run.places.contains(&place)).map_or(&[], |run| &run.named)
     }
 
     /// Releases the call at `place`. Returns the values that no call needs any more; drop them while no lock is held.
     #[inline]
-    pub fn release(&mut self, place: usize) -> Vec<Kept> {
+    pub fn release(&mut self, place: usize) -> Vec<KeepAlive> {
         if self.0.is_empty() { Vec::new() } else { self.release_one(place) }
     }
 
-    fn release_one(&mut self, place: usize) -> Vec<Kept> {
+    fn release_one(&mut self, place: usize) -> Vec<KeepAlive> {
         let at = self.0.partition_point(|run| run.places.end <= place);
         let Some(run) = self.0.get_mut(at).filter(|run| run.places.contains(&place)) else {
             return Vec::new();
@@ -99,20 +99,20 @@ mod tests {
     #[test]
     fn an_array_is_kept_until_the_last_of_its_outcomes_was_taken() {
         let ((_one, a), (_other, b)) = (array(3), array(4));
-        let mut keeping = Keeping::default();
-        (0..3).for_each(|place| keeping.keep(place, vec![a.clone()]));
+        let mut keep_alives = KeepAlives::default();
+        (0..3).for_each(|place| keep_alives.keep(place, vec![a.clone()]));
         // The call at 3 names nothing.
-        keeping.keep(4, vec![b.clone()]);
-        keeping.keep(5, vec![a.clone()]);
-        assert_eq!(keeping.0.len(), 3, "neighbours are one entry");
-        assert!(keeping.names(&a) && !keeping.names(&b), "of the last one");
+        keep_alives.keep(4, vec![b.clone()]);
+        keep_alives.keep(5, vec![a.clone()]);
+        assert_eq!(keep_alives.0.len(), 3, "neighbours are one entry");
+        assert!(keep_alives.names(&a) && !keep_alives.names(&b), "of the last one");
         assert_eq!((Arc::strong_count(&a), Arc::strong_count(&b)), (3, 2));
-        assert_eq!((keeping.of(2).len(), keeping.of(3).len()), (1, 0));
-        [4, 3, 1, 0].into_iter().for_each(|place| drop(keeping.release(place)));
+        assert_eq!((keep_alives.of(2).len(), keep_alives.of(3).len()), (1, 0));
+        [4, 3, 1, 0].into_iter().for_each(|place| drop(keep_alives.release(place)));
         assert_eq!((Arc::strong_count(&a), Arc::strong_count(&b)), (3, 1));
-        drop(keeping.release(2));
+        drop(keep_alives.release(2));
         assert_eq!(Arc::strong_count(&a), 2);
-        drop(keeping.release(5));
-        assert_eq!((Arc::strong_count(&a), keeping.0.len()), (1, 0));
+        drop(keep_alives.release(5));
+        assert_eq!((Arc::strong_count(&a), keep_alives.0.len()), (1, 0));
     }
 }

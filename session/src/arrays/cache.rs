@@ -17,7 +17,7 @@ static MAPS_MAX: LazyLock<usize> = LazyLock::new(|| {
 /// Most bytes of all cached mappings together.
 const BYTES_MAX: u64 = 8 << 30;
 
-static KEPT: Mutex<Vec<Arc<Mapping>>> = Mutex::new(Vec::new());
+static CACHED: Mutex<Vec<Arc<Mapping>>> = Mutex::new(Vec::new());
 
 /// When a mapping was last used, on a counter that all mappings share.
 #[derive(Debug, Default)]
@@ -36,18 +36,19 @@ impl Used {
 
 /// Caches `mapping`, and evicts others if necessary.
 pub fn keep(mapping: &Arc<Mapping>) {
-    let mut kept = KEPT.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut cached = CACHED.lock().unwrap_or_else(PoisonError::into_inner);
     // The map of a removed file keeps its disk space. Only long ones are worth a system call.
-    let is_stale = |kept: &mut Arc<Mapping>| kept.length() >= 1 << 20 && kept.check().is_err();
-    let mut gone: Vec<_> = kept.extract_if(.., is_stale).collect();
-    while !kept.is_empty()
-        && (kept.len() >= *MAPS_MAX || bytes(&kept) + mapping.length() > BYTES_MAX)
+    let is_stale =
+        |cached: &mut Arc<Mapping>| cached.length() >= 1 << 20 && cached.check().is_err();
+    let mut gone: Vec<_> = cached.extract_if(.., is_stale).collect();
+    while !cached.is_empty()
+        && (cached.len() >= *MAPS_MAX || bytes(&cached) + mapping.length() > BYTES_MAX)
     {
-        let oldest = (0..kept.len()).min_by_key(|at| kept[*at].used().at()).unwrap_or(0);
-        gone.push(kept.swap_remove(oldest));
+        let oldest = (0..cached.len()).min_by_key(|at| cached[*at].used().at()).unwrap_or(0);
+        gone.push(cached.swap_remove(oldest));
     }
-    kept.push(Arc::clone(mapping));
-    drop(kept);
+    cached.push(Arc::clone(mapping));
+    drop(cached);
     if !gone.is_empty() {
         // Dropping the last reference to an array frees its space, perhaps gibibytes, and the task should not wait for that.
         // It does wait if no thread can be started.
@@ -57,10 +58,10 @@ pub fn keep(mapping: &Arc<Mapping>) {
 
 /// Empties the cache. Mappings that tasks still use stay mapped.
 pub fn let_go() {
-    let gone = std::mem::take(&mut *KEPT.lock().unwrap_or_else(PoisonError::into_inner));
+    let gone = std::mem::take(&mut *CACHED.lock().unwrap_or_else(PoisonError::into_inner));
     drop(gone);
 }
 
-fn bytes(kept: &[Arc<Mapping>]) -> u64 {
-    kept.iter().map(|mapping| mapping.length()).sum()
+fn bytes(cached: &[Arc<Mapping>]) -> u64 {
+    cached.iter().map(|mapping| mapping.length()).sum()
 }
