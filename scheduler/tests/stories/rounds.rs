@@ -112,6 +112,24 @@ fn a_new_leader_goes_on_with_the_rounds() {
 }
 
 #[test]
+fn a_counted_round_does_not_replace_the_next_one_that_must_not_run_twice() {
+    let mut leader = in_its_first_round(Policy { idempotent: false, ..recurrent() });
+    leader.register(2, Resources::cpus(1), Vec::new());
+    leader.tell(1, attempt(0), task(0, 0), again());
+    let [(runs_on, next, _)] = runs(&leader.live(&[1, 2], 110))[..] else { panic!() };
+    // The other worker has not heard that the first round is counted, and comes first.
+    let (mut leader, other, one) = (leader.succeed(), 3 - runs_on, [range(0, 1)]);
+    let mut actions =
+        leader.register(other, Resources::cpus(1), vec![held(attempt(0), batch(0), &[], &one)]);
+    let running = vec![held(next, batch(0), &one, &[])];
+    actions.extend(leader.register(runs_on, Resources::cpus(1), running));
+    actions.extend(leader.tell(other, attempt(0), task(0, 0), again()));
+    assert!(!orders(&actions).contains(&(runs_on, Order::Cancel { attempt: next })));
+    assert_eq!(runs(&actions), []);
+    assert_eq!(delivered(&leader.done(runs_on, next, task(0, 0))), [(0, range(0, 1))]);
+}
+
+#[test]
 fn what_a_round_has_called_is_not_called_off_by_the_next() {
     let mut leader = in_its_first_round(recurrent());
     let parent = task(0, 0);

@@ -174,6 +174,10 @@ impl Dispatcher {
                 continue;
             }
             let Some(active) = self.activate(state, held.batch) else { continue };
+            // A task that must not run twice belongs to the attempt that the log names. Another one is an earlier round.
+            let started = batch.progress().into_iter().flat_map(|progress| &progress.started);
+            let others = started.filter(|started| started.attempt != held.attempt);
+            let others: Vec<TaskRange> = others.map(|started| started.range).collect();
             let mut take = |ranges: &[TaskRange]| -> RangeSet {
                 let mut free = RangeSet::new();
                 for range in ranges {
@@ -181,6 +185,7 @@ impl Dispatcher {
                         active.held.gaps(part).for_each(|part| free.insert(part));
                     }
                 }
+                others.iter().for_each(|range| free.remove(*range));
                 free.iter().for_each(|part| active.hold(part));
                 free
             };
