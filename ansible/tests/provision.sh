@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Machines on AWS, and back: what docs/CLOUDS.md promises, and what is refused. AWS is moto's server here, which has no machines to log in to:
 # the playbook looks for them on this one (ansible_connection=local). What it needs is in tests/requirements.txt, and on the PATH
-# (`.ci/run` installs it in target/ansible/bin).
+# (`.ci/lint` installs it in target/ansible/bin).
 #
 # All of it runs in a network namespace that has loopback alone, so that nothing reaches a real cloud, whatever is wrong.
 # Exit codes: 0 passed, 1 failed, 77 there can be no such namespace here.

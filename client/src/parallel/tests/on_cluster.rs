@@ -4,8 +4,10 @@ use std::cell::Cell;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use allhands_common::limit::SEGMENT_BYTES_MAX;
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
+use allhands_session::session::writer::CALL_BYTES_MAX;
 use futures_util::StreamExt;
 use serde::ser::Error as _;
 use serde::{Deserialize, Serialize, Serializer};
@@ -177,13 +179,14 @@ fn calls_of_one_task_and_any_size_share_segments_that_an_entry_holds() {
     let (cluster, told) = watched(Manner::default());
     let parallel = Parallel::new().on(&cluster).max_nbytes(None);
     let length = |bytes: Vec<u8>| bytes.len();
-    let sizes = [1, 200 << 10, 3 << 20, 5, 250 << 10, 3 << 20];
+    // Which calls share a segment depends on when the session looks. The last two would not fit into one.
+    let sizes = [1, 200 << 10, 3 << 20, 5, 250 << 10, CALL_BYTES_MAX - 64];
     let calls = sizes.map(|size| parallel.start([delayed(length)(vec![0; size])]).unwrap());
     for (call, size) in calls.into_iter().zip(sizes) {
         assert_eq!(call.wait().unwrap(), [size]);
     }
     let longest = told.lock().unwrap().longest;
-    assert!(longest <= (3 << 20) + 1024, "a segment of {longest} bytes");
+    assert!(longest <= SEGMENT_BYTES_MAX, "a segment of {longest} bytes");
 }
 
 #[test]

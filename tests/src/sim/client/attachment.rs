@@ -349,11 +349,16 @@ impl World {
         (client.last_heard, client.longest_silence) = (None, 0);
         // Queued events belong to the old session.
         client.waiting.clear();
+        client.awaiting.clear();
         if let Some(id) = client.connection.take() {
             self.close(id, End::Peer);
         }
         if let Some(attachment) = self.attachment(number) {
             (attachment.asked, attachment.asks_at) = (false, at);
+            // If it had read before its lease expired, the new session starts over.
+            attachment.begun = false;
+            attachment.waiting.clear();
+            attachment.reading.clear();
         }
         Ok(())
     }
