@@ -126,7 +126,9 @@ fn a_counted_round_does_not_replace_the_next_one_that_must_not_run_twice() {
     actions.extend(leader.tell(other, attempt(0), task(0, 0), again()));
     assert!(!orders(&actions).contains(&(runs_on, Order::Cancel { attempt: next })));
     assert_eq!(runs(&actions), []);
-    assert_eq!(delivered(&leader.done(runs_on, next, task(0, 0))), [(0, range(0, 1))]);
+    leader.done(runs_on, next, task(0, 0));
+    assert!(leader.state.batches[&batch(0)].over());
+    assert_eq!(leader.cause(task(0, 0)), None, "it has its value");
 }
 
 #[test]
