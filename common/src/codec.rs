@@ -10,6 +10,7 @@
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
+use bincode::enc::write::{SizeWriter, Writer};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -51,13 +52,26 @@ const fn config<const LIMIT: usize>() -> bincode::config::Configuration<
 /// When a `Serialize` of `T` fails.
 pub fn encode<T: Serialize>(value: &T, out: &mut Vec<u8>) -> Result<(), EncodeError> {
     struct Append<'a>(&'a mut Vec<u8>);
-    impl bincode::enc::write::Writer for Append<'_> {
+    impl Writer for Append<'_> {
         fn write(&mut self, bytes: &[u8]) -> Result<(), bincode::error::EncodeError> {
             self.0.extend_from_slice(bytes);
             Ok(())
         }
     }
-    bincode::serde::encode_into_writer(value, Append(out), config::<DECODE_BYTES_MAX>()).map_err(
+    write(value, Append(out))
+}
+
+/// The length of the encoding of `value`.
+///
+/// # Errors
+/// As [`encode`].
+pub fn encoded_bytes<T: Serialize>(value: &T) -> Result<usize, EncodeError> {
+    let mut counter = SizeWriter::default();
+    write(value, &mut counter).map(|()| counter.bytes_written)
+}
+
+fn write<T: Serialize>(value: &T, writer: impl Writer) -> Result<(), EncodeError> {
+    bincode::serde::encode_into_writer(value, writer, config::<DECODE_BYTES_MAX>()).map_err(
         |error| EncodeError { what: core::any::type_name::<T>(), reason: error.to_string() },
     )
 }
@@ -103,8 +117,10 @@ mod tests {
     #[test]
     fn the_bytes_are_these() {
         let mut bytes = Vec::new();
-        encode(&(1u8, 300u32, -1i64, true, "ab"), &mut bytes).unwrap();
+        let value = (1u8, 300u32, -1i64, true, "ab");
+        encode(&value, &mut bytes).unwrap();
         assert_eq!(bytes, [1, 251, 44, 1, 1, 1, 2, b'a', b'b']);
+        assert_eq!(encoded_bytes(&value), Ok(bytes.len()));
     }
 
     #[test]

@@ -8,8 +8,8 @@
 //!   which coordinators sign it.
 //! * [`endpoint`] is the UDP socket of a process, and [`connection`] one authenticated QUIC connection on it. [`cause`]
 //!   explains in plain words why a connection failed.
-//! * [`link`] carries frames of one [`Message`](crate::frame::Message) type each way, over a QUIC stream or,
-//!   in the embedded cluster, over a channel in the process.
+//! * [`link`] carries frames of one [`Message`](crate::frame::Message) type each way over a QUIC stream. The embedded
+//!   cluster has a [`channel`] in its place.
 //! * [`handshake`] turns a fresh stream into a link after [`access`] has said that this role may open it.
 //! * [`place`] parses and resolves the coordinators' addresses. [`dial`] keeps links to them, [`roster`] tracks which
 //!   links should exist, and [`complaint`] rate-limits warnings about missing ones.
@@ -17,7 +17,7 @@
 //!
 //! **There is no insecure mode.** An [`endpoint::Endpoint`] cannot be made without an
 //! [`identity::Identity`], so a process without certificates has no address on any network, not even on
-//! loopback. The embedded cluster needs none: its links stay inside the process. A cluster for development
+//! loopback. The embedded cluster needs none: its messages stay inside the process. A cluster for development
 //! uses generated certificates.
 //!
 //! Nothing here survives a crash except the files of [`authority`] and [`identity`].
@@ -25,6 +25,7 @@
 pub mod access;
 pub mod authority;
 pub mod cause;
+pub mod channel;
 pub mod complaint;
 pub mod connection;
 pub mod dial;

@@ -146,7 +146,7 @@ impl Acceptor {
             self.log_refusal(&applicant.refuse(refusal).await);
             return Ok(());
         };
-        self.entrance.clone().client(owner, applicant.welcome(BUILD).await?).await;
+        self.entrance.clone().client(owner, applicant.welcome(BUILD).await?.into()).await;
         Ok(())
     }
 
@@ -156,7 +156,7 @@ impl Acceptor {
             Purpose::Client => self.serve_program(applicant, peer.name).await,
             Purpose::Worker => match applicant.welcome(BUILD).await {
                 Ok(link) => {
-                    self.entrance.worker(&peer.name, link).await;
+                    self.entrance.worker(&peer.name, link.into()).await;
                     Ok(())
                 }
                 Err(error) => Err(error),

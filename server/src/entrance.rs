@@ -10,6 +10,7 @@ use allhands_common::chain::chain;
 use allhands_common::codec;
 use allhands_common::frame::Message;
 use allhands_common::id::LogIndex;
+use allhands_common::net::channel::Channel;
 use allhands_common::net::dial::{self, Down, Event};
 use allhands_common::net::join::{JoinReply, JoinRequest};
 use allhands_common::net::link::{Link, LinkError};
@@ -22,6 +23,27 @@ use tokio::task::spawn_blocking;
 
 use crate::shell::LinkEvent;
 use crate::shell::links::LinkId;
+
+/// The server's end of the way to a client or a worker.
+#[derive(Debug)]
+pub enum Transport<Out, In> {
+    /// To another process.
+    Link(Box<Link<Out, In>>),
+    /// Within the embedded cluster.
+    Channel(Channel<Out, In>),
+}
+
+impl<Out, In> From<Link<Out, In>> for Transport<Out, In> {
+    fn from(link: Link<Out, In>) -> Self {
+        Self::Link(Box::new(link))
+    }
+}
+
+impl<Out, In> From<Channel<Out, In>> for Transport<Out, In> {
+    fn from(channel: Channel<Out, In>) -> Self {
+        Self::Channel(channel)
+    }
+}
 
 /// A handle that passes links and questions to the loop.
 #[derive(Debug, Clone)]
@@ -36,7 +58,7 @@ impl ServerHandle {
     }
 
     /// Serves a client until its link ends.
-    pub async fn client(self, owner: String, link: Link<ToClient, FromClient>) {
+    pub async fn client(self, owner: String, link: Transport<ToClient, FromClient>) {
         let convert = |link, event| match event {
             Event::Up { out, .. } => LinkEvent::ClientUp { link, owner: owner.clone(), out },
             Event::Said(message) => LinkEvent::Client { link, message },
@@ -46,7 +68,7 @@ impl ServerHandle {
     }
 
     /// Serves the worker named `node` until its link ends. The embedded worker has no name.
-    pub async fn worker(self, node: &str, link: Link<ToWorker, FromWorker>) {
+    pub async fn worker(self, node: &str, link: Transport<ToWorker, FromWorker>) {
         let convert = |link, event| match event {
             Event::Up { out, .. } => LinkEvent::WorkerUp { link, node: node.to_owned(), out },
             Event::Said(message) => LinkEvent::Worker { link, message },
@@ -57,7 +79,7 @@ impl ServerHandle {
 
     async fn serve_link<Out: Message + Carries, In: Message + Carries>(
         &self,
-        link: Link<Out, In>,
+        link: Transport<Out, In>,
         convert: impl Fn(LinkId, Event<Out, In>) -> LinkEvent,
     ) {
         let id = LinkId(self.next_link.fetch_add(1, Ordering::Relaxed));
@@ -65,11 +87,12 @@ impl ServerHandle {
             let event = convert(id, event);
             async { self.link_events.send(event).await.is_ok() }
         };
-        let down = match dial::serve(link, None, tell).await {
-            Some(down) => down,
-            // The loop has dropped the link.
-            None => Down::Ended,
+        let down = match link {
+            Transport::Link(link) => dial::serve(*link, None, tell).await,
+            Transport::Channel(channel) => channel.serve(tell).await,
         };
+        // `None` means that the loop has dropped the link.
+        let down = down.unwrap_or(Down::Ended);
         match &down {
             // A `Lost` link that cannot be retried was closed on this side. Its messages were readable.
             Down::Lost(error)

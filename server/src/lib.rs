@@ -24,7 +24,7 @@ mod shell;
 mod start;
 
 pub use durability::Durability;
-pub use entrance::ServerHandle;
+pub use entrance::{ServerHandle, Transport};
 pub use shell::history::Recorder;
 pub use shell::programs::serve as piece_of_program;
 pub use shell::trust::revocation;

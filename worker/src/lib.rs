@@ -8,7 +8,7 @@
 //!
 //! The [`Agent`](allhands_scheduler::Agent) decides what runs, in which order, and what is reported; this crate does the I/O.
 //! [`run`] gets its environment from the caller. The daemon passes QUIC links and a program store; the embedded cluster passes
-//! an in-process link and the program itself.
+//! a channel and the program itself.
 //!
 //! Invariants: no user code runs in this process; no executor outlives it; only the pool's spawner thread starts processes.
 
@@ -22,6 +22,6 @@ mod session;
 mod shell;
 mod standing;
 
-pub use session::{Coordinators, WorkerLink};
+pub use session::Coordinators;
 pub use shell::{Config, RunError, run};
 pub use standing::Standing;

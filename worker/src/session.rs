@@ -11,9 +11,9 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use allhands_common::chain::chain;
+use allhands_common::net::channel::Channel;
 use allhands_common::net::dial::Event;
 use allhands_common::net::endpoint::Endpoint;
-use allhands_common::net::link::Link;
 use allhands_common::net::place::Place;
 use allhands_common::net::roster::{Roster, Turnover};
 use allhands_common::wire::members::Members;
@@ -32,9 +32,6 @@ const EVENTS_MAX: usize = 256;
 /// How long links may take to close gracefully.
 const END_MAX: Duration = Duration::from_secs(1);
 
-/// The worker's end of a link.
-pub type WorkerLink = Link<FromWorker, ToWorker>;
-
 /// Where the coordinators are.
 #[derive(Debug)]
 pub enum Coordinators {
@@ -46,7 +43,7 @@ pub enum Coordinators {
         places: Vec<Place>,
     },
     /// In this process: an embedded cluster.
-    Embedded(WorkerLink),
+    Embedded(Channel<FromWorker, ToWorker>),
 }
 
 /// One of the links, by its index in the configuration.
@@ -162,9 +159,12 @@ impl Session {
 
     /// Closes the links gracefully, so that queued messages still arrive.
     pub(crate) async fn end(self) {
-        let Self { outs, events, mut tasks, .. } = self;
+        let Self { outs, events, remotes, mut tasks, .. } = self;
         drop((outs, events));
-        _ = timeout(END_MAX, async { while tasks.join_next().await.is_some() {} }).await;
+        // The messages of a channel are with the peer already.
+        if remotes.is_some() {
+            _ = timeout(END_MAX, async { while tasks.join_next().await.is_some() {} }).await;
+        }
     }
 
     fn handle_link_event(

@@ -114,7 +114,7 @@ pub async fn open_link<Out: Message, In: Message>(
                 return Err(OpenError::Refused { peer: peer.clone(), source: reason });
             }
             let welcome = reader.decode(&head)?;
-            Ok((Link::quic(writer, reader), welcome))
+            Ok((Link::new(writer, reader), welcome))
         };
     tokio::time::timeout(HANDSHAKE_DEADLINE, exchange)
         .await
@@ -195,7 +195,7 @@ impl Applicant {
         }
         self.writer.queue(&Welcome { build: build.to_owned() }, Bytes::new())?;
         self.writer.flush().await?;
-        Ok(Link::quic(self.writer, self.reader))
+        Ok(Link::new(self.writer, self.reader))
     }
 
     /// Refuses the link for a reason that only the caller knows. The error is for the log.

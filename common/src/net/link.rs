@@ -1,7 +1,4 @@
-//! A link: frames of one message type in each direction, in order, between two parties.
-//!
-//! The same type runs over a QUIC stream between processes and over a bounded channel inside one (the
-//! embedded cluster), where a message is moved and never encoded. The user of a link cannot tell which.
+//! A link: frames of one message type in each direction, in order, over a QUIC stream.
 //!
 //! Every method is cancel-safe, so both halves can be used in a `select!`. After a dropped `recv` or `flush`, the next
 //! call continues where it stopped. A dropped `feed` has queued its whole frame or nothing. A message is never torn.
@@ -9,13 +6,14 @@
 //! A sender that is dropped without [`LinkSender::finish`] is *abandoned*: its peer gets an error, not the
 //! orderly end, because frames may be missing.
 
+use std::marker::PhantomData;
+
 use bytes::Bytes;
 
 use crate::frame::{Message, newest};
 
 mod carrying;
 mod error;
-mod local;
 mod pace;
 mod reader;
 mod writer;
@@ -33,54 +31,29 @@ pub struct Link<Out, In> {
 
 /// The half that sends.
 #[derive(Debug)]
-pub struct LinkSender<Out>(SenderKind<Out>);
+pub struct LinkSender<Out> {
+    writer: FrameWriter,
+    message: PhantomData<fn(Out)>,
+}
 
 /// The half that receives.
 #[derive(Debug)]
-pub struct LinkReceiver<In>(ReceiverKind<In>);
-
-#[derive(Debug)]
-enum SenderKind<Out> {
-    Quic(FrameWriter),
-    Local(local::Sender<Out>),
-}
-
-#[derive(Debug)]
-enum ReceiverKind<In> {
-    Quic(FrameReader),
-    Local(local::Receiver<In>),
+pub struct LinkReceiver<In> {
+    reader: FrameReader,
+    message: PhantomData<fn() -> In>,
 }
 
 impl<Out: Message, In: Message> Link<Out, In> {
-    /// Two ends of a link inside this process, each direction holding at most `frames_max` frames.
-    pub fn pair(frames_max: usize) -> (Self, Link<In, Out>) {
-        let (out_sender, out_receiver) = local::channel(frames_max);
-        let (in_sender, in_receiver) = local::channel(frames_max);
-        (
-            Self {
-                sender: LinkSender(SenderKind::Local(out_sender)),
-                receiver: LinkReceiver(ReceiverKind::Local(in_receiver)),
-            },
-            Link {
-                sender: LinkSender(SenderKind::Local(in_sender)),
-                receiver: LinkReceiver(ReceiverKind::Local(out_receiver)),
-            },
-        )
-    }
-
-    pub(super) fn quic(writer: FrameWriter, reader: FrameReader) -> Self {
+    pub(super) fn new(writer: FrameWriter, reader: FrameReader) -> Self {
         Self {
-            sender: LinkSender(SenderKind::Quic(writer)),
-            receiver: LinkReceiver(ReceiverKind::Quic(reader)),
+            sender: LinkSender { writer, message: PhantomData },
+            receiver: LinkReceiver { reader, message: PhantomData },
         }
     }
 
     /// The protocol version that both ends speak. Newer messages must not be sent on this link.
     pub fn version(&self) -> u16 {
-        match &self.receiver.0 {
-            ReceiverKind::Quic(reader) => newest().min(reader.version()),
-            ReceiverKind::Local(_) => newest(),
-        }
+        newest().min(self.receiver.reader.version())
     }
 
     /// The halves, for two tasks or two arms of a `select!`.
@@ -106,26 +79,15 @@ impl<Out: Message, In: Message> Link<Out, In> {
 
 impl<Out: Message> LinkSender<Out> {
     /// Queues one frame. Several small frames fed in a row leave in one packet with the next [`Self::flush`];
-    /// this waits only when more than 1 MiB (in-process: as many frames as the link holds) is queued already.
+    /// this waits only when more than 1 MiB is queued already.
     pub async fn feed(&mut self, message: Out, bulk: Bytes) -> Result<(), LinkError> {
-        match &mut self.0 {
-            SenderKind::Quic(writer) => {
-                writer.flush_if_full().await?;
-                writer.queue(&message, bulk)
-            }
-            SenderKind::Local(sender) => {
-                sender.flush_if_full().await?;
-                sender.queue(message, bulk)
-            }
-        }
+        self.writer.flush_if_full().await?;
+        self.writer.queue(&message, bulk)
     }
 
     /// Waits until everything fed has been handed to the transport (not: received by the peer).
     pub async fn flush(&mut self) -> Result<(), LinkError> {
-        match &mut self.0 {
-            SenderKind::Quic(writer) => writer.flush().await,
-            SenderKind::Local(sender) => sender.flush().await,
-        }
+        self.writer.flush().await
     }
 
     /// [`Self::feed`] and [`Self::flush`].
@@ -137,10 +99,7 @@ impl<Out: Message> LinkSender<Out> {
     /// Ends this direction in order, and waits until the peer has all of it. A peer that reads nothing makes
     /// this wait until the connection ends: give it a deadline.
     pub async fn finish(self) -> Result<(), LinkError> {
-        match self.0 {
-            SenderKind::Quic(writer) => writer.finish().await,
-            SenderKind::Local(sender) => sender.finish().await,
-        }
+        self.writer.finish().await
     }
 }
 
@@ -148,9 +107,6 @@ impl<In: Message> LinkReceiver<In> {
     /// The next frame, or `None` once the peer has finished in order. After an error there is nothing more
     /// to receive: drop the link.
     pub async fn recv(&mut self) -> Result<Option<(In, Bytes)>, LinkError> {
-        match &mut self.0 {
-            ReceiverKind::Quic(reader) => reader.message().await,
-            ReceiverKind::Local(receiver) => receiver.message().await,
-        }
+        self.reader.message().await
     }
 }

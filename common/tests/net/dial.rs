@@ -4,13 +4,14 @@ use std::net::{Ipv6Addr, SocketAddr};
 use std::sync::Mutex;
 use std::time::Duration;
 
-use crate::support::{DEADLINE, Down as Back, Up, authority, chain, identity, serve_echo, soon};
+use crate::support::{
+    DEADLINE, Down as Back, Up, authority, both_ends, chain, identity, serve_echo, soon,
+};
 use allhands_common::net::access::{Purpose, Role};
 use allhands_common::net::authority::Authority;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::dial::{self, Dialler, Down, Event};
 use allhands_common::net::endpoint::{ConnectError, Endpoint, Expected};
-use allhands_common::net::link::Link;
 use allhands_common::net::place::Place;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
@@ -106,7 +107,7 @@ async fn who_answers_and_refuses_says_more_than_who_is_silent() {
 
 #[tokio::test]
 async fn what_was_put_in_is_still_sent_when_nobody_listens_any_more() {
-    let (near, far) = Link::<Up, Back>::pair(4);
+    let (near, far, _alive) = soon(both_ends()).await;
     let (mut sender, mut receiver) = far.split();
     let out: Mutex<Option<UnboundedSender<Up>>> = Mutex::default();
     let served = dial::serve(near, None, |event| {

@@ -147,6 +147,23 @@ pub(crate) async fn open(connection: &Connection) -> Result<Link<Up, Down>, Open
     open_link(connection, Purpose::Client, "test").await.map(|(link, _)| link)
 }
 
+/// Both ends of a link, and what keeps them alive.
+pub(crate) async fn both_ends() -> (Link<Up, Down>, Link<Down, Up>, impl Sized) {
+    let ca = authority(1);
+    let server = bind(identity(&ca, Role::Coordinator, "c1"));
+    let client = bind(identity(&ca, Role::Client, "alice"));
+    let near = async {
+        let connection = dial(&client, server.local_address().unwrap()).await.unwrap();
+        open(&connection).await.unwrap()
+    };
+    let far = async {
+        let connection = server.accept().await.unwrap().establish().await.unwrap();
+        accept_link(&connection).await.unwrap().unwrap().welcome("test").await.unwrap()
+    };
+    let (near, far) = tokio::join!(near, far);
+    (near, far, (server, client))
+}
+
 /// Sends one frame and expects it back.
 pub(crate) async fn assert_echoes(link: &mut Link<Up, Down>, text: &str, bulk: Bytes) {
     link.send(Up(text.to_owned()), bulk.clone()).await.unwrap();

@@ -174,10 +174,7 @@ fn head_bytes(command: &Command) -> usize {
         | Command::CancelTasks { .. }
         | Command::CancelGroup { .. }
         | Command::Trust(_)
-        | Command::JoinWorker { .. } => {
-            let mut head = Vec::new();
-            codec::encode(command, &mut head).map_or(usize::MAX / 2, |()| head.len())
-        }
+        | Command::JoinWorker { .. } => codec::encoded_bytes(command).unwrap_or(usize::MAX / 2),
     }
 }
 

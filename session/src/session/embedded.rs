@@ -1,5 +1,5 @@
-//! The embedded cluster: a coordinator and a worker on the session's own thread, with links that stay
-//! inside the process. Executors are real processes of this very program.
+//! The embedded cluster: a coordinator and a worker on the session's own thread, with channels
+//! between them. Executors are real processes of this very program.
 //!
 //! Nothing survives the process, and nothing needs to: an acknowledgement means applied.
 
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use allhands_common::blob::BlobId;
 use allhands_common::id::{BootId, TaskId, WorkerId};
-use allhands_common::net::link::Link;
+use allhands_common::net::channel::Channel;
 use allhands_common::resources::Resources;
 use allhands_scheduler::AgentConfig;
 use allhands_server::cache;
@@ -28,12 +28,9 @@ use tokio::task::{JoinHandle, spawn_local};
 
 use crate::error::{Error, chain};
 use crate::session::data::LocalWorker;
-use crate::session::link::ClientLink;
+use crate::session::link::ClientChannel;
 use crate::session::program::SCRIPT;
 use crate::session::thread::{EmbeddedConfig, random_id};
-
-/// The capacity of an in-process link, in frames: one log entry's worth of small ones.
-const LINK_FRAMES: usize = 256;
 
 /// How long shutdown may take: the worker's grace period for executors, plus its own exit.
 const END_MAX: Duration = Duration::from_millis(2_300);
@@ -41,7 +38,7 @@ const END_MAX: Duration = Duration::from_millis(2_300);
 /// The owner of this process's jobs and results. There is no certificate to name one.
 const OWNER: &str = "embedded";
 
-/// Why the cluster ended unexpectedly. Set before its link closes.
+/// Why the cluster ended unexpectedly. Set before its channel closes.
 pub(super) type Why = Rc<OnceCell<String>>;
 
 /// A cluster on this thread.
@@ -68,7 +65,7 @@ impl Embedded {
 
     /// Ends the cluster: first the executors, then the directories that they write to.
     pub(super) async fn end(self) {
-        // This closes the coordinator's links. The worker then ends its executors.
+        // This closes the coordinator's channels. The worker then ends its executors.
         self.coordinator.abort();
         if !self.worker.is_finished() {
             _ = tokio::time::timeout(END_MAX, self.worker).await;
@@ -90,11 +87,11 @@ impl LocalWorker for Blobs {
     }
 }
 
-/// Starts a cluster as tasks of this thread (`spawn_local`). Also returns the session's link to the coordinator.
+/// Starts a cluster as tasks of this thread (`spawn_local`). Also returns the session's channel to the coordinator.
 ///
 /// # Errors
 /// The temporary directory cannot be written.
-pub(super) fn start(config: EmbeddedConfig) -> Result<(Embedded, ClientLink, Why), Error> {
+pub(super) fn start(config: EmbeddedConfig) -> Result<(Embedded, ClientChannel, Why), Error> {
     let failed = |error: io::Error| Error::embedded(chain(&error));
     let unmade = |error| {
         let folder = std::env::temp_dir();
@@ -141,8 +138,8 @@ pub(super) fn start(config: EmbeddedConfig) -> Result<(Embedded, ClientLink, Why
         alone_max: Duration::ZERO,
         looks: mpsc::channel(1).1,
     };
-    let (client, clients_end) = Link::pair(LINK_FRAMES);
-    let (workers_link, workers_end) = Link::pair(LINK_FRAMES);
+    let (client, clients_end) = Channel::pair();
+    let (workers_channel, workers_end) = Channel::pair();
     let why = Why::default();
     let coordinators = Rc::clone(&why);
     let coordinator = spawn_local(async move {
@@ -150,17 +147,17 @@ pub(super) fn start(config: EmbeddedConfig) -> Result<(Embedded, ClientLink, Why
             _ = coordinators.set(chain(&error));
         }
     });
-    spawn_local(entrance.clone().client(OWNER.into(), clients_end));
+    spawn_local(entrance.clone().client(OWNER.into(), clients_end.into()));
     let core = coordinator.abort_handle();
     spawn_local(async move {
-        entrance.worker("", workers_end).await;
+        entrance.worker("", workers_end.into()).await;
         // Without its worker nothing would ever run.
         core.abort();
     });
     let workers = Rc::clone(&why);
     let worker = spawn_local(async move {
         let never = std::future::pending();
-        let run = allhands_worker::run(worker, Coordinators::Embedded(workers_link), never);
+        let run = allhands_worker::run(worker, Coordinators::Embedded(workers_channel), never);
         if let Err(error) = run.await {
             _ = workers.set(chain(&error));
         }

@@ -9,9 +9,9 @@ use std::time::Duration;
 use allhands_common::chain::chain;
 use allhands_common::id::CoordinatorId;
 use allhands_common::net::access::Purpose;
-use allhands_common::net::dial::{self, Dialler, Event};
+use allhands_common::net::channel::Channel;
+use allhands_common::net::dial::{Dialler, Event};
 use allhands_common::net::endpoint::Endpoint;
-use allhands_common::net::link::Link;
 use allhands_common::net::place::Place;
 use allhands_common::net::roster::{Roster, Turnover};
 use allhands_common::wire::client::{FromClient, ToClient};
@@ -23,8 +23,8 @@ use tokio::time::timeout;
 
 use super::NoLink;
 
-/// The client's end of a link.
-pub type ClientLink = Link<FromClient, ToClient>;
+/// The client's end of the channel to an embedded cluster.
+pub type ClientChannel = Channel<FromClient, ToClient>;
 
 /// An event on the links, for the session's loop.
 #[derive(Debug)]
@@ -139,17 +139,17 @@ impl Links {
     }
 }
 
-/// Serves an in-process link until it closes, and returns the cause. Returns `None` if the session ended first.
+/// Serves a channel until it closes, and returns the cause. Returns `None` if the session ended first.
 #[cfg_attr(
     not(any(feature = "embedded", test)),
     expect(dead_code, reason = "the cluster is never in this process")
 )]
 pub(super) async fn serve(
     peer: Peer,
-    link: ClientLink,
+    channel: ClientChannel,
     events: &UnboundedSender<LinkEvent>,
 ) -> Option<String> {
-    let ended = dial::serve(link, None, |event| ready(tell(events, peer, event))).await;
+    let ended = channel.serve(|event| ready(tell(events, peer, event))).await;
     ended.map(|down| chain(&down))
 }
 

@@ -349,10 +349,8 @@ pub const SPEC_BYTES_MAX: usize = ENTRY_BYTES_MAX - SEGMENT_BYTES_MAX - (16 << 1
 
 /// The encoded length of `spec`.
 pub fn spec_bytes(spec: &BatchSpec) -> usize {
-    let mut bytes = Vec::new();
     // Encoding strings and numbers cannot fail.
-    _ = codec::encode(spec, &mut bytes);
-    bytes.len()
+    codec::encoded_bytes(spec).unwrap_or_default()
 }
 
 impl Feed {

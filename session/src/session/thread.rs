@@ -5,6 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak, mpsc};
 use std::time::Duration;
 
 use allhands_common::id::{ClusterId, SessionId};
+#[cfg(any(test, feature = "played"))]
+use allhands_common::net::channel::Channel;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::local;
@@ -278,11 +280,11 @@ async fn beside(
     config: Config,
     executable: Executable,
     data: Data,
-    client: link::ClientLink,
+    client: link::ClientChannel,
     why: std::rc::Rc<std::cell::OnceCell<String>>,
 ) {
     let (events, links) = unbounded_channel();
-    let served = tokio::task::spawn_local(async move {
+    tokio::task::spawn_local(async move {
         if let Some(link_ended) =
             link::serve(allhands_scheduler::client::Peer(0), client, &events).await
         {
@@ -291,19 +293,14 @@ async fn beside(
         }
     });
     run(session, Beginning { config, executable, data, peers: 1, links }).await;
-    _ = tokio::time::timeout(Duration::from_millis(500), served).await;
 }
 
 /// Starts a session against a coordinator that a test plays.
 #[cfg(any(test, feature = "played"))]
 #[expect(clippy::unwrap_used, reason = "a test that cannot set up its session fails")]
 pub fn start_beside<F: Future<Output = ()> + 'static>(
-    coordinator: impl FnOnce(allhands_common::net::link::Link<ToClient, FromClient>) -> F
-    + Send
-    + 'static,
+    coordinator: impl FnOnce(Channel<ToClient, FromClient>) -> F + Send + 'static,
 ) -> Running {
-    use allhands_common::net::link::Link;
-
     use super::data::NoWorker;
 
     let session = Arc::new(Session::default());
@@ -313,7 +310,7 @@ pub fn start_beside<F: Future<Output = ()> + 'static>(
     let cluster = ClusterId(random_id().unwrap());
     std::thread::spawn(move || {
         local::run(async move {
-            let (client, theirs) = Link::pair(64);
+            let (client, theirs) = Channel::pair();
             tokio::task::spawn_local(coordinator(theirs));
             let executable = Executable::hashed();
             let (config, executable) =

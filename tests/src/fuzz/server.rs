@@ -2,18 +2,17 @@
 
 use std::time::Duration;
 
-use allhands_common::frame::Message;
-use allhands_common::net::link::{Link, LinkReceiver};
-use allhands_common::wire::client::{FromClient, ToClient};
-use allhands_common::wire::worker::{FromWorker, ToWorker};
+use allhands_common::bulk::{self, Carries};
+use allhands_common::net::channel::Channel;
 use allhands_server::cache;
+use bytes::Bytes;
 use tokio::task::{LocalSet, spawn_local, yield_now};
 
 use super::{directory, runtime};
 use crate::talk::{Said, Talk};
 
-/// Frames that wait in a link.
-const FRAMES: usize = 1024;
+/// Messages that are taken from one input.
+const MESSAGES_MAX: usize = 1024;
 
 /// Nothing that they say ends it.
 pub fn server(bytes: &[u8]) {
@@ -28,19 +27,15 @@ pub fn server(bytes: &[u8]) {
         let (entrance, core) =
             allhands_server::embedded(&dir.path().join("segments"), cache).expect("it starts");
         let core = spawn_local(core);
-        let (client, theirs) = Link::<FromClient, ToClient>::pair(FRAMES);
-        spawn_local(entrance.clone().client("ann".into(), theirs));
-        let (worker, theirs) = Link::<FromWorker, ToWorker>::pair(FRAMES);
-        spawn_local(async move { entrance.worker("", theirs).await });
-        let ((mut client, to_client), (mut worker, to_worker)) = (client.split(), worker.split());
-        spawn_local(hear(to_client));
-        spawn_local(hear(to_worker));
-        for said in Talk::read(bytes).take(FRAMES) {
-            // A link that it has ended takes nothing.
-            _ = match said {
-                Said::ByClient(message, bulk) => client.send(*message, bulk).await,
-                Said::ByWorker(message, bulk) => worker.send(*message, bulk).await,
-            };
+        let (client, theirs) = Channel::pair();
+        spawn_local(entrance.clone().client("ann".into(), theirs.into()));
+        let (worker, theirs) = Channel::pair();
+        spawn_local(async move { entrance.worker("", theirs.into()).await });
+        for said in Talk::read(bytes).take(MESSAGES_MAX) {
+            match said {
+                Said::ByClient(message, bulk) => say(&client, *message, bulk),
+                Said::ByWorker(message, bulk) => say(&worker, *message, bulk),
+            }
             yield_now().await;
         }
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -48,6 +43,8 @@ pub fn server(bytes: &[u8]) {
     });
 }
 
-async fn hear<T: Message>(mut link: LinkReceiver<T>) {
-    while let Ok(Some(_)) = link.recv().await {}
+fn say<Out: Carries, In>(channel: &Channel<Out, In>, mut message: Out, bulk: Bytes) {
+    bulk::attach(&mut message, bulk).expect("`Talk` takes as much as is announced");
+    // A channel that the server has ended takes nothing.
+    _ = channel.out.send(message);
 }

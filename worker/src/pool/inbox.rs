@@ -40,7 +40,7 @@ impl Inbox {
             if let Some(message) = self.take()? {
                 return Ok(Some(message));
             }
-            self.buffer.reserve(READ_BYTES);
+            self.make_room();
             // Unlike `try_read_buf` this knows that a short read has emptied the socket.
             if !matches!(stream.read_buf(&mut self.buffer).await, Ok(1..)) {
                 return Ok(None);
@@ -50,13 +50,20 @@ impl Inbox {
 
     /// Reads once, without waiting.
     pub(super) fn read(&mut self, stream: &OwnedReadHalf) -> Read {
-        self.buffer.reserve(READ_BYTES);
+        self.make_room();
         match stream.try_read_buf(&mut self.buffer) {
             Ok(0) => Read::End,
             Ok(_) => Read::Some,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => Read::NothingNow,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => Read::Some,
             Err(_) => Read::End,
+        }
+    }
+
+    /// Short frames share a buffer. A new one for each would cost an allocation, and stay for as long as its outcomes.
+    fn make_room(&mut self) {
+        if self.buffer.capacity() - self.buffer.len() < READ_BYTES / 2 {
+            self.buffer.reserve(READ_BYTES);
         }
     }
 

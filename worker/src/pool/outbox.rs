@@ -16,6 +16,9 @@ const PIECES_MAX: usize = 32;
 /// Bulk data up to this size is copied behind the frame's head, which is cheaper than a separate buffer.
 const COPIED_BYTES_MAX: usize = 4 << 10;
 
+/// Room for a load of a few short calls. The encoder would grow an empty buffer in five steps.
+const SHORT_FRAME_BYTES: usize = 256;
+
 /// The queue of frames. Bounded by what an executor may hold: its loads, and the common parts of their batches.
 #[derive(Debug, Default)]
 pub(super) struct Outbox {
@@ -34,6 +37,7 @@ impl Outbox {
     pub(super) fn push(&self, message: &mut ToExecutor) -> Result<(), EncodeError> {
         let (mut tail, mut bulk) = (self.tail.borrow_mut(), Vec::new());
         let whole = tail.len();
+        tail.reserve(SHORT_FRAME_BYTES);
         if let Err(error) = write_frame(message, &mut tail, &mut bulk) {
             tail.truncate(whole);
             return Err(error);

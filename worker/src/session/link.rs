@@ -1,13 +1,14 @@
 //! One link to a coordinator. It runs in its own task, so that the worker's loop never waits for a coordinator.
 
 use allhands_common::net::access::Purpose;
-use allhands_common::net::dial::{self, Dialler, Event};
+use allhands_common::net::channel::Channel;
+use allhands_common::net::dial::{Dialler, Event};
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::place::Place;
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use tokio::sync::mpsc;
 
-use super::{Peer, WorkerLink};
+use super::Peer;
 
 /// Release of this worker, for the coordinator's log.
 const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
@@ -26,9 +27,13 @@ pub(super) async fn keep(
     dialler.keep(|event| tell(&events, peer, event)).await;
 }
 
-/// Serves an in-process link until it ends. It never reconnects.
-pub(super) async fn serve(peer: Peer, link: WorkerLink, events: mpsc::Sender<LinkEvent>) {
-    let ended = dial::serve(link, None, |event| tell(&events, peer, event)).await;
+/// Serves the embedded cluster's channel until it ends. It never reconnects.
+pub(super) async fn serve(
+    peer: Peer,
+    channel: Channel<FromWorker, ToWorker>,
+    events: mpsc::Sender<LinkEvent>,
+) {
+    let ended = channel.serve(|event| tell(&events, peer, event)).await;
     if let Some(down) = ended {
         tell(&events, peer, Event::Down(down)).await;
     }

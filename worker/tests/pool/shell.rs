@@ -4,7 +4,7 @@ use std::future::pending;
 
 use allhands::delayed;
 use allhands_common::id::{BootId, CoordinatorId, Term, WorkerId};
-use allhands_common::net::link::Link;
+use allhands_common::net::channel::Channel;
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::wire::worker::{Ended, FromWorker, Order, RangeEnd, Run, ToWorker};
@@ -15,7 +15,7 @@ use allhands_worker::{Config, Coordinators, platform};
 
 use crate::support::{Calls, Outcomes, PATIENCE, attempt, calls, note};
 
-type Leader = Link<ToWorker, FromWorker>;
+type Leader = Channel<ToWorker, FromWorker>;
 
 fn triple(n: u64) -> u64 {
     3 * n
@@ -52,7 +52,7 @@ fn with_worker(
         alone_max: std::time::Duration::ZERO,
         looks: tokio::sync::mpsc::channel(1).1,
     };
-    let (near, far) = Link::pair(64);
+    let (near, far) = Channel::pair();
     let both = async {
         tokio::join!(
             async {
@@ -64,14 +64,14 @@ fn with_worker(
     runtime.block_on(async { tokio::time::timeout(PATIENCE, both).await.expect("it hangs") });
 }
 
-async fn say(link: &mut Leader, message: ToWorker) {
-    link.send(message, bytes::Bytes::new()).await.unwrap();
+fn say(link: &Leader, message: ToWorker) {
+    link.out.send(message).unwrap();
 }
 
 /// The next message that is no heartbeat.
 async fn hear(link: &mut Leader) -> Option<FromWorker> {
     loop {
-        match link.recv().await.unwrap()?.0 {
+        match link.incoming.recv().await? {
             FromWorker::Heartbeat { .. } => {}
             other => return Some(other),
         }
@@ -80,10 +80,10 @@ async fn hear(link: &mut Leader) -> Option<FromWorker> {
 
 /// The worker's registration with the leader of `term`.
 async fn register(link: &mut Leader, term: u64) -> Vec<allhands_common::wire::worker::Held> {
-    say(link, ToWorker::Leader { term: Term(term), leader: CoordinatorId(1) }).await;
+    say(link, ToWorker::Leader { term: Term(term), leader: CoordinatorId(1) });
     let Some(FromWorker::Register(registration)) = hear(link).await else { panic!() };
     assert_eq!(registration.worker, WorkerId(7));
-    say(link, ToWorker::Registered { term: Term(term) }).await;
+    say(link, ToWorker::Registered { term: Term(term) });
     registration.held
 }
 
@@ -124,7 +124,7 @@ fn orders_become_outcomes_which_are_owed_until_they_are_committed() {
         assert!(register(&mut link, 1).await.is_empty());
         let calls = calls((0..1000).map(delayed(triple)));
         let orders = run(1, &calls);
-        say(&mut link, ToWorker::Orders { term: Term(1), number: 1, orders }).await;
+        say(&link, ToWorker::Orders { term: Term(1), number: 1, orders });
         let got = outcomes(&mut link, 1000).await;
         assert!(got.iter().all(|(n, (_, bytes))| bytes[..] == (3 * u64::from(*n)).to_le_bytes()));
         // A new leader has not committed them: they are still owed, and said again.
@@ -136,7 +136,7 @@ fn orders_become_outcomes_which_are_owed_until_they_are_committed() {
         assert_eq!(outcomes(&mut link, 1000).await, got);
         let range = TaskRange::new(0, 1000);
         let orders = vec![Order::Committed { attempt: attempt(1), range }];
-        say(&mut link, ToWorker::Orders { term: Term(2), number: 1, orders }).await;
+        say(&link, ToWorker::Orders { term: Term(2), number: 1, orders });
         assert!(register(&mut link, 3).await.is_empty());
     });
 }
@@ -152,13 +152,13 @@ fn a_worker_that_is_told_to_end_gives_back_what_is_owed_first() {
         register(&mut link, 1).await;
         let calls = calls((0..10).map(delayed(triple)));
         let orders = run(1, &calls);
-        say(&mut link, ToWorker::Orders { term: Term(1), number: 1, orders }).await;
+        say(&link, ToWorker::Orders { term: Term(1), number: 1, orders });
         outcomes(&mut link, 10).await;
         stop.send(()).unwrap();
         assert_eq!(hear(&mut link).await, Some(FromWorker::Draining));
         let range = TaskRange::new(0, 10);
         let orders = vec![Order::Committed { attempt: attempt(1), range }];
-        say(&mut link, ToWorker::Orders { term: Term(1), number: 2, orders }).await;
+        say(&link, ToWorker::Orders { term: Term(1), number: 2, orders });
         while hear(&mut link).await.is_some() {}
     });
 }

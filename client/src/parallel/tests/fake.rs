@@ -9,7 +9,7 @@ use allhands_common::codec;
 use allhands_common::execution::{Awaited, Given, Mention, Need, StandIn};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, JobId, TaskId, Term};
-use allhands_common::net::link::Link;
+use allhands_common::net::channel::Channel;
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{
@@ -84,7 +84,7 @@ pub(crate) fn watched(manner: Manner) -> (Cluster, Arc<Mutex<Told>>) {
         let (batches, outcomes) = (BTreeMap::new(), BTreeMap::new());
         let mut fake = Fake { manner, link, batches, outcomes, told: hears };
         // The end of the link is the end of the test.
-        while let Ok(Some(message)) = fake.hear().await {
+        while let Some(message) = fake.link.incoming.recv().await {
             if manner.ends && matches!(message, FromClient::OpenBatch { .. }) {
                 break;
             }
@@ -99,7 +99,7 @@ pub(crate) fn watched(manner: Manner) -> (Cluster, Arc<Mutex<Told>>) {
 
 struct Fake {
     manner: Manner,
-    link: Link<ToClient, FromClient>,
+    link: Channel<ToClient, FromClient>,
     batches: BTreeMap<BatchId, Batch>,
     /// What came of tasks: tag, codec, string.
     outcomes: Outcomes,
@@ -125,25 +125,21 @@ struct Batch {
 }
 
 impl Fake {
-    async fn hear(&mut self) -> Result<Option<FromClient>, allhands_common::net::link::LinkError> {
-        Ok(self.link.recv().await?.map(|(message, _)| message))
-    }
-
-    async fn say(&mut self, message: ToClient) {
-        _ = self.link.send(message, Bytes::new()).await;
+    fn say(&self, message: ToClient) {
+        _ = self.link.out.send(message);
     }
 
     async fn answer(&mut self, message: FromClient) {
         match message {
             FromClient::Attach { .. } => {
-                self.say(ToClient::Attached { term: Term(1), batches: Vec::new(), slots: 2 }).await;
+                self.say(ToClient::Attached { term: Term(1), batches: Vec::new(), slots: 2 });
             }
             FromClient::OpenJob { request, .. } => {
-                self.say(ToClient::JobOpened { request, job: JobId(1) }).await;
+                self.say(ToClient::JobOpened { request, job: JobId(1) });
             }
             FromClient::OpenBatch { batch, .. } if self.manner.refuses => {
                 let reason = "no such thing".to_owned();
-                self.say(ToClient::Refused { batch: Some(batch), request: None, reason }).await;
+                self.say(ToClient::Refused { batch: Some(batch), request: None, reason });
             }
             FromClient::OpenBatch {
                 batch,
@@ -189,12 +185,12 @@ impl Fake {
             FromClient::Seal { batch, tasks } => self.seal(batch, tasks).await,
             FromClient::Cancel { batch, reason } => {
                 let rest = Some(failed(Cause::Cancelled { reason }));
-                self.end(batch, rest).await;
+                self.end(batch, rest);
             }
             FromClient::CancelTasks { batch, range } => {
                 self.told.lock().unwrap().called_off.push(range);
                 if self.batches.get(&batch).is_some_and(|known| known.kept) {
-                    self.call_off(batch, range).await;
+                    self.call_off(batch, range);
                 }
             }
             FromClient::Acknowledge(batches) => {
@@ -211,7 +207,7 @@ impl Fake {
                     first: of.task.index,
                     outcome: self.given(of).into(),
                 });
-                self.say(ToClient::Given(given.collect())).await;
+                self.say(ToClient::Given(given.collect()));
             }
             FromClient::Alive
             | FromClient::Unawait(_)
@@ -257,7 +253,7 @@ impl Fake {
     }
 
     /// Ends tasks that never run.
-    async fn call_off(&mut self, batch: BatchId, range: TaskRange) {
+    fn call_off(&mut self, batch: BatchId, range: TaskRange) {
         let mut string = Vec::new();
         let reason = "its caller wants no more of it".to_owned();
         codec::encode(&failed(Cause::Cancelled { reason }), &mut string).unwrap();
@@ -265,7 +261,7 @@ impl Fake {
         let known = self.batches.get_mut(&batch).unwrap();
         let sequence = known.segments;
         known.segments += 1;
-        self.say(ToClient::Outcomes { batch, sequence, range, segment, last: false }).await;
+        self.say(ToClient::Outcomes { batch, sequence, range, segment, last: false });
     }
 
     async fn append(
@@ -292,7 +288,7 @@ impl Fake {
             told.mentions.extend(mentions);
         }
         let appended = Appended { batch, tasks: first + tasks, sealed: false };
-        self.say(ToClient::Appended(vec![appended])).await;
+        self.say(ToClient::Appended(vec![appended]));
         if !self.manner.stuck && ready {
             self.run_waiting(batch).await;
         }
@@ -313,20 +309,20 @@ impl Fake {
         };
         known.sealed = true;
         let appended = Appended { batch, tasks, sealed: true };
-        self.say(ToClient::Appended(vec![appended])).await;
+        self.say(ToClient::Appended(vec![appended]));
         if !self.manner.stuck {
             self.run_waiting(batch).await;
         }
-        self.end(batch, None).await;
+        self.end(batch, None);
     }
 
-    async fn end(&mut self, batch: BatchId, rest: Option<Failed>) {
+    fn end(&mut self, batch: BatchId, rest: Option<Failed>) {
         let Some(known) = self.batches.get_mut(&batch).filter(|known| !known.ended) else {
             return;
         };
         known.ended = true;
         let segments = known.segments;
-        self.say(ToClient::Ended { batch, segments, rest }).await;
+        self.say(ToClient::Ended { batch, segments, rest });
     }
 
     async fn run(&mut self, batch: BatchId, first: u32, arguments: Segment) {
@@ -357,10 +353,10 @@ impl Fake {
             known.failures += failures;
             let stopped = known.spec.policy.fail_after.is_some_and(|most| known.failures >= most);
             let (segment, last) = (segment.into(), false);
-            self.say(ToClient::Outcomes { batch, sequence, range, segment, last }).await;
+            self.say(ToClient::Outcomes { batch, sequence, range, segment, last });
             if stopped {
                 let cause = Cause::Cancelled { reason: "too many failures".into() };
-                self.end(batch, Some(failed(cause))).await;
+                self.end(batch, Some(failed(cause)));
             }
         }
     }

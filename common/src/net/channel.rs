@@ -1,0 +1,75 @@
+//! What the embedded cluster has in place of a link: messages are moved to the peer's queue, and never encoded.
+
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+
+use super::dial::{Down, Event};
+
+/// One end of a channel between two loops of a process. It is unbounded, as the queue before a link is.
+#[derive(Debug)]
+pub struct Channel<Out, In> {
+    /// The peer sees the end once this sender and its clones are dropped.
+    pub out: UnboundedSender<Out>,
+    pub incoming: UnboundedReceiver<In>,
+}
+
+impl<Out, In> Channel<Out, In> {
+    /// Both ends.
+    pub fn pair() -> (Self, Channel<In, Out>) {
+        let ((out, theirs), (back, incoming)) = (unbounded_channel(), unbounded_channel());
+        (Self { out, incoming }, Channel { out: back, incoming: theirs })
+    }
+
+    /// Reports the channel as a link that is up, and then each message. Returns [`Down::Ended`] at the peer's end, or `None`
+    /// once `tell` returns false.
+    pub async fn serve<Told>(self, tell: impl Fn(Event<Out, In>) -> Told) -> Option<Down>
+    where
+        Told: Future<Output = bool>,
+    {
+        let Self { out, mut incoming } = self;
+        let mut event = Event::Up { coordinator: None, out };
+        while tell(event).await {
+            match incoming.recv().await {
+                Some(message) => event = Event::Said(message),
+                None => return Some(Down::Ended),
+            }
+        }
+        None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+    use std::future::ready;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn what_was_sent_before_the_end_arrives_in_order() {
+        let (near, far) = Channel::<(), u32>::pair();
+        (0..1_000).for_each(|number| far.out.send(number).unwrap());
+        drop(far);
+        let heard = RefCell::new(Vec::new());
+        let down = near.serve(|event| {
+            if let Event::Said(number) = event {
+                heard.borrow_mut().push(number);
+            }
+            ready(true)
+        });
+        assert!(matches!(down.await, Some(Down::Ended)));
+        assert!(heard.take().into_iter().eq(0..1_000));
+    }
+
+    #[tokio::test]
+    async fn a_loop_that_ends_is_still_heard() {
+        let (near, mut far) = Channel::<&str, ()>::pair();
+        let down = near.serve(|event| {
+            let Event::Up { out, .. } = event else { panic!("{event:?}") };
+            out.send("last words").unwrap();
+            ready(false)
+        });
+        assert!(down.await.is_none());
+        assert_eq!(far.incoming.recv().await, Some("last words"));
+        assert_eq!(far.incoming.recv().await, None);
+    }
+}
