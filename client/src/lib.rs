@@ -86,7 +86,7 @@ pub use task_ref::{Slice, TaskRef};
 #[doc(hidden)]
 pub use payload::to_borrow_put_allhands_task_on_the_function_and_call_its_delayed;
 
-// Aliases for the names of the first release.
+// Deprecated names of the first release. A `#[deprecated]` type alias would break `use allhands::Said::*`.
 #[doc(hidden)]
 pub use allhands_common::caching::{CacheLimits as Room, CacheSelection as Which};
 #[doc(hidden)]

@@ -7,6 +7,7 @@
 //! `receive` handles messages from coordinators, and `send` produces messages to them. Nothing here survives the process: the
 //! calls of a program that dies are cancelled when its lease runs out.
 
+mod acknowledge;
 mod attachment;
 mod awaits;
 mod batch;
@@ -16,6 +17,7 @@ mod entrust;
 mod event;
 mod keeps;
 mod names;
+mod no_workers;
 mod offers;
 mod receive;
 mod send;
@@ -25,7 +27,7 @@ pub use attachment::{AttachedJob, Purpose};
 pub use event::{Action, End, Event, Peer};
 pub use names::Names;
 
-use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::collections::{BTreeMap, VecDeque};
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec;
@@ -33,7 +35,6 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::caching::CacheQuestion;
-use allhands_common::execution::Awaited;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{
     BatchId, BlobId, ClusterId, CoordinatorId, JobId, RequestId, SessionId, Term,
@@ -41,15 +42,18 @@ use allhands_common::id::{
 use allhands_common::limit::HEARTBEAT_MS;
 use allhands_common::policy::BatchSpec;
 use allhands_common::program::Program;
-use allhands_common::range::RangeSet;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{Entrusted, FromClient, Offer};
 use bytes::Bytes;
 
+use acknowledge::Acknowledgements;
 use attachment::Attachment;
+use awaits::Awaits;
 use batch::{Batch, Inbox, Outbox, PendingSegment, SendState};
 use cancels::PendingCancel;
-use keeps::CountedKeep;
+use keeps::Keeps;
+use no_workers::NoWorkers;
+use send::{SendQueue, Turn};
 
 /// The longest silence towards the leader.
 const HEARTBEAT: Duration = Duration::from_millis(HEARTBEAT_MS);
@@ -57,9 +61,6 @@ const HEARTBEAT: Duration = Duration::from_millis(HEARTBEAT_MS);
 /// A leader is assumed to have committed final acknowledgements and cancels after this long. Until then, a new
 /// leader gets them again.
 const RESEND_WINDOW: Duration = Duration::from_secs(10);
-
-/// How long calls wait for a first worker before the user is told. A cluster that is just starting needs less.
-const NO_WORKERS_DELAY: Duration = Duration::from_secs(2);
 
 /// The most batches open at a leader at a time, besides [`KEPT_BATCHES_MAX`] kept ones. An attach lists them all, with at most
 /// 21 bytes each, and must fit a frame's head of 6 MiB.
@@ -106,19 +107,8 @@ pub struct Client {
     /// All requests of this session below this number are answered.
     low: RequestId,
     batches: BTreeMap<BatchId, Batch>,
-    /// The number of argument segments received from callers.
-    given: u64,
-    /// Batches with something to send, in order.
-    queue: VecDeque<Turn>,
-    /// Batches that were sent and are not over, which an attach must list. Kept batches do not count: callers limit those.
-    open_batches: usize,
-    /// Batches held back by `batches_max`, in order.
-    waiting: VecDeque<BatchId>,
-    /// Argument bytes sent to the leader and not known to be committed.
-    sent_bytes: usize,
-    to_acknowledge: Vec<BatchId>,
-    acknowledge_bytes: usize,
-    finished: VecDeque<(Instant, BatchId, u32)>,
+    queue: SendQueue,
+    acknowledgements: Acknowledgements,
     /// Recent cancels of groups and of batches that the session does not track.
     cancels: VecDeque<PendingCancel>,
     /// Blobs that this process serves to others.
@@ -129,21 +119,10 @@ pub struct Client {
     wanted: BTreeMap<BlobId, u64>,
     /// Unanswered questions to the result cache.
     cache_asked: BTreeMap<u64, CacheQuestion>,
-    /// Awaited outcomes that the leader was asked for.
-    asked: BTreeSet<Awaited>,
-    /// Awaited outcomes that the leader was not asked for yet.
-    to_ask: BTreeSet<Awaited>,
-    /// Results that workers are to keep.
-    kept: BTreeMap<BlobId, CountedKeep>,
-    /// Whether `kept` ever had an entry.
-    has_kept: bool,
-    /// Tasks whose results were fetched or kept, not yet reported to their workers.
-    fetched: BTreeMap<BatchId, RangeSet>,
+    awaits: Awaits,
+    keeps: Keeps,
     sent_at: Instant,
-    /// Since when the cluster has had no slots.
-    no_workers_since: Option<Instant>,
-    /// Whether the user was told that there are no workers. That happens only once.
-    no_workers_reported: bool,
+    no_workers: NoWorkers,
 }
 
 /// The state of the session's one job.
@@ -154,25 +133,6 @@ enum JobState {
     Open(JobId),
     /// The job was refused or is lost.
     Refused,
-}
-
-/// An entry of the send queue: which part of a batch to send.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Turn {
-    /// Everything of a batch that is not kept.
-    All(BatchId),
-    /// One segment of a kept batch, by its `order`.
-    Segment(BatchId, u64),
-    /// Everything of a kept batch except its segments.
-    Rest(BatchId),
-}
-
-impl Turn {
-    const fn batch(self) -> BatchId {
-        match self {
-            Self::All(batch) | Self::Segment(batch, _) | Self::Rest(batch) => batch,
-        }
-    }
 }
 
 impl Client {
@@ -191,27 +151,17 @@ impl Client {
             request: RequestId(0),
             low: RequestId(0),
             batches: BTreeMap::new(),
-            given: 0,
-            queue: VecDeque::new(),
-            open_batches: 0,
-            waiting: VecDeque::new(),
-            sent_bytes: 0,
-            to_acknowledge: Vec::new(),
-            acknowledge_bytes: 0,
-            finished: VecDeque::new(),
+            queue: SendQueue::default(),
+            acknowledgements: Acknowledgements::default(),
             cancels: VecDeque::new(),
             offered: BTreeMap::new(),
             entrusted: BTreeMap::new(),
             wanted: BTreeMap::new(),
             cache_asked: BTreeMap::new(),
-            asked: BTreeSet::new(),
-            to_ask: BTreeSet::new(),
-            kept: BTreeMap::new(),
-            has_kept: false,
-            fetched: BTreeMap::new(),
+            awaits: Awaits::default(),
+            keeps: Keeps::default(),
             sent_at: now,
-            no_workers_since: None,
-            no_workers_reported: false,
+            no_workers: NoWorkers::default(),
         }
     }
 
@@ -287,7 +237,7 @@ impl Client {
                 self.open(batch, sequence, call, spec, context, kept);
             }
             Event::Append { batch, tasks, segment, mentions, needs } => {
-                let order = self.given;
+                let order = self.queue.given;
                 self.append(
                     batch,
                     PendingSegment { first: 0, tasks, segment, mentions, needs, order },
@@ -362,17 +312,17 @@ impl Client {
         self.batches.insert(batch, opened);
         // A kept batch is opened with its first segment.
         if !kept {
-            self.queue.push_back(Turn::All(batch));
+            self.queue.turns.push_back(Turn::All(batch));
         }
     }
 
     fn append(&mut self, id: BatchId, held: PendingSegment) {
         let order = held.order;
-        self.given += 1;
+        self.queue.given += 1;
         match self.batches.get_mut(&id) {
             Some(batch) if batch.kept && !batch.inbox.over => {
                 batch.outbox.give(held);
-                self.queue.push_back(Turn::Segment(id, order));
+                self.queue.turns.push_back(Turn::Segment(id, order));
             }
             _ => self.change(id, |outbox| outbox.give(held)),
         }
@@ -394,7 +344,7 @@ impl Client {
         change(&mut batch.outbox);
         if !batch.outbox.queued {
             batch.outbox.queued = true;
-            self.queue.push_back(match batch.kept {
+            self.queue.turns.push_back(match batch.kept {
                 true => Turn::Rest(id),
                 false => Turn::All(id),
             });
@@ -412,7 +362,7 @@ impl Client {
         if batch.cancelled.is_some() {
             return;
         }
-        self.sent_bytes -= batch.outbox.sent_bytes();
+        self.queue.sent_bytes -= batch.outbox.sent_bytes();
         batch.outbox.held.clear();
         batch.outbox.sent = 0;
         batch.cancelled = Some(reason);
@@ -429,19 +379,17 @@ impl Client {
         if taken.is_none() && !batch.is_done() {
             return;
         }
-        self.acknowledge_bytes += taken.unwrap_or(0);
+        self.acknowledgements.bytes += taken.unwrap_or(0);
         if !batch.inbox.acknowledging {
             batch.inbox.acknowledging = true;
-            self.to_acknowledge.push(id);
+            self.acknowledgements.waiting.push(id);
         }
     }
 
     fn tick(&mut self, out: &mut Vec<Action>) {
         let now = self.now;
         if let Some(peer) = self.leader {
-            while self.finished.front().is_some_and(|(at, ..)| now - *at >= RESEND_WINDOW) {
-                self.finished.pop_front();
-            }
+            self.acknowledgements.forget_old(now);
             if now - self.sent_at >= HEARTBEAT && !self.acknowledge(peer, out) {
                 self.send(peer, FromClient::Alive, out);
             }
@@ -481,20 +429,6 @@ impl Client {
                 reached: !self.peers.is_empty(),
                 last_words: None,
             },
-        }
-    }
-
-    /// Tells the user, once, that calls are waiting for a worker.
-    fn report_no_workers(&mut self, out: &mut Vec<Action>) {
-        let Some(since) = self.no_workers_since.filter(|_| !self.no_workers_reported) else {
-            return;
-        };
-        let waits = |batch: &Batch| {
-            batch.is_wanted() && self.now - batch.since.max(since) >= NO_WORKERS_DELAY
-        };
-        if self.batches.values().any(waits) {
-            self.no_workers_reported = true;
-            out.push(Action::NoWorkers);
         }
     }
 }

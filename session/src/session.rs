@@ -1,7 +1,7 @@
 //! A session: this process's stay at a cluster, and the thread that runs it.
 //!
-//! The core, [`Client`](allhands_scheduler::client::Client), decides what to send. The loop ([`run`]) owns links and clocks,
-//! and carries out the core's actions. The loop runs wherever `spawn_local` works. The embedded cluster shares its thread,
+//! [`Client`](allhands_scheduler::client::Client) decides what to send. The loop ([`run`]) owns links and clocks,
+//! and carries out the client's actions. The loop runs wherever `spawn_local` works. The embedded cluster shares its thread,
 //! because waking another thread costs as much as all the rest of a short call. A caller hands over a batch through its
 //! [`outbox`] and finds the outcomes in its [`inbox`]. Changes are queued in the session, with one wake for any number of
 //! them.

@@ -116,7 +116,7 @@ struct Target {
 
 /// The result of adding a task to the call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Given {
+pub(super) enum Added {
     /// The task will be sent.
     Yes,
     /// The call is over, so the task was not added.
@@ -195,7 +195,7 @@ impl<R> Call<R> {
 
     /// Adds a task to the call. `last` says that no other task follows.
     #[inline]
-    pub(super) fn give(&mut self, mut call: Delayed<R>, last: bool) -> Result<Given, Reason> {
+    pub(super) fn give(&mut self, mut call: Delayed<R>, last: bool) -> Result<Added, Reason> {
         let target = match self.last_plain {
             Some(target) if ptr::eq(target.entry, call.entry()) && call.patch().is_none() => target,
             _ => self.place(&call)?,
@@ -221,7 +221,7 @@ impl<R> Call<R> {
         call: &Delayed<R>,
         target: Target,
         last: bool,
-    ) -> Result<Given, Reason> {
+    ) -> Result<Added, Reason> {
         let data = self.backend.data();
         let lifted = match data {
             Some(data) => {
@@ -273,11 +273,11 @@ impl<R> Call<R> {
         bytes: (usize, usize),
         strings: impl ExactSizeIterator<Item = &'a [u8]>,
         last: bool,
-    ) -> Result<Given, Reason> {
+    ) -> Result<Added, Reason> {
         let part = &mut self.parts[target.part];
         let strings = (strings, call.needs());
         match part.outbox.push(call.codec().byte(), tag, bytes, strings, last) {
-            Notify::Stopped => return Ok(Given::Stopped),
+            Notify::Stopped => return Ok(Added::Stopped),
             Notify::Quiet => {}
             Notify::Tell => {
                 self.backend.tell(Notify::Tell, &part.outbox);
@@ -292,7 +292,7 @@ impl<R> Call<R> {
         if self.given == self.groups.end {
             self.end_group();
         }
-        Ok(Given::Yes)
+        Ok(Added::Yes)
     }
 
     /// Ends the current group, and sends the open segments of all parts.

@@ -6,7 +6,7 @@
 use allhands_session::session::inbox::{Arrived, Mail, Wanted};
 
 use super::OnError;
-use super::call::{Call, Given};
+use super::call::{Added, Call};
 use crate::error::{Reason, RunError};
 use crate::function::delayed::Delayed;
 use crate::progress::Display;
@@ -73,7 +73,7 @@ fn give_some<R>(
     }
     while let Some(next) = calls.next() {
         let last = call.given == 0 && calls.size_hint().1 == Some(0);
-        if call.give(next, last)? == Given::Stopped {
+        if call.give(next, last)? == Added::Stopped {
             break;
         }
         let told = call.has_told();

@@ -9,7 +9,7 @@ use allhands_session::session::inbox::Wanted;
 use allhands_store::scratch::room_bytes;
 use futures_util::Stream;
 
-use super::call::{Call, Given, MapContext};
+use super::call::{Added, Call, MapContext};
 use super::gather::{WINDOW_BYTES, total_of};
 use super::inline::Inline;
 use super::stream::{Outcomes, call_failed};
@@ -316,7 +316,7 @@ impl ReadAhead {
                 return Ok(());
             };
             let last = call.given == 0 && source.size_hint().1 == Some(0);
-            if call.give(next, last)? == Given::Stopped {
+            if call.give(next, last)? == Added::Stopped {
                 self.refused_one = true;
                 call.seal();
                 return Ok(());

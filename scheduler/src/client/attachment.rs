@@ -147,7 +147,7 @@ impl Client {
     /// If the job is refused, ends all batches, including those submitted since.
     pub(super) fn end_refused(&mut self, out: &mut Vec<Action>) {
         if let Some(reason) = self.attachment.refused.clone() {
-            self.queue.clear();
+            self.queue.turns.clear();
             self.end_all(&End::Refused(reason.clone()), out);
             self.end_attachment(&End::Refused(reason), out);
         }
@@ -294,10 +294,10 @@ impl Client {
     pub(super) fn consume_attached(&mut self, id: BatchId, segments: u32, out: &mut Vec<Action>) {
         let Some(inbox) = self.attachment.reading.get_mut(&id) else { return };
         let Some(bytes) = inbox.consume(segments) else { return };
-        self.acknowledge_bytes += bytes;
+        self.acknowledgements.bytes += bytes;
         if !inbox.acknowledging {
             inbox.acknowledging = true;
-            self.to_acknowledge.push(id);
+            self.acknowledgements.waiting.push(id);
         }
         self.leave_attached(id, out);
     }

@@ -1,6 +1,7 @@
 //! Outcomes that must be asked for: those of other sessions' or tasks' batches, and forwarded ones. Each leader is asked once.
 //! A task of the session's own batch is asked for only after it is committed.
 
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use allhands_common::execution::{Awaited, Given};
@@ -10,21 +11,29 @@ use allhands_common::wire::client::FromClient;
 
 use super::{Action, Client, Peer};
 
+#[derive(Debug, Default)]
+pub(super) struct Awaits {
+    /// Outcomes that the leader was asked for.
+    asked: BTreeSet<Awaited>,
+    /// Outcomes that the leader was not asked for yet.
+    to_ask: BTreeSet<Awaited>,
+}
+
 impl Client {
     pub(super) fn await_outcomes(&mut self, more: Vec<Awaited>, out: &mut Vec<Action>) {
-        self.to_ask.extend(more.into_iter().filter(|one| !self.asked.contains(one)));
+        self.awaits.to_ask.extend(more.into_iter().filter(|one| !self.awaits.asked.contains(one)));
         self.ask_more(out);
     }
 
     pub(super) fn unawait(&mut self, mut gone: Vec<Awaited>, out: &mut Vec<Action>) {
-        gone.retain(|one| !self.to_ask.remove(one) && self.asked.remove(one));
+        gone.retain(|one| !self.awaits.to_ask.remove(one) && self.awaits.asked.remove(one));
         if let Some(peer) = self.leader.filter(|_| !gone.is_empty()) {
             self.send(peer, FromClient::Unawait(gone), out);
         }
     }
 
     pub(super) fn given(&mut self, mut given: Vec<Given>, out: &mut Vec<Action>) {
-        given.retain(|one| self.asked.remove(&one.of));
+        given.retain(|one| self.awaits.asked.remove(&one.of));
         if !given.is_empty() {
             out.push(Action::Given(given));
         }
@@ -33,15 +42,15 @@ impl Client {
 
     /// Asks for awaited outcomes of a batch, after more of its tasks were committed.
     pub(super) fn ask_of(&mut self, batch: BatchId, out: &mut Vec<Action>) {
-        if self.to_ask.iter().any(|one| one.task.batch == batch) {
+        if self.awaits.to_ask.iter().any(|one| one.task.batch == batch) {
             self.ask_more(out);
         }
     }
 
     /// Repeats all questions for a new leader.
     pub(super) fn ask_all(&mut self, peer: Peer, out: &mut Vec<Action>) {
-        if !self.asked.is_empty() {
-            let all = self.asked.iter().copied().collect();
+        if !self.awaits.asked.is_empty() {
+            let all = self.awaits.asked.iter().copied().collect();
             self.send(peer, FromClient::Await(all), out);
         }
         self.ask_more(out);
@@ -49,20 +58,21 @@ impl Client {
 
     /// Asks for more outcomes, up to `AWAITED_MAX` at a time.
     fn ask_more(&mut self, out: &mut Vec<Action>) {
-        let Some(peer) = self.leader.filter(|_| !self.to_ask.is_empty()) else { return };
+        let Some(peer) = self.leader.filter(|_| !self.awaits.to_ask.is_empty()) else { return };
         let is_known = |one: &&Awaited| {
             let own = self.batches.get(&one.task.batch);
             // If the batch is over, all its tasks are committed, even if no confirmation came.
             own.is_none_or(|own| own.inbox.over || own.outbox.committed > one.task.index)
         };
-        let room = AWAITED_MAX - self.asked.len();
-        let ask: Vec<Awaited> = self.to_ask.iter().filter(is_known).take(room).copied().collect();
+        let room = AWAITED_MAX - self.awaits.asked.len();
+        let ask: Vec<Awaited> =
+            self.awaits.to_ask.iter().filter(is_known).take(room).copied().collect();
         if ask.is_empty() {
             return;
         }
         for one in &ask {
-            self.to_ask.remove(one);
-            self.asked.insert(*one);
+            self.awaits.to_ask.remove(one);
+            self.awaits.asked.insert(*one);
         }
         self.send(peer, FromClient::Await(ask), out);
     }

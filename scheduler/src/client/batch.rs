@@ -131,7 +131,7 @@ pub(super) struct Inbox {
     pub(super) consumed: u32,
     /// Sizes of the segments that are delivered and not consumed.
     sizes: VecDeque<usize>,
-    /// Whether the batch is in `Client::to_acknowledge`.
+    /// Whether the batch is in `Acknowledgements::waiting`.
     pub(super) acknowledging: bool,
     /// The total number of segments, and the failure of the tasks that have no outcome.
     pub(super) end: Option<(u32, Option<Failed>)>,

@@ -31,7 +31,7 @@ impl Client {
             self.send(peer, message.clone(), out);
             self.now
         });
-        self.cancels.push_back(PendingCancel { message, given: self.given, sent });
+        self.cancels.push_back(PendingCancel { message, given: self.queue.given, sent });
     }
 
     /// Resends the cancels to a new leader. A group cancel must spare later submissions, so it is dropped if one of those is

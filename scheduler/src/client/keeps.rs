@@ -1,12 +1,12 @@
 //! Tells workers, through each new leader, which results to keep because this process has handles on them. Also tells them
 //! which results are fetched and can go.
 
-use alloc::collections::btree_map::Entry;
+use alloc::collections::btree_map::{BTreeMap, Entry};
 use alloc::vec::Vec;
 
 use allhands_common::id::{BatchId, BlobId, WorkerId};
 use allhands_common::limit::BLOB_NEWS_MAX;
-use allhands_common::range::TaskRange;
+use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::wire::client::{FromClient, Keep};
 
 use super::{Action, Client, Peer};
@@ -14,9 +14,19 @@ use super::{Action, Client, Peer};
 /// Task ranges of one message: 16 KiB at most.
 const FETCHED_MAX: usize = 1024;
 
+#[derive(Debug, Default)]
+pub(super) struct Keeps {
+    /// Results that workers are to keep.
+    blobs: BTreeMap<BlobId, CountedKeep>,
+    /// Whether `blobs` ever had an entry.
+    is_used: bool,
+    /// Tasks whose results were fetched or kept, not yet reported to their workers.
+    fetched: BTreeMap<BatchId, RangeSet>,
+}
+
 /// A request to keep a result, with a reference count.
 #[derive(Debug)]
-pub(super) struct CountedKeep {
+struct CountedKeep {
     keep: Keep,
     references: usize,
 }
@@ -24,10 +34,10 @@ pub(super) struct CountedKeep {
 impl Client {
     /// Adds a reference to each of these results.
     pub(super) fn keep(&mut self, keeps: Vec<Keep>, out: &mut Vec<Action>) {
-        self.has_kept = true;
+        self.keeps.is_used = true;
         let mut new = Vec::new();
         for keep in keeps {
-            match self.kept.entry(keep.blob.id) {
+            match self.keeps.blobs.entry(keep.blob.id) {
                 Entry::Vacant(vacant) => {
                     vacant.insert(CountedKeep { keep, references: 1 });
                     new.push(keep);
@@ -54,7 +64,7 @@ impl Client {
 
     /// Notes that worker `by` has recomputed a lost blob. `None` means that it cannot be recomputed.
     pub(super) fn remade(&mut self, blob: BlobId, by: Option<WorkerId>, out: &mut Vec<Action>) {
-        let Some(known) = self.kept.get_mut(&blob) else { return };
+        let Some(known) = self.keeps.blobs.get_mut(&blob) else { return };
         known.keep.at = by;
         known.keep.again &= by.is_some();
         let keep = known.keep;
@@ -65,7 +75,7 @@ impl Client {
 
     /// Asks the shell to recompute a lost blob that a task needs, if this process keeps it.
     pub(super) fn lost(&self, blob: BlobId, out: &mut Vec<Action>) {
-        if self.kept.contains_key(&blob) {
+        if self.keeps.blobs.contains_key(&blob) {
             out.push(Action::Lost(blob));
         }
     }
@@ -74,7 +84,7 @@ impl Client {
     pub(super) fn let_go(&mut self, blobs: Vec<BlobId>, out: &mut Vec<Action>) {
         let mut gone = Vec::new();
         for blob in blobs {
-            if let Entry::Occupied(mut occupied) = self.kept.entry(blob) {
+            if let Entry::Occupied(mut occupied) = self.keeps.blobs.entry(blob) {
                 occupied.get_mut().references -= 1;
                 if occupied.get().references == 0 {
                     occupied.remove();
@@ -91,8 +101,8 @@ impl Client {
 
     /// Sends the full list to a new leader, which may know none of it, or entries released since.
     pub(super) fn keep_all(&mut self, peer: Peer, out: &mut Vec<Action>) {
-        if self.has_kept {
-            let keeps: Vec<Keep> = self.kept.values().map(|kept| kept.keep).collect();
+        if self.keeps.is_used {
+            let keeps: Vec<Keep> = self.keeps.blobs.values().map(|kept| kept.keep).collect();
             self.send_keeps(peer, &keeps, true, out);
         }
     }
@@ -110,12 +120,12 @@ impl Client {
 
     /// Notes that the blobs in these tasks' outcomes are fetched or kept.
     pub(super) fn note_fetched(&mut self, batch: BatchId, tasks: TaskRange) {
-        self.fetched.entry(batch).or_default().insert(tasks);
+        self.keeps.fetched.entry(batch).or_default().insert(tasks);
     }
 
     /// Reports fetched tasks. If the message is lost, the workers drop the blobs with the batch.
     pub(super) fn send_fetched(&mut self, peer: Peer, out: &mut Vec<Action>) {
-        for (batch, tasks) in core::mem::take(&mut self.fetched) {
+        for (batch, tasks) in core::mem::take(&mut self.keeps.fetched) {
             let tasks: Vec<TaskRange> = tasks.iter().collect();
             for some in tasks.chunks(FETCHED_MAX) {
                 self.send(peer, FromClient::Fetched { batch, tasks: some.to_vec() }, out);

@@ -121,20 +121,12 @@ impl Client {
         }
     }
 
-    fn count_slots(&mut self, slots: u32, out: &mut Vec<Action>) {
-        self.no_workers_since = match slots {
-            0 => self.no_workers_since.or(Some(self.now)),
-            _ => None,
-        };
-        out.push(Action::Slots(slots));
-    }
-
     fn appended(&mut self, appended: Appended, out: &mut Vec<Action>) {
         let Appended { batch: id, tasks, sealed } = appended;
         let Some(batch) = self.batches.get_mut(&id) else {
             return;
         };
-        self.sent_bytes -= batch.outbox.commit(tasks);
+        self.queue.sent_bytes -= batch.outbox.commit(tasks);
         batch.outbox.opening = SendState::Done;
         if sealed {
             batch.outbox.sealing = SendState::Done;
@@ -163,8 +155,8 @@ impl Client {
         };
         let received = batch.inbox.received;
         if let Some(rest) = batch.inbox.ends_now() {
-            self.sent_bytes -= batch.outbox.sent_bytes();
-            self.open_batches -= usize::from(!batch.kept && batch.outbox.was_sent);
+            self.queue.sent_bytes -= batch.outbox.sent_bytes();
+            self.queue.open_batches -= usize::from(!batch.kept && batch.outbox.was_sent);
             batch.outbox.held.clear();
             batch.outbox.sent = 0;
             if batch.cancelled.is_none() {
@@ -203,8 +195,8 @@ impl Client {
         let Some(batch) = self.batches.remove(&id) else {
             return;
         };
-        self.sent_bytes -= batch.outbox.sent_bytes();
-        self.open_batches -= usize::from(!batch.kept && batch.is_open());
+        self.queue.sent_bytes -= batch.outbox.sent_bytes();
+        self.queue.open_batches -= usize::from(!batch.kept && batch.is_open());
         if batch.cancelled.is_none() && !batch.inbox.over {
             out.push(Action::End { batch: id, end });
         }
@@ -222,7 +214,7 @@ impl Client {
             return;
         }
         self.end_all(&End::Expired, out);
-        self.finished.clear();
+        self.acknowledgements.last.clear();
         self.cancels.clear();
         let renewed = blake3::derive_key("allhands 2026 next session", &self.config.session.0);
         self.config.session = SessionId::from_hash(renewed.into());

@@ -6,25 +6,50 @@ use core::time::Duration;
 
 use allhands_common::execution::Mention;
 use allhands_common::id::{BatchId, JobId};
-use allhands_common::limit::{DELIVER_BYTES_MAX, SEGMENT_BYTES_MAX, SUBMIT_BYTES_MAX};
-use allhands_common::wire::client::{DONE_WITH_BATCH, FromClient};
+use allhands_common::limit::{SEGMENT_BYTES_MAX, SUBMIT_BYTES_MAX};
+use allhands_common::wire::client::FromClient;
 use bytes::Bytes;
 
 use super::batch::PendingSegment;
-use super::{Action, Batch, Client, End, JobState, Peer, Purpose, SendState, Turn};
-
-/// Acknowledgements wait for another message to travel with, up to this many batches (a frame's worth).
-const ACKNOWLEDGEMENTS_MAX: usize = 64;
-
-/// Acknowledgements stop waiting at this many consumed bytes. An eighth of the delivery window keeps outcomes flowing.
-const ACKNOWLEDGE_BYTES: usize = DELIVER_BYTES_MAX / 8;
-
-/// Batches of one message: 16 bytes and a number each, in a command of the log.
-const ACKNOWLEDGED_MAX: usize = 1024;
+use super::{Action, Batch, Client, End, JobState, Peer, Purpose, SendState};
 
 /// How long a leader that does not know a committed batch is asked again. Its answer may predate the batch or be a duplicate,
 /// but no answer travels for this long.
 pub(super) const UNKNOWN_BATCH_GRACE: Duration = Duration::from_secs(10);
+
+/// What waits to be sent, and how much of the leader's credit is used.
+#[derive(Debug, Default)]
+pub(super) struct SendQueue {
+    /// Batches with something to send, in order.
+    pub(super) turns: VecDeque<Turn>,
+    /// Batches held back by `batches_max`, in order.
+    waiting: VecDeque<BatchId>,
+    /// The number of argument segments received from callers.
+    pub(super) given: u64,
+    /// Batches that were sent and are not over, which an attach must list. Kept batches do not count: callers limit those.
+    pub(super) open_batches: usize,
+    /// Argument bytes sent to the leader and not known to be committed.
+    pub(super) sent_bytes: usize,
+}
+
+/// An entry of the send queue: which part of a batch to send.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Turn {
+    /// Everything of a batch that is not kept.
+    All(BatchId),
+    /// One segment of a kept batch, by its `order`.
+    Segment(BatchId, u64),
+    /// Everything of a kept batch except its segments.
+    Rest(BatchId),
+}
+
+impl Turn {
+    const fn batch(self) -> BatchId {
+        match self {
+            Self::All(batch) | Self::Segment(batch, _) | Self::Rest(batch) => batch,
+        }
+    }
+}
 
 impl Client {
     /// Sends the messages that are due, within the send credit.
@@ -38,7 +63,7 @@ impl Client {
         let mut early = 0;
         while let Some(turn) = self.next_turn() {
             let Some(batch) = self.batches.get(&turn.batch()) else {
-                self.queue.pop_front();
+                self.queue.turns.pop_front();
                 continue;
             };
             let JobState::Open(job) = self.job else {
@@ -46,16 +71,16 @@ impl Client {
                 break;
             };
             let is_new = !batch.kept && !batch.outbox.was_sent;
-            if is_new && self.open_batches >= self.config.batches_max {
-                self.queue.pop_front();
-                self.waiting.push_back(turn.batch());
+            if is_new && self.queue.open_batches >= self.config.batches_max {
+                self.queue.turns.pop_front();
+                self.queue.waiting.push_back(turn.batch());
                 continue;
             }
             if self.is_early(batch) {
                 // The tasks that it mentions may be further back in the queue.
-                self.queue.rotate_left(1);
+                self.queue.turns.rotate_left(1);
                 early += 1;
-                if early >= self.queue.len() {
+                if early >= self.queue.turns.len() {
                     break;
                 }
                 continue;
@@ -64,14 +89,11 @@ impl Client {
                 break;
             }
             early = 0;
-            self.queue.pop_front();
+            self.queue.turns.pop_front();
         }
         self.send_fetched(peer, out);
         let sent = out.len() > before;
-        if sent
-            || self.to_acknowledge.len() >= ACKNOWLEDGEMENTS_MAX
-            || self.acknowledge_bytes >= ACKNOWLEDGE_BYTES
-        {
+        if sent || self.acknowledgements.are_due() {
             self.sent_at = self.now;
             self.acknowledge(peer, out);
         }
@@ -79,12 +101,12 @@ impl Client {
 
     /// The next queue entry. A batch held back by `batches_max` goes before later ones.
     fn next_turn(&mut self) -> Option<Turn> {
-        if self.open_batches < self.config.batches_max
-            && let Some(id) = self.waiting.pop_front()
+        if self.queue.open_batches < self.config.batches_max
+            && let Some(id) = self.queue.waiting.pop_front()
         {
-            self.queue.push_front(Turn::All(id));
+            self.queue.turns.push_front(Turn::All(id));
         }
-        self.queue.front().copied()
+        self.queue.turns.front().copied()
     }
 
     /// Whether a batch's unsent segments mention unsent tasks of this session. Never true of kept batches,
@@ -124,10 +146,10 @@ impl Client {
         if outbox.opening == SendState::Due {
             let first = outbox.held.get(outbox.sent);
             let first = first.filter(|held| cancelled.is_none() && has_turn(held));
-            if first.is_some_and(|held| !has_room(self.sent_bytes, held)) {
+            if first.is_some_and(|held| !has_room(self.queue.sent_bytes, held)) {
                 return false;
             }
-            self.open_batches += usize::from(!*kept && !outbox.was_sent);
+            self.queue.open_batches += usize::from(!*kept && !outbox.was_sent);
             (outbox.opening, outbox.was_sent) = (SendState::Sent, true);
             let first =
                 first.filter(|held| context.len() + held.segment.len() <= SEGMENT_BYTES_MAX);
@@ -136,7 +158,7 @@ impl Client {
                 (tasks, segment) = (held.tasks, held.segment.clone());
                 mentions = held.mentions.clone();
                 held.needs_of(id).into_iter().for_each(&mut send);
-                self.sent_bytes += held.cost();
+                self.queue.sent_bytes += held.cost();
                 outbox.sent += 1;
             }
             let sealed =
@@ -167,10 +189,10 @@ impl Client {
             return true;
         }
         while let Some(held) = outbox.held.get(outbox.sent).filter(|held| has_turn(held)) {
-            if !has_room(self.sent_bytes, held) {
+            if !has_room(self.queue.sent_bytes, held) {
                 return false;
             }
-            self.sent_bytes += held.cost();
+            self.queue.sent_bytes += held.cost();
             outbox.sent += 1;
             held.needs_of(id).into_iter().for_each(&mut send);
             send(FromClient::Append {
@@ -201,33 +223,6 @@ impl Client {
         out.push(Action::Send { peer, message });
     }
 
-    /// Acknowledges consumed outcomes. Returns whether anything was sent.
-    pub(super) fn acknowledge(&mut self, peer: Peer, out: &mut Vec<Action>) -> bool {
-        let due = core::mem::take(&mut self.to_acknowledge);
-        self.acknowledge_bytes = 0;
-        let mut acknowledged = Vec::with_capacity(due.len());
-        for id in due {
-            let Some(batch) = self.batches.get_mut(&id) else {
-                acknowledged.extend(self.acknowledge_attached(id).map(|segments| (id, segments)));
-                continue;
-            };
-            batch.inbox.acknowledging = false;
-            let segments = match batch.is_done() {
-                true => DONE_WITH_BATCH,
-                false => batch.inbox.consumed,
-            };
-            acknowledged.push((id, segments));
-            if batch.is_done() {
-                self.batches.remove(&id);
-                self.finished.push_back((self.now, id, segments));
-            }
-        }
-        for some in acknowledged.chunks(ACKNOWLEDGED_MAX) {
-            self.send(peer, FromClient::Acknowledge(some.to_vec()), out);
-        }
-        !acknowledged.is_empty()
-    }
-
     pub(super) fn attach(&self, peer: Peer, out: &mut Vec<Action>) {
         let open = self.batches.iter().filter(|(_, batch)| batch.is_open());
         let message = FromClient::Attach {
@@ -249,8 +244,8 @@ impl Client {
             self.job = JobState::Idle;
         }
         let mut forgotten = Vec::new();
-        self.queue.clear();
-        self.waiting.clear();
+        self.queue.turns.clear();
+        self.queue.waiting.clear();
         for (id, batch) in &mut self.batches {
             batch.outbox.again();
             if let Some(tasks) = known.get(id) {
@@ -267,8 +262,8 @@ impl Client {
             }
             batch.outbox.queued = true;
         }
-        self.queue = turns(&self.batches);
-        self.sent_bytes = 0;
+        self.queue.turns = turns(&self.batches);
+        self.queue.sent_bytes = 0;
         self.offer_all(peer, out);
         self.entrust_all(peer, out);
         self.keep_all(peer, out);
@@ -278,14 +273,7 @@ impl Client {
         self.resend_cancels(peer, out);
         self.attach_again(peer, out);
         forgotten.into_iter().for_each(|id| self.end(id, End::Forgotten, out));
-        let mut again = Vec::with_capacity(self.finished.len());
-        for (sent, batch, segments) in &mut self.finished {
-            *sent = self.now;
-            again.push((*batch, *segments));
-        }
-        for some in again.chunks(ACKNOWLEDGED_MAX) {
-            out.push(Action::Send { peer, message: FromClient::Acknowledge(some.to_vec()) });
-        }
+        self.acknowledgements.resend(self.now, peer, out);
     }
 }
 

@@ -25,6 +25,7 @@ use allhands_common::wire::client::{Appended, DONE_WITH_BATCH, ToClient};
 use allhands_common::wire::data::{Holder, Node};
 use proptest::prelude::*;
 
+use super::no_workers::NO_WORKERS_DELAY;
 use super::*;
 use crate::client::Names;
 use model::{Model, Step as Do};
@@ -562,7 +563,7 @@ fn what_is_refused_in_part_is_cancelled_at_the_cluster() {
             [FromClient::Acknowledge(batches)] if batches[..] == [(batch, DONE_WITH_BATCH)]
         ));
         assert!(bench.core.batches.is_empty());
-        assert_eq!((bench.core.sent_bytes, bench.core.open_batches), (0, 0));
+        assert_eq!((bench.core.queue.sent_bytes, bench.core.queue.open_batches), (0, 0));
     }
 }
 
@@ -574,7 +575,7 @@ fn what_was_never_opened_need_not_be_cancelled() {
     let end = Action::End { batch, end: End::Refused("too long".into()) };
     assert_eq!(bench.hear(refused(Some(batch))), [end]);
     assert!(bench.core.batches.is_empty());
-    assert_eq!(bench.core.open_batches, 0);
+    assert_eq!(bench.core.queue.open_batches, 0);
 }
 
 #[test]

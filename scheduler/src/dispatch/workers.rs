@@ -17,7 +17,6 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, BootId, WorkerId};
 use allhands_common::limit::BUNDLE_BYTES_MAX;
 use allhands_common::program::{Platform, Program, ProgramId};
-use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::ToClient;
@@ -227,7 +226,7 @@ impl Dispatcher {
             FromWorker::Watch { owner, of } => self.watch_for(state, id, &owner, of),
             FromWorker::Look { owner, of } => self.look_up(state, id, &owner, of),
             FromWorker::Cancel { owner, batch, tasks } => {
-                cancel_tasks(state, &owner, batch, tasks, out);
+                call_off::cancel_tasks(state, &owner, batch, tasks, out);
             }
             FromWorker::CancelJob { job, group, reason } => {
                 let failed = super::cancelled(reason);
@@ -548,20 +547,5 @@ impl Dispatcher {
             session: *session,
             message: ToClient::Slots { slots: self.slots.total },
         }));
-    }
-}
-
-/// Handles a request by a task of `owner` to cancel other tasks.
-fn cancel_tasks(
-    state: &State,
-    owner: &str,
-    batch: BatchId,
-    range: TaskRange,
-    out: &mut Vec<Action>,
-) {
-    let job = state.batches.get(&batch).and_then(|known| state.job_of(known));
-    if job.is_some_and(|job| job.owner == owner) {
-        let failed = super::cancelled("a task that has a handle on it wants no more of it".into());
-        out.push(Action::Propose(Command::CancelTasks { batch, range, failed }));
     }
 }

@@ -1,8 +1,8 @@
-//! A caller takes calls and brings their outcomes. In a program it is the session, in a task it is the worker. Calls work the
-//! same in both places, and consist of bytes only.
+//! A caller takes the calls of a `Parallel` and brings their outcomes. In a program it is the session, in a task it is the
+//! worker. Calls work the same in both places, and consist of bytes only.
 //!
-//! A call writes its arguments into [`Outbox`]s, one for each policy, and finds its outcomes in its
-//! [`Inbox`].
+//! A call writes its arguments into [`Outbox`]s, one for each policy, and finds its outcomes in its [`Inbox`]. The outcome
+//! of a `submit` arrives in a [`promise`](crate::promise) instead.
 
 use std::fmt::Debug;
 use std::sync::{Arc, MutexGuard};

@@ -1,4 +1,4 @@
-//! The session's loop: it feeds events to the core (`Client`) and carries out the resulting actions.
+//! The session's loop: it feeds events to the `Client` and carries out the resulting actions.
 
 mod lineage;
 mod naming;
@@ -55,7 +55,7 @@ const PIECES_SILENT: u32 = 32;
 
 struct Shell {
     session: Arc<Session>,
-    core: Client,
+    client: Client,
     executable: Executable,
     data: Data,
     started: tokio::time::Instant,
@@ -76,7 +76,7 @@ struct Shell {
     beat: Option<Instant>,
     /// Pieces of the program sent so far.
     pieces_sent: u32,
-    /// Events for the core's next step.
+    /// Events for the client's next step.
     events: Vec<Event>,
     actions: Vec<Action>,
     /// Set to end the loop. Callers get this as the reason.
@@ -157,7 +157,7 @@ impl Shell {
         }
         session.begin_submits(config.cluster, config.session);
         let shell = Self {
-            core: Client::new(config, Instant(0)),
+            client: Client::new(config, Instant(0)),
             executable,
             data,
             started: tokio::time::Instant::now(),
@@ -184,7 +184,7 @@ impl Shell {
     }
 
     fn next_alarm(&self) -> Instant {
-        let deadline = self.core.next_deadline().into_iter();
+        let deadline = self.client.next_deadline().into_iter();
         let submits = self.session.submits_idle_at();
         deadline.chain(self.beat).chain(submits).min().unwrap_or(NEVER)
     }
@@ -193,11 +193,11 @@ impl Shell {
         alarm.reset(self.started + Duration::from_micros(at.0));
     }
 
-    /// Runs the core and its actions until no event is left.
+    /// Runs the client and its actions until no event is left.
     fn step(&mut self) {
         while !self.events.is_empty() {
             let now = self.now();
-            self.core.handle(now, self.events.drain(..), &mut self.actions);
+            self.client.handle(now, self.events.drain(..), &mut self.actions);
             self.act();
         }
     }
@@ -259,7 +259,7 @@ impl Shell {
             let beat = self.now() + BEAT;
             self.beat.get_or_insert(beat);
         }
-        if let Some(spec) = shared_spec(&outbox, &taken).filter(|_| self.core.has_leader())
+        if let Some(spec) = shared_spec(&outbox, &taken).filter(|_| self.client.has_leader())
             && let Some(cut) = taken.segments.pop()
         {
             return self.join_singles(outbox, &spec, cut);

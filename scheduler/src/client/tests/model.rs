@@ -571,6 +571,6 @@ impl Model {
         for (id, known) in &self.batches {
             assert!(known.acknowledged, "{id} is not acknowledged: {known:?}");
         }
-        assert_eq!((self.core.sent_bytes, self.core.open_batches), (0, 0));
+        assert_eq!((self.core.queue.sent_bytes, self.core.queue.open_batches), (0, 0));
     }
 }

@@ -11,9 +11,9 @@ use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{ALL_TASKS, Order};
 
-use crate::State;
-use crate::dispatch::Dispatcher;
 use crate::dispatch::attempt::UNSENT;
+use crate::dispatch::{Dispatcher, cancelled};
+use crate::{Action, Command, State};
 
 impl Dispatcher {
     /// Handles cancelled tasks that may belong to attempts.
@@ -91,5 +91,20 @@ impl Dispatcher {
         };
         let worker = attempt.worker;
         self.order(worker, order);
+    }
+}
+
+/// Handles a request by a task of `owner` to cancel other tasks.
+pub(super) fn cancel_tasks(
+    state: &State,
+    owner: &str,
+    batch: BatchId,
+    range: TaskRange,
+    out: &mut Vec<Action>,
+) {
+    let job = state.batches.get(&batch).and_then(|batch| state.job_of(batch));
+    if job.is_some_and(|job| job.owner == owner) {
+        let failed = cancelled("a task that has a handle on it wants no more of it".into());
+        out.push(Action::Propose(Command::CancelTasks { batch, range, failed }));
     }
 }

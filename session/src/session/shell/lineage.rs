@@ -61,7 +61,7 @@ impl Shell {
             Some(Opened::Singles(singles)) => singles.call(task.index)?.called(0),
             None => self.session.submits_called(task),
         };
-        let (spec, context) = self.core.shared_by(&task.batch)?;
+        let (spec, context) = self.client.shared_by(&task.batch)?;
         Lineage::new(&self.session.budget, spec, context, called?)
     }
 
