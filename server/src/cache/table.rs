@@ -13,11 +13,11 @@ use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
-use allhands_common::blob::{BlobRef, ChunkId, Manifest};
+use allhands_common::blob::{BlobRef, Manifest};
 use allhands_common::caching::{CacheKey, CacheLimits, CachedFunction, Caching};
 use allhands_common::codec;
 use allhands_common::id::BlobId;
-use allhands_store::blobs::{Blob, ReadError, Store};
+use allhands_store::blobs::{Blob, Store};
 use allhands_store::table::heed::types::Bytes;
 use allhands_store::table::heed::{self, Database, Env, MdbError, RoTxn, RwTxn, WithTls};
 use allhands_store::table::{self, OpenError};
@@ -26,8 +26,10 @@ use super::entry::{self, Head, Outcome};
 use super::evict::Hours;
 use super::files::Files;
 
+mod blobs;
 mod copy;
 
+use blobs::manifest_of;
 pub(crate) use copy::Page;
 
 /// Approximate overhead of a result: its key, and its share of the branch pages.
@@ -519,108 +521,4 @@ impl Table {
 
 fn read_function(bytes: &[u8]) -> Option<CachedFunction> {
     codec::decode(bytes).ok()
-}
-
-/// Blob files, which only the cache of an embedded cluster has. In other clusters, workers keep the blobs.
-impl Table {
-    /// Saves the blobs for the result of `key` that the cache lacks. Blobs of an existing result for `key` are saved again:
-    /// that result was recomputed, perhaps because their files are corrupt.
-    ///
-    /// # Errors
-    /// A blob cannot be read or written.
-    pub(super) fn import(
-        &self,
-        key: &CacheKey,
-        blobs: &[Blob],
-    ) -> Result<Vec<ImportedBlob>, ReadError> {
-        let before = || {
-            let txn = self.env.read_txn().ok()?;
-            Some(blobs_of(self.results.get(&txn, &key.0).ok()??))
-        };
-        let before = before().unwrap_or_default();
-        let is_there = |blob: &Blob| {
-            let is_anew = before.iter().any(|old| old.id == blob.id());
-            let txn = self.env.read_txn().ok().filter(|_| !is_anew);
-            txn.is_some_and(|txn| self.has(&txn, &blob.id()).unwrap_or(false))
-        };
-        let missing = blobs.iter().filter(|blob| !is_there(blob));
-        let import = missing.map(|blob| {
-            let io = |source| ReadError::Io { id: blob.id(), path: PathBuf::new(), source };
-            let path = self.files.new_name().map_err(io)?;
-            blob.save(&path)?;
-            Ok(ImportedBlob { manifest: Arc::clone(blob.manifest()), path })
-        });
-        import.collect()
-    }
-
-    /// [Writes](Self::write) results along with their imported blobs. Writes nothing and returns `false` if a blob is missing.
-    pub(super) fn keep(
-        &self,
-        changes: &Changes,
-        names: &BTreeMap<u64, CachedFunction>,
-        imported: Vec<ImportedBlob>,
-    ) -> Result<bool, heed::Error> {
-        let mut txn = self.write_txn()?;
-        for ImportedBlob { manifest, path } in imported {
-            let id = manifest.id();
-            // May replace a file that was removed, left by a crash, or corrupted.
-            self.files.put(&id, &path).map_err(heed::Error::Io)?;
-            let uses = self.blobs.get(&txn, &id.0)?.and_then(<[u8]>::first_chunk);
-            let uses = uses.copied().unwrap_or_default();
-            let mut row = [uses, manifest.bytes().to_le_bytes()].concat();
-            manifest.chunks().iter().for_each(|chunk| row.extend_from_slice(&chunk.0));
-            self.blobs.put(&mut txn, &id.0, &row)?;
-        }
-        for blob in changes.results.values().flatten().flat_map(|bytes| blobs_of(bytes)) {
-            // Another process may have removed a blob that was still there during the import.
-            if !self.has(&txn, &blob.id)? {
-                return Ok(false);
-            }
-        }
-        self.change(&mut txn, changes, names)?;
-        txn.commit()?;
-        Ok(true)
-    }
-
-    /// Removes files left by a crash, which the table does not know.
-    pub(super) fn tidy(&self) -> Result<(), heed::Error> {
-        // The transaction keeps other processes from adding a file meanwhile.
-        let txn = self.write_txn()?;
-        for blob in self.files.list() {
-            if self.blobs.get(&txn, &blob.0)?.is_none() {
-                self.files.remove(&blob);
-            }
-        }
-        Ok(())
-    }
-
-    fn has(&self, txn: &RoTxn<'_>, blob: &BlobId) -> Result<bool, heed::Error> {
-        let bytes = self.blobs.get(txn, &blob.0)?.and_then(length_of);
-        Ok(bytes.is_some_and(|bytes| self.files.has(blob, bytes)))
-    }
-
-    /// All blobs that results need.
-    pub(super) fn needed(&self) -> Result<Vec<BlobRef>, heed::Error> {
-        let txn = self.env.read_txn()?;
-        let mut needed = Vec::new();
-        for row in self.blobs.iter(&txn)? {
-            let (id, row) = row?;
-            if let (Ok(id), Some(bytes)) = (id.try_into(), length_of(row)) {
-                needed.push(BlobRef { id: BlobId(id), bytes });
-            }
-        }
-        Ok(needed)
-    }
-}
-
-/// Reads a blob's length from its row.
-fn length_of(row: &[u8]) -> Option<u64> {
-    let (length, _) = row.get(8..)?.split_first_chunk()?;
-    Some(u64::from_le_bytes(*length))
-}
-
-/// Reads a blob's manifest from its row.
-fn manifest_of(row: &[u8]) -> Option<Manifest> {
-    let (chunks, _) = row.get(16..)?.as_chunks();
-    Manifest::new(length_of(row)?, chunks.iter().map(|chunk| ChunkId(*chunk)).collect()).ok()
 }

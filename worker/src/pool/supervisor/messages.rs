@@ -1,0 +1,243 @@
+//! Checks an executor's messages against what it was given, and turns them into events for the worker's loop.
+
+use std::sync::Arc;
+
+use allhands_common::execution::Awaited;
+use allhands_common::id::{AttemptId, BatchId, TaskId};
+use allhands_common::limit::{BLOCKED_ON_MAX, WATCHED_MAX};
+use allhands_common::range::TaskRange;
+use allhands_common::segment::Segment;
+use allhands_common::wire::executor::{
+    Begun, FromExecutor, OLDEST_VERSION, Outcomes, Part, Submitted,
+};
+use allhands_common::wire::history::{Observation, kept};
+use allhands_common::wire::note::{NOTES_MAX, Note, TaskMessage};
+use allhands_common::wire::worker::ChildCall;
+use allhands_scheduler::ExecutorEvent;
+
+use super::{Supervisor, send_notes};
+use crate::pool::handle::StartedTask;
+
+impl Supervisor {
+    /// Handles one message. Sets `ready` at the executor's greeting.
+    ///
+    /// # Errors
+    /// The message violates the protocol.
+    pub(super) async fn receive(
+        &self,
+        message: FromExecutor,
+        ready: &mut bool,
+    ) -> Result<(), String> {
+        match message {
+            FromExecutor::Hello { version, release } => {
+                if version < OLDEST_VERSION {
+                    return Err(format!(
+                        "its program was built with allhands {release} (executor protocol {version}; \
+                         this worker speaks none before {OLDEST_VERSION}): build it with a newer release"
+                    ));
+                }
+                *ready = true;
+                self.emit(ExecutorEvent::Ready).await;
+            }
+            FromExecutor::Outcomes(loads) => {
+                let printed: Vec<Vec<Note>> =
+                    self.echoes.borrow().iter().map(|echo| echo.take()).collect();
+                // One message per stream: both together may exceed a message's limit.
+                for notes in printed {
+                    send_notes(&self.events, self.handle.executor, notes).await;
+                }
+                for Outcomes { sequence, parts, finished } in loads {
+                    let (batch, attempt, returned) =
+                        self.record_outcomes(sequence, &parts, finished)?;
+                    for part in parts {
+                        self.emit(self.outcomes(batch, attempt, part)).await;
+                    }
+                    if !returned.is_empty() {
+                        self.emit(ExecutorEvent::Taken { attempt, range: returned }).await;
+                    }
+                    if finished {
+                        self.emit(ExecutorEvent::Finished { attempt }).await;
+                    }
+                }
+            }
+            FromExecutor::Blocked { task, on, run_us } => {
+                let event = self.block(task, on, run_us)?;
+                self.emit(event).await;
+            }
+            FromExecutor::Resumed { task } => {
+                let StartedTask { attempt, task, .. } = self.begun(task)?;
+                self.emit(ExecutorEvent::Resumed { attempt, index: task.index }).await;
+                // The resumed task may have a timeout.
+                self.handle.changed.notify_one();
+            }
+            FromExecutor::Late { task, part } => {
+                let StartedTask { attempt, task: TaskId { batch, index }, .. } =
+                    self.begun(task)?;
+                let tasks = Segment::parse(part.segment.bytes.clone()).map(|part| part.tasks());
+                if part.range != TaskRange::new(index, index + 1) || tasks != Ok(1) {
+                    return Err(format!("it sent an outcome that is not that of task {index}"));
+                }
+                self.handle.begun.borrow_mut().remove(&task);
+                self.emit(self.outcomes(batch, attempt, part)).await;
+            }
+            FromExecutor::Said(said) => {
+                let fits = |said: &TaskMessage| match said {
+                    TaskMessage::Line(line) => line.fits(),
+                    TaskMessage::Progress { .. } | TaskMessage::Dropped(_) => true,
+                };
+                let said = said.into_iter().filter(|(_, said)| fits(said));
+                let notes = said.filter_map(|(task, said)| {
+                    let StartedTask { attempt, task, .. } = self.handle.find(task)?;
+                    Some(Note { task, attempt, said })
+                });
+                send_notes(&self.events, self.handle.executor, notes.take(NOTES_MAX).collect())
+                    .await;
+            }
+            FromExecutor::Watch { task, of } => {
+                if of.len() > WATCHED_MAX {
+                    return Err(format!("a task of it watches {} outcomes at once", of.len()));
+                }
+                // The watch of a task that has ended is ignored.
+                if let Some(StartedTask { attempt, task: TaskId { index, .. }, .. }) =
+                    self.handle.find(task)
+                {
+                    self.emit(ExecutorEvent::Watches { attempt, index, of }).await;
+                }
+            }
+            FromExecutor::Begins { task, text } => {
+                if let Some(StartedTask { attempt, task, .. }) = self.handle.find(task) {
+                    let call = Observation::Call { task, text: kept(&text) };
+                    self.emit(ExecutorEvent::Observed(attempt, call)).await;
+                }
+            }
+            FromExecutor::Hears => self.emit(ExecutorEvent::Hears).await,
+            FromExecutor::Look { of } => self.emit(ExecutorEvent::Looks { of }).await,
+            FromExecutor::CancelJob { by, group, reason } => {
+                // A thread left behind by an ended task may send this. Its job is then unknown.
+                if let Some(StartedTask { attempt, .. }) = self.handle.find(by) {
+                    self.emit(ExecutorEvent::CancelsJob { attempt, group, reason }).await;
+                }
+            }
+            FromExecutor::Cancel { batch, tasks } => {
+                self.emit(ExecutorEvent::Cancels { batch, tasks }).await;
+            }
+            FromExecutor::Submit(submitted) => {
+                let Submitted {
+                    parent,
+                    batch,
+                    call,
+                    spec,
+                    context,
+                    tasks,
+                    segment,
+                    mentions,
+                    arrays,
+                } = *submitted;
+                let StartedTask { attempt, task: parent, .. } = self
+                    .handle
+                    .find(parent)
+                    .ok_or("it sent a call of a task that it does not run")?;
+                let parsed = Segment::parse(segment.bytes.clone()).map(|segment| segment.tasks());
+                if tasks == 0 || parsed != Ok(tasks) {
+                    return Err(format!("it sent a call of {tasks} tasks without their arguments"));
+                }
+                let spec = Arc::new(spec);
+                let blobs = &self.config.blobs;
+                let arrays = arrays.into_iter().map(|blob| (blob, blobs.has(&blob.id))).collect();
+                let child = ChildCall {
+                    parent,
+                    attempt,
+                    batch,
+                    call,
+                    spec,
+                    context,
+                    tasks,
+                    segment,
+                    mentions,
+                    arrays,
+                };
+                self.emit(ExecutorEvent::Called(child)).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves a blocked task out of its load. No more tasks of that load start.
+    fn block(
+        &self,
+        task: Begun,
+        on: Vec<Awaited>,
+        run_us: Option<u64>,
+    ) -> Result<ExecutorEvent, String> {
+        if on.len() > BLOCKED_ON_MAX {
+            return Err(format!("a task of it names {} outcomes for which it waits", on.len()));
+        }
+        let why = || format!("it sent word of a task {} that it does not run", task.place);
+        let known = self.handle.find(task).ok_or_else(why)?;
+        let StartedTask { attempt, task: TaskId { index, .. }, .. } = known;
+        let mut returned = TaskRange::default();
+        if self.handle.begun.borrow_mut().insert(task, known).is_none() {
+            let mut loads = self.handle.loads.borrow_mut();
+            if let Some(load) = loads.iter_mut().find(|load| load.sequence == task.sequence) {
+                load.ended.insert(TaskRange::new(index, index + 1));
+                let (_, limit) = self.handle.cell.taken(task.sequence);
+                let (start, window) = (load.range.start, load.window.get());
+                returned = TaskRange::new(start + limit.min(window), start + window);
+                load.window.set(limit.min(window));
+            }
+        }
+        Ok(ExecutorEvent::Blocked { attempt, index, on, returned, run_us })
+    }
+
+    /// Looks up an unfinished task that has blocked before.
+    fn begun(&self, task: Begun) -> Result<StartedTask, String> {
+        let known = self.handle.begun.borrow().get(&task).copied();
+        known.ok_or_else(|| format!("it sent word of a task {} that did not wait", task.place))
+    }
+
+    /// Checks outcomes against their load, and records them. Returns the batch, the attempt and, if the load is finished, the
+    /// tasks that the executor did not start.
+    fn record_outcomes(
+        &self,
+        sequence: u32,
+        parts: &[Part],
+        finished: bool,
+    ) -> Result<(BatchId, AttemptId, TaskRange), String> {
+        let mut loads = self.handle.loads.borrow_mut();
+        let at = loads.iter().position(|load| load.sequence == sequence).ok_or_else(|| {
+            format!("it sent outcomes of a load {sequence} that it does not have")
+        })?;
+        let load = &mut loads[at];
+        for Part { range, segment, .. } in parts {
+            let tasks = Segment::parse(segment.bytes.clone()).map(|segment| segment.tasks());
+            let fresh = load.ended.intersection(*range).next().is_none();
+            if tasks != Ok(range.len()) || !load.range.covers(*range) || !fresh {
+                return Err(format!("it sent outcomes that are not those of tasks {range}"));
+            }
+            load.ended.insert(*range);
+        }
+        let (batch, attempt) = (load.batch, load.attempt);
+        let mut returned = TaskRange::default();
+        if finished {
+            let (taken, limit) = self.handle.cell.taken(sequence);
+            let whole = TaskRange::new(load.range.start, load.range.start.saturating_add(limit));
+            if taken != limit || !load.ended.covers(whole) {
+                return Err(format!("it ended a load of tasks {whole} with some of them missing"));
+            }
+            returned = TaskRange::new(whole.end, load.range.start + load.window.get().max(limit));
+            loads.remove(at);
+        }
+        Ok((batch, attempt, returned))
+    }
+
+    /// Builds the `Outcomes` event for `part`, after securing the blobs that the outcomes refer to.
+    fn outcomes(&self, batch: BatchId, attempt: AttemptId, part: Part) -> ExecutorEvent {
+        let Part { range, segment, run_us, mentions } = part;
+        let segment = segment.bytes;
+        if let Ok(outcomes) = Segment::parse(segment.clone()) {
+            let first = TaskId { batch, index: range.start };
+            self.config.blobs.concluded(attempt, first, &outcomes);
+        }
+        ExecutorEvent::Outcomes { attempt, range, segment, run_us, mentions }
+    }
+}
