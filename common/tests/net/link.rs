@@ -130,7 +130,8 @@ async fn a_sender_learns_that_nobody_receives() {
             tokio::task::yield_now().await;
         }
     });
-    assert!(matches!(error.await, LinkError::Stopped { .. }));
+    let error = error.await;
+    assert!(matches!(error, LinkError::Stopped { .. }), "{error:?}");
 }
 
 const TINY_FRAMES: usize = 200_000;

@@ -158,10 +158,11 @@ pub(crate) async fn both_ends() -> (Link<Up, Down>, Link<Down, Up>, impl Sized) 
     };
     let far = async {
         let connection = server.accept().await.unwrap().establish().await.unwrap();
-        accept_link(&connection).await.unwrap().unwrap().welcome("test").await.unwrap()
+        let applicant = accept_link(&connection).await.unwrap().unwrap();
+        (applicant.welcome("test").await.unwrap(), connection)
     };
-    let (near, far) = tokio::join!(near, far);
-    (near, far, (server, client))
+    let (near, (far, connection)) = tokio::join!(near, far);
+    (near, far, (server, client, connection))
 }
 
 /// Sends one frame and expects it back.
