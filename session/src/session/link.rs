@@ -1,5 +1,5 @@
-//! The session's links to the coordinators. [`dial`] keeps them up, and this module turns their events into [`LinkEvent`]s.
-//! The session's credit bounds the queue of outgoing messages.
+//! The session's links to the coordinators. [`dial`](allhands_common::net::dial) keeps them up, and this module turns their
+//! events into [`LinkEvent`]s. The session's credit bounds the queue of outgoing messages.
 
 use std::cell::{Cell, RefCell};
 use std::future::{pending, ready};
