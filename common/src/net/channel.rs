@@ -4,7 +4,10 @@ use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::dial::{Down, Event};
 
-/// One end of a channel between two loops of a process. It is unbounded, as the queue before a link is.
+/// One end of a channel between two loops of a process.
+///
+/// It is unbounded, as the queue before a link is: two loops that both wait for room would deadlock. The protocol limits what is
+/// queued, by the credits for arguments and outcomes and by the ranges that a worker may hold.
 #[derive(Debug)]
 pub struct Channel<Out, In> {
     /// The peer sees the end once this sender and its clones are dropped.

@@ -17,7 +17,7 @@ const WAITING_MAX: usize = 64;
 const WAITING_BYTES_MAX: usize = DELIVER_BYTES_MAX / 8;
 
 /// Batches of one message: 16 bytes and a number each, in a command of the log.
-const BATCHES_MAX: usize = 1024;
+const ACKNOWLEDGED_MAX: usize = 1024;
 
 /// Acknowledgements that are not sent, or may not be committed.
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ impl Acknowledgements {
             *sent = now;
             again.push((*batch, *segments));
         }
-        for some in again.chunks(BATCHES_MAX) {
+        for some in again.chunks(ACKNOWLEDGED_MAX) {
             out.push(Action::Send { peer, message: FromClient::Acknowledge(some.to_vec()) });
         }
     }
@@ -78,7 +78,7 @@ impl Client {
                 self.acknowledgements.last.push_back((self.now, id, segments));
             }
         }
-        for some in acknowledged.chunks(BATCHES_MAX) {
+        for some in acknowledged.chunks(ACKNOWLEDGED_MAX) {
             self.send(peer, FromClient::Acknowledge(some.to_vec()), out);
         }
         !acknowledged.is_empty()
