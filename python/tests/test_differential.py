@@ -1,0 +1,19 @@
+"""Some of the programs of `differential.py`, other ones on each kind of cluster."""
+
+import differential
+import pytest
+
+PROGRAMS = 12
+FIRST_SEED = {"embedded": 0, "remote": PROGRAMS}
+
+
+@pytest.mark.parametrize("number", range(PROGRAMS))
+def test_a_program_prints_the_same_without_allhands(cluster, number, tmp_path):
+    if report := differential.difference(FIRST_SEED[cluster] + number, tmp_path):
+        pytest.fail(report, pytrace=False)
+
+
+def test_the_programs_have_every_scene():
+    texts = [differential.generate(seed)["main.py"] for seed in range(2 * PROGRAMS)]
+    for scene in differential.SCENES:
+        assert any(f"# {scene.__name__}\n" in text for text in texts), scene.__name__
