@@ -40,7 +40,7 @@ use serde::{Serialize, de::DeserializeOwned};
 pub const MAGIC: [u8; 4] = *b"AHND";
 
 /// The newest protocol that this build speaks.
-pub const PROTOCOL_VERSION: u16 = 16;
+pub const PROTOCOL_VERSION: u16 = 17;
 
 /// The oldest supported protocol. It was the first that two releases could agree on.
 pub const OLDEST_VERSION: u16 = 16;

@@ -34,6 +34,7 @@ pub mod range;
 pub mod resources;
 pub mod role;
 pub mod segment;
+pub mod settings;
 pub mod time;
 pub mod trust;
 pub mod wire;

@@ -50,18 +50,21 @@ static ENTERED: AtomicBool = AtomicBool::new(false);
 /// Runs as an executor, and never returns, if a worker started this process as one. Otherwise does nothing. Functions are
 /// looked up in `program`.
 pub fn enter_if_executor(program: &'static dyn Program) {
-    enter(program, threads::run_on_new_thread);
+    if enter(program, threads::run_on_new_thread) {
+        exit_with(0, "");
+    }
 }
 
 /// Like [`enter_if_executor`], but tasks start on this thread unless a task is blocked on it. Interpreters allow some things
-/// only on their main thread.
-pub fn enter_on_this_thread(program: &'static dyn Program) {
-    enter(program, threads::run_here);
+/// only on their main thread. Returns `true` when the executor has ended, so that the interpreter can end in order.
+pub fn enter_on_this_thread(program: &'static dyn Program) -> bool {
+    enter(program, threads::run_here)
 }
 
-fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Result<()>) {
+/// Returns whether this process was an executor.
+fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Result<()>) -> bool {
     let Some((worker, socket)) = parent_worker() else {
-        return;
+        return false;
     };
     ENTERED.store(true, Ordering::Relaxed);
     if let Err(error) = watch::bind_to(worker) {
@@ -75,7 +78,7 @@ fn enter(program: &'static dyn Program, run: fn(link::Link, Pid) -> std::io::Res
     surroundings::install();
     program::set(program);
     match link::connect(&socket).and_then(|link| run(link, worker)) {
-        Ok(()) => exit_with(0, ""),
+        Ok(()) => true,
         Err(error) => exit_with(BROKEN, &format!("an executor lost its worker: {error}")),
     }
 }

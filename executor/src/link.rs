@@ -6,9 +6,10 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 
 use allhands_common::id::WorkerId;
+use allhands_common::settings::{ISOLATION, Isolation};
 use allhands_common::wire::executor::{
-    FromExecutor, HEADER_BYTES, OLDEST_VERSION, ToExecutor, VERSION, read_frame, read_header,
-    write_frame,
+    FromExecutor, HEADER_BYTES, ISOLATION_VERSION, OLDEST_VERSION, ToExecutor, VERSION, read_frame,
+    read_header, write_frame,
 };
 use allhands_session::arrays::blob_socket;
 use allhands_store::cell::{Cell, LANES_MAX};
@@ -29,6 +30,8 @@ pub(super) struct Link {
     pub(super) cell: Cell,
     pub(super) worker: WorkerId,
     pub(super) lanes: u32,
+    /// Whether no task may start here while another is blocked.
+    pub(super) is_exclusive: bool,
 }
 
 /// Connects to `socket` and performs the handshake.
@@ -54,7 +57,10 @@ pub(super) fn connect(socket: &Path) -> io::Result<Link> {
     };
     let cell = Cell::open(cell).map_err(io::Error::other)?;
     blob_socket::open(counter);
-    Ok(Link { reader, writer, cell, worker, lanes })
+    let isolation = std::env::var(ISOLATION).ok().and_then(|value| Isolation::parse(&value));
+    // An earlier worker would offer the same task again and again.
+    let is_exclusive = isolation == Some(Isolation::Task) && version >= ISOLATION_VERSION;
+    Ok(Link { reader, writer, cell, worker, lanes, is_exclusive })
 }
 
 /// Reads frames.

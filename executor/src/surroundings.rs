@@ -2,7 +2,9 @@
 //!
 //! These travel as environment variables. Executors of an embedded cluster inherit the program's whole environment anyway.
 
+use std::ffi::{OsStr, OsString};
 use std::io::{self, Write};
+use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::Path;
 use std::sync::LazyLock;
 
@@ -17,6 +19,9 @@ const LOG: &str = "ALLHANDS_LOG";
 
 /// The program's working directory at the time of the call.
 const DIRECTORY: &str = "ALLHANDS_DIRECTORY";
+
+/// The same in hexadecimal, if it is not UTF-8.
+const DIRECTORY_HEX: &str = "ALLHANDS_DIRECTORY_HEX";
 
 /// The size of the stack of the program's `main`, in bytes.
 const STACK: &str = "ALLHANDS_STACK";
@@ -76,9 +81,10 @@ pub fn environment(elsewhere: bool) -> Vec<(String, String)> {
     let log = (level != LevelFilter::Off).then(|| (LOG, level.as_str().to_lowercase()));
     let mut all: Vec<(&str, String)> = log.into_iter().collect();
     if elsewhere {
-        let directory =
-            std::env::current_dir().ok().and_then(|path| path.into_os_string().into_string().ok());
-        all.extend(directory.map(|directory| (DIRECTORY, directory)));
+        all.extend(std::env::current_dir().ok().map(|path| match path.to_str() {
+            Some(text) => (DIRECTORY, text.to_owned()),
+            None => (DIRECTORY_HEX, hex(path.as_os_str())),
+        }));
         all.extend(FOLLOWING.iter().filter_map(|name| Some((*name, std::env::var(name).ok()?))));
         if std::env::var_os("TZ").is_none() {
             all.extend(ZONE.clone().map(|zone| ("TZ", zone)));
@@ -86,6 +92,15 @@ pub fn environment(elsewhere: bool) -> Vec<(String, String)> {
         all.push((STACK, STACK_OF_MAIN.to_string()));
     }
     all.into_iter().map(|(name, value)| (name.to_owned(), value)).collect()
+}
+
+fn hex(text: &OsStr) -> String {
+    text.as_bytes().iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
+}
+
+fn of_hex(digits: &str) -> Option<OsString> {
+    let byte = |at| u8::from_str_radix(digits.get(at..at + 2)?, 16).ok();
+    (0..digits.len()).step_by(2).map(byte).collect::<Option<_>>().map(OsString::from_vec)
 }
 
 /// The most verbose level that the program logs, with `log` or `tracing`.
@@ -105,7 +120,8 @@ fn level() -> LevelFilter {
 
 /// Applies the program's working directory and log level to this executor, where possible.
 pub fn install() {
-    if let Some(directory) = std::env::var_os(DIRECTORY) {
+    let in_hex = || of_hex(&std::env::var(DIRECTORY_HEX).ok()?);
+    if let Some(directory) = std::env::var_os(DIRECTORY).or_else(in_hex) {
         // Another machine may not have it.
         _ = std::env::set_current_dir(directory);
     }
@@ -148,6 +164,12 @@ impl Log for ToProgram {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_directory_that_is_not_utf8_travels() {
+        let name = OsStr::from_bytes(b"/old/caf\xe9");
+        assert_eq!(of_hex(&hex(name)).as_deref(), Some(name));
+    }
 
     #[test]
     fn a_link_into_the_zone_database_names_the_zone() {

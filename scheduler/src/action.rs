@@ -75,6 +75,12 @@ pub enum Action {
         /// The tasks that get its outcome.
         with: Vec<TaskId>,
     },
+    /// End a task with its first argument as its value ([`CacheStep`](allhands_common::settings::CacheStep)).
+    Echo {
+        task: TaskId,
+        /// Whether the value goes into the cache: a [`Command::Finish`] in place of a [`Command::Recall`].
+        is_cached: bool,
+    },
     /// Send outcomes to a client: the shell reads and slices the bytes.
     Deliver {
         session: SessionId,

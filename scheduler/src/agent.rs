@@ -28,7 +28,7 @@ use core::time::Duration;
 
 use allhands_common::execution::{Awaited, Earlier, Given, Mention};
 use allhands_common::failure::Cause;
-use allhands_common::id::{AttemptId, BatchId, BootId, ExecutorId, Term, WorkerId};
+use allhands_common::id::{AttemptId, BatchId, BootId, ExecutorId, JobId, Term, WorkerId};
 use allhands_common::limit::{BUNDLE_BYTES_MAX, HEARTBEAT_MS};
 use allhands_common::program::{Platform, Program, ProgramId};
 use allhands_common::range::TaskRange;
@@ -213,6 +213,8 @@ pub struct Spawn {
     pub gpus: Vec<u32>,
     /// How many GPUs the worker has announced.
     pub gpus_in_all: u32,
+    /// The only job that it serves, if its tasks are isolated.
+    pub job: Option<JobId>,
 }
 
 /// A range of tasks with their arguments, for one executor.

@@ -61,7 +61,7 @@ use place::balance::Balancing;
 use place::cap::{CallId, Capped};
 use place::queue::Queues;
 use place::size::Cost;
-use single_flight::SingleFlight;
+use single_flight::{Answer, SingleFlight};
 use timers::{Timer, Timers};
 use view::Diagnostics;
 use view::record::Records;
@@ -241,7 +241,12 @@ impl Dispatcher {
                 self.handle_client(now, state, session, owner, message, out);
             }
             Event::LookedUp { batch, range, keys, found } => {
-                self.looked_up(state, batch, range, &keys, &found);
+                self.looked_up(
+                    now,
+                    state,
+                    Answer { batch, range, keys: &keys, found: &found },
+                    out,
+                );
             }
             Event::CacheNeeds { blobs, no_more } => self.cache_needs(blobs, &no_more),
             Event::NotShared { tasks, its_own } => self.not_shared(state, &tasks, its_own),

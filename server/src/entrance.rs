@@ -8,7 +8,7 @@ use allhands_common::bulk::Carries;
 use allhands_common::caching::CacheKey;
 use allhands_common::chain::chain;
 use allhands_common::codec;
-use allhands_common::frame::Message;
+use allhands_common::frame::{Message, PROTOCOL_VERSION};
 use allhands_common::id::LogIndex;
 use allhands_common::net::channel::Channel;
 use allhands_common::net::dial::{self, Down, Event};
@@ -69,8 +69,14 @@ impl ServerHandle {
 
     /// Serves the worker named `node` until its link ends. The embedded worker has no name.
     pub async fn worker(self, node: &str, link: Transport<ToWorker, FromWorker>) {
+        let version = match &link {
+            Transport::Link(link) => link.version(),
+            Transport::Channel(_) => PROTOCOL_VERSION,
+        };
         let convert = |link, event| match event {
-            Event::Up { out, .. } => LinkEvent::WorkerUp { link, node: node.to_owned(), out },
+            Event::Up { out, .. } => {
+                LinkEvent::WorkerUp { link, node: node.to_owned(), version, out }
+            }
             Event::Said(message) => LinkEvent::Worker { link, message },
             Event::Down(_) => LinkEvent::Down { link },
         };

@@ -65,7 +65,7 @@ pub(crate) enum LinkEvent {
     /// A message of a client.
     Client { link: LinkId, message: FromClient },
     /// A worker has connected.
-    WorkerUp { link: LinkId, node: String, out: mpsc::UnboundedSender<ToWorker> },
+    WorkerUp { link: LinkId, node: String, version: u16, out: mpsc::UnboundedSender<ToWorker> },
     /// A message of a worker.
     Worker { link: LinkId, message: FromWorker },
     /// A link is gone.
@@ -564,7 +564,11 @@ impl Shell {
                         catch_up.removed(index);
                     }
                 }
-                Effect::JobOver(summary) => self.record_end(summary),
+                Effect::JobOver(summary) => {
+                    self.record_end(summary);
+                    let workers = self.links.registered.keys().copied();
+                    self.links.send_jobs(workers, self.state.jobs.keys());
+                }
                 Effect::BatchForgotten { batch, .. } => self.cache.forget(batch),
                 Effect::Trust { change, refused } => self.trust_changed(change, refused.as_ref()),
                 _ => {}

@@ -23,5 +23,5 @@ mod shell;
 mod standing;
 
 pub use session::Coordinators;
-pub use shell::{Config, RunError, run};
+pub use shell::{Config, END_MAX, RunError, run};
 pub use standing::Standing;

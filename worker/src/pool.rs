@@ -8,6 +8,7 @@
 //! * `blob_socket` lends executors the data that they map, and stores their long results.
 //! * `outbox` and `inbox` are the two directions of the socket.
 //! * `escaped` kills processes that a task started and that left its process group.
+//! * `temporary` has the directories for their temporary files.
 //! * `timeouts` reads the cell to find tasks that run too long.
 //!
 //! Nothing survives a crash of the worker: executors notice it and end themselves.
@@ -24,6 +25,7 @@ pub mod output;
 mod postmortem;
 mod spawner;
 mod supervisor;
+mod temporary;
 mod timeouts;
 
 use std::cell::RefCell;
@@ -35,7 +37,7 @@ use std::time::Duration;
 
 use allhands_common::execution::{Awaited, Given};
 use allhands_common::failure::Cause;
-use allhands_common::id::{AttemptId, BatchId, ExecutorId, WorkerId};
+use allhands_common::id::{AttemptId, BatchId, ExecutorId, JobId, WorkerId};
 use allhands_common::wire::executor::ToExecutor;
 use allhands_scheduler::{ExecutorEvent, Load, PIECES_MAX, Share, Spawn};
 use allhands_store::open_files;
@@ -45,6 +47,7 @@ use crate::blobs::Blobs;
 pub use command::{Environment, ExecutorCommand, Launch, Stored};
 use handle::ExecutorHandle;
 use spawner::Spawner;
+use temporary::JobDirectories;
 
 /// Events that may wait for the worker's loop. Beyond that the supervisors wait, then the sockets fill, then the executors
 /// block: a slow loop slows only its own executors.
@@ -53,8 +56,8 @@ pub const EVENTS_MAX: usize = 1024;
 const _: () =
     assert!(PIECES_MAX <= allhands_store::cell::SLOTS, "each load has a slot of the cell");
 
-/// How long an executor that was told to stop may take before it is killed.
-const STOP_GRACE: Duration = Duration::from_secs(2);
+/// How long an executor that was told to stop may take before it is killed. An interpreter runs its exit handlers.
+pub(crate) const STOP_GRACE: Duration = Duration::from_secs(5);
 
 #[derive(Debug)]
 pub struct PoolConfig {
@@ -76,6 +79,7 @@ pub struct Pool {
     config: Rc<PoolConfig>,
     spawner: Spawner,
     handles: BTreeMap<ExecutorId, Rc<ExecutorHandle>>,
+    jobs: JobDirectories,
     events: mpsc::Sender<(ExecutorId, ExecutorEvent)>,
 }
 
@@ -90,7 +94,8 @@ impl Pool {
         std::fs::create_dir_all(&config.directory)?;
         let (events, receiver) = mpsc::channel(EVENTS_MAX);
         let spawner = Spawner::start()?;
-        let pool = Self { config: Rc::new(config), spawner, handles: BTreeMap::new(), events };
+        let (handles, jobs) = (BTreeMap::new(), JobDirectories::default());
+        let pool = Self { config: Rc::new(config), spawner, handles, jobs, events };
         Ok((pool, receiver))
     }
 
@@ -121,7 +126,13 @@ impl Pool {
             config: Rc::clone(&self.config),
             events: self.events.clone(),
         };
-        tokio::task::spawn_local(supervisor.run(spawn));
+        let of_job = spawn.job.map_or(Ok(None), |job| self.jobs.of(job, executor, &self.config));
+        tokio::task::spawn_local(supervisor.run(spawn, of_job));
+    }
+
+    /// Removes the temporary files of all other jobs, when their executors have ended.
+    pub fn keep_jobs(&mut self, jobs: &[JobId]) {
+        self.jobs.keep(jobs);
     }
 
     /// Gives an executor a load, with the next [`Pool::flush`]. At most [`PIECES_MAX`] are outstanding. A load for a dead
@@ -199,15 +210,19 @@ impl Pool {
     /// Asks an idle executor to exit; kills it if it does not. `Died` follows, with nothing running.
     pub fn stop(&mut self, executor: ExecutorId) {
         if let Some(handle) = self.handles.get(&executor) {
-            handle.stop_by.set(Some(tokio::time::Instant::now() + STOP_GRACE));
-            handle.send(&mut ToExecutor::Stop);
-            handle.changed.notify_one();
+            handle.stop(STOP_GRACE);
         }
     }
 
-    /// Kills all executors; a `Died` of each follows.
+    /// Stops the idle executors and kills the others; a `Died` of each follows.
     pub fn end(&mut self) {
-        self.handles.values().for_each(|handle| handle.kill(handle::KillReason::Requested));
+        for handle in self.handles.values() {
+            match handle.is_idle() {
+                true => handle.stop(STOP_GRACE),
+                false => handle.kill(handle::KillReason::Requested),
+            }
+        }
+        self.flush();
     }
 
     /// How many executors there are.
@@ -228,6 +243,6 @@ impl Pool {
 
 impl Drop for Pool {
     fn drop(&mut self) {
-        self.end();
+        self.handles.values().for_each(|handle| handle.kill(handle::KillReason::Requested));
     }
 }

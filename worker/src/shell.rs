@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 use crate::blobs::Blobs;
 use crate::fetch::Plane;
 use crate::pool::output::Written;
-use crate::pool::{Launch, Pool, PoolConfig};
+use crate::pool::{Launch, Pool, PoolConfig, STOP_GRACE};
 use crate::programs::{Done, Programs, Step};
 use crate::session::{Coordinators, Session, SessionEvent};
 use crate::standing::Standing;
@@ -33,8 +33,8 @@ use crate::standing::Standing;
 /// Events taken in one step: they share a report and a write to each executor.
 const EVENTS_PER_STEP_MAX: usize = 256;
 
-/// How long shutdown waits for killed executors to exit.
-const END_MAX: Duration = Duration::from_secs(2);
+/// How long shutdown waits for executors to exit. They are killed after their grace.
+pub const END_MAX: Duration = STOP_GRACE.saturating_add(Duration::from_secs(1));
 
 /// Open files per executor: its cell, two sockets, two output pipes and a pidfd. `FILES_OF_REST` covers links, blobs and the
 /// surrounding program.
@@ -421,6 +421,7 @@ impl Shell {
                     ToWorker::Orders { orders, .. } => {
                         orders.iter().for_each(|order| self.apply_to_blobs(order));
                     }
+                    ToWorker::Jobs(jobs) => self.pool.keep_jobs(jobs),
                     ToWorker::Leader { .. }
                     | ToWorker::ProgramPiece { .. }
                     | ToWorker::Wanted { .. }

@@ -80,6 +80,7 @@ async fn stored_programs_run_as_they_should() {
         env,
         gpus: Vec::new(),
         gpus_in_all: 0,
+        job: None,
     });
     let (_, event) = events.recv().await.unwrap();
     assert_eq!(event, ExecutorEvent::Ready);

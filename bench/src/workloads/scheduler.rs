@@ -219,7 +219,8 @@ impl Core {
                 | Action::SourceChanged { .. }
                 | Action::PassOn { .. }
                 | Action::LookUp { .. }
-                | Action::Share { .. } => {}
+                | Action::Share { .. }
+                | Action::Echo { .. } => {}
             }
         }
     }

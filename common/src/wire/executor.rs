@@ -39,7 +39,10 @@ use crate::range::TaskRange;
 use crate::wire::note::TaskMessage;
 
 /// Version of these messages and of the cell.
-pub const VERSION: u16 = 10;
+pub const VERSION: u16 = 11;
+
+/// The first version whose workers honour [`Isolation`](crate::settings::Isolation).
+pub const ISOLATION_VERSION: u16 = 11;
 
 /// The oldest supported version.
 pub const OLDEST_VERSION: u16 = 10;

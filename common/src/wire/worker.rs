@@ -398,7 +398,12 @@ pub enum ToWorker {
     Revoked(Vec<Revoked>),
     /// The list of coordinators. Every coordinator sends it first, and whenever it changes.
     Members(Members),
+    /// The jobs that exist: after registration, and whenever one ends. From protocol [`JOBS_VERSION`] on.
+    Jobs(Vec<JobId>),
 }
+
+/// The first protocol that has [`ToWorker::Jobs`].
+pub const JOBS_VERSION: u16 = 17;
 
 /// In [`Order::Retract`]: all unstarted tasks, even of a range of fixed length.
 pub const ALL_TASKS: u32 = u32::MAX;
@@ -532,6 +537,7 @@ impl Carries for ToWorker {
             | Self::SourceChanged { .. }
             | Self::Revoked(_)
             | Self::Members(_)
+            | Self::Jobs(_)
             | Self::Holders { .. } => {}
         }
     }

@@ -59,6 +59,8 @@ struct State {
     threads: u32,
     /// Whether any thread may start a task: there is no main thread, or its task is blocked.
     any_begins: bool,
+    /// Whether the executor is ending.
+    is_stopped: bool,
 }
 
 /// Work for a thread that holds a lane.
@@ -141,6 +143,7 @@ impl Lanes {
                 began: Instant::now(),
                 threads: 0,
                 any_begins: main.is_none(),
+                is_stopped: false,
             }),
             changed: Condvar::new(),
             ahead: AtomicU32::new(0),
@@ -149,7 +152,22 @@ impl Lanes {
         }
     }
 
-    fn is_main(&self) -> bool {
+    pub(super) const fn has_main(&self) -> bool {
+        self.main.is_some()
+    }
+
+    /// Lets no further task start, and makes [`Self::enter`] return `None`.
+    pub(super) fn stop(&self) {
+        self.state().is_stopped = true;
+        self.ahead.fetch_add(1, Ordering::Relaxed);
+        self.changed.notify_all();
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.must_yield() && self.state().is_stopped
+    }
+
+    pub(super) fn is_main(&self) -> bool {
         self.main.is_some_and(|main| main == thread::current().id())
     }
 
@@ -174,6 +192,9 @@ impl Lanes {
         let mut state = self.state();
         let mut watched = false;
         loop {
+            if state.is_stopped {
+                return None;
+            }
             if let Some(future) = state.awake.pop_front() {
                 if let Some(lane) = self.lane_ahead(&mut state) {
                     self.spawn_for_futures(&mut state, spawn_thread);

@@ -338,6 +338,13 @@ pub fn cancel(batch: BatchId, tasks: TaskRange) {
     }
 }
 
+/// Ends this executor after the task that runs on its main thread. Its other tasks go to another executor.
+pub fn retire() {
+    if let Some(executor) = EXECUTOR.get().filter(|executor| executor.lanes.is_main()) {
+        executor.lanes.stop();
+    }
+}
+
 /// Stops the timeout of this thread's task: it has returned, and storing its value does not count.
 pub(super) fn has_returned() {
     if let (Some(current), Some(executor)) = (current(), EXECUTOR.get()) {

@@ -52,6 +52,8 @@ pub(super) struct Executor {
     /// Whether a dedicated thread reads.
     has_reader: AtomicBool,
     several: bool,
+    /// Whether only the main thread runs tasks. While its task is blocked, other threads give their loads back.
+    is_exclusive: bool,
     worker: WorkerId,
 }
 
@@ -85,7 +87,7 @@ pub(crate) fn run_here(link: Link, worker: Pid) -> io::Result<()> {
 }
 
 fn run(link: Link, main: Option<ThreadId>) -> io::Result<()> {
-    let Link { reader, writer, cell, worker, lanes } = link;
+    let Link { reader, writer, cell, worker, lanes, is_exclusive } = link;
     panics::install();
     let executor = Arc::new(Executor {
         cell,
@@ -97,6 +99,7 @@ fn run(link: Link, main: Option<ThreadId>) -> io::Result<()> {
         input: Mutex::new(WorkerInput { reader, batches: Batches::new() }),
         has_reader: AtomicBool::new(lanes > 1),
         several: lanes > 1,
+        is_exclusive: is_exclusive && main.is_some(),
         worker,
     });
     tasks::open(&executor);
@@ -112,6 +115,10 @@ fn run(link: Link, main: Option<ThreadId>) -> io::Result<()> {
         return Ok(());
     }
     executor.work_from_queue();
+    if main.is_some() {
+        executor.outcomes.send();
+        return Ok(());
+    }
     // The reader thread ends the process.
     loop {
         thread::park();
@@ -121,7 +128,7 @@ fn run(link: Link, main: Option<ThreadId>) -> io::Result<()> {
 /// Why the first thread stopped reading.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SoloEnd {
-    /// The worker said stop.
+    /// The worker said stop, or a task has retired the process.
     Stopped,
     /// A dedicated reader thread took over.
     ReaderStarted,
@@ -156,6 +163,10 @@ impl Executor {
             active.enter();
             let lane = self.lanes.take_first();
             self.work(&active, lane, &mut out);
+            if self.lanes.is_stopped() {
+                self.outcomes.send();
+                return Ok(SoloEnd::Stopped);
+            }
         }
         self.outcomes.send();
         Ok(SoloEnd::ReaderStarted)
@@ -178,7 +189,15 @@ impl Executor {
 
     /// Works on a load that this thread has entered, in `lane`.
     fn work(self: &Arc<Self>, active: &Arc<ActiveLoad>, lane: u32, out: &mut Vec<u8>) {
-        let (worked, lane) = active.load.work(active, lane, out, self);
+        let give_back_rest = || self.cell.lower(active.load.sequence, |next, _| next);
+        if self.is_exclusive && !self.lanes.is_main() {
+            give_back_rest();
+        }
+        let (mut worked, lane) = active.load.work(active, lane, out, self);
+        if worked == LoadExit::Yielded && self.lanes.is_stopped() {
+            give_back_rest();
+            worked = LoadExit::Exhausted;
+        }
         let over = match worked {
             LoadExit::Exhausted => active.leave(true),
             LoadExit::Yielded => active.leave(false),
@@ -213,6 +232,8 @@ impl Executor {
         }
         let executor = Arc::clone(self);
         let read = move || match executor.read() {
+            // An interpreter ends in order only on its main thread.
+            Ok(()) if executor.lanes.has_main() => executor.lanes.stop(),
             Ok(()) => exit_with(0, ""),
             Err(error) => {
                 exit_with(crate::BROKEN, &format!("an executor lost its worker: {error}"))

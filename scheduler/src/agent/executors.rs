@@ -7,7 +7,7 @@ use core::time::Duration;
 
 use allhands_common::execution::Awaited;
 use allhands_common::failure::Cause;
-use allhands_common::id::{AttemptId, ExecutorId};
+use allhands_common::id::{AttemptId, ExecutorId, JobId};
 use allhands_common::program::ProgramId;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resources::Resources;
@@ -24,6 +24,9 @@ const FAILED_STARTS_MAX: u8 = 2;
 
 /// How long an executor may be idle before it is stopped.
 const IDLE: Duration = Duration::from_secs(300);
+
+/// The same while there are too many, as after tasks have waited in processes of their own.
+const IDLE_IN_EXCESS: Duration = Duration::from_secs(10);
 
 /// A process that runs a program.
 #[derive(Debug)]
@@ -56,6 +59,8 @@ pub(super) struct Executor {
     pub(super) no_steal_until: Instant,
     /// Whether it was told to stop.
     pub(super) ending: bool,
+    /// Whether the only job that it serves has ended.
+    has_lost_job: bool,
 }
 
 /// A piece that was given to an executor.
@@ -84,6 +89,10 @@ pub(super) struct ExecutorKind {
     pub(super) env: Vec<(String, String)>,
     /// How many GPUs each of its tasks asks for.
     pub(super) gpus: u32,
+    /// The only job that it serves, if its tasks are isolated.
+    pub(super) job: Option<JobId>,
+    /// Whether a blocked task has the process to itself.
+    pub(super) is_exclusive: bool,
 }
 
 impl Executor {
@@ -104,6 +113,7 @@ impl Executor {
             since: now,
             no_steal_until: now,
             ending: false,
+            has_lost_job: false,
         }
     }
 
@@ -142,12 +152,22 @@ impl Executor {
 
     /// Whether it is free for new work. While it holds custom resources, it is reserved for the blocked task that has them.
     pub(super) fn is_idle(&self) -> bool {
-        !self.is_busy() && !self.ending && self.taken.custom.is_empty()
+        !self.is_busy() && !self.ending && self.taken.custom.is_empty() && !self.is_reserved()
     }
 
     /// Whether it can be stopped without losing a task.
     pub(super) fn is_spare(&self) -> bool {
         self.is_idle() && self.suspended.is_empty()
+    }
+
+    /// Whether a blocked task keeps other tasks out of it.
+    pub(super) fn is_reserved(&self) -> bool {
+        self.kind.is_exclusive && !self.suspended.is_empty()
+    }
+
+    /// When it is stopped, if it gets no work and may be `idle` for so long.
+    fn stops_at(&self, idle: Duration) -> Option<Instant> {
+        self.is_spare().then(|| if self.has_lost_job { self.since } else { self.since + idle })
     }
 
     fn place_of(&self, attempt: AttemptId) -> Option<usize> {
@@ -435,13 +455,27 @@ impl Agent {
     }
 
     pub(super) fn idle_deadline(&self) -> Option<Instant> {
-        let idle = self.executors.values().filter(|executor| executor.is_spare());
-        idle.map(|executor| executor.since + IDLE).min()
+        let idle = self.idle_max();
+        self.executors.values().filter_map(|executor| executor.stops_at(idle)).min()
+    }
+
+    fn idle_max(&self) -> Duration {
+        let has_excess = self.executors.len() > self.executors_max()
+            && self.executors.values().any(|executor| executor.kind.is_exclusive);
+        if has_excess { IDLE_IN_EXCESS } else { IDLE }
+    }
+
+    /// Marks the executors of all other jobs for stopping.
+    pub(super) fn keep_jobs(&mut self, jobs: &[JobId]) {
+        for executor in self.executors.values_mut() {
+            executor.has_lost_job |= executor.kind.job.is_some_and(|job| !jobs.contains(&job));
+        }
     }
 
     pub(super) fn stop_idle(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
+        let idle = self.idle_max();
         for (id, executor) in &mut self.executors {
-            if executor.is_spare() && executor.since + IDLE <= now {
+            if executor.stops_at(idle).is_some_and(|at| at <= now) {
                 executor.ending = true;
                 out.push(AgentAction::Stop { executor: *id });
             }

@@ -60,6 +60,7 @@ impl Agent {
                     self.carry_out(now, order, out);
                 }
             }
+            ToWorker::Jobs(jobs) => self.keep_jobs(&jobs),
             ToWorker::Registered { .. }
             | ToWorker::Orders { .. }
             | ToWorker::Leader { .. }

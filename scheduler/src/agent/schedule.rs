@@ -7,6 +7,7 @@ use alloc::vec::Vec;
 use allhands_common::id::{AttemptId, ExecutorId};
 use allhands_common::policy::Prefer;
 use allhands_common::resources::Resources;
+use allhands_common::settings::{CACHE_STEP, Isolation};
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{RangeEnd, Shared};
 
@@ -85,6 +86,7 @@ impl Agent {
         }
         let busy = self.executors.iter().filter(|(_, e)| {
             !e.ending
+                && !e.is_reserved()
                 && e.taken.cpus > 0
                 && e.kind == kind
                 && e.need == need
@@ -147,13 +149,20 @@ impl Agent {
             Prefer::Threads => self.config.resources.cpus,
             Prefer::Processes => policy.resources.cpus,
         };
+        let isolation = shared.spec.isolation();
+        let mut env = shared.spec.env.clone();
+        env.retain(|(name, _)| name != CACHE_STEP);
+        // The calls of a task name the same variables in another order.
+        env.sort_by(|(one, _), (other, _)| one.cmp(other));
         let kind = ExecutorKind {
             program: shared.program.id,
             owner: shared.owner.clone(),
             threads,
             cpus,
-            env: shared.spec.env.clone(),
+            env,
             gpus: gpus::count(&policy.resources),
+            job: isolation.map(|_| shared.job),
+            is_exclusive: isolation == Some(Isolation::Task),
         };
         Some((kind, Resources { cpus, ..policy.resources.clone() }))
     }
@@ -182,9 +191,14 @@ impl Agent {
         })
     }
 
+    /// How many executors there may be, beside those that blocked tasks have to themselves.
+    pub(super) const fn executors_max(&self) -> usize {
+        self.config.resources.cpus as usize + SPARE_EXECUTORS
+    }
+
     fn has_room_for_executors(&self) -> bool {
-        let room = self.config.resources.cpus as usize + SPARE_EXECUTORS;
-        self.executors.values().filter(|executor| !executor.ending).count() < room
+        let counts = |executor: &&Executor| !executor.ending && !executor.is_reserved();
+        self.executors.values().filter(counts).count() < self.executors_max()
     }
 
     /// Starts an executor for `piece`. At the limit, stops the longest-idle executor first.
@@ -218,6 +232,7 @@ impl Agent {
             env: kind.env.clone(),
             gpus: gpus.clone(),
             gpus_in_all: gpus::count(&self.config.resources),
+            job: kind.job,
         }));
         self.executors.insert(id, Executor::new(kind, gpus, now));
         Some(id)

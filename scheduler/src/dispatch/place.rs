@@ -17,6 +17,7 @@
 
 pub(super) mod balance;
 pub(super) mod cap;
+mod crowds;
 pub(super) mod limits;
 pub(super) mod pump;
 pub(super) mod queue;

@@ -4,6 +4,8 @@
 //! All of this is soft state. Keys are stored with the arguments, which only the shell can read, so the shell returns them
 //! with each look-up.
 
+mod reservations;
+
 use alloc::collections::btree_map::Entry;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
@@ -12,11 +14,13 @@ use core::cmp::Ordering;
 use allhands_common::caching::{CacheKey, CacheSelection};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::settings::CacheStep;
 use allhands_common::time::Instant;
 
 use super::{Dispatcher, Timer};
 use crate::state::Batch;
 use crate::{Action, State};
+use reservations::Reservations;
 
 /// Maximum number of tasks looked up per step. The shell reads the arguments of all of them.
 const LOOKED_UP_PER_STEP_MAX: u32 = 1 << 14;
@@ -42,6 +46,17 @@ pub(super) struct SingleFlight {
     /// Keys whose computation ended while look-ups were outstanding, with the number of the latest look-up at that time.
     /// Look-ups up to that number may have missed the result.
     recently_ended: BTreeMap<CacheKey, u64>,
+    reservations: Reservations,
+}
+
+/// The cache's answer to a look-up.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Answer<'a> {
+    pub(super) batch: BatchId,
+    pub(super) range: TaskRange,
+    pub(super) keys: &'a [Option<CacheKey>],
+    /// The hits.
+    pub(super) found: &'a RangeSet,
 }
 
 /// The computation in progress for one key.
@@ -87,7 +102,10 @@ impl Dispatcher {
         // A batch that was stopped before this leader saw it is not tracked.
         let caching = |batch: &Batch| {
             let caching = batch.spec.policy.caching.as_ref();
-            caching.is_some_and(|caching| !caching.refresh) && batch.stopped().is_none()
+            // Of a step, the look-up also tells the key.
+            let asks = caching.is_some_and(|caching| !caching.refresh)
+                || batch.spec.cache_step().is_some();
+            asks && batch.stopped().is_none()
         };
         if !state.batches.get(&id).is_some_and(caching) || crate::planted("cache_not_asked") {
             return false;
@@ -144,19 +162,21 @@ impl Dispatcher {
     /// key has a computation in progress.
     pub(super) fn looked_up(
         &mut self,
+        now: Instant,
         state: &State,
-        id: BatchId,
-        range: TaskRange,
-        keys: &[Option<CacheKey>],
-        found: &RangeSet,
+        answer: Answer<'_>,
+        out: &mut Vec<Action>,
     ) {
+        let Answer { batch: id, range, .. } = answer;
         let first = TaskId { batch: id, index: range.start };
         let (look_up, end) = self.single_flight.open_look_ups.remove(&first).unwrap_or_default();
         if range.end < end {
             let rest = TaskId { batch: id, index: range.end };
             self.single_flight.open_look_ups.insert(rest, (look_up, end));
         }
-        self.compute_missing(state, id, range, look_up, keys, found);
+        for (step, key) in self.compute_missing(state, answer, look_up) {
+            self.take_step(now, state, step, key, out);
+        }
         let SingleFlight { open_look_ups, recently_ended, .. } = &mut self.single_flight;
         match open_look_ups.values().map(|(look_up, _)| look_up).min() {
             None => recently_ended.clear(),
@@ -164,19 +184,18 @@ impl Dispatcher {
         }
     }
 
+    /// Lets the misses compute or wait. Returns those that are steps of their callers' computations.
     fn compute_missing(
         &mut self,
         state: &State,
-        id: BatchId,
-        range: TaskRange,
+        Answer { batch: id, range, keys, found }: Answer<'_>,
         look_up: u64,
-        keys: &[Option<CacheKey>],
-        found: &RangeSet,
-    ) {
+    ) -> Vec<((TaskId, CacheStep), CacheKey)> {
         let Some(batch) = state.batches.get(&id).filter(|batch| batch.stopped().is_none()) else {
-            return;
+            return Vec::new();
         };
-        let Some(active) = self.active.get_mut(&id) else { return };
+        let Some(active) = self.active.get_mut(&id) else { return Vec::new() };
+        let (step, mut steps) = (batch.spec.cache_step(), Vec::new());
         // A delayed task must not make other tasks wait.
         let is_shared = batch.spec.policy.delay_ms.is_none();
         let (mut free, mut foreign_waiters) = (RangeSet::new(), Vec::new());
@@ -192,6 +211,10 @@ impl Dispatcher {
                 self.single_flight
                     .queued_look_ups
                     .push_back((id, TaskRange::new(index, index + 1)));
+                continue;
+            }
+            if is_asked && let Some((step, key)) = step.zip(key) {
+                steps.push(((by, step), key));
                 continue;
             }
             let goes = match key.map(|key| (key, self.single_flight.in_progress.entry(key))) {
@@ -239,6 +262,7 @@ impl Dispatcher {
                 self.stays_stuck(state, foreign_waiter);
             }
         }
+        steps
     }
 
     /// Makes a waiter leave its computation and compute the result itself.
@@ -247,6 +271,11 @@ impl Dispatcher {
         let computation = waiters.remove(&task).and_then(|key| in_progress.get_mut(&key));
         let Some(computation) = computation else { return };
         computation.waiting.retain(|other| *other != task);
+        self.send_to_workers(state, task);
+    }
+
+    /// Makes a task pending, if it still waits for the cache.
+    fn send_to_workers(&mut self, state: &State, task: TaskId) {
         if self
             .active
             .get(&task.batch)
@@ -365,12 +394,7 @@ impl Dispatcher {
         if its_own {
             return self.look_up_again(tasks);
         }
-        for TaskId { batch, index } in tasks {
-            if self.active.get(batch).is_some_and(|active| active.awaiting_cache.contains(*index)) {
-                self.let_compute(state, *batch, TaskRange::new(*index, *index + 1));
-                self.requeue(state, *batch);
-            }
-        }
+        tasks.iter().for_each(|task| self.send_to_workers(state, *task));
     }
 
     /// Closes computations to new waiters after the cache was cleared, if their results will not be published.
@@ -440,6 +464,11 @@ impl Dispatcher {
 
 /// Whether `task` was called by `ancestor`, or by what that has called.
 fn was_called_by(state: &State, task: TaskId, ancestor: TaskId) -> bool {
-    let caller = |task: TaskId| Some(state.batches.get(&task.batch)?.links()?.parent?.task);
-    core::iter::successors(caller(task), |task| caller(*task)).any(|caller| caller == ancestor)
+    let callers = core::iter::successors(parent_of(state, task), |task| parent_of(state, *task));
+    callers.into_iter().any(|caller| caller == ancestor)
+}
+
+/// The task that has called `task`.
+fn parent_of(state: &State, task: TaskId) -> Option<TaskId> {
+    Some(state.batches.get(&task.batch)?.links()?.parent?.task)
 }

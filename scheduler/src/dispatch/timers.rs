@@ -38,6 +38,8 @@ pub(super) enum Timer {
     Deadlock,
     /// A task that waiters name may still be unknown.
     Unheard(TaskId),
+    /// The caller that has reserved a cache key may have ended.
+    Reservations,
     /// A worker's delayed orders are due.
     Orders(WorkerId),
     /// Only triggers a step, whose end sends or assigns whatever is due.
@@ -108,6 +110,7 @@ impl Dispatcher {
                 Timer::Balance => self.balance(now, state),
                 Timer::Deadlock => self.look_for_deadlock(now, state, out),
                 Timer::Unheard(task) => self.check_unheard(state, task),
+                Timer::Reservations => self.check_reservations(now, state),
                 // The orders may have been sent already. Avoid an empty message.
                 Timer::Orders(id)
                     if self.workers.get(&id).is_some_and(|w| !w.orders.is_empty()) =>

@@ -13,6 +13,8 @@ use allhands_scheduler::{Action, Command, Effect, Event, Explanation};
 
 use crate::support::*;
 
+mod reservations;
+
 fn cached() -> Policy {
     let caching = Caching {
         function: "f".into(),

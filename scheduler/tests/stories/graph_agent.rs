@@ -21,6 +21,7 @@ use bytes::Bytes;
 use crate::support::*;
 
 mod cancels;
+mod isolation;
 
 const EXECUTOR: ExecutorId = ExecutorId(0);
 

@@ -338,3 +338,22 @@ fn a_task_that_is_tried_again_calls_anew_what_came_to_nothing() {
     let earlier = Earlier { index: 0, round: 0, failed: vec![cancelled.batch] };
     assert_eq!(again.earlier, [earlier], "what has a value is found, and so is what runs");
 }
+
+#[test]
+fn a_crowd_of_isolated_tasks_grows_only_after_a_pause() {
+    let mut leader = Leader::with_workers(1, 1);
+    let parent = task(0, 0);
+    let running = runs(&leader.submit(0, 1, Policy::default()))[0].1;
+    let spec = spec_with(Policy::default(), allhands_common::settings::ISOLATION, "task");
+    let isolated =
+        |number| ChildCall { spec: spec.clone().into(), ..call(parent, running, number) };
+    let mut given = given_out(&leader.call(1, (1..=20).map(isolated).collect()));
+    let mut waiting = 0;
+    while let Some((batch, _, attempt)) = given.pop() {
+        waiting += 1;
+        let actions = leader.tell(1, attempt, TaskId { batch, index: 0 }, blocked(&[parent]));
+        given.extend(given_out(&actions));
+    }
+    assert_eq!(waiting, 3);
+    assert_eq!(given_out(&leader.wait(150)).len(), 1);
+}

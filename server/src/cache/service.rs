@@ -386,13 +386,14 @@ impl Service {
                 *known = Some(key);
             }
             let result = self.find(reader.as_ref(), &pending, &key);
-            let result = result.filter(|(head, _)| is_young_enough(caching, head, now_ms));
+            let result = result
+                .filter(|(head, _)| !caching.refresh && is_young_enough(caching, head, now_ms));
             let needs = result.and_then(|(_, outcome)| outcome.blobs());
             let is_there = needs.is_some_and(|needs| {
                 needs.is_empty() || long && self.provide(reader.as_ref(), needs, index, &mut found)
             });
             let Some((head, outcome)) = result.filter(|_| is_there) else {
-                misses += 1;
+                misses += u64::from(!caching.refresh);
                 continue;
             };
             found.push(index, outcome);

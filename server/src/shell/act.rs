@@ -42,6 +42,7 @@ impl Shell {
                 if !revoked.is_empty() {
                     self.links.send_to_worker(worker, ToWorker::Revoked(revoked));
                 }
+                self.links.send_jobs([worker], self.state.jobs.keys());
             }
             Action::Order { worker, number, mut orders } => {
                 let Some(term) = self.dispatcher.as_ref().map(|d| d.term()) else { return };
@@ -63,6 +64,7 @@ impl Shell {
             Action::Tell { session, message } => self.links.send_to_session(session, message),
             Action::LookUp { batch, range } => self.look_up(batch, range),
             Action::Share { of, with } => self.share(of, with),
+            Action::Echo { task, is_cached } => self.echo(task, is_cached),
             Action::Deliver { session, batch, sequence, outcome, last } => {
                 let message = match self.outcome_bytes(outcome) {
                     Ok(segment) => {

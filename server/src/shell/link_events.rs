@@ -32,7 +32,7 @@ impl Shell {
                 };
                 self.links.clients.insert(link, new);
             }
-            LinkEvent::WorkerUp { link, node, out } => {
+            LinkEvent::WorkerUp { link, node, version, out } => {
                 self.introduce_leader(|term, leader| {
                     let _ = out.send(ToWorker::Leader { term, leader });
                 });
@@ -41,6 +41,7 @@ impl Shell {
                 }
                 let new = ConnectedWorker {
                     node,
+                    version,
                     out,
                     held: Vec::new(),
                     register: None,

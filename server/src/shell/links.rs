@@ -4,9 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-use allhands_common::id::{SessionId, Term, WorkerId};
+use allhands_common::id::{JobId, SessionId, Term, WorkerId};
 use allhands_common::wire::client::{FromClient, ToClient};
-use allhands_common::wire::worker::{FromWorker, Held, ToWorker};
+use allhands_common::wire::worker::{FromWorker, Held, JOBS_VERSION, ToWorker};
 use tokio::sync::mpsc::UnboundedSender;
 
 /// Identifies a link in this process. Ids ascend in the order of connection.
@@ -36,6 +36,8 @@ pub(crate) struct ConnectedClient {
 pub(crate) struct ConnectedWorker {
     /// The name in its certificate.
     pub(crate) node: String,
+    /// The protocol of the link.
+    pub(crate) version: u16,
     /// The outgoing queue. Orders are limited by the number of ranges that the worker has room for.
     pub(crate) out: UnboundedSender<ToWorker>,
     /// The parts received so far of an incomplete inventory.
@@ -79,6 +81,19 @@ impl LinkTable {
     pub(crate) fn send_to_client(&self, link: LinkId, message: ToClient) {
         if let Some(link) = self.clients.get(&link) {
             let _ = link.out.send(message);
+        }
+    }
+
+    /// Tells registered workers which jobs exist, if their release has that message.
+    pub(crate) fn send_jobs<'a>(
+        &self,
+        workers: impl IntoIterator<Item = WorkerId>,
+        jobs: impl Iterator<Item = &'a JobId> + Clone,
+    ) {
+        let links =
+            workers.into_iter().filter_map(|id| self.workers.get(self.registered.get(&id)?));
+        for link in links.filter(|link| link.version >= JOBS_VERSION) {
+            let _ = link.out.send(ToWorker::Jobs(jobs.clone().copied().collect()));
         }
     }
 

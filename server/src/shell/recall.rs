@@ -6,11 +6,12 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use allhands_common::caching::{CacheAnswer, CacheLimits, CacheQuestion, CacheSelection, Caching};
 use allhands_common::codec;
 use allhands_common::failure::{Cause, Failed};
-use allhands_common::id::{BatchId, SegmentId, TaskId};
+use allhands_common::id::{AttemptId, BatchId, SegmentId, TaskId, WorkerId};
 use allhands_common::names::blobs_of;
 use allhands_common::policy::Policy;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::{ARITY_MAX, DONE, ERROR, FAILED, STORED, Segment, SegmentBuilder};
+use allhands_common::settings::CacheStep;
 use allhands_common::wire::client::{FromClient, ToClient};
 use allhands_scheduler::{Command, Event, OutcomeSegment};
 use bytes::Bytes;
@@ -58,6 +59,8 @@ impl Shell {
             }
             _ => return,
         };
+        // If the hit were gone at the commit, the key would be reserved for a caller that does not know of it.
+        let spec = spec.filter(|spec| spec.cache_step() != Some(CacheStep::Reserve));
         let caching = spec.and_then(|spec| spec.policy.caching.clone());
         let Some(caching) = caching.filter(|caching| !caching.refresh) else { return };
         let Ok(segment) = Segment::parse(segment.bytes.clone()) else { return };
@@ -193,6 +196,8 @@ impl Shell {
             at_ms,
         } = finished;
         let Some((owner, caching)) = self.cached(batch) else { return };
+        let step = self.state.batches.get(&batch).and_then(|known| known.spec.cache_step());
+        let task_us = step.and_then(CacheStep::task_us).unwrap_or(task_us);
         let made = arguments;
         let Some(arguments) = self.rows(arguments, of, tasks) else { return };
         let Ok(segment) = Segment::parse(outcomes.clone()) else { return };
@@ -260,6 +265,37 @@ impl Shell {
             self.cache.lend(first.batch, needs.clone());
             self.recall(Command::Recall { batch: first.batch, range, segment: shared.into() });
         }
+    }
+
+    /// Ends `task` with its first argument as its value.
+    pub(crate) fn echo(&mut self, task: TaskId, is_cached: bool) {
+        let (batch, range) = (task.batch, TaskRange::new(task.index, task.index + 1));
+        let read = || {
+            let (segment, rows) = self.arguments(batch, range).pop()?;
+            let arguments = Segment::parse(self.segments.read(segment).ok()?).ok()?;
+            let mut strings = [&[][..]; ARITY_MAX];
+            arguments.row(rows.start, &mut strings)?;
+            Some(SegmentBuilder::repeated(arguments.codec(), DONE, &strings[..1], 1).into())
+        };
+        let Some(segment) = read() else {
+            // Workers then report the unreadable arguments.
+            return self.events.push(Event::NotShared { tasks: vec![task], its_own: false });
+        };
+        self.recall(match is_cached {
+            false => Command::Recall { batch, range, segment },
+            true => Command::Finish {
+                batch,
+                // No worker has these ids.
+                attempt: AttemptId::default(),
+                worker: WorkerId::default(),
+                range,
+                segment,
+                mentions: Vec::new(),
+                task_us: 0,
+                at_ms: machine_ms(),
+                is_held: true,
+            },
+        });
     }
 
     /// The outcome of `of`, if tasks with the same key may share it: a value, or a failure caused by the function. A timeout

@@ -21,7 +21,7 @@ use allhands_store::in_place::FileInPlace;
 use allhands_store::machine;
 use allhands_store::scratch::Directory;
 use allhands_worker::blobs::{Blobs, StorePlace};
-use allhands_worker::pool::{ExecutorCommand, Launch, output};
+use allhands_worker::pool::{Environment, ExecutorCommand, Launch, output};
 use allhands_worker::{Config, Coordinators, platform};
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_local};
@@ -33,7 +33,7 @@ use crate::session::program::SCRIPT;
 use crate::session::thread::{EmbeddedConfig, random_id};
 
 /// How long shutdown may take: the worker's grace period for executors, plus its own exit.
-const END_MAX: Duration = Duration::from_millis(2_300);
+const END_MAX: Duration = allhands_worker::END_MAX.saturating_add(Duration::from_millis(300));
 
 /// The owner of this process's jobs and results. There is no certificate to name one.
 const OWNER: &str = "embedded";
@@ -121,6 +121,8 @@ pub(super) fn start(config: EmbeddedConfig) -> Result<(Embedded, ClientChannel, 
     let mut command = ExecutorCommand::own(config.arguments);
     if let Some(script) = SCRIPT.get() {
         command.exe.clone_from(&script.interpreter);
+        // Its calls bring the changes since now.
+        command.environment = Environment::Cleared(std::env::vars_os().collect());
     }
     let worker = Config {
         agent: AgentConfig {

@@ -33,6 +33,9 @@ pub const PATIENCE: Duration = Duration::from_secs(30);
 /// How long the last handle waits for the thread to detach and end its executors.
 const GOODBYE: Duration = Duration::from_secs(3);
 
+/// The same for an interpreter, whose executors run exit handlers.
+const GOODBYE_OF_SCRIPT: Duration = allhands_worker::END_MAX.saturating_add(Duration::from_secs(1));
+
 /// The settings of an embedded cluster.
 #[derive(Debug)]
 pub struct EmbeddedConfig {
@@ -181,7 +184,7 @@ impl Running {
         }
         // Whether the thread has ended or the wait timed out, nothing is left to do.
         let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
-        _ = ended.recv_timeout(GOODBYE);
+        _ = ended.recv_timeout(if SCRIPT.get().is_some() { GOODBYE_OF_SCRIPT } else { GOODBYE });
         drop(ended);
         self.data.end();
     }

@@ -136,6 +136,7 @@ impl World {
             Action::Tell { session, message } => self.send_client(term, session, message),
             Action::LookUp { batch, range } => self.look_up(term, batch, range),
             Action::Share { of, with } => self.share(term, of, with),
+            Action::Echo { .. } => unreachable!("no simulated caller computes its cached calls"),
             Action::Deliver { session, batch, sequence, outcome, last } => {
                 let replica = &self.replicas[self.leaders[term.0 as usize - 1].replica];
                 let lost = |what| Violation { rule: "bytes are there while named", what };

@@ -17,7 +17,7 @@ use allhands_scheduler::Spawn;
 
 /// Variables that tell libraries how many threads to start. They are set to the task's cpus; otherwise every executor would
 /// start a thread per core.
-const THREAD_VARIABLES: [&str; 8] = [
+const THREAD_VARIABLES: [&str; 10] = [
     "RAYON_NUM_THREADS",
     "OMP_NUM_THREADS",
     "OPENBLAS_NUM_THREADS",
@@ -25,6 +25,8 @@ const THREAD_VARIABLES: [&str; 8] = [
     "BLIS_NUM_THREADS",
     "VECLIB_MAXIMUM_THREADS",
     "NUMEXPR_NUM_THREADS",
+    "NUMBA_NUM_THREADS",
+    "POLARS_MAX_THREADS",
     "TOKIO_WORKER_THREADS",
 ];
 
@@ -39,6 +41,13 @@ pub(super) fn start_timeout(spawn: &Spawn) -> Duration {
     let said = spawn.env.iter().find(|(name, _)| name == START_VARIABLE);
     let seconds = said.and_then(|(_, seconds)| seconds.parse::<u16>().ok());
     seconds.map_or(START_MAX, |seconds| Duration::from_secs(seconds.into()))
+}
+
+/// The value of [`SOCKET_VARIABLE`] for the executor that is to connect to `socket`.
+pub(super) fn announced(socket: &Path) -> OsString {
+    let mut announced = OsString::from(format!("{}:", std::process::id()));
+    announced.push(socket);
+    announced
 }
 
 /// How programs are started.
@@ -77,6 +86,15 @@ pub enum Environment {
     Cleared(Vec<(OsString, OsString)>),
 }
 
+impl Environment {
+    fn has(&self, name: &str) -> bool {
+        match self {
+            Self::Inherited => std::env::var_os(name).is_some(),
+            Self::Cleared(variables) => variables.iter().any(|(known, _)| known == name),
+        }
+    }
+}
+
 /// How a worker daemon starts programs from its store.
 #[derive(Debug, Clone)]
 pub struct Stored {
@@ -91,39 +109,36 @@ pub struct Stored {
 }
 
 impl Launch {
-    /// The command of an executor that is to connect to `socket` and may write to `scratch`.
-    pub(super) fn command(&self, spawn: &Spawn, socket: &Path, scratch: &Path) -> Command {
-        let (mut command, inherited) = match self {
+    /// The command of an executor that is to connect to `socket` and keeps its temporary files in `tmpdir`, or else where this process does.
+    pub(super) fn command(&self, spawn: &Spawn, socket: &Path, tmpdir: Option<&Path>) -> Command {
+        let mut command = match self {
             Self::Own(own) => {
                 let mut command = Command::new(&own.exe);
                 command.args(&own.args);
-                let inherited = matches!(own.environment, Environment::Inherited);
                 if let Environment::Cleared(variables) = &own.environment {
                     command.env_clear().envs(variables.iter().cloned());
                 }
-                (command, inherited)
+                command
             }
-            Self::Stored(stored) => (stored.command(spawn.program.id, &spawn.program.name), false),
+            Self::Stored(stored) => stored.command(spawn.program.id, &spawn.program.name),
         };
         open_files::hand_on(&mut command);
         let cpus = spawn.cpus.max(1).to_string();
         for variable in THREAD_VARIABLES {
             // The user's setting for the whole program takes precedence.
-            if !(inherited && std::env::var_os(variable).is_some()) {
+            if !matches!(self, Self::Own(own) if own.environment.has(variable)) {
                 command.env(variable, &cpus);
             }
         }
         if let Some(visible) = gpus::visible(&spawn.gpus, spawn.gpus_in_all) {
             command.env(gpus::VARIABLE, visible);
         }
-        let mut announced = OsString::from(format!("{}:", std::process::id()));
-        announced.push(socket);
         command
             // Only the worker may notify systemd.
             .env_remove("NOTIFY_SOCKET")
-            .env("TMPDIR", scratch)
+            .envs(tmpdir.map(|tmpdir| ("TMPDIR", tmpdir)))
             .envs(spawn.env.iter().map(|(name, value)| (name, value)))
-            .env(SOCKET_VARIABLE, announced)
+            .env(SOCKET_VARIABLE, announced(socket))
             .process_group(0)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())

@@ -1,16 +1,19 @@
 //! Processes that a task has started and that left the process group of their executor, as `setsid` and daemons do.
 //!
-//! They are recognised by `TMPDIR`, which is unique to the executor and inherited by its descendants.
+//! They are recognised by the variable that names its socket, which is unique to the executor and inherited by its descendants.
 
 use std::fs;
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
+use allhands_common::wire::executor::SOCKET_VARIABLE;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-/// Kills all processes whose `TMPDIR` is `scratch`.
-pub(super) fn end(scratch: &Path) {
-    let mark = [b"TMPDIR=", scratch.as_os_str().as_bytes()].concat();
+use super::command::announced;
+
+/// Kills all descendants of the executor that had `socket`.
+pub(super) fn end(socket: &Path) {
+    let mark = [SOCKET_VARIABLE.as_bytes(), b"=", announced(socket).as_bytes()].concat();
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let numbers = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     for process in numbers.filter_map(Pid::from_raw) {

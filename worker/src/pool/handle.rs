@@ -2,6 +2,7 @@
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use allhands_common::bulk::Bulk;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, TaskId};
@@ -184,6 +185,21 @@ impl ExecutorHandle {
     pub(super) fn forget(&self, batch: BatchId) {
         if self.batches.borrow_mut().remove(&batch) {
             self.send(&mut ToExecutor::Forget { batch });
+        }
+    }
+
+    /// Whether it has run tasks, and has none left.
+    pub(super) fn is_idle(&self) -> bool {
+        let was_used = self.sequence.get() > 0;
+        was_used && self.loads.borrow().is_empty() && self.begun.borrow().is_empty()
+    }
+
+    /// Asks the executor to exit. It is killed after `grace`.
+    pub(super) fn stop(&self, grace: Duration) {
+        if self.stop_by.get().is_none() {
+            self.stop_by.set(Some(Instant::now() + grace));
+            self.send(&mut ToExecutor::Stop);
+            self.changed.notify_one();
         }
     }
 

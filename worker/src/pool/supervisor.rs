@@ -10,6 +10,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Child, ExitStatus};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_common::id::ExecutorId;
@@ -36,7 +37,10 @@ use super::inbox::{Inbox, Read};
 use super::output::{self, Stream, Tail, Written};
 use super::spawner::Spawner;
 use super::timeouts::{self, TimeoutCheck};
-use super::{PoolConfig, escaped, postmortem};
+use super::{PoolConfig, escaped, postmortem, temporary};
+
+/// The name of an executor's socket in its scratch directory.
+const SOCKET: &str = "socket";
 
 /// How long an executor that has closed its socket may take to exit.
 const EXIT_GRACE: Duration = Duration::from_secs(1);
@@ -77,16 +81,18 @@ enum Woken {
 
 impl Supervisor {
     /// Supervises the executor from start to end, then reports `Died`.
-    pub(super) async fn run(self, spawn: Spawn) {
-        let name = self.config.directory.join(format!("x{}", self.handle.executor));
-        let shared = matches!(self.config.launch, super::Launch::Stored(_));
-        let scratch = Directory::make(name, shared);
-        let (status, was_ready, stderr_tail) = match &scratch {
-            Err(error) => {
+    pub(super) async fn run(self, spawn: Spawn, of_job: io::Result<Option<Arc<Directory>>>) {
+        let scratch = temporary::make(format!("x{}", self.handle.executor), &self.config);
+        let (status, was_ready, stderr_tail) = match (&scratch, &of_job) {
+            (Err(error), _) | (_, Err(error)) => {
                 self.kill_as_broken(format!("its scratch directory cannot be made: {error}"));
                 (None, false, String::new())
             }
-            Ok(scratch) => self.run_process(&spawn, scratch.path()).await,
+            (Ok(scratch), Ok(of_job)) => {
+                let tmpdir = if spawn.job.is_some() { of_job.as_deref() } else { Some(scratch) };
+                let socket = scratch.path().join(SOCKET);
+                self.run_process(&spawn, &socket, tmpdir.map(Directory::path)).await
+            }
         };
         let (running, culprit) = postmortem::running(&self.handle);
         let kill_reason = self.handle.kill_reason.take();
@@ -102,18 +108,19 @@ impl Supervisor {
         // Removing a large scratch directory takes time.
         tokio::task::spawn_blocking(move || {
             if let Ok(scratch) = scratch {
-                escaped::end(scratch.path());
+                escaped::end(&scratch.path().join(SOCKET));
             }
+            drop(of_job);
         });
     }
 
     async fn run_process(
         &self,
         spawn: &Spawn,
-        scratch: &Path,
+        socket: &Path,
+        tmpdir: Option<&Path>,
     ) -> (Option<ExitStatus>, bool, String) {
-        let socket = scratch.join("socket");
-        let (listener, mut process) = match self.start(spawn, scratch, &socket).await {
+        let (listener, mut process) = match self.start(spawn, socket, tmpdir).await {
             Ok(started) => started,
             Err(error) => {
                 let why = open_files::explain(&error);
@@ -127,7 +134,7 @@ impl Supervisor {
         let mut was_ready = false;
         if let Some(mut stream) = self.handshake(&listener, &process, start_timeout(spawn)).await {
             drop(listener);
-            _ = std::fs::remove_file(&socket);
+            _ = std::fs::remove_file(socket);
             was_ready = self.serve(&mut stream, &process.exit).await;
         }
         self.handle.kill_group();
@@ -145,18 +152,13 @@ impl Supervisor {
     async fn start(
         &self,
         spawn: &Spawn,
-        scratch: &Path,
         socket: &Path,
+        tmpdir: Option<&Path>,
     ) -> io::Result<(UnixListener, Process)> {
         let listener = UnixListener::bind(socket)?;
         // The directory's permissions restrict who can connect, and the peer's process id decides who is accepted.
         std::fs::set_permissions(socket, PermissionsExt::from_mode(0o666))?;
-        if let super::Launch::Stored(super::Stored { user: Some((user, group)), .. }) =
-            &self.config.launch
-        {
-            std::os::unix::fs::chown(scratch, Some(*user), Some(*group))?;
-        }
-        let command = self.config.launch.command(spawn, socket, scratch);
+        let command = self.config.launch.command(spawn, socket, tmpdir);
         let mut child = self.spawner.spawn(command).await?;
         self.handle.process.set(Some(Pid::from_child(&child)));
         match self.watch(&mut child, echo::is_wanted(&spawn.env)) {

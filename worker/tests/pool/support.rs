@@ -110,6 +110,7 @@ impl Rig {
             env,
             gpus: Vec::new(),
             gpus_in_all: 0,
+            job: None,
         });
     }
 

@@ -68,6 +68,14 @@ impl Dispatcher {
             match self.choose(now, state, candidate) {
                 Choice::Give(worker, within) => {
                     let (worker, within) = self.avoid(candidate, worker, within);
+                    let worker = match self.uncrowded(now, state, candidate, worker) {
+                        Ok(worker) => worker,
+                        Err(until) => {
+                            passed.push(batch);
+                            self.timers.set(until, Timer::Send);
+                            continue;
+                        }
+                    };
                     match self.assignment(state, class, batch, worker) {
                         Some(assignment) => self.give(now, state, assignment, short, within, out),
                         None => passed.push(batch),

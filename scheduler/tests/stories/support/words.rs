@@ -41,6 +41,11 @@ pub(crate) fn spec(policy: Policy) -> BatchSpec {
     BatchSpec { name: "call".into(), functions, policy, env: Vec::new() }
 }
 
+/// A specification with one variable.
+pub(crate) fn spec_with(policy: Policy, name: &str, value: &str) -> BatchSpec {
+    BatchSpec { env: vec![(name.into(), value.into())], ..spec(policy) }
+}
+
 /// Arguments of the tasks of `range`: each its own index.
 pub(crate) fn arguments(range: TaskRange) -> Bytes {
     let mut builder = SegmentBuilder::new(0);

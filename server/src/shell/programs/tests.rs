@@ -84,7 +84,8 @@ fn rig_in(dir: TempDir) -> Rig {
     let (out, worker) = unbounded_channel();
     let node = "worker-1".to_owned();
     let (held, register, term) = (Vec::new(), None, None);
-    let link = ConnectedWorker { node, out, held, register, worker: Some(WORKER), term };
+    let version = allhands_common::frame::PROTOCOL_VERSION;
+    let link = ConnectedWorker { node, version, out, held, register, worker: Some(WORKER), term };
     shell.links.workers.insert(LinkId(3), link);
     shell.links.registered.insert(WORKER, LinkId(3));
     Rig { shell, client, worker, dir }

@@ -1,0 +1,115 @@
+//! Settings of a batch that travel among its environment variables.
+//!
+//! A [`BatchSpec`] is part of the released log and cannot grow. An earlier release sees ordinary variables, and runs the tasks.
+
+use alloc::format;
+use alloc::string::String;
+
+use crate::policy::BatchSpec;
+
+/// The variable that holds a batch's [`Isolation`].
+pub const ISOLATION: &str = "ALLHANDS_ISOLATION";
+
+/// The variable that holds a batch's [`CacheStep`].
+pub const CACHE_STEP: &str = "ALLHANDS_CACHE_STEP";
+
+/// What an executor's tasks have in common, beside their program. An interpreter's globals belong to the whole process.
+///
+/// Such an executor ends with its job, and its temporary files outlive it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Isolation {
+    /// They are of one job.
+    Job,
+    /// They are of one job, and none starts while another waits.
+    Task,
+}
+
+impl Isolation {
+    /// Reads the value of [`ISOLATION`].
+    pub fn parse(value: &str) -> Option<Self> {
+        match value {
+            "job" => Some(Self::Job),
+            "task" => Some(Self::Task),
+            _ => None,
+        }
+    }
+}
+
+/// A step of a cached call that its caller computes. Each step is a task with the call's key.
+///
+/// The task returns its first argument, which is encoded as its result. So the leader can end it without a worker.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum CacheStep {
+    /// Ends with the cached result, if there is one.
+    Find,
+    /// Like `Find`, but waits while another caller has reserved the key. After a miss the key is reserved for this caller.
+    Reserve,
+    /// Ends the reservation without a result.
+    Release,
+    /// Ends the reservation, and caches the argument, which took `task_us` to compute.
+    Store { task_us: u32 },
+    /// Like `Store`, for a result with arrays. It runs on a worker, because workers keep those.
+    Upload { task_us: u32 },
+}
+
+impl CacheStep {
+    /// The value of [`CACHE_STEP`].
+    pub fn value(self) -> String {
+        match self {
+            Self::Find => "find".into(),
+            Self::Reserve => "reserve".into(),
+            Self::Release => "release".into(),
+            Self::Store { task_us } => format!("store {task_us}"),
+            Self::Upload { task_us } => format!("upload {task_us}"),
+        }
+    }
+
+    fn parse(value: &str) -> Option<Self> {
+        match value.split_once(' ').unwrap_or((value, "")) {
+            ("find", _) => Some(Self::Find),
+            ("reserve", _) => Some(Self::Reserve),
+            ("release", _) => Some(Self::Release),
+            ("store", us) => Some(Self::Store { task_us: us.parse().ok()? }),
+            ("upload", us) => Some(Self::Upload { task_us: us.parse().ok()? }),
+            _ => None,
+        }
+    }
+
+    /// How long the caller took to compute the result that this step caches.
+    pub const fn task_us(self) -> Option<u32> {
+        match self {
+            Self::Store { task_us } | Self::Upload { task_us } => Some(task_us),
+            Self::Find | Self::Reserve | Self::Release => None,
+        }
+    }
+}
+
+impl BatchSpec {
+    /// `None`: its executors serve any job of the program, and run other tasks while one waits.
+    pub fn isolation(&self) -> Option<Isolation> {
+        Isolation::parse(self.variable(ISOLATION)?)
+    }
+
+    /// `None`: its tasks are computed by workers.
+    pub fn cache_step(&self) -> Option<CacheStep> {
+        self.policy.caching.as_ref()?;
+        CacheStep::parse(self.variable(CACHE_STEP)?)
+    }
+
+    fn variable(&self, wanted: &str) -> Option<&str> {
+        self.env.iter().rfind(|(name, _)| name == wanted).map(|(_, value)| value.as_str())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::CacheStep::{self, Find, Release, Reserve, Store, Upload};
+
+    #[test]
+    fn a_step_is_read_as_it_was_written() {
+        for step in [Find, Reserve, Release, Store { task_us: 7 }, Upload { task_us: u32::MAX }] {
+            assert_eq!(CacheStep::parse(&step.value()), Some(step));
+        }
+        assert_eq!(CacheStep::parse("store"), None);
+    }
+}

@@ -1,0 +1,124 @@
+//! Cached calls that their callers compute ([`CacheStep`]). The first caller that misses reserves the key, and the others wait
+//! until it stores its result, releases the key, or ends.
+//!
+//! A new leader knows no reservation. At worst a result is then computed twice.
+
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use allhands_common::caching::CacheKey;
+use allhands_common::id::{JobId, TaskId};
+use allhands_common::settings::CacheStep;
+use allhands_common::time::Instant;
+
+use super::{Computation, parent_of};
+use crate::dispatch::{Dispatcher, Timer};
+use crate::{Action, State};
+
+/// How often reservations are checked for callers that have ended.
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+
+/// The reserved keys.
+#[derive(Debug, Default)]
+pub(super) struct Reservations {
+    by_key: BTreeMap<CacheKey, Reservation>,
+    /// Whether [`Timer::Reservations`] is set.
+    is_checked: bool,
+}
+
+#[derive(Debug)]
+struct Reservation {
+    caller: Caller,
+    /// The `Reserve` steps of other callers, in order of arrival.
+    waiting: Vec<TaskId>,
+}
+
+/// A job's program, or one of its tasks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Caller {
+    job: JobId,
+    task: Option<TaskId>,
+}
+
+impl Caller {
+    fn of(state: &State, step: TaskId) -> Option<Self> {
+        Some(Self { job: state.batches.get(&step.batch)?.job, task: parent_of(state, step) })
+    }
+
+    fn has_ended(self, state: &State) -> bool {
+        let Some(task) = self.task else { return !state.jobs.contains_key(&self.job) };
+        let batch = state.batches.get(&task.batch);
+        batch.is_none_or(|batch| batch.stopped().is_some() || batch.has_ended(task.index))
+    }
+}
+
+impl Dispatcher {
+    /// Carries out a step whose key the cache does not have.
+    pub(super) fn take_step(
+        &mut self,
+        now: Instant,
+        state: &State,
+        (task, step): (TaskId, CacheStep),
+        key: CacheKey,
+        out: &mut Vec<Action>,
+    ) {
+        let Some(caller) = Caller::of(state, task) else { return };
+        let flights = &mut self.single_flight;
+        let reserved = &mut flights.reservations.by_key;
+        match step {
+            CacheStep::Find => {}
+            CacheStep::Reserve => {
+                if let Some(upload) = flights.in_progress.get_mut(&key) {
+                    if flights.waiters.insert(task, key).is_none() {
+                        upload.waiting.push(task);
+                    }
+                    return;
+                }
+                let new = Reservation { caller, waiting: Vec::new() };
+                let reservation = reserved.entry(key).or_insert(new);
+                // A task that runs again gets its own reservation back.
+                if reservation.caller != caller {
+                    return reservation.waiting.push(task);
+                }
+                self.check_reservations_later(now);
+            }
+            CacheStep::Release => {
+                let own = reserved.extract_if(key..=key, |_, one| one.caller == caller).next();
+                own.into_iter().for_each(|(_, own)| self.look_up_again(&own.waiting));
+            }
+            CacheStep::Store { .. } | CacheStep::Upload { .. } => {
+                // The waiters join its computation when they are looked up again, or find its result.
+                let waiting = reserved.remove(&key).map(|one| one.waiting).unwrap_or_default();
+                if !flights.in_progress.contains_key(&key) {
+                    flights.in_progress.insert(key, Computation { by: task, waiting: Vec::new() });
+                    flights.keys.insert(task, key);
+                }
+                self.look_up_again(&waiting);
+            }
+        }
+        match step {
+            CacheStep::Upload { .. } => self.send_to_workers(state, task),
+            _ => out.push(Action::Echo { task, is_cached: step.task_us().is_some() }),
+        }
+    }
+
+    /// Ends the reservations of callers that have ended.
+    pub(in crate::dispatch) fn check_reservations(&mut self, now: Instant, state: &State) {
+        let reservations = &mut self.single_flight.reservations;
+        reservations.is_checked = false;
+        let ended = reservations.by_key.extract_if(.., |_, one| one.caller.has_ended(state));
+        let waiting: Vec<TaskId> = ended.flat_map(|(_, one)| one.waiting).collect();
+        self.look_up_again(&waiting);
+        self.check_reservations_later(now);
+    }
+
+    fn check_reservations_later(&mut self, now: Instant) {
+        let reservations = &mut self.single_flight.reservations;
+        if !reservations.by_key.is_empty()
+            && !core::mem::replace(&mut reservations.is_checked, true)
+        {
+            self.timers.set(now + CHECK_EVERY, Timer::Reservations);
+        }
+    }
+}

@@ -1,0 +1,94 @@
+//! Cached calls that their callers compute.
+
+use allhands_common::id::AttemptId;
+use allhands_common::settings::{CACHE_STEP, CacheStep};
+
+use super::*;
+
+/// A leader with two running tasks, which take steps for one key.
+struct Callers {
+    leader: Leader,
+    attempts: Vec<AttemptId>,
+    steps: u32,
+}
+
+impl Callers {
+    fn new() -> Self {
+        let mut leader = Leader::with_workers(1, 4);
+        let run = |sequence| runs(&leader.submit(sequence, 1, Policy::default()))[0].1;
+        let attempts = (0..2).map(run).collect();
+        Self { leader, attempts, steps: 0 }
+    }
+
+    /// The step's task, and what follows when the cache has missed.
+    fn step(&mut self, caller: u32, step: CacheStep) -> (TaskId, Vec<Action>) {
+        self.steps += 1;
+        let (parent, attempt) = (task(caller, 0), self.attempts[caller as usize]);
+        let spec = spec_with(cached(), CACHE_STEP, &step.value()).into();
+        self.leader.call(1, vec![ChildCall { spec, ..call(parent, attempt, self.steps) }]);
+        let step = child(parent, self.steps);
+        (step, self.miss(step))
+    }
+
+    fn miss(&mut self, step: TaskId) -> Vec<Action> {
+        let (keys, found) = (vec![key(7)], RangeSet::new());
+        self.leader.step(Event::LookedUp { batch: step.batch, range: range(0, 1), keys, found })
+    }
+
+    /// The first caller has reserved the key. Returns the step of the second, which waits.
+    fn contend(&mut self) -> TaskId {
+        let (first, actions) = self.step(0, CacheStep::Reserve);
+        assert_eq!((echoed(&actions), runs(&actions)), (vec![(first, false)], vec![]));
+        let (second, actions) = self.step(1, CacheStep::Reserve);
+        assert_eq!((echoed(&actions), runs(&actions)), (vec![], vec![]));
+        second
+    }
+}
+
+fn echoed(actions: &[Action]) -> Vec<(TaskId, bool)> {
+    let echoes = actions.iter().filter_map(|action| match action {
+        Action::Echo { task, is_cached } => Some((*task, *is_cached)),
+        _ => None,
+    });
+    echoes.collect()
+}
+
+#[test]
+fn a_stored_result_needs_no_worker_and_ends_the_wait() {
+    let mut callers = Callers::new();
+    let second = callers.contend();
+    let (find, actions) = callers.step(1, CacheStep::Find);
+    assert_eq!(echoed(&actions), [(find, false)]);
+    let (store, actions) = callers.step(0, CacheStep::Store { task_us: 1 });
+    assert_eq!((echoed(&actions), runs(&actions)), (vec![(store, true)], vec![]));
+    assert_eq!(looked_for(&actions), [(second, range(0, 1))]);
+}
+
+#[test]
+fn a_waiter_gets_the_outcome_of_an_upload() {
+    let mut callers = Callers::new();
+    let second = callers.contend();
+    let (upload, actions) = callers.step(0, CacheStep::Upload { task_us: 1 });
+    assert_eq!(echoed(&callers.miss(second)), []);
+    let ended = callers.leader.done(1, runs(&actions)[0].1, upload);
+    assert_eq!(shared(&ended), [(upload, vec![second])]);
+}
+
+#[test]
+fn only_its_caller_releases_a_key() {
+    let mut callers = Callers::new();
+    let second = callers.contend();
+    assert_eq!(looked_for(&callers.step(1, CacheStep::Release).1), []);
+    assert_eq!(looked_for(&callers.step(0, CacheStep::Release).1), [(second, range(0, 1))]);
+    assert_eq!(echoed(&callers.miss(second)), [(second, false)]);
+}
+
+#[test]
+fn a_reservation_ends_with_its_caller() {
+    let mut callers = Callers::new();
+    let second = callers.contend();
+    let (again, actions) = callers.step(0, CacheStep::Reserve);
+    assert_eq!(echoed(&actions), [(again, false)], "its caller has run again");
+    callers.leader.cancel(0);
+    assert_eq!(looked_for(&callers.leader.wait(600)), [(second, range(0, 1))]);
+}

@@ -1,0 +1,76 @@
+//! Where tasks keep their temporary files (`TMPDIR`).
+//!
+//! An executor has its own directory. If it serves only one job, its files outlive it: in the program's own `TMPDIR` without
+//! a cluster, and otherwise in a directory that stays until the job and all its executors have ended.
+
+use std::collections::BTreeMap;
+use std::fs::DirBuilder;
+use std::io;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
+use std::path::Path;
+use std::sync::Arc;
+
+use allhands_common::id::{ExecutorId, JobId};
+use allhands_store::scratch::Directory;
+use rustix::process::geteuid;
+
+use super::{Launch, PoolConfig, Stored};
+
+/// The temporary directories of jobs.
+#[derive(Debug, Default)]
+pub(super) struct JobDirectories(BTreeMap<JobId, Arc<Directory>>);
+
+impl JobDirectories {
+    /// The directory of `job`, which is made and named after `executor` if need be. `None` without a cluster.
+    pub(super) fn of(
+        &mut self,
+        job: JobId,
+        executor: ExecutorId,
+        config: &PoolConfig,
+    ) -> io::Result<Option<Arc<Directory>>> {
+        if matches!(config.launch, Launch::Own(_)) {
+            return Ok(None);
+        }
+        // A cleaner of old files may have removed it.
+        if let Some(known) = self.0.get(&job).filter(|known| known.path().exists()) {
+            return Ok(Some(Arc::clone(known)));
+        }
+        let new = Arc::new(make(format!("j{executor}"), config)?);
+        self.0.insert(job, Arc::clone(&new));
+        Ok(Some(new))
+    }
+
+    /// Lets the directories of all other jobs go.
+    pub(super) fn keep(&mut self, jobs: &[JobId]) {
+        let ended: Vec<_> = self.0.extract_if(.., |job, _| !jobs.contains(job)).collect();
+        if !ended.is_empty() {
+            // Removing a large directory takes time.
+            tokio::task::spawn_blocking(move || drop(ended));
+        }
+    }
+}
+
+/// Makes the pool's directory and its parent again, if a cleaner of old files has removed them.
+fn restore(directory: &Path) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
+    for path in directory.ancestors().take(2) {
+        // Meanwhile another user may have taken the name.
+        if ![geteuid().as_raw(), 0].contains(&path.symlink_metadata()?.uid()) {
+            return Err(io::Error::other(format!("{} belongs to another user", path.display())));
+        }
+    }
+    Ok(())
+}
+
+/// Makes a directory in the pool's own, for the user who runs tasks.
+pub(super) fn make(name: String, config: &PoolConfig) -> io::Result<Directory> {
+    if matches!(config.launch, Launch::Own(_)) {
+        restore(&config.directory)?;
+    }
+    let directory =
+        Directory::make(config.directory.join(name), matches!(config.launch, Launch::Stored(_)))?;
+    if let Launch::Stored(Stored { user: Some((user, group)), .. }) = &config.launch {
+        std::os::unix::fs::chown(directory.path(), Some(*user), Some(*group))?;
+    }
+    Ok(directory)
+}
