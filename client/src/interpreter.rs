@@ -4,13 +4,18 @@
 
 use std::sync::Arc;
 
+use allhands_common::codec;
+use allhands_common::settings::CACHE_STEP;
 use allhands_session::arrays::mapping;
 use allhands_session::session::program::SCRIPT;
 use allhands_session::session::thread;
 use serde::de::DeserializeOwned;
 
 pub use crate::execution::watch::Watch;
+pub use crate::function::entry::listed::stand_in;
+pub use allhands_common::settings::CacheStep;
 pub use allhands_executor::is_executor;
+pub use allhands_executor::tasks::retire;
 pub use allhands_session::session::program::Script;
 pub use allhands_store::in_place::Copies;
 
@@ -29,11 +34,31 @@ pub fn alias<R>(sample: &Delayed<R>, task: Task) -> &'static Entry {
     listed::alias(sample.entry(), task)
 }
 
-/// Lets other processes find `function`, its aliases, and the `retry_when` of its task. Its fourth argument is the call as text.
-pub fn list(function: &'static Entry) {
+/// The function that `sample` calls.
+pub fn entry_of<R>(sample: &Delayed<R>) -> &'static Entry {
+    sample.entry()
+}
+
+/// The variable that makes a call this step.
+pub fn variable_of(step: CacheStep) -> (String, String) {
+    (CACHE_STEP.into(), step.value())
+}
+
+/// Equal for handles on the same bytes, if these were stored or opened in the same way.
+pub fn fingerprint(array: &Shared<[u8]>) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    // Encoding plain numbers cannot fail.
+    _ = codec::encode(&array.place(), &mut bytes);
+    bytes
+}
+
+/// Lets other processes find `function`, its aliases, the `retry_when` of its task, and `other`. The fourth argument of
+/// `function` is the call as text.
+pub fn list(function: &'static Entry, other: &'static Entry) {
     let judge = function.task().and_then(|task| task.policy.retry_when).map(|judge| judge.0);
     let function = listed::with_text(function);
-    _ = listed::LIST.set([entry::of_return(), function].into_iter().chain(judge).collect());
+    _ = listed::LIST
+        .set([entry::of_return(), function].into_iter().chain(judge).chain([other]).collect());
 }
 
 /// Sets how executors are started. An embedded cluster passes `arguments` to the interpreter. Only the first call counts.
@@ -42,9 +67,9 @@ pub fn describe(script: Script, arguments: Vec<String>) {
     entered::note(|| arguments);
 }
 
-/// Becomes an executor that runs tasks on this thread, and never returns, if a worker started this process to be one.
-pub fn enter() {
-    allhands_executor::enter_on_this_thread(&ThisProgram);
+/// Becomes an executor that runs tasks on this thread, if a worker started this process to be one. Returns whether it was.
+pub fn enter() -> bool {
+    allhands_executor::enter_on_this_thread(&ThisProgram)
 }
 
 /// A call of `function`, whose executor has the variables `env`.

@@ -151,6 +151,11 @@ impl<T: Pod> Shared<[T]> {
         Ok(Self::of(mapping, bytes, shape.into()))
     }
 
+    /// What it is a handle on, and which bytes of that.
+    pub(crate) fn place(&self) -> (Content, u64, u64) {
+        (self.mapping.content(), self.bytes.start, self.bytes.end)
+    }
+
     pub(crate) const fn of(mapping: Arc<Mapping>, bytes: Range<u64>, shape: Box<[u64]>) -> Self {
         Self { mapping, bytes, shape, part: OnceLock::new(), elements: PhantomData }
     }

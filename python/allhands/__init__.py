@@ -4,10 +4,23 @@ Calls run on the cluster that `ALLHANDS_CLUSTER` names, or on this machine if it
 """
 
 from allhands import _native, _plugin
-from allhands._errors import ClusterError, TaskCancelledError, TaskError, TaskTimeoutError
+from allhands._errors import (
+    ClusterError,
+    TaskCancelledError,
+    TaskCrashedError,
+    TaskError,
+    TaskTimeoutError,
+)
 from allhands._execution import Execution, as_completed
 from allhands._futures import Executor
-from allhands._memory import MemorizedFunc, MemorizedResult, Memory, expires_after
+from allhands._memory import (
+    MemorizedFunc,
+    MemorizedResult,
+    Memory,
+    NotMemorizedFunc,
+    NotMemorizedResult,
+    expires_after,
+)
 from allhands._native import delayed
 from allhands._parallel import Parallel
 from allhands._plugin import joblib as joblib
@@ -25,10 +38,13 @@ __all__ = [
     "MemorizedFunc",
     "MemorizedResult",
     "Memory",
+    "NotMemorizedFunc",
+    "NotMemorizedResult",
     "Parallel",
     "Retries",
     "Task",
     "TaskCancelledError",
+    "TaskCrashedError",
     "TaskError",
     "TaskTimeoutError",
     "as_completed",
@@ -41,4 +57,4 @@ __all__ = [
     "wait_all",
 ]
 
-_plugin.register()
+_plugin.install()

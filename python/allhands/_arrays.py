@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 from allhands._errors import ClusterError
-from allhands._native import Array, Copies, Map
+from allhands._native import Array, Copies, Map, address_of
 
 if TYPE_CHECKING:
     from numpy.typing import NDArray
@@ -30,6 +30,10 @@ PLAIN_BYTES_MIN = 32 << 20
 #: The copies of the program's last arrays, by `id`, for as long as these live. They take disk.
 recent: dict[int, tuple[weakref.ref[Any], Array]] = {}
 RECENT_MAX, RECENT_BYTES_MAX = 16, 2 << 30
+
+#: The copies of other buffers, by length and a sample, for as long as calls hold them.
+in_flight: weakref.WeakValueDictionary[object, Array] = weakref.WeakValueDictionary()
+os.register_at_fork(after_in_child=in_flight.clear)
 
 
 class Folder:
@@ -79,7 +83,11 @@ class Arrays:
         self._as_memmap = as_memmap
         self._parts = parts
         self._folder = folder
-        self._same_machine = same_machine
+        self.same_machine = same_machine
+        #: By their ids: objects that the calls name without holding them.
+        self.in_use: dict[int, object] = {}
+        #: The buffer of each copy in use. While it is held, no other has its address.
+        self._copied: weakref.WeakKeyDictionary[Array, memoryview] | None = None
         self._stored: dict[int, tuple[weakref.ref[Any], Array]] = {}
         self._opened: dict[mmap.mmap, Array | None] = {}
 
@@ -87,10 +95,11 @@ class Arrays:
         """From now on arrays may have other contents."""
         self._stored.clear()
         self._opened.clear()
+        self._copied = None
 
     def put(self, content: bytes | memoryview) -> Array:
         self.stored_bytes += len(content)
-        folder, is_plain = self._folder, self._same_machine and len(content) >= PLAIN_BYTES_MIN
+        folder, is_plain = self._folder, self.same_machine and len(content) >= PLAIN_BYTES_MIN
         if folder and (folder.parent or is_plain) and (array := folder.put(content)):
             return array
         try:
@@ -102,11 +111,30 @@ class Arrays:
         recent.clear()
         return Array.put(content)
 
+    def put_once(self, content: bytes | memoryview) -> Array:
+        """For buffers that each pickle makes anew: calls under way share a copy of equal ones."""
+        view = memoryview(content)
+        key = (
+            len(view),
+            bytes(view[:: max(len(view) >> 8, 1)]),
+            self._folder and self._folder.parent,
+        )
+        array = in_flight.get(key)
+        if self._copied is None:
+            self._copied = weakref.WeakKeyDictionary()
+        known = self._copied.get(array) if array else None
+        is_same = known is not None and address_of(known) == address_of(view)
+        if array is None or not (is_same or array.equals(view)):
+            array = in_flight[key] = self.put(view)
+        if isinstance(content, memoryview):
+            self._copied[array] = view
+        return array
+
     def reduce_view(self, view: memoryview) -> Any:
         owner = view.obj
         source: Array | bytes
         if self._parts and isinstance(owner, Map) and owner.array and view.c_contiguous and view:
-            start = owner.offset_of(view.cast("B"))
+            start = address_of(view.cast("B")) - owner.address
             source = owner.array.slice(start, start + view.nbytes)
         elif view.nbytes > self.inline_bytes_max:
             source = self._store(view, lambda: view.cast("B") if view.c_contiguous else bytes(view))
@@ -152,9 +180,8 @@ class Arrays:
             whole, start = root.base.array, start - root.base.address
         else:
             start += root.offset - _address(root)
-            if root.mode in ("r+", "w+") and self._same_machine and self._open(root):
+            if root.mode in ("r+", "w+") and self.same_machine and self._open(root):
                 return _writable_file, (root.filename, start, length, *layout)
-            # Writes through a map do not always change a file's time, which the cluster goes by.
             whole = self._open(root) if root.mode == "r" and self._folder else None
         if whole is None or array.nbytes < PART_BYTES_MIN:
             return None
@@ -163,7 +190,8 @@ class Arrays:
     def _open(self, root: Any) -> Array | None:
         if root.base not in self._opened:
             is_there = _mapped_path(_address(root)) == os.path.realpath(root.filename or "")
-            self._opened[root.base] = Array.open(root.filename) if is_there else None
+            is_steady = is_there and (self.same_machine or _settle(root.filename))
+            self._opened[root.base] = Array.open(root.filename) if is_steady else None
         return self._opened[root.base]
 
     def _store(self, owner: object, content: Callable[[], bytes | memoryview]) -> Array:
@@ -207,6 +235,20 @@ def _mapped_path(address: int) -> str | None:
             if int(start, 16) <= address < int(end, 16):
                 return line.rstrip("\n").split(maxsplit=5)[-1]
     return None
+
+
+def _settle(path: str) -> bool:
+    """Whether a file's time will show its next change. The cluster goes by that time.
+
+    A write through a map changes it only if the page is on the disk.
+    """
+    with open("/proc/self/maps", errors="surrogateescape") as maps:
+        end = f" {os.path.realpath(path)}\n"
+        if any(line.endswith(end) and line.split()[1] == "rw-s" for line in maps):
+            return False
+    with suppress(OSError), open(path, "rb") as file:
+        os.fdatasync(file)
+    return True
 
 
 def _buffer(source: Array | bytes, writable: bool) -> Any:

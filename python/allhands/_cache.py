@@ -1,15 +1,30 @@
 """Under which name, version and key the cluster's cache has the result of a call."""
 
+import functools
 import hashlib
 import inspect
 import math
 import warnings
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from allhands import _launcher, _native, _session
 from allhands._calls import name_of, named
+from allhands._code import code_frame, code_text
+from allhands._sources import is_edited
 from allhands._wrapper import parameters, source_of
+
+if TYPE_CHECKING:
+    from allhands._hashing import Key
+
+#: The release whose results this one still reads. Another value would empty every cache.
+FORMAT = "0.1.0"
+
+results_of = functools.cache(_native.Results)
+
+
+class WrongCallError(TypeError, ValueError):
+    """The arguments do not fit the function. joblib raises a `ValueError` for that."""
 
 
 class Caching:
@@ -22,43 +37,59 @@ class Caching:
         self,
         form: str,
         function: Callable[..., Any],
-        namespace: str,
         ignored: Sequence[str],
         version: object = None,
         max_age: float | None = None,
     ) -> None:
-        self.name, self.namespace = name_of(function), namespace
-        if getattr(function, "__module__", None) == "__main__":
+        self.name = name_of(function)
+        module = getattr(function, "__module__", None)
+        if module == "__main__":
             self.name = f"{_launcher.name().removesuffix('.py')}.{self.name}"
         self._ignored, self._by_code = ignored, version is None
-        said = source_of(function) if version is None else str(version)
-        # A result may hold bytecode, and names functions of this package.
-        digest = hashlib.sha256(
-            ascii((_launcher.PYTHON, _native.VERSION, form, said)).encode()
-        ).digest()
+        said = (
+            str(version)
+            if version is not None
+            else ""
+            if is_edited(module)
+            else source_of(function)
+        )
+        # The line of a lambda may have several.
+        self._described = _code(function) if said and "<lambda>" not in self.name else None
+        # A result may hold bytecode.
+        digest = hashlib.sha256(ascii((_launcher.PYTHON, FORMAT, form, said)).encode()).digest()
         max_age_ms = None if max_age in (None, math.inf) else math.ceil(max_age * 1000)
-        self._cache = namespace, int.from_bytes(digest[:16]), max_age_ms
+        self._version = int.from_bytes(digest[:16]), max_age_ms
 
-    def function(self) -> _native.Function:
-        return named(self.name, self._cache if is_usable() else None)
+    def function(self, namespace: str) -> _native.Function:
+        return named(self.name, (namespace, *self._version) if is_usable() else None)
 
-    def key(self, function: Callable[..., Any], args: Any, kwargs: Any) -> str:
-        from allhands._hashing import closure, digest
+    def key(self, function: Callable[..., Any], args: Any, kwargs: Any) -> "Key":
+        from allhands._hashing import Key
 
-        bound = parameters(function).bind(*args, **kwargs)
+        is_described = self._described is not None and self._described == _code(function)
+        counted = self.counted(function, args, kwargs)
+        return Key(function, counted, by_code=self._by_code, is_described=is_described)
+
+    def counted(self, function: Callable[..., Any], args: Any, kwargs: Any) -> dict[str, Any]:
+        """The arguments that make the key, by their names."""
+        try:
+            bound = parameters(function).bind(*args, **kwargs)
+        except TypeError as error:
+            fault = "Too many" if str(error).startswith("too many") else "Wrong"
+            raise WrongCallError(f"{fault} arguments for {self.name}: {error}") from None
         bound.apply_defaults()
-        counted = {
-            name: value for name, value in bound.arguments.items() if name not in self._ignored
-        }
-        # What a closure, a partial or a method holds is an argument too.
-        if self._by_code or not inspect.isfunction(function):
-            return digest((counted, function))
-        return digest((counted, closure(function, (function,))))
+        return {name: one for name, one in bound.arguments.items() if name not in self._ignored}
+
+
+def _code(function: Callable[..., Any]) -> tuple[str, str] | None:
+    if not inspect.isfunction(function):
+        return None
+    return code_text(function.__code__), code_frame(function.__code__)
 
 
 def is_usable() -> bool:
-    if _session.in_task():
-        return True
+    if _session.entered is not None:
+        return _session.in_task()
     session = _session.session()
     session.has_cached = True
     if _session.cache_is_parents and session.is_embedded:

@@ -7,12 +7,17 @@ import pickle
 import struct
 import sys
 from collections.abc import Callable, Mapping, Sequence
+from types import BuiltinFunctionType, FunctionType, ModuleType
 from typing import Any, NamedTuple, TypeAlias, overload
 
-from allhands import _native, _session
+import cloudpickle
+
+from allhands import _exceptions, _native, _nesting, _script, _session
 from allhands._arrays import INLINE_BYTES_MAX, Arrays, Folder
-from allhands._errors import ClusterError, ResultLostError
-from allhands._pickling import PLAIN, Parcel, is_named, load_exception, pack, unpack, unpicklable
+from allhands._context import REPEATED_BYTES_MAX, Surroundings
+from allhands._errors import ClusterError, ResultLostError, UnreadableResultError
+from allhands._globals import pack_call
+from allhands._pickling import PLAIN, Parcel, unpack, unpicklable
 from allhands._text import call_text
 
 Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
@@ -36,7 +41,10 @@ def name_of(function: Any) -> str:
 
 
 class Caller:
-    """Sends calls that have the same settings. `options` are those of `_native.Options`."""
+    """Sends calls that have the same settings. `options` are those of `_native.Options`.
+
+    `may_share`: other such calls may enter the process of one while it waits.
+    """
 
     def __init__(
         self,
@@ -48,6 +56,7 @@ class Caller:
         initializer: Callable[..., object] | None = None,
         initargs: Sequence[object] = (),
         env: Mapping[str, str] | None = None,
+        may_share: bool = False,
         **options: Any,
     ) -> None:
         self.arrays = Arrays(
@@ -61,31 +70,33 @@ class Caller:
         self._has_history = not _session.is_embedded()
         self._inherited = _session.thread.inherited
         self._session = None if self._inherited else _session.session()
-        self._env, self._said = dict(env or {}), options
+        self._env = (_nesting.SHARING if may_share else _nesting.ALONE) | dict(env or {})
+        self._said, self._may_share = options, may_share
         self._initializer = self._inherited[1:] if self._inherited else []
-        self._look_around()
+        self._surroundings = Surroundings(self._inherited[0], {}) if self._inherited else None
+        self._setup: Setup | None = None
         if initializer is not None:
             self._initialize(initializer, tuple(initargs))
 
     def _initialize(self, initializer: Callable[..., object], args: tuple[object, ...]) -> None:
         if not callable(initializer):
             raise TypeError("initializer must be a callable")
-        parcel = self.pack(
-            name_of(initializer), (initializer, args, {}), _session.REPEATED_BYTES_MAX
-        )
+        parcel = self.pack(name_of(initializer), (initializer, args, {}), REPEATED_BYTES_MAX).parcel
+        self.arrays.forget()
         digest = hashlib.sha256(parcel[0])
         for array in parcel[1]:
             digest.update(array.map(False))
         # Calls with another initializer get other processes.
         self._env["ALLHANDS_PYTHON_INITIALIZER"] = digest.hexdigest()
-        self._initializer = [parcel]
-        self._look_around()
+        self._initializer, self._setup = [parcel], None
 
-    def _look_around(self) -> None:
-        self._modules = len(sys.modules)
-        context, env = (self._inherited[0], {}) if self._inherited else _session.session().context()
-        self._common = [context, *self._initializer]
-        self._options = _native.Options(env | self._env, **self._said)
+    def _look_around(self) -> "Setup":
+        now = self._session.surroundings() if self._session else self._surroundings
+        assert now is not None
+        if self._setup is None or now is not self._surroundings:
+            options = _native.Options(now.env | self._env, **self._said)
+            self._surroundings, self._setup = now, Setup(options, [now.parcel, *self._initializer])
+        return self._setup
 
     def pack(
         self,
@@ -93,27 +104,21 @@ class Caller:
         call: Call,
         inline_bytes_max: int = INLINE_BYTES_MAX,
         retry_when: object = None,
-        is_cached: bool = False,
-    ) -> Parcel:
-        if self._modules != len(sys.modules):
-            self._look_around()
-        main: dict[str, Any] = {}
+    ) -> "Packed":
+        setup, whole = self._look_around(), (call, retry_when, _nesting.ancestry())
         try:
             function, args, kwargs = call
             if (
                 not (kwargs or retry_when)
                 and PLAIN.issuperset(map(type, args))
-                and is_named(function)
+                and _is_named(function)
             ):
-                return pickle.dumps((call, main, None, is_cached)), [], []
-            return pack(
-                (call, main, retry_when, is_cached),
-                self.arrays,
-                inline_bytes_max=inline_bytes_max,
-                main=main,
-            )
+                return Packed((pickle.dumps(whole), [], []), setup)
+            parcel = pack_call(whole, self.arrays, inline_bytes_max, is_program=not self._inherited)
         except Exception as error:
             raise unpicklable(f"the task to send it to the workers, a call of {name}", error)  # noqa: B904
+        # To pickle it may have imported modules.
+        return Packed(parcel, self._look_around())
 
     def text(self, name: str, call: Call, calls: int = 1) -> str:
         """What the cluster calls a task that begins with `call`."""
@@ -122,7 +127,7 @@ class Caller:
     def send(
         self,
         function: _native.Function,
-        call: Parcel,
+        call: "Packed",
         text: str,
         awaited: Sequence[_native.Execution] = (),
         key: str = "",
@@ -130,9 +135,42 @@ class Caller:
         def submit() -> _native.Execution:
             if self._session is not None and self._session.has_ended:
                 raise ClusterError("the session has ended, or belongs to the parent of this fork")
-            return function.submit(self._options, [call, *self._common], text, awaited, key)
+            options, is_link = call.setup.options, False
+            if self._inherited and _nesting.is_deep() and not self._may_share:
+                chain, is_link = _nesting.chain()
+                options = _native.Options(self._env | chain, **self._said)
+            parcels = [call.parcel, *call.setup.parcels]
+            execution = function.submit(options, parcels, text, awaited, key)
+            if is_link:
+                _nesting.thread.link = execution
+            return execution
 
         return Sent(submit(), submit)
+
+
+class Setup(NamedTuple):
+    options: _native.Options
+    #: The context, and the initializer if there is one.
+    parcels: list[Parcel]
+
+
+class Packed(NamedTuple):
+    """A call, with the surroundings at its time."""
+
+    parcel: Parcel
+    setup: Setup
+
+
+def _is_named(function: Any) -> bool:
+    """Whether `pickle` and `pack_call` alike send nothing but its name."""
+    if type(function) is BuiltinFunctionType:
+        return type(function.__self__) is ModuleType
+    return (
+        type(function) is FunctionType
+        and _script.namespace(function.__module__) is None
+        and getattr(sys.modules.get(function.__module__), function.__qualname__, None) is function
+        and not cloudpickle.list_registry_pickle_by_value()
+    )
 
 
 class Outcome(NamedTuple):
@@ -192,8 +230,8 @@ def _read(has_returned: bool, parcel: Parcel) -> Outcome:
         value, said = unpack(parcel)
     except ClusterError as error:
         raise ResultLostError(f"the result of a task cannot be had: {error}") from None
-    except Exception as error:
-        refusal = pickle.UnpicklingError(f"Could not unpickle the result of a task: {error!r}")
+    except (Exception, SystemExit) as error:
+        refusal = UnreadableResultError(f"Could not unpickle the result of a task: {error!r}")
         refusal.__cause__ = error
         return Outcome(error=refusal)
     try:
@@ -203,7 +241,7 @@ def _read(has_returned: bool, parcel: Parcel) -> Outcome:
         if has_returned:
             return Outcome(error=error)
     if not has_returned:
-        return Outcome(error=load_exception(*value))
+        return Outcome(error=_exceptions.load(*value))
     data, arrays, _ = parcel
     (seconds,) = SECONDS.unpack_from(data, -SECONDS.size)
     return Outcome(

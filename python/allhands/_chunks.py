@@ -5,9 +5,10 @@ import math
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
 from time import perf_counter
+from types import CoroutineType
 from typing import Any, NamedTuple
 
-from allhands import _output
+from allhands import _coroutines
 from allhands._calls import Call
 from allhands._native import call_each, take_alike
 
@@ -93,6 +94,7 @@ def run(
     if threads > 1:
         from concurrent.futures import ThreadPoolExecutor
 
-        with ThreadPoolExecutor(threads, "", _output.help_with, (_output.thread.said,)) as pool:
-            return list(pool.map(call, items))
-    return call_each(call, items, math.inf if whole else SECONDS_MAX)
+        with ThreadPoolExecutor(threads) as pool:
+            return list(pool.map(lambda item: _coroutines.result(call(item)), items))
+    seconds = math.inf if whole else SECONDS_MAX
+    return call_each(call, items, seconds, (CoroutineType, _coroutines.run))

@@ -1,10 +1,10 @@
 """Handles on tasks."""
 
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from typing import Any, Generic, TypeVar
 
-from allhands import _native
+from allhands import _coroutines, _native
 from allhands._calls import Outcome, Sent
 
 T = TypeVar("T", covariant=True)
@@ -19,6 +19,12 @@ class Execution(Generic[T]):
 
     def __reduce__(self) -> Any:
         return Execution, (self._handle,)
+
+    def __await__(self) -> Generator[Any, None, T]:
+        """Like `result`, without blocking the event loop. To cancel the wait cancels no task."""
+        if self._ended is None:
+            yield from _coroutines.ended(self._handle).__await__()
+        return self.result()
 
     def __repr__(self) -> str:
         return f"Execution({self.id})"

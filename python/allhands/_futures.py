@@ -12,9 +12,9 @@ from concurrent import futures
 from itertools import islice
 from typing import Any, ParamSpec, TypeVar
 
-from allhands import _session
+from allhands import _coroutines, _session
 from allhands._calls import Call, Caller, name_of
-from allhands._errors import ClusterError
+from allhands._errors import ClusterError, InitializerError
 from allhands._pool import Pool
 
 P = ParamSpec("P")
@@ -24,14 +24,22 @@ _pools: weakref.WeakSet[Pool] = weakref.WeakSet()
 os.register_at_fork(after_in_child=_pools.clear)
 
 
+#: The variable with the number of tasks after which an executor ends.
+TASKS_MAX = "ALLHANDS_PYTHON_TASKS_MAX"
+
+_is_ending = False
+
+
 @atexit.register
 def _finish() -> None:
     """A program ends when its futures have, as with the executors of the standard library."""
+    global _is_ending
     for pool in list(_pools):
         if isinstance(getattr(sys, "last_value", None), KeyboardInterrupt):
             pool.cancel(running=True)
         else:
             pool.wait()
+    _is_ending = True
 
 
 class Executor(futures.Executor):
@@ -39,6 +47,7 @@ class Executor(futures.Executor):
 
     At most `max_workers` calls run at once, by default as many as the cluster has slots.
     `initializer(*initargs)` runs once in each process, before its first call.
+    A process ends after `max_tasks_per_child` calls, and a new one takes its place.
     `mp_context` has no effect: workers start the processes.
     """
 
@@ -48,27 +57,43 @@ class Executor(futures.Executor):
         mp_context: object = None,
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
+        *,
+        max_tasks_per_child: int | None = None,
     ) -> None:
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
+        if max_tasks_per_child is not None and not isinstance(max_tasks_per_child, int):
+            raise TypeError("max_tasks_per_child must be an integer")
+        if max_tasks_per_child is not None and max_tasks_per_child <= 0:
+            raise ValueError("max_tasks_per_child must be >= 1")
         if _session.entered is not None:
             raise ClusterError(
                 "a task that waits for futures would keep its slot from them: in a task use "
                 "allhands.Parallel or @allhands.task"
             )
-        # What an initializer sets up is for this executor alone.
-        env = {"ALLHANDS_PYTHON_EXECUTOR": os.urandom(8).hex()} if initializer else {}
+        # Its calls find nothing that others have left in a process.
+        env = {"ALLHANDS_PYTHON_EXECUTOR": os.urandom(8).hex()}
+        env[TASKS_MAX] = str(int(max_tasks_per_child or -1))
         caller = Caller(mmap_mode="c", initializer=initializer, initargs=initargs, env=env)
-        self._pool = Pool(caller, max_workers)
+        self._pool, self._limit = Pool(caller, max_workers), max_workers
         self._lock = threading.RLock()
         self._is_shut_down = False
         _pools.add(self._pool)
+
+    @property
+    def _max_workers(self) -> int:
+        """dask and others read this attribute of the standard library's executors."""
+        return self._limit or max(_session.slots(), 1)
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> futures.Future[T]:
         return self._submit(name_of(fn), [(fn, args, kwargs)])[0]
 
     def _submit(self, name: str, calls: Iterable[Call]) -> list[futures.Future[Any]]:
         with self._lock:
+            if self._pool.broken is not None:
+                raise InitializerError(*self._pool.broken.args)
+            if _is_ending:
+                raise RuntimeError("cannot schedule new futures after interpreter shutdown")
             if self._is_shut_down:
                 raise RuntimeError("cannot schedule new futures after shutdown")
             try:
@@ -101,7 +126,10 @@ class Executor(futures.Executor):
                     submitted[0].result(None if deadline is None else deadline - time.monotonic())
                     if call := next(calls, None):
                         submitted.extend(self._submit(name, [call]))
-                    yield from submitted.popleft().result()
+                    values = submitted.popleft().result()[::-1]
+                    # No value is kept that the caller has taken.
+                    while values:
+                        yield values.pop()
             finally:
                 for future in submitted:
                     future.cancel()
@@ -121,6 +149,13 @@ class Executor(futures.Executor):
             raise
         self._pool.release()
 
+    def kill_workers(self) -> None:
+        """Shut down, and end the calls that run."""
+        self._pool.cancel(running=True)
+        self.shutdown(wait=False)
+
+    terminate_workers = kill_workers
+
     def __exit__(self, kind: type[BaseException] | None, *rest: object) -> None:
         # The processes of a pool hear Ctrl-C themselves. Those of a cluster do not.
         if kind is KeyboardInterrupt:
@@ -129,4 +164,4 @@ class Executor(futures.Executor):
 
 
 def _run_chunk(function: Callable[..., T], rows: list[tuple[Any, ...]]) -> list[T]:
-    return [function(*row) for row in rows]
+    return [_coroutines.result(function(*row)) for row in rows]

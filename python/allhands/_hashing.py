@@ -1,56 +1,322 @@
-"""Which values are equal to the cache: joblib's rule, and functions count by their code."""
+"""Which values are equal to the cache: joblib's rule, and functions and classes count by content.
 
+A key has two parts. The first is the digest that release 0.1.0 used, and never changes. *Notes*
+add what that digest misses. Most calls have none, and keep the key that they had.
+"""
+
+import enum
+import functools
 import hashlib
+import os
 import pickle
 import sys
+import weakref
+from collections import OrderedDict
+from collections.abc import Callable, Iterable
 from contextlib import suppress
-from types import FunctionType, ModuleType
+from types import BuiltinFunctionType, FunctionType, MemberDescriptorType, MethodType, ModuleType
 from typing import Any
 
 import cloudpickle
+import joblib
 from joblib.hashing import Hasher, NumpyHasher
 
-from allhands._wrapper import Wrapper, code_text
+from allhands import _script
+from allhands._code import code_frame, code_text
+from allhands._sources import is_installed
+from allhands._wrapper import Wrapper
+
+#: Of a function or class: what it held after a cached call had changed that, and before.
+_drifts: weakref.WeakKeyDictionary[Any, dict[str, tuple[Any, Any]]] = weakref.WeakKeyDictionary()
+
+#: Values that cannot be hashed, by their ids, each with a name that no other value ever has.
+_opaque: dict[int, tuple[object, str]] = {}
 
 
-def digest(value: object, within: tuple[object, ...] = ()) -> str:
-    """`within` are the functions whose closures are being hashed: one may hold itself."""
+class Key:
+    """Of one call. `is_described`: the source of `function` is part of its version."""
 
-    def reduce(part: Any) -> Any:
-        if isinstance(part, Wrapper):
-            return list, ([part.func],)
-        if isinstance(part, FunctionType):
-            held = [] if part in within else closure(part, (*within, part))
-            return list, ([part.__module__, part.__qualname__, code_text(part.__code__), held],)
-        if isinstance(part, type) and (part.__module__ == "__main__" or "<" in part.__qualname__):
-            # An executor has such a class, but not under its name.
-            return list, ([part.__module__, part.__qualname__],)
-        if isinstance(part, ModuleType):
-            return list, (["module", part.__name__],)
-        if isinstance(part, memoryview):
-            return list, ([part.format, part.shape, bytes(part)],)
-        return NotImplemented
+    def __init__(
+        self, function: Any, arguments: dict[str, Any], *, by_code: bool, is_described: bool
+    ) -> None:
+        self.function, self.is_described = function, is_described
+        self._watched: list[tuple[Any, str, Callable[[], Any], Any]] = []
+        self.is_sound = True
+        scope = _Scope(self)
+        # What a closure, a partial or a method holds is an argument too.
+        if by_code or not isinstance(function, FunctionType):
+            released = scope.digest((arguments, function))
+        else:
+            released = scope.digest((arguments, scope.closure(function)))
+        self.digest = scope.with_notes(released)
+        #: Another key, under which release 0.1.0 may have stored the right result.
+        self.released = released if scope.notes and self.is_sound else None
 
-    hasher = NumpyHasher("sha256", coerce_mmap=True) if "numpy" in sys.modules else Hasher("sha256")
-    hasher.reducer_override = reduce
-    return str(hasher.hash(value))
+    def steady(self, owner: object, part: str, read: Callable[[], Any]) -> Any:
+        """What `read` gives, without the changes that cached calls have made themselves.
+
+        A function that counts its calls in its closure would never find a result again.
+        """
+        now = read()
+        after, before = _drifts.get(owner, {}).get(part, (None, None))
+        value = before if after == now else now
+        self._watched.append((owner, part, read, value))
+        return value
+
+    def note_changes(self) -> None:
+        """Call this when the function has returned."""
+        for owner, part, read, before in self._watched[:]:
+            with suppress(Exception):
+                _drifts.setdefault(owner, {})[part] = read(), before
+
+    def is_own(self, function: object) -> bool:
+        """Whether it is the cached function, whose globals do not count."""
+        own = self.function
+        while own is not function and isinstance(own, functools.partial | MethodType):
+            own = own.__func__ if isinstance(own, MethodType) else own.func
+        return own is function
 
 
-def closure(function: FunctionType, within: tuple[object, ...]) -> list[str]:
-    # `lambda x, n=n:` holds a value too.
-    values: list[object] = [*(function.__defaults__ or ()), function.__kwdefaults__]
-    for cell in function.__closure__ or ():
-        # The cell may be empty.
-        with suppress(ValueError):
-            values.append(cell.cell_contents)
-    return [_held(value, within) for value in values]
+class _Scope:
+    """Collects notes. `within` are the definitions that are being hashed: one may hold itself."""
+
+    def __init__(self, key: Key, within: tuple[object, ...] = (), is_own: bool = False) -> None:
+        self.key, self.within, self.is_own = key, within, is_own
+        self.notes: list[object] = []
+
+    def digest(self, value: object) -> str:
+        return str(_hasher("numpy" in sys.modules)(self).hash(value))
+
+    def with_notes(self, digest: str) -> str:
+        if not self.notes:
+            return digest
+        return hashlib.sha256(repr((digest, self.notes)).encode()).hexdigest()
+
+    def inner(self, owner: object, is_own: bool = False) -> "_Scope":
+        return _Scope(self.key, (*self.within, owner), is_own)
+
+    def whole(self, value: object, owner: object = None) -> str:
+        """The digest of a value that `owner` holds, with its notes."""
+        inner = self.inner(owner)
+        return inner.with_notes(inner.held(value, is_global=False))
+
+    def closure(self, function: FunctionType) -> list[str]:
+        is_own = self.is_own or self.key.is_own(function)
+
+        def read() -> tuple[list[str], list[object]]:
+            # `lambda x, n=n:` holds a value too.
+            values: list[object] = [*(function.__defaults__ or ()), function.__kwdefaults__]
+            for cell in function.__closure__ or ():
+                # The cell may be empty.
+                with suppress(ValueError):
+                    values.append(cell.cell_contents)
+            inner, is_global = self.inner(function, is_own), "<" not in function.__qualname__
+            return [inner.held(value, is_global) for value in values], inner.notes
+
+        held, notes = self.key.steady(function, "closure", read) if is_own else read()
+        self.notes += notes
+        return held
+
+    def held(self, value: object, is_global: bool) -> str:
+        """`is_global`: it exists once, so it does not count if it cannot be pickled."""
+        if value is None:
+            return _NONE
+        noted = len(self.notes)
+        with suppress(Exception):
+            return self.digest(value)
+        del self.notes[noted:]
+        with suppress(Exception):
+            return hashlib.sha256(cloudpickle.dumps(value)).hexdigest()
+        if not is_global and type(value).__module__ not in ("_thread", "threading"):
+            # It has no equal in another process, but its parts may change in this one.
+            name = _opaque.setdefault(id(value), (value, os.urandom(16).hex()))[1]
+            parts = getattr(value, "__dict__", value)
+            parts = [*parts.items()] if isinstance(parts, dict) else parts
+            inner = self.inner(value)
+            if isinstance(parts, list | tuple) and not any(one is value for one in self.within):
+                name = "" if parts is value or isinstance(value, dict) else name
+                name += inner.with_notes("".join(inner.held(one, False) for one in parts))
+            self.unsound(name)
+        return ""
+
+    def unsound(self, note: object) -> None:
+        """Add a note without which calls with different results had one key."""
+        self.notes.append(note)
+        self.key.is_sound = False
+
+    def function(self, function: FunctionType) -> list[object]:
+        code, held = function.__code__, []
+        if not any(one is function for one in self.within):
+            held = self.closure(function)
+            # Nobody edits a library, and what it makes holds what matters in its closure.
+            if not is_installed(code.co_filename):
+                if not (self.key.is_described and function is self.key.function):
+                    self.notes.append(code_frame(code))
+                if not (self.is_own or self.key.is_own(function) or _is_importable(function)):
+                    self._globals(function)
+        return [function.__module__, function.__qualname__, code_text(code), held]
+
+    def _globals(self, function: FunctionType) -> None:
+        found = function.__globals__
+        names = [name for name in _script.global_names(function.__code__) if name in found]
+
+        def read() -> list[tuple[str, str]]:
+            return [(name, self.whole(found[name], function)) for name in names]
+
+        if names:
+            self.notes.append(self.key.steady(function, "globals", read))
+            self.key.is_sound &= all(_is_code(found[name]) for name in names)
+
+    def cls(self, cls: type) -> list[object]:
+        if not any(one is cls for one in self.within):
+            read = functools.partial(self._members, cls)
+            self.notes.append(self.key.steady(cls, "members", read))
+            self.key.is_sound &= _script.place_of(cls) is not None
+        return [cls.__module__, cls.__qualname__]
+
+    def _members(self, cls: type) -> list[tuple[str, str]]:
+        members: dict[str, object] = {"": [*cls.__bases__, type(cls)]}
+        if issubclass(cls, enum.Enum):
+            members["_"] = [(name, one.value) for name, one in cls.__members__.items()]
+        for name, value in vars(cls).items():
+            if isinstance(value, staticmethod | classmethod | functools.cached_property):
+                value = type(value).__name__, getattr(value, "__func__", None) or value.func  # type: ignore[union-attr]
+            elif isinstance(value, property):
+                value = value.fget, value.fset, value.fdel
+            elif isinstance(value, FunctionType):
+                if name.startswith("__annotate"):
+                    continue
+            elif name == "_abc_impl" or (name.startswith("_") and name.endswith("_")):
+                continue
+            if not isinstance(value, MemberDescriptorType) and type(value) is not cls:
+                members[name] = value
+        return [(name, self.whole(members[name], cls)) for name in sorted(members)]
 
 
-def _held(value: object, within: tuple[object, ...]) -> str:
-    """Every value that can travel with a function must count, or two calls would share a result."""
-    with suppress(TypeError, pickle.PicklingError):
-        return digest(value, within)
-    with suppress(TypeError, pickle.PicklingError):
-        return hashlib.sha256(cloudpickle.dumps(value)).hexdigest()
-    # A lock, for example. Such a function travels by name, and this value is like a global.
-    return ""
+def _is_code(value: object) -> bool:
+    return isinstance(value, ModuleType | FunctionType | BuiltinFunctionType | type)
+
+
+def _is_importable(value: Any) -> bool:
+    found: Any = sys.modules.get(value.__module__)
+    for name in value.__qualname__.split("."):
+        found = getattr(found, name, None)
+    return found is value and _script.namespace(value.__module__) is None
+
+
+_NONE: str = Hasher("sha256").hash(None)
+_SIMPLE = (str, bytes, int, float, bool, type(None))
+
+
+@functools.cache
+def _hasher(has_numpy: bool) -> Any:
+    base: Any = NumpyHasher if has_numpy else Hasher
+
+    class NotingHasher(base):  # type: ignore[misc]
+        def __init__(self, scope: _Scope) -> None:
+            super().__init__("sha256")
+            self.coerce_mmap, self._scope = True, scope
+            #: The tuples that pickle has made itself.
+            self._made: tuple[object, ...] = ()
+
+        def reducer_override(self, part: Any) -> Any:
+            scope = self._scope
+            if isinstance(part, Wrapper):
+                return list, ([part.func],)
+            if isinstance(part, FunctionType):
+                return list, (scope.function(part),)
+            if isinstance(part, type) and not _is_importable(part):
+                if part.__module__ == "builtins" and "__dict__" not in vars(part):
+                    return list, (["builtins", part.__qualname__],)
+                return list, (scope.cls(part),)
+            if isinstance(part, ModuleType):
+                return list, (["module", part.__name__],)
+            if isinstance(part, memoryview):
+                return list, ([part.format, part.shape, bytes(part)],)
+            if type(part) is frozenset and not all(type(one) in (int, float) for one in part):
+                # The order of its items differs from process to process.
+                return list, (["frozenset", set(part)],)
+            if type(part) is _script.MEMOIZED and not _is_importable(part):
+                return list, (["memoized", part.__wrapped__],)
+            return NotImplemented
+
+        def save(self, value: Any) -> None:
+            if type(value) not in _SIMPLE:
+                value = self._note(value)
+            super().save(value)
+
+        def save_reduce(
+            self, func: Any, args: Any, state: Any = None, *rest: Any, **more: Any
+        ) -> None:
+            outer, self._made = self._made, (args, state)
+            super().save_reduce(func, args, state, *rest, **more)
+            self._made = outer
+
+        def _unsound(self, value: object) -> None:
+            self._scope.unsound((self.stream.tell(), self._scope.whole(value)))
+
+        def _note(self, value: Any) -> Any:
+            if isinstance(value, OrderedDict) and _sorted(value) != list(value):
+                self._unsound(list(value))
+            elif type(value) is set and _sorted(value) is None:
+                return self._unordered(value, value) or value
+            elif isinstance(value, MethodType):
+                # joblib takes only its name: `super().run` has that of `self.run`.
+                named = getattr(value.__self__, getattr(value, "__name__", ""), None)
+                if getattr(named, "__func__", None) is not value.__func__:
+                    self._unsound(value.__func__)
+            elif has_numpy:
+                return self._note_numpy(value)
+            return value
+
+        def _note_numpy(self, value: Any) -> Any:
+            np = self.np
+            if type(value) in (list, tuple) and not any(one is value for one in self._made):
+                # A dtype leaves no mark among its neighbours.
+                places = [at for at, one in enumerate(value) if isinstance(one, np.dtype)]
+                if places and len(places) < len(value) and not _is_header(value):
+                    self._unsound(places)
+            elif isinstance(value, np.ndarray) and type(value) not in (np.ndarray, np.memmap):
+                state: Any = object.__getstate__(value)
+                if hasattr(value, "_hardmask"):
+                    state = np.ma.getmaskarray(value), value.fill_value, value.hardmask
+                if state and type(value) is not np.matrix:
+                    self._unsound((type(value), state))
+                    return np.asarray(value)
+            return value
+
+        def _unordered(self, keys: Iterable[object], items: Iterable[object]) -> list[str] | None:
+            """joblib sorts these by its own digests, to which a function or class is a name.
+
+            Returns what stands in for the items if joblib would refuse them.
+            """
+            if all(type(one) in _SIMPLE for one in keys):
+                return None
+            digests = sorted(map(self._scope.whole, items))
+            self._scope.notes.append(digests)
+            with suppress(pickle.PicklingError):
+                joblib.hash(list(keys))
+                return None
+            return digests
+
+        def _batch_setitems(self, items: Iterable[Any], *rest: Any) -> None:
+            listed = list(items)
+            if _sorted(key for key, _ in listed) is None:
+                if digests := self._unordered([key for key, _ in listed], listed):
+                    listed = list(enumerate(digests))
+                # joblib reads the items twice, and finds none the second time in an iterator.
+                self._scope.key.is_sound &= iter(items) is not items
+            super()._batch_setitems(listed, *rest)
+
+    return NotingHasher
+
+
+def _is_header(value: Any) -> bool:
+    """Whether it is what joblib hashes in place of an array."""
+    return type(value[0]) is str and value[0] == "HASHED"
+
+
+def _sorted(items: Iterable[Any]) -> list[Any] | None:
+    with suppress(TypeError, ArithmeticError):
+        return sorted(items)
+    return None

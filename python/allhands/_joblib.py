@@ -10,6 +10,7 @@ from joblib.parallel import AutoBatchingMixin, FallbackToBackend, SequentialBack
 from allhands import _session
 from allhands._arrays import Folder
 from allhands._calls import Caller, name_of
+from allhands._coroutines import result
 from allhands._errors import TaskTimeoutError
 from allhands._pool import Future, Pool
 
@@ -70,7 +71,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         pool = self._pool
         if pool is None:
             return None
-        return pool.submit(name_of(func.items[0][0]), (func, (), {}), callback, func.items)
+        return pool.submit(name_of(func.items[0][0]), (_run, (func,), {}), callback, func.items)
 
     def retrieve_result_callback(self, out: Future) -> Any:
         return out.result()
@@ -94,6 +95,10 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
 
     def get_nested_backend(self) -> tuple["AllhandsBackend", None]:
         return _nested((self.nesting_level or 0) + 1), None
+
+
+def _run(batch: Callable[[], list[Any]]) -> list[Any]:
+    return list(map(result, batch()))
 
 
 def _nested(level: int | None) -> AllhandsBackend:

@@ -33,9 +33,13 @@ allhands._runner.main()
 """
 
 
+#: In an executor: the name of the program that it serves.
+program = ""
+
+
 def name() -> str:
     """What people call this program."""
-    return Path(getattr(sys.modules["__main__"], "__file__", None) or "python").name
+    return program or Path(getattr(sys.modules["__main__"], "__file__", None) or "python").name
 
 
 def arguments() -> list[str]:
@@ -61,7 +65,7 @@ def script(metadata: str) -> str:
 def metadata() -> str:
     """The block in which the script declares its dependencies (PEP 723), if it has one."""
     try:
-        text = Path(sys.modules["__main__"].__file__ or "").read_text("utf-8", "replace")
+        text = Path(sys.modules["__main__"].__file__ or "").read_text("utf-8-sig", "replace")
     except (AttributeError, OSError):
         return ""
     block = re.search(r"^# /// script\n(#( .*)?\n)+?# ///$", text, re.MULTILINE)

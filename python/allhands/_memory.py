@@ -1,22 +1,27 @@
-"""`joblib.Memory` on the cluster's cache. A result that is not there is computed by a task."""
+"""`joblib.Memory` on the cluster's cache. A result that is not there is computed by its caller."""
 
 import functools
 import inspect
+import logging
 import os
 import time
 from collections.abc import Callable, Iterable
+from contextlib import closing
 from datetime import timedelta
-from typing import Any, Generic, ParamSpec, TypeAlias, TypeVar, overload
+from typing import Any, Generic, NamedTuple, ParamSpec, TypeAlias, TypeVar, overload
 
-from allhands import _cache, _native, _session
-from allhands._calls import Call, Caller
+from allhands import _cache, _coroutines, _native, _session
+from allhands._entry import Entry
+from allhands._errors import ClusterError
 from allhands._units import seconds, size_in_bytes
 from allhands._wrapper import Wrapper, names_of
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
-#: Says by "time" and "duration" of a result whether it is still good.
+Location: TypeAlias = str | os.PathLike[str] | None
+
+#: Says by "time", "duration" and "input_args" of a result whether it is still good.
 Validation: TypeAlias = Callable[[dict[str, Any]], bool]
 
 
@@ -26,120 +31,265 @@ def expires_after(*args: float, **kwargs: float) -> Validation:
     return lambda metadata: bool(time.time() - metadata["time"] < age)
 
 
+class _Namespace(NamedTuple):
+    name: str
+    #: Whether it stands for a folder. A relative one is in the directory of each call.
+    is_place: bool
+
+    def __str__(self) -> str:
+        if not self.is_place or os.path.isabs(self.name):
+            return os.path.normpath(self.name)
+        path = os.path.join(_session.directory(), os.path.expanduser(self.name))
+        return os.fsencode(os.path.normpath(path)).decode(errors="backslashreplace")
+
+
+def _namespace(location: Location | _Namespace) -> _Namespace | None:
+    if location is None or isinstance(location, _Namespace):
+        return location
+    return _Namespace(os.fspath(location), True)
+
+
 class MemorizedResult(Generic[T]):
     """A reference to a result in the cache."""
 
-    def __init__(self, caching: _cache.Caching | None, key: str, value: Any = None) -> None:
-        self._caching, self._key, self._value = caching, key, value
+    def __init__(self, caching: _cache.Caching, namespace: str, key: str) -> None:
+        self._caching, self._namespace, self._key = caching, namespace, key
 
     def get(self) -> T:
         """The result. `KeyError` if the cache does not have it any more."""
-        value: T = self._value
-        if self._caching is not None:
-            # Equal calls would share its exception, but none waits for a call that has a delay.
-            value = _ask(self._caching, self._key, (_gone, (self._caching.name,), {}), delay=0.001)[
-                0
-            ]
+        entry = self._entry()
+        with closing(entry):
+            # A long result may still be on its way from another process.
+            found = entry.read(entry.find() or entry.answer(entry.ask("reserve")))
+        if found is None:
+            raise KeyError(f"the cache does not have this result of {self._caching.name} any more")
+        value: T = found[0][0]
         return value
 
     def clear(self) -> None:
-        self._value = None
-        if self._caching is not None:
-            _session.session()
-            self._caching.function().forget(self._key)
+        _session.session()
+        self._entry().forget()
+
+    def __repr__(self) -> str:
+        return f"MemorizedResult(location={self._namespace!r}, func={self._caching.name!r})"
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+        # As release 0.1.0 has pickled it.
+        if "_namespace" not in state and self._caching is None:
+            self.__class__, vars(self)["_values"] = NotMemorizedResult, [state["_value"]]
+        elif "_namespace" not in state:
+            self._namespace, *version = vars(self._caching)["_cache"]
+            vars(self._caching)["_version"] = tuple(version)
+
+    def _entry(self) -> Entry:
+        if not _cache.is_usable():
+            raise ClusterError(
+                "the cache cannot be read on a thread or fork that a task has started"
+            )
+        return Entry(self._caching.function(self._namespace), self._caching.name, self._key)
+
+
+class NotMemorizedResult(MemorizedResult[T]):
+    """Holds a result that is not cached."""
+
+    def __init__(self, value: T) -> None:
+        self._values = [value]
+
+    def get(self) -> T:
+        if not self._values:
+            raise KeyError("the result was cleared")
+        return self._values[0]
+
+    def clear(self) -> None:
+        self._values.clear()
+
+    def __repr__(self) -> str:
+        return f"NotMemorizedResult({', '.join(map(repr, self._values))})"
+
+    def __setstate__(self, state: dict[str, Any]) -> None:
+        vars(self).update(state)
+
+
+class _Result(NamedTuple):
+    value: Any
+    metadata: dict[str, Any]
+    #: None if it is not cached.
+    reference: MemorizedResult[Any] | None = None
+
+    def shelved(self) -> MemorizedResult[Any]:
+        return self.reference or NotMemorizedResult(self.value)
 
 
 class MemorizedFunc(Wrapper, Generic[P, T]):
-    """A function whose results are cached."""
+    """A function whose results are cached. The arguments are those of `Memory` and `cache`."""
 
     def __init__(
         self,
-        function: Callable[P, T],
-        namespace: str | None,
-        ignore: Iterable[str],
-        is_good: Validation | None,
+        func: Callable[P, T],
+        location: Location | _Namespace,
+        backend: Any = "local",
+        ignore: Any = None,
+        mmap_mode: object = None,
+        compress: object = False,
+        verbose: int = 1,
+        timestamp: float | None = None,
+        cache_validation_callback: Validation | None = None,
     ) -> None:
-        super().__init__(function)
-        ignored = names_of(function, "ignore", ignore)
-        self._caching = (
-            None if namespace is None else _cache.Caching("memory", function, namespace, ignored)
-        )
-        self._is_good = is_good
+        super().__init__(func)
+        if not isinstance(backend, str):
+            # The order of release 0.1.0.
+            ignore, cache_validation_callback = backend, ignore
+        self.ignore, self.mmap_mode, self._verbose = ignore or [], mmap_mode, verbose
+        self.cache_validation_callback = cache_validation_callback
+        self._namespace = _namespace(location)
+        self._caching = _cache.Caching("memory", func, names_of(func, "ignore", self.ignore))
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}(func={self.func}, location={self._namespace})"
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        get: Any = self._get_async if inspect.iscoroutinefunction(self.func) else self._get
-        value: T = get(args, kwargs)
+        value: T = self._get(args, kwargs, lambda result: result.value)
         return value
 
     def call(self, /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, dict[str, Any]]:
         """Compute the result anew, and cache it; with its metadata."""
-        if self._caching is None or not _session.can_call():
-            return self.func(*args, **kwargs), {}
-        key = self._caching.key(self.func, args, kwargs)
-        return _ask(self._caching, key, (_compute, (self, args, kwargs, b""), {}), refresh=True)[:2]
+        both: tuple[T, dict[str, Any]] = self._get(args, kwargs, lambda one: one[:2], refresh=True)
+        return both
 
     def call_and_shelve(self, /, *args: P.args, **kwargs: P.kwargs) -> MemorizedResult[T]:
-        value = self._get(args, kwargs)
-        if self._caching is None or not _session.can_call() or not _cache.is_usable():
-            return MemorizedResult(None, "", value)
-        return MemorizedResult(self._caching, self._caching.key(self.func, args, kwargs))
+        reference: MemorizedResult[T] = self._get(args, kwargs, _Result.shelved)
+        return reference
 
     def check_call_in_cache(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
-        if self._caching is None:
-            return False
-        _session.session()
-        found = self._caching.function().find(self._caching.key(self.func, args, kwargs))
-        if found is None or self._is_good is None:
-            return found is not None
-        return self._is_good({"time": time.time() - found[0], "duration": found[1]})
+        call = self._call(args, kwargs)
+        return call is not None and call.cached(call.entry.ask("find")) is not None
 
     def clear(self, warn: bool = True) -> None:
         """Remove the results of all versions of this function."""
-        if self._caching is not None:
-            _reduce(self._caching.namespace, self._caching.name, 0)
+        if self._namespace is not None:
+            _reduce(str(self._namespace), self._caching.name, 0)
 
-    def _get(self, args: Any, kwargs: Any) -> Any:
-        if self._caching is None or not _session.can_call():
-            return self.func(*args, **kwargs)
-        # By this mark a result that was computed for this very call is known. It is not validated.
-        mark = os.urandom(8) if self._is_good else b""
-        key = self._caching.key(self.func, args, kwargs)
-        value, metadata, made_for = _ask(
-            self._caching, key, (_compute, (self, args, kwargs, mark), {})
-        )
-        if self._is_good is None or made_for == mark or self._is_good(metadata):
-            return value
-        return self.call(*args, **kwargs)[0]
+    def _call(self, args: Any, kwargs: Any) -> "_Call | None":
+        if self._namespace is None or not _cache.is_usable():
+            return None
+        return _Call(self, str(self._namespace), args, kwargs)
 
-    async def _get_async(self, args: Any, kwargs: Any) -> Any:
+    def _get(
+        self, args: Any, kwargs: Any, take: Callable[[_Result], Any], refresh: bool = False
+    ) -> Any:
+        if inspect.iscoroutinefunction(self.func):
+            return self._get_async(args, kwargs, take, refresh)
+        if (call := self._call(args, kwargs)) is None:
+            return take(_Result(self.func(*args, **kwargs), {}))
+        with closing(call.entry) as entry:
+            while other := entry.take_turn():
+                other.result()
+            if not refresh and (result := call.cached(entry.ask("reserve"))):
+                return take(result)
+            with entry.computing():
+                return take(call.store(time.perf_counter(), self.func(*args, **kwargs)))
+
+    async def _get_async(
+        self, args: Any, kwargs: Any, take: Callable[[_Result], Any], refresh: bool
+    ) -> Any:
         import asyncio
 
-        if self._caching is None or not _session.can_call():
-            return await self.func(*args, **kwargs)
-        if _session.in_task():
-            return self._get(args, kwargs)
-        return await asyncio.to_thread(self._get, args, kwargs)
+        if (call := self._call(args, kwargs)) is None:
+            return take(_Result(await self.func(*args, **kwargs), {}))
+        with closing(call.entry) as entry:
+            while other := entry.take_turn():
+                await asyncio.wrap_future(other)
+            if not refresh:
+                await _coroutines.ended(asked := entry.ask("reserve"))
+                if result := call.cached(asked):
+                    return take(result)
+            with entry.computing():
+                return take(call.store(time.perf_counter(), await self.func(*args, **kwargs)))
+
+
+class NotMemorizedFunc(MemorizedFunc[P, T]):
+    """A function of `Memory(None)`."""
+
+    def __init__(self, func: Callable[P, T]) -> None:
+        super().__init__(func, None)
+
+
+class _Call:
+    """One call of a cached function. The cache has its value, its metadata and an unused field."""
+
+    def __init__(self, of: MemorizedFunc[..., Any], namespace: str, args: Any, kwargs: Any) -> None:
+        caching, self._is_good = of._caching, of.cache_validation_callback
+        self._key = caching.key(of.func, args, kwargs)
+        self._entry_of = functools.partial(Entry, caching.function(namespace), caching.name)
+        self.entry = self._entry_of(self._key.digest)
+        self._reference: MemorizedResult[Any] = MemorizedResult(
+            caching, namespace, self._key.digest
+        )
+        self._arguments = caching.counted(of.func, args, kwargs) if self._is_good else {}
+        if of._verbose >= 20:
+            logging.getLogger("allhands").info("Querying %r", self._reference)
+
+    def cached(self, asked: _native.Execution) -> _Result | None:
+        found = self.entry.read(self.entry.answer(asked)) or self._released()
+        if found is None or (self._is_good and not self._is_good(self._shown(found[0][1]))):
+            return None
+        return _Result(found[0][0], found[0][1], self._reference)
+
+    def store(self, begun: float, value: object) -> _Result:
+        metadata = {"time": time.time(), "duration": time.perf_counter() - begun}
+        self._key.note_changes()
+        is_cached = self.entry.store((value, metadata, b""), metadata["duration"])
+        return _Result(value, metadata, self._reference if is_cached else None)
+
+    def _shown(self, metadata: dict[str, Any]) -> dict[str, Any]:
+        return metadata | {"input_args": {name: repr(one) for name, one in self._arguments.items()}}
+
+    def _released(self) -> tuple[Any] | None:
+        """The result that release 0.1.0 has under another key. It moves to this one."""
+        if self._key.released is None:
+            return None
+        old = self._entry_of(self._key.released)
+        found = old.read(old.find())
+        if found and self.entry.store(found[0], found[0][1]["duration"]) and not _session.in_task():
+            old.forget()
+        return found
 
 
 class Memory:
     """Takes the place of `joblib.Memory`.
 
-    `location` is a namespace of the cluster's cache, and `None` turns caching off. The other
-    arguments are joblib's and have no effect: long arrays always come as copies on write.
+    The results are in the cluster's cache, under the absolute path of `location`. No folder is
+    made. `None` turns caching off. `namespace` replaces the path with a name, for results that
+    programs share from anywhere. The other arguments are joblib's and have no effect: long arrays
+    always come as copies on write.
     """
 
     def __init__(
         self,
-        location: str | os.PathLike[str] | None = "memory",
+        location: Location = "memory",
         backend: str = "local",
         mmap_mode: str | None = None,
         compress: object = False,
         verbose: int = 1,
         backend_options: object = None,
+        *,
+        namespace: str | None = None,
     ) -> None:
+        if backend != "local":
+            from joblib.memory import _STORE_BACKENDS
+
+            if backend not in _STORE_BACKENDS:
+                raise TypeError(f"Unknown location {location} or backend {backend}")
         self.location = None if location is None else os.path.normpath(location)
+        self.namespace, self.mmap_mode, self._verbose = namespace, mmap_mode, verbose
+        self._namespace = (
+            _namespace(location) if namespace is None else _Namespace(namespace, False)
+        )
 
     def __repr__(self) -> str:
+        if self.namespace is not None:
+            return f"Memory(namespace={self.namespace!r})"
         return f"Memory(location={self.location!r})"
 
     @overload
@@ -169,13 +319,23 @@ class Memory:
         cache_validation_callback: Validation | None = None,
     ) -> Any:
         """Cache the results of `func`, by its source and its arguments except `ignore`."""
+        is_good = cache_validation_callback
+        if is_good is not None and not callable(is_good):
+            raise ValueError(f"cache_validation_callback needs to be callable. Got {is_good}.")
         if func is None:
-            return functools.partial(
-                self.cache, ignore=ignore, cache_validation_callback=cache_validation_callback
-            )
+            return lambda func: self.cache(func, ignore, verbose, mmap_mode, is_good)
         if isinstance(func, MemorizedFunc):
             func = func.func
-        return MemorizedFunc(func, self.location, ignore or (), cache_validation_callback)
+        if self._namespace is None:
+            return NotMemorizedFunc(func)
+        return MemorizedFunc(
+            func,
+            self._namespace,
+            ignore=ignore,
+            mmap_mode=self.mmap_mode if mmap_mode is False else mmap_mode,
+            verbose=self._verbose if verbose is None else verbose,
+            cache_validation_callback=is_good,
+        )
 
     def eval(self, func: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> T:
         return self.cache(func)(*args, **kwargs)
@@ -190,9 +350,9 @@ class Memory:
         age_limit: timedelta | None = None,
     ) -> None:
         """Remove results until the limits hold, those first that were used longest ago."""
-        if self.location is not None:
+        if self._namespace is not None:
             age_ms = None if age_limit is None else int(seconds("age_limit", age_limit) * 1000)
-            _reduce(self.location, None, items_limit, size_in_bytes(bytes_limit), age_ms)
+            _reduce(str(self._namespace), None, items_limit, size_in_bytes(bytes_limit), age_ms)
 
 
 def _reduce(
@@ -202,33 +362,6 @@ def _reduce(
     size: int | None = None,
     age_ms: int | None = None,
 ) -> None:
-    _session.session()
+    _session.session().uploads().clear()
     if _cache.is_usable():
         _native.reduce_cache(namespace, function, results, size, age_ms)
-
-
-def _ask(
-    caching: _cache.Caching, key: str, call: Call, **options: Any
-) -> tuple[Any, dict[str, Any], bytes]:
-    """What the cache has under `key`, or else what `call` returns."""
-    caller = Caller(mmap_mode="c", **options)
-    parcel = caller.pack(caching.name, call, is_cached=True)
-    text = caller.text(caching.name, call[1][:3]) if call[0] is _compute else caching.name
-    value, metadata, mark = caller.send(caching.function(), parcel, text, key=key).result()
-    return value, metadata, mark
-
-
-def _compute(
-    wrapper: Wrapper, args: Any, kwargs: Any, mark: bytes
-) -> tuple[Any, dict[str, Any], bytes]:
-    begun = time.perf_counter()
-    value = wrapper.func(*args, **kwargs)
-    if inspect.iscoroutine(value):
-        import asyncio
-
-        value = asyncio.run(value)
-    return value, {"time": time.time(), "duration": time.perf_counter() - begun}, mark
-
-
-def _gone(name: str) -> None:
-    raise KeyError(f"the cache does not have this result of {name} any more")

@@ -1,7 +1,7 @@
 """The extension module, of `python/src`. Times are seconds."""
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, ParamSpec, TypeAlias, final
+from typing import Any, Literal, ParamSpec, TypeAlias, final
 
 _Parcel: TypeAlias = tuple[bytes, list[Array], list[Execution]]
 _Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
@@ -19,6 +19,8 @@ class Array:
     def open(path: str) -> Array: ...
     @property
     def nbytes(self) -> int: ...
+    def fingerprint(self) -> bytes:
+        """Equal for handles on the same bytes, if these were stored or opened in the same way."""
     def equals(self, buffer: bytes | memoryview) -> bool: ...
     def slice(self, start: int, end: int) -> Array: ...
     def map(self, writable: bool) -> Map:
@@ -39,7 +41,6 @@ class Map:
     @property
     def array(self) -> Array | None:
         """What is mapped, unless the map is writable or was inherited by a fork."""
-    def offset_of(self, part: memoryview) -> int: ...
     def __buffer__(self, flags: int, /) -> memoryview: ...
 
 @final
@@ -47,6 +48,8 @@ class Execution:
     def id(self) -> str: ...
     def done(self) -> bool: ...
     def cancel(self) -> bool: ...
+    def linger(self, seconds: float) -> None:
+        """Wait for its end for so long at most. A task keeps its slot meanwhile."""
     def wait(self, timeout: float | None) -> tuple[bool, _Parcel] | None:
         """Whether it has returned, and its value or exception. None after the timeout."""
 
@@ -69,7 +72,6 @@ class Options:
         delay: float = 0,
         timeout: float = 0,
         resources: tuple[int, int, dict[str, int]] | None = None,
-        refresh: bool = False,
     ) -> None: ...
 
 @final
@@ -85,8 +87,16 @@ class Function:
         awaited: Sequence[Execution] = (),
         key: str = "",
     ) -> Execution: ...
-    def find(self, key: str) -> tuple[float, float] | None:
-        """How old a cached result is, and how long it took."""
+
+@final
+class Results:
+    """The cached results of a function, for callers that compute them. A miss ends as an error."""
+
+    def __init__(self, function: Function) -> None: ...
+    def ask(
+        self, options: Options, step: Literal["find", "reserve", "release"], key: str
+    ) -> Execution: ...
+    def store(self, options: Options, key: str, parcel: _Parcel, seconds: float) -> Execution: ...
     def forget(self, key: str) -> bool: ...
 
 @final
@@ -99,8 +109,17 @@ def delayed(function: Callable[_P, Any]) -> Callable[_P, _Call]:
 def take_alike(calls: Iterator[_Call], items: list[Any]) -> tuple[Any, _Call | None]:
     """Append each `x` while calls are `f(x)` of one `f`. Returns `f`, and the call that was not."""
 
-def call_each(function: Callable[..., Any], items: list[Any], seconds: float) -> list[Any]:
-    """Begins no further call after `seconds`."""
+def call_each(
+    function: Callable[..., Any],
+    items: list[Any],
+    seconds: float,
+    coroutines: tuple[type, Callable[[Any], Any]],
+) -> list[Any]:
+    """Begins no further call after `seconds`. `coroutines` are their type, and what runs one."""
+
+def address_of(buffer: memoryview) -> int: ...
+def poll_with(sleep: Callable[[float], object]) -> None:
+    """Make all waits poll, and call `sleep` in between."""
 
 def start(
     name: str, text: str, interpreter: str, arguments: list[str], slots: int | None
@@ -112,5 +131,10 @@ def wait_all() -> None: ...
 def reduce_cache(
     namespace: str, function: str | None, results: int | None, bytes: int | None, age_ms: int | None
 ) -> int: ...
-def enter(run: Callable[[list[_Parcel]], tuple[_Parcel, tuple[str, bool] | None]]) -> None: ...
+def enter(run: Callable[[list[_Parcel]], tuple[_Parcel, tuple[str, bool] | None]]) -> bool:
+    """Run tasks until the executor ends. False if no worker has started this process."""
+
+def retire() -> None:
+    """End this executor after its task."""
+
 def log(number: int, text: str, fields: list[tuple[str, str]]) -> None: ...

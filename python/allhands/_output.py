@@ -1,20 +1,26 @@
 """What tasks log and warn of, on its way to the program's loggers and filters.
 
-Log records travel at once, as lines of the cluster. Those that it would drop or cut come with the
-task's outcome, and so do warnings.
+Log records come with the task's outcome, and so do warnings. Those that fit are also sent at once,
+as lines of the cluster. The program handles whichever copy comes first.
 """
 
 import functools
 import inspect
+import itertools
+import json
 import logging
 import os
+import pickle
 import sys
 import threading
 import time
 import warnings
-from typing import Any, TypeAlias
+from collections import deque
+from contextlib import suppress
+from typing import Any, NamedTuple, TypeAlias
 
 from allhands import _native
+from allhands._pickling import dumps
 
 #: Text, category, file and line.
 Warned: TypeAlias = tuple[str, type[Warning], str, int]
@@ -23,36 +29,57 @@ Warned: TypeAlias = tuple[str, type[Warning], str, int]
 WARNINGS_MAX = 100
 
 #: A line of the cluster has 4 KiB, for the text and the fields.
-TEXT_BYTES_MAX = 3500
-
+LINE_BYTES_MAX = 3800
 
 #: The cluster drops lines that come faster than about this many in so many seconds, ...
 BURST_LINES, BURST_SECONDS = 30, 0.2
-#: ... so the others wait for the task's outcome, up to this many.
-HELD_LINES_MAX = 100_000
+#: ... so the others only come with the task's outcome, up to this many.
+HELD_RECORDS_MAX = 100_000
+#: Of those that were sent, the last half minute's come with it. Earlier ones have arrived.
+SENT_RECORDS_MAX = 5_000
+
+#: Names the program's run. A cached result of another run has been heard.
+run = os.urandom(8).hex()
+
+
+class Record(NamedTuple):
+    #: Of the process that has logged it, and the record's number there.
+    id: tuple[str, int]
+    text: str
+    #: Logger, level, file, line, function, process and time.
+    origin: tuple[str, int, str, int, str, int, float]
+    #: Its `extra` fields: each as a pickle if it has one, and as text.
+    extra: dict[str, tuple[bytes, str]]
 
 
 class Said:
-    """What comes with the outcome of a task."""
+    """What comes with the outcome of a task. Cached results of release 0.1.0 lack most of it."""
 
-    #: Then each hit would log its lines again.
-    is_cached = False
+    run = ""
 
     def __init__(self) -> None:
         self.warned: dict[Warned, None] = {}
-        self.lines: list[tuple[str, list[tuple[str, str]]]] = []
+        self.held: list[Record] = []
+        self.sent: deque[Record] | None = None
+
+    def is_empty(self) -> bool:
+        return not (self.warned or self.held or self.sent)
 
     def take(self) -> "Said | None":
         """A copy, if there is anything: pickling may warn too."""
-        if not self.warned and not self.lines:
+        if self.is_empty():
             return None
         copy = Said()
-        copy.warned, copy.lines = dict(self.warned), list(self.lines)
+        copy.warned, copy.run = dict(self.warned), run
+        copy.held = sorted([*self.held, *(self.sent or ())], key=lambda record: record.id)
         return copy
 
     def repeat(self) -> None:
-        for line in self.lines:
-            _log(*line)
+        for record in self.held if self.run == run else ():
+            if thread.said is None:
+                _handle(record)
+            elif len(thread.said.held) < HELD_RECORDS_MAX:
+                thread.said.held.append(record)
         for text, category, file, row in self.warned:
             message = Warning.__new__(_of_text(category), text)
             warnings.warn_explicit(
@@ -63,18 +90,27 @@ class Said:
 class _Thread(threading.local):
     #: Of the task that runs on this thread.
     said: Said | None = None
-    #: Whether this thread only helps the task. It cannot send lines then.
-    is_helper = False
 
 
 thread = _Thread()
 
+#: Of the task that has this process to itself: what its other threads say is its own.
+_only: Said | None = None
+
 _registries: dict[str, dict[Any, Any]] = {}
 
 
-def help_with(said: Said | None) -> None:
-    """Make this thread's records and warnings come with the outcome of another thread's task."""
-    thread.said, thread.is_helper = said, True
+def begin(is_alone: bool) -> Said:
+    """A task begins on this thread."""
+    global _only
+    said = thread.said = Said()
+    _only = said if is_alone else None
+    return said
+
+
+def end() -> None:
+    global _only
+    thread.said = _only = None
 
 
 def levels() -> dict[str, int]:
@@ -83,45 +119,84 @@ def levels() -> dict[str, int]:
     return {one.name: one.level for one in loggers if isinstance(one, logging.Logger) and one.level}
 
 
+_STANDARD = {*vars(logging.makeLogRecord({})), "message", "asctime"}
+
+
 class _ToProgram(logging.Handler):
     _burst_began, _burst_lines = 0.0, 0
 
+    def __init__(self) -> None:
+        super().__init__()
+        self._process, self._numbers = os.urandom(6).hex(), itertools.count()
+
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            text, said = self.format(record), thread.said
+            text, said = self.format(record), thread.said or _only
             if said is None:
                 print(f"{record.levelname}:{record.name}:{text}", file=sys.stderr)
                 return
-            at = f"{record.filename}:{record.lineno}:{record.funcName}"
-            fields = [("level", str(record.levelno)), ("logger", record.name), ("at", at)]
-            if time.monotonic() - self._burst_began > BURST_SECONDS:
-                self._burst_began, self._burst_lines = time.monotonic(), 0
-            self._burst_lines += 1
-            data = text.encode(errors="replace")
-            fits = self._burst_lines <= BURST_LINES and len(data) <= TEXT_BYTES_MAX
-            goes_now = (fits or said.is_cached) and not thread.is_helper
-            if goes_now or len(said.lines) >= HELD_LINES_MAX:
-                _native.log(record.levelno, data[:TEXT_BYTES_MAX].decode(errors="ignore"), fields)
-            else:
-                said.lines.append((text, fields))
+            extra = {name: one for name, one in vars(record).items() if name not in _STANDARD}
+            place = record.pathname, record.lineno, record.funcName
+            origin = record.name, record.levelno, *place, record.process or 0, record.created
+            pickled = {name: _both(one) for name, one in extra.items()}
+            own = Record((self._process, next(self._numbers)), text, origin, pickled)
+            is_full = len(said.held) >= HELD_RECORDS_MAX
+            # Only the task's own thread can send.
+            if thread.said and (self._may_send() or is_full) and _send(own, extra):
+                said.sent = said.sent or deque(maxlen=SENT_RECORDS_MAX)
+                said.sent.append(own)
+            elif not is_full:
+                said.held.append(own)
         except Exception:
             self.handleError(record)
+
+    def _may_send(self) -> bool:
+        if time.monotonic() - self._burst_began > BURST_SECONDS:
+            self._burst_began, self._burst_lines = time.monotonic(), 0
+        self._burst_lines += 1
+        return self._burst_lines <= BURST_LINES
+
+
+def _both(value: object) -> tuple[bytes, str]:
+    with suppress(Exception):
+        return dumps(value), repr(value)[:200]
+    return b"", repr(value)
+
+
+def _send(record: Record, extra: dict[str, object]) -> bool:
+    """Send a record as a line; whether the program can make the whole record of that."""
+    logger, level, file, row, function, process, created = record.origin
+    fields = {"level": str(level), "logger": logger, "at": f"{file}:{row}:{function}"}
+    fields["record"] = f"{record.id[0]}:{record.id[1]}:{process}:{created}"
+    is_plain = all(type(one) in (str, int, float, bool, type(None)) for one in extra.values())
+    if extra and is_plain:
+        fields["extra"] = json.dumps(extra)
+    data = record.text.encode(errors="replace")
+    whole = "".join([record.text, *fields.values()])
+    is_whole = is_plain and len(whole.encode(errors="replace")) <= LINE_BYTES_MAX
+    if not is_whole or whole.encode(errors="replace").decode() != whole:
+        # For the history.
+        _native.log(level, data[:LINE_BYTES_MAX].decode(errors="ignore"), [("copy", "short")])
+        return False
+    _native.log(level, record.text, list(fields.items()))
+    return True
 
 
 def capture() -> None:
     """Make this executor send what its tasks say."""
-    os.register_at_fork(after_in_child=lambda: setattr(thread, "said", None))
+    os.register_at_fork(after_in_child=end)
     logging.root.addHandler(_ToProgram())
     show = warnings.showwarning
 
     def note(
         message: Any, category: Any, filename: str, lineno: int, file: Any = None, line: Any = None
     ) -> None:
-        if thread.said is None:
+        said = thread.said or _only
+        if said is None:
             if not issubclass(category, (DeprecationWarning, ResourceWarning)):
                 show(message, category, filename, lineno, file, line)
-        elif len(thread.said.warned) < WARNINGS_MAX:
-            thread.said.warned[str(message), category, filename, lineno] = None
+        elif len(said.warned) < WARNINGS_MAX:
+            said.warned[str(message), category, filename, lineno] = None
 
     warnings.showwarning = note
     # The program's filters decide.
@@ -131,17 +206,47 @@ def capture() -> None:
 def hear(lines: _native.Lines) -> None:
     """Give what tasks log to the program's loggers, until the session ends."""
     while line := lines.next():
-        _log(*line)
+        text, fields = line[0], dict(line[1])
+        if "record" in fields:
+            source, number, process, created = fields["record"].split(":")
+            file, row, function = fields["at"].rsplit(":", 2)
+            place = file, int(row), function
+            origin = fields["logger"], int(fields["level"]), *place, int(process), float(created)
+            extra = json.loads(fields.get("extra", "{}"))
+            pickled = {name: (pickle.dumps(one), "") for name, one in extra.items()}
+            _handle(Record((source, int(number)), text, origin, pickled))
+        elif not fields:
+            logging.getLogger("allhands").warning("%s", text)
 
 
-def _log(text: str, named: list[tuple[str, str]]) -> None:
-    fields = dict(named)
-    logger = logging.getLogger(fields.get("logger", "allhands"))
-    level = int(fields.get("level", logging.WARNING))
-    file, number, function = ["", "", *fields.get("at", "").rsplit(":", 2)][-3:]
-    if logger.isEnabledFor(level):
-        row = int(number) if number.isdigit() else 0
-        logger.handle(logger.makeRecord(logger.name, level, file, row, text, (), None, function))
+#: The ids of the latest records, oldest first. The other copy of an earlier one has come too.
+_heard: set[tuple[str, int]] = set()
+_heard_in_order: deque[tuple[str, int]] = deque()
+HEARD_MAX = 2 * HELD_RECORDS_MAX
+
+#: Held while a handler runs, so that a result waits for the records that are being handled.
+_handling = threading.RLock()
+os.register_at_fork(after_in_child=_handling._at_fork_reinit)  # type: ignore[attr-defined]
+
+
+def _handle(record: Record) -> None:
+    name, level, file, row, function, process, created = record.origin
+    logger = logging.getLogger(name)
+    with _handling:
+        if record.id in _heard:
+            return
+        _heard.add(record.id)
+        _heard_in_order.append(record.id)
+        if len(_heard_in_order) > HEARD_MAX:
+            _heard.remove(_heard_in_order.popleft())
+        if logger.isEnabledFor(level):
+            made = logger.makeRecord(logger.name, level, file, row, record.text, (), None, function)
+            made.process, made.created, made.msecs = process, created, created % 1 * 1000 // 1
+            for field, (pickled, text) in record.extra.items():
+                setattr(made, field, text)
+                with suppress(Exception):
+                    setattr(made, field, pickle.loads(pickled))
+            logger.handle(made)
 
 
 @functools.cache

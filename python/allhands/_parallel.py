@@ -13,7 +13,7 @@ from contextlib import closing, contextmanager
 from itertools import chain
 from typing import Any, Literal, Self
 
-from allhands import _chunks, _native, _session
+from allhands import _chunks, _coroutines, _native, _session
 from allhands._arrays import Folder
 from allhands._calls import Call, Caller, Sent, name_of, named
 from allhands._errors import TaskTimeoutError
@@ -112,7 +112,7 @@ class Parallel:
         with _progress(self.verbose, calls) as advance:
             yield []
             for function, args, kwargs in calls:
-                yield [function(*args, **kwargs)]
+                yield [_coroutines.result(function(*args, **kwargs))]
                 advance(1)
 
     def _on_cluster(self, calls: Iterable[Call]) -> Generator[list[Any], None, None]:
@@ -189,7 +189,7 @@ class _Run:
             )
             text = self._caller.text(name, first, len(chunk.items))
             sent = self._caller.send(named(name, None), call, text)
-            length = len(call[0]) + self._caller.arrays.stored_bytes - before
+            length = len(call.parcel[0]) + self._caller.arrays.stored_bytes - before
             self.running[chunk.start] = chunk, sent, length
             self._watch.add(chunk.start, sent.execution)
 

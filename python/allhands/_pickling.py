@@ -1,96 +1,218 @@
-"""Values as parcels: a pickle, and the arrays and executions that it names by their places."""
+"""Values as parcels: a pickle, and the arrays and executions that it names by their places.
 
+Cached results name functions of this module, so those keep their names and parameters.
+"""
+
+import functools
 import io
 import marshal
 import math
 import pickle
-import sys
-import traceback
-from collections.abc import Iterator
+import typing
+import weakref
+from collections.abc import Callable
 from contextlib import suppress
 from contextvars import ContextVar
-from types import BuiltinFunctionType, CodeType, FunctionType, ModuleType
+from types import CodeType, FunctionType
 from typing import Any, TypeAlias
 
 import cloudpickle
+from cloudpickle.cloudpickle import _DYNAMIC_CLASS_TRACKER_BY_CLASS as ID_OF_CLASS
+from cloudpickle.cloudpickle import _DYNAMIC_CLASS_TRACKER_BY_ID as CLASS_OF_ID
 
+from allhands import _script
 from allhands._arrays import INLINE_BYTES_MAX, Arrays
-from allhands._errors import ClusterError, RemoteTraceback, TaskError
+from allhands._errors import ClusterError
 from allhands._native import Array, Execution
+from allhands._wrapper import Wrapper
 
 Parcel: TypeAlias = tuple[bytes, list[Array], list[Execution]]
 
 #: Values that need nothing of `pack`.
 PLAIN = frozenset({type(None), bool, int, float})
 
+#: What has a name of its own in a module.
+DEFINITIONS = (FunctionType, type, _script.MEMOIZED, Wrapper)
+
+#: Of the copy of a definition that a result brings for a receiver who lacks it.
+SPARE_BYTES_MAX = 1 << 20
+
 _unpacking: ContextVar[Parcel] = ContextVar("unpacking")
 
 
-class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-    arrays: Arrays
-    is_result: bool
-    named: tuple[list[Array], list[Execution]]
+class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
+    """cloudpickle with arrays beside the pickle, and with what it lacks for scripts."""
+
+    def __init__(self, arrays: Arrays, file: io.BytesIO | None = None) -> None:
+        self.arrays, self._file = arrays, file or io.BytesIO()
+        self._named: tuple[list[Array], list[Execution]] = [], []
+        self._buffers: list[Array] = []
+        # Not a method: the cycle would keep the pickled values until a collection.
+        super().__init__(self._file, 5, functools.partial(_is_inline, arrays, self._buffers))
+
+    def pack(self, value: object, inline_bytes_max: float = INLINE_BYTES_MAX) -> Parcel:
+        self.dump(value)
+        data, (named, executions) = self._file.getvalue(), self._named
+        is_long = len(data) > inline_bytes_max
+        if self._buffers or is_long:
+            outer = Reduced(_inner, None if is_long else data, len(named), self.arrays.writable)
+            named += [*self._buffers, self.arrays.put_once(data)] if is_long else self._buffers
+            data = pickle.dumps(outer)
+        return data, named, executions
 
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
         if kind is Array or kind is Execution:
-            named: list[Any] = self.named[kind is Execution]
+            named: list[Any] = self._named[kind is Execution]
             named.append(value)
             return _named, (kind is Execution, len(named) - 1)
         if kind is CodeType:
-            # cloudpickle drops the file's name, which tracebacks need. Version 2 is deterministic.
-            return marshal.loads, (marshal.dumps(value, 2),)
+            # cloudpickle drops the file's name, which tracebacks need.
+            return marshal.loads, (_marshalled(value, id(value)),)
         if kind is memoryview:
             return self.arrays.reduce_view(value)
         if kind.__module__ == "numpy" and kind.__name__ in ("ndarray", "memmap"):
             return self.arrays.reduce_ndarray(value)
-        if self.is_result and isinstance(value, type) and value.__module__ == "__main__":
-            return _class_of_main, (value.__qualname__, cloudpickle.dumps(value))
-        return super().reducer_override(value)
+        if kind.__module__ in ("functools", "typing"):
+            return _reduce_helper(value)
+        reduced = super().reducer_override(value)
+        if isinstance(value, type) and reduced is not NotImplemented and len(reduced) > 2:
+            return self.reduce_class(value, *reduced)
+        return reduced
+
+    def reduce_class(self, cls: type, make: Any, args: Any, state: Any, *rest: Any) -> Any:
+        """Mend cloudpickle's reduction of a class that travels by value."""
+        # A cache that the first pickle of an instance leaves.
+        state[0].pop("__slotnames__", None)
+        if make.__name__ == "_make_skeleton_class":
+            args[3]["__qualname__"] = cls.__qualname__
+            # A `NamedTuple` refuses them.
+            if "__slots__" in vars(cls) and not issubclass(cls, tuple):
+                args[3]["__slots__"] = vars(cls)["__slots__"]
+        return make, args, state, *rest
 
 
-def pack(
-    value: object,
-    arrays: Arrays,
-    *,
-    inline_bytes_max: float = INLINE_BYTES_MAX,
-    is_result: bool = False,
-    main: dict[str, Any] | None = None,
-) -> Parcel:
-    """Pickle `value`. `main` stands in for the globals of `__main__`."""
-    buffers: list[Array] = []
-
-    def is_inline(buffer: pickle.PickleBuffer) -> bool:
-        if buffer.raw().nbytes <= arrays.inline_bytes_max:
-            return True
-        buffers.append(arrays.put(buffer.raw()))
-        return False
-
-    file = io.BytesIO()
-    pickler = _Pickler(file, 5, is_inline)
-    pickler.arrays, pickler.is_result, pickler.named = arrays, is_result, ([], [])
-    if main is not None:
-        pickler.globals_ref[id(vars(sys.modules["__main__"]))] = main
-    pickler.dump(value)
-    data, (named, executions) = file.getvalue(), pickler.named
-    is_long = len(data) > inline_bytes_max
-    if buffers or is_long:
-        outer = _Outer(None if is_long else data, len(named), arrays.writable)
-        named += [*buffers, arrays.put(data)] if is_long else buffers
-        data = pickle.dumps(outer)
-    return data, named, executions
+def _is_inline(arrays: Arrays, buffers: list[Array], buffer: pickle.PickleBuffer) -> bool:
+    if buffer.raw().nbytes <= arrays.inline_bytes_max:
+        return True
+    buffers.append(arrays.put_once(buffer.raw()))
+    return False
 
 
-def is_named(function: Any) -> bool:
-    """Whether `pickle` and `pack` alike send nothing but its name."""
-    if type(function) is BuiltinFunctionType:
-        return type(function.__self__) is ModuleType
-    return (
-        type(function) is FunctionType
-        and function.__module__ != "__main__"
-        and getattr(sys.modules.get(function.__module__), function.__qualname__, None) is function
-        and not cloudpickle.list_registry_pickle_by_value()
-    )
+@functools.lru_cache(maxsize=1024)
+def _marshalled(code: CodeType, _identity: int) -> bytes:
+    """The same bytes each time. Equal code may be of another file, hence its identity."""
+    try:
+        return marshal.dumps(code, 2)
+    except ValueError:
+        # From Python 3.14 on a slice may be a constant. Later versions depend on reference counts.
+        return marshal.dumps(code)
+
+
+def _reduce_helper(value: Any) -> Any:
+    """Objects of `functools` and `typing` that hold a lock, or that only a name can find."""
+    kind = type(value)
+    if kind is functools.cached_property:
+        return kind, (value.func,), {"attrname": value.attrname}
+    if kind is _script.MEMOIZED and not _is_importable(value):
+        state = {name: one for name, one in vars(value).items() if name != "cache_parameters"}
+        return _memoized, (value.__wrapped__, value.cache_parameters()), state
+    if kind is typing.NewType and not _is_importable(value):
+        return kind, (value.__name__, value.__supertype__), {"__module__": "__main__"}
+    if kind.__name__ == "TypeAliasType" and not _is_importable(value):
+        return _type_alias, (value.__name__, value.__value__)
+    return NotImplemented
+
+
+def _is_importable(value: Any) -> bool:
+    name = getattr(value, "__qualname__", None) or getattr(value, "__name__", "<")
+    return "<" not in name and _script.namespace(value.__module__) is None
+
+
+def _memoized(function: Callable[..., Any], parameters: dict[str, Any]) -> Any:
+    return functools.lru_cache(**parameters)(function)
+
+
+def _type_alias(name: str, value: object) -> Any:
+    return getattr(typing, "TypeAliasType")(name, value)  # noqa: B009
+
+
+class _CopyPickler(Pickler):
+    """Copies classes for a receiver who lacks them, and never changes one that it has."""
+
+    def reduce_class(self, cls: type, make: Any, args: Any, state: Any, *rest: Any) -> Any:
+        make, args, state, *_, fill = super().reduce_class(cls, make, args, state, *rest)
+        return _class, (ID_OF_CLASS[cls], make, args), (fill, state), None, None, _fill
+
+
+class _ResultPickler(_CopyPickler):
+    """What has a name in a script becomes the receiver's own."""
+
+    def reducer_override(self, value: Any) -> Any:
+        if not isinstance(value, DEFINITIONS) or not (place := _script.place_of(value)):
+            return super().reducer_override(value)
+        spare = None
+        with suppress(Exception):
+            spare = _CopyPickler(Arrays(math.inf), _Bounded()).pack(value, math.inf)
+        identity = ID_OF_CLASS.get(value) if isinstance(value, type) else None
+        return _definition, (place, identity, getattr(value, "_fields", None), spare)
+
+
+class _Bounded(io.BytesIO):
+    def write(self, data: Any, /) -> int:
+        if self.tell() + memoryview(data).nbytes > SPARE_BYTES_MAX:
+            raise OverflowError
+        return super().write(data)
+
+
+_unfilled: weakref.WeakSet[type] = weakref.WeakSet()
+
+
+def _class(identity: str, make: Callable[..., type], args: tuple[Any, ...]) -> Any:
+    cls = CLASS_OF_ID.get(identity)
+    if cls is None:
+        _unfilled.add(cls := make(*args))
+    return cls
+
+
+def _fill(cls: type, how: tuple[Callable[[type, Any], object], Any]) -> None:
+    if cls in _unfilled:
+        _unfilled.remove(cls)
+        how[0](cls, how[1])
+
+
+def _definition(
+    place: _script.Place, identity: str | None, fields: object, spare: Parcel | None
+) -> Any:
+    """A cached result may have been made with the class of an earlier run: the name finds it."""
+    own = CLASS_OF_ID.get(identity) or _script.find(place)
+    if isinstance(own, DEFINITIONS) and getattr(own, "_fields", None) == fields:
+        return own
+    if spare is None:
+        raise AttributeError(f"{place[0]} has no {'.'.join(place[1])} here, and it cannot travel")
+    return unpack(spare)
+
+
+def _class_of_main(name: str, pickled: bytes) -> Any:
+    """In results that release 0.1.0 has cached."""
+    own = _script.find(("__main__", (name,)))
+    if isinstance(own, type) and not hasattr(own, "_fields"):
+        return own
+    copy = pickle.loads(pickled)
+    return own if isinstance(own, type) and vars(own).get("_fields") == copy._fields else copy
+
+
+def pack(value: object, arrays: Arrays, inline_bytes_max: float = INLINE_BYTES_MAX) -> Parcel:
+    """Pickle a result, or anything else that must not change its receiver."""
+    return _ResultPickler(arrays).pack(value, inline_bytes_max)
+
+
+def dumps(value: object) -> bytes:
+    """Like `pack`, with all arrays in the pickle."""
+    data, arrays, executions = pack(value, Arrays(math.inf), math.inf)
+    if arrays or executions:
+        raise pickle.PicklingError("an execution can only be in an argument or a result")
+    return data
 
 
 def unpack(parcel: Parcel) -> Any:
@@ -103,17 +225,18 @@ def unpack(parcel: Parcel) -> Any:
         _unpacking.reset(token)
 
 
-class _Outer:
-    """Stands for a pickle that is an array itself, or whose buffers are."""
+class Reduced:
+    """Unpickles as `function(*arguments)`."""
 
-    def __init__(self, *arguments: object) -> None:
-        self._arguments = arguments
+    def __init__(self, function: Callable[..., object], *arguments: object) -> None:
+        self._call = function, arguments
 
     def __reduce__(self) -> Any:
-        return _inner, self._arguments
+        return self._call
 
 
 def _inner(data: bytes | None, first_buffer: int, writable: bool) -> Any:
+    """A pickle that is an array itself, or whose buffers are."""
     arrays = _unpacking.get()[1]
     buffers = (array.map(writable) for array in arrays[first_buffer:])
     return pickle.loads(data or arrays[-1].map(False), buffers=buffers)
@@ -124,62 +247,14 @@ def _named(is_execution: bool, place: int) -> Array | Execution:
     return executions[place] if is_execution else arrays[place]
 
 
-def _class_of_main(name: str, pickled: bytes) -> Any:
-    """The program's own class, untouched: cloudpickle would give its methods other globals.
-
-    A cached result may have been made with the class of an earlier run.
-    """
-    own = getattr(sys.modules["__main__"], name, None)
-    return own if isinstance(own, type) else pickle.loads(pickled)
-
-
 def unpicklable(what: str, error: Exception) -> Exception:
     """What to raise for an error of `pack`."""
     if isinstance(error, ClusterError):
         return error
+    notes = "".join(f", {note}" for note in getattr(error, "__notes__", ())[-1:])
     refusal = pickle.PicklingError(
-        f"Could not pickle {what}: {error!r}. Open files, connections and locks cannot leave "
-        "their process: make them where they are used"
+        f"Could not pickle {what}: {error!r}{notes}. Open files, connections and locks cannot "
+        "leave their process: make them where they are used"
     )
     refusal.__cause__ = error
     return refusal
-
-
-def dump_exception(error: BaseException) -> tuple[bytes, str]:
-    """The pickle of an exception, empty if there can be none, and its traceback."""
-    text = "".join(traceback.format_exception(error))
-    for form in _forms(error):
-        with suppress(Exception):
-            pickled = pack(form, Arrays(math.inf), inline_bytes_max=math.inf, is_result=True)[0]
-            _exception(pickled)
-            return pickled, text
-    return b"", text
-
-
-def _forms(error: BaseException) -> Iterator[object]:
-    yield error
-    # Its `__init__` may want other arguments than `args`.
-    yield type(error), error.args, vars(error)
-    # Its type is what callers catch.
-    yield type(error), (traceback.format_exception_only(error)[0].partition(": ")[2].strip(),), {}
-
-
-def _exception(pickled: bytes) -> BaseException:
-    form = pickle.loads(pickled)
-    if isinstance(form, BaseException):
-        return form
-    kind, args, attributes = form
-    error: BaseException = kind.__new__(kind)
-    error.args = args
-    vars(error).update(attributes)
-    return error
-
-
-def load_exception(pickled: bytes, text: str) -> BaseException:
-    try:
-        error = _exception(pickled)
-    except Exception:
-        last = text.strip().rpartition("\n")[2]
-        error = TaskError(f"a task has raised an exception that cannot be made here: {last}")
-    error.__cause__ = RemoteTraceback(f"\n{text}")
-    return error

@@ -1,4 +1,4 @@
-"""Makes the backend known to joblib, whichever of the two is imported first.
+"""Watches imports: to keep the text of modules, and to make the backend known to joblib.
 
 joblib has no entry points. To import it here would cost every executor the import of NumPy.
 """
@@ -9,6 +9,8 @@ from contextlib import AbstractContextManager
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
+
+from allhands import _sources
 
 
 def joblib(n_jobs: int | None = -1, **config: Any) -> AbstractContextManager[Any]:
@@ -22,27 +24,34 @@ def joblib(n_jobs: int | None = -1, **config: Any) -> AbstractContextManager[Any
     return context
 
 
-def register() -> None:
+#: Counts the imports since this package's.
+imports = 0
+
+
+def install() -> None:
+    sys.meta_path.insert(0, _Watcher())
+    _sources.note_imported()
     if "joblib" in sys.modules:
         importlib.import_module("allhands._joblib")
-    else:
-        sys.meta_path.insert(0, _AfterJoblib())
 
 
-class _AfterJoblib:
+class _Watcher:
     def find_spec(self, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
-        if name != "joblib":
-            return None
+        global imports
         others = sys.meta_path[sys.meta_path.index(self) + 1 :]
-        found = (one.find_spec(name, path) for one in others if hasattr(one, "find_spec"))
+        found = (one.find_spec(name, path, target) for one in others if hasattr(one, "find_spec"))
         spec = next(filter(None, found), None)
-        if spec is not None and spec.loader is not None:
+        if spec is None or spec.loader is None:
+            return spec
+        imports += 1
+        _sources.note_import(spec)
+        if name == "joblib":
             execute = spec.loader.exec_module
 
             def exec_module(module: ModuleType) -> None:
                 execute(module)
                 if module.__name__ == name:
-                    register()
+                    importlib.import_module("allhands._joblib")
 
             spec.loader.exec_module = exec_module  # type: ignore[method-assign]
         return spec

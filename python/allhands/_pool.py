@@ -12,8 +12,8 @@ from concurrent import futures
 from typing import Any
 
 from allhands import _native, _session
-from allhands._calls import Call, Caller, Outcome, Sent, named
-from allhands._pickling import Parcel
+from allhands._calls import Call, Caller, Outcome, Packed, Sent, named
+from allhands._errors import InitializerError
 
 #: Work that waits at each slot, so that none is idle while outcomes travel, ...
 AHEAD_SECONDS = 0.01
@@ -24,7 +24,7 @@ AHEAD_MIN, AHEAD_MAX = 2, 128
 IDLE_SECONDS = 1.0
 
 #: A call before and after it is sent, or why it cannot be.
-_Work = tuple[Parcel, str] | Sent | Exception | None
+_Work = tuple[Packed, str] | Sent | Exception | None
 
 
 class Future(futures.Future[Any]):
@@ -58,6 +58,8 @@ class Pool:
         #: Futures whose callbacks have not returned.
         self._open = 0
         self._has_thread = False
+        #: What an initializer has raised.
+        self.broken: InitializerError | None = None
 
     def submit(
         self,
@@ -183,6 +185,8 @@ class Pool:
     def _complete(self, future: Future, outcome: Outcome) -> None:
         value, error, seconds, _ = outcome
         future._work = None
+        if isinstance(error, InitializerError):
+            self.broken = error
         try:
             if error is None:
                 future.set_result(value)

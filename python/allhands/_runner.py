@@ -3,21 +3,25 @@
 import faulthandler
 import io
 import logging
+import math
 import multiprocessing
 import os
 import pickle
 import sys
 import time
-from concurrent.futures import BrokenExecutor
 from contextlib import suppress
-from types import CoroutineType
+from multiprocessing.reduction import ForkingPickler
+from types import FunctionType
 from typing import Any
 
-from allhands import _native, _output, _session
+from allhands import _coroutines, _exceptions, _native, _nesting, _output, _script, _session
 from allhands._arrays import Arrays
 from allhands._calls import SECONDS, name_of
-from allhands._pickling import PLAIN, Parcel, dump_exception, pack, unpack, unpicklable
-from allhands._sources import Importer
+from allhands._context import Adopter
+from allhands._errors import ClusterError, InitializerError
+from allhands._futures import TASKS_MAX
+from allhands._globals import pack_call
+from allhands._pickling import PLAIN, Parcel, pack, unpack, unpicklable
 
 
 def main() -> None:
@@ -27,88 +31,102 @@ def main() -> None:
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(line_buffering=True)
     _output.capture()
-    _native.enter(_Runner().run)
-    sys.exit(f"{sys.executable} is a wrapper that starts Python as its child: it has to `exec` it")
+    _script.clear_main()
+    ForkingPickler.reducer_override = _reduce_for_child  # type: ignore[method-assign]
+    if not _native.enter(_Runner().run):
+        sys.exit(f"{sys.executable} is a wrapper that starts Python as its child: it has to `exec`")
+
+
+def _reduce_for_child(_pickler: object, value: Any) -> Any:
+    """A child that a task has spawned cannot import the script. A fork has it already."""
+    if not isinstance(value, FunctionType | type) or _script.place_of(value) is None:
+        return NotImplemented
+    if multiprocessing.parent_process() is not None:
+        return NotImplemented
+    with suppress(Exception):
+        return _for_child, (
+            _script.place_of(value),
+            pack_call(value, Arrays(math.inf), math.inf, is_program=False),
+        )
+    return NotImplemented
+
+
+def _for_child(place: _script.Place, parcel: Parcel) -> Any:
+    return _script.find(place) or unpack(parcel)
 
 
 class _Runner:
     def __init__(self) -> None:
-        self._importer = Importer()
+        self._adopter = Adopter()
         self._context = b""
-        #: The globals of `__main__` as the initializer has left them, once it has run.
-        self._initialized: dict[str, Any] | None = None
+        self._is_initialized = False
+        self._is_alone = os.environ.get(_nesting.ISOLATION) == _nesting.ALONE[_nesting.ISOLATION]
+        self._is_busy = False
+        self._tasks_left = int(os.environ.get(TASKS_MAX) or -1)
 
     def run(self, parcels: list[Parcel]) -> tuple[Parcel, tuple[str, bool] | None]:
         """A task's outcome. Of an exception also its text, and whether it may be tried again."""
-        said = _output.thread.said = _output.Said()
+        if self._is_busy:
+            return _raised(ClusterError(_OLD_WORKER), _output.Said(), None, False)
+        self._is_busy = self._is_alone
+        said = _output.begin(self._is_alone)
         _session.thread.inherited = parcels[1:]
-        retry_when = None
+        retry_when, is_loaded = None, False
         try:
             if parcels[1][0] != self._context:
-                self._enter(parcels[1])
-            if len(parcels) > 2 and self._initialized is None:
+                _session.entered = self._adopter.adopt(parcels[1])
+                self._context = parcels[1][0]
+            if len(parcels) > 2 and not self._is_initialized:
                 self._initialize(parcels[2])
-            (function, args, kwargs), main, retry_when, said.is_cached = _load(parcels[0])
-            if self._initialized:
-                main.update(self._initialized)
+            (function, args, kwargs), retry_when, ancestry = _load(parcels[0])
+            is_loaded = True
+            self._begin(ancestry)
             begun = time.perf_counter()
-            value = function(*args, **kwargs)
-            if isinstance(value, CoroutineType):
-                import asyncio
-
-                value = asyncio.run(value)
-            seconds = SECONDS.pack(time.perf_counter() - begun)
-            if type(value) in PLAIN and not said.warned and not said.lines:
-                return (pickle.dumps((value, None)) + seconds, [], []), None
-            try:
-                data, arrays, executions = pack(
-                    (value, said.take()), Arrays(writable=True), is_result=True
-                )
-            except Exception as error:
-                raise unpicklable("the result of the task", error)  # noqa: B904
-            return (data + seconds, arrays, executions), None
+            value = _coroutines.result(function(*args, **kwargs))
+            return _returned(value, said, time.perf_counter() - begun), None
         except BaseException as error:
-            retry = retry_when is None
-            with suppress(Exception):
-                retry = retry or bool(retry_when(error))  # type: ignore[misc]
-            pickled, text = dump_exception(error)
-            last = text.strip().rpartition("\n")[2][:200].encode(errors="replace").decode()
-            return pack(((pickled, text), said.take()), Arrays()), (last, retry)
+            return _raised(error, said, retry_when, not is_loaded)
         finally:
-            _session.thread.inherited = _output.thread.said = None
+            _session.thread.inherited = _nesting.thread.link = None
+            _output.end()
+            self._is_busy = False
             try:
                 sys.stdout.flush()
                 sys.stderr.flush()
             except (AttributeError, OSError, ValueError):
                 pass
 
-    def _enter(self, parcel: Parcel) -> None:
-        context: _session.Context = pickle.loads(parcel[0])
-        before = _session.entered.levels if _session.entered else {"root": logging.WARNING}
-        for name, level in (dict.fromkeys(before, logging.NOTSET) | context.levels).items():
-            logging.getLogger(name).setLevel(level)
-        if context.local is not None:
-            folder, sys.path[:], multiprocessing.current_process().authkey = context.local
-            with suppress(OSError):
-                os.chdir(folder)
-        else:
-            self._importer.files |= pickle.loads(
-                parcel[1][0].map(False) if parcel[1] else context.sources
-            )
-        _session.entered, self._context = context, parcel[0]
+    def _begin(self, ancestry: _nesting.Ancestry | None) -> None:
+        depth, computing = ancestry or (0, ())
+        _nesting.thread.depth = depth + 1
+        _nesting.computing.set(computing)
+        self._tasks_left -= depth == 0
+        if self._tasks_left == 0:
+            _native.retire()
 
     def _initialize(self, parcel: Parcel) -> None:
-        (function, args, _), main, *_ = _load(parcel)
+        (function, args, _), *_ = _load(parcel)
         # What the initializer calls must not run it again.
-        self._initialized = main
+        self._is_initialized = True
         try:
             function(*args)
         except BaseException as error:
-            self._initialized = None
-            raise BrokenExecutor(f"the initializer {name_of(function)} raised {error!r}") from error
+            self._is_initialized = False
+            logger = logging.getLogger("concurrent.futures")
+            if logger.handlers:
+                logger.critical("Exception in initializer:", exc_info=True)
+            message = f"the initializer {name_of(function)} raised {error!r}"
+            raise InitializerError(message) from error
+
+
+_OLD_WORKER = (
+    "this worker has started a task in the process of another that waits, which could change the "
+    "results of both: upgrade the worker"
+)
 
 
 def _load(call: Parcel) -> Any:
+    _session.thread.is_loading, _nesting.thread.depth = True, 1
     try:
         return unpack(call)
     except ModuleNotFoundError as error:
@@ -117,3 +135,26 @@ def _load(call: Parcel) -> Any:
             "declare the script's dependencies (PEP 723)"
         )
         raise
+    finally:
+        _session.thread.is_loading = False
+
+
+def _returned(value: object, said: _output.Said, seconds: float) -> Parcel:
+    if type(value) in PLAIN and said.is_empty():
+        return pickle.dumps((value, None)) + SECONDS.pack(seconds), [], []
+    try:
+        data, arrays, executions = pack((value, said.take()), Arrays(writable=True))
+    except Exception as error:
+        raise unpicklable("the result of the task", error)  # noqa: B904
+    return data + SECONDS.pack(seconds), arrays, executions
+
+
+def _raised(
+    error: BaseException, said: _output.Said, retry_when: Any, breaks_pool: bool
+) -> tuple[Parcel, tuple[str, bool]]:
+    retry = retry_when is None
+    with suppress(Exception):
+        retry = retry or bool(retry_when(error))
+    parts, trace = _exceptions.dump(error)
+    last = trace.strip().rpartition("\n")[2][:200].encode(errors="replace").decode()
+    return pack(((parts, trace, breaks_pool), said.take()), Arrays()), (last, retry)

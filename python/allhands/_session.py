@@ -4,40 +4,28 @@ In an executor there is no session: the calls of a task go through its worker, w
 """
 
 import atexit
-import hashlib
 import multiprocessing
 import os
-import pickle
 import sys
 import threading
+import time
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import Any, NamedTuple, TypeVar, overload
+from typing import Any, TypeVar, overload
 
-from allhands import _launcher, _native, _output
-from allhands._arrays import Arrays, recent
+from allhands import _launcher, _native, _output, _script
+from allhands._arrays import Arrays, in_flight, recent
+from allhands._context import Context, Observer, Surroundings
 from allhands._errors import ClusterError
 from allhands._pickling import Parcel, pack, unpack
-from allhands._sources import Sources
 
 T = TypeVar("T")
-
-#: What goes with every call is stored once if it is longer.
-REPEATED_BYTES_MAX = 2 << 10
 
 #: How long a worker may take to install a script's dependencies.
 INSTALL_SECONDS_MAX = 900
 
-
-class Context(NamedTuple):
-    """What makes an executor like the program."""
-
-    slots: int
-    levels: dict[str, int]
-    #: Of an embedded cluster: directory, `sys.path`, and the key to multiprocessing's managers.
-    local: tuple[str, list[str], bytes] | None
-    #: The pickle of the program's modules, or its digest if the parcel has it as an array.
-    sources: bytes
+#: How long the program's end waits for a worker to take the long result of a cached call.
+UPLOAD_SECONDS_MAX = 600
 
 
 class Session:
@@ -47,44 +35,49 @@ class Session:
         metadata = "" if self.is_embedded else _launcher.metadata()
         script, arguments = _launcher.script(metadata), _launcher.arguments()
         slots = slots if self.is_embedded else None
+        _script.adopt_spawned_main()
         lines = _native.start(_launcher.name(), script, sys.executable, arguments, slots)
+        if _has_green_threads():
+            _native.poll_with(time.sleep)
         self.listener = threading.Thread(
             target=_output.hear, args=(lines,), name="allhands-log", daemon=True
         )
         self.listener.start()
-        self._env = dict(env)
+        env = dict(env)
         if not self.is_embedded and "ALLHANDS_ECHO" not in os.environ:
-            self._env.setdefault("ALLHANDS_ECHO", "1")
+            env.setdefault("ALLHANDS_ECHO", "1")
         if metadata:
-            self._env.setdefault("ALLHANDS_START_SECONDS", str(INSTALL_SECONDS_MAX))
-        self._run = os.urandom(8).hex()
-        self._sources = Sources(travel=not self.is_embedded)
-        self._packed: tuple[bytes, list[_native.Array]] = b"", []
+            env.setdefault("ALLHANDS_START_SECONDS", str(INSTALL_SECONDS_MAX))
+        # A worker of release 0.1.0 would keep its executors for the next run.
+        env["ALLHANDS_PYTHON_RUN"] = os.urandom(8).hex()
+        self._uploads: dict[object, tuple[_native.Execution, Parcel]] = {}
+        self._observer = Observer(env, self.is_embedded)
 
-    def context(self) -> tuple[Parcel, dict[str, str]]:
+    def uploads(self) -> dict[object, tuple[_native.Execution, Parcel]]:
+        """The long results of cached calls that no worker has taken yet."""
+        for key, (execution, _) in list(self._uploads.items()):
+            if execution.done():
+                self._uploads.pop(key, None)
+        return self._uploads
+
+    def surroundings(self) -> Surroundings:
         """The context as it is now, and the variables of executors."""
         with _lock:
-            if (self._sources.update() or not self._packed[0]) and not self.is_embedded:
-                files = pickle.dumps(self._sources.files)
-                self._packed = files, []
-                if len(files) > REPEATED_BYTES_MAX:
-                    self._packed = hashlib.sha256(files).digest(), [_native.Array.put(files)]
-            sources, arrays = self._packed
-        local = None
-        if self.is_embedded:
-            folder = ""
-            with suppress(OSError):
-                folder = os.getcwd()
-            local = folder, sys.path, bytes(multiprocessing.current_process().authkey)
-        context = Context(_native.slots(), _output.levels(), local, sources)
-        # Other variables mean other processes: none has the globals of another run, or old code.
-        env = {**self._env, "ALLHANDS_PYTHON_RUN": f"{self._run}.{self._sources.generation}"}
-        return (pickle.dumps(context), arrays, []), env
+            if self.has_ended:
+                raise ClusterError("the session has ended, or belongs to the parent of this fork")
+            return self._observer.look()
+
+
+def _has_green_threads() -> bool:
+    """Whether gevent or eventlet has made threads take turns on one."""
+    return threading.get_ident.__module__.partition(".")[0] in ("gevent", "eventlet")
 
 
 class _Thread(threading.local):
     #: Of the task that runs on this thread: its context, and its initializer if it has one.
     inherited: list[Parcel] | None = None
+    #: Whether it unpickles a call, and so imports the modules that the call needs.
+    is_loading = False
 
 
 thread = _Thread()
@@ -136,11 +129,16 @@ def session() -> Session:
 def shutdown() -> None:
     """End the session, and cancel what still runs. The program's end does it too."""
     global _session
+    for execution, _ in list(_session.uploads().values()) if _session and slots_now() else ():
+        with suppress(ClusterError):
+            execution.wait(UPLOAD_SECONDS_MAX)
     with _lock:
         ended, _session = _session, None
         if ended is not None:
             ended.has_ended = True
             recent.clear()
+            in_flight.clear()
+            del ended._observer
             _native.shutdown()
     if ended is not None:
         ended.listener.join(timeout=5)
@@ -175,6 +173,13 @@ def is_embedded() -> bool:
     return entered.local is not None if entered and in_task() else session().is_embedded
 
 
+def directory() -> str:
+    """The working directory. In a task on a machine that lacks the program's, the program's."""
+    if entered is not None and not os.path.isdir(entered.folder):
+        return entered.folder
+    return os.getcwd()
+
+
 def slots() -> int:
     if entered is not None:
         return entered.slots
@@ -198,7 +203,8 @@ def effective_n_jobs(n_jobs: int) -> int:
     """How many calls run at once. 1 means in the caller's thread."""
     if n_jobs == 0:
         raise ValueError("n_jobs == 0 in Parallel has no meaning")
-    if not can_call():
+    # The calls that a module makes while it is imported would import it again, without end.
+    if not can_call() or thread.is_loading:
         return 1
     if n_jobs > 0:
         return n_jobs
@@ -227,4 +233,4 @@ def put(value: Any) -> Any:
     if not hasattr(value, "__array_interface__"):
         with suppress(TypeError):
             value = memoryview(value)
-    return unpack(pack(value, Arrays(0, parts=True), is_result=True))
+    return unpack(pack(value, Arrays(0, parts=True)))

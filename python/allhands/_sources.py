@@ -1,4 +1,4 @@
-"""The program's own modules: finding them in the program, and importing them in an executor.
+"""The text of the program's own modules, as the program has loaded it.
 
 A module is the program's own if it is Python source that was not installed.
 """
@@ -6,20 +6,104 @@ A module is the program's own if it is Python source that was not installed.
 import importlib.util
 import os
 import sys
-from collections.abc import Iterator, Sequence
+import time
+from collections import deque
+from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from pathlib import Path
-from types import CodeType, ModuleType
-from typing import TypeAlias
+from types import CodeType, FunctionType
+from typing import Any, TypeAlias
 
 import cloudpickle
+
+from allhands._code import code_text
 
 #: Path and text, by the name of the module.
 Files: TypeAlias = dict[str, tuple[str, bytes]]
 
-#: Of modules that the program has not imported: its folder may hold anything.
+#: Of modules that the program has not imported, and of the names that are looked through to find
+#: them: its folders may hold anything.
 UNIMPORTED_BYTES_MAX = 16 << 20
+UNIMPORTED_NAMES_MAX = 20_000
+
+#: The attribute of a module's spec that has its text, or None if the file was edited unseen.
+_TEXT = "_allhands_text"
+
+_UNKNOWN = """raise ImportError("{path} was edited after the program had imported it: reload it")"""
+
+
+def note_import(spec: ModuleSpec) -> None:
+    """Keep the text of a module that is about to be loaded: its file may be edited later."""
+    if _is_own(spec):
+        with suppress(OSError):
+            setattr(spec, _TEXT, Path(spec.origin or "").read_bytes())
+
+
+def note_imported() -> None:
+    """The same for the modules that were loaded before this package."""
+    for name in list(sys.modules):
+        if (spec := _spec(name)) and _is_own(spec):
+            _text(name, spec)
+
+
+def is_edited(module: str | None) -> bool:
+    """Whether the file of a module has another text than the one that was loaded."""
+    spec = _spec(module or "")
+    with suppress(OSError):
+        if spec and hasattr(spec, _TEXT):
+            return bool(getattr(spec, _TEXT) != Path(spec.origin or "").read_bytes())
+    return False
+
+
+def _text(name: str, spec: ModuleSpec) -> bytes | None:
+    if not hasattr(spec, _TEXT):
+        note_import(spec)
+        with suppress(AttributeError, OSError):
+            is_recent = os.stat(spec.origin or "").st_ctime > _start_time()
+            if is_recent and type(spec.loader) is SourceFileLoader and not _is_loaded(name, spec):
+                setattr(spec, _TEXT, None)
+    return getattr(spec, _TEXT, None)
+
+
+def _start_time() -> float:
+    ticks = int(Path("/proc/self/stat").read_bytes().rpartition(b")")[2].split()[19])
+    age = time.clock_gettime(time.CLOCK_BOOTTIME) - ticks / os.sysconf("SC_CLK_TCK")
+    return time.time() - age
+
+
+def _is_loaded(name: str, spec: ModuleSpec) -> bool:
+    """Whether nothing says that a module was loaded from another text than its file has now."""
+    path = spec.origin or ""
+    with suppress(OSError), open(importlib.util.cache_from_source(path), "rb") as cached:
+        head, stat = cached.read(16), os.stat(path)
+        stamp = int(stat.st_mtime).to_bytes(4, "little") + stat.st_size.to_bytes(4, "little")
+        is_other = head[4:5] == b"\0" and head[8:] != stamp and not sys.dont_write_bytecode
+        if is_other and not _autoreloaded([name]):
+            return False
+    try:
+        codes = [compile(getattr(spec, _TEXT), path, "exec", dont_inherit=True)]
+    except (SyntaxError, ValueError):
+        return False
+    for code in codes:
+        codes += [one for one in code.co_consts if isinstance(one, CodeType)]
+    values = list(vars(sys.modules[name]).values())
+    values += [one for cls in values if isinstance(cls, type) for one in vars(cls).values()]
+    loaded = [one.__code__ for one in values if type(one) is FunctionType]
+    return {code_text(one) for one in loaded if one.co_filename == path} <= {*map(code_text, codes)}
+
+
+def _autoreloaded(names: Iterable[str]) -> dict[str, float]:
+    """The times of the files that IPython's `%autoreload` has taken up. It patches modules."""
+    if "IPython.extensions.autoreload" in sys.modules:
+        with suppress(AttributeError, KeyError):
+            shell = sys.modules["IPython"].get_ipython()
+            reloader = shell.magics_manager.registry["AutoreloadMagics"]._reloader
+            times = {name: reloader.modules_mtimes.get(name) for name in names}
+            return {
+                name: at for name, at in times.items() if at and at not in reloader.failed.values()
+            }
+    return {}
 
 
 class Sources:
@@ -29,130 +113,152 @@ class Sources:
         self.files: Files = {}
         #: Counts the changes of modules that executors may have imported.
         self.generation = 0
-        self._travel = travel
-        self._seen: set[str] = {"__main__", "__mp_main__"}
-        self._count = 0
+        self._travel, self._begun = travel, time.time()
+        self._seen: dict[str, object] = {}
         self._own: dict[str, ModuleSpec | None] = {}
+        #: What `_autoreloaded` said of each own module when its text was taken.
+        self._times: dict[str, float] = {}
         self._staying = {"allhands"}
-        self._room = UNIMPORTED_BYTES_MAX
-        script = getattr(sys.modules["__main__"], "__file__", None)
-        folder = Path(os.path.realpath(script)).parent if script else Path(os.path.realpath("."))
-        if (
-            travel
-            and not _is_installed(f"{folder}/")
-            and str(folder) in map(os.path.realpath, sys.path)
-        ):
-            self._add_unimported(folder, "")
+        self._folders: set[str] = set()
+        self._room, self._names = UNIMPORTED_BYTES_MAX, UNIMPORTED_NAMES_MAX
+
+    def is_stale(self) -> bool:
+        """Whether a module was reloaded. This is quick enough for each call."""
+        return bool(self._reloaded())
 
     def update(self) -> bool:
         """Look at what was imported or reloaded since; whether `files` have changed."""
-        names = [name for name, spec in self._own.items() if _spec(name) is not spec]
-        if self._count != len(sys.modules):
-            self._count = len(sys.modules)
-            names += sorted(sys.modules.keys() - self._seen)
-            self._seen.update(names)
-        if not names:
-            return False
-        before = dict(self.files)
+        before, modules = dict(self.files), dict(sys.modules)
+        names = self._reloaded()
+        names += sorted(name for name, one in modules.items() if self._seen.get(name) != id(one))
+        self._seen = {name: id(one) for name, one in modules.items()}
+        for folder in map(os.path.realpath, sys.path) if self._travel else ():
+            if folder not in self._folders and not is_installed(f"{folder}/"):
+                self._add_unimported(folder, "")
         for name in names:
             self._add_imported(name)
         return before != self.files
+
+    def _reloaded(self) -> list[str]:
+        names = [name for name, spec in self._own.items() if _spec(name) is not spec]
+        for name, taken_up in _autoreloaded(self._times).items():
+            if taken_up > self._times[name]:
+                names.append(name)
+        return names
 
     def _add_imported(self, name: str) -> None:
         spec = _spec(name)
         if name in self._own:
             self._own[name] = spec
-        if spec is None or spec.name != name or name.partition(".")[0] in self._staying:
+        if name in ("__main__", "__mp_main__") or name.partition(".")[0] in self._staying:
             return
-        path = spec.origin or ""
-        if not path.endswith(".py") or _is_installed(path):
+        if spec is None or spec.name != name:
+            return
+        if not _is_own(spec):
             self.files.pop(name, None)
             return
+        path, is_first = spec.origin or "", name not in self._own
         self._own[name] = spec
-        if "." not in name and not _is_importable(spec):
-            # It was loaded by its path, as Airflow loads a DAG. It is treated like `__main__`.
-            cloudpickle.register_pickle_by_value(sys.modules[name])
-            return
         with suppress(OSError):
-            file = path, Path(path).read_bytes()
-            is_new = name not in self.files
-            self.generation += not is_new and self.files[name][1] != file[1]
-            self.files[name] = file
-            if self._travel and is_new and spec.submodule_search_locations:
-                self._add_unimported(Path(path).parent, f"{name}.")
+            changed = os.stat(path).st_mtime
+            taken_up = self._times[name] = _autoreloaded([name]).get(name, 0)
+            if taken_up == changed:
+                note_import(spec)
+            # An executor may have imported it on its own, before an edit.
+            self.generation += is_first and not self._travel and changed > self._begun
+        text = _text(name, spec)
+        was_edited = text is None and hasattr(spec, _TEXT)
+        if was_edited or ("." not in name and not _is_importable(spec)):
+            # One that was loaded by its path, as Airflow loads a DAG, is treated like `__main__`.
+            cloudpickle.register_pickle_by_value(sys.modules[name])
+            text = _UNKNOWN.format(path=ascii(path)[1:-1]).encode() if was_edited else None
+        if text is not None:
+            self.generation += self.files.get(name, (path, text)) != (path, text)
+            self.files[name] = path, text
+            folder = os.path.dirname(path)
+            if self._travel and spec.submodule_search_locations and folder not in self._folders:
+                self._add_unimported(folder, f"{name}.")
 
-    def _add_unimported(self, folder: Path, prefix: str) -> None:
+    def _add_unimported(self, folder: str, prefix: str) -> None:
         """A task may import what the program has not."""
-        for name, path in _modules(folder, prefix):
+        self._folders.add(folder)
+        for name, path in self._modules(folder, prefix):
             with suppress(OSError):
-                if path.suffix == ".so":
+                if path.endswith(".so"):
                     # A package with compiled parts has to be installed on workers.
                     self._staying.add(name.partition(".")[0])
-                elif name not in self.files and path.stat().st_size <= self._room:
-                    self.files[name] = str(path), path.read_bytes()
+                elif name not in self.files and os.stat(path).st_size <= self._room:
+                    self.files[name] = path, Path(path).read_bytes()
                     self._room -= len(self.files[name][1])
         for name in [name for name in self.files if name.partition(".")[0] in self._staying]:
             del self.files[name]
 
+    def _modules(self, root: str, prefix: str) -> Iterator[tuple[str, str]]:
+        """Packages first: a folder without `__init__.py` is mostly data."""
+        folders = deque([(root, prefix, True)])
+        while folders:
+            folder, prefix, is_package = folders.popleft()
+            for entry in self._entries(folder, is_package):
+                stem, suffix = os.path.splitext(entry.name)
+                if suffix == ".so" and is_package:
+                    yield prefix + stem, entry.path
+                elif not stem.isidentifier() or stem in ("__init__", "__pycache__"):
+                    continue
+                elif suffix == ".py" and (prefix or _finds(stem, entry.path)):
+                    yield prefix + stem, entry.path
+                elif not suffix and os.path.isdir(entry) and (prefix or _finds(stem, entry.path)):
+                    first = os.path.join(entry, "__init__.py")
+                    if os.path.isfile(first):
+                        yield prefix + stem, first
+                        self._folders.add(entry.path)
+                        folders.appendleft((entry.path, f"{prefix}{stem}.", is_package))
+                    elif not entry.is_symlink() and not _is_environment(entry.path):
+                        folders.append((entry.path, f"{prefix}{stem}.", False))
 
-def _modules(folder: Path, prefix: str) -> Iterator[tuple[str, Path]]:
-    with suppress(OSError):
-        for path in sorted(folder.iterdir()):
-            if path.suffix == ".so" or (path.suffix == ".py" and path.stem.isidentifier()):
-                if path.stem != "__init__":
-                    yield prefix + path.stem, path
-            elif path.name.isidentifier() and os.path.isfile(path / "__init__.py"):
-                yield prefix + path.name, path / "__init__.py"
-                yield from _modules(path, f"{prefix}{path.name}.")
+    def _entries(self, folder: str, is_package: bool) -> list[os.DirEntry[str]]:
+        entries: list[os.DirEntry[str]] = []
+        with suppress(OSError), os.scandir(folder) as listing:
+            for entry in listing:
+                if not is_package and (self._names <= 0 or len(entries) >= 1000):
+                    break
+                self._names -= not is_package
+                entries.append(entry)
+        return sorted(entries, key=lambda entry: entry.name)
+
+
+def _finds(name: str, path: str) -> bool:
+    """Whether `import name` would find this file or folder."""
+    spec = PathFinder.find_spec(name)
+    places = [*(spec.submodule_search_locations or [spec.origin or ""])] if spec else []
+    return os.path.realpath(path) in map(os.path.realpath, places)
+
+
+def _is_environment(folder: str) -> bool:
+    return any(os.path.exists(f"{folder}/{mark}") for mark in ("pyvenv.cfg", "conda-meta"))
 
 
 def _spec(name: str) -> ModuleSpec | None:
-    # A lazy module would be loaded by `getattr`.
-    with suppress(AttributeError):
-        spec = object.__getattribute__(sys.modules.get(name), "__spec__")
-        return spec if isinstance(spec, ModuleSpec) else None
-    return None
+    try:
+        # A lazy module would be loaded by `getattr`.
+        spec: Any = object.__getattribute__(sys.modules.get(name), "__spec__")
+    except AttributeError:
+        return None
+    return spec if isinstance(spec, ModuleSpec) else None
 
 
-def _is_installed(path: str) -> bool:
-    library = os.path.dirname(os.__file__) + "/"
-    return path.startswith(library) or "/site-packages/" in path or "/dist-packages/" in path
+def _is_own(spec: ModuleSpec) -> bool:
+    path = spec.origin or ""
+    return path.endswith(".py") and not is_installed(path)
+
+
+_LIBRARY = os.path.dirname(os.__file__) + "/"
+
+
+def is_installed(path: str) -> bool:
+    return path.startswith(_LIBRARY) or "/site-packages/" in path or "/dist-packages/" in path
 
 
 def _is_importable(spec: ModuleSpec) -> bool:
     finders = (finder for finder in sys.meta_path if hasattr(finder, "find_spec"))
     found = (finder.find_spec(spec.name, None) for finder in finders)
     return any(other and other.origin == spec.origin for other in found)
-
-
-class Importer:
-    """Imports modules that have travelled. They keep the paths that they have with the program."""
-
-    def __init__(self) -> None:
-        self.files: Files = {}
-        sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
-
-    def find_spec(
-        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
-    ) -> ModuleSpec | None:
-        if name in self.files:
-            file, text = self.files[name]
-            return importlib.util.spec_from_file_location(
-                name, file, loader=_Loader(name, file, text)
-            )
-        if any(other.startswith(f"{name}.") for other in self.files):
-            return PathFinder.find_spec(name, path) or ModuleSpec(name, None, is_package=True)
-        return None
-
-
-class _Loader(SourceFileLoader):
-    def __init__(self, name: str, path: str, text: bytes) -> None:
-        super().__init__(name, path)
-        self._text = text
-
-    def get_data(self, path: str) -> bytes:
-        return self._text if path == self.path else super().get_data(path)
-
-    def get_code(self, fullname: str) -> CodeType:
-        """Never cached bytecode: this machine may have another file of that name."""
-        return compile(self._text, self.path, "exec", dont_inherit=True)

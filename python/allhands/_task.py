@@ -1,13 +1,18 @@
 """`@task`: functions whose calls are executions."""
 
 import functools
+import inspect
+import sys
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, Generic, ParamSpec, TypedDict, TypeVar, Unpack, overload
 
+from allhands import _coroutines, _session
 from allhands._cache import Caching
-from allhands._calls import Caller, Sent, name_of, named
+from allhands._calls import Caller, Packed, Sent, name_of, named
+from allhands._entry import Entry
+from allhands._errors import ClusterError
 from allhands._execution import Execution
 from allhands._pickling import pack
 from allhands._units import seconds, size_in_bytes
@@ -69,7 +74,9 @@ class Task(Wrapper, Generic[P, T]):
         self._name = options.get("name") or name_of(function)
         wait = options.get("wait", False)
         self._wait = wait if isinstance(wait, bool) else names_of(function, "wait", wait)
-        self._caching = _caching(function, options.get("cache", False))
+        cache = options.get("cache", False)
+        self._caching = _caching(function, cache)
+        self._namespace = cache.namespace if isinstance(cache, Cache) else ""
         retries = options.get("retries", 0)
         if not isinstance(retries, Retries):
             retries = Retries(None if retries is True else retries)
@@ -78,6 +85,7 @@ class Task(Wrapper, Generic[P, T]):
             raise ValueError(f"retries must not be negative, and is {limit}")
         self._retry_when = retries._allows if retries.when else None
         self._policy: dict[str, Any] = {
+            "may_share": inspect.iscoroutinefunction(function),
             "retries": (limit, *retries.backoff),
             "delay": seconds("delay", options.get("delay", 0)),
             "timeout": seconds("timeout", options.get("timeout", 0)),
@@ -94,31 +102,56 @@ class Task(Wrapper, Generic[P, T]):
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
         """Submit the call and wait for it. Ctrl-C cancels it."""
-        value: T = self._send(args, kwargs).result()
+        value: T
+        if self._is_being_imported():
+            value = _coroutines.result(self.func(*args, **kwargs))
+        else:
+            value = self._send(args, kwargs).result()
         return value
 
     def submit(self, /, *args: P.args, **kwargs: P.kwargs) -> Execution[T]:
         """Submit the call and go on. It runs for as long as the program does."""
+        if self._is_being_imported():
+            raise ClusterError(
+                f"{self._name} is submitted while its module is imported, and each of its tasks "
+                "would import it again: call it directly, or submit it from a function"
+            )
         return Execution(self._send(args, kwargs).execution)
+
+    def _is_being_imported(self) -> bool:
+        """Whether an executor imports its module just now."""
+        spec = getattr(sys.modules.get(self.__module__), "__spec__", None)
+        return _session.thread.is_loading and getattr(spec, "_initializing", False)
 
     def _send(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Sent:
         caller = Caller(**self._policy)
-        call = caller.pack(
-            self._name,
-            (invoke, (self, *args), kwargs),
-            retry_when=self._retry_when,
-            is_cached=bool(self._caching),
-        )
-        awaited = call[2] if self._wait else []
+        text = caller.text(self._name, (self.func, args, kwargs))
+
+        def packed(function: Callable[..., Any], *first: object) -> Packed:
+            call = function, (*first, self, *args), kwargs
+            return caller.pack(self._name, call, retry_when=self._retry_when)
+
+        call = packed(invoke)
+        executions = call.parcel[2]
+        awaited = executions if self._wait else []
         if awaited and isinstance(self._wait, list):
             given = parameters(self.func).bind(*args, **kwargs).arguments
             awaited = pack([given.get(name) for name in self._wait], caller.arrays)[2]
-        text = caller.text(self._name, (self.func, args, kwargs))
         # Nobody knows yet what an execution among the arguments will be.
-        if self._caching is None or call[2]:
+        if self._caching is None or executions:
             return caller.send(named(self._name, None), call, text, awaited)
         key = self._caching.key(self.func, args, kwargs)
-        return caller.send(self._caching.function(), call, text, key=key)
+        if key.released is not None:
+            call = packed(_recall_or_invoke, key.released)
+        return caller.send(self._caching.function(self._namespace), call, text, key=key.digest)
+
+
+def _recall_or_invoke(key: str, task: Task[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+    """Release 0.1.0 may have the result under another key."""
+    assert task._caching is not None
+    entry = Entry(task._caching.function(task._namespace), task._caching.name, key)
+    found = entry.read(entry.find())
+    return task.func(*args, **kwargs) if found is None else found[0]
 
 
 def _caching(
@@ -133,7 +166,7 @@ def _caching(
         counted = names_of(function, "params", cache.params)
         ignored = [name for name in parameters(function).parameters if name not in counted]
     max_age = None if cache.max_age is None else seconds("max_age", cache.max_age)
-    return Caching("task", function, cache.namespace, ignored, cache.version, max_age)
+    return Caching("task", function, ignored, cache.version, max_age)
 
 
 @overload

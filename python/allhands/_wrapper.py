@@ -1,15 +1,13 @@
-"""What `@task` and `Memory.cache` make of a function: how it travels, and which version it is."""
+"""What `@task` and `Memory.cache` make of a function: how it travels, and its parameters."""
 
 import functools
-import hashlib
 import inspect
 import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from types import CodeType
 from typing import Any
 
-import cloudpickle
+from allhands import _script
 
 
 class Wrapper:
@@ -27,10 +25,7 @@ class Wrapper:
         """By name if an executor can import it, so that it has the globals of its module."""
         name = getattr(self, "__qualname__", "")
         is_there = getattr(sys.modules.get(self.__module__), name, None) is self
-        if is_there and self.__module__ not in {
-            "__main__",
-            *cloudpickle.list_registry_pickle_by_value(),
-        }:
+        if is_there and _script.namespace(self.__module__) is None:
             return name
         return super().__reduce_ex__(protocol)
 
@@ -64,16 +59,3 @@ def source_of(function: Any) -> str:
     with suppress(OSError, TypeError):
         return inspect.getsource(function)
     return ""
-
-
-@functools.lru_cache(maxsize=1024)
-def code_text(code: CodeType) -> str:
-    """A digest of what a function does, wherever in a file it stands."""
-
-    def text(constant: object) -> str:
-        if isinstance(constant, frozenset):
-            return repr(sorted(map(repr, constant)))
-        return code_text(constant) if isinstance(constant, CodeType) else repr(constant)
-
-    parts = code.co_code, code.co_names, code.co_varnames, list(map(text, code.co_consts))
-    return hashlib.sha256(repr(parts).encode()).hexdigest()

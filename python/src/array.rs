@@ -14,7 +14,7 @@ use crate::error::of_cluster;
 use crate::fork::Local;
 use crate::wait::apart;
 
-#[pyclass(frozen, module = "allhands._native")]
+#[pyclass(frozen, weakref, module = "allhands._native")]
 pub(crate) struct Array(pub(crate) Local<Shared<[u8]>>);
 
 impl Array {
@@ -39,6 +39,10 @@ impl Array {
     #[getter]
     fn nbytes(&self) -> PyResult<usize> {
         Ok(self.0.get()?.len())
+    }
+
+    fn fingerprint(&self) -> PyResult<Vec<u8>> {
+        Ok(interpreter::fingerprint(self.0.get()?))
     }
 
     fn equals(&self, py: Python<'_>, buffer: PyBuffer<u8>) -> PyResult<bool> {
@@ -87,6 +91,11 @@ impl Copies {
     }
 }
 
+#[pyfunction]
+pub(crate) fn address_of(buffer: PyBuffer<u8>) -> usize {
+    buffer.buf_ptr().addr()
+}
+
 fn bytes_of(buffer: &PyBuffer<u8>) -> PyResult<&[u8]> {
     let bytes = buffer.as_slice_ptr().ok_or_else(|| PyBufferError::new_err("not contiguous"))?;
     // SAFETY: `buffer` keeps these bytes where they are. Python cannot keep other threads from writing them, as with a
@@ -113,10 +122,6 @@ impl Map {
     #[getter]
     fn array(&self) -> Option<Array> {
         self.shared.as_ref()?.get().ok().cloned().map(Array::new)
-    }
-
-    fn offset_of(&self, part: PyBuffer<u8>) -> usize {
-        part.buf_ptr().addr().wrapping_sub(self.address)
     }
 
     unsafe fn __getbuffer__(

@@ -120,11 +120,18 @@ pub(crate) fn call_each<'py>(
     function: &Bound<'py, PyAny>,
     items: &Bound<'py, PyList>,
     seconds: f64,
+    coroutines: (Bound<'py, PyType>, Bound<'py, PyAny>),
 ) -> PyResult<Bound<'py, PyList>> {
+    let (coroutine, run) = coroutines;
     let deadline = coarse_now() + seconds;
     let results = PyList::empty(items.py());
     for item in items {
-        results.append(function.call1((item,))?)?;
+        let value = function.call1((item,))?;
+        results.append(if value.is_exact_instance(&coroutine) {
+            run.call1((value,))?
+        } else {
+            value
+        })?;
         if coarse_now() > deadline {
             break;
         }

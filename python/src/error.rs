@@ -9,6 +9,7 @@ import_exception!(allhands._errors, ClusterError);
 import_exception!(allhands._errors, ResultLostError);
 import_exception!(allhands._errors, TaskError);
 import_exception!(allhands._errors, TaskCancelledError);
+import_exception!(allhands._errors, TaskCrashedError);
 import_exception!(allhands._errors, TaskTimeoutError);
 
 pub(crate) fn of_cluster(error: allhands::Error) -> PyErr {
@@ -25,6 +26,7 @@ pub(crate) fn of_task(error: &allhands::TaskError) -> PyErr {
     match error.cause() {
         Some(Cause::Cancelled { .. }) => TaskCancelledError::new_err(text),
         Some(Cause::TimedOut { .. }) => TaskTimeoutError::new_err(text),
+        Some(Cause::ExecutorDied { .. }) => TaskCrashedError::new_err(text),
         Some(_) => TaskError::new_err(text),
         // A task fetches the arrays of a result while it decodes it.
         None if matches!(error.kind(), TaskErrorKind::Undecodable { .. }) => {

@@ -1,5 +1,6 @@
 //! What calls carry and return, and waiting for it.
 
+use std::sync::mpsc::sync_channel;
 use std::time::Instant;
 
 use allhands::interpreter::{self, is_executor};
@@ -12,10 +13,10 @@ use serde_bytes::ByteBuf;
 use crate::array::Array;
 use crate::error::{of_cluster, of_task};
 use crate::fork::Local;
-use crate::wait::interruptible;
+use crate::wait::{duration, interruptible};
 
 /// A pickle, and what it refers to. The cluster sees the handles, and keeps what they name.
-#[derive(Serialize, Deserialize)]
+#[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Parcel {
     pickle: ByteBuf,
     arrays: Vec<Shared<[u8]>>,
@@ -95,6 +96,16 @@ impl Execution {
             handle.on_done(drop);
         }
         handle.cancel()
+    }
+
+    /// Waits for its end for at most `seconds`. A task keeps its slot meanwhile.
+    fn linger(&self, py: Python<'_>, seconds: f64) -> PyResult<()> {
+        let (handle, (tell, told)) = (self.0.get()?, sync_channel(1));
+        py.detach(move || {
+            handle.on_done(move |_| _ = tell.send(()));
+            _ = told.recv_timeout(duration(seconds));
+        });
+        Ok(())
     }
 
     fn wait<'py>(

@@ -9,9 +9,9 @@ use allhands::__private::{
 use allhands::{Delayed, Resources, Value, delayed, interpreter};
 use pyo3::prelude::*;
 
+use crate::cache::echo_entry;
 use crate::error::of_cluster;
 use crate::execution::{Execution, Given, Handle, Outcome, Parcel, Raised, handles};
-use crate::session::memory;
 use crate::wait::duration;
 
 /// Arguments of [`run`], a bit each.
@@ -39,14 +39,19 @@ fn run(parcels: Vec<Parcel>, _awaited: Vec<Handle>, _key: String, _text: String)
 }
 
 #[pyfunction]
-pub(crate) fn enter(py: Python<'_>, run: Py<PyAny>) {
+pub(crate) fn enter(py: Python<'_>, run: Py<PyAny>) -> bool {
     _ = RUN.set(run);
-    py.detach(interpreter::enter);
+    py.detach(interpreter::enter)
+}
+
+#[pyfunction]
+pub(crate) fn retire() {
+    interpreter::retire();
 }
 
 /// Lets other processes find [`run`].
 pub(crate) fn list() {
-    interpreter::list(Function::new(String::new(), None).0);
+    interpreter::list(Function::new(String::new(), None).0, echo_entry());
 }
 
 #[pyclass(frozen, module = "allhands._native")]
@@ -88,25 +93,11 @@ impl Function {
         let call = || interpreter::call(self.0, &arguments, Arc::clone(&options.env));
         py.detach(|| options.apply(call()).submit()).map(Execution::new).map_err(of_cluster)
     }
-
-    fn find(&self, py: Python<'_>, key: String) -> PyResult<Option<(f64, f64)>> {
-        let found = py.detach(|| memory()?.find(&self.keyed(key))).map_err(of_cluster)?;
-        Ok(found.map(|found| (found.age_ms as f64 / 1e3, found.task_us as f64 / 1e6)))
-    }
-
-    fn forget(&self, py: Python<'_>, key: String) -> PyResult<bool> {
-        py.detach(|| memory()?.forget(&self.keyed(key))).map_err(of_cluster)
-    }
 }
 
 impl Function {
-    /// A call that is the same to the cache as all others with this key.
-    fn keyed(&self, key: String) -> Delayed<Outcome> {
-        interpreter::call(
-            self.0,
-            &(Vec::<Parcel>::new(), Vec::<Handle>::new(), key, String::new()),
-            Arc::default(),
-        )
+    pub(crate) const fn entry(&self) -> &'static Entry {
+        self.0
     }
 }
 
@@ -118,30 +109,32 @@ pub(crate) struct Options {
     delay: f64,
     timeout: f64,
     resources: Option<Resources>,
-    refresh: bool,
 }
 
 #[pymethods]
 impl Options {
     #[new]
-    #[pyo3(signature = (env, *, retries=None, delay=0.0, timeout=0.0, resources=None, refresh=false))]
+    #[pyo3(signature = (env, *, retries=None, delay=0.0, timeout=0.0, resources=None))]
     fn new(
         env: BTreeMap<String, String>,
         retries: Option<(u32, f64, f64)>,
         delay: f64,
         timeout: f64,
         resources: Option<(u32, u64, BTreeMap<String, u32>)>,
-        refresh: bool,
     ) -> Self {
         let resources = resources.map(|(cpus, memory_bytes, custom)| {
             let plain = Resources::cpus(cpus).memory(memory_bytes);
             custom.into_iter().fold(plain, |all, (name, count)| all.with(name, count))
         });
-        Self { env: env.into_iter().collect(), retries, delay, timeout, resources, refresh }
+        Self { env: env.into_iter().collect(), retries, delay, timeout, resources }
     }
 }
 
 impl Options {
+    pub(crate) fn env(&self) -> &[(String, String)] {
+        &self.env
+    }
+
     fn apply(&self, mut call: Delayed<Outcome>) -> Delayed<Outcome> {
         if let Some((retries, first, longest)) = self.retries {
             call = call.retries(retries).backoff(duration(first), duration(longest));
@@ -155,6 +148,6 @@ impl Options {
         if let Some(resources) = &self.resources {
             call = call.resources(resources.clone());
         }
-        if self.refresh { call.refresh() } else { call }
+        call
     }
 }

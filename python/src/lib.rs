@@ -3,6 +3,7 @@
 //! `allhands/_native.pyi` has its interface. Whatever may wait does so without the interpreter's lock.
 
 mod array;
+mod cache;
 mod calls;
 mod error;
 mod execution;
@@ -14,7 +15,9 @@ mod wait;
 #[pyo3::pymodule]
 mod _native {
     #[pymodule_export]
-    use crate::array::{Array, Copies, Map};
+    use crate::array::{Array, Copies, Map, address_of};
+    #[pymodule_export]
+    use crate::cache::{Results, reduce_cache};
     #[pymodule_export]
     use crate::calls::{Delayed, call_each, delayed, take_alike};
     #[pymodule_export]
@@ -22,9 +25,11 @@ mod _native {
     #[pymodule_export]
     use crate::fork::forked;
     #[pymodule_export]
-    use crate::function::{Function, Options, enter};
+    use crate::function::{Function, Options, enter, retire};
     #[pymodule_export]
-    use crate::session::{Lines, log, reduce_cache, shutdown, slots, start, wait_all};
+    use crate::session::{Lines, log, shutdown, slots, start, wait_all};
+    #[pymodule_export]
+    use crate::wait::poll_with;
 
     #[pymodule_export]
     const VERSION: &str = env!("CARGO_PKG_VERSION");

@@ -2,15 +2,16 @@
 
 use std::path::PathBuf;
 use std::sync::Mutex;
-use std::sync::mpsc::{Receiver, sync_channel};
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::time::Duration;
 
 use allhands::interpreter::{self, Script};
-use allhands::{CacheLimits, CacheSelection, Cluster, Level, Line, Memory, TaskMessage, context};
+use allhands::{Cluster, Level, Line, TaskMessage, context};
 use pyo3::prelude::*;
 
 use crate::error::of_cluster;
 use crate::fork::{Local, forget_parent};
-use crate::wait::apart;
+use crate::wait::{apart, in_steps};
 
 #[pyfunction]
 pub(crate) fn start(
@@ -56,26 +57,6 @@ pub(crate) fn wait_all(py: Python<'_>) -> PyResult<()> {
     apart(py, || Cluster::from_env()?.wait_all())
 }
 
-pub(crate) fn memory() -> allhands::Result<Memory> {
-    Ok(Memory::new(&Cluster::from_env()?))
-}
-
-#[pyfunction]
-pub(crate) fn reduce_cache(
-    py: Python<'_>,
-    namespace: String,
-    function: Option<String>,
-    results: Option<u64>,
-    bytes: Option<u64>,
-    age_ms: Option<u64>,
-) -> PyResult<u64> {
-    let which = match function {
-        Some(function) => CacheSelection::Function { namespace, function },
-        None => CacheSelection::Namespace(namespace),
-    };
-    apart(py, move || memory()?.reduce(which, CacheLimits { results, bytes, age_ms }))
-}
-
 #[pyfunction]
 pub(crate) fn log(number: i64, text: &str, fields: Vec<(String, String)>) {
     let level = match number {
@@ -94,8 +75,14 @@ pub(crate) struct Lines(Local<Mutex<Receiver<Line>>>);
 
 #[pymethods]
 impl Lines {
-    fn next(&self, py: Python<'_>) -> Option<(String, Vec<(String, String)>)> {
-        let line = py.detach(|| self.0.get().ok()?.lock().ok()?.recv().ok())?;
-        Some((line.text, line.fields))
+    fn next(&self, py: Python<'_>) -> PyResult<Option<(String, Vec<(String, String)>)>> {
+        let Ok(lines) = self.0.get() else { return Ok(None) };
+        let next = |time| match lines.lock().map(|lines| lines.recv_timeout(time)) {
+            Ok(Err(RecvTimeoutError::Timeout)) => Ok(None),
+            Ok(line) => Ok(Some(line.ok())),
+            Err(_) => Ok(Some(None)),
+        };
+        let line = in_steps(py, None, Duration::MAX, next)?.flatten();
+        Ok(line.map(|line| (line.text, line.fields)))
     }
 }

@@ -1,7 +1,7 @@
 //! Waiting that Ctrl-C interrupts.
 
-use std::sync::Mutex;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
+use std::sync::{Mutex, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -13,23 +13,51 @@ use crate::error::{of_cluster, refusal};
 /// How often a program that waits looks for Ctrl-C.
 const SIGNALS_EVERY: Duration = Duration::from_millis(50);
 
+/// The shortest pause between two polls.
+const PAUSE_MIN: Duration = Duration::from_micros(200);
+
+/// See [`poll_with`].
+static SLEEP: OnceLock<Py<PyAny>> = OnceLock::new();
+
 /// Calls `wait` until it answers, `timeout` seconds have passed, or the handler of a signal raises.
 pub(crate) fn interruptible<T: Send>(
     py: Python<'_>,
     timeout: Option<f64>,
     wait: impl Fn(Duration) -> PyResult<Option<T>> + Sync,
 ) -> PyResult<Option<T>> {
-    let (begun, timeout) = (Instant::now(), timeout.map_or(Duration::MAX, duration));
     // A task that wakes takes a slot.
-    let step = if is_executor() { Duration::MAX } else { SIGNALS_EVERY };
+    in_steps(py, timeout, if is_executor() { Duration::MAX } else { SIGNALS_EVERY }, wait)
+}
+
+/// Like [`interruptible`], looking for signals after each `step`.
+pub(crate) fn in_steps<T: Send>(
+    py: Python<'_>,
+    timeout: Option<f64>,
+    step: Duration,
+    wait: impl Fn(Duration) -> PyResult<Option<T>> + Sync,
+) -> PyResult<Option<T>> {
+    let (begun, timeout) = (Instant::now(), timeout.map_or(Duration::MAX, duration));
+    let sleep = SLEEP.get();
     loop {
         let left = timeout.saturating_sub(begun.elapsed());
-        let answer = py.detach(|| wait(left.min(step)))?;
-        if answer.is_some() || left <= step {
+        let time = if sleep.is_some() { Duration::ZERO } else { left.min(step) };
+        let answer = py.detach(|| wait(time))?;
+        if answer.is_some() || left <= time {
             return Ok(answer);
+        }
+        if let Some(sleep) = sleep {
+            // A short wait stays short, and a long one looks seldom.
+            let pause = (begun.elapsed() / 8).clamp(PAUSE_MIN, SIGNALS_EVERY).min(left);
+            sleep.call1(py, (pause.as_secs_f64(),))?;
         }
         py.check_signals()?;
     }
+}
+
+/// Makes all waits poll, and call `sleep` in between: green threads must not block their thread.
+#[pyfunction]
+pub(crate) fn poll_with(sleep: Py<PyAny>) {
+    _ = SLEEP.set(sleep);
 }
 
 /// Does what may wait for the cluster and takes no timeout. In a program another thread does it, and goes on after Ctrl-C.

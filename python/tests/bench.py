@@ -70,10 +70,10 @@ def submit():
     def bare():
         """The round trip of a call that is pickled already, without a future."""
         caller, function = Caller(), named("abs", None)
-        parcels = [caller.pack("abs", (abs, (1,), {})), *caller._common]
+        parcel, (options, common) = caller.pack("abs", (abs, (1,), {}))
+        parcels = [parcel, *common]
         return statistics.median(
-            timed(lambda: function.submit(caller._options, parcels, "abs").wait(None))
-            for _ in range(500)
+            timed(lambda: function.submit(options, parcels, "abs").wait(None)) for _ in range(500)
         )
 
     with ProcessPoolExecutor() as pool, allhands.Executor() as executor:

@@ -13,6 +13,7 @@ from support import until
 import allhands
 from allhands import Parallel, delayed
 from allhands._arrays import PLAIN_BYTES_MIN, Arrays, _mapped_path
+from allhands._pickling import pack, unpack
 
 pytestmark = pytest.mark.usefixtures("cluster")
 
@@ -154,3 +155,30 @@ def test_a_task_passes_arrays_to_its_calls(matrix):
         return sum(Parallel()(map(delayed(np.copy), [given, own, given + 2])))
 
     np.testing.assert_array_equal(call(outer, matrix), 3 * matrix + 3)
+
+
+def test_an_array_among_the_initargs_is_read_again():
+    table = np.zeros(200_000)
+    with allhands.Executor(1, initializer=len, initargs=(table,)) as executor:
+        table[:] = 1
+        assert executor.submit(np.mean, table).result() == 1
+
+
+def test_a_read_only_map_shows_what_another_map_has_written(tmp_path):
+    writer = np.memmap(tmp_path / "table", float, "w+", shape=100_000)
+    reader = np.memmap(tmp_path / "table", float, "r")
+    for value in 1, 2, 3:
+        writer[:] = value
+        assert allhands.task(np.mean)(reader) == value
+
+
+def test_calls_under_way_share_the_buffers_of_a_table():
+    import pyarrow
+
+    numbers = np.arange(300_000)
+    table, arrays = pyarrow.table({"n": numbers}), Arrays()
+    first, second = (pack(table, arrays)[1] for _ in range(2))
+    assert (first == second, arrays.stored_bytes) == (True, numbers.nbytes)
+    # The table has no copy of the numbers.
+    numbers[1] = -1
+    assert unpack(pack(table, Arrays()))["n"][1].as_py() == -1

@@ -2,13 +2,19 @@
 
 import asyncio
 import functools
+import os
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
 from uuid import uuid4
 
 import numpy as np
 import pytest
+from support import until
 
 import allhands
 from allhands import Parallel, delayed
+from allhands._entry import Entry
 
 pytestmark = pytest.mark.usefixtures("cluster")
 
@@ -139,3 +145,106 @@ def test_of_a_task(tmp_path):
     edited = allhands.task(lambda x, y: None, cache=cache)
     assert one(1, "a") == edited(1, "b") != one(2, "a")
     assert allhands.task(lambda hit: hit.result())(one.submit(1, "c")) == one(1, "a")
+
+
+def test_a_miss_is_computed_by_its_caller(memory):
+    where = memory.cache(lambda n, lock: os.getpid(), ignore=["lock"])
+    assert where(0, threading.Lock()) == os.getpid()
+    assert all(Parallel()([delayed(lambda n: where(n, None) == os.getpid())(n) for n in (1, 2)]))
+
+
+def test_a_miss_needs_no_free_slot(memory, tmp_path):
+    busy = [allhands.task(until).submit((tmp_path / "go").exists) for _ in range(2)]
+    run = memory.cache(lambda length: (uuid4(), bytes(length)))
+    assert run(1) == run(1)
+    long = run.call_and_shelve(3 << 20)
+    assert long.get() == run(3 << 20)
+    (tmp_path / "go").touch()
+    assert all(one.result() for one in busy)
+
+
+@pytest.mark.parametrize("length", [1, 3 << 20])
+def test_equal_calls_compute_once(memory, tmp_path, length):
+    @memory.cache
+    def slow():
+        (tmp_path / uuid4().hex).touch()
+        # It needs a slot, while its waiters have them all.
+        return Parallel()([delayed(time.sleep)(0.3)]), bytes(length)
+
+    with ThreadPoolExecutor() as threads:
+        here = [threads.submit(slow) for _ in range(2)]
+        there = Parallel(batch_size=1)([delayed(slow)()] * 4)
+    assert there + [one.result() for one in here] == [([None], bytes(length))] * 6
+    assert len(list(tmp_path.iterdir())) == 1
+
+
+@pytest.mark.parametrize("end", ["raise", "crash", "cancel"])
+def test_the_next_caller_computes_when_the_first_fails(memory, tmp_path, end):
+    @memory.cache(ignore=["fails"])
+    def run(fails):
+        if fails:
+            (tmp_path / "begun").touch()
+            time.sleep(1000 if end == "cancel" else 0.1)
+            raise KeyError if end == "raise" else os._exit(1)
+        return 1
+
+    first = allhands.task(run).submit(True)
+    until((tmp_path / "begun").exists)
+    if end == "cancel":
+        first.cancel()
+    assert run(False) == 1
+    first.cancel()
+
+
+def test_a_call_does_not_wait_for_its_own_caller(memory):
+    @memory.cache(ignore=["levels"])
+    def run(levels):
+        return [run(1), *Parallel()([delayed(run)(0)])] if levels == 2 else levels
+
+    assert run(2) == [1, 1]
+
+
+def test_changes_that_a_function_makes_to_its_closure_do_not_count(memory):
+    calls, settings = [], {"rate": 1}
+    run = memory.cache(lambda: calls.append(1) or settings["rate"])
+    assert [run(), run(), len(calls)] == [1, 1, 1]
+    settings["rate"] = 2
+    assert run() == 2
+
+
+def test_a_result_that_cannot_be_pickled_is_returned(memory):
+    with pytest.warns(Warning, match="is not cached"):
+        assert memory.eval(threading.Lock).acquire()
+
+
+def test_a_relative_location_is_a_place(tmp_path, monkeypatch):
+    def draw():
+        return uuid4()
+
+    name, seen = uuid4().hex, []
+    for project in "one", "two", "one":
+        (tmp_path / project).mkdir(exist_ok=True)
+        monkeypatch.chdir(tmp_path / project)
+        seen.append([allhands.Memory(name).eval(draw), allhands.Memory(namespace=name).eval(draw)])
+    assert seen[0] == seen[2]
+    assert (seen[0][0] != seen[1][0], seen[0][1] == seen[1][1]) == (True, True)
+
+
+def test_a_new_version_number_keeps_the_results(program):
+    text = """
+        import os, sys, uuid, allhands
+        allhands._native.VERSION = sys.argv[1]
+        print(allhands.Memory(os.getcwd()).eval(uuid.uuid4))
+    """
+    assert program(text, "0.1.0").stdout == program(text, "9.0.0").stdout
+
+
+def test_a_result_moves_from_its_released_key(memory):
+    def run(function):
+        return uuid4()
+
+    cached = memory.cache(run)
+    key = cached._caching.key(run, (until,), {})
+    old = Entry(cached._caching.function(memory.location), "run", key.released)
+    assert old.store(("released", {"time": 0, "duration": 0}, b""), 0)
+    assert [cached(until), cached(until), old.find()] == ["released", "released", None]

@@ -3,10 +3,15 @@
 import asyncio
 import ctypes
 import itertools
+import json
+import os
 import pickle
 import queue
+import subprocess
 import sys
 import threading
+import traceback
+import urllib.error
 from concurrent import futures
 
 import pytest
@@ -136,3 +141,43 @@ def test_workers_that_join_find_no_more_calls_than_max_workers(tmp_path, cluster
         running = sum(future.running() for future in sent)
         (tmp_path / "go").touch()
     assert running == 2
+
+
+class Refused(Exception):
+    __slots__ = ("code",)
+
+    def __init__(self, code):
+        super().__init__(f"code {code}")
+        self.code = code
+
+
+class Wordy(Exception):
+    def __str__(self):
+        return f"locked: {self.lock.locked()}"
+
+
+def test_exceptions_keep_every_attribute_that_can_travel(executor):
+    def fail():
+        wordy = Wordy()
+        wordy.lock, wordy.rows = threading.Lock(), [1]
+        with open(os.devnull, "rb") as response:
+            raise ExceptionGroup(
+                "all",
+                [
+                    Refused(7),
+                    ExceptionGroup("inner", [wordy]),
+                    urllib.error.HTTPError("page", 404, "Not Found", {}, response),
+                    urllib.error.URLError(Refused(8)),
+                    FileNotFoundError(2, "gone", "file"),
+                    json.JSONDecodeError("bad", "text", 2),
+                    subprocess.CalledProcessError(3, ["ls"], output=b"said"),
+                ],
+            )
+
+    group = executor.submit(fail).exception()
+    refused, inner, http, url, file, decoding, called = group.exceptions
+    assert (str(refused), refused.code, url.reason.code) == ("code 7", 7, 8)
+    assert (str(inner.exceptions[0]), inner.exceptions[0].rows) == ("locked: False", [1])
+    assert (http.code, file.errno, file.filename, decoding.pos) == (404, 2, "file", 2)
+    assert (type(file), called.output) == (FileNotFoundError, b"said")
+    assert "HTTP Error 404" in "".join(traceback.format_exception(group))

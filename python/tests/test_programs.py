@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import warnings
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -109,8 +110,29 @@ def test_a_failure_that_nobody_waits_for_is_reported(program):
 
 def test_a_flood_of_records_is_not_lost(caplog):
     allhands.task(lambda: [logging.warning("line %d", n) for n in range(500)])()
-    until(lambda: len(caplog.messages) >= 500)
-    assert set(caplog.messages) == {f"line {n}" for n in range(500)}
+    assert sorted(caplog.messages) == sorted(f"line {n}" for n in range(500))
+
+
+def test_records_arrive_once_before_their_result_with_their_fields(caplog):
+    def speak():
+        logging.warning("plain", extra={"order": 7})
+        logging.warning("rich", extra={"order": {Path("a")}})
+        with ThreadPoolExecutor() as threads:
+            threads.submit(logging.warning, "aside", extra={"order": None})
+
+    allhands.task(lambda: allhands.task(speak)())()
+    heard = {(record.getMessage(), repr(record.order)) for record in caplog.records}
+    assert heard == {("plain", "7"), ("rich", repr({Path("a")})), ("aside", "None")}
+    allhands.task(abs, delay=0.2)(1)
+    assert len(caplog.records) == 3
+
+
+def test_a_record_arrives_while_its_task_runs(caplog, tmp_path):
+    running = allhands.task(lambda: logging.error("begun") or until((tmp_path / "go").exists))
+    execution = running.submit()
+    until(lambda: caplog.messages == ["begun"])
+    (tmp_path / "go").touch()
+    assert (execution.result(), caplog.messages) == (True, ["begun"])
 
 
 def test_warnings_meet_the_filters_of_the_program():

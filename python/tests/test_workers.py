@@ -59,6 +59,11 @@ def test_declared_dependencies_are_installed_once(remote, uv, tmp_path):
     assert remote(text) == "{'hello'}\n"
 
 
+def test_a_byte_order_mark_does_not_hide_the_dependencies(remote):
+    with pytest.raises(AssertionError, match="is no TOML"):
+        remote("\ufeff# /// script\n# dependencies = [\n# ///\nimport allhands\nallhands.init()")
+
+
 def test_a_dependency_that_cannot_be_had(remote, uv):
     said = remote(f"""
         # /// script

@@ -34,6 +34,12 @@ pub(crate) fn alias(entry: &Entry, task: Task) -> &'static Entry {
     Box::leak(Box::new(Entry { task, text: |_, _, _| String::new(), ..*entry }))
 }
 
+/// A copy of `entry` whose calls have the name, policy and cache keys of those of `other`. The copy is leaked.
+pub fn stand_in(entry: &Entry, other: &Entry) -> &'static Entry {
+    let Entry { task, text, type_name, .. } = *other;
+    Box::leak(Box::new(Entry { task, text, type_name, ..*entry }))
+}
+
 /// A copy of `entry` for executors, which have no aliases. It shows a call by its text argument.
 pub(crate) fn with_text(entry: &Entry) -> &'static Entry {
     Box::leak(Box::new(Entry {

@@ -1,0 +1,32 @@
+"""Digests of what a function does, wherever in a file it stands."""
+
+import functools
+import hashlib
+import inspect
+from types import CodeType
+
+
+@functools.lru_cache(maxsize=1024)
+def code_text(code: CodeType) -> str:
+    """Of its instructions. Released cache keys have this digest, so it never changes."""
+
+    def text(constant: object) -> str:
+        if isinstance(constant, frozenset):
+            return repr(sorted(map(repr, constant)))
+        return code_text(constant) if isinstance(constant, CodeType) else repr(constant)
+
+    parts = code.co_code, code.co_names, code.co_varnames, list(map(text, code.co_consts))
+    return hashlib.sha256(repr(parts).encode()).hexdigest()
+
+
+@functools.lru_cache(maxsize=1024)
+def code_frame(code: CodeType) -> str:
+    """Of the rest: what each `try` covers, and the kinds of its parameters."""
+    parts = (
+        code.co_exceptiontable,
+        (code.co_argcount, code.co_posonlyargcount, code.co_kwonlyargcount),
+        code.co_flags & ~inspect.CO_NESTED,
+        (code.co_freevars, code.co_cellvars),
+        [code_frame(one) for one in code.co_consts if isinstance(one, CodeType)],
+    )
+    return hashlib.sha256(repr(parts).encode()).hexdigest()

@@ -1,0 +1,105 @@
+"""Running a coroutine to its end, and awaiting executions in one. asyncio is imported late."""
+
+import itertools
+import os
+import threading
+from collections.abc import Coroutine
+from concurrent import futures
+from contextlib import suppress
+from types import CoroutineType
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from allhands import _native, _session
+from allhands._errors import ClusterError
+
+if TYPE_CHECKING:
+    import asyncio
+
+T = TypeVar("T")
+
+#: How long a task gives up its slot before its loop may run timers and sockets again.
+TURN_SECONDS = 0.02
+
+
+def run(coroutine: Coroutine[Any, Any, T]) -> T:
+    import asyncio
+
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        pass
+    else:
+        # A notebook has a loop on its own thread.
+        with futures.ThreadPoolExecutor(1) as thread:
+            return thread.submit(asyncio.run, coroutine).result()
+    return asyncio.run(coroutine)
+
+
+def result(value: Any) -> Any:
+    """The result of a call that has returned `value`, which may be a coroutine."""
+    return run(value) if type(value) is CoroutineType else value
+
+
+async def ended(execution: _native.Execution) -> None:
+    import asyncio
+
+    loop = asyncio.get_running_loop()
+    if loop not in _watchers:
+        _watchers[loop] = _Watcher(loop)
+    await _watchers[loop].watch(execution)
+
+
+class _Watcher:
+    """The executions that the coroutines of one loop await, for as long as there are any."""
+
+    def __init__(self, loop: "asyncio.AbstractEventLoop") -> None:
+        self._loop, self._watch = loop, _native.Watch()
+        self._numbers = itertools.count(1)
+        self._futures: dict[int, asyncio.Future[None]] = {}
+        self._is_open = True
+        if _session.entered is not None:
+            # Only a task's own thread can wait.
+            loop.call_soon(self._take_turn)
+        else:
+            threading.Thread(target=self._wait, name="allhands-await", daemon=True).start()
+
+    async def watch(self, execution: _native.Execution) -> None:
+        number = next(self._numbers)
+        future = self._futures[number] = self._loop.create_future()
+        try:
+            self._watch.add(number, execution)
+            await future
+        finally:
+            self._watch.remove(number)
+            del self._futures[number]
+            if not self._futures:
+                del _watchers[self._loop]
+                self._is_open = False
+                self._watch.give(0)
+
+    def _wait(self) -> None:
+        # The loop may have been closed.
+        with suppress(RuntimeError):
+            while self._is_open:
+                self._loop.call_soon_threadsafe(self._wake, self._watch.wait(None))
+
+    def _take_turn(self) -> None:
+        if self._is_open:
+            try:
+                # A loop with work to do must not wait.
+                self._wake(
+                    self._watch.wait(0 if getattr(self._loop, "_ready", 0) else TURN_SECONDS)
+                )
+            except ClusterError:
+                # Each gets the error when it reads its result.
+                self._wake(list(self._futures))
+            self._loop.call_soon(self._take_turn)
+
+    def _wake(self, numbers: list[int]) -> None:
+        for future in map(self._futures.get, numbers):
+            if future is not None and not future.done():
+                future.set_result(None)
+
+
+_watchers: dict["asyncio.AbstractEventLoop", _Watcher] = {}
+os.register_at_fork(after_in_child=_watchers.clear)

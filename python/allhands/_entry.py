@@ -1,0 +1,143 @@
+"""The place of one call in the cluster's cache, for a caller that computes the result itself.
+
+The caller *reserves* the key, unless the cache has a result. Other callers wait meanwhile: other
+threads in this process, and everybody else at the leader.
+"""
+
+import os
+import warnings
+from collections.abc import Iterator
+from concurrent.futures import Future
+from contextlib import contextmanager, suppress
+from typing import Any, Literal
+
+from allhands import _native, _nesting, _session
+from allhands._arrays import Arrays
+from allhands._cache import results_of
+from allhands._calls import SECONDS
+from allhands._errors import ClusterError, TaskCancelledError, TaskError
+from allhands._pickling import Parcel, pack, unpack
+
+#: How long a task keeps its slot while it waits for the cache. To free it takes another process.
+LINGER_SECONDS = 0.5
+
+#: How long the program waits for a worker to take a long result. That needs a free slot.
+UPLOAD_SECONDS = 2.0
+
+#: The calls that threads of this process ask for or compute.
+_turns: dict[str, Future[None]] = {}
+os.register_at_fork(after_in_child=_turns.clear)
+
+
+class Entry:
+    def __init__(self, function: _native.Function, name: str, key: str) -> None:
+        self._results, self._name, self._key = results_of(function), name, key
+        self._id = f"{name} {key}"
+        #: Whether a caller of this call computes it, so that it must not wait for the result.
+        self._is_nested = self._id in _nesting.computing.get()
+        self._turn: Future[None] | None = None
+        self._reserving: _native.Execution | None = None
+        self._uploads = {} if _session.in_task() else _session.session().uploads()
+
+    def take_turn(self) -> Future[None] | None:
+        """None if no other thread has the same call. Else what to wait for before a new try."""
+        if self._is_nested:
+            return None
+        own: Future[None] = Future()
+        own.set_running_or_notify_cancel()
+        turn = _turns.setdefault(self._id, own)
+        self._turn = own if turn is own else None
+        return None if turn is own else turn
+
+    def ask(self, step: Literal["find", "reserve"]) -> _native.Execution:
+        if self._is_nested or step == "find" or (self._results, self._key) in self._uploads:
+            return self._results.ask(_options(), "find", self._key)
+        self._reserving = self._results.ask(_options(), step, self._key)
+        return self._reserving
+
+    def answer(self, asked: _native.Execution) -> Parcel | None:
+        """The cached result."""
+        try:
+            is_there, parcel = _wait(asked, None) or (False, None)
+        except TaskCancelledError:
+            raise
+        except TaskError:
+            # It was lost with its workers.
+            return None
+        if upload := self._uploads.get((self._results, self._key)):
+            return upload[1]
+        if is_there:
+            self._reserving = None
+        return parcel if is_there else None
+
+    def find(self) -> Parcel | None:
+        return self.answer(self.ask("find"))
+
+    def read(self, parcel: Parcel | None) -> tuple[Any] | None:
+        """The value in a cached result, unless it cannot be read."""
+        try:
+            return None if parcel is None else (unpack(parcel)[0],)
+        except Exception as error:
+            _warn(f"the cached result of {self._name} cannot be read, and is computed: {error!r}")
+            return None
+
+    @contextmanager
+    def computing(self) -> Iterator[None]:
+        token = _nesting.computing.set((*_nesting.computing.get(), self._id))
+        try:
+            yield
+        finally:
+            _nesting.computing.reset(token)
+
+    def store(self, value: object, seconds: float) -> bool:
+        """Whether it is cached. If not, the caller has its value all the same."""
+        try:
+            data, arrays, executions = pack((value, None), Arrays(writable=True))
+            if executions:
+                return False
+            parcel = data + SECONDS.pack(seconds), arrays, executions
+            stored = self._results.store(_options(), self._key, parcel, seconds)
+            self._reserving = None
+            self._uploads.pop((self._results, self._key), None)
+            if not _wait(stored, UPLOAD_SECONDS if arrays and not _session.in_task() else None):
+                self._uploads[self._results, self._key] = stored, parcel
+        except TaskCancelledError:
+            raise
+        except Exception as error:
+            _warn(f"the result of {self._name} is not cached: {error!r}")
+            return False
+        return True
+
+    def forget(self) -> None:
+        self._uploads.pop((self._results, self._key), None)
+        self._results.forget(self._key)
+
+    def close(self) -> None:
+        """Let the next caller have its turn."""
+        try:
+            if self._reserving is not None:
+                with suppress(ClusterError):
+                    self._reserving.cancel()
+                    _wait(self._results.ask(_options(), "release", self._key), LINGER_SECONDS)
+        finally:
+            if self._turn is not None:
+                _turns.pop(self._id, None)
+                self._turn.set_result(None)
+
+
+def _options() -> _native.Options:
+    """Those of any other call, so that a long result needs no process of its own."""
+    env = {} if _session.in_task() else _session.session().surroundings().env
+    return _native.Options(env | _nesting.ALONE)
+
+
+def _wait(step: _native.Execution, timeout: float | None) -> tuple[bool, Parcel] | None:
+    if _session.in_task():
+        step.linger(LINGER_SECONDS)
+    return step.wait(timeout)
+
+
+def _warn(text: str) -> None:
+    from joblib.memory import CacheWarning
+
+    warnings.warn(text, CacheWarning, stacklevel=5)

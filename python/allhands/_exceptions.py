@@ -1,0 +1,149 @@
+"""An exception on its way from a task, with every attribute that can travel.
+
+Pickle calls `__init__` with `args`, which many classes do not expect. Here no constructor runs,
+unless the class says itself how it is pickled.
+"""
+
+import functools
+import pickle
+import traceback
+from concurrent.futures.process import BrokenProcessPool
+from contextlib import suppress
+from types import MemberDescriptorType
+from typing import Any, NamedTuple
+
+from allhands._errors import RemoteTraceback, TaskError
+from allhands._pickling import dumps
+
+
+class Parts(NamedTuple):
+    """Each is a pickle of its own, so that one which cannot be read spoils no other."""
+
+    kind: bytes | None
+    #: If its class has its own `__reduce__`.
+    whole: bytes | None
+    #: With the text that stands in for each.
+    args: list[tuple[bytes | None, str]]
+    attributes: dict[str, bytes | None]
+    #: Of an exception group.
+    members: "tuple[str, list[Parts]] | None"
+    text: str
+    line: str
+
+
+def dump(error: BaseException) -> tuple[Parts, str]:
+    """An exception, and its traceback."""
+    return _parts(error), "".join(traceback.format_exception(error))
+
+
+def load(parts: Parts, trace: str, breaks_pool: bool = False) -> BaseException:
+    """`breaks_pool`: a process pool would raise `BrokenProcessPool` in its place."""
+    error = _exception(parts, breaks_pool)
+    error.__cause__ = RemoteTraceback(f"\n{trace}")
+    return error
+
+
+def _parts(error: BaseException) -> Parts:
+    kind = type(error)
+    attributes = dict(vars(error))
+    for base in kind.__mro__[:-2]:
+        for name, member in vars(base).items():
+            # The object that lacks an attribute may be of any size.
+            if isinstance(member, MemberDescriptorType) and member is not _OBJECT:
+                with suppress(AttributeError):
+                    value = member.__get__(error)
+                    if value is not None or base.__module__ != "builtins":
+                        attributes[name] = value
+    members, args = None, error.args
+    if isinstance(error, BaseExceptionGroup):
+        members, args = (error.message, list(map(_parts, error.exceptions))), ()
+        del attributes["message"], attributes["exceptions"]
+    reduces = any(
+        base.__module__ != "builtins" and {"__reduce__", "__reduce_ex__"} & vars(base).keys()
+        for base in kind.__mro__
+    )
+    text = _text(str, error)
+    return Parts(
+        _pickled(kind),
+        _pickled(error) if reduces else None,
+        [(_pickled(one), _text(repr, one)[:1000]) for one in args],
+        {name: _pickled(value, error) for name, value in attributes.items()},
+        members,
+        text,
+        f"{kind.__qualname__}: {text}",
+    )
+
+
+_OBJECT = vars(AttributeError)["obj"]
+
+
+def _text(convert: Any, value: object) -> str:
+    with suppress(Exception):
+        return str(convert(value))
+    return f"<{type(value).__name__}>"
+
+
+def _pickled(value: object, within: BaseException | None = None) -> bytes | None:
+    with suppress(Exception):
+        # Exceptions hold others, as `URLError.reason`.
+        if within is not None and isinstance(value, BaseException) and value is not within:
+            return dumps(_Nested(_parts(value)))
+        return dumps(value)
+    return None
+
+
+class _Nested(NamedTuple):
+    parts: Parts
+
+    def __reduce__(self) -> Any:
+        return _exception, (self.parts,)
+
+
+def _loaded(pickled: bytes | None, otherwise: object = None) -> Any:
+    with suppress(Exception):
+        return pickle.loads(pickled or b"")
+    return otherwise
+
+
+def _exception(parts: Parts, breaks_pool: bool = False) -> BaseException:
+    kind = _loaded(parts.kind)
+    with suppress(Exception):
+        error = _make(_breaking(kind) if breaks_pool else kind, parts)
+        try:
+            str(error)
+        except Exception:
+            # Its text needs an attribute that has stayed behind.
+            error = _make(_subclass(type(error), __str__=lambda _: parts.text), parts)
+        return error
+    return TaskError(f"a task has raised an exception that cannot be made here: {parts.line}")
+
+
+def _make(kind: type[BaseException], parts: Parts) -> BaseException:
+    error = _loaded(parts.whole)
+    is_whole = type(error) is kind
+    if not is_whole:
+        base: Any = next(one for one in kind.__mro__ if one.__module__ == "builtins")
+        if parts.members is None:
+            error = base.__new__(kind)
+            error.args = tuple(_loaded(*one) for one in parts.args)
+        else:
+            message, members = parts.members
+            error = BaseExceptionGroup.__new__(kind, message, list(map(_exception, members)))  # type: ignore[type-var]
+    for name, pickled in parts.attributes.items():
+        if not (is_whole and hasattr(error, name)):
+            with suppress(AttributeError, TypeError):
+                object.__setattr__(error, name, _loaded(pickled))
+    assert isinstance(error, BaseException)
+    return error
+
+
+@functools.cache
+def _breaking(kind: type[BaseException]) -> type[BaseException]:
+    if issubclass(BrokenProcessPool, kind):
+        return BrokenProcessPool
+    return kind if issubclass(kind, BrokenProcessPool) else _subclass(kind, BrokenProcessPool)
+
+
+def _subclass(kind: type[BaseException], *more: type, **members: object) -> type[BaseException]:
+    members |= {"__module__": kind.__module__, "__qualname__": kind.__qualname__}
+    return type(kind.__name__, (kind, *more), members)

@@ -1,0 +1,75 @@
+"""Imports the program's own modules in an executor, from the text that has travelled."""
+
+import importlib.util
+import linecache
+import os
+import sys
+import tempfile
+from collections.abc import Sequence
+from contextlib import suppress
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
+from types import CodeType, ModuleType
+from typing import Any
+
+from allhands._sources import Files
+
+
+class Importer:
+    """The modules keep the paths that they have with the program."""
+
+    def __init__(self) -> None:
+        self.files: Files = {}
+        self._mirror: str | None = None
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
+
+    def mirror(self, name: str) -> None:
+        """Write the modules among the job's temporary files, once for all of its executors.
+
+        Child processes import them from there, and packages list their modules.
+        """
+        mirror = os.path.join(tempfile.gettempdir(), f"modules-{name}")
+        if not os.path.exists(mirror):
+            with tempfile.TemporaryDirectory() as folder:
+                for module, (path, text) in self.files.items():
+                    end = "/__init__.py" if path.endswith("/__init__.py") else ".py"
+                    file = Path(folder, "new", module.replace(".", "/") + end)
+                    file.parent.mkdir(parents=True, exist_ok=True)
+                    file.write_bytes(text)
+                # Another executor may have been first.
+                with suppress(OSError):
+                    os.rename(f"{folder}/new", mirror)
+        sys.path[:] = [*(one for one in sys.path if one != self._mirror), mirror]
+        self._mirror = mirror
+
+    def find_spec(
+        self, name: str, path: Sequence[str] | None = None, target: ModuleType | None = None
+    ) -> ModuleSpec | None:
+        if name not in self.files:
+            return None
+        file, text = self.files[name]
+        spec = importlib.util.spec_from_file_location(name, file, loader=_Loader(name, file, text))
+        if spec and spec.submodule_search_locations and self._mirror:
+            spec.submodule_search_locations.append(f"{self._mirror}/{name.replace('.', '/')}")
+        return spec
+
+
+class _Loader(SourceFileLoader):
+    def __init__(self, name: str, path: str, text: bytes) -> None:
+        super().__init__(name, path)
+        self._text = text
+
+    def get_data(self, path: str) -> bytes:
+        return self._text if path == self.path else super().get_data(path)
+
+    def set_data(self, *arguments: Any, **options: Any) -> None:
+        """No bytecode is written: the program might load it after a quick edit."""
+
+    def get_code(self, fullname: str) -> CodeType | None:
+        with suppress(OSError):
+            if Path(self.path).read_bytes() == self._text:
+                return super().get_code(fullname)
+        # Tracebacks and `inspect` would show the file that this machine has.
+        lines = importlib.util.decode_source(self._text).splitlines(keepends=True)
+        linecache.cache[self.path] = len(self._text), None, lines, self.path
+        return compile(self._text, self.path, "exec", dont_inherit=True)

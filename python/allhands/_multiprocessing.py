@@ -1,0 +1,148 @@
+"""Locks, queues, pipes and shared values of `multiprocessing`, for tasks on the program's machine.
+
+Only a child can inherit them, and executors are none. So an object stays in the program, where a
+thread calls its methods for the tasks. Shared memory is mapped through the program's descriptor.
+"""
+
+import ctypes
+import mmap
+import os
+import pickle
+import threading
+import weakref
+from contextlib import suppress
+from multiprocessing import (
+    AuthenticationError,
+    connection,
+    current_process,
+    queues,
+    sharedctypes,
+    synchronize,
+)
+from typing import Any
+
+from allhands._arrays import Arrays
+from allhands._errors import ClusterError
+from allhands._pickling import dumps
+
+_SERVED = (
+    synchronize.SemLock,
+    synchronize.Condition,
+    synchronize.Event,
+    synchronize.Barrier,
+    queues.Queue,
+    queues.SimpleQueue,
+    connection.Connection,
+)
+
+_objects: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+#: Where each process serves its objects.
+_addresses: dict[int, str] = {}
+_lock = threading.Lock()
+
+
+def reduce(value: Any, arrays: Arrays) -> Any:
+    is_memory = hasattr(value, "_wrapper") and type(type(value)).__module__ == "_ctypes"
+    if not is_memory and not isinstance(value, (*_SERVED, sharedctypes.SynchronizedBase)):
+        return NotImplemented
+    if not arrays.same_machine:
+        raise pickle.PicklingError(
+            f"a {type(value).__name__} of multiprocessing cannot reach the workers of a cluster"
+        )
+    arrays.in_use[id(value)] = value
+    if isinstance(value, sharedctypes.SynchronizedBase):
+        return sharedctypes.synchronized, (value.get_obj(), value.get_lock())
+    if not is_memory:
+        _objects[id(value)] = value
+        return _Proxy, (_address(), id(value))
+    place = value._wrapper
+    if not isinstance(place, tuple):
+        (arena, start, _), _ = place._state
+        place = f"/proc/{os.getpid()}/fd/{arena.fd}", start
+    if isinstance(value, ctypes.Array):
+        return _mapped, (place, value._type_, len(value))
+    return _mapped, (place, type(value), None)
+
+
+def _mapped(place: tuple[str, int], kind: Any, length: int | None) -> Any:
+    with open(place[0], "r+b") as file:
+        memory = mmap.mmap(file.fileno(), 0)
+    value = (kind if length is None else kind * length).from_buffer(memory, place[1])
+    value._wrapper = place
+    return value
+
+
+def _address() -> str:
+    with _lock:
+        if os.getpid() not in _addresses:
+            address = f"\0allhands-{os.urandom(8).hex()}"
+            listener = connection.Listener(address, backlog=128, authkey=current_process().authkey)
+            threading.Thread(target=_accept, args=(listener,), daemon=True).start()
+            _addresses[os.getpid()] = address
+        return _addresses[os.getpid()]
+
+
+def _accept(listener: connection.Listener) -> None:
+    while True:
+        with suppress(AuthenticationError, EOFError, ConnectionError):
+            threading.Thread(target=_serve, args=(listener.accept(),), daemon=True).start()
+
+
+def _serve(link: Any) -> None:
+    """Serve one thread of one executor: a lock belongs to the thread that has taken it."""
+    with link, suppress(EOFError, OSError):
+        while True:
+            link.send_bytes(_answer(link.recv_bytes()))
+
+
+def _answer(request: bytes) -> bytes:
+    try:
+        identity, name, call = pickle.loads(request)
+        if identity not in _objects:
+            raise ClusterError("the program has dropped this object of multiprocessing")
+        found = getattr(_objects[identity], name)
+        if call is not None:
+            value = found(*call[0], **call[1])
+            return dumps(("self", None) if value is _objects[identity] else ("value", value))
+        return dumps(("method", None) if callable(found) else ("value", found))
+    except Exception as error:
+        return dumps(("error", error))
+
+
+class _Links(threading.local):
+    def __init__(self) -> None:
+        self.of: dict[tuple[int, str], Any] = {}
+
+
+_links = _Links()
+
+
+class _Proxy:
+    def __init__(self, address: str, identity: int) -> None:
+        self._address, self._identity = address, identity
+
+    def __reduce__(self) -> Any:
+        return _Proxy, (self._address, self._identity)
+
+    def __getattr__(self, name: str) -> Any:
+        if name.startswith("__"):
+            raise AttributeError(name)
+        return self._ask(name, None)
+
+    def __enter__(self) -> Any:
+        return self._ask("__enter__", ((), {}))
+
+    def __exit__(self, *exception: object) -> None:
+        self._ask("__exit__", ((None, None, None), {}))
+
+    def _ask(self, name: str, call: object) -> Any:
+        key = os.getpid(), self._address
+        if key not in _links.of:
+            _links.of[key] = connection.Client(self._address, authkey=current_process().authkey)
+        _links.of[key].send_bytes(dumps((self._identity, name, call)))
+        kind, value = _links.of[key].recv()
+        if kind == "error":
+            raise value
+        if kind == "method":
+            value = vars(self)[name] = lambda *args, **kwargs: self._ask(name, (args, kwargs))
+        return self if kind == "self" else value

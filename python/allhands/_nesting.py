@@ -1,0 +1,69 @@
+"""Which process the call of a task gets.
+
+A task has its process to itself, also while it waits. A deep recursion would need too many, so
+from some depth on a call shares the process of its waiting callers: they form a *chain*. A chain
+has no branches, so no other task enters that process.
+"""
+
+import os
+import threading
+from contextvars import ContextVar
+from typing import NamedTuple
+
+from allhands import _native
+from allhands._errors import ClusterError
+
+#: Calls up to this depth have processes of their own.
+OWN_PROCESS_DEPTH_MAX = 32
+
+#: Chains between the program and a call. Each is one more process that waits.
+CHAINS_MAX = 200
+
+ISOLATION, _CHAIN = "ALLHANDS_ISOLATION", "ALLHANDS_PYTHON_CHAIN"
+
+#: The variables of a call that has its process to itself, and of one that need not.
+ALONE = {ISOLATION: "task", _CHAIN: ""}
+SHARING = {ISOLATION: "job", _CHAIN: ""}
+
+
+class Ancestry(NamedTuple):
+    """What a call knows of its callers."""
+
+    depth: int = 0
+    #: The cached calls that they compute. To wait for one of those would never end.
+    computing: tuple[str, ...] = ()
+
+
+class _Thread(threading.local):
+    #: Of the calls that this thread makes.
+    depth = 0
+    #: The last call that has continued the chain of this thread's task.
+    link: _native.Execution | None = None
+
+
+thread = _Thread()
+computing: ContextVar[tuple[str, ...]] = ContextVar("computing", default=())
+
+
+def ancestry() -> Ancestry | None:
+    """For a call that is made now. Most have none."""
+    keys = computing.get()
+    return Ancestry(thread.depth, keys) if keys or thread.depth else None
+
+
+def is_deep() -> bool:
+    return thread.depth > OWN_PROCESS_DEPTH_MAX
+
+
+def chain() -> tuple[dict[str, str], bool]:
+    """The variables of a deep call, and whether it continues the chain of its caller."""
+    own = os.environ.get(_CHAIN, "")
+    if own and (thread.link is None or thread.link.done()):
+        return SHARING | {_CHAIN: own}, True
+    chains = int(own.partition(".")[0] or 0) + 1
+    if chains > CHAINS_MAX:
+        raise ClusterError(
+            f"tasks wait for each other in more than {OWN_PROCESS_DEPTH_MAX + CHAINS_MAX} "
+            "processes. Submit the recursive call first, or make the task an `async def`"
+        )
+    return SHARING | {_CHAIN: f"{chains}.{os.urandom(8).hex()}"}, False

@@ -1,0 +1,108 @@
+"""Where functions and classes are at home that no executor can import.
+
+A *script* is a module whose functions travel by value: `__main__`, or one loaded by its path.
+An executor has a namespace for each, which lasts as long as the process.
+"""
+
+import dis
+import functools
+import sys
+from types import CodeType, FunctionType, ModuleType
+from typing import Any, TypeAlias
+
+import cloudpickle
+
+#: A script, and the names that lead from it to a function or class.
+Place: TypeAlias = tuple[str, tuple[str, ...]]
+
+#: The type of a function with `functools.cache`.
+MEMOIZED: type[Any] = type(functools.cache(int))
+
+#: Namespaces that are not those of a module of this process.
+_received: dict[str, dict[str, Any]] = {}
+
+
+def namespace(script: object) -> dict[str, Any] | None:
+    """The globals of a script. None for any other module."""
+    if script in ("__main__", "__mp_main__"):
+        return _received.get("__main__") or vars(sys.modules["__main__"])
+    if not isinstance(script, str):
+        return None
+    if script in _received:
+        return _received[script]
+    is_script = script in cloudpickle.list_registry_pickle_by_value() and script in sys.modules
+    return vars(sys.modules[script]) if is_script else None
+
+
+def receive(script: str, package: str | None) -> dict[str, Any]:
+    """The namespace of a script in an executor."""
+    found = namespace(script)
+    if found is None:
+        found = _received[script] = {"__name__": script}
+    found["__package__"] = package
+    return found
+
+
+def script_of(function: FunctionType) -> str | None:
+    """The script whose globals a function has."""
+    name = function.__globals__.get("__name__")
+    if name == "__mp_main__":
+        # In a child that multiprocessing has spawned, `__main__` has only a copy of these.
+        _received["__main__"] = function.__globals__
+    return _canonical(name) if namespace(name) is function.__globals__ else None
+
+
+def place_of(value: Any) -> Place | None:
+    """Where a function or class is found in its script, if it has its own name there."""
+    script, name = getattr(value, "__module__", None), getattr(value, "__qualname__", None)
+    if not isinstance(name, str) or namespace(script) is None:
+        return None
+    place = _canonical(script), tuple(name.split("."))
+    return place if find(place) is value else None
+
+
+def find(place: Place) -> Any:
+    """What is at `place` now, or None."""
+    script, (first, *rest) = place
+    found = (namespace(script) or {}).get(first)
+    for name in rest:
+        found = getattr(found, name, None) if isinstance(found, type) else None
+    return found
+
+
+def _canonical(script: Any) -> str:
+    return "__main__" if script == "__mp_main__" else str(script)
+
+
+@functools.lru_cache(maxsize=4096)
+def global_names(code: CodeType) -> tuple[str, ...]:
+    """The globals that a function reads or writes, with the functions and classes in it."""
+    uses = ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_NAME")
+    names = [one.argval for one in dis.get_instructions(code) if one.opname in uses]
+    for constant in code.co_consts:
+        if isinstance(constant, CodeType):
+            names += global_names(constant)
+    own = ("__name__", "__package__", "__builtins__", "__spec__", "__annotations__")
+    return tuple(name for name in dict.fromkeys(names) if name not in own)
+
+
+class _Main(ModuleType):
+    @property
+    def __file__(self) -> str:  # type: ignore[override]
+        """A child that multiprocessing spawns would run that file."""
+        raise AttributeError("__file__")
+
+
+def adopt_spawned_main() -> None:
+    """In a child that multiprocessing has spawned, the script has another name."""
+    main = sys.modules["__main__"]
+    if main.__name__ == "__mp_main__":
+        cloudpickle.register_pickle_by_value(main)
+
+
+def clear_main() -> None:
+    """Make this executor's `__main__` the namespace of the program's."""
+    main = sys.modules["__main__"]
+    main.__class__ = _Main
+    for name in vars(main).keys() - {"__name__", "__builtins__", "__spec__", "__loader__"}:
+        del vars(main)[name]

@@ -1,0 +1,129 @@
+//! The cluster's cache for results that their callers compute.
+
+use std::sync::Arc;
+
+use allhands::__private::Entry;
+use allhands::interpreter::{self, CacheStep};
+use allhands::{CacheLimits, CacheSelection, Cluster, Delayed, Memory, delayed};
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+
+use crate::error::of_cluster;
+use crate::execution::{Execution, Given, Outcome, Parcel, Raised};
+use crate::function::{Function, Options};
+use crate::wait::apart;
+
+/// A [`CacheStep`]. Its arguments have the places of those of `function::run`, so that its key is the same.
+fn echo(outcome: Outcome, _awaited: (), _key: String, _text: String) -> Outcome {
+    outcome
+}
+
+pub(crate) fn echo_entry() -> &'static Entry {
+    let sample = delayed(echo)(Ok(Parcel::default()), (), String::new(), String::new());
+    interpreter::entry_of(&sample)
+}
+
+/// The results of one version of a function.
+#[pyclass(frozen, module = "allhands._native")]
+pub(crate) struct Results(&'static Entry);
+
+#[pymethods]
+impl Results {
+    #[new]
+    fn new(function: &Function) -> Self {
+        Self(interpreter::stand_in(echo_entry(), function.entry()))
+    }
+
+    fn ask(
+        &self,
+        py: Python<'_>,
+        options: &Options,
+        step: &str,
+        key: String,
+    ) -> PyResult<Execution> {
+        let step = match step {
+            "find" => CacheStep::Find,
+            "reserve" => CacheStep::Reserve,
+            "release" => CacheStep::Release,
+            other => return Err(PyValueError::new_err(format!("there is no step {other:?}"))),
+        };
+        self.submit(py, options, step, missing(), key)
+    }
+
+    fn store(
+        &self,
+        py: Python<'_>,
+        options: &Options,
+        key: String,
+        parcel: Given<'_>,
+        seconds: f64,
+    ) -> PyResult<Execution> {
+        let task_us = (seconds * 1e6) as u32;
+        let step = match parcel.1.is_empty() {
+            true => CacheStep::Store { task_us },
+            false => CacheStep::Upload { task_us },
+        };
+        self.submit(py, options, step, Ok(Parcel::new(parcel)?), key)
+    }
+
+    fn forget(&self, py: Python<'_>, key: String) -> PyResult<bool> {
+        let call = self.call(missing(), key, Arc::default());
+        py.detach(|| memory()?.forget(&call)).map_err(of_cluster)
+    }
+}
+
+impl Results {
+    fn call(
+        &self,
+        outcome: Outcome,
+        key: String,
+        env: Arc<[(String, String)]>,
+    ) -> Delayed<Outcome> {
+        interpreter::call(self.0, &(outcome, (), key, String::new()), env)
+    }
+
+    fn submit(
+        &self,
+        py: Python<'_>,
+        options: &Options,
+        step: CacheStep,
+        outcome: Outcome,
+        key: String,
+    ) -> PyResult<Execution> {
+        let submit = || {
+            let env = options.env().iter().cloned().chain([interpreter::variable_of(step)]);
+            let call = self.call(outcome, key, env.collect());
+            match step {
+                CacheStep::Find | CacheStep::Reserve => call.submit(),
+                // Other callers wait for these.
+                _ => call.refresh().priority(i16::MAX).submit(),
+            }
+        };
+        py.detach(submit).map(Execution::new).map_err(of_cluster)
+    }
+}
+
+/// The answer after a miss. A leader of an earlier release has a worker return it, and caches no error.
+fn missing() -> Outcome {
+    Err(Raised { text: "not in the cache".into(), retry: false, parcel: Parcel::default() })
+}
+
+fn memory() -> allhands::Result<Memory> {
+    Ok(Memory::new(&Cluster::from_env()?))
+}
+
+#[pyfunction]
+pub(crate) fn reduce_cache(
+    py: Python<'_>,
+    namespace: String,
+    function: Option<String>,
+    results: Option<u64>,
+    bytes: Option<u64>,
+    age_ms: Option<u64>,
+) -> PyResult<u64> {
+    let which = match function {
+        Some(function) => CacheSelection::Function { namespace, function },
+        None => CacheSelection::Namespace(namespace),
+    };
+    apart(py, move || memory()?.reduce(which, CacheLimits { results, bytes, age_ms }))
+}

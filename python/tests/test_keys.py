@@ -1,0 +1,176 @@
+"""Values that behave differently never share a cache key, and released keys stay."""
+
+import collections
+import dataclasses
+import datetime
+import enum
+import functools
+import math
+import random
+import sqlite3
+import types
+
+import numpy as np
+import pandas as pd
+import pytest
+
+from allhands._hashing import Key
+
+
+def key(value):
+    return Key(abs, {"x": value}, by_code=True, is_described=False)
+
+
+def defined(text, **given):
+    """`it`, as a script or a notebook cell defines it."""
+    exec(text, given := {"__name__": "__main__", **given})
+    return given["it"]
+
+
+class Side(enum.Enum):
+    BUY = 1
+    SELL = 2
+
+
+class Tagged(np.ndarray):
+    pass
+
+
+class Parent:
+    def run(self):
+        return 1
+
+
+class Child(Parent):
+    def run(self):
+        return 2
+
+
+@dataclasses.dataclass
+class Box:
+    content: object
+
+
+def tagged(tag):
+    array = np.zeros(2).view(Tagged)
+    array.tag = tag
+    return array
+
+
+def made_class(content):
+    class Model:
+        def predict(self):
+            return content
+
+    return Model()
+
+
+TRIES = "def it(x):\n try:\n  x = x.strip()\n{}  return int(x)\n{}"
+CATCH = " except ValueError:\n  return 0\n"
+
+#: No two of them behave alike.
+LEAVES = [
+    *(lambda one=one: one for one in (None, 0, 1, True, 0.0, -0.0, 1.0, "1", b"1", (), Side.BUY)),
+    *(lambda t=t: np.zeros(2, t) for t in ("i4", "f4", ">i4", "M8[s]", "m8[s]", "M8[ms]")),
+    *(lambda m=m: np.ma.array([1, 2], mask=m) for m in ([0, 1], [1, 0], [0, 0])),
+    *(lambda t=t: np.dtype(t) for t in ("i4", "f4")),
+    *(lambda t=t: tagged(t) for t in "ab"),
+    *(lambda c=c: pd.DataFrame({c: [1]}) for c in "ab"),
+    *(lambda o=o: collections.OrderedDict.fromkeys(o) for o in ("ab", "ba")),
+    *(lambda f=f: collections.namedtuple("Row", f)(1, 2) for f in ("a b", "b a")),
+    *(lambda n=n: enum.Enum("Kind", n)(1) for n in ("A B", "B A")),
+    *(
+        lambda text=text: defined(text)
+        for text in (
+            "it = lambda a: a",
+            "it = lambda *a: a",
+            "it = lambda **a: a",
+            "it = lambda *, a: a",
+            TRIES.format("", CATCH),
+            TRIES.format(CATCH + " else:\n", ""),
+            "import math as m\nit = lambda x: m.sqrt(x)",
+            "import cmath as m\nit = lambda x: m.sqrt(x)",
+            "class A:\n def f(self): return 1\nit = A()",
+            "class A:\n def f(self): return 2\nit = A()",
+            "class A:\n f = property(lambda self: 3)\nit = A()",
+            "class A:\n f = property(lambda self: 4)\nit = A()",
+        )
+    ),
+    lambda: Child().run,
+    lambda: super(Child, Child()).run,
+]
+
+#: Each holds one value, in its own way.
+HOLDERS = [
+    lambda x: [x],
+    lambda x: (x, 2),
+    lambda x: (2, x),
+    lambda x: {"a": x},
+    lambda x: {None: x, "a": 2},
+    lambda x: collections.defaultdict(int, {Side.BUY: x, Side.SELL: 2}),
+    lambda x: collections.OrderedDict({None: x, "a": 2}),
+    lambda x: collections.deque([x]),
+    lambda x: types.SimpleNamespace(a=x),
+    lambda x: functools.partial(print, x),
+    lambda x: lambda: x,
+    lambda x: lambda a=x: a,
+    lambda x: {lambda: x, None},
+    lambda x: functools.cache(lambda: [x]),
+    lambda x: defined("it = lambda: g", g=x),
+    lambda x: defined("def inner(): return g\ndef it(): return inner()", g=x),
+    lambda x: defined("class it:\n a = g", g=x),
+    lambda x: defined("class A:\n def f(self): return g\nit = A().f", g=x),
+    made_class,
+    Box,
+]
+
+
+def build(recipe):
+    leaf, *holders = recipe
+    return functools.reduce(lambda value, at: HOLDERS[at](value), holders, LEAVES[leaf]())
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_only_equal_values_share_a_key(seed):
+    draw, recipes = random.Random(seed), {}
+    for _ in range(12):
+        holders = [draw.randrange(len(HOLDERS)) for _ in range(draw.randrange(4))]
+        for leaf in range(len(LEAVES)):
+            recipe = leaf, *holders
+            try:
+                digest = key(build(recipe)).digest
+            except Exception as error:
+                # A value may be refused, but only as one that cannot be pickled.
+                assert "pickle" in repr(error).lower(), recipe  # noqa: PT017
+                continue
+            assert recipes.setdefault(digest, recipe) == recipe
+            assert key(build(recipe)).digest == digest, recipe
+    assert len(recipes) > 200
+
+
+def test_closures_over_what_cannot_be_pickled_differ():
+    def reader(connection, settings):
+        return lambda: (connection, settings)
+
+    one, other = sqlite3.connect(":memory:"), sqlite3.connect(":memory:")
+    cases = [(one, 1), (other, 1), (one, {"at": one, "n": 1}), (one, {"at": one, "n": 2})]
+    assert len({key(reader(*case)).digest for case in cases * 2}) == len(cases)
+    one.close(), other.close()
+
+
+#: With the start of the keys that release 0.1.0 has made of them.
+RELEASED = [
+    ({"b": [1, 2.5], "a": (None, b"x")}, "ca88296b1ff4502b"),
+    ({None, "a"}, "4331c51a0d2f5521"),
+    (frozenset({1, 2}), "57bd42cc944f0ae1"),
+    (np.arange(6).reshape(2, 3).T, "57eeabaa8bf48494"),
+    (np.dtype("f4"), "b6bffe6007e2b547"),
+    (datetime.date(2020, 1, 2), "c6d88f1703503025"),
+    (functools.partial(math.pow, 2), "a043a4a149e336ea"),
+    (collections.defaultdict(int, b=1, a=2), "c633b756684fa1fb"),
+]
+
+
+@pytest.mark.parametrize(("value", "digest"), RELEASED)
+def test_released_keys_stay(value, digest):
+    assert key(value).digest[:16] == digest

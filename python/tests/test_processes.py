@@ -1,0 +1,221 @@
+"""Which tasks share a process, what they find in it, and how it ends."""
+
+import asyncio
+import multiprocessing
+import os
+import queue
+import random
+import tempfile
+from concurrent import futures
+from pathlib import Path
+
+import pytest
+from support import until
+
+import allhands
+from allhands import Executor, Parallel, _nesting, delayed, task
+
+pytestmark = pytest.mark.usefixtures("cluster")
+
+
+@pytest.fixture
+def embedded(cluster):
+    if cluster != "embedded":
+        pytest.skip("workers are not on the program's machine")
+
+
+@pytest.mark.parametrize("wait", ["task", "Parallel"])
+def test_a_waiting_task_keeps_its_random_state(wait):
+    def simulate(seed):
+        random.seed(seed)
+        if wait == "task":
+            task(random.seed)(-1)
+        else:
+            Parallel()([delayed(random.seed)(-1)] * 2)
+        return random.random()
+
+    got = Parallel(batch_size=1)(map(delayed(simulate), range(8)))
+    assert got == [random.Random(seed).random() for seed in range(8)]
+
+
+def test_tasks_that_wait_for_one_thing_do_not_all_get_a_process():
+    gate = task(abs, delay=1.5).submit(-1)
+    wait = task(lambda gate: (gate.result(), os.getpid()))
+    seen = [one.result() for one in [wait.submit(gate) for _ in range(100)]]
+    assert {value for value, _ in seen} == {1}
+    assert len({process for _, process in seen}) < 40
+
+
+def test_a_deep_recursion_shares_the_processes_of_its_callers():
+    @task
+    def descend(levels):
+        return [os.getpid(), *(descend(levels - 1) if levels else [])]
+
+    processes = descend(150)
+    own = _nesting.OWN_PROCESS_DEPTH_MAX + 1
+    assert len(set(processes[:own])) == own
+    assert len(set(processes[own:])) <= 2
+
+
+def test_branches_of_a_deep_recursion_keep_apart():
+    @task
+    def simulate(seed):
+        random.seed(seed)
+        task(abs, delay=0.1)(0)
+        return random.random()
+
+    @task
+    def branch(is_deep):
+        if not is_deep:
+            _nesting.thread.depth = _nesting.OWN_PROCESS_DEPTH_MAX + 1
+            return branch(True)
+        return [one.result() for one in [simulate.submit(seed) for seed in range(3)]]
+
+    assert branch(False) == [random.Random(seed).random() for seed in range(3)]
+
+
+def test_async_tasks_wait_side_by_side():
+    gate = task(abs, delay=0.5).submit(-1)
+
+    @task
+    async def wait(gate):
+        never = task(abs, delay=1000).submit(0)
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(never, 0.01)
+        never.cancel()
+        return await gate, os.getpid()
+
+    async def main():
+        return await asyncio.gather(*(wait.submit(gate) for _ in range(12)))
+
+    seen = asyncio.run(main())
+    assert {value for value, _ in seen} == {1}
+    assert len({process for _, process in seen}) <= 6
+
+
+def test_coroutines_run_wherever_they_are_called():
+    async def double(n):
+        return 2 * n
+
+    for options in {}, {"n_jobs": 1}, {"n_jobs": 4, "prefer": "threads"}:
+        assert Parallel(**options)([delayed(double)(1)]) == [2]
+    with Executor() as executor:
+        assert list(executor.map(double, [1])) == [2]
+
+
+def test_each_executor_has_processes_of_its_own():
+    for word in "one", "two":
+        with Executor(1) as executor:
+            assert executor.submit(lambda x: os.environ.setdefault("W", x), word).result() == word
+
+
+def test_max_tasks_per_child():
+    with Executor(1, max_tasks_per_child=2) as executor:
+        processes = list(executor.map(lambda _: os.getpid(), range(6)))
+    assert max(map(processes.count, processes)) <= 2
+
+
+def test_a_crash_is_a_broken_pool():
+    with Executor(1) as executor:
+        error = executor.submit(os._exit, 1).exception()
+    assert isinstance(error, futures.process.BrokenProcessPool)
+    assert isinstance(error, allhands.TaskCrashedError)
+
+
+def test_variables_and_directory_are_those_of_the_call(embedded, tmp_path, monkeypatch):
+    def look():
+        return os.getenv("MODE"), os.getcwd()
+
+    with Executor(1) as executor:
+        sent, wanted = [], []
+        for mode in None, "train", "test", None:
+            monkeypatch.setenv("MODE", mode) if mode else monkeypatch.delenv("MODE", False)
+            monkeypatch.chdir(tempfile.mkdtemp(dir=tmp_path))
+            sent.append(executor.submit(look))
+            wanted.append(look())
+        assert [one.result() for one in sent] == wanted
+
+
+def test_objects_of_multiprocessing_reach_tasks(embedded):
+    lock, told, total = multiprocessing.Lock(), multiprocessing.Queue(), multiprocessing.Value("i")
+    squares = multiprocessing.RawArray("d", 6)
+
+    def work(n):
+        with total.get_lock():
+            total.value += n
+        with lock:
+            squares[n] = n * n
+        told.put(n)
+
+    Parallel(batch_size=1)(map(delayed(work), range(6)))
+    assert (total.value, squares[:]) == (15, [0, 1, 4, 9, 16, 25])
+    assert {told.get() for _ in range(6)} == set(range(6))
+    with pytest.raises(queue.Empty):
+        task(lambda: told.get_nowait())()
+
+
+def test_a_lock_cannot_reach_a_cluster(cluster):
+    if cluster == "embedded":
+        pytest.skip("it can")
+    with pytest.raises(Exception, match="Lock of multiprocessing cannot reach"):
+        Executor(1, initializer=id, initargs=(multiprocessing.Lock(),))
+
+
+def test_executors_end_in_order_with_their_job(program, tmp_path, cluster):
+    ended = program("""
+        import atexit, functools, os, pathlib, tempfile, allhands
+        @functools.cache
+        def journal():
+            atexit.register(pathlib.Path("closed").touch)
+            return open("rows", "w")
+        def record():
+            print("row", file=journal())
+            return tempfile.mkstemp()[1]
+        def crash():
+            os._exit(1)
+        path = allhands.task(record)()
+        allhands.Executor().submit(crash).exception()
+        assert os.path.exists(path)
+        print(path)
+    """)
+    until((tmp_path / "closed").exists)
+    until(lambda: (tmp_path / "rows").read_text() == "row\n")
+    temporary = Path(ended.stdout.strip())
+    if cluster == "embedded":
+        assert temporary.parent == Path(tempfile.gettempdir())
+        temporary.unlink()
+    until(lambda: not temporary.exists())
+
+
+def test_a_program_goes_on_when_its_temporary_files_are_cleaned(embedded, program, tmp_path):
+    (tmp_path / "long.py").write_text("def f(): return 1\n" + "#" * 5000)
+    text = """
+        import os, pathlib, shutil, allhands, long
+        allhands.task(long.f)()
+        for folder in pathlib.Path(os.environ["TMPDIR"]).iterdir():
+            shutil.rmtree(folder)
+        print(allhands.Executor().submit(long.f).result())
+    """
+    with tempfile.TemporaryDirectory() as folder:
+        assert program(text, TMPDIR=folder).stdout == "1\n"
+
+
+def test_green_threads_go_on_while_one_waits(program):
+    ended = program("""
+        from gevent import monkey; monkey.patch_all()
+        import gevent, os, pathlib, time, allhands
+        def wait():
+            while not os.path.exists("go"):
+                __import__("time").sleep(0.01)
+            return 1
+        gevent.spawn_later(0.05, pathlib.Path("go").touch)
+        print(allhands.Parallel()([allhands.delayed(wait)()]))
+        with allhands.Executor() as executor:
+            print(list(executor.map(abs, [-1, -2])))
+    """)
+    assert ended.stdout == "[1]\n[1, 2]\n"
+
+
+def test_thread_pools_get_one_core():
+    names = ["OMP_NUM_THREADS", "NUMBA_NUM_THREADS", "POLARS_MAX_THREADS"]
+    assert Parallel()(map(delayed(os.getenv), names)) == ["1"] * 3
