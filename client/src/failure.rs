@@ -17,7 +17,8 @@ use serde::{Deserialize, Serialize};
 /// ```
 ///
 /// That conversion is possible only because `Failure` does not implement `Error` itself. `?`
-/// converts a `Failure` into a `Box<dyn Error + Send + Sync>`.
+/// converts a `Failure` into an `anyhow::Error`, a `Box<dyn Error + Send + Sync>` and, with the
+/// feature `eyre`, an `eyre::Report`. They keep its causes.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Failure {
     message: String,
@@ -130,6 +131,19 @@ impl From<Failure> for Box<dyn Error> {
     }
 }
 
+impl From<Failure> for anyhow::Error {
+    fn from(failure: Failure) -> Self {
+        Self::new(Link::from(failure))
+    }
+}
+
+#[cfg(feature = "eyre")]
+impl From<Failure> for eyre::Report {
+    fn from(failure: Failure) -> Self {
+        Self::new(Link::from(failure))
+    }
+}
+
 /// An error type without serde that a task may return. The caller receives a [`Failure`] instead.
 ///
 /// The common errors of the standard library implement this trait. This implementation for your own
@@ -222,6 +236,8 @@ mod tests {
         let error: Box<dyn Error + Send + Sync> = failure.clone().into();
         assert_eq!(error.source().unwrap().to_string(), "inner");
         assert_eq!(error.into_failure(), failure);
+        assert_eq!(format!("{:#}", eyre::Report::from(failure.clone())), "outer: inner");
+        assert_eq!(format!("{:#}", anyhow::Error::from(failure)), "outer: inner");
     }
 
     #[test]

@@ -36,6 +36,26 @@ fn outer(n: u64) -> anyhow::Result<u64> {
     inner(n).context("reading the page")
 }
 
+fn passes_on(n: u64) -> anyhow::Result<u64> {
+    Ok(allhands::call(outer, (n,)).submit()?.result()??)
+}
+
+/// `?` converts each error of this crate.
+const _: fn() = || {
+    fn converts<E: Into<anyhow::Error>>() {}
+    converts::<Failure>();
+    converts::<allhands::Error>();
+    converts::<allhands::RunError>();
+    converts::<allhands::TaskError>();
+    converts::<allhands::TryError<Failure>>();
+    converts::<allhands::Cancelled>();
+    converts::<allhands::ArgumentError>();
+    converts::<allhands::DecodeError>();
+    converts::<allhands::EncodeError>();
+    converts::<allhands::NotInExecutable>();
+    converts::<allhands::UnknownFunction>();
+};
+
 #[allhands::task]
 fn sum(numbers: &Shared<[f64]>) -> f64 {
     numbers.iter().sum()
@@ -93,6 +113,8 @@ fn main() -> allhands::Result<()> {
     assert!(error.contains("the device is off") && error.contains("formatting"), "{error}");
     let error = anyhow::Error::from_boxed(DeviceError.into_failure().into());
     assert_eq!(error.chain().count(), 2);
+    let error = parallel.try_run([delayed(passes_on)(1)]).unwrap_err().into_error().unwrap();
+    assert_eq!(format!("{error:#}"), "reading the page: no 1");
 
     assert_eq!(parallel.run([allhands::call(converted, ("7",))])?, [Ok(7)]);
     assert_eq!(parallel.run([delayed(|n: u64| unsafe { unchecked(n) })(1)])?, [2]);
