@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_common::role::Role;
-use axum::extract::{ConnectInfo, Path, Request, State};
+use allhands_coordinator::Asker;
+use axum::Extension;
+use axum::extract::{Path, Request, State};
 use axum::http::header::{self, HeaderName};
 use axum::http::uri::Authority;
 use axum::http::{HeaderValue, StatusCode};
@@ -24,7 +26,7 @@ const LOGIN_LIFE: Duration = Duration::from_hours(12);
 /// Passes only requests that come over loopback or TLS, and that no other site has triggered.
 pub(crate) async fn check_origin(
     State(site): State<Arc<Site>>,
-    ConnectInfo(peer): ConnectInfo<Peer>,
+    Extension(peer): Extension<Peer>,
     request: Request,
     next: Next,
 ) -> Result<Response, Problem> {
@@ -51,7 +53,7 @@ pub(crate) async fn check_origin(
 /// Gives a request its [`Viewer`], or refuses it.
 pub(crate) async fn admit(
     State(site): State<Arc<Site>>,
-    ConnectInfo(peer): ConnectInfo<Peer>,
+    Extension(peer): Extension<Peer>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, Problem> {
@@ -75,7 +77,7 @@ pub(crate) async fn admit(
 /// Turns the ticket of a link into a cookie.
 pub(crate) async fn log_in(
     State(site): State<Arc<Site>>,
-    ConnectInfo(peer): ConnectInfo<Peer>,
+    Extension(peer): Extension<Peer>,
     Path(ticket): Path<String>,
 ) -> Result<impl IntoResponse, Problem> {
     let secret = site.observer.redeem(&ticket).and_then(|name| site.logins.issue(name, LOGIN_LIFE));

@@ -5,7 +5,7 @@
 //!
 //! | | |
 //! |---|---|
-//! | `listener`, `access` | plain HTTP and TLS on one port; who may look, and who may cancel |
+//! | `listener`, `access` | plain HTTP and TLS on one port, and its limits; who may look, and who may cancel |
 //! | `site` | the data of pages: from the leader for running jobs, and from this coordinator's history for the rest |
 //! | `pages` | a file for each page |
 //! | `draw` | timelines and graphs |
@@ -35,7 +35,7 @@ use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
 
-use listener::{Listener, Peer};
+use listener::Limits;
 use site::Site;
 
 /// How the pages are served.
@@ -89,8 +89,7 @@ pub async fn serve(config: Config, observer: Observer, open: Router) -> Result<(
         .layer(map_response(access::protect))
         .with_state(site)
         .merge(open);
-    let listener = Listener::new(listener, TlsAcceptor::from(Arc::new(tls)));
-    Ok(axum::serve(listener, router.into_make_service_with_connect_info::<Peer>()).await?)
+    match listener::serve(listener, TlsAcceptor::from(Arc::new(tls)), router, Limits::USUAL).await {}
 }
 
 fn read_certificate(

@@ -1,13 +1,22 @@
-//! Plain HTTP and TLS on one port, told apart by the first byte. Prometheus can keep using plain HTTP where pages need TLS.
+//! The port: plain HTTP and TLS, told apart by the first byte, so that Prometheus can use plain HTTP where pages need TLS.
+//!
+//! Anybody may connect without a login, so connections are limited in number and in time.
 
+use std::collections::VecDeque;
+use std::convert::Infallible;
 use std::io;
+use std::pin::pin;
 use std::time::Duration;
 
 use allhands_common::net::peer::PeerIdentity;
-use axum::extract::connect_info::Connected;
-use axum::serve::{self, IncomingStream};
+use axum::Router;
+use axum::serve::Listener;
+use hyper::server::conn::http1;
+use hyper::service::{Service as _, service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::task::JoinSet;
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
@@ -16,15 +25,32 @@ use tokio_util::either::Either;
 /// The first byte of a TLS handshake. No method of HTTP begins with it.
 const HANDSHAKE: u8 = 0x16;
 
-/// Timeout for a connection's first byte and its TLS handshake.
-const GREETING: Duration = Duration::from_secs(10);
+/// Limit on the head of a request. A browser sends the cookies of all ports of a host, up to 4 KiB each.
+const HEAD_BYTES_MAX: usize = 64 << 10;
 
-/// Limit on connections in that stage. More wait in the kernel.
-const GREETINGS_MAX: usize = 512;
+/// What a connection may take.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Limits {
+    /// Open connections. A further one closes the oldest: making it wait would let idle peers keep `/healthz` from answering.
+    connections_max: usize,
+    /// For the first byte with the TLS handshake, and then for the head of each request. No route reads a body.
+    request: Duration,
+    /// After this time a connection takes no further request, and its last response has the same time again.
+    life: Duration,
+}
+
+impl Limits {
+    /// A browser opens six connections, and a process may have only 1,024 files. Ten minutes carry a trace of 75 MB at 1 Mbit/s.
+    pub(crate) const USUAL: Self = Self {
+        connections_max: 256,
+        request: Duration::from_secs(10),
+        life: Duration::from_mins(10),
+    };
+}
 
 type Stream = Either<TcpStream, Box<TlsStream<TcpStream>>>;
 
-/// What is known about the other end of a connection.
+/// What is known about the other end of a connection. Each request has it as an extension.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Peer {
     pub(crate) is_encrypted: bool,
@@ -32,47 +58,50 @@ pub(crate) struct Peer {
     pub(crate) identity: Option<PeerIdentity>,
 }
 
-pub(crate) struct Listener {
-    tcp: TcpListener,
+/// Answers requests with `router`, for ever.
+pub(crate) async fn serve(
+    mut tcp: TcpListener,
     tls: TlsAcceptor,
-    greetings: JoinSet<Option<(Stream, Peer)>>,
-}
-
-impl Listener {
-    pub(crate) fn new(tcp: TcpListener, tls: TlsAcceptor) -> Self {
-        Self { tcp, tls, greetings: JoinSet::new() }
-    }
-}
-
-impl serve::Listener for Listener {
-    type Io = Stream;
-    type Addr = Peer;
-
-    async fn accept(&mut self) -> (Stream, Peer) {
-        loop {
-            tokio::select! {
-                (stream, _) = serve::Listener::accept(&mut self.tcp), if self.greetings.len() < GREETINGS_MAX => {
-                    let greeting = timeout(GREETING, greet(stream, self.tls.clone()));
-                    self.greetings.spawn(async { greeting.await.ok()?.ok() });
-                }
-                Some(greeted) = self.greetings.join_next() => {
-                    if let Ok(Some(greeted)) = greeted {
-                        return greeted;
-                    }
-                }
-            }
+    router: Router,
+    limits: Limits,
+) -> Infallible {
+    let mut connections: VecDeque<JoinHandle<Option<()>>> = VecDeque::new();
+    loop {
+        // axum's `accept` pauses and tries again if the process is out of files.
+        let (stream, _) = Listener::accept(&mut tcp).await;
+        connections.retain(|connection| !connection.is_finished());
+        if connections.len() >= limits.connections_max
+            && let Some(oldest) = connections.pop_front()
+        {
+            oldest.abort();
+            _ = oldest.await;
         }
-    }
-
-    fn local_addr(&self) -> io::Result<Peer> {
-        Ok(Peer::default())
+        let connection = serve_connection(stream, tls.clone(), router.clone(), limits);
+        connections.push_back(tokio::spawn(connection));
     }
 }
 
-impl Connected<IncomingStream<'_, Listener>> for Peer {
-    fn connect_info(stream: IncomingStream<'_, Listener>) -> Self {
-        stream.remote_addr().clone()
+/// Returns `None` if the connection fails or is too slow, which concerns only its peer.
+async fn serve_connection(
+    stream: TcpStream,
+    tls: TlsAcceptor,
+    router: Router,
+    limits: Limits,
+) -> Option<()> {
+    let (stream, peer) = timeout(limits.request, greet(stream, tls)).await.ok()?.ok()?;
+    let router = TowerToHyperService::new(router);
+    let service = service_fn(move |mut request| {
+        request.extensions_mut().insert(peer.clone());
+        router.call(request)
+    });
+    let mut http = http1::Builder::new();
+    http.timer(TokioTimer::new()).header_read_timeout(limits.request).max_buf_size(HEAD_BYTES_MAX);
+    let mut connection = pin!(http.serve_connection(TokioIo::new(stream), service));
+    if let Ok(ended) = timeout(limits.life, connection.as_mut()).await {
+        return ended.ok();
     }
+    connection.as_mut().graceful_shutdown();
+    timeout(limits.life, connection).await.ok()?.ok()
 }
 
 async fn greet(stream: TcpStream, tls: TlsAcceptor) -> io::Result<(Stream, Peer)> {
@@ -86,4 +115,81 @@ async fn greet(stream: TcpStream, tls: TlsAcceptor) -> io::Result<(Stream, Peer)
     let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
     let identity = leaf.and_then(|leaf| PeerIdentity::from_certificate(leaf).ok());
     Ok((Either::Right(Box::new(stream)), Peer { is_encrypted: true, identity }))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::SocketAddr;
+    use std::sync::Arc;
+
+    use axum::body::Body;
+    use axum::routing::get;
+    use futures_util::stream;
+    use rustls::ServerConfig;
+    use rustls::server::ResolvesServerCertUsingSni;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    const SOON: Duration = Duration::from_millis(50);
+    const NEVER: Duration = Duration::from_hours(1);
+    const NO_LIMITS: Limits = Limits { connections_max: usize::MAX, request: NEVER, life: NEVER };
+
+    async fn start(limits: Limits) -> SocketAddr {
+        let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = tcp.local_addr().unwrap();
+        let tls = ServerConfig::builder()
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(ResolvesServerCertUsingSni::new()));
+        let endless = async || Body::from_stream(stream::pending::<io::Result<String>>());
+        let router = Router::new().route("/", get("fine")).route("/endless", get(endless));
+        tokio::spawn(serve(tcp, Arc::new(tls).into(), router, limits));
+        address
+    }
+
+    async fn send(address: SocketAddr, text: &str) -> TcpStream {
+        let mut stream = TcpStream::connect(address).await.unwrap();
+        stream.write_all(text.as_bytes()).await.unwrap();
+        stream
+    }
+
+    /// What the server says until it closes the connection, or resets it.
+    async fn until_closed(mut stream: TcpStream) -> String {
+        let mut said = Vec::new();
+        let read = timeout(Duration::from_mins(1), stream.read_to_end(&mut said)).await;
+        assert!(read.is_ok(), "the connection stays open");
+        String::from_utf8_lossy(&said).into_owned()
+    }
+
+    #[tokio::test]
+    async fn a_peer_that_falls_silent_is_closed_in_every_phase() {
+        let address = start(Limits { request: SOON, ..NO_LIMITS }).await;
+        for text in [
+            "",
+            "\x16\x03\x01",
+            "GET / HTTP/1.1\r\n",
+            "GET / HTTP/1.1\r\n\r\n",
+            "GET / HTTP/1.1\r\nContent-Length: 9\r\n\r\nhalf",
+        ] {
+            until_closed(send(address, text).await).await;
+        }
+    }
+
+    #[tokio::test]
+    async fn a_response_that_never_ends_is_cut() {
+        let address = start(Limits { life: SOON, ..NO_LIMITS }).await;
+        until_closed(send(address, "GET /endless HTTP/1.1\r\n\r\n").await).await;
+    }
+
+    #[tokio::test]
+    async fn a_connection_beyond_the_limit_is_served_in_the_place_of_the_oldest() {
+        let address = start(Limits { connections_max: 2, ..NO_LIMITS }).await;
+        let (begun, rest) = ("GET / HTTP/1.1\r\n", "Connection: close\r\n\r\n");
+        let (oldest, mut second) = (send(address, begun).await, send(address, begun).await);
+        let third = send(address, &format!("{begun}{rest}")).await;
+        assert!(until_closed(third).await.ends_with("fine"));
+        assert_eq!(until_closed(oldest).await, "");
+        second.write_all(rest.as_bytes()).await.unwrap();
+        assert!(until_closed(second).await.ends_with("fine"));
+    }
 }
