@@ -2,6 +2,7 @@
 
 use std::io::{IsTerminal, Write, stderr};
 
+use tracing::level_filters::LevelFilter;
 use tracing_subscriber::EnvFilter;
 
 /// The default filter of daemons. It hides the openraft warnings that a healthy cluster causes too:
@@ -15,19 +16,16 @@ const DAEMON: &str = "info,raft_log=warn,chunked_wal=warn,openraft=warn,openraft
                       openraft::replication::snapshot_transmitter=warn";
 const COMMAND: &str = "warn";
 
-/// Starts logging with `filter`. An invalid filter causes a warning, and the default is used.
+/// What a filter without a general level logs of the modules that it does not name.
+const UNNAMED: &str = "warn,openraft=error";
+
+/// Starts logging with `filter`. A mistake in it causes a warning and no refusal: `RUST_LOG` may be meant for another program.
 pub(crate) fn start(filter: Option<&str>, daemon: bool) {
-    let usual = || EnvFilter::new(if daemon { DAEMON } else { COMMAND });
-    let asked = filter.filter(|text| !text.is_empty()).map(EnvFilter::try_new);
-    let filter = match asked {
-        Some(Ok(filter)) => filter,
-        Some(Err(error)) => {
-            // A failure to print cannot be reported.
-            let _ = writeln!(stderr(), "warning: --log or RUST_LOG is no filter: {error}");
-            usual()
-        }
-        None => usual(),
-    };
+    let usual = if daemon { DAEMON } else { COMMAND };
+    let filter = parse(filter.unwrap_or_default(), usual, |mistake| {
+        // A failure to print cannot be reported.
+        let _ = writeln!(stderr(), "warning: --log or RUST_LOG: {mistake}");
+    });
     // https://no-color.org: any non-empty value counts.
     let is_plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
     tracing_subscriber::fmt()
@@ -35,4 +33,56 @@ pub(crate) fn start(filter: Option<&str>, daemon: bool) {
         .with_writer(stderr)
         .with_ansi(stderr().is_terminal() && !is_plain)
         .init();
+}
+
+/// Reads a filter so that no typo silences the log. `EnvFilter` alone takes any unknown word for a module, and then drops all
+/// that other modules log.
+fn parse(text: &str, usual: &str, mut warn: impl FnMut(String)) -> EnvFilter {
+    let is_level = |word: &str| word.parse::<LevelFilter>().is_ok();
+    let mut directives = Vec::new();
+    for directive in text.split(',').map(str::trim).filter(|one| !one.is_empty()) {
+        let (module, level) = directive.split_at(directive.rfind('=').map_or(0, |at| at + 1));
+        let level = if level.eq_ignore_ascii_case("warning") { "warn" } else { level };
+        if module.is_empty() && !is_level(level) && level.chars().all(char::is_alphabetic) {
+            warn(format!(
+                "`{level}` is taken for a module: the levels are off, error, warn, info, debug and trace"
+            ));
+        }
+        directives.push(format!("{module}{level}"));
+    }
+    if directives.is_empty() {
+        return EnvFilter::new(usual);
+    }
+    if !directives.iter().any(|one| is_level(one)) {
+        directives.insert(0, UNNAMED.into());
+    }
+    EnvFilter::try_new(directives.join(",")).unwrap_or_else(|error| {
+        warn(format!("`{text}` is no filter, and is ignored: {error}"));
+        EnvFilter::new(usual)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_off_silences_the_log() {
+        for (text, means, mistake) in [
+            ("off", "off", ""),
+            (" ", "info", ""),
+            ("warning", "warn", ""),
+            ("quinn=WARNING, debug", "quinn=warn,debug", ""),
+            ("allhands_wroker=debug", "allhands_wroker=debug,openraft=error,warn", ""),
+            ("openraft=debug", "openraft=debug,warn", ""),
+            ("allhands_worker", "allhands_worker=trace,openraft=error,warn", ""),
+            ("inof", "inof=trace,openraft=error,warn", "`inof` is taken for a module"),
+            ("quinn=inof", "info", "`quinn=inof` is no filter"),
+        ] {
+            let mut said = String::new();
+            let filter = parse(text, "info", |warning| said += &warning);
+            assert_eq!(filter.to_string(), EnvFilter::new(means).to_string(), "{text}");
+            assert!(said.starts_with(mistake) && said.is_empty() == mistake.is_empty(), "{said}");
+        }
+    }
 }
