@@ -24,6 +24,9 @@ use crate::output;
 /// The fixed data port of cloud workers, so that a firewall can allow it. The playbooks use the same.
 const DATA_PORT: u16 = 7102;
 
+/// Where a machine of AWS or Azure asks its cloud about itself.
+const METADATA: &str = "http://169.254.169.254";
+
 /// How long to look for a leader: at boot the network may take a while.
 const PATIENCE: Duration = Duration::from_secs(60);
 
@@ -150,31 +153,79 @@ pub(crate) fn script(
     let configuration = toml::Table::from_iter(flags).to_string();
     let variables = [
         ("archive", archive.unwrap_or_default()),
-        ("notice", spot.map_or("", spot_notice_command)),
+        ("notice", &spot.map(|cloud| spot_notice_command(cloud, METADATA)).unwrap_or_default()),
         ("configuration", &configuration),
     ];
     let variables = variables.map(|(name, value)| format!("{name}={}\n", output::quote(value)));
     format!("#!/bin/sh\n{}{}", variables.concat(), include_str!("join/script.sh"))
 }
 
-/// A shell command that succeeds once the cloud has announced the machine's termination.
-const fn spot_notice_command(cloud: Spot) -> &'static str {
-    match cloud {
-        Spot::Aws => {
-            "token=$(curl -sfX PUT -H X-aws-ec2-metadata-token-ttl-seconds:60 \
-             http://169.254.169.254/latest/api/token) && curl -sfo /dev/null -H X-aws-ec2-metadata-token:$token \
-             http://169.254.169.254/latest/meta-data/spot/instance-action"
-        }
-        Spot::Azure => {
-            "curl -sf -H Metadata:true 'http://169.254.169.254/metadata/scheduledevents?api-version=2020-07-01' | \
-             grep -q Preempt"
-        }
-    }
+/// A shell command that succeeds once the cloud's service at `metadata` has announced this machine's termination.
+fn spot_notice_command(cloud: Spot, metadata: &str) -> String {
+    let command = match cloud {
+        Spot::Aws => include_str!("join/aws.sh"),
+        Spot::Azure => include_str!("join/azure.sh"),
+    };
+    format!("metadata={metadata}\n{command}")
 }
 
 #[cfg(test)]
 mod tests {
+    use std::future::IntoFuture as _;
+    use std::process::Command;
+
+    use axum::Router;
+    use axum::routing::{get, put};
+    use serde_json::json;
+    use tokio::net::TcpListener;
+
     use super::*;
+
+    /// Whether the machine would drain if its cloud answered like `mock`.
+    async fn drains(cloud: Spot, mock: Router) -> bool {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let metadata = format!("http://{}", listener.local_addr().unwrap());
+        tokio::spawn(axum::serve(listener, mock).into_future());
+        let mut shell = Command::new("sh");
+        shell.arg("-c").arg(spot_notice_command(cloud, &metadata));
+        let ended = tokio::task::spawn_blocking(move || shell.status());
+        ended.await.unwrap().unwrap().success()
+    }
+
+    #[tokio::test]
+    async fn on_azure_only_the_machine_that_is_preempted_drains() {
+        let event = |kind: &str, names: &[&str]| {
+            json!({
+                "EventType": kind, "ResourceType": "VirtualMachine", "Resources": names, "Description": "Preempt pool_1",
+            })
+        };
+        for (events, expected) in [
+            (vec![], false),
+            (vec![event("Preempt", &["pool_1"])], true),
+            (vec![event("Freeze", &["pool_2"]), event("Preempt", &["pool_3", "Pool_1"])], true),
+            (vec![event("Preempt", &["pool_10", "other-pool_1"])], false),
+            (vec![event("Preempt", &["pool_2"]), event("Freeze", &["pool_1"])], false),
+        ] {
+            let document = json!({ "DocumentIncarnation": 1, "Events": events });
+            for text in [format!("{document}"), format!("{document:#}")] {
+                let nameless = Router::new().route("/metadata/scheduledevents", get(text));
+                let mock = nameless.clone().route("/metadata/instance/compute/name", get("pool_1"));
+                assert_eq!(drains(Spot::Azure, mock).await, expected, "{document}");
+                assert!(!drains(Spot::Azure, nameless).await, "{document}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn on_aws_a_machine_drains_at_its_notice() {
+        let calm = Router::new().route("/latest/api/token", put("secret"));
+        let notice = get(r#"{"action": "terminate"}"#);
+        assert!(
+            drains(Spot::Aws, calm.clone().route("/latest/meta-data/spot/instance-action", notice))
+                .await
+        );
+        assert!(!drains(Spot::Aws, calm).await);
+    }
 
     /// `packaging/test` tests what the script does on a machine.
     #[test]
@@ -184,7 +235,7 @@ mod tests {
         let script = script(coordinators, &token, None, Some(Spot::Aws));
         let (variables, _) = script.split_once("set -eu").unwrap();
         let read = format!("{variables}\nprintf %s \"$configuration\"");
-        let read = std::process::Command::new("sh").args(["-c", &read]).output().unwrap().stdout;
+        let read = Command::new("sh").args(["-c", &read]).output().unwrap().stdout;
         let read: toml::Table = String::from_utf8(read).unwrap().parse().unwrap();
         assert_eq!(read["coordinators"].as_str(), Some(coordinators));
         assert_eq!(read["token"].as_str(), Some(token.to_string().as_str()));

@@ -17,7 +17,7 @@ mkdir -p /etc/allhands
 
 # What the worker has not begun when the cloud announces the end runs elsewhere.
 if [ -n "$notice" ]; then
-    printf 'until %s; do sleep 5; done\nsystemctl stop allhands-worker\n' "$notice" >/etc/allhands/notice
+    printf 'until\n%sdo sleep 5; done\nsystemctl stop allhands-worker\n' "$notice" >/etc/allhands/notice
     cat >/etc/systemd/system/allhands-notice.service <<'END'
 [Unit]
 Description=drains the worker of allhands when the cloud is about to take this machine away
