@@ -38,6 +38,9 @@ use crate::args::{Resource, User, Worker};
 use crate::directory::{self, PASSABLE, PRIVATE};
 use crate::{join, service, shutdown};
 
+/// Tells executors the path of this command, beside which Python may be. Another user cannot read it from `/proc`.
+const COMMAND_VARIABLE: &str = "ALLHANDS_WORKER_COMMAND";
+
 pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     command.tether.tie()?;
     // Blobs that tasks map are open files too.
@@ -109,7 +112,10 @@ fn config(
         programs: command.dir.join("programs"),
         helper: helper(user.is_some())?,
         user,
-        variables: Vec::new(),
+        variables: std::env::current_exe()
+            .map(|path| (COMMAND_VARIABLE.into(), path.into()))
+            .into_iter()
+            .collect(),
     };
     if command.user.is_none() && rustix::process::geteuid().is_root() {
         tracing::warn!("tasks run as root: --user NAME makes them run as somebody else");

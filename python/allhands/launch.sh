@@ -9,7 +9,8 @@ refuse() {
 }
 
 # The worker may have come with the wheel: then the package, and perhaps uv, are beside it.
-beside_worker=$(dirname "$(readlink "/proc/$PPID/exe" || echo /usr/bin/allhands)")
+# One of an earlier release does not say where it is.
+beside_worker=$(dirname "${ALLHANDS_WORKER_COMMAND:-$(readlink "/proc/$PPID/exe" || echo /usr/bin/allhands)}")
 find_program() { PATH=$(dirname "$interpreter"):$beside_worker:$PATH command -v "$1"; }
 
 [ -x "$interpreter" ] || interpreter=$(find_program "python$version" || find_program python3) || interpreter=
