@@ -1,0 +1,28 @@
+"""What `pip install` builds with. maturin's own backend would leave out the command."""
+
+import os
+import subprocess
+import tempfile
+from pathlib import Path
+from shutil import move
+
+# With this hook, pip resolves dependencies before the long build.
+from maturin import prepare_metadata_for_build_wheel as prepare_metadata_for_build_wheel
+
+os.environ["MATURIN_NO_MISSING_BUILD_BACKEND_WARNING"] = "1"
+
+
+def build_wheel(wheel_directory, config_settings=None, metadata_directory=None):
+    with tempfile.TemporaryDirectory() as folder:
+        subprocess.run([Path(__file__).with_name("wheel"), "--for-pip", folder], check=True)
+        (wheel,) = Path(folder).iterdir()
+        move(wheel, Path(wheel_directory, wheel.name))
+        return wheel.name
+
+
+class UnsupportedOperation(Exception):
+    """PEP 517's name for a hook that does not apply."""
+
+
+def build_sdist(sdist_directory, config_settings=None):
+    raise UnsupportedOperation("allhands builds only in its whole repository: build a wheel there")

@@ -1,0 +1,86 @@
+"""How the package gets onto a machine, and how a worker finds it there."""
+
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+import pytest
+from support import COMMAND, DevCluster
+
+import allhands
+
+ROOT = Path(__file__).parents[2]
+
+
+def script(path, text):
+    path.write_text(f"#!/bin/sh\n{text}\n")
+    path.chmod(0o755)
+
+
+@pytest.fixture
+def clone(tmp_path):
+    """A repository with the files of this one, and nothing that was built."""
+    clone = tmp_path / "clone"
+    listed = ["git", "ls-files", "-z", "--cached", "--others", "--exclude-standard"]
+    for name in subprocess.check_output(listed, cwd=ROOT, text=True).split("\0"):
+        if (ROOT / name).is_file():
+            (clone / name).parent.mkdir(parents=True, exist_ok=True)
+            shutil.copy(ROOT / name, clone / name)
+    git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.org"]
+    for words in ["init --quiet", "add .", "commit --quiet --no-gpg-sign --message=all"]:
+        subprocess.run([*git, *words.split()], cwd=clone, check=True)
+    return clone
+
+
+@pytest.mark.parametrize("address", ["{}/python", "git+file://{}#subdirectory=python"])
+def test_pip_installs_the_package_and_the_command_from_a_clone(clone, tmp_path, address):
+    # An optimised build takes twenty minutes, so this cargo delivers the files under test.
+    script(
+        tmp_path / "cargo",
+        f"""[ "$1 $2" = "build --release" ] || exec {shutil.which("cargo")} "$@"
+        install -D {COMMAND} target/release/allhands
+        install {allhands._native.__file__} target/release/liballhands_python.so""",
+    )
+    env = os.environ | {"PATH": f"{tmp_path}:{COMMAND.parent}:{os.environ['PATH']}"}
+    env.pop("CARGO_TARGET_DIR", None)
+    site = tmp_path / "site"
+    flags = ["--no-index", "--no-deps", "--no-build-isolation", "--check-build-dependencies"]
+    pip = [sys.executable, "-m", "pip", "install", "--no-cache-dir", "--target", site, *flags]
+    subprocess.run([*pip, address.format(clone)], env=env, check=True)
+
+    version = subprocess.check_output([site / "bin/allhands", "--version"], text=True)
+    assert version == f"allhands {allhands.__version__}\n"
+    where = [sys.executable, "-c", "import allhands; print(allhands._native.__file__)"]
+    assert subprocess.check_output(where, cwd=site, text=True).startswith(str(site))
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can start tasks as another user")
+def test_a_worker_with_a_user_finds_the_python_beside_its_command(program, tmp_path):
+    text = """
+        import sys, allhands
+        sys.executable = "/nowhere/python"
+        try:
+            allhands.task(abs)(1)
+        except allhands.TaskError as error:
+            print(error)
+    """
+    # The user of tasks cannot enter pytest's folders, nor perhaps that of the real Python.
+    with tempfile.TemporaryDirectory() as folder, DevCluster(tmp_path, 1) as dev:
+        os.chmod(folder, 0o711)
+        python = Path(folder, f"python{allhands._launcher.PYTHON}")
+        script(python, 'echo "$0 runs as $(id -u)" >&2; exit 78')
+        for name in "worker-1", "worker-2":
+            dev.kill(name)
+        subprocess.run([COMMAND, "init", dev.folder, "--add", "worker:other"], check=True)
+        command = [shutil.copy(COMMAND, folder), "worker", "--user=65534:65534"]
+        command += ["--coordinators", (dev.folder / "cluster").read_text().strip()]
+        command += ["--identity", dev.folder / "other", "--dir", Path(folder, "data")]
+        with subprocess.Popen(command) as worker:
+            try:
+                said = program(text, ALLHANDS_CLUSTER=str(dev.folder)).stdout
+            finally:
+                worker.terminate()
+    assert f"{python} runs as 65534" in said
