@@ -332,8 +332,8 @@ pub(crate) struct Query {
         value_parser = OsStringValueParser::new().try_map(cluster), required = true
     )]
     pub(crate) cluster: Option<OsString>,
-    /// The folder of an admin identity [default: `admin` in the cluster's directory, or beside
-    /// ALLHANDS_IDENTITY]
+    /// The folder of an identity: an admin's, or a client's for its own jobs [default: `admin` in the cluster's directory or
+    /// beside ALLHANDS_IDENTITY, else the identity that a program would use]
     #[arg(long, value_name = "DIR")]
     pub(crate) identity: Option<PathBuf>,
     /// How long to keep trying, in seconds; electing a leader takes up to 2

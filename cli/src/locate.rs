@@ -1,12 +1,13 @@
-//! Finds the cluster's addresses and the admin identity, from flags and the environment.
+//! Finds the cluster's addresses and an identity, from flags and the environment.
 //!
-//! `ALLHANDS_CLUSTER` and `ALLHANDS_IDENTITY` mean the same as for a program. But a program has a client identity, and queries
-//! need an admin's. So the identity is the first of
+//! `ALLHANDS_CLUSTER` and `ALLHANDS_IDENTITY` mean the same as for a program. But a program's identity sees only its own jobs,
+//! so an admin's is preferred. The identity is the first of
 //!
 //! 1. `--identity`;
 //! 2. `admin` in the cluster's directory, where `--cluster` or `ALLHANDS_CLUSTER` is one;
 //! 3. `ALLHANDS_IDENTITY`, if it is an admin's;
-//! 4. `admin` beside `ALLHANDS_IDENTITY`.
+//! 4. `admin` beside `ALLHANDS_IDENTITY`;
+//! 5. that of a program: `ALLHANDS_IDENTITY`, or else `client` in the cluster's directory.
 //!
 //! Cached results also exist without a cluster, in the cache directory of embedded clusters.
 
@@ -15,17 +16,17 @@ use std::path::{Path, PathBuf};
 use allhands_common::net::access::Role;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::place::{
-    ADDRESSES_FILE, ADMIN, IDENTITY_VARIABLE, cache_directory, command_of, resolve,
+    ADDRESSES_FILE, ADMIN, CLIENT, IDENTITY_VARIABLE, cache_directory, command_of, resolve,
 };
 use allhands_server::cache::has_results;
-use anyhow::{Context, bail, ensure};
+use anyhow::{Context, ensure};
 
 use crate::args::{Query, QueryCache};
 use crate::operator::Operator;
 
 impl Query {
-    /// Builds the admin client for this query. Must be called inside a tokio runtime.
-    pub(crate) fn operator(&self) -> anyhow::Result<Operator> {
+    /// Builds the client for this query, with an admin's identity or one of `role`. Must be called inside a tokio runtime.
+    pub(crate) fn operator(&self, role: Role) -> anyhow::Result<Operator> {
         let cluster = self.cluster.as_deref().unwrap_or_default();
         let directory = Path::new(cluster);
         let in_directory = directory.is_dir();
@@ -46,12 +47,20 @@ impl Query {
             );
             text.into_owned()
         };
-        let identity = match &self.identity {
-            Some(folder) => folder.clone(),
-            None if in_directory => directory.join(ADMIN),
-            None => admin_of_environment()?,
-        };
-        let identity = admin(&identity)?;
+        let folder =
+            self.identity.clone().or_else(|| usual_identity(in_directory.then_some(directory)));
+        let folder = folder.context(
+            "no identity is given: use --identity DIR with the folder of one, or name the \
+             cluster's directory as --cluster or ALLHANDS_CLUSTER",
+        )?;
+        let identity = Identity::load(&folder).context("the identity cannot be used")?;
+        let own = identity.own();
+        ensure!(
+            [Role::Admin, role].contains(&own.role),
+            "{} is the identity of {own}, and only an admin may ask this: give the folder `admin` that \
+             `allhands init` made as --identity. A client may use `jobs`, `job`, `explain`, `cancel` and `dashboard`",
+            folder.display()
+        );
         Ok(Operator::new(identity, resolve(&addresses)?, self.patience)?)
     }
 }
@@ -74,31 +83,18 @@ impl QueryCache {
     }
 }
 
-fn admin_of_environment() -> anyhow::Result<PathBuf> {
-    let Some(folder) = std::env::var_os(IDENTITY_VARIABLE).filter(|value| !value.is_empty()) else {
-        bail!(
-            "no identity is given: use --identity DIR with the folder of an admin, or name the \
-             cluster's directory as --cluster or ALLHANDS_CLUSTER"
-        );
+/// The identity without `--identity`.
+fn usual_identity(directory: Option<&Path>) -> Option<PathBuf> {
+    // Users may share a directory in which only root can open `admin`.
+    let admin_in =
+        |directory: &Path| Some(directory.join(ADMIN)).filter(|admin| admin.read_dir().is_ok());
+    let named =
+        std::env::var_os(IDENTITY_VARIABLE).filter(|value| !value.is_empty()).map(PathBuf::from);
+    let beside_named = || {
+        let folder = named.as_ref()?.canonicalize().ok()?;
+        let is_admin = Identity::load(&folder).ok()?.own().role == Role::Admin;
+        admin_in(folder.parent()?).filter(|_| !is_admin)
     };
-    let folder = PathBuf::from(folder);
-    let beside = folder.canonicalize().ok().and_then(|path| Some(path.parent()?.join(ADMIN)));
-    match (Identity::load(&folder), beside) {
-        (Ok(identity), Some(beside)) if identity.own().role != Role::Admin && beside.is_dir() => {
-            Ok(beside)
-        }
-        (Ok(_) | Err(_), _) => Ok(folder),
-    }
-}
-
-fn admin(folder: &Path) -> anyhow::Result<Identity> {
-    let identity = Identity::load(folder).context("the identity cannot be used")?;
-    let own = identity.own();
-    ensure!(
-        own.role == Role::Admin,
-        "{} is the identity of {own}, and only an admin may ask: give the folder `admin` that \
-         `allhands init` made as --identity",
-        folder.display()
-    );
-    Ok(identity)
+    let admin = directory.and_then(admin_in).or_else(beside_named);
+    admin.or(named).or_else(|| Some(directory?.join(CLIENT)))
 }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use allhands_common::caching::{CacheAnswer, CacheLimits, CacheQuestion, CacheSelection};
 use allhands_common::id::JobId;
 use allhands_common::net::place::Place;
+use allhands_common::role::Role;
 use allhands_common::wire::admin::{Answer, Question, SaidView};
 use allhands_common::wire::record::Page;
 use allhands_server::cache::ask_directory;
@@ -57,7 +58,7 @@ pub(crate) fn status(query: &Query) -> anyhow::Result<()> {
 }
 
 pub(crate) fn jobs(query: &Query) -> anyhow::Result<()> {
-    with_operator(query, async |operator| {
+    with_user(query, async |operator| {
         let Answer::Jobs(jobs) = operator.ask(&Question::Jobs).await? else {
             return Err(AskError::Unexpected.into());
         };
@@ -68,17 +69,15 @@ pub(crate) fn jobs(query: &Query) -> anyhow::Result<()> {
 pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
     let QueryJob { job, query, timeline, graph, logs, rows, trace } = asked;
     if let Some(file) = trace {
-        return with_operator(query, async |operator| {
-            history::write_trace(operator, *job, file).await
-        });
+        return with_user(query, async |operator| history::write_trace(operator, *job, file).await);
     }
     if *logs {
-        return with_operator(query, async |operator| {
+        return with_user(query, async |operator| {
             output::print(&LogsView::new(*job, said(operator, *job).await?), query.json)
         });
     }
     if *timeline || *graph {
-        return with_operator(query, async |operator| {
+        return with_user(query, async |operator| {
             let record = Record::new(recorded(operator, *job).await?);
             match graph {
                 true => output::print(&Graph(&record), query.json),
@@ -86,7 +85,7 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
             }
         });
     }
-    with_operator(query, async |operator| match operator.ask(&Question::Job(*job)).await {
+    with_user(query, async |operator| match operator.ask(&Question::Job(*job)).await {
         Err(error) => {
             let mut view = FinishedJobView::new(&history::summary(operator, *job, error).await?);
             if query.json {
@@ -143,7 +142,7 @@ async fn recorded(operator: &Operator, job: JobId) -> anyhow::Result<Page> {
 }
 
 pub(crate) fn explain(QueryTask { task, query }: &QueryTask) -> anyhow::Result<()> {
-    with_operator(query, async |operator| match operator.ask(&Question::Explain(*task)).await? {
+    with_user(query, async |operator| match operator.ask(&Question::Explain(*task)).await? {
         Answer::Explanation(lines) => {
             output::print(&ExplanationView::new(*task, lines), query.json)
         }
@@ -222,7 +221,7 @@ pub(crate) fn cancel(Cancel { target, group, query }: &Cancel) -> anyhow::Result
             )
         }
     };
-    with_operator(query, async |operator| match operator.ask(&question).await? {
+    with_user(query, async |operator| match operator.ask(&question).await? {
         Answer::Done(done) => output::print(&DoneView { done }, query.json),
         _ => Err(AskError::Unexpected.into()),
     })
@@ -234,13 +233,29 @@ pub(crate) fn ask(directory: &Path, question: &Question) -> anyhow::Result<Answe
     with_operator(&query, async |operator| Ok(operator.ask(question).await?))
 }
 
-/// Runs `work` with the cluster's operator.
+/// Runs `work` with an admin's identity.
 fn with_operator<T>(
     query: &Query,
     work: impl AsyncFnOnce(&Operator) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
+    with_role(query, Role::Admin, work)
+}
+
+/// Runs `work` with an admin's identity, or with a client's, to which the cluster shows only its own jobs.
+fn with_user<T>(
+    query: &Query,
+    work: impl AsyncFnOnce(&Operator) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    with_role(query, Role::Client, work)
+}
+
+fn with_role<T>(
+    query: &Query,
+    role: Role,
+    work: impl AsyncFnOnce(&Operator) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     Builder::new_current_thread().enable_all().build()?.block_on(async {
-        let operator = query.operator()?;
+        let operator = query.operator(role)?;
         let done = work(&operator).await;
         operator.close().await;
         done

@@ -24,6 +24,7 @@ mod start;
 
 pub use admission::Admission;
 pub use allhands_history::Retention;
+pub use allhands_server::Asker;
 pub use config::Config;
 pub use observer::{Observer, RaftStatus};
 pub use peers::{PeerFrame, PeerFrameBack};

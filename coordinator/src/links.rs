@@ -4,7 +4,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use allhands_common::chain::chain;
-use allhands_common::net::access::Purpose;
+use allhands_common::net::access::{Purpose, Role};
 use allhands_common::net::complaint::Complaint;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::{AcceptError, Arrived, Endpoint};
@@ -14,7 +14,7 @@ use allhands_common::net::join::{JoinRefusal, JoinReply, JoinRequest, Joiner};
 use allhands_common::net::link::Link;
 use allhands_common::net::renewal;
 use allhands_common::wire::admin::{Answer, Question};
-use allhands_server::ServerHandle;
+use allhands_server::{Asker, ServerHandle};
 use tokio::sync::Semaphore;
 
 use crate::config::BUILD;
@@ -70,22 +70,21 @@ impl Acceptor {
         }
     }
 
-    /// Answers an operator until its link ends.
-    async fn admin(self, name: String, link: Link<Answer, Question>) {
+    /// Answers a command until its link ends.
+    async fn admin(self, asker: Asker, link: Link<Answer, Question>) {
+        let observer = &self.peer_service.observer;
         let (mut sender, mut receiver) = link.split();
         while let Ok(Some(question)) = receiver.hear().await {
-            let answer = match question {
-                Question::Members => Answer::Members(self.peer_service.observer.members()),
-                Question::ChangeMembers(change) => self.changer.change(&name, &change).await,
-                Question::Explain(task) => match self.peer_service.observer.explain(task).await {
-                    Some(answer) => answer,
-                    None => return,
-                },
-                question => match self.peer_service.observer.answer(name.clone(), question).await {
-                    Some(answer) => answer,
-                    None => return,
-                },
+            let answer = match (question, &asker) {
+                // Programs are told the members too: it is how anybody finds the leader.
+                (Question::Members, _) => Some(Answer::Members(observer.members())),
+                (Question::ChangeMembers(change), Asker::Operator(name)) => {
+                    Some(self.changer.change(name, &change).await)
+                }
+                (Question::Explain(task), _) => observer.explain(asker.clone(), task).await,
+                (question, _) => observer.answer(asker.clone(), question).await,
             };
+            let Some(answer) = answer else { return };
             if sender.say(answer).await.is_err() || sender.flush().await.is_err() {
                 return;
             }
@@ -163,7 +162,9 @@ impl Acceptor {
             },
             Purpose::Admin => match applicant.welcome(BUILD).await {
                 Ok(link) => {
-                    self.admin(peer.name, link).await;
+                    let asker =
+                        if peer.role == Role::Admin { Asker::Operator } else { Asker::Owner };
+                    self.admin(asker(peer.name), link).await;
                     Ok(())
                 }
                 Err(error) => Err(error),

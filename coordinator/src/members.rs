@@ -12,8 +12,8 @@ use allhands_common::net::identity::Identity;
 use allhands_common::net::place::Place;
 use allhands_common::trust;
 use allhands_common::wire::admin::{Answer, MemberChange, Question};
-use allhands_server::ServerHandle;
 use allhands_server::peers::name_of;
+use allhands_server::{Asker, ServerHandle};
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -283,7 +283,7 @@ impl MembershipChanger {
         }
         if let Some(gone) = change.remove {
             let revoke = Question::Trust(trust::Change::Revoke { name: name_of(gone) });
-            match self.entrance.ask(operator.to_owned(), revoke).await {
+            match self.entrance.ask(Asker::Operator(operator.to_owned()), revoke).await {
                 Some(Answer::Done(_)) => {}
                 Some(answer @ Answer::Refused(_)) => return Ok(answer),
                 _ => return Err(MembershipError::NotLeader { leader: None }),

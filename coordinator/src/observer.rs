@@ -1,13 +1,14 @@
-//! Answers questions about this coordinator and the cluster, for operators and for the dashboard in this process.
+//! Answers questions about this coordinator and the cluster, for commands and for the dashboard in this process.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use allhands_common::id::{CoordinatorId, JobId, TaskId};
 use allhands_common::wire::admin::{Answer, JOBS_SHOWN_MAX, OwnView, Question};
+use allhands_common::wire::history::{Excerpt, Summary};
 use allhands_common::wire::members::Members;
 use allhands_history::History;
-use allhands_server::ServerHandle;
+use allhands_server::{Asker, ServerHandle};
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
 
@@ -88,7 +89,7 @@ impl Observer {
 
     /// The answer that an operator would get here; `None` if the coordinator has ended.
     pub async fn ask(&self, question: Question) -> Option<Answer> {
-        self.answer(String::new(), question).await
+        self.answer(Asker::Operator(String::new()), question).await
     }
 
     /// Asks coordinator `at` on behalf of `name`; `None` if it does not answer.
@@ -100,7 +101,7 @@ impl Observer {
     ) -> Option<Answer> {
         let name = name.to_owned();
         if at == self.id() {
-            return self.answer(name, question).await;
+            return self.answer(Asker::Operator(name), question).await;
         }
         match self.peers.ask_quietly(at.0, PeerFrame::Ask { name, question }).await? {
             PeerFrameBack::Answer(answer) => Some(answer),
@@ -140,42 +141,67 @@ impl Observer {
         _ = self.url.set(url);
     }
 
-    /// Redeems the ticket of a login link, and returns its operator. A ticket works once.
-    pub fn redeem(&self, ticket: &str) -> Option<String> {
+    /// Redeems the ticket of a login link, and returns who has asked for it. A ticket works once.
+    pub fn redeem(&self, ticket: &str) -> Option<Asker> {
         self.tickets.redeem(ticket)
     }
 
-    pub(crate) async fn answer(&self, name: String, question: Question) -> Option<Answer> {
+    pub(crate) async fn answer(&self, asker: Asker, question: Question) -> Option<Answer> {
         Some(match question {
             Question::Own => Answer::Own(self.own().await),
             Question::Dashboard { login } => {
                 let link = self.url.get().and_then(|url| match login {
-                    true => Some(format!("{url}/login/{}", self.tickets.issue(name, TICKET_LIFE)?)),
+                    true => {
+                        Some(format!("{url}/login/{}", self.tickets.issue(asker, TICKET_LIFE)?))
+                    }
                     false => Some(url.clone()),
                 });
                 Answer::Dashboard { coordinator: self.id(), link }
             }
             // The leader's history is the newest.
             Question::Over if self.part().leads => {
-                Answer::Summaries(self.history.over(JOBS_SHOWN_MAX, |_| true).await)
+                let is_seen = move |job: &Summary| asker.sees(&job.owner);
+                Answer::Summaries(self.history.over(JOBS_SHOWN_MAX, is_seen).await)
             }
             Question::History { job, from } if self.part().leads => {
-                let stored = self.history.stored(job).await;
-                Answer::History(Box::new(spawn_blocking(move || stored.excerpt(from)).await.ok()?))
+                Answer::History(Box::new(self.excerpt(asker, job, from).await?))
             }
-            question => self.entrance.ask(name, question).await?,
+            question => self.entrance.ask(asker, question).await?,
+        })
+    }
+
+    /// A page of a job's history. For a job that `asker` may not see it is empty, as for one that does not exist.
+    async fn excerpt(&self, asker: Asker, job: JobId, from: u64) -> Option<Excerpt> {
+        // The history learns a job's owner only at its end. In this order, a job that ends meanwhile is found there.
+        let is_seen_live = match asker {
+            Asker::Operator(_) => true,
+            Asker::Owner(_) => {
+                matches!(
+                    self.entrance.ask(asker.clone(), Question::Job(job)).await?,
+                    Answer::Job(_)
+                )
+            }
+        };
+        let stored = self.history.stored(job).await;
+        let excerpt = spawn_blocking(move || stored.excerpt(from)).await.ok()?;
+        let is_seen = excerpt.summary.as_ref().map_or(is_seen_live, |job| asker.sees(&job.owner));
+        Some(if is_seen {
+            excerpt
+        } else {
+            Excerpt { summary: None, details: Vec::new(), next: None }
         })
     }
 
     /// Explains a task. Falls back to the history if the leader has forgotten the task.
-    pub(crate) async fn explain(&self, task: TaskId) -> Option<Answer> {
-        let answer = self.ask(Question::Explain(task)).await?;
+    pub(crate) async fn explain(&self, asker: Asker, task: TaskId) -> Option<Answer> {
+        let answer = self.answer(asker.clone(), Question::Explain(task)).await?;
         let Answer::Unknown(_) = answer else { return Some(answer) };
         let Some(job) = self.history.job_of(task.batch).await else { return Some(answer) };
         let live = self.ask(Question::Live(job)).await?.into_live();
         let stored = self.history.stored(job).await;
-        let lines = spawn_blocking(move || stored.run(live)?.explain(task)).await.ok()?;
-        Some(lines.map_or(answer, Answer::Explanation))
+        let explain =
+            move || stored.run(live).filter(|run| asker.sees(&run.summary.owner))?.explain(task);
+        Some(spawn_blocking(explain).await.ok()?.map_or(answer, Answer::Explanation))
     }
 
     /// This coordinator's view of its own status.

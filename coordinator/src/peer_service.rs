@@ -8,7 +8,7 @@ use allhands_common::id::CoordinatorId;
 use allhands_common::net::link::Link;
 use allhands_common::wire::admin::Question;
 use allhands_server::peers::{name_of, named};
-use allhands_server::{ServerHandle, piece_of_program};
+use allhands_server::{Asker, ServerHandle, piece_of_program};
 use bytes::Bytes;
 use tokio::sync::watch;
 use tokio::task::spawn_blocking;
@@ -81,10 +81,10 @@ impl PeerService {
                     let tail = self.observer.history.tail(file, offset).await;
                     PeerFrameBack::HistoryTail(Bytes::from(tail).into())
                 }
-                // Logins are only for operators that have shown their certificate to this coordinator.
+                // Logins are only for those who have shown their certificate to this coordinator.
                 PeerFrame::Ask { question: Question::Dashboard { login: true }, .. } => return,
                 PeerFrame::Ask { name, question } => {
-                    match self.observer.answer(name, question).await {
+                    match self.observer.answer(Asker::Operator(name), question).await {
                         Some(answer) => PeerFrameBack::Answer(answer),
                         None => return,
                     }

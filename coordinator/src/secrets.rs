@@ -1,4 +1,4 @@
-//! Temporary secrets that identify an operator: tickets of login links, and browser cookies. Only this process knows them.
+//! Temporary secrets that identify a person: tickets of login links, and browser cookies. Only this process knows them.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use allhands_common::id::TokenSecret;
 use allhands_common::net::random;
+use allhands_server::Asker;
 
 /// Limit on valid secrets. Beyond it the oldest is dropped.
 const SECRETS_MAX: usize = 1024;
@@ -18,32 +19,32 @@ pub struct Secrets(Mutex<VecDeque<Issued>>);
 struct Issued {
     /// Hashes compare in constant time.
     hash: blake3::Hash,
-    name: String,
+    holder: Asker,
     until: Instant,
 }
 
 impl Secrets {
-    /// A new secret for the operator of this name; `None` if the system has no random bytes.
-    pub fn issue(&self, name: String, life: Duration) -> Option<String> {
+    /// A new secret for `holder`; `None` if the system has no random bytes.
+    pub fn issue(&self, holder: Asker, life: Duration) -> Option<String> {
         let secret = TokenSecret(random::bytes().ok()?).to_string();
         let (hash, until) = (blake3::hash(secret.as_bytes()), Instant::now() + life);
         let mut valid = self.valid();
-        valid.push_front(Issued { hash, name, until });
+        valid.push_front(Issued { hash, holder, until });
         valid.truncate(SECRETS_MAX);
         Some(secret)
     }
 
-    /// The operator that a valid secret identifies.
-    pub fn name(&self, secret: &str) -> Option<String> {
+    /// Whom a valid secret identifies.
+    pub fn holder(&self, secret: &str) -> Option<Asker> {
         let hash = blake3::hash(secret.as_bytes());
-        self.valid().iter().find(|one| one.hash == hash).map(|one| one.name.clone())
+        self.valid().iter().find(|one| one.hash == hash).map(|one| one.holder.clone())
     }
 
-    /// Like [`Self::name`], and invalidates the secret.
-    pub fn redeem(&self, secret: &str) -> Option<String> {
+    /// Like [`Self::holder`], and invalidates the secret.
+    pub fn redeem(&self, secret: &str) -> Option<Asker> {
         let (hash, mut valid) = (blake3::hash(secret.as_bytes()), self.valid());
         let place = valid.iter().position(|one| one.hash == hash)?;
-        valid.remove(place).map(|one| one.name)
+        valid.remove(place).map(|one| one.holder)
     }
 
     fn valid(&self) -> MutexGuard<'_, VecDeque<Issued>> {
@@ -61,9 +62,10 @@ mod tests {
     #[test]
     fn a_secret_is_redeemed_once_and_not_when_its_time_is_over() {
         let secrets = Secrets::default();
-        let issue = |hours| secrets.issue("ann".into(), Duration::from_hours(hours)).unwrap();
+        let ann = || Asker::Owner("ann".into());
+        let issue = |hours| secrets.issue(ann(), Duration::from_hours(hours)).unwrap();
         let (old, good) = (issue(0), issue(1));
         let redeemed = [&old, "another", &good, &good].map(|secret| secrets.redeem(secret));
-        assert_eq!(redeemed, [None, None, Some("ann".into()), None]);
+        assert_eq!(redeemed, [None, None, Some(ann()), None]);
     }
 }

@@ -58,13 +58,18 @@ pub(crate) async fn admit(
     next: Next,
 ) -> Result<Response, Problem> {
     let cookies = text(&request, &header::COOKIE).unwrap_or_default().split("; ");
-    let mut logins = cookies.filter_map(|one| site.logins.name(one.strip_prefix(&cookie(&site))?));
+    let mut logins =
+        cookies.filter_map(|one| site.logins.holder(one.strip_prefix(&cookie(&site))?));
     let certified = peer.identity.and_then(|identity| match identity.role {
         Role::Admin => Some(Viewer::Operator(identity.name)),
         Role::Client => Some(Viewer::Owner(identity.name)),
         Role::Coordinator | Role::Worker => None,
     });
-    let known = logins.next().map(Viewer::Operator).or(certified);
+    let logged_in = logins.next().map(|holder| match holder {
+        Asker::Operator(name) => Viewer::Operator(name),
+        Asker::Owner(name) => Viewer::Owner(name),
+    });
+    let known = logged_in.or(certified);
     let viewer = match known.filter(|viewer| !site.identity.is_revoked(viewer.name())) {
         Some(viewer) => viewer,
         None if site.address.ip().is_loopback() => Viewer::Local,
@@ -80,7 +85,8 @@ pub(crate) async fn log_in(
     Extension(peer): Extension<Peer>,
     Path(ticket): Path<String>,
 ) -> Result<impl IntoResponse, Problem> {
-    let secret = site.observer.redeem(&ticket).and_then(|name| site.logins.issue(name, LOGIN_LIFE));
+    let secret =
+        site.observer.redeem(&ticket).and_then(|holder| site.logins.issue(holder, LOGIN_LIFE));
     let secret = secret.ok_or_else(|| log_in_first("This link was used before, or is too old."))?;
     let secure = if peer.is_encrypted { "; Secure" } else { "" };
     let cookie = format!("{}{secret}; Path=/; HttpOnly; SameSite=Lax{secure}", cookie(&site));

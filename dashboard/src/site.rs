@@ -37,7 +37,7 @@ pub(crate) struct Site {
 pub(crate) enum Viewer {
     /// Anybody on this machine: sees all, cancels nothing.
     Local,
-    /// With the certificate of a program: sees and cancels the jobs of that name.
+    /// With the identity of programs: sees and cancels the jobs of that name.
     Owner(String),
     /// Sees and cancels all.
     Operator(String),

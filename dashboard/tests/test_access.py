@@ -3,6 +3,7 @@
 import http.client
 import ssl
 import subprocess
+from urllib.parse import urlsplit
 
 from playwright.sync_api import expect
 
@@ -66,6 +67,17 @@ def test_an_address_needs_tls_and_a_login(tmp_path, page):
         page.goto(link)
         expect(page.locator("main")).to_contain_text(f"{job} shapes")
         assert link.startswith("https") and page.goto(link).status == 401
+
+
+def test_the_link_of_a_user_shows_only_their_jobs(cluster):
+    job = cluster.run("singles", 1)
+    subprocess.run([BUILD / "allhands", "init", cluster.dir, "--add", "client:ann"], check=True)
+    for name, rights in [("ann", [404, 403]), ("client", [200, 403]), ("admin", [200, 200])]:
+        link = urlsplit(cluster.ask("dashboard", "--identity", cluster.dir / name)["links"]["1"])
+        connection = http.client.HTTPConnection(link.netloc)
+        connection.request("GET", link.path)
+        cookie = connection.getresponse().headers["Set-Cookie"].split(";")[0]
+        assert [status(cluster, f"GET {path}", Cookie=cookie) for path in [f"/jobs/{job}", "/workers"]] == rights
 
 
 def test_browsers_are_shown_the_certificate_that_is_given(tmp_path):

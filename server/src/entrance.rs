@@ -21,6 +21,7 @@ use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::spawn_blocking;
 
+use crate::asker::Asker;
 use crate::shell::LinkEvent;
 use crate::shell::links::LinkId;
 
@@ -109,10 +110,10 @@ impl ServerHandle {
         tell(Event::Down(down)).await;
     }
 
-    /// Answers a question of the operator `name`; `None` if the loop has ended.
-    pub async fn ask(&self, name: String, question: Question) -> Option<Answer> {
+    /// Answers a question; `None` if the loop has ended.
+    pub async fn ask(&self, asker: Asker, question: Question) -> Option<Answer> {
         let (answer, reply) = oneshot::channel();
-        self.link_events.send(LinkEvent::Ask { name, question, answer }).await.ok()?;
+        self.link_events.send(LinkEvent::Ask { asker, question, answer }).await.ok()?;
         reply.await.ok()
     }
 

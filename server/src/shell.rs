@@ -33,6 +33,7 @@ use allhands_scheduler::{Action, Config as CoreConfig, Dispatcher, Effect, Event
 use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use tokio::sync::{mpsc, oneshot, watch};
 
+use crate::asker::Asker;
 use crate::cache::{Cache, Request, Table};
 use crate::log::{
     Applied, CoreRequest, Decision, Leader, Leadership, ProposalError, ReplicatedLog, SnapshotImage,
@@ -70,8 +71,8 @@ pub(crate) enum LinkEvent {
     Worker { link: LinkId, message: FromWorker },
     /// A link is gone.
     Down { link: LinkId },
-    /// A question of an operator.
-    Ask { name: String, question: Question, answer: oneshot::Sender<Answer> },
+    /// A question of a command or of the dashboard.
+    Ask { asker: Asker, question: Question, answer: oneshot::Sender<Answer> },
     /// A request to trade a token for a certificate.
     Join { request: JoinRequest, answer: oneshot::Sender<JoinReply> },
     /// All coordinators speak this protocol.

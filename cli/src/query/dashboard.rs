@@ -8,7 +8,7 @@ use allhands_common::wire::admin::{Answer, Question};
 use anyhow::ensure;
 use serde::Serialize;
 
-use super::with_operator;
+use super::with_user;
 use crate::args::Query;
 use crate::output;
 
@@ -22,7 +22,7 @@ struct LinksView {
 }
 
 pub(crate) fn dashboard(query: &Query) -> anyhow::Result<()> {
-    with_operator(query, async |operator| {
+    with_user(query, async |operator| {
         let question = Question::Dashboard { login: true };
         let first = operator.ask(&question).await?;
         let all = operator.ask_each(&question, std::iter::empty(), OTHERS).await;

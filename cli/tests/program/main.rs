@@ -26,6 +26,7 @@ mod load;
 mod lost;
 mod members;
 mod operator;
+mod owners;
 mod places;
 mod policy;
 mod record;
@@ -77,6 +78,8 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         operator::an_operator_sees_and_cancels,
         operator::a_worker_is_called_by_its_name,
         operator::an_operator_learns_why_a_call_failed_whose_program_has_ended,
+        owners::users_see_and_cancel_only_their_own_jobs,
+        owners::a_user_may_ask_nothing_about_the_cluster,
         http::coordinators_are_watched_over_http,
         joining::a_program_runs_for_a_token_until_it_is_revoked,
         arrays::arrays_travel_to_workers,

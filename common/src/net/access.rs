@@ -1,7 +1,7 @@
 //! Access control: the table of roles, link purposes and frame kinds.
 //!
 //! It is consulted once per link, when the accepting side has read the [`Hello`](super::handshake::Hello).
-//! A link carries only the two kinds of its purpose, so nothing needs to be checked per message.
+//! A link carries only the two kinds of its purpose, so no message needs to be checked for its kind.
 
 use core::fmt;
 
@@ -15,7 +15,7 @@ pub use crate::role::{ParseRoleError, Role};
 pub enum Purpose {
     /// Submit work and receive outcomes.
     Client,
-    /// Change or inspect the cluster.
+    /// Change or inspect the cluster. A client gets answers only about its own jobs.
     Admin,
     /// Register as a worker, run ranges, report.
     Worker,
@@ -51,8 +51,7 @@ impl Purpose {
     pub const fn allows(self, opener: Role, acceptor: Role) -> bool {
         use Role::{Admin, Client, Coordinator, Worker};
         match (self, acceptor) {
-            (Self::Client, Coordinator) => matches!(opener, Client | Admin),
-            (Self::Admin, Coordinator) => matches!(opener, Admin),
+            (Self::Client | Self::Admin, Coordinator) => matches!(opener, Client | Admin),
             (Self::Worker | Self::Renewal, Coordinator) => matches!(opener, Worker),
             (Self::Peer, Coordinator) => matches!(opener, Coordinator),
             (Self::Chunks, Coordinator | Worker) => true,
@@ -85,7 +84,7 @@ mod tests {
     /// Columns: coordinator, worker, client, admin as opener.
     const AT_A_COORDINATOR: [(Purpose, [bool; 4]); 6] = [
         (Purpose::Client, [false, false, true, true]),
-        (Purpose::Admin, [false, false, false, true]),
+        (Purpose::Admin, [false, false, true, true]),
         (Purpose::Worker, [false, true, false, false]),
         (Purpose::Peer, [true, false, false, false]),
         (Purpose::Chunks, [true, true, true, true]),

@@ -17,7 +17,7 @@ use crate::wire::members::Members;
 use crate::wire::note::Note;
 use crate::wire::record::{Moment, Page};
 
-/// An operator's request. Only the leader answers, unless a variant says otherwise.
+/// An operator's request, or a user's about their own jobs. Only the leader answers, unless a variant says otherwise.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum Question {
     /// Coordinators, workers, totals.

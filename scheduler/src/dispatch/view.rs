@@ -89,10 +89,11 @@ impl Dispatcher {
         }
     }
 
-    /// All jobs at a glance. Looks at each batch once.
-    pub fn jobs(&self, state: &State) -> Jobs {
-        let more = state.jobs.len().saturating_sub(JOBS_SHOWN_MAX);
-        let shown = state.jobs.iter().skip(more).map(|(id, job)| (*id, summary(*id, job)));
+    /// All jobs at a glance, or those of `owner`. Looks at each batch once.
+    pub fn jobs(&self, state: &State, owner: Option<&str>) -> Jobs {
+        let all = state.jobs.iter().filter(|(_, job)| owner.is_none_or(|owner| job.owner == owner));
+        let more = all.clone().count().saturating_sub(JOBS_SHOWN_MAX);
+        let shown = all.skip(more).map(|(id, job)| (*id, summary(*id, job)));
         let mut shown: BTreeMap<JobId, JobSummary> = shown.collect();
         for (id, batch) in &state.batches {
             if let Some(summary) = shown.get_mut(&batch.job) {

@@ -81,7 +81,7 @@ fn a_job_of_many_batches_shows_some_and_counts_all() {
     assert_eq!((sequence(0), sequence(BATCHES_SHOWN_MAX - 1)), (over, over + 999));
     fits(&Answer::Job(view));
 
-    let jobs = leader.dispatcher.jobs(&leader.state);
+    let jobs = leader.dispatcher.jobs(&leader.state, None);
     assert_eq!((jobs.jobs.len(), jobs.more), (1, 0));
     assert_eq!(jobs.jobs[0].batches, u64::from(OPENED));
     fits(&Answer::Jobs(jobs));
@@ -96,7 +96,7 @@ fn of_many_jobs_the_latest_are_shown() {
         leader.apply(begin.into());
         leader.apply(vec![open(session, number, 0, 3)]);
     }
-    let jobs = leader.dispatcher.jobs(&leader.state);
+    let jobs = leader.dispatcher.jobs(&leader.state, None);
     assert_eq!((jobs.jobs.len(), jobs.more), (JOBS_SHOWN_MAX, 500));
     let ids: Vec<u64> = jobs.jobs.iter().map(|job| job.job.0).collect();
     assert_eq!(ids, (500..all).collect::<Vec<_>>());

@@ -1,4 +1,4 @@
-//! Answers to an operator's questions.
+//! Answers to the questions of operators, and of the owners of jobs.
 
 use allhands_common::id::{BatchId, JobId, TaskId, Term};
 use allhands_common::range::TaskRange;
@@ -14,9 +14,7 @@ impl Shell {
             self.record();
         }
         let Some(dispatcher) = &self.dispatcher else {
-            // A node that still names itself as leader has lost its majority.
-            let leader = self.leadership.leader.map(|leader| leader.id);
-            return Answer::NotLeader { leader: leader.filter(|leader| *leader != self.id) };
+            return self.not_leader();
         };
         let state = &self.state;
         match &question {
@@ -29,7 +27,7 @@ impl Shell {
                 }
                 Answer::Status(status)
             }
-            Question::Jobs => Answer::Jobs(dispatcher.jobs(state)),
+            Question::Jobs => Answer::Jobs(dispatcher.jobs(state, None)),
             Question::Job(id) => match dispatcher.job(state, *id) {
                 Some(job) => Answer::Job(job),
                 None => self.unknown_job(*id),
@@ -137,6 +135,54 @@ impl Shell {
                 Answer::Done(text)
             }
         }
+    }
+
+    /// Answers only what concerns the jobs of `owner`. The jobs of others are answered like those that do not exist.
+    pub(crate) fn answer_owner(&mut self, owner: String, question: Question) -> Answer {
+        let Some(dispatcher) = &self.dispatcher else { return self.not_leader() };
+        let state = &self.state;
+        let (job, subject) = match &question {
+            Question::Jobs => return Answer::Jobs(dispatcher.jobs(state, Some(&owner))),
+            Question::Job(job)
+            | Question::Said(job)
+            | Question::Record { job, .. }
+            | Question::Live(job)
+            | Question::CancelJob(job)
+            | Question::CancelGroup(job, _) => (state.jobs.get(job), format!("job {job}")),
+            Question::Explain(TaskId { batch, .. })
+            | Question::CancelTask(TaskId { batch, .. })
+            | Question::CancelBatch(batch) => (state.job_by_batch(batch), format!("batch {batch}")),
+            // A coordinator that leads answers these before they reach the loop.
+            Question::Own
+            | Question::Over
+            | Question::History { .. }
+            | Question::Dashboard { .. } => {
+                return self.not_leader();
+            }
+            Question::Status
+            | Question::Running
+            | Question::Blobs
+            | Question::Cache(_)
+            | Question::Trust(_)
+            | Question::Tokens
+            | Question::Identities
+            | Question::Members
+            | Question::ChangeMembers(_) => {
+                return Answer::Refused(format!("only an admin may ask this, and {owner} is none"));
+            }
+        };
+        if job.is_none_or(|job| job.owner != owner) {
+            return Answer::Unknown(format!(
+                "{subject} is over, or does not belong to {owner}: `allhands jobs` lists the jobs that do"
+            ));
+        }
+        self.answer(owner, question)
+    }
+
+    fn not_leader(&self) -> Answer {
+        // A node that still names itself as leader has lost its majority.
+        let leader = self.leadership.leader.map(|leader| leader.id);
+        Answer::NotLeader { leader: leader.filter(|leader| *leader != self.id) }
     }
 
     fn unknown_job(&self, id: JobId) -> Answer {

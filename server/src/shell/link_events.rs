@@ -8,6 +8,7 @@ use allhands_common::wire::worker::{FromWorker, ToWorker};
 use allhands_scheduler::{Command, Event};
 
 use super::{LinkEvent, Shell};
+use crate::asker::Asker;
 use crate::cache::{Request, Responder};
 use crate::shell::links::{ConnectedClient, ConnectedWorker, LinkId};
 
@@ -52,11 +53,18 @@ impl Shell {
             LinkEvent::Client { link, message } => self.handle_client(link, message),
             LinkEvent::Worker { link, message } => self.handle_worker(link, message),
             LinkEvent::Down { link } => self.leave(link),
+            LinkEvent::Ask { asker: Asker::Owner(owner), question, answer } => {
+                _ = answer.send(self.answer_owner(owner, question));
+            }
             LinkEvent::Ask { question: Question::Cache(question), answer, .. } if self.leads() => {
                 let responder = Responder::new(move |says| _ = answer.send(Answer::Cache(says)));
                 self.ask_cache(None, question, responder);
             }
-            LinkEvent::Ask { name, question: Question::Trust(change), answer } if self.leads() => {
+            LinkEvent::Ask {
+                asker: Asker::Operator(name),
+                question: Question::Trust(change),
+                answer,
+            } if self.leads() => {
                 self.change_trust(&name, change, answer);
             }
             LinkEvent::Join { request, answer } => self.join(&request, answer),
@@ -66,7 +74,7 @@ impl Shell {
                     _ = self.proposals.push(self.now(), Command::Raise { protocol }, true);
                 }
             }
-            LinkEvent::Ask { name, question, answer } => {
+            LinkEvent::Ask { asker: Asker::Operator(name), question, answer } => {
                 let reply = self.answer(name, question);
                 // The operator may have given up.
                 let _ = answer.send(reply);

@@ -1,0 +1,137 @@
+//! What users see of their own jobs, and of each other's.
+
+use std::path::{Path, PathBuf};
+
+use allhands::prelude::*;
+use allhands_common::caching::CacheQuestion;
+use allhands_common::id::{CoordinatorId, JobId};
+use allhands_common::net::access::Purpose;
+use allhands_common::net::dial::Dialler;
+use allhands_common::net::endpoint::Endpoint;
+use allhands_common::net::identity::Identity;
+use allhands_common::net::link::Link;
+use allhands_common::net::{local, place};
+use allhands_common::trust::Change;
+use allhands_common::wire::admin::{Answer, MemberChange, Question};
+use serde_json::Value;
+
+use crate::batch::{connect_to, wait_for};
+use crate::operator::json;
+use crate::support::{Dev, allhands, eventually, output, run};
+
+/// The directory of a user who has joined with a token. It has no `admin`.
+fn join(dev: &Dev, name: &str) -> PathBuf {
+    let made = json(dev, &["token", "create", "--role", "client", "--name", name]);
+    let words = made["command"].as_str().unwrap().split(' ').skip(1).take(4);
+    let directory = dev.dir().join("users").join(name);
+    output(allhands(words).arg("--dir").arg(&directory));
+    directory
+}
+
+fn ask(user: &Path, line: &str) -> (Option<i32>, String, String) {
+    run(allhands(line.split(' ')).args(["--patience", "60"]).env("ALLHANDS_CLUSTER", user))
+}
+
+fn answer(user: &Path, line: &str) -> String {
+    let (code, out, error) = ask(user, line);
+    assert_eq!(code, Some(0), "{line}: {error}");
+    out
+}
+
+/// The owners of the jobs that run, and of those that are over.
+fn owners(user: &Path) -> [Vec<Value>; 2] {
+    let jobs: Value = serde_json::from_str(&answer(user, "jobs --json")).unwrap();
+    ["jobs", "over"]
+        .map(|list| jobs[list].as_array().unwrap().iter().map(|job| job["owner"].clone()).collect())
+}
+
+/// Asks the only coordinator without the command, which refuses some questions by itself.
+fn ask_directly(user: &Path, question: Question) -> Answer {
+    let identity = Identity::load(&user.join("client")).unwrap();
+    let places =
+        place::parse(std::fs::read_to_string(user.join("cluster")).unwrap().trim()).unwrap();
+    local::run(async move {
+        let endpoint = Endpoint::bind_to_dial(identity, &places).unwrap();
+        let dialler =
+            Dialler { endpoint, place: places[0].clone(), purpose: Purpose::Admin, build: "test" };
+        let (link, _connection): (Link<Question, Answer>, _) = dialler.dial().await.unwrap();
+        let (mut sender, mut receiver) = link.split();
+        sender.say(question).await.unwrap();
+        sender.flush().await.unwrap();
+        receiver.hear().await.unwrap().unwrap()
+    })
+    .unwrap()
+}
+
+fn fails(secret: String) -> Result<(), String> {
+    Err(secret)
+}
+
+pub(crate) fn users_see_and_cancel_only_their_own_jobs() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
+    let (ann, bob) = (join(&dev, "ann"), join(&dev, "bob"));
+    let program = connect_to(&ann);
+    let failed = program.submit(delayed(fails)("a secret".into())).unwrap();
+    let failed_id = failed.error().unwrap().execution().unwrap();
+    let waits =
+        Parallel::new().on(&program).start([delayed(wait_for)(dev.dir().join("never"))]).unwrap();
+    let batch = eventually("the task runs", || {
+        let job = json(&dev, &["job", "0"]);
+        let batch = job["batches"].as_array()?.iter().find(|batch| batch["running"] == 1)?;
+        Some(batch["batch"].as_str()?.to_owned())
+    });
+    let trace = format!("job 0 --trace {}", dev.dir().join("trace").display());
+    let explain = format!("explain {failed_id}");
+    let looks = ["job 0", "job 0 --json", "job 0 --logs", "job 0 --timeline", &trace, &explain];
+    let cancels =
+        ["0", "0 --group any", &batch, &format!("{batch}:0")].map(|what| format!("cancel {what}"));
+    let only_ann_sees = || {
+        for line in looks {
+            answer(&ann, line);
+        }
+        for line in looks.into_iter().chain(cancels.iter().map(String::as_str)) {
+            let (code, out, error) = ask(&bob, line);
+            assert_eq!((code, out.as_str()), (Some(3), ""), "{line}: {error}");
+            assert!(error.contains("does not belong to bob"), "{line}: {error}");
+        }
+        assert!(owners(&bob).concat().is_empty());
+        let history = |user| match ask_directly(user, Question::History { job: JobId(0), from: 0 })
+        {
+            Answer::History(excerpt) => excerpt.details,
+            other => panic!("{other:?}"),
+        };
+        assert!(!history(&ann).is_empty() && history(&bob).is_empty());
+    };
+
+    assert_eq!(owners(&ann), [vec!["ann"], vec![]]);
+    only_ann_sees();
+    assert!(answer(&ann, &format!("explain {batch}:0")).contains("on worker worker-1"));
+    assert!(answer(&ann, "cancel 0").contains("is being cancelled"));
+    assert!(waits.wait().unwrap_err().to_string().contains("cancelled"));
+
+    drop((failed, program));
+    eventually("the job is over", || (owners(&ann) == [vec![], vec!["ann"]]).then_some(()));
+    only_ann_sees();
+    assert!(answer(&ann, &explain).contains("a secret"));
+}
+
+pub(crate) fn a_user_may_ask_nothing_about_the_cluster() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "0"]);
+    let ann = join(&dev, "ann");
+    let (code, _, error) = ask(&ann, "status");
+    assert!(code == Some(1) && error.contains("only an admin"), "{error}");
+    for question in [
+        Question::Status,
+        Question::Running,
+        Question::Blobs,
+        Question::Tokens,
+        Question::Identities,
+        Question::Cache(CacheQuestion::Functions),
+        Question::Trust(Change::Revoke { name: "admin".into() }),
+        Question::ChangeMembers(MemberChange { add: None, remove: Some(CoordinatorId(1)) }),
+    ] {
+        let answer = ask_directly(&ann, question.clone());
+        let is_refused = matches!(&answer, Answer::Refused(why) if why.contains("only an admin"));
+        assert!(is_refused, "{question:?}: {answer:?}");
+    }
+}

@@ -1,0 +1,20 @@
+//! Who asks a question, which decides what the answer may show.
+
+/// The identity behind a question, by its name.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Asker {
+    /// An admin, or a coordinator that has checked the rights itself: may ask everything.
+    Operator(String),
+    /// The identity of programs: sees and cancels only the jobs of this name.
+    Owner(String),
+}
+
+impl Asker {
+    /// Whether it may see and cancel a job of `owner`.
+    pub fn sees(&self, owner: &str) -> bool {
+        match self {
+            Self::Operator(_) => true,
+            Self::Owner(name) => name == owner,
+        }
+    }
+}
