@@ -48,7 +48,6 @@ const _: fn() = || {
     converts::<allhands::RunError>();
     converts::<allhands::TaskError>();
     converts::<allhands::TryError<Failure>>();
-    converts::<allhands::Cancelled>();
     converts::<allhands::ArgumentError>();
     converts::<allhands::DecodeError>();
     converts::<allhands::EncodeError>();
