@@ -32,7 +32,11 @@ test-package:
     cargo build --release --example quickstart
     packaging/test target/release/examples/quickstart
 
-# From bare machines, which it boots, to a cluster and back, with Ansible (as root).
+# From bare machines, which it boots, to a cluster and back (as root), with the oldest Ansible that we claim and with a new one.
 test-ansible: dist
     cargo build --release --examples
-    ansible/tests/site.sh target/release/examples
+    python3 -m venv target/ansible-core
+    for version in 2.15.0 2.19.15; do \
+        target/ansible-core/bin/pip install --quiet ansible-core==$version && \
+        PATH="$PWD/target/ansible-core/bin:$PATH" ansible/tests/site.sh target/release/examples || exit; \
+    done

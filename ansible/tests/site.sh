@@ -5,7 +5,7 @@
 #     tests/site.sh EXAMPLES DIR         takes those that `tests/machines up 4 DIR/machines` has booted
 #     tests/site.sh EXAMPLES DIR STEP…   only these of $STEPS, on what earlier ones have left; `cluster` needs none before it
 #
-# DIR/logs keeps what every playbook has said.
+# It uses the ansible-playbook on the PATH. DIR/logs keeps what every playbook has said.
 set -euo pipefail
 readonly STEPS=(refusals dry_run cluster again harm examples workers stranger certificates upgrade replace_running replace_lost end)
 examples=$(realpath -- "${1:?where are the examples?}")
@@ -26,13 +26,12 @@ if [[ ! -v MACHINES_INSIDE ]]; then
     exec $MACHINES_INSIDE tests/site.sh "$examples" "$dir" "${@:3}"
 fi
 
-inventory=$dir/machines/inventory.yml
-export ANSIBLE_NOCOLOR=1 ALLHANDS_CLUSTER=$dir/cluster
+# DIR/machines/ssh stands for the user's ~/.ssh/config.
+export ANSIBLE_NOCOLOR=1 ALLHANDS_CLUSTER=$dir/cluster ANSIBLE_SSH_COMMON_ARGS="-F $dir/machines/ssh"
 mkdir -p "$dir/logs"
 log=
 
-mapfile -t names < <(ansible-inventory -i "$inventory" --list |
-    python3 -c 'import json, sys; print("\n".join(sorted(json.load(sys.stdin)["_meta"]["hostvars"])))')
+mapfile -t names < <(sed -n 's/^Host //p' "$dir/machines/ssh")
 ((${#names[@]} >= 4)) || { echo "four machines are needed, there are ${#names[@]}"; exit 1; }
 coordinators=("${names[@]:0:3}")
 last=${names[-1]}
@@ -40,26 +39,29 @@ last=${names[-1]}
 step() { printf '\n== %s (%s s)\n' "$1" "$SECONDS"; }
 fail() { printf 'FAILED: %s\n' "$1" >&2; [[ -z $log ]] || tail -n 60 "$log" >&2; exit 1; }
 
-# groups FILE "COORDINATORS" "WORKERS": an inventory that puts machines into groups.
-groups() {
-    local list
+# inventory "COORDINATORS" "WORKERS": writes the inventory, as in inventory/example.yml. It knows no other machine. The release is the next one
+# as soon as that is there.
+inventory() {
+    local list name
     {
-        for list in "allhands_coordinators:$2" "allhands_workers:$3"; do
+        for list in "allhands_coordinators:$1" "allhands_workers:$2"; do
             printf '%s:\n  hosts:\n' "${list%%:*}"
-            # shellcheck disable=SC2086
-            printf '    %s:\n' ${list#*:}
+            for name in ${list#*:}; do
+                printf '    %s:\n      ansible_host: %s\n' "$name" "$(on -G "$name" | sed -n 's/^hostname //p')"
+            done
         done
-    } > "$dir/$1"
+        printf 'all:\n  vars:\n    ansible_user: root\n    allhands_dir: %s\n' "$ALLHANDS_CLUSTER"
+        [[ ! -e $dir/next.tar.gz ]] || printf '    allhands_archive: %s\n' "$dir/next.tar.gz"
+    } > "$dir/inventory.yml"
 }
 
-# play NAME PLAYBOOK [ARGUMENT…]: runs a playbook with the usual groups, or with those that $groups names. The release is the
-# next one as soon as that is there.
+# give WORKER "VARIABLE: VALUE": adds a variable to the inventory.
+give() { sed -i "/^allhands_workers:/,\$ s|^    $1:\$|&\n      $2|" "$dir/inventory.yml"; }
+
+# play NAME PLAYBOOK [ARGUMENT…]: runs a playbook.
 play() {
-    local release=()
-    [[ ! -e $dir/next.tar.gz ]] || release=(-e "allhands_archive=$dir/next.tar.gz")
     log=$dir/logs/$1.log
-    ansible-playbook -i "$inventory" -i "$dir/${groups:-groups.yml}" -e "allhands_dir=$ALLHANDS_CLUSTER" \
-        "${release[@]}" "playbooks/$2.yml" "${@:3}" > "$log" 2>&1
+    ansible-playbook -i "$dir/inventory.yml" "playbooks/$2.yml" "${@:3}" > "$log" 2>&1
 }
 
 unchanged() { ! grep -E 'changed=[1-9]' "$log" && grep -qE 'changed=0' "$log"; }
@@ -91,7 +93,7 @@ processes() { everywhere 'systemctl show --property=MainPID allhands-coordinator
 # bare: there is no cluster yet, and the last machine is not to be of it.
 bare() {
     rm -rf "$ALLHANDS_CLUSTER" "$dir/next.tar.gz"
-    groups groups.yml "${coordinators[*]}" "${names[*]:0:${#names[@]}-1}"
+    inventory "${coordinators[*]}" "${names[*]:0:${#names[@]}-1}"
 }
 
 # begin_job NAME: starts a job that checks each of its results, and waits for the first ones.
@@ -122,7 +124,7 @@ end_job() {
 
 # replace OLD NEW WORKER…: has the inventory name NEW in the place of the coordinator OLD.
 replace() {
-    groups groups.yml "$(grep -vxe - -e "$1" "$ALLHANDS_CLUSTER/coordinators" | xargs) $2" "${*:3}"
+    inventory "$(grep -vxe - -e "$1" "$ALLHANDS_CLUSTER/coordinators" | xargs) $2" "${*:3}"
 }
 
 # spare: a machine that has no coordinator.
@@ -139,19 +141,21 @@ replaced() {
 step_refusals() {
     step "what is refused, on bare machines"
     bare
-    groups two.yml "${names[*]:0:2}" "${names[*]}"
-    groups nobody.yml "" "${names[*]}"
-    groups=two.yml refused even 'A cluster has 1, 3 or 5 coordinators.* has 2: add or remove' site
-    groups=nobody.yml refused nobody 'A cluster has 1, 3 or 5 coordinators.* has 0: add or remove' site
+    inventory "${names[*]:0:2}" "${names[*]}"
+    refused even 'A cluster has 1, 3 or 5 coordinators.* has 2: add or remove' site
+    inventory "" "${names[*]}"
+    refused nobody 'A cluster has 1, 3 or 5 coordinators.* has 0: add or remove' site
+    bare
     refused user 'stranger cannot log in to .* become root and run Python 3 there: correct' site -e ansible_user=stranger
     refused archive 'There is no release at /nowhere: make one' site -e allhands_archive=/nowhere
     refused type 'allhands_port.* cannot be converted to an int|allhands_port.*int' site -e allhands_port=seven
 
     on "$last" 'cat > /usr/local/bin/python-old && chmod +x /usr/local/bin/python-old' <<< '#!/bin/sh
 exec setarch i686 /usr/bin/python3 "$@"'
-    groups old.yml "${coordinators[*]}" "${names[*]}"
-    printf '      ansible_python_interpreter: /usr/local/bin/python-old\n' >> "$dir/old.yml"
-    groups=old.yml refused architecture "$last is Linux on i[36]86.* take this machine out" site
+    inventory "${coordinators[*]}" "${names[*]}"
+    give "$last" 'ansible_python_interpreter: /usr/local/bin/python-old'
+    refused architecture "$last is Linux on i[36]86.* take this machine out" site
+    bare
 
     on "${names[0]}" 'cat > /tmp/squatter.py && systemd-run --quiet --unit=squatter python3 /tmp/squatter.py' <<< '
 import socket, time
@@ -163,7 +167,7 @@ time.sleep(600)'
 
     on "${names[1]}" 'cat > /usr/local/bin/date && chmod +x /usr/local/bin/date' <<< '#!/bin/sh
 exec /usr/bin/date -d "2 hours" "$@"'
-    refused clock "The clock of ${names[1]} is 7[12][0-9][0-9] s ahead" site
+    refused clock "The clock of ${names[1]} is 7[12][0-9][0-9] s ahead" site -e allhands_clock_tolerance=100
     on "${names[1]}" rm /usr/local/bin/date
 }
 
@@ -229,22 +233,24 @@ step_examples() {
 step_workers() {
     step "a worker comes and another goes, while a job runs that checks itself"
     begin_job workers
-    groups groups.yml "${coordinators[*]}" "${names[*]}"
+    inventory "${coordinators[*]}" "${names[*]}"
     play join scale || fail "scale.yml"
     [[ $(ready) == "${names[*]}" ]] || fail "after scale.yml workers are $(ready)"
     play drain scale --limit "$last" -e allhands_state=drained || fail "draining"
     [[ $(ready) == "${names[*]:0:${#names[@]}-1}" ]] || fail "after draining workers are $(ready)"
     on "$last" 'touch /var/lib/other /etc/other'
-    play leave scale --limit "$last" -e allhands_state=absent || fail "removing a worker"
+    give "$last" 'allhands_state: absent'
+    play leave scale || fail "removing a worker"
     on "$last" 'test -e /var/lib/other && test -e /etc/other && test ! -e /usr/bin/allhands && test ! -e /etc/allhands/worker' ||
         fail "what removing a worker leaves"
-    play gone scale --limit "$last" -e allhands_state=absent || fail "removing a worker that is gone"
+    play gone scale || fail "removing a worker that is gone"
     unchanged || fail "removing a worker that is gone has changed something"
     end_job
 }
 
 step_stranger() {
     step "a machine that cannot join is named"
+    inventory "${coordinators[*]}" "${names[*]}"
     on "$last" ip route add blackhole "$(on "${names[0]}" hostname -I | cut -d " " -f 1)/32"
     on "$last" ip route add blackhole "$(on "${names[1]}" hostname -I | cut -d " " -f 1)/32"
     on "$last" ip route add blackhole "$(on "${names[2]}" hostname -I | cut -d " " -f 1)/32"
@@ -255,7 +261,7 @@ step_stranger() {
 
 step_certificates() {
     step "new certificates, while a job runs"
-    groups groups.yml "${coordinators[*]}" "${names[*]}"
+    inventory "${coordinators[*]}" "${names[*]}"
     play all scale || fail "scale.yml"
     keys() { cat "$ALLHANDS_CLUSTER"/{client,admin}/key.pem | grep -v KEY && everywhere 'grep -hv KEY /etc/allhands/*/key.pem'; }
     local before old
@@ -285,6 +291,7 @@ step_upgrade() {
     fi
     tar -C "$dir/next" -czf "$dir/next.tar.gz" usr
     rm -r "$dir/next"
+    inventory "${coordinators[*]}" "${names[*]}"
     play upgrade-check upgrade --check || fail "upgrade.yml --check"
     # It ends on the first machine, between the coordinator's new file and its restart.
     if play upgrade-typo upgrade -e '{"allhands_worker_settings": {"store-byte": "40GiB"}}'; then fail "a typo was taken"; fi
@@ -324,13 +331,15 @@ step_replace_running() {
 step_replace_lost() {
     step "the leader's machine is lost and replaced, while a job runs"
     local old others
-    play spare scale --limit "$(spare)" -e allhands_state=absent || fail "removing a worker"
+    give "$(spare)" 'allhands_state: absent'
+    play spare scale || fail "removing a worker"
     begin_job replace-lost
     old=$(leader)
     on "$old" 'systemctl kill --signal=KILL allhands-coordinator allhands-worker
         systemctl disable --quiet --now allhands-coordinator allhands-worker && rm -r /etc/allhands /var/lib/allhands'
     mapfile -t others < <(printf '%s\n' "${names[@]}" | grep -vx "$old")
     replace "$old" "$(spare)" "${others[@]}"
+    refused lost-site 'run replace_coordinator.yml to have another machine in the place of one' site
     play replace-lost replace_coordinator || fail "replace_coordinator.yml"
     end_job
     replaced
@@ -345,7 +354,10 @@ step_end() {
     play destroyed destroy -e allhands_destroy=true || fail "destroy.yml"
     everywhere 'test ! -e /usr/bin/allhands && test ! -e /etc/allhands && test ! -e /var/lib/allhands && ! pgrep allhands' ||
         fail "destroy.yml has left something"
+    # Now each machine has one role.
+    replace - "" "$(spare)"
     play rise site || fail "site.yml after destroy.yml"
+    [[ $(ready) == "$(spare)" ]] || fail "after that workers are $(ready)"
 }
 
 steps=("${@:3}")

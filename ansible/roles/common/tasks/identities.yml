@@ -11,6 +11,9 @@
   loop: "{{ _allhands_roles }}"
   loop_control:
     label: "{{ item.identity }}"
-  when: not _allhands_is_new and _allhands_key | hash('sha256') ~ '  /etc/allhands/' ~ item.role not in _allhands_look.stdout
+  # Two conditions: before ansible-core 2.19 all variables of one are evaluated, and a dry run has no key yet.
+  when:
+    - not _allhands_is_new
+    - _allhands_key | hash('sha256') ~ '  /etc/allhands/' ~ item.role not in _allhands_look.stdout
   vars:
     _allhands_key: "{{ lookup('file', allhands_dir ~ '/' ~ item.identity ~ '/key.pem', rstrip=false) }}"

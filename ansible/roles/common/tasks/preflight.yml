@@ -29,10 +29,11 @@
 
 - name: Check that its clock is right
   ansible.builtin.assert:
-    that: _allhands_ahead | abs <= allhands_clock_tolerance
+    that: _allhands_ahead | int | abs <= allhands_clock_tolerance | int
     fail_msg: >-
-      The clock of {{ inventory_hostname }} is {{ _allhands_ahead | abs }} s {{ 'ahead' if _allhands_ahead > 0 else 'behind' }}, and certificates
-      are valid by the clock: set it, and have it kept by NTP.
+      The clock of {{ inventory_hostname }} is {{ _allhands_ahead | int | abs }} s {{ 'ahead' if _allhands_ahead | int > 0 else 'behind' }}, and
+      certificates are valid by the clock: set it, and have it kept by NTP.
     quiet: true
   vars:
-    _allhands_ahead: "{{ _allhands_look.stdout_lines[0] | int }}"
+    # Before ansible-core 2.19 a variable is a text, even if its template gives a number.
+    _allhands_ahead: "{{ _allhands_look.stdout_lines[0] }}"

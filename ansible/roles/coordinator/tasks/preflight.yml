@@ -9,4 +9,4 @@
   vars:
     _allhands_listeners: "{{ _allhands_look.stdout_lines | select('search', ':(' ~ _allhands_coordinator_ports | replace('-', '|') ~ ') ') }}"
     _allhands_others: "{{ _allhands_listeners | reject('search', '\"allhands\"') }}"
-    _allhands_who: "{{ _allhands_others | first | regex_search('\"([^\"]+)\"', '\\1') | default(['the system'], true) | first }}"
+    _allhands_who: "{{ _allhands_others | join | regex_search('\"([^\"]+)\"', '\\1') | default(['the system'], true) | first }}"

@@ -1,5 +1,4 @@
 ---
-allhands_name: "{{ inventory_hostname }}"
 allhands_resources: {}
 allhands_data_addresses: []
 allhands_worker_settings: {}

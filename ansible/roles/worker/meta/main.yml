@@ -11,4 +11,4 @@ galaxy_info:
       versions: [jammy, noble]
     - name: EL
       versions: ['9']
-dependencies: []
+dependencies: [variables]

@@ -1,9 +1,12 @@
 ---
+# Before ansible-core 2.19, a template evaluates every variable that it names, also in a branch that it does not take. So each variable here
+# must have a value on every machine.
+
 # Which machine is coordinator 1, 2, …: written down when the cluster is made, so that the order in the inventory may change. A hyphen is
 # in the place of one that was replaced, as no number is used again.
 _allhands_order_file: "{{ allhands_dir }}/coordinators"
 _allhands_order: "{{ lookup('file', _allhands_order_file) | split if _allhands_order_file is exists else groups['allhands_coordinators'] }}"
-_allhands_id: "{{ _allhands_order.index(inventory_hostname) + 1 }}"
+_allhands_id: "{{ _allhands_order.index(inventory_hostname) + 1 if inventory_hostname in _allhands_order else 0 }}"
 
 _allhands_coordinators: "{{ _allhands_order | reject('eq', '-') | list }}"
 
@@ -11,11 +14,13 @@ _allhands_coordinators: "{{ _allhands_order | reject('eq', '-') | list }}"
 _allhands_come: "{{ groups['allhands_coordinators'] | reject('in', _allhands_coordinators) | list }}"
 _allhands_gone: "{{ _allhands_coordinators | reject('in', groups['allhands_coordinators']) | list }}"
 
-# ID=HOST:PORT of each in that order, with commas. Of other machines only the inventory's variables are known.
+# ID=HOST:PORT of each in that order, with commas. Of other machines only the inventory's variables are known, so a machine that replaces
+# another counts at once, and the old one no more.
 _allhands_members: >-
-  {%- for host in _allhands_coordinators -%}
+  {%- set order = _allhands_order + _allhands_come -%}
+  {%- for host in order if host in groups['allhands_coordinators'] -%}
   {%- set address = hostvars[host].allhands_address | default(hostvars[host].ansible_host) | default(host) -%}
-  {{ '' if loop.first else ',' }}{{ _allhands_order.index(host) + 1 }}={{ '[' ~ address ~ ']' if ':' in address else address }}:{{ allhands_port }}
+  {{ '' if loop.first else ',' }}{{ order.index(host) + 1 }}={{ '[' ~ address ~ ']' if ':' in address else address }}:{{ allhands_port }}
   {%- endfor -%}
 
 _allhands_numbers: "{{ _allhands_members | split(',') | map('regex_replace', '=.*', '') | list }}"
@@ -31,7 +36,7 @@ _allhands_identities: "{{ groups['allhands_workers'] | map('lower') | map('regex
 
 # What this machine is: its roles, each with the identity that it has there, and with the user that may read that.
 _allhands_coordinator: "{{ {'role': 'coordinator', 'identity': 'coordinator-' ~ _allhands_id, 'user': 'allhands'} }}"
-_allhands_worker: "{{ {'role': 'worker', 'identity': _allhands_identities[groups['allhands_workers'].index(inventory_hostname)], 'user': 'root'} }}"
+_allhands_worker: "{{ {'role': 'worker', 'identity': dict(groups['allhands_workers'] | zip(_allhands_identities)).get(inventory_hostname), 'user': 'root'} }}"
 _allhands_has_worker: "{{ inventory_hostname in groups['allhands_workers'] and allhands_state != 'absent' }}"
 _allhands_roles: >-
   {{ ([_allhands_coordinator] if inventory_hostname in groups['allhands_coordinators'] else [])

@@ -4,6 +4,7 @@ allhands_dir: "{{ '~/.allhands' | expanduser }}"
 allhands_archive: "{{ query('fileglob', playbook_dir ~ '/../../target/dist/allhands-*-x86_64.tar.gz') | sort | last | default('') }}"
 
 # On the machines of the cluster
+allhands_name: "{{ inventory_hostname }}"
 allhands_state: present
 allhands_port: 7100
 allhands_data_port: 7102
