@@ -8,7 +8,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_common::role::Role;
-use axum::extract::{ConnectInfo, Path, Request, State};
+use allhands_coordinator::Asker;
+use axum::Extension;
+use axum::extract::{Path, Request, State};
 use axum::http::header::{self, HeaderName};
 use axum::http::uri::Authority;
 use axum::http::{HeaderValue, StatusCode};
@@ -24,7 +26,7 @@ const LOGIN_LIFE: Duration = Duration::from_hours(12);
 /// Passes only requests that come over loopback or TLS, and that no other site has triggered.
 pub(crate) async fn check_origin(
     State(site): State<Arc<Site>>,
-    ConnectInfo(peer): ConnectInfo<Peer>,
+    Extension(peer): Extension<Peer>,
     request: Request,
     next: Next,
 ) -> Result<Response, Problem> {
@@ -51,18 +53,23 @@ pub(crate) async fn check_origin(
 /// Gives a request its [`Viewer`], or refuses it.
 pub(crate) async fn admit(
     State(site): State<Arc<Site>>,
-    ConnectInfo(peer): ConnectInfo<Peer>,
+    Extension(peer): Extension<Peer>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, Problem> {
     let cookies = text(&request, &header::COOKIE).unwrap_or_default().split("; ");
-    let mut logins = cookies.filter_map(|one| site.logins.name(one.strip_prefix(&cookie(&site))?));
+    let mut logins =
+        cookies.filter_map(|one| site.logins.holder(one.strip_prefix(&cookie(&site))?));
     let certified = peer.identity.and_then(|identity| match identity.role {
         Role::Admin => Some(Viewer::Operator(identity.name)),
         Role::Client => Some(Viewer::Owner(identity.name)),
         Role::Coordinator | Role::Worker => None,
     });
-    let known = logins.next().map(Viewer::Operator).or(certified);
+    let logged_in = logins.next().map(|holder| match holder {
+        Asker::Operator(name) => Viewer::Operator(name),
+        Asker::Owner(name) => Viewer::Owner(name),
+    });
+    let known = logged_in.or(certified);
     let viewer = match known.filter(|viewer| !site.identity.is_revoked(viewer.name())) {
         Some(viewer) => viewer,
         None if site.address.ip().is_loopback() => Viewer::Local,
@@ -75,10 +82,11 @@ pub(crate) async fn admit(
 /// Turns the ticket of a link into a cookie.
 pub(crate) async fn log_in(
     State(site): State<Arc<Site>>,
-    ConnectInfo(peer): ConnectInfo<Peer>,
+    Extension(peer): Extension<Peer>,
     Path(ticket): Path<String>,
 ) -> Result<impl IntoResponse, Problem> {
-    let secret = site.observer.redeem(&ticket).and_then(|name| site.logins.issue(name, LOGIN_LIFE));
+    let secret =
+        site.observer.redeem(&ticket).and_then(|holder| site.logins.issue(holder, LOGIN_LIFE));
     let secret = secret.ok_or_else(|| log_in_first("This link was used before, or is too old."))?;
     let secure = if peer.is_encrypted { "; Secure" } else { "" };
     let cookie = format!("{}{secret}; Path=/; HttpOnly; SameSite=Lax{secure}", cookie(&site));
