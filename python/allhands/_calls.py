@@ -3,6 +3,7 @@
 import functools
 import hashlib
 import math
+import os
 import pickle
 import struct
 import sys
@@ -16,7 +17,7 @@ from allhands import _exceptions, _native, _nesting, _script, _session
 from allhands._arrays import INLINE_BYTES_MAX, Arrays, Folder
 from allhands._context import REPEATED_BYTES_MAX, Surroundings
 from allhands._errors import ClusterError, ResultLostError, UnreadableResultError
-from allhands._globals import pack_call
+from allhands._globals import Lifetime, pack_call
 from allhands._pickling import PLAIN, Parcel, unpack, unpicklable
 from allhands._text import call_text
 
@@ -44,6 +45,7 @@ class Caller:
     """Sends calls that have the same settings. `options` are those of `_native.Options`.
 
     `may_share`: other such calls may enter the process of one while it waits.
+    `has_own_processes`: they stay, although the program changes what only a new one would read.
     """
 
     def __init__(
@@ -57,6 +59,8 @@ class Caller:
         initargs: Sequence[object] = (),
         env: Mapping[str, str] | None = None,
         may_share: bool = False,
+        has_own_processes: bool = False,
+        lifetime: Lifetime = Lifetime.UNTIL_CHANGE,
         **options: Any,
     ) -> None:
         self.arrays = Arrays(
@@ -73,8 +77,13 @@ class Caller:
         self._env = (_nesting.SHARING if may_share else _nesting.ALONE) | dict(env or {})
         self._said, self._may_share = options, may_share
         self._initializer = self._inherited[1:] if self._inherited else []
-        self._surroundings = Surroundings(self._inherited[0], {}) if self._inherited else None
+        self._surroundings = Surroundings(self._inherited[0], {}, {}) if self._inherited else None
         self._setup: Setup | None = None
+        self._at_start: dict[str, str] | None = None
+        self._has_own_processes = has_own_processes
+        # An initializer does not run again, and the waiting callers of a task have their globals.
+        self._lifetime = lifetime if not (initializer or self._inherited) else Lifetime.PROCESS
+        self._round = os.urandom(8) if self._lifetime is Lifetime.ROUND else b""
         if initializer is not None:
             self._initialize(initializer, tuple(initargs))
 
@@ -94,7 +103,9 @@ class Caller:
         now = self._session.surroundings() if self._session else self._surroundings
         assert now is not None
         if self._setup is None or now is not self._surroundings:
-            options = _native.Options(now.env | self._env, **self._said)
+            if self._at_start is None or not self._has_own_processes:
+                self._at_start = now.at_start
+            options = _native.Options(self._at_start | now.env | self._env, **self._said)
             self._surroundings, self._setup = now, Setup(options, [now.parcel, *self._initializer])
         return self._setup
 
@@ -114,7 +125,14 @@ class Caller:
                 and _is_named(function)
             ):
                 return Packed((pickle.dumps(whole), [], []), setup)
-            parcel = pack_call(whole, self.arrays, inline_bytes_max, is_program=not self._inherited)
+            parcel = pack_call(
+                whole,
+                self.arrays,
+                inline_bytes_max,
+                self._lifetime,
+                self._round,
+                is_program=not self._inherited,
+            )
         except Exception as error:
             raise unpicklable(f"the task to send it to the workers, a call of {name}", error)  # noqa: B904
         # To pickle it may have imported modules.

@@ -10,7 +10,7 @@ import sys
 import time
 from collections.abc import Mapping
 from contextlib import suppress
-from typing import NamedTuple
+from typing import NamedTuple, TypeAlias
 
 from allhands import _launcher, _native, _output, _plugin
 from allhands._importer import Importer
@@ -23,6 +23,9 @@ REPEATED_BYTES_MAX = 2 << 10
 #: A level that nobody logs at. Loggers forget that they were asked for it when any level changes.
 _PROBE_LEVEL = -7
 
+#: None is a variable that was removed.
+Variables: TypeAlias = dict[bytes, bytes | None]
+
 
 class Local(NamedTuple):
     """What only executors on the program's machine get."""
@@ -30,12 +33,13 @@ class Local(NamedTuple):
     path: list[str]
     #: The key to multiprocessing's managers.
     authkey: bytes
-    #: The variables that have changed since the session began. None is one that was removed.
-    variables: dict[bytes, bytes | None]
+    #: The variables that have changed since the session began.
+    variables: Variables
 
 
 class Context(NamedTuple):
     program: str
+    argv: list[str]
     run: str
     slots: int
     levels: dict[str, int]
@@ -49,6 +53,8 @@ class Surroundings(NamedTuple):
     parcel: Parcel
     #: The variables of executors. Other variables mean other processes.
     env: dict[str, str]
+    #: More of those: the program's changes that have an effect only on a new process.
+    at_start: dict[str, str]
 
 
 class Observer:
@@ -67,15 +73,12 @@ class Observer:
         imports, folder = (_plugin.imports, len(sys.modules)), ""
         with suppress(OSError):
             folder = os.getcwd()
-        now = folder, _native.slots(), sys.path, posix.environ if self._is_embedded else None
+        variables = posix.environ if self._is_embedded else {}
+        now = folder, _native.slots(), sys.path, sys.argv, variables
         has_levels = _PROBE_LEVEL in getattr(logging.root, "_cache", ())
         is_current = imports == self._imports and now == self._seen and has_levels
         if self._last is None or not is_current or self._sources.is_stale():
-            self._seen = (
-                *now[:2],
-                list(sys.path),
-                dict(posix.environ) if self._is_embedded else None,
-            )
+            self._seen = *now[:2], list(sys.path), list(sys.argv), dict(variables)
             self._imports = imports
             logging.root.isEnabledFor(_PROBE_LEVEL)
             self._last = self._make(folder)
@@ -86,16 +89,16 @@ class Observer:
             self._packed = self._pack(pickle.dumps(self._sources.files))
         sources, arrays = self._packed
         env = self._env | {"ALLHANDS_PYTHON_CODE": str(self._sources.generation)}
-        local = None
+        local, at_start = None, {}
         if self._is_embedded:
             variables = self._changed_variables()
-            env = _read_at_start(variables) | env
+            at_start = _read_at_start(variables)
             authkey = bytes(multiprocessing.current_process().authkey)
             later = {name: one for name, one in variables.items() if os.fsdecode(name) not in env}
             local = Local(sys.path, authkey, later)
-        names = _launcher.name(), _output.run
+        names = _launcher.name(), list(map(str, sys.argv)), _output.run
         context = Context(*names, _native.slots(), _output.levels(), folder, local, sources)
-        return Surroundings((pickle.dumps(context), arrays, []), env)
+        return Surroundings((pickle.dumps(context), arrays, []), env, at_start)
 
     def _pack(self, files: bytes) -> tuple[bytes, list[_native.Array]]:
         if len(files) <= REPEATED_BYTES_MAX:
@@ -109,12 +112,12 @@ class Observer:
             array = _native.Array.open(f"/proc/self/fd/{file.fileno()}")
         return hashlib.sha256(files).digest(), [array]
 
-    def _changed_variables(self) -> dict[bytes, bytes | None]:
+    def _changed_variables(self) -> Variables:
         first, now = self._first_variables, dict(posix.environ)
         return {name: now.get(name) for name in first | now if first.get(name) != now.get(name)}
 
 
-def _read_at_start(variables: dict[bytes, bytes | None]) -> dict[str, str]:
+def _read_at_start(variables: Variables) -> dict[str, str]:
     """Those that have an effect only on a new process."""
     return {
         name.decode(): value.decode()
@@ -129,39 +132,50 @@ class Adopter:
 
     def __init__(self) -> None:
         self._importer = Importer()
-        self._levels, self._sources = {"root": logging.WARNING}, b""
+        self._last = Context("", [], "", 0, {"root": logging.WARNING}, "", None, b"")
         #: The values that the program's changes have replaced.
-        self._replaced: dict[bytes, bytes | None] = {}
+        self._replaced: Variables = {}
 
     def adopt(self, parcel: Parcel) -> Context:
+        """Apply what has changed. The rest stays as an initializer or a task has left it."""
         context: Context = pickle.loads(parcel[0])
+        last = self._last
         _launcher.program, _output.run = context.program, context.run
-        for name, level in (dict.fromkeys(self._levels, logging.NOTSET) | context.levels).items():
-            logging.getLogger(name).setLevel(level)
-        self._levels = context.levels
-        # Another machine may not have it.
-        with suppress(OSError):
-            os.chdir(context.folder)
+        for name, level in (dict.fromkeys(last.levels, logging.NOTSET) | context.levels).items():
+            if level != last.levels.get(name):
+                logging.getLogger(name).setLevel(level)
+        if context.argv != last.argv:
+            sys.argv[:] = context.argv
+        if context.folder != last.folder:
+            # Another machine may not have it.
+            with suppress(OSError):
+                os.chdir(context.folder)
         if context.local is not None:
-            sys.path[:], multiprocessing.current_process().authkey, variables = context.local
-            self._set_variables(variables)
-        if context.sources != self._sources:
+            before = last.local or Local(list(sys.path), b"", {})
+            if context.local.path != before.path:
+                own = [one for one in sys.path if one not in (*before.path, *context.local.path)]
+                sys.path[:] = context.local.path + own
+            multiprocessing.current_process().authkey = context.local.authkey
+            self._set_variables(before.variables, context.local.variables)
+        if context.sources != last.sources:
             files = parcel[1][0].map(False) if parcel[1] else context.sources
-            self._importer.files = pickle.loads(files)
+            self._importer.update(pickle.loads(files))
             if context.local is None and self._importer.files:
                 self._importer.mirror(hashlib.sha256(context.sources).hexdigest()[:16])
-            self._sources = context.sources
+        self._last = context
         return context
 
-    def _set_variables(self, variables: dict[bytes, bytes | None]) -> None:
-        for name in variables:
+    def _set_variables(self, before: Variables, now: Variables) -> None:
+        for name in now:
             self._replaced.setdefault(name, os.environb.get(name))
-        for name, value in (self._replaced | variables).items():
+        changed = dict(now.items() - before.items())
+        changed |= {name: self._replaced[name] for name in before.keys() - now.keys()}
+        for name, value in changed.items():
             if value is None:
                 os.environb.pop(name, None)
             else:
                 os.environb[name] = value
-        if b"TZ" in self._replaced:
+        if b"TZ" in changed:
             time.tzset()
-        if b"TMPDIR" in self._replaced and "tempfile" in sys.modules:
+        if b"TMPDIR" in changed and "tempfile" in sys.modules:
             sys.modules["tempfile"].tempdir = None  # type: ignore[attr-defined]

@@ -12,6 +12,7 @@ from contextlib import suppress
 from types import MemberDescriptorType
 from typing import Any, NamedTuple
 
+from allhands import _script
 from allhands._errors import RemoteTraceback, TaskError
 from allhands._pickling import dumps
 
@@ -39,6 +40,8 @@ def dump(error: BaseException) -> tuple[Parts, str]:
 def load(parts: Parts, trace: str, breaks_pool: bool = False) -> BaseException:
     """`breaks_pool`: a process pool would raise `BrokenProcessPool` in its place."""
     error = _exception(parts, breaks_pool)
+    if isinstance(error, NameError) and _script.find(("__main__", (error.name or "",))) is not None:
+        trace += f"Only the globals travel that a call's functions name: name {error.name} in one"
     error.__cause__ = RemoteTraceback(f"\n{trace}")
     return error
 
@@ -54,6 +57,8 @@ def _parts(error: BaseException) -> Parts:
                     value = member.__get__(error)
                     if value is not None or base.__module__ != "builtins":
                         attributes[name] = value
+    if isinstance(error, BlockingIOError) and hasattr(error, "characters_written"):
+        attributes["characters_written"] = error.characters_written
     members, args = None, error.args
     if isinstance(error, BaseExceptionGroup):
         members, args = (error.message, list(map(_parts, error.exceptions))), ()
@@ -122,7 +127,10 @@ def _make(kind: type[BaseException], parts: Parts) -> BaseException:
     error = _loaded(parts.whole)
     is_whole = type(error) is kind
     if not is_whole:
-        base: Any = next(one for one in kind.__mro__ if one.__module__ == "builtins")
+        # The base that gives it its layout.
+        base: Any = kind
+        while base.__module__ != "builtins":
+            base = base.__base__
         if parts.members is None:
             error = base.__new__(kind)
             error.args = tuple(_loaded(*one) for one in parts.args)

@@ -14,7 +14,9 @@ from typing import Any, ParamSpec, TypeVar
 
 from allhands import _coroutines, _session
 from allhands._calls import Call, Caller, name_of
+from allhands._dismissal import PIPES, Dismissal
 from allhands._errors import ClusterError, InitializerError
+from allhands._globals import Lifetime
 from allhands._pool import Pool
 
 P = ParamSpec("P")
@@ -74,7 +76,19 @@ class Executor(futures.Executor):
         # Its calls find nothing that others have left in a process.
         env = {"ALLHANDS_PYTHON_EXECUTOR": os.urandom(8).hex()}
         env[TASKS_MAX] = str(int(max_tasks_per_child or -1))
-        caller = Caller(mmap_mode="c", initializer=initializer, initargs=initargs, env=env)
+        self._dismissal = Dismissal() if _session.is_embedded() else None
+        if self._dismissal:
+            env[PIPES] = self._dismissal.pipes
+        caller = Caller(
+            mmap_mode="c",
+            initializer=initializer,
+            initargs=initargs,
+            env=env,
+            lifetime=Lifetime.PROCESS,
+            has_own_processes=True,
+        )
+        # Its futures may outlive the executor.
+        caller.arrays.in_use[id(self._dismissal)] = self._dismissal
         self._pool, self._limit = Pool(caller, max_workers), max_workers
         self._lock = threading.RLock()
         self._is_shut_down = False
@@ -86,20 +100,31 @@ class Executor(futures.Executor):
         return self._limit or max(_session.slots(), 1)
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> futures.Future[T]:
-        return self._submit(name_of(fn), [(fn, args, kwargs)])[0]
+        with self._lock:
+            # A `map` that waits for its input has seen older contents.
+            self._pool.caller.arrays.forget()
+            return self._submit(name_of(fn), [(fn, args, kwargs)])[0]
 
     def _submit(self, name: str, calls: Iterable[Call]) -> list[futures.Future[Any]]:
-        with self._lock:
-            if self._pool.broken is not None:
-                raise InitializerError(*self._pool.broken.args)
-            if _is_ending:
-                raise RuntimeError("cannot schedule new futures after interpreter shutdown")
-            if self._is_shut_down:
-                raise RuntimeError("cannot schedule new futures after shutdown")
-            try:
-                return [self._pool.submit(name, call) for call in calls]
-            finally:
+        submitted: list[futures.Future[Any]] = []
+        try:
+            # To read the calls may block, or submit others.
+            for call in calls:
+                with self._lock:
+                    self._check_open()
+                    submitted.append(self._pool.submit(name, call))
+        finally:
+            with self._lock:
                 self._pool.caller.arrays.forget()
+        return submitted
+
+    def _check_open(self) -> None:
+        if self._pool.broken is not None:
+            raise InitializerError(*self._pool.broken.args)
+        if _is_ending:
+            raise RuntimeError("cannot schedule new futures after interpreter shutdown")
+        if self._is_shut_down:
+            raise RuntimeError("cannot schedule new futures after shutdown")
 
     def map(
         self,
@@ -143,11 +168,18 @@ class Executor(futures.Executor):
             self._pool.cancel(running=False)
         try:
             if wait:
-                self._pool.wait()
+                self._end()
+            elif self._dismissal:
+                threading.Thread(target=self._end, name="allhands-end", daemon=True).start()
         except KeyboardInterrupt:
             self._pool.cancel(running=True)
             raise
         self._pool.release()
+
+    def _end(self) -> None:
+        self._pool.wait()
+        if self._dismissal:
+            self._dismissal.dismiss()
 
     def kill_workers(self) -> None:
         """Shut down, and end the calls that run."""

@@ -1,7 +1,8 @@
 """Calls as parcels, with the globals of the script that their functions use.
 
 Each global is a pickle of its own, with a version. An executor unpickles it only if it has another
-version. So what tasks leave in a global stays, until the program changes that global.
+version. So what tasks leave in a global stays, until the program changes that global, or until its
+`Lifetime` is over.
 
 Globals that hold the same object, or need each other to be unpickled, are one pickle. Those that
 share an object with the arguments come anew with each call.
@@ -10,16 +11,19 @@ share an object with the arguments come anew with each call.
 import enum
 import hashlib
 import itertools
+import marshal
 import sys
 import threading
 import weakref
 from collections import deque
+from contextlib import suppress
+from contextvars import ContextVar
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple, TypeAlias
 
 from allhands import _script
 from allhands._arrays import Arrays
-from allhands._pickling import DEFINITIONS, Parcel, Pickler, Reduced, unpack
+from allhands._pickling import DEFINITIONS, PLAIN, Parcel, Pickler, Reduced, unpack
 
 #: A script, and the name of a global in it.
 Key: TypeAlias = tuple[str, str]
@@ -27,8 +31,22 @@ Key: TypeAlias = tuple[str, str]
 #: A digest, and the number of the program's change. The calls of tasks have no such number.
 Version: TypeAlias = tuple[bytes, int | None]
 
+_OUTDATED: Version = b"", None
+
 #: Stands for the call among the keys.
 _CALL: Key = "", ""
+
+
+class Lifetime(enum.Enum):
+    """How long the changes last that tasks make to a global."""
+
+    #: As in a process pool, or after an initializer.
+    PROCESS = enum.auto()
+    #: What fills a `None` or `{}` was computed from other globals, and goes when those change.
+    UNTIL_CHANGE = enum.auto()
+    #: The same, and all other changes go when the next `Parallel` begins, as in joblib.
+    ROUND = enum.auto()
+
 
 #: In the program: each pickle's digest and the ids of its values when last sent, and its number.
 _sent: dict[tuple[Key, ...], tuple[object, int]] = {}
@@ -36,14 +54,27 @@ _changes = itertools.count()
 
 #: In an executor: the version of each global, or None if the sender had no such global.
 _installed: dict[Key, Version | None] = {}
+#: Of a global that remembers results: the globals that those were computed from.
+_inputs: dict[Key, set[Key]] = {}
+#: The `Parallel` for which each global was last unpickled.
+_rounds: dict[Key, bytes] = {}
 _installing = threading.RLock()
 
 
-def pack_call(call: object, arrays: Arrays, inline_bytes_max: float, *, is_program: bool) -> Parcel:
+def pack_call(
+    call: object,
+    arrays: Arrays,
+    inline_bytes_max: float,
+    lifetime: Lifetime,
+    round: bytes = b"",
+    *,
+    is_program: bool,
+) -> Parcel:
+    """`round` names the `Parallel` of a call with `Lifetime.ROUND`."""
     groups: dict[Key, tuple[Key, ...]] = {}
     while True:
         try:
-            return _Packer(call, arrays, groups, is_program).pack(inline_bytes_max)
+            return _Packer(call, arrays, groups, lifetime, is_program).pack(inline_bytes_max, round)
         except _Entangled as entangled:
             both = {key for one in entangled.keys for key in groups.get(one, (one,))}
             groups |= dict.fromkeys(both, tuple(sorted(both)))
@@ -65,9 +96,14 @@ class _Part(NamedTuple):
 
 class _Packer:
     def __init__(
-        self, call: object, arrays: Arrays, groups: dict[Key, tuple[Key, ...]], is_program: bool
+        self,
+        call: object,
+        arrays: Arrays,
+        groups: dict[Key, tuple[Key, ...]],
+        lifetime: Lifetime,
+        is_program: bool,
     ) -> None:
-        self.arrays = arrays
+        self.arrays, self.lifetime = arrays, lifetime
         self._call, self._groups, self._is_program = call, groups, is_program
         #: In the order in which they are unpickled.
         self._parts: dict[tuple[Key, ...], _Part] = {}
@@ -76,18 +112,17 @@ class _Packer:
         #: By its id: an object whose identity matters, and a global that holds it.
         self._held: dict[int, tuple[object, Key]] = {}
 
-    def pack(self, inline_bytes_max: float) -> Parcel:
+    def pack(self, inline_bytes_max: float, round: bytes) -> Parcel:
         keys = self._group(_CALL)
         self._add(keys, inline_bytes_max)
-        call = self._parts.pop(keys).parcel
+        call = self._parts.pop(keys)
         if not self._parts and not self._absent and len(keys) == 1:
-            return call
-        versions = {keys: self._version(keys, part) for keys, part in self._parts.items()}
+            return call.parcel
         parts = [
-            (keys, self._with_inputs(keys, versions) if part.has_memo else versions[keys], part[0])
+            (keys, self._version(keys, part), part.parcel, self._inputs(keys, part, call))
             for keys, part in self._parts.items()
         ]
-        whole = Reduced(_install, list(self._absent), parts, keys[1:], call)
+        whole = Reduced(_install, list(self._absent), parts, round, keys[1:], call.parcel)
         return Pickler(self.arrays).pack(whole, inline_bytes_max)
 
     def need(self, key: Key, by: Key) -> None:
@@ -125,7 +160,13 @@ class _Packer:
                 self._add(other)
         if keys[0] == _CALL and self._held:
             for shared in self._held.keys() & pickler.memo.copy().keys():
-                raise _Entangled(_CALL, self._held[shared][1])
+                value, holder = self._held[shared]
+                # A pool's arguments are copies, which cannot replace what its initializer has set.
+                if type(value) is object or not self._is_pool():
+                    raise _Entangled(_CALL, holder)
+
+    def _is_pool(self) -> bool:
+        return self.lifetime is Lifetime.PROCESS and self._is_program
 
     def _hold(self, key: Key, memo: dict[int, tuple[int, object]]) -> None:
         for identity, (_, value) in memo.items():
@@ -150,16 +191,23 @@ class _Packer:
             _sent[keys] = now, (number := next(_changes))
         return now[0], number
 
-    def _with_inputs(self, keys: tuple[Key, ...], versions: dict[Any, Version]) -> Version:
-        """What a memoized function has remembered depends on all the globals that it uses."""
-        reached, todo = {keys}, [keys]
+    def _inputs(self, keys: tuple[Key, ...], part: _Part, call: _Part) -> list[Key] | None:
+        """If a global remembers results: the globals that those may be computed from."""
+        if part.has_memo:
+            todo = [part]
+        elif self.lifetime is not Lifetime.PROCESS and all(map(_is_blank, map(_value, keys))):
+            todo = [
+                one for one in (call, *self._parts.values()) if not {*keys}.isdisjoint(one.uses)
+            ]
+        else:
+            return None
+        reached: dict[Key, None] = {}
         while todo:
-            new = set(map(self._group, self._parts[todo.pop()].uses)) & versions.keys() - reached
-            reached |= new
-            todo += new
-        digests, numbers = zip(*(versions[one] for one in sorted(reached)), strict=True)
-        number = max(numbers) if self._is_program else None
-        return hashlib.blake2b(b"".join(digests), digest_size=16).digest(), number
+            for key in todo.pop().uses:
+                if key not in reached and self._group(key) in self._parts:
+                    todo.append(self._parts[self._group(key)])
+                reached[key] = None
+        return [key for key in reached if key not in keys]
 
 
 class _CallPickler(Pickler):
@@ -176,6 +224,14 @@ class _CallPickler(Pickler):
                 from allhands import _multiprocessing
 
                 return _multiprocessing.reduce(value, self.arrays)
+            if kind.__name__ == "ndarray" and "multiprocessing.sharedctypes" in sys.modules:
+                from allhands import _multiprocessing
+
+                # A fork shares it.
+                if self._keys[0] != _CALL and (
+                    view := _multiprocessing.reduce_view(value, self.arrays)
+                ):
+                    return view
             return super().reducer_override(value)
         place = _script.place_of(value)
         if place and (key := (place[0], place[1][0])) not in self._keys:
@@ -190,6 +246,8 @@ class _CallPickler(Pickler):
             make, (code, _, *more), state, *rest = reduced
             state[1]["__globals__"] = {}
             self.uses += [(script, name) for name in _script.global_names(code)]
+            if "__subclasses__" in code.co_names:
+                self.uses += [(script, name) for name in _script.subclass_names(script)]
             namespace = Reduced(_script.receive, script, value.__globals__.get("__package__"))
             return make, (code, namespace, *more), state, *rest
         return reduced
@@ -199,17 +257,35 @@ class _CallPickler(Pickler):
         return make, args, (fill, state), None, None, _refill
 
 
-#: The attributes that each class had when it last arrived.
-_attributes: weakref.WeakKeyDictionary[type, set[str]] = weakref.WeakKeyDictionary()
+#: The attributes that each class had when it last arrived: a pickle of each that is plain data.
+_attributes: weakref.WeakKeyDictionary[type, dict[str, bytes | None]] = weakref.WeakKeyDictionary()
+
+#: Whether classes lose the changes of tasks when they arrive.
+_is_new_round: ContextVar[bool] = ContextVar("is_new_round", default=False)
 
 
 def _refill(cls: type, how: tuple[Any, Any]) -> None:
-    """An executor keeps a class, so it has to lose the attributes that the program has deleted."""
-    fill, state = how
-    for name in (_attributes.get(cls, set()) - state[0].keys()) & vars(cls).keys():
+    """An executor keeps a class, and applies the program's changes to it."""
+    fill, (attributes, rest) = how
+    before = _attributes.get(cls, {})
+    now = _attributes[cls] = {name: _pickled(value) for name, value in attributes.items()}
+    for name in (before.keys() - now.keys()) & vars(cls).keys():
         delattr(cls, name)
-    _attributes[cls] = set(state[0])
-    fill(cls, state)
+    for name, pickled in () if _is_new_round.get() else now.items():
+        if pickled is not None and pickled == before.get(name):
+            del attributes[name]
+    fill(cls, (attributes, rest))
+
+
+def _pickled(value: object) -> bytes | None:
+    if type(value) in PLAIN or type(value) in (str, list, dict, set, tuple):
+        with suppress(Exception):
+            return marshal.dumps(value, 2)  # type: ignore[arg-type]
+    return None
+
+
+def _is_blank(value: object) -> bool:
+    return value is None or (type(value) is dict and not value)
 
 
 def _value(key: Key) -> Any:
@@ -235,23 +311,49 @@ def _has_identity(value: object) -> bool:
 
 def _install(
     absent: list[Key],
-    parts: list[tuple[tuple[Key, ...], Version, Parcel]],
+    parts: list[tuple[tuple[Key, ...], Version, Parcel, list[Key] | None]],
+    round: bytes,
     shared: tuple[Key, ...],
     call: Parcel,
 ) -> Any:
     with _installing:
-        for key in absent:
-            if _installed.get(key) is not None:
-                _namespace(key).pop(key[1], None)
-            _installed[key] = None
-        for keys, version, parcel in parts:
-            if not all(_has(key, version) for key in keys):
-                _assign(keys, unpack(parcel), version)
+        deleted = {key for key in absent if _installed.get(key) is not None}
+        for key in deleted:
+            _namespace(key).pop(key[1], None)
+        _installed.update(dict.fromkeys(absent))
+        if _inputs:
+            _outdate(
+                deleted.union(shared, *(_changed(keys, version) for keys, version, *_ in parts))
+            )
+        for keys, version, parcel, inputs in parts:
+            is_new = bool(round) and inputs is None and _rounds.get(keys[0]) != round
+            if is_new or not all(_has(key, version) for key in keys):
+                token = _is_new_round.set(is_new)
+                try:
+                    _assign(keys, unpack(parcel), version)
+                finally:
+                    _is_new_round.reset(token)
+                _rounds[keys[0]] = round
+            for key in keys if inputs is not None else ():
+                _inputs.setdefault(key, set()).update(inputs or ())
         if not shared:
             return unpack(call)
         first, *values = unpack(call)
-        _assign(shared, values, (b"", None))
+        _assign(shared, values, _OUTDATED)
         return first
+
+
+def _changed(keys: tuple[Key, ...], version: Version) -> list[Key]:
+    """Those that this executor has with other contents."""
+    return [
+        key for key in keys if key in _installed and (_installed[key] or _OUTDATED)[0] != version[0]
+    ]
+
+
+def _outdate(changed: set[Key]) -> None:
+    for key in [key for key, inputs in _inputs.items() if not changed.isdisjoint(inputs)]:
+        del _inputs[key]
+        _installed[key] = _OUTDATED
 
 
 def _has(key: Key, version: Version) -> bool:

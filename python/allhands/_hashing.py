@@ -7,6 +7,7 @@ add what that digest misses. Most calls have none, and keep the key that they ha
 import enum
 import functools
 import hashlib
+import inspect
 import os
 import pickle
 import sys
@@ -152,30 +153,61 @@ class _Scope:
             if not is_installed(code.co_filename):
                 if not (self.key.is_described and function is self.key.function):
                     self.notes.append(code_frame(code))
-                if not (self.is_own or self.key.is_own(function) or _is_importable(function)):
+                if not (self._is_cached(function) or _is_importable(function)):
                     self._globals(function)
+                if not _is_importable(function) and _script.place_of(function) is None:
+                    self._attributes(function)
         return [function.__module__, function.__qualname__, code_text(code), held]
+
+    def _is_cached(self, function: FunctionType) -> bool:
+        """Whether it is the cached function, or one with a name that this wraps or holds."""
+        if self.key.is_own(function):
+            return True
+        is_local = "<" in function.__qualname__
+        names = function.__qualname__, getattr(self.key.function, "__qualname__", None)
+        return self.is_own and (not is_local or names[0] == names[1])
+
+    def _steady(self, owner: object, part: str, read: Callable[[], Any]) -> Any:
+        """An argument that joblib refuses counts as it is: a sampler may have advanced."""
+        is_named = self.is_own or self.key.is_own(owner) or _script.place_of(owner)
+        return self.key.steady(owner, part, read) if is_named else read()
+
+    def _attributes(self, function: FunctionType) -> None:
+        names = sorted(name for name in vars(function) if not name.startswith("__"))
+
+        def read() -> list[tuple[str, str]]:
+            return [(name, self.whole(vars(function)[name], function)) for name in names]
+
+        if names:
+            self.unsound(self._steady(function, "attributes", read))
 
     def _globals(self, function: FunctionType) -> None:
         found = function.__globals__
         names = [name for name in _script.global_names(function.__code__) if name in found]
 
+        def values() -> dict[str, object]:
+            own = {name: found[name] for name in names}
+            return own | _settings(own, _script.attribute_names(function.__code__))
+
         def read() -> list[tuple[str, str]]:
-            return [(name, self.whole(found[name], function)) for name in names]
+            return [(name, self.whole(value, function)) for name, value in values().items()]
 
         if names:
-            self.notes.append(self.key.steady(function, "globals", read))
-            self.key.is_sound &= all(_is_code(found[name]) for name in names)
+            self.notes.append(self._steady(function, "globals", read))
+            self.key.is_sound &= all(map(_is_code, values().values()))
 
     def cls(self, cls: type) -> list[object]:
         if not any(one is cls for one in self.within):
             read = functools.partial(self._members, cls)
-            self.notes.append(self.key.steady(cls, "members", read))
+            self.notes.append(self._steady(cls, "members", read))
             self.key.is_sound &= _script.place_of(cls) is not None
         return [cls.__module__, cls.__qualname__]
 
     def _members(self, cls: type) -> list[tuple[str, str]]:
         members: dict[str, object] = {"": [*cls.__bases__, type(cls)]}
+        with suppress(Exception):
+            if annotations := inspect.get_annotations(cls):
+                members[":"] = repr(annotations)
         if issubclass(cls, enum.Enum):
             members["_"] = [(name, one.value) for name, one in cls.__members__.items()]
         for name, value in vars(cls).items():
@@ -191,6 +223,20 @@ class _Scope:
             if not isinstance(value, MemberDescriptorType) and type(value) is not cls:
                 members[name] = value
         return [(name, self.whole(members[name], cls)) for name in sorted(members)]
+
+
+def _settings(values: dict[str, object], names: tuple[str, ...]) -> dict[str, object]:
+    """The attributes with these names of the program's own modules among `values`."""
+    found: dict[str, object] = {}
+    modules = [one for one in values.values() if isinstance(one, ModuleType)]
+    for module in modules:
+        path = vars(module).get("__file__")
+        is_own = path and not is_installed(path) and module.__name__ != "allhands"
+        for name in [name for name in names if is_own and name in vars(module)]:
+            value = found[f"{module.__name__}.{name}"] = vars(module)[name]
+            if isinstance(value, ModuleType) and value not in modules:
+                modules.append(value)
+    return found
 
 
 def _is_code(value: object) -> bool:

@@ -12,7 +12,7 @@ from pathlib import Path
 from types import CodeType, ModuleType
 from typing import Any
 
-from allhands._sources import Files
+from allhands._sources import Files, loaded_text
 
 
 class Importer:
@@ -22,6 +22,16 @@ class Importer:
         self.files: Files = {}
         self._mirror: str | None = None
         sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
+
+    def update(self, files: Files) -> None:
+        """Tasks may have imported a module before the program did, and before an edit."""
+        early = [name for name in files.keys() - self.files.keys() if name in sys.modules]
+        if any(loaded_text(name) not in (None, files[name][1]) for name in early):
+            for name in early:
+                package, _, last = name.rpartition(".")
+                getattr(sys.modules.get(package), "__dict__", {}).pop(last, None)
+                del sys.modules[name]
+        self.files = files
 
     def mirror(self, name: str) -> None:
         """Write the modules among the job's temporary files, once for all of its executors.

@@ -12,6 +12,7 @@ from allhands._arrays import Folder
 from allhands._calls import Caller, name_of
 from allhands._coroutines import result
 from allhands._errors import TaskTimeoutError
+from allhands._globals import Lifetime
 from allhands._pool import Future, Pool
 
 
@@ -53,9 +54,8 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         return effective
 
     def start_call(self) -> None:
-        self._pool = Pool(
-            Caller(as_memmap=True, env=self._env, **self._settings), self._running_max
-        )
+        caller = Caller(as_memmap=True, env=self._env, lifetime=Lifetime.ROUND, **self._settings)
+        self._pool = Pool(caller, self._running_max)
 
     def stop_call(self) -> None:
         pool, self._pool = self._pool, None

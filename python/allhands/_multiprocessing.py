@@ -25,13 +25,13 @@ from allhands._arrays import Arrays
 from allhands._errors import ClusterError
 from allhands._pickling import dumps
 
+_QUEUES = queues.Queue, queues.SimpleQueue
 _SERVED = (
     synchronize.SemLock,
     synchronize.Condition,
     synchronize.Event,
     synchronize.Barrier,
-    queues.Queue,
-    queues.SimpleQueue,
+    *_QUEUES,
     connection.Connection,
 )
 
@@ -54,7 +54,7 @@ def reduce(value: Any, arrays: Arrays) -> Any:
         return sharedctypes.synchronized, (value.get_obj(), value.get_lock())
     if not is_memory:
         _objects[id(value)] = value
-        return _Proxy, (_address(), id(value))
+        return _QueueProxy if isinstance(value, _QUEUES) else _Proxy, (_address(), id(value))
     place = value._wrapper
     if not isinstance(place, tuple):
         (arena, start, _), _ = place._state
@@ -62,6 +62,17 @@ def reduce(value: Any, arrays: Arrays) -> Any:
     if isinstance(value, ctypes.Array):
         return _mapped, (place, value._type_, len(value))
     return _mapped, (place, type(value), None)
+
+
+def reduce_view(array: Any, arrays: Arrays) -> Any:
+    """A NumPy array as a view of the shared memory under it. None if there is none."""
+    owner = array
+    while not hasattr(owner, "_wrapper"):
+        owner = owner.obj if isinstance(owner, memoryview) else getattr(owner, "base", None)
+        if owner is None or not arrays.same_machine:
+            return None
+    offset = array.__array_interface__["data"][0] - ctypes.addressof(owner)
+    return type(array), (array.shape, array.dtype, owner, offset, array.strides)
 
 
 def _mapped(place: tuple[str, int], kind: Any, length: int | None) -> Any:
@@ -122,7 +133,7 @@ class _Proxy:
         self._address, self._identity = address, identity
 
     def __reduce__(self) -> Any:
-        return _Proxy, (self._address, self._identity)
+        return type(self), (self._address, self._identity)
 
     def __getattr__(self, name: str) -> Any:
         if name.startswith("__"):
@@ -135,6 +146,10 @@ class _Proxy:
     def __exit__(self, *exception: object) -> None:
         self._ask("__exit__", ((None, None, None), {}))
 
+    def wait_for(self, predicate: Any, timeout: float | None = None) -> Any:
+        """Of a condition. The predicate stays in this process."""
+        return threading.Condition.wait_for(self, predicate, timeout)  # type: ignore[arg-type]
+
     def _ask(self, name: str, call: object) -> Any:
         key = os.getpid(), self._address
         if key not in _links.of:
@@ -146,3 +161,10 @@ class _Proxy:
         if kind == "method":
             value = vars(self)[name] = lambda *args, **kwargs: self._ask(name, (args, kwargs))
         return self if kind == "self" else value
+
+
+class _QueueProxy(_Proxy):
+    def close(self) -> None:
+        """The queue stays open for the program and for other tasks."""
+
+    join_thread = cancel_join_thread = close

@@ -16,6 +16,7 @@ import threading
 import time
 import warnings
 from collections import deque
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple, TypeAlias
 
@@ -50,6 +51,10 @@ class Record(NamedTuple):
     origin: tuple[str, int, str, int, str, int, float]
     #: Its `extra` fields: each as a pickle if it has one, and as text.
     extra: dict[str, tuple[bytes, str]]
+    #: The length of the message. The rest of the text is a traceback.
+    length: int
+    #: The handlers that have had it in the executor; see `_name`.
+    handled: list[str]
 
 
 class Said:
@@ -133,13 +138,18 @@ class _ToProgram(logging.Handler):
         try:
             text, said = self.format(record), thread.said or _only
             if said is None:
-                print(f"{record.levelname}:{record.name}:{text}", file=sys.stderr)
+                if len(list(_handlers(record.name))) == 1:
+                    print(f"{record.levelname}:{record.name}:{text}", file=sys.stderr)
                 return
             extra = {name: one for name, one in vars(record).items() if name not in _STANDARD}
             place = record.pathname, record.lineno, record.funcName
             origin = record.name, record.levelno, *place, record.process or 0, record.created
             pickled = {name: _both(one) for name, one in extra.items()}
-            own = Record((self._process, next(self._numbers)), text, origin, pickled)
+            handled = [_name(*one) for one in _handlers(record.name) if one[1] is not self]
+            number = next(self._numbers)
+            own = Record(
+                (self._process, number), text, origin, pickled, len(record.message), handled
+            )
             is_full = len(said.held) >= HELD_RECORDS_MAX
             # Only the task's own thread can send.
             if thread.said and (self._may_send() or is_full) and _send(own, extra):
@@ -157,6 +167,36 @@ class _ToProgram(logging.Handler):
         return self._burst_lines <= BURST_LINES
 
 
+def _handlers(name: str) -> Iterator[tuple[str, logging.Handler]]:
+    """Those that get the records of a logger, each with the name of its own logger."""
+    logger: logging.Logger | None = logging.getLogger(name)
+    while logger is not None:
+        yield from (
+            (logger.name, one) for one in logger.handlers if type(one) is not logging.NullHandler
+        )
+        logger = logger.parent if logger.propagate else None
+
+
+def _name(logger: str, handler: logging.Handler) -> str:
+    """Equal for handlers of two processes that write to the same place, as after an import."""
+    kind = type(handler)
+    if kind.__name__ == "QueueHandler":
+        return _QUEUED
+    # What any other handler keeps is lost with the executor.
+    is_standard = kind.__module__ in ("logging", "logging.handlers")
+    place = getattr(getattr(handler, "stream", None), "name", None)
+    place = getattr(handler, "baseFilename", place)
+    return f"{logger} {place}" if is_standard and place else ""
+
+
+#: The program's listener gets such a record.
+_QUEUED = "queue"
+
+
+def process_name(process: int) -> str:
+    return f"AllhandsProcess-{process}"
+
+
 def _both(value: object) -> tuple[bytes, str]:
     with suppress(Exception):
         return dumps(value), repr(value)[:200]
@@ -167,7 +207,9 @@ def _send(record: Record, extra: dict[str, object]) -> bool:
     """Send a record as a line; whether the program can make the whole record of that."""
     logger, level, file, row, function, process, created = record.origin
     fields = {"level": str(level), "logger": logger, "at": f"{file}:{row}:{function}"}
-    fields["record"] = f"{record.id[0]}:{record.id[1]}:{process}:{created}"
+    fields["record"] = f"{record.id[0]}:{record.id[1]}:{process}:{created}:{record.length}"
+    if record.handled:
+        fields["handled"] = json.dumps(record.handled)
     is_plain = all(type(one) in (str, int, float, bool, type(None)) for one in extra.values())
     if extra and is_plain:
         fields["extra"] = json.dumps(extra)
@@ -182,10 +224,23 @@ def _send(record: Record, extra: dict[str, object]) -> bool:
     return True
 
 
-def capture() -> None:
+def capture(is_importing: Callable[[], bool]) -> None:
     """Make this executor send what its tasks say."""
     os.register_at_fork(after_in_child=end)
-    logging.root.addHandler(_ToProgram())
+    logging.root.addHandler(handler := _ToProgram())
+    configure = logging.basicConfig
+
+    @functools.wraps(configure)
+    def configure_beside(**options: Any) -> None:
+        """It does nothing if it finds a handler. The program has done what an import does."""
+        if not is_importing():
+            logging.root.removeHandler(handler)
+        try:
+            configure(**options)
+        finally:
+            logging.root.addHandler(handler)
+
+    logging.basicConfig = configure_beside
     show = warnings.showwarning
 
     def note(
@@ -208,13 +263,14 @@ def hear(lines: _native.Lines) -> None:
     while line := lines.next():
         text, fields = line[0], dict(line[1])
         if "record" in fields:
-            source, number, process, created = fields["record"].split(":")
+            source, number, process, created, length = fields["record"].split(":")
             file, row, function = fields["at"].rsplit(":", 2)
             place = file, int(row), function
             origin = fields["logger"], int(fields["level"]), *place, int(process), float(created)
             extra = json.loads(fields.get("extra", "{}"))
             pickled = {name: (pickle.dumps(one), "") for name, one in extra.items()}
-            _handle(Record((source, int(number)), text, origin, pickled))
+            handled = json.loads(fields.get("handled", "[]"))
+            _handle(Record((source, int(number)), text, origin, pickled, int(length), handled))
         elif not fields:
             logging.getLogger("allhands").warning("%s", text)
 
@@ -239,14 +295,25 @@ def _handle(record: Record) -> None:
         _heard_in_order.append(record.id)
         if len(_heard_in_order) > HEARD_MAX:
             _heard.remove(_heard_in_order.popleft())
-        if logger.isEnabledFor(level):
-            made = logger.makeRecord(logger.name, level, file, row, record.text, (), None, function)
+        if logger.isEnabledFor(level) and _QUEUED not in record.handled:
+            text, trace = record.text[: record.length], record.text[record.length :].lstrip("\n")
+            made = logger.makeRecord(logger.name, level, file, row, text, (), None, function)
+            made.exc_text, made.processName = trace or None, process_name(process)
             made.process, made.created, made.msecs = process, created, created % 1 * 1000 // 1
             for field, (pickled, text) in record.extra.items():
                 setattr(made, field, text)
                 with suppress(Exception):
                     setattr(made, field, pickle.loads(pickled))
-            logger.handle(made)
+            _deliver(logger, made, {*record.handled} - {""})
+
+
+def _deliver(logger: logging.Logger, record: logging.LogRecord, handled: set[str]) -> None:
+    if not handled:
+        logger.handle(record)
+    elif not logger.disabled and logger.filter(record):
+        for owner, handler in _handlers(logger.name):
+            if record.levelno >= handler.level and _name(owner, handler) not in handled:
+                handler.handle(record)
 
 
 @functools.cache

@@ -17,6 +17,7 @@ from allhands import _chunks, _coroutines, _native, _session
 from allhands._arrays import Folder
 from allhands._calls import Call, Caller, Sent, name_of, named
 from allhands._errors import TaskTimeoutError
+from allhands._globals import Lifetime
 from allhands._units import size_in_bytes
 
 
@@ -119,7 +120,9 @@ class Parallel:
         """Nothing when the first chunks are sent, then the results of each chunk."""
         threads = self._threads()
         size = None if self.batch_size == "auto" else int(self.batch_size)
-        caller = Caller(folder=Folder.of_joblib(self._temp_folder), **self._settings)
+        caller = Caller(
+            folder=Folder.of_joblib(self._temp_folder), lifetime=Lifetime.ROUND, **self._settings
+        )
         run = _Run(caller, calls, size, threads)
         early: dict[int, list[Any]] = {}
         given = 0

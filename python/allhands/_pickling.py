@@ -3,14 +3,16 @@
 Cached results name functions of this module, so those keep their names and parameters.
 """
 
+import enum
 import functools
 import io
 import marshal
 import math
 import pickle
+import sys
 import typing
 import weakref
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
 from types import CodeType, FunctionType
@@ -75,7 +77,12 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             return self.arrays.reduce_ndarray(value)
         if kind.__module__ in ("functools", "typing"):
             return _reduce_helper(value)
+        if kind.__module__ == "dataclasses" and kind.__name__ in ("_MISSING_TYPE", "_KW_ONLY_TYPE"):
+            return getattr, (sys.modules["dataclasses"], kind.__name__[1:].removesuffix("_TYPE"))
         reduced = super().reducer_override(value)
+        if kind is FunctionType and reduced is not NotImplemented and value.__code__ is _DISPATCHER:
+            default, known = value.__wrapped__, dict(value.registry)
+            return functools.singledispatch, (default,), known, None, None, _register
         if isinstance(value, type) and reduced is not NotImplemented and len(reduced) > 2:
             return self.reduce_class(value, *reduced)
         return reduced
@@ -89,7 +96,59 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
             # A `NamedTuple` refuses them.
             if "__slots__" in vars(cls) and not issubclass(cls, tuple):
                 args[3]["__slots__"] = vars(cls)["__slots__"]
+            if _hooks(cls.__mro__[1:]) or _is_of_script(type(cls)):
+                args = (Reduced(functools.partial, _unannounced, type(cls)), *args[1:])
+        elif issubclass(cls, enum.Enum):
+            # What `__init__` has given to the members.
+            own = {one._name_: _public(vars(one)) for one in cls.__members__.values()}
+            state, rest = (
+                (state[0], (state[1], own)),
+                (None, None, functools.partial(_fill_enum, rest[-1])),
+            )
         return make, args, state, *rest
+
+
+def _is_of_script(cls: type) -> bool:
+    return _script.namespace(cls.__module__) is not None
+
+
+def _hooks(classes: Iterable[type]) -> dict[type, Any]:
+    own = {cls: vars(cls).get("__init_subclass__") for cls in classes if _is_of_script(cls)}
+    return {cls: hook for cls, hook in own.items() if hook}
+
+
+def _unannounced(metaclass: Any, name: str, bases: tuple[type, ...], members: Any) -> Any:
+    """Make a class without the script's hooks. It is still empty, and their effects travel."""
+    hooks = _hooks({one for base in bases for one in base.__mro__})
+    library: Any = next(one for one in metaclass.__mro__ if not _is_of_script(one))
+    try:
+        for base in hooks:
+            type.__delattr__(base, "__init_subclass__")
+        cls = library.__new__(metaclass, name, bases, members)
+        library.__init__(cls, name, bases, members)
+        return cls
+    finally:
+        for base, hook in hooks.items():
+            type.__setattr__(base, "__init_subclass__", hook)
+
+
+def _public(attributes: dict[str, Any]) -> dict[str, Any]:
+    return {name: one for name, one in attributes.items() if not name[0] == name[-1] == "_"}
+
+
+def _fill_enum(fill: Callable[[type, Any], object], cls: Any, state: Any) -> None:
+    attributes, (slots, members) = state
+    fill(cls, (attributes, slots))
+    for name, own in members.items():
+        vars(cls[name]).update(own)
+
+
+_DISPATCHER = functools.singledispatch(int).__code__  # type: ignore[attr-defined]
+
+
+def _register(dispatcher: Any, known: dict[type, Any]) -> None:
+    for kind, function in known.items():
+        dispatcher.register(kind, function)
 
 
 def _is_inline(arrays: Arrays, buffers: list[Array], buffer: pickle.PickleBuffer) -> bool:

@@ -45,6 +45,8 @@ class _Watcher:
             return spec
         imports += 1
         _sources.note_import(spec)
+        if target is not None:
+            _sources.note_reload(spec)
         if name == "joblib":
             execute = spec.loader.exec_module
 

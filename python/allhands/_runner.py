@@ -14,13 +14,22 @@ from multiprocessing.reduction import ForkingPickler
 from types import FunctionType
 from typing import Any
 
-from allhands import _coroutines, _exceptions, _native, _nesting, _output, _script, _session
+from allhands import (
+    _coroutines,
+    _dismissal,
+    _exceptions,
+    _native,
+    _nesting,
+    _output,
+    _script,
+    _session,
+)
 from allhands._arrays import Arrays
 from allhands._calls import SECONDS, name_of
 from allhands._context import Adopter
 from allhands._errors import ClusterError, InitializerError
 from allhands._futures import TASKS_MAX
-from allhands._globals import pack_call
+from allhands._globals import Lifetime, pack_call
 from allhands._pickling import PLAIN, Parcel, pack, unpack, unpicklable
 
 
@@ -30,8 +39,10 @@ def main() -> None:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
             stream.reconfigure(line_buffering=True)
-    _output.capture()
+    _output.capture(lambda: _session.thread.is_loading)
     _script.clear_main()
+    _dismissal.watch()
+    multiprocessing.current_process().name = _output.process_name(os.getpid())
     ForkingPickler.reducer_override = _reduce_for_child  # type: ignore[method-assign]
     if not _native.enter(_Runner().run):
         sys.exit(f"{sys.executable} is a wrapper that starts Python as its child: it has to `exec`")
@@ -46,7 +57,7 @@ def _reduce_for_child(_pickler: object, value: Any) -> Any:
     with suppress(Exception):
         return _for_child, (
             _script.place_of(value),
-            pack_call(value, Arrays(math.inf), math.inf, is_program=False),
+            pack_call(value, Arrays(math.inf), math.inf, Lifetime.PROCESS, is_program=False),
         )
     return NotImplemented
 

@@ -6,6 +6,7 @@ An executor has a namespace for each, which lasts as long as the process.
 
 import dis
 import functools
+import re
 import sys
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, TypeAlias
@@ -79,11 +80,29 @@ def global_names(code: CodeType) -> tuple[str, ...]:
     """The globals that a function reads or writes, with the functions and classes in it."""
     uses = ("LOAD_GLOBAL", "STORE_GLOBAL", "DELETE_GLOBAL", "LOAD_NAME")
     names = [one.argval for one in dis.get_instructions(code) if one.opname in uses]
+    # pandas looks up `@name`, and `eval` any name.
+    lookup = r"[^\W\d]\w*" if {"eval", "exec", "globals"} & {*names} else r"(?<=@)[^\W\d]\w*"
     for constant in code.co_consts:
+        if isinstance(constant, str) and {"eval", "exec", "globals", "query"} & {*code.co_names}:
+            names += re.findall(lookup, constant)
         if isinstance(constant, CodeType):
             names += global_names(constant)
     own = ("__name__", "__package__", "__builtins__", "__spec__", "__annotations__")
     return tuple(name for name in dict.fromkeys(names) if name not in own)
+
+
+def attribute_names(code: CodeType) -> tuple[str, ...]:
+    """All names in a function, among them those of the attributes that it reads."""
+    inner = (attribute_names(one) for one in code.co_consts if isinstance(one, CodeType))
+    return sum(inner, code.co_names)
+
+
+def subclass_names(script: str) -> list[str]:
+    """The globals that are subclasses of the script's classes."""
+    classes = {
+        name: one for name, one in (namespace(script) or {}).items() if isinstance(one, type)
+    }
+    return [name for name, one in classes.items() if any(map(place_of, one.__bases__))]
 
 
 class _Main(ModuleType):

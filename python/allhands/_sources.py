@@ -7,6 +7,7 @@ import importlib.util
 import os
 import sys
 import time
+import traceback
 from collections import deque
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
@@ -30,6 +31,9 @@ UNIMPORTED_NAMES_MAX = 20_000
 #: The attribute of a module's spec that has its text, or None if the file was edited unseen.
 _TEXT = "_allhands_text"
 
+#: The attribute with the text from before a reload, until it is known whether that has failed.
+_EARLIER = "_allhands_earlier_text"
+
 _UNKNOWN = """raise ImportError("{path} was edited after the program had imported it: reload it")"""
 
 
@@ -38,6 +42,12 @@ def note_import(spec: ModuleSpec) -> None:
     if _is_own(spec):
         with suppress(OSError):
             setattr(spec, _TEXT, Path(spec.origin or "").read_bytes())
+
+
+def note_reload(spec: ModuleSpec) -> None:
+    earlier = _spec(spec.name)
+    if earlier and _is_own(earlier) and type(spec.loader) is SourceFileLoader:
+        setattr(spec, _EARLIER, _text(spec.name, earlier))
 
 
 def note_imported() -> None:
@@ -52,8 +62,12 @@ def is_edited(module: str | None) -> bool:
     spec = _spec(module or "")
     with suppress(OSError):
         if spec and hasattr(spec, _TEXT):
-            return bool(getattr(spec, _TEXT) != Path(spec.origin or "").read_bytes())
+            return bool(_text(spec.name, spec) != Path(spec.origin or "").read_bytes())
     return False
+
+
+def loaded_text(module: str) -> bytes | None:
+    return getattr(_spec(module), _TEXT, None)
 
 
 def _text(name: str, spec: ModuleSpec) -> bytes | None:
@@ -63,7 +77,20 @@ def _text(name: str, spec: ModuleSpec) -> bytes | None:
             is_recent = os.stat(spec.origin or "").st_ctime > _start_time()
             if is_recent and type(spec.loader) is SourceFileLoader and not _is_loaded(name, spec):
                 setattr(spec, _TEXT, None)
+    if _EARLIER in vars(spec) and not _is_executing(name):
+        earlier = vars(spec).pop(_EARLIER)
+        if _has_failed(name, getattr(spec, _TEXT, b""), spec.origin or ""):
+            setattr(spec, _TEXT, earlier)
     return getattr(spec, _TEXT, None)
+
+
+def _is_executing(name: str) -> bool:
+    frames = (frame for frame, _ in traceback.walk_stack(sys._getframe()))
+    return any(
+        one.f_locals is vars(sys.modules[name])
+        for one in frames
+        if one.f_code.co_name == "<module>"
+    )
 
 
 def _start_time() -> float:
@@ -81,16 +108,36 @@ def _is_loaded(name: str, spec: ModuleSpec) -> bool:
         is_other = head[4:5] == b"\0" and head[8:] != stamp and not sys.dont_write_bytecode
         if is_other and not _autoreloaded([name]):
             return False
+    codes = _codes(getattr(spec, _TEXT), path)
+    return bool(codes) and {*map(code_text, _loaded_codes(name, path))} <= {*map(code_text, codes)}
+
+
+def _has_failed(name: str, text: bytes, path: str) -> bool:
+    """Whether a reload has ended before it came to the functions that were edited."""
+    codes = _codes(text, path)
+    names, texts = {one.co_qualname for one in codes}, {*map(code_text, codes)}
+    # A reload leaves the functions that the new text lacks.
+    loaded = [one for one in _loaded_codes(name, path) if one.co_qualname in names]
+    return not codes or any(code_text(one) not in texts for one in loaded)
+
+
+def _codes(text: bytes, path: str) -> list[CodeType]:
+    """All code in a module's text. Nothing if it cannot be compiled."""
     try:
-        codes = [compile(getattr(spec, _TEXT), path, "exec", dont_inherit=True)]
+        codes = [compile(text, path, "exec", dont_inherit=True)]
     except (SyntaxError, ValueError):
-        return False
+        return []
     for code in codes:
         codes += [one for one in code.co_consts if isinstance(one, CodeType)]
-    values = list(vars(sys.modules[name]).values())
-    values += [one for cls in values if isinstance(cls, type) for one in vars(cls).values()]
-    loaded = [one.__code__ for one in values if type(one) is FunctionType]
-    return {code_text(one) for one in loaded if one.co_filename == path} <= {*map(code_text, codes)}
+    return codes
+
+
+def _loaded_codes(name: str, path: str) -> list[CodeType]:
+    """Of the functions and methods that a module has under their own names."""
+    named = list(vars(sys.modules[name]).items())
+    named += [one for _, cls in named if isinstance(cls, type) for one in vars(cls).items()]
+    codes = [(key, one.__code__) for key, one in named if type(one) is FunctionType]
+    return [code for key, code in codes if code.co_filename == path and code.co_name == key]
 
 
 def _autoreloaded(names: Iterable[str]) -> dict[str, float]:
@@ -113,7 +160,7 @@ class Sources:
         self.files: Files = {}
         #: Counts the changes of modules that executors may have imported.
         self.generation = 0
-        self._travel, self._begun = travel, time.time()
+        self._travel = travel
         self._seen: dict[str, object] = {}
         self._own: dict[str, ModuleSpec | None] = {}
         #: What `_autoreloaded` said of each own module when its text was taken.
@@ -157,15 +204,13 @@ class Sources:
         if not _is_own(spec):
             self.files.pop(name, None)
             return
-        path, is_first = spec.origin or "", name not in self._own
+        path = spec.origin or ""
         self._own[name] = spec
         with suppress(OSError):
             changed = os.stat(path).st_mtime
             taken_up = self._times[name] = _autoreloaded([name]).get(name, 0)
             if taken_up == changed:
                 note_import(spec)
-            # An executor may have imported it on its own, before an edit.
-            self.generation += is_first and not self._travel and changed > self._begun
         text = _text(name, spec)
         was_edited = text is None and hasattr(spec, _TEXT)
         if was_edited or ("." not in name and not _is_importable(spec)):

@@ -430,7 +430,8 @@ def identities(p):
         """)
     items = f"[{', '.join(p.choices(['MISSING', 'table', 'alias', 'shape', 'f0', '[1, 2]'], k=3))}]"
     change = p.one("alias = table", "alias = list(table)", "table = list(table)", p.change())
-    p.around(change, p.calls("same", items))
+    # The arguments of a pool's calls are copies.
+    p.around(change, p.calls("same", items, in_task=True))
 
 
 @scene

@@ -174,3 +174,36 @@ RELEASED = [
 @pytest.mark.parametrize(("value", "digest"), RELEASED)
 def test_released_keys_stay(value, digest):
     assert key(value).digest[:16] == digest
+
+
+def test_a_local_function_counts_with_its_attributes_and_the_settings_that_it_reads():
+    settings = types.ModuleType("settings")
+    settings.__file__, settings.scale = "/project/settings.py", 1
+    function = defined("it = lambda x: x * settings.scale", settings=settings)
+    keys = [key(function).digest]
+    settings.scale = 2
+    keys.append(key(function).digest)
+    function.power = 3
+    keys.append(key(function).digest)
+    assert len(set(keys)) == 3
+
+
+def test_a_local_class_counts_with_its_annotations():
+    text = "import typing\nit = typing.TypedDict('Row', {'x': kind})"
+    assert key(defined(text, kind=int)).digest != key(defined(text, kind=str)).digest
+
+
+def test_a_sampler_that_a_call_has_advanced_is_another_argument():
+    sampler = defined("it = lambda: rng.random()", rng=random.Random(0))
+    first = key(sampler)
+    sampler()
+    first.note_changes()
+    assert key(sampler).digest != first.digest
+
+
+def test_a_lambda_in_the_closure_of_the_cached_function_counts_with_its_globals():
+    def digest(power):
+        held = defined("it = lambda x: x**power", power=power)
+        return Key(lambda: held(3), {}, by_code=True, is_described=False).digest
+
+    assert digest(2) == digest(2) != digest(3)

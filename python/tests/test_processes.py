@@ -219,3 +219,53 @@ def test_green_threads_go_on_while_one_waits(program):
 def test_thread_pools_get_one_core():
     names = ["OMP_NUM_THREADS", "NUMBA_NUM_THREADS", "POLARS_MAX_THREADS"]
     assert Parallel()(map(delayed(os.getenv), names)) == ["1"] * 3
+
+
+def test_the_processes_of_an_executor_end_with_its_shutdown(cluster, program):
+    if cluster == "remote":
+        pytest.skip("on a cluster they end with the job")
+    program("""
+        import atexit, fcntl, gzip, pathlib, allhands
+        def prepare():
+            global plain, packed
+            plain, packed = open("plain", "w"), gzip.open("packed", "wt")
+            atexit.register(plain.write, "end")
+        def work(n):
+            plain.write(str(n)), packed.write(str(n))
+        with allhands.Executor(1, initializer=prepare) as executor:
+            list(executor.map(work, range(3)))
+        assert pathlib.Path("plain").read_text() == "012end"
+        assert gzip.open("packed", "rt").read() == "012"
+        allhands.Executor().shutdown()
+    """)
+
+
+def test_tasks_share_the_queues_conditions_and_memory_of_the_program(cluster, program):
+    if cluster == "remote":
+        pytest.skip("they cannot leave the machine")
+    program("""
+        import logging.handlers, multiprocessing, numpy, allhands
+        out = numpy.frombuffer(multiprocessing.RawArray("d", 3))[1:]
+        queue, ready = multiprocessing.Queue(), multiprocessing.Condition()
+        def work():
+            logging.root.addHandler(logging.handlers.QueueHandler(queue))
+            logging.warning("once")
+            queue.close()
+            out[1] = 7
+            with ready:
+                return ready.wait_for(lambda: out[1] == 7)
+        heard = []
+        logging.root.addHandler(handler := logging.Handler())
+        handler.emit = heard.append
+        assert allhands.Executor(1).submit(work).result()
+        assert (queue.get().getMessage(), heard, out.tolist()) == ("once", [], [0, 7])
+    """)
+
+
+def test_the_input_of_map_may_wait_for_another_submit(cluster, program):
+    program("""
+        import concurrent.futures, allhands
+        executor, thread = allhands.Executor(2), concurrent.futures.ThreadPoolExecutor()
+        items = (thread.submit(executor.submit, abs, -n).result().result() for n in (1, 2))
+        assert list(executor.map(float, items)) == [1, 2]
+    """)

@@ -233,3 +233,177 @@ def test_a_spawned_child_sends_functions_of_the_script(program):
             process.start(), process.join()
             assert process.exitcode == 0
     """)
+
+
+def test_each_parallel_begins_with_the_globals_of_the_program(program):
+    program("""
+        import random
+        from allhands import Parallel, delayed
+        rng, settings, memo, rate = random.Random(), {"size": 1}, {}, 1
+        class Model:
+            table = None
+        def work():
+            global steps
+            steps += 1
+            settings["size"] += 1
+            Model.table = Model.table or [rate]
+            return steps, settings["size"], rng.random(), memo.setdefault(0, rate), Model.table
+        for rate in range(1, 6):
+            steps = 0
+            rng.seed(0)
+            [got] = Parallel(2)([delayed(work)()])
+            assert got == (1, 2, random.Random(0).random(), rate, [rate]), got
+    """)
+
+
+def test_a_model_outlasts_a_parallel_until_its_inputs_change(program):
+    program("""
+        import os
+        from allhands import Parallel, delayed
+        model, path, factor = None, "first", 1
+        def load():
+            global model
+            model = model or (path, os.getpid(), os.urandom(8))
+            return model
+        def predict():
+            return load(), factor
+        seen = set()
+        for factor in range(6):
+            path = "first" if factor < 4 else "second"
+            [(loaded, used)] = Parallel(2)([delayed(predict)()])
+            assert (loaded[0], used) == (path, factor)
+            seen.add(loaded)
+        assert len(seen) == len({loaded[:2] for loaded in seen})
+    """)
+
+
+def test_the_work_of_an_initializer_outlasts_other_changes(program):
+    program("""
+        import importlib, logging, os, pathlib, sys, allhands
+        class Job:
+            made, device = 0, None
+        def prepare(given):
+            global settings, token
+            settings, Job.device, token = dict(given, device="gpu"), "gpu", os.urandom(8)
+            os.chdir("/")
+            sys.path.append("/plugins")
+        def look(_):
+            return settings["device"], Job.device, os.getcwd(), "/plugins" in sys.path, token
+        settings = {"device": "cpu"}
+        with allhands.Executor(1, initializer=prepare, initargs=(settings,)) as executor:
+            first = executor.submit(look, settings).result()
+            assert first[:4] == ("gpu", "gpu", "/", True)
+            Job.made += 1
+            logging.getLogger("other").setLevel(logging.ERROR)
+            os.environ["OMP_NUM_THREADS"] = "3"
+            pathlib.Path("written.py").write_text("")
+            importlib.invalidate_caches()
+            import written
+            assert executor.submit(look, settings).result() == first
+    """)
+
+
+def test_classes_keep_what_their_hooks_and_constructors_have_made(script):
+    script("""
+        import dataclasses, enum, functools
+        KINDS, MADE = [], []
+        class Counted(type):
+            def __init__(cls, *args, **options):
+                MADE.append(cls.__name__)
+        class Model(metaclass=Counted):
+            def __init_subclass__(cls, *, size):
+                KINDS.append((cls.name, size))
+        class Linear(Model, size=1):
+            name = "linear"
+        class Tree(Model, size=2):
+            name = "tree"
+        class Planet(enum.Enum):
+            MARS = 6, 3
+            def __init__(self, mass, radius):
+                self.mass = mass
+        @dataclasses.dataclass
+        class Row:
+            size: int
+        @functools.singledispatch
+        def kind(value):
+            return "other"
+        kind.register(Tree, lambda value: "tree")
+        def look(model):
+            is_required = dataclasses.fields(Row)[0].default is dataclasses.MISSING
+            names = sorted(one.name for one in Model.__subclasses__())
+            return kind(model), kind(1), names, KINDS, MADE, Planet.MARS.mass, is_required
+        assert there(look, Tree()) == look(Tree())
+    """)
+
+
+def test_a_task_has_the_arguments_of_the_program_and_the_globals_in_its_texts(script):
+    script("""
+        import sys
+        limit, hidden, name = 5, 1, "hidden"
+        sys.argv.append("--fast")
+        assert there(lambda: (sys.argv[1:], eval("limit + 1"))) == (["--fast"], 6)
+        error = executor.submit(lambda text: eval(text), name).exception()
+        assert "name hidden in one" in str(error.__cause__)
+    """)
+
+
+def test_a_failed_reload_leaves_the_loaded_code(script):
+    script("""
+        import contextlib, importlib, pathlib
+        file = pathlib.Path("model.py")
+        file.write_text("def f():\\n    return 1\\n")
+        import model
+        for broken in ("import numpyy\\ndef f():\\n    return 22\\n", "def f(:"):
+            file.write_text(broken)
+            with contextlib.suppress(ImportError, SyntaxError):
+                importlib.reload(model)
+            assert there(model.f) == 1
+    """)
+
+
+def test_a_module_that_a_task_has_imported_first_follows_the_program(script):
+    script("""
+        import pathlib
+        pathlib.Path("model.py").write_text("size = 1")
+        def size():
+            import model
+            return model.size
+        assert there(size) == 1
+        pathlib.Path("model.py").write_text("size = 22")
+        import model
+        assert there(size) == 22
+    """)
+
+
+def test_each_handler_gets_a_record_once(program):
+    program("""
+        import logging, pathlib, allhands
+        pathlib.Path("app.py").write_text(
+            "import logging, os\\n"
+            "log = logging.getLogger('app')\\n"
+            "log.addHandler(logging.FileHandler('app.log'))\\n"
+            "def work():\\n"
+            "    logging.basicConfig(filename='task.log', format='%(message)s')\\n"
+            "    log.error('failed', exc_info=KeyError('size'))\\n"
+        )
+        import app
+        heard = []
+        logging.root.addHandler(handler := logging.Handler())
+        handler.emit = heard.append
+        allhands.Parallel(2)([allhands.delayed(app.work)()])
+        for name in ("app.log", "task.log"):
+            assert pathlib.Path(name).read_text() == "failed\\nKeyError: 'size'\\n"
+        [record] = heard
+        assert (record.getMessage(), record.exc_text) == ("failed", "KeyError: 'size'")
+    """)
+
+
+def test_exceptions_with_two_builtin_bases_keep_their_class(script):
+    script("""
+        class Missing(KeyError, FileNotFoundError):
+            pass
+        def fail(blocks):
+            raise BlockingIOError(11, "again", 5) if blocks else Missing("key")
+        assert type(executor.submit(fail, False).exception()) is Missing
+        assert executor.submit(fail, True).exception().characters_written == 5
+    """)
