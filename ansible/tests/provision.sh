@@ -28,7 +28,7 @@ unset AWS_PROFILE AWS_DEFAULT_REGION AWS_SESSION_TOKEN
 log=
 
 step() { printf '\n== %s (%s s)\n' "$1" "$SECONDS"; }
-fail() { printf 'FAILED: %s\n' "$1" >&2; [[ -z $log ]] || tail -n 60 "$log" >&2; exit 1; }
+fail() { printf 'FAILED: %s\n' "$1" >&2; [[ -z $log ]] || tail -n 60 "$log" >&2; touch "$dir/failed"; exit 1; }
 
 # play NAME [ARGUMENT…]: runs the playbook. Of several -e for a variable the last counts.
 play() {
@@ -55,8 +55,11 @@ refused() {
     echo "$1: refused"
 }
 
-# What changes nothing runs side by side, until here.
-together() { for job in $(jobs -p); do [[ $job == "$server" ]] || wait "$job"; done; }
+# What changes nothing runs side by side, until here. The shell forgets a job that has ended, and so its failure.
+together() {
+    for job in $(jobs -p); do [[ $job == "$server" ]] || wait "$job"; done
+    [[ ! -e $dir/failed ]]
+}
 
 # cloud EXPRESSION: asks AWS, in Python.
 cloud() {
@@ -94,7 +97,7 @@ existing=$(cloud 'sorted(groups)')
 step "what is refused before there is anything, and a dry run"
 echo "all:" > "$dir/foreign.yml"
 refused type 'allhands_worker_count.*int' -e allhands_worker_count=many &
-refused name 'Big Data cannot be a cluster.s name: set allhands_cluster_name' -e '{"allhands_cluster_name": "Big Data"}' &
+refused name 'Big Data cannot be a cluster.+s name: set allhands_cluster_name' -e '{"allhands_cluster_name": "Big Data"}' &
 refused even 'A cluster has 1, 3 or 5 coordinators, and not 2: set' -e allhands_coordinator_count=2 &
 refused arm 'm7g.large is a machine with ARM.*: choose' -e allhands_worker_type=m7g.large &
 refused network 'everybody is no IPv4 network: write' -e allhands_ssh_from=everybody &

@@ -50,8 +50,11 @@
     - name: Say what it lacks
       ansible.builtin.fail:
         msg: >-
-          AWS does not let us in ({{ ansible_failed_result.msg }}): give credentials in AWS_PROFILE, or in AWS_ACCESS_KEY_ID and
+          AWS does not let us in ({{ _allhands_cause }}): give credentials in AWS_PROFILE, or in AWS_ACCESS_KEY_ID and
           AWS_SECRET_ACCESS_KEY, and the region in allhands_region or AWS_REGION.
+      vars:
+        # Before ansible-core 2.19, the message of a module that has crashed says only "MODULE FAILURE".
+        _allhands_cause: "{{ (ansible_failed_result.module_stderr | default('')).splitlines() | last | default(ansible_failed_result.msg) }}"
 
 - name: Check that there is a subnet
   ansible.builtin.assert:
