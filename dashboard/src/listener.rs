@@ -135,6 +135,7 @@ mod tests {
     const NEVER: Duration = Duration::from_hours(1);
     const NO_LIMITS: Limits = Limits { connections_max: usize::MAX, request: NEVER, life: NEVER };
 
+    #[expect(deprecated, reason = "no test here completes a handshake, so any provider will do")]
     async fn start(limits: Limits) -> SocketAddr {
         let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = tcp.local_addr().unwrap();
