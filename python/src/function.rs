@@ -9,7 +9,6 @@ use allhands::__private::{
 use allhands::{Delayed, Resources, Value, delayed, interpreter};
 use pyo3::prelude::*;
 
-use crate::cache::echo_entry;
 use crate::error::of_cluster;
 use crate::execution::{Execution, Given, Handle, Outcome, Parcel, Raised, handles};
 use crate::wait::duration;
@@ -49,9 +48,9 @@ pub(crate) fn retire() {
     interpreter::retire();
 }
 
-/// Lets other processes find [`run`].
-pub(crate) fn list() {
-    interpreter::list(Function::new(String::new(), None).0, echo_entry());
+/// Lets other processes find [`run`] and `echo`.
+pub(crate) fn list(echo: &'static Entry) {
+    interpreter::list(Function::new(String::new(), None).0, echo);
 }
 
 #[pyclass(frozen, module = "allhands._native")]
