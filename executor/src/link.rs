@@ -75,6 +75,16 @@ pub(super) struct Reader {
 impl Reader {
     /// The next message; `None` once the worker has closed the socket.
     pub(super) fn next(&mut self) -> io::Result<Option<ToExecutor>> {
+        loop {
+            match self.next_or_signal() {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                other => return other,
+            }
+        }
+    }
+
+    /// Like [`Reader::next`], but a signal ends the wait with [`io::ErrorKind::Interrupted`] if nothing has come.
+    pub(super) fn next_or_signal(&mut self) -> io::Result<Option<ToExecutor>> {
         if !self.fill(HEADER_BYTES)? {
             return Ok(None);
         }
@@ -107,7 +117,8 @@ impl Reader {
         while more.len() < bytes {
             match rustix::io::read(&self.stream, spare_capacity(&mut more)) {
                 Ok(0) => return Ok(false),
-                Ok(_) | Err(rustix::io::Errno::INTR) => {}
+                Ok(_) => {}
+                Err(rustix::io::Errno::INTR) if !more.is_empty() => {}
                 Err(error) => return Err(error.into()),
             }
         }

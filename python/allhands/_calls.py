@@ -3,7 +3,6 @@
 import functools
 import hashlib
 import math
-import os
 import pickle
 import struct
 import sys
@@ -17,7 +16,7 @@ from allhands import _exceptions, _native, _nesting, _script, _session
 from allhands._arrays import INLINE_BYTES_MAX, Arrays, Folder
 from allhands._context import REPEATED_BYTES_MAX, Surroundings
 from allhands._errors import ClusterError, ResultLostError, UnreadableResultError
-from allhands._globals import Lifetime, pack_call
+from allhands._globals import Lifetime, Sender
 from allhands._pickling import PLAIN, Parcel, unpack, unpicklable
 from allhands._text import call_text
 
@@ -81,16 +80,17 @@ class Caller:
         self._setup: Setup | None = None
         self._at_start: dict[str, str] | None = None
         self._has_own_processes = has_own_processes
-        # An initializer does not run again, and the waiting callers of a task have their globals.
-        self._lifetime = lifetime if not (initializer or self._inherited) else Lifetime.PROCESS
-        self._round = os.urandom(8) if self._lifetime is Lifetime.ROUND else b""
+        # A caller's initializer does not run again, and the callers in a chain share these globals.
+        lifetime = Lifetime.PROCESS if self._initializer or _nesting.is_deep() else lifetime
+        self._sender = Sender(self.arrays, lifetime, is_program=not self._inherited)
         if initializer is not None:
             self._initialize(initializer, tuple(initargs))
 
     def _initialize(self, initializer: Callable[..., object], args: tuple[object, ...]) -> None:
         if not callable(initializer):
             raise TypeError("initializer must be a callable")
-        parcel = self.pack(name_of(initializer), (initializer, args, {}), REPEATED_BYTES_MAX).parcel
+        name, call = name_of(initializer), (initializer, args, dict[str, Any]())
+        parcel = self.pack(name, call, REPEATED_BYTES_MAX, is_initializer=True).parcel
         self.arrays.forget()
         digest = hashlib.sha256(parcel[0])
         for array in parcel[1]:
@@ -115,6 +115,7 @@ class Caller:
         call: Call,
         inline_bytes_max: int = INLINE_BYTES_MAX,
         retry_when: object = None,
+        is_initializer: bool = False,
     ) -> "Packed":
         setup, whole = self._look_around(), (call, retry_when, _nesting.ancestry())
         try:
@@ -125,14 +126,7 @@ class Caller:
                 and _is_named(function)
             ):
                 return Packed((pickle.dumps(whole), [], []), setup)
-            parcel = pack_call(
-                whole,
-                self.arrays,
-                inline_bytes_max,
-                self._lifetime,
-                self._round,
-                is_program=not self._inherited,
-            )
+            parcel = self._sender.pack(whole, inline_bytes_max, is_initializer)
         except Exception as error:
             raise unpicklable(f"the task to send it to the workers, a call of {name}", error)  # noqa: B904
         # To pickle it may have imported modules.
@@ -180,7 +174,7 @@ class Packed(NamedTuple):
 
 
 def _is_named(function: Any) -> bool:
-    """Whether `pickle` and `pack_call` alike send nothing but its name."""
+    """Whether `pickle` and `Sender` alike send nothing but its name."""
     if type(function) is BuiltinFunctionType:
         return type(function.__self__) is ModuleType
     return (

@@ -42,6 +42,8 @@ def load(parts: Parts, trace: str, breaks_pool: bool = False) -> BaseException:
     error = _exception(parts, breaks_pool)
     if isinstance(error, NameError) and _script.find(("__main__", (error.name or "",))) is not None:
         trace += f"Only the globals travel that a call's functions name: name {error.name} in one"
+    if type(error) is ValueError and "read-only" in parts.text:
+        trace += "Long arrays arrive read-only, and on a cluster so does a memmap: return results"
     error.__cause__ = RemoteTraceback(f"\n{trace}")
     return error
 

@@ -14,7 +14,7 @@ from typing import Any, ParamSpec, TypeVar
 
 from allhands import _coroutines, _session
 from allhands._calls import Call, Caller, name_of
-from allhands._dismissal import PIPES, Dismissal
+from allhands._ending import PIPES, Dismissal
 from allhands._errors import ClusterError, InitializerError
 from allhands._globals import Lifetime
 from allhands._pool import Pool

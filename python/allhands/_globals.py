@@ -10,28 +10,19 @@ share an object with the arguments come anew with each call.
 
 import enum
 import hashlib
+import inspect
 import itertools
-import marshal
+import os
+import pickle
 import sys
-import threading
-import weakref
 from collections import deque
-from contextlib import suppress
-from contextvars import ContextVar
 from types import FunctionType, ModuleType, SimpleNamespace
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from allhands import _script
 from allhands._arrays import Arrays
-from allhands._pickling import DEFINITIONS, PLAIN, Parcel, Pickler, Reduced, unpack
-
-#: A script, and the name of a global in it.
-Key: TypeAlias = tuple[str, str]
-
-#: A digest, and the number of the program's change. The calls of tasks have no such number.
-Version: TypeAlias = tuple[bytes, int | None]
-
-_OUTDATED: Version = b"", None
+from allhands._installer import Key, Version, as_arrived, install, refill
+from allhands._pickling import DEFINITIONS, Parcel, Pickler, Reduced
 
 #: Stands for the call among the keys.
 _CALL: Key = "", ""
@@ -40,7 +31,7 @@ _CALL: Key = "", ""
 class Lifetime(enum.Enum):
     """How long the changes last that tasks make to a global."""
 
-    #: As in a process pool, or after an initializer.
+    #: As in a process pool. An initializer's always last so long.
     PROCESS = enum.auto()
     #: What fills a `None` or `{}` was computed from other globals, and goes when those change.
     UNTIL_CHANGE = enum.auto()
@@ -52,32 +43,40 @@ class Lifetime(enum.Enum):
 _sent: dict[tuple[Key, ...], tuple[object, int]] = {}
 _changes = itertools.count()
 
-#: In an executor: the version of each global, or None if the sender had no such global.
-_installed: dict[Key, Version | None] = {}
-#: Of a global that remembers results: the globals that those were computed from.
-_inputs: dict[Key, set[Key]] = {}
-#: The `Parallel` for which each global was last unpickled.
-_rounds: dict[Key, bytes] = {}
-_installing = threading.RLock()
 
+class Sender:
+    """What is equal for the calls of one `Parallel`, `Executor` or task."""
 
-def pack_call(
-    call: object,
-    arrays: Arrays,
-    inline_bytes_max: float,
-    lifetime: Lifetime,
-    round: bytes = b"",
-    *,
-    is_program: bool,
-) -> Parcel:
-    """`round` names the `Parallel` of a call with `Lifetime.ROUND`."""
-    groups: dict[Key, tuple[Key, ...]] = {}
-    while True:
-        try:
-            return _Packer(call, arrays, groups, lifetime, is_program).pack(inline_bytes_max, round)
-        except _Entangled as entangled:
-            both = {key for one in entangled.keys for key in groups.get(one, (one,))}
-            groups |= dict.fromkeys(both, tuple(sorted(both)))
+    def __init__(self, arrays: Arrays, lifetime: Lifetime, *, is_program: bool) -> None:
+        self.arrays, self.lifetime, self.is_program = arrays, lifetime, is_program
+        self.round = os.urandom(8) if lifetime is Lifetime.ROUND else b""
+        self.is_pool = lifetime is Lifetime.PROCESS and is_program
+        #: The globals that its initializer uses, and the values of those that it assigns.
+        self.prepared: list[Key] = []
+        self.replaced: dict[Key, tuple[object, Version]] = {}
+        #: The verdicts of `_script.may_be_reset`.
+        self.may_be_reset: dict[Key, bool] = {}
+
+    def pack(self, call: object, inline_bytes_max: float, is_initializer: bool = False) -> Parcel:
+        groups: dict[Key, tuple[Key, ...]] = {}
+        while True:
+            try:
+                parcel = (packer := _Packer(self, call, groups, is_initializer)).pack(
+                    inline_bytes_max
+                )
+            except _Entangled as entangled:
+                both = {key for one in entangled.keys for key in groups.get(one, (one,))}
+                groups |= dict.fromkeys(both, tuple(sorted(both)))
+                continue
+            if is_initializer:
+                self.prepared = [key for keys in packer.parts for key in keys]
+                assigned = packer.assigned & {*self.prepared}
+                self.replaced = {
+                    key: (_value(key), packer.version_of(key))
+                    for key in assigned
+                    if _has_identity(_value(key))
+                }
+            return parcel
 
 
 class _Entangled(BaseException):
@@ -92,45 +91,46 @@ class _Part(NamedTuple):
     #: The globals that its functions use, and those that it names.
     uses: list[Key]
     has_memo: bool
+    #: The globals whose values it holds without pickling them.
+    held: list[Key]
 
 
 class _Packer:
     def __init__(
-        self,
-        call: object,
-        arrays: Arrays,
-        groups: dict[Key, tuple[Key, ...]],
-        lifetime: Lifetime,
-        is_program: bool,
+        self, sender: Sender, call: object, groups: dict[Key, tuple[Key, ...]], is_initializer: bool
     ) -> None:
-        self.arrays, self.lifetime = arrays, lifetime
-        self._call, self._groups, self._is_program = call, groups, is_program
+        self.sender, self._call, self._groups = sender, call, groups
+        self._is_initializer = is_initializer
+        #: The globals that an initializer's functions assign.
+        self.assigned: set[Key] = set()
         #: In the order in which they are unpickled.
-        self._parts: dict[tuple[Key, ...], _Part] = {}
+        self.parts: dict[tuple[Key, ...], _Part] = {}
         self._begun: list[tuple[Key, ...]] = []
         self._absent: dict[Key, None] = {}
         #: By its id: an object whose identity matters, and a global that holds it.
         self._held: dict[int, tuple[object, Key]] = {}
 
-    def pack(self, inline_bytes_max: float, round: bytes) -> Parcel:
+    def pack(self, inline_bytes_max: float) -> Parcel:
         keys = self._group(_CALL)
         self._add(keys, inline_bytes_max)
-        call = self._parts.pop(keys)
-        if not self._parts and not self._absent and len(keys) == 1:
+        call = self.parts.pop(keys)
+        if not self.parts and not self._absent and len(keys) == 1:
             return call.parcel
         parts = [
             (keys, self._version(keys, part), part.parcel, self._inputs(keys, part, call))
-            for keys, part in self._parts.items()
+            for keys, part in self.parts.items()
         ]
-        whole = Reduced(_install, list(self._absent), parts, round, keys[1:], call.parcel)
-        return Pickler(self.arrays).pack(whole, inline_bytes_max)
+        whole = Reduced(
+            install, list(self._absent), parts, self.sender.round, keys[1:], call.parcel
+        )
+        return Pickler(self.sender.arrays).pack(whole, inline_bytes_max)
 
     def need(self, key: Key, by: Key) -> None:
         """Pickle a global that must be there before `by` is unpickled."""
         keys = self._group(key)
         if keys in self._begun:
             raise _Entangled(key, by)
-        if keys not in self._parts:
+        if keys not in self.parts:
             self._add(keys)
 
     def _group(self, key: Key) -> tuple[Key, ...]:
@@ -143,6 +143,10 @@ class _Packer:
         try:
             if inline_bytes_max is None:
                 parcel = pickler.pack(values)
+                if held := self._prepared_in(pickler, keys):
+                    pickler = _CallPickler(self, keys)
+                    pickler.refer(held)
+                    parcel = pickler.pack(values)
             else:
                 parcel = pickler.pack(values if len(keys) > 1 else self._call, inline_bytes_max)
         except Exception as error:
@@ -150,39 +154,59 @@ class _Packer:
                 error.add_note(f"in the global {keys[0][1]!r}")
             raise
         self._begun.pop()
-        self._parts[keys] = _Part(parcel, pickler.uses, pickler.has_memo)
+        self.parts[keys] = _Part(parcel, pickler.uses, pickler.has_memo, pickler.held)
         if keys[0] != _CALL:
-            self._hold(keys[0], pickler.memo.copy())
+            self._hold(keys[0], pickler.memo.copy(), len(pickler.held))
         for key in pickler.uses:
             if key[1] not in (_script.namespace(key[0]) or ()):
                 self._absent[key] = None
-            elif (other := self._group(key)) not in self._parts and other not in self._begun:
+            elif (other := self._group(key)) not in self.parts and other not in self._begun:
                 self._add(other)
         if keys[0] == _CALL and self._held:
             for shared in self._held.keys() & pickler.memo.copy().keys():
                 value, holder = self._held[shared]
                 # A pool's arguments are copies, which cannot replace what its initializer has set.
-                if type(value) is object or not self._is_pool():
+                is_kept = (
+                    self._is_initializer or self.sender.is_pool or holder in self.sender.prepared
+                )
+                if type(value) is object or not is_kept:
                     raise _Entangled(_CALL, holder)
 
-    def _is_pool(self) -> bool:
-        return self.lifetime is Lifetime.PROCESS and self._is_program
+    def _prepared_in(self, pickler: "_CallPickler", keys: tuple[Key, ...]) -> list[Key]:
+        """The initializer's globals in the pickle of others."""
+        found: dict[int, Key] = {}
+        prepared = self.sender.prepared
+        memo = pickler.memo.copy() if prepared and {*keys}.isdisjoint(prepared) else {}
+        for key in prepared if memo else ():
+            value = (_script.namespace(key[0]) or {}).get(key[1])
+            if id(value) in memo and type(value) not in _IMMUTABLE and _has_identity(value):
+                found.setdefault(id(value), key)
+        return list(found.values())
 
-    def _hold(self, key: Key, memo: dict[int, tuple[int, object]]) -> None:
-        for identity, (_, value) in memo.items():
-            if type(value) not in _IMMUTABLE and _has_identity(value):
+    def _hold(self, key: Key, memo: dict[int, tuple[int, object]], first: int) -> None:
+        for identity, (place, value) in memo.items():
+            if place >= first and type(value) not in _IMMUTABLE and _has_identity(value):
                 holder = self._held.setdefault(identity, (value, key))[1]
                 if holder != key:
                     raise _Entangled(key, holder)
 
+    def version_of(self, key: Key) -> Version:
+        return self._version(self._group(key), self.parts[self._group(key)])
+
     def _version(self, keys: tuple[Key, ...], part: _Part) -> Version:
+        # Executors have another object than the one that the program may have changed.
+        replaced = self.sender.replaced.get(keys[0])
+        if replaced and len(keys) == 1 and replaced[0] is _value(keys[0]):
+            return replaced[1]
         data, arrays, executions = part.parcel
         digest = hashlib.blake2b(data, digest_size=16)
         for array in arrays:
             digest.update(array.fingerprint())
         for execution in executions:
             digest.update(execution.id().encode())
-        if not self._is_program:
+        for key in part.held:
+            digest.update(repr(self.version_of(key)).encode())
+        if not self.sender.is_program:
             return digest.digest(), None
         # An equal value that is assigned anew is a change too: `results = []`.
         now = digest.digest(), [id(_value(key)) for key in keys]
@@ -194,28 +218,63 @@ class _Packer:
     def _inputs(self, keys: tuple[Key, ...], part: _Part, call: _Part) -> list[Key] | None:
         """If a global remembers results: the globals that those may be computed from."""
         if part.has_memo:
-            todo = [part]
-        elif self.lifetime is not Lifetime.PROCESS and all(map(_is_blank, map(_value, keys))):
-            todo = [
-                one for one in (call, *self._parts.values()) if not {*keys}.isdisjoint(one.uses)
-            ]
-        else:
+            return self._reached([part], keys)
+        if self.sender.lifetime is Lifetime.PROCESS or not {*keys}.isdisjoint(self.sender.prepared):
+            return [] if self.sender.round else None
+        if not all(map(self._may_remember, keys)) or not {*keys}.isdisjoint(call.uses):
             return None
+        users = {own: one for own, one in self.parts.items() if not {*keys}.isdisjoint(one.uses)}
+        if not all(_takes_nothing(_value(key)) for own in users for key in own):
+            # Any global may be among their arguments.
+            users = self.parts
+        return [key for own in users if own != keys for key in own] + self._reached(
+            [*users.values()], keys
+        )
+
+    def _may_remember(self, key: Key) -> bool:
+        """Whether a global is empty, for tasks to fill. To empty it again would leave no trace."""
+        value, known = _value(key), self.sender.may_be_reset
+        if value is not None and (type(value) is not dict or value):
+            return False
+        if self.sender.round and key not in known:
+            known[key] = _script.may_be_reset(*key, {name for own in self.parts for _, name in own})
+        return not known.get(key)
+
+    def _reached(self, todo: list[_Part], keys: tuple[Key, ...]) -> list[Key]:
         reached: dict[Key, None] = {}
         while todo:
             for key in todo.pop().uses:
-                if key not in reached and self._group(key) in self._parts:
-                    todo.append(self._parts[self._group(key)])
+                if key not in reached and self._group(key) in self.parts:
+                    todo.append(self.parts[self._group(key)])
                 reached[key] = None
         return [key for key in reached if key not in keys]
 
 
 class _CallPickler(Pickler):
     def __init__(self, packer: _Packer, keys: tuple[Key, ...]) -> None:
-        super().__init__(packer.arrays)
+        super().__init__(packer.sender.arrays)
         self._packer, self._keys = packer, keys
         self.uses: list[Key] = []
         self.has_memo = False
+        self.held: list[Key] = []
+
+    def refer(self, held: list[Key]) -> None:
+        """Name these globals instead of copying them: an initializer may have filled them."""
+        for key in held:
+            self._packer.need(key, self._keys[0])
+            # No hook is called for a list or a dict, so the memo of both sides gets them first.
+            texts = b"".join(
+                pickle.UNICODE + one.encode("raw-unicode-escape") + b"\n" for one in key
+            )
+            self._file.write(
+                pickle.GLOBAL + f"{as_arrived.__module__}\n{as_arrived.__name__}\n".encode()
+            )
+            self._file.write(
+                pickle.MARK + texts + pickle.TUPLE + pickle.REDUCE + pickle.MEMOIZE + pickle.POP
+            )
+        self.memo = {id(value): (at, value) for at, value in enumerate(map(_value, held))}
+        self.held = held
+        self.uses += held
 
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
@@ -246,6 +305,7 @@ class _CallPickler(Pickler):
             make, (code, _, *more), state, *rest = reduced
             state[1]["__globals__"] = {}
             self.uses += [(script, name) for name in _script.global_names(code)]
+            self._packer.assigned.update((script, name) for name in _script.assigned_names(code))
             if "__subclasses__" in code.co_names:
                 self.uses += [(script, name) for name in _script.subclass_names(script)]
             namespace = Reduced(_script.receive, script, value.__globals__.get("__package__"))
@@ -254,38 +314,11 @@ class _CallPickler(Pickler):
 
     def reduce_class(self, cls: type, make: Any, args: Any, state: Any, *rest: Any) -> Any:
         make, args, state, *_, fill = super().reduce_class(cls, make, args, state, *rest)
-        return make, args, (fill, state), None, None, _refill
+        return make, args, (fill, state), None, None, refill
 
 
-#: The attributes that each class had when it last arrived: a pickle of each that is plain data.
-_attributes: weakref.WeakKeyDictionary[type, dict[str, bytes | None]] = weakref.WeakKeyDictionary()
-
-#: Whether classes lose the changes of tasks when they arrive.
-_is_new_round: ContextVar[bool] = ContextVar("is_new_round", default=False)
-
-
-def _refill(cls: type, how: tuple[Any, Any]) -> None:
-    """An executor keeps a class, and applies the program's changes to it."""
-    fill, (attributes, rest) = how
-    before = _attributes.get(cls, {})
-    now = _attributes[cls] = {name: _pickled(value) for name, value in attributes.items()}
-    for name in (before.keys() - now.keys()) & vars(cls).keys():
-        delattr(cls, name)
-    for name, pickled in () if _is_new_round.get() else now.items():
-        if pickled is not None and pickled == before.get(name):
-            del attributes[name]
-    fill(cls, (attributes, rest))
-
-
-def _pickled(value: object) -> bytes | None:
-    if type(value) in PLAIN or type(value) in (str, list, dict, set, tuple):
-        with suppress(Exception):
-            return marshal.dumps(value, 2)  # type: ignore[arg-type]
-    return None
-
-
-def _is_blank(value: object) -> bool:
-    return value is None or (type(value) is dict and not value)
+def _takes_nothing(value: object) -> bool:
+    return isinstance(value, FunctionType) and not any(inspect.getargs(value.__code__))
 
 
 def _value(key: Key) -> Any:
@@ -307,72 +340,3 @@ def _has_identity(value: object) -> bool:
     if kind.__module__.partition(".")[0] in sys.stdlib_module_names:
         return kind.__module__ in ("random", "array", "argparse")
     return kind.__hash__ in (None, object.__hash__) and kind.__name__ not in ("ufunc", "Array")
-
-
-def _install(
-    absent: list[Key],
-    parts: list[tuple[tuple[Key, ...], Version, Parcel, list[Key] | None]],
-    round: bytes,
-    shared: tuple[Key, ...],
-    call: Parcel,
-) -> Any:
-    with _installing:
-        deleted = {key for key in absent if _installed.get(key) is not None}
-        for key in deleted:
-            _namespace(key).pop(key[1], None)
-        _installed.update(dict.fromkeys(absent))
-        if _inputs:
-            _outdate(
-                deleted.union(shared, *(_changed(keys, version) for keys, version, *_ in parts))
-            )
-        for keys, version, parcel, inputs in parts:
-            is_new = bool(round) and inputs is None and _rounds.get(keys[0]) != round
-            if is_new or not all(_has(key, version) for key in keys):
-                token = _is_new_round.set(is_new)
-                try:
-                    _assign(keys, unpack(parcel), version)
-                finally:
-                    _is_new_round.reset(token)
-                _rounds[keys[0]] = round
-            for key in keys if inputs is not None else ():
-                _inputs.setdefault(key, set()).update(inputs or ())
-        if not shared:
-            return unpack(call)
-        first, *values = unpack(call)
-        _assign(shared, values, _OUTDATED)
-        return first
-
-
-def _changed(keys: tuple[Key, ...], version: Version) -> list[Key]:
-    """Those that this executor has with other contents."""
-    return [
-        key for key in keys if key in _installed and (_installed[key] or _OUTDATED)[0] != version[0]
-    ]
-
-
-def _outdate(changed: set[Key]) -> None:
-    for key in [key for key, inputs in _inputs.items() if not changed.isdisjoint(inputs)]:
-        del _inputs[key]
-        _installed[key] = _OUTDATED
-
-
-def _has(key: Key, version: Version) -> bool:
-    if key not in _installed and key[1] in _namespace(key):
-        # A task has set it through `globals()`.
-        _installed[key] = version
-    own = _installed.get(key)
-    if own is None or own[0] != version[0]:
-        return False
-    if own[1] is None:
-        own = _installed[key] = version
-    return version[1] in (None, own[1])
-
-
-def _assign(keys: tuple[Key, ...], values: list[Any], version: Version) -> None:
-    for key, value in zip(keys, values, strict=True):
-        _namespace(key)[key[1]] = value
-        _installed[key] = version
-
-
-def _namespace(key: Key) -> dict[str, Any]:
-    return _script.namespace(key[0]) or _script.receive(key[0], None)

@@ -42,6 +42,11 @@ _lock = threading.Lock()
 
 
 def reduce(value: Any, arrays: Arrays) -> Any:
+    is_managed = hasattr(type(value), "_callmethod") and isinstance(value._token.address, str)
+    if is_managed and not arrays.same_machine:
+        raise pickle.PicklingError(
+            "the workers of a cluster cannot reach a multiprocessing.Manager"
+        )
     is_memory = hasattr(value, "_wrapper") and type(type(value)).__module__ == "_ctypes"
     if not is_memory and not isinstance(value, (*_SERVED, sharedctypes.SynchronizedBase)):
         return NotImplemented

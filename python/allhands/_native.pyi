@@ -135,6 +135,6 @@ def enter(run: Callable[[list[_Parcel]], tuple[_Parcel, tuple[str, bool] | None]
     """Run tasks until the executor ends. False if no worker has started this process."""
 
 def retire() -> None:
-    """End this executor after its task."""
+    """End this executor after its task. If it has none, a signal has to wake its main thread."""
 
 def log(number: int, text: str, fields: list[tuple[str, str]]) -> None: ...

@@ -138,14 +138,16 @@ class _ToProgram(logging.Handler):
         try:
             text, said = self.format(record), thread.said or _only
             if said is None:
-                if len(list(_handlers(record.name))) == 1:
+                if not _handlers(record.name):
                     print(f"{record.levelname}:{record.name}:{text}", file=sys.stderr)
                 return
             extra = {name: one for name, one in vars(record).items() if name not in _STANDARD}
             place = record.pathname, record.lineno, record.funcName
             origin = record.name, record.levelno, *place, record.process or 0, record.created
             pickled = {name: _both(one) for name, one in extra.items()}
-            handled = [_name(*one) for one in _handlers(record.name) if one[1] is not self]
+            handled = [_name(*one) for one in _handlers(record.name)]
+            if logging.root not in _loggers(record.name):
+                handled.append(_NOT_FOR_ROOT)
             number = next(self._numbers)
             own = Record(
                 (self._process, number), text, origin, pickled, len(record.message), handled
@@ -167,14 +169,18 @@ class _ToProgram(logging.Handler):
         return self._burst_lines <= BURST_LINES
 
 
-def _handlers(name: str) -> Iterator[tuple[str, logging.Handler]]:
-    """Those that get the records of a logger, each with the name of its own logger."""
+def _loggers(name: str) -> Iterator[logging.Logger]:
+    """Those whose handlers get the records of a logger."""
     logger: logging.Logger | None = logging.getLogger(name)
     while logger is not None:
-        yield from (
-            (logger.name, one) for one in logger.handlers if type(one) is not logging.NullHandler
-        )
+        yield logger
         logger = logger.parent if logger.propagate else None
+
+
+def _handlers(name: str) -> list[tuple[str, logging.Handler]]:
+    """Each with the name of its logger."""
+    found = [(logger.name, one) for logger in _loggers(name) for one in logger.handlers]
+    return [one for one in found if type(one[1]) is not logging.NullHandler]
 
 
 def _name(logger: str, handler: logging.Handler) -> str:
@@ -189,8 +195,8 @@ def _name(logger: str, handler: logging.Handler) -> str:
     return f"{logger} {place}" if is_standard and place else ""
 
 
-#: The program's listener gets such a record.
-_QUEUED = "queue"
+#: In place of a handler: the program's listener gets the record, or its logger does not propagate.
+_QUEUED, _NOT_FOR_ROOT = "queued", "unpropagated"
 
 
 def process_name(process: int) -> str:
@@ -227,20 +233,22 @@ def _send(record: Record, extra: dict[str, object]) -> bool:
 def capture(is_importing: Callable[[], bool]) -> None:
     """Make this executor send what its tasks say."""
     os.register_at_fork(after_in_child=end)
-    logging.root.addHandler(handler := _ToProgram())
-    configure = logging.basicConfig
+    to_program, call, configure = _ToProgram(), logging.Logger.callHandlers, logging.basicConfig
+
+    # As a handler it would keep tasks from setting up theirs, and miss what is not propagated.
+    def call_handlers(self: logging.Logger, record: logging.LogRecord) -> None:
+        if self.hasHandlers():
+            call(self, record)
+        to_program.handle(record)
 
     @functools.wraps(configure)
-    def configure_beside(**options: Any) -> None:
-        """It does nothing if it finds a handler. The program has done what an import does."""
-        if not is_importing():
-            logging.root.removeHandler(handler)
-        try:
+    def configure_for_task(**options: Any) -> None:
+        """`logging.info` calls it without options. The program has done what an import does."""
+        if options and not is_importing():
             configure(**options)
-        finally:
-            logging.root.addHandler(handler)
 
-    logging.basicConfig = configure_beside
+    logging.Logger.callHandlers = call_handlers  # type: ignore[method-assign]
+    logging.basicConfig = configure_for_task
     show = warnings.showwarning
 
     def note(
@@ -312,7 +320,12 @@ def _deliver(logger: logging.Logger, record: logging.LogRecord, handled: set[str
         logger.handle(record)
     elif not logger.disabled and logger.filter(record):
         for owner, handler in _handlers(logger.name):
-            if record.levelno >= handler.level and _name(owner, handler) not in handled:
+            is_barred = owner == logging.root.name and _NOT_FOR_ROOT in handled
+            if (
+                record.levelno >= handler.level
+                and not is_barred
+                and _name(owner, handler) not in handled
+            ):
                 handler.handle(record)
 
 

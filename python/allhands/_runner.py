@@ -16,7 +16,7 @@ from typing import Any
 
 from allhands import (
     _coroutines,
-    _dismissal,
+    _ending,
     _exceptions,
     _native,
     _nesting,
@@ -29,7 +29,7 @@ from allhands._calls import SECONDS, name_of
 from allhands._context import Adopter
 from allhands._errors import ClusterError, InitializerError
 from allhands._futures import TASKS_MAX
-from allhands._globals import Lifetime, pack_call
+from allhands._globals import Lifetime, Sender
 from allhands._pickling import PLAIN, Parcel, pack, unpack, unpicklable
 
 
@@ -41,11 +41,12 @@ def main() -> None:
             stream.reconfigure(line_buffering=True)
     _output.capture(lambda: _session.thread.is_loading)
     _script.clear_main()
-    _dismissal.watch()
+    _ending.prepare()
     multiprocessing.current_process().name = _output.process_name(os.getpid())
     ForkingPickler.reducer_override = _reduce_for_child  # type: ignore[method-assign]
     if not _native.enter(_Runner().run):
         sys.exit(f"{sys.executable} is a wrapper that starts Python as its child: it has to `exec`")
+    _ending.note_end()
 
 
 def _reduce_for_child(_pickler: object, value: Any) -> Any:
@@ -55,10 +56,8 @@ def _reduce_for_child(_pickler: object, value: Any) -> Any:
     if multiprocessing.parent_process() is not None:
         return NotImplemented
     with suppress(Exception):
-        return _for_child, (
-            _script.place_of(value),
-            pack_call(value, Arrays(math.inf), math.inf, Lifetime.PROCESS, is_program=False),
-        )
+        sender = Sender(Arrays(math.inf), Lifetime.PROCESS, is_program=False)
+        return _for_child, (_script.place_of(value), sender.pack(value, math.inf))
     return NotImplemented
 
 

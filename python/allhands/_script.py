@@ -8,6 +8,8 @@ import dis
 import functools
 import re
 import sys
+import traceback
+from collections import Counter
 from types import CodeType, FunctionType, ModuleType
 from typing import Any, TypeAlias
 
@@ -50,6 +52,9 @@ def script_of(function: FunctionType) -> str | None:
     if name == "__mp_main__":
         # In a child that multiprocessing has spawned, `__main__` has only a copy of these.
         _received["__main__"] = function.__globals__
+    if name == "__main__" and namespace(name) is not function.__globals__:
+        # A file that IPython's `%run` or `runpy` has run.
+        _received[name := f"__run_{id(function.__globals__)}__"] = function.__globals__
     return _canonical(name) if namespace(name) is function.__globals__ else None
 
 
@@ -89,6 +94,44 @@ def global_names(code: CodeType) -> tuple[str, ...]:
             names += global_names(constant)
     own = ("__name__", "__package__", "__builtins__", "__spec__", "__annotations__")
     return tuple(name for name in dict.fromkeys(names) if name not in own)
+
+
+@functools.lru_cache(maxsize=4096)
+def assigned_names(code: CodeType) -> tuple[str, ...]:
+    return tuple(one.argval for one in dis.get_instructions(code) if one.opname == "STORE_GLOBAL")
+
+
+def may_be_reset(script: str, name: str, of_tasks: set[str]) -> bool:
+    """Whether the program may assign or clear a global between two calls, as a notebook may.
+
+    `of_tasks` are the functions that tasks run.
+    """
+    found = namespace(script) or {}
+    if "__file__" not in found or "get_ipython" in found:
+        return True
+    others = [
+        one for key, one in found.items() if type(one) is FunctionType and key not in of_tasks
+    ]
+    if any(one.__globals__ is found and name in global_names(one.__code__) for one in others):
+        return True
+    frames = [frame for frame, _ in traceback.walk_stack(sys._getframe())]
+    return any(one.f_globals is found and name in _used_again(one.f_code) for one in frames)
+
+
+@functools.lru_cache(maxsize=64)
+def _used_again(code: CodeType) -> frozenset[str]:
+    """The globals in running code, except those that it only assigns, once and outside of loops."""
+    steps = list(dis.get_instructions(code))
+    loops = [range(one.argval, one.offset) for one in steps if "BACKWARD" in one.opname]
+    uses = [one for one in steps if one.opname.endswith(("_NAME", "_GLOBAL"))]
+    counts = Counter(one.argval for one in uses)
+    return frozenset(
+        one.argval
+        for one in uses
+        if counts[one.argval] > 1
+        or code.co_name != "<module>"
+        or any(one.offset in loop for loop in loops)
+    )
 
 
 def attribute_names(code: CodeType) -> tuple[str, ...]:

@@ -69,13 +69,15 @@ pub(crate) fn log(number: i64, text: &str, fields: Vec<(String, String)>) {
     context().log(level, text, &fields);
 }
 
+type Fields = Vec<(String, String)>;
+
 /// What tasks log, until the session ends.
 #[pyclass(frozen, module = "allhands._native")]
 pub(crate) struct Lines(Local<Mutex<Receiver<Line>>>);
 
 #[pymethods]
 impl Lines {
-    fn next(&self, py: Python<'_>) -> PyResult<Option<(String, Vec<(String, String)>)>> {
+    fn next(&self, py: Python<'_>) -> PyResult<Option<(String, Fields)>> {
         let Ok(lines) = self.0.get() else { return Ok(None) };
         let next = |time| match lines.lock().map(|lines| lines.recv_timeout(time)) {
             Ok(Err(RecvTimeoutError::Timeout)) => Ok(None),

@@ -225,16 +225,18 @@ def test_the_processes_of_an_executor_end_with_its_shutdown(cluster, program):
     if cluster == "remote":
         pytest.skip("on a cluster they end with the job")
     program("""
-        import atexit, fcntl, gzip, pathlib, allhands
+        import atexit, gzip, pathlib, threading, allhands
         def prepare():
             global plain, packed
             plain, packed = open("plain", "w"), gzip.open("packed", "wt")
-            atexit.register(plain.write, "end")
+            atexit.register(lambda: plain.write(threading.current_thread().name))
         def work(n):
             plain.write(str(n)), packed.write(str(n))
+            if n == 2:
+                threading.Timer(0.1, plain.write, ["late"]).start()
         with allhands.Executor(1, initializer=prepare) as executor:
             list(executor.map(work, range(3)))
-        assert pathlib.Path("plain").read_text() == "012end"
+        assert pathlib.Path("plain").read_text() == "012lateMainThread"
         assert gzip.open("packed", "rt").read() == "012"
         allhands.Executor().shutdown()
     """)

@@ -407,3 +407,81 @@ def test_exceptions_with_two_builtin_bases_keep_their_class(script):
         assert type(executor.submit(fail, False).exception()) is Missing
         assert executor.submit(fail, True).exception().characters_written == 5
     """)
+
+
+def test_a_global_that_an_initializer_has_filled_is_filled_for_its_holders(program):
+    program("""
+        import types, allhands
+        models = {}
+        service, alias = types.SimpleNamespace(models=models), models
+        def prepare():
+            models["en"] = 1
+        executor = allhands.Executor(1, initializer=prepare)
+        assert executor.submit(lambda: service.models).result() == {"en": 1}
+        assert executor.submit(lambda: alias is models is service.models and alias).result()
+        models["de"] = 2
+        assert executor.submit(lambda: service.models).result() == {"de": 2}
+    """)
+
+
+def test_an_empty_global_can_be_emptied_again(program):
+    program("""
+        import pathlib
+        from allhands import Parallel, delayed
+        file, memo = pathlib.Path("weight"), {}
+        def look():
+            global model
+            model = model or file.read_text()
+            return model, memo.setdefault(0, file.read_text())
+        def forget():
+            memo.clear()
+        def outer():
+            return Parallel(2)([delayed(look)()])[0]
+        for weight in "1234":
+            file.write_text(weight)
+            model = None
+            forget()
+            for function, initializer in [(look, None), (outer, None), (look, int)]:
+                got = Parallel(2, initializer=initializer)([delayed(function)()])
+                assert got == [(weight, weight)], got
+    """)
+
+
+def test_a_generator_of_an_initializer_outlasts_the_draws_of_the_program(program):
+    program("""
+        import random, allhands
+        rng = random.Random(0)
+        def prepare():
+            global rng
+            rng = random.Random(1)
+        executor, expected = allhands.Executor(1, initializer=prepare), random.Random(1)
+        for _ in range(3):
+            assert executor.submit(lambda: rng.random()).result() == expected.random()
+            rng.random()
+    """)
+
+
+def test_a_script_that_another_has_run_has_globals_too(program):
+    program("""
+        import pathlib, allhands
+        text = "def prepare():\\n    global size\\n    size = 2\\ndef look():\\n    return size"
+        exec(text, other := {"__name__": "__main__", "size": 1})
+        executor = allhands.Executor(1, initializer=other["prepare"])
+        assert executor.submit(other["look"]).result() == 2
+    """)
+
+
+def test_a_task_finds_no_handlers_and_is_heard_without_propagation(script):
+    script("""
+        import logging
+        def work():
+            log = logging.getLogger("quiet")
+            log.propagate = False
+            log.error("failed")
+            return logging.root.hasHandlers()
+        heard = []
+        handler = logging.Handler()
+        handler.emit = heard.append
+        logging.root.addHandler(handler), logging.getLogger("quiet").addHandler(handler)
+        assert (there(work), len(heard)) == (False, 1)
+    """)

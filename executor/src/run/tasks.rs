@@ -339,8 +339,10 @@ pub fn cancel(batch: BatchId, tasks: TaskRange) {
 }
 
 /// Ends this executor after the task that runs on its main thread. Its other tasks go to another executor.
+///
+/// If that thread waits for the worker, it notices once a signal interrupts it.
 pub fn retire() {
-    if let Some(executor) = EXECUTOR.get().filter(|executor| executor.lanes.is_main()) {
+    if let Some(executor) = EXECUTOR.get().filter(|executor| executor.lanes.has_main()) {
         executor.lanes.stop();
     }
 }

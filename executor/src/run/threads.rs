@@ -153,7 +153,7 @@ impl Executor {
             if !input.reader.has_frame() {
                 self.outcomes.send();
             }
-            let message = input.next()?;
+            let message = input.next(&self.lanes)?;
             if matches!(message, ToExecutor::Stop) {
                 return Ok(SoloEnd::Stopped);
             }
@@ -264,7 +264,7 @@ impl Executor {
             if !input.reader.has_frame() {
                 self.outcomes.send();
             }
-            let message = input.next()?;
+            let message = input.next(&self.lanes)?;
             if matches!(message, ToExecutor::Stop) {
                 return Ok(());
             }
@@ -363,10 +363,15 @@ impl Executor {
 
 impl WorkerInput {
     /// Reads the next message. If the socket closes instead, the worker is gone and this process ends.
-    fn next(&mut self) -> io::Result<ToExecutor> {
-        match self.reader.next()? {
-            Some(message) => Ok(message),
-            None => watch::end_group(),
+    fn next(&mut self, lanes: &Lanes) -> io::Result<ToExecutor> {
+        loop {
+            match self.reader.next_or_signal() {
+                Ok(Some(message)) => return Ok(message),
+                Ok(None) => watch::end_group(),
+                Err(error) if error.kind() != io::ErrorKind::Interrupted => return Err(error),
+                Err(_) if lanes.is_stopped() => return Ok(ToExecutor::Stop),
+                Err(_) => {}
+            }
         }
     }
 }

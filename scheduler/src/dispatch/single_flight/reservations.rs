@@ -4,6 +4,7 @@
 //! A new leader knows no reservation. At worst a result is then computed twice.
 
 use alloc::collections::BTreeMap;
+use alloc::collections::btree_map::Entry;
 use alloc::vec::Vec;
 use core::time::Duration;
 
@@ -90,8 +91,8 @@ impl Dispatcher {
             CacheStep::Store { .. } | CacheStep::Upload { .. } => {
                 // The waiters join its computation when they are looked up again, or find its result.
                 let waiting = reserved.remove(&key).map(|one| one.waiting).unwrap_or_default();
-                if !flights.in_progress.contains_key(&key) {
-                    flights.in_progress.insert(key, Computation { by: task, waiting: Vec::new() });
+                if let Entry::Vacant(vacant) = flights.in_progress.entry(key) {
+                    vacant.insert(Computation { by: task, waiting: Vec::new() });
                     flights.keys.insert(task, key);
                 }
                 self.look_up_again(&waiting);

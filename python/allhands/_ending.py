@@ -1,0 +1,107 @@
+"""How an executor ends in order.
+
+Those of an `Executor` on the program's machine end at its shutdown. They watch one pipe of the
+program, and hold the writing end of another until they have ended.
+"""
+
+import _thread
+import atexit
+import gc
+import io
+import os
+import select
+import signal
+import time
+import weakref
+from contextlib import suppress
+
+from allhands import _native
+
+#: The variable with the paths of both pipes.
+PIPES = "ALLHANDS_PYTHON_PIPES"
+
+#: Interrupts a wait. A process without a handler ignores it.
+_WAKE = signal.SIGURG
+
+_FILES = io.TextIOWrapper, io.BufferedWriter, io.BufferedRandom
+
+#: In an executor: its descriptor of the second pipe.
+_presence: list[int] = []
+_has_left = False
+
+
+class Dismissal:
+    """The program's side. To drop it dismisses the processes too."""
+
+    def __init__(self) -> None:
+        watched, self._signal = os.pipe()
+        self._presence, unused = os.pipe()
+        os.close(unused)
+        self._owner = os.getpid()
+        self.pipes = " ".join(f"/proc/{self._owner}/fd/{fd}" for fd in (watched, self._presence))
+        for fd in (watched, self._signal, self._presence):
+            weakref.finalize(self, os.close, fd).atexit = False
+
+    def dismiss(self) -> None:
+        if os.getpid() == self._owner:
+            os.write(self._signal, b"\0")
+            # A `poll` would not end if no process has ever come.
+            os.close(os.open(f"/proc/self/fd/{self._presence}", os.O_WRONLY))
+            _wait(self._presence)
+
+
+def prepare() -> None:
+    """Make this process flush its files last of all, and end with its `Executor` if it has one."""
+    atexit.register(_flush_files)
+    if pipes := os.environ.pop(PIPES, "").split():
+        # Else it ends with its job.
+        with suppress(OSError):
+            watched = os.open(pipes[0], os.O_RDONLY | os.O_NONBLOCK)
+            _presence.append(os.open(pipes[1], os.O_WRONLY | os.O_NONBLOCK))
+            os.register_at_fork(after_in_child=_leave)
+            signal.signal(_WAKE, lambda *_: None)
+            _thread.start_new_thread(_end_after, (watched, _thread.get_ident()))
+
+
+def note_end() -> None:
+    """The main thread has run its last task."""
+    global _has_left
+    _has_left = True
+
+
+def _leave() -> None:
+    """The program does not wait for the forks of tasks."""
+    while _presence:
+        os.close(_presence.pop())
+
+
+def _wait(pipe: int) -> None:
+    poll = select.poll()
+    poll.register(pipe, select.POLLIN)
+    poll.poll()
+
+
+def _end_after(watched: int, main: int) -> None:
+    _wait(watched)
+    _native.retire()
+    # The main thread waits for its worker, or is about to.
+    while not _has_left:
+        signal.pthread_kill(main, _WAKE)
+        time.sleep(0.01)
+
+
+def _flush_files() -> None:
+    """The collector may close a file before the buffer that writes to it."""
+    objects = gc.get_objects()
+    kinds = {
+        kind for kind in set(map(type, objects)) if kind in _FILES or io.IOBase in kind.__mro__
+    }
+    files = [one for one in objects if type(one) in kinds]
+    compressed = [one for one in files if type(one).__module__ in ("gzip", "bz2", "lzma")]
+    for finish in [
+        *(one.flush for one in files),
+        *(one.close for one in compressed),
+        *(one.flush for one in files),
+    ]:
+        with suppress(Exception):
+            finish()
