@@ -33,6 +33,8 @@ class Local(NamedTuple):
     path: list[str]
     #: The key to multiprocessing's managers.
     authkey: bytes
+    #: The pipe to multiprocessing's resource tracker, if the program has one.
+    tracker: str
     #: The variables that have changed since the session began.
     variables: Variables
 
@@ -74,11 +76,11 @@ class Observer:
         with suppress(OSError):
             folder = os.getcwd()
         variables = posix.environ if self._is_embedded else {}
-        now = folder, _native.slots(), sys.path, sys.argv, variables
+        now = folder, _native.slots(), _tracker_pipe(), sys.path, sys.argv, variables
         has_levels = _PROBE_LEVEL in getattr(logging.root, "_cache", ())
         is_current = imports == self._imports and now == self._seen and has_levels
         if self._last is None or not is_current or self._sources.is_stale():
-            self._seen = *now[:2], list(sys.path), list(sys.argv), dict(variables)
+            self._seen = *now[:3], list(sys.path), list(sys.argv), dict(variables)
             self._imports = imports
             logging.root.isEnabledFor(_PROBE_LEVEL)
             self._last = self._make(folder)
@@ -95,7 +97,7 @@ class Observer:
             at_start = _read_at_start(variables)
             authkey = bytes(multiprocessing.current_process().authkey)
             later = {name: one for name, one in variables.items() if os.fsdecode(name) not in env}
-            local = Local(sys.path, authkey, later)
+            local = Local(sys.path, authkey, _tracker_pipe(), later)
         names = _launcher.name(), list(map(str, sys.argv)), _output.run
         context = Context(*names, _native.slots(), _output.levels(), folder, local, sources)
         return Surroundings((pickle.dumps(context), arrays, []), env, at_start)
@@ -115,6 +117,20 @@ class Observer:
     def _changed_variables(self) -> Variables:
         first, now = self._first_variables, dict(posix.environ)
         return {name: now.get(name) for name in first | now if first.get(name) != now.get(name)}
+
+
+def _tracker_pipe() -> str:
+    module = sys.modules.get("multiprocessing.resource_tracker")
+    pipe = getattr(getattr(module, "_resource_tracker", None), "_fd", None)
+    return "" if pipe is None else f"/proc/{os.getpid()}/fd/{pipe}"
+
+
+def _use_tracker(pipe: str) -> None:
+    """A tracker of this executor would remove the program's shared memory when it ends."""
+    from multiprocessing.resource_tracker import _resource_tracker
+
+    with suppress(OSError):
+        vars(_resource_tracker).update(_fd=os.open(pipe, os.O_WRONLY), _pid=None)
 
 
 def _read_at_start(variables: Variables) -> dict[str, str]:
@@ -151,11 +167,13 @@ class Adopter:
             with suppress(OSError):
                 os.chdir(context.folder)
         if context.local is not None:
-            before = last.local or Local(list(sys.path), b"", {})
+            before = last.local or Local(list(sys.path), b"", "", {})
             if context.local.path != before.path:
                 own = [one for one in sys.path if one not in (*before.path, *context.local.path)]
                 sys.path[:] = context.local.path + own
             multiprocessing.current_process().authkey = context.local.authkey
+            if context.local.tracker != before.tracker:
+                _use_tracker(context.local.tracker)
             self._set_variables(before.variables, context.local.variables)
         if context.sources != last.sources:
             files = parcel[1][0].map(False) if parcel[1] else context.sources

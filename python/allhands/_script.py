@@ -48,7 +48,10 @@ def receive(script: str, package: str | None) -> dict[str, Any]:
 
 def script_of(function: FunctionType) -> str | None:
     """The script whose globals a function has."""
-    name = function.__globals__.get("__name__")
+    # IPython's `%run` removes the name.
+    name = function.__globals__.get("__name__") or (
+        "__main__" if function.__module__ == "__main__" else None
+    )
     if name == "__mp_main__":
         # In a child that multiprocessing has spawned, `__main__` has only a copy of these.
         _received["__main__"] = function.__globals__

@@ -221,9 +221,7 @@ def test_thread_pools_get_one_core():
     assert Parallel()(map(delayed(os.getenv), names)) == ["1"] * 3
 
 
-def test_the_processes_of_an_executor_end_with_its_shutdown(cluster, program):
-    if cluster == "remote":
-        pytest.skip("on a cluster they end with the job")
+def test_the_processes_of_an_executor_end_with_its_shutdown(embedded, program):
     program("""
         import atexit, gzip, pathlib, threading, allhands
         def prepare():
@@ -242,9 +240,7 @@ def test_the_processes_of_an_executor_end_with_its_shutdown(cluster, program):
     """)
 
 
-def test_tasks_share_the_queues_conditions_and_memory_of_the_program(cluster, program):
-    if cluster == "remote":
-        pytest.skip("they cannot leave the machine")
+def test_tasks_share_the_queues_conditions_and_memory_of_the_program(embedded, program):
     program("""
         import logging.handlers, multiprocessing, numpy, allhands
         out = numpy.frombuffer(multiprocessing.RawArray("d", 3))[1:]
@@ -270,4 +266,19 @@ def test_the_input_of_map_may_wait_for_another_submit(cluster, program):
         executor, thread = allhands.Executor(2), concurrent.futures.ThreadPoolExecutor()
         items = (thread.submit(executor.submit, abs, -n).result().result() for n in (1, 2))
         assert list(executor.map(float, items)) == [1, 2]
+    """)
+
+
+def test_shared_memory_outlives_the_executors_that_have_used_it(embedded, program):
+    program("""
+        import allhands
+        from multiprocessing import resource_tracker, shared_memory
+        def write(name):
+            shared_memory.SharedMemory(name).buf[0] = 7
+            return resource_tracker._resource_tracker._pid
+        memory = shared_memory.SharedMemory(create=True, size=1)
+        with allhands.Executor(1) as executor:
+            assert executor.submit(write, memory.name).result() is None
+        assert memory.buf[0] == 7
+        memory.unlink()
     """)

@@ -466,6 +466,7 @@ def test_a_script_that_another_has_run_has_globals_too(program):
         import pathlib, allhands
         text = "def prepare():\\n    global size\\n    size = 2\\ndef look():\\n    return size"
         exec(text, other := {"__name__": "__main__", "size": 1})
+        del other["__name__"]  # as `%run` does
         executor = allhands.Executor(1, initializer=other["prepare"])
         assert executor.submit(other["look"]).result() == 2
     """)
