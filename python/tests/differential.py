@@ -781,7 +781,9 @@ def surroundings(p):
 
 def arrays(p):
     p.add(f"import numpy\ngrid = numpy.arange({p.one(10, 200_000)})\nview = grid[::2]")
-    p.add("def weigh(part):\n    return int(part.sum()), int(grid.sum()), part is grid")
+    # The arguments of a pool's calls are copies.
+    same = "" if p.has_pool else ", part is grid"
+    p.add(f"def weigh(part):\n    return int(part.sum()), int(grid.sum()){same}")
     p.add("@memory.cache\ndef add_up(part):\n    return int(part.sum())")
     expression = f"{p.calls('weigh', '[grid, view]')}, add_up(grid), add_up(view)"
     p.around(f"grid[{p.randrange(10)}] += {p.number()}", expression)

@@ -274,7 +274,8 @@ def test_shared_memory_outlives_the_executors_that_have_used_it(embedded, progra
         import allhands
         from multiprocessing import resource_tracker, shared_memory
         def write(name):
-            shared_memory.SharedMemory(name).buf[0] = 7
+            attached = shared_memory.SharedMemory(name)
+            attached.buf[0] = 7
             return resource_tracker._resource_tracker._pid
         memory = shared_memory.SharedMemory(create=True, size=1)
         with allhands.Executor(1) as executor:
