@@ -7,6 +7,7 @@ import os
 import pickle
 import posix
 import sys
+import tempfile
 import time
 from collections.abc import Mapping
 from contextlib import suppress
@@ -107,8 +108,8 @@ class Observer:
             return files, []
         if not self._is_embedded:
             return hashlib.sha256(files).digest(), [_native.Array.put(files)]
-        # In memory, where no cleaner of old temporary files finds it.
-        with open(os.memfd_create("allhands-modules"), "wb") as file:
+        # It has no name, so no cleaner of old temporary files finds it.
+        with tempfile.TemporaryFile(dir=os.environ.get("TMPDIR") or "/tmp") as file:
             file.write(files)
             file.flush()
             array = _native.Array.open(f"/proc/self/fd/{file.fileno()}")
@@ -195,5 +196,5 @@ class Adopter:
                 os.environb[name] = value
         if b"TZ" in changed:
             time.tzset()
-        if b"TMPDIR" in changed and "tempfile" in sys.modules:
-            sys.modules["tempfile"].tempdir = None  # type: ignore[attr-defined]
+        if b"TMPDIR" in changed:
+            tempfile.tempdir = None

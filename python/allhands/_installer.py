@@ -113,7 +113,8 @@ def refill(cls: type, how: tuple[Any, Any]) -> None:
     fill, (attributes, rest) = how
     before = _attributes.get(cls, {})
     now = _attributes[cls] = {name: _pickled(value) for name, value in attributes.items()}
-    for name in (before.keys() - now.keys()) & vars(cls).keys():
+    # cloudpickle also leaves out what a base has too.
+    for name in (before.keys() - now.keys()) & vars(cls).keys() - {"__module__", "__doc__"}:
         delattr(cls, name)
     for name, pickled in () if _is_new_round.get() else now.items():
         if pickled is not None and pickled == before.get(name):
