@@ -22,7 +22,7 @@ from typing import Any, NamedTuple
 from allhands import _script
 from allhands._arrays import Arrays
 from allhands._installer import Key, Version, as_arrived, install, refill
-from allhands._pickling import DEFINITIONS, Parcel, Pickler, Reduced
+from allhands._pickling import DEFINITIONS, IN_GLOBAL, Parcel, Pickler, Reduced
 
 #: Stands for the call among the keys.
 _CALL: Key = "", ""
@@ -150,8 +150,10 @@ class _Packer:
             else:
                 parcel = pickler.pack(values if len(keys) > 1 else self._call, inline_bytes_max)
         except Exception as error:
-            if keys[0] != _CALL and not hasattr(error, "__notes__"):
-                error.add_note(f"in the global {keys[0][1]!r}")
+            # Python 3.14 adds notes too.
+            notes = getattr(error, "__notes__", ())
+            if keys[0] != _CALL and not any(note.startswith(IN_GLOBAL) for note in notes):
+                error.add_note(f"{IN_GLOBAL} {keys[0][1]!r}")
             raise
         self._begun.pop()
         self.parts[keys] = _Part(parcel, pickler.uses, pickler.has_memo, pickler.held)

@@ -39,6 +39,9 @@ DEFINITIONS = (FunctionType, type, _script.MEMOIZED, Wrapper)
 #: Of the copy of a definition that a result brings for a receiver who lacks it.
 SPARE_BYTES_MAX = 1 << 20
 
+#: Begins the note of an error that names the global which cannot be pickled.
+IN_GLOBAL = "in the global"
+
 _unpacking: ContextVar[Parcel] = ContextVar("unpacking")
 
 
@@ -310,7 +313,9 @@ def unpicklable(what: str, error: Exception) -> Exception:
     """What to raise for an error of `pack`."""
     if isinstance(error, ClusterError):
         return error
-    notes = "".join(f", {note}" for note in getattr(error, "__notes__", ())[-1:])
+    notes = "".join(
+        f", {note}" for note in getattr(error, "__notes__", ()) if note.startswith(IN_GLOBAL)
+    )
     refusal = pickle.PicklingError(
         f"Could not pickle {what}: {error!r}{notes}. Open files, connections and locks cannot "
         "leave their process: make them where they are used"
