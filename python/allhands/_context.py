@@ -24,6 +24,8 @@ REPEATED_BYTES_MAX = 2 << 10
 #: A level that nobody logs at. Loggers forget that they were asked for it when any level changes.
 _PROBE_LEVEL = -7
 
+_TRACKER = "multiprocessing.resource_tracker"
+
 #: None is a variable that was removed.
 Variables: TypeAlias = dict[bytes, bytes | None]
 
@@ -69,20 +71,21 @@ class Observer:
         self._packed: tuple[bytes, list[_native.Array]] | None = None
         self._first_variables = dict(posix.environ)
         self._seen: tuple[object, ...] = ()
-        self._imports: object = None
+        self._variables = posix.environ if is_embedded else {}
         self._last: Surroundings | None = None
 
     def look(self) -> Surroundings:
-        imports, folder = (_plugin.imports, len(sys.modules)), ""
-        with suppress(OSError):
-            folder = os.getcwd()
-        variables = posix.environ if self._is_embedded else {}
-        now = folder, _native.slots(), _tracker_pipe(), sys.path, sys.argv, variables
-        has_levels = _PROBE_LEVEL in getattr(logging.root, "_cache", ())
-        is_current = imports == self._imports and now == self._seen and has_levels
-        if self._last is None or not is_current or self._sources.is_stale():
-            self._seen = *now[:3], list(sys.path), list(sys.argv), dict(variables)
-            self._imports = imports
+        """This runs for each call."""
+        folder = _native.directory()
+        tracker = _tracker_pipe() if _TRACKER in sys.modules else ""
+        now = folder, _native.slots(), tracker, _plugin.imports, len(sys.modules)
+        if (
+            self._last is None
+            or (now, sys.path, sys.argv, self._variables) != self._seen
+            or _PROBE_LEVEL not in getattr(logging.root, "_cache", ())
+            or self._sources.is_stale()
+        ):
+            self._seen = now, list(sys.path), list(sys.argv), dict(self._variables)
             logging.root.isEnabledFor(_PROBE_LEVEL)
             self._last = self._make(folder)
         return self._last
@@ -121,7 +124,7 @@ class Observer:
 
 
 def _tracker_pipe() -> str:
-    module = sys.modules.get("multiprocessing.resource_tracker")
+    module = sys.modules.get(_TRACKER)
     pipe = getattr(getattr(module, "_resource_tracker", None), "_fd", None)
     return "" if pipe is None else f"/proc/{os.getpid()}/fd/{pipe}"
 

@@ -92,6 +92,8 @@ class Executor(futures.Executor):
         self._pool, self._limit = Pool(caller, max_workers), max_workers
         self._lock = threading.RLock()
         self._is_shut_down = False
+        #: The calls of `map` that are reading their input.
+        self._maps = 0
         _pools.add(self._pool)
 
     @property
@@ -101,12 +103,20 @@ class Executor(futures.Executor):
 
     def submit(self, fn: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs) -> futures.Future[T]:
         with self._lock:
-            # A `map` that waits for its input has seen older contents.
-            self._pool.caller.arrays.forget()
-            return self._submit(name_of(fn), [(fn, args, kwargs)])[0]
+            self._check_open()
+            try:
+                if self._maps:
+                    # One that waits for its input has seen older contents.
+                    self._pool.caller.arrays.forget()
+                return self._pool.submit(name_of(fn), (fn, args, kwargs))
+            finally:
+                self._pool.caller.arrays.forget()
 
     def _submit(self, name: str, calls: Iterable[Call]) -> list[futures.Future[Any]]:
         submitted: list[futures.Future[Any]] = []
+        with self._lock:
+            self._check_open()
+            self._maps += 1
         try:
             # To read the calls may block, or submit others.
             for call in calls:
@@ -115,6 +125,7 @@ class Executor(futures.Executor):
                     submitted.append(self._pool.submit(name, call))
         finally:
             with self._lock:
+                self._maps -= 1
                 self._pool.caller.arrays.forget()
         return submitted
 

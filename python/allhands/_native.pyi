@@ -134,6 +134,7 @@ def reduce_cache(
 def enter(run: Callable[[list[_Parcel]], tuple[_Parcel, tuple[str, bool] | None]]) -> bool:
     """Run tasks until the executor ends. False if no worker has started this process."""
 
+def directory() -> str: ...
 def retire() -> None:
     """End this executor after its task. If it has none, a signal has to wake its main thread."""
 

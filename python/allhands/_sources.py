@@ -34,6 +34,8 @@ _TEXT = "_allhands_text"
 #: The attribute with the text from before a reload, until it is known whether that has failed.
 _EARLIER = "_allhands_earlier_text"
 
+_AUTORELOAD = "IPython.extensions.autoreload"
+
 _UNKNOWN = """raise ImportError("{path} was edited after the program had imported it: reload it")"""
 
 
@@ -142,7 +144,7 @@ def _loaded_codes(name: str, path: str) -> list[CodeType]:
 
 def _autoreloaded(names: Iterable[str]) -> dict[str, float]:
     """The times of the files that IPython's `%autoreload` has taken up. It patches modules."""
-    if "IPython.extensions.autoreload" in sys.modules:
+    if _AUTORELOAD in sys.modules:
         with suppress(AttributeError, KeyError):
             shell = sys.modules["IPython"].get_ipython()
             reloader = shell.magics_manager.registry["AutoreloadMagics"]._reloader
@@ -171,7 +173,10 @@ class Sources:
 
     def is_stale(self) -> bool:
         """Whether a module was reloaded. This is quick enough for each call."""
-        return bool(self._reloaded())
+        for name, spec in self._own.items():
+            if _spec(name) is not spec:
+                return True
+        return _AUTORELOAD in sys.modules and bool(self._reloaded())
 
     def update(self) -> bool:
         """Look at what was imported or reloaded since; whether `files` have changed."""

@@ -27,7 +27,7 @@ mod _native {
     #[pymodule_export]
     use crate::function::{Function, Options, enter, retire};
     #[pymodule_export]
-    use crate::session::{Lines, log, shutdown, slots, start, wait_all};
+    use crate::session::{Lines, directory, log, shutdown, slots, start, wait_all};
     #[pymodule_export]
     use crate::wait::poll_with;
 

@@ -52,6 +52,12 @@ pub(crate) fn slots() -> PyResult<u32> {
     Ok(Cluster::from_env().map_err(of_cluster)?.slots())
 }
 
+/// The working directory, or "" if it was removed. `os.getcwd` hands the GIL to another thread, which each call would pay for.
+#[pyfunction]
+pub(crate) fn directory() -> std::ffi::OsString {
+    std::env::current_dir().unwrap_or_default().into_os_string()
+}
+
 #[pyfunction]
 pub(crate) fn wait_all(py: Python<'_>) -> PyResult<()> {
     apart(py, || Cluster::from_env()?.wait_all())
