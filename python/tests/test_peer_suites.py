@@ -155,6 +155,13 @@ import allhands
 
 allhands.init(slots=5)
 futures.ProcessPoolExecutor = allhands.Executor
+
+def refuse(executor):
+    # A case that fails here would never release the tasks that wait for its semaphore.
+    executor.kill_workers()
+    raise AttributeError("_processes")
+
+allhands.Executor._processes = property(refuse)
 # Else the interpreters that cases start ignore PYTHONPATH, and do not find the suite.
 script_helper.interpreter_requires_environment = lambda: True
 """
