@@ -40,6 +40,18 @@ def result(value: Any) -> Any:
     return run(value) if type(value) is CoroutineType else value
 
 
+def unless_in_loop(value: Any) -> Any:
+    """Like `result`, but a caller that can await a coroutine gets that."""
+    if type(value) is not CoroutineType:
+        return value
+    import asyncio
+
+    with suppress(RuntimeError):
+        asyncio.get_running_loop()
+        return value
+    return asyncio.run(value)
+
+
 async def ended(execution: _native.Execution) -> None:
     import asyncio
 

@@ -98,7 +98,8 @@ def _namespace(key: Key) -> dict[str, Any]:
 
 
 def as_arrived(script: str, name: str) -> Any:
-    return _arrived.get((script, name), _namespace((script, name))[name])
+    key = script, name
+    return _arrived[key] if key in _arrived else _namespace(key)[name]
 
 
 #: The attributes that each class had when it last arrived: a pickle of each that is plain data.

@@ -486,3 +486,16 @@ def test_a_task_finds_no_handlers_and_is_heard_without_propagation(script):
         logging.root.addHandler(handler), logging.getLogger("quiet").addHandler(handler)
         assert (there(work), len(heard)) == (False, 1)
     """)
+
+
+def test_a_cached_coroutine_is_shelved_with_and_without_a_loop(program):
+    program("""
+        import asyncio, allhands
+        @allhands.Memory("cache").cache
+        async def double(n):
+            return 2 * n
+        async def awaiting():
+            return (await double.call_and_shelve(3)).get()
+        assert (double.call_and_shelve(1).get(), double.call(2)[0]) == (2, 4)
+        assert asyncio.run(awaiting()) == 6
+    """)
