@@ -40,7 +40,7 @@ def result(value: Any) -> Any:
     return run(value) if type(value) is CoroutineType else value
 
 
-def unless_in_loop(value: Any) -> Any:
+def unless_in_loop(value: T) -> T:
     """Like `result`, but a caller that can await a coroutine gets that."""
     if type(value) is not CoroutineType:
         return value
@@ -49,7 +49,8 @@ def unless_in_loop(value: Any) -> Any:
     with suppress(RuntimeError):
         asyncio.get_running_loop()
         return value
-    return asyncio.run(value)
+    outcome: T = result(value)
+    return outcome
 
 
 async def ended(execution: _native.Execution) -> None:

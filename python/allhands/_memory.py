@@ -155,13 +155,11 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
     def call(self, /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, dict[str, Any]]:
         """Compute the result anew, and cache it; with its metadata."""
         both: tuple[T, dict[str, Any]] = self._get(args, kwargs, lambda one: one[:2], refresh=True)
-        both = _coroutines.unless_in_loop(both)
-        return both
+        return _coroutines.unless_in_loop(both)
 
     def call_and_shelve(self, /, *args: P.args, **kwargs: P.kwargs) -> MemorizedResult[T]:
         reference: MemorizedResult[T] = self._get(args, kwargs, _Result.shelved)
-        reference = _coroutines.unless_in_loop(reference)
-        return reference
+        return _coroutines.unless_in_loop(reference)
 
     def check_call_in_cache(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
         call = self._call(args, kwargs)
