@@ -1,5 +1,5 @@
 //! What reads bytes from elsewhere, as functions of any bytes. They panic where the product would, or where it would go on with
-//! what is not so. `cargo fuzz` looks for such bytes (`fuzz/`); the tests try some of them.
+//! what is not so. `cargo fuzz` looks for such bytes (`tests/fuzz/`); the tests try some of them.
 
 mod corpus;
 mod files;

@@ -1,4 +1,4 @@
-//! What reads bytes from elsewhere, with bytes that are almost right. `fuzz/` looks for more of them, for as long as one likes.
+//! What reads bytes from elsewhere, with bytes that are almost right. `tests/fuzz/` looks for more of them, for as long as one likes.
 
 use allhands_common::segment::{Segment, SegmentError};
 use allhands_tests::fuzz;
@@ -39,7 +39,7 @@ fn a_segment_whose_length_overflows_is_refused() {
 /// `cargo fuzz` needs a compiler of its own, so no other test builds its targets.
 #[test]
 fn each_function_has_a_target() {
-    let read = |path: &str| std::fs::read_to_string(format!("../fuzz/{path}")).unwrap();
+    let read = |path: &str| std::fs::read_to_string(format!("fuzz/{path}")).unwrap();
     for (name, _) in fuzz::ALL {
         let path = format!("fuzz_targets/{name}.rs");
         assert!(read("Cargo.toml").contains(&path), "{name}");

@@ -12,9 +12,11 @@ type Imports = BTreeMap<String, BTreeSet<String>>;
 #[test]
 fn no_modules_import_each_other_in_a_circle() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
-    let sources = entries(root).into_iter().map(|folder| folder.join("src"));
+    let parts = entries(root).into_iter().filter(|path| path.join("Cargo.toml").exists());
+    let crates = parts.flat_map(|part| entries(&part).into_iter().chain([part]));
+    let sources = crates.map(|folder| folder.join("src"));
     let sources: Vec<PathBuf> = sources.filter(|src| src.join("lib.rs").exists()).collect();
-    assert!(sources.len() >= 10, "{sources:?}");
+    assert!(sources.len() >= 15, "{sources:?}");
     for src in sources {
         let name = src.parent().unwrap().file_name().unwrap().to_str().unwrap();
         let imports = imports(&src);

@@ -8,7 +8,7 @@ import subprocess
 import time
 from pathlib import Path
 
-BUILD = Path(os.environ.get("BUILD", Path(__file__).parents[2] / "target/debug"))
+BUILD = Path(os.environ.get("BUILD", Path(__file__).parents[3] / "target/debug"))
 PATIENCE_S = 60
 
 

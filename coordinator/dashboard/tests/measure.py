@@ -1,7 +1,7 @@
 """The dashboard's figures of docs/PERFORMANCE.md. No test: it prints them.
 
 cargo build --release --bin allhands --example shapes
-BUILD=target/release target/dashboard/bin/python dashboard/tests/measure.py
+BUILD=target/release target/dashboard/bin/python coordinator/dashboard/tests/measure.py
 """
 
 import subprocess

@@ -10,7 +10,7 @@
 //! does all of this work, so the loop never waits for a disk.
 //!
 //! Results published just before a crash may be lost, and are then computed again. Results published while this coordinator was
-//! away are copied from another one (`server/src/shell/catch_up.rs`).
+//! away are copied from another one (`coordinator/server/src/shell/catch_up.rs`).
 //!
 //! For long results, and for arrays that a result refers to, the table stores only blob ids. Workers keep the bytes as long as
 //! the table needs them (`Answer::Needed`). An embedded cluster keeps them in files next to the table, because its worker's
