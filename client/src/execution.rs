@@ -1,7 +1,7 @@
 //! Executions: handles on calls that were submitted one by one.
 //!
 //! * An outcome arrives in a [`Promise`]. `home` finds the session or task that delivers it.
-//! * `submit` sends a call, `within` does so inside a task, and `cache_hit` answers a call from the local cache.
+//! * `submit` sends a call, and `cache_hit` answers a call from the local cache.
 //! * `handle` serialises an execution.
 //! * `convert` and `layers` turn executions into arguments. `fill` builds those arguments from outcomes in the executor.
 //! * `outcome` decodes an outcome. `future` and `done` deliver it without blocking.
@@ -22,7 +22,6 @@ mod many;
 mod outcome;
 mod submit;
 pub(crate) mod watch;
-mod within;
 
 use std::fmt;
 use std::marker::PhantomData;
@@ -91,16 +90,22 @@ pub use many::{AsCompleted, Buffered, Until, Waited, as_completed, select, wait,
 /// sent as a handle. It implements [`IntoFuture`](std::future::IntoFuture), but is not itself a
 /// future.
 pub struct Execution<R> {
-    promise: Arc<Promise>,
-    /// Keeps the cluster from ending.
-    keep_alive: ClusterRef,
+    untyped: Untyped,
     result: PhantomData<fn() -> R>,
 }
 
-impl<R> Execution<R> {
+/// An execution without the type of its result. Its outcome is bytes.
+#[derive(Debug, Clone)]
+pub(crate) struct Untyped {
+    promise: Arc<Promise>,
+    /// Keeps the cluster from ending.
+    keep_alive: ClusterRef,
+}
+
+impl Untyped {
     pub(crate) fn new(promise: Arc<Promise>, keep_alive: ClusterRef) -> Self {
         named::begin();
-        Self { promise, keep_alive, result: PhantomData }
+        Self { promise, keep_alive }
     }
 
     /// An execution that holds its promise, but does not keep the cluster alive.
@@ -131,33 +136,7 @@ impl<R> Execution<R> {
         }))
     }
 
-    /// The task's id, as `allhands job` prints it.
-    ///
-    /// A cache hit that this process has read itself has no task yet. Asking for the id, or passing
-    /// the handle on, submits a task that returns the cached value. If that value is large or holds
-    /// arrays, the original call is submitted instead. That call is recomputed if the cache has
-    /// lost its result meanwhile.
-    pub fn id(&self) -> TaskId {
-        self.promise.of().task
-    }
-
-    /// Whether the execution has ended, successfully or not.
-    ///
-    /// In a task, this asks the cluster, and returns as soon as a leader answers. The task keeps
-    /// its slot. A task that polls repeatedly yields its slot now and then, because the awaited
-    /// task may need it. On a thread that the task has started, this sees only outcomes that have
-    /// already arrived.
-    pub fn done(&self) -> bool {
-        home::glance(&self.promise);
-        self.promise.ask();
-        self.promise.settled().is_some()
-    }
-
-    /// Waits for the execution, and returns its error, or `None` on success.
-    ///
-    /// An `Err` that the function returned is a [`TaskErrorKind::Failed`], which
-    /// [`downcast`](TaskError::downcast) decodes.
-    pub fn error(&self) -> Option<TaskError> {
+    fn error(&self) -> Option<TaskError> {
         match self.wait_read(None)? {
             Ok((FAILED, codec, value)) => {
                 let mut error = self.error_of(outcome::own_error(codec, value.bytes()));
@@ -173,6 +152,42 @@ impl<R> Execution<R> {
             Err(kind) => Some(self.error_of(kind)),
         }
     }
+}
+
+impl<R> Execution<R> {
+    pub(crate) const fn of(untyped: Untyped) -> Self {
+        Self { untyped, result: PhantomData }
+    }
+
+    /// The task's id, as `allhands job` prints it.
+    ///
+    /// A cache hit that this process has read itself has no task yet. Asking for the id, or passing
+    /// the handle on, submits a task that returns the cached value. If that value is large or holds
+    /// arrays, the original call is submitted instead. That call is recomputed if the cache has
+    /// lost its result meanwhile.
+    pub fn id(&self) -> TaskId {
+        self.untyped.promise.of().task
+    }
+
+    /// Whether the execution has ended, successfully or not.
+    ///
+    /// In a task, this asks the cluster, and returns as soon as a leader answers. The task keeps
+    /// its slot. A task that polls repeatedly yields its slot now and then, because the awaited
+    /// task may need it. On a thread that the task has started, this sees only outcomes that have
+    /// already arrived.
+    pub fn done(&self) -> bool {
+        home::glance(&self.untyped.promise);
+        self.untyped.promise.ask();
+        self.untyped.promise.settled().is_some()
+    }
+
+    /// Waits for the execution, and returns its error, or `None` on success.
+    ///
+    /// An `Err` that the function returned is a [`TaskErrorKind::Failed`], which
+    /// [`downcast`](TaskError::downcast) decodes.
+    pub fn error(&self) -> Option<TaskError> {
+        self.untyped.error()
+    }
 
     /// Calls `f` with the execution when it has ended, or right away if it already has.
     ///
@@ -186,8 +201,11 @@ impl<R> Execution<R> {
         R: 'static,
     {
         // The callback holds the promise but not the cluster, so that it does not keep the session open.
-        let own = Self::of_promise(&self.promise);
-        home::when_done(&self.promise, Box::new(move || done::run(Box::new(move || f(own)))));
+        let own = Self::of(Untyped::of_promise(&self.untyped.promise));
+        home::when_done(
+            &self.untyped.promise,
+            Box::new(move || done::run(Box::new(move || f(own)))),
+        );
     }
 
     /// Cancels the execution, without waiting. Returns `false` if it is already known to have
@@ -197,7 +215,8 @@ impl<R> Execution<R> {
     /// started. If the task has returned one of its own calls, that call is cancelled, unless other
     /// callers share it.
     pub fn cancel(&self) -> bool {
-        self.promise.settled().is_none() && self.promise.home().cancel(&self.promise)
+        self.untyped.promise.settled().is_none()
+            && self.untyped.promise.home().cancel(&self.untyped.promise)
     }
 }
 
@@ -211,10 +230,10 @@ impl<R: DeserializeOwned> Execution<R> {
     /// The task failed, for example by a panic, a timeout, a cancellation or a failed dependency.
     /// Or the cluster is unavailable.
     pub fn result(&self) -> Result<R, TaskError> {
-        match self.wait_read(None) {
+        match self.untyped.wait_read(None) {
             Some(read) => self.read(read),
             // Unreachable: there is no deadline.
-            None => Err(self.overdue(Duration::MAX)),
+            None => Err(self.untyped.overdue(Duration::MAX)),
         }
     }
 
@@ -224,9 +243,9 @@ impl<R: DeserializeOwned> Execution<R> {
     /// As for [`result`](Self::result), or [`TaskErrorKind::Overdue`] if the time has passed. The
     /// execution then keeps running, and you can wait for it again.
     pub fn result_timeout(&self, timeout: Duration) -> Result<R, TaskError> {
-        match self.wait_read(Instant::now().checked_add(timeout)) {
+        match self.untyped.wait_read(Instant::now().checked_add(timeout)) {
             Some(read) => self.read(read),
-            None => Err(self.overdue(timeout)),
+            None => Err(self.untyped.overdue(timeout)),
         }
     }
 
@@ -235,7 +254,7 @@ impl<R: DeserializeOwned> Execution<R> {
     /// The first poll starts to fetch a large result. In a task, this behaves like
     /// [`done`](Self::done).
     pub fn poll(&self) -> Option<Result<R, TaskError>> {
-        home::glance(&self.promise);
+        home::glance(&self.untyped.promise);
         self.poll_result(std::task::Waker::noop())
     }
 }
@@ -247,9 +266,9 @@ impl<T: DeserializeOwned, E: DeserializeOwned + fmt::Debug> Execution<Result<T, 
     /// As for [`result`](Self::result). An `Err` becomes a [`TaskErrorKind::Failed`], which shows
     /// the error in its message. [`downcast`](TaskError::downcast) decodes it.
     pub fn ok(&self) -> Result<T, TaskError> {
-        let (tag, codec, value) = match self.wait_read(None) {
-            Some(read) => read.map_err(|kind| self.error_of(kind))?,
-            None => return Err(self.overdue(Duration::MAX)),
+        let (tag, codec, value) = match self.untyped.wait_read(None) {
+            Some(read) => read.map_err(|kind| self.untyped.error_of(kind))?,
+            None => return Err(self.untyped.overdue(Duration::MAX)),
         };
         if tag == FAILED {
             return Err(self.own_error(codec, value.bytes()));
@@ -304,12 +323,13 @@ impl<T: DeserializeOwned, E: DeserializeOwned + fmt::Debug> Execution<Result<T, 
         fn ok<T>(value: T) -> T {
             value
         }
-        let cluster = self.keep_alive.cluster().cloned();
-        submit::submit(call::<_, _, Value, _>(ok::<T>, (self,)), cluster.as_ref())
+        let cluster = self.untyped.keep_alive.cluster().cloned();
+        submit::submit(call::<_, _, Value, _>(ok::<T>, (self,)).call, cluster.as_ref())
+            .map(Execution::of)
     }
 
     fn own_error(&self, codec: u8, bytes: &[u8]) -> TaskError {
-        let mut error = self.error_of(outcome::own_error(codec, bytes));
+        let mut error = self.untyped.error_of(outcome::own_error(codec, bytes));
         if let Some(own) = error.downcast::<E>() {
             error.describe(format!("{own:?}"));
         }
@@ -340,8 +360,8 @@ impl<T: DeserializeOwned, E: DeserializeOwned + fmt::Debug> Fallible for Result<
 impl<T> Execution<Execution<T>> {
     /// Returns a handle on the execution that this task returns, without waiting.
     pub fn flatten(self) -> Execution<T> {
-        let leads = Execution::<T>::leading_to(&self.promise);
-        Execution::new(leads.promise, self.keep_alive)
+        let leads = Untyped::leading_to(&self.untyped.promise);
+        Execution::of(Untyped { promise: leads.promise, ..self.untyped })
     }
 }
 
@@ -351,29 +371,25 @@ impl<T, E> Execution<Result<Execution<T>, E>> {
     /// If the task returns an `Err`, that is the new handle's [`error`](Self::error), and its
     /// `result` fails.
     pub fn flatten(self) -> Execution<T> {
-        let leads = Execution::<T>::leading(&self.promise, true);
-        Execution::new(leads.promise, self.keep_alive)
+        let leads = Untyped::leading(&self.untyped.promise, true);
+        Execution::of(Untyped { promise: leads.promise, ..self.untyped })
     }
 }
 
 impl<R> Clone for Execution<R> {
     fn clone(&self) -> Self {
-        Self {
-            promise: Arc::clone(&self.promise),
-            keep_alive: self.keep_alive.clone(),
-            result: PhantomData,
-        }
+        Self::of(self.untyped.clone())
     }
 }
 
 impl<R> fmt::Debug for Execution<R> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.promise.unsent_call() {
+        match self.untyped.promise.unsent_call() {
             None => write!(f, "Execution({}", self.id())?,
             // Asking for its id would submit a task.
             Some(_) => f.write_str("Execution(cached")?,
         }
-        if let Some(function) = entry::of_promise(&self.promise) {
+        if let Some(function) = entry::of_promise(&self.untyped.promise) {
             write!(f, ", {}", function.label())?;
         }
         f.write_str(")")

@@ -4,6 +4,7 @@
 //! by nothing but `Fn`, [`Args`] and [`Arg`] judge each argument, [`Ret`] the result, and
 //! [`NoCapture`] what a closure holds. `A` and `K` are markers that inference finds.
 
+pub(crate) mod call;
 pub(crate) mod delayed;
 pub(crate) mod entry;
 pub(crate) mod into_arg;
@@ -22,7 +23,7 @@ use self::entry::NotATask;
 use crate::failure::{Failure, OpaqueError};
 
 pub use crate::payload::Arg;
-use crate::payload::{ArgWriter, Codec, EncodeError, read_argument, value_text};
+use crate::payload::{ArgWriter, Codec, EncodeError, arguments_text, read_argument, value_text};
 
 /// A function of arguments `A`: a safe `fn` item, or a closure that captures nothing.
 #[diagnostic::on_unimplemented(
@@ -232,11 +233,7 @@ macro_rules! arities {
             }
 
             fn text(_codec: Codec, _args: &[&[u8]], names: &[&str]) -> String {
-                let mut texts: [String; $arity] = [$(value_text::<$T>(_codec, _args, $place)),*];
-                for (text, name) in texts.iter_mut().zip(names) {
-                    *text = format!("{name} = {text}");
-                }
-                format!("({})", texts.join(", "))
+                arguments_text(&mut [$(value_text::<$T>(_codec, _args, $place)),*], names)
             }
 
             #[inline]

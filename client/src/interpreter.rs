@@ -1,7 +1,8 @@
 //! Hooks for an interpreter's extension module. Not part of the public API.
 //!
-//! An extension has one Rust function that runs all functions of its language. Each of these is an [`alias`] of it.
+//! An extension has one Rust function that runs all functions of its language. Each of these is an [alias](Function::alias) of it.
 
+use std::marker::PhantomData;
 use std::sync::Arc;
 
 use allhands_common::codec;
@@ -9,10 +10,10 @@ use allhands_common::settings::CACHE_STEP;
 use allhands_session::arrays::mapping;
 use allhands_session::session::program::SCRIPT;
 use allhands_session::session::thread;
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use crate::execution::watch::Watch;
-pub use crate::function::entry::listed::stand_in;
 pub use allhands_common::settings::CacheStep;
 pub use allhands_executor::is_executor;
 pub use allhands_executor::tasks::retire;
@@ -23,20 +24,74 @@ use crate::cluster::{self, Cluster};
 use crate::enter::ThisProgram;
 use crate::entered;
 use crate::error::{Error, Result};
-use crate::function::Args;
 use crate::function::delayed::Delayed;
-use crate::function::entry::{self, Entry, listed};
-use crate::function::registry::Task;
+use crate::function::entry::{self, Entry, NotATask, listed};
+use crate::function::judge::RetryWhen;
+use crate::function::registry::{Task, TaskCaching, TaskPolicy, Version};
+use crate::function::{Args, NoCapture, Value};
+use crate::payload::Codec;
 use crate::shared::Shared;
+use crate::source::Digest;
 
-/// The function that `sample` calls, under the name and with the policy of `task`. It is never freed.
-pub fn alias<R>(sample: &Delayed<R>, task: Task) -> &'static Entry {
-    listed::alias(sample.entry(), task)
+/// A Rust function of the extension that returns `R`, possibly under another name.
+#[derive(Debug)]
+pub struct Function<R>(&'static Entry, PhantomData<fn() -> R>);
+
+/// What makes a function of the extension one of the interpreter's language.
+#[derive(Debug)]
+pub struct Alias {
+    pub name: String,
+    /// A bit for each argument whose executions must end before the task starts.
+    pub waits: u8,
+    /// How its results are cached, if they are.
+    pub cache: Option<Cache>,
 }
 
-/// The function that `sample` calls.
-pub fn entry_of<R>(sample: &Delayed<R>) -> &'static Entry {
-    sample.entry()
+/// How the results of an [`Alias`] are cached.
+#[derive(Debug)]
+pub struct Cache {
+    pub namespace: String,
+    /// A digest of the function's code.
+    pub version: u128,
+    pub max_age_ms: Option<u64>,
+    /// A bit for each argument that is left out of the key.
+    pub ignored: u8,
+}
+
+impl<R: DeserializeOwned> Function<R> {
+    pub fn of<F: crate::Function<A, Ret = R> + NoCapture, A: Args>(function: F) -> Self
+    where
+        R: Serialize,
+    {
+        Self(entry::of::<F, A, Value, NotATask>(&function), PhantomData)
+    }
+
+    /// This function under another name, which is never freed. `retry_when` judges its errors.
+    pub fn alias<K>(&self, alias: Alias, retry_when: impl RetryWhen<R, K>) -> Self {
+        let Alias { name, waits: wait, cache } = alias;
+        let digest = Digest(cache.as_ref().map_or(0, |cache| cache.version));
+        let caching = cache.map(|Cache { namespace, max_age_ms, ignored, .. }| TaskCaching {
+            version: Version::Source,
+            namespace: namespace.leak(),
+            max_age_ms,
+            ignored,
+        });
+        let retry_when = Some(entry::judge_of(&retry_when));
+        let policy = TaskPolicy { caching, retry_when, ..TaskPolicy::default() };
+        let (name, codec) = (name.leak(), Some(Codec::Bincode));
+        let task = Task { name, digest, policy, wait, codec, functions: &[], begin: None };
+        Self(listed::alias(self.0, task), PhantomData)
+    }
+
+    /// This function with the name, policy and cache keys of `other`. It is never freed.
+    pub fn standing_in_for(&self, other: &Self) -> Self {
+        Self(listed::stand_in(self.0, other.0), PhantomData)
+    }
+
+    /// A call whose executor has the variables `env`.
+    pub fn call(&self, arguments: &impl Args, env: Arc<[(String, String)]>) -> Delayed<R> {
+        Delayed::new(self.0, |writer| arguments.put(writer)).patched(|patch| patch.env = Some(env))
+    }
 }
 
 /// The variable that makes a call this step.
@@ -54,7 +109,7 @@ pub fn fingerprint(array: &Shared<[u8]>) -> Vec<u8> {
 
 /// Lets other processes find `function`, its aliases, the `retry_when` of its task, and `other`. The fourth argument of
 /// `function` is the call as text.
-pub fn list(function: &'static Entry, other: &'static Entry) {
+pub fn list<R>(&Function(function, _): &Function<R>, &Function(other, _): &Function<R>) {
     let judge = function.task().and_then(|task| task.policy.retry_when).map(|judge| judge.0);
     let function = listed::with_text(function);
     _ = listed::LIST
@@ -70,15 +125,6 @@ pub fn describe(script: Script, arguments: Vec<String>) {
 /// Becomes an executor that runs tasks on this thread, if a worker started this process to be one. Returns whether it was.
 pub fn enter() -> bool {
     allhands_executor::enter_on_this_thread(&ThisProgram)
-}
-
-/// A call of `function`, whose executor has the variables `env`.
-pub fn call<R: DeserializeOwned>(
-    function: &'static Entry,
-    arguments: &impl Args,
-    env: Arc<[(String, String)]>,
-) -> Delayed<R> {
-    Delayed::new(function, |writer| arguments.put(writer)).patched(|patch| patch.env = Some(env))
 }
 
 /// A copy of `bytes` among `copies`, as a file in place.

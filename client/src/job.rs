@@ -21,9 +21,9 @@ use serde::de::DeserializeOwned;
 use crate::cluster::Cluster;
 use crate::error::unknown;
 use crate::error::{Error, ErrorKind, Result};
-use crate::execution::Execution;
 use crate::execution::home::ClusterRef;
 use crate::execution::layers::{self, Layers};
+use crate::execution::{Execution, Untyped};
 use crate::progress::Progress;
 
 /// How long [`Detached`] waits when it is dropped.
@@ -239,7 +239,7 @@ impl Job {
         if let Some(settled) = settled {
             promise.settle(settled);
         }
-        Execution::new(promise, ClusterRef::to(self.cluster.clone()))
+        Execution::of(Untyped::new(promise, ClusterRef::to(self.cluster.clone())))
     }
 }
 

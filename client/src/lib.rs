@@ -34,10 +34,10 @@ mod indices;
 #[doc(hidden)]
 pub mod interpreter;
 mod job;
-mod lift;
 mod memory;
 mod parallel;
 mod payload;
+mod prepare;
 mod progress;
 mod shared;
 mod source;

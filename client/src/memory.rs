@@ -11,7 +11,8 @@ use allhands_session::session::thread::PATIENCE;
 
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, Result};
-use crate::function::delayed::{Delayed, MemorySettings, Validation, millis};
+use crate::function::call::{MemorySettings, Validation, millis};
+use crate::function::delayed::Delayed;
 use crate::function::entry::{self, NotATask};
 use crate::function::registry::{Cached, known};
 use crate::function::{Args, Function, NoCapture, Ret};
@@ -126,7 +127,7 @@ impl Memory {
     /// # Errors
     /// The cluster does not answer.
     pub fn find<R>(&self, call: &Delayed<R>) -> Result<Option<CachedResult>> {
-        let Some(key) = call.encoded().key() else { return Ok(None) };
+        let Some(key) = call.call.arguments.key() else { return Ok(None) };
         match self.ask(CacheQuestion::Find(vec![key]))? {
             CacheAnswer::Found(found) => Ok(found.into_iter().next().flatten()),
             CacheAnswer::Functions { .. } | CacheAnswer::Gone(_) | CacheAnswer::Failed { .. } => {
@@ -140,7 +141,7 @@ impl Memory {
     /// # Errors
     /// The cluster does not answer, or its disk fails. The result may then still be cached.
     pub fn forget<R>(&self, call: &Delayed<R>) -> Result<bool> {
-        let (Some(key), Some(caching)) = (call.encoded().key(), call.caching()) else {
+        let (Some(key), Some(caching)) = (call.call.arguments.key(), call.call.caching()) else {
             return Ok(false);
         };
         let Caching { function, namespace, .. } = caching.clone();

@@ -1,17 +1,18 @@
 //! `Parallel`: runs calls on every slot of a cluster.
 //!
 //! * `options` has the builder's options, `on_error` the modes for failures.
-//! * `call` sends tasks, in one batch ("part") for each policy. `outcome` decodes their outcomes.
+//! * `run` sends tasks, in one batch ("part") for each policy. `outcome` reads their outcomes.
 //! * `backend` is the way to the cluster: a session or, inside a task, the worker. `groups` cuts a task's calls.
 //! * `gather` implements `run`. `iter` implements `run_iter` and `run_unordered`, on top of `stream`.
 //! * `inline` implements `n_jobs(1)`, `map` implements `map_with`, and `reduce` combines results on the workers.
+//!
+//! The methods here only encode and decode. The rest works on bytes, and is compiled once.
 //!
 //! The iterator of calls is always pulled on the caller's thread, so it need be neither `Send` nor
 //! `'static`. No method enters a runtime, so all of them work inside of one.
 
 mod backend;
 pub(crate) mod batch;
-pub(crate) mod call;
 mod gather;
 mod groups;
 mod inline;
@@ -19,9 +20,11 @@ mod iter;
 mod map;
 mod on_error;
 mod options;
-pub(crate) mod outcome;
+mod outcome;
 mod reduce;
-pub(crate) mod stream;
+mod run;
+mod sink;
+mod stream;
 
 pub use on_error::{Collect, FailAfter, FailFast, OnError};
 pub use options::BatchSize;
@@ -29,21 +32,17 @@ pub(crate) use options::Options;
 
 use allhands_common::failure::Cause;
 use allhands_session::arrays::mention;
-use allhands_session::session::inbox::Wanted;
-use call::{Call, MapContext, TASK_BYTES_MAX};
+use allhands_session::session::writer::CALL_BYTES_MAX;
 use futures_util::{Stream, StreamExt};
 
-pub(crate) use gather::conclude;
-use gather::{Failure, Window, end, gathered, give_all, give_all_async, total_of, wait};
-use inline::{DoneSegments, Inline};
-use iter::Results;
-use stream::Outcomes;
-
+use self::gather::Gather;
+use self::iter::Results;
+use self::run::{MapContext, Plan};
+use self::sink::Collector;
 use crate::error::{Finished, Reason, RunError, TaskError, TaskErrorKind, TryError};
-use crate::function::delayed::{Delayed, Validated};
+use crate::function::delayed::{Calls, Delayed};
 use crate::function::{Arg, NoCapture, Ret};
 use crate::parallel::batch::Batch;
-use crate::progress::Display;
 
 /// Runs calls on every slot of a cluster.
 ///
@@ -118,7 +117,7 @@ impl<M: OnError> Parallel<M> {
         &self,
         calls: impl IntoIterator<Item = Delayed<R>>,
     ) -> Result<M::Out<R>, RunError> {
-        self.gather(calls.into_iter(), false, MapContext::default()).map_err(|(error, _)| error)
+        self.gather(calls.into_iter(), MapContext::default())
     }
 
     /// Runs calls that return a `Result`, and returns the `Ok` values in order.
@@ -131,24 +130,26 @@ impl<M: OnError> Parallel<M> {
         &self,
         calls: impl IntoIterator<Item = Delayed<Result<T, E>>>,
     ) -> Result<Vec<T>, TryError<E>> {
-        let fast = self.clone().on_error(FailFast);
-        match fast.gather(calls.into_iter(), true, MapContext::default()) {
-            Ok(results) => {
-                let mut values = Vec::with_capacity(results.len());
-                for (index, result) in results.into_iter().enumerate() {
-                    match result {
-                        Ok(value) => values.push(value),
-                        // An `Err` that the executor did not detect, because the type has a custom `Serialize`.
-                        Err(error) => {
-                            return Err(TryError::Failed { error, run: unnoticed(index) });
-                        }
-                    }
+        let plan = Plan { stop_after: Some(1), errors_count: true, ..self.plan() };
+        let (ran, mut results) = collect::<_, FailFast>(plan, calls.into_iter());
+        if let Err(run) = ran {
+            return Err(match results.pop() {
+                Some(Err(error))
+                    if run.task().is_some_and(|task| {
+                        matches!(task.kind(), TaskErrorKind::Failed { .. })
+                    }) =>
+                {
+                    TryError::Failed { error, run }
                 }
-                Ok(values)
-            }
-            Err((run, Some(Err(error)))) => Err(TryError::Failed { error, run }),
-            Err((run, _)) => Err(TryError::Run(run)),
+                _ => TryError::Run(run),
+            });
         }
+        let mut values = Vec::with_capacity(results.len());
+        for (index, result) in results.into_iter().enumerate() {
+            // An `Err` that the executor did not detect, because the type has a custom `Serialize`.
+            values.push(result.map_err(|error| TryError::Failed { error, run: unnoticed(index) })?);
+        }
+        Ok(values)
     }
 
     /// Runs all calls even if some fail, and returns each task's outcome in order.
@@ -185,7 +186,7 @@ impl<M: OnError> Parallel<M> {
         R: 'a,
         I: IntoIterator<Item = Delayed<R>> + 'a,
     {
-        Results::new(self, self.validated(calls), true).map(|(_, result)| result)
+        Results::new(self.plan(), calls.into_iter(), true).map(|(_, result)| result)
     }
 
     /// Returns an iterator of the results as they finish, each with the index of its call.
@@ -199,7 +200,7 @@ impl<M: OnError> Parallel<M> {
         R: 'a,
         I: IntoIterator<Item = Delayed<R>> + 'a,
     {
-        Results::new(self, self.validated(calls), false)
+        Results::new(self.plan(), calls.into_iter(), false)
     }
 
     /// The async form of [`run_iter`](Self::run_iter).
@@ -226,7 +227,7 @@ impl<M: OnError> Parallel<M> {
         R: 'a,
         I: IntoIterator<Item = Delayed<R>, IntoIter: Unpin> + 'a,
     {
-        StreamExt::map(Results::new(self, self.validated(calls), true), |(_, result)| result)
+        StreamExt::map(Results::new(self.plan(), calls.into_iter(), true), |(_, result)| result)
     }
 
     /// The async form of [`run_unordered`](Self::run_unordered). See
@@ -239,7 +240,7 @@ impl<M: OnError> Parallel<M> {
         R: 'a,
         I: IntoIterator<Item = Delayed<R>, IntoIter: Unpin> + 'a,
     {
-        Results::new(self, self.validated(calls), false)
+        Results::new(self.plan(), calls.into_iter(), false)
     }
 
     /// Runs `f` on each item, and returns the results in order.
@@ -295,13 +296,13 @@ impl<M: OnError> Parallel<M> {
         let mut bytes =
             map::encode_context(&context).map_err(|source| fail(Reason::Context { source }))?;
         let Options { max_nbytes, cluster, .. } = &self.options;
-        if bytes.len() > max_nbytes.unwrap_or(TASK_BYTES_MAX) && !self.options.inline() {
+        if bytes.len() > max_nbytes.unwrap_or(CALL_BYTES_MAX) && !self.options.inline() {
             bytes = map::store_context(&bytes, cluster.as_ref())?;
         }
         let label = Some(std::any::type_name::<F>());
         let shared = MapContext { context: bytes, named: mention::take(), label };
         let calls = map::calls::<C, I, F, R, K>(items, f);
-        self.gather(calls, false, shared).map_err(|(error, _)| error)
+        self.gather(calls, shared)
     }
 
     /// Sends all calls, and returns a [`Batch`] without waiting for the results.
@@ -329,19 +330,16 @@ impl<M: OnError> Parallel<M> {
         &self,
         calls: impl IntoIterator<Item = Delayed<R>>,
     ) -> Result<Batch<R, M>, RunError> {
-        self.check().map_err(fail)?;
-        let calls = self.validated(calls);
-        let mut display = self.options.display(total_of(&calls));
-        if calls.inline() {
-            return Ok(Batch::ran(self.start_inline(calls, display).map_err(fail)?, self.mode));
-        }
-        let mut call = Call::new(self, false, false, MapContext::default())?;
-        let window = Window { tasks: None, until_committed: true };
-        match give_all(&mut call, calls, window, &mut display) {
-            Ok(()) => Ok(Batch::sent(Outcomes::new(call, false), self.mode, display)),
-            Err(reason) => {
-                let arrived = std::mem::take(&mut call.inbox.mail().arrived);
-                Err(RunError::new(reason, call.finished(arrived)))
+        let mut calls = Calls::new(calls.into_iter());
+        let decoder = calls.decoder();
+        let mut gather = Gather::open(self.plan(), &mut calls, false)?;
+        gather.send_all(&mut calls);
+        match gather.into_stream() {
+            Ok((outcomes, display)) => Ok(Batch::sent(outcomes, decoder, self.mode, display)),
+            Err(gather) => {
+                let mut all = Collector::<R, Collect>::new(decoder);
+                gather.finish(&mut calls, &mut all)?;
+                Ok(Batch::ran(all.out, self.mode))
             }
         }
     }
@@ -360,131 +358,47 @@ impl<M: OnError> Parallel<M> {
         &self,
         calls: impl IntoIterator<Item = Delayed<R>>,
     ) -> Result<M::Out<R>, RunError> {
-        self.check().map_err(fail)?;
-        let calls = self.validated(calls);
-        let mut display = self.options.display(total_of(&calls));
-        if calls.inline() {
-            let ran = self.gather_inline(calls, false, MapContext::default(), display);
-            return ran.map_err(|(error, _)| error);
+        let mut calls = Calls::new(calls.into_iter());
+        let decoder = calls.decoder();
+        let mut gather = Gather::open(self.plan(), &mut calls, true)?;
+        while let Some(pause) = gather.send_some(&mut calls) {
+            gather.pause(pause).await;
         }
-        let mut call = Call::new(self, true, false, MapContext::default())?;
-        let given = give_all_async(&mut call, calls, self.window(), &mut display).await;
-        if given.is_ok() {
-            end(&call, &mut display).await;
-        }
-        gathered::<M, R>(&call, given, display).map_err(|(error, _)| error)
+        gather.end().await;
+        let mut all = Collector::<R, M>::new(decoder);
+        gather.finish(&mut calls, &mut all).map(|()| all.out)
     }
 
-    /// The common body of `run`, `try_run` and `map_with`.
     fn gather<R>(
         &self,
         calls: impl Iterator<Item = Delayed<R>>,
-        errors_count: bool,
         shared: MapContext,
-    ) -> Result<M::Out<R>, Failure<R>> {
-        self.check().map_err(|reason| (fail(reason), None))?;
-        let calls = self.validated(calls);
-        let mut display = self.options.display(total_of(&calls));
-        if calls.inline() {
-            return self.gather_inline(calls, errors_count, shared, display);
-        }
-        let mut calls = calls.peekable();
-        if calls.peek().is_none() {
-            return M::collect(std::iter::empty(), 0).map_err(|error| (error.into(), None));
-        }
-        let mut call =
-            Call::new(self, true, errors_count, shared).map_err(|error| (error, None))?;
-        let given = give_all(&mut call, calls, self.window(), &mut display);
-        if given.is_ok() {
-            wait(&call, Wanted::End, &mut display);
-        }
-        gathered::<M, R>(&call, given, display)
+    ) -> Result<M::Out<R>, RunError> {
+        let (ran, out) = collect::<R, M>(Plan { shared, ..self.plan() }, calls);
+        ran.map(|()| out)
     }
 
-    /// Wraps the calls so that their cached results are validated before they are sent.
-    fn validated<R, I>(&self, calls: I) -> Validated<R, I::IntoIter>
-    where
-        I: IntoIterator<Item = Delayed<R>>,
-    {
-        Validated::new(calls.into_iter(), self.options.cluster.clone(), self.options.inline())
-    }
-
-    const fn window(&self) -> Window {
-        Window { tasks: self.options.pre_dispatch, until_committed: false }
-    }
-
-    /// `start` in the caller's thread.
-    fn start_inline<R>(
-        &self,
-        calls: impl Iterator<Item = Delayed<R>>,
-        mut display: Option<Display>,
-    ) -> Result<Vec<Result<R, TaskError>>, Reason> {
-        let mut inline = Inline::new(self, false, MapContext::default());
-        let (mut outcomes, mut failures) = (Vec::new(), 0);
-        for call in calls {
-            let outcome = inline.run(call)?.map_err(|(error, _)| error);
-            failures += u64::from(outcome.is_err());
-            outcomes.push(outcome);
-            if let Some(display) = &mut display {
-                display.show(outcomes.len() as u64, failures);
-            }
+    fn plan(&self) -> Plan<'_> {
+        let stop_after = self.mode.stop_after();
+        Plan {
+            options: &self.options,
+            stop_after,
+            errors_count: false,
+            shared: MapContext::default(),
         }
-        if let Some(display) = display {
-            display.finish(outcomes.len() as u64, failures);
-        }
-        Ok(outcomes)
-    }
-
-    fn gather_inline<R>(
-        &self,
-        calls: impl Iterator<Item = Delayed<R>>,
-        errors_count: bool,
-        shared: MapContext,
-        mut display: Option<Display>,
-    ) -> Result<M::Out<R>, Failure<R>> {
-        let mut inline = Inline::new(self, errors_count, shared);
-        let (mut done, mut outcomes, mut failures) = (DoneSegments::new(), Vec::new(), 0u32);
-        for call in calls {
-            let codec = call.codec();
-            let ran = match inline.run(call) {
-                Ok(ran) => ran,
-                Err(reason) => return Err((RunError::new(reason, done.finish()), None)),
-            };
-            match ran {
-                Ok(value) => {
-                    let (bytes, named) = inline.encoded();
-                    done.push(codec, bytes, named);
-                    outcomes.push(Ok(value));
-                }
-                Err((error, value)) => {
-                    done.skip();
-                    failures += 1;
-                    if self.mode.stop_after().is_some_and(|most| failures >= most) {
-                        let reason = match failures {
-                            1 => Reason::Task(error),
-                            _ => {
-                                let first = first_of(outcomes, error);
-                                Reason::TooMany { failures: failures.into(), first }
-                            }
-                        };
-                        return Err((RunError::new(reason, done.finish()), value));
-                    }
-                    outcomes.push(Err(error));
-                }
-            }
-            if let Some(display) = &mut display {
-                display.show(outcomes.len() as u64, failures.into());
-            }
-        }
-        if let Some(display) = display {
-            display.finish(outcomes.len() as u64, failures.into());
-        }
-        let tasks = outcomes.len();
-        M::collect(outcomes.into_iter(), tasks).map_err(|error| (error.into(), None))
     }
 }
 
-/// A call that failed before anything ran.
+/// Runs all calls. Returns how that ended, and the outcomes that were read.
+fn collect<R, M: OnError>(
+    plan: Plan<'_>,
+    calls: impl Iterator<Item = Delayed<R>>,
+) -> (Result<(), RunError>, M::Out<R>) {
+    let mut calls = Calls::new(calls);
+    let mut all = Collector::<R, M>::new(calls.decoder());
+    (gather::run(plan, &mut calls, &mut all), all.out)
+}
+
 fn fail(reason: Reason) -> RunError {
     RunError::new(reason, Finished::default())
 }
@@ -493,10 +407,6 @@ fn fail(reason: Reason) -> RunError {
 fn unnoticed(index: usize) -> RunError {
     let cause = Cause::BadResult { message: "it is an `Err` that was not written as one".into() };
     TaskError::new(index, "the function".into(), String::new(), TaskErrorKind::Ended(cause)).into()
-}
-
-fn first_of<R>(outcomes: Vec<Result<R, TaskError>>, last: TaskError) -> TaskError {
-    outcomes.into_iter().find_map(Result::err).unwrap_or(last)
 }
 
 #[cfg(test)]

@@ -16,6 +16,7 @@ mod arg;
 mod arguments;
 mod budget;
 pub(crate) mod canonical;
+mod decoder;
 mod error;
 mod failed;
 mod guard;
@@ -30,17 +31,35 @@ pub use allhands_executor::program::Codec;
 pub use arg::{Arg, to_borrow_put_allhands_task_on_the_function_and_call_its_delayed};
 pub use arguments::ArgWriter;
 pub(crate) use arguments::Arguments;
+pub(crate) use decoder::{Decoder, result_of};
 pub use error::{ArgumentError, DecodeError, EncodeError};
 pub(crate) use failed::kind_status;
 pub(crate) use once::{forget_what_was_read, read as read_argument};
 pub(crate) use shape::{digest as shape_digest, needs_names};
-pub(crate) use text::{error_text, is_only_shown, stand_ins_text, value_text};
+pub(crate) use text::{arguments_text, error_text, is_only_shown, stand_ins_text, value_text};
+
+use std::any::type_name;
 
 use bincode::config::{Configuration, Fixint, LittleEndian, standard};
 use bincode::enc::write::Writer;
 use guard::Guarded;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+
+/// Appends one value in any codec. Code that takes this in place of the value is compiled once, here, and not for each of
+/// the user's types.
+pub(crate) type Encode<'a> = &'a dyn Fn(Codec, &mut Vec<u8>) -> Result<(), EncodeError>;
+
+/// The [`Encode`] of `value`.
+#[inline]
+pub(crate) fn encoder<T: Serialize + ?Sized>(
+    value: &T,
+) -> impl Fn(Codec, &mut Vec<u8>) -> Result<(), EncodeError> {
+    move |codec, out| encode(codec, value, out)
+}
+
+/// Decodes one value, and keeps it where its caller finds it. The counterpart of [`Encode`].
+pub(crate) type Decode<'a> = &'a mut dyn FnMut(Codec, &[u8]) -> Result<(), DecodeError>;
 
 const fn config() -> Configuration<LittleEndian, Fixint> {
     standard().with_fixed_int_encoding()
@@ -71,13 +90,13 @@ fn encode_bincode<T: Serialize + ?Sized, W: Writer>(
 ) -> Result<(), EncodeError> {
     match bincode::serde::encode_into_writer(Guarded(value), writer, config()) {
         Ok(()) => Ok(()),
-        Err(cause) => Err(EncodeError::bincode::<T>(cause)),
+        Err(cause) => Err(EncodeError::bincode(type_name::<T>(), cause)),
     }
 }
 
 #[cold]
 fn encode_cbor<T: Serialize + ?Sized>(value: &T, out: &mut Vec<u8>) -> Result<(), EncodeError> {
-    ciborium::into_writer(value, out).map_err(EncodeError::cbor::<T>)
+    ciborium::into_writer(value, out).map_err(|cause| EncodeError::cbor(type_name::<T>(), cause))
 }
 
 struct Growing<'a>(&'a mut Vec<u8>);
@@ -101,7 +120,7 @@ pub(crate) fn decode<T: DeserializeOwned>(codec: Codec, bytes: &[u8]) -> Result<
     match codec {
         Codec::Bincode => whole(bytes, bincode::serde::decode_from_slice(bytes, config())),
         Codec::Cbor => decode_cbor(bytes),
-        Codec::Canonical => Err(DecodeError::unreadable::<T>()),
+        Codec::Canonical => Err(DecodeError::unreadable(type_name::<T>())),
     }
 }
 
@@ -118,7 +137,7 @@ pub(crate) fn decode_received<T: DeserializeOwned>(
     match codec {
         Codec::Bincode => whole(bytes, budget::decode(bytes)),
         Codec::Cbor => decode_cbor(bytes),
-        Codec::Canonical => Err(DecodeError::unreadable::<T>()),
+        Codec::Canonical => Err(DecodeError::unreadable(type_name::<T>())),
     }
 }
 
@@ -129,18 +148,19 @@ fn whole<T>(
 ) -> Result<T, DecodeError> {
     match read {
         Ok((value, used)) if used == bytes.len() => Ok(value),
-        Ok((_, used)) => Err(DecodeError::left_over::<T>(bytes.len() - used)),
-        Err(cause) => Err(DecodeError::bincode::<T>(cause)),
+        Ok((_, used)) => Err(DecodeError::left_over(type_name::<T>(), bytes.len() - used)),
+        Err(cause) => Err(DecodeError::bincode(type_name::<T>(), cause)),
     }
 }
 
 #[cold]
 fn decode_cbor<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
     let mut rest = bytes;
-    let value = ciborium::from_reader(&mut rest).map_err(DecodeError::cbor::<T>)?;
+    let value = ciborium::from_reader(&mut rest)
+        .map_err(|cause| DecodeError::cbor(type_name::<T>(), cause))?;
     match rest.len() {
         0 => Ok(value),
-        left => Err(DecodeError::left_over::<T>(left)),
+        left => Err(DecodeError::left_over(type_name::<T>(), left)),
     }
 }
 

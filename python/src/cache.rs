@@ -2,9 +2,8 @@
 
 use std::sync::Arc;
 
-use allhands::__private::Entry;
 use allhands::interpreter::{self, CacheStep};
-use allhands::{CacheLimits, CacheSelection, Cluster, Delayed, Memory, delayed};
+use allhands::{CacheLimits, CacheSelection, Cluster, Delayed, Memory};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
@@ -18,20 +17,19 @@ fn echo(outcome: Outcome, _awaited: (), _key: String, _text: String) -> Outcome 
     outcome
 }
 
-pub(crate) fn echo_entry() -> &'static Entry {
-    let sample = delayed(echo)(Ok(Parcel::default()), (), String::new(), String::new());
-    interpreter::entry_of(&sample)
+pub(crate) fn echo_function() -> interpreter::Function<Outcome> {
+    interpreter::Function::of(echo)
 }
 
 /// The results of one version of a function.
 #[pyclass(frozen, module = "allhands._native")]
-pub(crate) struct Results(&'static Entry);
+pub(crate) struct Results(interpreter::Function<Outcome>);
 
 #[pymethods]
 impl Results {
     #[new]
     fn new(function: &Function) -> Self {
-        Self(interpreter::stand_in(echo_entry(), function.entry()))
+        Self(echo_function().standing_in_for(&function.0))
     }
 
     fn ask(
@@ -79,7 +77,7 @@ impl Results {
         key: String,
         env: Arc<[(String, String)]>,
     ) -> Delayed<Outcome> {
-        interpreter::call(self.0, &(outcome, (), key, String::new()), env)
+        self.0.call(&(outcome, (), key, String::new()), env)
     }
 
     fn submit(

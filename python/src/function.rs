@@ -3,10 +3,8 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
-use allhands::__private::{
-    Codec, Digest, Entry, Task, TaskCaching, TaskPolicy, Version, judge_of_output,
-};
-use allhands::{Delayed, Resources, Value, delayed, interpreter};
+use allhands::interpreter::{self, Alias, Cache};
+use allhands::{Delayed, Resources};
 use pyo3::prelude::*;
 
 use crate::error::of_cluster;
@@ -49,32 +47,26 @@ pub(crate) fn retire() {
 }
 
 /// Lets other processes find [`run`] and `echo`.
-pub(crate) fn list(echo: &'static Entry) {
-    interpreter::list(Function::new(String::new(), None).0, echo);
+pub(crate) fn list(echo: &interpreter::Function<Outcome>) {
+    interpreter::list(&Function::new(String::new(), None).0, echo);
 }
 
 #[pyclass(frozen, module = "allhands._native")]
-pub(crate) struct Function(&'static Entry);
+pub(crate) struct Function(pub(crate) interpreter::Function<Outcome>);
 
 #[pymethods]
 impl Function {
     #[new]
     fn new(name: String, cache: Option<(String, u128, Option<u64>)>) -> Self {
-        let digest = Digest(cache.as_ref().map_or(0, |(_, version, _)| *version));
-        let caching = cache.map(|(namespace, _, max_age_ms)| TaskCaching {
-            version: Version::Source,
-            namespace: namespace.leak(),
+        let ignored = PARCELS | AWAITED | TEXT;
+        let cache = cache.map(|(namespace, version, max_age_ms)| Cache {
+            namespace,
+            version,
             max_age_ms,
-            ignored: PARCELS | AWAITED | TEXT,
+            ignored,
         });
-        let retry_when = judge_of_output::<Outcome, Value, _, _>(&|raised: &Raised| raised.retry);
-        let policy = TaskPolicy { caching, retry_when: Some(retry_when), ..TaskPolicy::default() };
-        let (name, codec) = (name.leak(), Some(Codec::Bincode));
-        let task = Task { name, digest, policy, wait: AWAITED, codec, functions: &[], begin: None };
-        Self(interpreter::alias(
-            &delayed(run)(Vec::new(), Vec::new(), String::new(), String::new()),
-            task,
-        ))
+        let alias = Alias { name, waits: AWAITED, cache };
+        Self(interpreter::Function::of(run).alias(alias, |raised: &Raised| raised.retry))
     }
 
     #[pyo3(signature = (options, parcels, text, awaited=Vec::new(), key=String::new()))]
@@ -89,14 +81,8 @@ impl Function {
     ) -> PyResult<Execution> {
         let parcels: Vec<Parcel> = parcels.into_iter().map(Parcel::new).collect::<PyResult<_>>()?;
         let arguments = (parcels, handles(&awaited)?, key, text);
-        let call = || interpreter::call(self.0, &arguments, Arc::clone(&options.env));
+        let call = || self.0.call(&arguments, Arc::clone(&options.env));
         py.detach(|| options.apply(call()).submit()).map(Execution::new).map_err(of_cluster)
-    }
-}
-
-impl Function {
-    pub(crate) const fn entry(&self) -> &'static Entry {
-        self.0
     }
 }
 

@@ -36,6 +36,6 @@ mod _native {
 
     #[pymodule_init]
     fn init() {
-        crate::function::list(crate::cache::echo_entry());
+        crate::function::list(&crate::cache::echo_function());
     }
 }

@@ -15,11 +15,10 @@ use allhands_session::arrays::mapping;
 use allhands_session::promise::{Outcome, Promise, Settled, Unsent};
 use serde::de::DeserializeOwned;
 
-use super::Execution;
+use super::Untyped;
 use super::home::ClusterRef;
 use crate::cluster::Cluster;
-use crate::function::delayed::Encoded;
-use crate::function::delayed::{Delayed, UntypedCall};
+use crate::function::call::Call;
 use crate::function::entry;
 use crate::payload::{Arguments, Codec, decode_received};
 
@@ -31,7 +30,7 @@ const LONG_BYTES: usize = 16 << 20;
 pub(crate) struct CacheHit {
     cluster: Cluster,
     /// The original call. Kept only if `found` is not the complete result.
-    call: Option<UntypedCall>,
+    call: Option<Call>,
     found: Outcome,
     /// The execution in the cluster, once its task id was needed.
     submitted: OnceLock<Option<Arc<Promise>>>,
@@ -41,11 +40,9 @@ impl Unsent for CacheHit {
     fn task(&self) -> Awaited {
         let submit = || {
             if let Some(call) = &self.call {
-                return self.cluster.send(&call.encoded()).ok();
+                return self.cluster.send(call).ok();
             }
-            let (entry, arguments) = (entry::of_return(), &as_argument(&self.found)?);
-            let call = Encoded { entry, arguments, patch: None, named: &[], needs: &[] };
-            self.cluster.send(&call).ok()
+            self.cluster.send(&Call::of(entry::of_return(), as_argument(&self.found)?)).ok()
         };
         match self.submitted.get_or_init(submit) {
             Some(promise) => promise.of(),
@@ -80,8 +77,8 @@ fn as_argument(found: &Outcome) -> Option<Arguments> {
 }
 
 /// Drops a call. Freeing the pages of a long vector takes half as long as hashing it, so another thread does that.
-fn let_go(call: UntypedCall) {
-    if call.encoded().arguments.bytes() >= LONG_BYTES {
+fn let_go(call: Call) {
+    if call.arguments.bytes() >= LONG_BYTES {
         // If the thread cannot start, the call is dropped here.
         _ = thread::Builder::new().name("allhands-free".into()).spawn(move || drop(call));
     }
@@ -97,23 +94,23 @@ pub(super) fn values<'a, T: DeserializeOwned>(
 
 /// Looks up a call in this process's cache. Returns the call as `Err` if it has to be sent.
 #[expect(clippy::result_large_err, reason = "it is no error, and is sent at once")]
-pub(super) fn recall<R>(call: Delayed<R>, cluster: &Cluster) -> Result<Execution<R>, Delayed<R>> {
-    let key = call.encoded().key();
+pub(super) fn recall(call: Call, cluster: &Cluster) -> Result<Untyped, Call> {
+    let key = call.arguments.key();
     let session = cluster.session();
     let of_cluster = cluster.data().cluster();
     let found = key.and_then(|key| session.recall(of_cluster, call.recalled()?, &key));
     let Some(found) = found else { return Err(call) };
-    let function = call.entry();
+    let function = call.entry;
     let home = Arc::clone(cluster.session());
     let (cluster, submitted) = (cluster.clone(), OnceLock::new());
     let keep_alive = ClusterRef::to(cluster.clone());
     let outcome = Settled::Outcome(found.clone());
-    let mut call = Some(call.into_untyped());
+    let mut call = Some(call);
     if is_complete(&found) {
         call.take().into_iter().for_each(let_go);
     }
     let hit = CacheHit { cluster, call, found, submitted };
     let promise = Promise::unsent(Box::new(hit), (of_cluster, home, function));
     promise.settle(outcome);
-    Ok(Execution::new(promise, keep_alive))
+    Ok(Untyped::new(promise, keep_alive))
 }

@@ -16,7 +16,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use super::layers::{self, Layers};
-use super::{Execution, cache_hit, fill};
+use super::{Execution, Untyped, cache_hit, fill};
 use crate::function::Arg;
 use crate::function::entry::Entry;
 use crate::function::into_arg::IntoArg;
@@ -138,7 +138,7 @@ fn put<'a, C: Conversion>(
         Layers::Value => {}
         // The parameter wants the inner execution. Pass a handle that follows the outer one, without waiting.
         Layers::Execution => {
-            let handle = |promise| Execution::<()>::leading_to(promise);
+            let handle = |promise| Execution::of(Untyped::leading_to(promise));
             let handles: Vec<Execution<()>> = promises.map(handle).collect();
             return match &handles[..] {
                 [only] if C::PLAIN => writer.put(only),
@@ -174,14 +174,14 @@ macro_rules! of_one {
         #[diagnostic::do_not_recommend]
         impl<$($generic: Arg),*> IntoArg<$to> for &Execution<$from> {
             fn put(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
-                put::<$conversion>(writer, std::iter::once(&self.promise), Need::$need)
+                put::<$conversion>(writer, std::iter::once(&self.untyped.promise), Need::$need)
             }
         }
 
         #[diagnostic::do_not_recommend]
         impl<$($generic: Arg),*> IntoArg<$to> for Execution<$from> {
             fn put(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
-                put::<$conversion>(writer, std::iter::once(&self.promise), Need::$need)
+                put::<$conversion>(writer, std::iter::once(&self.untyped.promise), Need::$need)
             }
         }
     )*};
@@ -204,7 +204,7 @@ macro_rules! of_many {
         #[diagnostic::do_not_recommend]
         impl<$($generic: Arg),*> IntoArg<$to> for $from {
             fn put(&self, writer: &mut ArgWriter<'_>) -> Result<(), EncodeError> {
-                put::<$conversion>(writer, self.iter().map(|one| &one.promise), Need::$need)
+                put::<$conversion>(writer, self.iter().map(|one| &one.untyped.promise), Need::$need)
             }
         }
     )*};

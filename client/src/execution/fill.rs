@@ -9,9 +9,9 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::segment::{DONE, ERROR, FAILED};
 use allhands_session::promise::named::NamedExecution;
 
-use super::Execution;
+use super::Untyped;
 use super::convert::Conversion;
-use crate::function::delayed::Delayed;
+use crate::function::call::Call;
 use crate::function::entry::{CallStatus, Entry};
 use crate::payload::{Codec, decode, encode};
 
@@ -51,16 +51,16 @@ pub(crate) fn convert<C: Conversion>(
 ///
 /// # Errors
 /// A dependency failed, or its value cannot be converted. The call must not run.
-pub(crate) fn here<'a, R>(call: &'a Delayed<R>) -> Result<Vec<Cow<'a, [u8]>>, Cause> {
-    let stand_ins = call.encoded().stand_ins();
+pub(crate) fn here<'a>(call: &'a Call) -> Result<Vec<Cow<'a, [u8]>>, Cause> {
+    let stand_ins = call.arguments.stand_ins();
     let fill = |(place, string): (usize, &'a [u8])| match stand_ins & 1 << place {
         0 => Ok(string.into()),
         _ => fill(string, call.codec(), call.needs(), place).map(Cow::from),
     };
     call.needs().iter().filter(|named| named.need == Need::End).for_each(|named| {
-        Execution::<()>::of_promise(&named.promise).wait_end(None);
+        Untyped::of_promise(&named.promise).wait_end(None);
     });
-    call.arguments().take(call.encoded().arity()).enumerate().map(fill).collect()
+    call.arguments.iter().take(call.arguments.arity()).enumerate().map(fill).collect()
 }
 
 fn fill(
@@ -97,7 +97,7 @@ fn fill(
 fn string_of(named: &NamedExecution) -> Result<Vec<u8>, Cause> {
     let Awaited { task: root, .. } = named.promise.of();
     let failed = |message: String| Cause::DependencyFailed { root, message };
-    let execution = Execution::<()>::leading_to(&named.promise);
+    let execution = Untyped::leading_to(&named.promise);
     let read = execution.wait_read(None).ok_or_else(|| failed("has not ended".into()))?;
     let (tag, codec, value) = read.map_err(|why| failed(why.to_string()))?;
     let bytes = value.bytes();

@@ -34,18 +34,18 @@ impl<R: DeserializeOwned> Future for Outcome<R> {
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { of, awaiting } = &mut *self;
-        if missing(&of.promise).is_some() {
+        if missing(&of.untyped.promise).is_some() {
             match home::is_polled() {
                 Ok(true) => {}
                 Ok(false) => return Poll::Ready(of.result()),
-                Err(error) => return Poll::Ready(Err(of.error_of(kind_of_task(error)))),
+                Err(error) => return Poll::Ready(Err(of.untyped.error_of(kind_of_task(error)))),
             }
         }
         let result = of.poll_result(context.waker());
         if result.is_some() {
             *awaiting = None;
         } else if awaiting.is_none() {
-            *awaiting = home::awaiting([&of.promise].into_iter());
+            *awaiting = home::awaiting([&of.untyped.promise].into_iter());
         }
         result.map_or(Poll::Pending, Poll::Ready)
     }

@@ -11,8 +11,8 @@ use allhands_session::promise::{Beginning, Promise};
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use super::Execution;
 use super::home::{self, ClusterRef};
+use super::{Execution, Untyped};
 use crate::payload::handle::{HANDLE_BYTES, NAME, read, write};
 
 /// Serialises a slice as a byte string, not as a sequence.
@@ -26,10 +26,10 @@ impl Serialize for Bytes<'_> {
 
 impl<R> Serialize for Execution<R> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        named::note(&self.promise);
+        named::note(&self.untyped.promise);
         serializer.serialize_newtype_struct(
             NAME,
-            &Bytes(&write(self.promise.of(), self.promise.cluster())),
+            &Bytes(&write(self.untyped.promise.of(), self.untyped.promise.cluster())),
         )
     }
 }
@@ -38,7 +38,7 @@ impl<'de, R> Deserialize<'de> for Execution<R> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let (of, cluster) = deserializer.deserialize_newtype_struct(NAME, Handle)?;
         let (promise, keep_alive) = find(of, cluster);
-        Ok(Self::new(promise, keep_alive))
+        Ok(Self::of(Untyped::new(promise, keep_alive)))
     }
 }
 

@@ -17,11 +17,9 @@ use allhands_session::promise::{Home, Promise, Settled};
 use allhands_session::session;
 use allhands_session::session::thread::any_known;
 
-use super::within;
 use crate::cluster::Cluster;
 use crate::entered;
-use crate::error::{Error, ErrorKind, Result};
-use crate::function::delayed::Encoded;
+use crate::error::{Error, ErrorKind};
 
 /// The home of a handle whose cluster was unknown when it was decoded. It looks for a session again on each use.
 #[derive(Debug)]
@@ -35,7 +33,7 @@ impl Home for Nowhere {
         }
     }
 
-    fn find(&self, _: Awaited) -> std::result::Result<Arc<Promise>, bool> {
+    fn find(&self, _: Awaited) -> Result<Arc<Promise>, bool> {
         Err(false)
     }
 
@@ -89,28 +87,9 @@ pub(crate) fn of_read(cluster: ClusterId) -> (Arc<dyn Home>, ClusterRef) {
     }
 }
 
-/// Sends a call to `on`, or else to the default cluster. In a task, it goes through the worker.
-///
-/// # Errors
-/// The call cannot be sent, or the cluster is unavailable.
-pub(crate) fn submit(
-    call: &Encoded<'_>,
-    on: Option<&Cluster>,
-) -> Result<(Arc<Promise>, ClusterRef)> {
-    if executor::is_executor() {
-        return Ok((within::submit(call)?, ClusterRef::none()));
-    }
-    let cluster = cluster(on)?;
-    let promise = cluster.send(call)?;
-    Ok((promise, ClusterRef::to(cluster)))
-}
-
-/// Returns `on`, or else the default cluster.
-///
-/// # Errors
-/// The default cluster is needed, and is unavailable.
-pub(super) fn cluster(on: Option<&Cluster>) -> Result<Cluster> {
-    on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))
+/// The error for a task that cannot call or wait.
+pub(super) fn not_here(error: TaskCallError) -> Error {
+    Error::new(ErrorKind::InTask(error.to_string()))
 }
 
 /// Blocks until `signal` is set for one of the outcomes `on`. Returns `false` if `deadline` passes first.
@@ -121,7 +100,7 @@ pub(crate) fn park(
     signal: &Arc<Signal>,
     on: impl FnOnce() -> Vec<Awaited>,
     deadline: Option<Instant>,
-) -> std::result::Result<bool, TaskCallError> {
+) -> Result<bool, TaskCallError> {
     if executor::is_executor() {
         let on = on();
         // An empty list means that the data is already on its way, so there is nothing to request.
@@ -145,7 +124,7 @@ pub(super) fn awaiting<'a>(promises: impl Iterator<Item = &'a Arc<Promise>>) -> 
 ///
 /// # Errors
 /// The task was cancelled, or this thread of an executor runs no task.
-pub(crate) fn is_polled() -> std::result::Result<bool, TaskCallError> {
+pub(crate) fn is_polled() -> Result<bool, TaskCallError> {
     if executor::is_executor() { tasks::is_polled() } else { Ok(true) }
 }
 

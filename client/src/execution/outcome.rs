@@ -1,6 +1,5 @@
 //! Decodes an execution's outcome into a value or an error.
 
-use std::slice;
 use std::sync::Arc;
 use std::task::Waker;
 use std::time::{Duration, Instant};
@@ -20,10 +19,11 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
 use super::home;
-use super::{Execution, handle, layers, within};
+use super::{Execution, Untyped, handle, layers};
 use crate::error::{TaskError, TaskErrorKind, error_of_end};
 use crate::function::entry::{self, Entry};
-use crate::payload::{Codec, decode_received, shape_digest};
+use crate::payload::{Codec, Decode, Decoder, result_of, shape_digest};
+use crate::source::Digest;
 
 /// The bytes of an outcome.
 #[derive(Debug)]
@@ -109,7 +109,7 @@ pub(super) fn kind_of_task(error: TaskCallError) -> TaskErrorKind {
             TaskErrorKind::Ended(Cause::Cancelled { reason })
         }
         TaskCallError::AnotherThread | TaskCallError::TooManyCalls | TaskCallError::NoThread => {
-            TaskErrorKind::Cluster(Arc::new(within::not_here(error)))
+            TaskErrorKind::Cluster(Arc::new(home::not_here(error)))
         }
     }
 }
@@ -147,8 +147,8 @@ pub(super) fn block<T>(
 
 /// Those of `executions` that have not ended.
 pub(super) fn open<R>(executions: &[Execution<R>]) -> Vec<Awaited> {
-    let open = executions.iter().filter(|execution| execution.promise.settled().is_none());
-    open.map(|execution| execution.promise.of()).collect()
+    let open = executions.iter().filter(|execution| execution.untyped.promise.settled().is_none());
+    open.map(|execution| execution.untyped.promise.of()).collect()
 }
 
 /// Whether two type names certainly denote different types. This is known only for standard types: the reading program
@@ -165,14 +165,14 @@ fn differ(one: &str, other: &str) -> bool {
 }
 
 /// Describes the mismatch between a function's return type and `R`, if there certainly is one.
-fn unlike<R: DeserializeOwned>(Returned { name, shape }: &Returned) -> Option<String> {
-    let wanted = std::any::type_name::<R>();
+fn unlike(Returned { name, shape }: &Returned, expected: &Expected) -> Option<String> {
+    let wanted = expected.name;
     if differ(name, wanted) {
         return Some(format!("it returns `{name}`, and is read as `{wanted}`"));
     }
     // A returned execution is followed, and its result has another type.
     let is_known = *shape != 0 && !name.contains(EXECUTION);
-    (is_known && shape_digest::<R>().short() != *shape).then(|| {
+    (is_known && (expected.shape)().short() != *shape).then(|| {
         format!(
             "it returns `{name}`, and is read as `{wanted}`, which is made of something else: one of them was \
              changed since, or has other names, fields or variants"
@@ -180,7 +180,31 @@ fn unlike<R: DeserializeOwned>(Returned { name, shape }: &Returned) -> Option<St
     })
 }
 
-impl<R> Execution<R> {
+/// The type that an outcome is read as.
+struct Expected {
+    name: &'static str,
+    shape: fn() -> Digest,
+    is_result: fn() -> bool,
+}
+
+impl<R: DeserializeOwned> Execution<R> {
+    /// The result, if it has arrived. Otherwise registers `waker`.
+    pub(super) fn poll_result(&self, waker: &Waker) -> Option<Result<R, TaskError>> {
+        poll(&self.untyped.promise, waker).map(|read| self.read(read))
+    }
+
+    /// Decodes an outcome.
+    pub(super) fn read(&self, read: Result<Read, TaskErrorKind>) -> Result<R, TaskError> {
+        let name = std::any::type_name::<R>();
+        let expected =
+            Expected { name, shape: shape_digest::<R>, is_result: layers::is_result::<R> };
+        let (read, value) =
+            Decoder::new().lend(|decode| self.untyped.read(read, &expected, decode));
+        result_of(read, value)
+    }
+}
+
+impl Untyped {
     /// Waits for the outcome. Returns `None` if `deadline` passes first.
     pub(super) fn wait_read(
         &self,
@@ -194,26 +218,24 @@ impl<R> Execution<R> {
     /// Waits until the execution has ended in any way. Returns `false` if `deadline` passes first, or the task cannot wait.
     pub(super) fn wait_end(&self, deadline: Option<Instant>) -> bool {
         let ended = |waker: &Waker| self.promise.poll(waker).map(|_| ());
-        let ended = block(|| open(slice::from_ref(self)), deadline, ended);
+        let ended = block(
+            || self.promise.settled().is_none().then(|| self.promise.of()).into_iter().collect(),
+            deadline,
+            ended,
+        );
         ended.is_ok_and(|ended| ended.is_some())
     }
 
-    /// Returns the result if it has arrived, or registers `waker`.
-    pub(super) fn poll_result(&self, waker: &Waker) -> Option<Result<R, TaskError>>
-    where
-        R: DeserializeOwned,
-    {
-        poll(&self.promise, waker).map(|read| self.read(read))
-    }
-
-    /// Decodes an outcome.
-    pub(super) fn read(&self, read: Result<Read, TaskErrorKind>) -> Result<R, TaskError>
-    where
-        R: DeserializeOwned,
-    {
+    /// Gives the value of an outcome to `decode`.
+    fn read(
+        &self,
+        read: Result<Read, TaskErrorKind>,
+        expected: &Expected,
+        decode: Decode<'_>,
+    ) -> Result<(), TaskError> {
         let (tag, codec, value) = read.map_err(|kind| self.error_of(kind))?;
         // A followed chain of executions may have ended in an `Err` on the way.
-        if tag == FAILED && self.promise.of().follow && !layers::is_result::<R>() {
+        if tag == FAILED && self.promise.of().follow && !(expected.is_result)() {
             return Err(self.error_of(own_error(codec, value.bytes())));
         }
         let bytes = match tag {
@@ -222,15 +244,15 @@ impl<R> Execution<R> {
             _ => return Err(self.failure(tag, value.bytes())),
         };
         let returned = self.promise.returned_elsewhere().filter(|_| tag == DONE);
-        if let Some(message) = returned.and_then(unlike::<R>) {
+        if let Some(message) = returned.and_then(|returned| unlike(returned, expected)) {
             return Err(self.error_of(undecodable(message)));
         }
         let read = match (bytes, Codec::from_byte(codec)) {
             (Some(bytes), Some(codec)) => {
                 let arrays = self.promise.arrays();
-                let decode = || mapping::near(arrays, || decode_received::<R>(codec, bytes));
+                let decode = || mapping::near(arrays, || decode(codec, bytes));
                 handle::reading(&self.promise, &self.keep_alive, decode)
-                    .map_err(|error| self.unlike(&error))
+                    .map_err(|error| self.unlike(expected.name, &error))
             }
             _ => Err("its outcome was damaged, or comes from another release of allhands".into()),
         };
@@ -238,8 +260,7 @@ impl<R> Execution<R> {
     }
 
     /// The message for a result that does not decode as `R`. It names the function's return type, if that is known.
-    fn unlike(&self, error: &dyn std::fmt::Display) -> String {
-        let wanted = std::any::type_name::<R>();
+    fn unlike(&self, wanted: &str, error: &dyn std::fmt::Display) -> String {
         match self.promise.returns() {
             Some(returns) if returns != wanted => {
                 format!("it returns `{returns}`, and is read as `{wanted}`: {error}")
@@ -278,7 +299,7 @@ impl<R> Execution<R> {
     pub(super) fn error_of(&self, kind: TaskErrorKind) -> TaskError {
         let label = entry::of_promise(&self.promise).map(Entry::label).unwrap_or_default();
         let arguments = self.arguments_text().unwrap_or_default();
-        TaskError::new(0, label, arguments, kind).of_execution(self.id())
+        TaskError::new(0, label, arguments, kind).of_execution(self.promise.of().task)
     }
 
     /// The arguments of a failed task, as text.
@@ -349,9 +370,10 @@ mod tests {
             arrays,
             error: None,
         }));
-        let same = Execution::<before::Point>::of_promise(&promise).result().unwrap();
+        let same = Execution::<before::Point>::of(Untyped::of_promise(&promise)).result().unwrap();
         assert_eq!((same.x, same.y), (1, 2));
-        let error = Execution::<Point>::of_promise(&promise).result().unwrap_err().to_string();
+        let error =
+            Execution::<Point>::of(Untyped::of_promise(&promise)).result().unwrap_err().to_string();
         let both =
             format!("it returns `{name}`, and is read as `{}`", std::any::type_name::<Point>());
         assert!(error.contains(&both) && error.contains("changed"), "{error}");

@@ -1,31 +1,34 @@
-//! Submitting a single call: choosing its batch, and storing its long arguments.
+//! Submitting a single call: to the program's session or, inside a task, to the worker.
 
 use std::any::Any;
 use std::ptr;
 use std::sync::{Arc, OnceLock};
 
-use allhands_common::blob::BlobRef;
 use allhands_common::execution::Awaited;
+use allhands_common::function::FunctionName;
 use allhands_common::segment::argument_tag;
 use allhands_executor as executor;
+use allhands_executor::calls;
 use allhands_executor::surroundings;
+use allhands_executor::tasks::Called;
 use allhands_scheduler::client::Purpose;
-use allhands_session::keep_alive::KeepAlive;
+use allhands_session::arrays::mention;
+use allhands_session::keep_alive::KeepAlives;
 use allhands_session::promise::{Beginning, Promise};
-use allhands_session::session::needs::ChunkNeeds;
-use allhands_session::session::submits::{Key, Submission, SubmitRefusal};
-use allhands_session::session::writer::STORED_SHARE;
+use allhands_session::session::submits::{Key, Submission};
+use allhands_session::session::writer::Cut;
+use bytes::Bytes;
 use serde::de::DeserializeOwned;
 
-use super::Execution;
-use super::cache_hit;
-use super::home;
+use super::home::{self, ClusterRef};
+use super::{Execution, Untyped, cache_hit};
 use crate::cluster::Cluster;
 use crate::error::unknown;
 use crate::error::{Error, ErrorKind, Finished, Reason, Result, RunError, error_of_end};
-use crate::function::delayed::{Delayed, Encoded, Patch};
+use crate::function::call::{Call, Patch};
+use crate::function::delayed::Delayed;
 use crate::function::entry::Entry;
-use crate::lift::{Lifted, Lifting};
+use crate::prepare::{Lifting, Prepared};
 
 /// A longer argument is stored once, as for a `Parallel`.
 const LIFTED_BYTES_MIN: usize = 1 << 20;
@@ -61,7 +64,10 @@ impl Key for BatchKey {
 }
 
 fn fail(reason: Reason) -> Error {
-    RunError::new(reason, Finished::default()).into()
+    match reason {
+        Reason::Cluster(error) => error,
+        reason => RunError::new(reason, Finished::default()).into(),
+    }
 }
 
 impl<R: DeserializeOwned> Delayed<R> {
@@ -93,9 +99,8 @@ impl<R: DeserializeOwned> Delayed<R> {
     ///
     /// # Errors
     /// The cluster is unavailable, or the call cannot be sent.
-    pub fn submit(mut self) -> Result<Execution<R>> {
-        let cluster = self.take_cluster();
-        submit(self, cluster.as_ref())
+    pub fn submit(self) -> Result<Execution<R>> {
+        submit(self.call, None).map(Execution::of)
     }
 }
 
@@ -105,7 +110,7 @@ impl Cluster {
     /// # Errors
     /// The session has ended, or the call cannot be sent.
     pub fn submit<R: DeserializeOwned>(&self, call: Delayed<R>) -> Result<Execution<R>> {
-        submit(call, Some(self))
+        submit(call.call, Some(self)).map(Execution::of)
     }
 
     /// Waits for all calls that this session has submitted singly, and for all calls that tasks
@@ -150,71 +155,68 @@ impl Cluster {
     }
 }
 
-pub(super) fn submit<R>(mut call: Delayed<R>, on: Option<&Cluster>) -> Result<Execution<R>> {
+/// Submits `call` to the cluster `on`, or else to its own or the default one.
+pub(super) fn submit(mut call: Call, on: Option<&Cluster>) -> Result<Untyped> {
     if let Some(source) = call.take_error() {
         return Err(fail(Reason::Argument { index: 0, source }));
     }
+    let own = call.take_cluster();
+    let on = on.or(own.as_ref());
     call.validate(on);
-    if call.encoded().key().is_some() && !executor::is_executor() {
-        let cluster = home::cluster(on)?;
-        call = match cache_hit::recall(call, &cluster) {
-            Ok(execution) => return Ok(execution),
-            Err(call) => call,
-        };
+    if executor::is_executor() {
+        return Ok(Untyped::new(send_from_task(&call)?, ClusterRef::none()));
     }
-    let call = call.into_untyped();
-    let (promise, keep_alive) = home::submit(&call.encoded(), on)?;
-    Ok(Execution::new(promise, keep_alive))
+    let cluster = on.map_or_else(Cluster::from_env, |cluster| Ok(cluster.clone()))?;
+    match cache_hit::recall(call, &cluster) {
+        Ok(hit) => Ok(hit),
+        Err(call) => Ok(Untyped::new(cluster.send(&call)?, ClusterRef::to(cluster))),
+    }
+}
+
+fn prepare<'a>(call: &'a Call, cluster: Option<&Cluster>) -> Result<(FunctionName, Prepared<'a>)> {
+    call.patch().map_or(Ok(()), Patch::check).map_err(|wrong| fail(Reason::Option(wrong)))?;
+    let name =
+        call.function_name().map_err(|source| fail(Reason::Function { index: 0, source }))?;
+    let lifting = &mut Lifting::new(Some(LIFTED_BYTES_MIN));
+    let prepared = Prepared::new(call, cluster, lifting, &KeepAlives::default(), None);
+    Ok((name, prepared.map_err(fail)?))
+}
+
+/// Calls a function from the task of this thread.
+fn send_from_task(call: &Call) -> Result<Arc<Promise>> {
+    let (name, prepared) = prepare(call, None)?;
+    let tag = argument_tag(0, prepared.stand_ins());
+    let cut = Cut::of_one((call.codec().byte(), tag), prepared.strings(), call.needs());
+    let arrays = mention::arrays(call.named().iter().map(|named| &named.mapping));
+    let (spec, context) = (call.spec(name, Vec::new()), Bytes::new());
+    let shared = call.patch().and_then(Patch::call);
+    let number = shared.and_then(OnceLock::get).copied();
+    let called = Called { call: number, spec, context, cut, arrays };
+    let (promise, number) = calls::submit(called, call.entry).map_err(home::not_here)?;
+    if let Some(shared) = shared {
+        shared.get_or_init(|| number);
+    }
+    Ok(promise)
 }
 
 impl Cluster {
     /// Sends a call.
-    pub(super) fn send(&self, call: &Encoded<'_>) -> Result<Arc<Promise>> {
+    pub(super) fn send(&self, call: &Call) -> Result<Arc<Promise>> {
         let (session, data) = (self.session(), self.data());
-        for named in call.needs {
-            let theirs = named.promise.cluster();
-            if theirs != data.cluster() && theirs != Default::default() {
-                let (execution, cluster) = (named.promise.of().task, theirs);
-                return Err(Error::new(ErrorKind::OtherExecution { execution, cluster }));
-            }
-        }
         if let Purpose::Attach(job) = session.purpose() {
             return Err(Error::new(ErrorKind::OthersJob { job }));
         }
-        call.named.iter().try_for_each(|named| data.provide(&named.mapping))?;
-        let lifted = match call.arguments.bytes() > LIFTED_BYTES_MIN {
-            true => {
-                Some(Lifting::new(Some(LIFTED_BYTES_MIN)).lift(data, call.arguments, call.entry)?)
-            }
-            false => None,
-        };
-        let long: Vec<BlobRef> = lifted.iter().flat_map(Lifted::references).collect();
-        let held = lifted.as_ref().map_or(&[][..], |lifted| &lifted.keep_alives);
-        session.entrust(call.named, (&long, held))?;
-        let is_told = data.data_plane().is_some() && (!call.named.is_empty() || lifted.is_some());
-        let maps = is_told.then(|| ChunkNeeds::of(call.named, long));
-        let mut keep_alives: Vec<KeepAlive> =
-            call.named.iter().map(|named| Arc::clone(&named.mapping) as _).collect();
-        let (mut stand_ins, mut stored_bytes) = (call.arguments.stand_ins(), 0);
-        let strings: Vec<&[u8]> = match &lifted {
-            Some(lifted) => {
-                keep_alives.extend(lifted.keep_alives.iter().cloned());
-                (stand_ins, stored_bytes) = (lifted.which, lifted.stored_bytes / STORED_SHARE);
-                lifted.strings.iter().map(|string| &**string).collect()
-            }
-            None => call.arguments.iter().collect(),
-        };
-        let entry = call.entry;
-        let name = call.function()?;
-        let key = BatchKey { entry, patch: call.patch.cloned() };
+        let (name, mut prepared) = prepare(call, Some(self))?;
+        let keep_alives = std::mem::take(&mut prepared.keep_alives);
+        let maps = prepared.maps.take().filter(|_| !keep_alives.is_empty());
         let submission = Submission {
-            key: &key,
-            codec: call.arguments.codec().byte(),
-            tag: argument_tag(0, stand_ins),
-            strings: &strings,
-            needs: call.needs,
+            key: &BatchKey { entry: call.entry, patch: call.patch().cloned() },
+            codec: call.codec().byte(),
+            tag: argument_tag(0, prepared.stand_ins()),
+            strings: &prepared.strings().collect::<Vec<_>>(),
+            needs: call.needs(),
             maps,
-            stored_bytes,
+            stored_bytes: prepared.stored_bytes(),
         };
         let (home, of_cluster) = (Arc::clone(session), data.cluster());
         let make = |task| {
@@ -223,7 +225,7 @@ impl Cluster {
                 cluster: of_cluster,
                 home,
                 returns: None,
-                function: Some(entry),
+                function: Some(call.entry),
                 origin: None,
                 flattens: false,
                 counted: true,
@@ -231,17 +233,7 @@ impl Cluster {
             })
         };
         let spec = || call.spec(name, surroundings::environment(data.data_plane().is_some()));
-        session.take_call(submission, keep_alives, spec, make).map_err(|untaken| match untaken {
-            SubmitRefusal::Ended(end) => {
-                error_of_end(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed))
-            }
-            SubmitRefusal::TooManyNamed { named, limit } => {
-                Error::new(ErrorKind::TooManyNamed { function: entry.label(), named, limit })
-            }
-            SubmitRefusal::TooLong { bytes, limit } => {
-                let what = format!("the call of {}: its arguments", entry.label());
-                fail(Reason::TooLarge { what, bytes, limit })
-            }
-        })
+        let taken = session.take_call(submission, keep_alives, spec, make);
+        taken.map_err(|end| error_of_end(&end).unwrap_or_else(|| Error::new(ErrorKind::Closed)))
     }
 }

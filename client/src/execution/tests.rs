@@ -15,7 +15,7 @@ use crate::{Cause, Parallel, call, delayed};
 
 /// A handle on a task that nobody knows, of a cluster that nobody is connected to.
 pub(crate) fn unknown<R>(task: TaskId) -> Execution<R> {
-    Execution::of_promise(&Promise::new(Beginning {
+    Execution::of(Untyped::of_promise(&Promise::new(Beginning {
         of: Awaited { task, follow: false },
         cluster: ClusterId([1; 16]),
         home: home::nowhere(),
@@ -25,7 +25,7 @@ pub(crate) fn unknown<R>(task: TaskId) -> Execution<R> {
         flattens: false,
         counted: false,
         comes: false,
-    }))
+    })))
 }
 
 fn add(a: u64, b: u64) -> u64 {
@@ -290,7 +290,7 @@ fn a_handle_that_was_written_is_found_again() {
 fn what_a_session_leaves_open_ends_with_it() {
     let cluster = stuck();
     let one = cluster.submit(delayed(add)(1, 2)).unwrap();
-    let own = Execution::<u64>::of_promise(&one.promise);
+    let own = Execution::<u64>::of(Untyped::of_promise(&one.untyped.promise));
     drop((one, cluster));
     let text = own.result().unwrap_err().to_string();
     assert!(text.contains("cannot be had"), "{text}");

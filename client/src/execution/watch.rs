@@ -9,7 +9,7 @@ use allhands_session::promise::Promise;
 use allhands_session::promise::once::Waiter;
 
 use super::outcome::block;
-use super::{Execution, within};
+use super::{Execution, home};
 use crate::error::Result;
 
 /// A set of executions, each with a number. Any thread may change the set, but only one may wait at a time.
@@ -26,9 +26,9 @@ struct State {
 impl Watch {
     /// Makes [`wait`](Self::wait) return `number` when `execution` has ended.
     pub fn add<R>(&self, number: u64, execution: &Execution<R>) {
-        self.state().open.insert(number, Arc::clone(&execution.promise));
+        self.state().open.insert(number, Arc::clone(&execution.untyped.promise));
         let state = Arc::downgrade(&self.0);
-        execution.promise.tell(Waiter::Run(Box::new(move || {
+        execution.untyped.promise.tell(Waiter::Run(Box::new(move || {
             if let Some(watch) = state.upgrade().map(Self)
                 && watch.remove(number)
             {
@@ -64,7 +64,7 @@ impl Watch {
             state.waker = state.ended.is_empty().then(|| waker.clone());
             Some(std::mem::take(&mut state.ended)).filter(|ended| !ended.is_empty())
         };
-        block(open, deadline, ended).map_err(within::not_here)
+        block(open, deadline, ended).map_err(home::not_here)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {

@@ -36,7 +36,8 @@ use crate::function::judge::{self, Judge, RetryWhen};
 use crate::function::registry::{Task, known};
 use crate::function::{Args, BadArgument, Function, NoCapture, Ret};
 use crate::payload::{
-    Codec, check_round_trip, encode, error_text, kind_status, needs_names, shape_digest,
+    Codec, DecodeError, Encode, check_round_trip, encoder, error_text, kind_status, needs_names,
+    shape_digest, stand_ins_text,
 };
 use crate::source::Digest;
 
@@ -194,6 +195,37 @@ impl Entry {
     }
 }
 
+impl Entry {
+    /// The function's display name: the task's name, or else its path. A closure also gets its file and line.
+    pub(crate) fn label(&'static self) -> String {
+        let known = known(self);
+        if let Some(task) = known.task() {
+            return task.name.to_owned();
+        }
+        let path = self.type_name();
+        match known.place() {
+            Some(place) if path.contains("{{closure}}") => {
+                format!("{path} ({}:{})", place.file(), place.line())
+            }
+            _ => path.to_owned(),
+        }
+    }
+
+    /// Formats encoded arguments in parentheses, without the cache key. `stand_ins` has a bit for each stand-in.
+    pub(crate) fn text(&self, codec: Codec, args: &[&[u8]], stand_ins: u8) -> String {
+        let args = &args[..args.len().min(usize::from(self.arity()))];
+        match stand_ins {
+            0 => self.debug_text(codec, args),
+            _ => stand_ins_text(args, stand_ins),
+        }
+    }
+
+    /// The `#[task]` on the function.
+    pub(crate) fn task(&'static self) -> Option<&'static Task> {
+        known(self).task()
+    }
+}
+
 impl std::fmt::Debug for Entry {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "Entry({}, {} arguments)", self.type_name(), self.arity)
@@ -311,24 +343,34 @@ fn write<R>(entry: &'static Entry, codec: Codec, value: &R, out: &mut Vec<u8>) -
 where
     R: Serialize + DeserializeOwned,
 {
-    let start = out.len();
-    // Collect the executions and arrays that the result refers to: the executor reports them with the outcome.
-    let encoded = named::during(0, || mention::during(|| encode(codec, value, out)));
-    if let Err(error) = encoded {
-        out.truncate(start);
-        return CallStatus::BadResult { message: error.to_string() };
-    }
-    if known(entry).is_first_result()
-        && let Err(error) = check_round_trip::<R>(codec, &out[start..])
-    {
-        out.truncate(start);
-        return CallStatus::BadResult { message: error.to_string() };
+    let (start, encode) = (out.len(), &encoder(value));
+    if let Err(message) = append(entry, codec, encode, check_round_trip::<R>, out) {
+        return CallStatus::BadResult { message };
     }
     let status = kind_status(value);
     if status == CallStatus::Failed {
         said::note(|| error_text(codec, value, &out[start..]));
     }
     status
+}
+
+/// Appends a result to `out`, or nothing. The first result of a function is read back with `check`.
+fn append(
+    entry: &'static Entry,
+    codec: Codec,
+    encode: Encode<'_>,
+    check: fn(Codec, &[u8]) -> Result<(), DecodeError>,
+    out: &mut Vec<u8>,
+) -> Result<(), String> {
+    let start = out.len();
+    // Collect the executions and arrays that the result refers to: the executor reports them with the outcome.
+    let appended = match named::during(0, || mention::during(|| encode(codec, out))) {
+        Ok(()) if known(entry).is_first_result() => {
+            check(codec, &out[start..]).map_err(|error| error.to_string())
+        }
+        encoded => encoded.map_err(|error| error.to_string()),
+    };
+    appended.inspect_err(|_| out.truncate(start))
 }
 
 /// Lets `#[task]` detect whether the future of an `async fn` is `Send`. If it is, `begin` resolves to the inherent

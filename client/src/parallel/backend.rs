@@ -15,7 +15,7 @@ use allhands_session::session::inbox::{Inbox, Mail, Wanted};
 use allhands_session::session::outbox::{Notify, Outbox};
 
 use super::Options;
-use super::call::Call;
+use super::run::Run;
 use crate::cluster::Cluster;
 use crate::error::{Finished, RunError};
 
@@ -52,6 +52,11 @@ impl Backend {
         self.cluster.is_none()
     }
 
+    /// The cluster. `None` in a task.
+    pub(super) const fn cluster(&self) -> Option<&Cluster> {
+        self.cluster.as_ref()
+    }
+
     /// The store for arrays and long arguments. `None` in a task: its arrays come from its worker, where its calls find
     /// them too.
     pub(super) fn data(&self) -> Option<&Data> {
@@ -74,7 +79,7 @@ impl Backend {
     }
 }
 
-impl<R> Call<R> {
+impl Run {
     /// Whether the call is over. A task gets outcomes only while it waits, so it waits briefly here.
     pub(crate) fn has_ended(&self) -> bool {
         if self.backend.is_task() && !self.is_over() {

@@ -9,8 +9,11 @@ use allhands_session::session::inbox::Wanted;
 use futures_util::Stream;
 
 use crate::error::{Finished, Reason, RunError, TaskError};
+use crate::parallel::gather::conclude;
+use crate::parallel::sink::{Collector, Sink};
 use crate::parallel::stream::Outcomes;
-use crate::parallel::{FailFast, OnError, conclude};
+use crate::parallel::{FailFast, OnError};
+use crate::payload::{Decoder, result_of};
 use crate::progress::Display;
 
 /// Calls that run in the background, from [`Parallel::start`](crate::Parallel::start).
@@ -42,14 +45,19 @@ pub struct Batch<R, M = FailFast> {
 
 enum Stage<R> {
     /// On a cluster.
-    Sent(Box<Outcomes<R>>),
+    Sent(Box<Outcomes>, Decoder<R>),
     /// The batch ran on the caller's thread. Holds the next outcome's index, and the remaining outcomes.
     Ran(usize, std::vec::IntoIter<Result<R, TaskError>>),
 }
 
 impl<R, M: OnError> Batch<R, M> {
-    pub(crate) fn sent(outcomes: Outcomes<R>, mode: M, display: Option<Display>) -> Self {
-        Self::new(Stage::Sent(Box::new(outcomes)), mode, display)
+    pub(super) fn sent(
+        outcomes: Box<Outcomes>,
+        decoder: Decoder<R>,
+        mode: M,
+        display: Option<Display>,
+    ) -> Self {
+        Self::new(Stage::Sent(outcomes, decoder), mode, display)
     }
 
     pub(crate) fn ran(outcomes: Vec<Result<R, TaskError>>, mode: M) -> Self {
@@ -66,23 +74,23 @@ impl<R, M: OnError> Batch<R, M> {
     /// # Errors
     /// As for [`run`](crate::Parallel::run), or outcomes were already taken from the stream.
     pub fn wait(mut self) -> Result<M::Out<R>, RunError> {
-        let mut outcomes = match self.stage {
-            Stage::Sent(outcomes) => outcomes,
+        let (mut outcomes, decoder) = match self.stage {
+            Stage::Sent(outcomes, decoder) => (outcomes, decoder),
             Stage::Ran(at, outcomes) => return ended::<R, M>(at, outcomes),
         };
         outcomes.hold();
         while !outcomes.collect() {
             let patience = self.display.as_ref().map(Display::patience);
-            drop(outcomes.call.wait(Wanted::Outcome, patience));
-            outcomes.call.show(&mut self.display);
+            drop(outcomes.run.wait(Wanted::Outcome, patience));
+            outcomes.run.show(&mut self.display);
         }
-        concluded::<R, M>(*outcomes, self.display)
+        concluded::<R, M>(*outcomes, decoder, self.display)
     }
 
     /// Whether the batch has ended, so that `wait` would return at once.
     pub fn is_finished(&self) -> bool {
         match &self.stage {
-            Stage::Sent(outcomes) => outcomes.call.has_ended(),
+            Stage::Sent(outcomes, _) => outcomes.run.has_ended(),
             Stage::Ran(..) => true,
         }
     }
@@ -91,7 +99,7 @@ impl<R, M: OnError> Batch<R, M> {
 impl<R, M> std::fmt::Debug for Batch<R, M> {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(match &self.stage {
-            Stage::Sent(_) => "Batch(on a cluster)",
+            Stage::Sent(..) => "Batch(on a cluster)",
             Stage::Ran(..) => "Batch(ran in the caller's thread)",
         })
     }
@@ -105,20 +113,33 @@ fn ended<R, M: OnError>(
     if at > 0 {
         return Err(taken_before());
     }
-    let tasks = outcomes.len();
-    M::collect(outcomes, tasks).map_err(RunError::from)
+    let mut out = M::with_capacity(outcomes.len());
+    for outcome in outcomes {
+        M::push(&mut out, outcome)?;
+    }
+    Ok(out)
 }
 
 fn concluded<R, M: OnError>(
-    outcomes: Outcomes<R>,
+    outcomes: Outcomes,
+    decoder: Decoder<R>,
     display: Option<Display>,
 ) -> Result<M::Out<R>, RunError> {
-    outcomes.call.show_end(display);
+    let mut all = Collector::<R, M>::new(decoder);
+    read_all(outcomes, display, &mut all).map(|()| all.out)
+}
+
+fn read_all(
+    outcomes: Outcomes,
+    display: Option<Display>,
+    sink: &mut dyn Sink,
+) -> Result<(), RunError> {
+    outcomes.run.show_end(display);
     if outcomes.has_begun() {
         return Err(taken_before());
     }
-    let (call, arrived) = outcomes.into_rest();
-    conclude::<M, R>(&call, arrived).map_err(|(error, _)| error)
+    let (run, arrived) = outcomes.into_rest();
+    conclude(&run, arrived, sink)
 }
 
 fn taken_before() -> RunError {
@@ -137,7 +158,7 @@ impl<R, M: OnError> IntoFuture for Batch<R, M> {
     type IntoFuture = Collected<R, M>;
 
     fn into_future(mut self) -> Collected<R, M> {
-        if let Stage::Sent(outcomes) = &mut self.stage {
+        if let Stage::Sent(outcomes, _) = &mut self.stage {
             outcomes.hold();
         }
         Collected(Some(self))
@@ -157,10 +178,10 @@ impl<R, M: OnError> Future for Collected<R, M> {
     type Output = Result<M::Out<R>, RunError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        if let Some(Batch { stage: Stage::Sent(outcomes), display, .. }) = &mut self.0 {
+        if let Some(Batch { stage: Stage::Sent(outcomes, _), display, .. }) = &mut self.0 {
             while !outcomes.collect() {
-                outcomes.call.show(display);
-                if outcomes.call.wake_at(Wanted::Outcome, context.waker()) {
+                outcomes.run.show(display);
+                if outcomes.run.wake_at(Wanted::Outcome, context.waker()) {
                     return Poll::Pending;
                 }
             }
@@ -169,7 +190,7 @@ impl<R, M: OnError> Future for Collected<R, M> {
             return Poll::Ready(Err(awaited_before()));
         };
         Poll::Ready(match batch.stage {
-            Stage::Sent(outcomes) => concluded::<R, M>(*outcomes, batch.display),
+            Stage::Sent(outcomes, decoder) => concluded::<R, M>(*outcomes, decoder, batch.display),
             Stage::Ran(at, outcomes) => ended::<R, M>(at, outcomes),
         })
     }
@@ -184,16 +205,16 @@ impl<R, M: OnError> Stream for Batch<R, M> {
         }
         let Self { stage, display, .. } = &mut *self;
         let next = match stage {
-            Stage::Sent(outcomes) => loop {
-                outcomes.call.show(display);
-                if let Some(outcome) = outcomes.next() {
-                    break Some(outcome);
+            Stage::Sent(outcomes, decoder) => loop {
+                outcomes.run.show(display);
+                if let (Some((index, read)), value) = decoder.lend(|decode| outcomes.next(decode)) {
+                    break Some((index, result_of(read, value)));
                 }
                 if outcomes.is_done() {
-                    outcomes.call.show_end(display.take());
+                    outcomes.run.show_end(display.take());
                     break None;
                 }
-                if outcomes.call.wake_at(Wanted::Outcome, context.waker()) {
+                if outcomes.run.wake_at(Wanted::Outcome, context.waker()) {
                     return Poll::Pending;
                 }
             },

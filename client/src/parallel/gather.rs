@@ -1,14 +1,18 @@
 //! `run`: sends all calls, keeps all outcomes, and decodes them in order at the end.
 //!
 //! The caller is not woken for every segment: only when the window has room again, when a failure ends the call, and at
-//! the end. `run_async` differs only in how it waits.
+//! the end. `run_async` differs only in how it waits, and `start` leaves the outcomes to a [`Batch`](super::batch::Batch).
 
-use allhands_session::session::inbox::{Arrived, Mail, Wanted};
+use allhands_session::session::inbox::{Arrived, Wanted};
 
-use super::OnError;
-use super::call::{Added, Call};
-use crate::error::{Reason, RunError};
-use crate::function::delayed::Delayed;
+use super::fail;
+use super::inline::{DoneSegments, Inline};
+use super::run::{Added, Plan, Run};
+use super::sink::Sink;
+use super::stream::Outcomes;
+use crate::error::{Reason, RunError, TaskError};
+use crate::function::call::{Source, Validated};
+use crate::indices::IndexRun;
 use crate::progress::Display;
 
 /// The most argument bytes in flight for one call. It equals a session's limit on uncommitted bytes, so that one call
@@ -18,120 +22,248 @@ pub(super) const WINDOW_BYTES: usize = 16 << 20;
 /// After the window was full, the caller resumes when a quarter is free: one wake-up for many segments.
 const ROOM_BYTES: usize = WINDOW_BYTES / 4;
 
-/// Sends `calls` as the window allows. Returns when all are sent, or the call is over.
-pub(super) fn give_all<R>(
-    call: &mut Call<R>,
-    calls: impl Iterator<Item = Delayed<R>>,
-    window: Window,
-    display: &mut Option<Display>,
-) -> Result<(), Reason> {
-    let mut calls = calls.fuse();
-    while let Some(pause) = give_some(call, &mut calls, window)? {
-        call.show(display);
-        if let Pause::Full(wanted) = pause {
-            wait(call, wanted, display);
-        }
-    }
-    Ok(())
+/// Runs all calls, and gives their outcomes to `sink`.
+pub(super) fn run(
+    plan: Plan<'_>,
+    source: &mut dyn Source,
+    sink: &mut dyn Sink,
+) -> Result<(), RunError> {
+    let mut gather = Gather::open(plan, source, true)?;
+    gather.send_all(source);
+    gather.wait(Wanted::End);
+    gather.finish(source, sink)
 }
 
-/// The async form of [`give_all`].
-pub(super) async fn give_all_async<R>(
-    call: &mut Call<R>,
-    calls: impl Iterator<Item = Delayed<R>>,
+/// A `Parallel` that sends all its calls before any outcome is read.
+pub(super) struct Gather {
+    place: Place,
+    calls: Validated,
     window: Window,
-    display: &mut Option<Display>,
-) -> Result<(), Reason> {
-    let mut calls = calls.fuse();
-    while let Some(pause) = give_some(call, &mut calls, window)? {
-        call.show(display);
-        match pause {
-            Pause::Yield => tokio::task::yield_now().await,
-            Pause::Full(wanted) => call.until(wanted).await,
-        }
-    }
-    Ok(())
+    display: Option<Display>,
+    /// Why a call could not be sent.
+    refused: Option<Reason>,
+}
+
+/// Where the calls run.
+enum Place {
+    /// There are no calls.
+    Nowhere,
+    /// In this thread, when the outcomes are read. It ends after so many failures.
+    Inline(Box<Inline>, Option<u32>),
+    Cluster(Box<Run>),
 }
 
 /// Why sending pauses.
-enum Pause {
+pub(super) enum Pause {
     /// A segment was sent. The caller may show progress, or let other futures run.
     Yield,
     /// The window is full until this condition is met.
     Full(Wanted),
 }
 
+impl Gather {
+    /// With `hold`, the outcomes stay in the inbox until [`finish`](Self::finish).
+    pub(super) fn open(
+        plan: Plan<'_>,
+        source: &mut dyn Source,
+        hold: bool,
+    ) -> Result<Self, RunError> {
+        let Plan { options, stop_after, .. } = plan;
+        options.check(stop_after).map_err(fail)?;
+        let calls = Validated::new(source, options.cluster.clone(), options.inline());
+        let total = calls.left(source);
+        let place = match total {
+            _ if calls.inline() => {
+                Place::Inline(Box::new(Inline::new(plan)), stop_after.filter(|_| hold))
+            }
+            Some(0) => Place::Nowhere,
+            _ => Place::Cluster(Box::new(Run::open(plan, hold)?)),
+        };
+        let window =
+            Window { tasks: options.pre_dispatch.filter(|_| hold), until_committed: !hold };
+        Ok(Self { place, calls, window, display: options.display(total), refused: None })
+    }
+
+    /// Sends the calls as the window allows. Returns when all are sent, or the call is over.
+    pub(super) fn send_all(&mut self, source: &mut dyn Source) {
+        while let Some(pause) = self.send_some(source) {
+            if let Pause::Full(wanted) = pause {
+                self.wait(wanted);
+            }
+        }
+    }
+
+    /// Sends calls until the next pause. Returns `None` when all are sent, or the call is over.
+    pub(super) fn send_some(&mut self, source: &mut dyn Source) -> Option<Pause> {
+        let Place::Cluster(run) = &mut self.place else { return None };
+        let sent = send_some(run, &mut self.calls, source, self.window);
+        let pause = sent.map_err(|reason| self.refused = Some(reason)).ok()??;
+        run.show(&mut self.display);
+        Some(pause)
+    }
+
+    /// Waits until `wanted` is met, or the call is over.
+    fn wait(&mut self, wanted: Wanted) {
+        let (Place::Cluster(run), None) = (&self.place, &self.refused) else { return };
+        loop {
+            let mail = run.wait(wanted, self.display.as_ref().map(Display::patience));
+            let come = mail.has(wanted, run.inbox.rules());
+            drop(mail);
+            run.show(&mut self.display);
+            if come {
+                return;
+            }
+        }
+    }
+
+    /// Completes when sending can go on.
+    pub(super) async fn pause(&mut self, pause: Pause) {
+        match (pause, &self.place) {
+            (Pause::Full(wanted), Place::Cluster(run)) => run.until(wanted).await,
+            _ => tokio::task::yield_now().await,
+        }
+    }
+
+    /// Completes when the call is over.
+    pub(super) async fn end(&mut self) {
+        let (Place::Cluster(run), None) = (&self.place, &self.refused) else { return };
+        while !run.is_over() {
+            let wanted = match self.display {
+                // Wake for each outcome, to update the display.
+                Some(_) => Wanted::Finished(run.inbox.mail().finished + 1),
+                None => Wanted::End,
+            };
+            run.until(wanted).await;
+            run.show(&mut self.display);
+        }
+    }
+
+    /// The outcomes of calls that were all sent to a cluster, and their display. Otherwise this is returned, to be finished.
+    #[expect(clippy::result_large_err, reason = "it is no error")]
+    pub(super) fn into_stream(self) -> Result<(Box<Outcomes>, Option<Display>), Self> {
+        match self {
+            Self { place: Place::Cluster(run), refused: None, display, .. } => {
+                Ok((Box::new(Outcomes::new(*run, false)), display))
+            }
+            other => Err(other),
+        }
+    }
+
+    /// Gives all outcomes to `sink`. If a function's own `Err` ends the call, that is the last value.
+    pub(super) fn finish(
+        mut self,
+        source: &mut dyn Source,
+        sink: &mut dyn Sink,
+    ) -> Result<(), RunError> {
+        let (mut inline, stop_after) = match self.place {
+            Place::Nowhere => return Ok(()),
+            Place::Inline(inline, stop_after) => (inline, stop_after),
+            Place::Cluster(run) => {
+                let arrived = std::mem::take(&mut run.inbox.mail().arrived);
+                if let Some(reason) = self.refused {
+                    return Err(RunError::new(reason, run.finished(arrived)));
+                }
+                run.show_end(self.display);
+                return conclude(&run, arrived.into(), sink);
+            }
+        };
+        let (mut done, mut failures, mut first) = (DoneSegments::new(), 0, None);
+        while let Some(call) = self.calls.next(source) {
+            let codec = call.codec();
+            match inline.run(call, &mut |codec, bytes| sink.push_value(codec, bytes)) {
+                Err(reason) => return Err(RunError::new(reason, done.finish())),
+                Ok(Ok(())) => {
+                    let (bytes, named) = inline.encoded();
+                    done.push(codec, bytes, named);
+                }
+                Ok(Err(error)) => {
+                    done.skip();
+                    failures += 1;
+                    let first = first.get_or_insert_with(|| error.clone());
+                    if stop_after.is_some_and(|most| failures >= u64::from(most)) {
+                        return Err(RunError::new(
+                            stopped(failures == 1, failures, first.clone()),
+                            done.finish(),
+                        ));
+                    }
+                    sink.push_error(error)?;
+                }
+            }
+            if let Some(display) = &mut self.display {
+                display.show(inline.given as u64, failures);
+            }
+        }
+        if let Some(display) = self.display {
+            display.finish(inline.given as u64, failures);
+        }
+        Ok(())
+    }
+}
+
 /// Sends calls until the next pause. Returns `None` when all are sent, or the call is over.
-fn give_some<R>(
-    call: &mut Call<R>,
-    calls: &mut impl Iterator<Item = Delayed<R>>,
+fn send_some(
+    run: &mut Run,
+    calls: &mut Validated,
+    source: &mut dyn Source,
     window: Window,
 ) -> Result<Option<Pause>, Reason> {
-    if call.look() {
-        call.seal();
+    if run.look() {
+        run.seal();
         return Ok(None);
     }
-    while let Some(next) = calls.next() {
-        let last = call.given == 0 && calls.size_hint().1 == Some(0);
-        if call.give(next, last)? == Added::Stopped {
+    while let Some(next) = &mut calls.next(source) {
+        let last = run.given == 0 && calls.left(source) == Some(0);
+        if run.give(next, last)? == Added::Stopped {
             break;
         }
-        let told = call.has_told();
+        let told = run.has_told();
         let full = match window.tasks {
-            Some(tasks) => call.given as u64 >= call.seen + tasks as u64,
+            Some(tasks) => run.given as u64 >= run.seen + tasks as u64,
             None => told,
         };
         if full
-            && let Some(wanted) = window.overrun(call)
-            && !is_short_of_a_range(call)
+            && let Some(wanted) = window.overrun(run)
+            && !is_short_of_a_range(run)
         {
-            call.flush();
-            let wanted = call.complete_ranges().map_or(wanted, Wanted::Finished);
+            run.flush();
+            let wanted = run.complete_ranges().map_or(wanted, Wanted::Finished);
             return Ok(Some(Pause::Full(wanted)));
         }
         if told {
             return Ok(Some(Pause::Yield));
         }
     }
-    call.seal();
+    run.seal();
     Ok(None)
 }
 
-/// Whether fewer tasks are in flight than [`Call::least_ahead`] requires.
+/// Whether fewer tasks are in flight than [`Run::least_ahead`] requires.
 #[cold]
-fn is_short_of_a_range<R>(call: &Call<R>) -> bool {
-    let least = call.least_ahead() as u64;
-    least > 0 && call.given as u64 - call.inbox.mail().finished < least
-}
-
-/// The iterator's length, if its size hint is exact.
-pub(super) fn total_of<T>(calls: &impl Iterator<Item = T>) -> Option<u64> {
-    match calls.size_hint() {
-        (low, Some(high)) if low == high => Some(low as u64),
-        _ => None,
-    }
+fn is_short_of_a_range(run: &Run) -> bool {
+    let least = run.least_ahead() as u64;
+    least > 0 && run.given as u64 - run.inbox.mail().finished < least
 }
 
 /// How far the iterator is consumed ahead.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Window {
+struct Window {
     /// The most tasks in flight.
-    pub(super) tasks: Option<usize>,
+    tasks: Option<usize>,
     /// Count uncommitted bytes instead of unfinished ones. Used by `start`, which takes no outcomes while it sends.
-    pub(super) until_committed: bool,
+    until_committed: bool,
 }
 
 impl Window {
     /// The condition to wait for, if the window is full.
     #[cold]
-    fn overrun<R>(self, call: &Call<R>) -> Option<Wanted> {
+    fn overrun(self, run: &Run) -> Option<Wanted> {
         let (enough, wanted) = match self.tasks {
             // A quarter of a large window at a time, as with bytes.
             Some(tasks) => {
                 let ahead = tasks - (tasks / 4).max(1);
                 // The tasks of an incomplete range would never end.
-                let ahead = ahead.max(call.least_ahead().saturating_sub(1));
-                let wanted = Wanted::Finished(call.given.saturating_sub(ahead) as u64);
+                let ahead = ahead.max(run.least_ahead().saturating_sub(1));
+                let wanted = Wanted::Finished(run.given.saturating_sub(ahead) as u64);
                 (wanted, wanted)
             }
             None if self.until_committed => (
@@ -143,122 +275,90 @@ impl Window {
                 Wanted::PendingBelow(WINDOW_BYTES - ROOM_BYTES),
             ),
         };
-        (!call.inbox.mail().is_met(enough)).then_some(wanted)
+        (!run.inbox.mail().is_met(enough)).then_some(wanted)
     }
 }
 
-/// Waits until `wanted` is met, or the call is over.
-pub(super) fn wait<R>(call: &Call<R>, wanted: Wanted, display: &mut Option<Display>) {
-    loop {
-        let mail = call.wait(wanted, display.as_ref().map(Display::patience));
-        let come = mail.has(wanted, call.inbox.rules());
-        drop(mail);
-        call.show(display);
-        if come {
-            return;
-        }
-    }
+/// Why failures have ended a call.
+fn stopped(at_first: bool, failures: u64, first: TaskError) -> Reason {
+    if at_first { Reason::Task(first) } else { Reason::TooMany { failures, first } }
 }
 
-/// Waits for the end of a call, without blocking the thread.
-pub(super) async fn end<R>(call: &Call<R>, display: &mut Option<Display>) {
-    while !call.is_over() {
-        let wanted = match display {
-            // Wake for each outcome, to update the display.
-            Some(_) => Wanted::Finished(call.inbox.mail().finished + 1),
-            None => Wanted::End,
-        };
-        call.until(wanted).await;
-        call.show(display);
-    }
-}
-
-/// A call's error, and for `try_run` the `Err` value that caused it.
-pub(crate) type Failure<R> = (RunError, Option<R>);
-
-/// The result of a call that holds its outcomes. Either the call is over, or `given` says why a task could not be sent.
-pub(super) fn gathered<M: OnError, R>(
-    call: &Call<R>,
-    given: Result<(), Reason>,
-    display: Option<Display>,
-) -> Result<M::Out<R>, Failure<R>> {
-    let arrived = std::mem::take(&mut call.inbox.mail().arrived);
-    if let Err(reason) = given {
-        return Err((RunError::new(reason, call.finished(arrived)), None));
-    }
-    call.show_end(display);
-    conclude::<M, R>(call, arrived.into())
-}
-
-/// Decodes the result of a call that is over. `M` decides how failures are handled.
-pub(crate) fn conclude<M: OnError, R>(
-    call: &Call<R>,
+/// Gives the outcomes of a call that is over to `sink`. If a function's own `Err` has ended it, that is the only value.
+pub(super) fn conclude(
+    run: &Run,
     mut arrived: Vec<Arrived>,
-) -> Result<M::Out<R>, Failure<R>> {
-    if let Some(error) = call.cluster_error() {
-        return Err((RunError::new(Reason::Cluster(error), call.finished(arrived)), None));
-    }
-    let (stopped, failures) = {
-        let mail: &Mail = &call.inbox.mail();
-        (mail.is_stopped(call.inbox.rules()), mail.failures)
+    sink: &mut dyn Sink,
+) -> Result<(), RunError> {
+    let (is_stopped, failures) = {
+        let mail = run.inbox.mail();
+        (mail.is_stopped(run.inbox.rules()), mail.failures)
     };
-    if stopped && let Some((error, at, row)) = call.first_failure(&arrived) {
-        let value = call.outcome(at, row, error.index()).ok();
-        let reason = match call.inbox.rules().stop_after {
-            Some(1) => Reason::Task(error),
-            _ => Reason::TooMany { failures, first: error },
-        };
-        return Err((RunError::new(reason, call.finished(arrived)), value));
-    }
-    arrived.sort_unstable_by_key(|arrived| (arrived.part, arrived.range.start));
-    let collected = if let [part] = call.parts.as_slice() {
-        M::collect(in_order(call, part.indices.tasks(), &arrived), call.given)
+    let reason = if let Some(error) = run.cluster_error() {
+        Reason::Cluster(error)
+    } else if is_stopped && let Some((error, at, row)) = run.first_failure(&arrived) {
+        _ = run.read(at, row, error.index(), &mut |codec, bytes| sink.push_value(codec, bytes));
+        stopped(run.inbox.rules().stop_after == Some(1), failures, error)
     } else {
-        M::collect(from_parts(call, &arrived), call.given)
+        arrived.sort_unstable_by_key(|arrived| (arrived.part, arrived.range.start));
+        match read_in_order(run, &arrived, sink) {
+            Ok(()) => return Ok(()),
+            Err(error) => Reason::Task(error),
+        }
     };
-    collected.map_err(|error| (RunError::new(Reason::Task(error), call.finished(arrived)), None))
+    Err(RunError::new(reason, run.finished(arrived)))
 }
 
-/// The outcomes of a call of one part, from segments in order.
-fn in_order<'a, R>(
-    call: &'a Call<R>,
-    tasks: u32,
-    arrived: &'a [Arrived],
-) -> impl Iterator<Item = Result<R, crate::error::TaskError>> + 'a {
-    let starts = arrived.iter().map(|arrived| arrived.range.start).skip(1);
-    let gap = move |from: u32, to: u32| (from..to).map(move |task| Err(call.missing(0, task)));
-    let first = arrived.first().map_or(tasks, |arrived| arrived.range.start);
-    gap(0, first).chain(arrived.iter().zip(starts.chain([tasks])).flat_map(
-        move |(segment, next)| {
-            let range = segment.range;
-            let rows = (0..range.len())
-                .map(move |row| call.outcome(segment, row, (range.start + row) as usize));
-            rows.chain(gap(range.end, next))
-        },
-    ))
+/// Where the outcomes of neighbouring tasks are.
+enum Rows<'a> {
+    In(&'a Arrived),
+    /// Nowhere. The rows count from this task of this part.
+    Missing {
+        part: u32,
+        task: u32,
+    },
 }
 
-/// The outcomes of a call of several parts, put in the order of the call.
-fn from_parts<'a, R>(
-    call: &'a Call<R>,
-    arrived: &[Arrived],
-) -> impl Iterator<Item = Result<R, crate::error::TaskError>> + 'a {
-    let mut all = Vec::new();
-    all.resize_with(call.given, || None);
-    for segment in arrived {
-        let indices = &call.parts[segment.part as usize].indices;
-        for (row, index) in indices
-            .rows(segment.range.start..segment.range.end)
-            .into_iter()
-            .flat_map(|run| run.rows())
-        {
-            all[index] = Some(call.outcome(segment, row, index));
+/// Reads all outcomes in the order of the call. `arrived` is sorted by part and range.
+fn read_in_order(run: &Run, arrived: &[Arrived], sink: &mut dyn Sink) -> Result<(), TaskError> {
+    let (mut pieces, mut arrived) = (Vec::<(IndexRun, Rows<'_>)>::new(), arrived.iter().peekable());
+    for (part, batch) in (0..).zip(&run.parts) {
+        let mut task = 0;
+        loop {
+            let next = arrived.next_if(|arrived| arrived.part == part);
+            let gap = task..next.map_or_else(|| batch.indices.tasks(), |next| next.range.start);
+            if !gap.is_empty() {
+                pieces.extend(
+                    batch
+                        .indices
+                        .rows(gap)
+                        .into_iter()
+                        .map(|rows| (rows, Rows::Missing { part, task })),
+                );
+            }
+            let Some(next) = next else { break };
+            task = next.range.end;
+            pieces.extend(
+                batch
+                    .indices
+                    .rows(next.range.start..task)
+                    .into_iter()
+                    .map(|rows| (rows, Rows::In(next))),
+            );
         }
     }
-    for (number, part) in (0u32..).zip(&call.parts) {
-        for task in 0..part.indices.tasks() {
-            all[part.indices.index(task)].get_or_insert_with(|| Err(call.missing(number, task)));
+    pieces.sort_by_key(|(rows, _)| rows.index);
+    sink.reserve(run.given);
+    for (rows, place) in pieces {
+        for (row, index) in rows.rows() {
+            let read = match place {
+                Rows::In(arrived) => {
+                    run.read(arrived, row, index, &mut |codec, bytes| sink.push_value(codec, bytes))
+                }
+                Rows::Missing { part, task } => Err(run.missing(part, task + row)),
+            };
+            read.or_else(|error| sink.push_error(error))?;
         }
     }
-    all.into_iter().flatten()
+    Ok(())
 }

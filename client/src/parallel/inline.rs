@@ -18,15 +18,14 @@ use allhands_session::promise::named;
 use allhands_session::session::outcomes::Outcomes;
 use bytes::Bytes;
 
-use super::call::{MapContext, policy_of};
-use super::{OnError, Parallel};
+use super::run::{MapContext, Plan, policy_of};
 use crate::cluster::Cluster;
 use crate::error::{Finished, Reason, TaskError, TaskErrorKind};
 use crate::execution::fill;
-use crate::function::delayed::Delayed;
+use crate::function::call::Call;
 use crate::function::entry::{CallStatus, Entry};
 use crate::indices::IndexRun;
-use crate::payload::Codec;
+use crate::payload::{Codec, Decode};
 use crate::shared::put::inline_on;
 
 /// Runs tasks one after the other.
@@ -48,17 +47,13 @@ pub(super) struct Inline {
     cluster: Option<Cluster>,
 }
 
-/// A task's value, or its error. For `try_run`, the error comes with the `Err` value that caused it.
-pub(super) type Ran<R> = Result<R, (TaskError, Option<R>)>;
+/// A task's error, unless its value was decoded.
+type Ran = Result<(), TaskError>;
 
 impl Inline {
-    pub(super) fn new<M: OnError>(
-        parallel: &Parallel<M>,
-        errors_count: bool,
-        shared: MapContext,
-    ) -> Self {
+    pub(super) fn new(Plan { options, errors_count, shared, .. }: Plan<'_>) -> Self {
         panics::install();
-        let policy = parallel.options.policy.clone();
+        let policy = options.policy.clone();
         let batch = context::name_batch();
         Self {
             policy,
@@ -69,12 +64,12 @@ impl Inline {
             given: 0,
             out: Vec::new(),
             named: Vec::new(),
-            cluster: parallel.options.cluster.clone(),
+            cluster: options.cluster.clone(),
         }
     }
 
-    /// Runs a task, with the retries that its policy allows.
-    pub(super) fn run<R>(&mut self, mut call: Delayed<R>) -> Result<Ran<R>, Reason> {
+    /// Runs a task, with the retries that its policy allows. `decode` gets its result, also an `Err` that counts as a failure.
+    pub(super) fn run(&mut self, mut call: Call, decode: Decode<'_>) -> Result<Ran, Reason> {
         let index = self.given;
         self.given += 1;
         if let Some(source) = call.take_error() {
@@ -114,9 +109,9 @@ impl Inline {
                 // Inline calls are not forwarded: a returned execution is the value.
                 Ok(status @ (CallStatus::Done | CallStatus::Failed | CallStatus::Forwarded(_))) => {
                     let failed = self.errors_count && status == CallStatus::Failed;
-                    return Ok(self.read(&call, failed).map_err(|(kind, value)| {
-                        (self.error(&call, index, kind).at(None, None, tries), value)
-                    }));
+                    return Ok(self
+                        .read(call.codec(), failed, decode)
+                        .map_err(|kind| self.error(&call, index, kind).at(None, None, tries)));
                 }
                 Ok(CallStatus::BadArgument { position, message }) => {
                     return Ok(self.ended(
@@ -135,9 +130,9 @@ impl Inline {
     }
 
     /// Whether the call's `retry_when` predicate, if any, allows another try.
-    fn may_be_tried_again<R>(
+    fn may_be_tried_again(
         &self,
-        call: &Delayed<R>,
+        call: &Call,
         policy: &Policy,
         status: &Result<CallStatus, Cause>,
     ) -> bool {
@@ -145,7 +140,7 @@ impl Inline {
         when.is_none_or(|when| !judge::is_for_good(when.call(), call.codec(), status, &self.out))
     }
 
-    fn call<R>(&mut self, call: &Delayed<R>, policy: &Policy) -> Result<CallStatus, Cause> {
+    fn call(&mut self, call: &Call, policy: &Policy) -> Result<CallStatus, Cause> {
         self.out.clear();
         let filled = match call.needs() {
             [] => None,
@@ -153,7 +148,7 @@ impl Inline {
         };
         // This may itself run inside a task, whose context is restored below.
         let outer = context::swap(Some((self.shared.context.clone(), self.batch)));
-        let run = call.entry().call();
+        let run = call.entry.call();
         drop(mention::take());
         // Ignore the executions that the result names: the result does not leave this process.
         let (status, _) = named::gather(|| {
@@ -163,7 +158,7 @@ impl Inline {
                     let out = &mut self.out;
                     let mut run = |args: &[&[u8]]| panics::catch(|| run(call.codec(), args, out));
                     inline_on(self.cluster.as_ref(), || match &filled {
-                        None => call.encoded().with_slices(run),
+                        None => call.arguments.with_slices(run),
                         Some(filled) => {
                             let args: Vec<&[u8]> = filled.iter().map(|string| &**string).collect();
                             run(&args)
@@ -188,23 +183,22 @@ impl Inline {
     }
 
     /// Reads the result of the last task.
-    fn read<R>(&self, call: &Delayed<R>, failed: bool) -> Result<R, (TaskErrorKind, Option<R>)> {
-        match mapping::near(&self.named, || call.decode_result(call.codec(), &self.out)) {
-            Ok(value) if failed => {
-                let bytes = Bytes::copy_from_slice(&self.out);
-                Err((TaskErrorKind::failed(bytes, call.codec()), Some(value)))
+    fn read(&self, codec: Codec, failed: bool, decode: Decode<'_>) -> Result<(), TaskErrorKind> {
+        match mapping::near(&self.named, || decode(codec, &self.out)) {
+            Ok(()) if failed => {
+                Err(TaskErrorKind::failed(Bytes::copy_from_slice(&self.out), codec))
             }
-            Ok(value) => Ok(value),
-            Err(error) => Err((TaskErrorKind::Undecodable { message: error.to_string() }, None)),
+            Ok(()) => Ok(()),
+            Err(error) => Err(TaskErrorKind::Undecodable { message: error.to_string() }),
         }
     }
 
-    fn ended<R>(&self, call: &Delayed<R>, index: usize, cause: Cause, tries: u32) -> Ran<R> {
-        Err((self.error(call, index, TaskErrorKind::Ended(cause)).at(None, None, tries), None))
+    fn ended(&self, call: &Call, index: usize, cause: Cause, tries: u32) -> Ran {
+        Err(self.error(call, index, TaskErrorKind::Ended(cause)).at(None, None, tries))
     }
 
-    fn error<R>(&self, call: &Delayed<R>, index: usize, kind: TaskErrorKind) -> TaskError {
-        TaskError::new(index, self.shared.label(call.entry()), call.debug_text(), kind)
+    fn error(&self, call: &Call, index: usize, kind: TaskErrorKind) -> TaskError {
+        TaskError::new(index, self.shared.label(call.entry), call.debug_text(), kind)
     }
 }
 

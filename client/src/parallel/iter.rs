@@ -2,20 +2,22 @@
 //! Dropping it cancels the rest.
 
 use std::pin::Pin;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use allhands_session::session::inbox::Wanted;
 use allhands_store::scratch::room_bytes;
 use futures_util::Stream;
 
-use super::call::{Added, Call, MapContext};
-use super::gather::{WINDOW_BYTES, total_of};
+use super::gather::WINDOW_BYTES;
 use super::inline::Inline;
-use super::stream::{Outcomes, call_failed};
-use super::{OnError, Options, Parallel};
+use super::run::{Added, Plan, Run};
+use super::stream::{Outcomes, Taken, call_failed};
+use super::{Options, fail};
 use crate::error::{Reason, RunError, TaskError};
-use crate::function::delayed::{Delayed, Validated};
+use crate::function::call::{Source, Validated};
+use crate::function::delayed::{Calls, Delayed};
+use crate::payload::{Decode, result_of};
 use crate::progress::Display;
 
 /// The initial window, in tasks per slot: enough that no executor waits for its next task.
@@ -32,9 +34,52 @@ const ROOM_SMALL: u64 = 1 << 30;
 const LAP: Duration = Duration::from_millis(250);
 
 /// The outcomes of a call, one by one.
-pub(super) struct Results<R, I> {
-    engine: Engine<R>,
-    calls: Option<I>,
+pub(super) struct Results<R, I: Iterator> {
+    source: Calls<R, I>,
+    reader: Box<Reader>,
+}
+
+impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
+    pub(super) fn new(plan: Plan<'_>, calls: I, ordered: bool) -> Self {
+        let mut source = Calls::new(calls);
+        Self { reader: Reader::open(plan, &mut source, ordered), source }
+    }
+
+    /// The next outcome. With a `waker` it does not block.
+    #[inline]
+    fn poll(&mut self, waker: Option<&Waker>) -> Poll<Option<(usize, Result<R, TaskError>)>> {
+        let decoder = self.source.decoder();
+        let (next, value) =
+            decoder.lend(|decode| self.reader.poll(&mut self.source, decode, waker));
+        next.map(|next| next.map(|(index, read)| (index, result_of(read, value))))
+    }
+}
+
+impl<R, I: Iterator<Item = Delayed<R>>> Iterator for Results<R, I> {
+    type Item = (usize, Result<R, TaskError>);
+
+    #[inline]
+    fn next(&mut self) -> Option<Self::Item> {
+        match self.poll(None) {
+            Poll::Ready(next) => next,
+            Poll::Pending => unreachable!("without a waker it blocks"),
+        }
+    }
+}
+
+impl<R, I: Iterator<Item = Delayed<R>> + Unpin> Stream for Results<R, I> {
+    type Item = (usize, Result<R, TaskError>);
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.poll(Some(context.waker()))
+    }
+}
+
+/// [`Results`] in bytes.
+struct Reader {
+    engine: Engine,
+    /// `None` when no more calls are to be sent.
+    calls: Option<Validated>,
     display: Option<Display>,
     /// The number of errors yielded so far.
     failed: u64,
@@ -43,10 +88,10 @@ pub(super) struct Results<R, I> {
     over: bool,
 }
 
-enum Engine<R> {
+enum Engine {
     Inline(Box<Inline>),
     Cluster {
-        outcomes: Box<Outcomes<R>>,
+        outcomes: Box<Outcomes>,
         window: ReadAhead,
         /// Why a call could not be sent. This error is yielded last.
         refused: Option<Reason>,
@@ -54,37 +99,49 @@ enum Engine<R> {
     Failed(Option<Box<RunError>>),
 }
 
-/// The next outcome and its index, or `None` at the end.
-type Outcome<R> = Option<(usize, Result<R, TaskError>)>;
-
-enum Step<R> {
-    Next(Outcome<R>),
-    /// The next outcome is on its way.
-    Wait,
-}
-
-impl<R, I: Iterator<Item = Delayed<R>>> Results<R, Validated<R, I>> {
-    pub(super) fn new<M: OnError>(
-        parallel: &Parallel<M>,
-        calls: Validated<R, I>,
-        ordered: bool,
-    ) -> Self {
-        let engine = match Engine::new(parallel, calls.inline(), ordered) {
-            Ok(engine) => engine,
-            Err(error) => Engine::Failed(Some(Box::new(error))),
-        };
-        Self {
-            engine,
-            display: parallel.options.display(total_of(&calls)),
+impl Reader {
+    fn open(plan: Plan<'_>, source: &mut dyn Source, ordered: bool) -> Box<Self> {
+        let Plan { options, stop_after, .. } = plan;
+        let calls = Validated::new(source, options.cluster.clone(), options.inline());
+        let engine = Engine::new(plan, calls.inline(), ordered);
+        Box::new(Self {
+            engine: engine.unwrap_or_else(|error| Engine::Failed(Some(Box::new(error)))),
+            display: options.display(calls.left(source)),
             calls: Some(calls),
             failed: 0,
-            failures_left: parallel.mode.stop_after(),
+            failures_left: stop_after,
             over: false,
-        }
+        })
     }
-}
 
-impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
+    /// Gives the next value to `decode`. Without a `waker` it blocks until there is one.
+    fn poll(
+        &mut self,
+        source: &mut dyn Source,
+        decode: Decode<'_>,
+        waker: Option<&Waker>,
+    ) -> Poll<Option<Taken>> {
+        while !self.over {
+            if let Poll::Ready(next) = self.step(source, decode) {
+                return Poll::Ready(self.hand_out(next));
+            }
+            let Engine::Cluster { outcomes, .. } = &self.engine else { continue };
+            outcomes.run.show(&mut self.display);
+            match waker {
+                Some(waker) if outcomes.run.wake_at(Wanted::Outcome, waker) => {
+                    return Poll::Pending;
+                }
+                Some(_) => {}
+                None => drop(
+                    outcomes
+                        .run
+                        .wait(Wanted::Outcome, self.display.as_ref().map(Display::patience)),
+                ),
+            }
+        }
+        Poll::Ready(None)
+    }
+
     /// Updates the progress display, and finishes it at the end.
     fn show(&mut self) {
         match &self.engine {
@@ -100,64 +157,66 @@ impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
                 }
             }
             Engine::Cluster { outcomes, .. } if self.over => {
-                outcomes.call.show_end(self.display.take());
+                outcomes.run.show_end(self.display.take());
             }
-            Engine::Cluster { outcomes, .. } => outcomes.call.show(&mut self.display),
+            Engine::Cluster { outcomes, .. } => outcomes.run.show(&mut self.display),
         }
     }
 
     /// Advances as far as possible without waiting.
-    fn step(&mut self) -> Step<R> {
-        Step::Next(match &mut self.engine {
+    fn step(&mut self, source: &mut dyn Source, decode: Decode<'_>) -> Poll<Option<Taken>> {
+        Poll::Ready(match &mut self.engine {
             Engine::Failed(error) => error.take().map(|error| (0, Err(call_failed(0, *error)))),
-            Engine::Inline(inline) => self.calls.as_mut().and_then(Iterator::next).map(|call| {
-                let index = inline.given;
-                let ran = match inline.run(call) {
-                    Ok(ran) => ran.map_err(|(error, _)| error),
-                    Err(reason) => {
-                        self.over = true;
-                        Err(call_failed(index, RunError::new(reason, Default::default())))
-                    }
-                };
-                (index, ran)
-            }),
+            Engine::Inline(inline) => {
+                self.calls.as_mut().and_then(|calls| calls.next(source)).map(|call| {
+                    let index = inline.given;
+                    let ran = match inline.run(call, decode) {
+                        Ok(ran) => ran,
+                        Err(reason) => {
+                            self.over = true;
+                            Err(call_failed(index, fail(reason)))
+                        }
+                    };
+                    (index, ran)
+                })
+            }
             Engine::Cluster { outcomes, window, refused } => {
-                if let Some(outcome) = outcomes.next() {
-                    return Step::Next(Some(outcome));
+                if let Some(outcome) = outcomes.next(decode) {
+                    return Poll::Ready(Some(outcome));
                 }
-                if let Err(reason) = window.fill(outcomes, &mut self.calls) {
+                if let Err(reason) = window.fill(outcomes, &mut self.calls, source) {
                     // The earlier calls are in flight, and their outcomes come first.
                     *refused = Some(reason);
                     self.calls = None;
-                    outcomes.call.seal();
+                    outcomes.run.seal();
                 }
-                if let Some(outcome) = outcomes.next() {
-                    return Step::Next(Some(outcome));
+                if let Some(outcome) = outcomes.next(decode) {
+                    return Poll::Ready(Some(outcome));
                 }
-                let has_ended = outcomes.call.inbox.mail().is_over();
+                let has_ended = outcomes.run.inbox.mail().is_over();
                 if !outcomes.is_done() || self.calls.is_some() && !has_ended {
                     window.starved = true;
                     outcomes.make_room();
-                    outcomes.call.complete_ranges();
-                    return Step::Wait;
+                    outcomes.run.complete_ranges();
+                    return Poll::Pending;
                 }
                 // The call ended early. Calls that were never sent still get an outcome.
-                if window.has_ungiven(&mut self.calls) {
-                    let index = outcomes.call.given + window.ungiven;
+                if window.has_ungiven(&mut self.calls, source) {
+                    let index = outcomes.run.given + window.ungiven;
                     window.ungiven += 1;
-                    return Step::Next(Some((index, Err(outcomes.call.never_given(index)))));
+                    return Poll::Ready(Some((index, Err(outcomes.run.never_given(index)))));
                 }
-                let index = outcomes.call.given;
+                let index = outcomes.run.given;
                 refused.take().map(|reason| {
                     self.over = true;
-                    (index, Err(call_failed(index, RunError::new(reason, Default::default()))))
+                    (index, Err(call_failed(index, fail(reason))))
                 })
             }
         })
     }
 
     /// Counts an outcome that is yielded.
-    fn hand_out(&mut self, next: Outcome<R>) -> Outcome<R> {
+    fn hand_out(&mut self, next: Option<Taken>) -> Option<Taken> {
         match &next {
             Some((_, Ok(_))) => {}
             Some((_, Err(_))) => {
@@ -176,65 +235,17 @@ impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {
     }
 }
 
-impl<R, I: Iterator<Item = Delayed<R>>> Iterator for Results<R, I> {
-    type Item = (usize, Result<R, TaskError>);
-
-    #[inline]
-    fn next(&mut self) -> Option<Self::Item> {
-        while !self.over {
-            match self.step() {
-                Step::Next(next) => return self.hand_out(next),
-                Step::Wait => {
-                    let patience = self.display.as_ref().map(Display::patience);
-                    if let Engine::Cluster { outcomes, .. } = &self.engine {
-                        drop(outcomes.call.wait(Wanted::Outcome, patience));
-                        outcomes.call.show(&mut self.display);
-                    }
-                }
-            }
-        }
-        None
-    }
-}
-
-impl<R, I: Iterator<Item = Delayed<R>> + Unpin> Stream for Results<R, I> {
-    type Item = (usize, Result<R, TaskError>);
-
-    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        while !self.over {
-            match self.step() {
-                Step::Next(next) => return Poll::Ready(self.hand_out(next)),
-                Step::Wait => {
-                    let this = &mut *self;
-                    if let Engine::Cluster { outcomes, .. } = &this.engine {
-                        outcomes.call.show(&mut this.display);
-                        if outcomes.call.wake_at(Wanted::Outcome, context.waker()) {
-                            return Poll::Pending;
-                        }
-                    }
-                }
-            }
-        }
-        Poll::Ready(None)
-    }
-}
-
-impl<R> Engine<R> {
-    fn new<M: OnError>(
-        parallel: &Parallel<M>,
-        inline: bool,
-        ordered: bool,
-    ) -> Result<Self, RunError> {
-        let options = &parallel.options;
-        parallel.check().map_err(|reason| RunError::new(reason, Default::default()))?;
+impl Engine {
+    fn new(plan: Plan<'_>, inline: bool, ordered: bool) -> Result<Self, RunError> {
+        let options = plan.options;
+        options.check(plan.stop_after).map_err(fail)?;
         if inline {
-            let inline = Inline::new(parallel, false, MapContext::default());
-            return Ok(Self::Inline(Box::new(inline)));
+            return Ok(Self::Inline(Box::new(Inline::new(plan))));
         }
         // The consumer sees every outcome and decides; the cluster goes on until the iterator ends.
-        let call = Call::new(&parallel.collecting(), false, false, MapContext::default())?;
-        let window = ReadAhead::new(options, call.slots());
-        let outcomes = Box::new(Outcomes::new(call, ordered));
+        let run = Run::open(Plan { stop_after: None, ..plan }, false)?;
+        let window = ReadAhead::new(options, run.slots());
+        let outcomes = Box::new(Outcomes::new(run, ordered));
         Ok(Self::Cluster { outcomes, window, refused: None })
     }
 }
@@ -278,19 +289,21 @@ impl ReadAhead {
     }
 
     /// Consumes the next unsent call, and returns whether there was one.
-    fn has_ungiven(&mut self, calls: &mut Option<impl Iterator>) -> bool {
-        std::mem::take(&mut self.refused_one) || calls.as_mut().and_then(Iterator::next).is_some()
+    fn has_ungiven(&mut self, calls: &mut Option<Validated>, source: &mut dyn Source) -> bool {
+        std::mem::take(&mut self.refused_one)
+            || calls.as_mut().and_then(|calls| calls.next(source)).is_some()
     }
 
     /// Sends calls until the window is full.
-    fn fill<R, I: Iterator<Item = Delayed<R>>>(
+    fn fill(
         &mut self,
-        outcomes: &mut Outcomes<R>,
-        calls: &mut Option<I>,
+        outcomes: &mut Outcomes,
+        calls: &mut Option<Validated>,
+        source: &mut dyn Source,
     ) -> Result<(), Reason> {
-        let Some(source) = calls else { return Ok(()) };
-        if outcomes.call.inbox.mail().is_over() {
-            outcomes.call.seal();
+        let Some(unsent) = calls else { return Ok(()) };
+        if outcomes.run.inbox.mail().is_over() {
+            outcomes.run.seal();
             return Ok(());
         }
         self.grow(outcomes.taken);
@@ -299,31 +312,30 @@ impl ReadAhead {
             self.tasks = self.tasks.min(roomy.max(1));
         }
         let bytes = outcomes.bytes + {
-            let mail = outcomes.call.inbox.mail();
+            let mail = outcomes.run.inbox.mail();
             mail.arrived_bytes + mail.pending_bytes()
         };
         let mut full = bytes >= WINDOW_BYTES;
-        let call = &mut outcomes.call;
+        let run = &mut outcomes.run;
         loop {
-            let ahead = call.given - outcomes.taken;
-            if ahead >= call.least_ahead() && (full || ahead >= self.tasks) {
+            let ahead = run.given - outcomes.taken;
+            if ahead >= run.least_ahead() && (full || ahead >= self.tasks) {
                 break;
             }
-            let next = source.next();
-            let Some(next) = next else {
+            let Some(next) = &mut unsent.next(source) else {
                 *calls = None;
-                call.seal();
+                run.seal();
                 return Ok(());
             };
-            let last = call.given == 0 && source.size_hint().1 == Some(0);
-            if call.give(next, last)? == Added::Stopped {
+            let last = run.given == 0 && unsent.left(source) == Some(0);
+            if run.give(next, last)? == Added::Stopped {
                 self.refused_one = true;
-                call.seal();
+                run.seal();
                 return Ok(());
             }
-            full = call.has_told() && call.inbox.mail().pending_bytes() >= WINDOW_BYTES;
+            full = run.has_told() && run.inbox.mail().pending_bytes() >= WINDOW_BYTES;
         }
-        call.flush();
+        run.flush();
         Ok(())
     }
 

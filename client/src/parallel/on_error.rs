@@ -16,15 +16,16 @@ pub trait OnError: sealed::Sealed + Copy + Send + Sync + 'static {
     #[doc(hidden)]
     fn stop_after(self) -> Option<u32>;
 
-    /// Collects the outcomes of all tasks, in order.
+    /// Room for the outcomes of `tasks` tasks.
+    #[doc(hidden)]
+    fn with_capacity<R>(tasks: usize) -> Self::Out<R>;
+
+    /// Appends the next outcome.
     ///
     /// # Errors
-    /// The first failure, if it fails fast.
+    /// The outcome's error, if the mode fails fast.
     #[doc(hidden)]
-    fn collect<R>(
-        outcomes: impl Iterator<Item = Result<R, TaskError>>,
-        tasks: usize,
-    ) -> Result<Self::Out<R>, TaskError>;
+    fn push<R>(out: &mut Self::Out<R>, outcome: Result<R, TaskError>) -> Result<(), TaskError>;
 }
 
 /// The first failure ends the call; `run` returns `Vec<R>`. The default.
@@ -50,15 +51,13 @@ impl OnError for FailFast {
         Some(1)
     }
 
+    fn with_capacity<R>(tasks: usize) -> Vec<R> {
+        Vec::with_capacity(tasks)
+    }
+
     #[inline]
-    fn collect<R>(
-        mut outcomes: impl Iterator<Item = Result<R, TaskError>>,
-        tasks: usize,
-    ) -> Result<Vec<R>, TaskError> {
-        let mut values = Vec::with_capacity(tasks);
-        // `try_for_each` is faster than `next` on nested chains, and this loop runs for every task.
-        outcomes.try_for_each(|outcome| outcome.map(|value| values.push(value)))?;
-        Ok(values)
+    fn push<R>(out: &mut Vec<R>, outcome: Result<R, TaskError>) -> Result<(), TaskError> {
+        outcome.map(|value| out.push(value))
     }
 }
 
@@ -69,13 +68,14 @@ impl OnError for Collect {
         None
     }
 
-    fn collect<R>(
-        outcomes: impl Iterator<Item = Result<R, TaskError>>,
-        tasks: usize,
-    ) -> Result<Vec<Result<R, TaskError>>, TaskError> {
-        let mut all = Vec::with_capacity(tasks);
-        outcomes.for_each(|outcome| all.push(outcome));
-        Ok(all)
+    fn with_capacity<R>(tasks: usize) -> Self::Out<R> {
+        Vec::with_capacity(tasks)
+    }
+
+    #[inline]
+    fn push<R>(out: &mut Self::Out<R>, outcome: Result<R, TaskError>) -> Result<(), TaskError> {
+        out.push(outcome);
+        Ok(())
     }
 }
 
@@ -86,10 +86,12 @@ impl OnError for FailAfter {
         Some(self.0)
     }
 
-    fn collect<R>(
-        outcomes: impl Iterator<Item = Result<R, TaskError>>,
-        tasks: usize,
-    ) -> Result<Vec<Result<R, TaskError>>, TaskError> {
-        Collect::collect(outcomes, tasks)
+    fn with_capacity<R>(tasks: usize) -> Self::Out<R> {
+        Vec::with_capacity(tasks)
+    }
+
+    #[inline]
+    fn push<R>(out: &mut Self::Out<R>, outcome: Result<R, TaskError>) -> Result<(), TaskError> {
+        Collect::push(out, outcome)
     }
 }

@@ -11,7 +11,7 @@ use allhands_executor as executor;
 use super::{Collect, FailAfter, OnError, Parallel};
 use crate::cluster::Cluster;
 use crate::error::Reason;
-use crate::function::delayed::{check_group, check_resources, millis};
+use crate::function::call::{check_group, check_resources, millis};
 use crate::progress::{Callback, Display, Progress};
 
 /// How many tasks an executor gets at a time.
@@ -86,13 +86,11 @@ impl Options {
     pub(super) const fn inline(&self) -> bool {
         self.policy.n_jobs == 1
     }
-}
 
-impl<M: OnError> Parallel<M> {
     /// Validates the options. Invalid ones fail the call, so that the builder never panics.
-    pub(super) fn check(&self) -> Result<(), Reason> {
-        let Options { policy, pre_dispatch, .. } = &self.options;
-        if self.options.is_n_jobs_invalid {
+    pub(super) fn check(&self, stop_after: Option<u32>) -> Result<(), Reason> {
+        let Self { policy, pre_dispatch, .. } = self;
+        if self.is_n_jobs_invalid {
             return Err(Reason::Option(
                 "the variable ALLHANDS_N_JOBS is 0, or no whole number: it says how many tasks may run at once, -1 for \
                  all slots",
@@ -127,7 +125,7 @@ impl<M: OnError> Parallel<M> {
         if let Some(group) = &policy.group {
             check_group(group).map_err(Reason::Option)?;
         }
-        if self.mode.stop_after() == Some(0) {
+        if stop_after == Some(0) {
             return Err(Reason::Option(
                 "fail_after(0) makes no sense: say after how many failures the call ends, or \
                  on_error(Collect) if none ends it",
@@ -135,9 +133,7 @@ impl<M: OnError> Parallel<M> {
         }
         Ok(())
     }
-}
 
-impl Options {
     /// Rejects options that are not allowed inside a task.
     pub(super) fn check_in_task(&self) -> Result<(), Reason> {
         match self.replicas {

@@ -12,51 +12,48 @@ use allhands_session::arrays::mapping::lend_string;
 use allhands_session::session::inbox::{Arrived, PendingSegment};
 use bytes::Bytes;
 
-use super::call::Call;
+use super::run::Run;
 use crate::error::{Error, TaskError, TaskErrorKind, error_of_end};
-use crate::function::delayed::ResultDecoder;
-use crate::payload::Codec;
+use crate::payload::{Codec, Decode};
 
-/// Reads results.
-pub(super) type Decoder<R> = ResultDecoder<R>;
-
-impl<R> Call<R> {
-    /// Decodes the outcome in `row` of a segment. `index` is the task's index in the call.
+impl Run {
+    /// Gives the value in `row` of a segment to `decode`. `index` is the task's index in the call.
     #[inline]
-    pub(super) fn outcome(
+    pub(super) fn read(
         &self,
         arrived: &Arrived,
         row: u32,
         index: usize,
-    ) -> Result<R, TaskError> {
-        let codec = Codec::from_byte(arrived.outcomes.codec());
-        match (arrived.outcomes.value(row), codec, self.decoder) {
-            (Some((DONE | FAILED, bytes)), Some(codec), Some(decoder)) => arrived
-                .outcomes
-                .reading(|| decoder.decode(codec, bytes))
-                .map_err(|error| self.error(arrived, row, index, undecodable(&error))),
-            (Some((FORWARDED, bytes)), Some(codec), Some(decoder)) => decoder
-                .decode(codec, bytes.get(TASK_ID_BYTES..).unwrap_or_default())
-                .map_err(|error| self.error(arrived, row, index, undecodable(&error))),
-            (Some((STORED, reference)), Some(codec), Some(decoder)) => self
-                .stored(arrived, codec, decoder, reference)
-                .map_err(|kind| self.error(arrived, row, index, kind)),
-            _ => Err(self.failure(arrived, row, index)),
-        }
+        decode: Decode<'_>,
+    ) -> Result<(), TaskError> {
+        let outcomes = &arrived.outcomes;
+        let read = match (outcomes.value(row), Codec::from_byte(outcomes.codec())) {
+            (Some((DONE | FAILED, bytes)), Some(codec)) => {
+                outcomes.reading(|| decode(codec, bytes)).map_err(|error| undecodable(&error))
+            }
+            (Some((FORWARDED, bytes)), Some(codec)) => {
+                decode(codec, bytes.get(TASK_ID_BYTES..).unwrap_or_default())
+                    .map_err(|error| undecodable(&error))
+            }
+            (Some((STORED, reference)), Some(codec)) => {
+                self.stored(arrived, codec, decode, reference)
+            }
+            _ => return Err(self.failure(arrived, row, index)),
+        };
+        read.map_err(|kind| self.error(arrived, row, index, kind))
     }
 
-    /// The long result that `reference` names.
+    /// Gives the long result that `reference` names to `decode`.
     #[cold]
     fn stored(
         &self,
         arrived: &Arrived,
         codec: Codec,
-        decoder: Decoder<R>,
+        decode: Decode<'_>,
         reference: &[u8],
-    ) -> Result<R, TaskErrorKind> {
-        let decode = |bytes: &[u8]| {
-            let decode = || decoder.decode(codec, bytes);
-            arrived.outcomes.reading(decode).map_err(|error| undecodable(&error))
+    ) -> Result<(), TaskErrorKind> {
+        let mut decode = |bytes: &[u8]| {
+            arrived.outcomes.reading(|| decode(codec, bytes)).map_err(|error| undecodable(&error))
         };
         if self.backend.is_task() {
             return decode(lend_string(reference).map_err(TaskErrorKind::Ended)?.all());

@@ -8,7 +8,8 @@ use super::{OnError, Options, Parallel};
 use crate::cluster::Cluster;
 use crate::error::Result;
 use crate::execution::Execution;
-use crate::function::delayed::{Delayed, ParallelOptions, call};
+use crate::function::call::ParallelOptions;
+use crate::function::delayed::{Delayed, call};
 use crate::function::entry::{self, NotATask};
 use crate::function::{Arg, Args, Function, NoCapture, Ret, Value};
 
@@ -153,7 +154,7 @@ impl<M: OnError> Parallel<M> {
     }
 
     fn tree(&self) -> Result<Tree<'_>> {
-        self.check().map_err(super::fail)?;
+        self.options.check(self.mode.stop_after()).map_err(super::fail)?;
         let Options { policy, env, cluster, .. } = &self.options;
         // Submitted calls share batches that stay open, so a batch has neither a deadline nor a range to fill.
         let task_deadline_ms = policy.deadline_ms;

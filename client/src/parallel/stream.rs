@@ -9,13 +9,17 @@ use allhands_common::limit::DELIVER_BYTES_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_session::session::inbox::Arrived;
 
-use super::call::Call;
+use super::run::Run;
 use crate::error::{Reason, RunError, TaskError, TaskErrorKind};
 use crate::indices::IndexRun;
+use crate::payload::Decode;
+
+/// A task's index in the call, and its error unless its value was decoded.
+pub(super) type Taken = (usize, Result<(), TaskError>);
 
 /// The outcomes of a call that have arrived, but were not taken yet.
-pub(crate) struct Outcomes<R> {
-    pub(crate) call: Call<R>,
+pub(crate) struct Outcomes {
+    pub(crate) run: Run,
     ordered: bool,
     /// Pieces by the index of their first task or, if unordered, by arrival.
     pieces: BTreeMap<usize, Piece>,
@@ -56,10 +60,10 @@ struct Piece {
     taken: u32,
 }
 
-impl<R> Outcomes<R> {
-    pub(super) fn new(call: Call<R>, ordered: bool) -> Self {
+impl Outcomes {
+    pub(super) fn new(run: Run, ordered: bool) -> Self {
         Self {
-            call,
+            run,
             ordered,
             pieces: BTreeMap::new(),
             current: None,
@@ -88,12 +92,12 @@ impl<R> Outcomes<R> {
     /// Moves arrived outcomes here. Returns whether the call is over.
     pub(crate) fn collect(&mut self) -> bool {
         self.absorb();
-        self.call.is_over()
+        self.run.is_over()
     }
 
     /// The next outcome and its index in the call, if it has arrived. Does not wait.
     #[inline]
-    pub(crate) fn next(&mut self) -> Option<(usize, Result<R, TaskError>)> {
+    pub(super) fn next(&mut self, decode: Decode<'_>) -> Option<Taken> {
         if let Some(piece) = &mut self.current
             && piece.taken < piece.run.tasks
         {
@@ -101,22 +105,22 @@ impl<R> Outcomes<R> {
                 (piece.run.first + piece.taken, piece.run.index + piece.taken as usize);
             piece.taken += 1;
             self.taken += 1;
-            let outcome = self.call.outcome(&piece.arrived, row, index);
-            self.call.keep_alives.release(index);
+            let outcome = self.run.read(&piece.arrived, row, index, decode);
+            self.run.keep_alives.release(index);
             return Some((index, outcome));
         }
-        self.next_piece()
+        self.next_piece(decode)
     }
 
     #[cold]
-    fn next_piece(&mut self) -> Option<(usize, Result<R, TaskError>)> {
+    fn next_piece(&mut self, decode: Decode<'_>) -> Option<Taken> {
         self.finish_piece();
         self.absorb();
         let due =
             !self.ordered || self.pieces.first_key_value().is_some_and(|(at, _)| *at == self.taken);
         if due && let Some((_, piece)) = self.pieces.pop_first() {
             self.current = Some(piece);
-            return self.next();
+            return self.next(decode);
         }
         self.next_missing()
     }
@@ -137,7 +141,7 @@ impl<R> Outcomes<R> {
     fn acknowledge(&mut self, part: usize, segments: u32, bytes: usize) {
         let counts = &mut self.counts[part];
         if segments > counts.acknowledged {
-            self.call.consumed(part, segments - counts.acknowledged, bytes);
+            self.run.consumed(part, segments - counts.acknowledged, bytes);
             counts.acknowledged = segments;
         }
     }
@@ -153,7 +157,7 @@ impl<R> Outcomes<R> {
     /// Moves arrived outcomes from the inbox into `pieces`.
     fn absorb(&mut self) {
         let come = {
-            let mut mail = self.call.inbox.mail();
+            let mut mail = self.run.inbox.mail();
             // Read under the same lock, so that outcomes which arrived with the end are not missed.
             self.over = mail.is_over() && mail.sealed;
             mail.arrived_bytes = 0;
@@ -174,7 +178,7 @@ impl<R> Outcomes<R> {
             }
             let arrived = Arc::new(arrived);
             let range = arrived.range.start..arrived.range.end;
-            for run in self.call.parts[part].indices.rows(range) {
+            for run in self.run.parts[part].indices.rows(range) {
                 let key = if self.ordered { run.index } else { self.arrivals };
                 self.arrivals += 1;
                 let piece = Piece { arrived: Arc::clone(&arrived), run, taken: 0 };
@@ -184,7 +188,7 @@ impl<R> Outcomes<R> {
     }
 
     /// Once the call is over, yields an error for the next task without an outcome.
-    fn next_missing(&mut self) -> Option<(usize, Result<R, TaskError>)> {
+    fn next_missing(&mut self) -> Option<Taken> {
         if !self.over {
             return None;
         }
@@ -196,20 +200,20 @@ impl<R> Outcomes<R> {
             }
         };
         let (part, task) = *missing.last()?;
-        let index = self.call.parts[part as usize].indices.index(task);
+        let index = self.run.parts[part as usize].indices.index(task);
         if self.ordered && index != self.taken {
             return None;
         }
         missing.pop();
         self.taken += 1;
-        self.call.keep_alives.release(index);
-        let error = self.call.lost(index).unwrap_or_else(|| self.call.missing(part, task));
+        self.run.keep_alives.release(index);
+        let error = self.run.lost(index).unwrap_or_else(|| self.run.missing(part, task));
         Some((index, Err(error)))
     }
 
     fn find_missing(&self) -> Vec<(u32, u32)> {
         let mut missing = Vec::new();
-        for (number, part) in (0u32..).zip(&self.call.parts) {
+        for (number, part) in (0u32..).zip(&self.run.parts) {
             let all = TaskRange::new(0, part.indices.tasks());
             let none = RangeSet::new();
             let come = self.come.get(number as usize).unwrap_or(&none);
@@ -217,28 +221,28 @@ impl<R> Outcomes<R> {
             missing.extend(tasks.map(|task| (number, task)));
         }
         missing.sort_by_key(|(part, task)| {
-            std::cmp::Reverse(self.call.parts[*part as usize].indices.index(*task))
+            std::cmp::Reverse(self.run.parts[*part as usize].indices.index(*task))
         });
         missing
     }
 
     /// Whether the call is over and all outcomes were taken.
     pub(crate) fn is_done(&self) -> bool {
-        self.taken >= self.call.given && self.over
+        self.taken >= self.run.given && self.over
     }
 
     /// Returns the call and its buffered segments, to decode them all at once.
-    pub(crate) fn into_rest(mut self) -> (Call<R>, Vec<Arrived>) {
+    pub(crate) fn into_rest(mut self) -> (Run, Vec<Arrived>) {
         self.current = None;
         self.absorb();
         let pieces = std::mem::take(&mut self.pieces);
         // Several pieces may share a segment. The last of them yields it.
         let arrived = pieces.into_values().filter_map(|piece| Arc::into_inner(piece.arrived));
-        (self.call, arrived.collect())
+        (self.run, arrived.collect())
     }
 }
 
-impl<R> Call<R> {
+impl Run {
     /// The error for a task, if a cluster error ended the whole call.
     fn lost(&self, index: usize) -> Option<TaskError> {
         let run = RunError::new(Reason::Cluster(self.cluster_error()?), self.finished([]));

@@ -1,7 +1,7 @@
 //! The encoded arguments of one call: one byte string each, followed by the key if the call is cached. Small arguments
 //! need no heap allocation.
 
-use std::any::type_name;
+use std::any::{Any, type_name};
 use std::cell::Cell;
 use std::fmt;
 use std::mem::needs_drop;
@@ -18,7 +18,7 @@ use serde::Serialize;
 
 use super::Arg;
 use super::once::{self, Once};
-use super::{Codec, EncodeError, canonical, encode, encode_bincode, row};
+use super::{Codec, Encode, EncodeError, canonical, encode_bincode, encoder, row};
 
 /// The most arguments that a function may have.
 const ARGUMENTS_MAX: usize = 8;
@@ -124,18 +124,19 @@ fn make_room(scratch: &mut Vec<u8>, bytes: usize) {
     }
 }
 
-/// Encodes `value` into the scratch buffer, then appends it to `buffer`. A long first argument is moved, not copied.
-fn encode_in_scratch<T: Serialize + ?Sized>(
+/// Encodes a value of `size` bytes into the scratch buffer, then appends it to `buffer`. A long first argument is moved, not copied.
+fn encode_in_scratch(
     codec: Codec,
     place: u8,
-    value: &T,
+    encode: Encode<'_>,
+    size: usize,
     buffer: &mut Buffer,
 ) -> Result<(), EncodeError> {
     // If a `Serialize` builds another call, that call finds the cell empty and allocates its own buffer.
     let mut scratch = SCRATCH.take();
     scratch.clear();
-    make_room(&mut scratch, size_of_val(value));
-    mention::during(|| named::during(place, || encode(codec, value, &mut scratch)))?;
+    make_room(&mut scratch, size);
+    mention::during(|| named::during(place, || encode(codec, &mut scratch)))?;
     if scratch.len() >= MOVED_BYTES_MIN && buffer.bytes().is_empty() {
         scratch.shrink_to(scratch.len() + SPARE_BYTES);
         buffer.heap = scratch;
@@ -161,7 +162,7 @@ impl Arguments {
     pub(crate) fn written(codec: Codec, bytes: &[u8]) -> Result<Self, EncodeError> {
         let mut arguments = Self::new(codec);
         arguments.buffer.extend(bytes);
-        ArgWriter::new(&mut arguments).end_argument::<()>()?;
+        ArgWriter::new(&mut arguments).end_argument(type_name::<()>())?;
         Ok(arguments)
     }
 
@@ -187,7 +188,7 @@ impl Arguments {
         }
         self.has_key = true;
         self.buffer.extend(key.as_ref().map_or(&[], |key| &key.0));
-        ArgWriter::new(self).end_argument::<CacheKey>()
+        ArgWriter::new(self).end_argument(type_name::<CacheKey>())
     }
 
     /// The key of the call, if it has one.
@@ -302,9 +303,9 @@ impl<'a> ArgWriter<'a> {
     }
 
     /// Moves `value` into the call, if the encoding of argument `place` was postponed.
-    pub(crate) fn give<T: 'static>(&self, place: usize, value: T) {
+    pub(crate) fn give<T: 'static>(&self, place: usize, mut value: T) {
         if let Some(awaited) = self.arguments.once(place)
-            && let Some(row) = row::take(value)
+            && let Some(row) = row::take(&mut value)
         {
             awaited.give(row);
         }
@@ -327,24 +328,36 @@ impl<'a> ArgWriter<'a> {
     /// After eight arguments.
     #[inline(always)]
     pub fn put<T: Serialize + ?Sized>(&mut self, value: &T) -> Result<(), EncodeError> {
-        let buffer = &mut self.arguments.buffer;
         // A compile-time constant, except for slices. Small plain values are written directly into the inline buffer.
         // Others are faster to write into a `Vec`, which needs no check for inline or heap on each write.
-        let is_short = !needs_drop::<T>() && size_of_val(value) <= INLINE_BYTES_MAX;
-        match self.arguments.codec {
-            Codec::Bincode if is_short => encode_bincode(value, InPlace(buffer))?,
-            Codec::Canonical => {
-                return self.put_canonical(|out| encode(Codec::Canonical, value, out));
-            }
-            codec => encode_in_scratch(codec, self.arguments.count, value, buffer)?,
+        if const { !needs_drop::<T>() }
+            && size_of_val(value) <= INLINE_BYTES_MAX
+            && self.arguments.codec == Codec::Bincode
+        {
+            encode_bincode(value, InPlace(&mut self.arguments.buffer))?;
+            return self.end_argument(type_name::<T>());
         }
-        self.end_argument::<T>()
+        self.put_encoded(&encoder(value), size_of_val(value), type_name::<T>())
+    }
+
+    fn put_encoded(
+        &mut self,
+        encode: Encode<'_>,
+        size: usize,
+        type_name: &'static str,
+    ) -> Result<(), EncodeError> {
+        let Arguments { codec, count, buffer, .. } = &mut *self.arguments;
+        if *codec == Codec::Canonical {
+            return self.put_canonical(|out| encode(Codec::Canonical, out));
+        }
+        encode_in_scratch(*codec, *count, encode, size, buffer)?;
+        self.end_argument(type_name)
     }
 
     #[inline]
-    fn end_argument<T: ?Sized>(&mut self) -> Result<(), EncodeError> {
+    fn end_argument(&mut self, type_name: &'static str) -> Result<(), EncodeError> {
         let Ok(end) = u32::try_from(self.arguments.buffer.bytes().len()) else {
-            return Err(too_long::<T>());
+            return Err(too_long(type_name));
         };
         self.arguments.ends[usize::from(self.arguments.count)] = end;
         self.arguments.count += 1;
@@ -355,19 +368,25 @@ impl<'a> ArgWriter<'a> {
     /// that carry it.
     #[inline(always)]
     pub(crate) fn put_owned<T: Arg>(&mut self, value: &T) -> Result<(), EncodeError> {
-        // A compile-time constant. Only such a type can be a `Vec` or an `Arc`.
-        if needs_drop::<T>() && size_of::<T>() <= size_of::<Vec<u8>>() {
-            return self.put_long(value);
+        // Only such a type can be a `Vec` or an `Arc`.
+        if const { needs_drop::<T>() && size_of::<T>() <= size_of::<Vec<u8>>() } {
+            self.put_long(value, &encoder(value), type_name::<T>())
+        } else {
+            self.put(value)
         }
-        self.put(value)
     }
 
     /// Encodes a value that may be a long array, behind an `Arc` or not.
-    fn put_long<T: Arg>(&mut self, value: &T) -> Result<(), EncodeError> {
-        if size_of::<T>() <= size_of::<Arc<str>>()
-            && let Some(once) = once::write(self.arguments.codec, value)?
+    fn put_long(
+        &mut self,
+        value: &dyn Any,
+        encode: Encode<'_>,
+        type_name: &'static str,
+    ) -> Result<(), EncodeError> {
+        if size_of_val(value) <= size_of::<Arc<str>>()
+            && let Some(once) = once::write(self.arguments.codec, value, encode)?
         {
-            return self.put_once(once, value);
+            return self.put_once(once, encode);
         }
         let row = row::bytes_of(value).filter(|(_, bytes)| bytes.len() >= ROOM_BYTES_MIN);
         match (row, self.arguments.codec) {
@@ -384,7 +403,7 @@ impl<'a> ArgWriter<'a> {
             }
             (None, _) => {}
         }
-        self.put(value)
+        self.put_encoded(encode, 0, type_name)
     }
 
     /// Appends the next argument's canonical form, which `write` produces, unless the argument is ignored.
@@ -403,12 +422,12 @@ impl<'a> ArgWriter<'a> {
         if scratch.capacity() <= SCRATCH_BYTES_MAX {
             SCRATCH.set(scratch);
         }
-        self.end_argument::<()>()
+        self.end_argument(type_name::<()>())
     }
 
     fn put_ignored(&mut self) -> Result<(), EncodeError> {
         self.arguments.buffer.extend(&[canonical::IGNORED]);
-        self.end_argument::<()>()
+        self.end_argument(type_name::<()>())
     }
 
     /// Appends a stand-in as the next argument. `filling` says how the argument is built from outcomes.
@@ -423,7 +442,7 @@ impl<'a> ArgWriter<'a> {
         }
         self.arguments.stand_ins |= 1 << self.arguments.count;
         self.arguments.buffer.extend(&StandIn::Outcomes(filling).to_bytes());
-        self.end_argument::<Filling>()
+        self.end_argument(type_name::<Filling>())
     }
 
     pub(crate) const fn codec(&self) -> Codec {
@@ -431,9 +450,9 @@ impl<'a> ArgWriter<'a> {
     }
 
     #[cold]
-    fn put_once<T: Arg>(&mut self, once: Arc<Once>, value: &T) -> Result<(), EncodeError> {
+    fn put_once(&mut self, once: Arc<Once>, encode: Encode<'_>) -> Result<(), EncodeError> {
         if self.arguments.codec == Codec::Canonical {
-            return self.put_canonical(|out| once.put_canonical(value, out));
+            return self.put_canonical(|out| once.put_canonical(encode, out));
         }
         self.put_behind(once)
     }
@@ -448,9 +467,9 @@ impl<'a> ArgWriter<'a> {
 }
 
 #[cold]
-fn too_long<T: ?Sized>() -> EncodeError {
+fn too_long(type_name: &'static str) -> EncodeError {
     EncodeError::new(
-        type_name::<T>(),
+        type_name,
         "the arguments of one call have more than 4 GiB: send large data once with `Shared`",
     )
 }

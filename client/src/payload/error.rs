@@ -1,6 +1,5 @@
 //! Errors of encoding and decoding.
 
-use std::any::type_name;
 use std::fmt::Display;
 
 use thiserror::Error;
@@ -22,22 +21,25 @@ impl EncodeError {
 
     /// Unwraps the text of a bincode error, which prints itself as a debug value.
     #[cold]
-    pub(super) fn bincode<T: ?Sized>(cause: bincode::error::EncodeError) -> Self {
+    pub(super) fn bincode(type_name: &'static str, cause: bincode::error::EncodeError) -> Self {
         use bincode::error::EncodeError as Bincode;
         let cause = match cause {
             Bincode::OtherString(text) => text,
             Bincode::Other(text) => text.to_owned(),
             other => other.to_string(),
         };
-        Self { type_name: type_name::<T>(), cause }
+        Self { type_name, cause }
     }
 
     /// Unwraps the text of a CBOR error, which prints itself as a debug value too.
     #[cold]
-    pub(super) fn cbor<T: ?Sized>(cause: ciborium::ser::Error<std::io::Error>) -> Self {
+    pub(super) fn cbor(
+        type_name: &'static str,
+        cause: ciborium::ser::Error<std::io::Error>,
+    ) -> Self {
         match cause {
-            ciborium::ser::Error::Io(cause) => Self::new(type_name::<T>(), cause),
-            ciborium::ser::Error::Value(text) => Self::new(type_name::<T>(), text),
+            ciborium::ser::Error::Io(cause) => Self::new(type_name, cause),
+            ciborium::ser::Error::Value(text) => Self::new(type_name, text),
         }
     }
 }
@@ -59,9 +61,11 @@ impl DecodeError {
 
     /// Converts a CBOR error to a readable message.
     #[cold]
-    pub(super) fn cbor<T>(cause: ciborium::de::Error<std::io::Error>) -> Self {
+    pub(super) fn cbor(
+        type_name: &'static str,
+        cause: ciborium::de::Error<std::io::Error>,
+    ) -> Self {
         use ciborium::de::Error as Cbor;
-        let type_name = type_name::<T>();
         match cause {
             Cbor::Io(_) => Self::new(type_name, "the bytes end early"),
             Cbor::Syntax(at) => Self::new(type_name, format_args!("no CBOR at byte {at}")),
@@ -73,14 +77,14 @@ impl DecodeError {
     }
 
     #[cold]
-    pub(super) fn unreadable<T>() -> Self {
-        Self::new(type_name::<T>(), "the bytes are those of a key")
+    pub(super) fn unreadable(type_name: &'static str) -> Self {
+        Self::new(type_name, "the bytes are those of a key")
     }
 
     #[cold]
-    pub(super) fn left_over<T>(bytes: usize) -> Self {
+    pub(super) fn left_over(type_name: &'static str, bytes: usize) -> Self {
         Self::new(
-            type_name::<T>(),
+            type_name,
             format_args!(
                 "{bytes} bytes are left over: its `Serialize` and `Deserialize` do not agree (for a \
                  type that bincode cannot represent put #[task(codec = \"cbor\")] on the function)"
@@ -90,7 +94,7 @@ impl DecodeError {
 
     /// Converts the common bincode errors to readable messages. bincode prints them as debug values.
     #[cold]
-    pub(super) fn bincode<T>(cause: bincode::error::DecodeError) -> Self {
+    pub(super) fn bincode(type_name: &'static str, cause: bincode::error::DecodeError) -> Self {
         use bincode::error::DecodeError as Bincode;
         let cause = match cause {
             Bincode::OtherString(text) => text,
@@ -106,7 +110,7 @@ impl DecodeError {
             }
             other => other.to_string(),
         };
-        Self { type_name: type_name::<T>(), cause }
+        Self { type_name, cause }
     }
 }
 

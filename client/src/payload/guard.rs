@@ -12,7 +12,7 @@ use serde::ser::{
 };
 
 use super::canonical::array::Number;
-use super::numbers::fill;
+use super::numbers::{Fill, filler};
 
 /// Shorter arrays of numbers are written element by element.
 const ROW_MIN: usize = 64;
@@ -199,14 +199,10 @@ impl<S: Serializer> Serializer for Guard<S> {
         let mut elements = elements.into_iter();
         let (least, most) = elements.size_hint();
         let mut row = self.serialize_seq(most.filter(|most| *most == least))?;
-        if least >= ROW_MIN {
-            match Number::of(type_name::<I::Item>()).map(Number::bytes) {
-                Some(1) => return write_words::<1, S>(row.inner, elements),
-                Some(2) => return write_words::<2, S>(row.inner, elements),
-                Some(4) => return write_words::<4, S>(row.inner, elements),
-                Some(8) => return write_words::<8, S>(row.inner, elements),
-                Some(_) | None => {}
-            }
+        if least >= ROW_MIN
+            && let Some(number) = Number::of(type_name::<I::Item>())
+        {
+            return write_words::<S>(row.inner, &mut filler(number.bytes(), elements));
         }
         elements.try_for_each(|element| row.serialize_element(&element))?;
         row.end()
@@ -222,15 +218,11 @@ impl<S: Serializer> Serializer for Guard<S> {
     }
 }
 
-/// Writes numbers of `BYTES` bytes each as `u128` words. The bytes are the same: fixed-size integers have no separators.
-fn write_words<const BYTES: usize, S: Serializer>(
-    mut row: S::SerializeSeq,
-    mut numbers: impl Iterator<Item: Serialize>,
-) -> Result<S::Ok, S::Error> {
+/// Writes numbers as `u128` words. The bytes are the same: fixed-size integers have no separators.
+fn write_words<S: Serializer>(mut row: S::SerializeSeq, fill: Fill<'_>) -> Result<S::Ok, S::Error> {
     let mut room = [0; ROOM_BYTES];
     loop {
-        let (filled, rest) = fill::<BYTES, _>(&mut room, numbers).map_err(S::Error::custom)?;
-        numbers = rest;
+        let filled = fill(&mut room).map_err(S::Error::custom)?;
         let (words, last) = room[..filled].as_chunks();
         words.iter().try_for_each(|word| row.serialize_element(&u128::from_le_bytes(*word)))?;
         if filled < room.len() {

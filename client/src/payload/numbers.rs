@@ -5,13 +5,36 @@ use std::fmt::{self, Display};
 
 use serde::ser::{Impossible, Serialize, Serializer};
 
+/// Copies the next numbers of an array into a buffer, until either runs out. Returns the bytes written.
+pub(super) type Fill<'a> = &'a mut dyn FnMut(&mut [u8]) -> Result<usize, OtherNumber>;
+
+/// The [`Fill`] of numbers of `bytes` bytes each.
+pub(super) fn filler(
+    bytes: usize,
+    numbers: impl Iterator<Item: Serialize>,
+) -> impl FnMut(&mut [u8]) -> Result<usize, OtherNumber> {
+    let mut left = Some(numbers);
+    move |room| {
+        let Some(numbers) = left.take() else { return Err(OtherNumber) };
+        let (filled, rest) = match bytes {
+            1 => fill::<1, _>(room, numbers),
+            2 => fill::<2, _>(room, numbers),
+            4 => fill::<4, _>(room, numbers),
+            8 => fill::<8, _>(room, numbers),
+            _ => fill::<16, _>(room, numbers),
+        }?;
+        left = Some(rest);
+        Ok(filled)
+    }
+}
+
 /// Copies numbers of `BYTES` bytes each into `room`, until either runs out. Returns the bytes written and the iterator.
 /// The iterator is passed by value: behind a reference it could alias `room`, and would be reloaded for each number.
 ///
 /// # Errors
 /// An element is not a number of that size.
 #[inline]
-pub(super) fn fill<const BYTES: usize, I: Iterator<Item: Serialize>>(
+fn fill<const BYTES: usize, I: Iterator<Item: Serialize>>(
     room: &mut [u8],
     mut numbers: I,
 ) -> Result<(usize, I), OtherNumber> {

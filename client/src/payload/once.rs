@@ -11,11 +11,10 @@ use allhands_common::id::ClusterId;
 use allhands_session::arrays::mapping::Stored;
 use allhands_session::arrays::task::lent_at;
 use allhands_store::room::room_for;
-use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::row::Row;
-use super::{Codec, DecodeError, EncodeError, decode, encode};
+use super::{Codec, DecodeError, Encode, EncodeError, decode};
 
 /// Shorter values are encoded each time: that is as fast as the lookup.
 const BYTES_MIN: usize = 64 << 10;
@@ -58,7 +57,7 @@ impl Once {
     /// The value, encoded.
     pub(crate) fn bytes(&self) -> &[u8] {
         self.bytes.get_or_init(|| match self.value.get() {
-            Some(Value::Row(row)) => row.write(self.length),
+            Some(Value::Row(row)) => row.write(),
             Some(Value::Arc(_)) | None => {
                 debug_assert!(false, "what is not written is here");
                 Vec::new()
@@ -76,15 +75,15 @@ impl Once {
         self.length
     }
 
-    /// Appends the canonical form to `out`. The first call computes it from `value`.
-    pub(super) fn put_canonical<T: Serialize>(
+    /// Appends the canonical form to `out`. The first call computes it.
+    pub(super) fn put_canonical(
         &self,
-        value: &T,
+        encode: Encode<'_>,
         out: &mut Vec<u8>,
     ) -> Result<(), EncodeError> {
         if self.canonical.get().is_none() {
             let mut canonical = Vec::new();
-            encode(Codec::Canonical, value, &mut canonical)?;
+            encode(Codec::Canonical, &mut canonical)?;
             // Another thread may have set the same bytes already.
             _ = self.canonical.set(canonical);
         }
@@ -123,10 +122,12 @@ struct Recognised {
     clone: Box<dyn Any + Send + Sync>,
 }
 
-fn known<T: 'static>(value: &T) -> Option<Recognised> {
+fn known(value: &dyn Any) -> Option<Recognised> {
+    let kind = value.type_id();
     macro_rules! arcs {
         ($value:ident: $($arc:ty),*) => {$(
-            if let Some(arc) = $value.downcast_ref::<$arc>() {
+            if kind == TypeId::of::<$arc>() {
+                let arc = $value.downcast_ref::<$arc>()?;
                 let (address, bytes) = (Arc::as_ptr(arc).cast::<()>().addr(), size_of_val(&arc[..]));
                 return Some(Recognised { address, bytes, clone: Box::new(Arc::clone(arc)) });
             }
@@ -137,7 +138,6 @@ fn known<T: 'static>(value: &T) -> Option<Recognised> {
             arcs!($value: Arc<Vec<$element>>, Arc<[$element]>);
         )*};
     }
-    let value: &dyn Any = value;
     arrays!(value: u8, u16, u32, u64, u128, usize, i8, i16, i32, i64, i128, isize, f32, f64, bool, char);
     arcs!(value: Arc<String>, Arc<str>);
     None
@@ -151,14 +151,15 @@ static WRITTEN: Mutex<Vec<(Key, Weak<Once>)>> = Mutex::new(Vec::new());
 
 /// Returns the shared encoding of `value`, and creates it if needed. Returns `None` if the value is short or of another
 /// type. For the canonical codec, this only finds an existing encoding, in any codec.
-pub(super) fn write<T: Serialize + 'static>(
+pub(super) fn write(
     codec: Codec,
-    value: &T,
+    value: &dyn Any,
+    encode: Encode<'_>,
 ) -> Result<Option<Arc<Once>>, EncodeError> {
     let Some(known) = known(value).filter(|known| known.bytes >= BYTES_MIN) else {
         return Ok(None);
     };
-    let key = (known.address, TypeId::of::<T>(), codec);
+    let key = (known.address, value.type_id(), codec);
     let mut written = WRITTEN.lock().unwrap_or_else(PoisonError::into_inner);
     written.retain(|(_, once)| once.strong_count() > 0);
     let is_for_key = codec == Codec::Canonical;
@@ -172,7 +173,7 @@ pub(super) fn write<T: Serialize + 'static>(
         return Ok(None);
     }
     let mut bytes = room_for(known.bytes + 16);
-    encode(codec, value, &mut bytes)?;
+    encode(codec, &mut bytes)?;
     let (length, canonical, stored) = (bytes.len(), OnceLock::new(), Mutex::default());
     let value = Value::Arc(known.clone).into();
     let once = Arc::new(Once { bytes: bytes.into(), length, canonical, stored, value });
@@ -186,6 +187,12 @@ struct Read {
     content: Content,
     codec: Codec,
     value: Box<dyn Any + Send + Sync>,
+}
+
+impl Read {
+    fn is(&self, content: Content, codec: Codec, kind: TypeId) -> bool {
+        self.content == content && self.codec == codec && (*self.value).type_id() == kind
+    }
 }
 
 /// Recently decoded values, the newest last.
@@ -209,31 +216,36 @@ fn read_lent<T: DeserializeOwned + 'static>(
     codec: Codec,
     bytes: &[u8],
 ) -> Result<T, DecodeError> {
-    let clone_of = |value: &T| known(value)?.clone.downcast::<T>().ok();
-    let mut all = READ.lock().unwrap_or_else(PoisonError::into_inner);
-    let is_it = |read: &Read| read.content == content && read.codec == codec;
-    if let Some(at) = all.iter().position(|read| is_it(read) && read.value.is::<T>()) {
-        let read = all.remove(at);
-        let value = read.value.downcast_ref::<T>().and_then(clone_of);
-        all.push(read);
-        if let Some(value) = value {
-            return Ok(*value);
-        }
+    if let Some(value) = recall(content, codec, TypeId::of::<T>()).and_then(|it| it.downcast().ok())
+    {
+        return Ok(*value);
     }
-    drop(all);
     let value = decode::<T>(codec, bytes)?;
-    if let Some(known) = known(&value) {
-        let mut all = READ.lock().unwrap_or_else(PoisonError::into_inner);
-        // Another lane may have read it meanwhile.
-        let there = all.iter().any(|read| is_it(read) && read.value.is::<T>());
-        let oldest = (!there && all.len() >= READ_MAX).then(|| all.remove(0));
-        if !there {
-            all.push(Read { content, codec, value: known.clone });
-        }
-        drop(all);
-        drop(oldest);
-    }
+    remember(content, codec, &value);
     Ok(value)
+}
+
+/// Another handle on the value of type `kind` that was decoded from `content`.
+fn recall(content: Content, codec: Codec, kind: TypeId) -> Option<Box<dyn Any + Send + Sync>> {
+    let mut all = READ.lock().unwrap_or_else(PoisonError::into_inner);
+    let at = all.iter().position(|read| read.is(content, codec, kind))?;
+    all[at..].rotate_left(1);
+    Some(known(&*all.last()?.value)?.clone)
+}
+
+/// Keeps a handle on `value`, if it is a supported `Arc`.
+fn remember(content: Content, codec: Codec, value: &dyn Any) {
+    let Some(known) = known(value) else { return };
+    let mut all = READ.lock().unwrap_or_else(PoisonError::into_inner);
+    // Another lane may have read it meanwhile.
+    if all.iter().any(|read| read.is(content, codec, value.type_id())) {
+        return;
+    }
+    let oldest = (all.len() >= READ_MAX).then(|| all.remove(0));
+    all.push(Read { content, codec, value: known.clone });
+    // Freeing a long value takes time: not under the lock.
+    drop(all);
+    drop(oldest);
 }
 
 /// Drops the decoded values at the end of a batch: they are unlikely to be needed again.
@@ -244,7 +256,17 @@ pub(crate) fn forget_what_was_read() {
 
 #[cfg(test)]
 mod tests {
+    use serde::Serialize;
+
     use super::*;
+    use crate::payload::{encode, encoder};
+
+    fn write<T: Serialize + 'static>(
+        codec: Codec,
+        value: &T,
+    ) -> Result<Option<Arc<Once>>, EncodeError> {
+        super::write(codec, value, &encoder(value))
+    }
 
     #[test]
     fn one_value_is_written_once_while_it_is_held() {
@@ -268,10 +290,10 @@ mod tests {
         assert!(Arc::ptr_eq(&once, &for_key));
         let (mut plain, mut first, mut again) = (Vec::new(), Vec::new(), Vec::new());
         encode(Codec::Canonical, &*array, &mut plain).unwrap();
-        once.put_canonical(&array, &mut first).unwrap();
+        once.put_canonical(&encoder(&array), &mut first).unwrap();
         assert_eq!(first, plain);
         // The second value is ignored.
-        once.put_canonical(&0u8, &mut again).unwrap();
+        once.put_canonical(&encoder(&0u8), &mut again).unwrap();
         assert_eq!(again, plain);
     }
 

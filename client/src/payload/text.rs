@@ -2,7 +2,7 @@
 
 use std::cell::RefCell;
 use std::fmt::{self, Write};
-use std::panic::catch_unwind;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 
 use allhands_common::execution::StandIn;
 use serde::Serialize;
@@ -36,13 +36,25 @@ pub(crate) fn bytes_text(bytes: &[u8]) -> String {
 /// Decodes the argument at `position` as a `T`, and formats it through its `Serialize`.
 pub(crate) fn value_text<T: Arg>(codec: Codec, args: &[&[u8]], position: usize) -> String {
     let bytes = args.get(position).copied().unwrap_or_default();
+    text_of(bytes, &|| {
+        Some(shown(format_args!("{:?}", to_debug(&decode::<T>(codec, bytes).ok()?))))
+    })
+}
+
+/// The text that `format` makes of `bytes`, unless they hold an array or cannot be decoded.
+fn text_of(bytes: &[u8], format: &dyn Fn() -> Option<String>) -> String {
     ARRAY.set(allhands_executor::is_executor().then(String::new));
-    let value = catch_unwind(|| decode::<T>(codec, bytes));
-    match (value, ARRAY.take().filter(|array| !array.is_empty())) {
-        (_, Some(array)) => array,
-        (Ok(Ok(value)), None) => shown(format_args!("{:?}", to_debug(&value))),
-        (Ok(Err(_)) | Err(_), None) => bytes_text(bytes),
+    let text = catch_unwind(AssertUnwindSafe(format)).ok().flatten();
+    let array = ARRAY.take().filter(|array| !array.is_empty());
+    array.or(text).unwrap_or_else(|| bytes_text(bytes))
+}
+
+/// Formats arguments in parentheses, with the names of their parameters if known.
+pub(crate) fn arguments_text(texts: &mut [String], names: &[&str]) -> String {
+    for (text, name) in texts.iter_mut().zip(names) {
+        *text = format!("{name} = {text}");
     }
+    format!("({})", texts.join(", "))
 }
 
 thread_local! {
@@ -60,7 +72,11 @@ pub(crate) fn is_only_shown(element: &str, shape: &[u64]) -> bool {
 
 /// Formats the error in an `Err` through its `Serialize`. `bytes` is the encoded `result`.
 pub(crate) fn error_text<R: Serialize>(codec: Codec, result: &R, bytes: &[u8]) -> String {
-    let text = shown(format_args!("{:?}", to_debug(result)));
+    inner_text(codec, &to_debug(result), bytes)
+}
+
+fn inner_text(codec: Codec, result: &dyn fmt::Debug, bytes: &[u8]) -> String {
+    let text = shown(format_args!("{result:?}"));
     if text.starts_with("Err(Failure {")
         && let Ok(Err(failure)) = decode::<Result<(), Failure>>(codec, bytes)
     {

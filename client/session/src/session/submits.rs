@@ -22,7 +22,7 @@ use std::time::Duration;
 use allhands_common::blob::BlobId;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, ClusterId, SessionId, TaskId};
-use allhands_common::limit::{MENTIONS_MAX, SUBMIT_BYTES_MAX};
+use allhands_common::limit::SUBMIT_BYTES_MAX;
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::Segment;
@@ -35,7 +35,7 @@ use self::unobserved::Unobserved;
 use super::Session;
 use super::lineage::Called;
 use super::needs::ChunkNeeds;
-use super::writer::{CALL_BYTES_MAX, MENTION_BYTES};
+use super::writer::MENTION_BYTES;
 use crate::arrays::mapping::Mapping;
 use crate::keep_alive::KeepAlive;
 use crate::notice::notice;
@@ -116,17 +116,6 @@ impl Submission<'_> {
         let strings: usize = self.strings.iter().map(|string| string.len()).sum();
         strings + self.needs.len() * MENTION_BYTES
     }
-}
-
-/// Why a call was rejected.
-#[derive(Debug)]
-pub enum SubmitRefusal {
-    /// The session has ended.
-    Ended(End),
-    /// The call names too many executions.
-    TooManyNamed { named: usize, limit: usize },
-    /// The call is too long.
-    TooLong { bytes: usize, limit: usize },
 }
 
 impl Submits {
@@ -286,29 +275,22 @@ impl Session {
 
     /// Accepts a call, and holds `keep_alives` until its task has ended. `make` creates the task's promise. `spec` is called if a
     /// batch must be opened. Blocks while too many calls are uncommitted.
+    ///
+    /// The caller has checked that the call fits into a segment.
     pub fn take_call(
         &self,
         call: Submission<'_>,
         keep_alives: Vec<KeepAlive>,
         spec: impl FnOnce() -> BatchSpec,
         make: impl FnOnce(TaskId) -> Arc<Promise>,
-    ) -> Result<Arc<Promise>, SubmitRefusal> {
-        if call.needs.len() > MENTIONS_MAX {
-            return Err(SubmitRefusal::TooManyNamed {
-                named: call.needs.len(),
-                limit: MENTIONS_MAX,
-            });
-        }
+    ) -> Result<Arc<Promise>, End> {
         let (bytes, needs) = (call.bytes(), call.needs);
-        if bytes > CALL_BYTES_MAX {
-            return Err(SubmitRefusal::TooLong { bytes, limit: CALL_BYTES_MAX });
-        }
         let mut table = self.submits.with_room(bytes);
         if let Some(end) = table.ended.clone() {
-            return Err(SubmitRefusal::Ended(end));
+            return Err(end);
         }
-        let task = table.join(call, spec).ok_or(SubmitRefusal::Ended(End::Closed))?;
-        let batch = table.batches.get_mut(&task.batch).ok_or(SubmitRefusal::Ended(End::Closed))?;
+        let task = table.join(call, spec).ok_or(End::Closed)?;
+        let batch = table.batches.get_mut(&task.batch).ok_or(End::Closed)?;
         let promise = make(task);
         batch.push(&promise, bytes, needs, keep_alives);
         table.ahead_calls += 1;

@@ -23,10 +23,11 @@ fn string<T: Serialize>(codec: Codec, value: &T) -> Vec<u8> {
 
 /// What the only argument of `call` is made of, and how.
 fn filling_of<R>(call: &Delayed<R>) -> (Filling, Vec<(TaskId, Need, u8)>) {
-    assert_eq!(call.encoded().stand_ins(), 1);
-    let string = call.arguments().next().unwrap();
+    assert_eq!(call.call.arguments.stand_ins(), 1);
+    let string = call.call.arguments.iter().next().unwrap();
     let Some(StandIn::Outcomes(filling)) = StandIn::from_bytes(string) else { panic!() };
-    let needs = call.needs().iter().map(|named| (named.promise.of().task, named.need, named.place));
+    let needs =
+        call.call.needs().iter().map(|named| (named.promise.of().task, named.need, named.place));
     (filling, needs.collect())
 }
 
@@ -139,13 +140,13 @@ fn a_handle_is_an_argument_and_what_is_nested_is_named() {
     let needs = |call: &[named::NamedExecution]| -> Vec<(TaskId, Need)> {
         call.iter().map(|named| (named.promise.of().task, named.need)).collect()
     };
-    assert_eq!(handle.encoded().stand_ins(), 0);
-    assert_eq!(needs(handle.needs()), [(task(1), Need::Handle)]);
-    let bytes = handle.arguments().next().unwrap();
-    assert_eq!(decode::<Execution<u8>>(handle.codec(), bytes).unwrap().id(), task(1));
+    assert_eq!(handle.call.arguments.stand_ins(), 0);
+    assert_eq!(needs(handle.call.needs()), [(task(1), Need::Handle)]);
+    let bytes = handle.call.arguments.iter().next().unwrap();
+    assert_eq!(decode::<Execution<u8>>(handle.call.codec(), bytes).unwrap().id(), task(1));
     let nested = given::<Vec<Option<Execution<u8>>>>(vec![None, Some(execution)]);
-    assert_eq!(needs(nested.needs()), [(task(1), Need::Handle)]);
-    assert!(given::<u8>(7).needs().is_empty(), "what others have named is theirs");
+    assert_eq!(needs(nested.call.needs()), [(task(1), Need::Handle)]);
+    assert!(given::<u8>(7).call.needs().is_empty(), "what others have named is theirs");
 }
 
 #[test]
@@ -153,19 +154,20 @@ fn of_an_execution_of_executions_the_handle_follows() {
     let outer = unknown::<Execution<u8>>(task(1));
     let call = given::<Execution<u8>>(&outer);
     // It is a handle on the same task, but on what that leads to.
-    assert_eq!((call.encoded().stand_ins(), call.needs()[0].need), (0, Need::Handle));
-    let bytes = call.arguments().next().unwrap();
-    let read: Execution<u8> = decode(call.codec(), bytes).unwrap();
-    assert_eq!(read.promise.of(), Awaited { task: task(1), follow: true });
+    assert_eq!((call.call.arguments.stand_ins(), call.call.needs()[0].need), (0, Need::Handle));
+    let bytes = call.call.arguments.iter().next().unwrap();
+    let read: Execution<u8> = decode(call.call.codec(), bytes).unwrap();
+    assert_eq!(read.untyped.promise.of(), Awaited { task: task(1), follow: true });
     let fallible = unknown::<Result<Execution<u8>, u8>>(task(1));
-    let error = given::<Result<Execution<u8>, u8>>(&fallible).take_error().unwrap().to_string();
+    let error =
+        given::<Result<Execution<u8>, u8>>(&fallible).call.take_error().unwrap().to_string();
     assert!(error.contains("give its value"), "{error}");
 }
 
 #[test]
 fn a_value_that_needs_names_has_the_call_written_with_names() {
     let call = given::<serde_json::Value>(&unknown::<serde_json::Value>(task(1)));
-    assert_eq!(call.codec(), Codec::Cbor);
+    assert_eq!(call.call.codec(), Codec::Cbor);
     assert_eq!(filling_of(&call).1.len(), 1, "what was written in vain is not named twice");
 }
 

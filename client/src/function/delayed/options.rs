@@ -2,13 +2,15 @@
 
 use std::time::{Duration, SystemTime};
 
+use allhands_common::caching::CachedResult;
 use allhands_common::policy::EqualCalls;
 use allhands_common::resources::Resources;
 
-use super::{Delayed, ResultDecoder, millis};
+use super::Delayed;
+use crate::function::call::{Validation, millis};
 use crate::function::entry;
 use crate::function::judge::{Recurs, RetryWhen};
-use crate::payload::decode_received;
+use crate::payload::Decoder;
 
 impl<R> Delayed<R> {
     /// Sets how often the task runs again after a panic, a timeout or an `Err`.
@@ -111,9 +113,9 @@ impl<R> Delayed<R> {
     where
         R: Recurs,
     {
-        let Self { entry, arguments, extra, .. } =
+        let Self { call, .. } =
             self.patched(|patch| patch.recurs = Some(entry::of_recurrence::<R>()));
-        Delayed { entry, arguments, decode: ResultDecoder(decode_received::<R::Value>), extra }
+        Delayed { call, decoder: Decoder::new() }
     }
 
     /// Runs equal calls only once, and shares the result.
@@ -145,6 +147,35 @@ impl<R> Delayed<R> {
     /// function is not cached.
     pub fn refresh(self) -> Self {
         self.patched(|patch| patch.refresh = true)
+    }
+
+    /// Uses a cached result only if `is_good` accepts its age, run time and size. Otherwise the
+    /// call is recomputed, as with [`refresh`](Self::refresh).
+    ///
+    /// ```no_run
+    /// # use allhands::prelude::*;
+    /// # #[allhands::task(cache)]
+    /// # fn rate(currency: String) -> f64 { currency.len() as f64 }
+    /// # let currencies = vec!["EUR".to_string()];
+    /// // What was computed in no time is not worth being old.
+    /// let calls = currencies.into_iter().map(|currency| {
+    ///     rate::delayed(currency).cache_validation(|found| found.age_ms < 100 * found.task_us)
+    /// });
+    /// let rates = Parallel::new().run(calls)?;
+    /// # Ok::<(), allhands::Error>(())
+    /// ```
+    ///
+    /// `is_good` runs in this process, when the call is sent. A [`Parallel`](crate::Parallel) looks
+    /// up many results at once, so it reads up to 256 such calls before it sends the first. Where
+    /// the cache cannot be queried, as in a task, the call is always recomputed.
+    ///
+    /// To limit only the age, use `max_age`, which needs no extra request.
+    pub fn cache_validation(
+        mut self,
+        is_good: impl Fn(&CachedResult) -> bool + Send + Sync + 'static,
+    ) -> Self {
+        self.call.set_validation(Validation::new(is_good));
+        self
     }
 
     /// Puts the call into a group, whose name has at most 128 bytes. The group is shown with the

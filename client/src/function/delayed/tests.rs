@@ -3,20 +3,22 @@
 use std::cell::Cell;
 use std::time::Duration;
 
+use allhands_common::execution::Need;
 use allhands_common::resources::Resources;
 use serde::{Deserialize, Serialize, Serializer};
 
 use super::*;
+use crate::function::call::waiting;
 use crate::function::entry::CallStatus;
 
 fn run<R>(call: &Delayed<R>) -> R {
-    let name = call.entry().name().unwrap();
+    let name = call.call.entry.name().unwrap();
     let entry = Entry::resolve(name).unwrap();
     let mut out = Vec::new();
-    let args: Vec<&[u8]> = call.arguments().collect();
-    let status = entry.call()(call.codec(), &args, &mut out);
+    let args: Vec<&[u8]> = call.call.arguments.iter().collect();
+    let status = entry.call()(call.call.codec(), &args, &mut out);
     assert!(matches!(status, CallStatus::Done | CallStatus::Failed), "{status:?}");
-    call.decode_result(call.codec(), &out).unwrap()
+    (call.decoder.0)(call.call.codec(), &out).unwrap()
 }
 
 #[derive(Debug, PartialEq, Serialize, Deserialize)]
@@ -52,25 +54,25 @@ fn stubborn(_: u8, _: Stubborn) {}
 #[test]
 fn numbers_travel_as_bincode_in_place() {
     let call = delayed(add)(2, 3);
-    assert_eq!(call.codec(), Codec::Bincode);
-    assert_eq!(call.encoded().ends(), [8, 16]);
+    assert_eq!(call.call.codec(), Codec::Bincode);
+    assert_eq!(call.call.arguments.ends(), [8, 16]);
     assert_eq!(run(&call), 5);
 }
 
 #[test]
 fn a_call_that_bincode_refuses_moves_its_function_to_cbor() {
     let first = delayed(keep)(Opt { id: 1, note: Some(1) });
-    assert_eq!((first.codec(), run(&first)), (Codec::Bincode, 1));
+    assert_eq!((first.call.codec(), run(&first)), (Codec::Bincode, 1));
     let second = delayed(keep)(Opt { id: 2, note: None });
-    assert_eq!((second.codec(), run(&second)), (Codec::Cbor, 2));
+    assert_eq!((second.call.codec(), run(&second)), (Codec::Cbor, 2));
     let third = delayed(keep)(Opt { id: 3, note: Some(3) });
-    assert_eq!((third.codec(), run(&third)), (Codec::Cbor, 3));
+    assert_eq!((third.call.codec(), run(&third)), (Codec::Cbor, 3));
 }
 
 #[test]
 fn a_result_that_bincode_cannot_carry_is_seen_before_the_first_call() {
     let call = delayed(json)("x".into());
-    assert_eq!(call.codec(), Codec::Cbor);
+    assert_eq!(call.call.codec(), Codec::Cbor);
     assert_eq!(run(&call), serde_json::json!({ "text": "x" }));
 }
 
@@ -78,12 +80,12 @@ fn a_result_that_bincode_cannot_carry_is_seen_before_the_first_call() {
 fn an_argument_that_refuses_is_an_error_kept_for_run() {
     for _ in 0..2 {
         let mut call = delayed(stubborn)(1, Stubborn);
-        let error = call.take_error().unwrap();
+        let error = call.call.take_error().unwrap();
         assert_eq!(error.position, 1);
         let text = error.to_string();
         assert!(text.starts_with("argument 2 of `") && text.ends_with("will not"), "{text}");
         assert!(text.contains("::stubborn` cannot be sent: cannot encode `"), "{text}");
-        assert_eq!(call.take_error(), None);
+        assert_eq!(call.call.take_error(), None);
     }
 }
 
@@ -93,9 +95,9 @@ fn a_result_that_bincode_would_corrupt_is_refused_in_the_executor() {
         Opt { id, note: None }
     }
     let call = delayed(opt)(1);
-    let args: Vec<&[u8]> = call.arguments().collect();
+    let args: Vec<&[u8]> = call.call.arguments.iter().collect();
     let mut out = vec![7];
-    let status = call.entry().call()(call.codec(), &args, &mut out);
+    let status = call.call.entry.call()(call.call.codec(), &args, &mut out);
     let CallStatus::BadResult { message } = status else { panic!("{status:?}") };
     assert!(message.contains("field `note` of `Opt` is left out"), "{message}");
     assert_eq!(out, [7], "what was written of it is taken back");
@@ -104,20 +106,20 @@ fn a_result_that_bincode_would_corrupt_is_refused_in_the_executor() {
 #[test]
 fn closures_are_called_after_their_place() {
     let call = delayed(|n: u8| n)(1);
-    let label = call.label();
+    let label = call.call.entry.label();
     assert!(label.contains("{{closure}} ("), "{label}");
-    assert!(delayed(add)(1, 2).label().ends_with("::add"));
+    assert!(delayed(add)(1, 2).call.entry.label().ends_with("::add"));
 }
 
 #[test]
 fn arguments_are_shown_without_a_task_too() {
-    assert_eq!(delayed(add)(1, 2).debug_text(), "(1, 2)");
+    assert_eq!(delayed(add)(1, 2).call.debug_text(), "(1, 2)");
 }
 
 #[test]
 fn what_is_said_at_the_call_wins() {
     let plain = delayed(add)(1, 2);
-    assert_eq!(plain.patch(), None);
+    assert_eq!(plain.call.patch(), None);
     let call = plain
         .retries(3)
         .backoff(Duration::from_millis(5), Duration::from_secs(1))
@@ -126,7 +128,7 @@ fn what_is_said_at_the_call_wins() {
         .priority(-4)
         .resources(Resources::cpus(2).with("gpu", 1));
     let mut policy = Policy { n_jobs: 7, retries: 1, ..Policy::default() };
-    call.apply_policy(&mut policy);
+    call.call.apply_policy(&mut policy);
     let backoff = allhands_common::policy::Backoff { first_ms: 5, max_ms: 1000 };
     let expected = Policy {
         n_jobs: 7,
@@ -144,7 +146,7 @@ fn what_is_said_at_the_call_wins() {
 #[test]
 fn no_time_is_shorter_than_a_millisecond() {
     let mut policy = Policy::default();
-    delayed(add)(1, 2).timeout(Duration::ZERO).apply_policy(&mut policy);
+    delayed(add)(1, 2).timeout(Duration::ZERO).call.apply_policy(&mut policy);
     assert_eq!(policy.timeout_ms, Some(1));
 }
 
@@ -172,7 +174,7 @@ fn executions_in_arguments_that_are_waited_for_have_to_end() {
     };
     let call = call(take, (&a, vec![b.clone()], &b));
     let needs = |waits: u8| -> Vec<Need> {
-        let needs = waiting(call.needs().to_vec(), waits);
+        let needs = waiting(call.call.needs().to_vec(), waits);
         (0..3).map(|place| needs.iter().find(|one| one.place == place).unwrap().need).collect()
     };
     assert_eq!(needs(0), [Need::Handle, Need::Handle, Need::Returned]);

@@ -35,7 +35,7 @@ pub(crate) fn alias(entry: &Entry, task: Task) -> &'static Entry {
 }
 
 /// A copy of `entry` whose calls have the name, policy and cache keys of those of `other`. The copy is leaked.
-pub fn stand_in(entry: &Entry, other: &Entry) -> &'static Entry {
+pub(crate) fn stand_in(entry: &Entry, other: &Entry) -> &'static Entry {
     let Entry { task, text, type_name, .. } = *other;
     Box::leak(Box::new(Entry { task, text, type_name, ..*entry }))
 }

@@ -12,7 +12,7 @@ use futures_util::StreamExt;
 use serde::ser::Error as _;
 use serde::{Deserialize, Serialize, Serializer};
 
-use super::super::call::PART_TASKS_MAX;
+use super::super::run::PART_TASKS_MAX;
 use super::fake::{Manner, Told, cluster, watched};
 use super::{Odd, even, fails_at_three, square};
 use crate::prelude::*;

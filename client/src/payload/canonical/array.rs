@@ -10,7 +10,7 @@ use allhands_common::blob::{BlobId, CHUNK_BYTES, ChunkId, Manifest};
 use serde::ser::{Error as _, Serialize, SerializeTupleStruct, Serializer};
 
 use super::Refused;
-use crate::payload::numbers::fill;
+use crate::payload::numbers::{Fill, filler};
 
 /// The most threads that hash one array.
 const THREADS_MAX: usize = 4;
@@ -93,13 +93,8 @@ pub(super) fn of(
     number: Number,
     numbers: impl Iterator<Item: Serialize>,
 ) -> Result<Array, Refused> {
-    let manifest = match number.bytes {
-        1 => manifest::<1>(numbers),
-        2 => manifest::<2>(numbers),
-        4 => manifest::<4>(numbers),
-        8 => manifest::<8>(numbers),
-        _ => manifest::<16>(numbers),
-    }?;
+    let expected = numbers.size_hint().0.saturating_mul(number.bytes);
+    let manifest = manifest(&mut filler(number.bytes, numbers), expected.max(number.bytes))?;
     Ok(Array { of: number, bytes: manifest.bytes(), blob: manifest.id() })
 }
 
@@ -128,24 +123,17 @@ pub(super) fn of_bytes(number: Number, bytes: &[u8]) -> Result<Array, Refused> {
     Ok(Array { of: number, bytes: manifest.bytes(), blob: manifest.id() })
 }
 
-/// Hashes numbers of `BYTES` bytes each. They are copied chunk by chunk, because there is only an iterator.
-fn manifest<const BYTES: usize>(
-    mut numbers: impl Iterator<Item: Serialize>,
-) -> Result<Manifest, Refused> {
-    let expected = numbers.size_hint().0.saturating_mul(BYTES);
+/// Hashes about `expected` bytes of numbers. They are copied chunk by chunk, because there is only an iterator.
+fn manifest(fill: Fill<'_>, expected: usize) -> Result<Manifest, Refused> {
     if expected <= ALONE_CHUNKS_MAX * CHUNK {
         let (mut bytes, mut chunks) = (0, Vec::new());
-        let mut room = vec![0; expected.clamp(BYTES, CHUNK)];
+        let mut room = vec![0; expected.min(CHUNK)];
         loop {
-            let (mut filled, rest) =
-                fill::<BYTES, _>(&mut room, numbers).map_err(Refused::custom)?;
-            numbers = rest;
+            let mut filled = fill(&mut room).map_err(Refused::custom)?;
             if filled == room.len() && filled < CHUNK {
                 // The iterator may be longer than its size hint.
                 room.resize(CHUNK, 0);
-                let more =
-                    fill::<BYTES, _>(&mut room[filled..], numbers).map_err(Refused::custom)?;
-                (filled, numbers) = (filled + more.0, more.1);
+                filled += fill(&mut room[filled..]).map_err(Refused::custom)?;
             }
             if filled > 0 {
                 chunks.push(ChunkId::of(&room[..filled]));
@@ -156,14 +144,12 @@ fn manifest<const BYTES: usize>(
             }
         }
     }
-    by_several::<BYTES>(numbers)
+    by_several(fill)
 }
 
 /// This thread copies chunks and the others hash them. If they fall behind, this thread hashes too. Buffers are reused:
 /// allocating one takes longer than filling it.
-fn by_several<const BYTES: usize>(
-    mut numbers: impl Iterator<Item: Serialize>,
-) -> Result<Manifest, Refused> {
+fn by_several(fill: Fill<'_>) -> Result<Manifest, Refused> {
     let cores = thread::available_parallelism().map_or(1, NonZero::get);
     let others = cores.min(THREADS_MAX) - 1;
     let (hashed, spare) = (Mutex::new(Vec::new()), Mutex::new(Vec::new()));
@@ -191,8 +177,7 @@ fn by_several<const BYTES: usize>(
         for index in 0.. {
             let room = lock(&spare).pop();
             let mut room = room.unwrap_or_else(|| vec![0; CHUNK]);
-            let (filled, rest) = fill::<BYTES, _>(&mut room, numbers).map_err(Refused::custom)?;
-            numbers = rest;
+            let filled = fill(&mut room).map_err(Refused::custom)?;
             bytes += filled as u64;
             room.truncate(filled);
             if filled > 0

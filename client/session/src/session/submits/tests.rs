@@ -49,7 +49,7 @@ pub(in crate::session) fn submit(
     session: &Arc<Session>,
     function: &str,
     names: &[&Arc<Promise>],
-) -> Result<Arc<Promise>, SubmitRefusal> {
+) -> Result<Arc<Promise>, End> {
     submit_with(session, function, b"7", names)
 }
 
@@ -58,7 +58,7 @@ fn submit_with(
     function: &str,
     argument: &[u8],
     names: &[&Arc<Promise>],
-) -> Result<Arc<Promise>, SubmitRefusal> {
+) -> Result<Arc<Promise>, End> {
     let named = |promise: &&Arc<Promise>| NamedExecution {
         promise: Arc::clone(promise),
         need: Need::Value,
@@ -262,21 +262,7 @@ fn with_another_stay_everything_of_the_former_one_ends() {
     session.submits_ended(&End::Closed);
     assert!(matches!(next.settled(), Some(Settled::Ended(End::Closed))));
     let untaken = submit(&session, "one", &[]).unwrap_err();
-    assert!(matches!(untaken, SubmitRefusal::Ended(End::Closed)));
-}
-
-#[test]
-fn a_call_that_is_too_long_or_names_too_many_is_not_taken() {
-    let session = session();
-    let long = vec![0; CALL_BYTES_MAX + 1];
-    assert!(matches!(
-        submit_with(&session, "long", &long, &[]),
-        Err(SubmitRefusal::TooLong { .. })
-    ));
-    let promise = submit(&session, "one", &[]).unwrap();
-    let names = vec![&promise; MENTIONS_MAX + 1];
-    let untaken = submit(&session, "one", &names);
-    assert!(matches!(untaken, Err(SubmitRefusal::TooManyNamed { .. })));
+    assert!(matches!(untaken, End::Closed));
 }
 
 #[test]

@@ -10,9 +10,9 @@ use std::fmt::Display;
 
 use allhands_session::promise::named;
 
-use super::{Extra, key};
+use super::{Call, Extra, key};
 use crate::function::entry::Entry;
-use crate::function::registry::KnownFunction;
+use crate::function::registry::{KnownFunction, known};
 use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, EncodeError};
 
 pub(super) type Put<'a> = &'a dyn Fn(&mut ArgWriter<'_>) -> Result<(), EncodeError>;
@@ -20,14 +20,9 @@ pub(super) type Put<'a> = &'a dyn Fn(&mut ArgWriter<'_>) -> Result<(), EncodeErr
 /// Encodes the arguments in the function's codec, or in the first one that works, and appends the cache key if there is
 /// one. An error is stored in `extra`. With `is_given`, the encoding of long arguments may be postponed.
 #[cold]
-pub(super) fn write(
-    entry: &'static Entry,
-    known: &KnownFunction,
-    put: Put<'_>,
-    is_given: bool,
-    arguments: &mut Arguments,
-    extra: &mut Option<Box<Extra>>,
-) {
+pub(super) fn write(call: &mut Call, put: Put<'_>, is_given: bool) {
+    let Call { entry, arguments, extra } = call;
+    let (entry, known) = (*entry, known(entry));
     let usual = known.codec().filter(|_| known.cached().is_some());
     let written = match usual.map(|codec| encode_in(codec, entry, put, is_given)) {
         Some(Ok(written)) => Ok(written),

@@ -1,8 +1,7 @@
-//! Lets the caller reject cached results: [`Delayed::cache_validation`].
+//! Lets the caller reject cached results: [`Delayed::cache_validation`](crate::Delayed::cache_validation).
 
 use std::collections::VecDeque;
 use std::fmt;
-use std::iter::Fuse;
 use std::slice;
 use std::sync::Arc;
 
@@ -10,7 +9,7 @@ use allhands_common::caching::{CacheAnswer, CacheKey, CacheQuestion, CachedResul
 use allhands_executor as executor;
 use allhands_session::session::thread::PATIENCE;
 
-use super::Delayed;
+use super::{Call, Source};
 use crate::cluster::Cluster;
 use crate::error::Result;
 
@@ -36,40 +35,16 @@ impl fmt::Debug for Validation {
     }
 }
 
-impl<R> Delayed<R> {
-    /// Uses a cached result only if `is_good` accepts its age, run time and size. Otherwise the
-    /// call is recomputed, as with [`refresh`](Self::refresh).
-    ///
-    /// ```no_run
-    /// # use allhands::prelude::*;
-    /// # #[allhands::task(cache)]
-    /// # fn rate(currency: String) -> f64 { currency.len() as f64 }
-    /// # let currencies = vec!["EUR".to_string()];
-    /// // What was computed in no time is not worth being old.
-    /// let calls = currencies.into_iter().map(|currency| {
-    ///     rate::delayed(currency).cache_validation(|found| found.age_ms < 100 * found.task_us)
-    /// });
-    /// let rates = Parallel::new().run(calls)?;
-    /// # Ok::<(), allhands::Error>(())
-    /// ```
-    ///
-    /// `is_good` runs in this process, when the call is sent. A [`Parallel`](crate::Parallel) looks
-    /// up many results at once, so it reads up to 256 such calls before it sends the first. Where
-    /// the cache cannot be queried, as in a task, the call is always recomputed.
-    ///
-    /// To limit only the age, use `max_age`, which needs no extra request.
-    pub fn cache_validation(
-        mut self,
-        is_good: impl Fn(&CachedResult) -> bool + Send + Sync + 'static,
-    ) -> Self {
-        self.extra.get_or_insert_default().validation = Some(Validation::new(is_good));
-        self
+impl Call {
+    /// Lets `validation` decide whether a cached result is used.
+    pub(crate) fn set_validation(&mut self, validation: Validation) {
+        self.extra.get_or_insert_default().validation = Some(validation);
     }
 
     /// The call's predicate, if it has one and may use a cached result.
     fn judged(&self) -> Option<&Validation> {
         let extra = self.extra.as_deref().filter(|extra| !extra.patch.refresh)?;
-        extra.validation.as_ref().filter(|_| self.encoded().key().is_some())
+        extra.validation.as_ref().filter(|_| self.arguments.key().is_some())
     }
 
     /// Runs the call's predicate, if any, on its cached result.
@@ -81,8 +56,8 @@ impl<R> Delayed<R> {
 }
 
 /// Sets `refresh` on the calls whose cached result is rejected, or cannot be looked up.
-fn validate<R>(calls: &mut [Delayed<R>], on: Option<&Cluster>) {
-    let judged = |call: &Delayed<R>| call.judged().and_then(|_| call.encoded().key());
+fn validate(calls: &mut [Call], on: Option<&Cluster>) {
+    let judged = |call: &Call| call.judged().and_then(|_| call.arguments.key());
     let found = find(calls.iter().filter_map(judged).collect(), on).inspect_err(|error| {
         tracing::debug!(%error, "nobody says what is cached: it is computed anew");
     });
@@ -111,26 +86,27 @@ fn find(keys: Vec<CacheKey>, on: Option<&Cluster>) -> Result<Vec<Option<CachedRe
     }
 }
 
-/// An iterator that validates the cached results of calls before it yields them.
+/// Takes the calls of a [`Source`], and validates their cached results before it yields them.
+///
+/// Each method borrows the source. Held here, it would decide whether the user's futures and iterators are `Send`.
 #[derive(Debug)]
-pub(crate) struct Validated<R, I> {
-    calls: Fuse<I>,
+pub(crate) struct Validated {
     /// Calls that were read ahead for one lookup.
-    ahead: VecDeque<Delayed<R>>,
+    ahead: VecDeque<Call>,
     /// The chosen cluster, if any.
     on: Option<Cluster>,
     inline: bool,
 }
 
-impl<R, I: Iterator<Item = Delayed<R>>> Validated<R, I> {
+impl Validated {
     /// `inline` is ignored if the first call is cached, because only a cluster has a cache.
-    pub(crate) fn new(calls: I, on: Option<Cluster>, inline: bool) -> Self {
-        let mut calls = Self { calls: calls.fuse(), ahead: VecDeque::new(), on, inline };
-        if inline && let Some(first) = calls.calls.next() {
+    pub(crate) fn new(source: &mut dyn Source, on: Option<Cluster>, inline: bool) -> Self {
+        let mut calls = Self { ahead: VecDeque::new(), on, inline };
+        if inline && let Some(first) = source.next() {
             calls.inline = first.caching().is_none();
             match calls.inline || first.judged().is_none() {
                 true => calls.ahead.push_back(first),
-                false => calls.look(first),
+                false => calls.look(first, source),
             }
         }
         calls
@@ -141,40 +117,36 @@ impl<R, I: Iterator<Item = Delayed<R>>> Validated<R, I> {
         self.inline
     }
 
-    /// Reads more calls after `first`, and validates them in one lookup.
-    #[cold]
-    fn look(&mut self, first: Delayed<R>) {
-        let mut bytes = first.encoded().bytes();
-        self.ahead.push_back(first);
-        while self.ahead.len() < CALLS_MAX
-            && bytes < BYTES_MAX
-            && let Some(call) = self.calls.next()
-        {
-            bytes += call.encoded().bytes();
-            self.ahead.push_back(call);
-        }
-        validate(self.ahead.make_contiguous(), self.on.as_ref());
-    }
-}
-
-impl<R, I: Iterator<Item = Delayed<R>>> Iterator for Validated<R, I> {
-    type Item = Delayed<R>;
-
     #[inline]
-    fn next(&mut self) -> Option<Delayed<R>> {
+    pub(crate) fn next(&mut self, source: &mut dyn Source) -> Option<Call> {
         if self.ahead.is_empty() {
-            let call = self.calls.next()?;
-            if call.extra.is_none() || self.inline || call.judged().is_none() {
-                return Some(call);
+            let call = source.next();
+            if self.inline || call.as_ref().is_none_or(|call| call.judged().is_none()) {
+                return call;
             }
-            self.look(call);
+            self.look(call?, source);
         }
         self.ahead.pop_front()
     }
 
-    #[inline]
-    fn size_hint(&self) -> (usize, Option<usize>) {
-        let (ahead, (least, most)) = (self.ahead.len(), self.calls.size_hint());
-        (least.saturating_add(ahead), most.and_then(|most| most.checked_add(ahead)))
+    /// How many calls are left, if the source knows that.
+    pub(crate) fn left(&self, source: &dyn Source) -> Option<u64> {
+        let (least, most) = source.size_hint();
+        (most == Some(least)).then(|| least.saturating_add(self.ahead.len()) as u64)
+    }
+
+    /// Reads more calls after `first`, and validates them in one lookup.
+    #[cold]
+    fn look(&mut self, first: Call, source: &mut dyn Source) {
+        let mut bytes = first.arguments.bytes();
+        self.ahead.push_back(first);
+        while self.ahead.len() < CALLS_MAX
+            && bytes < BYTES_MAX
+            && let Some(call) = source.next()
+        {
+            bytes += call.arguments.bytes();
+            self.ahead.push_back(call);
+        }
+        validate(self.ahead.make_contiguous(), self.on.as_ref());
     }
 }

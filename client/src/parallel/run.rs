@@ -1,9 +1,9 @@
-//! The state of one `Parallel` call on a cluster. Its tasks are sent in *parts*: one batch for each distinct policy.
+//! One `Parallel` on a cluster, in bytes: open it, append calls, read outcomes, drop it to cancel the rest. Its tasks are
+//! sent in *parts*: one batch for each distinct policy.
 //!
 //! The caller's thread pulls the iterator and writes arguments straight into the open segment of the
 //! part; nothing else is done per task, and no clock is read.
 
-use std::marker::PhantomData;
 use std::ptr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -19,29 +19,25 @@ use allhands_session::session::data::Data;
 use allhands_session::session::inbox::{Arrived, Inbox, Rules};
 use allhands_session::session::needs::ChunkNeeds;
 use allhands_session::session::outbox::{Notify, Outbox, SPEC_BYTES_MAX, spec_bytes};
-use allhands_session::session::writer::{CALL_BYTES_MAX, MENTION_BYTES, STORED_SHARE};
+use allhands_session::session::writer::CALL_BYTES_MAX;
 use bytes::Bytes;
 
+use super::Options;
 use super::backend::Backend;
 use super::groups::Groups;
-use super::outcome::Decoder;
-use super::{OnError, Parallel};
 use crate::error::{Error, Finished, Reason, RunError};
-use crate::function::delayed::{Delayed, Patch};
+use crate::function::call::{Call, Patch};
 use crate::function::entry::Entry;
 use crate::function::registry::described;
 use crate::indices::Indices;
-use crate::lift::{Lifted, Lifting};
+use crate::prepare::{Lifting, Prepared};
 use crate::progress::Display;
-
-/// The size limit for one task's arguments, and for a context that is sent inline.
-pub(super) const TASK_BYTES_MAX: usize = CALL_BYTES_MAX;
 
 /// The most tasks in one part: half of what a batch's counters hold. Small in tests, so that they can exceed it.
 pub(super) const PART_TASKS_MAX: u32 = if cfg!(test) { 20_000 } else { 1 << 31 };
 
 /// A running `Parallel` call.
-pub(crate) struct Call<R> {
+pub(crate) struct Run {
     pub(super) backend: Backend,
     pub(super) inbox: Arc<Inbox>,
     pub(super) parts: Vec<OpenBatch>,
@@ -55,8 +51,6 @@ pub(crate) struct Call<R> {
     pub(super) given: usize,
     /// Tasks that had ended at the last check of the window.
     pub(super) seen: u64,
-    /// Decodes results. Set by the first task.
-    pub(super) decoder: Option<Decoder<R>>,
     /// Keeps the arrays and executions that unfinished tasks refer to.
     pub(super) keep_alives: KeepAlives,
     lifting: Lifting,
@@ -65,7 +59,16 @@ pub(crate) struct Call<R> {
     /// Whether segments were sent since the last call of [`has_told`](Self::has_told).
     told: bool,
     groups: Groups,
-    result: PhantomData<fn() -> R>,
+}
+
+/// How a `Parallel` is to run.
+pub(super) struct Plan<'a> {
+    pub(super) options: &'a Options,
+    /// After how many failures it ends.
+    pub(super) stop_after: Option<u32>,
+    /// Whether a function's own `Err` counts as a failure.
+    pub(super) errors_count: bool,
+    pub(super) shared: MapContext,
 }
 
 /// What all parts have in common.
@@ -123,16 +126,10 @@ pub(super) enum Added {
     Stopped,
 }
 
-impl<R> Call<R> {
+impl Run {
     /// Creates a call without tasks. With `hold`, outcomes are kept until the end instead of being taken one by one.
-    pub(super) fn new<M: OnError>(
-        parallel: &Parallel<M>,
-        hold: bool,
-        errors_count: bool,
-        shared: MapContext,
-    ) -> Result<Self, RunError> {
-        let options = &parallel.options;
-        let stop_after = parallel.mode.stop_after();
+    pub(super) fn open(plan: Plan<'_>, hold: bool) -> Result<Self, RunError> {
+        let Plan { options, stop_after, errors_count, shared } = plan;
         let mut policy = options.policy.clone();
         policy.fail_after = stop_after;
         policy.errors_count = errors_count;
@@ -163,13 +160,11 @@ impl<R> Call<R> {
             begun: Instant::now(),
             given: 0,
             seen: 0,
-            decoder: None,
             keep_alives: KeepAlives::default(),
             lifting: Lifting::new(max_nbytes),
             released: 0,
             told: false,
             groups,
-            result: PhantomData,
         })
     }
 
@@ -195,79 +190,49 @@ impl<R> Call<R> {
 
     /// Adds a task to the call. `last` says that no other task follows.
     #[inline]
-    pub(super) fn give(&mut self, mut call: Delayed<R>, last: bool) -> Result<Added, Reason> {
+    pub(super) fn give(&mut self, call: &mut Call, last: bool) -> Result<Added, Reason> {
         let target = match self.last_plain {
-            Some(target) if ptr::eq(target.entry, call.entry()) && call.patch().is_none() => target,
-            _ => self.place(&call)?,
+            Some(target) if ptr::eq(target.entry, call.entry) && call.patch().is_none() => target,
+            _ => self.place(call)?,
         };
         if let Some(source) = call.take_error() {
             return Err(Reason::Argument { index: self.given, source });
         }
-        let bytes = call.encoded().bytes();
-        if bytes > self.lifting.above() || !call.named().is_empty() || !call.needs().is_empty() {
-            return self.give_with_data(&call, target, last);
-        }
-        if bytes > TASK_BYTES_MAX {
-            return Err(self.too_large(&call, bytes));
+        let bytes = call.arguments.bytes();
+        if bytes > self.lifting.above().min(CALL_BYTES_MAX)
+            || !call.named().is_empty()
+            || !call.needs().is_empty()
+        {
+            return self.give_with_data(call, target, last);
         }
         let tag = argument_tag(target.function, 0);
-        self.push(&call, target, tag, (bytes, 0), call.arguments(), last)
+        self.push(call, target, tag, (bytes, 0), call.arguments.iter(), last)
     }
 
     /// Adds a task that has long arguments, or refers to arrays or executions.
     #[cold]
-    fn give_with_data(
-        &mut self,
-        call: &Delayed<R>,
-        target: Target,
-        last: bool,
-    ) -> Result<Added, Reason> {
-        let data = self.backend.data();
-        let lifted = match data {
-            Some(data) => {
-                // Consecutive calls often use slices of the same array. Provide it only once.
-                let mut new =
-                    call.named().iter().filter(|named| !self.keep_alives.names(&named.mapping));
-                new.try_for_each(|named| data.provide(&named.mapping)).map_err(of_cluster)?;
-                let lifted = self.lifting.lift(data, call.encoded(), call.entry());
-                let lifted = lifted.map_err(Reason::Cluster)?;
-                if let Some(data_plane) = data.data_plane() {
-                    let long: Vec<_> = lifted.references().collect();
-                    let entrusted =
-                        data_plane.session().entrust(call.named(), (&long, &lifted.keep_alives));
-                    entrusted.map_err(of_cluster)?;
-                }
-                lifted
-            }
-            None => Lifted::nothing_of(call.encoded()),
-        };
-        let strings: usize = lifted.strings.iter().map(|string| string.len()).sum();
-        let bytes = strings + call.needs().len() * MENTION_BYTES;
-        if bytes > TASK_BYTES_MAX {
-            return Err(self.too_large(call, bytes));
+    fn give_with_data(&mut self, call: &Call, target: Target, last: bool) -> Result<Added, Reason> {
+        let (cluster, index) = (self.backend.cluster(), Some(self.given));
+        // Consecutive calls often use slices of the same array, which is provided only once.
+        let mut prepared =
+            Prepared::new(call, cluster, &mut self.lifting, &self.keep_alives, index)?;
+        let mut held = std::mem::take(&mut prepared.keep_alives);
+        held.extend(call.needs().iter().map(|named| Arc::clone(&named.promise) as KeepAlive));
+        if let Some(maps) = prepared.maps.take() {
+            self.parts[target.part].outbox.maps(maps, held.clone());
         }
-        // An embedded cluster has all data already. A task cannot know that, so it always lists the chunks.
-        let is_told = data.is_none_or(|data| data.data_plane().is_some());
-        let parts = is_told.then(|| ChunkNeeds::of(call.named(), lifted.references()));
-        let named = call.named().iter().map(|named| Arc::clone(&named.mapping) as KeepAlive);
-        let needs = call.needs().iter().map(|named| Arc::clone(&named.promise) as KeepAlive);
-        let named: Vec<KeepAlive> = named.chain(lifted.keep_alives).chain(needs).collect();
-        if let Some(parts) = parts {
-            self.parts[target.part].outbox.maps(parts, named.clone());
+        if !held.is_empty() {
+            self.keep_alives.keep(self.given, held);
         }
-        if !named.is_empty() {
-            self.keep_alives.keep(self.given, named);
-        }
-        let tag = argument_tag(target.function, lifted.which);
-        let strings = lifted.strings.iter().map(|string| &**string);
-        let stored = lifted.stored_bytes / STORED_SHARE;
-        self.push(call, target, tag, (bytes, stored), strings, last)
+        let tag = argument_tag(target.function, prepared.stand_ins());
+        let bytes = (prepared.bytes, prepared.stored_bytes());
+        self.push(call, target, tag, bytes, prepared.strings(), last)
     }
 
     #[inline]
     fn push<'a>(
         &mut self,
-        call: &Delayed<R>,
+        call: &Call,
         target: Target,
         tag: u16,
         bytes: (usize, usize),
@@ -311,16 +276,15 @@ impl<R> Call<R> {
 
     /// Finds or creates the part and the function number for a task whose function or options differ from the last one's.
     #[cold]
-    fn place(&mut self, call: &Delayed<R>) -> Result<Target, Reason> {
+    fn place(&mut self, call: &Call) -> Result<Target, Reason> {
         if let (Some((last_patch, target)), Some(patch)) = (&self.last_patched, call.patch())
-            && ptr::eq(target.entry, call.entry())
+            && ptr::eq(target.entry, call.entry)
             && last_patch == patch
         {
             return Ok(*target);
         }
-        self.decoder.get_or_insert_with(|| call.result_decoder());
         let index = self.given;
-        let entry = call.entry();
+        let entry = call.entry;
         let name = call.function_name().map_err(|source| Reason::Function { index, source })?;
         let policy = policy_of(&self.base.policy, call)?;
         let shared = &self.base.shared;
@@ -372,20 +336,14 @@ impl<R> Call<R> {
         Ok(self.remember(call, place, 0))
     }
 
-    fn remember(&mut self, call: &Delayed<R>, part: usize, function: u8) -> Target {
-        let target = Target { entry: call.entry(), part, function };
+    fn remember(&mut self, call: &Call, part: usize, function: u8) -> Target {
+        let target = Target { entry: call.entry, part, function };
         // One task's own options do not apply to the next task.
         match call.patch() {
             None => self.last_plain = Some(target),
             Some(patch) => self.last_patched = Some((patch.clone(), target)),
         }
         target
-    }
-
-    #[cold]
-    fn too_large(&self, call: &Delayed<R>, bytes: usize) -> Reason {
-        let what = format!("task {}, {}: its arguments", self.given, call.label());
-        Reason::TooLarge { what, bytes, limit: TASK_BYTES_MAX }
     }
 
     /// Sends the open segments before the caller waits. Does nothing in a task, where only whole groups are sent.
@@ -511,7 +469,7 @@ impl<R> Call<R> {
     }
 }
 
-impl<R> Drop for Call<R> {
+impl Drop for Run {
     /// Cancels the unfinished parts. Outcomes that were not taken count as consumed.
     fn drop(&mut self) {
         let mail = self.inbox.mail();
@@ -533,7 +491,7 @@ impl<R> Drop for Call<R> {
 ///
 /// # Errors
 /// An option is invalid, or not allowed in a `Parallel`.
-pub(super) fn policy_of<R>(base: &Policy, call: &Delayed<R>) -> Result<Policy, Reason> {
+pub(super) fn policy_of(base: &Policy, call: &Call) -> Result<Policy, Reason> {
     let patch = call.patch();
     patch.map_or(Ok(()), Patch::check).map_err(Reason::Option)?;
     if patch.is_some_and(|patch| patch.equal_calls.is_some()) {

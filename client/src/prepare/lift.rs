@@ -20,7 +20,7 @@ const EQUAL_MAX: u32 = 10;
 /// The most distinct long arguments whose repeats are counted.
 const COUNTED_MAX: usize = 1024;
 
-/// Lifts the long arguments of one call of `Parallel`.
+/// Lifts the long arguments of one `Parallel`, or of one submitted call.
 #[derive(Debug)]
 pub(crate) struct Lifting {
     /// How long an argument may be, in bytes, without being lifted.
@@ -32,25 +32,25 @@ pub(crate) struct Lifting {
 
 /// The arguments of a task, with references in place of the long ones.
 #[derive(Debug)]
-pub(crate) struct Lifted<'a> {
-    pub(crate) strings: Vec<Cow<'a, [u8]>>,
+pub(super) struct Lifted<'a> {
+    pub(super) strings: Vec<Cow<'a, [u8]>>,
     /// A bit for each argument that is a stand-in.
-    pub(crate) which: u8,
+    pub(super) which: u8,
     /// Bytes that were newly stored for this task.
-    pub(crate) stored_bytes: usize,
+    pub(super) stored_bytes: usize,
     /// Data that must stay alive until the task has ended.
-    pub(crate) keep_alives: Vec<KeepAlive>,
+    pub(super) keep_alives: Vec<KeepAlive>,
 }
 
 impl<'a> Lifted<'a> {
     /// The arguments as they are.
-    pub(crate) fn nothing_of(arguments: &'a Arguments) -> Self {
+    pub(super) fn nothing_of(arguments: &'a Arguments) -> Self {
         let strings = arguments.iter().map(Cow::from).collect();
         Self { strings, which: arguments.stand_ins(), stored_bytes: 0, keep_alives: Vec::new() }
     }
 
     /// The blobs that the stand-ins refer to.
-    pub(crate) fn references(&self) -> impl Iterator<Item = BlobRef> + '_ {
+    pub(super) fn references(&self) -> impl Iterator<Item = BlobRef> + '_ {
         let lifted = |place: usize| u16::from(self.which) & 1 << place != 0;
         let strings = self.strings.iter().enumerate().filter(move |(place, _)| lifted(*place));
         strings.filter_map(|(_, string)| match StandIn::from_bytes(string)? {
@@ -72,7 +72,7 @@ impl Lifting {
     }
 
     /// Stores a call's long arguments, each only once.
-    pub(crate) fn lift<'a>(
+    pub(super) fn lift<'a>(
         &mut self,
         data: &Data,
         arguments: &'a Arguments,

@@ -1,0 +1,228 @@
+//! A call in bytes: a function's entry, its encoded arguments and its options.
+//!
+//! `Parallel`, `submit`, calls in tasks and Python all send this type. It has no type parameter, so the code that handles
+//! it is compiled once, in this crate, and not again in each program.
+
+mod first;
+mod key;
+mod patch;
+mod validation;
+
+pub(crate) use patch::{ParallelOptions, Patch, check_group, check_resources, millis};
+pub(crate) use validation::{Validated, Validation};
+
+use std::sync::Arc;
+
+use allhands_common::caching::Caching;
+use allhands_common::execution::Need;
+use allhands_common::function::FunctionName;
+use allhands_common::policy::{BatchSpec, Policy};
+use allhands_session::arrays::mention;
+use allhands_session::promise::named::{self, NamedExecution};
+
+use self::first::Put;
+use crate::cluster::Cluster;
+use crate::error::NotInExecutable;
+use crate::function::entry::Entry;
+use crate::function::registry::{Cached, described, known};
+use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, EncodeError};
+
+/// A call that has not been made.
+#[derive(Debug)]
+pub(crate) struct Call {
+    pub(crate) entry: &'static Entry,
+    pub(crate) arguments: Arguments,
+    extra: Option<Box<Extra>>,
+}
+
+/// An iterator of calls. Unlike `dyn Iterator`, it makes the compiler write only these two methods for each of the user's.
+pub(crate) trait Source {
+    /// The next call. After `None`, always `None`.
+    fn next(&mut self) -> Option<Call>;
+
+    /// As [`Iterator::size_hint`].
+    fn size_hint(&self) -> (usize, Option<usize>);
+}
+
+/// Rarely used fields of a call, boxed to keep it small.
+#[derive(Debug, Clone, Default)]
+struct Extra {
+    patch: Patch,
+    error: Option<ArgumentError>,
+    /// Arrays that the arguments refer to.
+    named: Vec<mention::NamedArray>,
+    /// Executions that the arguments depend on or contain.
+    needs: Vec<NamedExecution>,
+    /// The cluster to submit to, if the call is bound to one.
+    cluster: Option<Cluster>,
+    /// Decides whether a cached result may be used.
+    validation: Option<Validation>,
+}
+
+/// The settings that a `Memory` gives to the calls of one function.
+#[derive(Debug)]
+pub(crate) struct MemorySettings {
+    pub(crate) cluster: Cluster,
+    /// `None` if the function's version cannot be determined.
+    pub(crate) cached: Option<Arc<Cached>>,
+    pub(crate) validation: Option<Validation>,
+}
+
+impl Call {
+    /// A call whose arguments are still to be written.
+    #[inline(always)]
+    pub(crate) fn new(entry: &'static Entry) -> Self {
+        Self::of(entry, Arguments::new(known(entry).plain_codec().unwrap_or(Codec::Bincode)))
+    }
+
+    /// A call with arguments that refer to no array and no execution.
+    #[inline(always)]
+    pub(crate) const fn of(entry: &'static Entry, arguments: Arguments) -> Self {
+        Self { entry, arguments, extra: None }
+    }
+
+    /// Encodes the arguments in their final place: copying freshly written bytes would stall on the stores.
+    #[inline(always)]
+    pub(super) fn write(
+        &mut self,
+        put: impl Fn(&mut ArgWriter<'_>) -> Result<(), EncodeError>,
+        is_given: bool,
+    ) {
+        let is_plain = known(self.entry).plain_codec().is_some();
+        let ((), needs) = named::gather(|| {
+            if !is_plain || put(&mut ArgWriter::new(&mut self.arguments)).is_err() {
+                first::write(self, &put, is_given);
+            }
+        });
+        let named = mention::take();
+        if !needs.is_empty() || !named.is_empty() {
+            self.refer_to(named, needs);
+        }
+    }
+
+    /// Records what the arguments refer to.
+    #[cold]
+    fn refer_to(&mut self, named: Vec<mention::NamedArray>, needs: Vec<NamedExecution>) {
+        let waits = self.entry.task().map_or(0, |task| task.wait);
+        let extra = self.extra.get_or_insert_default();
+        (extra.named, extra.needs) = (named, waiting(needs, waits));
+    }
+
+    /// Caches the result with the settings in `memory`. `put` encodes the arguments again, for the key.
+    pub(super) fn cache_in(&mut self, memory: &MemorySettings, put: Put<'_>) {
+        let extra = self.extra.get_or_insert_default();
+        extra.cluster = Some(memory.cluster.clone());
+        extra.validation = memory.validation.clone();
+        let Some(cached) = &memory.cached else { return };
+        if extra.error.is_none() {
+            let named = named::places_of(&extra.needs);
+            let write = || key::write(self.entry, cached, named, put, &mut self.arguments);
+            extra.error = named::gather(write).0.err();
+        }
+        extra.patch.cached = Some(Arc::clone(cached));
+    }
+
+    /// The cache settings, if the result is cached.
+    pub(crate) fn caching(&self) -> Option<&Caching> {
+        let at_call = self.extra.as_ref().and_then(|extra| extra.patch.cached.as_deref());
+        at_call.or_else(|| known(self.entry).cached()).map(|cached| &cached.caching)
+    }
+
+    /// The cache settings, if a cached result may be used: not for `refresh` or recurrent calls.
+    pub(crate) fn recalled(&self) -> Option<&Caching> {
+        let patch = self.extra.as_ref().map(|extra| &extra.patch);
+        let anew = patch.is_some_and(|patch| patch.refresh || patch.recurs.is_some());
+        self.caching().filter(|_| !anew)
+    }
+
+    /// The codec of the arguments and of the outcome.
+    #[inline]
+    pub(crate) const fn codec(&self) -> Codec {
+        self.arguments.codec()
+    }
+
+    /// Takes the error from encoding the arguments. Check it before sending the call: `run` and `submit` return it.
+    #[inline]
+    pub(crate) fn take_error(&mut self) -> Option<ArgumentError> {
+        self.extra.as_mut().and_then(|extra| extra.error.take())
+    }
+
+    /// Arrays that the arguments refer to. They must be kept until the call has ended.
+    #[inline]
+    pub(crate) fn named(&self) -> &[mention::NamedArray] {
+        self.extra.as_ref().map_or(&[], |extra| &extra.named)
+    }
+
+    /// Executions that the arguments depend on or contain.
+    #[inline]
+    pub(crate) fn needs(&self) -> &[NamedExecution] {
+        self.extra.as_ref().map_or(&[], |extra| &extra.needs)
+    }
+
+    /// Takes the cluster that the call is bound to, if any.
+    pub(crate) fn take_cluster(&mut self) -> Option<Cluster> {
+        self.extra.as_mut()?.cluster.take()
+    }
+
+    /// The options set on the call, if any.
+    pub(crate) fn patch(&self) -> Option<&Patch> {
+        self.extra.as_ref().map(|extra| &extra.patch).filter(|patch| !patch.is_empty())
+    }
+
+    /// The options of the call, to set one.
+    pub(crate) fn patch_mut(&mut self) -> &mut Patch {
+        &mut self.extra.get_or_insert_default().patch
+    }
+
+    /// Applies the `#[task]` options, then the call's options, to the batch's `policy`.
+    pub(crate) fn apply_policy(&self, policy: &mut Policy) {
+        let known = known(self.entry);
+        if let Some(task) = known.task() {
+            task.policy.apply(policy);
+        }
+        policy.caching = known.cached().map(|cached| cached.caching.clone());
+        if let Some(patch) = self.patch() {
+            patch.apply(policy);
+        }
+    }
+
+    /// The function's name between processes.
+    ///
+    /// # Errors
+    /// The function, or a predicate of the call, is not in the executable.
+    pub(crate) fn function_name(&self) -> Result<FunctionName, NotInExecutable> {
+        let judges = self.patch().into_iter().flat_map(|patch| [patch.retry_when, patch.recurs]);
+        judges.flatten().try_for_each(|judge| judge.name().map(drop))?;
+        self.entry.name()
+    }
+
+    /// The batch of a call that is submitted alone, with the variables `env`.
+    pub(crate) fn spec(&self, name: FunctionName, mut env: Vec<(String, String)>) -> BatchSpec {
+        let base = self.patch().and_then(|patch| patch.base.as_deref());
+        let mut policy = base.map_or_else(Policy::default, |base| base.policy.clone());
+        env.extend(base.into_iter().flat_map(|base| base.env.iter().cloned()));
+        self.apply_policy(&mut policy);
+        env.extend_from_slice(
+            self.patch().and_then(|patch| patch.env.as_deref()).unwrap_or_default(),
+        );
+        let label = self.entry.label();
+        let functions = vec![described(self.entry, name, label.clone())];
+        BatchSpec { name: label, functions, policy, env }
+    }
+
+    /// Formats the arguments for an error message.
+    pub(crate) fn debug_text(&self) -> String {
+        let stand_ins = self.arguments.stand_ins();
+        self.arguments.with_slices(|args| self.entry.text(self.codec(), args, stand_ins))
+    }
+}
+
+/// Makes the call wait for the executions in those arguments whose bit is set in `waits`.
+pub(super) fn waiting(mut needs: Vec<NamedExecution>, waits: u8) -> Vec<NamedExecution> {
+    for named in &mut needs {
+        if named.need == Need::Handle && waits & 1 << named.place != 0 {
+            named.need = Need::End;
+        }
+    }
+    needs
+}

@@ -1,0 +1,45 @@
+//! Where the outcomes of a `Parallel` go when all of them are wanted at once.
+
+use super::OnError;
+use crate::error::TaskError;
+use crate::payload::{Codec, DecodeError, Decoder};
+
+/// Collects outcomes, in order.
+pub(super) trait Sink {
+    /// Makes room for `tasks` outcomes. Called at most once, before the first.
+    fn reserve(&mut self, tasks: usize);
+
+    /// Decodes and appends a value.
+    fn push_value(&mut self, codec: Codec, bytes: &[u8]) -> Result<(), DecodeError>;
+
+    /// Appends an error, or returns it if it ends the call.
+    fn push_error(&mut self, error: TaskError) -> Result<(), TaskError>;
+}
+
+/// The [`Sink`] that builds what `run` returns.
+pub(super) struct Collector<R, M: OnError> {
+    decoder: Decoder<R>,
+    pub(super) out: M::Out<R>,
+}
+
+impl<R, M: OnError> Collector<R, M> {
+    pub(super) fn new(decoder: Decoder<R>) -> Self {
+        Self { decoder, out: M::with_capacity(0) }
+    }
+}
+
+impl<R, M: OnError> Sink for Collector<R, M> {
+    fn reserve(&mut self, tasks: usize) {
+        self.out = M::with_capacity(tasks);
+    }
+
+    fn push_value(&mut self, codec: Codec, bytes: &[u8]) -> Result<(), DecodeError> {
+        // Only an error is refused.
+        _ = M::push(&mut self.out, Ok((self.decoder.0)(codec, bytes)?));
+        Ok(())
+    }
+
+    fn push_error(&mut self, error: TaskError) -> Result<(), TaskError> {
+        M::push(&mut self.out, Err(error))
+    }
+}

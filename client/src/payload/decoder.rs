@@ -1,0 +1,54 @@
+//! The typed end of reading a result.
+
+use std::any::type_name;
+use std::fmt;
+
+use serde::de::DeserializeOwned;
+
+use super::{Codec, Decode, DecodeError, decode_received};
+
+/// Reads results of type `R`, where no bound says that `R` can be read.
+pub(crate) struct Decoder<R>(pub(crate) fn(Codec, &[u8]) -> Result<R, DecodeError>);
+
+impl<R> Decoder<R> {
+    /// The decoder of no calls, which have no results.
+    pub(crate) const NONE: Self = Self(|_, _| Err(DecodeError::unreadable(type_name::<R>())));
+
+    pub(crate) const fn new() -> Self
+    where
+        R: DeserializeOwned,
+    {
+        Self(decode_received::<R>)
+    }
+
+    /// Lends `read` a [`Decode`]. Returns what `read` returns, and the value if it has decoded one.
+    #[inline]
+    pub(crate) fn lend<T>(self, read: impl FnOnce(Decode<'_>) -> T) -> (T, Option<R>) {
+        let mut value = None;
+        let read = read(&mut |codec, bytes| {
+            value = Some((self.0)(codec, bytes)?);
+            Ok(())
+        });
+        (read, value)
+    }
+}
+
+/// The result of a task: `value`, which was decoded if `read` is `Ok`.
+#[inline]
+pub(crate) fn result_of<R, E>(read: Result<(), E>, value: Option<R>) -> Result<R, E> {
+    read.map(|()| value.expect("an outcome without an error has a value"))
+}
+
+impl<R> Clone for Decoder<R> {
+    fn clone(&self) -> Self {
+        *self
+    }
+}
+
+impl<R> Copy for Decoder<R> {}
+
+impl<R> fmt::Debug for Decoder<R> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "Decoder({})", type_name::<R>())
+    }
+}

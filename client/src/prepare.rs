@@ -1,0 +1,149 @@
+//! Prepares a [`Call`] for its row in a segment, whichever way it is sent: checks its limits, provides its arrays, and stores
+//! its long arguments.
+
+mod lift;
+
+pub(crate) use lift::Lifting;
+
+use std::sync::Arc;
+
+use allhands_common::id::ClusterId;
+use allhands_common::limit::MENTIONS_MAX;
+use allhands_session::arrays::mention;
+use allhands_session::keep_alive::{KeepAlive, KeepAlives};
+use allhands_session::session::needs::ChunkNeeds;
+use allhands_session::session::writer::{ARRAY_BYTES, CALL_BYTES_MAX, MENTION_BYTES, STORED_SHARE};
+
+use self::lift::Lifted;
+use crate::cluster::Cluster;
+use crate::error::{Error, ErrorKind, Reason};
+use crate::function::call::Call;
+
+/// A call that can be sent.
+#[derive(Debug)]
+pub(crate) struct Prepared<'a> {
+    lifted: Lifted<'a>,
+    /// The size of its strings and of its mentions of executions.
+    pub(crate) bytes: usize,
+    /// The chunks that its task maps. `None` on an embedded cluster, which has all data already.
+    pub(crate) maps: Option<ChunkNeeds>,
+    /// Its arrays and stored arguments, which must live until its task has ended.
+    pub(crate) keep_alives: Vec<KeepAlive>,
+}
+
+impl<'a> Prepared<'a> {
+    /// Prepares `call` for `cluster` or, with `None`, for the worker of this thread's task.
+    ///
+    /// The arrays in `provided` are with the cluster already. `index` is the call's place in a `Parallel`.
+    pub(crate) fn new(
+        call: &'a Call,
+        cluster: Option<&Cluster>,
+        lifting: &mut Lifting,
+        provided: &KeepAlives,
+        index: Option<usize>,
+    ) -> Result<Self, Reason> {
+        check_needs(call, cluster).map_err(Reason::Cluster)?;
+        let lifted = match cluster {
+            Some(cluster) => store(call, cluster, lifting, provided).map_err(Reason::Cluster)?,
+            None => Lifted::nothing_of(&call.arguments),
+        };
+        let mappings = call.named().iter().map(|named| &named.mapping);
+        let strings: usize = lifted.strings.iter().map(|string| string.len()).sum();
+        let bytes = strings + call.needs().len() * MENTION_BYTES;
+        // A task's message lists the arrays.
+        let listed =
+            cluster.map_or_else(|| mention::arrays(mappings.clone()).len() * ARRAY_BYTES, |_| 0);
+        if bytes + listed > CALL_BYTES_MAX {
+            let label = call.entry.label();
+            let what = match (index, cluster) {
+                (Some(index), _) => format!("task {index}, {label}: its arguments"),
+                (None, Some(_)) => format!("the call of {label}: its arguments"),
+                (None, None) => format!("the call of {label} from a task: its arguments"),
+            };
+            return Err(Reason::TooLarge { what, bytes: bytes + listed, limit: CALL_BYTES_MAX });
+        }
+        // A task cannot know whether its cluster is embedded.
+        let is_remote = cluster.is_none_or(|cluster| cluster.data().data_plane().is_some());
+        let maps = is_remote.then(|| ChunkNeeds::of(call.named(), lifted.references()));
+        let arrays = mappings.map(|mapping| Arc::clone(mapping) as KeepAlive);
+        let keep_alives = arrays.chain(lifted.keep_alives.iter().cloned()).collect();
+        Ok(Self { lifted, bytes, maps, keep_alives })
+    }
+
+    /// The row: one string for each argument, then the key if there is one.
+    pub(crate) fn strings(&self) -> impl ExactSizeIterator<Item = &[u8]> {
+        self.lifted.strings.iter().map(|string| &**string)
+    }
+
+    /// A bit for each argument that is a stand-in.
+    pub(crate) const fn stand_ins(&self) -> u8 {
+        self.lifted.which
+    }
+
+    /// What the newly stored arguments weigh among the bytes in flight.
+    pub(crate) const fn stored_bytes(&self) -> usize {
+        self.lifted.stored_bytes / STORED_SHARE
+    }
+}
+
+/// Checks that the cluster can follow the executions that `call` names.
+fn check_needs(call: &Call, cluster: Option<&Cluster>) -> Result<(), Error> {
+    if call.needs().len() > MENTIONS_MAX {
+        let (function, named) = (call.entry.label(), call.needs().len());
+        return Err(Error::new(ErrorKind::TooManyNamed { function, named, limit: MENTIONS_MAX }));
+    }
+    let Some(ours) = cluster.map(|cluster| cluster.data().cluster()) else { return Ok(()) };
+    for named in call.needs() {
+        let theirs = named.promise.cluster();
+        if theirs != ours && theirs != ClusterId::default() {
+            let (execution, cluster) = (named.promise.of().task, theirs);
+            return Err(Error::new(ErrorKind::OtherExecution { execution, cluster }));
+        }
+    }
+    Ok(())
+}
+
+/// Gives `cluster` the arrays and the long arguments of `call`.
+fn store<'a>(
+    call: &'a Call,
+    cluster: &Cluster,
+    lifting: &mut Lifting,
+    provided: &KeepAlives,
+) -> Result<Lifted<'a>, Error> {
+    let mut new = call.named().iter().filter(|named| !provided.names(&named.mapping));
+    new.try_for_each(|named| cluster.data().provide(&named.mapping))?;
+    let lifted = lifting.lift(cluster.data(), &call.arguments, call.entry)?;
+    let long: Vec<_> = lifted.references().collect();
+    cluster.session().entrust(call.named(), (&long, &lifted.keep_alives))?;
+    Ok(lifted)
+}
+
+#[cfg(test)]
+mod tests {
+    use allhands_common::id::{BatchId, TaskId};
+
+    use super::*;
+    use crate::error::{Finished, RunError};
+    use crate::execution::tests::unknown;
+    use crate::{Execution, delayed};
+
+    fn refusal(call: &Call, index: Option<usize>) -> String {
+        let prepared =
+            Prepared::new(call, None, &mut Lifting::new(None), &KeepAlives::default(), index);
+        RunError::new(prepared.unwrap_err(), Finished::default()).to_string()
+    }
+
+    #[test]
+    fn a_call_that_is_too_long_or_names_too_many_executions_is_refused() {
+        let long = delayed(|text: String| text.len())("x".repeat(CALL_BYTES_MAX));
+        let tasks =
+            (0..=MENTIONS_MAX as u32).map(|index| TaskId { batch: BatchId([7; 16]), index });
+        let many = delayed(|all: Vec<Execution<u8>>| all.len())(tasks.map(unknown).collect());
+        for index in [None, Some(3)] {
+            let said = refusal(&long.call, index);
+            assert!(said.contains(&format!("the limit is {CALL_BYTES_MAX}")), "{said}");
+            let said = refusal(&many.call, index);
+            assert!(said.contains(&format!("executions, the limit is {MENTIONS_MAX}")), "{said}");
+        }
+    }
+}
