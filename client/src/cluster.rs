@@ -22,15 +22,15 @@ use allhands_common::chain::chain;
 use allhands_common::id::ClusterId;
 use allhands_common::net::place::{self, Place};
 
+use allhands_calls::error::Error as ClusterError;
 pub use allhands_common::net::place::{
     ADDRESSES_FILE, CLIENT as IDENTITY_FOLDER, CLUSTER_VARIABLE, IDENTITY_VARIABLE,
 };
 use allhands_common::wire::note::Note;
 use allhands_scheduler::client::Purpose;
-use allhands_session::error::Error as ClusterError;
-use allhands_session::session::Session;
-use allhands_session::session::data::Data;
-use allhands_session::session::thread::{self, Absence, JobSpec, Running, Source, start};
+use allhands_session::Session;
+use allhands_session::data::Data;
+use allhands_session::thread::{self, Absence, JobSpec, Running, Source, start};
 
 use crate::error::{Error, ErrorKind, Result};
 

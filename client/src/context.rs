@@ -9,7 +9,7 @@ use std::time::Instant;
 use allhands_common::id::{AttemptId, JobId, TaskId};
 use allhands_common::wire::note::{Level, Line};
 use allhands_executor::tasks::{self, Token};
-use allhands_session::session::listeners;
+use allhands_session::listeners;
 
 /// Returns the context of the task that runs on this thread.
 ///

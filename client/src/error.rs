@@ -7,8 +7,8 @@
 mod run;
 mod task;
 
+pub(crate) use allhands_calls::error::Kind as ErrorKind;
 pub(crate) use allhands_common::chain::chain;
-pub(crate) use allhands_session::error::Kind as ErrorKind;
 pub(crate) use run::{Finished, Reason};
 pub use run::{RunError, TryError};
 pub use task::{FunctionError, TaskError, TaskErrorKind};
@@ -16,13 +16,13 @@ pub use task::{FunctionError, TaskError, TaskErrorKind};
 use std::error::Error as StdError;
 use std::fmt;
 
+use allhands_calls::error::{self, Error as ClusterError};
 use allhands_common::failure::Cause;
 use allhands_common::id::BlobId;
 use allhands_common::wire::client::Placement;
 use allhands_scheduler::client::End;
-use allhands_session::error::{self, Error as ClusterError};
-use allhands_session::session::detached::Unknown;
-use allhands_session::session::thread::PATIENCE;
+use allhands_session::detached::Unknown;
+use allhands_session::thread::PATIENCE;
 
 /// The result type of most functions in this crate.
 pub type Result<T, E = Error> = std::result::Result<T, E>;

@@ -28,10 +28,10 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use allhands_calls::promise::{self, Beginning, Promise, Settled, named};
 use allhands_common::execution::Awaited;
 use allhands_common::id::TaskId;
 use allhands_common::segment::{ERROR, FAILED};
-use allhands_session::promise::{self, Beginning, Promise, Settled, named};
 use serde::de::DeserializeOwned;
 
 use self::home::ClusterRef;

@@ -5,11 +5,11 @@
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+use allhands_calls::arrays::mapping;
 use allhands_common::codec;
 use allhands_common::settings::CACHE_STEP;
-use allhands_session::arrays::mapping;
-use allhands_session::session::program::SCRIPT;
-use allhands_session::session::thread;
+use allhands_session::program::SCRIPT;
+use allhands_session::thread;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -17,7 +17,7 @@ pub use crate::execution::watch::Watch;
 pub use allhands_common::settings::CacheStep;
 pub use allhands_executor::is_executor;
 pub use allhands_executor::tasks::retire;
-pub use allhands_session::session::program::Script;
+pub use allhands_session::program::Script;
 pub use allhands_store::in_place::Copies;
 
 use crate::cluster::{self, Cluster};

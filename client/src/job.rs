@@ -7,15 +7,15 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use allhands_calls::promise::{Beginning, Outcome, Promise, Returned, Settled};
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, JobId, TaskId};
 use allhands_common::segment::{FORWARDED, SAME};
 use allhands_common::wire;
 use allhands_scheduler::client::{AttachedJob, Purpose};
+use allhands_session::detached::Unplaced;
 use allhands_session::notice::notice;
-use allhands_session::promise::{Beginning, Outcome, Promise, Returned, Settled};
-use allhands_session::session::detached::Unplaced;
-use allhands_session::session::thread::PATIENCE;
+use allhands_session::thread::PATIENCE;
 use serde::de::DeserializeOwned;
 
 use crate::cluster::Cluster;

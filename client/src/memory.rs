@@ -7,7 +7,7 @@ use std::time::Duration;
 use allhands_common::caching::{
     CacheAnswer, CacheLimits, CacheQuestion, CacheSelection, CachedFunction, CachedResult, Caching,
 };
-use allhands_session::session::thread::PATIENCE;
+use allhands_session::thread::PATIENCE;
 
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind, Result};

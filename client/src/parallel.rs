@@ -30,9 +30,9 @@ pub use on_error::{Collect, FailAfter, FailFast, OnError};
 pub use options::BatchSize;
 pub(crate) use options::Options;
 
+use allhands_calls::arrays::mention;
+use allhands_calls::writer::CALL_BYTES_MAX;
 use allhands_common::failure::Cause;
-use allhands_session::arrays::mention;
-use allhands_session::session::writer::CALL_BYTES_MAX;
 use futures_util::{Stream, StreamExt};
 
 use self::gather::Gather;

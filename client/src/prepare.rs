@@ -7,12 +7,12 @@ pub(crate) use lift::Lifting;
 
 use std::sync::Arc;
 
+use allhands_calls::arrays::mention;
+use allhands_calls::keep_alive::{KeepAlive, KeepAlives};
+use allhands_calls::needs::ChunkNeeds;
+use allhands_calls::writer::{ARRAY_BYTES, CALL_BYTES_MAX, MENTION_BYTES, STORED_SHARE};
 use allhands_common::id::ClusterId;
 use allhands_common::limit::MENTIONS_MAX;
-use allhands_session::arrays::mention;
-use allhands_session::keep_alive::{KeepAlive, KeepAlives};
-use allhands_session::session::needs::ChunkNeeds;
-use allhands_session::session::writer::{ARRAY_BYTES, CALL_BYTES_MAX, MENTION_BYTES, STORED_SHARE};
 
 use self::lift::Lifted;
 use crate::cluster::Cluster;

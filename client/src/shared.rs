@@ -7,7 +7,7 @@
 //! * `put` and `writer` make arrays, in tasks and in the program.
 //! * `mutable`, `view` and `npy` are private copies, `ndarray` views and NumPy files.
 //!
-//! The maps behind the handles are managed in `allhands_session::arrays`.
+//! The maps behind the handles are managed in `allhands_calls::arrays`.
 
 mod handle;
 mod identity;
@@ -27,11 +27,11 @@ use std::ops::{Deref, Range};
 use std::path::Path;
 use std::sync::{Arc, OnceLock};
 
+use allhands_calls::arrays::mapping::Mapping;
+use allhands_calls::arrays::task;
+use allhands_calls::context;
 use allhands_common::blob::Content;
 use allhands_common::failure::Cause;
-use allhands_session::arrays::mapping::Mapping;
-use allhands_session::arrays::task;
-use allhands_session::context;
 use allhands_store::in_place::FileInPlace;
 use allhands_store::map::Map;
 use bytemuck::Pod;

@@ -1,16 +1,359 @@
-//! A program's link with a cluster, in bytes: its calls, their outcomes, and the arrays that it exchanges with tasks.
+//! A session: this process's stay at a cluster, and the thread that runs it.
 //!
-//! * [`session`]: the session with a cluster, and its thread.
-//! * [`promise`]: the cell in which one task's outcome arrives.
-//! * [`arrays`]: the mappings behind array handles.
-//! * [`data`](session::data): the blobs that this process stores for tasks to map.
+//! [`Client`](allhands_scheduler::client::Client) decides what to send. The loop ([`run`]) owns links and clocks,
+//! and carries out the client's actions. The loop runs wherever `spawn_local` works. The embedded cluster shares its thread,
+//! because waking another thread costs as much as all the rest of a short call. A caller hands over a batch through its
+//! [`outbox`](allhands_calls::outbox) and finds the outcomes in its [`inbox`](allhands_calls::inbox). Changes are queued in the session, with one wake for any number of
+//! them.
 //!
-//! This crate knows no type of the user's program: functions are names, arguments and results are byte strings.
+//! Nothing here survives the process. A program's state in the cluster ends with its lease.
 
-pub mod arrays;
-pub mod context;
-pub mod error;
-pub mod keep_alive;
+mod asking;
+pub mod data;
+pub mod data_plane;
+mod deliveries;
+pub mod detached;
+#[cfg(feature = "embedded")]
+mod embedded;
+pub mod fetching;
+pub mod holdings;
+pub mod home;
+pub mod lineage;
+pub mod link;
+pub mod listeners;
 pub mod notice;
-pub mod promise;
-pub mod session;
+pub mod program;
+pub mod remote;
+mod shell;
+pub mod submits;
+pub mod thread;
+mod workers;
+
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
+use std::sync::mpsc::{RecvError, SyncSender, sync_channel};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::task::Waker;
+use std::time::{Duration, Instant};
+
+use allhands_common::blob::BlobRef;
+use allhands_common::caching::{CacheKey, Caching};
+use allhands_common::id::{BlobId, ClusterId};
+use allhands_common::limit::SESSION_KEEPS_MAX;
+use allhands_common::wire::client::{Keep, Offer};
+use allhands_common::wire::data::Holder;
+#[cfg(feature = "embedded")]
+use allhands_server::cache::{Found, Lookup};
+use tokio::sync::{Notify, mpsc};
+
+use allhands_calls::caller::Caller;
+pub use allhands_calls::error::NoLink;
+use allhands_calls::inbox::{Inbox, Mail, Wanted};
+use allhands_calls::outbox::Outbox;
+use allhands_scheduler::client::{End, Event, Purpose};
+use asking::Asking;
+use detached::DetachedJobs;
+pub use fetching::CannotLoad;
+use fetching::FetchOrder;
+use holdings::Received;
+use listeners::Listeners;
+pub use shell::{Beginning, run};
+use workers::Workers;
+
+use allhands_calls::arrays::transport::Keeper;
+
+#[cfg(feature = "embedded")]
+use crate::notice::notice;
+#[cfg(feature = "embedded")]
+use allhands_calls::arrays::mapping::{Mapping, Stored};
+use allhands_calls::promise::Outcome;
+
+/// The callers' side of a session.
+#[derive(Debug, Default)]
+pub struct Session {
+    state: Mutex<State>,
+    /// Calls that are submitted one by one.
+    submits: submits::Submits,
+    /// Wakes the session's loop.
+    bell: Notify,
+    /// Wakes threads that wait for the first attach, or for its failure.
+    attached: Condvar,
+    /// Slots of the cluster, as last heard.
+    slots: AtomicU32,
+    /// Whether any task has ended.
+    has_run: AtomicBool,
+    /// The number of handles on blobs that workers keep for this process.
+    handles: AtomicU32,
+    workers: Mutex<Workers>,
+    /// The memory taken by lineage.
+    budget: lineage::Budget,
+    /// Receivers of the tasks' log lines and progress.
+    pub listeners: Listeners,
+    /// Set when a session with a remote cluster starts.
+    purpose: OnceLock<Purpose>,
+    detached: DetachedJobs,
+    asking: Asking,
+    /// Cached results of an embedded cluster.
+    #[cfg(feature = "embedded")]
+    lookup: OnceLock<Lookup>,
+}
+
+/// Whether a lost blob was recomputed, or why not.
+type Remade = Result<(), String>;
+
+#[derive(Debug, Default)]
+struct State {
+    /// Batches with changes that the loop has not seen.
+    notes: Vec<Arc<Outbox>>,
+    /// New offers and withdrawals (`None`) that the loop has not seen, in order.
+    offers: Vec<(BlobId, Option<Offer>)>,
+    /// Tells the data plane which workers want an offered blob.
+    wanted: Option<mpsc::Sender<(BlobId, Holder)>>,
+    /// Tells the data plane which results to fetch.
+    fetching: Option<mpsc::UnboundedSender<FetchOrder>>,
+    /// `Want` and `Unwant` events, in order: they start and end queries to the leader for a blob's holders.
+    wants: Vec<Event>,
+    /// New handles on blobs that workers keep.
+    keeps: Vec<Keep>,
+    /// Dropped handles on such blobs.
+    let_go: Vec<BlobId>,
+    /// Finished fetches that the loop has not seen.
+    fetched: Vec<(BlobId, Result<Arc<Received>, CannotLoad>)>,
+    /// Lost blobs to recompute, each with the channel for the answer.
+    lost: Vec<(BlobId, SyncSender<Remade>)>,
+    /// The last handle is gone.
+    closing: bool,
+    /// Why the loop has ended. Once this is set, `notes` is never read again.
+    ended: Option<End>,
+    /// A leader has accepted the session at least once.
+    attached: bool,
+    /// Why each link is down, by peer.
+    causes: Vec<Option<NoLink>>,
+    /// How many coordinators there are.
+    coordinators: usize,
+}
+
+impl State {
+    /// Whether every address has failed in a way that retrying cannot fix.
+    fn is_hopeless(&self) -> bool {
+        let refused = |cause: &Option<NoLink>| cause.as_ref().is_some_and(|c| !c.retry_can_help);
+        !self.causes.is_empty() && self.causes.iter().all(refused)
+    }
+}
+
+impl Session {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The first fatal error that a coordinator has reported, if any.
+    fn last_words(&self) -> Option<String> {
+        let state = self.state();
+        state.causes.iter().flatten().find_map(|cause| cause.last_words.clone())
+    }
+
+    /// The names of the workers.
+    pub fn workers(&self) -> MutexGuard<'_, Workers> {
+        self.workers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub fn purpose(&self) -> Purpose {
+        self.purpose.get().copied().unwrap_or(Purpose::Own)
+    }
+
+    /// Queues a changed outbox for the loop. If the session has ended, ends the batch instead.
+    pub fn note(&self, outbox: &Arc<Outbox>) {
+        let mut state = self.state();
+        if let Some(end) = state.ended.clone() {
+            drop(state);
+            outbox.inbox.end(outbox.part, end);
+            return;
+        }
+        state.notes.push(Arc::clone(outbox));
+        drop(state);
+        self.bell.notify_one();
+    }
+
+    /// Offers a blob to the cluster, or reports that its file has changed.
+    pub fn offer(&self, offer: Offer) {
+        self.offers(offer.blob.id, Some(offer));
+    }
+
+    /// Withdraws the offer of a blob.
+    pub fn withdraw(&self, blob: BlobId) {
+        self.offers(blob, None);
+    }
+
+    fn offers(&self, blob: BlobId, offer: Option<Offer>) {
+        let mut state = self.state();
+        if state.ended.is_some() {
+            return;
+        }
+        state.offers.push((blob, offer));
+        drop(state);
+        self.bell.notify_one();
+    }
+
+    /// Sets the channel for workers' requests for offered blobs.
+    pub fn tell_wanted(&self, wanted: mpsc::Sender<(BlobId, Holder)>) {
+        self.state().wanted = Some(wanted);
+    }
+
+    /// Sets the channel for orders to fetch results.
+    fn tell_fetching(&self, fetching: mpsc::UnboundedSender<FetchOrder>) {
+        self.state().fetching = Some(fetching);
+    }
+
+    /// Sends an order to the data plane. Returns `false` if it is not running.
+    fn order(&self, order: FetchOrder) -> bool {
+        let state = self.state();
+        state.fetching.as_ref().is_some_and(|fetching| fetching.send(order).is_ok())
+    }
+
+    /// Asks the leader for the holders of a blob. `pass_on`: the holders named so far are unreachable.
+    fn want(&self, blob: BlobRef, pass_on: bool) {
+        self.state().wants.push(Event::Want { blob, pass_on });
+        self.bell.notify_one();
+    }
+
+    /// Ends a query that `want` started.
+    fn unwant(&self, blob: BlobId) {
+        self.state().wants.push(Event::Unwant { blob });
+        self.bell.notify_one();
+    }
+
+    /// Counts a new handle on a blob that workers keep. Returns `false` if the limit is reached.
+    fn may_keep(&self) -> bool {
+        let most = SESSION_KEEPS_MAX as u32;
+        let one_more = |handles: u32| (handles < most).then_some(handles + 1);
+        self.handles.try_update(Ordering::Relaxed, Ordering::Relaxed, one_more).is_ok()
+    }
+
+    /// Reports a finished fetch to the loop.
+    fn fetched(&self, blob: BlobId, result: Result<Arc<Received>, CannotLoad>) {
+        self.state().fetched.push((blob, result));
+        self.bell.notify_one();
+    }
+
+    /// Reruns the task that produced the lost `blob`, and waits until the blob exists again.
+    pub fn make_again(&self, blob: BlobId) -> Remade {
+        let ended = || Err("the session has ended".to_owned());
+        let (tell, told) = sync_channel(1);
+        let mut state = self.state();
+        if state.ended.is_some() {
+            return ended();
+        }
+        state.lost.push((blob, tell));
+        drop(state);
+        self.bell.notify_one();
+        told.recv().unwrap_or_else(|RecvError| ended())
+    }
+
+    /// Tells the loop to detach and end. Returns how many running executions this cancels.
+    pub fn close(&self) -> usize {
+        let first = !std::mem::replace(&mut self.state().closing, true);
+        let ends_job = first && self.purpose() == Purpose::Own;
+        let left = if ends_job { self.left_running() } else { 0 };
+        self.bell.notify_one();
+        left
+    }
+
+    /// Whether the loop has ended.
+    pub fn has_ended(&self) -> bool {
+        self.state().ended.is_some()
+    }
+
+    /// Looks up a result directly in the cache of an embedded cluster.
+    #[cfg(feature = "embedded")]
+    pub fn recall(&self, cluster: ClusterId, caching: &Caching, key: &CacheKey) -> Option<Outcome> {
+        let lookup = self.lookup.get()?;
+        let found = lookup.find(caching, key);
+        if found.is_none()
+            && let Some(why) = lookup.refusal()
+        {
+            notice(format_args!(
+                "results are not cached: {why} (`ALLHANDS_CACHE` names another place)"
+            ));
+        }
+        let Found { tag, codec, value: bytes, blobs } = found?;
+        let arrays = blobs.into_iter().map(|blob| Mapping::claimed(Stored::here(cluster, blob)));
+        Some(Outcome { tag, codec, bytes, arguments: None, arrays: arrays.collect(), error: None })
+    }
+
+    /// Returns `None`: without an embedded cluster there is no local cache.
+    #[cfg(not(feature = "embedded"))]
+    pub const fn recall(&self, _: ClusterId, _: &Caching, _: &CacheKey) -> Option<Outcome> {
+        None
+    }
+
+    /// Marks the cached results that this process has read directly as used.
+    pub fn count_recalled(&self) {
+        #[cfg(feature = "embedded")]
+        if let Some(lookup) = self.lookup.get() {
+            lookup.count();
+        }
+    }
+
+    /// Slots of the cluster, as last heard.
+    pub fn slots(&self) -> u32 {
+        self.slots.load(Ordering::Relaxed)
+    }
+
+    /// Waits until a leader first accepts the session.
+    ///
+    /// # Errors
+    /// No leader accepted it in time, or none can. The error has the cause for each address.
+    pub fn wait_attached(&self, patience: Duration) -> Result<(), Vec<Option<NoLink>>> {
+        let until = Instant::now() + patience;
+        let mut state = self.state();
+        while !state.attached && state.ended.is_none() && !state.is_hopeless() {
+            let left = until.saturating_duration_since(Instant::now());
+            if left.is_zero() {
+                break;
+            }
+            let waited = self.attached.wait_timeout(state, left);
+            state = waited.unwrap_or_else(PoisonError::into_inner).0;
+        }
+        if state.attached { Ok(()) } else { Err(state.causes.clone()) }
+    }
+}
+
+impl Keeper for Session {
+    fn keep(&self, keep: Keep) -> bool {
+        if !self.may_keep() {
+            return false;
+        }
+        self.state().keeps.push(keep);
+        self.bell.notify_one();
+        true
+    }
+
+    fn let_go_of(&self, blob: BlobId) {
+        self.handles.fetch_sub(1, Ordering::Relaxed);
+        let mut state = self.state();
+        if state.ended.is_some() {
+            return;
+        }
+        state.let_go.push(blob);
+        drop(state);
+        self.bell.notify_one();
+    }
+}
+
+impl Caller for Session {
+    fn take(&self, outbox: &Arc<Outbox>) {
+        self.note(outbox);
+    }
+
+    fn wait<'a>(
+        self: Arc<Self>,
+        inbox: &'a Inbox,
+        wanted: Wanted,
+        patience: Option<Duration>,
+    ) -> MutexGuard<'a, Mail> {
+        inbox.wait(wanted, patience)
+    }
+
+    fn wake_at(self: Arc<Self>, inbox: &Inbox, wanted: Wanted, waker: &Waker) -> bool {
+        inbox.wake_at(wanted, waker)
+    }
+}

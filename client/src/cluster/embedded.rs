@@ -2,12 +2,12 @@
 
 use std::path::PathBuf;
 
+use allhands_calls::error::Error as ClusterError;
 use allhands_common::id::ClusterId;
 use allhands_common::limit::CACHE_BYTES_DEFAULT;
 use allhands_common::net::place::cache_directory;
-use allhands_session::error::Error as ClusterError;
-use allhands_session::session::thread::PATIENCE;
-use allhands_session::session::thread::{Absence, EmbeddedConfig, Source, random_id, start};
+use allhands_session::thread::PATIENCE;
+use allhands_session::thread::{Absence, EmbeddedConfig, Source, random_id, start};
 use allhands_store::machine;
 
 use super::Cluster;

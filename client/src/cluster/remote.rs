@@ -3,10 +3,10 @@
 use std::path::PathBuf;
 use std::time::Duration;
 
+use allhands_calls::error::Error as ClusterError;
 use allhands_common::net::identity::Identity;
-use allhands_session::error::Error as ClusterError;
-use allhands_session::session::thread::PATIENCE;
-use allhands_session::session::thread::{Absence, JobSpec, Source, start};
+use allhands_session::thread::PATIENCE;
+use allhands_session::thread::{Absence, JobSpec, Source, start};
 
 use super::{CONNECT_PATIENCE, Cluster, resolve};
 use crate::entered;

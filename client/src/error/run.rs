@@ -2,9 +2,9 @@
 
 use std::fmt;
 
+use allhands_calls::outcomes::Outcomes;
 use allhands_common::execution::TASK_ID_BYTES;
 use allhands_common::segment::{DONE, FAILED, FORWARDED, STORED};
-use allhands_session::session::outcomes::Outcomes;
 use serde::de::DeserializeOwned;
 
 use super::{Error, NotInExecutable, TaskError};

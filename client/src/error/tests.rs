@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, Term, WorkerId};
-use allhands_session::session::NoLink;
+use allhands_session::NoLink;
 
 use super::*;
 use crate::payload::{Codec, encode};

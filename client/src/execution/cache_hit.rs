@@ -8,11 +8,11 @@ use std::any::Any;
 use std::sync::{Arc, OnceLock};
 use std::thread;
 
+use allhands_calls::arrays::mapping;
+use allhands_calls::promise::{Outcome, Promise, Settled, Unsent};
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::segment::DONE;
-use allhands_session::arrays::mapping;
-use allhands_session::promise::{Outcome, Promise, Settled, Unsent};
 use serde::de::DeserializeOwned;
 
 use super::Untyped;

@@ -9,9 +9,9 @@ use std::any::type_name;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+use allhands_calls::promise::Promise;
+use allhands_calls::promise::named;
 use allhands_common::execution::{Filling, Need};
-use allhands_session::promise::Promise;
-use allhands_session::promise::named;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

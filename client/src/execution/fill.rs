@@ -3,11 +3,11 @@
 
 use std::borrow::Cow;
 
+use allhands_calls::promise::named::NamedExecution;
 use allhands_common::codec;
 use allhands_common::execution::{Awaited, Filling, Need, StandIn};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::segment::{DONE, ERROR, FAILED};
-use allhands_session::promise::named::NamedExecution;
 
 use super::Untyped;
 use super::convert::Conversion;

@@ -4,10 +4,10 @@ use std::cell::RefCell;
 use std::fmt;
 use std::sync::Arc;
 
+use allhands_calls::promise::named;
+use allhands_calls::promise::{Beginning, Promise};
 use allhands_common::execution::Awaited;
 use allhands_common::id::ClusterId;
-use allhands_session::promise::named;
-use allhands_session::promise::{Beginning, Promise};
 use serde::de::{Error as _, SeqAccess, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

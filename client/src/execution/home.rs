@@ -5,17 +5,16 @@
 use std::sync::{Arc, LazyLock};
 use std::time::Instant;
 
+use allhands_calls::promise::once::Waiter;
+use allhands_calls::promise::signal::Signal;
+use allhands_calls::promise::{Home, Promise, Settled};
 use allhands_common::blob::BlobRef;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, ClusterId};
 use allhands_executor as executor;
 use allhands_executor::calls;
 use allhands_executor::tasks::{self, Awaiting, TaskCallError};
-use allhands_session::promise::once::Waiter;
-use allhands_session::promise::signal::Signal;
-use allhands_session::promise::{Home, Promise, Settled};
-use allhands_session::session;
-use allhands_session::session::thread::any_known;
+use allhands_session::thread::any_known;
 
 use crate::cluster::Cluster;
 use crate::entered;
@@ -46,7 +45,7 @@ impl Home for Nowhere {
     }
 
     fn fetch(&self, promise: &Arc<Promise>, reference: BlobRef) {
-        session::home::fetch(promise, reference);
+        allhands_session::home::fetch(promise, reference);
     }
 }
 

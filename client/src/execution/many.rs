@@ -6,11 +6,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
+use allhands_calls::promise::once::Waiter;
+use allhands_calls::promise::{Promise, Settled};
 use allhands_common::execution::Awaited;
 use allhands_common::limit::BLOCKED_ON_MAX;
 use allhands_executor::tasks::{Awaiting, TaskCallError};
-use allhands_session::promise::once::Waiter;
-use allhands_session::promise::{Promise, Settled};
 use futures_util::Stream;
 use serde::de::DeserializeOwned;
 

@@ -4,6 +4,9 @@ use std::sync::Arc;
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
+use allhands_calls::arrays::mapping::{self, Mapping};
+use allhands_calls::promise::signal::Signal;
+use allhands_calls::promise::{Long, Outcome, Promise, Returned, Settled};
 use allhands_common::blob::BlobRef;
 use allhands_common::codec;
 use allhands_common::execution::{Awaited, TASK_ID_BYTES};
@@ -11,9 +14,6 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::segment::{ARITY_MAX, DONE, ERROR, FAILED, FORWARDED, STORED, Segment};
 use allhands_executor::tasks::TaskCallError;
 use allhands_scheduler::client::End;
-use allhands_session::arrays::mapping::{self, Mapping};
-use allhands_session::promise::signal::Signal;
-use allhands_session::promise::{Long, Outcome, Promise, Returned, Settled};
 use allhands_store::map::Map;
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
@@ -325,7 +325,7 @@ mod tests {
 
     use super::*;
     use crate::payload::encode;
-    use allhands_session::promise::Beginning;
+    use allhands_calls::promise::Beginning;
 
     mod before {
         #[derive(serde::Serialize, serde::Deserialize)]

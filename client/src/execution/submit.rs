@@ -4,6 +4,10 @@ use std::any::Any;
 use std::ptr;
 use std::sync::{Arc, OnceLock};
 
+use allhands_calls::arrays::mention;
+use allhands_calls::keep_alive::KeepAlives;
+use allhands_calls::promise::{Beginning, Promise};
+use allhands_calls::writer::Cut;
 use allhands_common::execution::Awaited;
 use allhands_common::function::FunctionName;
 use allhands_common::segment::argument_tag;
@@ -12,11 +16,7 @@ use allhands_executor::calls;
 use allhands_executor::surroundings;
 use allhands_executor::tasks::Called;
 use allhands_scheduler::client::Purpose;
-use allhands_session::arrays::mention;
-use allhands_session::keep_alive::KeepAlives;
-use allhands_session::promise::{Beginning, Promise};
-use allhands_session::session::submits::{Key, Submission};
-use allhands_session::session::writer::Cut;
+use allhands_session::submits::{Key, Submission};
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 

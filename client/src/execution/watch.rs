@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::Instant;
 
-use allhands_session::promise::Promise;
-use allhands_session::promise::once::Waiter;
+use allhands_calls::promise::Promise;
+use allhands_calls::promise::once::Waiter;
 
 use super::outcome::block;
 use super::{Execution, home};

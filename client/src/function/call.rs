@@ -13,12 +13,12 @@ pub(crate) use validation::{Validated, Validation};
 
 use std::sync::Arc;
 
+use allhands_calls::arrays::mention;
+use allhands_calls::promise::named::{self, NamedExecution};
 use allhands_common::caching::Caching;
 use allhands_common::execution::Need;
 use allhands_common::function::FunctionName;
 use allhands_common::policy::{BatchSpec, Policy};
-use allhands_session::arrays::mention;
-use allhands_session::promise::named::{self, NamedExecution};
 
 use self::first::Put;
 use crate::cluster::Cluster;

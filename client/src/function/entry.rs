@@ -22,11 +22,11 @@ use std::mem::{align_of, offset_of, size_of};
 use std::ptr::NonNull;
 use std::sync::{Arc, LazyLock};
 
+use allhands_calls::arrays::mention;
+use allhands_calls::promise;
+use allhands_calls::promise::named;
 use allhands_common::function::FunctionName;
 use allhands_executor::program::{Begin, Callable};
-use allhands_session::arrays::mention;
-use allhands_session::promise;
-use allhands_session::promise::named;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use thiserror::Error;

@@ -8,9 +8,9 @@ use std::fmt::Display;
 use std::hash::{Hash, Hasher};
 use std::ptr;
 
+use allhands_calls::arrays::mention;
 use allhands_common::function::FunctionName;
 use allhands_executor::judge::{PANICKED, RETURNED};
-use allhands_session::arrays::mention;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -150,7 +150,7 @@ pub(crate) fn call_recurs<R: Recurs>(
     let Some(value) = value else { return CallStatus::Again };
     let start = out.len();
     // Collect the executions and arrays that the value refers to, as for a task's result.
-    let encoded = allhands_session::promise::named::during(0, || {
+    let encoded = allhands_calls::promise::named::during(0, || {
         mention::during(|| encode(codec, &value, out))
     });
     match encoded {

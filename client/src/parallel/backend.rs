@@ -6,13 +6,13 @@ use std::sync::{Arc, MutexGuard};
 use std::task::{Poll, Waker};
 use std::time::Duration;
 
+use allhands_calls::caller::Caller;
+use allhands_calls::inbox::{Inbox, Mail, Wanted};
+use allhands_calls::outbox::{Notify, Outbox};
 use allhands_common::id::WorkerId;
 use allhands_executor as executor;
 use allhands_executor::calls::children::Children;
-use allhands_session::session::caller::Caller;
-use allhands_session::session::data::Data;
-use allhands_session::session::inbox::{Inbox, Mail, Wanted};
-use allhands_session::session::outbox::{Notify, Outbox};
+use allhands_session::data::Data;
 
 use super::Options;
 use super::run::Run;

@@ -5,7 +5,7 @@ use std::marker::PhantomData;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use allhands_session::session::inbox::Wanted;
+use allhands_calls::inbox::Wanted;
 use futures_util::Stream;
 
 use crate::error::{Finished, Reason, RunError, TaskError};

@@ -3,7 +3,7 @@
 //! The caller is not woken for every segment: only when the window has room again, when a failure ends the call, and at
 //! the end. `run_async` differs only in how it waits, and `start` leaves the outcomes to a [`Batch`](super::batch::Batch).
 
-use allhands_session::session::inbox::{Arrived, Wanted};
+use allhands_calls::inbox::{Arrived, Wanted};
 
 use super::fail;
 use super::inline::{DoneSegments, Inline};

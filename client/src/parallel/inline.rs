@@ -4,18 +4,18 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use allhands_calls::arrays::mapping::{self, Mapping};
+use allhands_calls::arrays::mention;
+use allhands_calls::arrays::task;
+use allhands_calls::context;
+use allhands_calls::outcomes::Outcomes;
+use allhands_calls::promise::named;
 use allhands_common::failure::Cause;
 use allhands_common::id::BatchId;
 use allhands_common::limit::SEGMENT_BYTES_TARGET;
 use allhands_common::policy::Policy;
 use allhands_common::segment::{DONE, ERROR, Segment, SegmentBuilder};
 use allhands_executor::{judge, panics};
-use allhands_session::arrays::mapping::{self, Mapping};
-use allhands_session::arrays::mention;
-use allhands_session::arrays::task;
-use allhands_session::context;
-use allhands_session::promise::named;
-use allhands_session::session::outcomes::Outcomes;
 use bytes::Bytes;
 
 use super::run::{MapContext, Plan, policy_of};

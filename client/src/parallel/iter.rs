@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
-use allhands_session::session::inbox::Wanted;
+use allhands_calls::inbox::Wanted;
 use allhands_store::scratch::room_bytes;
 use futures_util::Stream;
 

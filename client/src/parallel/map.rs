@@ -9,11 +9,11 @@ use std::marker::PhantomData;
 use std::rc::Rc;
 use std::sync::Arc;
 
+use allhands_calls::arrays::mapping::Mapping;
+use allhands_calls::arrays::mention;
+use allhands_calls::arrays::task;
+use allhands_calls::context::with_context;
 use allhands_common::id::BatchId;
-use allhands_session::arrays::mapping::Mapping;
-use allhands_session::arrays::mention;
-use allhands_session::arrays::task;
-use allhands_session::context::with_context;
 use bytes::Bytes;
 
 use crate::cluster::Cluster;

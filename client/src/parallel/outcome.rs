@@ -1,6 +1,8 @@
 //! Decodes outcomes into values and errors. A successful task costs only its decoding: details such as arguments and
 //! worker names are looked up only for failures.
 
+use allhands_calls::arrays::mapping::lend_string;
+use allhands_calls::inbox::{Arrived, PendingSegment};
 use allhands_common::codec;
 use allhands_common::execution::TASK_ID_BYTES;
 use allhands_common::failure::{Cause, Failed};
@@ -8,8 +10,6 @@ use allhands_common::segment::{
     ARITY_MAX, DONE, ERROR, FAILED, FORWARDED, STORED, Segment, split_argument_tag,
 };
 use allhands_scheduler::client::End;
-use allhands_session::arrays::mapping::lend_string;
-use allhands_session::session::inbox::{Arrived, PendingSegment};
 use bytes::Bytes;
 
 use super::run::Run;

@@ -8,18 +8,18 @@ use std::ptr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use allhands_calls::arrays::mention;
+use allhands_calls::error::Error as ClusterError;
+use allhands_calls::inbox::{Arrived, Inbox, Rules};
+use allhands_calls::keep_alive::{KeepAlive, KeepAlives};
+use allhands_calls::needs::ChunkNeeds;
+use allhands_calls::outbox::{Notify, Outbox, SPEC_BYTES_MAX, spec_bytes};
+use allhands_calls::writer::CALL_BYTES_MAX;
 use allhands_common::id::WorkerId;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::segment::argument_tag;
 use allhands_executor::surroundings;
-use allhands_session::arrays::mention;
-use allhands_session::error::Error as ClusterError;
-use allhands_session::keep_alive::{KeepAlive, KeepAlives};
-use allhands_session::session::data::Data;
-use allhands_session::session::inbox::{Arrived, Inbox, Rules};
-use allhands_session::session::needs::ChunkNeeds;
-use allhands_session::session::outbox::{Notify, Outbox, SPEC_BYTES_MAX, spec_bytes};
-use allhands_session::session::writer::CALL_BYTES_MAX;
+use allhands_session::data::Data;
 use bytes::Bytes;
 
 use super::Options;

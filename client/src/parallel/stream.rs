@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use allhands_calls::inbox::Arrived;
 use allhands_common::failure::Cause;
 use allhands_common::limit::DELIVER_BYTES_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
-use allhands_session::session::inbox::Arrived;
 
 use super::run::Run;
 use crate::error::{Reason, RunError, TaskError, TaskErrorKind};

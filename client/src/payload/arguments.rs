@@ -7,11 +7,11 @@ use std::fmt;
 use std::mem::needs_drop;
 use std::sync::Arc;
 
+use allhands_calls::arrays::mention;
+use allhands_calls::promise::named;
 use allhands_common::caching::CacheKey;
 use allhands_common::execution::{Filling, StandIn};
 use allhands_common::segment::ARITY_MAX;
-use allhands_session::arrays::mention;
-use allhands_session::promise::named;
 use allhands_store::room::room_for;
 use bincode::enc::write::Writer;
 use serde::Serialize;

@@ -6,10 +6,10 @@
 use std::any::{Any, TypeId};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
+use allhands_calls::arrays::mapping::Stored;
+use allhands_calls::arrays::task::lent_at;
 use allhands_common::blob::Content;
 use allhands_common::id::ClusterId;
-use allhands_session::arrays::mapping::Stored;
-use allhands_session::arrays::task::lent_at;
 use allhands_store::room::room_for;
 use serde::de::DeserializeOwned;
 

@@ -4,11 +4,11 @@ use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use allhands_calls::keep_alive::KeepAlive;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::execution::StandIn;
-use allhands_session::keep_alive::KeepAlive;
+use allhands_session::data::Data;
 use allhands_session::notice::notice;
-use allhands_session::session::data::Data;
 
 use crate::error::Result;
 use crate::function::entry::Entry;

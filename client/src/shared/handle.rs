@@ -3,9 +3,9 @@
 use std::ops::Range;
 use std::path::Path;
 
+use allhands_calls::arrays::mapping;
+use allhands_calls::arrays::mention;
 use allhands_common::blob::Content;
-use allhands_session::arrays::mapping;
-use allhands_session::arrays::mention;
 use bytemuck::Pod;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 

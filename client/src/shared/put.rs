@@ -3,10 +3,10 @@
 use std::cell::RefCell;
 use std::io::Read;
 
+use allhands_calls::arrays::blob_socket;
+use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_common::wire::executor::Begun;
 use allhands_executor::{self as executor, tasks};
-use allhands_session::arrays::blob_socket;
-use allhands_session::arrays::mapping::{self, Mapping};
 use bytemuck::Pod;
 
 use super::Shared;

@@ -5,9 +5,9 @@ use std::io::{self, PipeWriter};
 use std::marker::PhantomData;
 use std::thread::JoinHandle;
 
-use allhands_session::arrays::blob_socket;
-use allhands_session::arrays::blob_socket::BlobStream;
-use allhands_session::arrays::mapping::{self, Mapping, Stored};
+use allhands_calls::arrays::blob_socket;
+use allhands_calls::arrays::blob_socket::BlobStream;
+use allhands_calls::arrays::mapping::{self, Mapping, Stored};
 use allhands_store::pieces::{Pieces, PiecesWriter};
 use bytemuck::Pod;
 

@@ -10,10 +10,10 @@ mod prefetch;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use allhands_calls::promise::signal::Signal;
+use allhands_calls::promise::{Beginning, Function, Promise};
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, ClusterId, TaskId};
-use allhands_session::promise::signal::Signal;
-use allhands_session::promise::{Beginning, Function, Promise};
 
 use crate::tasks::{self, Called, TaskCallError};
 pub use outcomes::{glance, home, park, when_done};

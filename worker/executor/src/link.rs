@@ -5,13 +5,13 @@ use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 
+use allhands_calls::arrays::blob_socket;
 use allhands_common::id::WorkerId;
 use allhands_common::settings::{ISOLATION, Isolation};
 use allhands_common::wire::executor::{
     FromExecutor, HEADER_BYTES, ISOLATION_VERSION, OLDEST_VERSION, ToExecutor, VERSION, read_frame,
     read_header, write_frame,
 };
-use allhands_session::arrays::blob_socket;
 use allhands_store::cell::{Cell, LANES_MAX};
 use allhands_store::passing;
 use bytes::Bytes;

@@ -3,6 +3,9 @@
 
 use std::sync::Arc;
 
+use allhands_calls::caller::Caller;
+use allhands_calls::inbox::{Inbox, Rules, Wanted};
+use allhands_calls::outbox::Outbox;
 use allhands_common::function::FunctionName;
 use allhands_common::id::ClusterId;
 use allhands_common::policy::{BatchSpec, Function, Policy};
@@ -10,10 +13,7 @@ use allhands_common::segment::argument_tag;
 use allhands_executor::calls::children::Children;
 use allhands_executor::enter_if_executor;
 use allhands_executor::program::{Begin, CallFn, CallStatus, Callable, Codec, Program};
-use allhands_session::session::caller::Caller;
-use allhands_session::session::inbox::{Inbox, Rules, Wanted};
-use allhands_session::session::outbox::Outbox;
-use allhands_session::session::thread::{Absence, EmbeddedConfig, Source, random_id, start};
+use allhands_session::thread::{Absence, EmbeddedConfig, Source, random_id, start};
 use bytes::Bytes;
 
 const CODEC: Codec = Codec::Cbor;

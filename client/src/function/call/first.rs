@@ -8,7 +8,7 @@
 
 use std::fmt::Display;
 
-use allhands_session::promise::named;
+use allhands_calls::promise::named;
 
 use super::{Call, Extra, key};
 use crate::function::entry::Entry;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use allhands_common::caching::{CacheAnswer, CacheKey, CacheQuestion, CachedResult};
 use allhands_executor as executor;
-use allhands_session::session::thread::PATIENCE;
+use allhands_session::thread::PATIENCE;
 
 use super::{Call, Source};
 use crate::cluster::Cluster;

@@ -10,7 +10,7 @@
 use std::sync::LazyLock;
 
 use allhands_common::caching::{CacheKey, Caching};
-use allhands_session::session::program;
+use allhands_session::program;
 use blake3::hazmat::{ContextKey, HasherExt, hash_derive_key_context};
 
 use crate::function::entry::Entry;

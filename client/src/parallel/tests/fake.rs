@@ -5,6 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use allhands_calls::context;
+use allhands_calls::promise::named;
 use allhands_common::codec;
 use allhands_common::execution::{Awaited, Given, Mention, Need, StandIn};
 use allhands_common::failure::{Cause, Failed};
@@ -17,9 +19,7 @@ use allhands_common::segment::{
 };
 use allhands_common::wire::client::{Appended, DONE_WITH_BATCH, FromClient, ToClient};
 use allhands_executor::panics;
-use allhands_session::context;
-use allhands_session::promise::named;
-use allhands_session::session::thread::start_beside;
+use allhands_session::thread::start_beside;
 use bytes::Bytes;
 
 use crate::cluster::Cluster;

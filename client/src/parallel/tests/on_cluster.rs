@@ -4,10 +4,10 @@ use std::cell::Cell;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+use allhands_calls::writer::CALL_BYTES_MAX;
 use allhands_common::limit::SEGMENT_BYTES_MAX;
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::TaskRange;
-use allhands_session::session::writer::CALL_BYTES_MAX;
 use futures_util::StreamExt;
 use serde::ser::Error as _;
 use serde::{Deserialize, Serialize, Serializer};

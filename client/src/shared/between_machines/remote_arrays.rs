@@ -4,13 +4,13 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
+use allhands_calls::arrays::mapping::Mapping;
+use allhands_calls::arrays::transport::Keeper;
 use allhands_common::blob::BlobRef;
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, WorkerId};
 use allhands_common::wire::client::Keep;
-use allhands_session::arrays::mapping::Mapping;
-use allhands_session::arrays::transport::Keeper;
-use allhands_session::session::remote::{Maker, RemoteArray};
+use allhands_session::remote::{Maker, RemoteArray};
 use allhands_store::blobs::{BlobInfo, PutError};
 
 use super::*;

@@ -9,6 +9,12 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
+use allhands_calls::caller::Caller;
+use allhands_calls::inbox::{Inbox, Mail, Wanted};
+use allhands_calls::outbox::{Outbox, Taken};
+use allhands_calls::outcomes::Outcomes;
+use allhands_calls::promise::signal::Signal;
+use allhands_calls::writer::{ARRAY_BYTES, CALL_BYTES_MAX, Cut, MENTION_BYTES};
 use allhands_common::codec;
 use allhands_common::execution::{Awaited, Given};
 use allhands_common::failure::Failed;
@@ -17,12 +23,6 @@ use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, Segment};
 use allhands_scheduler::client::End;
-use allhands_session::promise::signal::Signal;
-use allhands_session::session::caller::Caller;
-use allhands_session::session::inbox::{Inbox, Mail, Wanted};
-use allhands_session::session::outbox::{Outbox, Taken};
-use allhands_session::session::outcomes::Outcomes;
-use allhands_session::session::writer::{ARRAY_BYTES, CALL_BYTES_MAX, Cut, MENTION_BYTES};
 use bytes::Bytes;
 
 use super::park;

@@ -7,14 +7,14 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, PoisonError, Weak};
 use std::time::Instant;
 
+use allhands_calls::arrays::mapping;
+use allhands_calls::promise::once::Waiter;
+use allhands_calls::promise::signal::Signal;
+use allhands_calls::promise::{Home, Long, Promise, Settled, outcome_of};
 use allhands_common::blob::BlobRef;
 use allhands_common::execution::{Awaited, Given};
 use allhands_common::id::BatchId;
 use allhands_common::range::TaskRange;
-use allhands_session::arrays::mapping;
-use allhands_session::promise::once::Waiter;
-use allhands_session::promise::signal::Signal;
-use allhands_session::promise::{Home, Long, Promise, Settled, outcome_of};
 
 use super::{TURN, prefetch};
 use crate::tasks::{self, TaskCallError};

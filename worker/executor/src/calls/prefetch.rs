@@ -5,9 +5,9 @@ use std::cell::RefCell;
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak};
 
+use allhands_calls::promise::Promise;
 use allhands_common::execution::Awaited;
 use allhands_common::wire::executor::Begun;
-use allhands_session::promise::Promise;
 
 use crate::tasks;
 

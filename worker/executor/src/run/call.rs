@@ -2,6 +2,10 @@
 
 use std::time::{Duration, Instant};
 
+use allhands_calls::arrays::blob_socket;
+use allhands_calls::arrays::mention;
+use allhands_calls::arrays::task;
+use allhands_calls::promise::named::{self, NamedExecution};
 use allhands_common::blob::{BlobRef, Content};
 use allhands_common::codec::{self, EncodeError};
 use allhands_common::failure::{Cause, Failed};
@@ -13,10 +17,6 @@ use allhands_common::segment::{
     Segment, split_argument_tag,
 };
 use allhands_common::wire::executor::{Begun, Common};
-use allhands_session::arrays::blob_socket;
-use allhands_session::arrays::mention;
-use allhands_session::arrays::task;
-use allhands_session::promise::named::{self, NamedExecution};
 
 use super::fill::{Filled, GivenOutcomes};
 use super::tasks;

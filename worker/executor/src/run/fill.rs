@@ -4,12 +4,12 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
+use allhands_calls::arrays::mapping::{self, Mapping};
 use allhands_common::codec;
 use allhands_common::execution::{Filling, Given, StandIn};
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::TaskId;
 use allhands_common::segment::{ARITY_MAX, DONE, ERROR, STORED, Segment, SegmentBuilder};
-use allhands_session::arrays::mapping::{self, Mapping};
 use bytes::Bytes;
 
 use crate::collect::Outcome;

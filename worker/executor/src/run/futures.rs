@@ -13,11 +13,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::{self, Thread};
 
+use allhands_calls::arrays::mention;
+use allhands_calls::arrays::task::Carried;
+use allhands_calls::promise::named::{self, NamedExecution};
 use allhands_common::execution::Awaited;
 use allhands_common::failure::Cause;
-use allhands_session::arrays::mention;
-use allhands_session::arrays::task::Carried;
-use allhands_session::promise::named::{self, NamedExecution};
 
 use super::call::{self, Call, Completion};
 use super::fill::Filled;

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use allhands_calls::context;
 use allhands_common::execution::Earlier;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, Segment};
 use allhands_common::wire::executor::{self, Begun, FromExecutor};
-use allhands_session::context;
 use bytes::Bytes;
 
 use super::call::{self, Completion, Functions, Identity};

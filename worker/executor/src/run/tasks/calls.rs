@@ -4,12 +4,12 @@
 
 use std::collections::{BTreeMap, VecDeque};
 
+use allhands_calls::writer::Cut;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::BatchId;
 use allhands_common::limit::BLOCKED_ON_MAX;
 use allhands_common::policy::BatchSpec;
 use allhands_common::wire::executor::{FromExecutor, Submitted};
-use allhands_session::session::writer::Cut;
 use bytes::Bytes;
 
 use super::{EXECUTOR, TaskCallError, current};

@@ -1,0 +1,164 @@
+//! The argument segments of unfinished tasks. Their size measures a call's window, and a task's error shows its arguments
+//! from them. Costs are per segment, never per task.
+
+use std::collections::VecDeque;
+
+use allhands_common::range::TaskRange;
+use bytes::Bytes;
+
+/// Beyond this many bytes, committed segments are dropped, oldest first, even if their tasks have not ended. Errors of those
+/// tasks show no arguments. Calls with a smaller window never reach this.
+const COMMITTED_BYTES_MAX: usize = 32 << 20;
+
+/// Argument segments of one part, in order.
+#[derive(Debug, Default)]
+pub struct PendingArguments {
+    segments: VecDeque<PendingSegment>,
+    bytes: usize,
+    /// Bytes of `segments` below `committed`.
+    committed_bytes: usize,
+    committed: u32,
+    tasks: u32,
+}
+
+/// An argument segment with unfinished tasks.
+#[derive(Debug, Clone)]
+pub struct PendingSegment {
+    pub range: TaskRange,
+    /// The number of its unfinished tasks.
+    open: u32,
+    pub arguments: Bytes,
+    /// The extra weight of its stored arguments, in bytes.
+    stored: usize,
+}
+
+impl PendingSegment {
+    fn bytes(&self) -> usize {
+        self.arguments.len() + self.stored
+    }
+
+    /// The average share of `stored` per task.
+    pub fn stored_for_one(&self) -> usize {
+        self.stored / self.range.len().max(1) as usize
+    }
+}
+
+impl PendingArguments {
+    pub fn push(&mut self, tasks: u32, arguments: Bytes, stored: usize) {
+        let range = TaskRange::new(self.tasks, self.tasks + tasks);
+        self.tasks = range.end;
+        let pending = PendingSegment { range, open: tasks, arguments, stored };
+        self.bytes += pending.bytes();
+        self.segments.push_back(pending);
+    }
+
+    pub const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub const fn uncommitted_bytes(&self) -> usize {
+        self.bytes - self.committed_bytes
+    }
+
+    /// Records that the first `tasks` tasks are committed.
+    pub fn commit(&mut self, tasks: u32) {
+        let from = self.segments.partition_point(|pending| pending.range.end <= self.committed);
+        self.committed = self.committed.max(tasks);
+        let newly = self.segments.range(from..).take_while(|pending| pending.range.end <= tasks);
+        self.committed_bytes += newly.map(PendingSegment::bytes).sum::<usize>();
+        while self.committed_bytes > COMMITTED_BYTES_MAX
+            && let Some(oldest) = self.segments.pop_front()
+        {
+            self.bytes -= oldest.bytes();
+            self.committed_bytes -= oldest.bytes();
+        }
+    }
+
+    /// Marks `range` as ended, and drops the segments that have no unfinished task left.
+    pub fn finish(&mut self, range: TaskRange) {
+        let from = self.segments.partition_point(|pending| pending.range.end <= range.start);
+        let mut ended = from;
+        for pending in self.segments.range_mut(from..) {
+            if pending.range.start >= range.end {
+                break;
+            }
+            pending.open = pending.open.saturating_sub(pending.range.intersection(range).len());
+            ended += 1;
+        }
+        for at in (from..ended).rev() {
+            if self.segments[at].open == 0
+                && let Some(gone) = self.segments.remove(at)
+            {
+                self.bytes -= gone.bytes();
+                if gone.range.end <= self.committed {
+                    self.committed_bytes -= gone.bytes();
+                }
+            }
+        }
+    }
+
+    /// The segments that hold tasks of `range`.
+    pub fn covering(&self, range: TaskRange) -> Vec<PendingSegment> {
+        let from = self.segments.partition_point(|pending| pending.range.end <= range.start);
+        let there =
+            self.segments.range(from..).take_while(|pending| pending.range.start < range.end);
+        there.cloned().collect()
+    }
+
+    /// The segment that holds a task, for the error of one that has no outcome.
+    pub fn of(&self, task: u32) -> Option<PendingSegment> {
+        self.covering(TaskRange::new(task, task.saturating_add(1))).pop()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn three() -> PendingArguments {
+        let mut pending = PendingArguments::default();
+        [10, 20, 30].into_iter().for_each(|tasks| {
+            pending.push(tasks, Bytes::from(vec![0; tasks as usize]), 0);
+        });
+        pending
+    }
+
+    #[test]
+    fn a_segment_goes_with_the_last_of_its_tasks() {
+        let mut pending = three();
+        pending.finish(TaskRange::new(5, 35));
+        assert_eq!(pending.bytes(), 10 + 30);
+        pending.finish(TaskRange::new(0, 5));
+        pending.finish(TaskRange::new(35, 60));
+        assert_eq!(pending.bytes(), 0);
+    }
+
+    #[test]
+    fn what_was_stored_counts_until_its_tasks_have_ended() {
+        let mut pending = PendingArguments::default();
+        pending.push(2, Bytes::from_static(b"abc"), 100);
+        pending.commit(2);
+        assert_eq!((pending.bytes(), pending.uncommitted_bytes()), (103, 0));
+        pending.finish(TaskRange::new(0, 2));
+        assert_eq!((pending.bytes(), pending.uncommitted_bytes()), (0, 0));
+    }
+
+    #[test]
+    fn committed_bytes_follow_in_any_order() {
+        let mut pending = three();
+        pending.commit(30);
+        assert_eq!(pending.uncommitted_bytes(), 30);
+        pending.finish(TaskRange::new(30, 60));
+        assert_eq!((pending.bytes(), pending.uncommitted_bytes()), (30, 0));
+        pending.commit(60);
+        pending.finish(TaskRange::new(0, 30));
+        assert_eq!((pending.bytes(), pending.uncommitted_bytes()), (0, 0));
+    }
+
+    #[test]
+    fn a_task_is_found_in_its_segment() {
+        let pending = three();
+        assert_eq!(pending.of(29).unwrap().range, TaskRange::new(10, 30));
+        assert!(pending.of(60).is_none());
+    }
+}

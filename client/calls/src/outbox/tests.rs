@@ -1,0 +1,171 @@
+//! Calls that are under way: what is resent, what is consumed, how they end.
+
+use std::time::Duration;
+
+use allhands_common::blob::BlobRef;
+use allhands_common::id::BlobId;
+use allhands_common::limit::SEGMENT_BYTES_TARGET;
+use allhands_common::policy::Policy;
+use allhands_common::segment::Segment;
+use allhands_common::wire::needs::Needs;
+use allhands_store::in_place::FileInPlace;
+
+use super::*;
+use crate::arrays::mapping::Mapping;
+use crate::inbox::Rules;
+use crate::writer::CALL_BYTES_MAX;
+
+fn outbox() -> Outbox {
+    let rules = Rules { hold: true, stop_after: None, errors_count: false, replicas: None };
+    let spec = BatchSpec {
+        name: "b".into(),
+        functions: Vec::new(),
+        policy: Policy::default(),
+        env: Vec::new(),
+    };
+    Outbox::new(spec, Bytes::new(), Arc::new(Inbox::new(rules)), 0)
+}
+
+fn push(outbox: &Outbox, bytes: &[u8], last: bool) -> Notify {
+    outbox.push(1, 0, (bytes.len(), 0), (std::iter::once(bytes), &[]), last)
+}
+
+#[test]
+fn a_lone_task_is_told_once_with_everything() {
+    let outbox = outbox();
+    assert_eq!(push(&outbox, b"a", true), Notify::Quiet);
+    assert_eq!(outbox.seal(), Notify::Tell);
+    let taken = outbox.take();
+    assert!(taken.open.is_some() && taken.sealed && !taken.watched);
+    assert_eq!(taken.segments.len(), 1);
+}
+
+#[test]
+fn the_first_of_many_is_told_and_an_old_segment_goes_with_the_second_beat() {
+    let outbox = outbox();
+    assert_eq!(push(&outbox, b"a", false), Notify::Tell);
+    assert_eq!(push(&outbox, b"b", false), Notify::Quiet);
+    let taken = outbox.take();
+    assert_eq!((taken.segments[0].tasks, taken.watched), (2, true));
+
+    assert_eq!(push(&outbox, b"c", false), Notify::Quiet);
+    outbox.take_beat();
+    let taken = outbox.take_beat();
+    assert_eq!((taken.segments.len(), taken.watched), (1, true));
+    // Nothing more: the session sleeps, and is told of the next.
+    assert!(!outbox.take_beat().watched);
+    assert_eq!(push(&outbox, b"d", false), Notify::Tell);
+}
+
+#[test]
+fn what_tasks_map_goes_with_their_segment() {
+    let parts = |blob| {
+        let lifted = BlobRef { id: BlobId([blob; 32]), bytes: 8 << 20 };
+        ChunkNeeds::of(&[], [lifted])
+    };
+    let outbox = outbox();
+    _ = push(&outbox, b"a", false);
+    outbox.maps(parts(1), Vec::new());
+    _ = push(&outbox, b"b", false);
+    _ = outbox.flush();
+    _ = push(&outbox, b"c", false);
+    _ = outbox.flush();
+    // The next one is of another segment.
+    outbox.maps(parts(2), Vec::new());
+    _ = outbox.push(2, 0, (1, 0), (std::iter::once(&b"d"[..]), &[]), true);
+    _ = outbox.seal();
+    let needs: Vec<_> = outbox.take().segments.into_iter().map(|cut| cut.needs).collect();
+    let [Some(first), None, Some(last)] = &needs[..] else { panic!("{needs:?}") };
+    let runs = |needs: &Needs| needs.runs.iter().map(|run| (run.tasks, run.parts.len())).collect();
+    let of_first: Vec<_> = runs(first);
+    assert_eq!((first.blobs[0], of_first), (BlobId([1; 32]), vec![(1, 0), (1, 1)]));
+    let of_last: Vec<_> = runs(last);
+    assert_eq!((last.blobs[0], of_last), (BlobId([2; 32]), vec![(1, 1)]));
+}
+
+#[test]
+fn a_full_segment_is_told() {
+    let outbox = outbox();
+    _ = push(&outbox, b"a", false);
+    outbox.take();
+    let task = vec![0; SEGMENT_BYTES_TARGET / 4];
+    let notes: Vec<Notify> = (0..4).map(|_| push(&outbox, &task, false)).collect();
+    assert_eq!(notes[3], Notify::Tell);
+    assert_eq!(outbox.take().segments.len(), 1);
+    assert!(outbox.inbox.mail().pending_bytes() > SEGMENT_BYTES_TARGET);
+}
+
+#[test]
+fn a_segment_has_one_codec_and_fits_an_entry() {
+    let outbox = outbox();
+    _ = push(&outbox, b"a", false);
+    _ = outbox.push(2, 0, (1, 0), (std::iter::once(&b"b"[..]), &[]), false);
+    let large = vec![0; CALL_BYTES_MAX];
+    _ = push(&outbox, b"c", false);
+    _ = push(&outbox, &large, false);
+    let segments = outbox.take().segments;
+    let codecs: Vec<u8> =
+        segments.iter().map(|cut| Segment::parse(cut.segment.clone()).unwrap().codec()).collect();
+    assert_eq!(codecs, [1, 2, 1, 1]);
+    assert!(segments.iter().all(|cut| cut.segment.len() <= SEGMENT_BYTES_MAX));
+}
+
+#[test]
+fn functions_are_fixed_once_the_session_has_the_batch() {
+    let outbox = outbox();
+    let name = allhands_common::function::FunctionName { module: 0, offset: 8 };
+    let function = || Function { name, label: "f".into(), returns: "u64".into(), shape: 0 };
+    assert_eq!(
+        (outbox.add_function(function()), outbox.add_function(function())),
+        (Some(0), Some(1))
+    );
+    outbox.take();
+    assert_eq!(outbox.add_function(function()), None);
+}
+
+#[test]
+fn functions_that_do_not_fit_the_specification_go_elsewhere() {
+    let outbox = outbox();
+    let name = allhands_common::function::FunctionName { module: 0, offset: 8 };
+    let function = || Function {
+        name,
+        label: "f".repeat(SPEC_BYTES_MAX / 3),
+        returns: String::new(),
+        shape: 0,
+    };
+    let tags = [(); 4].map(|()| outbox.add_function(function()));
+    assert_eq!(tags, [Some(0), Some(1), None, None]);
+    assert!(spec_bytes(&outbox.take().open.unwrap().0) <= SPEC_BYTES_MAX);
+}
+
+#[test]
+fn a_stopped_batch_takes_no_tasks() {
+    let outbox = outbox();
+    outbox.stop();
+    assert_eq!(push(&outbox, b"a", false), Notify::Stopped);
+    let waited = outbox.inbox.wait(crate::inbox::Wanted::End, Some(Duration::ZERO));
+    assert_eq!(waited.pending_bytes(), 0);
+}
+
+#[test]
+fn a_task_says_which_arrays_the_calls_of_a_segment_have() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), b"abc").unwrap();
+    // Two handles on one file are two maps of one array.
+    let open = || Mapping::in_place(Arc::new(FileInPlace::open(file.path()).unwrap())).unwrap();
+    let [one, other] = [open(), open()];
+    let outbox = outbox();
+    let keep = |array: &Arc<Mapping>| vec![Arc::clone(array) as KeepAlive];
+    assert_eq!(outbox.arrays_of(TaskRange::new(0, 3)), []);
+    _ = push(&outbox, b"a", false);
+    outbox.maps(ChunkNeeds::default(), keep(&one));
+    _ = push(&outbox, b"b", false);
+    outbox.maps(ChunkNeeds::default(), keep(&other));
+    _ = push(&outbox, b"c", false);
+    let named = |start, end| outbox.arrays_of(TaskRange::new(start, end)).len();
+    assert_eq!([named(0, 1), named(0, 2), named(0, 3)], [0, 1, 1]);
+    outbox.release(TaskRange::new(0, 3));
+    assert_eq!(named(0, 3), 0);
+    outbox.all_map(ChunkNeeds::default(), keep(&one));
+    assert_eq!(named(0, 1), 1, "what all have");
+}

@@ -1,0 +1,229 @@
+//! Outcomes as a caller receives them: a segment, and the long results that it refers to.
+
+use std::fmt::Debug;
+use std::ops::Deref;
+use std::sync::Arc;
+
+use allhands_common::blob::{BlobId, BlobRef};
+use allhands_common::codec;
+use allhands_common::failure::{Cause, Failed};
+use allhands_common::range::TaskRange;
+use allhands_common::segment::{ARITY_MAX, ERROR, STORED, Segment, SegmentBuilder, SegmentError};
+use allhands_store::blobs::{Blob, ReadError};
+use allhands_store::map::Map;
+
+use super::writer::STORED_SHARE;
+use crate::arrays::mapping::{self, Mapping};
+
+/// An outcome segment with its long results and arrays.
+#[derive(Debug, Clone)]
+pub struct Outcomes {
+    segment: Segment,
+    /// Held so that they stay in the store. There are few: each is longer than a mebibyte.
+    stored: Vec<LongResult>,
+    /// The arrays that its values refer to.
+    named: Vec<Arc<Mapping>>,
+}
+
+/// A long result in a local store.
+#[derive(Debug, Clone)]
+pub enum LongResult {
+    /// Taken over from the worker in this process.
+    Claimed(Blob),
+    /// Fetched from another machine.
+    Received(Arc<dyn Fetched>),
+}
+
+/// Keeps a result that was fetched from another machine in the local store.
+pub trait Fetched: Debug + Send + Sync {
+    /// The result, if all of it has arrived.
+    fn blob(&self) -> Option<&Blob>;
+}
+
+impl LongResult {
+    fn blob(&self) -> Option<&Blob> {
+        match self {
+            Self::Claimed(blob) => Some(blob),
+            Self::Received(received) => received.blob(),
+        }
+    }
+
+    fn is(&self, id: &BlobId) -> bool {
+        self.blob().is_some_and(|blob| blob.id() == *id)
+    }
+}
+
+/// Why a long result is unavailable.
+#[derive(Debug, thiserror::Error)]
+pub enum StoredError {
+    /// The string is not a reference, or its blob was not claimed.
+    #[error("its bytes are not in the store of the worker that ran it any more")]
+    Gone,
+    /// The blob cannot be mapped.
+    #[error("its bytes cannot be read: {0}")]
+    Read(#[from] ReadError),
+}
+
+impl Outcomes {
+    /// Wraps a segment without long results.
+    pub const fn plain(segment: Segment) -> Self {
+        Self { segment, stored: Vec::new(), named: Vec::new() }
+    }
+
+    /// Attaches the arrays that the values refer to.
+    pub fn naming(self, named: Vec<Arc<Mapping>>) -> Self {
+        Self { named, ..self }
+    }
+
+    /// Runs `read`, which decodes some of its values.
+    #[inline]
+    pub fn reading<R>(&self, read: impl FnOnce() -> R) -> R {
+        mapping::near(&self.named, read)
+    }
+
+    /// The length of the longest result. Results inside the segment count with their average length.
+    pub fn longest(&self) -> u64 {
+        let stored = self.stored.iter().filter_map(LongResult::blob);
+        let stored = stored.map(|blob| blob.manifest().bytes()).max().unwrap_or(0);
+        stored.max(self.segment.bytes().len() as u64 / u64::from(self.segment.tasks()).max(1))
+    }
+
+    /// The bytes held in memory, plus a fraction of those held in a store.
+    pub fn weight(&self) -> usize {
+        let stored = self.stored.iter().filter_map(LongResult::blob);
+        let stored: u64 = stored.map(|blob| blob.manifest().bytes()).sum();
+        self.segment.bytes().len() + usize::try_from(stored).unwrap_or(usize::MAX) / STORED_SHARE
+    }
+
+    /// Wraps a segment, and takes over its long results with `claim`.
+    pub fn claimed(segment: Segment, claim: impl Fn(u32, &BlobId) -> Option<Blob>) -> Self {
+        let claimed = named(&segment).filter_map(|(row, reference)| claim(row, &reference.id));
+        let stored = claimed.map(LongResult::Claimed).collect();
+        Self { segment, stored, named: Vec::new() }
+    }
+
+    /// The long results that a segment names, row by row.
+    pub fn names(segment: &Segment) -> Vec<BlobRef> {
+        named(segment).map(|(_, reference)| reference).collect()
+    }
+
+    /// Wraps a segment with its fetched results. A task whose fetch failed gets an error as its outcome.
+    ///
+    /// # Errors
+    /// The rewritten segment is invalid.
+    pub fn received(
+        segment: Segment,
+        results: impl IntoIterator<Item = (BlobId, Result<Arc<dyn Fetched>, String>)>,
+    ) -> Result<Self, SegmentError> {
+        let (mut stored, mut lost) = (Vec::new(), Vec::new());
+        for (id, result) in results {
+            match result {
+                Ok(received) => stored.push(LongResult::Received(received)),
+                Err(why) => lost.push((id, why)),
+            }
+        }
+        let why = |_, tag, string: &[u8]| {
+            let BlobRef { id, bytes } = BlobRef::from_bytes(string).filter(|_| tag == STORED)?;
+            let (_, why) = lost.iter().find(|(lost, _)| *lost == id)?;
+            Some(format!("its {bytes} bytes were kept by the worker that ran it, and {why}"))
+        };
+        let segment = if lost.is_empty() { segment } else { without(&segment, why)? };
+        Ok(Self { segment, stored, named: Vec::new() })
+    }
+
+    /// Maps the long result that `reference` names.
+    pub fn stored(&self, reference: &[u8]) -> Result<Map, StoredError> {
+        let reference = BlobRef::from_bytes(reference).ok_or(StoredError::Gone)?;
+        let stored = self.stored.iter().find(|stored| stored.is(&reference.id));
+        let blob = stored.and_then(LongResult::blob);
+        Ok(blob.ok_or(StoredError::Gone)?.map(0..reference.bytes)?)
+    }
+
+    /// Extracts one row.
+    ///
+    /// # Errors
+    /// There is no such row.
+    pub fn one(&self, row: u32) -> Result<Self, SegmentError> {
+        let segment = Segment::parse(self.segment.slice(TaskRange::new(row, row + 1))?)?;
+        let named = segment.value(0).filter(|(tag, _)| *tag == STORED);
+        let id = named.and_then(|(_, string)| BlobRef::from_bytes(string)).map(|named| named.id);
+        let is_named = |stored: &&LongResult| id.is_some_and(|id| stored.is(&id));
+        let stored = self.stored.iter().filter(is_named).cloned().collect();
+        // Keeps the other rows' arrays a little longer too: telling them apart would need decoding.
+        Ok(Self { segment, stored, named: self.named.clone() })
+    }
+}
+
+impl Deref for Outcomes {
+    type Target = Segment;
+
+    fn deref(&self) -> &Segment {
+        &self.segment
+    }
+}
+
+/// The rows with long results, and their references.
+pub fn named(segment: &Segment) -> impl Iterator<Item = (u32, BlobRef)> + '_ {
+    let stored = segment.runs().filter(|(tag, _)| *tag == STORED);
+    let rows = stored.flat_map(|(_, rows)| rows.start..rows.end);
+    rows.filter_map(|row| Some((row, result_of(segment, row)?)))
+}
+
+/// The reference of a row's result, if the result is long.
+pub fn result_of(segment: &Segment, row: u32) -> Option<BlobRef> {
+    BlobRef::from_bytes(segment.value(row).filter(|(tag, _)| *tag == STORED)?.1)
+}
+
+/// Copies `segment`, with the first row of `other` in place of each row whose result is `blob`.
+///
+/// # Errors
+/// The codecs differ, or a segment is invalid.
+#[cold]
+pub fn with_outcome(
+    segment: &Segment,
+    blob: &BlobId,
+    other: &Segment,
+) -> Result<Segment, SegmentError> {
+    if segment.codec() != other.codec() {
+        return Err(SegmentError::Field("codec"));
+    }
+    let mut builder = SegmentBuilder::new(segment.codec());
+    for row in 0..segment.tasks() {
+        let is_it = result_of(segment, row).is_some_and(|result| result.id == *blob);
+        let (from, row) = if is_it { (other, 0) } else { (segment, row) };
+        let mut strings = [&[][..]; ARITY_MAX];
+        let (tag, arity) = from.row(row, &mut strings).ok_or(SegmentError::Field("row"))?;
+        builder.push(tag, strings[..arity].iter().copied());
+    }
+    Segment::parse(builder.finish())
+}
+
+/// Copies `segment`, with a `ResultLost` error in each row for which `why(row, tag, string)` returns a reason.
+#[cold]
+pub fn without(
+    segment: &Segment,
+    why: impl Fn(u32, u16, &[u8]) -> Option<String>,
+) -> Result<Segment, SegmentError> {
+    let mut builder = SegmentBuilder::new(segment.codec());
+    for row in 0..segment.tasks() {
+        let mut strings = [&[][..]; ARITY_MAX];
+        let (tag, arity) = segment.row(row, &mut strings).ok_or(SegmentError::Field("row"))?;
+        match why(row, tag, strings[0]) {
+            Some(why) => {
+                let cause = Cause::ResultLost { message: format!("{why}; call it again") };
+                let failed = Failed { cause, worker: None, attempt: None, tries: 1 };
+                let mut string = Vec::new();
+                // Encoding this cannot fail. If it did, the empty string would decode as damage, not as a value.
+                if codec::encode(&failed, &mut string).is_err() {
+                    string.clear();
+                }
+                builder.push(ERROR, std::iter::once(string.as_slice()));
+            }
+            None => builder.push(tag, strings[..arity].iter().copied()),
+        }
+    }
+    Segment::parse(builder.finish())
+}
+
+#[cfg(test)]
+mod tests;

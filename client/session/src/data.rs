@@ -1,0 +1,185 @@
+//! The blobs that a program puts for its tasks, and those that tasks leave for it.
+
+use std::fmt::Debug;
+use std::io::Read;
+use std::sync::Arc;
+
+use allhands_common::blob::BlobId;
+use allhands_common::id::{ClusterId, TaskId};
+use allhands_store::blobs::{Blob, PutError, Store};
+use allhands_store::in_place::FileInPlace;
+
+use crate::data_plane::DataPlane;
+use allhands_calls::arrays::mapping::{Mapping, Origin, Stored};
+use allhands_calls::error::{Error, ErrorKind, Result};
+
+/// Why a blob could not be put into this process's store.
+#[derive(Debug, thiserror::Error)]
+pub enum NotPut {
+    #[error(
+        "there is no room for it in {}, where this program keeps what it puts: free some there, or set TMPDIR to a \
+         directory on a larger disk",
+        std::env::temp_dir().display()
+    )]
+    NoRoom(#[source] PutError),
+    #[error(transparent)]
+    Other(PutError),
+}
+
+impl From<PutError> for NotPut {
+    fn from(error: PutError) -> Self {
+        match error {
+            PutError::Full(_) | PutError::DiskFull { .. } => Self::NoRoom(error),
+            _ => Self::Other(error),
+        }
+    }
+}
+
+/// The worker of an embedded cluster. The program uses its store, so no blob has to travel.
+pub trait LocalWorker: Debug + Send + Sync {
+    fn store(&self) -> Result<Store>;
+
+    /// Takes over a blob that `task` has left.
+    fn claim(&self, task: TaskId, id: &BlobId) -> Option<Blob>;
+
+    /// Lets tasks map a file where it is.
+    fn register(&self, file: &Arc<FileInPlace>, blob: Option<BlobId>);
+}
+
+/// The blobs of one session.
+#[derive(Debug, Clone)]
+pub struct Data {
+    cluster: ClusterId,
+    workers: WorkerAccess,
+}
+
+/// How blobs reach the workers.
+#[derive(Debug, Clone)]
+enum WorkerAccess {
+    Local(Arc<dyn LocalWorker>),
+    Remote(Arc<DataPlane>),
+}
+
+impl Data {
+    /// For a cluster in this process.
+    pub fn local(cluster: ClusterId, worker: impl LocalWorker + 'static) -> Self {
+        Self { cluster, workers: WorkerAccess::Local(Arc::new(worker)) }
+    }
+
+    /// For a cluster whose workers fetch from a store of this process.
+    pub fn remote(data_plane: DataPlane) -> Self {
+        Self { cluster: data_plane.cluster(), workers: WorkerAccess::Remote(Arc::new(data_plane)) }
+    }
+
+    pub const fn cluster(&self) -> ClusterId {
+        self.cluster
+    }
+
+    /// Stores bytes for tasks to map.
+    pub fn put_bytes(&self, bytes: &[u8]) -> Result<Stored> {
+        self.put(|store| store.put_bytes(bytes))
+    }
+
+    /// Stores all that `reader` gives, which may be more than fits in memory.
+    pub fn put_reader(&self, reader: impl Read + Send) -> Result<Stored> {
+        self.put(|store| store.put(reader))
+    }
+
+    fn put(&self, put: impl FnOnce(&Store) -> Result<Blob, PutError>) -> Result<Stored> {
+        match &self.workers {
+            WorkerAccess::Local(worker) => {
+                let blob = put(&worker.store()?).map_err(NotPut::from).map_err(Error::data)?;
+                Ok(Stored::here(self.cluster, blob))
+            }
+            WorkerAccess::Remote(data_plane) => {
+                let offered = data_plane.holdings()?.put(put).map_err(Error::data)?;
+                let blob = offered.stored().cloned().ok_or_else(|| Error::new(ErrorKind::Data))?;
+                Ok(Stored::offered(self.cluster, blob, Box::new(offered)))
+            }
+        }
+    }
+
+    /// Takes over a blob that `task` has left with a local worker. A cached result has no task, and is found by its id.
+    pub fn claim(&self, task: TaskId, id: &BlobId) -> Option<Blob> {
+        self.local_worker()?.claim(task, id).or_else(|| self.result(id))
+    }
+
+    /// The long result `id`, if a local worker keeps it.
+    pub fn result(&self, id: &BlobId) -> Option<Blob> {
+        self.local_worker()?.store().ok()?.get(id)
+    }
+
+    /// As [`claim`](Self::claim), for an array.
+    pub fn adopt(&self, task: TaskId, id: &BlobId) -> Option<Arc<Mapping>> {
+        Some(Mapping::claimed(Stored::here(self.cluster, self.claim(task, id)?)))
+    }
+
+    fn local_worker(&self) -> Option<&dyn LocalWorker> {
+        match &self.workers {
+            WorkerAccess::Local(worker) => Some(&**worker),
+            WorkerAccess::Remote(_) => None,
+        }
+    }
+
+    /// The data plane, or `None` for an embedded cluster.
+    pub const fn data_plane(&self) -> Option<&Arc<DataPlane>> {
+        match &self.workers {
+            WorkerAccess::Local(_) => None,
+            WorkerAccess::Remote(data_plane) => Some(data_plane),
+        }
+    }
+
+    /// Makes an array that a call names available to the workers.
+    ///
+    /// # Errors
+    /// The array is in another cluster, or its file cannot be read.
+    pub fn provide(&self, mapping: &Mapping) -> Result<()> {
+        match (mapping.origin(), &self.workers) {
+            (Origin::Put(stored), _) if stored.cluster() != self.cluster => {
+                Err(Error::new(ErrorKind::OtherCluster))
+            }
+            (Origin::Remote(remote), _) if remote.cluster() != self.cluster => {
+                Err(Error::new(ErrorKind::OtherCluster))
+            }
+            (Origin::Put(_) | Origin::Remote(_) | Origin::Lent(..), _) => Ok(()),
+            (Origin::InPlace { file, .. }, WorkerAccess::Local(worker)) => {
+                worker.register(file, mapping.known_blob());
+                Ok(())
+            }
+            (Origin::InPlace { .. }, WorkerAccess::Remote(_)) if mapping.known_blob().is_none() => {
+                Err(Error::new(ErrorKind::Early))
+            }
+            (Origin::InPlace { file, offers }, WorkerAccess::Remote(data_plane)) => {
+                offers.offer(self.cluster, || {
+                    let offered = data_plane.holdings()?.add_file(Arc::clone(file));
+                    Ok(Box::new(offered.map_err(Error::data)?) as _)
+                })
+            }
+        }
+    }
+
+    /// Stops serving workers.
+    pub fn end(&self) {
+        if let Some(data_plane) = self.data_plane() {
+            data_plane.end();
+        }
+    }
+}
+
+/// A stub worker, for tests that play the coordinator.
+#[cfg(any(test, feature = "played"))]
+#[derive(Debug)]
+pub(super) struct NoWorker;
+
+#[cfg(any(test, feature = "played"))]
+impl LocalWorker for NoWorker {
+    fn store(&self) -> Result<Store> {
+        Err(Error::new(ErrorKind::OtherCluster))
+    }
+
+    fn claim(&self, _: TaskId, _: &BlobId) -> Option<Blob> {
+        None
+    }
+
+    fn register(&self, _: &Arc<FileInPlace>, _: Option<BlobId>) {}
+}

@@ -1,0 +1,312 @@
+//! The data plane serves chunks to workers and [fetches](super::fetching) long results from them. It has its own endpoint and
+//! thread, so that calls never wait behind bulk data. Both start when the first blob is offered or fetched.
+//!
+//! A program accepts no connections. When a worker wants one of its blobs, the leader tells the program
+//! ([`ToClient::Wanted`](allhands_common::wire::client::ToClient::Wanted)). The program dials the worker, which requests
+//! chunks over that connection. There is one such connection per worker. Fetching from a worker that was not dialled before
+//! opens another.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Range;
+use std::sync::{Arc, Mutex, PoisonError, mpsc as blocking};
+use std::time::Duration;
+
+use allhands_common::blob::{BlobId, BlobRef};
+use allhands_common::chain::chain;
+use allhands_common::id::ClusterId;
+use allhands_common::net::connection::Connection;
+use allhands_common::net::endpoint::{ConnectError, Endpoint, Expected};
+use allhands_common::net::identity::Identity;
+use allhands_common::net::local;
+use allhands_common::net::place::Place;
+use allhands_common::wire::data::{ADDRESSES_MAX, Holder};
+use allhands_store::scratch::Directory;
+use allhands_transfer::exchange::Config;
+use allhands_transfer::neighbours::Neighbours;
+use allhands_transfer::node::{Options, Transfer};
+use allhands_transfer::store::Hold;
+use tokio::sync::{mpsc, oneshot};
+use tokio::task::JoinSet;
+
+use super::Session;
+use super::fetching::{CannotLoad, FetchOrder, Fetching};
+use super::holdings::Holdings;
+use crate::notice::notice;
+use allhands_calls::arrays::mapping;
+use allhands_calls::error::{Error, ErrorKind};
+
+/// How long one address of a worker may take to answer; a live one takes a few milliseconds.
+const CONNECT_DEADLINE: Duration = Duration::from_secs(1);
+
+/// Most workers being dialled at a time.
+const DIALS_MAX: usize = 64;
+
+/// Most workers waiting to be dialled. A worker whose request is dropped asks again.
+const WANTED_MAX: usize = 1024;
+
+/// How long the thread may take to shut down.
+const GOODBYE: Duration = Duration::from_millis(500);
+
+/// A session's bulk transfers to and from workers. Starts on first use.
+#[derive(Debug)]
+pub struct DataPlane {
+    session: Arc<Session>,
+    /// With `places`, needed to bind a second socket.
+    identity: Identity,
+    places: Vec<Place>,
+    started: Mutex<Option<(Holdings, Node)>>,
+}
+
+/// The data plane's thread. Dropping this stops it.
+#[derive(Debug)]
+struct Node {
+    stop: Option<oneshot::Sender<()>>,
+    ended: blocking::Receiver<()>,
+}
+
+impl DataPlane {
+    pub(super) fn new(session: Arc<Session>, identity: Identity, places: Vec<Place>) -> Self {
+        mapping::let_leave();
+        Self { session, identity, places, started: Mutex::new(None) }
+    }
+
+    /// This process's identity, and the addresses of the coordinators.
+    pub fn place(&self) -> (Identity, Vec<Place>) {
+        (self.identity.clone(), self.places.clone())
+    }
+
+    pub fn cluster(&self) -> ClusterId {
+        self.identity.own().cluster
+    }
+
+    /// The blobs that this process holds for the cluster. The first call starts the data plane.
+    ///
+    /// # Errors
+    /// The directory, socket or thread cannot be created, or the session has ended.
+    pub fn holdings(&self) -> Result<Holdings, Error> {
+        if self.session.has_ended() {
+            return Err(Error::new(ErrorKind::Closed));
+        }
+        let mut started = self.started.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((holdings, _)) = &*started {
+            return Ok(holdings.clone());
+        }
+        let opened = Holdings::open(self.cluster(), Arc::clone(&self.session));
+        let holdings = opened.map_err(|error| Error::data_plane(chain(&error)))?;
+        let node = Node::start(self, holdings.clone())?;
+        Ok(started.insert((holdings, node)).0.clone())
+    }
+
+    /// Starts fetching a result. The session's loop is notified of success or failure.
+    ///
+    /// # Errors
+    /// As [`holdings`](Self::holdings).
+    pub(super) fn fetch(&self, result: BlobRef) -> Result<(), Error> {
+        self.holdings()?;
+        match self.session.order(FetchOrder::Fetch(result)) {
+            true => Ok(()),
+            false => Err(Error::data_plane("its thread has ended".into())),
+        }
+    }
+
+    /// Fetches the bytes `range` of `result` into this process's store, and waits for them. The returned guard keeps them
+    /// there. After that, a [`receive`](Holdings::receive) guard keeps them while there is room.
+    ///
+    /// # Errors
+    /// The bytes are lost, or unavailable for now.
+    pub fn load(&self, result: BlobRef, range: Range<u64>) -> Result<Hold, CannotLoad> {
+        let ended = || CannotLoad::Now("the session has ended".into());
+        self.holdings().map_err(|error| CannotLoad::Now(chain(&error)))?;
+        let (tell, told) = blocking::sync_channel(1);
+        if !self.session.order(FetchOrder::Load { result, range, tell }) {
+            return Err(ended());
+        }
+        told.recv().unwrap_or_else(|blocking::RecvError| Err(ended()))
+    }
+
+    pub const fn session(&self) -> &Arc<Session> {
+        &self.session
+    }
+
+    /// Stops the thread.
+    pub fn end(&self) {
+        drop(self.started.lock().unwrap_or_else(PoisonError::into_inner).take());
+    }
+}
+
+impl Node {
+    fn start(data_plane: &DataPlane, holdings: Holdings) -> Result<Self, Error> {
+        let (wanted, wants) = mpsc::channel(WANTED_MAX);
+        // The session bounds this: at most `deliveries::FETCHES_MAX` fetches, and the answers about them.
+        let (fetching, orders) = mpsc::unbounded_channel();
+        let (stop, stopped) = oneshot::channel();
+        let (begun, begins) = blocking::sync_channel(1);
+        let (alive, ended) = blocking::sync_channel(1);
+        let (identity, places) = (data_plane.identity.clone(), data_plane.places.clone());
+        let session = Arc::clone(&data_plane.session);
+        std::thread::Builder::new()
+            .name("allhands-data".into())
+            .spawn(move || {
+                let lived = local::run(async move {
+                    let cluster = identity.own().cluster;
+                    match Endpoint::bind_bulk_to_dial(identity, &places) {
+                        Ok(endpoint) => {
+                            _ = begun.send(Ok(()));
+                            let local_peers = LocalPeers::new(cluster, &holdings);
+                            live(endpoint, holdings, session, local_peers, wants, orders, stopped)
+                                .await;
+                        }
+                        Err(error) => _ = begun.send(Err(Error::data_plane(chain(&error)))),
+                    }
+                });
+                if let Err(error) = lived {
+                    tracing::error!(%error, "the thread that gives data to workers has ended");
+                }
+                drop(alive);
+            })
+            .map_err(|error| Error::data_plane(error.to_string()))?;
+        match begins.recv() {
+            Ok(begun) => begun?,
+            Err(blocking::RecvError) => {
+                return Err(Error::data_plane("its thread does not start".into()));
+            }
+        }
+        data_plane.session.tell_wanted(wanted);
+        data_plane.session.tell_fetching(fetching);
+        Ok(Self { stop: Some(stop), ended })
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        drop(self.stop.take());
+        // Whether the thread has ended or the wait timed out, nothing is left to do.
+        _ = self.ended.recv_timeout(GOODBYE);
+    }
+}
+
+/// Shares files with workers and programs on this machine.
+#[derive(Debug)]
+struct LocalPeers {
+    neighbours: Neighbours,
+    /// Holds the socket on which they reach this process.
+    _directory: Directory,
+}
+
+impl LocalPeers {
+    /// Returns `None` if the socket cannot be created. Local transfers then use the network.
+    fn new(cluster: ClusterId, holdings: &Holdings) -> Option<Self> {
+        let started = Directory::for_sockets().and_then(|directory| {
+            let (store, lender) = (holdings.store().clone(), Arc::new(holdings.clone()));
+            let neighbours = Neighbours::start(cluster, directory.path(), store, lender)?;
+            Ok(Self { neighbours, _directory: directory })
+        });
+        started
+            .inspect_err(
+                |error| tracing::warn!(%error, "workers of this machine get nothing by file"),
+            )
+            .ok()
+    }
+}
+
+/// Serves until it is stopped.
+async fn live(
+    endpoint: Endpoint,
+    holdings: Holdings,
+    session: Arc<Session>,
+    local_peers: Option<LocalPeers>,
+    mut wants: mpsc::Receiver<(BlobId, Holder)>,
+    mut orders: mpsc::UnboundedReceiver<FetchOrder>,
+    mut stopped: oneshot::Receiver<()>,
+) {
+    let options = Options { addresses: Vec::new(), config: Config::default() };
+    // The reports are dropped: the log has the same information.
+    let store = Arc::new(holdings.clone());
+    let (transfer, _) = Transfer::start(endpoint.clone(), store, options);
+    let neighbours = local_peers.as_ref().map(|local_peers| local_peers.neighbours.clone());
+    let mut fetching = Fetching::new(transfer.clone(), neighbours, holdings, session);
+    let mut dials = Dials::default();
+    loop {
+        tokio::select! {
+            wanted = wants.recv(), if dials.running.len() < DIALS_MAX => match wanted {
+                Some((blob, by)) => dials.dial(&endpoint, blob, by),
+                None => break,
+            },
+            Some(Ok((worker, dialled))) = dials.running.join_next() => {
+                if let Some(connection) = dials.ended(&worker, dialled) {
+                    transfer.adopt(connection).await;
+                }
+            }
+            Some(order) = orders.recv() => fetching.take(order),
+            () = fetching.next() => {}
+            _ = &mut stopped => break,
+        }
+    }
+    drop(fetching);
+    drop(transfer);
+    _ = tokio::time::timeout(GOODBYE / 2, endpoint.close("the client is done")).await;
+}
+
+/// Why a worker cannot be reached: by address.
+type Causes = Vec<String>;
+
+/// Connections to workers.
+#[derive(Debug, Default)]
+struct Dials {
+    standing: BTreeMap<String, Connection>,
+    dialled: BTreeSet<String>,
+    running: JoinSet<(String, Result<Connection, Causes>)>,
+    /// Unreachable workers that the user was already told about.
+    complained: BTreeSet<String>,
+}
+
+impl Dials {
+    fn dial(&mut self, endpoint: &Endpoint, blob: BlobId, by: Holder) {
+        let Holder { node, mut addresses } = by;
+        let worker = node.name;
+        self.standing.retain(|_, connection| connection.close_cause().is_none());
+        if self.standing.contains_key(&worker) || !self.dialled.insert(worker.clone()) {
+            return;
+        }
+        tracing::debug!(worker, %blob, "is dialled");
+        addresses.truncate(ADDRESSES_MAX);
+        let endpoint = endpoint.clone();
+        self.running.spawn(async move {
+            let mut causes = Causes::new();
+            if addresses.is_empty() {
+                causes.push(chain(&ConnectError::Nowhere));
+            }
+            let expected = Expected { role: node.role, name: Some(&worker) };
+            for address in addresses {
+                match endpoint.connect(address, expected, CONNECT_DEADLINE).await {
+                    Ok(connection) => return (worker, Ok(connection)),
+                    Err(error) => causes.push(chain(&error)),
+                }
+            }
+            (worker, Err(causes))
+        });
+    }
+
+    fn ended(&mut self, worker: &str, dialled: Result<Connection, Causes>) -> Option<Connection> {
+        self.dialled.remove(worker);
+        match dialled {
+            Ok(connection) => {
+                self.complained.remove(worker);
+                self.standing.insert(worker.to_owned(), connection.clone());
+                Some(connection)
+            }
+            Err(causes) => {
+                let causes = causes.join("; ");
+                tracing::warn!(worker, causes, "a worker that wants data cannot be reached");
+                if self.complained.insert(worker.to_owned()) {
+                    notice(format_args!(
+                        "worker {worker} wants data of this program and cannot be reached from here \
+                         ({causes}): it goes by way of a coordinator, which is slower. Let this machine send \
+                         UDP to the worker's --data-listen, or give the worker a --data-address that it can reach"
+                    ));
+                }
+                None
+            }
+        }
+    }
+}

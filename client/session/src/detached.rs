@@ -1,0 +1,353 @@
+//! The callers' side of detached jobs, which outlive their program: the job that this session has opened or attached to, and
+//! the outcomes read from its batches.
+
+mod entrusting;
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use allhands_common::id::{BatchId, TaskId};
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::segment::Segment;
+use allhands_common::wire::admin::JobSummary;
+use allhands_scheduler::client::{AttachedJob, End, Event};
+
+use super::Session;
+use super::submits::string_of;
+use super::thread::PATIENCE;
+use allhands_calls::arrays::mapping::Mapping;
+use allhands_calls::promise::{Outcome, Settled, error_said};
+use entrusting::Entrusting;
+pub use entrusting::Unplaced;
+
+/// The first pause between checks whether the whole job has ended.
+const LOOK_FIRST: Duration = Duration::from_millis(2);
+
+/// The longest such pause. Each check makes the leader look at every batch.
+const LOOK_LAST: Duration = Duration::from_millis(250);
+
+/// Callers' requests about the session's job, and the answers.
+#[derive(Debug, Default)]
+pub(super) struct DetachedJobs {
+    table: Mutex<Table>,
+    bell: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    /// The job, or why there is none, once that is known.
+    job: Option<Result<AttachedJob, String>>,
+    /// How many coordinators have its program.
+    held_by: usize,
+    /// The blobs that workers must keep for the job's calls.
+    entrusting: Entrusting,
+    /// The job's progress, once the latest request is answered.
+    seen: Option<JobSummary>,
+    /// Events that the loop has not seen, in order.
+    events: Vec<Event>,
+    /// Batches to read that the loop has not seen yet.
+    to_read: BTreeMap<BatchId, Read>,
+    /// Batches being read. Outcomes of any other batch were meant for a reader that is gone.
+    reading: BTreeMap<BatchId, Read>,
+    /// Arrivals that were not taken yet, in order.
+    arrivals: VecDeque<Arrival>,
+    ended: Option<End>,
+}
+
+/// A batch that is being read.
+#[derive(Debug)]
+struct Read {
+    /// Tasks whose outcomes have not arrived.
+    left: RangeSet,
+    /// Outcome segments that were taken.
+    taken: u32,
+}
+
+/// Outcomes of a batch, or its end.
+#[derive(Debug)]
+enum Arrival {
+    /// Outcomes. Those of the first `row` tasks were taken.
+    Outcomes {
+        range: TaskRange,
+        row: u32,
+        segment: Segment,
+        arrays: Arc<[Arc<Mapping>]>,
+        batch: BatchId,
+    },
+    /// The batch has ended with `end`, and the tasks `left` have no outcome.
+    Rest { batch: BatchId, left: RangeSet, end: End },
+}
+
+/// Why a question about a job has no answer.
+#[derive(Debug)]
+pub enum Unknown {
+    /// There is no such job for this session.
+    Refused(String),
+    /// The session has ended.
+    Ended(End),
+    /// No answer arrived in time.
+    Late,
+}
+
+impl DetachedJobs {
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the table and wakes all waiters.
+    fn change(&self, change: impl FnOnce(&mut Table)) {
+        change(&mut self.table());
+        self.bell.notify_all();
+    }
+
+    /// Waits until `find` returns a value, for at most `patience`.
+    fn wait<T>(
+        &self,
+        patience: Option<Duration>,
+        mut find: impl FnMut(&mut Table) -> Option<T>,
+    ) -> Result<T, Unknown> {
+        let until = patience.map(|patience| Instant::now() + patience);
+        let mut table = self.table();
+        loop {
+            if let Some(found) = find(&mut table) {
+                return Ok(found);
+            }
+            if let Some(Err(reason)) = &table.job {
+                return Err(Unknown::Refused(reason.clone()));
+            }
+            if let Some(end) = &table.ended {
+                return Err(Unknown::Ended(end.clone()));
+            }
+            table = match until.map(|until| until.saturating_duration_since(Instant::now())) {
+                None => self.bell.wait(table).unwrap_or_else(PoisonError::into_inner),
+                Some(Duration::ZERO) => return Err(Unknown::Late),
+                Some(left) => {
+                    let waited = self.bell.wait_timeout(table, left);
+                    waited.unwrap_or_else(PoisonError::into_inner).0
+                }
+            };
+        }
+    }
+
+    pub(super) fn take_events(&self) -> Vec<Event> {
+        let mut table = self.table();
+        let begun = std::mem::take(&mut table.to_read);
+        table.reading.extend(begun);
+        std::mem::take(&mut table.events)
+    }
+
+    pub(super) fn job_is(&self, job: Result<AttachedJob, String>) {
+        self.change(|table| table.job = Some(job));
+    }
+
+    pub(super) fn job_seen(&self, summary: JobSummary) {
+        self.change(|table| table.seen = Some(summary));
+    }
+
+    pub(super) fn program_held(&self, by: usize) {
+        self.change(|table| table.held_by = by);
+    }
+
+    /// Whether outcomes of a batch are being read.
+    pub(super) fn reads(&self, batch: &BatchId) -> bool {
+        self.table().reading.contains_key(batch)
+    }
+
+    /// Queues outcomes, if their batch is being read.
+    pub(super) fn came(
+        &self,
+        batch: BatchId,
+        range: TaskRange,
+        segment: Segment,
+        arrays: Vec<Arc<Mapping>>,
+    ) {
+        self.change(|table| {
+            if let Some(read) = table.reading.get_mut(&batch) {
+                read.left.remove(range);
+                let arrays = arrays.into();
+                table.arrivals.push_back(Arrival::Outcomes {
+                    range,
+                    row: 0,
+                    segment,
+                    arrays,
+                    batch,
+                });
+            }
+        });
+    }
+
+    /// Queues the end of a batch, if it is being read.
+    pub(super) fn end(&self, batch: BatchId, end: &End) {
+        self.change(|table| {
+            if let Some(read) = table.reading.get_mut(&batch) {
+                let (left, end) = (std::mem::take(&mut read.left), end.clone());
+                table.arrivals.push_back(Arrival::Rest { batch, left, end });
+            }
+        });
+    }
+
+    /// Ends all reads and waits, because the loop has ended.
+    pub(super) fn ended(&self, end: &End) {
+        self.take_events();
+        let open: Vec<BatchId> = self.table().reading.keys().copied().collect();
+        open.into_iter().for_each(|batch| self.end(batch, end));
+        self.change(|table| table.ended = Some(end.clone()));
+    }
+}
+
+impl Table {
+    /// Takes the next finished task. Returns `Some(None)` if no more will come, and `None` if the caller must wait.
+    fn take(&mut self) -> Option<Option<(TaskId, Settled)>> {
+        loop {
+            match self.arrivals.front_mut() {
+                None => {
+                    let over = self.reading.is_empty() && self.to_read.is_empty();
+                    return over.then_some(None);
+                }
+                Some(Arrival::Outcomes { range, row, segment, arrays, batch }) => {
+                    let (id, at) = (*batch, *row);
+                    if at < range.len() {
+                        *row += 1;
+                        let task = TaskId { batch: id, index: range.start + at };
+                        return Some(Some((task, settled(segment, at, arrays))));
+                    }
+                    self.arrivals.pop_front();
+                    if let Some(read) = self.reading.get_mut(&id) {
+                        read.taken += 1;
+                        let segments = read.taken;
+                        self.events.push(Event::Consumed { batch: id, segments });
+                    }
+                }
+                Some(Arrival::Rest { batch, left, end }) => {
+                    let id = *batch;
+                    if let Some(next) = left.take_front(1).map(|range| range.start) {
+                        let settled = Settled::Ended(end.clone());
+                        return Some(Some((TaskId { batch: id, index: next }, settled)));
+                    }
+                    self.arrivals.pop_front();
+                    self.reading.remove(&id);
+                }
+            }
+        }
+    }
+}
+
+fn settled(segment: &Segment, row: u32, arrays: &Arc<[Arc<Mapping>]>) -> Settled {
+    match segment.value(row) {
+        Some((tag, string)) => {
+            let (codec, bytes) = (segment.codec(), string_of(segment, string));
+            Settled::Outcome(Outcome {
+                tag,
+                codec,
+                bytes,
+                arguments: None,
+                arrays: Arc::clone(arrays),
+                error: error_said(segment, row),
+            })
+        }
+        None => Settled::Ended(End::Unreadable("an outcome segment is damaged".into())),
+    }
+}
+
+impl Session {
+    /// The job that this session has opened, or attached to.
+    ///
+    /// # Errors
+    /// There is no such job, or no answer arrives in time.
+    pub fn wait_job(&self, patience: Duration) -> Result<AttachedJob, Unknown> {
+        self.detached.wait(Some(patience), |table| match &table.job {
+            Some(Ok(job)) => Some(job.clone()),
+            Some(Err(_)) | None => None,
+        })
+    }
+
+    /// Waits until a majority of the coordinators has the job's program, for at most `patience`.
+    ///
+    /// # Errors
+    /// The wait timed out, or the job or the session is gone.
+    pub fn wait_program(&self, patience: Duration) -> Result<(), Unknown> {
+        let coordinators = self.state().coordinators;
+        self.detached.wait(Some(patience), |table| (2 * table.held_by > coordinators).then_some(()))
+    }
+
+    /// Asks the leader for the job's progress.
+    ///
+    /// # Errors
+    /// No answer arrives in time.
+    pub fn look_at_job(&self, patience: Duration) -> Result<JobSummary, Unknown> {
+        self.tell_of_job(|table| {
+            table.seen = None;
+            table.events.push(Event::LookAtJob);
+        });
+        self.detached.wait(Some(patience), |table| table.seen.clone())
+    }
+
+    /// Waits until all submitted calls have ended, and all calls that their tasks made.
+    ///
+    /// # Errors
+    /// The session has ended, or the leader does not answer.
+    pub fn wait_all(&self) -> Result<(), Unknown> {
+        self.wait_ended();
+        if !self.has_run.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        // A call that is not awaited may outlive the task that made it. Only the leader knows of such calls.
+        let mut pause = LOOK_FIRST;
+        while self.look_at_job(PATIENCE)?.open > 0 {
+            match self.detached.wait(Some(pause), |_| None::<()>) {
+                Err(Unknown::Late) => pause = (2 * pause).min(LOOK_LAST),
+                Err(why) => return Err(why),
+                Ok(()) => {}
+            }
+        }
+        Ok(())
+    }
+
+    /// Cancels the job.
+    pub fn cancel_job(&self, reason: String) {
+        self.submits_unwanted();
+        self.tell_of_job(|table| table.events.push(Event::CancelJob { reason }));
+    }
+
+    /// Starts reading batches of the job, each given with its number of tasks. See [`next_read`](Self::next_read).
+    pub fn read_batches(&self, batches: impl Iterator<Item = (BatchId, u32)>) {
+        self.tell_of_job(|table| {
+            let read = |tasks| Read { left: RangeSet::of(TaskRange::new(0, tasks)), taken: 0 };
+            let batches: Vec<_> = batches.map(|(id, tasks)| (id, read(tasks))).collect();
+            let named = batches.iter().map(|(id, _)| *id).collect();
+            table.to_read.extend(batches);
+            table.events.push(Event::Read { batches: named });
+        });
+    }
+
+    /// Waits for the next finished task of the batches being read. Returns `None` after the last one. If the session ends,
+    /// each remaining task is first returned with that end.
+    pub fn next_read(&self) -> Option<(TaskId, Settled)> {
+        // When the session ends, every batch being read gets its end first.
+        let next = self.detached.wait(None, |table| {
+            let next = table.take();
+            // Also before waiting: consumed outcomes give the leader credit to send more.
+            if !table.events.is_empty() {
+                self.bell.notify_one();
+            }
+            next
+        });
+        next.unwrap_or_default()
+    }
+
+    /// Stops reading, and drops the outcomes that were not taken.
+    pub fn stop_reading(&self) {
+        self.tell_of_job(|table| {
+            (table.to_read, table.reading) = (BTreeMap::new(), BTreeMap::new());
+            table.arrivals.clear();
+            table.events.push(Event::StopReading);
+        });
+    }
+
+    fn tell_of_job(&self, order: impl FnOnce(&mut Table)) {
+        order(&mut self.detached.table());
+        self.bell.notify_one();
+    }
+}

@@ -1,0 +1,152 @@
+//! Hands the arrays and long arguments of a detached job over to workers. This process holds each blob until workers keep it.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use allhands_common::blob::BlobRef;
+use allhands_common::id::BlobId;
+use allhands_common::limit::{JOB_BLOBS_MAX, JOB_REPLICAS};
+use allhands_common::wire::client::{Entrusted, Placement};
+use allhands_scheduler::client::{Event, Purpose};
+
+use super::{Session, Unknown};
+use allhands_calls::arrays::mention::NamedArray;
+use allhands_calls::error::{Error, ErrorKind};
+use allhands_calls::keep_alive::KeepAlive;
+
+/// The blobs that the job's calls name, and their status.
+#[derive(Debug, Default)]
+pub(super) struct Entrusting {
+    blobs: BTreeMap<BlobId, EntrustedBlob>,
+    /// How many of the blobs workers keep.
+    kept: usize,
+}
+
+#[derive(Debug)]
+struct EntrustedBlob {
+    /// `None` until a leader reports it.
+    placement: Option<Placement>,
+    /// Keeps the blob offered until workers have it.
+    held: Vec<KeepAlive>,
+}
+
+/// Why this process cannot leave its job yet.
+#[derive(Debug)]
+pub enum Unplaced {
+    /// These blobs are still on their way to workers.
+    Coming(Vec<(BlobId, Placement)>),
+    /// These blobs are not with workers, and are not expected to get there.
+    Stuck(Vec<(BlobId, Placement)>),
+    /// The status is unknown.
+    Unknown(Unknown),
+}
+
+impl Entrusting {
+    /// The blobs that failed to reach workers. With `at_once`, only those for which waiting cannot help.
+    fn stuck(&self, at_once: bool) -> Vec<(BlobId, Placement)> {
+        let is_stuck = |placement: &Placement| match placement {
+            Placement::Refused(_) | Placement::TooMany => true,
+            Placement::NoWorker | Placement::Lost => !at_once,
+            Placement::Kept | Placement::Coming => false,
+        };
+        let said =
+            self.blobs.iter().filter_map(|(id, given)| Some((*id, given.placement.clone()?)));
+        said.filter(|(_, placement)| is_stuck(placement)).collect()
+    }
+
+    /// The blobs that are on their way to workers, or have no status yet.
+    fn coming(&self) -> Vec<(BlobId, Placement)> {
+        let waits =
+            |given: &EntrustedBlob| matches!(given.placement, None | Some(Placement::Coming));
+        let coming = self.blobs.iter().filter(|(_, given)| waits(given));
+        coming.map(|(id, _)| (*id, Placement::Coming)).collect()
+    }
+}
+
+impl Session {
+    /// In a detached job, asks workers to keep a call's arrays (`named`) and long arguments (`long`). `held` keeps the long
+    /// arguments alive until then.
+    ///
+    /// # Errors
+    /// The job would have more than `JOB_BLOBS_MAX` blobs.
+    pub fn entrust(
+        &self,
+        named: &[NamedArray],
+        (long, held): (&[BlobRef], &[KeepAlive]),
+    ) -> Result<(), Error> {
+        if !matches!(self.purpose(), Purpose::Detached { .. }) {
+            return Ok(());
+        }
+        let arrays = named.iter().filter_map(|NamedArray { mapping, .. }| {
+            let blob = BlobRef { id: mapping.known_blob()?, bytes: mapping.content().bytes() };
+            Some((blob, mapping.replicas(), vec![Arc::clone(mapping) as KeepAlive]))
+        });
+        let long = long.iter().map(|blob| (*blob, None, held.to_vec()));
+        for (blob, replicas, held) in arrays.chain(long) {
+            let mut table = self.detached.table();
+            if table.entrusting.blobs.contains_key(&blob.id) {
+                continue;
+            }
+            if table.entrusting.blobs.len() >= JOB_BLOBS_MAX {
+                return Err(Error::new(ErrorKind::TooManyEntrusted));
+            }
+            table.entrusting.blobs.insert(blob.id, EntrustedBlob { placement: None, held });
+            let replicas = replicas.unwrap_or(JOB_REPLICAS);
+            table.events.push(Event::Entrust { blobs: vec![Entrusted { blob, replicas }] });
+            drop(table);
+            self.bell.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Records the status of blobs, as reported by the leader.
+    pub(in super::super) fn placed(&self, news: Vec<(BlobId, Placement)>) {
+        let mut free = Vec::new();
+        self.detached.change(|table| {
+            for (blob, placement) in news {
+                let Some(given) = table.entrusting.blobs.get_mut(&blob) else { continue };
+                if placement == Placement::Kept && given.placement != Some(Placement::Kept) {
+                    free.append(&mut given.held);
+                    table.entrusting.kept += 1;
+                }
+                given.placement = Some(placement);
+            }
+        });
+        // Dropping these may take other locks.
+        drop(free);
+    }
+
+    /// Waits until workers keep all entrusted blobs. Gives up after `patience` without progress.
+    ///
+    /// # Errors
+    /// Workers do not keep all of them.
+    pub fn wait_placed(&self, patience: Duration) -> Result<(), Unplaced> {
+        loop {
+            let before = self.detached.table().entrusting.kept;
+            let waited = self.detached.wait(Some(patience), |table| {
+                let stuck = table.entrusting.stuck(true);
+                match stuck.is_empty() {
+                    true if table.entrusting.kept == table.entrusting.blobs.len() => Some(Ok(())),
+                    true => None,
+                    false => Some(Err(Unplaced::Stuck(stuck))),
+                }
+            });
+            match waited {
+                Ok(placed) => return placed,
+                Err(Unknown::Late) => {}
+                Err(unknown) => return Err(Unplaced::Unknown(unknown)),
+            }
+            let table = self.detached.table();
+            let (kept, stuck) = (table.entrusting.kept, table.entrusting.stuck(false));
+            let coming = table.entrusting.coming();
+            drop(table);
+            if kept == before {
+                return Err(match stuck.is_empty() {
+                    true => Unplaced::Coming(coming),
+                    false => Unplaced::Stuck(stuck),
+                });
+            }
+        }
+    }
+}

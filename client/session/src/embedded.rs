@@ -1,0 +1,175 @@
+//! The embedded cluster: a coordinator and a worker on the session's own thread, with channels
+//! between them. Executors are real processes of this very program.
+//!
+//! Nothing survives the process, and nothing needs to: an acknowledgement means applied.
+
+use std::cell::OnceCell;
+use std::io;
+use std::path::PathBuf;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::time::Duration;
+
+use allhands_common::blob::BlobId;
+use allhands_common::id::{BootId, TaskId, WorkerId};
+use allhands_common::net::channel::Channel;
+use allhands_common::resources::Resources;
+use allhands_scheduler::AgentConfig;
+use allhands_server::cache;
+use allhands_store::blobs::{Blob, Store};
+use allhands_store::in_place::FileInPlace;
+use allhands_store::machine;
+use allhands_store::scratch::Directory;
+use allhands_worker::blobs::{Blobs, StorePlace};
+use allhands_worker::pool::{Environment, ExecutorCommand, Launch, output};
+use allhands_worker::{Config, Coordinators, platform};
+use tokio::sync::mpsc;
+use tokio::task::{JoinHandle, spawn_local};
+
+use crate::data::LocalWorker;
+use crate::link::ClientChannel;
+use crate::program::SCRIPT;
+use crate::thread::{EmbeddedConfig, random_id};
+use allhands_calls::error::{Error, chain};
+
+/// How long shutdown may take: the worker's grace period for executors, plus its own exit.
+const END_MAX: Duration = allhands_worker::END_MAX.saturating_add(Duration::from_millis(300));
+
+/// The owner of this process's jobs and results. There is no certificate to name one.
+const OWNER: &str = "embedded";
+
+/// Why the cluster ended unexpectedly. Set before its channel closes.
+pub(super) type Why = Rc<OnceCell<String>>;
+
+/// A cluster on this thread.
+#[derive(Debug)]
+pub(super) struct Embedded {
+    coordinator: JoinHandle<()>,
+    worker: JoinHandle<()>,
+    blobs: Blobs,
+    results: PathBuf,
+    local_store: cache::LocalStore,
+    _folders: [Directory; 2],
+}
+
+impl Embedded {
+    /// The worker's blobs.
+    pub(super) fn blobs(&self) -> Blobs {
+        self.blobs.clone()
+    }
+
+    /// Direct access to the result cache, for callers.
+    pub(super) fn lookup(&self) -> cache::Lookup {
+        cache::Lookup::new(self.results.clone(), OWNER, self.local_store.clone())
+    }
+
+    /// Ends the cluster: first the executors, then the directories that they write to.
+    pub(super) async fn end(self) {
+        // This closes the coordinator's channels. The worker then ends its executors.
+        self.coordinator.abort();
+        if !self.worker.is_finished() {
+            _ = tokio::time::timeout(END_MAX, self.worker).await;
+        }
+    }
+}
+
+impl LocalWorker for Blobs {
+    fn store(&self) -> Result<Store, Error> {
+        self.store().map_err(Error::data)
+    }
+
+    fn claim(&self, task: TaskId, id: &BlobId) -> Option<Blob> {
+        self.claim(task.batch, task.index, id)
+    }
+
+    fn register(&self, file: &Arc<FileInPlace>, blob: Option<BlobId>) {
+        self.register(file, blob);
+    }
+}
+
+/// Starts a cluster as tasks of this thread (`spawn_local`). Also returns the session's channel to the coordinator.
+///
+/// # Errors
+/// The temporary directory cannot be written.
+pub(super) fn start(config: EmbeddedConfig) -> Result<(Embedded, ClientChannel, Why), Error> {
+    let failed = |error: io::Error| Error::embedded(chain(&error));
+    let unmade = |error| {
+        let folder = std::env::temp_dir();
+        Error::embedded(format!(
+            "no directory can be made in {}: {error}. Set TMPDIR to one that this program may write to",
+            folder.display()
+        ))
+    };
+    let data = Directory::temporary().map_err(unmade)?;
+    let scratch = Directory::for_sockets().map_err(unmade)?;
+    let segments = data.path().join("segments");
+    let boot = random_id().map_err(failed)?;
+    let store = data.path().join("blobs");
+    let store = StorePlace::temporary(store, config.cluster).map_err(failed)?;
+    let blobs = Blobs::embedded(store);
+    let of_worker = blobs.clone();
+    let local_store = cache::LocalStore::new(move || of_worker.store().ok());
+    let results = config.cache;
+    let cache = cache::Config {
+        directory: results.clone(),
+        bytes_max: config.cache_bytes,
+        namespace_bytes_max: config.cache_bytes,
+        local_store: Some(local_store.clone()),
+    };
+    let (entrance, core) = allhands_server::embedded(&segments, cache)
+        .map_err(|error| Error::embedded(chain(&error)))?;
+    let mut command = ExecutorCommand::own(config.arguments);
+    if let Some(script) = SCRIPT.get() {
+        command.exe.clone_from(&script.interpreter);
+        // Its calls bring the changes since now.
+        command.environment = Environment::Cleared(std::env::vars_os().collect());
+    }
+    let worker = Config {
+        agent: AgentConfig {
+            worker: WorkerId(u64::from(u32::from_le_bytes(first(boot)))),
+            boot: BootId(boot),
+            name: "embedded".into(),
+            resources: Resources::cpus(config.slots).memory(machine::memory_bytes()),
+            platform: platform::of_this_machine(),
+        },
+        launch: Launch::Own(command),
+        scratch: scratch.path().join("executors"),
+        output: output::to_own().map_err(failed)?,
+        blobs: blobs.clone(),
+        plane: None,
+        alone_max: Duration::ZERO,
+        looks: mpsc::channel(1).1,
+    };
+    let (client, clients_end) = Channel::pair();
+    let (workers_channel, workers_end) = Channel::pair();
+    let why = Why::default();
+    let coordinators = Rc::clone(&why);
+    let coordinator = spawn_local(async move {
+        if let Err(error) = core.await {
+            _ = coordinators.set(chain(&error));
+        }
+    });
+    spawn_local(entrance.clone().client(OWNER.into(), clients_end.into()));
+    let core = coordinator.abort_handle();
+    spawn_local(async move {
+        entrance.worker("", workers_end.into()).await;
+        // Without its worker nothing would ever run.
+        core.abort();
+    });
+    let workers = Rc::clone(&why);
+    let worker = spawn_local(async move {
+        let never = std::future::pending();
+        let run = allhands_worker::run(worker, Coordinators::Embedded(workers_channel), never);
+        if let Err(error) = run.await {
+            _ = workers.set(chain(&error));
+        }
+    });
+    let folders = [data, scratch];
+    let embedded = Embedded { coordinator, worker, blobs, results, local_store, _folders: folders };
+    Ok((embedded, client, why))
+}
+
+fn first(bytes: [u8; 16]) -> [u8; 4] {
+    let [a, b, c, d, ..] = bytes;
+    [a, b, c, d]
+}

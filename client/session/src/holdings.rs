@@ -1,0 +1,469 @@
+//! The blobs that this process holds for a remote cluster: bytes in its own store, and files in place. A blob is offered to
+//! the cluster while an [`Offered`] guard on it exists. Handles and calls hold such guards. The session holds one when tasks
+//! have passed the blob to their own calls.
+//!
+//! The store is in a temporary directory, which is removed on drop. If the program is killed, the user's next program removes
+//! it. Nothing has to survive: a program's blobs end with it, except those that workers already keep for a
+//! [detached](super::detached) job.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use allhands_calls::outcomes::Fetched;
+use allhands_common::blob::{BlobId, BlobRef, Manifest};
+use allhands_common::chain::chain;
+use allhands_common::id::ClusterId;
+use allhands_common::limit::{CHANGED_PATH_BYTES_MAX, SESSION_OFFERS_MAX};
+use allhands_common::wire::client::Offer;
+use allhands_common::wire::data::{ChunkRange, ChunkSet};
+use allhands_store::blobs::{Blob, InUse, OpenStoreError, PutError, Store};
+use allhands_store::in_place::{FileInPlace, InPlaceError};
+use allhands_store::map::{FileRange, Map};
+use allhands_store::scratch::{Directory, room_bytes};
+use allhands_transfer::neighbours::{Lender, Lent};
+use allhands_transfer::store::{ChunkStore, Found, Hold, StoreError, Verified};
+
+use super::Session;
+use crate::data::NotPut;
+use allhands_calls::arrays::transport::{Keeper, Offering};
+
+/// The blobs that this process holds for the cluster. Cheap to clone. Dropping the last clone removes the store.
+#[derive(Debug, Clone)]
+pub struct Holdings(Arc<Shared>);
+
+#[derive(Debug)]
+struct Shared {
+    store: Store,
+    inventory: Mutex<Inventory>,
+    session: Arc<Session>,
+    /// Declared last, so that it is removed after the store is closed.
+    _folder: Directory,
+}
+
+#[derive(Debug, Default)]
+struct Inventory {
+    /// The number of guards on each offered blob.
+    offers: BTreeMap<BlobId, usize>,
+    /// Files in place, by content. Several files may have the same content.
+    files: BTreeMap<BlobId, Vec<Arc<FileInPlace>>>,
+    /// Blobs whose files were reported to the cluster as changed.
+    changed: BTreeSet<BlobId>,
+    /// The number of guards on each result from a worker.
+    received: BTreeMap<BlobId, usize>,
+    /// Puts in progress. They may hold a blob that is not offered at the moment.
+    putting: usize,
+    /// Blobs that are no longer offered, and are to be removed.
+    doomed: BTreeSet<BlobId>,
+}
+
+/// Why this process cannot hold a blob.
+#[derive(Debug, thiserror::Error)]
+pub enum HoldError {
+    /// It cannot be put into the store.
+    #[error(transparent)]
+    Put(#[from] NotPut),
+    /// The file cannot be used.
+    #[error(transparent)]
+    File(#[from] InPlaceError),
+    /// The limit of offers is reached.
+    #[error(
+        "this program offers {SESSION_OFFERS_MAX} blobs to the cluster, which is as many as it may at a \
+         time: drop some, or put them together"
+    )]
+    TooMany,
+}
+
+impl From<PutError> for HoldError {
+    fn from(error: PutError) -> Self {
+        Self::Put(error.into())
+    }
+}
+
+/// Why this process has no store.
+#[derive(Debug, thiserror::Error)]
+pub enum OpenError {
+    #[error("no directory for its data can be made in {}", std::env::temp_dir().display())]
+    Folder(#[source] io::Error),
+    #[error("the store of its data cannot be opened")]
+    Store(#[from] OpenStoreError),
+}
+
+/// A guard that keeps a blob offered to the cluster.
+#[derive(Debug)]
+pub struct Offered {
+    holdings: Holdings,
+    blob: BlobId,
+    /// `None` for a file in place.
+    stored: Option<Blob>,
+    file: Option<Arc<FileInPlace>>,
+}
+
+impl Holdings {
+    /// Opens an empty store in a temporary directory.
+    pub(super) fn open(cluster: ClusterId, session: Arc<Session>) -> Result<Self, OpenError> {
+        let folder = Directory::temporary().map_err(OpenError::Folder)?;
+        let quota_bytes = room_bytes(folder.path()).map_err(OpenError::Folder)?;
+        let store = Store::open(folder.path(), cluster, quota_bytes)?;
+        let inventory = Mutex::default();
+        Ok(Self(Arc::new(Shared { store, inventory, session, _folder: folder })))
+    }
+
+    /// Keeps bytes and offers them.
+    pub fn put_bytes(&self, bytes: &[u8]) -> Result<Offered, HoldError> {
+        self.put(|store| store.put_bytes(bytes))
+    }
+
+    /// Offers the blob that `put` stores.
+    pub fn put(
+        &self,
+        put: impl FnOnce(&Store) -> Result<Blob, PutError>,
+    ) -> Result<Offered, HoldError> {
+        let _putting = Putting::begin(&self.0);
+        let blob = put(&self.0.store)?;
+        self.offer(reference(blob.manifest()), Some(blob), None)
+    }
+
+    /// Offers a file in place. The file is hashed now, unless its hash is known. Chunks are read again when they are
+    /// requested.
+    pub fn add_file(&self, file: Arc<FileInPlace>) -> Result<Offered, HoldError> {
+        let manifest = file.manifest()?;
+        self.offer(reference(&manifest), None, Some(file))
+    }
+
+    fn offer(
+        &self,
+        reference: BlobRef,
+        stored: Option<Blob>,
+        file: Option<Arc<FileInPlace>>,
+    ) -> Result<Offered, HoldError> {
+        let blob = reference.id;
+        let mut inventory = self.0.inventory();
+        if inventory.offers.len() >= SESSION_OFFERS_MAX && !inventory.offers.contains_key(&blob) {
+            inventory.doomed.extend(stored.map(|stored| stored.id()));
+            return Err(HoldError::TooMany);
+        }
+        let guards = inventory.offers.entry(blob).or_default();
+        *guards += 1;
+        let is_new = *guards == 1;
+        if inventory.changed.remove(&blob) || is_new {
+            self.0.session.offer(Offer { blob: reference, changed: None, held: false });
+        }
+        inventory.doomed.remove(&blob);
+        if let Some(file) = &file {
+            inventory.files.entry(blob).or_default().push(Arc::clone(file));
+        }
+        drop(inventory);
+        Ok(Offered { holdings: self.clone(), blob, stored, file })
+    }
+
+    /// Returns another guard on `blob`, or `None` if it is not offered.
+    pub(super) fn hold(&self, blob: BlobId) -> Option<Offered> {
+        let mut inventory = self.0.inventory();
+        *inventory.offers.get_mut(&blob)? += 1;
+        let files = inventory.files.get_mut(&blob);
+        let file = files.and_then(|files| {
+            let file = files.first().cloned()?;
+            files.push(Arc::clone(&file));
+            Some(file)
+        });
+        drop(inventory);
+        let stored = if file.is_none() { self.0.store.hold(&blob) } else { None };
+        Some(Offered { holdings: self.clone(), blob, stored, file })
+    }
+
+    fn files(&self, blob: BlobId) -> Vec<Arc<FileInPlace>> {
+        self.0.inventory().files.get(&blob).cloned().unwrap_or_default()
+    }
+}
+
+impl Shared {
+    fn inventory(&self) -> MutexGuard<'_, Inventory> {
+        self.inventory.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Removes the blobs that are no longer offered. Existing mappings stay valid.
+    fn tidy(&self, mut inventory: MutexGuard<'_, Inventory>) {
+        let mut removed = Vec::new();
+        for blob in std::mem::take(&mut inventory.doomed) {
+            // Its last guard dooms it again.
+            if inventory.received.contains_key(&blob) {
+                continue;
+            }
+            if inventory.putting > 0 {
+                removed.extend(self.store.remove_unused(&blob));
+                if self.store.hold(&blob).is_some() {
+                    // When the put ends, the blob is either offered or still doomed.
+                    inventory.doomed.insert(blob);
+                }
+                continue;
+            }
+            match self.store.remove(&blob) {
+                Ok(gone) => removed.extend(gone),
+                Err(error) => tracing::debug!(%blob, %error, "a blob is not removed"),
+            }
+        }
+        // Unlock first: freeing the space of long arrays is slow.
+        drop(inventory);
+        drop(removed);
+    }
+}
+
+/// A guard that keeps a worker's result in the store, during and after its fetch.
+#[derive(Debug)]
+pub struct Received {
+    holdings: Holdings,
+    id: BlobId,
+    blob: Option<Blob>,
+}
+
+impl Holdings {
+    /// Returns a guard that keeps the fetched chunks of blob `id`.
+    pub fn receive(&self, id: BlobId) -> Received {
+        *self.0.inventory().received.entry(id).or_default() += 1;
+        Received { holdings: self.clone(), id, blob: None }
+    }
+}
+
+impl Received {
+    /// Returns the blob if all of it is here. If a file in place has the same content, blocks while copying that file.
+    pub(super) fn complete(&mut self) -> Result<Option<&Blob>, HoldError> {
+        let shared = &self.holdings.0;
+        if self.blob.is_none() {
+            let stored = shared.store.get(&self.id).filter(Blob::is_complete);
+            self.blob = match (stored, self.holdings.files(self.id).first()) {
+                (Some(stored), _) => Some(stored),
+                (None, Some(file)) => {
+                    // A file that has changed is another blob.
+                    let copy = shared.store.put(file.reader())?;
+                    Some(copy).filter(|copy| copy.id() == self.id)
+                }
+                (None, None) => None,
+            };
+        }
+        Ok(self.blob.as_ref())
+    }
+
+    /// Maps the bytes `range`, if they are all here.
+    pub fn map(&self, range: Range<u64>) -> Option<Map> {
+        let stored = |range| self.holdings.0.store.get(&self.id)?.map(range).ok();
+        stored(range.clone()).or_else(|| self.copy_of_file(range.clone())?.blob().map(range).ok())
+    }
+
+    /// Like [`map`](Self::map), but returns the file range for the caller to map.
+    pub fn file_range(&self, range: Range<u64>) -> Option<FileRange> {
+        let stored = |range| self.holdings.0.store.get(&self.id)?.file_range(range).ok();
+        let copied =
+            |range: Range<u64>| self.copy_of_file(range.clone())?.blob().file_range(range).ok();
+        stored(range.clone()).or_else(|| copied(range))
+    }
+
+    /// Copies `bytes` into the store from a file in place with the same content. The file may change, and a result must not.
+    fn copy_of_file(&self, bytes: Range<u64>) -> Option<InUse> {
+        let Lent { manifest, file, .. } = self.holdings.lend_file(self.id)?;
+        let blob = self.holdings.0.store.reserve_part(&manifest, 0..0).ok()?;
+        blob.gather_beside(bytes, Some(&file.into())).ok()
+    }
+}
+
+impl Fetched for Received {
+    fn blob(&self) -> Option<&Blob> {
+        self.blob.as_ref()
+    }
+}
+
+impl Drop for Received {
+    fn drop(&mut self) {
+        let shared = &self.holdings.0;
+        let blob = self.blob.take();
+        let mut inventory = shared.inventory();
+        let Some(guards) = inventory.received.get_mut(&self.id) else { return };
+        *guards -= 1;
+        if *guards == 0 {
+            inventory.received.remove(&self.id);
+            drop(blob);
+            if !inventory.offers.contains_key(&self.id) {
+                inventory.doomed.insert(self.id);
+                shared.tidy(inventory);
+            }
+        }
+    }
+}
+
+/// A guard that counts a put in progress.
+struct Putting<'a>(&'a Shared);
+
+impl<'a> Putting<'a> {
+    fn begin(shared: &'a Shared) -> Self {
+        shared.inventory().putting += 1;
+        Self(shared)
+    }
+}
+
+impl Drop for Putting<'_> {
+    fn drop(&mut self) {
+        let mut inventory = self.0.inventory();
+        inventory.putting -= 1;
+        self.0.tidy(inventory);
+    }
+}
+
+impl Offered {
+    #[cfg(any(test, feature = "played"))]
+    pub const fn blob(&self) -> BlobId {
+        self.blob
+    }
+
+    /// The blob in the store, or `None` for a file in place.
+    pub const fn stored(&self) -> Option<&Blob> {
+        self.stored.as_ref()
+    }
+}
+
+impl Offering for Offered {
+    fn keeper(&self) -> Arc<dyn Keeper> {
+        Arc::clone(&self.holdings.0.session) as _
+    }
+}
+
+impl Drop for Offered {
+    fn drop(&mut self) {
+        let shared = &self.holdings.0;
+        let stored = self.stored.take();
+        let mut inventory = shared.inventory();
+        if let Some(file) = &self.file
+            && let Some(files) = inventory.files.get_mut(&self.blob)
+        {
+            if let Some(at) = files.iter().position(|other| Arc::ptr_eq(other, file)) {
+                files.swap_remove(at);
+            }
+            if files.is_empty() {
+                inventory.files.remove(&self.blob);
+            }
+        }
+        let Some(guards) = inventory.offers.get_mut(&self.blob) else { return };
+        *guards -= 1;
+        if *guards == 0 {
+            inventory.offers.remove(&self.blob);
+            inventory.changed.remove(&self.blob);
+            shared.session.withdraw(self.blob);
+            inventory.doomed.insert(self.blob);
+            drop(stored);
+            shared.tidy(inventory);
+        }
+    }
+}
+
+/// Serves chunks from files in place and from the store. Fetched chunks go to the store.
+impl ChunkStore for Holdings {
+    fn manifest(&self, blob: BlobId) -> Result<Option<Arc<Manifest>>, StoreError> {
+        for file in self.files(blob) {
+            match file.manifest() {
+                // A file that was changed may have been hashed again in the meantime.
+                Ok(manifest) if manifest.id() == blob => return Ok(Some(manifest)),
+                Ok(_) => {}
+                Err(error) => self.not_served(blob, &file, &error),
+            }
+        }
+        ChunkStore::manifest(&self.0.store, blob)
+    }
+
+    fn open(&self, manifest: &Manifest) -> Result<Hold, StoreError> {
+        match self.files(manifest.id()).into_iter().next() {
+            Some(file) => Ok(Hold::new(file)),
+            None => ChunkStore::open(&self.0.store, manifest),
+        }
+    }
+
+    fn gather(
+        &self,
+        manifest: &Manifest,
+        bytes: Range<u64>,
+    ) -> Result<(ChunkSet, Hold), StoreError> {
+        match self.all_of_file(manifest.id()) {
+            Some(chunks) => Ok((chunks, self.open(manifest)?)),
+            None => ChunkStore::gather(&self.0.store, manifest, bytes),
+        }
+    }
+
+    fn present(&self, blob: BlobId) -> Result<ChunkSet, StoreError> {
+        match self.all_of_file(blob) {
+            Some(chunks) => Ok(chunks),
+            None => ChunkStore::present(&self.0.store, blob),
+        }
+    }
+
+    fn read(&self, blob: BlobId, chunk: u32) -> Result<Found, StoreError> {
+        for file in self.files(blob) {
+            let read = file.manifest().and_then(|manifest| file.read_chunk(&manifest, chunk));
+            match read {
+                Ok(bytes) => return Ok(Found::Whole(bytes)),
+                Err(error) => self.not_served(blob, &file, &error),
+            }
+        }
+        ChunkStore::read(&self.0.store, blob, chunk)
+    }
+
+    fn write(&self, blob: BlobId, chunk: u32, bytes: &Verified) -> Result<(), StoreError> {
+        ChunkStore::write(&self.0.store, blob, chunk, bytes)
+    }
+}
+
+/// Lends files to workers on this machine.
+impl Lender for Holdings {
+    fn lend(&self, blob: BlobId) -> Option<Lent> {
+        self.lend_file(blob).or_else(|| self.0.store.lend(blob))
+    }
+}
+
+impl Holdings {
+    pub(super) fn store(&self) -> &Store {
+        &self.0.store
+    }
+
+    /// Lends a file in place whose content is `blob`.
+    fn lend_file(&self, blob: BlobId) -> Option<Lent> {
+        self.files(blob).iter().find_map(|file| {
+            let manifest = file.manifest().ok().filter(|manifest| manifest.id() == blob)?;
+            let FileRange { file, .. } = file.file_range(0..manifest.bytes()).ok()?;
+            Some(Lent { manifest, file, stored: false })
+        })
+    }
+
+    /// All chunks of `blob`, if an unchanged file in place holds it.
+    fn all_of_file(&self, blob: BlobId) -> Option<ChunkSet> {
+        let files = self.files(blob);
+        let file = files.iter().find(|file| file.check().is_ok())?;
+        let chunks = file.manifest().ok()?.chunks().len();
+        Some(ChunkSet::from_iter([ChunkRange::new(0, u32::try_from(chunks).unwrap_or(u32::MAX))]))
+    }
+
+    /// Handles a failed read of a file in place, which the requester sees as absent. If the file has changed and there is no
+    /// other source, tells the cluster, so that no task waits for the blob.
+    fn not_served(&self, blob: BlobId, file: &FileInPlace, error: &InPlaceError) {
+        let shared = &self.0;
+        let mut inventory = shared.inventory();
+        let is_whole = |other: &Arc<FileInPlace>| other.check().is_ok();
+        let is_there = inventory.files.get(&blob).is_some_and(|files| files.iter().any(is_whole))
+            || shared.store.has_all(&blob);
+        let is_changed = matches!(error, InPlaceError::Changed { .. });
+        if !is_changed || is_there || !inventory.offers.contains_key(&blob) {
+            let error = chain(error);
+            tracing::warn!(%blob, error, "a file that was given to the cluster cannot be read");
+        } else if inventory.changed.insert(blob) {
+            let mut path = file.path().display().to_string();
+            path.truncate(path.floor_char_boundary(CHANGED_PATH_BYTES_MAX));
+            tracing::warn!(%blob, path, "a file that was given to the cluster was changed");
+            let (blob, path) = (BlobRef { id: blob, bytes: file.identity().bytes }, Some(path));
+            shared.session.offer(Offer { blob, changed: path, held: false });
+        }
+    }
+}
+
+fn reference(manifest: &Manifest) -> BlobRef {
+    BlobRef { id: manifest.id(), bytes: manifest.bytes() }
+}
+
+#[cfg(test)]
+mod tests;

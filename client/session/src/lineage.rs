@@ -1,0 +1,125 @@
+//! Lineage: everything needed to rerun a task whose output was lost with a worker. `shell/lineage.rs` does the rerun.
+//!
+//! A handle on an array holds the array's lineage. For an undelivered long result, the session does. The lineage in turn
+//! keeps alive the values that the arguments refer to. It lives in this process's memory, within a budget. If the budget is
+//! used up, lost data stays lost.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+
+use allhands_common::caching::Caching;
+use allhands_common::execution::{Mention, Need, StandIn};
+use allhands_common::policy::{BatchSpec, Policy};
+use allhands_common::range::TaskRange;
+use allhands_common::segment::{ARITY_MAX, Segment, split_argument_tag};
+use bytes::Bytes;
+
+use allhands_calls::keep_alive::KeepAlive;
+use allhands_calls::outbox::Called;
+
+/// Most bytes of arguments in the lineage of one session. Stored arguments count with their weight.
+const BYTES_MAX: usize = 64 << 20;
+
+/// The error message for a task without lineage.
+pub const NO_LINEAGE: &str = "the task is not run again for it: it may not be, has called others, or its arguments \
+                                    are not here any more";
+
+/// Everything needed to rerun one task.
+#[derive(Debug)]
+pub struct Lineage {
+    spec: Arc<BatchSpec>,
+    context: Bytes,
+    /// A segment of one task.
+    arguments: Bytes,
+    /// Values that the arguments refer to.
+    _keep_alives: Vec<KeepAlive>,
+    _reservation: Reservation,
+}
+
+/// The bytes that the lineage of a session takes.
+#[derive(Debug, Clone, Default)]
+pub struct Budget(Arc<AtomicUsize>);
+
+/// A share of the budget, returned on drop.
+#[derive(Debug)]
+struct Reservation {
+    budget: Budget,
+    bytes: usize,
+}
+
+impl Lineage {
+    /// Returns `None` if the task is not idempotent or the budget is used up.
+    pub(super) fn new(
+        budget: &Budget,
+        spec: Arc<BatchSpec>,
+        context: Bytes,
+        called: Called,
+    ) -> Option<Self> {
+        let Called { arguments, row, keep_alives } = called;
+        if !spec.policy.idempotent {
+            return None;
+        }
+        let segment = Segment::parse(arguments.arguments.clone()).ok()?;
+        let one = segment.slice(TaskRange::new(row, row + 1)).ok()?;
+        let reservation = budget.reserve(one.len() + arguments.stored_for_one())?;
+        Some(Self {
+            spec,
+            context,
+            arguments: one,
+            _keep_alives: keep_alives,
+            _reservation: reservation,
+        })
+    }
+
+    /// The specification, context and arguments of a batch that reruns the task with a higher priority.
+    pub(super) fn call(&self) -> (Arc<BatchSpec>, Bytes, Bytes) {
+        let caching = self.spec.policy.caching.clone();
+        let policy = Policy {
+            priority: self.spec.policy.priority.saturating_add(1),
+            // The rerun is not part of the original call, whose delays and limits no longer apply.
+            equal_calls: None,
+            delay_ms: None,
+            queue_timeout_ms: None,
+            deadline_ms: None,
+            task_deadline_ms: None,
+            n_jobs: -1,
+            batch_size: None,
+            fail_after: None,
+            // The cached result refers to the lost data.
+            caching: caching.map(|caching| Caching { refresh: true, ..caching }),
+            ..self.spec.policy.clone()
+        };
+        let spec = Arc::new(BatchSpec { policy, ..(*self.spec).clone() });
+        (spec, self.context.clone(), self.arguments.clone())
+    }
+
+    /// The executions whose values are among its arguments.
+    pub(super) fn mentions(&self) -> Vec<Mention> {
+        let Ok(segment) = Segment::parse(self.arguments.clone()) else { return Vec::new() };
+        let mut strings = [&[][..]; ARITY_MAX];
+        let (tag, arity) = segment.row(0, &mut strings).unwrap_or_default();
+        let (_, stand_ins) = split_argument_tag(tag);
+        let stands_in = |place: &usize| stand_ins & 1 << place != 0;
+        let outcomes = |place: usize| match StandIn::from_bytes(strings[place]) {
+            Some(StandIn::Outcomes(filling)) => filling.of,
+            Some(StandIn::Blob(_)) | None => Vec::new(),
+        };
+        // The task has already run, so it accepted each dependency as a value, even an `Err`.
+        let mention = |on| Mention { index: 0, on, need: Need::Returned };
+        (0..arity).filter(stands_in).flat_map(outcomes).map(mention).collect()
+    }
+}
+
+impl Budget {
+    fn reserve(&self, bytes: usize) -> Option<Reservation> {
+        let more = |taken: usize| Some(taken + bytes).filter(|taken| *taken <= BYTES_MAX);
+        self.0.try_update(Ordering::Relaxed, Ordering::Relaxed, more).ok()?;
+        Some(Reservation { budget: self.clone(), bytes })
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        self.budget.0.fetch_sub(self.bytes, Ordering::Relaxed);
+    }
+}

@@ -1,0 +1,480 @@
+//! The session's loop: it feeds events to the `Client` and carries out the resulting actions.
+
+mod lineage;
+mod naming;
+mod results;
+mod singles;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use allhands_common::id::{BatchId, BlobId};
+use allhands_common::range::TaskRange;
+use allhands_common::segment::SegmentError;
+use allhands_common::time::Instant;
+use allhands_common::wire::client::{FromClient, Offer};
+use allhands_scheduler::client::{Action, Client, Config, End, Event, Peer};
+use lineage::{Requester, Rerun};
+use singles::{Singles, shared_spec};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
+use tokio::time::Sleep;
+
+use super::deliveries::Deliveries;
+use super::fetching::FetchOrder;
+use super::holdings::{Offered, Received};
+use super::link::LinkEvent;
+use super::program::Executable;
+use super::{NoLink, Session};
+use crate::data::Data;
+use crate::notice::notice;
+use allhands_calls::outbox::{Destination, Outbox, Taken};
+use allhands_calls::outcomes::Outcomes;
+
+/// The interval at which open segments are checked. It takes two beats to see that a segment is old and send it, so this is
+/// half of the 5 ms that a user would notice.
+const BEAT: Duration = Duration::from_micros(2_500);
+
+/// The deadline when no timer is due.
+const NEVER: Instant = Instant(u64::MAX);
+
+/// The parameters of [`run`].
+#[derive(Debug)]
+pub struct Beginning {
+    pub config: Config,
+    pub executable: Executable,
+    pub data: Data,
+    /// How many coordinators are dialled.
+    pub peers: usize,
+    pub links: UnboundedReceiver<LinkEvent>,
+}
+
+/// After sending this many pieces of the program (most are a mebibyte), the user is told why nothing runs yet.
+const PIECES_SILENT: u32 = 32;
+
+struct Shell {
+    session: Arc<Session>,
+    client: Client,
+    executable: Executable,
+    data: Data,
+    started: tokio::time::Instant,
+    out: BTreeMap<Peer, UnboundedSender<FromClient>>,
+    batches: BTreeMap<BatchId, Opened>,
+    /// Outcomes that wait for results on other machines.
+    deliveries: Deliveries<Arc<Received>>,
+    /// Batches whose outcomes refer to blobs on workers.
+    naming: BTreeSet<BatchId>,
+    /// Tasks being rerun for lost data, each in its own batch.
+    reruns: BTreeMap<BatchId, Rerun>,
+    /// The batches of finished reruns whose long result is still being fetched.
+    unread: BTreeMap<BlobId, BatchId>,
+    /// Blobs of this process that calls made by tasks need.
+    held: BTreeMap<BlobId, Offered>,
+    /// Outboxes whose open segment is checked at the next beat.
+    watched: Vec<Arc<Outbox>>,
+    beat: Option<Instant>,
+    /// Pieces of the program sent so far.
+    pieces_sent: u32,
+    /// Events for the client's next step.
+    events: Vec<Event>,
+    actions: Vec<Action>,
+    /// Set to end the loop. Callers get this as the reason.
+    end: Option<End>,
+}
+
+/// An unfinished batch.
+enum Opened {
+    /// All or part of one call, and the number of delivered outcome segments if the call holds them all.
+    Call(Arc<Outbox>, u32),
+    /// Calls of one task each.
+    Singles(Singles),
+}
+
+/// Runs `session` until it is closed. However the loop ends, no caller is left waiting.
+pub async fn run(session: Arc<Session>, beginning: Beginning) {
+    let (mut shell, mut links) = Shell::new(session, beginning);
+    let mut alarm = std::pin::pin!(tokio::time::sleep(Duration::ZERO));
+    // The alarm's deadline. An elapsed alarm is always ready, so it is not polled until it is set again.
+    let mut armed = Instant(0);
+    while shell.end.is_none() {
+        tokio::select! {
+            () = shell.session.bell.notified() => {
+                shell.look();
+                shell.step();
+            }
+            Some(event) = links.recv() => {
+                shell.link(event);
+                while let Ok(event) = links.try_recv() {
+                    shell.link(event);
+                }
+                shell.step();
+            }
+            () = &mut alarm, if armed != NEVER => {
+                shell.pass_time();
+                shell.step();
+                armed = NEVER;
+            }
+        }
+        // The alarm is only moved earlier. If it rings too early it is set again, so postponing a deadline costs nothing.
+        let next = shell.next_alarm();
+        if next < armed {
+            shell.set(alarm.as_mut(), next);
+            armed = next;
+        }
+    }
+}
+
+impl Drop for Shell {
+    /// Wakes every waiter, whether or not the loop ended normally.
+    fn drop(&mut self) {
+        let mut state = self.session.state();
+        let end = state.ended.insert(self.end.take().unwrap_or(End::Closed)).clone();
+        let notes = std::mem::take(&mut state.notes);
+        let lost = std::mem::take(&mut state.lost);
+        drop(state);
+        drop(lost);
+        self.session.attached.notify_all();
+        self.session.listeners.end();
+        self.session.submits_ended(&end);
+        self.session.detached.ended(&end);
+        self.session.asking.ended(&end);
+        for opened in std::mem::take(&mut self.batches).into_values() {
+            opened.end(&end);
+        }
+        for outbox in notes {
+            outbox.inbox.end(outbox.part, end.clone());
+        }
+    }
+}
+
+impl Shell {
+    fn new(session: Arc<Session>, beginning: Beginning) -> (Self, UnboundedReceiver<LinkEvent>) {
+        let Beginning { config, executable, data, peers, links } = beginning;
+        {
+            let mut state = session.state();
+            (state.causes, state.coordinators) = (vec![None; peers], peers);
+        }
+        session.begin_submits(config.cluster, config.session);
+        let shell = Self {
+            client: Client::new(config, Instant(0)),
+            executable,
+            data,
+            started: tokio::time::Instant::now(),
+            out: BTreeMap::new(),
+            batches: BTreeMap::new(),
+            deliveries: Deliveries::default(),
+            naming: BTreeSet::new(),
+            reruns: BTreeMap::new(),
+            unread: BTreeMap::new(),
+            held: BTreeMap::new(),
+            watched: Vec::new(),
+            beat: None,
+            pieces_sent: 0,
+            events: Vec::new(),
+            actions: Vec::new(),
+            end: None,
+            session,
+        };
+        (shell, links)
+    }
+
+    fn now(&self) -> Instant {
+        Instant(u64::try_from(self.started.elapsed().as_micros()).unwrap_or(u64::MAX))
+    }
+
+    fn next_alarm(&self) -> Instant {
+        let deadline = self.client.next_deadline().into_iter();
+        let submits = self.session.submits_idle_at();
+        deadline.chain(self.beat).chain(submits).min().unwrap_or(NEVER)
+    }
+
+    fn set(&self, alarm: std::pin::Pin<&mut Sleep>, at: Instant) {
+        alarm.reset(self.started + Duration::from_micros(at.0));
+    }
+
+    /// Runs the client and its actions until no event is left.
+    fn step(&mut self) {
+        while !self.events.is_empty() {
+            let now = self.now();
+            self.client.handle(now, self.events.drain(..), &mut self.actions);
+            self.act();
+        }
+    }
+
+    /// Turns the callers' changes into events.
+    fn look(&mut self) {
+        let mut state = self.session.state();
+        let notes = std::mem::take(&mut state.notes);
+        let offers = std::mem::take(&mut state.offers);
+        let wants = std::mem::take(&mut state.wants);
+        let fetched = std::mem::take(&mut state.fetched);
+        let lost = std::mem::take(&mut state.lost);
+        let keeps = std::mem::take(&mut state.keeps);
+        let let_go = std::mem::take(&mut state.let_go);
+        let closing = state.closing;
+        drop(state);
+        self.events.extend(self.session.detached.take_events());
+        self.events.extend(self.session.asking.take_events());
+        for some in offers.chunk_by(|(_, one), (_, next)| one.is_some() == next.is_some()) {
+            let blobs: Vec<Offer> = some.iter().filter_map(|(_, offer)| offer.clone()).collect();
+            self.events.push(match blobs.is_empty() {
+                false => Event::Offer { blobs },
+                true => Event::Withdraw { blobs: some.iter().map(|(blob, _)| *blob).collect() },
+            });
+        }
+        self.events.extend(wants);
+        if !keeps.is_empty() {
+            self.events.push(Event::Keep { blobs: keeps });
+        }
+        if !let_go.is_empty() {
+            self.events.push(Event::LetGo { blobs: let_go });
+        }
+        self.take_results(fetched);
+        for (blob, tell) in lost {
+            self.make_again(blob, Requester::Caller(tell));
+        }
+        for outbox in notes {
+            let taken = outbox.take();
+            self.take(outbox, taken);
+        }
+        self.take_submits();
+        if closing {
+            self.events.push(Event::Detach);
+            self.end = Some(End::Closed);
+        }
+    }
+
+    /// Takes the single calls, and puts their events first. Call it after taking outboxes: their tasks may name executions
+    /// that were submitted a moment ago, and the cluster would not know them.
+    fn take_submits(&mut self) {
+        let submits = self.session.take_submits(self.now());
+        self.events.splice(..0, submits);
+    }
+
+    fn take(&mut self, outbox: Arc<Outbox>, mut taken: Taken) {
+        if taken.watched && !outbox.is_beating() {
+            outbox.set_beating(true);
+            self.watched.push(Arc::clone(&outbox));
+            let beat = self.now() + BEAT;
+            self.beat.get_or_insert(beat);
+        }
+        if let Some(spec) = shared_spec(&outbox, &taken).filter(|_| self.client.has_leader())
+            && let Some(cut) = taken.segments.pop()
+        {
+            return self.join_singles(outbox, &spec, cut);
+        }
+        if let Some((spec, context)) = taken.open {
+            let Some((batch, sequence)) = self.session.submits.name_batch() else { return };
+            outbox.set_destination(Destination::Whole(batch));
+            self.batches.insert(batch, Opened::Call(Arc::clone(&outbox), 0));
+            let (spec, call) = (Arc::new(spec), outbox.inbox.number_call(sequence));
+            let kept = false;
+            self.events.push(Event::Open { batch, sequence, call, spec, context, kept });
+        }
+        let batch = match outbox.destination() {
+            Some(Destination::Whole(batch)) => batch,
+            Some(Destination::Task(batch, task)) => {
+                if taken.cancel.is_some() {
+                    self.leave_singles(batch, task);
+                }
+                return;
+            }
+            None => return,
+        };
+        self.events.extend(taken.segments.into_iter().map(|cut| cut.append_to(batch)));
+        if taken.sealed {
+            self.events.push(Event::Seal { batch });
+        }
+        if taken.consumed > 0 {
+            self.events.push(Event::Consumed { batch, segments: taken.consumed });
+        }
+        if let Some(reason) = taken.cancel {
+            self.forget(&batch);
+            self.events.push(Event::Cancel { batch, reason });
+        }
+    }
+
+    fn pass_time(&mut self) {
+        let now = self.now();
+        self.session.seal_idle_submits(now);
+        if self.beat.is_some_and(|beat| beat <= now) {
+            for outbox in std::mem::take(&mut self.watched) {
+                let taken = outbox.take_beat();
+                outbox.set_beating(false);
+                self.take(outbox, taken);
+            }
+            self.beat = (!self.watched.is_empty()).then(|| now + BEAT);
+        }
+        self.take_submits();
+        self.events.push(Event::Tick);
+    }
+
+    fn link(&mut self, event: LinkEvent) {
+        match event {
+            LinkEvent::Up { peer, coordinator, out } => {
+                self.out.insert(peer, out);
+                self.note_cause(peer, None);
+                self.events.push(Event::LinkUp { peer, coordinator });
+            }
+            LinkEvent::Said { peer, message } => self.events.push(Event::Said { peer, message }),
+            LinkEvent::Down { peer, why } => {
+                self.out.remove(&peer);
+                self.note_cause(peer, Some(why));
+                self.events.push(Event::LinkDown { peer });
+            }
+            LinkEvent::Lost { cause } => self.end = Some(End::Lost(cause)),
+            LinkEvent::Count(coordinators) => self.session.state().coordinators = coordinators,
+        }
+    }
+
+    fn note_cause(&self, peer: Peer, cause: Option<NoLink>) {
+        let mut state = self.session.state();
+        if state.causes.len() <= peer.0 {
+            state.causes.resize(peer.0 + 1, None);
+        }
+        let place = &mut state.causes[peer.0];
+        // Keep a coordinator's fatal error: it says more than the failed connections that follow.
+        let said = place.take().and_then(|before| before.last_words);
+        *place = cause.map(|cause| NoLink { last_words: cause.last_words.or(said), ..cause });
+        drop(state);
+        self.session.attached.notify_all();
+    }
+
+    fn act(&mut self) {
+        for action in std::mem::take(&mut self.actions) {
+            match action {
+                Action::Send { peer, message } => self.send(peer, message),
+                Action::Deliver { batch, range, segment } => self.came(batch, range, segment),
+                Action::Committed { batch, tasks } => {
+                    match self.batches.get(&batch) {
+                        Some(Opened::Call(outbox, _)) => {
+                            outbox.inbox.commit(outbox.part, tasks);
+                        }
+                        // A call of one task never waits for room for another.
+                        Some(Opened::Singles(_)) => {}
+                        None => self.session.submits_committed(batch, tasks),
+                    }
+                }
+                Action::End { batch, end: End::Leaderless { waited, reached, .. } } => {
+                    let last_words = self.session.last_words();
+                    self.end_in_order(batch, End::Leaderless { waited, reached, last_words });
+                }
+                Action::End { batch, end } => self.end_in_order(batch, end),
+                Action::Slots(slots) => {
+                    self.session.slots.store(slots, Ordering::Relaxed);
+                    let mut state = self.session.state();
+                    if !state.attached {
+                        state.attached = true;
+                        self.session.attached.notify_all();
+                    }
+                }
+                Action::Said(notes) => self.session.listeners.tell(notes),
+                Action::Workers(names) => self.session.workers().learn(names),
+                Action::Wanted { blob, by } => {
+                    let wanted = self.session.state().wanted.clone();
+                    // If the request is dropped, the worker asks again.
+                    _ = wanted.map(|wanted| wanted.try_send((blob, by)));
+                }
+                Action::Holders { blob, holders } => {
+                    // If the fetcher has ended, it has already notified the loop.
+                    _ = self.session.order(FetchOrder::Holders { blob, holders });
+                }
+                Action::Recalled { batch, range, segment } => {
+                    self.session.submits_recalled(batch, range, segment);
+                }
+                Action::CacheSays { request, answer } => {
+                    self.session.asking.answer(request, answer);
+                }
+                Action::Lost(blob) => self.make_again(blob, Requester::Task),
+                Action::Given(given) => self.given(given),
+                Action::JobOpen(attached) => self.session.detached.job_is(Ok(attached)),
+                Action::ProgramHeld(by) => self.session.detached.program_held(by),
+                Action::JobRefused(reason) => self.session.detached.job_is(Err(reason)),
+                Action::JobSeen(summary) => self.session.detached.job_seen(summary),
+                Action::Placed(news) => self.session.placed(news),
+                Action::Hold { blobs, held } => self.hold(blobs, held),
+                Action::Renamed(session) => self.session.submits_renamed(session),
+                Action::AskedAnew => _ = self.session.order(FetchOrder::AskedAnew),
+                Action::NoWorkers => notice(
+                    "no worker is there, so calls wait: start `allhands worker` on some machine \
+                     (`allhands status` shows who has joined)",
+                ),
+                Action::SendProgram { peer, program, piece } => match self.executable.read(piece) {
+                    Ok(bytes) => {
+                        let bytes = bytes.into();
+                        self.send(peer, FromClient::ProgramPiece { program, piece, bytes });
+                        self.pieces_sent += 1;
+                        if self.pieces_sent == PIECES_SILENT {
+                            notice(format_args!(
+                                "the cluster has not seen this program yet: {} MB go there, once",
+                                self.executable.program.bytes / 1_000_000
+                            ));
+                        }
+                    }
+                    Err(error) => tracing::error!(%error, "the program's file cannot be read"),
+                },
+            }
+        }
+    }
+
+    fn send(&self, peer: Peer, message: FromClient) {
+        if let Some(out) = self.out.get(&peer) {
+            // A closed link is reported by its own event.
+            _ = out.send(message);
+        }
+    }
+
+    fn end(&mut self, batch: BatchId, end: End) {
+        if self.rerun_ended(batch, &end) {
+            return;
+        }
+        self.session.close_batch(batch);
+        match self.forget(&batch) {
+            Some(opened) => opened.end(&end),
+            None => {
+                self.session.detached.end(batch, &end);
+                self.session.submits_end(batch, &end);
+            }
+        }
+    }
+}
+
+impl Opened {
+    /// Delivers outcomes. Returns the new total of consumed segments, if delivery counts as consuming.
+    fn deliver(
+        &mut self,
+        range: TaskRange,
+        outcomes: Outcomes,
+    ) -> Result<Option<u32>, SegmentError> {
+        match self {
+            Self::Singles(singles) => {
+                singles.deliver(range, &outcomes)?;
+                Ok(Some(singles.held))
+            }
+            Self::Call(outbox, held) => {
+                if outbox.inbox.deliver(outbox.part, range, outcomes) {
+                    outbox.stop();
+                }
+                if !outbox.inbox.rules().hold {
+                    return Ok(None);
+                }
+                *held += 1;
+                Ok(Some(*held))
+            }
+        }
+    }
+
+    fn end(self, end: &End) {
+        match self {
+            Self::Singles(singles) => singles.end(end),
+            Self::Call(outbox, _) => {
+                outbox.stop();
+                outbox.inbox.end(outbox.part, end.clone());
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,221 @@
+//! Reruns a task from its lineage when its output was lost with the worker that kept it.
+//!
+//! The rerun is a new task in its own batch, because the first outcome was accepted and stays. It must produce the same
+//! bytes, because others may have read the first ones. The exception is an undelivered long result of a `Parallel`: it has
+//! had no reader, so any new outcome replaces the old one.
+//!
+//! ```text
+//! a caller reads it ──────────► make_again ── batch of one task ──► leader
+//! a long result is not there ──► │  ▲                                 │
+//! a task lacks it (`Lost`) ────► │  └──────── remade ◄────────────────┘
+//! ```
+
+use std::sync::Arc;
+use std::sync::mpsc::SyncSender;
+
+use allhands_common::blob::Content;
+use allhands_common::chain::chain;
+use allhands_common::codec;
+use allhands_common::failure::Failed;
+use allhands_common::id::{BatchId, BlobId, TaskId, WorkerId};
+use allhands_common::names::Names;
+use allhands_common::range::TaskRange;
+use allhands_common::segment::{ERROR, Segment};
+use allhands_scheduler::client::{End, Event};
+use bytes::Bytes;
+
+use super::{Opened, Shell};
+use crate::Remade;
+use crate::lineage::{Lineage, NO_LINEAGE};
+use crate::remote;
+use allhands_calls::error::error_of_end;
+use allhands_calls::outcomes::result_of;
+
+/// A task that is being rerun.
+#[derive(Debug)]
+pub(super) struct Rerun {
+    blob: BlobId,
+    waiting: Vec<Requester>,
+    /// The lost output has had no reader.
+    is_unread: bool,
+    /// Keeps alive the values that the arguments refer to.
+    _lineage: Arc<Lineage>,
+}
+
+/// The party that needs a lost blob.
+#[derive(Debug)]
+pub(super) enum Requester {
+    /// A task. It retries the lookup by itself.
+    Task,
+    /// A caller that waits on this channel.
+    Caller(SyncSender<Remade>),
+    /// Queued outcomes, with the reason why the fetch failed.
+    Outcomes(String),
+}
+
+impl Shell {
+    /// The lineage of a task whose outcome this process has not delivered yet.
+    pub(super) fn lineage_of(&self, task: TaskId) -> Option<Lineage> {
+        let called = match self.batches.get(&task.batch) {
+            Some(Opened::Call(outbox, _)) => outbox.called(task.index),
+            Some(Opened::Singles(singles)) => singles.call(task.index)?.called(0),
+            None => self.session.submits_called(task),
+        };
+        let (spec, context) = self.client.shared_by(&task.batch)?;
+        Lineage::new(&self.session.budget, spec, context, called?)
+    }
+
+    /// The lineage of the task that produced `blob`, and whether the blob has had no reader.
+    fn lineage_for(&self, blob: &BlobId) -> Result<(Arc<Lineage>, bool), String> {
+        if let Some(lineage) = remote::lineage_for(self.data.cluster(), blob) {
+            return lineage.map(|lineage| (lineage, false));
+        }
+        let made = self.deliveries.made_by(blob);
+        let lineage =
+            made.and_then(|(task, alone)| Some((Arc::new(self.lineage_of(task)?), alone)));
+        lineage.ok_or_else(|| NO_LINEAGE.into())
+    }
+
+    /// Reruns the task that produced the lost `blob`, unless a rerun is under way.
+    pub(super) fn make_again(&mut self, blob: BlobId, requester: Requester) {
+        if let Some(running) = self.reruns.values_mut().find(|running| running.blob == blob) {
+            return running.waiting.push(requester);
+        }
+        let (lineage, is_unread) = match self.lineage_for(&blob) {
+            Ok(found) => found,
+            Err(why) => return self.not_again(blob, vec![requester], &why),
+        };
+        // Cannot fail: `begin_submits` runs before the loop.
+        let Some((batch, sequence)) = self.session.submits.name_batch() else { return };
+        tracing::info!(%blob, %batch, "what a task has left is lost: it is run again");
+        let (spec, context, segment) = lineage.call();
+        let (call, mentions) = (sequence, lineage.mentions());
+        self.events.extend([
+            Event::Open { batch, sequence, call, spec, context, kept: false },
+            Event::Append { batch, tasks: 1, segment, mentions, needs: None },
+            Event::Seal { batch },
+        ]);
+        let waiting = vec![requester];
+        self.reruns.insert(batch, Rerun { blob, waiting, is_unread, _lineage: lineage });
+    }
+
+    /// Handles the outcome of a rerun. Returns `false` if `batch` is not a rerun.
+    pub(super) fn remade(&mut self, batch: BatchId, segment: &Bytes) -> bool {
+        let Some(rerun) = self.reruns.remove(&batch) else { return false };
+        let Rerun { blob, waiting, is_unread, _lineage } = rerun;
+        let outcome = Segment::parse(segment.clone()).ok().filter(|segment| segment.tasks() == 1);
+        let Some(outcome) = outcome else {
+            self.not_again(blob, waiting, "its outcome was damaged on the way");
+            return true;
+        };
+        let (made, by) = made_in(&outcome);
+        let result = result_of(&outcome, 0);
+        if made.contains(&blob) {
+            // All outputs of the first run were lost together. They must be kept before the batch ends, which would release
+            // them.
+            self.events.extend(made.into_iter().map(|blob| Event::Remade { blob, by }));
+            let is_fetched = waiting.iter().any(Requester::is_outcomes) && self.is_awaited(&blob);
+            waiting.into_iter().for_each(|requester| requester.tell(Ok(())));
+            match result.filter(|_| is_fetched) {
+                Some(result) => {
+                    self.unread.insert(blob, batch);
+                    self.fetch(result);
+                }
+                None => self.events.push(Event::Consumed { batch, segments: 1 }),
+            }
+        } else if is_unread && waiting.iter().all(Requester::is_outcomes) {
+            self.replace(blob, batch, outcome);
+            match result.filter(|result| self.is_awaited(&result.id)) {
+                Some(result) => _ = self.unread.insert(result.id, batch),
+                None => self.events.push(Event::Consumed { batch, segments: 1 }),
+            }
+        } else {
+            self.events.push(Event::Consumed { batch, segments: 1 });
+            self.not_again(blob, waiting, &why_not(&outcome));
+        }
+        true
+    }
+
+    /// Handles a rerun that ended without an outcome. Returns `false` if `batch` is not a rerun.
+    pub(super) fn rerun_ended(&mut self, batch: BatchId, end: &End) -> bool {
+        let Some(Rerun { blob, waiting, .. }) = self.reruns.remove(&batch) else {
+            return false;
+        };
+        let why = match (end, error_of_end(end)) {
+            (End::Complete { rest: Some(failed) }, _) => failed.cause.to_string(),
+            (_, Some(error)) => chain(&error),
+            (_, None) => "it has no outcome".into(),
+        };
+        self.not_again(blob, waiting, &format!("its task was run again, and ended: {why}"));
+        true
+    }
+
+    /// Gives up on a lost blob, and tells the requesters why.
+    fn not_again(&mut self, blob: BlobId, waiting: Vec<Requester>, why: &str) {
+        remote::cannot_be_made(self.data.cluster(), &blob, why);
+        self.events.push(Event::Remade { blob, by: None });
+        for requester in waiting {
+            match requester {
+                Requester::Outcomes(lost) => self.result_is(blob, &Err(format!("{lost}; {why}"))),
+                requester => requester.tell(Err(why.to_owned())),
+            }
+        }
+    }
+
+    /// Replaces the outcome of a task whose lost long result had no reader by the outcome of its rerun.
+    fn replace(&mut self, blob: BlobId, batch: BatchId, outcome: Segment) {
+        let replaced = self
+            .keep_named(batch, TaskRange::new(0, 1), outcome)
+            .and_then(|(outcome, named)| self.deliveries.replace(&blob, &outcome, named));
+        match replaced {
+            Ok(ready) => self.hand_on(ready),
+            Err(error) => {
+                let why = format!("its task was run again, and {error}");
+                self.result_is(blob, &Err(why));
+            }
+        }
+    }
+
+    /// Releases the rerun's batch once its result is fetched or no longer wanted. Returns whether `blob` came from a rerun.
+    pub(super) fn was_remade(&mut self, blob: &BlobId) -> bool {
+        let batch = self.unread.remove(blob);
+        self.events.extend(batch.map(|batch| Event::Consumed { batch, segments: 1 }));
+        batch.is_some()
+    }
+}
+
+impl Requester {
+    const fn is_outcomes(&self) -> bool {
+        matches!(self, Self::Outcomes(_))
+    }
+
+    fn tell(self, remade: Remade) {
+        if let Self::Caller(tell) = self {
+            // The caller may have stopped waiting.
+            _ = tell.try_send(remade);
+        }
+    }
+}
+
+/// The blobs that a task has left with its worker, and that worker.
+fn made_in(outcome: &Segment) -> (Vec<BlobId>, Option<WorkerId>) {
+    let Some(Ok(names)) = outcome.names(0).map(Names::read) else { return (Vec::new(), None) };
+    let arrays = names.contents.iter().filter_map(|(content, made)| match content {
+        Content::Blob { id, .. } if *made => Some(*id),
+        Content::Blob { .. } | Content::File(_) => None,
+    });
+    let result = result_of(outcome, 0).map(|result| result.id);
+    (arrays.chain(result).collect(), names.worker)
+}
+
+/// Explains why the outcome of a rerun did not restore the blob.
+fn why_not(outcome: &Segment) -> String {
+    let failed = match outcome.value(0) {
+        Some((ERROR, text)) => codec::decode::<Failed>(text).ok(),
+        _ => None,
+    };
+    match failed {
+        Some(failed) => format!("its task was run again, and ended: {}", failed.cause),
+        None => "its task was run again, and has left other bytes, which do not belong to what was read of it".into(),
+    }
+}

@@ -1,0 +1,145 @@
+//! A session's loop without a cluster: when waiters are woken, and that it sleeps otherwise.
+
+use allhands_common::execution::Need;
+use bytes::Bytes;
+use rustix::time::{ClockId, clock_gettime};
+use tokio::sync::mpsc::unbounded_channel;
+
+use super::*;
+use crate::submits::tests::{spec, submit};
+use crate::thread::{Absence, JobSpec, config};
+use allhands_calls::inbox::{Inbox, Rules};
+use allhands_calls::promise::named::NamedExecution;
+
+/// A session that is about to begin with `peers` coordinators, and what it hears of its links.
+fn beginning(peers: usize) -> (Beginning, UnboundedSender<LinkEvent>) {
+    let (events, links) = unbounded_channel();
+    let cluster = allhands_common::id::ClusterId([9; 16]);
+    let (config, executable) =
+        config(cluster, JobSpec::ATTACHED, Absence::default(), Executable::hashed()).unwrap();
+    (
+        Beginning {
+            config,
+            executable,
+            data: Data::local(cluster, crate::data::NoWorker),
+            peers,
+            links,
+        },
+        events,
+    )
+}
+
+fn down(peer: usize, retry_can_help: bool) -> LinkEvent {
+    let why = NoLink { cause: format!("cause {peer}"), retry_can_help, last_words: None };
+    LinkEvent::Down { peer: Peer(peer), why }
+}
+
+/// Sends link events to a session while a thread waits for at most `patience`. Returns the result of that wait.
+fn waited(patience: Duration, events: Vec<LinkEvent>) -> Vec<Option<NoLink>> {
+    let (beginning, sender) = beginning(2);
+    let session = Arc::new(Session::default());
+    let own = Arc::clone(&session);
+    let lives = std::thread::spawn(move || {
+        tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()
+            .unwrap()
+            .block_on(run(own, beginning));
+    });
+    events.into_iter().for_each(|event| sender.send(event).unwrap());
+    let causes = session.wait_attached(patience).unwrap_err();
+    session.close();
+    lives.join().unwrap();
+    causes
+}
+
+/// Far longer than it takes to be told.
+const FOR_EVER: Duration = Duration::from_secs(60);
+
+#[test]
+fn who_is_refused_everywhere_does_not_wait() {
+    let begun = std::time::Instant::now();
+    // The first was silent before it refused, the second the other way round, and refused again.
+    let events = vec![down(0, true), down(1, false), down(1, true), down(0, false), down(1, false)];
+    let causes = waited(FOR_EVER, events);
+    assert!(causes.iter().flatten().all(|cause| !cause.retry_can_help), "{causes:?}");
+    assert!(begun.elapsed() < FOR_EVER);
+}
+
+#[test]
+fn who_is_refused_by_some_waits_for_the_others() {
+    let patience = Duration::from_millis(200);
+    for events in [vec![down(0, false)], vec![down(0, false), down(1, true)]] {
+        let begun = std::time::Instant::now();
+        waited(patience, events);
+        assert!(begun.elapsed() >= patience);
+    }
+}
+
+#[test]
+fn a_link_that_stands_is_no_refusal() {
+    let patience = Duration::from_millis(200);
+    let begun = std::time::Instant::now();
+    let (out, _heard) = unbounded_channel();
+    let up = LinkEvent::Up { peer: Peer(0), coordinator: None, out };
+    let causes = waited(patience, vec![down(0, false), up, down(1, false)]);
+    let first = causes.first().and_then(Option::as_ref);
+    assert!(begun.elapsed() >= patience && first.is_none(), "{causes:?}");
+}
+
+#[test]
+fn why_a_coordinator_could_not_go_on_is_remembered() {
+    let LinkEvent::Down { peer, why } = down(0, true) else { unreachable!() };
+    let why = NoLink { last_words: Some("the disk is full".into()), ..why };
+    // Refused by all in the end, nobody waits any more.
+    let events = vec![LinkEvent::Down { peer, why }, down(0, false), down(1, false)];
+    let causes = waited(FOR_EVER, events);
+    let last_words = causes[0].as_ref().and_then(|cause| cause.last_words.as_deref());
+    assert_eq!(last_words, Some("the disk is full"));
+}
+
+#[test]
+fn who_waits_for_nothing_does_nothing() {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    let (beginning, _events) = beginning(1);
+    let waits = run(Arc::default(), beginning);
+    let used = || {
+        let time = clock_gettime(ClockId::ThreadCPUTime);
+        Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
+    };
+    let before = used();
+    let ended =
+        runtime.block_on(async { tokio::time::timeout(Duration::from_millis(300), waits).await });
+    assert!(ended.is_err());
+    let used = used() - before;
+    assert!(used < Duration::from_millis(100), "{used:?} of a core in 300 ms");
+}
+
+/// An iterator of a `Parallel` may submit a call and pass on its execution, while the loop is between two looks.
+#[test]
+fn a_task_that_is_cut_at_a_beat_follows_the_execution_that_it_names() {
+    let session = Arc::new(Session::default());
+    let (mut shell, _) = Shell::new(Arc::clone(&session), beginning(1).0);
+    let rules = Rules { hold: true, stop_after: None, errors_count: false, replicas: None };
+    let outbox = Arc::new(Outbox::new(spec(), Bytes::new(), Arc::new(Inbox::new(rules)), 0));
+    let push = |needs| _ = outbox.push(1, 0, (1, 0), ([&b"7"[..]].into_iter(), needs), false);
+    push(&[]);
+    session.note(&outbox);
+    shell.look();
+    shell.events.clear();
+
+    let promise = submit(&session, "one", &[]).unwrap();
+    let named = promise.of().task.batch;
+    let needs = [NamedExecution { promise, need: Need::Value, place: 0 }];
+    push(&needs);
+    for _ in 0..2 {
+        shell.beat = Some(Instant(0));
+        shell.pass_time();
+    }
+    let appended = shell.events.iter().filter_map(|event| match event {
+        Event::Append { batch, .. } => Some(Destination::Whole(*batch)),
+        _ => None,
+    });
+    let expected = [Destination::Whole(named), outbox.destination().unwrap()];
+    assert_eq!(appended.collect::<Vec<_>>(), expected);
+}

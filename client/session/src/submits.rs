@@ -1,0 +1,481 @@
+//! The callers' side of calls that are submitted one by one. Each becomes a task of a *kept* batch: the cluster keeps its
+//! outcomes until this process has dropped all executions of it.
+//!
+//! ```text
+//! caller ── submit ──► the open batch of its specification ── events ──► the session's loop
+//!   ▲                                                                        │
+//!   └─── promise ◄──── deliver, given ◄──────────────────────────────────────┘
+//! ```
+//! A caller picks the task's id and writes its arguments into the open segment. It does so on its own thread, under one lock
+//! that is nearly always free. The loop is woken once for many calls, cuts the open segments, and takes the events in order.
+//! `open` decides which batch a call joins.
+
+mod batch;
+mod foreign;
+mod open;
+mod unobserved;
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+
+use allhands_common::blob::BlobId;
+use allhands_common::execution::Awaited;
+use allhands_common::id::{BatchId, ClusterId, SessionId, TaskId};
+use allhands_common::limit::SUBMIT_BYTES_MAX;
+use allhands_common::policy::BatchSpec;
+use allhands_common::range::TaskRange;
+use allhands_common::segment::Segment;
+use allhands_scheduler::client::Names;
+use allhands_scheduler::client::{End, Event, KEPT_BATCHES_MAX};
+use batch::Submitted;
+use bytes::Bytes;
+
+use self::unobserved::Unobserved;
+use super::Session;
+use crate::notice::notice;
+use allhands_calls::arrays::mapping::Mapping;
+use allhands_calls::keep_alive::KeepAlive;
+use allhands_calls::needs::ChunkNeeds;
+use allhands_calls::outbox::Called;
+use allhands_calls::promise::named::NamedExecution;
+use allhands_calls::promise::{Promise, Settled};
+use allhands_calls::writer::MENTION_BYTES;
+
+pub(super) use batch::string_of;
+use foreign::Foreign;
+pub use open::Key;
+use open::OpenBatch;
+
+/// Most uncommitted calls. Each takes about a hundred bytes for its promise and bookkeeping.
+const AHEAD_CALLS_MAX: usize = 1 << 17;
+
+/// The submitted calls of a session.
+#[derive(Debug, Default)]
+pub struct Submits {
+    table: Mutex<Table>,
+    /// Wakes threads that wait for calls to be committed, or for room.
+    room: Condvar,
+    /// Wakes threads that wait for all calls to end, or for cache hits to end.
+    ended: Condvar,
+}
+
+#[derive(Debug, Default)]
+struct Table {
+    /// Known once the session has begun.
+    names: Option<Names>,
+    /// The kept batches.
+    batches: BTreeMap<BatchId, Submitted>,
+    /// Batches that calls may join, oldest first.
+    open: Vec<OpenBatch>,
+    /// Events that the loop has not seen, in order.
+    events: Vec<Event>,
+    /// The loop was already woken.
+    noted: bool,
+    /// Outcomes that were requested individually.
+    foreign: Foreign,
+    /// Long results being fetched, and the promises that wait for each.
+    fetching: BTreeMap<BlobId, Vec<Weak<Promise>>>,
+    unobserved: Unobserved,
+    /// Bytes of uncommitted calls.
+    ahead_bytes: usize,
+    ahead_calls: usize,
+    /// Batches that are not over.
+    unfinished: usize,
+    /// Calls that have not ended.
+    running: usize,
+    /// The number of threads that wait on `Submits::room`.
+    waiting: usize,
+    /// Whether the user was told that a call waits for batches to end.
+    has_said: bool,
+    /// The number of threads that wait on `Submits::ended`.
+    waiting_for_all: usize,
+    waiting_for_hits: usize,
+    /// Why the loop has ended. Once this is set, `events` is never read again.
+    ended: Option<End>,
+}
+
+/// A call as it is submitted.
+#[derive(Debug)]
+pub struct Submission<'a> {
+    /// The function and its settings.
+    pub key: &'a dyn Key,
+    pub codec: u8,
+    pub tag: u16,
+    pub strings: &'a [&'a [u8]],
+    pub needs: &'a [NamedExecution],
+    /// The chunks that the task maps, if the cluster has to know.
+    pub maps: Option<ChunkNeeds>,
+    /// The extra weight of its stored arguments, in bytes.
+    pub stored_bytes: usize,
+}
+
+impl Submission<'_> {
+    /// The length of its arguments and mentions.
+    fn bytes(&self) -> usize {
+        let strings: usize = self.strings.iter().map(|string| string.len()).sum();
+        strings + self.needs.len() * MENTION_BYTES
+    }
+}
+
+impl Submits {
+    fn table(&self) -> MutexGuard<'_, Table> {
+        self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Allocates the next batch's id and sequence number. Returns `None` before `begin_submits`.
+    pub(super) fn name_batch(&self) -> Option<(BatchId, u32)> {
+        self.table().names.as_mut().map(Names::next_batch)
+    }
+
+    /// Waits until there is room for a call of `bytes` bytes, or the session ends.
+    fn with_room(&self, bytes: usize) -> MutexGuard<'_, Table> {
+        let mut table = self.table();
+        while table.ended.is_none() && !table.has_room(bytes) {
+            if table.unfinished >= KEPT_BATCHES_MAX && !std::mem::replace(&mut table.has_said, true)
+            {
+                notice(format_args!(
+                    "{KEPT_BATCHES_MAX} submitted calls that cannot go out together have not ended, and the next one waits \
+                     for them: each key of `defer` and each time of `start_at` stands for itself"
+                ));
+            }
+            table.waiting += 1;
+            table = self.room.wait(table).unwrap_or_else(PoisonError::into_inner);
+            table.waiting -= 1;
+        }
+        table
+    }
+
+    /// Waits until all accepted calls are committed, for at most `patience`.
+    ///
+    /// # Errors
+    /// The number of calls that are still uncommitted.
+    fn wait_committed(&self, patience: Duration) -> Result<(), usize> {
+        let until = std::time::Instant::now() + patience;
+        let mut table = self.table();
+        while table.ahead_calls > 0 {
+            let left = until.saturating_duration_since(std::time::Instant::now());
+            if left.is_zero() || table.ended.is_some() {
+                return Err(table.ahead_calls);
+            }
+            table.waiting += 1;
+            let waited = self.room.wait_timeout(table, left);
+            table = waited.unwrap_or_else(PoisonError::into_inner).0;
+            table.waiting -= 1;
+        }
+        Ok(())
+    }
+
+    /// Waits until all calls that were taken have ended.
+    fn wait_ended(&self) {
+        let mut table = self.table();
+        table.waiting_for_all += 1;
+        while table.running > 0 && table.ended.is_none() {
+            table = self.ended.wait(table).unwrap_or_else(PoisonError::into_inner);
+        }
+        table.waiting_for_all -= 1;
+    }
+
+    fn ring(&self, table: MutexGuard<'_, Table>) {
+        let rings =
+            table.waiting > 0 && (table.ended.is_some() || table.has_room(SUBMIT_BYTES_MAX / 4));
+        drop(table);
+        if rings {
+            self.room.notify_all();
+        }
+    }
+}
+
+impl Table {
+    /// Whether a call of `bytes` bytes can be accepted. A call longer than the whole window is accepted alone.
+    const fn has_room(&self, bytes: usize) -> bool {
+        let alone = self.ahead_calls == 0;
+        let fits =
+            self.ahead_bytes + bytes <= SUBMIT_BYTES_MAX && self.ahead_calls < AHEAD_CALLS_MAX;
+        (alone || fits) && self.unfinished < KEPT_BATCHES_MAX
+    }
+
+    /// Counts `calls` calls as ended. Returns whether a thread may wait for that.
+    const fn end_calls(&mut self, calls: usize) -> bool {
+        self.running -= calls;
+        self.running == 0 && self.waiting_for_all > 0 || self.waiting_for_hits > 0
+    }
+
+    /// Releases a sealed batch that has no promise left, and forgets it once it is over too.
+    fn tidy(&mut self, id: BatchId) {
+        let Some(batch) = self.batches.get_mut(&id) else { return };
+        if batch.is_open || batch.alive > 0 {
+            return;
+        }
+        if !batch.is_released {
+            batch.is_released = true;
+            self.events.push(Event::Release { batch: id });
+        }
+        if batch.is_over {
+            self.batches.remove(&id);
+        }
+    }
+}
+
+impl Session {
+    /// Waits until all submitted calls are committed, for at most `patience`.
+    ///
+    /// # Errors
+    /// The number of calls that are still uncommitted.
+    pub fn wait_committed(&self, patience: Duration) -> Result<(), usize> {
+        self.submits.wait_committed(patience)
+    }
+
+    /// Waits until all calls that were submitted one by one have ended.
+    pub(super) fn wait_ended(&self) {
+        self.submits.wait_ended();
+    }
+
+    /// Waits until the calls that the cache has answered early have ended for the cluster too. Returns `false` after `patience`.
+    pub(super) fn wait_for_hits(&self, patience: Duration) -> bool {
+        let mut table = self.submits.table();
+        let early = table.batches.iter().flat_map(|(id, of)| of.early.iter().map(|run| (*id, run)));
+        let early: Vec<(BatchId, TaskRange)> = early.collect();
+        let is_open = |table: &mut Table| {
+            early.iter().any(|(id, run)| {
+                table.batches.get(id).is_some_and(|of| of.early.intersection(*run).next().is_some())
+            })
+        };
+        table.waiting_for_hits += 1;
+        let waited = self.submits.ended.wait_timeout_while(table, patience, is_open);
+        let (mut table, waited) = waited.unwrap_or_else(PoisonError::into_inner);
+        table.waiting_for_hits -= 1;
+        !waited.timed_out()
+    }
+
+    /// The number of submitted calls that have not ended, and were not cancelled here.
+    pub(super) fn left_running(&self) -> usize {
+        let table = self.submits.table();
+        table.batches.values().filter(|batch| !batch.is_over).map(Submitted::left_running).sum()
+    }
+
+    /// Marks all submitted calls as cancelled.
+    pub(super) fn submits_unwanted(&self) {
+        self.submits.table().batches.values_mut().for_each(Submitted::want_none);
+    }
+
+    /// Sets the ids from which batch ids are derived. Must precede any submission. Only the first call has an effect.
+    pub(super) fn begin_submits(&self, cluster: ClusterId, session: SessionId) {
+        self.submits.table().names.get_or_insert_with(|| Names::new(cluster, session));
+    }
+
+    /// Wakes the loop, unless it was already woken.
+    fn note_submits(&self, mut table: MutexGuard<'_, Table>) {
+        let first = !std::mem::replace(&mut table.noted, true);
+        drop(table);
+        if first {
+            self.bell.notify_one();
+        }
+    }
+
+    /// Accepts a call, and holds `keep_alives` until its task has ended. `make` creates the task's promise. `spec` is called if a
+    /// batch must be opened. Blocks while too many calls are uncommitted.
+    ///
+    /// The caller has checked that the call fits into a segment.
+    pub fn take_call(
+        &self,
+        call: Submission<'_>,
+        keep_alives: Vec<KeepAlive>,
+        spec: impl FnOnce() -> BatchSpec,
+        make: impl FnOnce(TaskId) -> Arc<Promise>,
+    ) -> Result<Arc<Promise>, End> {
+        let (bytes, needs) = (call.bytes(), call.needs);
+        let mut table = self.submits.with_room(bytes);
+        if let Some(end) = table.ended.clone() {
+            return Err(end);
+        }
+        let task = table.join(call, spec).ok_or(End::Closed)?;
+        let batch = table.batches.get_mut(&task.batch).ok_or(End::Closed)?;
+        let promise = make(task);
+        batch.push(&promise, bytes, needs, keep_alives);
+        table.ahead_calls += 1;
+        table.ahead_bytes += bytes;
+        table.running += 1;
+        self.note_submits(table);
+        Ok(promise)
+    }
+
+    /// The arguments of a submitted task without an outcome, if they are still here.
+    pub(super) fn submits_called(&self, task: TaskId) -> Option<Called> {
+        self.submits.table().batches.get(&task.batch)?.called(task.index)
+    }
+
+    /// Whether this is a kept batch.
+    pub(super) fn has_submitted(&self, id: BatchId) -> bool {
+        self.submits.table().batches.contains_key(&id)
+    }
+
+    /// Records that the first `tasks` tasks of a batch are committed.
+    pub(super) fn submits_committed(&self, id: BatchId, tasks: u32) {
+        let mut table = self.submits.table();
+        let Some(batch) = table.batches.get_mut(&id) else { return };
+        let committed = batch.commit(tasks);
+        table.ahead_calls -= committed.calls;
+        table.ahead_bytes -= committed.bytes;
+        self.submits.ring(table);
+        // This may drop the last reference to a promise, which takes the lock again.
+        drop(committed);
+    }
+
+    /// Settles promises with cached outcomes, before their tasks are committed.
+    pub(super) fn submits_recalled(&self, id: BatchId, range: TaskRange, segment: Bytes) {
+        let Ok(segment) = Segment::parse(segment) else { return };
+        let mut table = self.submits.table();
+        let recalled = table.batches.get_mut(&id).map(|batch| batch.recalled(range, &segment));
+        drop(table);
+        recalled.into_iter().flatten().for_each(|(promise, settled)| promise.settle(settled));
+    }
+
+    /// Settles promises with outcomes. Returns how many outcome segments of the batch have arrived in total.
+    pub(super) fn submits_came(
+        &self,
+        id: BatchId,
+        range: TaskRange,
+        segment: &Segment,
+        arrays: Vec<Arc<Mapping>>,
+    ) -> u32 {
+        let mut table = self.submits.table();
+        let Some(batch) = table.batches.get_mut(&id) else { return 0 };
+        batch.delivered += 1;
+        let (delivered, mut came) =
+            (batch.delivered, batch.came(id, range, segment, &arrays.into()));
+        let is_awaited = table.end_calls(range.len() as usize);
+        table.unobserved.add_all(std::mem::take(&mut came.unobserved));
+        table.unobserved.observe(&came.roots);
+        drop(table);
+        if is_awaited {
+            self.submits.ended.notify_all();
+        }
+        came.take_same().iter().for_each(|promise| self.await_outcome(promise));
+        came.settle();
+        delivered
+    }
+
+    /// Takes the record of failed calls that had no handle.
+    pub(super) fn unobserved(&self) -> Unobserved {
+        std::mem::take(&mut self.submits.table().unobserved)
+    }
+
+    /// Ends a batch, and settles its remaining promises with `end`.
+    pub(super) fn submits_end(&self, id: BatchId, end: &End) {
+        let mut table = self.submits.table();
+        table.close(id);
+        let Some(batch) = table.batches.get_mut(&id) else { return };
+        let first = !batch.is_over;
+        let without_outcome = if first { (batch.tasks - batch.ended) as usize } else { 0 };
+        let ended = batch.end();
+        table.unfinished -= usize::from(first);
+        table.ahead_calls -= ended.committed.calls;
+        table.ahead_bytes -= ended.committed.bytes;
+        table.tidy(id);
+        let noted = std::mem::replace(&mut table.noted, true);
+        let is_awaited = table.end_calls(without_outcome);
+        self.submits.ring(table);
+        if is_awaited {
+            self.submits.ended.notify_all();
+        }
+        if !noted {
+            self.bell.notify_one();
+        }
+        ended.settle(end);
+    }
+
+    /// Switches to a new session id after the lease has expired. All unfinished batches end as `Expired`.
+    pub(super) fn submits_renamed(&self, session: SessionId) {
+        let mut table = self.submits.table();
+        if let Some(names) = &mut table.names {
+            names.rename(session);
+        }
+        // The other queued events use ids of the old session.
+        table.events.retain(|event| matches!(event, Event::Await(_) | Event::Unawait(_)));
+        let open = table.batches.iter().filter(|(_, batch)| !batch.is_over);
+        let open: Vec<BatchId> = open.map(|(id, _)| *id).collect();
+        drop(table);
+        open.into_iter().for_each(|id| self.submits_end(id, &End::Expired));
+    }
+
+    /// Ends all batches, promises and waits, because the loop has ended.
+    pub(super) fn submits_ended(&self, end: &End) {
+        let mut table = self.submits.table();
+        table.ended = Some(end.clone());
+        table.events.clear();
+        let ids: Vec<BatchId> = table.batches.keys().copied().collect();
+        let foreign = table.foreign.take_all();
+        let fetching = std::mem::take(&mut table.fetching);
+        drop(table);
+        self.submits.room.notify_all();
+        self.submits.ended.notify_all();
+        ids.into_iter().for_each(|id| self.submits_end(id, end));
+        for promise in foreign.iter().filter_map(Weak::upgrade) {
+            promise.settle(Settled::Ended(end.clone()));
+        }
+        for promise in fetching.into_values().flatten().filter_map(|promise| promise.upgrade()) {
+            promise.put_long(Err("the session has ended".into()));
+        }
+    }
+
+    /// Records that a counted promise of a batch was dropped.
+    pub fn let_go_promise(&self, id: BatchId) {
+        let mut table = self.submits.table();
+        if let Some(batch) = table.batches.get_mut(&id) {
+            batch.alive -= 1;
+            let events = table.events.len();
+            table.tidy(id);
+            if table.events.len() > events {
+                self.note_submits(table);
+            }
+        }
+    }
+
+    /// Cancels a task, unless it has ended.
+    pub fn cancel_task(&self, task: TaskId) {
+        let mut table = self.submits.table();
+        table.cut(task.batch);
+        let range = TaskRange::new(task.index, task.index + 1);
+        if let Some(batch) = table.batches.get_mut(&task.batch) {
+            batch.settled.insert(range);
+        }
+        table.events.push(Event::CancelTasks { batch: task.batch, range });
+        self.note_submits(table);
+    }
+
+    /// Cancels the unfinished calls of a group, including those that tasks have made.
+    pub fn cancel_group(&self, group: &str) {
+        let mut table = self.submits.table();
+        let theirs =
+            table.batches.iter().filter(|(_, batch)| batch.group.as_deref() == Some(group));
+        let theirs: Vec<BatchId> = theirs.map(|(id, _)| *id).collect();
+        for id in theirs {
+            // The cluster cannot cancel calls that it has not received, so they are cancelled by range.
+            table.cut(id);
+            let Some(batch) = table.batches.get_mut(&id) else { continue };
+            batch.want_none();
+            let range = TaskRange::new(0, batch.tasks);
+            table.events.push(Event::CancelTasks { batch: id, range });
+        }
+        table.events.push(Event::CancelGroup { group: group.into() });
+        self.note_submits(table);
+    }
+
+    /// Returns the existing promise for `of`. Otherwise the error says whether a new one is counted.
+    pub fn find(&self, of: Awaited) -> Result<Arc<Promise>, bool> {
+        let mut table = self.submits.table();
+        let Some(batch) = table.batches.get_mut(&of.task.batch) else { return Err(false) };
+        match batch.promise(of) {
+            Some(promise) => Ok(promise),
+            None if batch.is_released => Err(false),
+            None => {
+                batch.alive += 1;
+                Err(true)
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests;

@@ -1,0 +1,307 @@
+//! One kept batch on the callers' side.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Weak};
+
+use allhands_common::execution::Awaited;
+use allhands_common::failure::{Cause, Failed};
+use allhands_common::id::{BatchId, TaskId};
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::segment::{SAME, Segment, is_value};
+use allhands_scheduler::client::End;
+use bytes::Bytes;
+
+use super::unobserved::{Unobserved, root_of};
+use allhands_calls::arrays::mapping::Mapping;
+use allhands_calls::inbox::PendingArguments;
+use allhands_calls::keep_alive::KeepAlive;
+use allhands_calls::outbox::Called;
+use allhands_calls::outcomes::named;
+use allhands_calls::promise::named::NamedExecution;
+use allhands_calls::promise::{Outcome, Promise, Settled, error_said};
+
+/// A batch takes no more calls once its results have this many bytes. Otherwise a loop that waits for one call after another
+/// would leave hundreds of long results in the cluster.
+const RESULT_BYTES_MAX: u64 = 4 << 20;
+
+/// A longer outcome is not copied out of its segment, and keeps the segment alive.
+const COPIED_BYTES_MAX: usize = 16 << 10;
+
+/// A kept batch. It exists while it is open, unfinished, or referred to by an execution.
+#[derive(Debug)]
+pub(super) struct Submitted {
+    pub(super) group: Option<String>,
+    /// Its tasks so far.
+    pub(super) tasks: u32,
+    result_bytes: u64,
+    /// Arguments of tasks that have not ended, for their errors.
+    pub(super) arguments: PendingArguments,
+    /// Promises of tasks without an outcome, from `first` on.
+    promises: VecDeque<Weak<Promise>>,
+    first: u32,
+    keep_alives: BTreeMap<u32, Vec<KeepAlive>>,
+    /// Uncommitted calls, in order.
+    ahead: VecDeque<Ahead>,
+    committed: u32,
+    /// Outcome segments that have come.
+    pub(super) delivered: u32,
+    /// Tasks that have ended.
+    pub(super) ended: u32,
+    /// Tasks whose outcome is here, or that this process has cancelled.
+    pub(super) settled: RangeSet,
+    /// Tasks whose outcome came from the cache, and that have not ended for the cluster.
+    pub(super) early: RangeSet,
+    /// The number of live counted promises.
+    pub(super) alive: usize,
+    /// Calls may join it.
+    pub(super) is_open: bool,
+    /// The loop was told that no execution of the batch is left.
+    pub(super) is_released: bool,
+    /// The batch has ended.
+    pub(super) is_over: bool,
+}
+
+/// A call that is not committed.
+#[derive(Debug)]
+struct Ahead {
+    bytes: usize,
+    /// The call's dependencies, kept alive until the commit. After that its mentions keep them.
+    named: Vec<Arc<Promise>>,
+}
+
+/// Calls that no longer take room. Drop this while no lock is held: it may hold the last reference to a promise.
+#[derive(Debug, Default)]
+pub(super) struct Committed {
+    pub(super) calls: usize,
+    pub(super) bytes: usize,
+    named: Vec<Arc<Promise>>,
+}
+
+/// Outcomes that have arrived. Their promises are settled after the lock is released.
+#[derive(Debug, Default)]
+pub(super) struct Settlements {
+    settled: Vec<(Arc<Promise>, Settled)>,
+    /// Promises of calls that were merged with equal calls. Their outcomes must still be requested.
+    same: Vec<Arc<Promise>>,
+    keep_alives: Vec<KeepAlive>,
+    pub(super) unobserved: Unobserved,
+    /// Failed calls that are reported through the failure of a dependent call.
+    pub(super) roots: Vec<TaskId>,
+}
+
+/// The remains of an ended batch, to be settled after the lock is released.
+#[derive(Debug)]
+pub(super) struct EndedBatch {
+    promises: Vec<Arc<Promise>>,
+    pub(super) committed: Committed,
+    keep_alives: BTreeMap<u32, Vec<KeepAlive>>,
+}
+
+impl Settlements {
+    /// Takes the promises whose outcomes must still be requested.
+    pub(super) fn take_same(&mut self) -> Vec<Arc<Promise>> {
+        std::mem::take(&mut self.same)
+    }
+
+    pub(super) fn settle(self) {
+        self.settled.into_iter().for_each(|(promise, settled)| promise.settle(settled));
+        drop(self.keep_alives);
+    }
+}
+
+impl EndedBatch {
+    /// Settles the remaining promises with the reason why they have no outcome.
+    pub(super) fn settle(self, end: &End) {
+        let end = match end {
+            End::Complete { rest: None } => {
+                let cause = Cause::Cancelled { reason: "its batch ended before it".into() };
+                let rest = Some(Failed { cause, worker: None, attempt: None, tries: 0 });
+                End::Complete { rest }
+            }
+            end => end.clone(),
+        };
+        self.promises.iter().for_each(|promise| promise.settle(Settled::Ended(end.clone())));
+        drop(self.keep_alives);
+    }
+}
+
+impl Submitted {
+    pub(super) fn new(group: Option<&str>) -> Self {
+        Self {
+            group: group.map(str::to_owned),
+            tasks: 0,
+            result_bytes: 0,
+            arguments: PendingArguments::default(),
+            promises: VecDeque::new(),
+            first: 0,
+            keep_alives: BTreeMap::new(),
+            ahead: VecDeque::new(),
+            committed: 0,
+            delivered: 0,
+            ended: 0,
+            settled: RangeSet::new(),
+            early: RangeSet::new(),
+            alive: 0,
+            is_open: true,
+            is_released: false,
+            is_over: false,
+        }
+    }
+
+    /// Whether its results are so long that no call may join it.
+    pub(super) const fn has_long_results(&self) -> bool {
+        self.result_bytes >= RESULT_BYTES_MAX
+    }
+
+    /// Records the next task: a call of `bytes` bytes that depends on `needs`.
+    pub(super) fn push(
+        &mut self,
+        promise: &Arc<Promise>,
+        bytes: usize,
+        needs: &[NamedExecution],
+        keep_alives: Vec<KeepAlive>,
+    ) {
+        if !keep_alives.is_empty() {
+            self.keep_alives.insert(self.tasks, keep_alives);
+        }
+        let named = needs.iter().map(|named| Arc::clone(&named.promise)).collect();
+        self.ahead.push_back(Ahead { bytes, named });
+        self.promises.push_back(Arc::downgrade(promise));
+        self.tasks += 1;
+        self.alive += 1;
+    }
+
+    /// Records that the first `tasks` tasks are committed.
+    pub(super) fn commit(&mut self, tasks: u32) -> Committed {
+        let tasks = tasks.min(self.tasks);
+        let calls = (tasks.saturating_sub(self.committed) as usize).min(self.ahead.len());
+        self.committed = self.committed.max(tasks);
+        self.arguments.commit(tasks);
+        let mut committed = Committed { calls, ..Committed::default() };
+        for Ahead { bytes, named } in self.ahead.drain(..calls) {
+            committed.bytes += bytes;
+            committed.named.extend(named);
+        }
+        committed
+    }
+
+    /// The number of tasks that have neither ended nor been cancelled here.
+    pub(super) fn left_running(&self) -> usize {
+        (self.tasks - self.settled.len()) as usize
+    }
+
+    /// Marks all tasks as cancelled.
+    pub(super) fn want_none(&mut self) {
+        self.settled.insert(TaskRange::new(0, self.tasks));
+    }
+
+    /// Pairs cached outcomes with their promises. For the cluster, these tasks have not ended yet.
+    pub(super) fn recalled(
+        &mut self,
+        range: TaskRange,
+        segment: &Segment,
+    ) -> Vec<(Arc<Promise>, Settled)> {
+        self.settled.insert(range);
+        let settled = (0u32..).zip(range.start..range.end).filter_map(|(row, task)| {
+            let promise = self.promises.get(task.checked_sub(self.first)? as usize)?.upgrade()?;
+            let (tag, string) = segment.value(row)?;
+            self.early.insert(TaskRange::new(task, task + 1));
+            let (codec, bytes) = (segment.codec(), string_of(segment, string));
+            let arrays = Arc::default();
+            let error = error_said(segment, row);
+            let outcome = Outcome { tag, codec, bytes, arguments: None, arrays, error };
+            Some((promise, Settled::Outcome(outcome)))
+        });
+        settled.collect()
+    }
+
+    /// The arguments of an unfinished task, if they are still here.
+    pub(super) fn called(&self, task: u32) -> Option<Called> {
+        let arguments = self.arguments.of(task)?;
+        let row = task - arguments.range.start;
+        Some(Called {
+            arguments,
+            row,
+            keep_alives: self.keep_alives.get(&task).cloned().unwrap_or_default(),
+        })
+    }
+
+    /// Records the outcomes of the tasks `range`.
+    pub(super) fn came(
+        &mut self,
+        id: BatchId,
+        range: TaskRange,
+        segment: &Segment,
+        arrays: &Arc<[Arc<Mapping>]>,
+    ) -> Settlements {
+        self.ended += range.len();
+        self.early.remove(range);
+        let long = named(segment).map(|(_, result)| result.bytes);
+        let long = long.chain(arrays.iter().map(|array| array.content().bytes()));
+        self.result_bytes += segment.bytes().len() as u64 + long.sum::<u64>();
+        self.settled.insert(range);
+        let valueless = segment.runs().any(|(tag, _)| !is_value(tag));
+        let pending = if valueless { self.arguments.covering(range) } else { Vec::new() };
+        self.arguments.finish(range);
+        let mut came = Settlements::default();
+        for (row, task) in (0u32..).zip(range.start..range.end) {
+            came.keep_alives.extend(self.keep_alives.remove(&task).unwrap_or_default());
+            let at = task.checked_sub(self.first).map(|at| at as usize);
+            let promise = at.and_then(|at| self.promises.get_mut(at)).map(std::mem::take);
+            let Some(promise) = promise.and_then(|promise| promise.upgrade()) else {
+                came.unobserved.note(TaskId { batch: id, index: task }, segment, row);
+                continue;
+            };
+            let settled = match segment.value(row) {
+                Some((SAME, _)) => {
+                    came.same.push(promise);
+                    continue;
+                }
+                Some((tag, string)) => {
+                    came.roots.extend(root_of(tag, string));
+                    let of = pending
+                        .iter()
+                        .find(|pending| !is_value(tag) && pending.range.contains(task));
+                    let arguments =
+                        of.map(|pending| (pending.arguments.clone(), task - pending.range.start));
+                    let bytes = string_of(segment, string);
+                    let (codec, arrays) = (segment.codec(), arrays.clone());
+                    let error = error_said(segment, row);
+                    Settled::Outcome(Outcome { tag, codec, bytes, arguments, arrays, error })
+                }
+                None => Settled::Ended(End::Unreadable("an outcome segment is damaged".into())),
+            };
+            came.settled.push((promise, settled));
+        }
+        while self.promises.pop_front_if(|promise| promise.strong_count() == 0).is_some() {
+            self.first += 1;
+        }
+        came
+    }
+
+    /// Ends the batch.
+    pub(super) fn end(&mut self) -> EndedBatch {
+        (self.is_over, self.is_open) = (true, false);
+        self.ended = self.tasks;
+        self.early = RangeSet::new();
+        let committed = self.commit(self.tasks);
+        self.arguments = PendingArguments::default();
+        let promises = std::mem::take(&mut self.promises);
+        let promises = promises.iter().filter_map(Weak::upgrade).collect();
+        EndedBatch { promises, committed, keep_alives: std::mem::take(&mut self.keep_alives) }
+    }
+
+    /// The promise of a task that has no outcome yet.
+    pub(super) fn promise(&self, of: Awaited) -> Option<Arc<Promise>> {
+        let at = of.task.index.checked_sub(self.first)? as usize;
+        self.promises.get(at).filter(|_| !of.follow)?.upgrade()
+    }
+}
+
+/// Copies `string` out of `segment`. A long string shares the segment's buffer instead.
+pub(crate) fn string_of(segment: &Segment, string: &[u8]) -> Bytes {
+    match string.len() <= COPIED_BYTES_MAX {
+        true => Bytes::copy_from_slice(string),
+        false => segment.bytes().slice_ref(string),
+    }
+}

@@ -1,0 +1,218 @@
+//! The open batches, which single calls join, so that each call costs as much as a task and not as a batch. This is the one
+//! place that opens, fills and seals them, for `submit` and for a `Parallel` of one task.
+//!
+//! Calls with the same [`Key`] join one batch, until it is idle or full. No task is sent before its dependencies.
+
+use std::any::Any;
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use allhands_common::id::{BatchId, TaskId};
+use allhands_common::policy::BatchSpec;
+use allhands_common::time::Instant;
+use allhands_scheduler::client::Event;
+use bytes::Bytes;
+
+use super::batch::Submitted;
+use super::{Submission, Table};
+use crate::Session;
+use allhands_calls::writer::Writer;
+
+/// Most open batches, one per key in current use.
+pub(super) const OPEN_MAX: usize = 16;
+
+/// A batch that no call joins is sealed after this time. Pauses between calls in a loop are shorter, and a batch should not
+/// appear to run for ever.
+pub(super) const IDLE: Duration = Duration::from_secs(1);
+
+/// Most appends to one batch. Each leaves a record in the state until its tasks have ended.
+const APPENDS_MAX: u32 = 512;
+
+/// Most tasks in one batch. The cluster keeps all outcomes of a kept batch while any one execution is held.
+const TASKS_MAX: u32 = 1 << 13;
+
+/// Decides which calls share a batch: those with the same function and settings.
+pub trait Key: Any + fmt::Debug + Send + Sync {
+    /// Whether calls with the key `other` may share a batch with these.
+    fn is_same(&self, other: &dyn Key) -> bool;
+
+    /// The group of these calls.
+    fn group(&self) -> Option<&str>;
+
+    /// The cell for the call number under which the cluster counts several batches together, for `n_jobs`.
+    fn call(&self) -> Option<&OnceLock<u32>> {
+        None
+    }
+
+    /// Whether the cluster keeps the outcomes for executions. If not, it drops them once they are delivered.
+    fn is_kept(&self) -> bool {
+        true
+    }
+
+    /// An owned copy.
+    fn to_box(&self) -> Box<dyn Key>;
+}
+
+/// A batch that calls may join.
+#[derive(Debug)]
+pub(super) struct OpenBatch {
+    id: BatchId,
+    key: Box<dyn Key>,
+    writer: Writer,
+    appends: u32,
+    /// The number of tasks that the loop has seen, and when it first saw that many.
+    seen: Option<(u32, Instant)>,
+}
+
+impl OpenBatch {
+    fn idle_at(&self) -> Option<Instant> {
+        self.seen.map(|(_, joined)| joined + IDLE)
+    }
+
+    /// Whether `task` is in this batch's open segment.
+    fn is_uncut(&self, task: TaskId) -> bool {
+        self.id == task.batch && task.index >= self.writer.tasks() - self.writer.open_tasks()
+    }
+}
+
+impl Table {
+    /// Adds `call` to an open batch, and returns its task. `spec` is called if a batch must be opened. Returns `None` before
+    /// the session has begun.
+    pub(super) fn join(
+        &mut self,
+        call: Submission<'_>,
+        spec: impl FnOnce() -> BatchSpec,
+    ) -> Option<TaskId> {
+        let at = self.find_open(call.key).or_else(|| self.open(call.key, spec()))?;
+        let id = self.open[at].id;
+        if !self.open[at].writer.fits(call.codec, call.bytes(), call.needs.len()) {
+            self.cut_at(at);
+        }
+        for named in call.needs {
+            let on = named.promise.of().task;
+            if on.batch != id
+                && let Some(other) = self.open.iter().position(|open| open.is_uncut(on))
+            {
+                self.cut_at(other);
+            }
+        }
+        let writer = &mut self.open[at].writer;
+        let index = writer.tasks();
+        call.maps.into_iter().for_each(|parts| writer.maps(parts));
+        let strings = call.strings.iter().copied();
+        writer.push(call.codec, call.tag, strings, call.needs, call.stored_bytes);
+        if writer.is_due() {
+            self.cut_at(at);
+        }
+        Some(TaskId { batch: id, index })
+    }
+
+    /// Finds the open batch for `key`. If it is full, seals it instead.
+    fn find_open(&mut self, key: &dyn Key) -> Option<usize> {
+        let at = self.open.iter().position(|open| open.key.is_same(key))?;
+        let OpenBatch { id, writer, appends, .. } = &self.open[at];
+        let is_full = *appends >= APPENDS_MAX
+            || writer.tasks() >= TASKS_MAX
+            || self.batches.get(id).is_some_and(Submitted::has_long_results);
+        if is_full {
+            self.seal(at);
+        }
+        (!is_full).then_some(at)
+    }
+
+    fn open(&mut self, key: &dyn Key, spec: BatchSpec) -> Option<usize> {
+        if self.open.len() >= OPEN_MAX {
+            self.seal(0);
+        }
+        let (id, sequence) = self.names.as_mut()?.next_batch();
+        let call = key.call().map_or(sequence, |call| *call.get_or_init(|| sequence));
+        let kept = key.is_kept();
+        if kept {
+            self.batches.insert(id, Submitted::new(key.group()));
+            self.unfinished += 1;
+        }
+        let (spec, context) = (Arc::new(spec), Bytes::new());
+        self.events.push(Event::Open { batch: id, sequence, call, spec, context, kept });
+        let (key, writer) = (key.to_box(), Writer::default());
+        self.open.push(OpenBatch { id, key, writer, appends: 0, seen: None });
+        Some(self.open.len() - 1)
+    }
+
+    /// Queues a batch's open segment for the loop.
+    pub(super) fn cut(&mut self, id: BatchId) {
+        if let Some(at) = self.open.iter().position(|open| open.id == id) {
+            self.cut_at(at);
+        }
+    }
+
+    fn cut_at(&mut self, at: usize) {
+        let open = &mut self.open[at];
+        let Some(cut) = open.writer.cut() else { return };
+        open.appends += 1;
+        if let Some(batch) = self.batches.get_mut(&open.id) {
+            batch.arguments.push(cut.tasks, cut.segment.clone(), cut.stored);
+        }
+        self.events.push(cut.append_to(open.id));
+    }
+
+    fn seal(&mut self, at: usize) {
+        self.cut_at(at);
+        let id = self.open.remove(at).id;
+        self.events.push(Event::Seal { batch: id });
+        if let Some(batch) = self.batches.get_mut(&id) {
+            batch.is_open = false;
+        }
+        self.tidy(id);
+    }
+
+    /// Lets no call join a batch that has ended.
+    pub(super) fn close(&mut self, id: BatchId) {
+        self.open.retain(|open| open.id != id);
+    }
+}
+
+impl Session {
+    /// Adds a call whose batch is not kept, on the loop's thread. Its events come with the next `take_submits`.
+    pub(crate) fn join(
+        &self,
+        call: Submission<'_>,
+        spec: impl FnOnce() -> BatchSpec,
+    ) -> Option<TaskId> {
+        self.submits.table().join(call, spec)
+    }
+
+    /// Lets no call join a batch that has ended.
+    pub(crate) fn close_batch(&self, id: BatchId) {
+        self.submits.table().close(id);
+    }
+
+    /// Cuts all open segments, and takes the queued events.
+    pub(crate) fn take_submits(&self, now: Instant) -> Vec<Event> {
+        let mut table = self.submits.table();
+        table.noted = false;
+        for at in 0..table.open.len() {
+            table.cut_at(at);
+            let OpenBatch { writer, seen, .. } = &mut table.open[at];
+            if seen.is_none_or(|(tasks, _)| tasks != writer.tasks()) {
+                *seen = Some((writer.tasks(), now));
+            }
+        }
+        std::mem::take(&mut table.events)
+    }
+
+    /// When the next open batch becomes idle.
+    pub(crate) fn submits_idle_at(&self) -> Option<Instant> {
+        self.submits.table().open.iter().filter_map(OpenBatch::idle_at).min()
+    }
+
+    /// Seals the idle batches.
+    pub(crate) fn seal_idle_submits(&self, now: Instant) {
+        let mut table = self.submits.table();
+        for at in (0..table.open.len()).rev() {
+            if table.open[at].idle_at().is_some_and(|idle| idle <= now) {
+                table.seal(at);
+            }
+        }
+    }
+}

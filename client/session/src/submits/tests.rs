@@ -1,0 +1,283 @@
+//! What callers do, and what the loop would see of it: there is none here.
+
+use std::any::Any;
+
+use allhands_common::execution::Need;
+use allhands_common::segment::{DONE, SegmentBuilder};
+
+use allhands_common::time::Instant;
+
+use super::open::{IDLE, OPEN_MAX};
+use super::*;
+use allhands_calls::promise::Beginning;
+
+/// Of calls of the function that is called so.
+#[derive(Debug, Clone, PartialEq)]
+struct Of(String);
+
+impl Key for Of {
+    fn is_same(&self, other: &dyn Key) -> bool {
+        let other: &dyn Any = other;
+        other.downcast_ref() == Some(self)
+    }
+
+    fn group(&self) -> Option<&str> {
+        None
+    }
+
+    fn to_box(&self) -> Box<dyn Key> {
+        Box::new(self.clone())
+    }
+}
+
+pub(crate) fn spec() -> BatchSpec {
+    BatchSpec {
+        name: "b".into(),
+        functions: Vec::new(),
+        policy: Default::default(),
+        env: Vec::new(),
+    }
+}
+
+fn session() -> Arc<Session> {
+    let session = Arc::<Session>::default();
+    session.begin_submits(ClusterId([1; 16]), SessionId([2; 16]));
+    session
+}
+
+pub(crate) fn submit(
+    session: &Arc<Session>,
+    function: &str,
+    names: &[&Arc<Promise>],
+) -> Result<Arc<Promise>, End> {
+    submit_with(session, function, b"7", names)
+}
+
+fn submit_with(
+    session: &Arc<Session>,
+    function: &str,
+    argument: &[u8],
+    names: &[&Arc<Promise>],
+) -> Result<Arc<Promise>, End> {
+    let named = |promise: &&Arc<Promise>| NamedExecution {
+        promise: Arc::clone(promise),
+        need: Need::Value,
+        place: 0,
+    };
+    let needs: Vec<NamedExecution> = names.iter().map(named).collect();
+    let submission = Submission {
+        key: &Of(function.into()),
+        codec: 1,
+        tag: 0,
+        strings: &[argument],
+        needs: &needs,
+        maps: None,
+        stored_bytes: 0,
+    };
+    let home = Arc::clone(session);
+    session.take_call(submission, Vec::new(), spec, |task| {
+        Promise::new(Beginning {
+            of: Awaited { task, follow: false },
+            cluster: ClusterId([1; 16]),
+            home,
+            function: None,
+            returns: None,
+            origin: None,
+            flattens: false,
+            counted: true,
+            comes: true,
+        })
+    })
+}
+
+/// What the loop sees, in short.
+fn seen(session: &Session, at: u64) -> Vec<(&'static str, BatchId, u32)> {
+    let short = |event: Event| match event {
+        Event::Open { batch, sequence, kept: true, .. } => ("open", batch, sequence),
+        Event::Append { batch, tasks, .. } => ("append", batch, tasks),
+        Event::Seal { batch } => ("seal", batch, 0),
+        Event::Release { batch } => ("release", batch, 0),
+        Event::CancelTasks { batch, range } => ("cancel", batch, range.start),
+        other => panic!("{other:?}"),
+    };
+    session.take_submits(Instant(at)).into_iter().map(short).collect()
+}
+
+#[test]
+fn calls_of_one_function_share_a_batch_and_nothing_is_said_before_what_it_names() {
+    let session = session();
+    let a = submit(&session, "one", &[]).unwrap();
+    let b = submit(&session, "other", &[&a]).unwrap();
+    let c = submit(&session, "one", &[&b]).unwrap();
+    let d = submit(&session, "one", &[&c]).unwrap();
+    let (first, second) = (a.of().task.batch, b.of().task.batch);
+    assert_eq!((c.of().task, d.of().task.index), (TaskId { batch: first, index: 1 }, 2));
+    let expected = [
+        ("open", first, 0),
+        ("open", second, 1),
+        ("append", first, 1),
+        ("append", second, 1),
+        ("append", first, 2),
+    ];
+    assert_eq!(seen(&session, 0), expected);
+    assert_eq!(seen(&session, 0), []);
+}
+
+#[test]
+fn a_batch_that_is_not_kept_is_joined_and_sealed_alike_and_leaves_nothing() {
+    let session = session();
+    let join = || {
+        let (key, strings) = (&spec(), &[&b"7"[..]]);
+        let call =
+            Submission { key, codec: 1, tag: 0, strings, needs: &[], maps: None, stored_bytes: 0 };
+        session.join(call, spec).unwrap()
+    };
+    let batch = join().batch;
+    assert_eq!(join(), TaskId { batch, index: 1 });
+    let events = session.take_submits(Instant(0));
+    assert!(matches!(
+        events[..],
+        [Event::Open { kept: false, .. }, Event::Append { tasks: 2, .. }]
+    ));
+    session.seal_idle_submits(Instant(0) + IDLE);
+    assert_eq!(seen(&session, 0), [("seal", batch, 0)]);
+    assert!(!session.has_submitted(batch) && session.wait_committed(Duration::ZERO).is_ok());
+    // The cluster may end an open batch.
+    let ended = join().batch;
+    session.close_batch(ended);
+    assert_ne!(join().batch, ended);
+}
+
+#[test]
+fn a_batch_that_nobody_joins_is_sealed_and_released_with_its_last_execution() {
+    let session = session();
+    let promise = submit(&session, "one", &[]).unwrap();
+    let batch = promise.of().task.batch;
+    assert_eq!(seen(&session, 5).len(), 2);
+    let idle = session.submits_idle_at().unwrap();
+    assert_eq!(idle, Instant(5) + IDLE);
+    // Somebody joins meanwhile.
+    submit(&session, "one", &[]).unwrap();
+    assert_eq!(seen(&session, 9), [("append", batch, 1)]);
+    session.seal_idle_submits(idle);
+    assert_eq!(seen(&session, 9), []);
+    session.seal_idle_submits(Instant(9) + IDLE);
+    assert_eq!((seen(&session, 10), session.submits_idle_at()), (vec![("seal", batch, 0)], None));
+    drop(promise);
+    assert_eq!(seen(&session, 10), [("release", batch, 0)]);
+    assert!(session.has_submitted(batch), "it is not over");
+    session.submits_end(batch, &End::Complete { rest: None });
+    assert!(!session.has_submitted(batch));
+    // Those that come later open another.
+    let next = submit(&session, "one", &[]).unwrap();
+    assert_ne!(next.of().task.batch, batch);
+}
+
+#[test]
+fn an_outcome_comes_into_the_slot_and_is_found_while_it_is_awaited() {
+    let session = session();
+    let promises: Vec<_> = (0..3).map(|_| submit(&session, "one", &[]).unwrap()).collect();
+    let batch = promises[0].of().task.batch;
+    assert!(Arc::ptr_eq(&session.find(promises[1].of()).unwrap(), &promises[1]));
+    let mut builder = SegmentBuilder::new(1);
+    (0..2u8).for_each(|n| builder.push(DONE, std::iter::once(&[n][..])));
+    let segment = Segment::parse(builder.finish()).unwrap();
+    assert_eq!(session.submits_came(batch, TaskRange::new(1, 3), &segment, Vec::new()), 1);
+    let Some(Settled::Outcome(outcome)) = promises[2].settled() else { panic!() };
+    assert_eq!((outcome.tag, &outcome.bytes[..]), (DONE, &[1][..]));
+    assert!(promises[0].settled().is_none() && promises[1].settled().is_some());
+    // A handle that is read after that is counted, and asks.
+    assert!(matches!(session.find(promises[1].of()), Err(true)));
+    session.let_go_promise(batch);
+}
+
+#[test]
+fn a_hit_is_waited_for_until_it_has_ended_for_the_cluster() {
+    let session = session();
+    let promises: Vec<_> = (0..2).map(|_| submit(&session, "one", &[]).unwrap()).collect();
+    let (batch, first) = (promises[0].of().task.batch, TaskRange::new(0, 1));
+    let mut builder = SegmentBuilder::new(1);
+    builder.push(DONE, std::iter::once(&b"7"[..]));
+    let segment = Segment::parse(builder.finish()).unwrap();
+    session.submits_recalled(batch, first, segment.bytes().clone());
+    assert!(promises[0].settled().is_some() && !session.wait_for_hits(Duration::ZERO));
+    std::thread::scope(|scope| {
+        scope.spawn(|| session.submits_came(batch, first, &segment, Vec::new()));
+        assert!(session.wait_for_hits(Duration::MAX), "the other call is no hit");
+    });
+}
+
+#[test]
+fn who_is_too_far_ahead_waits_until_something_is_committed() {
+    let session = session();
+    let long = vec![0; 1 << 20];
+    let theirs = Arc::clone(&session);
+    let (sent, given) = std::sync::mpsc::channel();
+    let caller = std::thread::spawn(move || {
+        for _ in 0..40 {
+            let promise = submit_with(&theirs, "long", &long, &[]).unwrap();
+            sent.send(promise).unwrap();
+        }
+    });
+    let mut promises = Vec::new();
+    loop {
+        while session.submits.table().waiting == 0 && !caller.is_finished() {
+            std::thread::yield_now();
+        }
+        promises.extend(given.try_iter());
+        let ahead = session.submits.table().ahead_bytes;
+        assert!(ahead <= SUBMIT_BYTES_MAX, "{ahead}");
+        if caller.is_finished() {
+            break;
+        }
+        session.take_submits(Instant(0));
+        // All of its batch that there is.
+        let batch = promises.last().map_or(BatchId([0; 16]), |promise| promise.of().task.batch);
+        session.submits_committed(batch, promises.len() as u32);
+    }
+    caller.join().unwrap();
+    assert_eq!(promises.len() + given.try_iter().count(), 40);
+}
+
+#[test]
+fn with_another_stay_everything_of_the_former_one_ends() {
+    let session = session();
+    let known = submit(&session, "one", &[]).unwrap();
+    session.take_submits(Instant(0));
+    let unseen = submit(&session, "other", &[]).unwrap();
+    session.submits_renamed(SessionId([3; 16]));
+    for promise in [&known, &unseen] {
+        assert!(matches!(promise.settled(), Some(Settled::Ended(End::Expired))), "{promise:?}");
+    }
+    let next = submit(&session, "one", &[]).unwrap();
+    assert_eq!(
+        next.of().task.batch,
+        BatchId::of_session(ClusterId([1; 16]), SessionId([3; 16]), 2)
+    );
+    let seen = seen(&session, 0);
+    assert!(seen.contains(&("append", next.of().task.batch, 1)), "{seen:?}");
+    assert!(
+        !seen.iter().any(|(what, batch, _)| *what == "append" && *batch == unseen.of().task.batch)
+    );
+    session.submits_ended(&End::Closed);
+    assert!(matches!(next.settled(), Some(Settled::Ended(End::Closed))));
+    let untaken = submit(&session, "one", &[]).unwrap_err();
+    assert!(matches!(untaken, End::Closed));
+}
+
+#[test]
+fn a_batch_takes_so_many_calls_and_so_many_are_open() {
+    let session = session();
+    let mut batches = Vec::new();
+    for _ in 0..20_000 {
+        let promise = submit(&session, "one", &[]).unwrap();
+        if batches.last() != Some(&promise.of().task.batch) {
+            batches.push(promise.of().task.batch);
+        }
+    }
+    assert_eq!(batches.len(), 3);
+    for retries in 0..40 {
+        submit(&session, &format!("one, tried {retries} times"), &[]).unwrap();
+    }
+    assert!(session.submits.table().open.len() <= OPEN_MAX);
+}

@@ -1,0 +1,354 @@
+//! Starts a session's thread, with links to a remote cluster or with an embedded cluster.
+
+use std::path::PathBuf;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak, mpsc};
+use std::time::Duration;
+
+use allhands_common::id::{ClusterId, SessionId};
+#[cfg(any(test, feature = "played"))]
+use allhands_common::net::channel::Channel;
+use allhands_common::net::endpoint::Endpoint;
+use allhands_common::net::identity::Identity;
+use allhands_common::net::local;
+use allhands_common::net::place::Place;
+
+pub use allhands_common::net::random::bytes as random_id;
+#[cfg(any(test, feature = "played"))]
+use allhands_common::wire::client::{FromClient, ToClient};
+use allhands_scheduler::client::{BATCHES_MAX, Config, Purpose};
+use allhands_store::open_files;
+use tokio::sync::mpsc::unbounded_channel;
+
+use super::data_plane::DataPlane;
+use super::program::{Executable, SCRIPT, program_name};
+use super::{Beginning, Session, link, run};
+use crate::data::Data;
+use crate::notice::notice;
+use allhands_calls::error::{Error, chain};
+
+/// How long a call waits for a leader before it is given up: longer than any failover, shorter than a
+/// user's own patience.
+pub const PATIENCE: Duration = Duration::from_secs(30);
+
+/// How long the last handle waits for the thread to detach and end its executors.
+const GOODBYE: Duration = Duration::from_secs(3);
+
+/// The same for an interpreter, whose executors run exit handlers.
+const GOODBYE_OF_SCRIPT: Duration = allhands_worker::END_MAX.saturating_add(Duration::from_secs(1));
+
+/// The settings of an embedded cluster.
+#[derive(Debug)]
+pub struct EmbeddedConfig {
+    /// 128 random bits.
+    pub cluster: ClusterId,
+    /// Tasks at once.
+    pub slots: u32,
+    /// The directory of the result cache.
+    pub cache: PathBuf,
+    /// The size limit of the result cache.
+    pub cache_bytes: u64,
+    /// Arguments with which this program becomes an executor: none, or those that make a test binary
+    /// run just the test that enters.
+    pub arguments: Vec<String>,
+}
+
+/// Where the coordinators are.
+#[derive(Debug)]
+pub enum Source {
+    /// At these addresses, for the holder of this identity.
+    Remote { identity: Identity, places: Vec<Place>, job: JobSpec },
+    /// In this process.
+    Embedded(EmbeddedConfig),
+}
+
+/// The name and purpose of a session's job.
+#[derive(Debug)]
+pub struct JobSpec {
+    /// The job's name. Defaults to the program's name.
+    pub name: Option<String>,
+    pub purpose: Purpose,
+}
+
+impl JobSpec {
+    /// A job of its own.
+    pub const ATTACHED: Self = Self { name: None, purpose: Purpose::Own };
+}
+
+/// How long a session may be without a leader.
+#[derive(Debug, Clone, Copy)]
+pub struct Absence {
+    /// How long its calls wait for a leader.
+    pub patience: Duration,
+    /// How long the cluster keeps its calls. `None` selects the default.
+    pub lease: Option<Duration>,
+}
+
+impl Default for Absence {
+    fn default() -> Self {
+        Self { patience: PATIENCE, lease: None }
+    }
+}
+
+/// A session whose thread runs; dropping it ends both.
+#[derive(Debug)]
+pub struct Running {
+    pub session: Arc<Session>,
+    /// The session's blobs.
+    pub data: Data,
+    /// Closed when the thread has ended.
+    ended: Mutex<mpsc::Receiver<()>>,
+}
+
+/// The sessions of this process.
+static KNOWN: Mutex<Vec<Weak<Running>>> = Mutex::new(Vec::new());
+
+fn all_known() -> MutexGuard<'static, Vec<Weak<Running>>> {
+    KNOWN.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Clears the list in the child of a fork, because the sessions belong to the parent.
+pub fn forget_known() {
+    all_known().clear();
+}
+
+/// Whether this process has a session with any cluster.
+pub fn any_known() -> bool {
+    all_known().iter().any(|running| running.strong_count() > 0)
+}
+
+/// This process's session with the cluster `id`. A zero id matches if all sessions are with one cluster.
+pub fn known(id: ClusterId) -> Option<Arc<Running>> {
+    // Collected first: this may drop the last handle of a session, which must not happen under the lock.
+    let all: Vec<Arc<Running>> = all_known().iter().filter_map(Weak::upgrade).collect();
+    if id == ClusterId::default() {
+        // A task does not know its cluster's id. If there is only one cluster, it must be that one.
+        let mut clusters = all.iter().map(|known| known.data.cluster());
+        let first = clusters.next();
+        return all.first().filter(|_| clusters.all(|other| Some(other) == first)).cloned();
+    }
+    all.into_iter().find(|running| running.data.cluster() == id)
+}
+
+/// Starts a session on a thread of its own.
+///
+/// # Errors
+/// The thread, socket, executable or embedded cluster is unavailable. Unreachable coordinators are not an error here: see
+/// [`Session::wait_attached`].
+pub fn start(source: Source, absence: Absence) -> Result<Running, Error> {
+    let session = Arc::new(Session::default());
+    let (begun, begins) = mpsc::sync_channel(1);
+    let (alive, ended) = mpsc::sync_channel(1);
+    let own = Arc::clone(&session);
+    std::thread::Builder::new()
+        .name("allhands-session".into())
+        .spawn(move || {
+            live(own, source, absence, begun);
+            drop(alive);
+        })
+        .map_err(Error::thread)?;
+    match begins.recv() {
+        Ok(begun) => begun.map(|data| Running { session, data, ended: Mutex::new(ended) }),
+        Err(mpsc::RecvError) => Err(Error::thread(std::io::Error::other("it panicked"))),
+    }
+}
+
+impl Running {
+    /// Registers the session, so that [`known`] finds it.
+    pub fn listed(self) -> Arc<Self> {
+        let running = Arc::new(self);
+        let mut known = all_known();
+        known.retain(|other| other.strong_count() > 0);
+        known.push(Arc::downgrade(&running));
+        drop(known);
+        running
+    }
+
+    /// Ends the session, however many handles exist. Waits a limited time for its thread.
+    pub fn end(&self) {
+        let left = self.session.close();
+        if left > 0 {
+            let how = match SCRIPT.get() {
+                Some(_) => "`allhands.wait_all()`",
+                None => {
+                    "`Cluster::wait_all`, or let a job go on without its program with `Cluster::detached`"
+                }
+            };
+            notice(format_args!(
+                "executions that had not ended, and are cancelled: {left}. Wait for them with {how}"
+            ));
+        }
+        if let Some((calls, first)) = self.session.unobserved().first() {
+            notice(format_args!(
+                "calls that have failed and for which nobody waited: {calls}; the first: {first}"
+            ));
+        }
+        // Whether the thread has ended or the wait timed out, nothing is left to do.
+        let ended = self.ended.lock().unwrap_or_else(PoisonError::into_inner);
+        _ = ended.recv_timeout(if SCRIPT.get().is_some() { GOODBYE_OF_SCRIPT } else { GOODBYE });
+        drop(ended);
+        self.data.end();
+    }
+}
+
+impl Drop for Running {
+    fn drop(&mut self) {
+        self.end();
+    }
+}
+
+fn live(
+    session: Arc<Session>,
+    source: Source,
+    absence: Absence,
+    begun: mpsc::SyncSender<Result<Data, Error>>,
+) {
+    open_files::allow(open_files::OF_PROGRAM);
+    let tell = begun.clone();
+    let lived = local::run(async move {
+        match source {
+            Source::Remote { identity, places, job } => {
+                remote(session, identity, places, job, absence, &begun).await;
+            }
+            Source::Embedded(config) => embedded(session, config, absence, &begun).await,
+        }
+    });
+    if let Err(error) = lived {
+        // If the session had already started, the receiver is gone.
+        _ = tell.try_send(Err(Error::thread(error)));
+    }
+}
+
+async fn remote(
+    session: Arc<Session>,
+    identity: Identity,
+    places: Vec<Place>,
+    job: JobSpec,
+    absence: Absence,
+    begun: &mpsc::SyncSender<Result<Data, Error>>,
+) {
+    let prepared =
+        config(identity.own().cluster, job, absence, Executable::hashed()).and_then(|prepared| {
+            let data_plane = DataPlane::new(Arc::clone(&session), identity.clone(), places.clone());
+            let data = Data::remote(data_plane);
+            let bound = Endpoint::bind_to_dial(identity, &places);
+            Ok((prepared, data, bound.map_err(|error| Error::socket(chain(&error)))?))
+        });
+    let ((config, executable), data, endpoint) = match prepared {
+        Ok(prepared) => prepared,
+        Err(error) => {
+            _ = begun.send(Err(error));
+            return;
+        }
+    };
+    session.purpose.get_or_init(|| config.purpose);
+    let (events, links) = unbounded_channel();
+    let peers = places.len();
+    let dialled = link::Links::begin(endpoint.clone(), places, events);
+    session.begin_submits(config.cluster, config.session);
+    _ = begun.send(Ok(data.clone()));
+    run(session, Beginning { config, executable, data, peers, links }).await;
+    dialled.end().await;
+    _ = tokio::time::timeout(Duration::from_millis(500), endpoint.close("the client is done"))
+        .await;
+}
+
+#[cfg(feature = "embedded")]
+async fn embedded(
+    session: Arc<Session>,
+    embedded: EmbeddedConfig,
+    absence: Absence,
+    begun: &mpsc::SyncSender<Result<Data, Error>>,
+) {
+    let prepared = config(embedded.cluster, JobSpec::ATTACHED, absence, Executable::named())
+        .and_then(|prepared| Ok((prepared, super::embedded::start(embedded)?)));
+    let ((config, executable), (cluster, client, why)) = match prepared {
+        Ok(prepared) => prepared,
+        Err(error) => {
+            _ = begun.send(Err(error));
+            return;
+        }
+    };
+    let data = Data::local(config.cluster, cluster.blobs());
+    session.lookup.get_or_init(|| cluster.lookup());
+    session.begin_submits(config.cluster, config.session);
+    _ = begun.send(Ok(data.clone()));
+    beside(session, config, executable, data, client, why).await;
+    cluster.end().await;
+}
+
+/// Runs the session against a coordinator on this thread. The coordinator sets `why` before it ends unexpectedly.
+#[cfg(any(feature = "embedded", test, feature = "played"))]
+async fn beside(
+    session: Arc<Session>,
+    config: Config,
+    executable: Executable,
+    data: Data,
+    client: link::ClientChannel,
+    why: std::rc::Rc<std::cell::OnceCell<String>>,
+) {
+    let (events, links) = unbounded_channel();
+    tokio::task::spawn_local(async move {
+        if let Some(link_ended) =
+            link::serve(allhands_scheduler::client::Peer(0), client, &events).await
+        {
+            let cause = why.get().cloned().unwrap_or(link_ended);
+            _ = events.send(link::LinkEvent::Lost { cause });
+        }
+    });
+    run(session, Beginning { config, executable, data, peers: 1, links }).await;
+}
+
+/// Starts a session against a coordinator that a test plays.
+#[cfg(any(test, feature = "played"))]
+#[expect(clippy::unwrap_used, reason = "a test that cannot set up its session fails")]
+pub fn start_beside<F: Future<Output = ()> + 'static>(
+    coordinator: impl FnOnce(Channel<ToClient, FromClient>) -> F + Send + 'static,
+) -> Running {
+    use super::data::NoWorker;
+
+    let session = Arc::new(Session::default());
+    let (alive, ended) = mpsc::sync_channel(1);
+    let own = Arc::clone(&session);
+    // Handles find their cluster by its id: no two tests have the same.
+    let cluster = ClusterId(random_id().unwrap());
+    std::thread::spawn(move || {
+        local::run(async move {
+            let (client, theirs) = Channel::pair();
+            tokio::task::spawn_local(coordinator(theirs));
+            let executable = Executable::hashed();
+            let (config, executable) =
+                config(cluster, JobSpec::ATTACHED, Absence::default(), executable).unwrap();
+            let data = Data::local(cluster, NoWorker);
+            beside(own, config, executable, data, client, Default::default()).await;
+        })
+        .unwrap();
+        drop(alive);
+    });
+    Running { session, data: Data::local(cluster, NoWorker), ended: Mutex::new(ended) }
+}
+
+#[cfg(not(feature = "embedded"))]
+async fn embedded(
+    _session: Arc<Session>,
+    _embedded: EmbeddedConfig,
+    _absence: Absence,
+    begun: &mpsc::SyncSender<Result<Data, Error>>,
+) {
+    _ = begun.send(Err(Error::no_embedded()));
+}
+
+pub(super) fn config(
+    cluster: ClusterId,
+    job: JobSpec,
+    absence: Absence,
+    executable: std::io::Result<Executable>,
+) -> Result<(Config, Executable), Error> {
+    let executable = executable.map_err(Error::executable)?;
+    let session = SessionId(random_id().map_err(Error::thread)?);
+    let program = executable.program.clone();
+    let JobSpec { name, purpose } = job;
+    let (name, batches_max) = (name.unwrap_or_else(program_name), BATCHES_MAX);
+    let Absence { patience, lease } = absence;
+    let config = Config { cluster, session, program, name, purpose, patience, lease, batches_max };
+    Ok((config, executable))
+}
