@@ -21,36 +21,27 @@ T = TypeVar("T")
 TURN_SECONDS = 0.02
 
 
+def is_in_loop() -> bool:
+    import asyncio
+
+    with suppress(RuntimeError):
+        return bool(asyncio.get_running_loop())
+    return False
+
+
 def run(coroutine: Coroutine[Any, Any, T]) -> T:
     import asyncio
 
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        pass
-    else:
-        # A notebook has a loop on its own thread.
-        with futures.ThreadPoolExecutor(1) as thread:
-            return thread.submit(asyncio.run, coroutine).result()
-    return asyncio.run(coroutine)
+    if not is_in_loop():
+        return asyncio.run(coroutine)
+    # A notebook has a loop on its own thread.
+    with futures.ThreadPoolExecutor(1) as thread:
+        return thread.submit(asyncio.run, coroutine).result()
 
 
 def result(value: Any) -> Any:
     """The result of a call that has returned `value`, which may be a coroutine."""
     return run(value) if type(value) is CoroutineType else value
-
-
-def unless_in_loop(value: T) -> T:
-    """Like `result`, but a caller that can await a coroutine gets that."""
-    if type(value) is not CoroutineType:
-        return value
-    import asyncio
-
-    with suppress(RuntimeError):
-        asyncio.get_running_loop()
-        return value
-    outcome: T = result(value)
-    return outcome
 
 
 async def ended(execution: _native.Execution) -> None:

@@ -33,15 +33,15 @@ class Entry:
     def __init__(self, function: _native.Function, name: str, key: str) -> None:
         self._results, self._name, self._key = results_of(function), name, key
         self._id = f"{name} {key}"
-        #: Whether a caller of this call computes it, so that it must not wait for the result.
-        self._is_nested = self._id in _nesting.computing.get()
+        #: As when a caller of this call computes it.
+        self.must_not_wait = self._id in _nesting.computing.get()
         self._turn: Future[None] | None = None
         self._reserving: _native.Execution | None = None
         self._uploads = {} if _session.in_task() else _session.session().uploads()
 
     def take_turn(self) -> Future[None] | None:
         """None if no other thread has the same call. Else what to wait for before a new try."""
-        if self._is_nested:
+        if self.must_not_wait:
             return None
         own: Future[None] = Future()
         own.set_running_or_notify_cancel()
@@ -50,7 +50,7 @@ class Entry:
         return None if turn is own else turn
 
     def ask(self, step: Literal["find", "reserve"]) -> _native.Execution:
-        if self._is_nested or step == "find" or (self._results, self._key) in self._uploads:
+        if self.must_not_wait or step == "find" or (self._results, self._key) in self._uploads:
             return self._results.ask(_options(), "find", self._key)
         self._reserving = self._results.ask(_options(), step, self._key)
         return self._reserving

@@ -13,6 +13,7 @@ from typing import Any, Generic, NamedTuple, ParamSpec, TypeAlias, TypeVar, over
 from allhands import _cache, _coroutines, _native, _session
 from allhands._entry import Entry
 from allhands._errors import ClusterError
+from allhands._pending import Pending, PendingPair
 from allhands._units import seconds, size_in_bytes
 from allhands._wrapper import Wrapper, names_of
 
@@ -111,6 +112,14 @@ class NotMemorizedResult(MemorizedResult[T]):
         vars(self).update(state)
 
 
+class _PendingResult(Pending, MemorizedResult[Any]):
+    def get(self) -> Any:
+        return self.value.get()
+
+    def clear(self) -> None:
+        self.value.clear()
+
+
 class _Result(NamedTuple):
     value: Any
     metadata: dict[str, Any]
@@ -149,17 +158,22 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
         return f"{type(self).__name__}(func={self.func}, location={self._namespace})"
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> T:
-        value: T = self._get(args, kwargs, lambda result: result.value)
+        get: Any = self._get_async if inspect.iscoroutinefunction(self.func) else self._get
+        value: T = get(args, kwargs, take=lambda result: result.value)
         return value
 
     def call(self, /, *args: P.args, **kwargs: P.kwargs) -> tuple[T, dict[str, Any]]:
         """Compute the result anew, and cache it; with its metadata."""
-        both: tuple[T, dict[str, Any]] = self._get(args, kwargs, lambda one: one[:2], refresh=True)
-        return _coroutines.unless_in_loop(both)
+        both: tuple[T, dict[str, Any]] = self._get_or_defer(
+            PendingPair, args, kwargs, take=lambda result: result[:2], refresh=True
+        )
+        return both
 
     def call_and_shelve(self, /, *args: P.args, **kwargs: P.kwargs) -> MemorizedResult[T]:
-        reference: MemorizedResult[T] = self._get(args, kwargs, _Result.shelved)
-        return _coroutines.unless_in_loop(reference)
+        reference: MemorizedResult[T] = self._get_or_defer(
+            _PendingResult, args, kwargs, take=_Result.shelved
+        )
+        return reference
 
     def check_call_in_cache(self, /, *args: P.args, **kwargs: P.kwargs) -> bool:
         call = self._call(args, kwargs)
@@ -175,23 +189,31 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
             return None
         return _Call(self, str(self._namespace), args, kwargs)
 
+    def _get_or_defer(self, kind: type[Pending], args: Any, kwargs: Any, **how: Any) -> Any:
+        if inspect.iscoroutinefunction(self.func) and _coroutines.is_in_loop():
+            ways = (functools.partial(get, **how) for get in (self._get_async, self._get))
+            return kind(*ways, args, kwargs)
+        return self._get(args, kwargs, **how)
+
     def _get(
         self, args: Any, kwargs: Any, take: Callable[[_Result], Any], refresh: bool = False
     ) -> Any:
-        if inspect.iscoroutinefunction(self.func):
-            return self._get_async(args, kwargs, take, refresh)
+        is_async = inspect.iscoroutinefunction(self.func)
+        finish: Callable[[Any], Any] = _coroutines.run if is_async else lambda value: value
         if (call := self._call(args, kwargs)) is None:
-            return take(_Result(self.func(*args, **kwargs), {}))
+            return take(_Result(finish(self.func(*args, **kwargs)), {}))
         with closing(call.entry) as entry:
+            # The equal call may be a coroutine of the loop that this one blocks.
+            entry.must_not_wait |= is_async and _coroutines.is_in_loop()
             while other := entry.take_turn():
                 other.result()
             if not refresh and (result := call.cached(entry.ask("reserve"))):
                 return take(result)
             with entry.computing():
-                return take(call.store(time.perf_counter(), self.func(*args, **kwargs)))
+                return take(call.store(time.perf_counter(), finish(self.func(*args, **kwargs))))
 
     async def _get_async(
-        self, args: Any, kwargs: Any, take: Callable[[_Result], Any], refresh: bool
+        self, args: Any, kwargs: Any, take: Callable[[_Result], Any], refresh: bool = False
     ) -> Any:
         import asyncio
 

@@ -3,6 +3,7 @@
 import asyncio
 import functools
 import os
+import pickle
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -248,3 +249,46 @@ def test_a_result_moves_from_its_released_key(memory):
     old = Entry(cached._caching.function(memory.location), "run", key.released)
     assert old.store(("released", {"time": 0, "duration": 0}, b""), 0)
     assert [cached(until), cached(until), old.find()] == ["released", "released", None]
+
+
+def test_a_coroutine_is_refreshed_and_shelved_in_a_loop_without_await(memory):
+    @memory.cache
+    async def draw(items):
+        return len(items), uuid4()
+
+    async def main():
+        items = []
+        shelved = draw.call_and_shelve(items)
+        items.append(1)
+        assert isinstance(shelved, allhands.MemorizedResult)
+        assert pickle.loads(pickle.dumps(shelved)).get() == shelved.get() == await draw([])
+        value, metadata = draw.call([])
+        assert (value, "duration" in metadata) == (await draw([]), True)
+        draw.call([])
+        assert value != await draw([]) != draw.call([])[0]
+
+    asyncio.run(main())
+
+
+def test_an_awaited_refresh_runs_in_the_loop_of_its_caller(memory):
+    @memory.cache(ignore=["gate"])
+    async def passed(n, gate):
+        return await gate + n
+
+    async def main():
+        gate = asyncio.get_running_loop().create_future()
+        first = asyncio.create_task(passed.call(1, gate))
+        others = asyncio.gather(passed.call_and_shelve(2, gate), passed.call(3, gate))
+        await asyncio.sleep(0)
+        # The equal call cannot go on while this one blocks the loop.
+        assert passed.call(1, Ready())[0] == 1
+        gate.set_result(10)
+        shelved, (value, _) = await others
+        assert ((await first)[0], shelved.get(), value) == (11, 12, 13)
+        assert type(await passed.call(4, gate)) is tuple
+
+    class Ready:
+        def __await__(self):
+            return asyncio.sleep(0, 0).__await__()
+
+    asyncio.run(main())

@@ -1,0 +1,79 @@
+"""A call in an event loop that may be awaited, as in joblib, or not, as in release 0.1.0."""
+
+import operator
+import pickle
+import sys
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import suppress
+from functools import cached_property
+from typing import Any
+
+from allhands._pickling import dumps
+
+
+class Pending(Coroutine[Any, Any, Any]):
+    """A coroutine that also stands for its result.
+
+    Unless it is awaited, it blocks the loop when it is first used, or dropped. To compute earlier
+    would hang a function that needs the loop.
+    """
+
+    def __init__(
+        self, awaiting: Callable[..., Any], blocking: Callable[..., Any], *arguments: Any
+    ) -> None:
+        self._awaiting, self._blocking, self._arguments = awaiting, blocking, arguments
+        self._is_begun = False
+        self._values: list[Any] = []
+        self._pickled = _pickled(arguments)
+
+    @cached_property
+    def _coroutine(self) -> Any:
+        self._is_begun, self._pickled = True, None
+        return self._awaiting(*self._arguments)
+
+    @property
+    def value(self) -> Any:
+        if not self._values:
+            self._is_begun = True
+            # The program may have changed the arguments since the call.
+            if self._pickled and self._pickled != _pickled(self._arguments):
+                self._arguments = pickle.loads(self._pickled)
+            self._values.append(self._blocking(*self._arguments))
+            self._arguments, self._pickled = (), None
+        return self._values[0]
+
+    def __await__(self) -> Generator[Any, Any, Any]:
+        return (yield from self._coroutine.__await__())
+
+    def send(self, value: Any, /) -> Any:
+        return self._coroutine.send(value)
+
+    def throw(self, *error: Any) -> Any:
+        return self._coroutine.throw(*error)
+
+    def close(self) -> None:
+        self._coroutine.close()
+
+    def __del__(self) -> None:
+        if not self._is_begun and not sys.is_finalizing():
+            _ = self.value
+
+    def __reduce__(self) -> Any:
+        return operator.getitem, ([self.value], 0)
+
+    def __repr__(self) -> str:
+        return repr(vars(self).get("_coroutine") or self.value)
+
+
+class PendingPair(Pending):
+    def __getitem__(self, index: Any) -> Any:
+        return self.value[index]
+
+    def __len__(self) -> int:
+        return 2
+
+
+def _pickled(value: object) -> bytes | None:
+    with suppress(Exception):
+        return dumps(value)
+    return None
