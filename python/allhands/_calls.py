@@ -2,12 +2,15 @@
 
 import functools
 import hashlib
+import marshal
 import math
 import pickle
 import struct
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from types import BuiltinFunctionType, FunctionType, ModuleType
+from dataclasses import dataclass
+from importlib import import_module
+from types import BuiltinFunctionType, FunctionType
 from typing import Any, NamedTuple, TypeAlias, overload
 
 import cloudpickle
@@ -117,16 +120,18 @@ class Caller:
         retry_when: object = None,
         is_initializer: bool = False,
     ) -> "Packed":
-        setup, whole = self._look_around(), (call, retry_when, _nesting.ancestry())
+        setup, ancestry = self._look_around(), _nesting.ancestry()
         try:
             function, args, kwargs = call
             if (
-                not (kwargs or retry_when)
+                not (kwargs or retry_when or ancestry)
                 and PLAIN.issuperset(map(type, args))
-                and _is_named(function)
+                and (place := _place_of(function))
             ):
-                return Packed((pickle.dumps(whole), [], []), setup)
-            parcel = self._sender.pack(whole, inline_bytes_max, is_initializer)
+                return Packed((marshal.dumps((*place, *args), 2), [], []), setup)
+            parcel = self._sender.pack(
+                (call, retry_when, ancestry), inline_bytes_max, is_initializer
+            )
         except Exception as error:
             raise unpicklable(f"the task to send it to the workers, a call of {name}", error)  # noqa: B904
         # To pickle it may have imported modules.
@@ -166,26 +171,42 @@ class Setup(NamedTuple):
     parcels: list[Parcel]
 
 
-class Packed(NamedTuple):
+@dataclass(slots=True)
+class Packed:
     """A call, with the surroundings at its time."""
 
     parcel: Parcel
     setup: Setup
 
 
-def _is_named(function: Any) -> bool:
-    """Whether `pickle` and `Sender` alike send nothing but its name."""
-    if type(function) is BuiltinFunctionType:
-        return type(function.__self__) is ModuleType
+def _place_of(function: Any) -> tuple[str, str] | None:
+    """The module and name of a function, if `Sender` would send nothing else of it."""
+    if type(function) is not BuiltinFunctionType and (
+        type(function) is not FunctionType
+        or _script.namespace(function.__module__) is not None
+        or cloudpickle.list_registry_pickle_by_value()
+    ):
+        return None
+    module, name = function.__module__, function.__qualname__
+    return (module, name) if getattr(sys.modules.get(module), name, None) is function else None
+
+
+def unpack_call(parcel: Parcel) -> tuple[Call, Any, _nesting.Ancestry | None]:
+    """The call, when it is tried again, and its callers."""
+    if parcel[0].startswith(pickle.PROTO):
+        whole: tuple[Call, Any, Any] = unpack(parcel)
+        return whole
+    # A pickle would ask the import system for the function, on both sides.
+    module, name, *args = marshal.loads(parcel[0])
     return (
-        type(function) is FunctionType
-        and _script.namespace(function.__module__) is None
-        and getattr(sys.modules.get(function.__module__), function.__qualname__, None) is function
-        and not cloudpickle.list_registry_pickle_by_value()
+        (getattr(sys.modules.get(module) or import_module(module), name), (*args,), {}),
+        None,
+        None,
     )
 
 
-class Outcome(NamedTuple):
+@dataclass(slots=True)
+class Outcome:
     value: Any = None
     error: BaseException | None = None
     #: How long the function ran, and how long its result is.

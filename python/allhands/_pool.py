@@ -9,6 +9,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Sequence
 from concurrent import futures
+from concurrent.futures._base import FINISHED
 from typing import Any
 
 from allhands import _native, _session
@@ -34,6 +35,8 @@ class Future(futures.Future[Any]):
         self._work: _Work = None
 
     def result(self, timeout: float | None = None) -> Any:
+        if self._state == FINISHED and self._exception is None:
+            return self._result
         begun = time.monotonic()
         outcome = self._pool.attend(self, timeout)
         if outcome is not None and outcome.error is None:
@@ -46,9 +49,8 @@ class Pool:
         self.caller = caller
         is_capped = running_max is not None and _session.may_exceed(running_max)
         self._running_max = running_max if is_capped else None
-        self._ahead = AHEAD_MIN
         self._in_task = _session.in_task()
-        self._slots = _session.slots()
+        self._resize(_session.slots(), AHEAD_MIN)
         self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)
         self._watch = _native.Watch()
@@ -76,7 +78,7 @@ class Pool:
         except Exception as error:
             work = error
         with self._lock:
-            if not self._queued and len(self._running) < self._limit():
+            if not self._queued and len(self._running) < self._limit:
                 # The future is made while the call travels.
                 work = self._begin(name, work)
             future = Future(self, next(self._numbers), name)
@@ -131,7 +133,7 @@ class Pool:
         return outcome
 
     def _send(self) -> None:
-        while self._queued and len(self._running) < self._limit():
+        while self._queued and len(self._running) < self._limit:
             future = self._queued.popleft()
             if not future.set_running_or_notify_cancel():
                 self._open -= 1
@@ -151,9 +153,10 @@ class Pool:
         except Exception as error:
             return error
 
-    def _limit(self) -> int:
-        useful = max(self._slots, 1) * self._ahead
-        return min(useful, self._running_max or useful)
+    def _resize(self, slots: int, ahead: int) -> None:
+        useful = max(slots, 1) * ahead
+        self._slots, self._ahead = slots, ahead
+        self._limit = min(useful, self._running_max or useful)
 
     def _collect(self) -> None:
         while True:
@@ -164,7 +167,7 @@ class Pool:
                     return
                 if self._queued:
                     # Workers may have joined.
-                    self._slots = _session.slots_now() or self._slots
+                    self._resize(_session.slots_now() or self._slots, self._ahead)
                     self._send()
 
     def _step(self, timeout: float | None) -> bool:
@@ -183,13 +186,13 @@ class Pool:
         return bool(numbers)
 
     def _complete(self, future: Future, outcome: Outcome) -> None:
-        value, error, seconds, _ = outcome
+        error, seconds = outcome.error, outcome.seconds
         future._work = None
         if isinstance(error, InitializerError):
             self.broken = error
         try:
             if error is None:
-                future.set_result(value)
+                future.set_result(outcome.value)
             else:
                 future.set_exception(error)
         finally:
@@ -197,8 +200,8 @@ class Pool:
                 del self._running[future._number]
                 self._open -= 1
                 if seconds and self._queued:
-                    self._ahead = max(
-                        AHEAD_MIN, min(int(AHEAD_SECONDS / seconds), self._ahead + 1, AHEAD_MAX)
-                    )
+                    ahead = min(int(AHEAD_SECONDS / seconds), self._ahead + 1, AHEAD_MAX)
+                    if ahead != self._ahead:
+                        self._resize(self._slots, max(AHEAD_MIN, ahead))
                 self._send()
                 self._changed.notify_all()

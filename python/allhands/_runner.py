@@ -25,7 +25,7 @@ from allhands import (
     _session,
 )
 from allhands._arrays import Arrays
-from allhands._calls import SECONDS, name_of
+from allhands._calls import SECONDS, name_of, unpack_call
 from allhands._context import Adopter
 from allhands._errors import ClusterError, InitializerError
 from allhands._futures import TASKS_MAX
@@ -109,7 +109,8 @@ class _Runner:
     def _begin(self, ancestry: _nesting.Ancestry | None) -> None:
         depth, computing = ancestry or (0, ())
         _nesting.thread.depth = depth + 1
-        _nesting.computing.set(computing)
+        if computing != _nesting.computing.get():
+            _nesting.computing.set(computing)
         self._tasks_left -= depth == 0
         if self._tasks_left == 0:
             _native.retire()
@@ -138,7 +139,7 @@ _OLD_WORKER = (
 def _load(call: Parcel) -> Any:
     _session.thread.is_loading, _nesting.thread.depth = True, 1
     try:
-        return unpack(call)
+        return unpack_call(call)
     except ModuleNotFoundError as error:
         error.add_note(
             f"A call needs it on {os.uname().nodename}: install it for {sys.executable} there, or "
