@@ -6,6 +6,7 @@ import multiprocessing
 import os
 import pickle
 import posix
+import re
 import sys
 import tempfile
 import time
@@ -13,7 +14,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import NamedTuple, TypeAlias
 
-from allhands import _launcher, _native, _output, _plugin
+from allhands import _folders, _launcher, _native, _output, _plugin
 from allhands._importer import Importer
 from allhands._pickling import Parcel
 from allhands._sources import Sources
@@ -25,6 +26,13 @@ REPEATED_BYTES_MAX = 2 << 10
 _PROBE_LEVEL = -7
 
 _TRACKER = "multiprocessing.resource_tracker"
+
+#: The variables that a worker on a cluster keeps its own of.
+_OF_MACHINE = re.compile(
+    rb"(ALLHANDS|LD|XDG)_.*|.*_VISIBLE_DEVICES|(PYTHON)?(PATH|HOME)|TMPDIR|USER|HOSTNAME|PWD"
+)
+
+_AT_IMPORT = dict(posix.environ)
 
 #: None is a variable that was removed.
 Variables: TypeAlias = dict[bytes, bytes | None]
@@ -38,8 +46,6 @@ class Local(NamedTuple):
     authkey: bytes
     #: The pipe to multiprocessing's resource tracker, if the program has one.
     tracker: str
-    #: The variables that have changed since the session began.
-    variables: Variables
 
 
 class Context(NamedTuple):
@@ -49,6 +55,10 @@ class Context(NamedTuple):
     slots: int
     levels: dict[str, int]
     folder: str
+    #: Those that the program has changed.
+    variables: Variables
+    #: Of the program's `Memory` objects, on a cluster.
+    places: dict[str, _folders.Place]
     local: Local | None
     #: The pickle of the program's modules, or its digest if the parcel has it as an array.
     sources: bytes
@@ -69,42 +79,42 @@ class Observer:
         self._env, self._is_embedded = dict(env), is_embedded
         self._sources = Sources(travel=not is_embedded)
         self._packed: tuple[bytes, list[_native.Array]] | None = None
-        self._first_variables = dict(posix.environ)
+        self._first_variables = dict(posix.environ) if is_embedded else _inherited_variables()
         self._seen: tuple[object, ...] = ()
-        self._variables = posix.environ if is_embedded else {}
         self._last: Surroundings | None = None
 
     def look(self) -> Surroundings:
         """This runs for each call."""
         folder = _native.directory()
         tracker = _tracker_pipe() if _TRACKER in sys.modules else ""
-        now = folder, _native.slots(), tracker, _plugin.imports, len(sys.modules)
+        places = {} if self._is_embedded else _folders.places(folder)
+        now = folder, places, _native.slots(), tracker, _plugin.imports, len(sys.modules)
         if (
             self._last is None
-            or (now, sys.path, sys.argv, self._variables) != self._seen
+            or (now, sys.path, sys.argv, posix.environ) != self._seen
             or _PROBE_LEVEL not in getattr(logging.root, "_cache", ())
             or self._sources.is_stale()
         ):
-            self._seen = now, list(sys.path), list(sys.argv), dict(self._variables)
+            self._seen = now, list(sys.path), list(sys.argv), dict(posix.environ)
             logging.root.isEnabledFor(_PROBE_LEVEL)
-            self._last = self._make(folder)
+            self._last = self._make(folder, places)
         return self._last
 
-    def _make(self, folder: str) -> Surroundings:
+    def _make(self, folder: str, places: dict[str, _folders.Place]) -> Surroundings:
         if self._sources.update() or self._packed is None:
             self._packed = self._pack(pickle.dumps(self._sources.files))
         sources, arrays = self._packed
         env = self._env | {"ALLHANDS_PYTHON_CODE": str(self._sources.generation)}
-        local, at_start = None, {}
+        local, variables = None, self._changed_variables()
+        later = {name: one for name, one in variables.items() if os.fsdecode(name) not in env}
         if self._is_embedded:
-            variables = self._changed_variables()
-            at_start = _read_at_start(variables)
             authkey = bytes(multiprocessing.current_process().authkey)
-            later = {name: one for name, one in variables.items() if os.fsdecode(name) not in env}
-            local = Local(sys.path, authkey, _tracker_pipe(), later)
+            local = Local(sys.path, authkey, _tracker_pipe())
         names = _launcher.name(), list(map(str, sys.argv)), _output.run
-        context = Context(*names, _native.slots(), _output.levels(), folder, local, sources)
-        return Surroundings((pickle.dumps(context), arrays, []), env, at_start)
+        context = Context(
+            *names, _native.slots(), _output.levels(), folder, later, places, local, sources
+        )
+        return Surroundings((pickle.dumps(context), arrays, []), env, _read_at_start(variables))
 
     def _pack(self, files: bytes) -> tuple[bytes, list[_native.Array]]:
         if len(files) <= REPEATED_BYTES_MAX:
@@ -120,7 +130,20 @@ class Observer:
 
     def _changed_variables(self) -> Variables:
         first, now = self._first_variables, dict(posix.environ)
-        return {name: now.get(name) for name in first | now if first.get(name) != now.get(name)}
+        return {
+            name: now.get(name)
+            for name in first | now
+            if first.get(name) != now.get(name)
+            if self._is_embedded or not _OF_MACHINE.fullmatch(name)
+        }
+
+
+def _inherited_variables() -> dict[bytes, bytes]:
+    """Those that this process began with."""
+    with suppress(OSError, ValueError), open("/proc/self/environ", "rb") as file:
+        # To set the title of the process overwrites them.
+        return dict(one.split(b"=", 1) for one in file.read().split(b"\0")[:-1])
+    return _AT_IMPORT
 
 
 def _tracker_pipe() -> str:
@@ -152,7 +175,7 @@ class Adopter:
 
     def __init__(self) -> None:
         self._importer = Importer()
-        self._last = Context("", [], "", 0, {"root": logging.WARNING}, "", None, b"")
+        self._last = Context("", [], "", 0, {"root": logging.WARNING}, "", {}, {}, None, b"")
         #: The values that the program's changes have replaced.
         self._replaced: Variables = {}
 
@@ -171,14 +194,14 @@ class Adopter:
             with suppress(OSError):
                 os.chdir(context.folder)
         if context.local is not None:
-            before = last.local or Local(list(sys.path), b"", "", {})
+            before = last.local or Local(list(sys.path), b"", "")
             if context.local.path != before.path:
                 own = [one for one in sys.path if one not in (*before.path, *context.local.path)]
                 sys.path[:] = context.local.path + own
             multiprocessing.current_process().authkey = context.local.authkey
             if context.local.tracker != before.tracker:
                 _use_tracker(context.local.tracker)
-            self._set_variables(before.variables, context.local.variables)
+        self._set_variables(last.variables, context.variables)
         if context.sources != last.sources:
             files = parcel[1][0].map(False) if parcel[1] else context.sources
             self._importer.update(pickle.loads(files))

@@ -6,11 +6,11 @@ import logging
 import os
 import time
 from collections.abc import Callable, Iterable
-from contextlib import closing
+from contextlib import closing, suppress
 from datetime import timedelta
 from typing import Any, Generic, NamedTuple, ParamSpec, TypeAlias, TypeVar, overload
 
-from allhands import _cache, _coroutines, _native, _session
+from allhands import _cache, _coroutines, _folders, _native, _session
 from allhands._entry import Entry
 from allhands._errors import ClusterError
 from allhands._pending import Pending, PendingPair
@@ -38,16 +38,30 @@ class _Namespace(NamedTuple):
     is_place: bool
 
     def __str__(self) -> str:
-        if not self.is_place or os.path.isabs(self.name):
-            return os.path.normpath(self.name)
-        path = os.path.join(_session.directory(), os.path.expanduser(self.name))
-        return os.fsencode(os.path.normpath(path)).decode(errors="backslashreplace")
+        """Its symbolic links are not resolved, as in release 0.1.0."""
+        return _folders.as_namespace(self._path()) if self.is_place else os.path.normpath(self.name)
+
+    def place(self) -> _folders.Place:
+        if not self.is_place:
+            return _folders.Place(str(self))
+        path, context = self._path(), _session.entered
+        if context is None or context.local is not None:
+            return _folders.place_of(path, may_make=True)
+        return context.places.get(path) or _folders.place_of(path, may_make=False)
+
+    def _path(self) -> str:
+        return _folders.path_of(self.name, "" if os.path.isabs(self.name) else _session.directory())
 
 
-def _namespace(location: Location | _Namespace) -> _Namespace | None:
-    if location is None or isinstance(location, _Namespace):
-        return location
-    return _Namespace(os.fspath(location), True)
+def _namespace(owner: object, location: Location | _Namespace) -> _Namespace | None:
+    if location is not None and not isinstance(location, _Namespace):
+        location = _Namespace(os.fspath(location), True)
+        # Programs remove the folder, also if nothing was cached.
+        with suppress(OSError):
+            location.place()
+    if location is not None and location.is_place:
+        _folders.note(owner, location.name)
+    return location
 
 
 class MemorizedResult(Generic[T]):
@@ -151,7 +165,7 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
             ignore, cache_validation_callback = backend, ignore
         self.ignore, self.mmap_mode, self._verbose = ignore or [], mmap_mode, verbose
         self.cache_validation_callback = cache_validation_callback
-        self._namespace = _namespace(location)
+        self._namespace = _namespace(self, location)
         self._caching = _cache.Caching("memory", func, names_of(func, "ignore", self.ignore))
 
     def __repr__(self) -> str:
@@ -182,12 +196,12 @@ class MemorizedFunc(Wrapper, Generic[P, T]):
     def clear(self, warn: bool = True) -> None:
         """Remove the results of all versions of this function."""
         if self._namespace is not None:
-            _reduce(str(self._namespace), self._caching.name, 0)
+            _reduce(self._namespace, self._caching.name, 0)
 
     def _call(self, args: Any, kwargs: Any) -> "_Call | None":
         if self._namespace is None or not _cache.is_usable():
             return None
-        return _Call(self, str(self._namespace), args, kwargs)
+        return _Call(self, self._namespace, args, kwargs)
 
     def _get_or_defer(self, kind: type[Pending], args: Any, kwargs: Any, **how: Any) -> Any:
         if inspect.iscoroutinefunction(self.func) and _coroutines.is_in_loop():
@@ -240,14 +254,20 @@ class NotMemorizedFunc(MemorizedFunc[P, T]):
 class _Call:
     """One call of a cached function. The cache has its value, its metadata and an unused field."""
 
-    def __init__(self, of: MemorizedFunc[..., Any], namespace: str, args: Any, kwargs: Any) -> None:
+    def __init__(
+        self, of: MemorizedFunc[..., Any], location: _Namespace, args: Any, kwargs: Any
+    ) -> None:
         caching, self._is_good = of._caching, of.cache_validation_callback
         self._key = caching.key(of.func, args, kwargs)
-        self._entry_of = functools.partial(Entry, caching.function(namespace), caching.name)
-        self.entry = self._entry_of(self._key.digest)
-        self._reference: MemorizedResult[Any] = MemorizedResult(
-            caching, namespace, self._key.digest
-        )
+        namespace, mark = location.place()
+        key = self._key.digest + mark
+        self.entry = Entry(caching.function(namespace), caching.name, key)
+        self._reference: MemorizedResult[Any] = MemorizedResult(caching, namespace, key)
+        self._earlier = [
+            Entry(caching.function(str(location)), caching.name, other)
+            for other in (self._key.digest, self._key.released)
+            if other is not None and (str(location), other) != (namespace, key)
+        ]
         self._arguments = caching.counted(of.func, args, kwargs) if self._is_good else {}
         if of._verbose >= 20:
             logging.getLogger("allhands").info("Querying %r", self._reference)
@@ -269,22 +289,21 @@ class _Call:
 
     def _released(self) -> tuple[Any] | None:
         """The result that release 0.1.0 has under another key. It moves to this one."""
-        if self._key.released is None:
-            return None
-        old = self._entry_of(self._key.released)
-        found = old.read(old.find())
-        if found and self.entry.store(found[0], found[0][1]["duration"]) and not _session.in_task():
-            old.forget()
-        return found
+        for old in self._earlier:
+            if found := old.read(old.find()):
+                if self.entry.store(found[0], found[0][1]["duration"]) and not _session.in_task():
+                    old.forget()
+                return found
+        return None
 
 
 class Memory:
     """Takes the place of `joblib.Memory`.
 
-    The results are in the cluster's cache, under the absolute path of `location`. No folder is
-    made. `None` turns caching off. `namespace` replaces the path with a name, for results that
-    programs share from anywhere. The other arguments are joblib's and have no effect: long arrays
-    always come as copies on write.
+    The results are in the cluster's cache, under the real path of `location`, and go when that
+    folder is removed. `None` turns caching off. `namespace` replaces the path with a name, for
+    results that programs share from anywhere. The other arguments are joblib's and have no effect:
+    long arrays always come as copies on write.
     """
 
     def __init__(
@@ -305,8 +324,8 @@ class Memory:
                 raise TypeError(f"Unknown location {location} or backend {backend}")
         self.location = None if location is None else os.path.normpath(location)
         self.namespace, self.mmap_mode, self._verbose = namespace, mmap_mode, verbose
-        self._namespace = (
-            _namespace(location) if namespace is None else _Namespace(namespace, False)
+        self._namespace = _namespace(
+            self, location if namespace is None else _Namespace(namespace, False)
         )
 
     def __repr__(self) -> str:
@@ -374,11 +393,11 @@ class Memory:
         """Remove results until the limits hold, those first that were used longest ago."""
         if self._namespace is not None:
             age_ms = None if age_limit is None else int(seconds("age_limit", age_limit) * 1000)
-            _reduce(str(self._namespace), None, items_limit, size_in_bytes(bytes_limit), age_ms)
+            _reduce(self._namespace, None, items_limit, size_in_bytes(bytes_limit), age_ms)
 
 
 def _reduce(
-    namespace: str,
+    namespace: _Namespace,
     function: str | None,
     results: int | None,
     size: int | None = None,
@@ -386,4 +405,5 @@ def _reduce(
 ) -> None:
     _session.session().uploads().clear()
     if _cache.is_usable():
-        _native.reduce_cache(namespace, function, results, size, age_ms)
+        for name in {namespace.place().namespace, str(namespace)}:
+            _native.reduce_cache(name, function, results, size, age_ms)

@@ -4,6 +4,7 @@ import asyncio
 import functools
 import os
 import pickle
+import shutil
 import threading
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -21,8 +22,8 @@ pytestmark = pytest.mark.usefixtures("cluster")
 
 
 @pytest.fixture
-def memory(tmp_path):
-    return allhands.Memory(tmp_path, verbose=0)
+def memory(tmp_path_factory):
+    return allhands.Memory(tmp_path_factory.mktemp("memory"), verbose=0)
 
 
 @pytest.mark.parametrize("other", [np, {}.keys()])
@@ -240,15 +241,55 @@ def test_a_new_version_number_keeps_the_results(program):
     assert program(text, "0.1.0").stdout == program(text, "9.0.0").stdout
 
 
-def test_a_result_moves_from_its_released_key(memory):
+@pytest.mark.parametrize("which", ["released", "digest"])
+def test_a_result_moves_from_its_released_key(tmp_path, which):
     def run(function):
         return uuid4()
 
+    (tmp_path / "link").symlink_to(tmp_path)
+    memory = allhands.Memory(tmp_path / "link" / "cache")
     cached = memory.cache(run)
-    key = cached._caching.key(run, (until,), {})
-    old = Entry(cached._caching.function(memory.location), "run", key.released)
+    key = getattr(cached._caching.key(run, (until,), {}), which)
+    old = Entry(cached._caching.function(memory.location), "run", key)
     assert old.store(("released", {"time": 0, "duration": 0}, b""), 0)
     assert [cached(until), cached(until), old.find()] == ["released", "released", None]
+
+
+def test_results_go_with_their_folder(memory):
+    shutil.rmtree(memory.location)
+    draw, seen = memory.cache(lambda: uuid4()), set()
+    with allhands.Executor(1) as executor:
+        for _ in range(3):
+            seen |= {executor.submit(draw).result(), draw()}
+            shutil.rmtree(memory.location)
+    assert len(seen) == 3
+
+
+def test_a_worker_that_lacks_the_folder_has_the_results_of_the_program(memory, cluster):
+    draw = memory.cache(lambda: uuid4())
+    first = draw()
+    got = allhands.task(lambda: shutil.rmtree(memory.location) or draw())()
+    assert (got == first) == (cluster == "remote")
+
+
+def test_a_location_is_where_its_links_lead(tmp_path):
+    def draw():
+        return uuid4()
+
+    link, seen = tmp_path / "current", []
+    for name in "one", "two", "one":
+        (tmp_path / name).mkdir(exist_ok=True)
+        link.unlink(missing_ok=True)
+        link.symlink_to(name)
+        seen.append(allhands.Memory(link).eval(draw))
+    assert seen[1] != seen[0] == seen[2] == allhands.Memory(tmp_path / "one").eval(draw)
+    allhands.Memory(tmp_path / "one").clear()
+    assert allhands.Memory(link).eval(draw) != seen[0]
+
+
+def test_a_location_that_cannot_be_made_caches_too():
+    draw = allhands.Memory(f"/dev/null/{uuid4()}").cache(lambda: uuid4())
+    assert draw() == draw() == allhands.task(draw)()
 
 
 def test_a_coroutine_is_refreshed_and_shelved_in_a_loop_without_await(memory):

@@ -122,7 +122,7 @@ def test_a_crash_is_a_broken_pool():
     assert isinstance(error, allhands.TaskCrashedError)
 
 
-def test_variables_and_directory_are_those_of_the_call(embedded, tmp_path, monkeypatch):
+def test_variables_and_directory_are_those_of_the_call(tmp_path, monkeypatch):
     def look():
         return os.getenv("MODE"), os.getcwd()
 
@@ -134,6 +134,18 @@ def test_variables_and_directory_are_those_of_the_call(embedded, tmp_path, monke
             sent.append(executor.submit(look))
             wanted.append(look())
         assert [one.result() for one in sent] == wanted
+
+
+def test_a_cluster_gets_only_the_variables_that_the_program_has_set(program, cluster):
+    text = """
+        import os
+        os.environ.update(DATASET="full", HOME="/nowhere")
+        import allhands
+        print(*allhands.task(lambda: [os.getenv(one) for one in ("DATASET", "HOME", "TOKEN")])())
+    """
+    dataset, home, token = program(text, TOKEN="secret").stdout.split()
+    assert dataset == "full"
+    assert (home == "/nowhere") == (token == "secret") == (cluster == "embedded")
 
 
 def test_objects_of_multiprocessing_reach_tasks(embedded):

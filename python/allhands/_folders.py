@@ -1,0 +1,55 @@
+"""The folder of a `Memory`. It holds no results, only a random mark that is part of their keys.
+
+So the results go when the folder is removed, as in joblib.
+"""
+
+import os
+import tempfile
+import weakref
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+
+class Place(NamedTuple):
+    namespace: str
+    #: Empty if there is no folder.
+    mark: str = ""
+
+
+#: The location of each object of this process that has one, by the object's id.
+_locations: dict[int, str] = {}
+
+
+def note(owner: object, location: str) -> None:
+    _locations[id(owner)] = location
+    weakref.finalize(owner, _locations.pop, id(owner), None).atexit = False
+
+
+def places(directory: str) -> dict[str, Place]:
+    """By their paths, for workers that do not see these folders."""
+    paths = {path_of(location, directory) for location in list(_locations.values())}
+    return {path: place_of(path, may_make=True) for path in paths}
+
+
+def path_of(location: str, directory: str) -> str:
+    return os.path.normpath(os.path.join(directory, os.path.expanduser(location)))
+
+
+def as_namespace(path: str) -> str:
+    return os.fsencode(path).decode(errors="backslashreplace")
+
+
+def place_of(path: str, *, may_make: bool) -> Place:
+    file, mark = Path(path, "joblib", "allhands", ".gitignore"), ""
+    with suppress(OSError):
+        if may_make and not file.exists():
+            file.parent.parent.mkdir(parents=True, exist_ok=True)
+            with tempfile.TemporaryDirectory(dir=file.parent.parent) as folder:
+                Path(folder, "new").mkdir()
+                Path(folder, "new", file.name).write_text(f"*\n# {os.urandom(8).hex()}\n")
+                # It fails if another process has been first.
+                os.rename(f"{folder}/new", file.parent)
+    with suppress(OSError):
+        mark = file.read_bytes()[-17:].strip().decode(errors="replace")
+    return Place(as_namespace(os.path.realpath(path)), mark)
