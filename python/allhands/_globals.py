@@ -16,7 +16,7 @@ import os
 import pickle
 import sys
 from collections import deque
-from types import FunctionType, ModuleType, SimpleNamespace
+from types import CodeType, FunctionType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
 from allhands import _script
@@ -103,6 +103,8 @@ class _Packer:
         self._is_initializer = is_initializer
         #: The globals that an initializer's functions assign.
         self.assigned: set[Key] = set()
+        #: Of the script's functions in the call.
+        self.codes: list[CodeType] = []
         #: In the order in which they are unpickled.
         self.parts: dict[tuple[Key, ...], _Part] = {}
         self._begun: list[tuple[Key, ...]] = []
@@ -238,6 +240,10 @@ class _Packer:
         value, known = _value(key), self.sender.may_be_reset
         if value is not None and (type(value) is not dict or value):
             return False
+        if self.sender.round and any(
+            _script.may_fill_from_arguments(code, key[1], value is not None) for code in self.codes
+        ):
+            return False
         if self.sender.round and key not in known:
             known[key] = _script.may_be_reset(*key, {name for own in self.parts for _, name in own})
         return not known.get(key)
@@ -307,6 +313,7 @@ class _CallPickler(Pickler):
             make, (code, _, *more), state, *rest = reduced
             state[1]["__globals__"] = {}
             self.uses += [(script, name) for name in _script.global_names(code)]
+            self._packer.codes.append(code)
             self._packer.assigned.update((script, name) for name in _script.assigned_names(code))
             if "__subclasses__" in code.co_names:
                 self.uses += [(script, name) for name in _script.subclass_names(script)]

@@ -24,7 +24,7 @@ _installed: dict[Key, Version | None] = {}
 _arrived: dict[Key, Any] = {}
 #: Of a global that remembers results: the globals that those were computed from.
 _inputs: dict[Key, set[Key]] = {}
-#: The `Parallel` for which each global was last unpickled.
+#: The `Parallel` for which each global was last unpickled, unless it may outlast that.
 _rounds: dict[Key, bytes] = {}
 _installing = threading.RLock()
 
@@ -47,14 +47,15 @@ def install(
                 deleted.union(shared, *(_changed(keys, version) for keys, version, *_ in parts))
             )
         for keys, version, parcel, inputs in parts:
-            is_new = bool(round) and inputs is None and _rounds.get(keys[0]) != round
+            last = _rounds.get(keys[0])
+            is_new = bool(round) and last != round and (inputs is None or bool(last))
             if is_new or not all(_has(key, version) for key in keys):
                 token = _is_new_round.set(is_new)
                 try:
                     _assign(keys, unpack(parcel), version)
                 finally:
                     _is_new_round.reset(token)
-                _rounds[keys[0]] = round
+                _rounds[keys[0]] = round if inputs is None else b""
             for key in keys if inputs is not None else ():
                 _inputs.setdefault(key, set()).update(inputs or ())
         if not shared:

@@ -6,6 +6,8 @@ An executor has a namespace for each, which lasts as long as the process.
 
 import dis
 import functools
+import inspect
+import math
 import re
 import sys
 import traceback
@@ -102,6 +104,43 @@ def global_names(code: CodeType) -> tuple[str, ...]:
 @functools.lru_cache(maxsize=4096)
 def assigned_names(code: CodeType) -> tuple[str, ...]:
     return tuple(one.argval for one in dis.get_instructions(code) if one.opname == "STORE_GLOBAL")
+
+
+@functools.lru_cache(maxsize=4096)
+def may_fill_from_arguments(code: CodeType, name: str, is_dict: bool) -> bool:
+    """Whether a function may put something that depends on its arguments into an empty global.
+
+    It does not if it is done with the global, as in `if model is None: …`, before it reads one.
+    """
+    if name not in global_names(code):
+        return False
+    given = inspect.getargs(code)
+    parameters = {*given.args, given.varargs, given.varkw}
+    steps = list(dis.get_instructions(code))
+    reads = [
+        one.offset
+        for one in steps
+        if "LOAD_FAST" in one.opname or one.opname in ("LOAD_DEREF", "LOAD_CLOSURE")
+        if parameters & {*(one.argval if isinstance(one.argval, tuple) else [one.argval])}
+    ]
+    inner = [one for one in code.co_consts if isinstance(one, CodeType)]
+    if any(may_fill_from_arguments(one, name, is_dict) for one in inner):
+        return True
+    if not reads:
+        return False
+    if is_dict or _CHANGERS & {*code.co_names, *(one.opname for one in steps)}:
+        return True
+    stores = [one.offset for one in steps if (one.opname, one.argval) == ("STORE_GLOBAL", name)]
+    jumps = [one for one in steps if one.opcode in dis.hasjrel]
+    # The end of the block around each, or of the function.
+    ends = [
+        max((one.argval for one in jumps if one.offset < at <= one.argval), default=math.inf)
+        for at in stores
+    ]
+    return reads[0] < max(ends, default=0) or any(name in assigned_names(one) for one in inner)
+
+
+_CHANGERS = {"STORE_SUBSCR", "STORE_SLICE", "STORE_ATTR", "setdefault", "update", "append", "add"}
 
 
 def may_be_reset(script: str, name: str, of_tasks: set[str]) -> bool:

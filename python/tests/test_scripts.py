@@ -277,6 +277,48 @@ def test_a_model_outlasts_a_parallel_until_its_inputs_change(program):
     """)
 
 
+def test_only_what_comes_from_no_argument_outlasts_a_parallel(program):
+    program("""
+        import os
+        from allhands import Parallel, delayed
+        solver, chosen, tuned, table, model, memo = None, None, None, None, None, {}
+        def built(order):
+            global solver
+            if solver is None:
+                solver = [order]
+            return solver[0]
+        def branched(order):
+            global chosen
+            if chosen is None:
+                chosen = 1 if order == 1 else 2 if order == 2 else 3
+            return chosen
+        def prepared(order):
+            global tuned
+            if tuned is None:
+                tuned = []
+                tuned.insert(0, order)
+            return tuned[0]
+        def filled(order):
+            global table
+            if table is None:
+                table = {}
+            return table.setdefault(0, order)
+        def remembered(order):
+            return memo.setdefault(0, order)
+        def loaded(order):
+            global model
+            if model is None:
+                model = os.getpid(), os.urandom(8)
+            return order and model
+        def sweep(function):
+            return [Parallel(2)([delayed(function)(order)])[0] for order in (1, 2, 3)]
+        for function in built, branched, prepared, filled, remembered:
+            assert sweep(function) == [1, 2, 3], function
+        seen = {*sweep(loaded), *sweep(loaded)}
+        assert len(seen) == len(dict(seen))
+    """)
+
+
 def test_the_work_of_an_initializer_outlasts_other_changes(program):
     program("""
         import importlib, logging, os, pathlib, sys, allhands
