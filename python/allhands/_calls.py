@@ -15,12 +15,12 @@ from typing import Any, NamedTuple, TypeAlias, overload
 
 import cloudpickle
 
-from allhands import _exceptions, _native, _nesting, _script, _session
+from allhands import _exceptions, _native, _nesting, _script, _session, _settings
 from allhands._arrays import INLINE_BYTES_MAX, Arrays, Folder
-from allhands._context import REPEATED_BYTES_MAX, Surroundings
+from allhands._context import CODE, REPEATED_BYTES_MAX, Surroundings
 from allhands._errors import ClusterError, ResultLostError, UnreadableResultError
 from allhands._globals import Lifetime, Sender
-from allhands._pickling import PLAIN, Parcel, unpack, unpicklable
+from allhands._pickling import PLAIN, Parcel, pack, unpack, unpicklable
 from allhands._text import call_text
 
 Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
@@ -30,6 +30,8 @@ SECONDS = struct.Struct("<d")
 
 #: Of the results of one call: as many as the workers that the cluster lets it lose.
 LOSSES_MAX = 3
+
+NO_INITIALIZER: Parcel = b"", [], []
 
 named = functools.cache(_native.Function)
 
@@ -48,6 +50,7 @@ class Caller:
 
     `may_share`: other such calls may enter the process of one while it waits.
     `has_own_processes`: they stay, although the program changes what only a new one would read.
+    `is_like_fork`: they get the program's `_settings`, as those are at the first call.
     """
 
     def __init__(
@@ -62,6 +65,7 @@ class Caller:
         env: Mapping[str, str] | None = None,
         may_share: bool = False,
         has_own_processes: bool = False,
+        is_like_fork: bool = False,
         lifetime: Lifetime = Lifetime.UNTIL_CHANGE,
         **options: Any,
     ) -> None:
@@ -86,8 +90,12 @@ class Caller:
         # A caller's initializer does not run again, and the callers in a chain share these globals.
         lifetime = Lifetime.PROCESS if self._initializer or _nesting.is_deep() else lifetime
         self._sender = Sender(self.arrays, lifetime, is_program=not self._inherited)
+        #: The settings, and the generation of the program's code that they are for.
+        self._settings: list[Parcel] = []
+        self._code, self._is_like_fork = "", False
         if initializer is not None:
             self._initialize(initializer, tuple(initargs))
+        self._is_like_fork = is_like_fork
 
     def _initialize(self, initializer: Callable[..., object], args: tuple[object, ...]) -> None:
         if not callable(initializer):
@@ -109,7 +117,13 @@ class Caller:
             if self._at_start is None or not self._has_own_processes:
                 self._at_start = now.at_start
             options = _native.Options(self._at_start | now.env | self._env, **self._said)
-            self._surroundings, self._setup = now, Setup(options, [now.parcel, *self._initializer])
+            if self._is_like_fork and self._code != now.env[CODE]:
+                settings = _settings.of_program()
+                self._settings = [pack(settings, Arrays(), REPEATED_BYTES_MAX)] if settings else []
+                self._code = now.env[CODE]
+            initializer = self._initializer or [NO_INITIALIZER] * len(self._settings)
+            parcels = [now.parcel, *initializer, *self._settings]
+            self._surroundings, self._setup = now, Setup(options, parcels)
         return self._setup
 
     def pack(
@@ -167,7 +181,7 @@ class Caller:
 
 class Setup(NamedTuple):
     options: _native.Options
-    #: The context, and the initializer if there is one.
+    #: The context, and perhaps the initializer and the settings.
     parcels: list[Parcel]
 
 

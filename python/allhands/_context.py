@@ -25,6 +25,9 @@ REPEATED_BYTES_MAX = 2 << 10
 #: A level that nobody logs at. Loggers forget that they were asked for it when any level changes.
 _PROBE_LEVEL = -7
 
+#: The variable that counts the reloads of the program's modules.
+CODE = "ALLHANDS_PYTHON_CODE"
+
 _TRACKER = "multiprocessing.resource_tracker"
 
 #: The variables that a worker on a cluster keeps its own of.
@@ -104,7 +107,7 @@ class Observer:
         if self._sources.update() or self._packed is None:
             self._packed = self._pack(pickle.dumps(self._sources.files))
         sources, arrays = self._packed
-        env = self._env | {"ALLHANDS_PYTHON_CODE": str(self._sources.generation)}
+        env = self._env | {CODE: str(self._sources.generation)}
         local, variables = None, self._changed_variables()
         later = {name: one for name, one in variables.items() if os.fsdecode(name) not in env}
         if self._is_embedded:

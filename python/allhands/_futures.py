@@ -1,6 +1,7 @@
 """`concurrent.futures.Executor` on the cluster."""
 
 import atexit
+import multiprocessing
 import os
 import sys
 import threading
@@ -50,7 +51,8 @@ class Executor(futures.Executor):
     At most `max_workers` calls run at once, by default as many as the cluster has slots.
     `initializer(*initargs)` runs once in each process, before its first call.
     A process ends after `max_tasks_per_child` calls, and a new one takes its place.
-    `mp_context` has no effect: workers start the processes.
+    Workers start the processes. If `mp_context` would fork them, they get the program's filters of
+    warnings, and what it has assigned in its own modules.
     """
 
     def __init__(
@@ -86,6 +88,7 @@ class Executor(futures.Executor):
             env=env,
             lifetime=Lifetime.PROCESS,
             has_own_processes=True,
+            is_like_fork=max_tasks_per_child is None and _start_method(mp_context) == "fork",
         )
         # Its futures may outlive the executor.
         caller.arrays.in_use[id(self._dismissal)] = self._dismissal
@@ -204,6 +207,11 @@ class Executor(futures.Executor):
         if kind is KeyboardInterrupt:
             self._pool.cancel(running=True)
         self.shutdown(wait=kind is not KeyboardInterrupt)
+
+
+def _start_method(context: Any) -> str:
+    chosen = getattr(context, "get_start_method", multiprocessing.get_start_method)(allow_none=True)
+    return chosen or multiprocessing.get_all_start_methods()[0]
 
 
 def _run_chunk(function: Callable[..., T], rows: list[tuple[Any, ...]]) -> list[T]:

@@ -10,6 +10,7 @@ import pickle
 import sys
 import time
 from contextlib import suppress
+from functools import partial
 from multiprocessing.reduction import ForkingPickler
 from types import FunctionType
 from typing import Any
@@ -23,6 +24,7 @@ from allhands import (
     _output,
     _script,
     _session,
+    _settings,
 )
 from allhands._arrays import Arrays
 from allhands._calls import SECONDS, name_of, unpack_call
@@ -42,18 +44,27 @@ def main() -> None:
     _output.capture(lambda: _session.thread.is_loading)
     _script.clear_main()
     _ending.prepare()
-    multiprocessing.current_process().name = _output.process_name(os.getpid())
-    ForkingPickler.reducer_override = _reduce_for_child  # type: ignore[method-assign]
+    _become_child()
+    reduce = partial(_reduce_for_child, os.getpid())
+    ForkingPickler.reducer_override = staticmethod(reduce)  # type: ignore[method-assign]
     if not _native.enter(_Runner().run):
         sys.exit(f"{sys.executable} is a wrapper that starts Python as its child: it has to `exec`")
     _ending.note_end()
 
 
-def _reduce_for_child(_pickler: object, value: Any) -> Any:
+def _become_child() -> None:
+    """Code asks `multiprocessing` whether it runs in the main process."""
+    process: Any = multiprocessing.process
+    # Nothing closes the pipe: the parent is alive for as long as this process is.
+    process._parent_process = process._ParentProcess("MainProcess", os.getppid(), os.pipe()[0])
+    process.current_process().name = _output.process_name(os.getpid())
+
+
+def _reduce_for_child(executor: int, value: Any) -> Any:
     """A child that a task has spawned cannot import the script. A fork has it already."""
     if not isinstance(value, FunctionType | type) or _script.place_of(value) is None:
         return NotImplemented
-    if multiprocessing.parent_process() is not None:
+    if os.getpid() != executor:
         return NotImplemented
     with suppress(Exception):
         sender = Sender(Arrays(math.inf), Lifetime.PROCESS, is_program=False)
@@ -69,7 +80,8 @@ class _Runner:
     def __init__(self) -> None:
         self._adopter = Adopter()
         self._context = b""
-        self._is_initialized = False
+        self._is_initialized = self._has_settings = False
+        self._settings: Parcel | None = None
         self._is_alone = os.environ.get(_nesting.ISOLATION) == _nesting.ALONE[_nesting.ISOLATION]
         self._is_busy = False
         self._tasks_left = int(os.environ.get(TASKS_MAX) or -1)
@@ -80,6 +92,10 @@ class _Runner:
             return _raised(ClusterError(_OLD_WORKER), _output.Said(), None, False)
         self._is_busy = self._is_alone
         said = _output.begin(self._is_alone)
+        if len(parcels) > 3:
+            self._settings = parcels.pop()
+            if not parcels[2][0]:
+                del parcels[2]
         _session.thread.inherited = parcels[1:]
         retry_when, is_loaded = None, False
         try:
@@ -89,6 +105,8 @@ class _Runner:
             if len(parcels) > 2 and not self._is_initialized:
                 self._initialize(parcels[2])
             (function, args, kwargs), retry_when, ancestry = _load(parcels[0])
+            if self._settings:
+                self._adopt_settings()
             is_loaded = True
             self._begin(ancestry)
             begun = time.perf_counter()
@@ -115,8 +133,15 @@ class _Runner:
         if self._tasks_left == 0:
             _native.retire()
 
+    def _adopt_settings(self) -> None:
+        """After the imports of the first call: most of the program's come before its changes."""
+        if self._settings and not self._has_settings:
+            _settings.adopt(*unpack(self._settings))
+            self._has_settings = True
+
     def _initialize(self, parcel: Parcel) -> None:
         (function, args, _), *_ = _load(parcel)
+        self._adopt_settings()
         # What the initializer calls must not run it again.
         self._is_initialized = True
         try:

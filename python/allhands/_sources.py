@@ -18,6 +18,7 @@ from typing import Any, TypeAlias
 
 import cloudpickle
 
+from allhands import _settings
 from allhands._code import code_text
 
 #: Path and text, by the name of the module.
@@ -34,7 +35,7 @@ _TEXT = "_allhands_text"
 #: The attribute with the text from before a reload, until it is known whether that has failed.
 _EARLIER = "_allhands_earlier_text"
 
-_AUTORELOAD = "IPython.extensions.autoreload"
+AUTORELOAD = "IPython.extensions.autoreload"
 
 _UNKNOWN = """raise ImportError("{path} was edited after the program had imported it: reload it")"""
 
@@ -42,6 +43,7 @@ _UNKNOWN = """raise ImportError("{path} was edited after the program had importe
 def note_import(spec: ModuleSpec) -> None:
     """Keep the text of a module that is about to be loaded: its file may be edited later."""
     if _is_own(spec):
+        _settings.watch(spec)
         with suppress(OSError):
             setattr(spec, _TEXT, Path(spec.origin or "").read_bytes())
 
@@ -50,6 +52,7 @@ def note_reload(spec: ModuleSpec) -> None:
     earlier = _spec(spec.name)
     if earlier and _is_own(earlier) and type(spec.loader) is SourceFileLoader:
         setattr(spec, _EARLIER, _text(spec.name, earlier))
+        _settings.watch_reload(spec, is_patched=AUTORELOAD in sys.modules)
 
 
 def note_imported() -> None:
@@ -144,7 +147,7 @@ def _loaded_codes(name: str, path: str) -> list[CodeType]:
 
 def _autoreloaded(names: Iterable[str]) -> dict[str, float]:
     """The times of the files that IPython's `%autoreload` has taken up. It patches modules."""
-    if _AUTORELOAD in sys.modules:
+    if AUTORELOAD in sys.modules:
         with suppress(AttributeError, KeyError):
             shell = sys.modules["IPython"].get_ipython()
             reloader = shell.magics_manager.registry["AutoreloadMagics"]._reloader
@@ -176,7 +179,7 @@ class Sources:
         for name, spec in self._own.items():
             if _spec(name) is not spec:
                 return True
-        return _AUTORELOAD in sys.modules and bool(self._reloaded())
+        return AUTORELOAD in sys.modules and bool(self._reloaded())
 
     def update(self) -> bool:
         """Look at what was imported or reloaded since; whether `files` have changed."""

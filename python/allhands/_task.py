@@ -15,6 +15,7 @@ from allhands._entry import Entry
 from allhands._errors import ClusterError
 from allhands._execution import Execution
 from allhands._pickling import pack
+from allhands._sources import AUTORELOAD
 from allhands._units import seconds, size_in_bytes
 from allhands._wrapper import Wrapper, invoke, names_of, parameters
 
@@ -123,7 +124,19 @@ class Task(Wrapper, Generic[P, T]):
         spec = getattr(sys.modules.get(self.__module__), "__spec__", None)
         return _session.thread.is_loading and getattr(spec, "_initializing", False)
 
+    def _autoreloaded(self) -> "Task[..., Any] | None":
+        """`%autoreload` patches the functions that were imported by name, but no tasks."""
+        if AUTORELOAD not in sys.modules or self.__module__ == "__main__":
+            return None
+        newer = getattr(sys.modules.get(self.__module__), getattr(self, "__qualname__", ""), None)
+        if isinstance(newer, Task) and newer.func is not self.func:
+            # `task(shop.price)` has options of its own.
+            return None if isinstance(self.func, Task) else newer
+        return None
+
     def _send(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Sent:
+        if newer := self._autoreloaded():
+            return newer._send(args, kwargs)
         caller = Caller(**self._policy)
         text = caller.text(self._name, (self.func, args, kwargs))
 

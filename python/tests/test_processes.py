@@ -109,6 +109,10 @@ def test_each_executor_has_processes_of_its_own():
             assert executor.submit(lambda x: os.environ.setdefault("W", x), word).result() == word
 
 
+def test_a_task_is_in_a_child_process():
+    assert task(lambda: multiprocessing.parent_process().is_alive())()
+
+
 def test_max_tasks_per_child():
     with Executor(1, max_tasks_per_child=2) as executor:
         processes = list(executor.map(lambda _: os.getpid(), range(6)))

@@ -541,3 +541,93 @@ def test_a_cached_coroutine_is_shelved_with_and_without_a_loop(program):
         assert (double.call_and_shelve(1).get(), double.call(2)[0]) == (2, 4)
         assert asyncio.run(awaiting()) == 6
     """)
+
+
+def test_an_executor_has_the_settings_that_a_fork_would_have(program, tmp_path):
+    files = {
+        "config": "STEPS, RATES, KINDS, lock = 10, {'a': 1}, [], None\nclass Limits:\n    size = 1",
+        "early": "from config import RATES, STEPS, KINDS\nKINDS.append('early')",
+        "late": "from config import STEPS",
+        "lazy": "import allhands, types\nargs = types.SimpleNamespace(fast=False)",
+    }
+    for name, text in files.items():
+        (tmp_path / f"{name}.py").write_text(text)
+    program("""
+        import multiprocessing, threading, config, lazy, allhands, early
+        def look():
+            import lazy
+            steps = config.STEPS, early.STEPS, late.STEPS
+            return steps, early.RATES, config.KINDS, config.Limits.size, lazy.args.fast
+        def there(method, **options):
+            with allhands.Executor(1, multiprocessing.get_context(method), **options) as executor:
+                config.Limits.size = 2
+                return executor.submit(look).result()
+        config.STEPS, config.RATES["a"], lazy.args.fast = 1000, 2, True
+        config.lock = threading.Lock()
+        import late
+        assert there("fork") == look() == ((1000, 10, 1000), {"a": 2}, ["early"], 2, True)
+        assert there("fork", initializer=look) == look()
+        assert there("spawn") == ((10, 10, 10), {"a": 1}, ["early"], 1, False)
+    """)
+
+
+def test_a_setting_that_cannot_travel_is_named(program, tmp_path):
+    (tmp_path / "config.py").write_text("guard = 1")
+    ended = program("""
+        import multiprocessing, threading, allhands, config
+        config.guard = threading.Lock()
+        allhands.Executor(1, multiprocessing.get_context("fork")).submit(int).result()
+    """)
+    assert "has given to config.guard" in ended.stderr
+
+
+def test_a_name_that_was_imported_before_a_reload_keeps_its_value(program, tmp_path):
+    (tmp_path / "units.py").write_text("BASE = 1\ndef scale(): return 1")
+    (tmp_path / "model.py").write_text("from units import *\ndef f(): return BASE, scale()")
+    program("""
+        import importlib, multiprocessing, pathlib, allhands, model, units
+        executor = allhands.Executor(1, multiprocessing.get_context("fork"))
+        def look():
+            return model.f(), units.BASE, units.scale()
+        units.BASE = 1.5
+        assert executor.submit(look).result() == look()
+        units.BASE = 1
+        pathlib.Path("units.py").write_text("BASE = 22\\ndef scale(): return 22")
+        importlib.reload(units)
+        assert executor.submit(look).result() == look() == ((1, 1), 22, 22)
+    """)
+
+
+def test_a_task_of_an_executor_catches_a_warning_that_is_an_error(program):
+    program("""
+        import multiprocessing, warnings, allhands
+        warnings.simplefilter("error", UserWarning)
+        warnings.filterwarnings("ignore", "harmless")
+        def is_raised(text):
+            try:
+                return bool(warnings.warn(text))
+            except UserWarning:
+                return True
+        executor = allhands.Executor(1, multiprocessing.get_context("fork"))
+        assert list(executor.map(is_raised, ["grave", "harmless"])) == [True, False]
+    """)
+
+
+def test_autoreload_reaches_a_task_that_was_imported_by_name(program, tmp_path):
+    (tmp_path / "shop.py").write_text(
+        "import allhands\n@allhands.task\ndef price():\n    return 1\n"
+    )
+    text = """
+        import os, pathlib
+        from IPython.core.interactiveshell import InteractiveShell
+        shell = InteractiveShell.instance()
+        for cell in "%load_ext autoreload", "%autoreload 2", "from shop import price; price()":
+            shell.run_cell(cell).raise_error()
+        file = pathlib.Path("shop.py")
+        for price in 22, 333:
+            later = file.stat().st_mtime + 2
+            file.write_text(file.read_text().rpartition(" ")[0] + f" {price}\\n")
+            os.utime(file, (later, later))
+            assert shell.run_cell("price()", silent=False).result == price
+    """
+    program(text, IPYTHONDIR=str(tmp_path))
