@@ -80,6 +80,8 @@ class Arrays:
         self.inline_bytes_max = inline_bytes_max
         self.writable = writable
         self.stored_bytes = 0
+        #: How many calls the program expects to run at once, if it has said so.
+        self.workers = 0
         self._as_memmap = as_memmap
         self._parts = parts
         self._folder = folder

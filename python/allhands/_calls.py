@@ -66,6 +66,7 @@ class Caller:
         may_share: bool = False,
         has_own_processes: bool = False,
         is_like_fork: bool = False,
+        workers: int = 0,
         lifetime: Lifetime = Lifetime.UNTIL_CHANGE,
         **options: Any,
     ) -> None:
@@ -77,6 +78,7 @@ class Caller:
             folder=None if _session.in_task() else folder or Folder(),
             same_machine=_session.is_embedded(),
         )
+        self.arrays.workers = workers
         self._has_history = not _session.is_embedded()
         self._inherited = _session.thread.inherited
         self._session = None if self._inherited else _session.session()

@@ -88,6 +88,7 @@ class Executor(futures.Executor):
             env=env,
             lifetime=Lifetime.PROCESS,
             has_own_processes=True,
+            workers=max_workers or 0,
             is_like_fork=max_tasks_per_child is None and _start_method(mp_context) == "fork",
         )
         # Its futures may outlive the executor.

@@ -21,6 +21,7 @@ from multiprocessing import (
 )
 from typing import Any
 
+from allhands import _native
 from allhands._arrays import Arrays
 from allhands._errors import ClusterError
 from allhands._pickling import dumps
@@ -54,6 +55,8 @@ def reduce(value: Any, arrays: Arrays) -> Any:
         raise pickle.PicklingError(
             f"a {type(value).__name__} of multiprocessing cannot reach the workers of a cluster"
         )
+    if isinstance(value, synchronize.Barrier):
+        _check_parties(value, arrays.workers)
     arrays.in_use[id(value)] = value
     if isinstance(value, sharedctypes.SynchronizedBase):
         return sharedctypes.synchronized, (value.get_obj(), value.get_lock())
@@ -67,6 +70,18 @@ def reduce(value: Any, arrays: Arrays) -> Any:
     if isinstance(value, ctypes.Array):
         return _mapped, (place, value._type_, len(value))
     return _mapped, (place, type(value), None)
+
+
+def _check_parties(barrier: synchronize.Barrier, workers: int) -> None:
+    """Tasks that wait there keep their slots. Parties beyond `workers` are the program's."""
+    needed, slots = min(barrier.parties, workers), _native.slots() if workers else 0
+    if needed > slots:
+        # The program may wait there too.
+        barrier.abort()
+        raise ClusterError(
+            f"{needed} tasks would wait at a Barrier for ever, as only {slots} run at once: call "
+            f"allhands.init(slots={needed}) first"
+        )
 
 
 def reduce_view(array: Any, arrays: Arrays) -> Any:

@@ -170,6 +170,15 @@ def test_objects_of_multiprocessing_reach_tasks(embedded):
         task(lambda: told.get_nowait())()
 
 
+def test_a_barrier_for_more_tasks_than_slots_is_refused(embedded):
+    barrier = multiprocessing.Barrier(3)
+    with Executor(2) as executor:
+        waiting = [executor.submit(lambda: barrier.wait()) for _ in range(2)]
+        assert {barrier.wait(), *(one.result() for one in waiting)} == {0, 1, 2}
+    with pytest.raises(allhands.ClusterError, match=r"init\(slots=3\)"):
+        Executor(3, initializer=id, initargs=(barrier,))
+
+
 def test_a_lock_cannot_reach_a_cluster(cluster):
     if cluster == "embedded":
         pytest.skip("it can")
