@@ -2,22 +2,25 @@
 
 import functools
 import hashlib
+import marshal
 import math
 import pickle
 import struct
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from types import BuiltinFunctionType, FunctionType, ModuleType
+from dataclasses import dataclass
+from importlib import import_module
+from types import BuiltinFunctionType, FunctionType
 from typing import Any, NamedTuple, TypeAlias, overload
 
 import cloudpickle
 
-from allhands import _exceptions, _native, _nesting, _script, _session
+from allhands import _exceptions, _native, _nesting, _script, _session, _settings
 from allhands._arrays import INLINE_BYTES_MAX, Arrays, Folder
-from allhands._context import REPEATED_BYTES_MAX, Surroundings
+from allhands._context import CODE, REPEATED_BYTES_MAX, Surroundings
 from allhands._errors import ClusterError, ResultLostError, UnreadableResultError
 from allhands._globals import Lifetime, Sender
-from allhands._pickling import PLAIN, Parcel, unpack, unpicklable
+from allhands._pickling import PLAIN, Parcel, pack, unpack, unpicklable
 from allhands._text import call_text
 
 Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
@@ -27,6 +30,8 @@ SECONDS = struct.Struct("<d")
 
 #: Of the results of one call: as many as the workers that the cluster lets it lose.
 LOSSES_MAX = 3
+
+NO_INITIALIZER: Parcel = b"", [], []
 
 named = functools.cache(_native.Function)
 
@@ -45,6 +50,7 @@ class Caller:
 
     `may_share`: other such calls may enter the process of one while it waits.
     `has_own_processes`: they stay, although the program changes what only a new one would read.
+    `is_like_fork`: they get the program's `_settings`, as those are at the first call.
     """
 
     def __init__(
@@ -59,6 +65,8 @@ class Caller:
         env: Mapping[str, str] | None = None,
         may_share: bool = False,
         has_own_processes: bool = False,
+        is_like_fork: bool = False,
+        workers: int = 0,
         lifetime: Lifetime = Lifetime.UNTIL_CHANGE,
         **options: Any,
     ) -> None:
@@ -70,6 +78,7 @@ class Caller:
             folder=None if _session.in_task() else folder or Folder(),
             same_machine=_session.is_embedded(),
         )
+        self.arrays.workers = workers
         self._has_history = not _session.is_embedded()
         self._inherited = _session.thread.inherited
         self._session = None if self._inherited else _session.session()
@@ -83,8 +92,12 @@ class Caller:
         # A caller's initializer does not run again, and the callers in a chain share these globals.
         lifetime = Lifetime.PROCESS if self._initializer or _nesting.is_deep() else lifetime
         self._sender = Sender(self.arrays, lifetime, is_program=not self._inherited)
+        #: The settings, and the generation of the program's code that they are for.
+        self._settings: list[Parcel] = []
+        self._code, self._is_like_fork = "", False
         if initializer is not None:
             self._initialize(initializer, tuple(initargs))
+        self._is_like_fork = is_like_fork
 
     def _initialize(self, initializer: Callable[..., object], args: tuple[object, ...]) -> None:
         if not callable(initializer):
@@ -106,7 +119,13 @@ class Caller:
             if self._at_start is None or not self._has_own_processes:
                 self._at_start = now.at_start
             options = _native.Options(self._at_start | now.env | self._env, **self._said)
-            self._surroundings, self._setup = now, Setup(options, [now.parcel, *self._initializer])
+            if self._is_like_fork and self._code != now.env[CODE]:
+                settings = _settings.of_program()
+                self._settings = [pack(settings, Arrays(), REPEATED_BYTES_MAX)] if settings else []
+                self._code = now.env[CODE]
+            initializer = self._initializer or [NO_INITIALIZER] * len(self._settings)
+            parcels = [now.parcel, *initializer, *self._settings]
+            self._surroundings, self._setup = now, Setup(options, parcels)
         return self._setup
 
     def pack(
@@ -117,16 +136,18 @@ class Caller:
         retry_when: object = None,
         is_initializer: bool = False,
     ) -> "Packed":
-        setup, whole = self._look_around(), (call, retry_when, _nesting.ancestry())
+        setup, ancestry = self._look_around(), _nesting.ancestry()
         try:
             function, args, kwargs = call
             if (
-                not (kwargs or retry_when)
+                not (kwargs or retry_when or ancestry)
                 and PLAIN.issuperset(map(type, args))
-                and _is_named(function)
+                and (place := _place_of(function))
             ):
-                return Packed((pickle.dumps(whole), [], []), setup)
-            parcel = self._sender.pack(whole, inline_bytes_max, is_initializer)
+                return Packed((marshal.dumps((*place, *args), 2), [], []), setup)
+            parcel = self._sender.pack(
+                (call, retry_when, ancestry), inline_bytes_max, is_initializer
+            )
         except Exception as error:
             raise unpicklable(f"the task to send it to the workers, a call of {name}", error)  # noqa: B904
         # To pickle it may have imported modules.
@@ -162,30 +183,46 @@ class Caller:
 
 class Setup(NamedTuple):
     options: _native.Options
-    #: The context, and the initializer if there is one.
+    #: The context, and perhaps the initializer and the settings.
     parcels: list[Parcel]
 
 
-class Packed(NamedTuple):
+@dataclass(slots=True)
+class Packed:
     """A call, with the surroundings at its time."""
 
     parcel: Parcel
     setup: Setup
 
 
-def _is_named(function: Any) -> bool:
-    """Whether `pickle` and `Sender` alike send nothing but its name."""
-    if type(function) is BuiltinFunctionType:
-        return type(function.__self__) is ModuleType
+def _place_of(function: Any) -> tuple[str, str] | None:
+    """The module and name of a function, if `Sender` would send nothing else of it."""
+    if type(function) is not BuiltinFunctionType and (
+        type(function) is not FunctionType
+        or _script.namespace(function.__module__) is not None
+        or cloudpickle.list_registry_pickle_by_value()
+    ):
+        return None
+    module, name = function.__module__, function.__qualname__
+    return (module, name) if getattr(sys.modules.get(module), name, None) is function else None
+
+
+def unpack_call(parcel: Parcel) -> tuple[Call, Any, _nesting.Ancestry | None]:
+    """The call, when it is tried again, and its callers."""
+    if parcel[0].startswith(pickle.PROTO):
+        whole: tuple[Call, Any, Any] = unpack(parcel)
+        return whole
+    # A pickle would ask the import system for the function, on both sides.
+    module, name, *args = marshal.loads(parcel[0])
     return (
-        type(function) is FunctionType
-        and _script.namespace(function.__module__) is None
-        and getattr(sys.modules.get(function.__module__), function.__qualname__, None) is function
-        and not cloudpickle.list_registry_pickle_by_value()
+        (getattr(sys.modules.get(module) or import_module(module), name), (*args,), {}),
+        None,
+        None,
     )
 
 
-class Outcome(NamedTuple):
+@dataclass(slots=True)
+class Outcome:
     value: Any = None
     error: BaseException | None = None
     #: How long the function ran, and how long its result is.

@@ -109,6 +109,10 @@ def test_each_executor_has_processes_of_its_own():
             assert executor.submit(lambda x: os.environ.setdefault("W", x), word).result() == word
 
 
+def test_a_task_is_in_a_child_process():
+    assert task(lambda: multiprocessing.parent_process().is_alive())()
+
+
 def test_max_tasks_per_child():
     with Executor(1, max_tasks_per_child=2) as executor:
         processes = list(executor.map(lambda _: os.getpid(), range(6)))
@@ -122,7 +126,7 @@ def test_a_crash_is_a_broken_pool():
     assert isinstance(error, allhands.TaskCrashedError)
 
 
-def test_variables_and_directory_are_those_of_the_call(embedded, tmp_path, monkeypatch):
+def test_variables_and_directory_are_those_of_the_call(tmp_path, monkeypatch):
     def look():
         return os.getenv("MODE"), os.getcwd()
 
@@ -134,6 +138,18 @@ def test_variables_and_directory_are_those_of_the_call(embedded, tmp_path, monke
             sent.append(executor.submit(look))
             wanted.append(look())
         assert [one.result() for one in sent] == wanted
+
+
+def test_a_cluster_gets_only_the_variables_that_the_program_has_set(program, cluster):
+    text = """
+        import os
+        os.environ.update(DATASET="full", HOME="/nowhere")
+        import allhands
+        print(*allhands.task(lambda: [os.getenv(one) for one in ("DATASET", "HOME", "TOKEN")])())
+    """
+    dataset, home, token = program(text, TOKEN="secret").stdout.split()
+    assert dataset == "full"
+    assert (home == "/nowhere") == (token == "secret") == (cluster == "embedded")
 
 
 def test_objects_of_multiprocessing_reach_tasks(embedded):
@@ -152,6 +168,15 @@ def test_objects_of_multiprocessing_reach_tasks(embedded):
     assert {told.get() for _ in range(6)} == set(range(6))
     with pytest.raises(queue.Empty):
         task(lambda: told.get_nowait())()
+
+
+def test_a_barrier_for_more_tasks_than_slots_is_refused(embedded):
+    barrier = multiprocessing.Barrier(3)
+    with Executor(2) as executor:
+        waiting = [executor.submit(lambda: barrier.wait()) for _ in range(2)]
+        assert {barrier.wait(), *(one.result() for one in waiting)} == {0, 1, 2}
+    with pytest.raises(allhands.ClusterError, match=r"init\(slots=3\)"):
+        Executor(3, initializer=id, initargs=(barrier,))
 
 
 def test_a_lock_cannot_reach_a_cluster(cluster):
