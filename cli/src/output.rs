@@ -9,12 +9,21 @@ use serde::Serialize;
 
 /// Prints `data` as one line of JSON, or as text. Control characters in text are escaped, because it contains names from users.
 pub(crate) fn print<T: Serialize + Display>(data: &T, json: bool) -> anyhow::Result<()> {
+    print_as(data, data, json)
+}
+
+/// As [`print`], for data that has several texts.
+pub(crate) fn print_as(
+    data: &impl Serialize,
+    text: &dyn Display,
+    json: bool,
+) -> anyhow::Result<()> {
     let mut out = io::stdout().lock();
     if json {
         serde_json::to_writer(&mut out, data).map_err(io::Error::from)?;
         writeln!(out)?;
     } else {
-        for line in data.to_string().split_inclusive('\n') {
+        for line in text.to_string().split_inclusive('\n') {
             let text = line.trim_end_matches('\n');
             write!(out, "{}{}", printable(text), &line[text.len()..])?;
         }

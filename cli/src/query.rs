@@ -32,7 +32,7 @@ use blobs::BlobsView;
 use cache::{FunctionsView, GoneView, TotalsView};
 pub(crate) use dashboard::dashboard;
 use graph::Graph;
-use history::{FinishedJobView, FinishedJobsView, JobHistory};
+use history::{FinishedJobView, FinishedJobsView, or_history};
 use logs::LogsView;
 pub(crate) use member::{member, safe_to_stop};
 use record::Record;
@@ -73,15 +73,20 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
     }
     if *logs {
         return with_user(query, async |operator| {
-            output::print(&LogsView::new(*job, said(operator, *job).await?), query.json)
+            let view = said(operator, *job).await.map(|said| LogsView::new(*job, said));
+            output::print(
+                &or_history(operator, *job, view, LogsView::of_history).await?,
+                query.json,
+            )
         });
     }
     if *timeline || *graph {
         return with_user(query, async |operator| {
-            let record = Record::new(recorded(operator, *job).await?);
+            let record = &recorded(operator, *job).await?;
+            let (columns, rows) = (output::width(), *rows);
             match graph {
-                true => output::print(&Graph(&record), query.json),
-                false => output::print(&Timeline::new(&record, output::width(), *rows), query.json),
+                true => output::print_as(record, &Graph(record), query.json),
+                false => output::print_as(record, &Timeline { record, columns, rows }, query.json),
             }
         });
     }
@@ -89,15 +94,16 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
         Err(error) => {
             let mut view = FinishedJobView::new(&history::summary(operator, *job, error).await?);
             if query.json {
-                view.add_record(Record::new(recorded(operator, *job).await?));
+                view.add_record(recorded(operator, *job).await?);
             }
             output::print(&view, query.json)
         }
         Ok(Answer::Job(view)) => {
-            let said = said(operator, *job).await?;
-            let mut view = JobView::new(view, said.progress);
+            let progress = said(operator, *job).await.map(|said| said.progress);
+            let mut view =
+                JobView::new(view, or_history(operator, *job, progress, |_| Vec::new()).await?);
             if query.json {
-                view.record = Some(Record::new(recorded(operator, *job).await?));
+                view.record = Some(recorded(operator, *job).await?);
             }
             output::print(&view, query.json)
         }
@@ -106,39 +112,28 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
 }
 
 /// The log lines and progress of a job's tasks.
-async fn said(operator: &Operator, job: JobId) -> anyhow::Result<SaidView> {
-    match operator.ask(&Question::Said(job)).await {
-        Ok(Answer::Said(said)) => {
-            Ok(JobHistory::of_several_leaders(operator, job).await.map_or(said, JobHistory::said))
-        }
-        Err(error) => Ok(JobHistory::instead(operator, job, error).await?.said()),
-        _ => Err(AskError::Unexpected.into()),
+async fn said(operator: &Operator, job: JobId) -> Result<SaidView, AskError> {
+    match operator.ask(&Question::Said(job)).await? {
+        Answer::Said(said) => Ok(said),
+        _ => Err(AskError::Unexpected),
     }
 }
 
-/// Fetches a job's whole record, page by page.
-async fn recorded(operator: &Operator, job: JobId) -> anyhow::Result<Page> {
-    let mut all: Option<Page> = None;
-    loop {
-        let from = all.as_ref().and_then(|all| all.next).unwrap_or(0);
-        let page = match operator.ask(&Question::Record { job, from }).await {
-            Ok(Answer::Record(page)) => page,
-            Ok(_) => return Err(AskError::Unexpected.into()),
-            Err(error) => return Ok(JobHistory::instead(operator, job, error).await?.page()),
+async fn recorded(operator: &Operator, job: JobId) -> Result<Record, AskError> {
+    let record = pages(operator, job).await.map(|pages| Record::of_pages(job, pages));
+    or_history(operator, job, record, Record::of_history).await
+}
+
+async fn pages(operator: &Operator, job: JobId) -> Result<Vec<Page>, AskError> {
+    let (mut pages, mut next) = (Vec::new(), Some(0));
+    while let Some(from) = next {
+        let Answer::Record(page) = operator.ask(&Question::Record { job, from }).await? else {
+            return Err(AskError::Unexpected);
         };
-        let page = match all {
-            None => *page,
-            Some(all) => all.followed_by(*page),
-        };
-        match page.next {
-            Some(_) => all = Some(page),
-            None => {
-                return Ok(JobHistory::of_several_leaders(operator, job)
-                    .await
-                    .map_or(page, JobHistory::page));
-            }
-        }
+        next = page.next;
+        pages.push(*page);
     }
+    Ok(pages)
 }
 
 pub(crate) fn explain(QueryTask { task, query }: &QueryTask) -> anyhow::Result<()> {

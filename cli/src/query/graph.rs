@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display};
 
-use allhands_common::execution::Need;
-use allhands_common::id::{BatchId, TaskId};
-use serde::{Serialize, Serializer};
+use allhands_common::id::TaskId;
+use allhands_common::wire::history::Span;
+use allhands_history::State;
+use allhands_history::graph::{Edge, Relation, edges};
 
-use super::record::{Record, Row, State};
+use super::record::Record;
 
 /// A record, to be drawn.
 #[derive(Debug)]
@@ -16,46 +17,41 @@ pub(crate) struct Graph<'a>(pub(crate) &'a Record);
 /// A range of tasks that were always in the same attempts.
 struct Node<'a> {
     /// Their last attempt, which determines their state.
-    row: &'a Row,
+    span: &'a Span,
     tasks: u32,
     tries: u32,
 }
 
-/// Nodes by batch and first task.
-type Nodes<'a> = BTreeMap<(BatchId, u32), Node<'a>>;
-
-impl Serialize for Graph<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.0.serialize(serializer)
-    }
-}
+/// Nodes by their first task.
+type Nodes<'a> = BTreeMap<TaskId, Node<'a>>;
 
 impl Display for Graph<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let nodes = nodes(self.0);
-        let mut edges = BTreeSet::new();
-        for row in self.0.rows() {
-            if let Some(parent) = row.caller {
-                let child = TaskId { batch: row.id, index: row.start };
-                edges.insert((name_in(&nodes, parent), name_in(&nodes, child), "dashed"));
-            }
-            for edge in &row.mentions {
-                let task = TaskId { batch: row.id, index: edge.index };
-                let style = match edge.need {
-                    Need::Value | Need::Returned | Need::End => "solid",
-                    Need::Handle => "dotted",
-                };
-                edges.insert((name_in(&nodes, edge.on), name_in(&nodes, task), style));
-            }
+        let (run, nodes) = (&self.0.run, nodes(self.0));
+        let mut arrows = BTreeSet::new();
+        for Edge { from, to, tasks, relation, is_handle } in edges(run) {
+            let style = match relation {
+                Relation::Child => "dashed",
+                Relation::Argument if is_handle => "dotted",
+                Relation::Argument => "solid",
+                // The leader's record has none, and a job looks the same from the history.
+                Relation::Returned => continue,
+            };
+            let theirs = nodes.range(name_in(&nodes, to)..TaskId { index: to.index + tasks, ..to });
+            arrows.extend(theirs.map(|(to, _)| (name_in(&nodes, from), *to, style)));
         }
-        writeln!(f, "digraph \"job {}\" {{", self.0.job)?;
+        writeln!(f, "digraph \"job {}\" {{", run.summary.job)?;
         writeln!(f, "  rankdir=LR;")?;
         writeln!(f, "  node [shape=box, style=filled];")?;
-        for ((batch, start), node) in &nodes {
-            let id = TaskId { batch: *batch, index: *start };
-            writeln!(f, "  \"{id}\" [label=\"{}\", fillcolor={}];", node.label(), node.color())?;
+        for (id, Node { span, tasks, tries }) in &nodes {
+            let function = run.function_path(span).replace('\\', "\\\\").replace('"', "\\\"");
+            let many = if *tasks > 1 { format!(" ×{tasks}") } else { String::new() };
+            let again = if *tries > 1 { format!(", {tries} attempts") } else { String::new() };
+            let state = State::of(&span.stretch);
+            let label = format!("{function}{many}\\n{}{again}", state.text());
+            writeln!(f, "  \"{id}\" [label=\"{label}\", fillcolor={}];", color(state))?;
         }
-        for (from, to, style) in edges {
+        for (from, to, style) in arrows {
             // Graphviz creates the node of a task that is not in the record.
             writeln!(f, "  \"{from}\" -> \"{to}\" [style={style}];")?;
         }
@@ -65,19 +61,18 @@ impl Display for Graph<'_> {
 
 /// Splits a record into nodes. Each attempt may have grouped tasks differently, so ranges are cut at every border.
 fn nodes(record: &Record) -> Nodes<'_> {
-    let mut borders: BTreeMap<BatchId, BTreeSet<u32>> = BTreeMap::new();
-    for row in record.rows() {
-        borders.entry(row.id).or_default().extend([row.start, row.end]);
-    }
+    let ends = |Span { stretch, .. }: &Span| {
+        [stretch.range.start, stretch.range.end].map(|index| TaskId { batch: stretch.batch, index })
+    };
+    let borders: BTreeSet<TaskId> = record.run.spans.iter().flat_map(ends).collect();
     let mut nodes = Nodes::new();
-    for row in record.rows() {
-        let Some(borders) = borders.get(&row.id) else { continue };
-        let inner = borders.range(row.start..=row.end);
-        let ends = inner.clone().skip(1);
-        for (start, end) in inner.zip(ends) {
-            let tries = nodes.get(&(row.id, *start)).map_or(0, |known| known.tries);
-            let tries = tries + u32::from(row.attempt.is_some());
-            nodes.insert((row.id, *start), Node { row, tasks: end - start, tries });
+    for span in record.rows() {
+        let [start, end] = ends(span);
+        let inner = borders.range(start..=end);
+        for (start, end) in inner.clone().zip(inner.skip(1)) {
+            let tries = nodes.get(start).map_or(0, |known| known.tries);
+            let tries = tries + u32::from(span.stretch.attempt.is_some());
+            nodes.insert(*start, Node { span, tasks: end.index - start.index, tries });
         }
     }
     nodes
@@ -85,31 +80,18 @@ fn nodes(record: &Record) -> Nodes<'_> {
 
 /// The name of the node that a task is in.
 fn name_in(nodes: &Nodes<'_>, task: TaskId) -> TaskId {
-    let before = nodes.range((task.batch, 0)..=(task.batch, task.index)).next_back();
-    let node = before.filter(|((_, start), node)| task.index - start < node.tasks);
-    node.map_or(task, |((batch, start), _)| TaskId { batch: *batch, index: *start })
+    let before = nodes.range(TaskId { index: 0, ..task }..=task).next_back();
+    before.filter(|(id, node)| task.index - id.index < node.tasks).map_or(task, |(id, _)| *id)
 }
 
-impl Node<'_> {
-    fn label(&self) -> String {
-        let function = self.row.function.replace('\\', "\\\\").replace('"', "\\\"");
-        let many = if self.tasks > 1 { format!(" ×{}", self.tasks) } else { String::new() };
-        let again = match self.tries {
-            0 | 1 => String::new(),
-            tries => format!(", {tries} attempts"),
-        };
-        format!("{function}{many}\\n{}{again}", self.row.state.text())
-    }
-
-    const fn color(&self) -> &'static str {
-        match self.row.state {
-            State::Done => "palegreen",
-            State::Running | State::Assigned => "lightblue",
-            State::Blocked => "khaki",
-            State::Waiting | State::Queued | State::Returned | State::Round => "white",
-            State::Failed | State::Killed | State::Refused | State::DependencyFailed => "salmon",
-            State::Cancelled | State::Bystander | State::GivenUp | State::NotRun => "lightgray",
-        }
+const fn color(state: State) -> &'static str {
+    match state {
+        State::Done => "palegreen",
+        State::Running | State::Assigned => "lightblue",
+        State::Blocked => "khaki",
+        State::Waiting | State::Queued | State::Returned | State::Round => "white",
+        State::Failed | State::Killed | State::Refused | State::DependencyFailed => "salmon",
+        State::Cancelled | State::Bystander | State::GivenUp | State::NotRun => "lightgray",
     }
 }
 

@@ -5,10 +5,8 @@ use std::path::Path;
 use std::time::{Duration, UNIX_EPOCH};
 
 use allhands_common::id::JobId;
-use allhands_common::wire::admin::{Answer, Question, SaidView};
-use allhands_common::wire::history::{Counts, Details, Event, Excerpt, Summary};
-use allhands_common::wire::note::{Note, TaskMessage};
-use allhands_common::wire::record::{Page, Recorded};
+use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::history::{Counts, Details, Excerpt, Summary};
 use allhands_history::words::duration;
 use allhands_history::{Run, trace};
 use anyhow::Context as _;
@@ -21,81 +19,47 @@ use crate::output::{self, Table};
 /// How many finished jobs the table of `allhands jobs` shows.
 const ROWS: usize = 20;
 
-/// All that the history has of a job.
-pub(super) struct JobHistory {
+/// What the leader has `shown` of a job, or else what `show` makes of its history: if the leader does not know the job, or if
+/// it is finished and the last of its leaders saw only part of it.
+pub(super) async fn or_history<T>(
+    operator: &Operator,
     job: JobId,
-    details: Vec<Details>,
+    shown: Result<T, AskError>,
+    show: fn(Run) -> T,
+) -> Result<T, AskError> {
+    let details = match shown {
+        Ok(shown) => match of_several_leaders(operator, job).await {
+            Some(details) => details,
+            None => return Ok(shown),
+        },
+        Err(error) => {
+            summary(operator, job, error).await?;
+            details(operator, job).await?
+        }
+    };
+    Ok(show(Run::in_cluster_time(job, details)))
 }
 
-impl JobHistory {
-    /// Falls back to the history if `error` says that the leader does not know the job. Otherwise returns `error`.
-    pub(super) async fn instead(
-        operator: &Operator,
-        job: JobId,
-        error: AskError,
-    ) -> Result<Self, AskError> {
-        summary(operator, job, error).await?;
-        Self::fetch(operator, job).await
-    }
+async fn of_several_leaders(operator: &Operator, job: JobId) -> Option<Vec<Details>> {
+    excerpt(operator, job, u64::MAX).await.ok()?.summary?;
+    let details = details(operator, job).await.ok()?;
+    details.array_windows().any(|[one, next]| one.term != next.term).then_some(details)
+}
 
-    /// Returns the history of a finished job that ran under several leaders, so that the last one saw only part of it.
-    pub(super) async fn of_several_leaders(operator: &Operator, job: JobId) -> Option<Self> {
-        excerpt(operator, job, u64::MAX).await.ok()?.summary?;
-        let past = Self::fetch(operator, job).await.ok()?;
-        past.details.array_windows().any(|[one, next]| one.term != next.term).then_some(past)
+/// All that the history has of a job.
+async fn details(operator: &Operator, job: JobId) -> Result<Vec<Details>, AskError> {
+    let (mut details, mut next) = (Vec::new(), Some(0));
+    while let Some(from) = next {
+        let excerpt = excerpt(operator, job, from).await?;
+        details.extend(excerpt.details);
+        next = excerpt.next;
     }
-
-    async fn fetch(operator: &Operator, job: JobId) -> Result<Self, AskError> {
-        let (mut details, mut next) = (Vec::new(), Some(0));
-        while let Some(from) = next {
-            let excerpt = excerpt(operator, job, from).await?;
-            details.extend(excerpt.details);
-            next = excerpt.next;
-        }
-        if details.iter().any(|details| details.is_cut) {
-            output::say(format_args!(
-                "job {job} had more attempts or log lines than its history keeps"
-            ));
-        }
-        Ok(Self { job, details })
+    if details.iter().any(|details| details.is_cut) {
+        output::say(format_args!(
+            "job {job} had more attempts or log lines than its history keeps"
+        ));
     }
-
-    /// Converts the history to the leader's record format.
-    pub(super) fn page(self) -> Page {
-        let mut page = Page { job: self.job, ..Page::default() };
-        for Details { functions, workers, spans, .. } in self.details {
-            page.workers.extend(workers.into_iter().map(|(id, name, _)| (id, name)));
-            for span in spans {
-                let function = functions.get(span.function as usize).cloned().unwrap_or_default();
-                page.batches.push(Recorded {
-                    batch: span.stretch.batch,
-                    function,
-                    parent: span.parent,
-                });
-                page.now = page.now.max(span.stretch.finished.unwrap_or_default());
-                page.stretches.push(span.stretch);
-            }
-        }
-        page.stretches.sort_by_key(|stretch| stretch.assigned.or(stretch.finished));
-        page
-    }
-
-    pub(super) fn said(self) -> SaidView {
-        let events = self.details.into_iter().flat_map(|details| details.events);
-        let lines = events.filter_map(|(at, event)| match event {
-            Event::Logged { task, attempt, line } => {
-                Some((at, Note { task, attempt, said: TaskMessage::Line(line) }))
-            }
-            _ => None,
-        });
-        let mut lines: Vec<_> = lines.collect();
-        lines.sort_by_key(|(at, _)| *at);
-        SaidView {
-            now: lines.last().map(|(at, _)| *at).unwrap_or_default(),
-            lines,
-            ..SaidView::default()
-        }
-    }
+    Ok(details)
 }
 
 /// The summary from the history, if `error` says that the leader does not know the job. Otherwise returns `error`.
@@ -120,7 +84,7 @@ pub(super) async fn write_trace(
         Ok(_) => return Err(AskError::Unexpected.into()),
         Err(error) => (summary(operator, job, error).await?, None),
     };
-    let run = Run::new(summary, JobHistory::fetch(operator, job).await?.details, live);
+    let run = Run::new(summary, details(operator, job).await?, live);
     let path = file.display();
     std::fs::write(file, trace::trace(&run))
         .with_context(|| format!("{path} cannot be written"))?;

@@ -3,9 +3,11 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 
-use allhands_common::id::JobId;
+use allhands_common::id::{AttemptId, JobId, TaskId};
 use allhands_common::wire::admin::SaidView;
-use allhands_common::wire::note::TaskMessage;
+use allhands_common::wire::note::{Line, TaskMessage};
+use allhands_common::wire::record::Moment;
+use allhands_history::Run;
 use serde::Serialize;
 
 use crate::output::printable;
@@ -32,20 +34,31 @@ struct LineView {
 
 impl LogsView {
     pub(crate) fn new(job: JobId, said: SaidView) -> Self {
-        let lines = said.lines.into_iter().filter_map(|(at, note)| match note.said {
-            TaskMessage::Line(line) => Some(LineView {
-                at_us: at.0,
-                task: note.task.to_string(),
-                attempt: note.attempt.to_string(),
-                level: line.level.name(),
-                text: line.text,
-                fields: line.fields.into_iter().collect(),
-            }),
+        let lines = said.lines.iter().filter_map(|(at, note)| match &note.said {
+            TaskMessage::Line(line) => Some(LineView::new((*at, note.task, note.attempt, line))),
             // Dropped lines are counted in `forgotten`.
             TaskMessage::Progress { .. } | TaskMessage::Dropped(_) => None,
         });
-        let (lines, forgotten) = (lines.collect(), said.forgotten);
-        Self { job: job.0, now_us: said.now.0, lines, forgotten }
+        Self { job: job.0, now_us: said.now.0, lines: lines.collect(), forgotten: said.forgotten }
+    }
+
+    pub(crate) fn of_history(run: Run) -> Self {
+        let lines: Vec<_> = run.lines().map(LineView::new).collect();
+        let now_us = lines.last().map_or(0, |last| last.at_us);
+        Self { job: run.summary.job.0, now_us, lines, forgotten: 0 }
+    }
+}
+
+impl LineView {
+    fn new((at, task, attempt, line): (Moment, TaskId, AttemptId, &Line)) -> Self {
+        Self {
+            at_us: at.0,
+            task: task.to_string(),
+            attempt: attempt.to_string(),
+            level: line.level.name(),
+            text: line.text.clone(),
+            fields: line.fields.iter().cloned().collect(),
+        }
     }
 }
 
@@ -68,9 +81,8 @@ impl Display for LogsView {
 
 #[cfg(test)]
 mod tests {
-    use allhands_common::id::{AttemptId, BatchId, TaskId, Term};
-    use allhands_common::wire::note::{Level, Line, Note};
-    use allhands_common::wire::record::Moment;
+    use allhands_common::id::{BatchId, Term};
+    use allhands_common::wire::note::{Level, Note};
 
     use super::*;
 

@@ -1,241 +1,147 @@
-//! A job's record, as `--json` prints it and as the timeline and the graph draw it.
+//! A job's run with its limits, as `--json` prints it and as the timeline and the graph draw it.
 
 use std::collections::BTreeMap;
 
-use allhands_common::execution::{Mention, Need};
-use allhands_common::id::{BatchId, TaskId, WorkerId};
-use allhands_common::wire::record::{End, Page, Pause, Stretch};
-use serde::Serialize;
+use allhands_common::execution::Need;
+use allhands_common::id::{JobId, TaskId};
+use allhands_common::wire::history::{Details, QueuedFor, Span};
+use allhands_common::wire::record::{Moment, Page, Stretch};
+use allhands_history::{Run, State};
+use serde::{Serialize, Serializer};
 
-/// All that is recorded of a job. Times are microseconds of the cluster's time.
-#[derive(Debug, Serialize)]
+/// All that is recorded of a job, in cluster time.
+#[derive(Debug)]
 pub(crate) struct Record {
-    pub(super) job: u64,
-    /// The time of the query.
-    pub(super) now_us: u64,
+    /// It ends at the time of the query, or with the last attempt of the history.
+    pub(super) run: Run,
     /// Older attempts that are not known any more.
     pub(super) forgotten: u64,
-    /// In order of assignment, including tasks that ended without an attempt.
-    pub(super) attempts: Vec<Row>,
-    /// Tasks that wait, for others or for a slot.
-    pub(super) waiting: Vec<Row>,
     /// How many more waiting groups are not listed.
     pub(super) more_waiting: u64,
+    is_from_history: bool,
 }
 
-/// A range of tasks with the same state, from one attempt or waiting.
-#[derive(Debug, Serialize)]
-pub(crate) struct Row {
-    pub(super) batch: String,
-    /// The first task; `end` is exclusive.
-    pub(super) start: u32,
-    pub(super) end: u32,
-    pub(super) function: String,
-    /// The task that called them.
-    pub(super) parent: Option<String>,
-    pub(super) attempt: Option<String>,
-    pub(super) worker: Option<String>,
-    pub(super) state: State,
-    pub(super) submitted_us: u64,
-    /// When they could have started.
-    pub(super) ready_us: Option<u64>,
-    pub(super) assigned_us: Option<u64>,
-    pub(super) started_us: Option<u64>,
-    pub(super) blocked: Vec<Blocked>,
-    pub(super) finished_us: Option<u64>,
-    pub(super) committed_us: Option<u64>,
-    /// How many of them ended without a value.
-    pub(super) failed: u32,
-    /// How many of them finished a round and will run another.
-    pub(super) rounds: u32,
-    /// Their total run time, if known.
-    pub(super) run_us: u64,
-    pub(super) dependencies: Vec<Dependency>,
-    /// How many dependencies are not listed.
-    pub(super) more_dependencies: u32,
-    #[serde(skip)]
-    pub(super) id: BatchId,
-    #[serde(skip)]
-    pub(super) caller: Option<TaskId>,
-    #[serde(skip)]
-    pub(super) mentions: Vec<Mention>,
+impl Record {
+    pub(super) fn of_history(mut run: Run) -> Self {
+        let ends = run.spans.iter().filter_map(|span| span.stretch.finished);
+        run.end = ends.max().unwrap_or_default().0;
+        Self { run, forgotten: 0, more_waiting: 0, is_from_history: true }
+    }
+
+    /// Reads the leader's answers. Only this knows their shape, which is older than the history.
+    pub(super) fn of_pages(job: JobId, pages: Vec<Page>) -> Self {
+        let forgotten = pages.first().map_or(0, |first| first.forgotten);
+        let (now, more_waiting) =
+            pages.last().map_or((0, 0), |last| (last.now.0, last.more_waiting));
+        let details = pages.into_iter().map(|page| {
+            let batches = page.batches.iter().zip(0..);
+            let batches: BTreeMap<_, _> =
+                batches.map(|(one, at)| (one.batch, (at, one.parent))).collect();
+            // A page has neither slots nor reasons for queueing.
+            let spans = page.stretches.into_iter().chain(page.waiting).map(|stretch| {
+                let (function, parent) = *batches.get(&stretch.batch).unwrap_or(&(u32::MAX, None));
+                Span { stretch, function, parent, queued_for: QueuedFor::Slot, slots: 0 }
+            });
+            Details {
+                spans: spans.collect(),
+                functions: page.batches.into_iter().map(|one| one.function).collect(),
+                workers: page.workers.into_iter().map(|(id, name)| (id, name, 0)).collect(),
+                ..Details::default()
+            }
+        });
+        let mut run = Run::in_cluster_time(job, details.collect());
+        run.end = now;
+        Self { run, forgotten, more_waiting, is_from_history: false }
+    }
+
+    /// Attempts in order of assignment, with the tasks that ended without one. Then the tasks that wait.
+    pub(super) fn rows(&self) -> Vec<&Span> {
+        let mut rows: Vec<_> = self.run.spans.iter().collect();
+        if self.is_from_history {
+            rows.sort_by_key(|span| span.stretch.assigned.or(span.stretch.finished));
+        }
+        rows
+    }
 }
 
-/// A period in which a running task waited for others.
-#[derive(Debug, Serialize)]
-pub(crate) struct Blocked {
-    pub(super) on: Vec<String>,
-    /// How many awaited tasks are not listed.
-    pub(super) more: u32,
-    pub(super) since_us: u64,
-    pub(super) until_us: Option<u64>,
+/// Whether a span's tasks wait, for others or for a slot.
+pub(super) fn waits(span: &Span) -> bool {
+    matches!(State::of(&span.stretch), State::Waiting | State::Queued)
 }
 
-/// A task's reference to another.
-#[derive(Debug, Serialize)]
-pub(crate) struct Dependency {
+impl Serialize for Record {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        let Self { ref run, forgotten, more_waiting, .. } = *self;
+        let (waiting, attempts): (Vec<_>, _) =
+            self.rows().into_iter().partition(|span| waits(span));
+        let [waiting, attempts] = [waiting, attempts]
+            .map(|spans| spans.into_iter().map(|span| Row::new(run, span)).collect());
+        let (job, now_us) = (run.summary.job.0, run.end);
+        Json { job, now_us, forgotten, attempts, waiting, more_waiting }.serialize(serializer)
+    }
+}
+
+#[derive(Serialize)]
+struct Json<'a> {
+    job: u64,
+    now_us: u64,
+    forgotten: u64,
+    attempts: Vec<Row<'a>>,
+    waiting: Vec<Row<'a>>,
+    more_waiting: u64,
+}
+
+/// A [`Span`] with the names that scripts know.
+#[derive(Serialize)]
+struct Row<'a> {
+    batch: String,
+    start: u32,
+    end: u32,
+    function: &'a str,
+    parent: Option<String>,
+    attempt: Option<String>,
+    worker: Option<String>,
+    state: State,
+    submitted_us: Moment,
+    ready_us: Option<Moment>,
+    assigned_us: Option<Moment>,
+    started_us: Option<Moment>,
+    blocked: Vec<Blocked>,
+    finished_us: Option<Moment>,
+    committed_us: Option<Moment>,
+    failed: u32,
+    rounds: u32,
+    run_us: u64,
+    dependencies: Vec<Dependency>,
+    more_dependencies: u32,
+}
+
+#[derive(Serialize)]
+struct Blocked {
+    on: Vec<String>,
+    more: u32,
+    since_us: Moment,
+    until_us: Option<Moment>,
+}
+
+#[derive(Serialize)]
+struct Dependency {
     task: String,
     on: String,
     need: &'static str,
 }
 
-/// The state of a row's tasks.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
-#[serde(rename_all = "kebab-case")]
-pub(crate) enum State {
-    /// Waiting for other tasks, before starting.
-    Waiting,
-    /// Waiting for a slot.
-    Queued,
-    /// With a worker, and not known to run.
-    Assigned,
-    Running,
-    Blocked,
-    Done,
-    /// Some or all of them failed.
-    Failed,
-    /// They ran, and have no result yet.
-    Round,
-    Returned,
-    Cancelled,
-    Killed,
-    Bystander,
-    Refused,
-    GivenUp,
-    DependencyFailed,
-    NotRun,
-}
-
-impl State {
-    /// As it is printed.
-    pub(super) const fn text(self) -> &'static str {
-        match self {
-            Self::Waiting => "waiting",
-            Self::Queued => "queued",
-            Self::Assigned => "given out",
-            Self::Running => "running",
-            Self::Blocked => "blocked",
-            Self::Done => "done",
-            Self::Failed => "failed",
-            Self::Round => "round",
-            Self::Returned => "given back",
-            Self::Cancelled => "cancelled",
-            Self::Killed => "killed",
-            Self::Bystander => "bystander",
-            Self::Refused => "refused",
-            Self::GivenUp => "given up",
-            Self::DependencyFailed => "no value",
-            Self::NotRun => "not run",
-        }
-    }
-
-    fn of(stretch: &Stretch) -> Self {
-        match stretch.end {
-            Some(End::Ran) if stretch.failed > 0 => Self::Failed,
-            Some(End::Ran) if stretch.rounds > 0 => Self::Round,
-            Some(End::Ran) => Self::Done,
-            Some(End::Returned) => Self::Returned,
-            Some(End::Cancelled) => Self::Cancelled,
-            Some(End::Killed) => Self::Killed,
-            Some(End::Bystander) => Self::Bystander,
-            Some(End::Refused) => Self::Refused,
-            Some(End::GivenUp) => Self::GivenUp,
-            Some(End::Hopeless) => Self::DependencyFailed,
-            Some(End::NotRun) => Self::NotRun,
-            None if stretch.pauses.last().is_some_and(|last| last.until.is_none()) => Self::Blocked,
-            None if stretch.started.is_some() || !stretch.pauses.is_empty() => Self::Running,
-            None if stretch.assigned.is_some() => Self::Assigned,
-            None if stretch.ready.is_some() => Self::Queued,
-            None => Self::Waiting,
-        }
-    }
-}
-
-impl Record {
-    pub(crate) fn new(page: Page) -> Self {
-        let batches = page.batches.into_iter();
-        let batches: BTreeMap<BatchId, _> =
-            batches.map(|one| (one.batch, (one.function, one.parent))).collect();
-        let workers: BTreeMap<WorkerId, String> = page.workers.into_iter().collect();
-        let row = |stretch: Stretch| {
-            let (function, parent) = batches.get(&stretch.batch).cloned().unwrap_or_default();
-            let worker = stretch.attempt.map(|(_, worker)| {
-                workers.get(&worker).cloned().unwrap_or_else(|| worker.to_string())
-            });
-            Row::new(stretch, function, parent, worker)
-        };
-        Self {
-            job: page.job.0,
-            now_us: page.now.0,
-            forgotten: page.forgotten,
-            attempts: page.stretches.into_iter().map(row).collect(),
-            waiting: page.waiting.into_iter().map(row).collect(),
-            more_waiting: page.more_waiting,
-        }
-    }
-
-    /// All rows.
-    pub(super) fn rows(&self) -> impl Iterator<Item = &Row> {
-        self.attempts.iter().chain(&self.waiting)
-    }
-}
-
-impl Row {
-    fn new(
-        stretch: Stretch,
-        function: String,
-        parent: Option<TaskId>,
-        worker: Option<String>,
-    ) -> Self {
-        let state = State::of(&stretch);
-        let batch = stretch.batch;
-        Self {
-            batch: batch.to_string(),
-            start: stretch.range.start,
-            end: stretch.range.end,
-            function,
-            parent: parent.map(|parent| parent.to_string()),
-            attempt: stretch.attempt.map(|(attempt, _)| attempt.to_string()),
-            worker,
-            state,
-            submitted_us: stretch.submitted.0,
-            ready_us: stretch.ready.map(|at| at.0),
-            assigned_us: stretch.assigned.map(|at| at.0),
-            started_us: stretch.started.map(|at| at.0),
-            blocked: stretch.pauses.into_iter().map(Blocked::new).collect(),
-            finished_us: stretch.finished.map(|at| at.0),
-            committed_us: stretch.committed.map(|at| at.0),
-            failed: stretch.failed,
-            rounds: stretch.rounds,
-            run_us: stretch.run_us,
-            dependencies: stretch.edges.iter().map(|edge| Dependency::new(batch, edge)).collect(),
-            more_dependencies: stretch.more_edges,
-            id: batch,
-            caller: parent,
-            mentions: stretch.edges,
-        }
-    }
-
-    /// How many tasks.
-    pub(super) const fn tasks(&self) -> u32 {
-        self.end - self.start
-    }
-}
-
-impl Blocked {
-    fn new(pause: Pause) -> Self {
-        Self {
+impl<'a> Row<'a> {
+    fn new(run: &'a Run, span: &Span) -> Self {
+        let stretch @ &Stretch { batch, range, attempt, failed, rounds, run_us, .. } =
+            &span.stretch;
+        let blocked = stretch.pauses.iter().map(|pause| Blocked {
             on: pause.on.iter().map(ToString::to_string).collect(),
             more: pause.more,
-            since_us: pause.since.0,
-            until_us: pause.until.map(|at| at.0),
-        }
-    }
-}
-
-impl Dependency {
-    fn new(batch: BatchId, edge: &Mention) -> Self {
-        Self {
+            since_us: pause.since,
+            until_us: pause.until,
+        });
+        let dependencies = stretch.edges.iter().map(|edge| Dependency {
             task: TaskId { batch, index: edge.index }.to_string(),
             on: edge.on.to_string(),
             need: match edge.need {
@@ -244,6 +150,28 @@ impl Dependency {
                 Need::End => "end",
                 Need::Handle => "handle",
             },
+        });
+        Self {
+            batch: batch.to_string(),
+            start: range.start,
+            end: range.end,
+            function: run.function_path(span),
+            parent: span.parent.map(|parent| parent.to_string()),
+            attempt: attempt.map(|(attempt, _)| attempt.to_string()),
+            worker: attempt.map(|(_, worker)| run.worker_name(worker)),
+            state: State::of(stretch),
+            submitted_us: stretch.submitted,
+            ready_us: stretch.ready,
+            assigned_us: stretch.assigned,
+            started_us: stretch.started,
+            blocked: blocked.collect(),
+            finished_us: stretch.finished,
+            committed_us: stretch.committed,
+            failed,
+            rounds,
+            run_us,
+            dependencies: dependencies.collect(),
+            more_dependencies: stretch.more_edges,
         }
     }
 }

@@ -2,9 +2,11 @@
 
 use std::fmt::{self, Display};
 
-use serde::{Serialize, Serializer};
+use allhands_common::wire::history::Span;
+use allhands_history::phase::{Bar, Phase, bars};
+use allhands_history::{Run, State};
 
-use super::record::{Record, Row, State};
+use super::record::{Record, waits};
 
 /// The least width of a bar, however narrow the terminal.
 const BAR_COLUMNS_MIN: usize = 20;
@@ -20,43 +22,31 @@ const QUEUED: char = '░';
 const RUNS: char = '█';
 const BLOCKED: char = '▒';
 
-/// A record, to be drawn.
+/// The last `rows` rows of a record, in lines of at most `columns` if that leaves room for a bar.
 #[derive(Debug)]
 pub(crate) struct Timeline<'a> {
-    record: &'a Record,
-    columns: usize,
-    rows: usize,
-}
-
-impl<'a> Timeline<'a> {
-    /// Shows the last `rows` rows, in lines of at most `columns` if that leaves room for a bar.
-    pub(crate) const fn new(record: &'a Record, columns: usize, rows: usize) -> Self {
-        Self { record, columns, rows }
-    }
-}
-
-impl Serialize for Timeline<'_> {
-    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        self.record.serialize(serializer)
-    }
+    pub(crate) record: &'a Record,
+    pub(crate) columns: usize,
+    pub(crate) rows: usize,
 }
 
 impl Display for Timeline<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Record { job, now_us, forgotten, attempts, more_waiting, .. } = self.record;
+        let Record { run, forgotten, more_waiting, .. } = self.record;
+        let (job, all) = (run.summary.job, self.record.rows());
         writeln!(
             f,
             "job {job}  {WAITS} waits for others  {QUEUED} queued  {RUNS} runs  {BLOCKED} blocked"
         )?;
-        if self.record.rows().next().is_none() {
+        if all.is_empty() {
             return writeln!(f, "nothing is recorded of it");
         }
-        let all: Vec<&Row> = self.record.rows().collect();
         let hidden = all.len().saturating_sub(self.rows);
         let shown = &all[hidden..];
-        let start = shown.iter().map(|row| row.submitted_us).min().unwrap_or(*now_us);
-        let end = shown.iter().map(|row| row.last_us(*now_us)).max().unwrap_or(*now_us);
-        let cells: Vec<[String; 4]> = shown.iter().map(|row| row.cells()).collect();
+        let start = shown.iter().map(|row| row.stretch.submitted.0).min().unwrap_or(run.end);
+        let ends = shown.iter().map(|row| row.stretch.finished.map_or(run.end, |at| at.0));
+        let end = ends.max().unwrap_or(run.end);
+        let cells: Vec<_> = shown.iter().map(|row| cells(run, row)).collect();
         let widths: [usize; 4] = std::array::from_fn(|column| {
             cells.iter().map(|row| row[column].chars().count()).max().unwrap_or(0)
         });
@@ -69,11 +59,12 @@ impl Display for Timeline<'_> {
             for (cell, width) in cells.iter().zip(widths) {
                 write!(f, "{cell:<width$}  ")?;
             }
-            writeln!(f, "{}", scale.bar(row, *now_us).trim_end())?;
+            writeln!(f, "{}", scale.bar(run, row).trim_end())?;
         }
         let earlier = *forgotten + hidden as u64;
         if earlier > 0 {
-            writeln!(f, "and {earlier} earlier; {} are recorded", attempts.len())?;
+            let attempts = all.iter().filter(|row| !waits(row)).count();
+            writeln!(f, "and {earlier} earlier; {attempts} are recorded")?;
         }
         if *more_waiting > 0 {
             writeln!(f, "and {more_waiting} more that wait")?;
@@ -82,28 +73,22 @@ impl Display for Timeline<'_> {
     }
 }
 
-impl Row {
-    /// When the row ended, or `now_us` if it has not.
-    fn last_us(&self, now_us: u64) -> u64 {
-        self.finished_us.unwrap_or(now_us)
-    }
-
-    /// Task, function, worker, state.
-    fn cells(&self) -> [String; 4] {
-        let batch: String = self.batch.chars().take(BATCH_DIGITS).collect();
-        let (task, many) = match self.tasks() {
-            1 => (format!("{batch}:{}", self.start), String::new()),
-            tasks => (format!("{batch}:{}..{}", self.start, self.end), format!(" ×{tasks}")),
-        };
-        let mut function: String = self.function.chars().take(FUNCTION_COLUMNS_MAX).collect();
-        function.push_str(&many);
-        let state = match (self.state, self.tasks()) {
-            (State::Failed, tasks) if tasks > 1 => format!("{} failed", self.failed),
-            (State::Round, tasks) if tasks > 1 => format!("{} rounds", self.rounds),
-            (state, _) => state.text().to_owned(),
-        };
-        [task, function, self.worker.clone().unwrap_or_else(|| "-".into()), state]
-    }
+/// Task, function, worker, state.
+fn cells(run: &Run, span: &Span) -> [String; 4] {
+    let (stretch, range) = (&span.stretch, span.stretch.range);
+    let batch = &stretch.batch.to_string()[..BATCH_DIGITS];
+    let (task, many) = match range.len() {
+        1 => (format!("{batch}:{}", range.start), String::new()),
+        tasks => (format!("{batch}:{}..{}", range.start, range.end), format!(" ×{tasks}")),
+    };
+    let function = format!("{:.FUNCTION_COLUMNS_MAX$}{many}", run.function_path(span));
+    let worker = stretch.attempt.map_or_else(|| "-".into(), |(_, worker)| run.worker_name(worker));
+    let state = match State::of(stretch) {
+        State::Failed if range.len() > 1 => format!("{} failed", stretch.failed),
+        State::Round if range.len() > 1 => format!("{} rounds", stretch.rounds),
+        state => state.text().to_owned(),
+    };
+    [task, function, worker, state]
 }
 
 /// Maps times to the columns of a bar.
@@ -123,30 +108,24 @@ impl Scale {
         usize::try_from(column).unwrap_or(self.columns).min(self.columns)
     }
 
-    /// Draws a row's bar. A row that ran gets at least one `RUNS` column.
-    fn bar(&self, row: &Row, now_us: u64) -> String {
+    /// Draws a span's phases. One that has started gets at least one `RUNS` column.
+    fn bar(&self, run: &Run, span: &Span) -> String {
         let mut bar = vec![' '; self.columns];
-        let mut fill = |from: usize, to: usize, sign| {
-            let to = to.min(self.columns);
-            bar[from.min(to)..to].fill(sign);
-        };
-        let last = row.last_us(now_us);
-        let ready = match row.state {
-            State::Waiting | State::DependencyFailed => last,
-            _ => row.ready_us.unwrap_or(row.submitted_us),
-        };
-        let ran = matches!(row.state, State::Done | State::Failed | State::Round | State::Killed);
-        let began = row.started_us.or_else(|| row.assigned_us.filter(|_| ran));
-        fill(self.column(row.submitted_us, false), self.column(ready, true), WAITS);
-        fill(self.column(ready, false), self.column(began.unwrap_or(last), true), QUEUED);
-        let began = began.or_else(|| row.blocked.first().map(|first| first.since_us));
-        if let Some(began) = began {
-            let from = self.column(began, false).min(self.columns - 1);
-            fill(from, self.column(last, true).max(from + 1), RUNS);
-            for pause in &row.blocked {
-                let until = pause.until_us.unwrap_or(last);
-                fill(self.column(pause.since_us, true), self.column(until, false), BLOCKED);
+        let mut fill = |from: usize, to: usize, sign| bar[from.min(to)..to].fill(sign);
+        for Bar { phase, during, .. } in bars(run, span) {
+            let sign = match phase {
+                Phase::Waits | Phase::Delayed => WAITS,
+                Phase::Queued(_) | Phase::Assigned => QUEUED,
+                _ => RUNS,
+            };
+            fill(self.column(during.start, false), self.column(during.end, true), sign);
+            // Rounded inwards, so that short runs between two pauses stay visible.
+            if phase == Phase::Blocked {
+                fill(self.column(during.start, true), self.column(during.end, false), BLOCKED);
             }
+        }
+        if let Some(started) = span.stretch.started.filter(|_| !bar.contains(&RUNS)) {
+            bar[self.column(started.0, false).min(self.columns - 1)] = RUNS;
         }
         bar.into_iter().collect()
     }
@@ -219,7 +198,7 @@ pub(super) mod tests {
             function: function.into(),
             parent,
         };
-        Record::new(Page {
+        let page = Page {
             job: JobId(3),
             now: Moment(11_000),
             stretches: vec![parent, range],
@@ -233,12 +212,13 @@ pub(super) mod tests {
             workers: vec![(WorkerId(7), "host".into())],
             forgotten: 5,
             next: None,
-        })
+        };
+        Record::of_pages(page.job, vec![page])
     }
 
     #[test]
     fn bars_show_what_was_when() {
-        let text = Timeline::new(&record(), 0, 10).to_string();
+        let text = Timeline { record: &record(), columns: 0, rows: 10 }.to_string();
         let bars: Vec<&str> = text.lines().skip(2).collect();
         assert_eq!(
             bars,
@@ -254,7 +234,7 @@ pub(super) mod tests {
 
     #[test]
     fn lines_fit_and_rows_are_the_last_ones() {
-        let text = Timeline::new(&record(), 90, 2).to_string();
+        let text = Timeline { record: &record(), columns: 90, rows: 2 }.to_string();
         assert!(text.lines().all(|line| line.chars().count() <= 90), "{text}");
         assert!(!text.contains("survey") && text.contains("and 6 earlier"), "{text}");
         let long = text.lines().find(|line| line.contains("mean")).unwrap();
@@ -263,7 +243,7 @@ pub(super) mod tests {
 
     #[test]
     fn json_has_all_of_it() {
-        let json = serde_json::to_value(Timeline::new(&record(), 80, 1)).unwrap();
+        let json = serde_json::to_value(record()).unwrap();
         let first = &json["attempts"][0];
         assert_eq!((&first["state"], &first["worker"]), (&"done".into(), &"host".into()));
         assert_eq!(first["blocked"][0]["since_us"], 4000);

@@ -63,17 +63,6 @@ pub struct Page {
     pub next: Option<u64>,
 }
 
-impl Page {
-    /// Merges the next page into this one.
-    pub fn followed_by(mut self, next: Self) -> Self {
-        self.stretches.extend(next.stretches);
-        self.batches.extend(next.batches);
-        self.workers.extend(next.workers);
-        let (stretches, batches, workers) = (self.stretches, self.batches, self.workers);
-        Self { stretches, batches, workers, forgotten: self.forgotten, ..next }
-    }
-}
-
 /// The data of a batch that is needed to show its stretches.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recorded {

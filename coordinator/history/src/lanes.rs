@@ -36,7 +36,7 @@ pub struct Lanes<'a> {
 impl<'a> Lanes<'a> {
     pub fn of(run: &'a Run) -> Self {
         let (mut all, mut workers) = (Self::default(), BTreeMap::<_, Vec<_>>::new());
-        for bar in run.spans.iter().flat_map(|span| bars(run, span)) {
+        for bar in run.by_task().flat_map(|span| bars(run, span)) {
             match bar.span.stretch.attempt.filter(|_| bar.phase.occupies()) {
                 Some((_, worker)) => workers.entry(worker).or_default().push(bar),
                 None => all.waits.entry(bar.phase).or_default().push(bar),

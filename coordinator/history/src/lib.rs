@@ -3,14 +3,15 @@
 //! ```text
 //! core loop ── summaries, details ──► History ──► journal: files that only grow ◄──► the other coordinators
 //!                                        │
-//!                                        └──► Run ──► lanes, breakdown, trace
+//!                                        └──► Run ──► phases, lanes, graph, breakdown, trace
 //! ```
 //!
 //! [`History`] stores what the core loop hands it, on its own thread. The loop never waits for it: records that it cannot take
-//! are dropped. A [`Run`] is everything known about one job, assembled for display.
+//! are dropped. A [`Run`] is everything known about one job, assembled for the command and the dashboard.
 
 pub mod breakdown;
 mod frame;
+pub mod graph;
 mod history;
 mod journal;
 pub mod lanes;
@@ -18,9 +19,11 @@ pub mod phase;
 mod run;
 #[cfg(test)]
 mod sample;
+mod state;
 pub mod trace;
 pub mod words;
 
 pub use history::{History, Stored, now_ms};
 pub use journal::{FileId, Listed, Retention};
 pub use run::{ErrorGroup, Run, Worker};
+pub use state::State;

@@ -4,10 +4,11 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
-use allhands_common::id::{AttemptId, TaskId, WorkerId};
+use allhands_common::id::{AttemptId, JobId, TaskId, WorkerId};
 use allhands_common::wire::history::{
     Counts, Details, Error, Event, Live, Observation, QueuedFor, Span, Summary,
 };
+use allhands_common::wire::note::Line;
 use allhands_common::wire::record::{End, Moment, Stretch};
 
 use crate::words::{count, duration, short};
@@ -15,7 +16,7 @@ use crate::words::{count, duration, short};
 /// Limit on the examples in a group of errors.
 const EXAMPLES_MAX: usize = 12;
 
-/// One job. All its moments are microseconds since it began.
+/// One job. All its moments are microseconds since it began, unless it is [in cluster time](Self::in_cluster_time).
 #[derive(Debug, Default)]
 pub struct Run {
     pub summary: Summary,
@@ -26,7 +27,7 @@ pub struct Run {
     /// The function names that spans refer to by index.
     pub functions: Vec<String>,
     pub workers: BTreeMap<WorkerId, Worker>,
-    /// In the order of their tasks.
+    /// In the order in which they were recorded.
     pub spans: Vec<Span>,
     /// In order, without observations.
     pub events: Vec<(Moment, Event)>,
@@ -37,8 +38,8 @@ pub struct Run {
     /// Whether parts of the record are missing.
     pub is_cut: bool,
     calls: BTreeMap<TaskId, String>,
-    /// For each span, the highest end of the ranges of its batch up to it.
-    reach: Vec<u32>,
+    /// In the order of their tasks: each span's place, and the highest end of the ranges of its batch up to it.
+    index: Vec<(usize, u32)>,
 }
 
 /// A worker that had tasks of a run.
@@ -88,33 +89,48 @@ impl Run {
         run.end = run.end.max(1);
         run.leader_changes = terms.into_values().skip(1).collect();
         run.events.sort_by_key(|(at, _)| *at);
-        run.spans.sort_by_cached_key(|span| span.stretch.first());
-        for batch in run.spans.chunk_by(|one, next| one.stretch.batch == next.stretch.batch) {
-            run.reach.extend(batch.iter().scan(0, |reach, span| {
-                *reach = span.stretch.range.end.max(*reach);
-                Some(*reach)
-            }));
+        run.index = run.spans.iter().map(|span| span.stretch.range.end).enumerate().collect();
+        let first = |(place, _): &(usize, u32)| run.spans[*place].stretch.first();
+        run.index.sort_by_cached_key(first);
+        for batch in run.index.chunk_by_mut(|one, next| first(one).batch == first(next).batch) {
+            (1..batch.len()).for_each(|at| batch[at].1 = batch[at].1.max(batch[at - 1].1));
         }
         let calls = std::mem::take(&mut run.calls).into_iter();
         run.calls = calls.map(|(task, call)| (task, run.with_function_names(&call))).collect();
         run
     }
 
+    /// A run without a summary, whose moments stay as the leaders gave them.
+    pub fn in_cluster_time(job: JobId, mut details: Vec<Details>) -> Self {
+        details.iter_mut().for_each(|details| details.clock_ms = 0);
+        Self::new(Summary { job, ..Summary::default() }, details, None)
+    }
+
+    /// The spans in the order of their tasks.
+    pub fn by_task(&self) -> impl Iterator<Item = &Span> {
+        self.index.iter().map(|(place, _)| &self.spans[*place])
+    }
+
     /// The spans that contain a task, newest last. A span that was given back unstarted is not a try.
     pub fn tries(&self, task: TaskId) -> Vec<&Span> {
-        let end = self.spans.partition_point(|span| span.stretch.first() <= task);
-        let before = self.spans[..end].iter().zip(&self.reach).rev();
+        let end = self.index.partition_point(|(at, _)| self.spans[*at].stretch.first() <= task);
+        let before = self.index[..end].iter().rev().map(|(at, reach)| (&self.spans[*at], *reach));
         let near = before
-            .take_while(|(span, reach)| span.stretch.batch == task.batch && **reach > task.index);
+            .take_while(|(span, reach)| span.stretch.batch == task.batch && *reach > task.index);
         let mut tries: Vec<&Span> = near.map(|(span, _)| span).collect();
         tries.retain(|span| span.stretch.range.contains(task.index) && span.stretch.is_try());
         tries.sort_by_key(|span| span.stretch.finished.unwrap_or(Moment(u64::MAX)));
         tries
     }
 
+    /// The name of a span's function, with its path.
+    pub fn function_path(&self, span: &Span) -> &str {
+        self.functions.get(span.function as usize).map_or("?", String::as_str)
+    }
+
     /// The name of a span's function, without its path.
     pub fn function(&self, span: &Span) -> &str {
-        self.functions.get(span.function as usize).map_or("?", |name| short(name))
+        short(self.function_path(span))
     }
 
     /// Function and arguments of a task, if they were kept.
@@ -138,6 +154,14 @@ impl Run {
 
     pub fn worker_name(&self, worker: WorkerId) -> String {
         self.workers.get(&worker).map_or_else(|| worker.to_string(), |known| known.name.clone())
+    }
+
+    /// The lines that tasks have logged, in order.
+    pub fn lines(&self) -> impl Iterator<Item = (Moment, TaskId, AttemptId, &Line)> {
+        self.events.iter().filter_map(|(at, event)| match event {
+            Event::Logged { task, attempt, line } => Some((*at, *task, *attempt, line)),
+            _ => None,
+        })
     }
 
     /// Each recorded error, with the number of failed tries that it stands for.
@@ -296,7 +320,7 @@ mod tests {
         let next = Details { term: Term(2), clock_ms: 5000, ..details(vec![ran(1, 1, 1..2)]) };
         let run = Run::new(Summary::default(), vec![next, details(vec![ran(0, 1, 0..1)])], None);
         assert_eq!(
-            (run.spans[1].stretch.started, run.leader_changes),
+            (run.spans[0].stretch.started, run.leader_changes),
             (Some(at(6)), vec![at(7).0])
         );
     }

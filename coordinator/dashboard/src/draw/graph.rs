@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+use allhands_history::graph::Relation;
 use allhands_history::words::count;
 use dagre::graph::{Graph, GraphOptions};
 use dagre::layout::types::{GraphLabel, LabelPos, Point};
@@ -29,22 +30,12 @@ pub(crate) struct Node {
     pub(crate) has_failed: bool,
 }
 
-/// What an arrow from one task to another means.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Relation {
-    Child,
-    Argument,
-    Returned,
-}
-
-impl Relation {
-    /// Its CSS class, its label, and its explanation in the legend.
-    const fn names(self) -> [&'static str; 3] {
-        match self {
-            Self::Child => ["child", "calls", "a task submits another"],
-            Self::Argument => ["argument", "feeds", "its result is an argument of the other"],
-            Self::Returned => ["returned", "returns", "it returns the other's execution"],
-        }
+/// A relation's CSS class, its label, and its explanation in the legend.
+const fn names(relation: Relation) -> [&'static str; 3] {
+    match relation {
+        Relation::Child => ["child", "calls", "a task submits another"],
+        Relation::Argument => ["argument", "feeds", "its result is an argument of the other"],
+        Relation::Returned => ["returned", "returns", "it returns the other's execution"],
     }
 }
 
@@ -57,7 +48,7 @@ pub(crate) fn draw(nodes: &[Option<Node>], edges: &Edges) -> Markup {
         let itself = if from == to { " itself" } else { "" };
         let relations = edges.get(&(from, to)).into_iter().flatten();
         relations
-            .map(|(relation, tasks)| match (relation.names()[1], tasks) {
+            .map(|(relation, tasks)| match (names(*relation)[1], tasks) {
                 (word, 1) => format!("{word}{itself}"),
                 (word, _) => format!("{word}{itself} ×{}", count(*tasks)),
             })
@@ -97,7 +88,7 @@ pub(crate) fn draw(nodes: &[Option<Node>], edges: &Edges) -> Markup {
                 marker id="tip" viewBox="0 0 8 8" refX="8" refY="4" markerWidth="6" markerHeight="6" orient="auto" { path d="M0 0 8 4 0 8z" {} }
                 @for ((from, to), relations) in arrows {
                     @if let Some((edge, relation)) = graph.edge(&from.to_string(), &to.to_string(), None).zip(relations.keys().next_back()) {
-                        g.edge.(relation.names()[0]) {
+                        g.edge.(names(*relation)[0]) {
                             path d=(curve(&edge.points)) marker-end="url(#tip)" {}
                             (text(&lines(*from, *to), edge.x.unwrap_or_default(), edge.y.unwrap_or_default() - edge.height / 2.0))
                         }
@@ -107,7 +98,7 @@ pub(crate) fn draw(nodes: &[Option<Node>], edges: &Edges) -> Markup {
             }
         }
         p.legend {
-            @for [class, word, meaning] in [Relation::Child, Relation::Argument, Relation::Returned].map(Relation::names) {
+            @for [class, word, meaning] in [Relation::Child, Relation::Argument, Relation::Returned].map(names) {
                 span { i.(class) {} (word) span.quiet { (meaning) } }
             }
             @if left_out > 0 { span { (left_out) " arrows of few tasks are left out." } }

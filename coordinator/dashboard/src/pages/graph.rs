@@ -3,14 +3,15 @@
 use std::collections::BTreeMap;
 
 use allhands_common::id::{BatchId, TaskId};
-use allhands_common::wire::history::{Event, Span};
+use allhands_common::wire::history::Span;
 use allhands_history::Run;
+use allhands_history::graph::{self, Edge};
 use allhands_history::words::{count, short};
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
 use super::task::state;
-use crate::draw::graph::{Edges, Node, Relation, draw};
+use crate::draw::graph::{Edges, Node, draw};
 use crate::layout::{task_link, with};
 
 /// Limit on the boxes of an expanded function.
@@ -69,7 +70,7 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
     let mut opened: Vec<&Span> = Vec::new();
     if let Some(open) = open {
         opened.extend(
-            run.spans.iter().filter(|span| span.stretch.is_try() && node_of(span) == Some(open)),
+            run.by_task().filter(|span| span.stretch.is_try() && node_of(span) == Some(open)),
         );
         opened.sort_by_key(|span| span.stretch.submitted);
         let all = opened.len();
@@ -94,13 +95,19 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
     }));
     let batches = run.spans.iter().filter_map(|span| Some((span.stretch.batch, node_of(span)?)));
     let batches: BTreeMap<BatchId, usize> = batches.collect();
-    let edges = edges(run, |task| {
+    let node = |task: TaskId| {
         let has = |span: &&Span| {
             span.stretch.batch == task.batch && span.stretch.range.contains(task.index)
         };
         let own = opened.iter().rposition(has).map(|place| functions.len() + place);
         own.or_else(|| batches.get(&task.batch).copied()).filter(|node| nodes[*node].is_some())
-    });
+    };
+    let mut edges = Edges::new();
+    for Edge { from, to, tasks, relation, .. } in graph::edges(run) {
+        if let Some(ends) = node(from).zip(node(to)) {
+            *edges.entry(ends).or_default().entry(relation).or_default() += u64::from(tasks);
+        }
+    }
     html! {
         p.buttons {
             @if open.is_some() { a.button href="?" data-key="0" { "Group by function" } }
@@ -108,35 +115,4 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
         }
         (draw(&nodes, &edges))
     }
-}
-
-/// Counts the relations between the tasks of a run, by pair of boxes.
-fn edges(run: &Run, node: impl Fn(TaskId) -> Option<usize>) -> Edges {
-    let mut joined: Vec<(TaskId, TaskId, Relation, u32)> = Vec::new();
-    for spans in run.spans.chunk_by(|one, next| one.stretch.batch == next.stretch.batch) {
-        // Tasks below this index are counted already. A task counts once, however often it was tried.
-        let mut counted = 0;
-        for Span { stretch, parent, .. } in spans.iter().filter(|span| span.stretch.is_try()) {
-            let task = |index| TaskId { batch: stretch.batch, index };
-            let first = stretch.range.start.max(counted);
-            counted = stretch.range.end.max(counted);
-            let parent = parent.filter(|_| first < counted);
-            joined.extend(
-                parent.map(|parent| (parent, task(first), Relation::Child, counted - first)),
-            );
-            let arguments = stretch.edges.iter().filter(|edge| edge.index >= first);
-            joined.extend(arguments.map(|edge| (edge.on, task(edge.index), Relation::Argument, 1)));
-        }
-    }
-    joined.extend(run.events.iter().filter_map(|(_, event)| match event {
-        Event::Returned { task, execution } => Some((*task, *execution, Relation::Returned, 1)),
-        _ => None,
-    }));
-    let mut edges = Edges::new();
-    for (from, to, relation, tasks) in joined {
-        if let Some(ends) = node(from).zip(node(to)) {
-            *edges.entry(ends).or_default().entry(relation).or_default() += u64::from(tasks);
-        }
-    }
-    edges
 }

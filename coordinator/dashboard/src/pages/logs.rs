@@ -1,7 +1,6 @@
 //! What the tasks of a job have logged.
 
 use allhands_common::id::TaskId;
-use allhands_common::wire::history::Event;
 use allhands_common::wire::note::Line;
 use allhands_history::Run;
 use allhands_history::words::{count, duration};
@@ -27,19 +26,15 @@ pub(super) fn body(run: &Run, Params { q }: Params) -> Markup {
 
 /// A table of the last log lines that `is_wanted` selects.
 pub(super) fn lines(run: &Run, is_wanted: impl Fn(TaskId, &Line) -> bool) -> Markup {
-    let lines = run.events.iter().filter_map(|(at, event)| match event {
-        Event::Logged { task, line, .. } if is_wanted(*task, line) => Some((at.0, *task, line)),
-        _ => None,
-    });
-    let lines: Vec<_> = lines.collect();
+    let lines: Vec<_> = run.lines().filter(|(_, task, _, line)| is_wanted(*task, line)).collect();
     let earlier = lines.len().saturating_sub(LINES_MAX);
     html! {
         @if earlier > 0 { p.quiet { (count(earlier as u64)) " earlier lines are found by a search." } }
         @if lines.is_empty() { p.quiet { "No lines." } } @else {
             (table(&["#After", "Level", "Task", "Line"], html! {
-                @for (at, task, line) in &lines[earlier..] {
+                @for (at, task, _, line) in &lines[earlier..] {
                     tr {
-                        td.number { (duration(*at)) }
+                        td.number { (duration(at.0)) }
                         td { (badge(line.level.name())) }
                         td.wraps { a href=(task_link(run.summary.job, *task)) { (run.task_title(*task)) } }
                         td.wraps.wide { pre { (line) } }

@@ -6,12 +6,11 @@ use std::sync::Arc;
 use allhands_common::id::{JobId, TaskId};
 use allhands_common::wire::admin::{Answer, Question};
 use allhands_common::wire::history::{QueuedFor, Span};
-use allhands_common::wire::record::End;
-use allhands_history::Run;
 use allhands_history::phase::bars;
 use allhands_history::words::count;
+use allhands_history::{Run, State};
 use axum::Extension;
-use axum::extract::{Path, State};
+use axum::extract::{self, Path};
 use axum::response::Redirect;
 use maud::{Markup, html};
 
@@ -25,7 +24,7 @@ use crate::site::{Site, Viewer};
 const LISTED_MAX: usize = 50;
 
 pub(super) async fn page(
-    State(site): State<Arc<Site>>,
+    site: extract::State<Arc<Site>>,
     Extension(viewer): Extension<Viewer>,
     Path((job, task)): Path<(JobId, String)>,
 ) -> Result<Page, Problem> {
@@ -94,7 +93,7 @@ fn details(run: &Run, task: TaskId) -> Markup {
 }
 
 pub(super) async fn cancel(
-    State(site): State<Arc<Site>>,
+    site: extract::State<Arc<Site>>,
     Extension(viewer): Extension<Viewer>,
     Path((job, task)): Path<(JobId, String)>,
 ) -> Result<Redirect, Problem> {
@@ -107,23 +106,21 @@ pub(super) async fn cancel(
     Ok(Redirect::to(&task_link(job, task)))
 }
 
-/// The state of a span's tasks, in a word or two.
+/// The state of a span's tasks, in fewer distinct words than the command has.
 pub(super) fn state(span: &Span) -> String {
     let stretch = &span.stretch;
-    let word = match stretch.end {
-        Some(End::Ran) if stretch.failed == 0 => "done",
-        Some(End::Ran) if stretch.range.len() > 1 => {
+    let word = match State::of(stretch) {
+        State::Failed if stretch.range.len() > 1 => {
             return format!("{} failed", count(stretch.failed.into()));
         }
-        Some(End::Ran | End::Hopeless) => "failed",
-        Some(End::Killed | End::Bystander) => "killed",
-        Some(End::Refused | End::Returned) => "refused",
-        Some(End::GivenUp) => "given up",
-        Some(End::NotRun) if span.queued_for == QueuedFor::Cache => "cached",
-        Some(End::NotRun | End::Cancelled) => "cancelled",
-        None if stretch.pauses.last().is_some_and(|pause| pause.until.is_none()) => "blocked",
-        None if stretch.started.is_some() => "running",
-        None => "waiting",
+        State::NotRun if span.queued_for == QueuedFor::Cache => "cached",
+        State::Round => "done",
+        State::DependencyFailed => "failed",
+        State::Bystander => "killed",
+        State::Returned => "refused",
+        State::NotRun => "cancelled",
+        State::Queued | State::Assigned => "waiting",
+        state => state.text(),
     };
     word.into()
 }

@@ -1,0 +1,71 @@
+//! Which tasks of a run call, feed and return which.
+
+use allhands_common::execution::Need;
+use allhands_common::id::TaskId;
+use allhands_common::wire::history::{Event, Span};
+
+use crate::run::Run;
+
+/// What an arrow from one task to another means.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Relation {
+    Child,
+    Argument,
+    Returned,
+}
+
+/// An arrow from a task to each of `tasks` neighbours, of which `to` is the first.
+#[derive(Debug, Clone, Copy)]
+pub struct Edge {
+    pub from: TaskId,
+    pub to: TaskId,
+    pub tasks: u32,
+    pub relation: Relation,
+    /// Whether the argument is a handle, for which the task does not wait.
+    pub is_handle: bool,
+}
+
+/// The edges of a run. A task counts once, however often it was tried.
+pub fn edges(run: &Run) -> Vec<Edge> {
+    let edge = |from, to, relation| Edge { from, to, tasks: 1, relation, is_handle: false };
+    let (mut edges, mut counted) = (Vec::new(), None);
+    for Span { stretch, parent, .. } in run.by_task().filter(|span| span.stretch.is_try()) {
+        let task = |index| TaskId { batch: stretch.batch, index };
+        let first = counted.unwrap_or_else(|| stretch.first()).max(stretch.first());
+        let tasks = stretch.range.end.saturating_sub(first.index);
+        counted = Some(task(first.index + tasks));
+        let parent = parent.filter(|_| tasks > 0);
+        edges.extend(parent.map(|parent| Edge { tasks, ..edge(parent, first, Relation::Child) }));
+        edges.extend(stretch.edges.iter().filter(|one| one.index >= first.index).map(|one| Edge {
+            is_handle: one.need == Need::Handle,
+            ..edge(one.on, task(one.index), Relation::Argument)
+        }));
+    }
+    edges.extend(run.events.iter().filter_map(|(_, event)| match event {
+        Event::Returned { task, execution } => Some(edge(*task, *execution, Relation::Returned)),
+        _ => None,
+    }));
+    edges
+}
+
+#[cfg(test)]
+mod tests {
+    use allhands_common::execution::Mention;
+
+    use super::*;
+    use crate::sample::{details, ran, run};
+
+    #[test]
+    fn a_retry_adds_no_edge() {
+        let (caller, mut range, mut retry) = (ran(9, 1, 0..4), ran(0, 2, 1..2), ran(5, 2, 2..3));
+        let on = caller.stretch.first();
+        range.stretch.range.end = 8;
+        for span in [&mut range, &mut retry] {
+            span.parent = Some(on);
+            span.stretch.edges.push(Mention { index: 5, on, need: Need::Handle });
+        }
+        let edges = edges(&run(details(vec![retry, caller, range])));
+        let edges = edges.iter().map(|one| (one.relation, one.to.index, one.tasks, one.is_handle));
+        assert!(edges.eq([(Relation::Child, 0, 8, false), (Relation::Argument, 5, 1, true)]));
+    }
+}

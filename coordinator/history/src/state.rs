@@ -1,0 +1,76 @@
+//! What has become of the tasks of a span.
+
+use allhands_common::wire::record::{End, Stretch};
+use serde::Serialize;
+
+/// The state of a span's tasks. Its names are part of the JSON of `allhands job`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum State {
+    /// Waiting for other tasks, before starting.
+    Waiting,
+    /// Waiting for a slot.
+    Queued,
+    /// With a worker, and not known to run.
+    Assigned,
+    Running,
+    Blocked,
+    Done,
+    /// Some or all of them failed.
+    Failed,
+    /// They ran, and have no result yet.
+    Round,
+    Returned,
+    Cancelled,
+    Killed,
+    Bystander,
+    Refused,
+    GivenUp,
+    DependencyFailed,
+    NotRun,
+}
+
+impl State {
+    /// As it is printed.
+    pub const fn text(self) -> &'static str {
+        match self {
+            Self::Waiting => "waiting",
+            Self::Queued => "queued",
+            Self::Assigned => "given out",
+            Self::Running => "running",
+            Self::Blocked => "blocked",
+            Self::Done => "done",
+            Self::Failed => "failed",
+            Self::Round => "round",
+            Self::Returned => "given back",
+            Self::Cancelled => "cancelled",
+            Self::Killed => "killed",
+            Self::Bystander => "bystander",
+            Self::Refused => "refused",
+            Self::GivenUp => "given up",
+            Self::DependencyFailed => "no value",
+            Self::NotRun => "not run",
+        }
+    }
+
+    pub fn of(stretch: &Stretch) -> Self {
+        match stretch.end {
+            Some(End::Ran) if stretch.failed > 0 => Self::Failed,
+            Some(End::Ran) if stretch.rounds > 0 => Self::Round,
+            Some(End::Ran) => Self::Done,
+            Some(End::Returned) => Self::Returned,
+            Some(End::Cancelled) => Self::Cancelled,
+            Some(End::Killed) => Self::Killed,
+            Some(End::Bystander) => Self::Bystander,
+            Some(End::Refused) => Self::Refused,
+            Some(End::GivenUp) => Self::GivenUp,
+            Some(End::Hopeless) => Self::DependencyFailed,
+            Some(End::NotRun) => Self::NotRun,
+            None if stretch.pauses.last().is_some_and(|last| last.until.is_none()) => Self::Blocked,
+            None if stretch.started.is_some() || !stretch.pauses.is_empty() => Self::Running,
+            None if stretch.assigned.is_some() => Self::Assigned,
+            None if stretch.ready.is_some() => Self::Queued,
+            None => Self::Waiting,
+        }
+    }
+}
