@@ -136,6 +136,7 @@ pub(super) mod tests {
     use allhands_common::execution::{Mention, Need};
     use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, Term, WorkerId};
     use allhands_common::range::TaskRange;
+    use allhands_common::wire::history::Details;
     use allhands_common::wire::record::{End, Moment, Page, Pause, Recorded, Stretch};
 
     use super::*;
@@ -143,24 +144,7 @@ pub(super) mod tests {
     pub(in crate::query) const PARENT: TaskId = TaskId { batch: BatchId([0xaa; 16]), index: 0 };
 
     fn stretch(batch: u8, range: TaskRange, submitted: u64) -> Stretch {
-        Stretch {
-            batch: BatchId([batch; 16]),
-            range,
-            attempt: None,
-            submitted: Moment(submitted),
-            ready: None,
-            assigned: None,
-            started: None,
-            pauses: Vec::new(),
-            finished: None,
-            end: None,
-            committed: None,
-            failed: 0,
-            rounds: 0,
-            run_us: 0,
-            edges: Vec::new(),
-            more_edges: 0,
-        }
+        Stretch::new(BatchId([batch; 16]), range, Moment(submitted))
     }
 
     /// A parent that waited for a task which it has called, a range of which some failed, and one that waits for it.
@@ -239,6 +223,19 @@ pub(super) mod tests {
         assert!(!text.contains("survey") && text.contains("and 6 earlier"), "{text}");
         let long = text.lines().find(|line| line.contains("mean")).unwrap();
         assert_eq!(long.chars().count(), 90, "the bar takes what there is");
+    }
+
+    #[test]
+    fn the_history_is_in_order_of_assignment_and_in_cluster_time() {
+        let Run { mut spans, functions, .. } = record().run;
+        spans.truncate(2);
+        spans.reverse();
+        let details = Details { clock_ms: 5000, functions, spans, ..Details::default() };
+        let record = Record::of_history(Run::in_cluster_time(JobId(3), vec![details]));
+        let json = serde_json::to_value(record).unwrap();
+        let first = &json["attempts"][0];
+        assert_eq!((&first["function"], &first["started_us"]), (&"survey".into(), &2000.into()));
+        assert_eq!(json["now_us"], 10_000);
     }
 
     #[test]

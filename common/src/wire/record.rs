@@ -108,6 +108,28 @@ pub struct Stretch {
 }
 
 impl Stretch {
+    /// Tasks of which only the submission is known.
+    pub const fn new(batch: BatchId, range: TaskRange, submitted: Moment) -> Self {
+        Self {
+            batch,
+            range,
+            attempt: None,
+            submitted,
+            ready: None,
+            assigned: None,
+            started: None,
+            pauses: Vec::new(),
+            finished: None,
+            end: None,
+            committed: None,
+            failed: 0,
+            rounds: 0,
+            run_us: 0,
+            edges: Vec::new(),
+            more_edges: 0,
+        }
+    }
+
     /// The first of its tasks.
     pub const fn first(&self) -> TaskId {
         TaskId { batch: self.batch, index: self.range.start }

@@ -16,22 +16,13 @@ pub(crate) const fn at(seconds: u64) -> Moment {
 /// A task that was submitted at the start.
 pub(crate) fn ran(index: u32, worker: u64, during: Range<u64>) -> Span {
     let stretch = Stretch {
-        batch: BatchId([1; 16]),
-        range: TaskRange::new(index, index + 1),
         attempt: Some((AttemptId { term: Term(1), number: index.into() }, WorkerId(worker))),
-        submitted: at(0),
-        ready: None,
         assigned: Some(at(during.start)),
         started: Some(at(during.start)),
-        pauses: Vec::new(),
         finished: Some(at(during.end)),
         end: Some(End::Ran),
-        committed: None,
-        failed: 0,
-        rounds: 0,
         run_us: at(during.end - during.start).0,
-        edges: Vec::new(),
-        more_edges: 0,
+        ..Stretch::new(BatchId([1; 16]), TaskRange::new(index, index + 1), at(0))
     };
     Span { stretch, function: 0, parent: None, queued_for: QueuedFor::Slot, slots: 1 }
 }

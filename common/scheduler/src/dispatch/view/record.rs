@@ -562,24 +562,9 @@ pub(in crate::dispatch) fn new_stretch(id: BatchId, batch: &Batch, range: TaskRa
     let edges: Vec<Mention> = all.by_ref().take(STRETCH_EDGES_MAX).collect();
     let more_edges = all.count();
     let argument = batch.arguments_of(range).next().map_or(0, |argument| argument.after_ms);
-    Stretch {
-        batch: id,
-        range,
-        attempt: None,
-        submitted: Moment(batch.opened.after(argument.into()).0.saturating_mul(1000)),
-        ready: None,
-        assigned: None,
-        started: None,
-        pauses: Vec::new(),
-        finished: None,
-        end: None,
-        committed: None,
-        failed: 0,
-        rounds: 0,
-        run_us: 0,
-        edges,
-        more_edges: u32::try_from(more_edges).unwrap_or(u32::MAX),
-    }
+    let submitted = Moment(batch.opened.after(argument.into()).0.saturating_mul(1000));
+    let more_edges = u32::try_from(more_edges).unwrap_or(u32::MAX);
+    Stretch { edges, more_edges, ..Stretch::new(id, range, submitted) }
 }
 
 /// When a stretch's tasks become ready, if their policy delays them.
