@@ -63,17 +63,6 @@ pub struct Page {
     pub next: Option<u64>,
 }
 
-impl Page {
-    /// Merges the next page into this one.
-    pub fn followed_by(mut self, next: Self) -> Self {
-        self.stretches.extend(next.stretches);
-        self.batches.extend(next.batches);
-        self.workers.extend(next.workers);
-        let (stretches, batches, workers) = (self.stretches, self.batches, self.workers);
-        Self { stretches, batches, workers, forgotten: self.forgotten, ..next }
-    }
-}
-
 /// The data of a batch that is needed to show its stretches.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Recorded {
@@ -119,6 +108,28 @@ pub struct Stretch {
 }
 
 impl Stretch {
+    /// Tasks of which only the submission is known.
+    pub const fn new(batch: BatchId, range: TaskRange, submitted: Moment) -> Self {
+        Self {
+            batch,
+            range,
+            attempt: None,
+            submitted,
+            ready: None,
+            assigned: None,
+            started: None,
+            pauses: Vec::new(),
+            finished: None,
+            end: None,
+            committed: None,
+            failed: 0,
+            rounds: 0,
+            run_us: 0,
+            edges: Vec::new(),
+            more_edges: 0,
+        }
+    }
+
     /// The first of its tasks.
     pub const fn first(&self) -> TaskId {
         TaskId { batch: self.batch, index: self.range.start }
