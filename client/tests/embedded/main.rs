@@ -1,11 +1,12 @@
 //! Programs on an embedded cluster: real executor processes of this test binary. One binary for all, because each takes
-//! seconds to link; who needs a process of its own is beside it.
+//! seconds to link.
 
 #![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 mod arrays;
 mod async_tasks;
 mod cache;
+mod ending;
 mod equals;
 mod executions;
 mod first_contact;
@@ -19,5 +20,7 @@ mod parallel_async;
 mod parallel_run;
 mod policy;
 mod returned_arrays;
+mod stored;
 mod tally;
+mod unreachable;
 mod waits;

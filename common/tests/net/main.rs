@@ -5,6 +5,7 @@
 #![expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
 
 mod dial;
+mod frame;
 mod hostile;
 mod identity;
 mod join;

@@ -1,9 +1,6 @@
 //! The log on disk through crashes and damage: what was acknowledged is there, a torn tail goes, nothing else is
 //! forgotten silently.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-#[path = "raft_support/bad_disk.rs"]
-mod bad_disk;
 
 use std::fs;
 use std::path::Path;
@@ -16,7 +13,7 @@ use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::type_config::TypeConfigExt;
 use openraft::{EntryPayload, RaftLogReader};
 
-use bad_disk::{BadDisk, chunks};
+use crate::bad_disk::{BadDisk, chunks};
 
 type Entry = openraft::alias::EntryOf<TypeConfig>;
 

@@ -1,10 +1,5 @@
 //! Members of the replicated log through lost leaders, restarts and lag. No assertion depends on time.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
-#[path = "raft_support/bad_disk.rs"]
-mod bad_disk;
-#[path = "raft_support/mod.rs"]
-mod support;
 
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
@@ -16,9 +11,9 @@ use allhands_coordinator::raft::config::Compaction;
 use allhands_coordinator::raft::error::{MembershipError, ProposeError, ReadIndexError};
 use allhands_coordinator::raft::message::{PeerCall, PeerReply, PeerRequest, Refusal};
 use allhands_coordinator::raft::types::ENTRY_BYTES_MAX;
-use bad_disk::BadDisk;
+use crate::bad_disk::BadDisk;
 use bytes::Bytes;
-use support::{CLUSTER, Cluster, hang, member, outcome};
+use crate::support::{CLUSTER, Cluster, hang, member, outcome};
 
 /// Snapshots after few entries.
 const SHORT_LOG: Compaction = Compaction { snapshot_log_bytes: 64 << 20, snapshot_log_entries: 20 };

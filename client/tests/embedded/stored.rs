@@ -1,13 +1,16 @@
-//! What an embedded cluster writes for its tasks' arrays, by the system's count of this process. One test: another beside it
-//! would be counted too.
-
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
+//! What an embedded cluster writes and keeps. Each test counts for its whole process, so it runs in one of its own.
 
 use std::sync::Arc;
 
 use allhands::{Cluster, Parallel, Shared, delayed};
 
+use crate::ending::{again, role};
+
 const MIB: u64 = 1 << 20;
+
+fn alone(test: &str) {
+    again(test, "works", tempfile::tempdir().unwrap().path());
+}
 
 /// Bytes that this process has written so far, to whatever.
 fn written() -> u64 {
@@ -18,6 +21,9 @@ fn written() -> u64 {
 
 #[allhands::test]
 fn a_file_in_place_is_not_written_and_an_array_behind_an_arc_once() {
+    if role().is_none() {
+        return alone("stored::a_file_in_place_is_not_written_and_an_array_behind_an_arc_once");
+    }
     let cluster = Cluster::embedded().slots(1).start().unwrap();
     let parallel = Parallel::new().on(&cluster);
     let folder = tempfile::tempdir().unwrap();
@@ -40,4 +46,28 @@ fn a_file_in_place_is_not_written_and_an_array_behind_an_arc_once() {
     let for_array = written() - before;
     let once = 32 * MIB..2 * 32 * MIB;
     assert!(once.contains(&for_array), "{for_array} bytes were written for 32 MiB");
+}
+
+#[allhands::test]
+fn what_nobody_holds_any_more_leaves_the_store() {
+    if role().is_none() {
+        return alone("stored::what_nobody_holds_any_more_leaves_the_store");
+    }
+    let cluster = Cluster::embedded().slots(1).start().unwrap();
+    let parallel = Parallel::new().on(&cluster);
+    // Ten times what one of them takes; a store that kept them would have all of it.
+    for n in 0..10u64 {
+        let length = |array: Vec<u64>| array.len();
+        assert_eq!(parallel.map([vec![n; 1 << 20]], length).unwrap(), [1 << 20]);
+    }
+    let temporary = std::env::temp_dir();
+    let own = format!("allhands-{}-", std::process::id());
+    let folders = temporary.read_dir().unwrap().map(|entry| entry.unwrap().path());
+    let blobs = folders
+        .filter(|path| path.file_name().unwrap().to_str().unwrap().starts_with(&own))
+        .map(|path| path.join("blobs/blobs"))
+        .filter_map(|path| path.read_dir().ok())
+        .map(Iterator::count)
+        .sum::<usize>();
+    assert!(blobs <= 2, "{blobs} files are left of 10 arguments");
 }

@@ -1,5 +1,4 @@
 //! `docs/PROMISES.md` is only as good as the tests that it names: they exist, and each promise has one.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fs;
 use std::path::Path;
@@ -21,22 +20,22 @@ fn each_promise_names_a_test_that_exists() {
 
 #[test]
 fn mistakes_of_a_page_are_found() {
-    let page = "In `tests/tests/promises.rs`, and not in `tests/gone.rs`:
+    let page = "In `tests/tests/whole/promises.rs`, and not in `tests/gone.rs`:
 
 | Fault | Tests |
 |---|---|
 | right | `mistakes_of_a_page_are_found`; chaos `storm` |
-| a helper | `tests/tests/promises.rs`: `is_test` |
-| elsewhere | `tests/tests/sim.rs`: `mistakes_of_a_page_are_found` |
-| no such fault | `tests/tests/promises.rs`: `mistakes_of_a_page_are_found`; chaos `calm` |
-| a file alone | `tests/tests/promises.rs` |";
+| a helper | `tests/tests/whole/promises.rs`: `is_test` |
+| elsewhere | `tests/tests/whole/sim.rs`: `mistakes_of_a_page_are_found` |
+| no such fault | `tests/tests/whole/promises.rs`: `mistakes_of_a_page_are_found`; chaos `calm` |
+| a file alone | `tests/tests/whole/promises.rs` |";
     let expected = [
         "line 1: there is no tests/gone.rs",
-        "line 6: `is_test` is no test of tests/tests/promises.rs, and no fault",
+        "line 6: `is_test` is no test of tests/tests/whole/promises.rs, and no fault",
         "line 6: it names no test",
-        "line 7: `mistakes_of_a_page_are_found` is no test of tests/tests/sim.rs, and no fault",
+        "line 7: `mistakes_of_a_page_are_found` is no test of tests/tests/whole/sim.rs, and no fault",
         "line 7: it names no test",
-        "line 8: `calm` is no test of tests/tests/promises.rs, and no fault",
+        "line 8: `calm` is no test of tests/tests/whole/promises.rs, and no fault",
         "line 9: it names no test",
     ];
     assert_eq!(check(page).1, expected);

@@ -1,11 +1,10 @@
 //! What the compiler says to a user who got something wrong, word for word, and that its advice works.
 //!
 //! Each `pass_*.rs` is built and run. Each `fail_*.rs` fails with what stands in the `.stderr` beside it: messages, the
-//! lines that they point at, notes. After a change on purpose: `OVERWRITE=1 cargo test --workspace --test ui`, and read the
+//! lines that they point at, notes. After a change on purpose: `OVERWRITE=1 cargo test --workspace --test front`, and read the
 //! difference.
 //!
 //! The programs are built with the libraries that cargo has built for this test.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -52,6 +51,10 @@ impl Compiler {
     }
 
     fn build(&self, source: &Path) -> Output {
+        self.rustc(source).output().unwrap()
+    }
+
+    fn rustc(&self, source: &Path) -> Command {
         let deps = self.libraries[0].1.parent().unwrap();
         let mut rustc = Command::new("rustc");
         rustc.arg(source).args(["--edition=2024", "--error-format=json", "-Cdebuginfo=0"]);
@@ -60,7 +63,7 @@ impl Compiler {
         for (name, library) in &self.libraries {
             rustc.arg(format!("--extern={name}={}", library.display()));
         }
-        rustc.output().unwrap()
+        rustc
     }
 }
 
@@ -122,4 +125,16 @@ fn the_compiler_says_what_to_do_and_that_works() {
         }
     }
     assert!(wrong.is_empty(), "{wrong}");
+}
+
+/// Whatever is generic is compiled again after each edit of a user's program.
+#[test]
+fn a_small_program_is_little_work_for_the_compiler() {
+    const LINES_MAX: usize = 60_000;
+    let compiler = Compiler::find();
+    let mut rustc = compiler.rustc(Path::new("tests/ui/pass_small.rs"));
+    let built = rustc.args(["--emit=llvm-ir", "-Ccodegen-units=1", "-Cno-prepopulate-passes"]).output().unwrap();
+    assert!(built.status.success(), "{}", said(&built));
+    let lines = fs::read_to_string(compiler.out.path().join("pass_small.ll")).unwrap().lines().count();
+    assert!(lines <= LINES_MAX, "{lines} lines of LLVM IR: move what needs no type of the user out of generic functions");
 }

@@ -2,6 +2,9 @@
 //! this process, the way that an executor and its client do it together.
 #![expect(clippy::unwrap_used, reason = "helpers of tests")]
 
+mod compiler;
+mod without_init;
+
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::future::Future;

@@ -18,8 +18,7 @@ fn square(n: u64) -> u64 {
 }
 
 /// Runs the test of this name in a process of its own, which puts its files into `folder`; what it said beside its results.
-#[expect(clippy::unwrap_used, reason = "a helper of tests")]
-fn again(test: &str, role: &str, folder: &Path) -> String {
+pub(crate) fn again(test: &str, role: &str, folder: &Path) -> String {
     // A limit on the size of files is as good as a full disk. (Units are 512 bytes or 1 KiB.)
     let script = match role {
         "full" => "trap '' XFSZ; ulimit -f 2048; exec \"$0\" \"$@\"",
@@ -47,11 +46,10 @@ fn again(test: &str, role: &str, folder: &Path) -> String {
     errors.into_owned()
 }
 
-fn role() -> Option<String> {
+pub(crate) fn role() -> Option<String> {
     std::env::var(ROLE).ok()
 }
 
-#[expect(clippy::unwrap_used, reason = "a helper of tests")]
 fn entries(folder: &Path) -> Vec<PathBuf> {
     fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect()
 }
@@ -84,7 +82,7 @@ fn nothing_is_left_when_main_is_left_however_that_happens() {
     }
     let folder = tempfile::tempdir().unwrap();
     for role in ["works", "fails", "panics"] {
-        again("nothing_is_left_when_main_is_left_however_that_happens", role, folder.path());
+        again("ending::nothing_is_left_when_main_is_left_however_that_happens", role, folder.path());
     }
 }
 
@@ -102,7 +100,7 @@ fn what_a_process_has_left_is_removed_once_it_is_gone() {
         return; // The process ends without ending its cluster.
     }
     let folder = tempfile::tempdir().unwrap();
-    again("what_a_process_has_left_is_removed_once_it_is_gone", "works", folder.path());
+    again("ending::what_a_process_has_left_is_removed_once_it_is_gone", "works", folder.path());
     wait_until_empty(folder.path());
 }
 
@@ -126,7 +124,7 @@ fn a_signal_leaves_no_file_of_an_array() {
     for signal in [Signal::INT, Signal::KILL] {
         let folder = tempfile::tempdir().unwrap();
         let mut program = Command::new(std::env::current_exe().unwrap());
-        program.args(["--exact", "a_signal_leaves_no_file_of_an_array", "--nocapture"]);
+        program.args(["--exact", "ending::a_signal_leaves_no_file_of_an_array", "--nocapture"]);
         program.env(ROLE, "waits").env("TMPDIR", folder.path()).env_remove("ALLHANDS_CLUSTER");
         let mut program = program.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let mut lines = BufReader::new(program.stdout.take().unwrap()).lines();
@@ -140,7 +138,7 @@ fn a_signal_leaves_no_file_of_an_array() {
 
 #[allhands::test]
 fn a_variable_says_n_jobs_where_the_program_does_not() {
-    let test = "a_variable_says_n_jobs_where_the_program_does_not";
+    let test = "ending::a_variable_says_n_jobs_where_the_program_does_not";
     let process = |parallel: Parallel| parallel.map([0], |_: u8| std::process::id());
     match role().as_deref() {
         Some("one") => {
@@ -169,7 +167,7 @@ fn after_shutdown_the_next_call_starts_another() {
 
 #[allhands::test]
 fn a_long_temporary_folder_does_and_a_missing_one_is_named() {
-    let test = "a_long_temporary_folder_does_and_a_missing_one_is_named";
+    let test = "ending::a_long_temporary_folder_does_and_a_missing_one_is_named";
     match role().as_deref() {
         Some("works") => assert_eq!(Parallel::new().run([delayed(square)(3)]).unwrap(), [9]),
         Some(_) => {
@@ -191,7 +189,7 @@ fn a_long_temporary_folder_does_and_a_missing_one_is_named() {
 fn a_full_disk_ends_the_call_at_once_and_is_named() {
     if role().is_none() {
         let folder = tempfile::tempdir().unwrap();
-        again("a_full_disk_ends_the_call_at_once_and_is_named", "full", folder.path());
+        again("ending::a_full_disk_ends_the_call_at_once_and_is_named", "full", folder.path());
         return;
     }
     let begun = Instant::now();
@@ -219,7 +217,7 @@ fn results_that_are_read_one_by_one_need_no_room_for_all() {
             return;
         }
         let folder = tempfile::tempdir().unwrap();
-        again("results_that_are_read_one_by_one_need_no_room_for_all", "small", folder.path());
+        again("ending::results_that_are_read_one_by_one_need_no_room_for_all", "small", folder.path());
         return;
     }
     // The longer ones are files of their own, the others lie in the log.
@@ -238,7 +236,7 @@ fn results_that_are_read_one_by_one_need_no_room_for_all() {
 fn arrays_are_not_bounded_by_how_many_files_a_shell_allows() {
     if role().is_none() {
         let folder = tempfile::tempdir().unwrap();
-        again("arrays_are_not_bounded_by_how_many_files_a_shell_allows", "few", folder.path());
+        again("ending::arrays_are_not_bounded_by_how_many_files_a_shell_allows", "few", folder.path());
         return;
     }
     let arrays: Vec<Shared<[u64]>> = (0..1000).map(|n| allhands::put(&[n; 10]).unwrap()).collect();
@@ -283,7 +281,7 @@ fn a_program_waits_at_its_end_for_all_or_is_told_what_it_leaves() {
     if role().is_some() {
         return forgets().unwrap();
     }
-    let test = "a_program_waits_at_its_end_for_all_or_is_told_what_it_leaves";
+    let test = "ending::a_program_waits_at_its_end_for_all_or_is_told_what_it_leaves";
     let folder = tempfile::tempdir().unwrap();
     let said = again(test, "leaves", folder.path());
     assert!(
@@ -307,7 +305,7 @@ fn double(n: u64) -> u64 {
 
 #[allhands::test]
 fn a_failure_that_another_call_has_said_is_not_said_again() {
-    let test = "a_failure_that_another_call_has_said_is_not_said_again";
+    let test = "ending::a_failure_that_another_call_has_said_is_not_said_again";
     let Some(role) = role() else {
         let folder = tempfile::tempdir().unwrap();
         let said = |role| again(test, role, folder.path()).contains("nobody waited: 1");

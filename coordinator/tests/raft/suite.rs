@@ -1,6 +1,5 @@
 //! openraft's own suite for stores (44 cases), on our log store, state machine adapter and snapshots, on a real disk.
 //! A core that remembers nothing but the last image stands in for the replicated state.
-#![expect(clippy::unwrap_used, reason = "a test fails by panicking")]
 
 use std::path::PathBuf;
 

@@ -1,4 +1,4 @@
-//! Without `init()`: nothing is started. (No test here is an `#[allhands::test]`: one would enter for
+//! Without `init()`: nothing is started. (No test of this binary is an `#[allhands::test]`: one would enter for
 //! all.)
 
 use allhands::EmbeddedBuilder;
