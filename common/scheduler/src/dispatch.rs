@@ -29,25 +29,19 @@ mod timers;
 mod view;
 mod workers;
 
-use alloc::boxed::Box;
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::function::FunctionName;
-use allhands_common::id::{AttemptId, BatchId, CoordinatorId, SessionId, TaskId, Term, WorkerId};
+use allhands_common::id::{AttemptId, BatchId, CoordinatorId, SessionId, TaskId, Term};
 use allhands_common::program::ProgramId;
 use allhands_common::range::TaskRange;
 use allhands_common::time::{ClusterTime, Instant};
 use allhands_common::wire::admin::Question;
 use allhands_common::wire::record::Moment;
-
-use smallvec::SmallVec;
-
-pub use check::Violation;
-pub use view::explain::{Ending, Explanation};
 
 use crate::{Action, Command, Event, State};
 use attempt::Attempt;
@@ -65,7 +59,10 @@ use single_flight::{Answer, SingleFlight};
 use timers::{Timer, Timers};
 use view::Diagnostics;
 use view::record::Records;
-use workers::{Slots, Worker};
+use workers::Workers;
+
+pub use check::Violation;
+pub use view::explain::{Ending, Explanation};
 
 /// The settings of a dispatcher.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -109,17 +106,12 @@ impl Config {
 pub struct Dispatcher {
     config: Config,
     epoch: Epoch,
-    /// Boxed, so that a look-up by id touches only ids.
-    workers: BTreeMap<WorkerId, Box<Worker>>,
-    slots: Slots,
-    /// Workers that may have orders to be sent at the end of this step.
-    workers_to_flush: Vec<WorkerId>,
+    workers: Workers,
     attempts: BTreeMap<AttemptId, Attempt>,
     next_attempt: u64,
     /// Batches that need more than a queue entry, such as those with attempts.
     active: BTreeMap<BatchId, ActiveBatch>,
-    /// Per batch, the workers that were sent its shared part (`Order::Batch`).
-    batch_sent_to: BTreeMap<BatchId, SmallVec<[WorkerId; 1]>>,
+
     /// Batches with an `n_jobs` other than -1, by the call that they belong to.
     capped: BTreeMap<CallId, Capped>,
     queues: Queues,
@@ -136,8 +128,6 @@ pub struct Dispatcher {
     diagnostics: Diagnostics,
     timers: Timers,
     balancing: Balancing,
-    /// Workers of the roster that a new leader still waits for. `None` once it has begun to assign work.
-    awaited_workers: Option<BTreeSet<WorkerId>>,
 }
 
 /// The moment at which the dispatcher was created, on both clocks.
@@ -151,18 +141,15 @@ impl Dispatcher {
     /// Creates the dispatcher of a new leader. Its first own entry must be applied to `state`.
     pub fn resume(config: Config, now: Instant, state: &State) -> Self {
         let mut timers = Timers::default();
-        let awaited: BTreeSet<WorkerId> = state.workers.keys().copied().collect();
-        let wait = if awaited.is_empty() { Duration::ZERO } else { config.resume_wait };
+        let wait = if state.workers.is_empty() { Duration::ZERO } else { config.resume_wait };
         timers.set(now + wait, Timer::Resume);
         let mut dispatcher = Self {
             epoch: Epoch { local: now, cluster: state.at },
-            workers: BTreeMap::new(),
-            slots: Slots::default(),
-            workers_to_flush: Vec::new(),
+            workers: Workers::awaiting(state),
             attempts: BTreeMap::new(),
             next_attempt: config.first_attempt,
             active: BTreeMap::new(),
-            batch_sent_to: BTreeMap::new(),
+
             capped: BTreeMap::new(),
             queues: Queues::default(),
             clients: BTreeMap::new(),
@@ -177,7 +164,7 @@ impl Dispatcher {
             diagnostics: Diagnostics::default(),
             timers,
             balancing: Balancing::default(),
-            awaited_workers: Some(awaited),
+
             config,
         };
         for session in state.sessions.keys() {
@@ -215,14 +202,14 @@ impl Dispatcher {
         let before = out.len();
         events.into_iter().for_each(|event| self.take(now, state, event, out));
         self.fire_timers(now, state, out);
-        if core::mem::take(&mut self.slots.changed) {
+        if self.workers.take_slots_changed() {
             self.requeue_capped(state);
         }
         self.settle_graph(now, state, out);
         self.ask_cache(now, out);
         self.pump(now, state, out);
         self.tell_entrusted(out);
-        self.flush_orders(now, out);
+        self.workers.flush_orders(&mut self.timers, now, out);
         self.flush_notices(now, state, out);
         self.note_proposals(state, &out[before..]);
     }

@@ -7,7 +7,7 @@ use allhands_common::range::RangeSet;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 
-use crate::dispatch::place::queue::ClassId;
+use super::workers::classes::ClassId;
 
 /// Greater than the number of any message.
 pub(super) const UNSENT: u64 = u64::MAX;

@@ -5,17 +5,18 @@ use alloc::vec::Vec;
 use core::cmp::Reverse;
 
 use allhands_common::id::{AttemptId, BatchId};
-use allhands_common::policy::{Policy, Prefer};
+use allhands_common::policy::Prefer;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::time::ClusterTime;
 
+use super::blobs::unfetched::Unfetched;
+use super::place::limits::{could_start, passed};
+use super::place::queue::QueuePosition;
+use super::place::size::Cost;
+use super::workers::classes::ClassId;
 use super::{Dispatcher, Timer};
 use crate::State;
-use crate::dispatch::blobs::unfetched::Unfetched;
-use crate::dispatch::place::limits::{could_start, passed};
-use crate::dispatch::place::queue::{ClassId, QueuePosition};
-use crate::dispatch::place::size::Cost;
-use crate::state::{Batch, Job};
+use crate::state::Batch;
 
 /// The states of a batch's unfinished tasks. Created on demand, such as for the first attempt.
 #[derive(Debug)]
@@ -177,7 +178,7 @@ impl Dispatcher {
     pub(super) fn requeue(&mut self, state: &State, id: BatchId) {
         let Some(batch) = state.batches.get(&id) else { return self.unqueue(id) };
         let Some(job) = state.job_of(batch) else { return };
-        let class = self.class_of(job, &batch.spec.policy);
+        let class = self.workers.class_of(job, &batch.spec.policy);
         let place = self.queue_position(id, batch, class);
         let Some(active) = self.active.get_mut(&id) else {
             match place {
@@ -215,9 +216,9 @@ impl Dispatcher {
         let place = untouched(batch, class);
         // With threads the cap depends on the worker, so `assignment` checks it.
         if policy.n_jobs != -1 && policy.prefer == Prefer::Processes {
-            let cap = policy.cap(self.slots.total);
+            let cap = policy.cap(self.workers.slots());
             let most = cap.saturating_add(u32::from(crate::planted("cap_off_by_one")));
-            if cap < self.slots.total && self.call_usage(batch).tasks() >= most {
+            if cap < self.workers.slots() && self.call_usage(batch).tasks() >= most {
                 return None;
             }
         }
@@ -246,7 +247,7 @@ impl Dispatcher {
         if !self.active.contains_key(&id) {
             let mut active = ActiveBatch::of(batch);
             if let Some(job) = state.job_of(batch) {
-                let place = untouched(batch, self.class_of(job, &batch.spec.policy));
+                let place = untouched(batch, self.workers.class_of(job, &batch.spec.policy));
                 active.position = self.queues.contains(place, id).then_some(place);
             }
             self.active.insert(id, active);
@@ -282,9 +283,7 @@ impl Dispatcher {
         if batch.progress().is_some() || policy.delay_ms.is_some() || is_cached {
             self.activate(state, id);
             if !is_cached {
-                if !crate::planted("new_leader_forgets_dependants")
-                    || self.awaited_workers.is_none()
-                {
+                if !crate::planted("new_leader_forgets_dependants") || !self.workers.is_resuming() {
                     self.depend(state, id, all);
                 }
                 self.apply_delay(state, id, all);
@@ -351,25 +350,6 @@ impl Dispatcher {
             self.check_queue_timeout(batch, id);
         }
         self.requeue(state, id);
-    }
-
-    /// The class of a batch's tasks.
-    pub(super) fn class_of(&mut self, job: &Job, policy: &Policy) -> ClassId {
-        let (class, new) = self.queues.class(&job.program, &policy.resources);
-        if new {
-            self.fill_class(class);
-        }
-        class
-    }
-
-    /// Adds every suitable worker to a new class.
-    fn fill_class(&mut self, id: ClassId) {
-        let Some(class) = self.queues.classes.get_mut(&id) else { return };
-        for (worker, known) in self.workers.iter().filter(|(_, known)| known.usable()) {
-            if known.suits(&class.need, &class.program) {
-                class.able.insert((known.load(), *worker));
-            }
-        }
     }
 }
 

@@ -437,7 +437,7 @@ impl Dispatcher {
     /// Notifies the nodes that wait for a blob after a holder has appeared.
     fn serve_waiting(&mut self, blob: BlobId, out: &mut Vec<Action>) {
         let Some(known) = self.blobs.known.get(&blob) else { return };
-        let there = |id| self.workers.get(id).is_some_and(|worker| worker.present);
+        let there = |id: &WorkerId| self.workers.is_present(*id);
         let waiting =
             known.wanting.iter().filter(|(id, told)| **told != Availability::All && there(*id));
         let waiting: Vec<(WorkerId, Availability)> =
@@ -510,7 +510,7 @@ impl Dispatcher {
             Some(*id) != worker
                 && !(only_trusted && self.blobs.is_distrusted(*id, known))
                 && can_be_dialled(id)
-                && self.workers.get(id).is_some_and(|there| there.present)
+                && self.workers.is_present(*id)
         };
         let [last_whole, last_part, last_wanting] = known.named;
         let keepers: BTreeSet<WorkerId> =

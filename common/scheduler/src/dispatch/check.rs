@@ -4,9 +4,8 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 use alloc::string::String;
 
-use allhands_common::id::{BatchId, WorkerId};
+use allhands_common::id::BatchId;
 use allhands_common::range::{RangeSet, TaskRange};
-use allhands_common::resources::Resources;
 
 use super::Dispatcher;
 use crate::State;
@@ -31,7 +30,7 @@ impl Dispatcher {
     /// The first that does not hold.
     pub fn check(&self, state: &State) -> Result<(), Violation> {
         self.check_tasks(state)?;
-        self.check_loads()?;
+        self.workers.check(&self.attempts)?;
         self.check_attempts()?;
         self.check_ranges()?;
         self.check_blobs()?;
@@ -115,67 +114,6 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Checks each worker's load, and the slot counts.
-    fn check_loads(&self) -> Result<(), Violation> {
-        let mut sums: BTreeMap<WorkerId, Resources> = BTreeMap::new();
-        let mut long: BTreeMap<WorkerId, u32> = BTreeMap::new();
-        for (id, attempt) in &self.attempts {
-            if attempt.blocked.iter().any(|range| !attempt.open.covers(range)) {
-                return broken("what is blocked is open", format!("attempt {id}"));
-            }
-            if attempt.hold != attempt.due() {
-                let what = format!("attempt {id}: {:?}, not {:?}", attempt.hold, attempt.due());
-                return broken("a range occupies a slot unless all of it waits", what);
-            }
-            let long = long.entry(attempt.worker).or_insert(0);
-            *long += u32::from(attempt.occupies() && !attempt.short);
-            sums.entry(attempt.worker).or_insert(Resources::cpus(0)).add(&attempt.held());
-        }
-        for (id, worker) in &self.workers {
-            if worker.long != long.remove(id).unwrap_or(0) {
-                let what = format!("worker {id}: books say {}", worker.long);
-                return broken("a worker's long ranges are counted", what);
-            }
-            let sum = sums.remove(id).unwrap_or(Resources::cpus(0));
-            if occupied(&sum) != occupied(&worker.held) {
-                let what = format!("worker {id} holds {sum:?}, books say {:?}", worker.held);
-                return broken("a worker's load is the sum of its ranges", what);
-            }
-            let custom = Resources { custom: sum.custom.clone(), ..Resources::cpus(0) };
-            if let Some((name, held, there)) = custom.missing(&worker.total) {
-                let what = format!("worker {id}: {held} {name} of {there}");
-                return broken("a custom resource is not given out twice", what);
-            }
-            for (number, class) in &self.queues.classes {
-                let listed = class.able.iter().filter(|(_, worker)| worker == id).count();
-                let able = worker.usable() && worker.suits(&class.need, &class.program);
-                let there = class.able.contains(&(worker.load(), *id));
-                if listed != usize::from(able) || able != there {
-                    let what = format!(
-                        "worker {id} in class {number:?}: {listed} times, load {}",
-                        worker.load()
-                    );
-                    return broken("a worker is listed by its load", what);
-                }
-            }
-        }
-        let slots: u32 =
-            self.workers.values().filter(|worker| worker.usable()).map(|w| w.total.cpus).sum();
-        if slots != self.slots.total {
-            return broken(
-                "slots are those of usable workers",
-                format!("{slots}, not {}", self.slots.total),
-            );
-        }
-        let idle = self.workers.values().filter(|worker| worker.usable());
-        let idle: u32 = idle.map(|w| w.total.cpus.saturating_sub(w.held.cpus)).sum();
-        if idle != self.slots.idle {
-            let what = format!("{idle}, not {}", self.slots.idle);
-            return broken("idle slots are what nothing occupies of usable workers", what);
-        }
-        Ok(())
-    }
-
     /// Checks that attempts and workers refer to each other, and that no attempt is empty.
     fn check_attempts(&self) -> Result<(), Violation> {
         for (id, attempt) in &self.attempts {
@@ -188,7 +126,7 @@ impl Dispatcher {
                 return broken("an attempt with nothing left is gone", format!("attempt {id}"));
             }
         }
-        for (worker, known) in &self.workers {
+        for (worker, known) in self.workers.iter() {
             if let Some(id) = known.attempts.iter().find(|id| !self.attempts.contains_key(id)) {
                 return broken("a worker's attempts are known", format!("{id} of worker {worker}"));
             }
@@ -201,7 +139,7 @@ impl Dispatcher {
         let mut waiting: BTreeSet<BatchId> = self.queues.batches().collect();
         for (id, batch) in &state.batches {
             let Some(job) = state.job_of(batch) else { continue };
-            let class = self.queues.known_class(&job.program, &batch.spec.policy.resources);
+            let class = self.workers.known_class(&job.program, &batch.spec.policy.resources);
             let place = class.and_then(|class| self.queue_position(*id, batch, class));
             let there = waiting.remove(id);
             if place.is_none() && there {
@@ -241,11 +179,4 @@ impl Dispatcher {
         }
         Ok(())
     }
-}
-
-/// `held` without custom resources whose count is zero, for comparison.
-fn occupied(held: &Resources) -> Resources {
-    let mut occupied = held.clone();
-    occupied.custom.retain(|_, count| *count > 0);
-    occupied
 }

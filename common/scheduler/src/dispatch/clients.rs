@@ -279,7 +279,7 @@ impl Dispatcher {
         let message = ToClient::Attached {
             term: self.config.term,
             batches: Vec::new(),
-            slots: self.slots.total,
+            slots: self.workers.slots(),
         };
         self.tell(session, message, out);
         self.name_workers(state, session, out);
@@ -317,7 +317,7 @@ impl Dispatcher {
         let batches: Vec<(BatchId, u32)> =
             named.keys().filter_map(|id| Some((*id, theirs(id)?.tasks))).collect();
         let message =
-            ToClient::Attached { term: self.config.term, batches, slots: self.slots.total };
+            ToClient::Attached { term: self.config.term, batches, slots: self.workers.slots() };
         self.tell(session, message, out);
         self.name_workers(state, session, out);
         // A batch that is not named is left alone: this may be a late `Attach` of an old connection. A client that is done

@@ -3,7 +3,7 @@
 use alloc::vec::Vec;
 
 use allhands_common::caching::CacheLimits;
-use allhands_common::id::{BatchId, JobId, WorkerId};
+use allhands_common::id::{BatchId, JobId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::time::Instant;
 use allhands_common::wire::client::ToClient;
@@ -12,10 +12,10 @@ use allhands_common::wire::record::End;
 use allhands_common::wire::worker::Order;
 
 use super::attempt::UNSENT;
+use super::place::limits::{could_start, passed};
+use super::workers::report::Origin;
 use super::{Dispatcher, Timer};
-use crate::dispatch::place::limits::{could_start, passed};
-use crate::dispatch::workers::report::Origin;
-use crate::{Action, Command, Effect, State};
+use crate::{Action, Effect, State};
 
 impl Dispatcher {
     pub(super) fn learn(
@@ -46,7 +46,7 @@ impl Dispatcher {
                 self.end_all_keeps(session);
                 self.needs.forget_session(session);
                 let used = |id: &_| state.jobs.values().any(|job| job.program.id == *id);
-                self.queues.retain_programs(used);
+                self.workers.retain_programs(used);
                 self.costs.retain(|(program, _), _| used(program));
             }
             Effect::JobOpened { session, request, job } => {
@@ -87,7 +87,7 @@ impl Dispatcher {
                 if new {
                     self.watch_batch(state, batch);
                 }
-                self.order(worker, Order::Opened { batch, attempt });
+                self.workers.order(worker, Order::Opened { batch, attempt });
             }
             Effect::CalledWith { holder, worker, arrays, new } => {
                 self.called_with(holder, worker, &arrays, new, out);
@@ -192,7 +192,7 @@ impl Dispatcher {
             decided.into_iter().for_each(|part| self.put_back(state, batch, part));
             self.deactivate(state, batch);
         }
-        self.order(worker, Order::Committed { attempt, range });
+        self.workers.order(worker, Order::Committed { attempt, range });
     }
 
     /// Sends a non-idempotent range, now that its start is committed.
@@ -210,7 +210,7 @@ impl Dispatcher {
         };
         // The arguments of a task that was cancelled may be gone.
         let whole = !known.called_off;
-        if whole && self.workers.get(&worker).is_some_and(|known| known.present) {
+        if whole && self.workers.is_present(worker) {
             self.send_run(state, attempt, range);
         } else {
             self.withdraw(state, attempt, range, false);
@@ -264,7 +264,7 @@ impl Dispatcher {
             if known.sent == UNSENT {
                 open.iter().for_each(|range| self.withdraw(state, attempt, range, false));
             } else if !open.is_empty() {
-                self.order(worker, Order::Cancel { attempt });
+                self.workers.order(worker, Order::Cancel { attempt });
             }
         }
     }
@@ -297,12 +297,7 @@ impl Dispatcher {
         self.deliveries.remove(&id);
         self.abandon_computations(id, TaskRange::new(0, u32::MAX));
         self.needs.forget(id);
-        for worker in self.batch_sent_to.remove(&id).unwrap_or_default() {
-            if let Some(known) = self.workers.get_mut(&worker) {
-                known.known_batches.remove(&id);
-            }
-            self.order(worker, Order::Forget { batch: id });
-        }
+        self.workers.forget_batch(id);
         let Some(active) = self.active.remove(&id) else {
             self.uncap(state, id, (job, call), 0);
             return self.queues.forget_untouched(job, sequence, id);
@@ -311,30 +306,5 @@ impl Dispatcher {
             self.queues.remove(place, id);
         }
         self.uncap(state, id, (job, call), active.ranges);
-    }
-
-    /// Handles a worker's addition to the roster, or its removal.
-    fn roster_changed(
-        &mut self,
-        now: Instant,
-        worker: WorkerId,
-        present: bool,
-        out: &mut Vec<Action>,
-    ) {
-        match self.workers.get(&worker) {
-            None if present => {
-                self.timers.set(now + self.config.worker_lost, Timer::Worker(worker));
-            }
-            // It came back while its `LeaveWorker` entry was being committed.
-            Some(known) if !present && !known.given_up => {
-                out.push(Action::Propose(Command::JoinWorker {
-                    worker,
-                    boot: known.boot,
-                    name: known.name.clone(),
-                    resources: known.total.clone(),
-                }));
-            }
-            Some(_) | None => {}
-        }
     }
 }

@@ -175,7 +175,7 @@ impl Dispatcher {
             }
             if waits == 0 && hopeless.is_none() {
                 // The dependencies were met at submission, or this leader does not know since when they are.
-                if self.awaited_workers.is_some() && named.iter().any(|(_, need)| need.waits()) {
+                if self.workers.is_resuming() && named.iter().any(|(_, need)| need.waits()) {
                     self.note_ready(state, id, *index);
                 }
                 continue;
@@ -404,7 +404,7 @@ impl Dispatcher {
             may
         });
         for awaited in &on {
-            if !self.was_given(worker, *awaited) {
+            if !self.workers.was_given(worker, *awaited) {
                 self.answer_worker(state, worker, *awaited);
             }
         }
@@ -444,7 +444,7 @@ impl Dispatcher {
     ) {
         // The worker repeats the request until the answer arrives.
         for of in all {
-            if self.was_given(worker, of) {
+            if self.workers.was_given(worker, of) {
                 continue;
             }
             match may_read(state, Some(owner), of.task) {
@@ -460,29 +460,20 @@ impl Dispatcher {
             return self.refuse(worker, Some(owner), of);
         }
         match self.graph.wait_at(state, None, of) {
-            Some(_) => self.order(worker, Order::NotYet { of }),
+            Some(_) => self.workers.order(worker, Order::NotYet { of }),
             None => self.give_worker(state, worker, of),
         }
     }
 
     pub(super) fn give_worker(&mut self, state: &State, id: WorkerId, of: Awaited) {
         let bytes = outcome_bytes(state, of.task) + GIVE_BYTES;
-        self.order_sized(id, give(owner_of(state, of.task), of), bytes);
-        // Nothing is sent to an absent worker.
-        if let Some(worker) = self.workers.get_mut(&id).filter(|worker| worker.present) {
-            let number = worker.sent + 1 + worker.cuts.len() as u64;
-            worker.given.insert(of, number);
-        }
+        self.workers.order_sized(id, give(owner_of(state, of.task), of), bytes);
+        self.workers.note_given(id, of);
     }
 
     /// Answers tasks of `owner` that may not read an outcome. The shell fills in a refusal for that owner only.
     fn refuse(&mut self, id: WorkerId, owner: Option<&str>, of: Awaited) {
-        self.order_sized(id, give(owner, of), GIVE_BYTES);
-    }
-
-    /// Whether an answer is on its way.
-    pub(super) fn was_given(&self, worker: WorkerId, awaited: Awaited) -> bool {
-        self.workers.get(&worker).is_some_and(|worker| worker.given.contains_key(&awaited))
+        self.workers.order_sized(id, give(owner, of), GIVE_BYTES);
     }
 
     /// The outcomes that a task is blocked on, if it is blocked.

@@ -35,10 +35,10 @@ use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
 
 use super::Dispatcher;
+use super::blobs::needs::MappedChunks;
 use super::workers::Worker;
+use super::workers::classes::{Class, ClassId};
 use crate::State;
-use crate::dispatch::blobs::needs::MappedChunks;
-use crate::dispatch::place::queue::{Class, ClassId};
 
 /// Assumed transfer rate to a worker: that of a 2.5 GBit/s network, or a tenth of a 25 GBit/s one.
 const MOVED_BYTES_PER_S: u64 = 256 << 20;
@@ -114,7 +114,7 @@ impl Dispatcher {
     ) -> (Choice, Option<u32>) {
         let Candidate { class: class_id, batch: id, roomy, short } = candidate;
         let to_roomy = (Choice::Give(roomy, ANY), None);
-        let Some(class) = self.queues.classes.get(&class_id) else { return to_roomy };
+        let Some(class) = self.workers.class(class_id) else { return to_roomy };
         let Some(active) = self.active.get(&id) else { return to_roomy };
         let roomy_is_idle =
             self.workers.get(&roomy).is_some_and(|known| known.is_idle_for(&class.need));
@@ -257,11 +257,9 @@ impl Dispatcher {
             // End the range before that task.
             return (worker, TaskRange::new(first.start, index));
         }
-        let other = self.queues.classes.get(&class).and_then(|class| {
+        let other = self.workers.class(class).and_then(|class| {
             let others = class.below(Worker::full_load(short)).filter(|id| *id != worker);
-            let has_room = |id: &WorkerId| {
-                self.workers.get(id).is_some_and(|known| known.has_room(&class.need, short))
-            };
+            let has_room = |id: &WorkerId| self.workers.has_room(*id, &class.need, short);
             others.take(HOLDERS_LOOKED_AT_MAX).find(has_room)
         });
         (other.unwrap_or(worker), TaskRange::new(index, index + 1))

@@ -135,7 +135,7 @@ impl Dispatcher {
 
     /// Sends the queued look-ups to the shell. A new leader first waits until it knows what is running.
     pub(super) fn ask_cache(&mut self, now: Instant, out: &mut Vec<Action>) {
-        if self.awaited_workers.is_some() {
+        if self.workers.is_resuming() {
             return;
         }
         let mut room = LOOKED_UP_PER_STEP_MAX;

@@ -8,7 +8,7 @@ use allhands_common::id::{BatchId, JobId, SessionId, TaskId, WorkerId};
 use allhands_common::time::Instant;
 
 use super::Dispatcher;
-use crate::dispatch::place::queue::ClassId;
+use super::workers::classes::ClassId;
 use crate::{Action, State};
 
 /// If a timer fires later than this, the leader itself was stalled and may have unread messages.
@@ -111,13 +111,7 @@ impl Dispatcher {
                 Timer::Deadlock => self.look_for_deadlock(now, state, out),
                 Timer::Unheard(task) => self.check_unheard(state, task),
                 Timer::Reservations => self.check_reservations(now, state),
-                // The orders may have been sent already. Avoid an empty message.
-                Timer::Orders(id)
-                    if self.workers.get(&id).is_some_and(|w| !w.orders.is_empty()) =>
-                {
-                    self.mark_for_flush(id);
-                }
-                Timer::Orders(_) => {}
+                Timer::Orders(id) => self.workers.orders_due(id),
                 Timer::Send => {}
             }
         }

@@ -11,24 +11,22 @@ use alloc::collections::BTreeMap;
 use alloc::string::ToString as _;
 use alloc::vec::Vec;
 
-use allhands_common::id::{BatchId, JobId, WorkerId};
+use allhands_common::id::{BatchId, JobId};
 use allhands_common::time::Instant;
 use allhands_common::wire::admin::{
     BATCHES_SHOWN_MAX, BatchView, JOBS_SHOWN_MAX, JobSummary, JobView, Jobs, Status, WorkerView,
     shown,
 };
 
-use self::messages::TaskMessages;
 use super::Dispatcher;
 use super::graph::failures::Failures;
-use super::workers::losses::LostWorker;
 use crate::State;
 use crate::state::{Batch, Job};
+use messages::TaskMessages;
 
 /// Bounded memory of recent events. It is only for display and never affects scheduling.
 #[derive(Debug, Default)]
 pub(super) struct Diagnostics {
-    pub(super) lost_workers: BTreeMap<WorkerId, LostWorker>,
     pub(super) failures: Failures,
     pub(super) messages: TaskMessages,
 }
@@ -56,7 +54,7 @@ impl Dispatcher {
                 lost: None,
             }
         });
-        let lost = self.diagnostics.lost_workers.iter().map(|(id, lost)| WorkerView {
+        let lost = self.workers.lost().iter().map(|(id, lost)| WorkerView {
             worker: *id,
             name: lost.name.clone(),
             present: false,
@@ -78,13 +76,13 @@ impl Dispatcher {
             leader: self.config.leader,
             coordinators: Vec::new(),
             workers: workers
-                .filter(|one| !self.diagnostics.lost_workers.contains_key(&one.worker))
+                .filter(|one| !self.workers.lost().contains_key(&one.worker))
                 .chain(lost)
                 .collect(),
             jobs: u32::try_from(state.jobs.len()).unwrap_or(u32::MAX),
             pending: unfinished.saturating_sub(running),
             running,
-            idle_slots: self.slots.idle,
+            idle_slots: self.workers.idle_slots(),
             protocol: state.protocol,
         }
     }

@@ -1,7 +1,10 @@
 //! Workers: registration, capacity and load, outgoing orders, and the detection of silence. `losses` handles lost workers.
 
 pub(super) mod call_off;
+mod check;
+pub(super) mod classes;
 pub(super) mod losses;
+mod orders;
 pub(super) mod outcomes;
 pub(super) mod reconcile;
 pub(super) mod report;
@@ -15,35 +18,26 @@ use core::time::Duration;
 use allhands_common::execution::Awaited;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, BootId, WorkerId};
-use allhands_common::limit::BUNDLE_BYTES_MAX;
 use allhands_common::program::{Platform, Program, ProgramId};
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::worker::{FromWorker, Order, Registration};
+use smallvec::SmallVec;
 
 use super::attempt::{Hold, UNSENT};
 use super::clients::refusal;
 use super::timers::Silence;
 use super::{Dispatcher, Timer};
-use crate::dispatch::place::queue::Class;
-use crate::dispatch::workers::losses::LostWorker;
 use crate::{Action, Asker, Command, State};
+use classes::{Class, Classes};
+use losses::LostWorker;
 
 /// Ranges per slot that a worker may hold: one running and one queued, so that executors never wait for the leader.
 const PREFILL: u32 = 2;
 
 /// Like [`PREFILL`], for short ranges. Many of them finish while one message travels.
 const SHORT_PREFILL: u32 = 32;
-
-/// How long non-urgent orders wait for another order to travel with.
-const ORDER_PATIENCE: Duration = Duration::from_millis(5);
-
-/// Number of non-urgent orders that are sent without further waiting.
-const IDLE_ORDERS_MAX: usize = 64;
-
-/// Weighted size of a short order: about 60 bytes of head.
-const ORDER_BYTES: usize = 4 * 60;
 
 /// How long a worker is not given a program that it has refused. Its disk may have room afterwards.
 const REFUSED: Duration = Duration::from_secs(10);
@@ -58,19 +52,31 @@ pub(super) struct Refusal {
     until: Instant,
 }
 
-/// Slot counts over all usable workers, kept up to date by [`Dispatcher::change_worker`].
+/// The workers that have registered. Only this module changes one, so the slot counts and the classes follow each change.
 #[derive(Debug, Default)]
-pub(super) struct Slots {
-    pub(super) total: u32,
-    pub(super) idle: u32,
+pub(super) struct Workers {
+    /// Boxed, so that a look-up by id touches only ids.
+    by_id: BTreeMap<WorkerId, Box<Worker>>,
+    classes: Classes,
+    /// Slots of all usable workers.
+    slots: u32,
+    idle_slots: u32,
     /// Whether a worker became usable or unusable in this step.
-    pub(super) changed: bool,
+    slots_changed: bool,
+    /// Workers that may have orders to be sent at the end of this step.
+    to_flush: Vec<WorkerId>,
+    /// Per batch, the workers that were sent its shared part (`Order::Batch`).
+    batch_sent_to: BTreeMap<BatchId, SmallVec<[WorkerId; 1]>>,
+    /// Workers of the roster that a new leader still waits for. `None` once it has begun to assign work.
+    awaited: Option<BTreeSet<WorkerId>>,
+    /// Workers that were lost and have not come back. Only for display.
+    lost: BTreeMap<WorkerId, LostWorker>,
 }
 
 /// A worker that has registered.
 #[derive(Debug)]
 pub(super) struct Worker {
-    pub(super) boot: BootId,
+    boot: BootId,
     /// The latest earlier boot ids of its daemon.
     earlier: Vec<BootId>,
     pub(super) name: String,
@@ -80,37 +86,37 @@ pub(super) struct Worker {
     /// The resources that its attempts occupy.
     pub(super) held: Resources,
     /// Number of its attempts that occupy slots and are not short.
-    pub(super) long: u32,
+    long: u32,
     /// Whether it is connected and not given up.
     pub(super) present: bool,
     /// Whether it was silent too long. Its attempts were given up, but it is still connected.
-    pub(super) given_up: bool,
+    given_up: bool,
     /// Whether it takes nothing new.
     pub(super) draining: bool,
-    pub(super) last_heard: Instant,
+    last_heard: Instant,
     /// Number of the last message to it in this registration.
-    pub(super) sent: u64,
+    sent: u64,
     /// Number of its last heartbeat.
-    pub(super) heartbeat: u64,
+    heartbeat: u64,
     /// The value of `sent` at its last heartbeat.
-    pub(super) sent_before: u64,
+    sent_before: u64,
     /// Batches whose shared part it has.
-    pub(super) known_batches: BTreeSet<BatchId>,
+    known_batches: BTreeSet<BatchId>,
     pub(super) attempts: BTreeSet<AttemptId>,
     /// Programs that it has refused.
     pub(super) refused: BTreeMap<ProgramId, Refusal>,
     /// Outcomes sent for its tasks, with the number of the message, until it has processed that message.
-    pub(super) given: BTreeMap<Awaited, u64>,
+    given: BTreeMap<Awaited, u64>,
     /// Orders that are not sent yet.
-    pub(super) orders: Vec<Order>,
+    orders: Vec<Order>,
     /// Indices in `orders` at which a new message begins because the previous one is full.
-    pub(super) cuts: Vec<usize>,
-    /// Weighted size of the last of these messages, see [`Dispatcher::order_sized`].
-    pub(super) bundle_bytes: usize,
-    /// Whether it is listed in `Dispatcher::workers_to_flush`.
-    pub(super) to_flush: bool,
+    cuts: Vec<usize>,
+    /// Weighted size of the last of these messages, see [`Workers::order_sized`].
+    bundle_bytes: usize,
+    /// Whether it is listed in `Workers::to_flush`.
+    to_flush: bool,
     /// When non-urgent orders are sent at the latest.
-    pub(super) orders_due: Option<Instant>,
+    orders_due: Option<Instant>,
 }
 
 impl Worker {
@@ -173,6 +179,221 @@ impl Worker {
     }
 }
 
+impl Workers {
+    /// The workers of a new leader: none yet, and it waits for those of the roster.
+    pub(super) fn awaiting(state: &State) -> Self {
+        Self { awaited: Some(state.workers.keys().copied().collect()), ..Self::default() }
+    }
+
+    pub(super) fn get(&self, id: &WorkerId) -> Option<&Worker> {
+        self.by_id.get(id).map(Box::as_ref)
+    }
+
+    pub(super) fn iter(&self) -> impl ExactSizeIterator<Item = (&WorkerId, &Worker)> {
+        self.by_id.iter().map(|(id, worker)| (id, &**worker))
+    }
+
+    pub(super) fn values(&self) -> impl ExactSizeIterator<Item = &Worker> {
+        self.by_id.values().map(Box::as_ref)
+    }
+
+    pub(super) fn is_present(&self, id: WorkerId) -> bool {
+        self.get(&id).is_some_and(|worker| worker.present)
+    }
+
+    /// See [`Worker::has_room`].
+    pub(super) fn has_room(&self, id: WorkerId, need: &Resources, short: bool) -> bool {
+        self.get(&id).is_some_and(|worker| worker.has_room(need, short))
+    }
+
+    /// Whether some usable worker can hold a task of this kind.
+    pub(super) fn any_suits(&self, need: &Resources, program: &Program) -> bool {
+        self.values().any(|worker| worker.usable() && worker.suits(need, program))
+    }
+
+    /// Slots of all usable workers.
+    pub(super) const fn slots(&self) -> u32 {
+        self.slots
+    }
+
+    pub(super) const fn idle_slots(&self) -> u32 {
+        self.idle_slots
+    }
+
+    /// Whether a worker became usable or unusable since the last call.
+    pub(super) fn take_slots_changed(&mut self) -> bool {
+        core::mem::take(&mut self.slots_changed)
+    }
+
+    /// Whether a new leader still waits for workers to say what they hold.
+    pub(super) const fn is_resuming(&self) -> bool {
+        self.awaited.is_some()
+    }
+
+    /// For how many workers it waits, if it does.
+    pub(super) fn awaited(&self) -> Option<usize> {
+        self.awaited.as_ref().map(BTreeSet::len)
+    }
+
+    pub(super) fn add_attempt(&mut self, id: WorkerId, attempt: AttemptId) {
+        if let Some(worker) = self.by_id.get_mut(&id) {
+            worker.attempts.insert(attempt);
+        }
+    }
+
+    pub(super) fn remove_attempt(&mut self, id: WorkerId, attempt: AttemptId) {
+        if let Some(worker) = self.by_id.get_mut(&id) {
+            worker.attempts.remove(&attempt);
+        }
+    }
+
+    /// Adds a new attempt that occupies `need`.
+    pub(super) fn assign(
+        &mut self,
+        id: WorkerId,
+        attempt: AttemptId,
+        need: &Resources,
+        short: bool,
+    ) {
+        self.change(id, |worker| {
+            worker.held.add(need);
+            worker.long += u32::from(!short);
+            worker.attempts.insert(attempt);
+        });
+    }
+
+    /// Changes what an attempt holds from `before` to `after`, and the number of long attempts by `long`.
+    pub(super) fn rehold(
+        &mut self,
+        id: WorkerId,
+        before: &Resources,
+        after: &Resources,
+        long: i32,
+    ) {
+        self.change(id, |worker| {
+            worker.held.subtract(before);
+            worker.held.add(after);
+            worker.long = worker.long.strict_add_signed(long);
+        });
+    }
+
+    /// The boot ids of a worker's daemon before `boot`, and whether `boot` is another than the last.
+    fn boots_before(&self, id: WorkerId, boot: BootId) -> (Vec<BootId>, bool) {
+        let Some(known) = self.get(&id) else { return (Vec::new(), false) };
+        let (mut earlier, has_restarted) = (known.earlier.clone(), known.boot != boot);
+        if has_restarted {
+            if earlier.len() == EARLIER_MAX {
+                earlier.remove(0);
+            }
+            earlier.push(known.boot);
+        }
+        (earlier, has_restarted)
+    }
+
+    pub(super) fn is_usable(&self, worker: WorkerId) -> bool {
+        self.get(&worker).is_some_and(|known| known.usable())
+    }
+
+    pub(super) fn is_draining(&self, worker: WorkerId) -> bool {
+        self.get(&worker).is_some_and(|known| known.present && known.draining)
+    }
+
+    /// Replaces what is known of a worker, but for its attempts.
+    fn register(&mut self, now: Instant, new: &Registration, earlier: Vec<BootId>) {
+        let id = new.worker;
+        // A worker that has lost its directory comes back with a new id and the same name.
+        self.lost.retain(|known, lost| *known != id && lost.name != new.name);
+        let (held, long, attempts) = match self.get(&id) {
+            Some(known) => (known.held.clone(), known.long, known.attempts.clone()),
+            None => (Resources::cpus(0), 0, BTreeSet::new()),
+        };
+        self.change(id, |known| known.present = false);
+        self.forget_batches_sent(id);
+        self.by_id.insert(
+            id,
+            Box::new(Worker {
+                boot: new.boot,
+                earlier,
+                name: new.name.clone(),
+                platform: new.platform.clone(),
+                total: new.resources.clone(),
+                held,
+                long,
+                present: false,
+                given_up: false,
+                draining: new.draining,
+                last_heard: now,
+                sent: 0,
+                heartbeat: 0,
+                sent_before: 0,
+                known_batches: BTreeSet::new(),
+                attempts,
+                refused: BTreeMap::new(),
+                given: BTreeMap::new(),
+                orders: Vec::new(),
+                cuts: Vec::new(),
+                bundle_bytes: 0,
+                to_flush: self.to_flush.contains(&id),
+                orders_due: None,
+            }),
+        );
+        self.change(id, |known| known.present = true);
+    }
+
+    /// Changes a worker, and updates the slot counts and its entries in the classes.
+    pub(super) fn change(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker)) {
+        let Some(worker) = self.by_id.get_mut(&id) else { return };
+        let (was, old, slots) = (worker.usable(), worker.load(), worker.total.cpus);
+        self.idle_slots -= worker.idle_slots();
+        change(worker);
+        self.idle_slots += worker.idle_slots();
+        self.slots_changed |= was != worker.usable();
+        match (was, worker.usable()) {
+            (true, true) => self.classes.reload(id, old, worker.load()),
+            (true, false) => {
+                self.slots -= slots;
+                self.classes.delist(id, old);
+            }
+            (false, true) => {
+                self.slots += worker.total.cpus;
+                let able = |class: &Class| worker.suits(&class.need, &class.program);
+                self.classes.enlist(id, worker.load(), able);
+            }
+            (false, false) => {}
+        }
+    }
+
+    /// Changes which tasks a worker can run, and recomputes its classes.
+    fn change_ability(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker)) {
+        let Some(worker) = self.get(&id) else { return };
+        let present = worker.present;
+        self.change(id, |worker| worker.present = false);
+        if let Some(worker) = self.by_id.get_mut(&id) {
+            change(worker);
+        }
+        self.change(id, |worker| worker.present = present);
+    }
+
+    /// Stops giving a program to a worker for a while.
+    pub(super) fn note_refusal(
+        &mut self,
+        now: Instant,
+        id: WorkerId,
+        program: ProgramId,
+        cause: Cause,
+    ) {
+        let refusal = Refusal { cause, until: now + REFUSED };
+        self.change_ability(id, |worker| _ = worker.refused.insert(program, refusal));
+    }
+
+    fn forget_refusals(&mut self, now: Instant, id: WorkerId) {
+        let over = |refusal: &Refusal| refusal.until <= now;
+        if self.get(&id).is_some_and(|worker| worker.refused.values().any(over)) {
+            self.change_ability(id, |worker| worker.refused.retain(|_, refusal| !over(refusal)));
+        }
+    }
+}
+
 impl Dispatcher {
     pub(super) fn handle_worker(
         &mut self,
@@ -185,7 +406,7 @@ impl Dispatcher {
         if let FromWorker::Register(registration) = message {
             return self.register(now, state, registration, out);
         }
-        let Some(worker) = self.workers.get_mut(&id) else { return };
+        let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
         worker.last_heard = now;
         match message {
             // The shell joins the parts of inventories, and serves programs.
@@ -207,20 +428,20 @@ impl Dispatcher {
                 let lags = processed < worker.sent_before;
                 worker.sent_before = worker.sent;
                 // This comes first, so that tasks that still wait for a sent outcome are answered again.
-                self.forget_given(id, processed);
+                self.workers.forget_given(id, processed);
                 if self.workers.get(&id).is_some_and(|worker| worker.given_up) {
                     self.take_back(now, state, id, &held, out);
                 }
                 self.reconcile(state, id, processed, &held, out);
                 self.stop_all_called_off(now, state, id);
-                self.forget_refusals(now, id);
+                self.workers.forget_refusals(now, id);
                 if lags {
                     // The last message may have been lost. An empty one reveals the gap.
-                    self.mark_for_flush(id);
+                    self.workers.mark_for_flush(id);
                 }
             }
             FromWorker::Report { processed, ended } => {
-                self.forget_given(id, processed);
+                self.workers.forget_given(id, processed);
                 ended.into_iter().for_each(|one| self.report(now, state, id, one, out));
             }
             FromWorker::Watch { owner, of } => self.watch_for(state, id, &owner, of),
@@ -251,7 +472,7 @@ impl Dispatcher {
             FromWorker::Said(notes) => self.handle_notes(now, state, id, notes, out),
             FromWorker::Observed(attempt, what) => self.note_observation(id, attempt, what),
             FromWorker::Draining => {
-                self.change_worker(id, |worker| worker.draining = true);
+                self.workers.change(id, |worker| worker.draining = true);
                 self.keepers_changed(id);
             }
         }
@@ -266,17 +487,11 @@ impl Dispatcher {
     /// Handles a worker's first or repeated registration.
     fn register(&mut self, now: Instant, state: &State, new: Registration, out: &mut Vec<Action>) {
         let id = new.worker;
-        let known = self.workers.get(&id);
-        let mut earlier = known.map_or_else(Vec::new, |known| known.earlier.clone());
-        if let Some(before) = known.map(|known| known.boot).filter(|boot| *boot != new.boot) {
-            if earlier.len() == EARLIER_MAX {
-                earlier.remove(0);
-            }
-            earlier.push(before);
+        let (earlier, has_restarted) = self.workers.boots_before(id, new.boot);
+        if has_restarted {
             self.lose_worker(now, state, id, out);
         }
-        // A worker that has lost its directory comes back with a new id and the same name.
-        self.diagnostics.lost_workers.retain(|known, lost| *known != id && lost.name != new.name);
+
         let record = state.workers.get(&id);
         if record.is_none_or(|record| record.boot != new.boot || record.resources != new.resources)
         {
@@ -287,41 +502,7 @@ impl Dispatcher {
                 resources: new.resources.clone(),
             }));
         }
-        let (held, long, attempts) = match self.workers.get(&id) {
-            Some(known) => (known.held.clone(), known.long, known.attempts.clone()),
-            None => (Resources::cpus(0), 0, BTreeSet::new()),
-        };
-        self.change_worker(id, |known| known.present = false);
-        self.forget_batches_sent(id);
-        self.workers.insert(
-            id,
-            Box::new(Worker {
-                boot: new.boot,
-                earlier,
-                name: new.name,
-                platform: new.platform,
-                total: new.resources,
-                held,
-                long,
-                present: false,
-                given_up: false,
-                draining: new.draining,
-                last_heard: now,
-                sent: 0,
-                heartbeat: 0,
-                sent_before: 0,
-                known_batches: BTreeSet::new(),
-                attempts,
-                refused: BTreeMap::new(),
-                given: BTreeMap::new(),
-                orders: Vec::new(),
-                cuts: Vec::new(),
-                bundle_bytes: 0,
-                to_flush: self.workers_to_flush.contains(&id),
-                orders_due: None,
-            }),
-        );
-        self.change_worker(id, |known| known.present = true);
+        self.workers.register(now, &new, earlier);
         self.timers.set(now + self.config.worker_lost, Timer::Worker(id));
         out.push(Action::Welcome { worker: id });
         self.register_store(state, id, *new.store_info, out);
@@ -341,128 +522,13 @@ impl Dispatcher {
         }
         self.adopt(now, state, id, &new.held);
         self.reconcile(state, id, 0, &new.held, out);
-        if let Some(awaited) = &mut self.awaited_workers {
+        if let Some(awaited) = &mut self.workers.awaited {
             awaited.remove(&id);
             if awaited.is_empty() {
                 self.finish_resume(now, state, out);
             }
         }
         self.announce_slots(out);
-    }
-
-    /// Changes a worker, and updates the slot counts and its entries in the classes.
-    pub(super) fn change_worker(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker)) {
-        let Some(worker) = self.workers.get_mut(&id) else { return };
-        let (was, old, slots) = (worker.usable(), worker.load(), worker.total.cpus);
-        self.slots.idle -= worker.idle_slots();
-        change(worker);
-        self.slots.idle += worker.idle_slots();
-        self.slots.changed |= was != worker.usable();
-        match (was, worker.usable()) {
-            (true, true) => self.queues.reload(id, old, worker.load()),
-            (true, false) => {
-                self.slots.total -= slots;
-                self.queues.delist(id, old);
-            }
-            (false, true) => {
-                self.slots.total += worker.total.cpus;
-                let able = |class: &Class| worker.suits(&class.need, &class.program);
-                self.queues.enlist(id, worker.load(), able);
-            }
-            (false, false) => {}
-        }
-    }
-
-    /// Changes which tasks a worker can run, and recomputes its classes.
-    fn change_ability(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker)) {
-        let Some(worker) = self.workers.get(&id) else { return };
-        let present = worker.present;
-        self.change_worker(id, |worker| worker.present = false);
-        if let Some(worker) = self.workers.get_mut(&id) {
-            change(worker);
-        }
-        self.change_worker(id, |worker| worker.present = present);
-    }
-
-    /// Stops giving a program to a worker for a while.
-    pub(super) fn note_refusal(
-        &mut self,
-        now: Instant,
-        id: WorkerId,
-        program: ProgramId,
-        cause: Cause,
-    ) {
-        let refusal = Refusal { cause, until: now + REFUSED };
-        self.change_ability(id, |worker| _ = worker.refused.insert(program, refusal));
-    }
-
-    fn forget_refusals(&mut self, now: Instant, id: WorkerId) {
-        let over = |refusal: &Refusal| refusal.until <= now;
-        if self.workers.get(&id).is_some_and(|worker| worker.refused.values().any(over)) {
-            self.change_ability(id, |worker| worker.refused.retain(|_, refusal| !over(refusal)));
-        }
-    }
-
-    /// Adds an order to the message that this step sends to a worker.
-    pub(super) fn order(&mut self, id: WorkerId, order: Order) {
-        self.order_sized(id, order, ORDER_BYTES);
-    }
-
-    /// Like [`Self::order`], for an order with a *weighted size* of at most `bytes`. Bytes of the head count four times,
-    /// because a message's head may be only a quarter of its bulk.
-    pub(super) fn order_sized(&mut self, id: WorkerId, order: Order, bytes: usize) {
-        let Some(worker) = self.workers.get_mut(&id).filter(|worker| worker.present) else {
-            return;
-        };
-        if worker.bundle_bytes + bytes > BUNDLE_BYTES_MAX && worker.bundle_bytes > 0 {
-            worker.cuts.push(worker.orders.len());
-            worker.bundle_bytes = 0;
-        }
-        worker.bundle_bytes += bytes;
-        worker.orders.push(order);
-        self.mark_for_flush(id);
-    }
-
-    /// Has the end of this step check whether a worker is due a message.
-    pub(super) fn mark_for_flush(&mut self, id: WorkerId) {
-        if let Some(worker) = self.workers.get_mut(&id)
-            && !core::mem::replace(&mut worker.to_flush, true)
-        {
-            self.workers_to_flush.push(id);
-        }
-    }
-
-    /// Sends the queued orders, in one message per worker if they fit. Non-urgent orders wait briefly for others.
-    pub(super) fn flush_orders(&mut self, now: Instant, out: &mut Vec<Action>) {
-        for id in core::mem::take(&mut self.workers_to_flush) {
-            let Some(worker) = self.workers.get_mut(&id) else { continue };
-            worker.to_flush = false;
-            if !worker.present {
-                continue;
-            }
-            let idle =
-                |order: &Order| matches!(order, Order::Committed { .. } | Order::Forget { .. });
-            let patient = !worker.orders.is_empty()
-                && worker.orders.len() < IDLE_ORDERS_MAX
-                && worker.orders.iter().all(idle);
-            let due = *worker.orders_due.get_or_insert(now + ORDER_PATIENCE);
-            if patient && now < due {
-                self.timers.set(due, Timer::Orders(id));
-                continue;
-            }
-            worker.orders_due = None;
-            worker.bundle_bytes = 0;
-            let mut orders = core::mem::take(&mut worker.orders);
-            let mut begun = 0;
-            for cut in core::mem::take(&mut worker.cuts) {
-                let rest = orders.split_off(cut - begun);
-                worker.sent += 1;
-                out.push(Action::Order { worker: id, number: worker.sent, orders });
-                (orders, begun) = (rest, cut);
-            }
-            worker.sent += 1;
-            out.push(Action::Order { worker: id, number: worker.sent, orders });
-        }
     }
 
     /// Gives up a worker that has been silent too long. `at` is when this check was due.
@@ -487,29 +553,9 @@ impl Dispatcher {
             Silence::TooLong => {
                 let Some(record) = state.workers.get(&id) else { return };
                 let (name, resources) = (record.name.clone(), record.resources.clone());
-                self.note_loss(id, LostWorker { name, resources, at: now, silent: false });
+                self.workers.note_loss(id, LostWorker { name, resources, at: now, silent: false });
                 out.push(Action::Propose(Command::LeaveWorker { worker: id }));
             }
-        }
-    }
-
-    /// Notes that a worker does not have a batch's shared part.
-    pub(super) fn forget_batch_sent(&mut self, id: WorkerId, batch: BatchId) {
-        if let Some(worker) = self.workers.get_mut(&id) {
-            worker.known_batches.remove(&batch);
-        }
-        if let Some(workers) = self.batch_sent_to.get_mut(&batch) {
-            workers.retain(|worker| *worker != id);
-            if workers.is_empty() {
-                self.batch_sent_to.remove(&batch);
-            }
-        }
-    }
-
-    pub(super) fn forget_batches_sent(&mut self, id: WorkerId) {
-        let Some(worker) = self.workers.get_mut(&id) else { return };
-        for batch in core::mem::take(&mut worker.known_batches) {
-            self.forget_batch_sent(id, batch);
         }
     }
 
@@ -528,12 +574,8 @@ impl Dispatcher {
         attempt.hold = hold;
         let (does, after) = (attempt.occupies(), attempt.held());
         let (batch, job, worker) = (attempt.batch, attempt.job, attempt.worker);
-        let long = u32::from(!attempt.short);
-        self.change_worker(worker, |worker| {
-            worker.held.subtract(&before);
-            worker.held.add(&after);
-            worker.long = worker.long + long * u32::from(does) - long * u32::from(did);
-        });
+        let long = i32::from(!attempt.short) * (i32::from(does) - i32::from(did));
+        self.workers.rehold(worker, &before, &after, long);
         if did != does {
             self.queues.count(job, does);
             self.count_range(state, batch, does);
@@ -545,7 +587,43 @@ impl Dispatcher {
         let clients = self.clients.iter().filter(|(_, client)| client.attached);
         out.extend(clients.map(|(session, _)| Action::Tell {
             session: *session,
-            message: ToClient::Slots { slots: self.slots.total },
+            message: ToClient::Slots { slots: self.workers.slots() },
         }));
+    }
+
+    /// Ends a new leader's wait for the roster. Tasks that no worker brought are assigned again.
+    pub(super) fn finish_resume(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
+        if self.workers.awaited.take().is_none() {
+            return;
+        }
+        self.plan_under_replicated();
+        self.fail_abandoned(state, out);
+        self.supersede_all(now, state, out);
+        self.look_up_held(state);
+    }
+
+    /// Handles a worker's addition to the roster, or its removal.
+    pub(super) fn roster_changed(
+        &mut self,
+        now: Instant,
+        worker: WorkerId,
+        present: bool,
+        out: &mut Vec<Action>,
+    ) {
+        match self.workers.get(&worker) {
+            None if present => {
+                self.timers.set(now + self.config.worker_lost, Timer::Worker(worker));
+            }
+            // It came back while its `LeaveWorker` entry was being committed.
+            Some(known) if !present && !known.given_up => {
+                out.push(Action::Propose(Command::JoinWorker {
+                    worker,
+                    boot: known.boot,
+                    name: known.name.clone(),
+                    resources: known.total.clone(),
+                }));
+            }
+            Some(_) | None => {}
+        }
     }
 }

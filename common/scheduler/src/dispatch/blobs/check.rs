@@ -19,7 +19,7 @@ impl Dispatcher {
     pub(in super::super) fn check_blobs(&self) -> Result<(), Violation> {
         let wrong = |what: String| broken("the directory of blobs is of one piece", what);
         let blobs = &self.blobs;
-        if !blobs.stores.keys().eq(self.workers.keys()) {
+        if !blobs.stores.keys().eq(self.workers.iter().map(|(id, _)| id)) {
             return wrong("its workers are others".into());
         }
         let (mut held, mut wanted, mut offered, mut awaited) = (0, 0, 0, 0);

@@ -124,13 +124,13 @@ impl Dispatcher {
     /// The current placement of a claimed blob.
     fn placement(&self, blob: BlobId) -> Option<Placement> {
         let kept = self.blobs.claimed.get(&blob)?;
-        let keeping = kept.keepers.iter().filter(|(id, _)| self.is_usable(**id));
+        let keeping = kept.keepers.iter().filter(|(id, _)| self.workers.is_usable(**id));
         let (have, coming): (Vec<_>, Vec<_>) =
             keeping.partition(|(_, keeper_state)| **keeper_state == KeeperState::Has);
-        let more_may_come = self.awaited_workers.is_some() && have.len() < self.blobs.wanted(&blob);
+        let more_may_come = self.workers.is_resuming() && have.len() < self.blobs.wanted(&blob);
         let can_be_reached = || {
             let mut stores = self.blobs.stores.iter();
-            stores.any(|(id, p)| self.is_usable(*id) && !p.holder.addresses.is_empty())
+            stores.any(|(id, p)| self.workers.is_usable(*id) && !p.holder.addresses.is_empty())
         };
         Some(match &kept.entrusting.refusal {
             _ if !coming.is_empty() || more_may_come => Placement::Coming,

@@ -25,7 +25,7 @@ use super::jobs::Entrusting;
 use super::{Blobs, after};
 use crate::Action;
 
-/// Weighted size of a blob in an order, see [`Dispatcher::order_sized`].
+/// Weighted size of a blob in an order, see [`Workers::order_sized`](crate::dispatch::Workers::order_sized).
 const BLOB_BYTES: usize = 4 * 42;
 
 /// The claims on a blob, and its keepers.
@@ -191,7 +191,7 @@ impl Dispatcher {
 
     /// Whether each blob is complete on some present worker.
     pub fn has_all(&self, blobs: &[BlobId]) -> bool {
-        let present = |id: &WorkerId| self.workers.get(id).is_some_and(|known| known.present);
+        let present = |id: &WorkerId| self.workers.is_present(*id);
         blobs.iter().all(|blob| {
             let known = self.blobs.known.get(blob).into_iter().flat_map(|known| &known.whole);
             let kept = self.blobs.claimed.get(blob).into_iter().flat_map(ClaimedBlob::holders);
@@ -264,7 +264,8 @@ impl Dispatcher {
         let mut orders = KeepOrders::default();
         for blob in self.kept_at(worker) {
             let Some(kept) = self.blobs.claimed.get(&blob) else { continue };
-            let (bytes, is_here) = (kept.bytes, kept.holders().any(|id| self.is_usable(id)));
+            let (bytes, is_here) =
+                (kept.bytes, kept.holders().any(|id| self.workers.is_usable(id)));
             if !is_here && let Some(other) = self.has_it_already(&blob) {
                 self.blobs.add_keeper(other, blob, KeeperState::Has);
                 orders.add(other, BlobRef { id: blob, bytes });
@@ -318,14 +319,6 @@ impl Dispatcher {
         self.blobs.kept_by_worker.get(&worker).into_iter().flatten().copied().collect()
     }
 
-    pub(super) fn is_usable(&self, worker: WorkerId) -> bool {
-        self.workers.get(&worker).is_some_and(|known| known.usable())
-    }
-
-    fn is_draining(&self, worker: WorkerId) -> bool {
-        self.workers.get(&worker).is_some_and(|known| known.present && known.draining)
-    }
-
     /// Adds and releases keepers until a blob has the wanted number.
     pub(super) fn plan_keepers(&mut self, blob: BlobId, orders: &mut KeepOrders) {
         let wanted = self.blobs.wanted(&blob);
@@ -337,7 +330,7 @@ impl Dispatcher {
             }
         }
         let Some(kept) = self.blobs.claimed.get(&blob) else { return };
-        let mut keeping = kept.keepers.keys().filter(|id| self.is_usable(**id)).count();
+        let mut keeping = kept.keepers.keys().filter(|id| self.workers.is_usable(**id)).count();
         while keeping < wanted
             && let Some((worker, keeper_state)) = self.another_keeper(blob)
         {
@@ -353,11 +346,11 @@ impl Dispatcher {
         if !kept.entrusting.is_empty() {
             self.blobs.replanned.insert(blob);
         }
-        let have: Vec<WorkerId> = kept.holders().filter(|id| self.is_usable(*id)).collect();
+        let have: Vec<WorkerId> = kept.holders().filter(|id| self.workers.is_usable(*id)).collect();
         let mut spare: Vec<WorkerId> = have.iter().skip(wanted).copied().collect();
         // Draining keepers are released once enough others have the blob, or if none ever will.
-        if have.len() >= wanted || keeping == 0 && self.awaited_workers.is_none() {
-            spare.extend(kept.keepers.keys().filter(|id| self.is_draining(**id)));
+        if have.len() >= wanted || keeping == 0 && !self.workers.is_resuming() {
+            spare.extend(kept.keepers.keys().filter(|id| self.workers.is_draining(**id)));
         }
         for worker in spare {
             self.blobs.remove_keeper(worker, blob);
@@ -367,7 +360,7 @@ impl Dispatcher {
 
     /// Whether a worker could become another keeper of a blob.
     fn may_keep(&self, kept: &ClaimedBlob, id: WorkerId) -> bool {
-        self.is_usable(id) && !kept.keepers.contains_key(&id) && !kept.unable.contains(&id)
+        self.workers.is_usable(id) && !kept.keepers.contains_key(&id) && !kept.unable.contains(&id)
     }
 
     /// A worker that could become another keeper and already has the blob.
@@ -383,12 +376,12 @@ impl Dispatcher {
         }
         let kept = self.blobs.claimed.get(&blob)?;
         let known = self.blobs.known.get(&blob);
-        let present = |id: &WorkerId| self.workers.get(id).is_some_and(|known| known.present);
+        let present = |id: &WorkerId| self.workers.is_present(*id);
         let attached = |id: &SessionId| self.clients.get(id).is_some_and(|client| client.attached);
         let mut whole = known.into_iter().flat_map(|known| &known.whole);
         let mut offered = known.into_iter().flat_map(|known| &known.offered);
         // A worker that a new leader still waits for may have the blob already.
-        let has_source = self.awaited_workers.is_none()
+        let has_source = !self.workers.is_resuming()
             && (kept.holders().any(|id| present(&id))
                 || whole.any(present)
                 || offered.any(attached));
@@ -414,14 +407,14 @@ impl Dispatcher {
             for (needed_by, blobs) in by_need {
                 for some in blobs.chunks(BLOB_NEWS_MAX) {
                     let order = Order::Keep { blobs: some.to_vec(), needed_by };
-                    self.order_sized(worker, order, some.len() * BLOB_BYTES);
+                    self.workers.order_sized(worker, order, some.len() * BLOB_BYTES);
                 }
             }
         }
         for (worker, blobs) in orders.let_go {
             for some in blobs.chunks(BLOB_NEWS_MAX) {
                 let order = Order::LetGo { blobs: some.to_vec() };
-                self.order_sized(worker, order, some.len() * BLOB_BYTES);
+                self.workers.order_sized(worker, order, some.len() * BLOB_BYTES);
             }
         }
     }

@@ -81,7 +81,7 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) -> bool {
         let Some(known) = self.blobs.known.get(&blob) else { return false };
-        let there = |id| self.workers.get(id).is_some_and(|worker| worker.present);
+        let there = |id: &WorkerId| self.workers.is_present(*id);
         if !known.offered.is_empty() || known.whole.iter().any(there) {
             return false;
         }
@@ -94,7 +94,7 @@ impl Dispatcher {
     fn source_changed(&self, blob: BlobId, out: &mut Vec<Action>) {
         let Some(known) = self.blobs.known.get(&blob) else { return };
         for worker in known.wanting.keys().chain(&known.part) {
-            if self.workers.get(worker).is_some_and(|worker| worker.present) {
+            if self.workers.is_present(*worker) {
                 self.tell_source_changed(*worker, blob, out);
             }
         }

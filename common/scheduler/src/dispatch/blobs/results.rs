@@ -36,7 +36,7 @@ impl Dispatcher {
         let (there, gone): (Vec<BatchId>, Vec<BatchId>) =
             batches.into_iter().partition(|batch| state.batches.contains_key(batch));
         for batch in gone {
-            self.order(worker, Order::Forget { batch });
+            self.workers.order(worker, Order::Forget { batch });
         }
         let Some(store) = self.blobs.stores.get_mut(&worker) else { return };
         store.results.extend(&there);
@@ -51,8 +51,8 @@ impl Dispatcher {
             if let Some(store) = self.blobs.stores.get_mut(&worker) {
                 store.results.remove(&batch);
             }
-            if !self.batch_sent_to.get(&batch).is_some_and(|workers| workers.contains(&worker)) {
-                self.order(worker, Order::Forget { batch });
+            if !self.workers.batch_sent_to(batch).contains(&worker) {
+                self.workers.order(worker, Order::Forget { batch });
             }
         }
     }

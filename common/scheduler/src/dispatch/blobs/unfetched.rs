@@ -82,9 +82,9 @@ impl Dispatcher {
             active.unfetched.counts = true;
             tasks.iter().for_each(|range| active.unfetched.fetched(*range));
         }
-        workers.extend(self.batch_sent_to.get(&batch).into_iter().flatten());
+        workers.extend(self.workers.batch_sent_to(batch));
         for worker in workers {
-            self.order(worker, Order::Fetched { batch, tasks: tasks.clone() });
+            self.workers.order(worker, Order::Fetched { batch, tasks: tasks.clone() });
         }
         self.requeue(state, batch);
     }

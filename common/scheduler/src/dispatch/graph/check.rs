@@ -75,7 +75,7 @@ impl Dispatcher {
                     let watched = self.graph.watchers.get(&end);
                     state.fate(end) == Fate::Unfinished
                         && !watched.is_some_and(|all| all.contains(&watcher))
-                        && !self.was_given(attempt.worker, **awaited)
+                        && !self.workers.was_given(attempt.worker, **awaited)
                 });
                 if let Some(awaited) = unseen {
                     let what = format!("{task} waits for {awaited:?}");

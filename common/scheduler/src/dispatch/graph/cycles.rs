@@ -71,7 +71,7 @@ impl Dispatcher {
         let Some(known) = self.graph.blocked.get_mut(&task) else { return };
         known.stuck = true;
         for awaited in known.on.clone() {
-            if !self.was_given(worker, awaited) {
+            if !self.workers.was_given(worker, awaited) {
                 self.give_worker(state, worker, awaited);
             }
         }

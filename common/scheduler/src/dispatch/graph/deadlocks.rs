@@ -23,8 +23,8 @@ use allhands_common::wire::admin::shown;
 
 use crate::dispatch::attempt::Hold;
 use crate::dispatch::place::ANY;
-use crate::dispatch::place::queue::{Class, ClassId};
 use crate::dispatch::place::threads::Assignment;
+use crate::dispatch::workers::classes::{Class, ClassId};
 use crate::dispatch::{Dispatcher, Timer};
 use crate::{Action, State};
 
@@ -65,7 +65,7 @@ struct Stuck {
 impl Dispatcher {
     /// Schedules a deadlock check if one could explain why a class found no room.
     pub(in crate::dispatch) fn suspect_deadlock(&mut self, now: Instant, class: ClassId) {
-        let class = self.queues.classes.get(&class);
+        let class = self.workers.class(class);
         let is_plain = class.is_none_or(|class| class.need.is_plain());
         if !is_plain && !self.graph.blocked.is_empty() && !self.graph.deadlock_check.planned {
             self.graph.deadlock_check.planned = true;
@@ -80,7 +80,7 @@ impl Dispatcher {
         state: &State,
         out: &mut Vec<Action>,
     ) {
-        let looks = self.awaited_workers.is_none() && !crate::planted("deadlock_not_found");
+        let looks = !self.workers.is_resuming() && !crate::planted("deadlock_not_found");
         let stuck = if looks { self.stuck(state) } else { None };
         let opened = stuck.is_some_and(|stuck| self.open(now, state, &stuck, out));
         let patience = if opened { PATIENCE[0] } else { self.graph.deadlock_check.patience * 2 };
@@ -103,7 +103,7 @@ impl Dispatcher {
                 // A class without suitable workers is handled by `unplaceable`.
                 !class.able.is_empty() && class.able.iter().all(|(_, id)| lacks(id))
             };
-            let scarce = self.queues.classes.iter().filter(|(_, class)| !class.need.is_plain());
+            let scarce = self.workers.classes().filter(|(_, class)| !class.need.is_plain());
             let full = scarce.filter(|(_, class)| is_full(class)).map(|(id, _)| *id);
             let full: BTreeSet<ClassId> = full.collect();
             let tasks = attempts.iter().flat_map(|id| self.blocked_in(*id)).collect();
@@ -134,7 +134,7 @@ impl Dispatcher {
     fn class_in(&self, state: &State, id: BatchId, classes: &BTreeSet<ClassId>) -> Option<ClassId> {
         let batch = state.batches.get(&id)?;
         let need = Some(&batch.spec.policy.resources).filter(|need| !need.is_plain())?;
-        let class = self.queues.known_class(&state.job_of(batch)?.program, need)?;
+        let class = self.workers.known_class(&state.job_of(batch)?.program, need)?;
         classes.contains(&class).then_some(class)
     }
 
@@ -174,7 +174,7 @@ impl Dispatcher {
         let needed = needed.find(|needed| !needed.is_empty()).unwrap_or_default();
         let (mut opened, mut given) = (false, false);
         for (task, class) in needed {
-            let Some(known) = self.queues.classes.get(&class) else { continue };
+            let Some(known) = self.workers.class(class) else { continue };
             let need = Resources { memory_bytes: 0, ..known.need.clone() };
             let workers = known.able.iter().map(|(_, worker)| *worker);
             let lacking = |id: &WorkerId| self.shortage(&need, *id, &stuck.kept);
@@ -213,9 +213,7 @@ impl Dispatcher {
         if batch.is_none_or(|batch| self.queue_position(id, batch, class).is_none()) {
             return None;
         }
-        let has_room = |id: &&WorkerId| {
-            self.workers.get(id).is_some_and(|worker| worker.has_room(need, false))
-        };
+        let has_room = |id: &&WorkerId| self.workers.has_room(**id, need, false);
         let worker = able.iter().find(has_room);
         self.assignment(state, class, id, *worker?)
     }

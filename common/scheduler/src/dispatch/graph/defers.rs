@@ -24,7 +24,7 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         let TaskId { batch, index } = task;
-        if self.awaited_workers.is_some() {
+        if self.workers.is_resuming() {
             // This leader does not know yet what is running. `supersede_all` catches up later.
             return;
         }
@@ -43,7 +43,7 @@ impl Dispatcher {
             {
                 attempt.retract_sent = Some(now);
                 let worker = attempt.worker;
-                self.order(worker, Order::Retract { attempt: id, tasks: ALL_TASKS });
+                self.workers.order(worker, Order::Retract { attempt: id, tasks: ALL_TASKS });
             }
         }
     }

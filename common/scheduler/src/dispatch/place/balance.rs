@@ -9,9 +9,10 @@ use allhands_common::id::{AttemptId, WorkerId};
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::Order;
 
+use super::Retractable;
 use crate::State;
-use crate::dispatch::place::Retractable;
-use crate::dispatch::place::queue::ClassId;
+use crate::dispatch::workers::Workers;
+use crate::dispatch::workers::classes::ClassId;
 use crate::dispatch::{Dispatcher, Timer};
 
 /// How long an idle worker waits before others are asked to give back.
@@ -32,20 +33,22 @@ pub(in crate::dispatch) struct Balancing {
     continue_below: Option<AttemptId>,
 }
 
-impl Dispatcher {
-    pub(in crate::dispatch) fn somebody_is_idle(&self) -> bool {
-        self.slots.idle > 0
-            && self.workers.len() > 1
-            && !self.attempts.is_empty()
-            && self.queues.classes.keys().any(|class| self.idle_worker(*class).is_some())
-    }
-
+impl Workers {
     /// A worker that could start a task of `class` at once.
     fn idle_worker(&self, class: ClassId) -> Option<WorkerId> {
-        let class = self.queues.classes.get(&class)?;
+        let class = self.class(class)?;
         class
             .below(ALL_SLOTS)
-            .find(|id| self.workers.get(id).is_some_and(|worker| worker.is_idle_for(&class.need)))
+            .find(|id| self.get(id).is_some_and(|worker| worker.is_idle_for(&class.need)))
+    }
+}
+
+impl Dispatcher {
+    pub(in crate::dispatch) fn somebody_is_idle(&self) -> bool {
+        self.workers.idle_slots() > 0
+            && self.workers.iter().len() > 1
+            && !self.attempts.is_empty()
+            && self.workers.classes().any(|(class, _)| self.workers.idle_worker(*class).is_some())
     }
 
     pub(in crate::dispatch) fn plan_balance(&mut self, now: Instant) {
@@ -63,16 +66,15 @@ impl Dispatcher {
             return;
         }
         let idle_workers: BTreeMap<ClassId, WorkerId> = self
-            .queues
-            .classes
-            .keys()
-            .filter_map(|class| Some((*class, self.idle_worker(*class)?)))
+            .workers
+            .classes()
+            .filter_map(|(class, _)| Some((*class, self.workers.idle_worker(*class)?)))
             .collect();
         let mut asked: Vec<(AttemptId, u32)> = Vec::new();
         let (mut move_deferred, mut next) = (Vec::new(), None);
         let attempts = self.attempts.range((Bound::Unbounded, below)).rev();
         for (number, (id, attempt)) in attempts.enumerate() {
-            if asked.len() >= self.slots.idle as usize {
+            if asked.len() >= self.workers.idle_slots() as usize {
                 break;
             }
             if number == LOOKED_AT_MAX {
@@ -113,7 +115,7 @@ impl Dispatcher {
             if move_deferred.is_some() {
                 self.needs.set_waits_since(batch, move_deferred);
             }
-            self.order(worker, Order::Retract { attempt: id, tasks });
+            self.workers.order(worker, Order::Retract { attempt: id, tasks });
         }
         for id in move_deferred {
             if let Some(attempt) = self.attempts.get_mut(&id) {

@@ -99,7 +99,7 @@ impl Dispatcher {
         let Some(active) = self.active.get_mut(&id) else { return };
         active.ranges = if more { active.ranges + 1 } else { active.ranges.saturating_sub(1) };
         let Some(batch) = state.batches.get(&id) else { return self.requeue(state, id) };
-        let (call, cap) = (call_of(batch), batch.spec.policy.cap(self.slots.total));
+        let (call, cap) = (call_of(batch), batch.spec.policy.cap(self.workers.slots()));
         let capped = self.capped.get_mut(&call).filter(|capped| capped.batches.contains(&id));
         let Some(capped) = capped else { return self.requeue(state, id) };
         let threaded = !capped.threaded.is_empty();

@@ -38,10 +38,8 @@ impl Dispatcher {
         let Some(batch) = state.batches.get(&candidate.batch) else { return Ok(chosen) };
         let paused = |id| self.paused_until(state, batch, id).filter(|until| *until > now);
         let Some(mut first) = paused(chosen) else { return Ok(chosen) };
-        let Some(class) = self.queues.classes.get(&candidate.class) else { return Err(first) };
-        let has_room = |id: &WorkerId| {
-            self.workers.get(id).is_some_and(|known| known.has_room(&class.need, candidate.short))
-        };
+        let Some(class) = self.workers.class(candidate.class) else { return Err(first) };
+        let has_room = |id: &WorkerId| self.workers.has_room(*id, &class.need, candidate.short);
         for other in class.below(Worker::full_load(candidate.short)).filter(has_room) {
             match paused(other) {
                 Some(until) => first = first.min(until),

@@ -76,7 +76,7 @@ impl Dispatcher {
         limit_ms: u64,
         out: &mut Vec<Action>,
     ) -> Option<Instant> {
-        if self.awaited_workers.is_some() {
+        if self.workers.is_resuming() {
             // This leader does not know yet what is running.
             return Some(now + self.config.resume_wait);
         }
@@ -124,7 +124,7 @@ impl Dispatcher {
             let worker = known.worker;
             again = again.max(Some(known.next_retract(now)));
             if ask && !crate::planted("late_not_asked_back") {
-                self.order(worker, Order::Retract { attempt, tasks: ALL_TASKS });
+                self.workers.order(worker, Order::Retract { attempt, tasks: ALL_TASKS });
             }
         }
         again

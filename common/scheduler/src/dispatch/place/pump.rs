@@ -16,19 +16,19 @@ use allhands_common::time::{ClusterTime, Instant};
 use allhands_common::wire::worker::{Order, Run, Shared};
 use bytes::Bytes;
 
-use crate::dispatch::attempt::{Hold, UNSENT};
+use super::limits::ends_in;
+use super::size::Cost;
+use super::threads::Assignment;
+use super::{Candidate, Choice};
+use crate::dispatch::attempt::{Attempt, Hold, UNSENT};
 use crate::dispatch::batches::ActiveBatch;
 use crate::dispatch::graph::{outcome_bytes, unfilled};
-use crate::dispatch::place::limits::ends_in;
-use crate::dispatch::place::queue::ClassId;
-use crate::dispatch::place::size::Cost;
-use crate::dispatch::place::threads::Assignment;
-use crate::dispatch::place::{Candidate, Choice};
 use crate::dispatch::view::history::queued_for;
 use crate::dispatch::view::observed::SpanPlacement;
-use crate::dispatch::workers::Worker;
+use crate::dispatch::workers::classes::ClassId;
 use crate::dispatch::workers::report::Origin;
-use crate::dispatch::{Attempt, Dispatcher, Timer};
+use crate::dispatch::workers::{Worker, Workers};
+use crate::dispatch::{Dispatcher, Timer};
 use crate::state::{Batch, Job};
 use crate::{Action, Command, State};
 
@@ -50,16 +50,29 @@ const GIVEN_BYTES: usize = 4 * 30;
 /// Maximum number of failed calls that a range is told of. Further ones count as answered.
 const FAILED_CALLS_MAX: usize = 4096;
 
+impl Workers {
+    /// The least loaded worker with room for a range of `class`.
+    fn roomy_worker(&self, class: ClassId, short: bool) -> Option<WorkerId> {
+        let class = self.class(class)?;
+        // The least loaded worker has the most free slots, but other resources may be free anywhere.
+        let looked_at = if class.need == Resources::cpus(1) { LOOKED_AT_MAX } else { usize::MAX };
+        class
+            .below(Worker::full_load(short))
+            .take(looked_at)
+            .find(|id| self.has_room(*id, &class.need, short))
+    }
+}
+
 impl Dispatcher {
     /// Assigns queued tasks while workers have room.
     pub(in crate::dispatch) fn pump(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
-        if self.awaited_workers.is_some() {
+        if self.workers.is_resuming() {
             return;
         }
         let (mut full, mut passed) = (Vec::new(), Vec::new());
         while let Some((class, batch)) = self.queues.next(&full, &passed) {
             let short = self.is_short(state, batch);
-            let Some(roomy) = self.roomy_worker(class, short) else {
+            let Some(roomy) = self.workers.roomy_worker(class, short) else {
                 full.push(class);
                 self.note_no_room(now, class);
                 continue;
@@ -91,17 +104,6 @@ impl Dispatcher {
         if self.somebody_is_idle() {
             self.plan_balance(now);
         }
-    }
-
-    /// The least loaded worker with room for a range of `class`.
-    fn roomy_worker(&self, class: ClassId, short: bool) -> Option<WorkerId> {
-        let class = self.queues.classes.get(&class)?;
-        // The least loaded worker has the most free slots, but other resources may be free anywhere.
-        let looked_at = if class.need == Resources::cpus(1) { LOOKED_AT_MAX } else { usize::MAX };
-        class
-            .below(Worker::full_load(short))
-            .take(looked_at)
-            .find(|id| self.workers.get(id).is_some_and(|known| known.has_room(&class.need, short)))
     }
 
     /// Whether all pending tasks of a batch are expected to finish within a message's round trip.
@@ -153,7 +155,7 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         let Assignment { class, batch: id, worker, threads } = assignment;
-        let slots = self.slots.total;
+        let slots = self.workers.slots();
         let Some(batch) = state.batches.get(&id) else { return };
         let policy = &batch.spec.policy;
         let Some(total) = self.workers.get(&worker).map(|worker| worker.total.clone()) else {
@@ -209,11 +211,7 @@ impl Dispatcher {
             SpanPlacement { queued_for: queued_for(policy, &total, slots), slots: need.cpus };
         let origin = Origin { batch: id, attempt, worker };
         self.records.assigned(origin, batch, range, placement, 0);
-        self.change_worker(worker, |worker| {
-            worker.held.add(&need);
-            worker.long += u32::from(!short);
-            worker.attempts.insert(attempt);
-        });
+        self.workers.assign(worker, attempt, &need, short);
         self.queues.count(batch.job, true);
         self.count_range(state, id, true);
         if policy.idempotent || crate::planted("run_before_commit") {
@@ -238,11 +236,10 @@ impl Dispatcher {
         let Some(job) = state.job_of(batch) else { return };
         let cost = self.active.get(&id).map(|active| active.cost).unwrap_or_default();
         let task_ns = cost.or(self.learned(state, batch)).task_ns;
-        let Some(worker) = self.workers.get_mut(&to).filter(|worker| worker.present) else {
+        if !self.workers.is_present(to) {
             return;
-        };
-        if worker.known_batches.insert(id) {
-            self.batch_sent_to.entry(id).or_default().push(to);
+        }
+        if self.workers.note_batch_sent(to, id) {
             let shared = Shared {
                 batch: id,
                 job: batch.job,
@@ -254,7 +251,7 @@ impl Dispatcher {
             };
             let context = batch.progress().is_some_and(|progress| progress.context.is_some());
             let bytes = 4 * head_bytes(&batch.spec) + usize::from(context) * SEGMENT_BYTES_MAX;
-            self.order_sized(to, Order::Batch(Box::new(shared)), bytes);
+            self.workers.order_sized(to, Order::Batch(Box::new(shared)), bytes);
         }
         // Tasks of one segment may differ in length, so whole segments are the upper bound.
         let arguments = batch.arguments_of(range).map(|segment| segment.bytes as usize);
@@ -281,8 +278,8 @@ impl Dispatcher {
             earlier,
             ends: ends_in(batch, range, ClusterTime(self.records.now.0 / 1000)),
         };
-        self.order_sized(to, Order::Run(run), bytes);
-        let number = self.workers.get(&to).map(|worker| worker.sent + 1 + worker.cuts.len() as u64);
+        self.workers.order_sized(to, Order::Run(run), bytes);
+        let number = self.workers.get(&to).map(Worker::open_message);
         if let (Some(attempt), Some(number)) = (self.attempts.get_mut(&attempt), number) {
             attempt.sent = number;
         }

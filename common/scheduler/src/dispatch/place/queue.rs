@@ -5,35 +5,11 @@
 //! own queue, so that a class without a free worker is skipped as a whole.
 
 use alloc::collections::{BTreeMap, BTreeSet};
-use alloc::vec::Vec;
 use core::cmp::Reverse;
 
-use allhands_common::id::{BatchId, JobId, WorkerId};
-use allhands_common::program::{Program, ProgramId};
-use allhands_common::resources::Resources;
-use allhands_common::time::Instant;
+use allhands_common::id::{BatchId, JobId};
 
-/// What a batch needs of a worker, interned.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::dispatch) struct ClassId(u32);
-
-/// What the tasks of a class need, and which workers can ever hold one.
-#[derive(Debug)]
-pub(in crate::dispatch) struct Class {
-    pub(in crate::dispatch) need: Resources,
-    pub(in crate::dispatch) program: Program,
-    /// Suitable workers with their loads, least loaded first.
-    pub(in crate::dispatch) able: BTreeSet<(u32, WorkerId)>,
-    /// Since when tasks have been queued that no present worker can run.
-    pub(in crate::dispatch) unable_since: Option<Instant>,
-}
-
-impl Class {
-    /// Workers that can hold a task and have less than this load, least loaded first.
-    pub(in crate::dispatch) fn below(&self, load: u32) -> impl Iterator<Item = WorkerId> + '_ {
-        self.able.range(..(load, WorkerId(0))).map(|(_, worker)| *worker)
-    }
-}
+use crate::dispatch::workers::classes::ClassId;
 
 /// The position of a batch in the queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -54,49 +30,16 @@ type Line = BTreeMap<JobId, BTreeSet<Waiting>>;
 /// The sort key of a batch within its job: depth, assigned ranges, age.
 type Waiting = (Reverse<u32>, u32, u32, BatchId);
 
-/// All queued batches, and the classes.
+/// All queued batches.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Queues {
     lines: BTreeMap<(Reverse<i16>, ClassId), Line>,
-    pub(in crate::dispatch) classes: BTreeMap<ClassId, Class>,
-    by_need: BTreeMap<(ProgramId, Resources), ClassId>,
-    next_class: u32,
+
     /// Number of assigned ranges per job.
     running: BTreeMap<JobId, u32>,
 }
 
 impl Queues {
-    /// Returns the class of `need` and `program`, and whether it was just created.
-    pub(in crate::dispatch) fn class(
-        &mut self,
-        program: &Program,
-        need: &Resources,
-    ) -> (ClassId, bool) {
-        if let Some(id) = self.known_class(program, need) {
-            return (id, false);
-        }
-        let id = ClassId(self.next_class);
-        self.next_class += 1;
-        self.by_need.insert((program.id, need.clone()), id);
-        let class = Class {
-            need: need.clone(),
-            program: program.clone(),
-            able: BTreeSet::new(),
-            unable_since: None,
-        };
-        self.classes.insert(id, class);
-        (id, true)
-    }
-
-    /// The class of `need` and `program`, if it exists.
-    pub(in crate::dispatch) fn known_class(
-        &self,
-        program: &Program,
-        need: &Resources,
-    ) -> Option<ClassId> {
-        self.by_need.get(&(program.id, need.clone())).copied()
-    }
-
     pub(in crate::dispatch) fn insert(&mut self, place: QueuePosition, batch: BatchId) {
         self.lines
             .entry((Reverse(place.priority), place.class))
@@ -202,47 +145,5 @@ impl Queues {
     ) -> impl Iterator<Item = BatchId> + '_ {
         let lines = self.lines.iter().filter(move |((_, of), _)| *of == class);
         lines.flat_map(|(_, line)| line.values().flatten()).map(|(.., batch)| *batch)
-    }
-
-    /// Adds a worker to the classes for which `able` holds.
-    pub(in crate::dispatch) fn enlist(
-        &mut self,
-        worker: WorkerId,
-        load: u32,
-        able: impl Fn(&Class) -> bool,
-    ) {
-        for class in self.classes.values_mut().filter(|class| able(class)) {
-            class.able.insert((load, worker));
-        }
-    }
-
-    /// Removes a worker from all classes.
-    pub(in crate::dispatch) fn delist(&mut self, worker: WorkerId, load: u32) {
-        for class in self.classes.values_mut() {
-            class.able.remove(&(load, worker));
-        }
-    }
-
-    /// Updates a worker's load in all classes.
-    pub(in crate::dispatch) fn reload(&mut self, worker: WorkerId, old: u32, new: u32) {
-        if old == new {
-            return;
-        }
-        for class in self.classes.values_mut() {
-            if class.able.remove(&(old, worker)) {
-                class.able.insert((new, worker));
-            }
-        }
-    }
-
-    /// Forgets the classes of programs that no job runs any more.
-    pub(in crate::dispatch) fn retain_programs(&mut self, used: impl Fn(&ProgramId) -> bool) {
-        let gone: Vec<(ProgramId, Resources)> =
-            self.by_need.keys().filter(|(program, _)| !used(program)).cloned().collect();
-        for key in gone {
-            if let Some(id) = self.by_need.remove(&key) {
-                self.classes.remove(&id);
-            }
-        }
     }
 }

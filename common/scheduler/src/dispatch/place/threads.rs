@@ -4,11 +4,11 @@
 use allhands_common::id::{BatchId, WorkerId};
 use allhands_common::policy::Prefer;
 
+use super::cap::CallUsage;
 use crate::State;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::batches::ActiveBatch;
-use crate::dispatch::place::cap::CallUsage;
-use crate::dispatch::place::queue::ClassId;
+use crate::dispatch::workers::classes::ClassId;
 
 /// Where the next range of a batch goes.
 #[derive(Debug, Clone, Copy)]
@@ -40,9 +40,9 @@ impl Dispatcher {
         if policy.n_jobs == -1 {
             return Some(assign(worker, thread_count(cpus)));
         }
-        let class = self.queues.classes.get(&class)?;
+        let class = self.workers.class(class)?;
         let CallUsage { ranges, lanes } = self.call_usage(batch);
-        let cap = policy.cap(self.slots.total).saturating_sub(ranges);
+        let cap = policy.cap(self.workers.slots()).saturating_sub(ranges);
         let out: u32 = lanes.values().sum();
         let others = class.able.len().saturating_sub(lanes.len()).max(1);
         let share = cap.saturating_sub(out).div_ceil(u32::try_from(others).unwrap_or(u32::MAX));

@@ -2,7 +2,7 @@
 //! ever. In a cluster without any worker, tasks wait for one.
 
 use alloc::format;
-use alloc::string::{String, ToString as _};
+use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 
 use allhands_common::failure::Cause;
@@ -12,49 +12,18 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 
-use crate::dispatch::place::queue::ClassId;
-use crate::dispatch::workers::Worker;
+use crate::dispatch::workers::classes::ClassId;
+use crate::dispatch::workers::{Worker, Workers};
 use crate::dispatch::{Dispatcher, Timer};
 use crate::{Action, State};
 
 /// Maximum number of workers that an error names. They are usually alike.
 const NAMED_MAX: usize = 8;
 
-impl Dispatcher {
-    /// Handles a queued class that found no room. If no worker suits it, starts the grace period for one that may be
-    /// joining.
-    pub(in crate::dispatch) fn note_no_room(&mut self, now: Instant, id: ClassId) {
-        self.suspect_deadlock(now, id);
-        let Some(class) = self.queues.classes.get_mut(&id) else { return };
-        if !class.able.is_empty() || self.slots.total == 0 || crate::planted("unplaceable_waits") {
-            class.unable_since = None;
-        } else if class.unable_since.is_none() {
-            class.unable_since = Some(now);
-            self.timers.set(now + self.config.unplaceable_grace, Timer::Class(id));
-        }
-    }
-
-    /// Fails the queued tasks of a class that still has no suitable worker after the grace period.
-    pub(in crate::dispatch) fn check_class(
-        &mut self,
-        now: Instant,
-        state: &State,
-        id: ClassId,
-        out: &mut Vec<Action>,
-    ) {
-        let (grace, somebody) = (self.config.unplaceable_grace, self.slots.total > 0);
-        let Some(class) = self.queues.classes.get_mut(&id) else { return };
-        let Some(_) = class.unable_since.take_if(|since| *since + grace <= now) else { return };
-        if !somebody || !class.able.is_empty() {
-            return;
-        }
-        let Some(class) = self.queues.classes.get(&id) else { return };
-        let cause = Cause::Unplaceable { message: self.lacking(&class.program, &class.need) };
-        let waiting: Vec<BatchId> = self.queues.batches_of(id).collect();
-        let all = RangeSet::of(TaskRange::new(0, u32::MAX));
-        for batch in waiting {
-            self.end_waiting(state, batch, &all, &cause, out);
-        }
+impl Workers {
+    /// Whether there are workers, and none of them can run a class.
+    fn is_unable(&self, id: ClassId) -> bool {
+        self.slots() > 0 && self.class(id).is_some_and(|class| class.able.is_empty())
     }
 
     /// Each worker's name, with the reason why it cannot run such a task.
@@ -63,7 +32,7 @@ impl Dispatcher {
         program: &'a Program,
         need: &'a Resources,
     ) -> impl ExactSizeIterator<Item = (String, String)> + 'a {
-        self.workers.values().map(|worker| (worker.name.clone(), obstacle(worker, program, need)))
+        self.values().map(|worker| (worker.name.clone(), obstacle(worker, program, need)))
     }
 
     fn lacking(&self, program: &Program, need: &Resources) -> String {
@@ -77,6 +46,45 @@ impl Dispatcher {
             named.push(format!("and {more} more workers"));
         }
         named.join("; ")
+    }
+}
+
+impl Dispatcher {
+    /// Handles a queued class that found no room. If no worker suits it, starts the grace period for one that may be
+    /// joining.
+    pub(in crate::dispatch) fn note_no_room(&mut self, now: Instant, id: ClassId) {
+        self.suspect_deadlock(now, id);
+        let is_unable = self.workers.is_unable(id) && !crate::planted("unplaceable_waits");
+        let Some(since) = self.workers.unable_since(id) else { return };
+        if !is_unable {
+            *since = None;
+        } else if since.is_none() {
+            *since = Some(now);
+            self.timers.set(now + self.config.unplaceable_grace, Timer::Class(id));
+        }
+    }
+
+    /// Fails the queued tasks of a class that still has no suitable worker after the grace period.
+    pub(in crate::dispatch) fn check_class(
+        &mut self,
+        now: Instant,
+        state: &State,
+        id: ClassId,
+        out: &mut Vec<Action>,
+    ) {
+        let is_over = |since: &mut Instant| *since + self.config.unplaceable_grace <= now;
+        let since = self.workers.unable_since(id).and_then(|since| since.take_if(is_over));
+        if since.is_none() || !self.workers.is_unable(id) {
+            return;
+        }
+        let Some(class) = self.workers.class(id) else { return };
+        let cause =
+            Cause::Unplaceable { message: self.workers.lacking(&class.program, &class.need) };
+        let waiting: Vec<BatchId> = self.queues.batches_of(id).collect();
+        let all = RangeSet::of(TaskRange::new(0, u32::MAX));
+        for batch in waiting {
+            self.end_waiting(state, batch, &all, &cause, out);
+        }
     }
 }
 

@@ -204,12 +204,15 @@ impl Dispatcher {
                 return Explanation::Deciding;
             }
         }
-        let cap = policy.cap(self.slots.total);
-        if policy.n_jobs != -1 && cap < self.slots.total && self.call_usage(batch).tasks() >= cap {
+        let cap = policy.cap(self.workers.slots());
+        if policy.n_jobs != -1
+            && cap < self.workers.slots()
+            && self.call_usage(batch).tasks() >= cap
+        {
             return Explanation::AtCap { cap };
         }
-        if let Some(awaited) = &self.awaited_workers {
-            return Explanation::Resuming { workers: awaited.len() };
+        if let Some(workers) = self.workers.awaited() {
+            return Explanation::Resuming { workers };
         }
         let unread = batch.progress().map_or(0, |progress| progress.unread_bytes);
         if unread > self.config.unread_bytes_max {
@@ -220,12 +223,9 @@ impl Dispatcher {
             return Explanation::Unread { bytes: unfetched.bytes() };
         }
         if let Some(job) = state.job_of(batch)
-            && !self
-                .workers
-                .values()
-                .any(|w| w.usable() && w.suits(&policy.resources, &job.program))
+            && !self.workers.any_suits(&policy.resources, &job.program)
         {
-            let workers = self.obstacles(&job.program, &policy.resources).collect();
+            let workers = self.workers.obstacles(&job.program, &policy.resources).collect();
             return Explanation::Unplaceable { workers };
         }
         let before = match self.active.get(&task.batch) {

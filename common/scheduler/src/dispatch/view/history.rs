@@ -66,7 +66,7 @@ impl Dispatcher {
             let totals = || self.workers.values().map(|worker| &worker.total);
             let total = totals().find(|total| policy.resources.fits(total));
             let queued_for = (total.or_else(|| totals().next()))
-                .map_or(QueuedFor::Slot, |total| queued_for(policy, total, self.slots.total));
+                .map_or(QueuedFor::Slot, |total| queued_for(policy, total, self.workers.slots()));
             let placement = SpanPlacement { queued_for, slots: 0 };
             open.span(job, stretch, batch.spec.label(), batch.parent(), placement);
         }
@@ -80,15 +80,11 @@ impl Dispatcher {
         let named = details.spans.iter().filter_map(|span| Some(span.stretch.attempt?.1));
         let workers = named.collect::<BTreeSet<WorkerId>>().into_iter().filter_map(|id| {
             let there = state.workers.get(&id).map(|of| (state.worker_name(id), &of.resources));
-            let lost = || {
-                self.diagnostics
-                    .lost_workers
-                    .get(&id)
-                    .map(|lost| (kept(&lost.name), &lost.resources))
-            };
+            let lost =
+                || self.workers.lost().get(&id).map(|lost| (kept(&lost.name), &lost.resources));
             there.or_else(lost).map(|(name, resources)| (id, name, resources.cpus))
         });
-        let (term, slots) = (self.config.term, self.slots.total);
+        let (term, slots) = (self.config.term, self.workers.slots());
         Details { term, clock_ms, slots, workers: workers.collect(), ..details }
     }
 

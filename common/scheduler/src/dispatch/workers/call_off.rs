@@ -90,7 +90,7 @@ impl Dispatcher {
             return;
         };
         let worker = attempt.worker;
-        self.order(worker, order);
+        self.workers.order(worker, order);
     }
 }
 

@@ -1,5 +1,6 @@
 //! Workers that are lost, and what becomes of the work that they held.
 
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -12,8 +13,9 @@ use allhands_common::time::Instant;
 use allhands_common::wire::admin::Loss;
 use allhands_common::wire::worker::Held;
 
+use super::Workers;
+use super::report::Origin;
 use crate::dispatch::attempt::UNSENT;
-use crate::dispatch::workers::report::Origin;
 use crate::dispatch::{Dispatcher, Timer};
 use crate::{Action, Charge, Command, State};
 
@@ -37,23 +39,25 @@ impl LostWorker {
     }
 }
 
+impl Workers {
+    pub(in crate::dispatch) fn note_loss(&mut self, id: WorkerId, lost: LostWorker) {
+        self.lost.insert(id, lost);
+        if self.lost.len() > LOST_MAX {
+            let oldest = self.lost.iter().min_by_key(|(_, lost)| lost.at).map(|(id, _)| *id);
+            oldest.and_then(|id| self.lost.remove(&id));
+        }
+    }
+
+    /// Workers that were lost and have not come back.
+    pub(in crate::dispatch) const fn lost(&self) -> &BTreeMap<WorkerId, LostWorker> {
+        &self.lost
+    }
+}
+
 impl Dispatcher {
     /// How a worker was lost, if it was and has not come back.
     pub fn loss_of(&self, now: Instant, id: WorkerId) -> Option<Loss> {
-        Some(self.diagnostics.lost_workers.get(&id)?.view(now))
-    }
-
-    pub(in crate::dispatch) fn note_loss(&mut self, id: WorkerId, lost: LostWorker) {
-        self.diagnostics.lost_workers.insert(id, lost);
-        if self.diagnostics.lost_workers.len() > LOST_MAX {
-            let oldest = self
-                .diagnostics
-                .lost_workers
-                .iter()
-                .min_by_key(|(_, lost)| lost.at)
-                .map(|(id, _)| *id);
-            oldest.and_then(|id| self.diagnostics.lost_workers.remove(&id));
-        }
+        Some(self.workers.lost().get(&id)?.view(now))
     }
 
     /// Gives up a worker that is gone or has restarted. Its tasks go to other workers.
@@ -65,14 +69,14 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         self.note_peer_lost(now);
-        let connected = self.workers.get(&id).is_some_and(|worker| worker.present);
+        let connected = self.workers.is_present(id);
         // A draining worker was told to leave, so it is not shown as lost.
         if let Some(worker) = self.workers.get(&id).filter(|worker| !worker.draining) {
             let (name, resources) = (worker.name.clone(), worker.total.clone());
-            self.note_loss(id, LostWorker { name, resources, at: now, silent: connected });
+            self.workers.note_loss(id, LostWorker { name, resources, at: now, silent: connected });
         }
-        self.change_worker(id, |worker| worker.present = false);
-        let Some(worker) = self.workers.get_mut(&id) else { return };
+        self.workers.change(id, |worker| worker.present = false);
+        let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
         worker.given_up = true;
         worker.orders.clear();
         worker.cuts.clear();
@@ -85,7 +89,7 @@ impl Dispatcher {
             self.lose_attempt(now, state, attempt, out);
         }
         self.forget_watches(id);
-        self.forget_batches_sent(id);
+        self.workers.forget_batches_sent(id);
         self.keepers_changed(id);
         if !connected {
             self.forget_worker(id);
@@ -94,7 +98,7 @@ impl Dispatcher {
     }
 
     fn forget_worker(&mut self, id: WorkerId) {
-        self.workers.remove(&id);
+        self.workers.by_id.remove(&id);
         self.blobs.remove_worker(id);
         self.blobs.forget_keeper(id);
         self.blobs.locations.retain(id, |_| false);
@@ -106,7 +110,7 @@ impl Dispatcher {
         if self.workers.get(&id).is_some_and(|worker| worker.given_up) {
             self.forget_worker(id);
         }
-        self.change_worker(id, |worker| worker.present = false);
+        self.workers.change(id, |worker| worker.present = false);
         self.keeper_is_away(id);
     }
 
@@ -119,8 +123,8 @@ impl Dispatcher {
         held: &[Held],
         out: &mut Vec<Action>,
     ) {
-        let Some(worker) = self.workers.get_mut(&id) else { return };
-        self.diagnostics.lost_workers.remove(&id);
+        let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
+        self.workers.lost.remove(&id);
         worker.given_up = false;
         out.push(Action::Propose(Command::JoinWorker {
             worker: id,
@@ -128,7 +132,7 @@ impl Dispatcher {
             name: worker.name.clone(),
             resources: worker.total.clone(),
         }));
-        self.change_worker(id, |worker| worker.present = true);
+        self.workers.change(id, |worker| worker.present = true);
         self.timers.set(now + self.config.worker_lost, Timer::Worker(id));
         // It has already reported the outcomes that it owes, and will not repeat them.
         let open: Vec<Held> =
@@ -152,9 +156,7 @@ impl Dispatcher {
         for range in open.iter().chain(&owed) {
             self.withdraw(state, id, *range, false);
         }
-        if let Some(worker) = self.workers.get_mut(&origin.worker) {
-            worker.attempts.remove(&id);
-        }
+        self.workers.remove_attempt(origin.worker, id);
         let Some(batch) = state.batches.get(&origin.batch).filter(|b| b.stopped().is_none()) else {
             return;
         };

@@ -138,7 +138,7 @@ impl Dispatcher {
             known.settling.remove(range);
         }
         self.forget_if_over(attempt);
-        self.order(worker, Order::Committed { attempt, range });
+        self.workers.order(worker, Order::Committed { attempt, range });
     }
 }
 

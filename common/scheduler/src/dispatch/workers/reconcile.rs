@@ -14,11 +14,11 @@ use allhands_common::time::Instant;
 use allhands_common::wire::history::QueuedFor;
 use allhands_common::wire::worker::{ALL_TASKS, Blocked, Held, Order};
 
-use crate::dispatch::attempt::Hold;
+use super::report::Origin;
+use crate::dispatch::Dispatcher;
+use crate::dispatch::attempt::{Attempt, Hold};
 use crate::dispatch::place::pump::occupied;
 use crate::dispatch::view::observed::SpanPlacement;
-use crate::dispatch::workers::report::Origin;
-use crate::dispatch::{Attempt, Dispatcher};
 use crate::{Action, State};
 
 impl Dispatcher {
@@ -67,14 +67,6 @@ impl Dispatcher {
         }
     }
 
-    /// Forgets the outcomes sent in messages up to `processed`. A task that still waits for one has missed it, and gets it
-    /// again.
-    pub(in crate::dispatch) fn forget_given(&mut self, id: WorkerId, processed: u64) {
-        if let Some(worker) = self.workers.get_mut(&id) {
-            worker.given.retain(|_, number| *number > processed);
-        }
-    }
-
     /// Takes an attempt's set of blocked tasks from the inventory.
     fn take_blocked(&mut self, state: &State, worker: WorkerId, held: &Held) {
         let Some(attempt) = self.attempts.get_mut(&held.attempt) else { return };
@@ -112,7 +104,7 @@ impl Dispatcher {
     ) {
         let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
         self.withdraw(state, attempt, range, false);
-        self.forget_batch_sent(worker, batch);
+        self.workers.forget_batch_sent(worker, batch);
         if state.batches.get(&batch).is_some_and(|known| !known.spec.policy.idempotent) {
             // It may have been started, and there is no way to tell.
             self.fail(state, Origin { batch, attempt, worker }, range, Cause::Abandoned, out);
@@ -125,7 +117,7 @@ impl Dispatcher {
     /// has just registered (`just_come`), in which case the report follows.
     fn disown(&mut self, state: &State, worker: WorkerId, held: &Held, just_come: bool) {
         if !held.open.is_empty() {
-            self.order(worker, Order::Cancel { attempt: held.attempt });
+            self.workers.order(worker, Order::Cancel { attempt: held.attempt });
         }
         for range in &held.owed {
             let batch = state.batches.get(&held.batch).filter(|_| just_come);
@@ -134,7 +126,7 @@ impl Dispatcher {
             });
             if !wanted {
                 let order = Order::Committed { attempt: held.attempt, range: *range };
-                self.order(worker, order);
+                self.workers.order(worker, order);
             }
         }
     }
@@ -168,7 +160,7 @@ impl Dispatcher {
             };
             let Some(job) = state.job_of(batch) else { continue };
             let policy = &batch.spec.policy;
-            let (need, class) = (occupied(policy, &total), self.class_of(job, policy));
+            let (need, class) = (occupied(policy, &total), self.workers.class_of(job, policy));
             let has_room = self.workers.get(&worker).is_some_and(|known| known.has_custom(&need));
             if !held.open.is_empty() && !has_room {
                 continue;
@@ -202,7 +194,7 @@ impl Dispatcher {
             }
             let blocked: RangeSet =
                 open.iter().flat_map(|o| blocked.intersection(o).collect::<Vec<_>>()).collect();
-            self.change_worker(worker, |known| _ = known.attempts.insert(held.attempt));
+            self.workers.add_attempt(worker, held.attempt);
             let attempt = Attempt {
                 batch: held.batch,
                 job: batch.job,
@@ -239,25 +231,15 @@ impl Dispatcher {
                 // Some of its tasks have ended otherwise, perhaps by cancellation, and may run for ever. Retract the tasks
                 // queued behind them. An attempt with nothing open is cancelled by `reconcile`.
                 let (attempt, tasks) = (held.attempt, ALL_TASKS);
-                self.order(worker, Order::Retract { attempt, tasks });
+                self.workers.order(worker, Order::Retract { attempt, tasks });
             }
             self.occupy(state, held.attempt);
             self.requeue(state, held.batch);
         }
     }
 
-    /// Ends a new leader's wait for the roster. Tasks that no worker brought are assigned again. Non-idempotent ones that
-    /// may have started fail instead.
-    pub(in crate::dispatch) fn finish_resume(
-        &mut self,
-        now: Instant,
-        state: &State,
-        out: &mut Vec<Action>,
-    ) {
-        if self.awaited_workers.take().is_none() {
-            return;
-        }
-        self.plan_under_replicated();
+    /// Fails the non-idempotent tasks that may have started, and that no worker has brought to a new leader.
+    pub(in crate::dispatch) fn fail_abandoned(&mut self, state: &State, out: &mut Vec<Action>) {
         for (id, batch) in &state.batches {
             let Some(progress) = batch.progress() else { continue };
             for started in &progress.started {
@@ -275,8 +257,6 @@ impl Dispatcher {
                 }
             }
         }
-        self.supersede_all(now, state, out);
-        self.look_up_held(state);
     }
 }
 

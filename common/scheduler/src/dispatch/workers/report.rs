@@ -105,7 +105,7 @@ impl Dispatcher {
         else {
             self.withdraw(state, attempt, range, false);
             if ran {
-                self.order(worker, Order::Committed { attempt, range });
+                self.workers.order(worker, Order::Committed { attempt, range });
             }
             return;
         };
@@ -123,7 +123,7 @@ impl Dispatcher {
             RangeEnd::Returned => {
                 self.needs_recalled(worker, batch, range);
                 if is_unknown && !self.active.get(&batch).is_some_and(|active| active.has_blocked) {
-                    self.forget_batch_sent(worker, batch);
+                    self.workers.forget_batch_sent(worker, batch);
                 }
                 self.put_back_unstarted(now, state, origin, range, out);
                 self.supersede_returned(now, state, batch, range, out);
@@ -237,9 +237,7 @@ impl Dispatcher {
         }
         let Some(attempt) = self.attempts.remove(&id) else { return };
         self.records.close(id);
-        if let Some(worker) = self.workers.get_mut(&attempt.worker) {
-            worker.attempts.remove(&id);
-        }
+        self.workers.remove_attempt(attempt.worker, id);
         if let Some(active) = self.active.get_mut(&attempt.batch) {
             active.attempts.remove(&id);
         }
@@ -273,7 +271,7 @@ impl Dispatcher {
             }
         }
         for range in kept.gaps(part) {
-            self.order(worker, Order::Committed { attempt, range });
+            self.workers.order(worker, Order::Committed { attempt, range });
         }
     }
 
@@ -324,8 +322,8 @@ impl Dispatcher {
     ) {
         let Some(job) = state.job_of(known) else { return };
         let (program, need) = (&job.program, &known.spec.policy.resources);
-        self.note_refusal(now, origin.worker, program.id, cause.clone());
-        if self.workers.values().any(|other| other.usable() && other.suits(need, program)) {
+        self.workers.note_refusal(now, origin.worker, program.id, cause.clone());
+        if self.workers.any_suits(need, program) {
             self.put_back(state, origin.batch, range);
         } else {
             self.fail(state, origin, range, cause, out);

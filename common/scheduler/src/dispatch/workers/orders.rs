@@ -1,0 +1,172 @@
+//! Orders to workers. Those of one step travel together, and what a worker was sent is not sent again.
+
+use alloc::vec::Vec;
+use core::time::Duration;
+
+use allhands_common::execution::Awaited;
+use allhands_common::id::{BatchId, WorkerId};
+use allhands_common::limit::BUNDLE_BYTES_MAX;
+use allhands_common::time::Instant;
+use allhands_common::wire::worker::Order;
+use smallvec::SmallVec;
+
+use super::{Worker, Workers};
+use crate::Action;
+use crate::dispatch::timers::{Timer, Timers};
+
+/// How long non-urgent orders wait for another order to travel with.
+const ORDER_PATIENCE: Duration = Duration::from_millis(5);
+
+/// Number of non-urgent orders that are sent without further waiting.
+const IDLE_ORDERS_MAX: usize = 64;
+
+/// Weighted size of a short order: about 60 bytes of head.
+const ORDER_BYTES: usize = 4 * 60;
+
+impl Workers {
+    /// Adds an order to the message that this step sends to a worker.
+    pub(in crate::dispatch) fn order(&mut self, id: WorkerId, order: Order) {
+        self.order_sized(id, order, ORDER_BYTES);
+    }
+
+    /// Like [`Self::order`], for an order with a *weighted size* of at most `bytes`. Bytes of the head count four times,
+    /// because a message's head may be only a quarter of its bulk.
+    pub(in crate::dispatch) fn order_sized(&mut self, id: WorkerId, order: Order, bytes: usize) {
+        let Some(worker) = self.by_id.get_mut(&id).filter(|worker| worker.present) else {
+            return;
+        };
+        if worker.bundle_bytes + bytes > BUNDLE_BYTES_MAX && worker.bundle_bytes > 0 {
+            worker.cuts.push(worker.orders.len());
+            worker.bundle_bytes = 0;
+        }
+        worker.bundle_bytes += bytes;
+        worker.orders.push(order);
+        self.mark_for_flush(id);
+    }
+
+    /// Has the end of this step check whether a worker is due a message.
+    pub(in crate::dispatch) fn mark_for_flush(&mut self, id: WorkerId) {
+        if let Some(worker) = self.by_id.get_mut(&id)
+            && !core::mem::replace(&mut worker.to_flush, true)
+        {
+            self.to_flush.push(id);
+        }
+    }
+
+    /// Sends the queued orders, in one message per worker if they fit. Non-urgent orders wait briefly for others.
+    pub(in crate::dispatch) fn flush_orders(
+        &mut self,
+        timers: &mut Timers,
+        now: Instant,
+        out: &mut Vec<Action>,
+    ) {
+        for id in core::mem::take(&mut self.to_flush) {
+            let Some(worker) = self.by_id.get_mut(&id) else { continue };
+            worker.to_flush = false;
+            if !worker.present {
+                continue;
+            }
+            let idle =
+                |order: &Order| matches!(order, Order::Committed { .. } | Order::Forget { .. });
+            let patient = !worker.orders.is_empty()
+                && worker.orders.len() < IDLE_ORDERS_MAX
+                && worker.orders.iter().all(idle);
+            let due = *worker.orders_due.get_or_insert(now + ORDER_PATIENCE);
+            if patient && now < due {
+                timers.set(due, Timer::Orders(id));
+                continue;
+            }
+            worker.orders_due = None;
+            worker.bundle_bytes = 0;
+            let mut orders = core::mem::take(&mut worker.orders);
+            let mut begun = 0;
+            for cut in core::mem::take(&mut worker.cuts) {
+                let rest = orders.split_off(cut - begun);
+                worker.sent += 1;
+                out.push(Action::Order { worker: id, number: worker.sent, orders });
+                (orders, begun) = (rest, cut);
+            }
+            worker.sent += 1;
+            out.push(Action::Order { worker: id, number: worker.sent, orders });
+        }
+    }
+
+    /// Notes that a worker does not have a batch's shared part.
+    pub(in crate::dispatch) fn forget_batch_sent(&mut self, id: WorkerId, batch: BatchId) {
+        if let Some(worker) = self.by_id.get_mut(&id) {
+            worker.known_batches.remove(&batch);
+        }
+        if let Some(workers) = self.batch_sent_to.get_mut(&batch) {
+            workers.retain(|worker| *worker != id);
+            if workers.is_empty() {
+                self.batch_sent_to.remove(&batch);
+            }
+        }
+    }
+
+    pub(in crate::dispatch) fn forget_batches_sent(&mut self, id: WorkerId) {
+        let Some(worker) = self.by_id.get_mut(&id) else { return };
+        for batch in core::mem::take(&mut worker.known_batches) {
+            self.forget_batch_sent(id, batch);
+        }
+    }
+
+    /// Whether an answer is on its way.
+    pub(in crate::dispatch) fn was_given(&self, worker: WorkerId, awaited: Awaited) -> bool {
+        self.get(&worker).is_some_and(|worker| worker.given.contains_key(&awaited))
+    }
+
+    /// Forgets the outcomes sent in messages up to `processed`. A task that still waits for one has missed it, and gets it
+    /// again.
+    pub(in crate::dispatch) fn forget_given(&mut self, id: WorkerId, processed: u64) {
+        if let Some(worker) = self.by_id.get_mut(&id) {
+            worker.given.retain(|_, number| *number > processed);
+        }
+    }
+
+    /// Notes that the order that was added last answers `of`. Nothing is sent to an absent worker.
+    pub(in crate::dispatch) fn note_given(&mut self, id: WorkerId, of: Awaited) {
+        if let Some(worker) = self.by_id.get_mut(&id).filter(|worker| worker.present) {
+            worker.given.insert(of, worker.open_message());
+        }
+    }
+
+    /// Has a worker's delayed orders sent. They may have been sent already: avoid an empty message.
+    pub(in crate::dispatch) fn orders_due(&mut self, id: WorkerId) {
+        if self.get(&id).is_some_and(|worker| !worker.orders.is_empty()) {
+            self.mark_for_flush(id);
+        }
+    }
+
+    /// Notes that a worker is sent a batch's shared part. Returns `false` if it has it already.
+    pub(in crate::dispatch) fn note_batch_sent(&mut self, id: WorkerId, batch: BatchId) -> bool {
+        let is_new =
+            self.by_id.get_mut(&id).is_some_and(|worker| worker.known_batches.insert(batch));
+        if is_new {
+            self.batch_sent_to.entry(batch).or_default().push(id);
+        }
+        is_new
+    }
+
+    /// The workers that were sent a batch's shared part.
+    pub(in crate::dispatch) fn batch_sent_to(&self, batch: BatchId) -> &[WorkerId] {
+        self.batch_sent_to.get(&batch).map_or(&[], SmallVec::as_slice)
+    }
+
+    /// Tells workers to drop a batch's shared part.
+    pub(in crate::dispatch) fn forget_batch(&mut self, batch: BatchId) {
+        for worker in self.batch_sent_to.remove(&batch).unwrap_or_default() {
+            if let Some(known) = self.by_id.get_mut(&worker) {
+                known.known_batches.remove(&batch);
+            }
+            self.order(worker, Order::Forget { batch });
+        }
+    }
+}
+
+impl Worker {
+    /// Number of the message that carries the order that was added last.
+    pub(in crate::dispatch) const fn open_message(&self) -> u64 {
+        self.sent + 1 + self.cuts.len() as u64
+    }
+}
