@@ -36,20 +36,18 @@ use core::time::Duration;
 
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::function::FunctionName;
-use allhands_common::id::{AttemptId, BatchId, CoordinatorId, SessionId, TaskId, Term};
+use allhands_common::id::{AttemptId, BatchId, CoordinatorId, TaskId, Term};
 use allhands_common::program::ProgramId;
 use allhands_common::range::TaskRange;
 use allhands_common::time::{ClusterTime, Instant};
 use allhands_common::wire::admin::Question;
-use allhands_common::wire::record::Moment;
 
 use crate::{Action, Command, Event, State};
 use attempt::Attempt;
 use batches::ActiveBatch;
 use blobs::Blobs;
 use blobs::needs::Needs;
-use clients::deliver::Delivery;
-use clients::{ClientEntry, ClientsToNotify};
+use clients::Clients;
 use graph::Graph;
 use place::balance::Balancing;
 use place::cap::{CallId, Capped};
@@ -105,7 +103,7 @@ impl Config {
 #[derive(Debug)]
 pub struct Dispatcher {
     config: Config,
-    epoch: Epoch,
+
     workers: Workers,
     attempts: BTreeMap<AttemptId, Attempt>,
     next_attempt: u64,
@@ -115,11 +113,10 @@ pub struct Dispatcher {
     /// Batches with an `n_jobs` other than -1, by the call that they belong to.
     capped: BTreeMap<CallId, Capped>,
     queues: Queues,
-    clients: BTreeMap<SessionId, ClientEntry>,
-    to_notify: ClientsToNotify,
+    clients: Clients,
     /// Measured run time of one task, per function. Kept while a job runs the program.
     costs: BTreeMap<(ProgramId, FunctionName), Cost>,
-    deliveries: BTreeMap<BatchId, Delivery>,
+
     blobs: Blobs,
     graph: Graph,
     single_flight: SingleFlight,
@@ -130,21 +127,13 @@ pub struct Dispatcher {
     balancing: Balancing,
 }
 
-/// The moment at which the dispatcher was created, on both clocks.
-#[derive(Debug, Clone, Copy)]
-struct Epoch {
-    local: Instant,
-    cluster: ClusterTime,
-}
-
 impl Dispatcher {
     /// Creates the dispatcher of a new leader. Its first own entry must be applied to `state`.
     pub fn resume(config: Config, now: Instant, state: &State) -> Self {
-        let mut timers = Timers::default();
+        let mut timers = Timers::new(now, state.at);
         let wait = if state.workers.is_empty() { Duration::ZERO } else { config.resume_wait };
         timers.set(now + wait, Timer::Resume);
         let mut dispatcher = Self {
-            epoch: Epoch { local: now, cluster: state.at },
             workers: Workers::awaiting(state),
             attempts: BTreeMap::new(),
             next_attempt: config.first_attempt,
@@ -152,10 +141,9 @@ impl Dispatcher {
 
             capped: BTreeMap::new(),
             queues: Queues::default(),
-            clients: BTreeMap::new(),
-            to_notify: ClientsToNotify::default(),
+            clients: Clients::resume(&config, now, state, &mut timers),
             costs: BTreeMap::new(),
-            deliveries: BTreeMap::new(),
+
             blobs: Blobs::default(),
             graph: Graph::default(),
             single_flight: SingleFlight::default(),
@@ -167,11 +155,7 @@ impl Dispatcher {
 
             config,
         };
-        for session in state.sessions.keys() {
-            let lease = now + dispatcher.lease_of(state, session);
-            dispatcher.timers.set(lease, Timer::Session(*session));
-            dispatcher.clients.insert(*session, ClientEntry::absent(now));
-        }
+
         for worker in state.workers.keys() {
             let lost = now + dispatcher.config.worker_lost;
             dispatcher.timers.set(lost, Timer::Worker(*worker));
@@ -180,7 +164,7 @@ impl Dispatcher {
             dispatcher.watch_batch(state, *id);
         }
         for job in state.jobs.keys().filter(|_| !crate::planted("new_leader_keeps_jobs")) {
-            dispatcher.watch_job(state, *job);
+            dispatcher.timers.watch_job(state, *job);
         }
         if !crate::planted("new_leader_keeps_nothing") {
             dispatcher.claim_for_all_jobs(state);
@@ -198,7 +182,7 @@ impl Dispatcher {
         events: impl IntoIterator<Item = Event>,
         out: &mut Vec<Action>,
     ) {
-        self.records.now = self.moment(now);
+        self.records.now = self.timers.moment(now);
         let before = out.len();
         events.into_iter().for_each(|event| self.take(now, state, event, out));
         self.fire_timers(now, state, out);
@@ -210,7 +194,7 @@ impl Dispatcher {
         self.pump(now, state, out);
         self.tell_entrusted(out);
         self.workers.flush_orders(&mut self.timers, now, out);
-        self.flush_notices(now, state, out);
+        self.clients.flush_notices(&mut self.timers, now, state, out);
         self.note_proposals(state, &out[before..]);
     }
 
@@ -238,13 +222,8 @@ impl Dispatcher {
             Event::CacheNeeds { blobs, no_more } => self.cache_needs(blobs, &no_more),
             Event::NotShared { tasks, its_own } => self.not_shared(state, &tasks, its_own),
             Event::ClientGone { session } => {
-                if let Some(client) = self.clients.get_mut(&session) {
-                    client.attached = false;
-                    if self.blobs.offers.contains_key(&session) {
-                        self.note_peer_lost(now);
-                    }
-                }
-                self.blobs.forget_session_wants(session);
+                self.clients.gone(session);
+                self.blobs.client_gone(now, session);
             }
             Event::Worker { worker, message } => {
                 self.handle_worker(now, state, worker, message, out)
@@ -261,21 +240,7 @@ impl Dispatcher {
 
     /// The cluster's time, for the next entry.
     pub fn cluster_time(&self, now: Instant) -> ClusterTime {
-        let Epoch { local: then, cluster: at } = self.epoch;
-        at.after(u64::try_from(now.since(then).as_millis()).unwrap_or(u64::MAX))
-    }
-
-    /// The cluster's time in microseconds, for the record.
-    fn moment(&self, now: Instant) -> Moment {
-        let Epoch { local: then, cluster: at } = self.epoch;
-        let since = u64::try_from(now.since(then).as_micros()).unwrap_or(u64::MAX);
-        Moment(at.0.saturating_mul(1000).saturating_add(since))
-    }
-
-    /// Converts cluster time to local time.
-    fn instant_of(&self, at: ClusterTime) -> Instant {
-        let Epoch { local: then, cluster: epoch } = self.epoch;
-        then + Duration::from_millis(at.0.saturating_sub(epoch.0))
+        self.timers.cluster_time(now)
     }
 
     /// The leader's term.

@@ -275,8 +275,7 @@ impl Dispatcher {
         let limits = [policy.deadline_ms, policy.queue_timeout_ms, policy.task_deadline_ms];
         let waits = limits.into_iter().flatten().min();
         if let Some(wait) = waits {
-            let at = self.instant_of(passed(batch.opened, wait));
-            self.timers.set(at, Timer::Batch(id));
+            self.timers.set_at(passed(batch.opened, wait), Timer::Batch(id));
         }
         let all = TaskRange::new(0, batch.tasks);
         let is_cached = self.ask_first(state, id, all);
@@ -290,7 +289,7 @@ impl Dispatcher {
             }
             let delayed = self.active.get(&id).map(|active| active.delayed.values().min().copied());
             if let Some(Some(until)) = delayed {
-                self.timers.set(self.instant_of(until), Timer::Batch(id));
+                self.timers.set_at(until, Timer::Batch(id));
             }
         }
         self.requeue(state, id);
@@ -314,7 +313,7 @@ impl Dispatcher {
             first = first.min(Some(until)).or(Some(until));
         }
         if let Some(until) = first {
-            self.timers.set(self.instant_of(until), Timer::Batch(id));
+            self.timers.set_at(until, Timer::Batch(id));
         }
     }
 

@@ -427,10 +427,9 @@ impl Dispatcher {
 
     /// Whether a disconnected client has offered a blob, or may have offered it to an earlier leader.
     fn may_come_back(&self, blob: BlobId) -> bool {
-        let mut away = self.clients.iter().filter(|(_, client)| !client.attached);
-        away.any(|(session, client)| {
+        self.clients.away().any(|(session, was_attached)| {
             let offers = self.blobs.offers.get(session);
-            offers.map_or(!client.was_attached, |offers| offers.blobs.contains(&blob))
+            offers.map_or(!was_attached, |offers| offers.blobs.contains(&blob))
         })
     }
 
@@ -474,7 +473,7 @@ impl Dispatcher {
         let by = self.blobs.stores.get(&worker).map(|store| store.holder.clone());
         for session in named.clients {
             if let Some(by) = by.clone() {
-                self.tell(session, ToClient::Wanted { blob, by }, out);
+                self.clients.tell(session, ToClient::Wanted { blob, by }, out);
             }
         }
     }
@@ -521,8 +520,7 @@ impl Dispatcher {
         let whole = whole.filter(|id| !keepers.contains(id)).chain(kept);
         let whole: Vec<WorkerId> = whole.take(WHOLE_NAMED_MAX).collect();
         // Clients cannot be dialled, so they are named only to workers that they can dial.
-        let attached =
-            |session: &&SessionId| self.clients.get(session).is_some_and(|client| client.attached);
+        let attached = |session: &&SessionId| self.clients.is_attached(session);
         let mut clients: Vec<SessionId> = Vec::new();
         if whole.len() < WHOLE_ENOUGH && worker.as_ref().is_some_and(can_be_dialled) {
             clients.extend(known.offered.iter().filter(attached).take(CLIENTS_NAMED_MAX));

@@ -7,49 +7,55 @@ use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
 use alloc::vec;
 use alloc::vec::Vec;
-
 use core::time::Duration;
 
-use allhands_common::id::{BatchId, RequestId, SessionId, WorkerId};
+use allhands_common::execution::Awaited;
+use allhands_common::id::{BatchId, RequestId, SessionId, Term, WorkerId};
 use allhands_common::limit::SUBMIT_BYTES_MAX;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{Appended, FromClient, ToClient};
 
-use super::timers::Silence;
-use super::{Dispatcher, Timer, cancelled};
-use crate::dispatch::view::messages::MessageBudget;
+use super::timers::{Silence, Timers};
+use super::view::messages::MessageBudget;
+use super::{Config, Dispatcher, Timer, cancelled};
 use crate::state::Batch;
 use crate::{Action, Asker, Command, State};
+use deliver::Delivery;
 
-/// The clients whose [`Notices`] may be sent at the end of this step.
-#[derive(Debug, Default)]
-pub(super) struct ClientsToNotify {
-    /// Clients with unsent notices.
+/// The clients, and what each of them is owed.
+#[derive(Debug)]
+pub(super) struct Clients {
+    term: Term,
+    /// How long a client may be silent, unless it has asked for another lease.
+    lease: Duration,
+    by_session: BTreeMap<SessionId, ClientEntry>,
+    deliveries: BTreeMap<BatchId, Delivery>,
+    /// Clients with unsent [`Notices`].
     with_notices: BTreeSet<SessionId>,
     /// Clients that get another message in this step, which their notices can travel with.
-    pub(super) messaged: BTreeSet<SessionId>,
+    messaged: BTreeSet<SessionId>,
 }
 
 /// A client that this leader knows of.
 #[derive(Debug)]
-pub(super) struct ClientEntry {
+struct ClientEntry {
     /// Whether it has a connection to this leader.
-    pub(super) attached: bool,
+    attached: bool,
     /// Whether it has ever attached to this leader. If so, its offers are known.
-    pub(super) was_attached: bool,
-    pub(super) last_heard: Instant,
+    was_attached: bool,
+    last_heard: Instant,
     /// The batches that it named when attaching, with the number of outcome segments received. Kept until it is welcomed.
-    pub(super) batches: Vec<(BatchId, u32)>,
+    batches: Vec<(BatchId, u32)>,
     /// Requests below this id are known to be answered.
-    pub(super) low: RequestId,
-    pub(super) notices: Notices,
+    low: RequestId,
+    notices: Notices,
     /// Rate limit for forwarding its tasks' messages.
-    pub(super) message_budget: MessageBudget,
+    message_budget: MessageBudget,
 }
 
 /// Batches whose commit progress a client has not been told yet. Sent with the next message to it, or after a short delay.
 #[derive(Debug, Default)]
-pub(super) struct Notices {
+struct Notices {
     batches: BTreeSet<BatchId>,
     /// Bytes of arguments that were committed.
     bytes: u64,
@@ -67,7 +73,7 @@ const NOTICE_BYTES: u64 = SUBMIT_BYTES_MAX as u64 / 16;
 
 impl ClientEntry {
     /// A client that has not attached to this leader yet.
-    pub(super) fn absent(now: Instant) -> Self {
+    fn absent(now: Instant) -> Self {
         Self {
             attached: false,
             was_attached: false,
@@ -77,6 +83,218 @@ impl ClientEntry {
             notices: Notices::default(),
             message_budget: MessageBudget::default(),
         }
+    }
+}
+
+impl Clients {
+    /// The clients of a new leader: those of all sessions, none attached yet.
+    pub(super) fn resume(
+        config: &Config,
+        now: Instant,
+        state: &State,
+        timers: &mut Timers,
+    ) -> Self {
+        let mut clients = Self {
+            term: config.term,
+            lease: config.client_lease,
+            by_session: BTreeMap::new(),
+            deliveries: BTreeMap::new(),
+            with_notices: BTreeSet::new(),
+            messaged: BTreeSet::new(),
+        };
+        for session in state.sessions.keys() {
+            timers.set(now + clients.lease_of(state, session), Timer::Session(*session));
+            clients.by_session.insert(*session, ClientEntry::absent(now));
+        }
+        clients
+    }
+
+    pub(super) fn knows(&self, session: &SessionId) -> bool {
+        self.by_session.contains_key(session)
+    }
+
+    pub(super) fn is_attached(&self, session: &SessionId) -> bool {
+        self.by_session.get(session).is_some_and(|client| client.attached)
+    }
+
+    /// The clients without a connection, each with whether it has ever attached to this leader.
+    pub(super) fn away(&self) -> impl Iterator<Item = (&SessionId, bool)> {
+        let away = self.by_session.iter().filter(|(_, client)| !client.attached);
+        away.map(|(session, client)| (session, client.was_attached))
+    }
+
+    /// Notes that a client has lost its connection.
+    pub(super) fn gone(&mut self, session: SessionId) {
+        if let Some(client) = self.by_session.get_mut(&session) {
+            client.attached = false;
+        }
+    }
+
+    /// Tells a client that its session is closed, and forgets it.
+    pub(super) fn close(&mut self, session: SessionId, out: &mut Vec<Action>) {
+        self.tell(session, ToClient::SessionExpired, out);
+        self.by_session.remove(&session);
+    }
+
+    pub(super) fn message_budget(&mut self, session: SessionId) -> Option<&mut MessageBudget> {
+        Some(&mut self.by_session.get_mut(&session)?.message_budget)
+    }
+
+    /// Sends a client outcomes that it awaits.
+    pub(super) fn give(&mut self, session: SessionId, of: Vec<Awaited>, out: &mut Vec<Action>) {
+        self.messaged.insert(session);
+        out.push(Action::Give { session, of });
+    }
+
+    /// Tells clients the number of slots, for their progress displays and `n_jobs`.
+    pub(super) fn announce_slots(&self, slots: u32, out: &mut Vec<Action>) {
+        let clients = self.by_session.iter().filter(|(_, client)| client.attached);
+        out.extend(clients.map(|(session, _)| Action::Tell {
+            session: *session,
+            message: ToClient::Slots { slots },
+        }));
+    }
+
+    /// Sends a message to a client if it is attached.
+    pub(super) fn tell(&mut self, session: SessionId, message: ToClient, out: &mut Vec<Action>) {
+        if self.is_attached(&session) {
+            self.messaged.insert(session);
+            out.push(Action::Tell { session, message });
+        }
+    }
+
+    /// How long a client may be away.
+    pub(super) fn lease_of(&self, state: &State, session: &SessionId) -> Duration {
+        let own = state.leases.get(session).map(|ms| Duration::from_millis((*ms).into()));
+        own.unwrap_or(self.lease)
+    }
+
+    /// Closes a session whose lease has expired. `at` is when this check was due.
+    pub(super) fn check_lease(
+        &mut self,
+        timers: &mut Timers,
+        at: Instant,
+        now: Instant,
+        state: &State,
+        session: SessionId,
+        out: &mut Vec<Action>,
+    ) {
+        let Some(client) = self.by_session.get(&session) else { return };
+        let lease = self.lease_of(state, &session);
+        let next = match Silence::of(client.last_heard + lease, at, now, lease) {
+            Silence::Until(then) => then,
+            Silence::TooLong => {
+                out.push(Action::Propose(Command::CloseSession { session }));
+                now + lease
+            }
+        };
+        timers.set(next, Timer::Session(session));
+    }
+
+    /// Welcomes the client of a session that is now in the state.
+    pub(super) fn session_opened(
+        &mut self,
+        slots: u32,
+        state: &State,
+        session: SessionId,
+        out: &mut Vec<Action>,
+    ) {
+        let message = ToClient::Attached { term: self.term, batches: Vec::new(), slots };
+        self.tell(session, message, out);
+        self.name_workers(state, session, out);
+    }
+
+    /// Sends a client the names of all workers.
+    fn name_workers(&mut self, state: &State, session: SessionId, out: &mut Vec<Action>) {
+        let mut roster = state.workers.iter().map(|(id, record)| (*id, record.short_name()));
+        loop {
+            let names: Vec<_> = roster.by_ref().take(NAMES_MAX).collect();
+            if names.is_empty() {
+                return;
+            }
+            self.tell(session, ToClient::Workers(names), out);
+        }
+    }
+
+    /// Sends all clients the name of a worker that has joined.
+    pub(super) fn name_worker(&mut self, state: &State, worker: WorkerId, out: &mut Vec<Action>) {
+        let Some(record) = state.workers.get(&worker) else { return };
+        let sessions: Vec<SessionId> = self.by_session.keys().copied().collect();
+        for session in sessions {
+            let names = vec![(worker, record.short_name())];
+            self.tell(session, ToClient::Workers(names), out);
+        }
+    }
+
+    fn welcome_client(
+        &mut self,
+        slots: u32,
+        state: &State,
+        session: SessionId,
+        out: &mut Vec<Action>,
+    ) {
+        let Some(client) = self.by_session.get_mut(&session) else { return };
+        let named: BTreeMap<BatchId, u32> = client.batches.drain(..).collect();
+        let theirs = |id: &BatchId| {
+            let batch = state.batches.get(id)?;
+            state.job_of(batch).filter(|job| job.session == session).map(|_| batch)
+        };
+        let batches: Vec<(BatchId, u32)> =
+            named.keys().filter_map(|id| Some((*id, theirs(id)?.tasks))).collect();
+        let message = ToClient::Attached { term: self.term, batches, slots };
+        self.tell(session, message, out);
+        self.name_workers(state, session, out);
+        // A batch that is not named is left alone: this may be a late `Attach` of an old connection. A client that is done
+        // with a batch says so explicitly, on each connection.
+        for (id, received) in named.iter().filter(|(id, _)| theirs(id).is_some()) {
+            self.redeliver(state, *id, *received, out);
+            self.tell_appended(state, *id, 0);
+        }
+    }
+
+    /// Queues a notice of a batch's commit progress. `bytes` of arguments were newly committed.
+    pub(super) fn tell_appended(&mut self, state: &State, batch: BatchId, bytes: u64) {
+        let known = state.batches.get(&batch).filter(|batch| batch.depth() == 0);
+        let Some(job) = known.and_then(|batch| state.job_of(batch)) else {
+            return;
+        };
+        if let Some(client) = self.by_session.get_mut(&job.session) {
+            client.notices.batches.insert(batch);
+            client.notices.bytes += bytes;
+            self.with_notices.insert(job.session);
+        }
+    }
+
+    /// Sends the notices that are due or can travel with another message. Skips batches whose end the client knows.
+    pub(super) fn flush_notices(
+        &mut self,
+        timers: &mut Timers,
+        now: Instant,
+        state: &State,
+        out: &mut Vec<Action>,
+    ) {
+        let mut waiting = BTreeSet::new();
+        let company = core::mem::take(&mut self.messaged);
+        for session in core::mem::take(&mut self.with_notices) {
+            let Some(client) = self.by_session.get_mut(&session) else { continue };
+            let notices = &mut client.notices;
+            let due = *notices.due.get_or_insert(now + NOTICE_PATIENCE);
+            if !company.contains(&session) && notices.bytes < NOTICE_BYTES && now < due {
+                timers.set(due, Timer::Send);
+                waiting.insert(session);
+                continue;
+            }
+            let batches = core::mem::take(notices).batches.into_iter();
+            let told = |id: &BatchId| self.deliveries.get(id).is_some_and(|d| d.end_is_told());
+            let appended: Vec<Appended> = batches
+                .filter(|id| !told(id))
+                .filter_map(|id| state.batches.get(&id).map(|known| appended(id, known)))
+                .collect();
+            if !appended.is_empty() && client.attached {
+                out.push(Action::Tell { session, message: ToClient::Appended(appended) });
+            }
+        }
+        self.with_notices = waiting;
     }
 }
 
@@ -91,21 +309,16 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         if let FromClient::Attach { low, batches, .. } = message {
-            let notices = Notices::default();
-            let message_budget = MessageBudget::default();
-            let (attached, was_attached, last_heard) = (true, true, now);
             let client = ClientEntry {
-                attached,
-                was_attached,
-                last_heard,
+                attached: true,
+                was_attached: true,
                 batches,
                 low,
-                notices,
-                message_budget,
+                ..ClientEntry::absent(now)
             };
             return self.attach(state, session, owner, client, out);
         }
-        let Some(client) = self.clients.get_mut(&session) else {
+        let Some(client) = self.clients.by_session.get_mut(&session) else {
             // Its session was closed while it was away.
             out.push(Action::Tell { session, message: ToClient::SessionExpired });
             return;
@@ -128,7 +341,7 @@ impl Dispatcher {
                 Command::OpenJob { session, request, low, program, name, detached }
             }
             FromClient::AttachJob { request, job } => Command::AttachJob { session, request, job },
-            FromClient::Read(batches) => return self.read(state, session, batches, out),
+            FromClient::Read(batches) => return self.clients.read(state, session, batches, out),
             FromClient::LookAtJob(job) => return self.look_at_job(state, session, job, out),
             FromClient::CancelJob { job, reason } => {
                 if state.jobs.get(&job).is_none_or(|known| known.session != session) {
@@ -161,7 +374,7 @@ impl Dispatcher {
                 if let Some(reason) = refusal(&spec) {
                     self.needs.forget(batch);
                     let refused = ToClient::Refused { batch: Some(batch), request: None, reason };
-                    return self.tell(session, refused, out);
+                    return self.clients.tell(session, refused, out);
                 }
                 Command::OpenBatch {
                     session,
@@ -185,7 +398,7 @@ impl Dispatcher {
             FromClient::Acknowledge(mut batches) => {
                 batches.retain(|(batch, _)| mine(batch));
                 for (batch, segments) in &batches {
-                    self.consumed(state, *batch, *segments, out);
+                    self.clients.consumed(state, *batch, *segments, out);
                 }
                 if batches.is_empty() {
                     return;
@@ -255,9 +468,9 @@ impl Dispatcher {
             out.push(Action::Tell { session, message });
             return;
         }
-        let lease = self.lease_of(state, &session);
+        let lease = self.clients.lease_of(state, &session);
         self.timers.set(client.last_heard + lease, Timer::Session(session));
-        self.clients.insert(session, client);
+        self.clients.by_session.insert(session, client);
         // The client will repeat its offers, wants, awaits and claims.
         self.blobs.remove_session(session);
         self.forget_awaited(session);
@@ -266,140 +479,7 @@ impl Dispatcher {
             out.push(Action::Propose(Command::OpenSession { session, owner }));
             return;
         }
-        self.welcome_client(state, session, out);
-    }
-
-    /// Welcomes the client of a session that is now in the state.
-    pub(super) fn session_opened(
-        &mut self,
-        state: &State,
-        session: SessionId,
-        out: &mut Vec<Action>,
-    ) {
-        let message = ToClient::Attached {
-            term: self.config.term,
-            batches: Vec::new(),
-            slots: self.workers.slots(),
-        };
-        self.tell(session, message, out);
-        self.name_workers(state, session, out);
-    }
-
-    /// Sends a client the names of all workers.
-    fn name_workers(&mut self, state: &State, session: SessionId, out: &mut Vec<Action>) {
-        let mut roster = state.workers.iter().map(|(id, record)| (*id, record.short_name()));
-        loop {
-            let names: Vec<_> = roster.by_ref().take(NAMES_MAX).collect();
-            if names.is_empty() {
-                return;
-            }
-            self.tell(session, ToClient::Workers(names), out);
-        }
-    }
-
-    /// Sends all clients the name of a worker that has joined.
-    pub(super) fn name_worker(&mut self, state: &State, worker: WorkerId, out: &mut Vec<Action>) {
-        let Some(record) = state.workers.get(&worker) else { return };
-        let sessions: Vec<SessionId> = self.clients.keys().copied().collect();
-        for session in sessions {
-            let names = vec![(worker, record.short_name())];
-            self.tell(session, ToClient::Workers(names), out);
-        }
-    }
-
-    fn welcome_client(&mut self, state: &State, session: SessionId, out: &mut Vec<Action>) {
-        let Some(client) = self.clients.get_mut(&session) else { return };
-        let named: BTreeMap<BatchId, u32> = client.batches.drain(..).collect();
-        let theirs = |id: &BatchId| {
-            let batch = state.batches.get(id)?;
-            state.job_of(batch).filter(|job| job.session == session).map(|_| batch)
-        };
-        let batches: Vec<(BatchId, u32)> =
-            named.keys().filter_map(|id| Some((*id, theirs(id)?.tasks))).collect();
-        let message =
-            ToClient::Attached { term: self.config.term, batches, slots: self.workers.slots() };
-        self.tell(session, message, out);
-        self.name_workers(state, session, out);
-        // A batch that is not named is left alone: this may be a late `Attach` of an old connection. A client that is done
-        // with a batch says so explicitly, on each connection.
-        for (id, received) in named.iter().filter(|(id, _)| theirs(id).is_some()) {
-            self.redeliver(state, *id, *received, out);
-            self.tell_appended(state, *id, 0);
-        }
-    }
-
-    /// How long a client may be away.
-    pub(super) fn lease_of(&self, state: &State, session: &SessionId) -> Duration {
-        let own = state.leases.get(session).map(|ms| Duration::from_millis((*ms).into()));
-        own.unwrap_or(self.config.client_lease)
-    }
-
-    /// Closes a session whose lease has expired. `at` is when this check was due.
-    pub(super) fn check_lease(
-        &mut self,
-        at: Instant,
-        now: Instant,
-        state: &State,
-        session: SessionId,
-        out: &mut Vec<Action>,
-    ) {
-        let Some(client) = self.clients.get(&session) else { return };
-        let lease = self.lease_of(state, &session);
-        let next = match Silence::of(client.last_heard + lease, at, now, lease) {
-            Silence::Until(then) => then,
-            Silence::TooLong => {
-                out.push(Action::Propose(Command::CloseSession { session }));
-                now + lease
-            }
-        };
-        self.timers.set(next, Timer::Session(session));
-    }
-
-    /// Sends a message to a client if it is attached.
-    pub(super) fn tell(&mut self, session: SessionId, message: ToClient, out: &mut Vec<Action>) {
-        if self.clients.get(&session).is_some_and(|client| client.attached) {
-            self.to_notify.messaged.insert(session);
-            out.push(Action::Tell { session, message });
-        }
-    }
-
-    /// Queues a notice of a batch's commit progress. `bytes` of arguments were newly committed.
-    pub(super) fn tell_appended(&mut self, state: &State, batch: BatchId, bytes: u64) {
-        let known = state.batches.get(&batch).filter(|batch| batch.depth() == 0);
-        let Some(job) = known.and_then(|batch| state.job_of(batch)) else {
-            return;
-        };
-        if let Some(client) = self.clients.get_mut(&job.session) {
-            client.notices.batches.insert(batch);
-            client.notices.bytes += bytes;
-            self.to_notify.with_notices.insert(job.session);
-        }
-    }
-
-    /// Sends the notices that are due or can travel with another message. Skips batches whose end the client knows.
-    pub(super) fn flush_notices(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
-        let mut waiting = BTreeSet::new();
-        let company = core::mem::take(&mut self.to_notify.messaged);
-        for session in core::mem::take(&mut self.to_notify.with_notices) {
-            let Some(client) = self.clients.get_mut(&session) else { continue };
-            let notices = &mut client.notices;
-            let due = *notices.due.get_or_insert(now + NOTICE_PATIENCE);
-            if !company.contains(&session) && notices.bytes < NOTICE_BYTES && now < due {
-                self.timers.set(due, Timer::Send);
-                waiting.insert(session);
-                continue;
-            }
-            let batches = core::mem::take(notices).batches.into_iter();
-            let told = |id: &BatchId| self.deliveries.get(id).is_some_and(|d| d.end_is_told());
-            let appended: Vec<Appended> = batches
-                .filter(|id| !told(id))
-                .filter_map(|id| state.batches.get(&id).map(|known| appended(id, known)))
-                .collect();
-            if !appended.is_empty() && client.attached {
-                out.push(Action::Tell { session, message: ToClient::Appended(appended) });
-            }
-        }
-        self.to_notify.with_notices = waiting;
+        self.clients.welcome_client(self.workers.slots(), state, session, out);
     }
 }
 

@@ -36,12 +36,13 @@ impl Dispatcher {
                     self.close_computations(state, &which);
                 }
             }
-            Effect::SessionOpened { session } => self.session_opened(state, session, out),
+            Effect::SessionOpened { session } => {
+                self.clients.session_opened(self.workers.slots(), state, session, out)
+            }
             Effect::SessionClosed { session } => {
-                self.tell(session, ToClient::SessionExpired, out);
-                self.clients.remove(&session);
+                self.clients.close(session, out);
                 self.forget_awaited(session);
-                self.watch_jobs_of(state, session);
+                self.timers.watch_jobs_of(state, session);
                 self.blobs.remove_session(session);
                 self.end_all_keeps(session);
                 self.needs.forget_session(session);
@@ -50,16 +51,16 @@ impl Dispatcher {
                 self.costs.retain(|(program, _), _| used(program));
             }
             Effect::JobOpened { session, request, job } => {
-                self.tell(session, ToClient::JobOpened { request, job }, out);
+                self.clients.tell(session, ToClient::JobOpened { request, job }, out);
             }
             Effect::JobAttached { session, request, job } => {
-                self.job_attached(state, session, request, job, out);
+                self.clients.job_attached(state, session, request, job, out);
             }
             Effect::Refused { session, batch, request, reason } => {
                 if let Some(batch) = batch.filter(|batch| !state.batches.contains_key(batch)) {
                     self.needs.forget(batch);
                 }
-                self.tell(session, ToClient::Refused { batch, request, reason }, out);
+                self.clients.tell(session, ToClient::Refused { batch, request, reason }, out);
             }
             Effect::BatchOpened { batch, .. } => self.batch_opened(state, batch),
             Effect::Appended { batch, range } => self.appended(state, batch, range),
@@ -67,11 +68,11 @@ impl Dispatcher {
                 // Tasks beyond the sealed length will never exist, so their waiters are answered.
                 let tasks = state.batches.get(&batch).map_or(0, |known| known.tasks);
                 self.release(state, batch, TaskRange::new(tasks, u32::MAX));
-                self.tell_appended(state, batch, 0);
+                self.clients.tell_appended(state, batch, 0);
                 self.requeue(state, batch);
-                self.deliver(state, batch, out);
+                self.clients.deliver(state, batch, out);
             }
-            Effect::Repeated { batch } => self.tell_appended(state, batch, 0),
+            Effect::Repeated { batch } => self.clients.tell_appended(state, batch, 0),
             Effect::Ended { batch, range } => self.ended(state, batch, range, out),
             Effect::CalledOff { batch, range } => self.call_off(now, state, batch, range),
             Effect::Settled { worker, attempt, batch, range } => {
@@ -96,15 +97,12 @@ impl Dispatcher {
             Effect::BatchOver { batch } => self.batch_over(state, batch, out),
             Effect::Shrunk { batch, job, sequence, call } => {
                 // The job may have ended with the same entry.
-                self.watch_job(state, job);
+                self.timers.watch_job(state, job);
                 self.unwatch_batch(state, batch, job, sequence, call);
             }
             Effect::Acknowledged { batch } => {
                 self.requeue(state, batch);
-                // Without a cursor, the client got everything from an earlier leader.
-                if self.deliveries.contains_key(&batch) {
-                    self.deliver(state, batch, out);
-                }
+                self.clients.consumed(state, batch, 0, out);
             }
             Effect::BatchForgotten { batch, job, sequence, call } => {
                 self.batch_forgotten(state, batch, job, sequence, call);
@@ -115,7 +113,7 @@ impl Dispatcher {
             }
             Effect::Roster { worker, present } => {
                 self.roster_changed(now, worker, present, out);
-                self.name_worker(state, worker, out);
+                self.clients.name_worker(state, worker, out);
             }
         }
     }
@@ -123,7 +121,7 @@ impl Dispatcher {
     fn batch_opened(&mut self, state: &State, id: BatchId) {
         self.watch_batch(state, id);
         let argument = state.batches.get(&id).and_then(|batch| batch.arguments.first());
-        self.tell_appended(state, id, argument.map_or(0, |argument| argument.bytes.into()));
+        self.clients.tell_appended(state, id, argument.map_or(0, |argument| argument.bytes.into()));
     }
 
     fn appended(&mut self, state: &State, id: BatchId, range: TaskRange) {
@@ -144,12 +142,12 @@ impl Dispatcher {
             let deadline = policy.task_deadline_ms.map(|limit| after_ms.saturating_add(limit));
             let deadline = deadline.map(|limit| passed(batch.opened, limit));
             for moment in late.into_iter().chain(deadline) {
-                self.timers.set(self.instant_of(moment), Timer::Batch(id));
+                self.timers.set_at(moment, Timer::Batch(id));
             }
         }
         self.requeue(state, id);
         let bytes = state.batches.get(&id).and_then(|batch| batch.arguments.last());
-        self.tell_appended(state, id, bytes.map_or(0, |argument| argument.bytes.into()));
+        self.clients.tell_appended(state, id, bytes.map_or(0, |argument| argument.bytes.into()));
     }
 
     /// Handles tasks that now have an outcome: stops tracking them, and answers their waiters.
@@ -177,7 +175,7 @@ impl Dispatcher {
         self.release(state, id, range);
         self.needs.ended(id, range);
         self.requeue(state, id);
-        self.deliver(state, id, out);
+        self.clients.deliver(state, id, out);
     }
 
     /// Handles the commit of an attempt's outcomes. Its worker may drop them.
@@ -235,11 +233,11 @@ impl Dispatcher {
             self.needs.forget(id);
         }
         if let Some(job) = state.batches.get(&id).map(|batch| batch.job) {
-            self.watch_job(state, job);
+            self.timers.watch_job(state, job);
         }
         self.requeue(state, id);
         self.deactivate(state, id);
-        self.deliver(state, id, out);
+        self.clients.deliver(state, id, out);
     }
 
     /// Records the unassigned tasks of a stopped batch as not run.
@@ -279,7 +277,7 @@ impl Dispatcher {
     ) {
         // A batch called by a task may be the job's last to end, and is forgotten at once.
         if !crate::planted("last_call_not_watched") {
-            self.watch_job(state, job);
+            self.timers.watch_job(state, job);
         }
         if !state.jobs.contains_key(&job) {
             self.queues.forget_job(job);
@@ -294,7 +292,7 @@ impl Dispatcher {
     /// Stops tracking a batch: cancels its attempts, and tells workers to drop its shared part.
     fn unwatch_batch(&mut self, state: &State, id: BatchId, job: JobId, sequence: u32, call: u32) {
         self.call_back(state, id);
-        self.deliveries.remove(&id);
+        self.clients.end_delivery(id);
         self.abandon_computations(id, TaskRange::new(0, u32::MAX));
         self.needs.forget(id);
         self.workers.forget_batch(id);

@@ -304,8 +304,7 @@ impl Dispatcher {
             self.timers.set(now + UNHEARD_GRACE, Timer::Unheard(task));
         }
         for (session, of) in core::mem::take(&mut self.graph.given) {
-            self.to_notify.messaged.insert(session);
-            out.push(Action::Give { session, of });
+            self.clients.give(session, of, out);
         }
     }
 

@@ -5,7 +5,8 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::id::{BatchId, JobId, SessionId, TaskId, WorkerId};
-use allhands_common::time::Instant;
+use allhands_common::time::{ClusterTime, Instant};
+use allhands_common::wire::record::Moment;
 
 use super::Dispatcher;
 use super::workers::classes::ClassId;
@@ -46,13 +47,31 @@ pub(super) enum Timer {
     Send,
 }
 
-/// The pending timers, earliest first.
-#[derive(Debug, Default)]
-pub(super) struct Timers(BTreeSet<(Instant, Timer)>);
+/// The pending timers, and the conversion between the leader's clock and the cluster's.
+#[derive(Debug)]
+pub(super) struct Timers {
+    /// Earliest first.
+    pending: BTreeSet<(Instant, Timer)>,
+    /// The moment at which the dispatcher was created, on both clocks.
+    epoch: (Instant, ClusterTime),
+}
 
 impl Timers {
+    pub(super) const fn new(now: Instant, at: ClusterTime) -> Self {
+        Self { pending: BTreeSet::new(), epoch: (now, at) }
+    }
+
+    /// When the dispatcher was created.
+    pub(super) const fn began(&self) -> Instant {
+        self.epoch.0
+    }
+
     pub(super) fn set(&mut self, at: Instant, timer: Timer) {
-        self.0.insert((at, timer));
+        self.pending.insert((at, timer));
+    }
+
+    pub(super) fn set_at(&mut self, at: ClusterTime, timer: Timer) {
+        self.set(self.instant_of(at), timer);
     }
 
     /// Sets a timer that fires in the current step.
@@ -61,12 +80,31 @@ impl Timers {
     }
 
     pub(super) fn next(&self) -> Option<Instant> {
-        self.0.first().map(|(at, _)| *at)
+        self.pending.first().map(|(at, _)| *at)
     }
 
     fn due(&mut self, now: Instant) -> Option<(Instant, Timer)> {
-        self.0.first().filter(|(at, _)| *at <= now)?;
-        self.0.pop_first()
+        self.pending.first().filter(|(at, _)| *at <= now)?;
+        self.pending.pop_first()
+    }
+
+    /// Converts local time to cluster time.
+    pub(super) fn cluster_time(&self, now: Instant) -> ClusterTime {
+        let (then, at) = self.epoch;
+        at.after(u64::try_from(now.since(then).as_millis()).unwrap_or(u64::MAX))
+    }
+
+    /// The cluster's time in microseconds, for the record.
+    pub(super) fn moment(&self, now: Instant) -> Moment {
+        let (then, at) = self.epoch;
+        let since = u64::try_from(now.since(then).as_micros()).unwrap_or(u64::MAX);
+        Moment(at.0.saturating_mul(1000).saturating_add(since))
+    }
+
+    /// Converts cluster time to local time.
+    pub(super) fn instant_of(&self, at: ClusterTime) -> Instant {
+        let (then, epoch) = self.epoch;
+        then + Duration::from_millis(at.0.saturating_sub(epoch.0))
     }
 }
 
@@ -97,15 +135,17 @@ impl Dispatcher {
             match timer {
                 // The leader was stalled before the workers could register. They get the time once more.
                 Timer::Resume
-                    if now > at + AWAY && at <= self.epoch.local + self.config.resume_wait =>
+                    if now > at + AWAY && at <= self.timers.began() + self.config.resume_wait =>
                 {
                     self.timers.set(now + self.config.resume_wait, Timer::Resume);
                 }
                 Timer::Resume => self.finish_resume(now, state, out),
                 Timer::Worker(worker) => self.check_worker(at, now, state, worker, out),
-                Timer::Session(session) => self.check_lease(at, now, state, session, out),
+                Timer::Session(session) => {
+                    self.clients.check_lease(&mut self.timers, at, now, state, session, out)
+                }
                 Timer::Batch(batch) => self.check_batch(now, state, batch, out),
-                Timer::Job(job) => self.check_job(now, state, job, out),
+                Timer::Job(job) => self.timers.check_job(now, state, job, out),
                 Timer::Class(class) => self.check_class(now, state, class, out),
                 Timer::Balance => self.balance(now, state),
                 Timer::Deadlock => self.look_for_deadlock(now, state, out),

@@ -21,7 +21,6 @@ use allhands_common::id::{AttemptId, BatchId, BootId, WorkerId};
 use allhands_common::program::{Platform, Program, ProgramId};
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
-use allhands_common::wire::client::ToClient;
 use allhands_common::wire::worker::{FromWorker, Order, Registration};
 use smallvec::SmallVec;
 
@@ -528,7 +527,7 @@ impl Dispatcher {
                 self.finish_resume(now, state, out);
             }
         }
-        self.announce_slots(out);
+        self.clients.announce_slots(self.workers.slots(), out);
     }
 
     /// Gives up a worker that has been silent too long. `at` is when this check was due.
@@ -546,7 +545,7 @@ impl Dispatcher {
         let allowed = self.config.worker_lost;
         let worker = self.workers.get(&id);
         // A worker of the roster may not have registered with this leader yet.
-        let last_heard = worker.map_or(self.epoch.local, |worker| worker.last_heard);
+        let last_heard = worker.map_or(self.timers.began(), |worker| worker.last_heard);
         match Silence::of(last_heard + allowed, at, now, allowed) {
             Silence::Until(then) => self.timers.set(then, Timer::Worker(id)),
             Silence::TooLong if worker.is_some() => self.lose_worker(now, state, id, out),
@@ -580,15 +579,6 @@ impl Dispatcher {
             self.queues.count(job, does);
             self.count_range(state, batch, does);
         }
-    }
-
-    /// Tells clients the number of slots, for their progress displays and `n_jobs`.
-    pub(super) fn announce_slots(&self, out: &mut Vec<Action>) {
-        let clients = self.clients.iter().filter(|(_, client)| client.attached);
-        out.extend(clients.map(|(session, _)| Action::Tell {
-            session: *session,
-            message: ToClient::Slots { slots: self.workers.slots() },
-        }));
     }
 
     /// Ends a new leader's wait for the roster. Tasks that no worker brought are assigned again.

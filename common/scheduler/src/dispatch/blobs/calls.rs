@@ -153,7 +153,7 @@ impl Dispatcher {
     ) {
         let Some(session) = holder else { return };
         for some in blobs.chunks(BLOB_NEWS_MAX) {
-            self.tell(session, message(some.to_vec()), out);
+            self.clients.tell(session, message(some.to_vec()), out);
         }
     }
 }

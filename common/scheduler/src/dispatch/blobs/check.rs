@@ -87,13 +87,13 @@ impl Dispatcher {
         if full || blobs.offers.values().any(|offers| offers.blobs.len() > SESSION_OFFERS_MAX) {
             return wrong("somebody has more than its share".into());
         }
-        if let Some(session) = blobs.offers.keys().find(|id| !self.clients.contains_key(id)) {
+        if let Some(session) = blobs.offers.keys().find(|id| !self.clients.knows(id)) {
             return wrong(format!("session {session} is not known"));
         }
         if let Some(what) = blobs.locations.fault(|worker| blobs.stores.contains_key(&worker)) {
             return wrong(what);
         }
-        let attached = |id| self.clients.get(id).is_some_and(|client| client.attached);
+        let attached = |id| self.clients.is_attached(id);
         if let Some(session) = blobs.session_wants.keys().find(|id| !attached(id)) {
             return wrong(format!("session {session} wants something and is away"));
         }
@@ -181,7 +181,7 @@ impl Dispatcher {
         {
             return wrong("cached results need more of it, or less".into());
         }
-        match blobs.session_claims.keys().find(|id| !self.clients.contains_key(id)) {
+        match blobs.session_claims.keys().find(|id| !self.clients.knows(id)) {
             Some(session) => wrong(format!("session {session} is not known")),
             None => Ok(()),
         }

@@ -87,7 +87,7 @@ impl Dispatcher {
         }
         if !beyond.is_empty() {
             let beyond = beyond.into_iter().map(|blob| (blob, Placement::TooMany)).collect();
-            self.tell(session, ToClient::Entrusted(beyond), out);
+            self.clients.tell(session, ToClient::Entrusted(beyond), out);
         }
     }
 
@@ -111,12 +111,12 @@ impl Dispatcher {
                     *told = Some(placement.clone());
                     news.entry(*session).or_default().push((blob, placement.clone()));
                 }
-                placement != Placement::Kept && self.clients.contains_key(session)
+                placement != Placement::Kept && self.clients.knows(session)
             });
         }
         for (session, news) in news {
             for some in news.chunks(BLOB_NEWS_MAX) {
-                self.tell(session, ToClient::Entrusted(some.to_vec()), out);
+                self.clients.tell(session, ToClient::Entrusted(some.to_vec()), out);
             }
         }
     }

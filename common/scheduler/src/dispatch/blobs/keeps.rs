@@ -311,7 +311,7 @@ impl Dispatcher {
     /// Tells a session that can recompute a blob that a task needs it and that no copy is left.
     pub(in super::super) fn tell_lost(&mut self, blob: BlobId, out: &mut Vec<Action>) {
         if let Some(session) = self.blobs.makes_again(&blob) {
-            self.tell(session, ToClient::Lost { blob }, out);
+            self.clients.tell(session, ToClient::Lost { blob }, out);
         }
     }
 
@@ -377,7 +377,7 @@ impl Dispatcher {
         let kept = self.blobs.claimed.get(&blob)?;
         let known = self.blobs.known.get(&blob);
         let present = |id: &WorkerId| self.workers.is_present(*id);
-        let attached = |id: &SessionId| self.clients.get(id).is_some_and(|client| client.attached);
+        let attached = |id: &SessionId| self.clients.is_attached(id);
         let mut whole = known.into_iter().flat_map(|known| &known.whole);
         let mut offered = known.into_iter().flat_map(|known| &known.offered);
         // A worker that a new leader still waits for may have the blob already.

@@ -12,8 +12,8 @@ use allhands_common::role::Role;
 use allhands_common::time::Instant;
 use allhands_common::wire::data::{Holder, Node};
 
-use super::super::Dispatcher;
-use super::CLIENTS_NAMED_MAX;
+use super::{Blobs, CLIENTS_NAMED_MAX};
+use crate::dispatch::Dispatcher;
 use crate::{Action, Asker};
 
 /// How long a node's blobs are relayed after it could not reach a holder.
@@ -21,6 +21,14 @@ const RELAY_PERIOD: Duration = Duration::from_secs(60);
 
 /// A loss is detected within this time. Other nodes notice it at most this much earlier or later.
 const RECENT: Duration = Duration::from_secs(5);
+
+impl Blobs {
+    /// Notes the loss of a worker or client, and cancels recent relay periods that it may have caused.
+    pub(in super::super) fn note_peer_lost(&mut self, now: Instant) {
+        self.last_loss = Some(now);
+        self.relayed_until.retain(|_, until| *until + RECENT <= now + RELAY_PERIOD);
+    }
+}
 
 impl Dispatcher {
     /// Relays a blob to a node that cannot reach the holders, or recently could not. Returns `false` if no relay is needed,
@@ -46,8 +54,7 @@ impl Dispatcher {
         });
         let from: Vec<_> = from.collect();
         let offered = self.blobs.known.get(&blob.id).map(|known| &known.offered);
-        let attached =
-            |session: &&SessionId| self.clients.get(session).is_some_and(|client| client.attached);
+        let attached = |session: &&SessionId| self.clients.is_attached(session);
         let holder = |session: &SessionId| {
             let name = self.blobs.offers.get(session)?.owner.clone();
             let node = Node { role: Role::Client, name };
@@ -67,11 +74,5 @@ impl Dispatcher {
         }
         out.push(Action::PassOn { to, blob, from, clients });
         true
-    }
-
-    /// Notes the loss of a worker or client, and cancels recent relay periods that it may have caused.
-    pub(in super::super) fn note_peer_lost(&mut self, now: Instant) {
-        self.blobs.last_loss = Some(now);
-        self.blobs.relayed_until.retain(|_, until| *until + RECENT <= now + RELAY_PERIOD);
     }
 }

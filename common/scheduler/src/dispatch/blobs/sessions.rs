@@ -7,11 +7,12 @@ use alloc::vec::Vec;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{BlobId, SessionId};
 use allhands_common::limit::SESSION_WANTS_MAX;
+use allhands_common::time::Instant;
 use allhands_common::wire::client::ToClient;
 
-use super::super::Dispatcher;
 use super::{Blobs, NamedHolders};
 use crate::Action;
+use crate::dispatch::Dispatcher;
 
 impl Blobs {
     fn add_session_want(&mut self, session: SessionId, reference: BlobRef, told: bool) {
@@ -37,6 +38,14 @@ impl Blobs {
         for blob in self.session_wants.remove(&session).unwrap_or_default() {
             self.change(blob, |known| _ = known.wanting_sessions.remove(&session));
         }
+    }
+
+    /// Handles a client's disconnection. Workers may have tried to reach it for what it offers.
+    pub(in crate::dispatch) fn client_gone(&mut self, now: Instant, session: SessionId) {
+        if self.offers.contains_key(&session) {
+            self.note_peer_lost(now);
+        }
+        self.forget_session_wants(session);
     }
 }
 
@@ -75,6 +84,6 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         let holders = self.holders_of(&named.workers);
-        self.tell(session, ToClient::Holders { blob, holders }, out);
+        self.clients.tell(session, ToClient::Holders { blob, holders }, out);
     }
 }

@@ -8,12 +8,12 @@ use allhands_common::id::{BatchId, SessionId};
 use allhands_common::limit::DELIVER_BYTES_MAX;
 use allhands_common::wire::client::ToClient;
 
-use crate::dispatch::Dispatcher;
+use super::Clients;
 use crate::{Action, State};
 
 /// The delivery cursor of a batch.
 #[derive(Debug, Default)]
-pub(in crate::dispatch) struct Delivery {
+pub(super) struct Delivery {
     reader: Option<SessionId>,
     /// Number of outcome segments sent, including those of earlier connections.
     sent: u32,
@@ -26,12 +26,17 @@ pub(in crate::dispatch) struct Delivery {
 
 impl Delivery {
     /// Whether the client was told that the batch is over.
-    pub(in crate::dispatch) const fn end_is_told(&self) -> bool {
+    pub(super) const fn end_is_told(&self) -> bool {
         self.end_told
     }
 }
 
-impl Dispatcher {
+impl Clients {
+    /// Forgets the cursor of a batch.
+    pub(in crate::dispatch) fn end_delivery(&mut self, id: BatchId) {
+        self.deliveries.remove(&id);
+    }
+
     /// Sends as many outcome segments as the client's credit allows.
     pub(in crate::dispatch) fn deliver(
         &mut self,
@@ -49,7 +54,7 @@ impl Dispatcher {
         if unread && !crate::planted("delivered_without_read") {
             return;
         }
-        if !self.clients.get(&session).is_some_and(|client| client.attached) {
+        if !self.is_attached(&session) {
             return;
         }
         let (over, total) = (batch.over(), batch.outcome_segments());
@@ -75,7 +80,7 @@ impl Dispatcher {
                 let last = over && delivery.sent == total && batch.stopped().is_none();
                 delivery.end_told |= last;
                 out.push(Action::Deliver { session, batch: id, sequence, outcome, last });
-                self.to_notify.messaged.insert(session);
+                self.messaged.insert(session);
             }
         }
         if over && delivery.sent == total && !delivery.end_told {

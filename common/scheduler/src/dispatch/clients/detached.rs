@@ -7,6 +7,8 @@ use allhands_common::limit::READING_MAX;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{JobBatch, ToClient};
 
+use super::Clients;
+use crate::dispatch::timers::Timers;
 use crate::dispatch::{Dispatcher, Timer};
 use crate::state::Batch;
 use crate::{Action, Command, State};
@@ -17,7 +19,38 @@ const BATCHES_NAMED_MAX: usize = 4096;
 /// Names are truncated to this many bytes.
 const NAME_BYTES_MAX: usize = 256;
 
-impl Dispatcher {
+impl Timers {
+    /// Sets the expiry timers of a closed session's detached jobs.
+    pub(in crate::dispatch) fn watch_jobs_of(&mut self, state: &State, session: SessionId) {
+        let theirs = state.jobs.iter().filter(|(_, job)| job.session == session);
+        theirs.for_each(|(job, _)| self.watch_job(state, *job));
+    }
+
+    /// Sets the expiry timer of a job without a client, if it expires.
+    pub(in crate::dispatch) fn watch_job(&mut self, state: &State, id: JobId) {
+        let Some(job) = state.jobs.get(&id).filter(|job| !state.is_attached(job)) else { return };
+        if let Some(at) = job.detached.as_ref().and_then(|detached| detached.expires_at()) {
+            self.set_at(at, Timer::Job(id));
+        }
+    }
+
+    /// Proposes to remove a detached job if it has expired.
+    pub(in crate::dispatch) fn check_job(
+        &self,
+        now: Instant,
+        state: &State,
+        id: JobId,
+        out: &mut Vec<Action>,
+    ) {
+        let Some(job) = state.jobs.get(&id).filter(|job| !state.is_attached(job)) else { return };
+        let expires = job.detached.as_ref().and_then(|detached| detached.expires_at());
+        if expires.is_some_and(|at| at <= self.cluster_time(now)) {
+            out.push(Action::Propose(Command::ExpireJob { job: id }));
+        }
+    }
+}
+
+impl Clients {
     /// Sends the list of a job's batches to a client that has attached to it.
     pub(in crate::dispatch) fn job_attached(
         &mut self,
@@ -70,7 +103,9 @@ impl Dispatcher {
             self.redeliver(state, id, from, out);
         }
     }
+}
 
+impl Dispatcher {
     /// Sends a client the summary of its own job. Ignores other jobs.
     pub(in crate::dispatch) fn look_at_job(
         &mut self,
@@ -82,37 +117,7 @@ impl Dispatcher {
         if state.jobs.get(&id).is_some_and(|job| job.session == session)
             && let Some(view) = self.job(state, id)
         {
-            self.tell(session, ToClient::JobSeen(view.summary), out);
-        }
-    }
-
-    /// Sets the expiry timers of a closed session's detached jobs.
-    pub(in crate::dispatch) fn watch_jobs_of(&mut self, state: &State, session: SessionId) {
-        let theirs = state.jobs.iter().filter(|(_, job)| job.session == session);
-        let theirs: Vec<JobId> = theirs.map(|(id, _)| *id).collect();
-        theirs.into_iter().for_each(|job| self.watch_job(state, job));
-    }
-
-    /// Sets the expiry timer of a job without a client, if it expires.
-    pub(in crate::dispatch) fn watch_job(&mut self, state: &State, id: JobId) {
-        let Some(job) = state.jobs.get(&id).filter(|job| !state.is_attached(job)) else { return };
-        if let Some(at) = job.detached.as_ref().and_then(|detached| detached.expires_at()) {
-            self.timers.set(self.instant_of(at), Timer::Job(id));
-        }
-    }
-
-    /// Proposes to remove a detached job if it has expired.
-    pub(in crate::dispatch) fn check_job(
-        &self,
-        now: Instant,
-        state: &State,
-        id: JobId,
-        out: &mut Vec<Action>,
-    ) {
-        let Some(job) = state.jobs.get(&id).filter(|job| !state.is_attached(job)) else { return };
-        let expires = job.detached.as_ref().and_then(|detached| detached.expires_at());
-        if expires.is_some_and(|at| at <= self.cluster_time(now)) {
-            out.push(Action::Propose(Command::ExpireJob { job: id }));
+            self.clients.tell(session, ToClient::JobSeen(view.summary), out);
         }
     }
 }

@@ -43,7 +43,7 @@ impl Dispatcher {
             let what = format!("{awaited:?}, books say {:?}", self.graph.awaited);
             return broken("what clients await is counted", what);
         }
-        if let Some(session) = awaited.keys().find(|session| !self.clients.contains_key(session)) {
+        if let Some(session) = awaited.keys().find(|session| !self.clients.knows(session)) {
             return broken("only clients that are known await", format!("{session}"));
         }
         for (id, active) in &self.active {

@@ -24,7 +24,7 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         let Some(batch) = state.batches.get(&id).filter(|batch| !batch.over()) else { return };
-        let time = self.cluster_time(now);
+        let time = self.timers.cluster_time(now);
         let policy = &batch.spec.policy;
         let deadline = policy.deadline_ms.map(|limit| passed(batch.opened, limit));
         if let Some(limit_ms) = policy.deadline_ms
@@ -41,7 +41,8 @@ impl Dispatcher {
         let ends = end_overdue(id, batch, time, out);
         let deadline = deadline.into_iter().chain(ends).min();
         let retry = self.retry_due(state, id, time);
-        let moments = deadline.into_iter().chain(retry).map(|at| self.instant_of(at)).chain(late);
+        let moments =
+            deadline.into_iter().chain(retry).map(|at| self.timers.instant_of(at)).chain(late);
         if let Some(next) = moments.min() {
             // Cluster time counts whole milliseconds. Never fire again in the same instant.
             self.timers.set(next.max(now + Duration::from_millis(1)), Timer::Batch(id));
@@ -80,12 +81,12 @@ impl Dispatcher {
             // This leader does not know yet what is running.
             return Some(now + self.config.resume_wait);
         }
-        let time = self.cluster_time(now);
+        let time = self.timers.cluster_time(now);
         let (mut late, mut next) = (RangeSet::new(), None);
         for argument in &batch.arguments {
             let limit = could_start(batch, argument).after(limit_ms);
             if limit > time {
-                next = Some(self.instant_of(limit));
+                next = Some(self.timers.instant_of(limit));
                 break;
             }
             late.insert(argument.tasks);
@@ -96,7 +97,7 @@ impl Dispatcher {
             let limit = since.after(limit_ms.saturating_add(1));
             if limit > time && late.contains(*index) {
                 late.remove(TaskRange::new(*index, *index + 1));
-                next = next.into_iter().chain([self.instant_of(limit)]).min();
+                next = next.into_iter().chain([self.timers.instant_of(limit)]).min();
             }
         }
         // A task that was already tried got a slot in time.

@@ -58,7 +58,7 @@ impl Dispatcher {
         let summary = state.summary(job)?;
         let mut open = Observed::default();
         self.records.open_spans(job, &mut open);
-        let mut page = Page { job, now: self.moment(now), ..Page::default() };
+        let mut page = Page { job, now: self.timers.moment(now), ..Page::default() };
         self.add_waiting(state, &mut page, LIVE_BATCHES_MAX);
         for stretch in page.waiting {
             let Some(batch) = state.batches.get(&stretch.batch) else { continue };

@@ -132,8 +132,7 @@ impl Dispatcher {
                 self.records.event(job, || Event::Logged { task, attempt, line: line.clone() });
             }
             let Some(session) = state.jobs.get(&job).map(|job| job.session) else { continue };
-            let Some(client) = self.clients.get_mut(&session) else { continue };
-            let message_budget = &mut client.message_budget;
+            let Some(message_budget) = self.clients.message_budget(session) else { continue };
             // A `Dropped` note is short, and is never dropped itself.
             let counts = matches!(note.said, TaskMessage::Dropped(_));
             if !message_budget.admit(now, bytes_of(&note)) && !counts {
@@ -148,13 +147,13 @@ impl Dispatcher {
             notes.push(note);
         }
         for (session, notes) in told {
-            self.tell(session, ToClient::Said(notes), out);
+            self.clients.tell(session, ToClient::Said(notes), out);
         }
     }
 
     /// The stored messages of a job's tasks. `None` if the job neither exists nor has messages.
     pub fn said(&self, now: Instant, state: &State, job: JobId) -> Option<SaidView> {
-        let now = self.moment(now);
+        let now = self.timers.moment(now);
         let Some(known) = self.diagnostics.messages.jobs.get(&job) else {
             let there = state.jobs.contains_key(&job);
             return there.then(|| SaidView { now, ..SaidView::default() });

@@ -30,7 +30,7 @@ impl Dispatcher {
         }
         let mut page = Page {
             job,
-            now: self.moment(now),
+            now: self.timers.moment(now),
             stretches: Vec::new(),
             waiting: Vec::new(),
             more_waiting: 0,

@@ -68,7 +68,7 @@ impl Dispatcher {
         id: WorkerId,
         out: &mut Vec<Action>,
     ) {
-        self.note_peer_lost(now);
+        self.blobs.note_peer_lost(now);
         let connected = self.workers.is_present(id);
         // A draining worker was told to leave, so it is not shown as lost.
         if let Some(worker) = self.workers.get(&id).filter(|worker| !worker.draining) {
@@ -94,7 +94,7 @@ impl Dispatcher {
         if !connected {
             self.forget_worker(id);
         }
-        self.announce_slots(out);
+        self.clients.announce_slots(self.workers.slots(), out);
     }
 
     fn forget_worker(&mut self, id: WorkerId) {
@@ -139,7 +139,7 @@ impl Dispatcher {
             held.iter().map(|held| Held { owed: Vec::new(), ..held.clone() }).collect();
         self.adopt(now, state, id, &open);
         self.store_is_back(id, out);
-        self.announce_slots(out);
+        self.clients.announce_slots(self.workers.slots(), out);
     }
 
     /// Gives up an attempt. Outcomes that it has already reported are still committed.

@@ -369,7 +369,7 @@ impl Dispatcher {
             return;
         }
         active.deciding.insert(one);
-        let not_before = self.cluster_time(now).after(wait_ms);
+        let not_before = self.timers.cluster_time(now).after(wait_ms);
         let command = Command::Charge { batch, index, attempt, charge, not_before };
         out.push(Action::Propose(command));
     }
@@ -404,8 +404,8 @@ impl Dispatcher {
     ) {
         let Some(known) = state.batches.get(&batch) else { return };
         let not_before = known.exception(index).not_before;
-        let (one, time) = (TaskRange::new(index, index + 1), self.cluster_time(now));
-        let at = self.instant_of(not_before);
+        let (one, time) = (TaskRange::new(index, index + 1), self.timers.cluster_time(now));
+        let at = self.timers.instant_of(not_before);
         let Some(active) = self.activate(state, batch) else { return };
         if !active.deciding.contains(index) || known.has_ended(index) {
             return;
@@ -419,7 +419,7 @@ impl Dispatcher {
             active.delayed.insert(index, not_before);
             self.timers.set(at, Timer::Batch(batch));
         }
-        let ready = self.records.now.max(self.moment(at));
+        let ready = self.records.now.max(self.timers.moment(at));
         self.records.became_ready(batch, one, ready);
         self.requeue(state, batch);
     }

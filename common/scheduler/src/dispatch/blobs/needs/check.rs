@@ -29,7 +29,7 @@ impl Dispatcher {
         if counts != self.needs.runs_of {
             return wrong(format!("{counts:?}, books say {:?}", self.needs.runs_of));
         }
-        if let Some(session) = counts.keys().find(|id| !self.clients.contains_key(id)) {
+        if let Some(session) = counts.keys().find(|id| !self.clients.knows(id)) {
             return wrong(format!("session {session} is not known"));
         }
         let waits = |(batch, index): &(_, u32)| {
