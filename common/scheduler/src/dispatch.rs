@@ -23,6 +23,7 @@ mod check;
 mod clients;
 mod effects;
 mod graph;
+mod handlers;
 mod place;
 mod single_flight;
 mod timers;
@@ -36,7 +37,7 @@ use core::time::Duration;
 
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::function::FunctionName;
-use allhands_common::id::{AttemptId, BatchId, CoordinatorId, TaskId, Term};
+use allhands_common::id::{AttemptId, BatchId, BlobId, CoordinatorId, TaskId, Term};
 use allhands_common::program::ProgramId;
 use allhands_common::range::TaskRange;
 use allhands_common::time::{ClusterTime, Instant};
@@ -46,7 +47,6 @@ use crate::{Action, Command, Event, State};
 use attempt::Attempt;
 use batches::ActiveBatch;
 use blobs::Blobs;
-use blobs::needs::Needs;
 use clients::Clients;
 use graph::Graph;
 use place::balance::Balancing;
@@ -120,7 +120,7 @@ pub struct Dispatcher {
     blobs: Blobs,
     graph: Graph,
     single_flight: SingleFlight,
-    needs: Needs,
+
     records: Records,
     diagnostics: Diagnostics,
     timers: Timers,
@@ -147,7 +147,7 @@ impl Dispatcher {
             blobs: Blobs::default(),
             graph: Graph::default(),
             single_flight: SingleFlight::default(),
-            needs: Needs::default(),
+
             records: Records::default(),
             diagnostics: Diagnostics::default(),
             timers,
@@ -167,8 +167,8 @@ impl Dispatcher {
             dispatcher.timers.watch_job(state, *job);
         }
         if !crate::planted("new_leader_keeps_nothing") {
-            dispatcher.claim_for_all_jobs(state);
-            dispatcher.claim_for_all_calls(state);
+            dispatcher.blob_handler().claim_for_all_jobs(state);
+            dispatcher.blob_handler().claim_for_all_calls(state);
         }
         dispatcher
     }
@@ -192,7 +192,7 @@ impl Dispatcher {
         self.settle_graph(now, state, out);
         self.ask_cache(now, out);
         self.pump(now, state, out);
-        self.tell_entrusted(out);
+        self.blob_handler().tell_entrusted(out);
         self.workers.flush_orders(&mut self.timers, now, out);
         self.clients.flush_notices(&mut self.timers, now, state, out);
         self.note_proposals(state, &out[before..]);
@@ -219,7 +219,9 @@ impl Dispatcher {
                     out,
                 );
             }
-            Event::CacheNeeds { blobs, no_more } => self.cache_needs(blobs, &no_more),
+            Event::CacheNeeds { blobs, no_more } => {
+                self.blob_handler().cache_needs(blobs, &no_more)
+            }
             Event::NotShared { tasks, its_own } => self.not_shared(state, &tasks, its_own),
             Event::ClientGone { session } => {
                 self.clients.gone(session);
@@ -258,6 +260,11 @@ impl Dispatcher {
         self.next_attempt += 1;
         let term = if crate::planted("attempts_reused") { Term(0) } else { self.config.term };
         AttemptId { term, number }
+    }
+
+    /// Whether each blob is complete on some present worker.
+    pub fn has_all(&self, blobs: &[BlobId]) -> bool {
+        self.blobs.has_all(&self.workers, blobs)
     }
 }
 

@@ -36,10 +36,12 @@ use allhands_common::wire::client::ToClient;
 use allhands_common::wire::data::{ADDRESSES_MAX, ChunkRange, Holder, Node};
 use allhands_common::wire::worker::StoreInfo;
 
-use self::locations::ChunkLocations;
-use super::Dispatcher;
+use super::clients::Clients;
+use super::handlers::BlobHandler;
 use crate::{Action, Asker, State};
 use keeps::ClaimedBlob;
+use locations::ChunkLocations;
+use needs::Needs;
 
 /// Maximum number of complete holders in one answer.
 const WHOLE_NAMED_MAX: usize = HOLDERS_NAMED_MAX / 2;
@@ -56,14 +58,14 @@ const CLIENTS_NAMED_MAX: usize = 2;
 /// The directory.
 #[derive(Debug, Default)]
 pub(super) struct Blobs {
-    pub(super) known: BTreeMap<BlobId, KnownBlob>,
+    known: BTreeMap<BlobId, KnownBlob>,
     /// The store of every known worker.
-    pub(super) stores: BTreeMap<WorkerId, WorkerStore>,
-    pub(super) offers: BTreeMap<SessionId, Offers>,
+    stores: BTreeMap<WorkerId, WorkerStore>,
+    offers: BTreeMap<SessionId, Offers>,
     /// The blobs that each session has asked for.
-    pub(super) session_wants: BTreeMap<SessionId, BTreeSet<BlobId>>,
+    session_wants: BTreeMap<SessionId, BTreeSet<BlobId>>,
     /// Per batch, the workers that reported results of it when they registered.
-    pub(super) results: BTreeMap<BatchId, BTreeSet<WorkerId>>,
+    results: BTreeMap<BatchId, BTreeSet<WorkerId>>,
     /// Blobs that workers must keep for some owner.
     claimed: BTreeMap<BlobId, ClaimedBlob>,
     /// Number of blobs that the result cache claims.
@@ -85,36 +87,39 @@ pub(super) struct Blobs {
     /// When a node that others may have tried to reach was last lost.
     last_loss: Option<Instant>,
     /// Which chunks went to which worker with its tasks.
-    pub(super) locations: ChunkLocations,
+    locations: ChunkLocations,
+    pub(super) needs: Needs,
+    /// Blobs that tasks have just missed, and that a session can have recomputed.
+    missed: BTreeSet<BlobId>,
 }
 
 /// What a session offers.
 #[derive(Debug)]
-pub(super) struct Offers {
+struct Offers {
     /// The name in its certificate, by which workers recognise its connections.
-    pub(super) owner: String,
-    pub(super) blobs: BTreeSet<BlobId>,
+    owner: String,
+    blobs: BTreeSet<BlobId>,
 }
 
 /// The directory entry of a blob that some node has, offers or wants.
 #[derive(Debug, Default)]
-pub(super) struct KnownBlob {
+struct KnownBlob {
     /// The length, as reported by the first node that named the blob.
     bytes: u64,
     /// Workers that hold all of it.
-    pub(super) whole: BTreeSet<WorkerId>,
+    whole: BTreeSet<WorkerId>,
     /// Workers that hold some of it.
-    pub(super) part: BTreeSet<WorkerId>,
+    part: BTreeSet<WorkerId>,
     /// Holders that have sent corrupt bytes. They are named only if there is no other holder.
     distrusted: BTreeSet<WorkerId>,
     /// Sessions that offer it.
-    pub(super) offered: BTreeSet<SessionId>,
+    offered: BTreeSet<SessionId>,
     /// Sessions whose in-place file for the blob has changed, with the file's path.
-    pub(super) changed: BTreeMap<SessionId, String>,
+    changed: BTreeMap<SessionId, String>,
     /// Workers that want it, with the last answer for each.
     wanting: BTreeMap<WorkerId, Availability>,
     /// Sessions that want it, and whether a holder was named to them.
-    pub(super) wanting_sessions: BTreeMap<SessionId, bool>,
+    wanting_sessions: BTreeMap<SessionId, bool>,
     /// Rotation cursors: the last named complete holder, partial holder and wanting worker.
     named: [Option<WorkerId>; 3],
 }
@@ -132,12 +137,12 @@ enum Availability {
 
 /// A worker's store.
 #[derive(Debug)]
-pub(super) struct WorkerStore {
-    pub(super) holder: Holder,
-    pub(super) blobs: BTreeSet<BlobId>,
-    pub(super) wants: BTreeSet<BlobId>,
+struct WorkerStore {
+    holder: Holder,
+    blobs: BTreeSet<BlobId>,
+    wants: BTreeSet<BlobId>,
     /// Batches whose results it reported when it registered.
-    pub(super) results: BTreeSet<BatchId>,
+    results: BTreeSet<BatchId>,
 }
 
 impl Blobs {
@@ -175,14 +180,6 @@ impl Blobs {
         }
         self.locations.forget(worker, blob);
         self.change(blob, |known| known.remove_holder(worker));
-    }
-
-    /// Notes that a worker was assigned tasks that need these chunks.
-    pub(super) fn sent(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
-        let is_whole = self.known.get(&blob).is_some_and(|known| known.whole.contains(&worker));
-        if !is_whole && self.stores.contains_key(&worker) {
-            self.locations.send(worker, blob, chunks);
-        }
     }
 
     /// Estimates how many of these chunks a worker has. Assumes half for a partial holder whose chunks are unknown.
@@ -252,7 +249,7 @@ impl Blobs {
     }
 
     /// Removes a worker with everything that it held and wanted.
-    pub(super) fn remove_worker(&mut self, worker: WorkerId) {
+    fn remove_worker(&mut self, worker: WorkerId) {
         let Some(store) = self.stores.remove(&worker) else { return };
         for blob in store.blobs {
             self.change(blob, |known| known.remove_holder(worker));
@@ -282,10 +279,53 @@ impl Blobs {
             self.known.remove(&blob);
         }
     }
+
+    /// Forgets a worker that may never come back.
+    pub(super) fn forget_worker(&mut self, worker: WorkerId) {
+        self.remove_worker(worker);
+        self.forget_keeper(worker);
+        self.locations.retain(worker, |_| false);
+    }
+
+    /// Forgets the wants of a disconnected worker. It asks again when it reconnects.
+    pub(super) fn forget_wants(&mut self, worker: WorkerId) {
+        let wants = self.stores.get(&worker).map(|store| store.wants.clone());
+        for blob in wants.unwrap_or_default() {
+            self.remove_want(worker, blob);
+        }
+    }
+
+    /// The addresses of workers, each with whether it has the complete blob.
+    fn holders_of(&self, workers: &[(WorkerId, bool)]) -> Vec<(Holder, bool)> {
+        let holders = workers.iter().filter_map(|(worker, whole)| {
+            let store = self.stores.get(worker)?;
+            Some((store.holder.clone(), *whole))
+        });
+        holders.collect()
+    }
+
+    /// Whether a disconnected client has offered a blob, or may have offered it to an earlier leader.
+    fn may_come_back(&self, clients: &Clients, blob: BlobId) -> bool {
+        clients.away().any(|(session, was_attached)| {
+            let offers = self.offers.get(session);
+            offers.map_or(!was_attached, |offers| offers.blobs.contains(&blob))
+        })
+    }
+
+    /// Classifies an answer that names these holders.
+    fn told(&self, clients: &Clients, blob: BlobId, named: Option<&NamedHolders>) -> Availability {
+        let Some(named) = named else { return Availability::Nobody };
+        let has_all = !named.clients.is_empty() || named.workers.iter().any(|(_, whole)| *whole);
+        if has_all || !self.may_come_back(clients, blob) {
+            Availability::All
+        } else {
+            Availability::Partial
+        }
+    }
 }
 
 impl KnownBlob {
-    pub(super) fn is_empty(&self) -> bool {
+    fn is_empty(&self) -> bool {
         self.whole.is_empty()
             && self.part.is_empty()
             && self.offered.is_empty()
@@ -326,7 +366,7 @@ struct NamedHolders {
     clients: Vec<SessionId>,
 }
 
-impl Dispatcher {
+impl BlobHandler<'_> {
     /// Replaces what is known of a worker's store with the contents of its registration.
     pub(super) fn register_store(
         &mut self,
@@ -366,14 +406,6 @@ impl Dispatcher {
         both.into_iter().for_each(|blob| self.serve_waiting(blob, out));
     }
 
-    /// Forgets the wants of a disconnected worker. It asks again when it reconnects.
-    pub(super) fn forget_wants(&mut self, worker: WorkerId) {
-        let wants = self.blobs.stores.get(&worker).map(|store| store.wants.clone());
-        for blob in wants.unwrap_or_default() {
-            self.blobs.remove_want(worker, blob);
-        }
-    }
-
     pub(super) fn blobs_changed(
         &mut self,
         worker: WorkerId,
@@ -405,32 +437,17 @@ impl Dispatcher {
         let known = self.blobs.known.get(&blob.id);
         let before = known.and_then(|known| known.wanting.get(&worker).copied());
         let named = self.name_holders(Some(worker), blob.id);
-        let told = self.told(blob.id, named.as_ref());
+        let told = self.blobs.told(self.clients, blob.id, named.as_ref());
         self.blobs.add_want(worker, blob, told);
         // Without an answer the worker asks again. By then the offering client may be back, or gone for good.
         let is_answer = match told {
             Availability::All => true,
             Availability::Partial => before.is_none_or(|before| before == Availability::Nobody),
-            Availability::Nobody => !self.may_come_back(blob.id),
+            Availability::Nobody => !self.blobs.may_come_back(self.clients, blob.id),
         };
         if is_answer {
             self.answer_want(worker, blob.id, named.unwrap_or_default(), out);
         }
-    }
-
-    /// Classifies an answer that names these holders.
-    fn told(&self, blob: BlobId, named: Option<&NamedHolders>) -> Availability {
-        let Some(named) = named else { return Availability::Nobody };
-        let has_all = !named.clients.is_empty() || named.workers.iter().any(|(_, whole)| *whole);
-        if has_all || !self.may_come_back(blob) { Availability::All } else { Availability::Partial }
-    }
-
-    /// Whether a disconnected client has offered a blob, or may have offered it to an earlier leader.
-    fn may_come_back(&self, blob: BlobId) -> bool {
-        self.clients.away().any(|(session, was_attached)| {
-            let offers = self.blobs.offers.get(session);
-            offers.map_or(!was_attached, |offers| offers.blobs.contains(&blob))
-        })
     }
 
     /// Notifies the nodes that wait for a blob after a holder has appeared.
@@ -444,7 +461,7 @@ impl Dispatcher {
         let reference = BlobRef { id: blob, bytes: known.bytes };
         for (worker, before) in waiting {
             let Some(named) = self.name_holders(Some(worker), blob) else { continue };
-            let told = self.told(blob, Some(&named));
+            let told = self.blobs.told(self.clients, blob, Some(&named));
             if told != before {
                 self.blobs.add_want(worker, reference, told);
                 self.answer_want(worker, blob, named, out);
@@ -465,7 +482,7 @@ impl Dispatcher {
             let node = Node { role: Role::Client, name };
             Some((Holder { node, addresses: Vec::new() }, true))
         });
-        let mut holders = self.holders_of(&named.workers);
+        let mut holders = self.blobs.holders_of(&named.workers);
         holders.extend(clients);
         // Two clients with the same name are one node to the worker.
         holders.dedup();
@@ -476,15 +493,6 @@ impl Dispatcher {
                 self.clients.tell(session, ToClient::Wanted { blob, by }, out);
             }
         }
-    }
-
-    /// The addresses of workers, each with whether it has the complete blob.
-    fn holders_of(&self, workers: &[(WorkerId, bool)]) -> Vec<(Holder, bool)> {
-        let holders = workers.iter().filter_map(|(worker, whole)| {
-            let store = self.blobs.stores.get(worker)?;
-            Some((store.holder.clone(), *whole))
-        });
-        holders.collect()
     }
 
     /// Chooses holders that `worker` can reach, or that a client can if `worker` is `None`. Returns `None` if there are

@@ -33,11 +33,9 @@ impl Dispatcher {
         self.workers.check(&self.attempts)?;
         self.check_attempts()?;
         self.check_ranges()?;
-        self.check_blobs()?;
-        self.check_claims_of_jobs(state)?;
-        self.check_claims_of_calls(state)?;
+        self.blobs.check(state, &self.workers, &self.clients)?;
         self.check_graph(state)?;
-        self.check_needs(state)?;
+
         self.check_records()?;
         if !self.single_flight.is_consistent() {
             return broken("a key is computed by one task", format!("{:?}", self.single_flight));

@@ -12,6 +12,7 @@ use core::time::Duration;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, RequestId, SessionId, Term, WorkerId};
 use allhands_common::limit::SUBMIT_BYTES_MAX;
+use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{Appended, FromClient, ToClient};
 
@@ -372,7 +373,7 @@ impl Dispatcher {
                 mentions,
             } => {
                 if let Some(reason) = refusal(&spec) {
-                    self.needs.forget(batch);
+                    self.blobs.needs.forget(batch);
                     let refused = ToClient::Refused { batch: Some(batch), request: None, reason };
                     return self.clients.tell(session, refused, out);
                 }
@@ -420,13 +421,18 @@ impl Dispatcher {
             | FromClient::Cancel { .. }
             | FromClient::CancelTasks { .. }
             | FromClient::Fetched { .. } => return,
-            FromClient::Offer { blobs } => return self.offered(session, &owner, &blobs, out),
-            FromClient::Withdraw { blobs } => return self.withdrawn(session, &blobs),
+            FromClient::Offer { blobs } => {
+                return self.blob_handler().offered(session, &owner, &blobs, out);
+            }
+            FromClient::Withdraw { blobs } => {
+                return self.blob_handler().withdrawn(session, &blobs);
+            }
             // The shell answers this.
             FromClient::AskCache { .. } => return,
             FromClient::WantBlob { blob, pass_on } => {
-                if !self.try_relay(now, Asker::Session(session), blob, pass_on, out) {
-                    self.session_wants(session, blob, out);
+                if !self.blob_handler().try_relay(now, Asker::Session(session), blob, pass_on, out)
+                {
+                    self.blob_handler().session_wants(session, blob, out);
                 }
                 return;
             }
@@ -435,10 +441,12 @@ impl Dispatcher {
             }
             FromClient::Await(of) => return self.client_awaits(state, session, of),
             FromClient::Unawait(of) => return self.client_unawaits(state, session, &of),
-            FromClient::Keep { blobs, all } => return self.keep(session, blobs, all),
-            FromClient::LetGo { blobs } => return self.let_go(session, &blobs),
+            FromClient::Keep { blobs, all } => {
+                return self.blob_handler().keep(session, blobs, all);
+            }
+            FromClient::LetGo { blobs } => return self.blob_handler().let_go(session, &blobs),
             FromClient::Needs { batch, first, needs } if mine(&batch) => {
-                return self.needs_said(state, session, batch, first, needs);
+                return self.blobs.needs_said(state, session, batch, first, needs);
             }
             FromClient::Needs { .. } => return,
             FromClient::Entrust { job, blobs } => Command::Entrust { session, job, blobs },
@@ -474,12 +482,26 @@ impl Dispatcher {
         // The client will repeat its offers, wants, awaits and claims.
         self.blobs.remove_session(session);
         self.forget_awaited(session);
-        self.unconfirm_claims(session);
+        self.blobs.unconfirm_claims(session);
         if known.is_none() {
             out.push(Action::Propose(Command::OpenSession { session, owner }));
             return;
         }
         self.clients.welcome_client(self.workers.slots(), state, session, out);
+    }
+
+    /// Handles a client's report that it has fetched the results of `tasks`.
+    fn fetched(&mut self, state: &State, batch: BatchId, tasks: Vec<TaskRange>) {
+        if !state.batches.contains_key(&batch) {
+            // Its workers were told to forget it.
+            return;
+        }
+
+        if let Some(active) = self.active.get_mut(&batch) {
+            active.unfetched.fetched(&tasks);
+        }
+        self.blob_handler().tell_fetched(batch, &tasks);
+        self.requeue(state, batch);
     }
 }
 

@@ -44,8 +44,8 @@ impl Dispatcher {
                 self.forget_awaited(session);
                 self.timers.watch_jobs_of(state, session);
                 self.blobs.remove_session(session);
-                self.end_all_keeps(session);
-                self.needs.forget_session(session);
+                self.blob_handler().end_all_keeps(session);
+                self.blobs.needs.forget_session(session);
                 let used = |id: &_| state.jobs.values().any(|job| job.program.id == *id);
                 self.workers.retain_programs(used);
                 self.costs.retain(|(program, _), _| used(program));
@@ -58,7 +58,7 @@ impl Dispatcher {
             }
             Effect::Refused { session, batch, request, reason } => {
                 if let Some(batch) = batch.filter(|batch| !state.batches.contains_key(batch)) {
-                    self.needs.forget(batch);
+                    self.blobs.needs.forget(batch);
                 }
                 self.clients.tell(session, ToClient::Refused { batch, request, reason }, out);
             }
@@ -91,9 +91,11 @@ impl Dispatcher {
                 self.workers.order(worker, Order::Opened { batch, attempt });
             }
             Effect::CalledWith { holder, worker, arrays, new } => {
-                self.called_with(holder, worker, &arrays, new, out);
+                self.blob_handler().called_with(holder, worker, &arrays, new, out);
             }
-            Effect::CallsEnded { holder, arrays } => self.calls_ended(holder, &arrays, out),
+            Effect::CallsEnded { holder, arrays } => {
+                self.blob_handler().calls_ended(holder, &arrays, out)
+            }
             Effect::BatchOver { batch } => self.batch_over(state, batch, out),
             Effect::Shrunk { batch, job, sequence, call } => {
                 // The job may have ended with the same entry.
@@ -107,9 +109,11 @@ impl Dispatcher {
             Effect::BatchForgotten { batch, job, sequence, call } => {
                 self.batch_forgotten(state, batch, job, sequence, call);
             }
-            Effect::JobBlobs { job, blobs } => self.claim_for_job(state, job, &blobs),
+            Effect::JobBlobs { job, blobs } => {
+                self.blob_handler().claim_for_job(state, job, &blobs)
+            }
             Effect::Entrusted { session, job, blobs } => {
-                self.entrusted(state, session, job, &blobs, out);
+                self.blob_handler().entrusted(state, session, job, &blobs, out);
             }
             Effect::Roster { worker, present } => {
                 self.roster_changed(now, worker, present, out);
@@ -173,7 +177,7 @@ impl Dispatcher {
         self.diagnostics.failures.note(state, id, range);
         self.share_outcomes(id, range, out);
         self.release(state, id, range);
-        self.needs.ended(id, range);
+        self.blobs.needs.ended(id, range);
         self.requeue(state, id);
         self.clients.deliver(state, id, out);
     }
@@ -230,7 +234,7 @@ impl Dispatcher {
             }
             self.abandon_computations(id, TaskRange::new(0, u32::MAX));
             self.release(state, id, TaskRange::new(0, u32::MAX));
-            self.needs.forget(id);
+            self.blobs.needs.forget(id);
         }
         if let Some(job) = state.batches.get(&id).map(|batch| batch.job) {
             self.timers.watch_job(state, job);
@@ -285,7 +289,7 @@ impl Dispatcher {
         self.release(state, id, TaskRange::new(0, u32::MAX));
         self.graph.forget(id);
         self.records.forget_batch(id);
-        self.forget_results(id);
+        self.blob_handler().forget_results(id);
         self.unwatch_batch(state, id, job, sequence, call);
     }
 
@@ -294,7 +298,7 @@ impl Dispatcher {
         self.call_back(state, id);
         self.clients.end_delivery(id);
         self.abandon_computations(id, TaskRange::new(0, u32::MAX));
-        self.needs.forget(id);
+        self.blobs.needs.forget(id);
         self.workers.forget_batch(id);
         let Some(active) = self.active.remove(&id) else {
             self.uncap(state, id, (job, call), 0);

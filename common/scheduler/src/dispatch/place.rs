@@ -82,7 +82,7 @@ impl Dispatcher {
     /// Chooses the worker for the next tasks of a batch.
     pub(super) fn choose(&mut self, now: Instant, state: &State, candidate: Candidate) -> Choice {
         let Candidate { batch: id, roomy, .. } = candidate;
-        if !self.needs.has(id) {
+        if !self.blobs.needs.has(id) {
             return Choice::Give(roomy, ANY);
         }
         let Some(policy) = state.batches.get(&id).map(|batch| &batch.spec.policy) else {
@@ -96,11 +96,11 @@ impl Dispatcher {
         self.activate(state, id);
         let (choice, looked_to) = self.look(now, state, candidate, fixed);
         if let Some(index) = looked_to {
-            self.needs.set_look_from(id, index);
+            self.blobs.needs.set_look_from(id, index);
         }
         let waits = matches!(choice, Choice::Wait(Some(_)));
-        let since = self.needs.waits_since(id).unwrap_or(now);
-        self.needs.set_waits_since(id, waits.then_some(since));
+        let since = self.blobs.needs.waits_since(id).unwrap_or(now);
+        self.blobs.needs.set_waits_since(id, waits.then_some(since));
         choice
     }
 
@@ -118,13 +118,13 @@ impl Dispatcher {
         let Some(active) = self.active.get(&id) else { return to_roomy };
         let roomy_is_idle =
             self.workers.get(&roomy).is_some_and(|known| known.is_idle_for(&class.need));
-        let since = self.needs.waits_since(id);
+        let since = self.blobs.needs.waits_since(id);
         let first = active.pending.first().map(|first| first.start);
         let mut busy_for = BTreeMap::new();
         let (mut moved, mut late_at, mut looked_to) = (None, None, None);
-        let ranges = self.needs.in_turn(id, &active.pending);
+        let ranges = self.blobs.needs.in_turn(id, &active.pending);
         let pieces = ranges.flat_map(|range| {
-            self.needs.pieces(id, range).map(move |(piece, parts)| (piece, parts, range.end))
+            self.blobs.needs.pieces(id, range).map(move |(piece, parts)| (piece, parts, range.end))
         });
         for (number, (piece, parts, end)) in pieces.enumerate() {
             if number == PIECES_LOOKED_AT_MAX {
@@ -200,7 +200,7 @@ impl Dispatcher {
         worker: WorkerId,
     ) -> TaskRange {
         let has_all = self.lacks(worker, parts) == 0;
-        let behind = self.needs.pieces(id, TaskRange::new(piece.end, all.end));
+        let behind = self.blobs.needs.pieces(id, TaskRange::new(piece.end, all.end));
         let alike = behind.take(PIECES_OF_RANGE_MAX).take_while(|(_, parts)| {
             let lacks_none = self.lacks(worker, parts) == 0;
             has_all == lacks_none && (has_all || self.holder(class, worker, parts) == worker)
@@ -245,14 +245,14 @@ impl Dispatcher {
     ) -> (WorkerId, TaskRange) {
         let Candidate { class, batch: id, short, .. } = candidate;
         let same = (worker, within);
-        if !self.needs.has_unlent() {
+        if !self.blobs.needs.has_unlent() {
             return same;
         }
         let pending = self.active.get(&id).map(|active| &active.pending);
         let Some(first) = pending.and_then(|pending| pending.intersection(within).next()) else {
             return same;
         };
-        let Some(index) = self.needs.first_unlent(id, first, worker) else { return same };
+        let Some(index) = self.blobs.needs.first_unlent(id, first, worker) else { return same };
         if index > first.start {
             // End the range before that task.
             return (worker, TaskRange::new(first.start, index));
@@ -274,12 +274,13 @@ impl Dispatcher {
         id: AttemptId,
         idle: WorkerId,
     ) -> Retractable {
-        let Some(attempt) = self.attempts.get(&id).filter(|one| self.needs.has(one.batch)) else {
+        let Some(attempt) = self.attempts.get(&id).filter(|one| self.blobs.needs.has(one.batch))
+        else {
             return Retractable::Any;
         };
         let Some(last) = attempt.open.iter().next_back() else { return Retractable::Any };
         let one = TaskRange::new(last.end - 1, last.end);
-        let Some((_, parts)) = self.needs.pieces(attempt.batch, one).next() else {
+        let Some((_, parts)) = self.blobs.needs.pieces(attempt.batch, one).next() else {
             return Retractable::Any;
         };
         let there = self.lacks(attempt.worker, parts);

@@ -411,14 +411,16 @@ impl Dispatcher {
             // The shell joins the parts of inventories, and serves programs.
             FromWorker::Register(_) | FromWorker::Held(_) | FromWorker::WantProgram { .. } => {}
             FromWorker::WantBlob { blob, pass_on } => {
-                if !self.tell_source_changed(id, blob.id, out)
-                    && !self.try_relay(now, Asker::Worker(id), blob, pass_on, out)
+                if !self.blobs.tell_source_changed(&self.workers, id, blob.id, out)
+                    && !self.blob_handler().try_relay(now, Asker::Worker(id), blob, pass_on, out)
                 {
-                    self.want_blob(id, blob, out);
+                    self.blob_handler().want_blob(id, blob, out);
                 }
             }
             FromWorker::SentWrong { node, blob } => self.blobs.distrust(id, node, blob),
-            FromWorker::HaveBlobs { come, gone } => self.blobs_changed(id, &come, &gone, out),
+            FromWorker::HaveBlobs { come, gone } => {
+                self.blob_handler().blobs_changed(id, &come, &gone, out)
+            }
             FromWorker::Heartbeat { number, processed, held } => {
                 if number <= worker.heartbeat {
                     return;
@@ -441,7 +443,10 @@ impl Dispatcher {
             }
             FromWorker::Report { processed, ended } => {
                 self.workers.forget_given(id, processed);
-                ended.into_iter().for_each(|one| self.report(now, state, id, one, out));
+                for one in ended {
+                    self.report(now, state, id, one, out);
+                    self.blobs.tell_missed(&mut self.clients, out);
+                }
             }
             FromWorker::Watch { owner, of } => self.watch_for(state, id, &owner, of),
             FromWorker::Look { owner, of } => self.look_up(state, id, &owner, of),
@@ -467,12 +472,12 @@ impl Dispatcher {
                     }
                 }
             }
-            FromWorker::CannotKeep { blob, why } => self.cannot_keep(id, blob, why),
+            FromWorker::CannotKeep { blob, why } => self.blob_handler().cannot_keep(id, blob, why),
             FromWorker::Said(notes) => self.handle_notes(now, state, id, notes, out),
             FromWorker::Observed(attempt, what) => self.note_observation(id, attempt, what),
             FromWorker::Draining => {
                 self.workers.change(id, |worker| worker.draining = true);
-                self.keepers_changed(id);
+                self.blob_handler().keepers_changed(id);
             }
         }
     }
@@ -504,7 +509,7 @@ impl Dispatcher {
         self.workers.register(now, &new, earlier);
         self.timers.set(now + self.config.worker_lost, Timer::Worker(id));
         out.push(Action::Welcome { worker: id });
-        self.register_store(state, id, *new.store_info, out);
+        self.blob_handler().register_store(state, id, *new.store_info, out);
         // Whatever was sent in an earlier registration counts as sent in message 0 of this one.
         let attempts: Vec<AttemptId> = self
             .workers
@@ -586,7 +591,7 @@ impl Dispatcher {
         if self.workers.awaited.take().is_none() {
             return;
         }
-        self.plan_under_replicated();
+        self.blob_handler().plan_under_replicated();
         self.fail_abandoned(state, out);
         self.supersede_all(now, state, out);
         self.look_up_held(state);

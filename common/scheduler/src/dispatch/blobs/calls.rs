@@ -11,10 +11,10 @@ use allhands_common::id::{BlobId, SessionId, WorkerId};
 use allhands_common::limit::BLOB_NEWS_MAX;
 use allhands_common::wire::client::ToClient;
 
-use super::super::Dispatcher;
 use super::Blobs;
 use super::claims::{Claim, Owner};
 use super::keeps::{ClaimedBlob, KeepOrders, KeeperState};
+use crate::dispatch::handlers::BlobHandler;
 use crate::{Action, State};
 
 impl Blobs {
@@ -31,9 +31,9 @@ impl Blobs {
     }
 }
 
-impl Dispatcher {
+impl BlobHandler<'_> {
     /// Restores the claims of calls for a new leader. Keepers are chosen once holders register.
-    pub(in super::super) fn claim_for_all_calls(&mut self, state: &State) {
+    pub(in crate::dispatch) fn claim_for_all_calls(&mut self, state: &State) {
         let mut orders = KeepOrders::default();
         for (holder, blob) in state.arrays_of_calls() {
             self.blobs.claim_for_call(holder, *blob);
@@ -44,7 +44,7 @@ impl Dispatcher {
 
     /// Handles a call that a task on `worker` made with handles on `arrays`. Each array comes with whether the worker has
     /// all of it. `new` is false for a repeated call.
-    pub(in super::super) fn called_with(
+    pub(in crate::dispatch) fn called_with(
         &mut self,
         holder: Option<SessionId>,
         worker: WorkerId,
@@ -86,7 +86,7 @@ impl Dispatcher {
     }
 
     /// Releases the claims of a finished call on `arrays`.
-    pub(in super::super) fn calls_ended(
+    pub(in crate::dispatch) fn calls_ended(
         &mut self,
         holder: Option<SessionId>,
         arrays: &[BlobId],
@@ -130,7 +130,7 @@ impl Dispatcher {
     }
 
     /// Handles a session's withdrawal of offers.
-    pub(in super::super) fn withdrawn(&mut self, session: SessionId, blobs: &[BlobId]) {
+    pub(in crate::dispatch) fn withdrawn(&mut self, session: SessionId, blobs: &[BlobId]) {
         self.blobs.remove_offers(session, blobs);
         let is_for_calls =
             |blob: &&BlobId| self.blobs.claimed.get(blob).is_some_and(ClaimedBlob::is_for_calls);

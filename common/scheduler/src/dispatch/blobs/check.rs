@@ -9,25 +9,38 @@ use allhands_common::limit::{
     WORKER_WANTS_MAX,
 };
 
-use super::super::Dispatcher;
-use super::super::check::{Violation, broken};
+use super::Blobs;
 use super::claims::{Claim, Owner};
 use crate::State;
+use crate::dispatch::check::{Violation, broken};
+use crate::dispatch::clients::Clients;
+use crate::dispatch::workers::Workers;
 
-impl Dispatcher {
+impl Blobs {
+    pub(in crate::dispatch) fn check(
+        &self,
+        state: &State,
+        workers: &Workers,
+        clients: &Clients,
+    ) -> Result<(), Violation> {
+        self.check_directory(workers, clients)?;
+        self.check_claims_of_jobs(state)?;
+        self.check_claims_of_calls(state)?;
+        self.needs.check(clients, state)
+    }
+
     /// Checks that the indexes by blob, worker and session agree and are bounded.
-    pub(in super::super) fn check_blobs(&self) -> Result<(), Violation> {
+    fn check_directory(&self, workers: &Workers, clients: &Clients) -> Result<(), Violation> {
         let wrong = |what: String| broken("the directory of blobs is of one piece", what);
-        let blobs = &self.blobs;
-        if !blobs.stores.keys().eq(self.workers.iter().map(|(id, _)| id)) {
+        if !self.stores.keys().eq(workers.iter().map(|(id, _)| id)) {
             return wrong("its workers are others".into());
         }
         let (mut held, mut wanted, mut offered, mut awaited) = (0, 0, 0, 0);
-        for (blob, known) in &blobs.known {
+        for (blob, known) in &self.known {
             if known.is_empty() {
                 return wrong(format!("nobody has to do with {blob}"));
             }
-            let store = |id| blobs.stores.get(id);
+            let store = |id| self.stores.get(id);
             let mut holders = known.whole.iter().chain(&known.part);
             if holders.any(|id| store(id).is_none_or(|p| !p.blobs.contains(blob))) {
                 return wrong(format!("a holder of {blob} does not hold it"));
@@ -35,12 +48,12 @@ impl Dispatcher {
             if known.wanting.keys().any(|id| store(id).is_none_or(|p| !p.wants.contains(blob))) {
                 return wrong(format!("a worker that wants {blob} does not"));
             }
-            let offers = |id| blobs.offers.get(id);
+            let offers = |id| self.offers.get(id);
             let offering = || known.offered.iter().chain(known.changed.keys());
             if offering().any(|id| offers(id).is_none_or(|o| !o.blobs.contains(blob))) {
                 return wrong(format!("a session that offers {blob} does not"));
             }
-            let wants = |id| blobs.session_wants.get(id);
+            let wants = |id| self.session_wants.get(id);
             if known.wanting_sessions.keys().any(|id| wants(id).is_none_or(|w| !w.contains(blob))) {
                 return wrong(format!("a session that wants {blob} does not"));
             }
@@ -60,103 +73,60 @@ impl Dispatcher {
             awaited += known.wanting_sessions.len();
         }
         let counts = (
-            blobs.stores.values().map(|store| store.blobs.len()).sum::<usize>(),
-            blobs.stores.values().map(|store| store.wants.len()).sum::<usize>(),
-            blobs.offers.values().map(|offers| offers.blobs.len()).sum::<usize>(),
-            blobs.session_wants.values().map(|wants| wants.len()).sum::<usize>(),
+            self.stores.values().map(|store| store.blobs.len()).sum::<usize>(),
+            self.stores.values().map(|store| store.wants.len()).sum::<usize>(),
+            self.offers.values().map(|offers| offers.blobs.len()).sum::<usize>(),
+            self.session_wants.values().map(|wants| wants.len()).sum::<usize>(),
         );
         if counts != (held, wanted, offered, awaited) {
             let by_blob = (held, wanted, offered, awaited);
             return wrong(format!("{counts:?} by holder, {by_blob:?} by blob"));
         }
-        let keeps = |batch, id| blobs.stores.get(id).is_some_and(|p| p.results.contains(batch));
-        let kept = blobs.results.values().map(|keepers| keepers.len()).sum::<usize>();
-        let by_worker = blobs.stores.values().map(|store| store.results.len()).sum::<usize>();
+        let keeps = |batch, id| self.stores.get(id).is_some_and(|p| p.results.contains(batch));
+        let kept = self.results.values().map(|keepers| keepers.len()).sum::<usize>();
+        let by_worker = self.stores.values().map(|store| store.results.len()).sum::<usize>();
         if kept != by_worker
-            || blobs.results.iter().any(|(batch, ids)| !ids.iter().all(|id| keeps(batch, id)))
+            || self.results.iter().any(|(batch, ids)| !ids.iter().all(|id| keeps(batch, id)))
         {
             return wrong("who keeps results does not say so".into());
         }
-        self.check_keeps()?;
-        let full = blobs.stores.values().any(|store| {
+        self.check_keeps(clients)?;
+        let full = self.stores.values().any(|store| {
             store.blobs.len() > WORKER_BLOBS_MAX
                 || store.wants.len() > WORKER_WANTS_MAX
                 || store.results.len() > WORKER_RESULTS_MAX
         });
-        let full = full || blobs.session_wants.values().any(|w| w.len() > SESSION_WANTS_MAX);
-        if full || blobs.offers.values().any(|offers| offers.blobs.len() > SESSION_OFFERS_MAX) {
+        let full = full || self.session_wants.values().any(|w| w.len() > SESSION_WANTS_MAX);
+        if full || self.offers.values().any(|offers| offers.blobs.len() > SESSION_OFFERS_MAX) {
             return wrong("somebody has more than its share".into());
         }
-        if let Some(session) = blobs.offers.keys().find(|id| !self.clients.knows(id)) {
+        if let Some(session) = self.offers.keys().find(|id| !clients.knows(id)) {
             return wrong(format!("session {session} is not known"));
         }
-        if let Some(what) = blobs.locations.fault(|worker| blobs.stores.contains_key(&worker)) {
+        if let Some(what) = self.locations.fault(|worker| self.stores.contains_key(&worker)) {
             return wrong(what);
         }
-        let attached = |id| self.clients.is_attached(id);
-        if let Some(session) = blobs.session_wants.keys().find(|id| !attached(id)) {
+        let attached = |id| clients.is_attached(id);
+        if let Some(session) = self.session_wants.keys().find(|id| !attached(id)) {
             return wrong(format!("session {session} wants something and is away"));
         }
         Ok(())
     }
 
-    /// Checks that the claims of jobs match the state.
-    pub(in super::super) fn check_claims_of_jobs(&self, state: &State) -> Result<(), Violation> {
-        let mut needed = 0;
-        for (id, job) in &state.jobs {
-            let blobs = job.detached.iter().flat_map(|detached| detached.blobs.iter());
-            for (blob, wanted) in blobs {
-                let kept = self.blobs.claimed.get(blob);
-                let kept = kept.and_then(|kept| kept.claims.get(&Owner::Job(*id)));
-                if kept != Some(&Claim::replicas(wanted.replicas())) {
-                    let what = format!("{blob} of job {id}: {kept:?}, not {wanted:?}");
-                    return broken("workers keep what jobs need", what);
-                }
-                needed += 1;
-            }
-        }
-        let owners = self.blobs.claimed.values().flat_map(|kept| kept.claims.keys());
-        let kept = owners.filter(|owner| matches!(owner, Owner::Job(_))).count();
-        match kept == needed {
-            true => Ok(()),
-            false => broken("workers keep what jobs need", format!("{kept}, not {needed}")),
-        }
-    }
-
-    /// Checks that the claims of calls match the state.
-    pub(in super::super) fn check_claims_of_calls(&self, state: &State) -> Result<(), Violation> {
-        let mut needed: BTreeMap<_, u32> = BTreeMap::new();
-        for (holder, blob) in state.arrays_of_calls() {
-            *needed.entry((blob.id, holder)).or_default() += 1;
-        }
-        let lent = self.blobs.claimed.iter().flat_map(|(blob, kept)| {
-            kept.claims.iter().filter_map(|(owner, claim)| match owner {
-                Owner::Calls(holder) => Some(((*blob, *holder), claim.calls)),
-                Owner::Job(_) | Owner::Session(_) | Owner::Cache => None,
-            })
-        });
-        let lent: BTreeMap<_, u32> = lent.collect();
-        match lent == needed {
-            true => Ok(()),
-            false => broken("what calls need is kept", format!("{lent:?}, not {needed:?}")),
-        }
-    }
-
     /// Checks that the claims by blob, session and worker agree and are bounded.
-    fn check_keeps(&self) -> Result<(), Violation> {
+    fn check_keeps(&self, clients: &Clients) -> Result<(), Violation> {
         let wrong = |what: String| broken("what is kept for sessions is of one piece", what);
-        let blobs = &self.blobs;
         let (mut by, mut at) = (0, 0);
-        for (blob, kept) in &blobs.claimed {
+        for (blob, kept) in &self.claimed {
             if kept.claims.is_empty() {
                 return wrong(format!("{blob} is kept for nobody"));
             }
             let keeps =
-                |id| blobs.session_claims.get(id).is_some_and(|keeps| keeps.contains_key(blob));
+                |id| self.session_claims.get(id).is_some_and(|keeps| keeps.contains_key(blob));
             if !kept.sessions().all(keeps) {
                 return wrong(format!("a session for which {blob} is kept keeps it not"));
             }
-            let told = |id| blobs.kept_by_worker.get(id).is_some_and(|told| told.contains(blob));
+            let told = |id| self.kept_by_worker.get(id).is_some_and(|told| told.contains(blob));
             if !kept.keepers.keys().all(told) {
                 return wrong(format!("a worker that keeps {blob} was not told"));
             }
@@ -167,23 +137,65 @@ impl Dispatcher {
             at += kept.keepers.len();
         }
         let counts = (
-            blobs.session_claims.values().map(|keeps| keeps.len()).sum::<usize>(),
-            blobs.kept_by_worker.values().map(|told| told.len()).sum::<usize>(),
+            self.session_claims.values().map(|keeps| keeps.len()).sum::<usize>(),
+            self.kept_by_worker.values().map(|told| told.len()).sum::<usize>(),
         );
         if counts != (by, at) {
             return wrong(format!("{counts:?} by session and worker, {:?} by blob", (by, at)));
         }
-        if blobs.session_claims.values().any(|keeps| keeps.len() > SESSION_KEEPS_MAX) {
+        if self.session_claims.values().any(|keeps| keeps.len() > SESSION_KEEPS_MAX) {
             return wrong("a session has more than its share".into());
         }
-        if blobs.claimed.values().filter(|kept| kept.claims.contains_key(&Owner::Cache)).count()
-            != blobs.cached
+        if self.claimed.values().filter(|kept| kept.claims.contains_key(&Owner::Cache)).count()
+            != self.cached
         {
             return wrong("cached results need more of it, or less".into());
         }
-        match blobs.session_claims.keys().find(|id| !self.clients.knows(id)) {
+        match self.session_claims.keys().find(|id| !clients.knows(id)) {
             Some(session) => wrong(format!("session {session} is not known")),
             None => Ok(()),
+        }
+    }
+
+    /// Checks that the claims of jobs match the state.
+    fn check_claims_of_jobs(&self, state: &State) -> Result<(), Violation> {
+        let mut needed = 0;
+        for (id, job) in &state.jobs {
+            let blobs = job.detached.iter().flat_map(|detached| detached.blobs.iter());
+            for (blob, wanted) in blobs {
+                let kept = self.claimed.get(blob);
+                let kept = kept.and_then(|kept| kept.claims.get(&Owner::Job(*id)));
+                if kept != Some(&Claim::replicas(wanted.replicas())) {
+                    let what = format!("{blob} of job {id}: {kept:?}, not {wanted:?}");
+                    return broken("workers keep what jobs need", what);
+                }
+                needed += 1;
+            }
+        }
+        let owners = self.claimed.values().flat_map(|kept| kept.claims.keys());
+        let kept = owners.filter(|owner| matches!(owner, Owner::Job(_))).count();
+        match kept == needed {
+            true => Ok(()),
+            false => broken("workers keep what jobs need", format!("{kept}, not {needed}")),
+        }
+    }
+
+    /// Checks that the claims of calls match the state.
+    fn check_claims_of_calls(&self, state: &State) -> Result<(), Violation> {
+        let mut needed: BTreeMap<_, u32> = BTreeMap::new();
+        for (holder, blob) in state.arrays_of_calls() {
+            *needed.entry((blob.id, holder)).or_default() += 1;
+        }
+        let lent = self.claimed.iter().flat_map(|(blob, kept)| {
+            kept.claims.iter().filter_map(|(owner, claim)| match owner {
+                Owner::Calls(holder) => Some(((*blob, *holder), claim.calls)),
+                Owner::Job(_) | Owner::Session(_) | Owner::Cache => None,
+            })
+        });
+        let lent: BTreeMap<_, u32> = lent.collect();
+        match lent == needed {
+            true => Ok(()),
+            false => broken("what calls need is kept", format!("{lent:?}, not {needed:?}")),
         }
     }
 }

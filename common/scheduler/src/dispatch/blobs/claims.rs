@@ -9,9 +9,9 @@ use allhands_common::id::{BlobId, JobId, SessionId, WorkerId};
 use allhands_common::limit::REPLICAS_MAX;
 use allhands_common::wire::worker::NeededBy;
 
-use super::super::Dispatcher;
 use super::Blobs;
 use super::keeps::{ClaimedBlob, KeepOrders};
+use crate::dispatch::handlers::BlobHandler;
 
 /// Number of workers that are asked to keep a blob of a cached result.
 const CACHED_REPLICAS: usize = 2;
@@ -101,7 +101,7 @@ impl Blobs {
     }
 }
 
-impl Dispatcher {
+impl BlobHandler<'_> {
     /// Removes an owner's claim, and releases keepers that are no longer needed.
     pub(super) fn unclaim(&mut self, blob: BlobId, owner: Owner, orders: &mut KeepOrders) {
         if let Some(kept) = self.blobs.claimed.get_mut(&blob) {

@@ -12,9 +12,9 @@ use allhands_common::id::{BlobId, JobId, SessionId};
 use allhands_common::limit::BLOB_NEWS_MAX;
 use allhands_common::wire::client::{Placement, ToClient};
 
-use super::super::Dispatcher;
 use super::claims::{Claim, Owner};
 use super::keeps::{KeepOrders, KeeperState};
+use crate::dispatch::handlers::BlobHandler;
 use crate::{Action, State};
 
 /// Clients that wait until workers keep a blob.
@@ -39,9 +39,9 @@ impl Entrusting {
     }
 }
 
-impl Dispatcher {
+impl BlobHandler<'_> {
     /// Restores the claims of jobs for a new leader. Keepers are chosen once workers register.
-    pub(in super::super) fn claim_for_all_jobs(&mut self, state: &State) {
+    pub(in crate::dispatch) fn claim_for_all_jobs(&mut self, state: &State) {
         for (id, job) in &state.jobs {
             let needed = job.detached.iter().flat_map(|detached| detached.blobs.iter());
             let blobs: Vec<BlobId> = needed.map(|(blob, _)| *blob).collect();
@@ -50,7 +50,12 @@ impl Dispatcher {
     }
 
     /// Updates a job's claims on `blobs` from the state.
-    pub(in super::super) fn claim_for_job(&mut self, state: &State, job: JobId, blobs: &[BlobId]) {
+    pub(in crate::dispatch) fn claim_for_job(
+        &mut self,
+        state: &State,
+        job: JobId,
+        blobs: &[BlobId],
+    ) {
         let mut orders = KeepOrders::default();
         let detached = state.jobs.get(&job).and_then(|known| known.detached.as_ref());
         for blob in blobs {
@@ -67,7 +72,7 @@ impl Dispatcher {
     }
 
     /// Handles blobs that a client has entrusted to workers. The client is told about their placement.
-    pub(in super::super) fn entrusted(
+    pub(in crate::dispatch) fn entrusted(
         &mut self,
         state: &State,
         session: SessionId,
@@ -101,7 +106,7 @@ impl Dispatcher {
     }
 
     /// Sends clients the placements of entrusted blobs that changed in this step.
-    pub(in super::super) fn tell_entrusted(&mut self, out: &mut Vec<Action>) {
+    pub(in crate::dispatch) fn tell_entrusted(&mut self, out: &mut Vec<Action>) {
         let mut news: BTreeMap<SessionId, Vec<(BlobId, Placement)>> = BTreeMap::new();
         for blob in core::mem::take(&mut self.blobs.replanned) {
             let Some(placement) = self.placement(blob) else { continue };

@@ -19,18 +19,20 @@ use allhands_common::limit::{BLOB_NEWS_MAX, CACHE_KEEPS_MAX, SESSION_KEEPS_MAX};
 use allhands_common::wire::client::{Keep, ToClient};
 use allhands_common::wire::worker::{NeededBy, Order};
 
-use super::super::Dispatcher;
 use super::claims::{Claim, Owner};
 use super::jobs::Entrusting;
 use super::{Blobs, after};
 use crate::Action;
+use crate::dispatch::clients::Clients;
+use crate::dispatch::handlers::BlobHandler;
+use crate::dispatch::workers::Workers;
 
 /// Weighted size of a blob in an order, see [`Workers::order_sized`](crate::dispatch::Workers::order_sized).
 const BLOB_BYTES: usize = 4 * 42;
 
 /// The claims on a blob, and its keepers.
 #[derive(Debug)]
-pub(in super::super) struct ClaimedBlob {
+pub(in crate::dispatch) struct ClaimedBlob {
     pub(super) bytes: u64,
     pub(super) claims: BTreeMap<Owner, Claim>,
     /// Clients that wait until the blob is kept for a detached job.
@@ -102,7 +104,7 @@ impl Blobs {
     }
 
     /// Removes a worker that may never come back from the keepers of all blobs.
-    pub(in super::super) fn forget_keeper(&mut self, worker: WorkerId) {
+    pub(in crate::dispatch) fn forget_keeper(&mut self, worker: WorkerId) {
         for blob in self.kept_by_worker.remove(&worker).unwrap_or_default() {
             if let Some(kept) = self.claimed.get_mut(&blob) {
                 kept.keepers.remove(&worker);
@@ -124,18 +126,56 @@ impl Blobs {
     }
 
     /// A session that claims the blob and can have it recomputed.
-    pub(in super::super) fn makes_again(&self, blob: &BlobId) -> Option<SessionId> {
+    pub(in crate::dispatch) fn makes_again(&self, blob: &BlobId) -> Option<SessionId> {
         let kept = self.claimed.get(blob)?;
         let again = |session: &&SessionId| {
             kept.claims.get(&Owner::Session(**session)).is_some_and(|claim| claim.again)
         };
         kept.sessions().find(again).copied()
     }
+
+    /// Notes that a task needs a blob of which no copy is left.
+    pub(in crate::dispatch) fn note_missed(&mut self, blob: BlobId) {
+        self.missed.insert(blob);
+    }
+
+    /// Tells the sessions that can recompute the missed blobs.
+    pub(in crate::dispatch) fn tell_missed(
+        &mut self,
+        clients: &mut Clients,
+        out: &mut Vec<Action>,
+    ) {
+        while let Some(blob) = self.missed.pop_first() {
+            if let Some(session) = self.makes_again(&blob) {
+                clients.tell(session, ToClient::Lost { blob }, out);
+            }
+        }
+    }
+
+    /// Whether each blob is complete on some present worker.
+    pub(in crate::dispatch) fn has_all(&self, workers: &Workers, blobs: &[BlobId]) -> bool {
+        let present = |id: &WorkerId| workers.is_present(*id);
+        blobs.iter().all(|blob| {
+            let known = self.known.get(blob).into_iter().flat_map(|known| &known.whole);
+            let kept = self.claimed.get(blob).into_iter().flat_map(ClaimedBlob::holders);
+            known.copied().chain(kept).any(|id| present(&id))
+        })
+    }
+
+    /// Marks the claims of a session that has attached as unconfirmed. It will repeat them.
+    pub(in crate::dispatch) fn unconfirm_claims(&mut self, session: SessionId) {
+        let keeps = self.session_claims.get_mut(&session).into_iter().flatten();
+        keeps.for_each(|(_, said)| *said = false);
+    }
+
+    fn kept_at(&self, worker: WorkerId) -> Vec<BlobId> {
+        self.kept_by_worker.get(&worker).into_iter().flatten().copied().collect()
+    }
 }
 
-impl Dispatcher {
+impl BlobHandler<'_> {
     /// Adds a session's claims. `all` means that it has now repeated every claim since it attached, so stale ones end.
-    pub(in super::super) fn keep(&mut self, session: SessionId, blobs: Vec<Keep>, all: bool) {
+    pub(in crate::dispatch) fn keep(&mut self, session: SessionId, blobs: Vec<Keep>, all: bool) {
         let mut orders = KeepOrders::default();
         for Keep { blob: BlobRef { id, bytes }, replicas, at, again } in blobs {
             let keeps = self.blobs.session_claims.entry(session).or_default();
@@ -164,7 +204,7 @@ impl Dispatcher {
     }
 
     /// Adds the cache's claims on `blobs`, and ends those on `no_more`.
-    pub(in super::super) fn cache_needs(&mut self, blobs: Vec<BlobRef>, no_more: &[BlobId]) {
+    pub(in crate::dispatch) fn cache_needs(&mut self, blobs: Vec<BlobRef>, no_more: &[BlobId]) {
         let mut orders = KeepOrders::default();
         for blob in no_more {
             let kept = self.blobs.claimed.get(blob);
@@ -189,31 +229,15 @@ impl Dispatcher {
         self.send_keep_orders(orders);
     }
 
-    /// Whether each blob is complete on some present worker.
-    pub fn has_all(&self, blobs: &[BlobId]) -> bool {
-        let present = |id: &WorkerId| self.workers.is_present(*id);
-        blobs.iter().all(|blob| {
-            let known = self.blobs.known.get(blob).into_iter().flat_map(|known| &known.whole);
-            let kept = self.blobs.claimed.get(blob).into_iter().flat_map(ClaimedBlob::holders);
-            known.copied().chain(kept).any(|id| present(&id))
-        })
-    }
-
     /// Ends a session's claims on `blobs`.
-    pub(in super::super) fn let_go(&mut self, session: SessionId, blobs: &[BlobId]) {
+    pub(in crate::dispatch) fn let_go(&mut self, session: SessionId, blobs: &[BlobId]) {
         let mut orders = KeepOrders::default();
         self.end_keeps(session, blobs, &mut orders);
         self.send_keep_orders(orders);
     }
 
-    /// Marks the claims of a session that has attached as unconfirmed. It will repeat them.
-    pub(in super::super) fn unconfirm_claims(&mut self, session: SessionId) {
-        let keeps = self.blobs.session_claims.get_mut(&session).into_iter().flatten();
-        keeps.for_each(|(_, said)| *said = false);
-    }
-
     /// Ends all claims of a closed session.
-    pub(in super::super) fn end_all_keeps(&mut self, session: SessionId) {
+    pub(in crate::dispatch) fn end_all_keeps(&mut self, session: SessionId) {
         let blobs = self.blobs.session_claims.get(&session).into_iter().flatten();
         let blobs: Vec<BlobId> = blobs.map(|(blob, _)| *blob).collect();
         self.let_go(session, &blobs);
@@ -241,7 +265,7 @@ impl Dispatcher {
             }
             self.plan_keepers(blob, &mut orders);
         }
-        for blob in self.kept_at(worker) {
+        for blob in self.blobs.kept_at(worker) {
             if let Some(kept) = self.blobs.claimed.get(&blob) {
                 let bytes = kept.bytes;
                 orders.add(worker, BlobRef { id: blob, bytes });
@@ -252,17 +276,20 @@ impl Dispatcher {
     }
 
     /// Plans a worker's blobs again after it was lost or began to drain.
-    pub(in super::super) fn keepers_changed(&mut self, worker: WorkerId) {
+    pub(in crate::dispatch) fn keepers_changed(&mut self, worker: WorkerId) {
         let mut orders = KeepOrders::default();
-        self.kept_at(worker).into_iter().for_each(|blob| self.plan_keepers(blob, &mut orders));
+        self.blobs
+            .kept_at(worker)
+            .into_iter()
+            .for_each(|blob| self.plan_keepers(blob, &mut orders));
         self.send_keep_orders(orders);
     }
 
     /// Handles a keeper's disconnection. Nothing is copied yet, because it may come back. A worker that already has the blob
     /// keeps it in the meantime.
-    pub(in super::super) fn keeper_is_away(&mut self, worker: WorkerId) {
+    pub(in crate::dispatch) fn keeper_is_away(&mut self, worker: WorkerId) {
         let mut orders = KeepOrders::default();
-        for blob in self.kept_at(worker) {
+        for blob in self.blobs.kept_at(worker) {
             let Some(kept) = self.blobs.claimed.get(&blob) else { continue };
             let (bytes, is_here) =
                 (kept.bytes, kept.holders().any(|id| self.workers.is_usable(id)));
@@ -275,7 +302,7 @@ impl Dispatcher {
     }
 
     /// Plans all under-replicated blobs, once a new leader knows the holders.
-    pub(in super::super) fn plan_under_replicated(&mut self) {
+    pub(in crate::dispatch) fn plan_under_replicated(&mut self) {
         let mut orders = KeepOrders::default();
         let short: Vec<BlobId> = self.blobs.under_replicated.iter().copied().collect();
         short.into_iter().for_each(|blob| self.plan_keepers(blob, &mut orders));
@@ -297,7 +324,7 @@ impl Dispatcher {
     }
 
     /// Handles a worker's report that it cannot keep a blob.
-    pub(in super::super) fn cannot_keep(&mut self, worker: WorkerId, blob: BlobId, why: String) {
+    pub(in crate::dispatch) fn cannot_keep(&mut self, worker: WorkerId, blob: BlobId, why: String) {
         self.blobs.remove_keeper(worker, blob);
         if let Some(kept) = self.blobs.claimed.get_mut(&blob) {
             kept.unable.insert(worker);
@@ -306,17 +333,6 @@ impl Dispatcher {
         let mut orders = KeepOrders::default();
         self.plan_keepers(blob, &mut orders);
         self.send_keep_orders(orders);
-    }
-
-    /// Tells a session that can recompute a blob that a task needs it and that no copy is left.
-    pub(in super::super) fn tell_lost(&mut self, blob: BlobId, out: &mut Vec<Action>) {
-        if let Some(session) = self.blobs.makes_again(&blob) {
-            self.clients.tell(session, ToClient::Lost { blob }, out);
-        }
-    }
-
-    fn kept_at(&self, worker: WorkerId) -> Vec<BlobId> {
-        self.blobs.kept_by_worker.get(&worker).into_iter().flatten().copied().collect()
     }
 
     /// Adds and releases keepers until a blob has the wanted number.

@@ -23,7 +23,7 @@ pub(super) const LAST_RUNS_MAX: usize = 1 << 16;
 
 /// Which worker has which chunks, as far as the leader has seen.
 #[derive(Debug, Default)]
-pub(in super::super) struct ChunkLocations {
+pub(in crate::dispatch) struct ChunkLocations {
     pub(super) seen: BTreeMap<WorkerId, BTreeMap<BlobId, Seen>>,
     /// By blob and first chunk: the exclusive end of the run, and the worker that was last assigned it.
     pub(super) last: BTreeMap<(BlobId, u32), (u32, WorkerId)>,
@@ -52,7 +52,12 @@ impl ChunkLocations {
     }
 
     /// Notes that tasks that need these chunks ran on a worker.
-    pub(in super::super) fn arrived(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
+    pub(in crate::dispatch) fn arrived(
+        &mut self,
+        worker: WorkerId,
+        blob: BlobId,
+        chunks: ChunkRange,
+    ) {
         self.change(worker, blob, |seen| {
             seen.coming.remove(chunks);
             if seen.here.iter().count() < SEEN_RUNS_MAX {
@@ -62,7 +67,12 @@ impl ChunkLocations {
     }
 
     /// Notes that tasks that need these chunks were returned unstarted.
-    pub(in super::super) fn recall(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
+    pub(in crate::dispatch) fn recall(
+        &mut self,
+        worker: WorkerId,
+        blob: BlobId,
+        chunks: ChunkRange,
+    ) {
         self.change(worker, blob, |seen| seen.coming.remove(chunks));
     }
 
@@ -89,7 +99,7 @@ impl ChunkLocations {
     }
 
     /// Stops tracking a blob for a worker that has all of it or none.
-    pub(in super::super) fn forget(&mut self, worker: WorkerId, blob: BlobId) {
+    pub(in crate::dispatch) fn forget(&mut self, worker: WorkerId, blob: BlobId) {
         let Some(blobs) = self.seen.get_mut(&worker) else { return };
         if blobs.remove(&blob).is_none() {
             return;
@@ -101,7 +111,7 @@ impl ChunkLocations {
     }
 
     /// Keeps tracking only those blobs of a worker for which `is_there` holds.
-    pub(in super::super) fn retain(
+    pub(in crate::dispatch) fn retain(
         &mut self,
         worker: WorkerId,
         is_there: impl Fn(&BlobId) -> bool,

@@ -16,6 +16,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::data::ChunkRange;
 use allhands_common::wire::needs::{BlobPart as WirePart, Needs as WireNeeds};
 
+use super::Blobs;
 use crate::State;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::place::ANY;
@@ -235,12 +236,7 @@ impl Needs {
     }
 }
 
-impl Dispatcher {
-    /// Number of stored runs of needs, for monitoring memory.
-    pub fn needs_runs(&self) -> usize {
-        self.needs.runs_of.values().sum()
-    }
-
+impl Blobs {
     /// Stores what a client's tasks from `first` on will map.
     pub(in crate::dispatch) fn needs_said(
         &mut self,
@@ -262,8 +258,12 @@ impl Dispatcher {
         batch: BatchId,
         range: TaskRange,
     ) {
-        for (_, parts) in self.needs.pieces(batch, range) {
-            parts.iter().for_each(|part| self.blobs.sent(worker, part.blob, part.chunks));
+        for part in self.needs.pieces(batch, range).flat_map(|(_, parts)| parts) {
+            let is_whole =
+                self.known.get(&part.blob).is_some_and(|known| known.whole.contains(&worker));
+            if !is_whole && self.stores.contains_key(&worker) {
+                self.locations.send(worker, part.blob, part.chunks);
+            }
         }
     }
 
@@ -275,7 +275,7 @@ impl Dispatcher {
         range: TaskRange,
     ) {
         for (_, parts) in self.needs.pieces(batch, range) {
-            let locations = &mut self.blobs.locations;
+            let locations = &mut self.locations;
             parts.iter().for_each(|part| locations.arrived(worker, part.blob, part.chunks));
         }
     }
@@ -288,7 +288,7 @@ impl Dispatcher {
         range: TaskRange,
     ) {
         for (_, parts) in self.needs.pieces(batch, range) {
-            let locations = &mut self.blobs.locations;
+            let locations = &mut self.locations;
             parts.iter().for_each(|part| locations.recall(worker, part.blob, part.chunks));
         }
     }
@@ -301,12 +301,19 @@ impl Dispatcher {
         task: u32,
     ) {
         for (_, parts) in self.needs.pieces(batch, TaskRange::new(task, task + 1)) {
-            let locations = &mut self.blobs.locations;
+            let locations = &mut self.locations;
             parts.iter().for_each(|part| locations.forget(worker, part.blob));
         }
         if self.needs.unlent.len() < UNLENT_MAX {
             self.needs.unlent.insert((batch, task), worker);
         }
+    }
+}
+
+impl Dispatcher {
+    /// Number of stored runs of needs, for monitoring memory.
+    pub fn needs_runs(&self) -> usize {
+        self.blobs.needs.runs_of.values().sum()
     }
 }
 

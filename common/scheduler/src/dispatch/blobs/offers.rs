@@ -11,9 +11,10 @@ use allhands_common::id::{BlobId, SessionId, WorkerId};
 use allhands_common::limit::{CHANGED_PATH_BYTES_MAX, SESSION_OFFERS_MAX};
 use allhands_common::wire::client::Offer;
 
-use super::super::Dispatcher;
 use super::{Blobs, Offers};
 use crate::Action;
+use crate::dispatch::handlers::BlobHandler;
+use crate::dispatch::workers::Workers;
 
 impl Blobs {
     fn add_offer(&mut self, session: SessionId, owner: &str, offer: &Offer) -> bool {
@@ -47,10 +48,38 @@ impl Blobs {
             self.change(*blob, |known| known.remove_offer(session));
         }
     }
+
+    /// Tells a worker that the file behind a blob has changed. Returns `false` if it has not, or if a complete copy exists.
+    pub(in crate::dispatch) fn tell_source_changed(
+        &self,
+        workers: &Workers,
+        worker: WorkerId,
+        blob: BlobId,
+        out: &mut Vec<Action>,
+    ) -> bool {
+        let Some(known) = self.known.get(&blob) else { return false };
+        let there = |id: &WorkerId| workers.is_present(*id);
+        if !known.offered.is_empty() || known.whole.iter().any(there) {
+            return false;
+        }
+        let Some(path) = known.changed.values().next().cloned() else { return false };
+        out.push(Action::SourceChanged { worker, blob, path });
+        true
+    }
+
+    /// Tells waiting workers that a blob's file has changed. Partial holders are included: they may wait for the rest.
+    fn source_changed(&self, workers: &Workers, blob: BlobId, out: &mut Vec<Action>) {
+        let Some(known) = self.known.get(&blob) else { return };
+        for worker in known.wanting.keys().chain(&known.part) {
+            if workers.is_present(*worker) {
+                self.tell_source_changed(workers, *worker, blob, out);
+            }
+        }
+    }
 }
 
-impl Dispatcher {
-    pub(in super::super) fn offered(
+impl BlobHandler<'_> {
+    pub(in crate::dispatch) fn offered(
         &mut self,
         session: SessionId,
         owner: &str,
@@ -68,34 +97,7 @@ impl Dispatcher {
                     self.source_has_come(blob);
                     self.holder_has_come(session, blob, offer.held, out);
                 }
-                Some(_) => self.source_changed(blob, out),
-            }
-        }
-    }
-
-    /// Tells a worker that the file behind a blob has changed. Returns `false` if it has not, or if a complete copy exists.
-    pub(in super::super) fn tell_source_changed(
-        &self,
-        worker: WorkerId,
-        blob: BlobId,
-        out: &mut Vec<Action>,
-    ) -> bool {
-        let Some(known) = self.blobs.known.get(&blob) else { return false };
-        let there = |id: &WorkerId| self.workers.is_present(*id);
-        if !known.offered.is_empty() || known.whole.iter().any(there) {
-            return false;
-        }
-        let Some(path) = known.changed.values().next().cloned() else { return false };
-        out.push(Action::SourceChanged { worker, blob, path });
-        true
-    }
-
-    /// Tells waiting workers that a blob's file has changed. Partial holders are included: they may wait for the rest.
-    fn source_changed(&self, blob: BlobId, out: &mut Vec<Action>) {
-        let Some(known) = self.blobs.known.get(&blob) else { return };
-        for worker in known.wanting.keys().chain(&known.part) {
-            if self.workers.is_present(*worker) {
-                self.tell_source_changed(*worker, blob, out);
+                Some(_) => self.blobs.source_changed(self.workers, blob, out),
             }
         }
     }

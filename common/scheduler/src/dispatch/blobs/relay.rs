@@ -13,7 +13,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::data::{Holder, Node};
 
 use super::{Blobs, CLIENTS_NAMED_MAX};
-use crate::dispatch::Dispatcher;
+use crate::dispatch::handlers::BlobHandler;
 use crate::{Action, Asker};
 
 /// How long a node's blobs are relayed after it could not reach a holder.
@@ -24,16 +24,16 @@ const RECENT: Duration = Duration::from_secs(5);
 
 impl Blobs {
     /// Notes the loss of a worker or client, and cancels recent relay periods that it may have caused.
-    pub(in super::super) fn note_peer_lost(&mut self, now: Instant) {
+    pub(in crate::dispatch) fn note_peer_lost(&mut self, now: Instant) {
         self.last_loss = Some(now);
         self.relayed_until.retain(|_, until| *until + RECENT <= now + RELAY_PERIOD);
     }
 }
 
-impl Dispatcher {
+impl BlobHandler<'_> {
     /// Relays a blob to a node that cannot reach the holders, or recently could not. Returns `false` if no relay is needed,
     /// or no source is available.
-    pub(in super::super) fn try_relay(
+    pub(in crate::dispatch) fn try_relay(
         &mut self,
         now: Instant,
         to: Asker,
@@ -63,7 +63,9 @@ impl Dispatcher {
         let clients = offered.into_iter().flatten().filter(attached).take(CLIENTS_NAMED_MAX);
         let clients: Vec<_> = clients.filter_map(holder).collect();
         let has_all = !clients.is_empty() || from.iter().any(|(_, _, whole)| *whole);
-        if from.is_empty() && clients.is_empty() || !has_all && self.may_come_back(blob.id) {
+        if from.is_empty() && clients.is_empty()
+            || !has_all && self.blobs.may_come_back(self.clients, blob.id)
+        {
             return false;
         }
         // After a recent loss, the unreachable holder may be the lost node. The next blob then comes from others.

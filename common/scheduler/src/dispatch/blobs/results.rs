@@ -7,11 +7,12 @@ use alloc::vec::Vec;
 
 use allhands_common::id::{BatchId, WorkerId};
 use allhands_common::limit::WORKER_RESULTS_MAX;
+use allhands_common::range::TaskRange;
 use allhands_common::wire::worker::Order;
 
-use super::super::Dispatcher;
 use super::Blobs;
 use crate::State;
+use crate::dispatch::handlers::BlobHandler;
 
 impl Blobs {
     pub(super) fn remove_results(&mut self, worker: WorkerId, batch: BatchId) {
@@ -24,7 +25,7 @@ impl Blobs {
     }
 }
 
-impl Dispatcher {
+impl BlobHandler<'_> {
     /// Notes the batches whose results a registering worker keeps.
     pub(super) fn take_results(
         &mut self,
@@ -46,7 +47,7 @@ impl Dispatcher {
     }
 
     /// Tells workers to drop the results of a forgotten batch.
-    pub(in super::super) fn forget_results(&mut self, batch: BatchId) {
+    pub(in crate::dispatch) fn forget_results(&mut self, batch: BatchId) {
         for worker in self.blobs.results.remove(&batch).unwrap_or_default() {
             if let Some(store) = self.blobs.stores.get_mut(&worker) {
                 store.results.remove(&batch);
@@ -54,6 +55,15 @@ impl Dispatcher {
             if !self.workers.batch_sent_to(batch).contains(&worker) {
                 self.workers.order(worker, Order::Forget { batch });
             }
+        }
+    }
+
+    /// Tells workers that the client has fetched the results of `tasks`.
+    pub(in crate::dispatch) fn tell_fetched(&mut self, batch: BatchId, tasks: &[TaskRange]) {
+        let mut workers = self.blobs.results.get(&batch).cloned().unwrap_or_default();
+        workers.extend(self.workers.batch_sent_to(batch));
+        for worker in workers {
+            self.workers.order(worker, Order::Fetched { batch, tasks: tasks.to_vec() });
         }
     }
 }

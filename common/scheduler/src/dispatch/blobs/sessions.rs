@@ -12,7 +12,7 @@ use allhands_common::wire::client::ToClient;
 
 use super::{Blobs, NamedHolders};
 use crate::Action;
-use crate::dispatch::Dispatcher;
+use crate::dispatch::handlers::BlobHandler;
 
 impl Blobs {
     fn add_session_want(&mut self, session: SessionId, reference: BlobRef, told: bool) {
@@ -25,7 +25,7 @@ impl Blobs {
         self.know(reference).wanting_sessions.insert(session, told);
     }
 
-    pub(in super::super) fn remove_session_want(&mut self, session: SessionId, blob: BlobId) {
+    pub(in crate::dispatch) fn remove_session_want(&mut self, session: SessionId, blob: BlobId) {
         let Some(wants) = self.session_wants.get_mut(&session) else { return };
         wants.remove(&blob);
         if wants.is_empty() {
@@ -34,7 +34,7 @@ impl Blobs {
         self.change(blob, |known| _ = known.wanting_sessions.remove(&session));
     }
 
-    pub(in super::super) fn forget_session_wants(&mut self, session: SessionId) {
+    pub(in crate::dispatch) fn forget_session_wants(&mut self, session: SessionId) {
         for blob in self.session_wants.remove(&session).unwrap_or_default() {
             self.change(blob, |known| _ = known.wanting_sessions.remove(&session));
         }
@@ -49,9 +49,9 @@ impl Blobs {
     }
 }
 
-impl Dispatcher {
+impl BlobHandler<'_> {
     /// Handles a session's request for the holders of a blob.
-    pub(in super::super) fn session_wants(
+    pub(in crate::dispatch) fn session_wants(
         &mut self,
         session: SessionId,
         blob: BlobRef,
@@ -83,7 +83,7 @@ impl Dispatcher {
         named: NamedHolders,
         out: &mut Vec<Action>,
     ) {
-        let holders = self.holders_of(&named.workers);
+        let holders = self.blobs.holders_of(&named.workers);
         self.clients.tell(session, ToClient::Holders { blob, holders }, out);
     }
 }

@@ -3,18 +3,12 @@
 //!
 //! The count is soft state. It starts with the first fetch, restarts under a new leader, and is dropped with the batch.
 
-use alloc::collections::{BTreeMap, BTreeSet};
-use alloc::vec::Vec;
+use alloc::collections::BTreeMap;
 
 use allhands_common::blob::BlobRef;
-use allhands_common::id::{BatchId, WorkerId};
 use allhands_common::limit::UNFETCHED_BYTES_MAX;
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{STORED, Segment};
-use allhands_common::wire::worker::Order;
-
-use crate::State;
-use crate::dispatch::Dispatcher;
 
 /// The sizes of a batch's unfetched results, by task.
 #[derive(Debug, Default)]
@@ -56,36 +50,12 @@ impl Unfetched {
         }
     }
 
-    fn fetched(&mut self, tasks: TaskRange) {
-        let there: Vec<u32> = self.tasks.range(tasks.start..tasks.end).map(|(at, _)| *at).collect();
-        for task in there {
-            self.bytes -= self.tasks.remove(&task).unwrap_or(0).min(self.bytes);
+    pub(in crate::dispatch) fn fetched(&mut self, tasks: &[TaskRange]) {
+        self.counts = true;
+        for range in tasks {
+            for (_, bytes) in self.tasks.extract_if(range.start..range.end, |_, _| true) {
+                self.bytes = self.bytes.saturating_sub(bytes);
+            }
         }
-    }
-}
-
-impl Dispatcher {
-    /// Handles a client's report that it has fetched the results of `tasks`.
-    pub(in crate::dispatch) fn fetched(
-        &mut self,
-        state: &State,
-        batch: BatchId,
-        tasks: Vec<TaskRange>,
-    ) {
-        if !state.batches.contains_key(&batch) {
-            // Its workers were told to forget it.
-            return;
-        }
-        let mut workers: BTreeSet<WorkerId> =
-            self.blobs.results.get(&batch).cloned().unwrap_or_default();
-        if let Some(active) = self.active.get_mut(&batch) {
-            active.unfetched.counts = true;
-            tasks.iter().for_each(|range| active.unfetched.fetched(*range));
-        }
-        workers.extend(self.workers.batch_sent_to(batch));
-        for worker in workers {
-            self.workers.order(worker, Order::Fetched { batch, tasks: tasks.clone() });
-        }
-        self.requeue(state, batch);
     }
 }

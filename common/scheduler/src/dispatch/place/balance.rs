@@ -113,7 +113,7 @@ impl Dispatcher {
             let (worker, batch, move_deferred) =
                 (attempt.worker, attempt.batch, attempt.move_deferred.take());
             if move_deferred.is_some() {
-                self.needs.set_waits_since(batch, move_deferred);
+                self.blobs.needs.set_waits_since(batch, move_deferred);
             }
             self.workers.order(worker, Order::Retract { attempt: id, tasks });
         }

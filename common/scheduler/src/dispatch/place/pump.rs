@@ -162,7 +162,7 @@ impl Dispatcher {
             return;
         };
         let learned = self.learned(state, batch);
-        let maps = self.needs.has(id);
+        let maps = self.blobs.needs.has(id);
         let Some(active) = self.activate(state, id) else { return };
         let cut = cut(state, id, batch, active, Sizing { learned, slots, threads, maps }, within);
         let Some(Cut { range, chained }) = cut else {
@@ -177,7 +177,7 @@ impl Dispatcher {
             short &= active.cost.or(learned).is_short(range.len());
         }
         active.held.insert(range);
-        self.needs_given(worker, id, range);
+        self.blobs.needs_given(worker, id, range);
         let need = occupied(policy, &total);
         let attempt = self.new_attempt_id();
         if let Some(active) = self.active.get_mut(&id) {

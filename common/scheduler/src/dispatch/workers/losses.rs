@@ -90,7 +90,7 @@ impl Dispatcher {
         }
         self.forget_watches(id);
         self.workers.forget_batches_sent(id);
-        self.keepers_changed(id);
+        self.blob_handler().keepers_changed(id);
         if !connected {
             self.forget_worker(id);
         }
@@ -99,19 +99,17 @@ impl Dispatcher {
 
     fn forget_worker(&mut self, id: WorkerId) {
         self.workers.by_id.remove(&id);
-        self.blobs.remove_worker(id);
-        self.blobs.forget_keeper(id);
-        self.blobs.locations.retain(id, |_| false);
+        self.blobs.forget_worker(id);
     }
 
     /// Handles a worker's disconnection.
     pub(in crate::dispatch) fn worker_gone(&mut self, id: WorkerId) {
-        self.forget_wants(id);
+        self.blobs.forget_wants(id);
         if self.workers.get(&id).is_some_and(|worker| worker.given_up) {
             self.forget_worker(id);
         }
         self.workers.change(id, |worker| worker.present = false);
-        self.keeper_is_away(id);
+        self.blob_handler().keeper_is_away(id);
     }
 
     /// Restores a worker that was given up and has reappeared on its old connection.
@@ -138,7 +136,7 @@ impl Dispatcher {
         let open: Vec<Held> =
             held.iter().map(|held| Held { owed: Vec::new(), ..held.clone() }).collect();
         self.adopt(now, state, id, &open);
-        self.store_is_back(id, out);
+        self.blob_handler().store_is_back(id, out);
         self.clients.announce_slots(self.workers.slots(), out);
     }
 

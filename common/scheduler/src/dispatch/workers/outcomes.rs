@@ -1,6 +1,5 @@
 //! Reported outcomes: failures that will be retried are charged, and the rest is proposed to the log.
 
-use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use allhands_common::codec;
@@ -16,8 +15,8 @@ use allhands_common::time::Instant;
 use allhands_common::wire::worker::Order;
 use bytes::Bytes;
 
+use super::report::{Origin, RunInfo, propose_finish};
 use crate::dispatch::Dispatcher;
-use crate::dispatch::workers::report::{Origin, RunInfo, propose_finish};
 use crate::state::Batch;
 use crate::{Action, Charge, State};
 
@@ -104,7 +103,7 @@ impl Dispatcher {
             }
             start = index + 1;
         }
-        let mut lost = BTreeSet::new();
+
         for Retry { index, counted, reason } in again {
             let one = TaskRange::new(index, index + 1);
             self.unsettle(origin, one);
@@ -117,18 +116,17 @@ impl Dispatcher {
             let (charge, wait) = match reason {
                 RetryReason::Failed => (Charge::Failure, backoff),
                 RetryReason::Unlent => {
-                    self.needs_not_there(origin.worker, origin.batch, index);
+                    self.blobs.needs_not_there(origin.worker, origin.batch, index);
                     (Charge::Failure, backoff.max(UNLENT_WAIT_MS * u64::from(failures)))
                 }
                 RetryReason::Lost(blob) => {
-                    lost.insert(blob);
+                    self.blobs.note_missed(blob);
                     (Charge::Return, LOST_WAIT_MS)
                 }
                 RetryReason::Round => (Charge::Round, known.spec.policy.round_wait_ms()),
             };
             self.charge(now, state, origin, index, charge, wait, out);
         }
-        lost.into_iter().for_each(|blob| self.tell_lost(blob, out));
     }
 
     /// Drops reported outcomes without committing them, and tells the worker that it may do so too.

@@ -114,14 +114,14 @@ impl Dispatcher {
         match how {
             RangeEnd::Ran { segment, run_us, mentions } => {
                 self.learn_cost(state, batch, range.len(), run_us);
-                self.needs_there(worker, batch, range);
+                self.blobs.needs_there(worker, batch, range);
                 let info = RunInfo::new(&mentions, run_us, range);
                 self.outcomes(now, state, known, origin, range, segment.bytes, info, out);
             }
             // `report` has handled these.
             RangeEnd::Blocked { .. } | RangeEnd::Resumed => {}
             RangeEnd::Returned => {
-                self.needs_recalled(worker, batch, range);
+                self.blobs.needs_recalled(worker, batch, range);
                 if is_unknown && !self.active.get(&batch).is_some_and(|active| active.has_blocked) {
                     self.workers.forget_batch_sent(worker, batch);
                 }

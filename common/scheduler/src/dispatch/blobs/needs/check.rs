@@ -3,17 +3,21 @@
 use alloc::collections::BTreeMap;
 use alloc::format;
 
+use super::{Needs, SESSION_RUNS_MAX, UNLENT_MAX};
 use crate::State;
-use crate::dispatch::Dispatcher;
-use crate::dispatch::blobs::needs::{SESSION_RUNS_MAX, UNLENT_MAX};
 use crate::dispatch::check::{Violation, broken};
+use crate::dispatch::clients::Clients;
 
-impl Dispatcher {
+impl Needs {
     /// Runs do not overlap, are counted, and belong to sessions that are known.
-    pub(in crate::dispatch) fn check_needs(&self, state: &State) -> Result<(), Violation> {
+    pub(in crate::dispatch) fn check(
+        &self,
+        clients: &Clients,
+        state: &State,
+    ) -> Result<(), Violation> {
         let wrong = |what| broken("what tasks map is of one piece", what);
         let mut counts = BTreeMap::new();
-        for (batch, wanted) in &self.needs.batches {
+        for (batch, wanted) in &self.batches {
             if wanted.runs.is_empty() {
                 return wrong(format!("nothing is known of {batch}"));
             }
@@ -26,21 +30,21 @@ impl Dispatcher {
             }
             *counts.entry(wanted.session).or_insert(0) += wanted.runs.len();
         }
-        if counts != self.needs.runs_of {
-            return wrong(format!("{counts:?}, books say {:?}", self.needs.runs_of));
+        if counts != self.runs_of {
+            return wrong(format!("{counts:?}, books say {:?}", self.runs_of));
         }
-        if let Some(session) = counts.keys().find(|id| !self.clients.knows(id)) {
+        if let Some(session) = counts.keys().find(|id| !clients.knows(id)) {
             return wrong(format!("session {session} is not known"));
         }
         let waits = |(batch, index): &(_, u32)| {
             let known = state.batches.get(batch).filter(|known| known.stopped().is_none());
             known.is_some_and(|known| *index < known.tasks && !known.has_ended(*index))
         };
-        if let Some((batch, index)) = self.needs.unlent.keys().find(|task| !waits(task)) {
+        if let Some((batch, index)) = self.unlent.keys().find(|task| !waits(task)) {
             return wrong(format!("{batch}:{index} is not tried again, wherever"));
         }
-        if self.needs.unlent.len() > UNLENT_MAX {
-            return wrong(format!("{} tasks could not be provided for", self.needs.unlent.len()));
+        if self.unlent.len() > UNLENT_MAX {
+            return wrong(format!("{} tasks could not be provided for", self.unlent.len()));
         }
         match counts.iter().find(|(_, runs)| **runs > SESSION_RUNS_MAX) {
             Some((session, runs)) => wrong(format!("{runs} runs of session {session}")),
