@@ -16,8 +16,8 @@
 //! | cache look-ups, and computing equal cached calls only once | `single_flight` |
 //! | what operators see | `view` |
 
-mod attempt;
-mod batches;
+mod attempts;
+mod backlog;
 mod blobs;
 mod check;
 mod clients;
@@ -30,29 +30,23 @@ mod timers;
 mod view;
 mod workers;
 
-use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::failure::{Cause, Failed};
-use allhands_common::function::FunctionName;
-use allhands_common::id::{AttemptId, BatchId, BlobId, CoordinatorId, TaskId, Term};
-use allhands_common::program::ProgramId;
+use allhands_common::id::{BlobId, CoordinatorId, TaskId, Term};
 use allhands_common::range::TaskRange;
 use allhands_common::time::{ClusterTime, Instant};
 use allhands_common::wire::admin::Question;
 
 use crate::{Action, Command, Event, State};
-use attempt::Attempt;
-use batches::ActiveBatch;
+use attempts::Attempts;
+use backlog::Backlog;
 use blobs::Blobs;
 use clients::Clients;
 use graph::Graph;
 use place::balance::Balancing;
-use place::cap::{CallId, Capped};
-use place::queue::Queues;
-use place::size::Cost;
 use single_flight::{Answer, SingleFlight};
 use timers::{Timer, Timers};
 use view::Diagnostics;
@@ -105,17 +99,9 @@ pub struct Dispatcher {
     config: Config,
 
     workers: Workers,
-    attempts: BTreeMap<AttemptId, Attempt>,
-    next_attempt: u64,
-    /// Batches that need more than a queue entry, such as those with attempts.
-    active: BTreeMap<BatchId, ActiveBatch>,
-
-    /// Batches with an `n_jobs` other than -1, by the call that they belong to.
-    capped: BTreeMap<CallId, Capped>,
-    queues: Queues,
+    attempts: Attempts,
+    backlog: Backlog,
     clients: Clients,
-    /// Measured run time of one task, per function. Kept while a job runs the program.
-    costs: BTreeMap<(ProgramId, FunctionName), Cost>,
 
     blobs: Blobs,
     graph: Graph,
@@ -135,14 +121,9 @@ impl Dispatcher {
         timers.set(now + wait, Timer::Resume);
         let mut dispatcher = Self {
             workers: Workers::awaiting(state),
-            attempts: BTreeMap::new(),
-            next_attempt: config.first_attempt,
-            active: BTreeMap::new(),
-
-            capped: BTreeMap::new(),
-            queues: Queues::default(),
+            attempts: Attempts::new(&config),
+            backlog: Backlog::new(&config),
             clients: Clients::resume(&config, now, state, &mut timers),
-            costs: BTreeMap::new(),
 
             blobs: Blobs::default(),
             graph: Graph::default(),
@@ -161,7 +142,7 @@ impl Dispatcher {
             dispatcher.timers.set(lost, Timer::Worker(*worker));
         }
         for id in state.batches.keys() {
-            dispatcher.watch_batch(state, *id);
+            dispatcher.task_handler().watch_batch(state, *id);
         }
         for job in state.jobs.keys().filter(|_| !crate::planted("new_leader_keeps_jobs")) {
             dispatcher.timers.watch_job(state, *job);
@@ -187,15 +168,18 @@ impl Dispatcher {
         events.into_iter().for_each(|event| self.take(now, state, event, out));
         self.fire_timers(now, state, out);
         if self.workers.take_slots_changed() {
-            self.requeue_capped(state);
+            self.task_handler().requeue_capped(state);
         }
-        self.settle_graph(now, state, out);
-        self.ask_cache(now, out);
-        self.pump(now, state, out);
+        self.graph.settle(&mut self.clients, &mut self.records, &mut self.timers, now, state, out);
+        // A new leader first waits until it knows what is running.
+        if !self.workers.is_resuming() {
+            self.single_flight.ask_cache(&mut self.timers, now, out);
+            self.pump(now, state, out);
+        }
         self.blob_handler().tell_entrusted(out);
         self.workers.flush_orders(&mut self.timers, now, out);
         self.clients.flush_notices(&mut self.timers, now, state, out);
-        self.note_proposals(state, &out[before..]);
+        self.records.note_proposals(state, &out[before..]);
     }
 
     fn take(&mut self, now: Instant, state: &State, event: Event, out: &mut Vec<Action>) {
@@ -212,7 +196,7 @@ impl Dispatcher {
                 self.handle_client(now, state, session, owner, message, out);
             }
             Event::LookedUp { batch, range, keys, found } => {
-                self.looked_up(
+                self.task_handler().looked_up(
                     now,
                     state,
                     Answer { batch, range, keys: &keys, found: &found },
@@ -222,7 +206,9 @@ impl Dispatcher {
             Event::CacheNeeds { blobs, no_more } => {
                 self.blob_handler().cache_needs(blobs, &no_more)
             }
-            Event::NotShared { tasks, its_own } => self.not_shared(state, &tasks, its_own),
+            Event::NotShared { tasks, its_own } => {
+                self.task_handler().not_shared(state, &tasks, its_own)
+            }
             Event::ClientGone { session } => {
                 self.clients.gone(session);
                 self.blobs.client_gone(now, session);
@@ -252,14 +238,7 @@ impl Dispatcher {
 
     /// Number of the next attempt of this term.
     pub const fn next_attempt(&self) -> u64 {
-        self.next_attempt
-    }
-
-    fn new_attempt_id(&mut self) -> AttemptId {
-        let number = self.next_attempt;
-        self.next_attempt += 1;
-        let term = if crate::planted("attempts_reused") { Term(0) } else { self.config.term };
-        AttemptId { term, number }
+        self.attempts.next_number()
     }
 
     /// Whether each blob is complete on some present worker.

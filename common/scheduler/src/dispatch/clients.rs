@@ -439,8 +439,8 @@ impl Dispatcher {
             FromClient::UnwantBlob { blob } => {
                 return self.blobs.remove_session_want(session, blob);
             }
-            FromClient::Await(of) => return self.client_awaits(state, session, of),
-            FromClient::Unawait(of) => return self.client_unawaits(state, session, &of),
+            FromClient::Await(of) => return self.graph.client_awaits(state, session, of),
+            FromClient::Unawait(of) => return self.graph.client_unawaits(state, session, &of),
             FromClient::Keep { blobs, all } => {
                 return self.blob_handler().keep(session, blobs, all);
             }
@@ -481,7 +481,7 @@ impl Dispatcher {
         self.clients.by_session.insert(session, client);
         // The client will repeat its offers, wants, awaits and claims.
         self.blobs.remove_session(session);
-        self.forget_awaited(session);
+        self.graph.forget_awaited(session);
         self.blobs.unconfirm_claims(session);
         if known.is_none() {
             out.push(Action::Propose(Command::OpenSession { session, owner }));
@@ -497,11 +497,11 @@ impl Dispatcher {
             return;
         }
 
-        if let Some(active) = self.active.get_mut(&batch) {
+        if let Some(active) = self.backlog.get_mut(&batch) {
             active.unfetched.fetched(&tasks);
         }
         self.blob_handler().tell_fetched(batch, &tasks);
-        self.requeue(state, batch);
+        self.task_handler().requeue(state, batch);
     }
 }
 

@@ -28,10 +28,15 @@ use allhands_common::wire::history::QueuedFor;
 use allhands_common::wire::record::End;
 use allhands_common::wire::worker::Order;
 
-use self::deadlocks::DeadlockCheck;
-use super::{Dispatcher, Timer};
+use super::Timer;
+use super::clients::Clients;
+use super::handlers::TaskHandler;
+use super::timers::Timers;
+use super::view::record::Records;
+use super::workers::Workers;
 use crate::state::{Batch, Fate, FaultKind, unknown_execution};
 use crate::{Action, Command, State};
+use deadlocks::DeadlockCheck;
 
 /// How long a waiter may name an unknown task. The entry that opens its batch may be on its way.
 const UNHEARD_GRACE: Duration = Duration::from_secs(5);
@@ -41,7 +46,7 @@ const GIVE_BYTES: usize = 4 * 80;
 
 /// A waiter for an outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Watcher {
+enum Watcher {
     /// A task that cannot start without the outcome.
     Dependant {
         task: TaskId,
@@ -58,17 +63,17 @@ pub(super) enum Watcher {
 /// Everything that waits for outcomes.
 #[derive(Debug, Default)]
 pub(super) struct Graph {
-    pub(super) watchers: BTreeMap<TaskId, BTreeSet<Watcher>>,
+    watchers: BTreeMap<TaskId, BTreeSet<Watcher>>,
     /// Tasks that have started and wait for outcomes.
-    pub(super) blocked: BTreeMap<TaskId, Waits>,
+    blocked: BTreeMap<TaskId, Waits>,
     /// Outcomes that clients get at the end of this step.
-    pub(super) given: BTreeMap<SessionId, Vec<Awaited>>,
+    given: BTreeMap<SessionId, Vec<Awaited>>,
     /// Number of outcomes that each client awaits.
-    pub(super) awaited: BTreeMap<SessionId, usize>,
+    awaited: BTreeMap<SessionId, usize>,
     /// Dependants whose dependencies cannot be met. They are failed at the end of this step.
-    pub(super) hopeless: Vec<(TaskId, Cause)>,
+    hopeless: Vec<(TaskId, Cause)>,
     /// Unknown tasks that were named in this step.
-    pub(super) unheard: Vec<TaskId>,
+    unheard: Vec<TaskId>,
     /// How far each forwarded task has been followed, so that each forward is walked once for all waiters.
     ends: BTreeMap<TaskId, TaskId>,
     deadlock_check: DeadlockCheck,
@@ -112,7 +117,7 @@ impl Graph {
     }
 
     /// The task at which a waiter for `awaited` is registered.
-    pub(super) fn end_of(&self, state: &State, awaited: Awaited) -> TaskId {
+    fn end_of(&self, state: &State, awaited: Awaited) -> TaskId {
         match awaited.follow {
             true => state.follow(self.so_far(awaited.task)).0,
             false => state.same_as(awaited.task),
@@ -120,7 +125,7 @@ impl Graph {
     }
 
     /// The task to wait at, and whether it is unknown. `None` if the waiter can be answered now.
-    pub(super) fn wait_at(
+    fn wait_at(
         &self,
         state: &State,
         owner: Option<&str>,
@@ -140,65 +145,6 @@ impl Graph {
             | Fate::Forwarded(_) => None,
         }
     }
-}
-
-/// What a blocked task waits for.
-#[derive(Debug)]
-pub(super) struct Waits {
-    pub(super) on: Vec<Awaited>,
-    /// Whether the task is part of a cycle and is being told so.
-    pub(super) stuck: bool,
-}
-
-/// The state of one dependency of a task.
-enum DependencyState {
-    Met,
-    Pending,
-    Failed(Cause),
-}
-
-impl Dispatcher {
-    /// Makes the tasks of `range` wait for their unfinished dependencies.
-    pub(super) fn depend(&mut self, state: &State, id: BatchId, range: TaskRange) {
-        let Some(links) = state.batches.get(&id).and_then(Batch::links) else { return };
-        for (index, named) in links.mentions.range(range.start..range.end) {
-            let task = TaskId { batch: id, index: *index };
-            let needs: BTreeSet<&(TaskId, Need)> =
-                named.iter().filter(|(_, need)| need.waits()).collect();
-            let (mut waits, mut hopeless) = (0, None);
-            for (on, need) in needs {
-                match self.check_dependency(state, task, *on, *need) {
-                    DependencyState::Met => {}
-                    DependencyState::Pending => waits += 1,
-                    DependencyState::Failed(cause) => hopeless = Some(cause),
-                }
-            }
-            if waits == 0 && hopeless.is_none() {
-                // The dependencies were met at submission, or this leader does not know since when they are.
-                if self.workers.is_resuming() && named.iter().any(|(_, need)| need.waits()) {
-                    self.note_ready(state, id, *index);
-                }
-                continue;
-            }
-            let Some(active) = self.activate(state, id) else { return };
-            if !active.hold_back(*index, waits) {
-                continue;
-            }
-            match hopeless {
-                Some(cause) => self.fail_dependant(task, cause),
-                None => self.look_for_cycle(state, task),
-            }
-        }
-    }
-
-    /// Fails a dependant at the end of this step, because a dependency cannot be met.
-    pub(super) fn fail_dependant(&mut self, task: TaskId, cause: Cause) {
-        let active = self.active.get_mut(&task.batch).filter(|active| active.waits(task.index));
-        if let Some(active) = active {
-            active.give_up(task.index);
-            self.graph.hopeless.push((task, cause));
-        }
-    }
 
     /// The state of `task`'s dependency on `named`. Registers a watcher if it is pending.
     fn check_dependency(
@@ -210,7 +156,7 @@ impl Dispatcher {
     ) -> DependencyState {
         let (end, fate) = match crate::planted("forwarded_not_followed") {
             true => (named, state.fate(named)),
-            false => self.graph.follow(state, named),
+            false => self.follow(state, named),
         };
         let owner = owner_of(state, task);
         if !may_read(state, owner, named) || end != named && !may_read(state, owner, end) {
@@ -237,9 +183,239 @@ impl Dispatcher {
     }
 
     fn watch(&mut self, end: TaskId, watcher: Watcher, unheard: bool) {
-        self.graph.watchers.entry(end).or_default().insert(watcher);
+        self.watchers.entry(end).or_default().insert(watcher);
         if unheard {
-            self.graph.unheard.push(end);
+            self.unheard.push(end);
+        }
+    }
+
+    /// Handles a client's request for outcomes.
+    pub(super) fn client_awaits(&mut self, state: &State, session: SessionId, of: Vec<Awaited>) {
+        for awaited in of {
+            if self.awaited.get(&session).copied().unwrap_or(0) < AWAITED_MAX {
+                self.answer_client(state, session, awaited);
+            }
+        }
+    }
+
+    /// Removes a client's waits for `of`.
+    pub(super) fn client_unawaits(&mut self, state: &State, session: SessionId, of: &[Awaited]) {
+        for awaited in of {
+            let end = self.end_of(state, *awaited);
+            if let Some(watchers) = self.watchers.get_mut(&end)
+                && watchers.remove(&Watcher::Session(session, *awaited))
+            {
+                if watchers.is_empty() {
+                    self.watchers.remove(&end);
+                }
+                self.count_awaited(session, false);
+            }
+        }
+    }
+
+    /// Removes all waits of a client that is gone or will repeat them.
+    pub(super) fn forget_awaited(&mut self, session: SessionId) {
+        if self.awaited.remove(&session).is_some() {
+            self.unwatch(|by| matches!(by, Watcher::Session(of, _) if *of == session));
+        }
+    }
+
+    /// Removes the waits of a worker that has lost its tasks. Their next attempts repeat the same calls. A stale answer
+    /// could then report a call as unknown while it is being committed.
+    pub(super) fn forget_watches(&mut self, worker: WorkerId) {
+        self.unwatch(|by| matches!(by, Watcher::Worker(of, _) if *of == worker));
+    }
+
+    fn count_awaited(&mut self, session: SessionId, more: bool) {
+        let count = self.awaited.entry(session).or_insert(0);
+        *count = if more { *count + 1 } else { count.saturating_sub(1) };
+        if *count == 0 {
+            self.awaited.remove(&session);
+        }
+    }
+
+    fn answer_client(&mut self, state: &State, session: SessionId, awaited: Awaited) {
+        let owner = state.sessions.get(&session).map(|known| known.owner.as_str());
+        self.advance(state, awaited);
+        if let Some((end, unheard)) = self.wait_at(state, owner, awaited) {
+            let watcher = Watcher::Session(session, awaited);
+            let new = self.watchers.get(&end).is_none_or(|all| !all.contains(&watcher));
+            self.watch(end, watcher, unheard);
+            if new {
+                self.count_awaited(session, true);
+            }
+        } else {
+            self.given.entry(session).or_default().push(awaited);
+        }
+    }
+
+    /// Forgets the waits of tasks that have resumed or left their worker.
+    pub(super) fn unblock(&mut self, batch: BatchId, range: TaskRange) {
+        let at = |index| TaskId { batch, index };
+        let gone = self.blocked.range(at(range.start)..at(range.end));
+        let gone: Vec<TaskId> = gone.map(|(task, _)| *task).collect();
+        gone.iter().for_each(|task| _ = self.blocked.remove(task));
+    }
+
+    /// The outcomes that a task is blocked on, if it is blocked.
+    pub(super) fn is_blocked(&self, task: TaskId) -> Option<&[Awaited]> {
+        self.blocked.get(&task).map(|waits| waits.on.as_slice())
+    }
+
+    pub(super) fn answer_worker(
+        &mut self,
+        workers: &mut Workers,
+        state: &State,
+        worker: WorkerId,
+        awaited: Awaited,
+    ) {
+        self.advance(state, awaited);
+        // A worker runs tasks of many owners. Access was checked when the task began to wait.
+        match self.wait_at(state, None, awaited) {
+            Some((end, unheard)) => self.watch(end, Watcher::Worker(worker, awaited), unheard),
+            None => workers.give(state, worker, awaited),
+        }
+    }
+
+    /// Handles a worker's request to be sent outcomes when they exist.
+    pub(super) fn watch_for(
+        &mut self,
+        workers: &mut Workers,
+        state: &State,
+        worker: WorkerId,
+        owner: &str,
+        all: Vec<Awaited>,
+    ) {
+        // The worker repeats the request until the answer arrives.
+        for of in all {
+            if workers.was_given(worker, of) {
+                continue;
+            }
+            match may_read(state, Some(owner), of.task) {
+                true => self.answer_worker(workers, state, worker, of),
+                false => workers.refuse(worker, Some(owner), of),
+            }
+        }
+    }
+
+    /// Handles a task's poll for an outcome.
+    pub(super) fn look_up(
+        &mut self,
+        workers: &mut Workers,
+        state: &State,
+        worker: WorkerId,
+        owner: &str,
+        of: Awaited,
+    ) {
+        if !may_read(state, Some(owner), of.task) {
+            return workers.refuse(worker, Some(owner), of);
+        }
+        match self.wait_at(state, None, of) {
+            Some(_) => workers.order(worker, Order::NotYet { of }),
+            None => workers.give(state, worker, of),
+        }
+    }
+
+    /// Ends a step: fails hopeless dependants, sets timers for unknown tasks, and answers clients.
+    pub(super) fn settle(
+        &mut self,
+        clients: &mut Clients,
+        records: &mut Records,
+        timers: &mut Timers,
+        now: Instant,
+        state: &State,
+        out: &mut Vec<Action>,
+    ) {
+        for (TaskId { batch, index }, cause) in core::mem::take(&mut self.hopeless) {
+            let range = TaskRange::new(index, index + 1);
+            if let Some(known) = state.batches.get(&batch) {
+                records.not_run(batch, known, range, End::Hopeless, QueuedFor::Slot);
+            }
+            let failed = Failed { cause, worker: None, attempt: None, tries: 0 };
+            out.push(Action::Propose(Command::Fail { batch, range, failed }));
+        }
+        for task in core::mem::take(&mut self.unheard) {
+            timers.set(now + UNHEARD_GRACE, Timer::Unheard(task));
+        }
+        for (session, of) in core::mem::take(&mut self.given) {
+            clients.give(session, of, out);
+        }
+    }
+
+    /// Whether any task has started and waits for outcomes.
+    pub(super) fn has_blocked(&self) -> bool {
+        !self.blocked.is_empty()
+    }
+}
+
+/// What a blocked task waits for.
+#[derive(Debug)]
+struct Waits {
+    on: Vec<Awaited>,
+    /// Whether the task is part of a cycle and is being told so.
+    stuck: bool,
+}
+
+/// The state of one dependency of a task.
+enum DependencyState {
+    Met,
+    Pending,
+    Failed(Cause),
+}
+
+impl Workers {
+    pub(super) fn give(&mut self, state: &State, id: WorkerId, of: Awaited) {
+        let bytes = outcome_bytes(state, of.task) + GIVE_BYTES;
+        self.order_sized(id, give(owner_of(state, of.task), of), bytes);
+        self.note_given(id, of);
+    }
+
+    /// Answers tasks of `owner` that may not read an outcome. The shell fills in a refusal for that owner only.
+    fn refuse(&mut self, id: WorkerId, owner: Option<&str>, of: Awaited) {
+        self.order_sized(id, give(owner, of), GIVE_BYTES);
+    }
+}
+
+impl TaskHandler<'_> {
+    /// Makes the tasks of `range` wait for their unfinished dependencies.
+    pub(super) fn depend(&mut self, state: &State, id: BatchId, range: TaskRange) {
+        let Some(links) = state.batches.get(&id).and_then(Batch::links) else { return };
+        for (index, named) in links.mentions.range(range.start..range.end) {
+            let task = TaskId { batch: id, index: *index };
+            let needs: BTreeSet<&(TaskId, Need)> =
+                named.iter().filter(|(_, need)| need.waits()).collect();
+            let (mut waits, mut hopeless) = (0, None);
+            for (on, need) in needs {
+                match self.graph.check_dependency(state, task, *on, *need) {
+                    DependencyState::Met => {}
+                    DependencyState::Pending => waits += 1,
+                    DependencyState::Failed(cause) => hopeless = Some(cause),
+                }
+            }
+            if waits == 0 && hopeless.is_none() {
+                // The dependencies were met at submission, or this leader does not know since when they are.
+                if self.workers.is_resuming() && named.iter().any(|(_, need)| need.waits()) {
+                    self.note_ready(state, id, *index);
+                }
+                continue;
+            }
+            let Some(active) = self.backlog.activate(self.workers, state, id) else { return };
+            if !active.hold_back(*index, waits) {
+                continue;
+            }
+            match hopeless {
+                Some(cause) => self.fail_dependant(task, cause),
+                None => self.look_for_cycle(state, task),
+            }
+        }
+    }
+
+    /// Fails a dependant at the end of this step, because a dependency cannot be met.
+    pub(super) fn fail_dependant(&mut self, task: TaskId, cause: Cause) {
+        let active = self.backlog.get_mut(&task.batch).filter(|active| active.waits(task.index));
+        if let Some(active) = active {
+            active.give_up(task.index);
+            self.graph.hopeless.push((task, cause));
         }
     }
 
@@ -259,8 +435,8 @@ impl Dispatcher {
                     }
                     Watcher::Worker(worker, awaited) => self.answer_again(state, worker, awaited),
                     Watcher::Session(session, awaited) => {
-                        self.count_awaited(session, false);
-                        self.answer_client(state, session, awaited);
+                        self.graph.count_awaited(session, false);
+                        self.graph.answer_client(state, session, awaited);
                     }
                 }
             }
@@ -270,15 +446,15 @@ impl Dispatcher {
 
     /// Checks a dependant again after one of its dependencies has ended.
     fn recheck_dependant(&mut self, state: &State, task: TaskId, named: TaskId, need: Need) {
-        let waits = self.active.get(&task.batch).is_some_and(|a| a.waits(task.index));
+        let waits = self.backlog.waits(task);
         let unfinished = state.fate(task) == Fate::Unfinished;
         if !waits || !unfinished {
             return;
         }
-        match self.check_dependency(state, task, named, need) {
+        match self.graph.check_dependency(state, task, named, need) {
             DependencyState::Pending => self.look_for_cycle(state, task),
             DependencyState::Met => {
-                let active = self.active.get_mut(&task.batch);
+                let active = self.backlog.get_mut(&task.batch);
                 if active.is_some_and(|active| active.dependency_met(task.index)) {
                     self.note_ready(state, task.batch, task.index);
                     let one = TaskRange::new(task.index, task.index + 1);
@@ -287,24 +463,6 @@ impl Dispatcher {
                 self.apply_delay(state, task.batch, TaskRange::new(task.index, task.index + 1));
             }
             DependencyState::Failed(cause) => self.fail_dependant(task, cause),
-        }
-    }
-
-    /// Ends a step: fails hopeless dependants, sets timers for unknown tasks, and answers clients.
-    pub(super) fn settle_graph(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
-        for (TaskId { batch, index }, cause) in core::mem::take(&mut self.graph.hopeless) {
-            let range = TaskRange::new(index, index + 1);
-            if let Some(known) = state.batches.get(&batch) {
-                self.records.not_run(batch, known, range, End::Hopeless, QueuedFor::Slot);
-            }
-            let failed = Failed { cause, worker: None, attempt: None, tries: 0 };
-            out.push(Action::Propose(Command::Fail { batch, range, failed }));
-        }
-        for task in core::mem::take(&mut self.graph.unheard) {
-            self.timers.set(now + UNHEARD_GRACE, Timer::Unheard(task));
-        }
-        for (session, of) in core::mem::take(&mut self.graph.given) {
-            self.clients.give(session, of, out);
         }
     }
 
@@ -317,72 +475,12 @@ impl Dispatcher {
             match watcher {
                 Watcher::Dependant { task, named, .. } => self.fail_dependant(task, expired(named)),
                 // The shell finds nothing, and says so.
-                Watcher::Worker(worker, awaited) => self.give_worker(state, worker, awaited),
+                Watcher::Worker(worker, awaited) => self.workers.give(state, worker, awaited),
                 Watcher::Session(session, awaited) => {
-                    self.count_awaited(session, false);
+                    self.graph.count_awaited(session, false);
                     self.graph.given.entry(session).or_default().push(awaited);
                 }
             }
-        }
-    }
-
-    /// Handles a client's request for outcomes.
-    pub(super) fn client_awaits(&mut self, state: &State, session: SessionId, of: Vec<Awaited>) {
-        for awaited in of {
-            if self.graph.awaited.get(&session).copied().unwrap_or(0) < AWAITED_MAX {
-                self.answer_client(state, session, awaited);
-            }
-        }
-    }
-
-    /// Removes a client's waits for `of`.
-    pub(super) fn client_unawaits(&mut self, state: &State, session: SessionId, of: &[Awaited]) {
-        for awaited in of {
-            let end = self.graph.end_of(state, *awaited);
-            if let Some(watchers) = self.graph.watchers.get_mut(&end)
-                && watchers.remove(&Watcher::Session(session, *awaited))
-            {
-                if watchers.is_empty() {
-                    self.graph.watchers.remove(&end);
-                }
-                self.count_awaited(session, false);
-            }
-        }
-    }
-
-    /// Removes all waits of a client that is gone or will repeat them.
-    pub(super) fn forget_awaited(&mut self, session: SessionId) {
-        if self.graph.awaited.remove(&session).is_some() {
-            self.graph.unwatch(|by| matches!(by, Watcher::Session(of, _) if *of == session));
-        }
-    }
-
-    /// Removes the waits of a worker that has lost its tasks. Their next attempts repeat the same calls. A stale answer
-    /// could then report a call as unknown while it is being committed.
-    pub(super) fn forget_watches(&mut self, worker: WorkerId) {
-        self.graph.unwatch(|by| matches!(by, Watcher::Worker(of, _) if *of == worker));
-    }
-
-    fn count_awaited(&mut self, session: SessionId, more: bool) {
-        let count = self.graph.awaited.entry(session).or_insert(0);
-        *count = if more { *count + 1 } else { count.saturating_sub(1) };
-        if *count == 0 {
-            self.graph.awaited.remove(&session);
-        }
-    }
-
-    fn answer_client(&mut self, state: &State, session: SessionId, awaited: Awaited) {
-        let owner = state.sessions.get(&session).map(|known| known.owner.as_str());
-        self.graph.advance(state, awaited);
-        if let Some((end, unheard)) = self.graph.wait_at(state, owner, awaited) {
-            let watcher = Watcher::Session(session, awaited);
-            let new = self.graph.watchers.get(&end).is_none_or(|all| !all.contains(&watcher));
-            self.watch(end, watcher, unheard);
-            if new {
-                self.count_awaited(session, true);
-            }
-        } else {
-            self.graph.given.entry(session).or_default().push(awaited);
         }
     }
 
@@ -398,13 +496,13 @@ impl Dispatcher {
         on.retain(|awaited| {
             let may = owner.is_none() || may_read(state, owner, awaited.task);
             if !may {
-                self.refuse(worker, owner, *awaited);
+                self.workers.refuse(worker, owner, *awaited);
             }
             may
         });
         for awaited in &on {
             if !self.workers.was_given(worker, *awaited) {
-                self.answer_worker(state, worker, *awaited);
+                self.graph.answer_worker(self.workers, state, worker, *awaited);
             }
         }
         // Every inventory repeats the wait. Cycles are searched only if the awaited set is new or has changed.
@@ -412,72 +510,8 @@ impl Dispatcher {
         let (new, stuck) = (known.is_none(), known.is_some_and(|known| known.stuck));
         self.graph.blocked.insert(task, Waits { on, stuck });
         if stuck || new && self.stays_stuck(state, task) {
-            self.tell_stuck(state, worker, task);
+            self.graph.tell_stuck(self.workers, state, worker, task);
         }
-    }
-
-    /// Forgets the waits of tasks that have resumed or left their worker.
-    pub(super) fn unblock(&mut self, batch: BatchId, range: TaskRange) {
-        let at = |index| TaskId { batch, index };
-        let gone = self.graph.blocked.range(at(range.start)..at(range.end));
-        let gone: Vec<TaskId> = gone.map(|(task, _)| *task).collect();
-        gone.iter().for_each(|task| _ = self.graph.blocked.remove(task));
-    }
-
-    pub(super) fn answer_worker(&mut self, state: &State, worker: WorkerId, awaited: Awaited) {
-        self.graph.advance(state, awaited);
-        // A worker runs tasks of many owners. Access was checked when the task began to wait.
-        match self.graph.wait_at(state, None, awaited) {
-            Some((end, unheard)) => self.watch(end, Watcher::Worker(worker, awaited), unheard),
-            None => self.give_worker(state, worker, awaited),
-        }
-    }
-
-    /// Handles a worker's request to be sent outcomes when they exist.
-    pub(super) fn watch_for(
-        &mut self,
-        state: &State,
-        worker: WorkerId,
-        owner: &str,
-        all: Vec<Awaited>,
-    ) {
-        // The worker repeats the request until the answer arrives.
-        for of in all {
-            if self.workers.was_given(worker, of) {
-                continue;
-            }
-            match may_read(state, Some(owner), of.task) {
-                true => self.answer_worker(state, worker, of),
-                false => self.refuse(worker, Some(owner), of),
-            }
-        }
-    }
-
-    /// Handles a task's poll for an outcome.
-    pub(super) fn look_up(&mut self, state: &State, worker: WorkerId, owner: &str, of: Awaited) {
-        if !may_read(state, Some(owner), of.task) {
-            return self.refuse(worker, Some(owner), of);
-        }
-        match self.graph.wait_at(state, None, of) {
-            Some(_) => self.workers.order(worker, Order::NotYet { of }),
-            None => self.give_worker(state, worker, of),
-        }
-    }
-
-    pub(super) fn give_worker(&mut self, state: &State, id: WorkerId, of: Awaited) {
-        let bytes = outcome_bytes(state, of.task) + GIVE_BYTES;
-        self.workers.order_sized(id, give(owner_of(state, of.task), of), bytes);
-        self.workers.note_given(id, of);
-    }
-
-    /// Answers tasks of `owner` that may not read an outcome. The shell fills in a refusal for that owner only.
-    fn refuse(&mut self, id: WorkerId, owner: Option<&str>, of: Awaited) {
-        self.workers.order_sized(id, give(owner, of), GIVE_BYTES);
-    }
-
-    /// The outcomes that a task is blocked on, if it is blocked.
-    pub(super) fn is_blocked(&self, task: TaskId) -> Option<&[Awaited]> {
-        self.graph.blocked.get(&task).map(|waits| waits.on.as_slice())
     }
 }
 

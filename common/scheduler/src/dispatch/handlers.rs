@@ -1,10 +1,17 @@
 //! Handlers. A step that involves several parts runs on a handler, which borrows just those parts. So its fields say what
 //! the step can read and change.
 
-use super::Dispatcher;
+use super::attempts::Attempts;
+use super::backlog::Backlog;
 use super::blobs::Blobs;
 use super::clients::Clients;
+use super::graph::Graph;
+use super::single_flight::SingleFlight;
+use super::timers::Timers;
+use super::view::messages::TaskMessages;
+use super::view::record::Records;
 use super::workers::Workers;
+use super::{Config, Dispatcher};
 
 /// Answers those who ask for blobs, and chooses the workers that keep them.
 pub(super) struct BlobHandler<'a> {
@@ -13,9 +20,103 @@ pub(super) struct BlobHandler<'a> {
     pub(super) clients: &'a mut Clients,
 }
 
+/// Moves unassigned tasks between waiting and pending, and keeps the queue up to date.
+///
+/// Dependencies and the cache are handled together, because each may release tasks that the other holds back.
+pub(super) struct TaskHandler<'a> {
+    pub(super) backlog: &'a mut Backlog,
+    pub(super) graph: &'a mut Graph,
+    pub(super) single_flight: &'a mut SingleFlight,
+    pub(super) workers: &'a mut Workers,
+    pub(super) records: &'a mut Records,
+    pub(super) timers: &'a mut Timers,
+    pub(super) attempts: &'a Attempts,
+    pub(super) config: &'a Config,
+}
+
+/// Starts attempts and ends them, and hands their unfinished tasks back to the [`TaskHandler`].
+pub(super) struct AttemptHandler<'a> {
+    pub(super) attempts: &'a mut Attempts,
+    pub(super) blobs: &'a mut Blobs,
+    pub(super) messages: &'a mut TaskMessages,
+    pub(super) backlog: &'a mut Backlog,
+    pub(super) graph: &'a mut Graph,
+    pub(super) single_flight: &'a mut SingleFlight,
+    pub(super) workers: &'a mut Workers,
+    pub(super) records: &'a mut Records,
+    pub(super) timers: &'a mut Timers,
+    pub(super) config: &'a Config,
+}
+
+/// Chooses workers for tasks. Changes nothing.
+pub(super) struct Placer<'a> {
+    pub(super) workers: &'a Workers,
+    pub(super) backlog: &'a Backlog,
+    pub(super) attempts: &'a Attempts,
+    pub(super) blobs: &'a Blobs,
+    pub(super) graph: &'a Graph,
+}
+
+/// Finds out what tasks wait for. Changes nothing.
+pub(super) struct WaitSearch<'a> {
+    pub(super) graph: &'a Graph,
+    pub(super) single_flight: &'a SingleFlight,
+    pub(super) backlog: &'a Backlog,
+    pub(super) attempts: &'a Attempts,
+    pub(super) workers: &'a Workers,
+}
+
 impl Dispatcher {
     pub(super) const fn blob_handler(&mut self) -> BlobHandler<'_> {
         let Self { blobs, workers, clients, .. } = self;
         BlobHandler { blobs, workers, clients }
+    }
+
+    pub(super) const fn task_handler(&mut self) -> TaskHandler<'_> {
+        let Self {
+            backlog, graph, single_flight, workers, records, timers, attempts, config, ..
+        } = self;
+        TaskHandler { backlog, graph, single_flight, workers, records, timers, attempts, config }
+    }
+
+    pub(super) const fn wait_search(&self) -> WaitSearch<'_> {
+        let Self { graph, single_flight, backlog, attempts, workers, .. } = self;
+        WaitSearch { graph, single_flight, backlog, attempts, workers }
+    }
+
+    pub(super) const fn attempt_handler(&mut self) -> AttemptHandler<'_> {
+        AttemptHandler {
+            attempts: &mut self.attempts,
+            blobs: &mut self.blobs,
+            messages: &mut self.diagnostics.messages,
+            backlog: &mut self.backlog,
+            graph: &mut self.graph,
+            single_flight: &mut self.single_flight,
+            workers: &mut self.workers,
+            records: &mut self.records,
+            timers: &mut self.timers,
+            config: &self.config,
+        }
+    }
+
+    pub(super) const fn placer(&self) -> Placer<'_> {
+        let Self { workers, backlog, attempts, blobs, graph, .. } = self;
+        Placer { workers, backlog, attempts, blobs, graph }
+    }
+}
+
+impl TaskHandler<'_> {
+    pub(super) const fn wait_search(&self) -> WaitSearch<'_> {
+        let Self { graph, single_flight, backlog, attempts, workers, .. } = self;
+        WaitSearch { graph, single_flight, backlog, attempts, workers }
+    }
+}
+
+impl AttemptHandler<'_> {
+    pub(super) const fn task_handler(&mut self) -> TaskHandler<'_> {
+        let Self {
+            backlog, graph, single_flight, workers, records, timers, attempts, config, ..
+        } = self;
+        TaskHandler { backlog, graph, single_flight, workers, records, timers, attempts, config }
     }
 }

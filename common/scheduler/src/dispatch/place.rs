@@ -16,11 +16,11 @@
 //! A partial holder without observations, as after a change of leader, is assumed to have half.
 
 pub(super) mod balance;
-pub(super) mod cap;
+
 mod crowds;
 pub(super) mod limits;
 pub(super) mod pump;
-pub(super) mod queue;
+
 pub(super) mod size;
 pub(super) mod threads;
 pub(super) mod unplaceable;
@@ -36,6 +36,7 @@ use allhands_common::time::Instant;
 
 use super::Dispatcher;
 use super::blobs::needs::MappedChunks;
+use super::handlers::Placer;
 use super::workers::Worker;
 use super::workers::classes::{Class, ClassId};
 use crate::State;
@@ -93,8 +94,8 @@ impl Dispatcher {
             return Choice::Give(roomy, ANY);
         }
         let fixed = policy.batch_size;
-        self.activate(state, id);
-        let (choice, looked_to) = self.look(now, state, candidate, fixed);
+        self.backlog.activate(&mut self.workers, state, id);
+        let (choice, looked_to) = self.placer().look(now, state, candidate, fixed);
         if let Some(index) = looked_to {
             self.blobs.needs.set_look_from(id, index);
         }
@@ -103,7 +104,9 @@ impl Dispatcher {
         self.blobs.needs.set_waits_since(id, waits.then_some(since));
         choice
     }
+}
 
+impl Placer<'_> {
     /// Scans the pending tasks. Returns the choice, and the task at which the scan was cut short, if it was.
     fn look(
         &self,
@@ -115,7 +118,7 @@ impl Dispatcher {
         let Candidate { class: class_id, batch: id, roomy, short } = candidate;
         let to_roomy = (Choice::Give(roomy, ANY), None);
         let Some(class) = self.workers.class(class_id) else { return to_roomy };
-        let Some(active) = self.active.get(&id) else { return to_roomy };
+        let Some(active) = self.backlog.get(&id) else { return to_roomy };
         let roomy_is_idle =
             self.workers.get(&roomy).is_some_and(|known| known.is_idle_for(&class.need));
         let since = self.blobs.needs.waits_since(id);
@@ -227,9 +230,7 @@ impl Dispatcher {
                 continue;
             };
             let batch = state.batches.get(&attempt.batch)?;
-            let cost =
-                self.active.get(&attempt.batch).map(|active| active.cost).unwrap_or_default();
-            let task_ns = cost.or(self.learned(state, batch)).task_ns?;
+            let task_ns = self.backlog.cost(state, attempt.batch, batch).task_ns?;
             let all_ns = task_ns.saturating_mul(attempt.open.len().into());
             sum_ns = sum_ns.saturating_add(all_ns.saturating_mul(attempt.need.cpus.into()));
         }
@@ -248,7 +249,7 @@ impl Dispatcher {
         if !self.blobs.needs.has_unlent() {
             return same;
         }
-        let pending = self.active.get(&id).map(|active| &active.pending);
+        let pending = self.backlog.get(&id).map(|active| &active.pending);
         let Some(first) = pending.and_then(|pending| pending.intersection(within).next()) else {
             return same;
         };

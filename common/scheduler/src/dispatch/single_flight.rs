@@ -9,7 +9,6 @@ mod reservations;
 use alloc::collections::btree_map::Entry;
 use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
 use alloc::vec::Vec;
-use core::cmp::Ordering;
 
 use allhands_common::caching::{CacheKey, CacheSelection};
 use allhands_common::id::{BatchId, TaskId};
@@ -17,7 +16,11 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::settings::CacheStep;
 use allhands_common::time::Instant;
 
-use super::{Dispatcher, Timer};
+use super::Timer;
+use super::attempts::Attempts;
+use super::backlog::Backlog;
+use super::handlers::TaskHandler;
+use super::timers::Timers;
 use crate::state::Batch;
 use crate::{Action, State};
 use reservations::Reservations;
@@ -94,9 +97,128 @@ impl SingleFlight {
                 .iter()
                 .all(|(key, computation)| self.keys.get(&computation.by) == Some(key))
     }
+
+    /// Looks up the tasks that a new leader found on workers, so that tasks with the same key wait for them.
+    pub(super) fn look_up_held(&mut self, attempts: &Attempts, state: &State) {
+        let cached = |id: &BatchId| {
+            let batch = state.batches.get(id);
+            batch.is_some_and(|batch| batch.spec.policy.caching.is_some())
+        };
+        for attempt in attempts.all().values().filter(|attempt| cached(&attempt.batch)) {
+            for open in attempt.open.iter() {
+                self.queued_look_ups.push_front((attempt.batch, open));
+            }
+        }
+    }
+
+    /// Sends the queued look-ups to the shell.
+    pub(super) fn ask_cache(&mut self, timers: &mut Timers, now: Instant, out: &mut Vec<Action>) {
+        let mut room = LOOKED_UP_PER_STEP_MAX;
+        while let Some((batch, range)) = self.queued_look_ups.pop_front() {
+            if room == 0 {
+                self.queued_look_ups.push_front((batch, range));
+                return timers.set(now, Timer::Send);
+            }
+            let end = range.end.min(range.start.saturating_add(room));
+            if end < range.end {
+                self.queued_look_ups.push_front((batch, TaskRange::new(end, range.end)));
+            }
+            room -= end - range.start;
+            self.last_look_up += 1;
+            let first = TaskId { batch, index: range.start };
+            self.open_look_ups.insert(first, (self.last_look_up, end));
+            out.push(Action::LookUp { batch, range: TaskRange::new(range.start, end) });
+        }
+    }
+
+    /// Shares the outcomes of tasks that have ended with their waiters.
+    pub(super) fn share_outcomes(
+        &mut self,
+        backlog: &Backlog,
+        id: BatchId,
+        range: TaskRange,
+        out: &mut Vec<Action>,
+    ) {
+        for (of, with) in self.take_computations(backlog, id, range) {
+            out.push(Action::Share { of, with });
+        }
+    }
+
+    /// Drops computations that will have no outcome. Their waiters are looked up again, and the first one computes.
+    pub(super) fn abandon_computations(
+        &mut self,
+        backlog: &Backlog,
+        id: BatchId,
+        range: TaskRange,
+    ) {
+        for (_, waiting) in self.take_computations(backlog, id, range) {
+            self.look_up_again(&waiting);
+        }
+    }
+
+    /// Closes computations to new waiters after the cache was cleared, if their results will not be published.
+    pub(super) fn close_computations(&mut self, state: &State, which: &CacheSelection) {
+        let in_progress = &self.in_progress;
+        let is_stale = |computation: &Computation| {
+            let progress = state.batches.get(&computation.by.batch).and_then(Batch::progress);
+            progress.is_some_and(|progress| computation.by.index < progress.unpublished)
+        };
+        let stale: Vec<CacheKey> = match which {
+            CacheSelection::Call { key, .. } => Vec::from([*key]),
+            _ => {
+                let stale = in_progress.iter().filter(|(_, computation)| is_stale(computation));
+                stale.map(|(key, _)| *key).collect()
+            }
+        };
+        for key in &stale {
+            let computation = self.take(key).filter(|computation| !computation.waiting.is_empty());
+            self.closed
+                .extend(computation.map(|computation| (computation.by, computation.waiting)));
+        }
+    }
+
+    /// Queues another look-up of `tasks`.
+    fn look_up_again(&mut self, tasks: &[TaskId]) {
+        let one = |index| TaskRange::new(index, index + 1);
+        self.queued_look_ups.extend(tasks.iter().map(|task| (task.batch, one(task.index))));
+    }
+
+    /// Removes the computations of these tasks. Returns those that have waiters, with the waiters.
+    fn take_computations(
+        &mut self,
+        backlog: &Backlog,
+        id: BatchId,
+        range: TaskRange,
+    ) -> Vec<(TaskId, Vec<TaskId>)> {
+        if self.keys.is_empty() && self.closed.is_empty() {
+            return Vec::new();
+        }
+        let at = |index| TaskId { batch: id, index };
+        let ended = self.keys.range(at(range.start)..at(range.end));
+        let ended: Vec<(TaskId, CacheKey)> = ended.map(|(task, key)| (*task, *key)).collect();
+        let mut taken = Vec::new();
+        for (by, key) in ended {
+            if !self.open_look_ups.is_empty() {
+                self.recently_ended.insert(key, self.last_look_up);
+            }
+            let computation = self.take(&key);
+            taken.extend(computation.map(|computation| (by, computation.waiting)));
+        }
+        let closed = self.closed.range(at(range.start)..at(range.end));
+        let closed: Vec<TaskId> = closed.map(|(by, _)| *by).collect();
+        for by in closed {
+            taken.extend(self.closed.remove(&by).map(|waiting| (by, waiting)));
+        }
+        // Waiters may have been cancelled in the meantime.
+        for (_, waiting) in &mut taken {
+            waiting.retain(|task| backlog.awaits_cache(*task));
+        }
+        taken.retain(|(_, waiting)| !waiting.is_empty());
+        taken
+    }
 }
 
-impl Dispatcher {
+impl TaskHandler<'_> {
     /// Makes new tasks wait for a cache look-up if their batch reads the cache. Returns whether it does.
     pub(super) fn ask_first(&mut self, state: &State, id: BatchId, range: TaskRange) -> bool {
         // A batch that was stopped before this leader saw it is not tracked.
@@ -110,7 +232,7 @@ impl Dispatcher {
         if !state.batches.get(&id).is_some_and(caching) || crate::planted("cache_not_asked") {
             return false;
         }
-        let Some(active) = self.activate(state, id) else { return false };
+        let Some(active) = self.backlog.activate(self.workers, state, id) else { return false };
         let waiting: Vec<TaskRange> = active.pending.intersection(range).collect();
         for part in &waiting {
             active.pending.remove(*part);
@@ -118,44 +240,6 @@ impl Dispatcher {
         }
         self.single_flight.queued_look_ups.extend(waiting.into_iter().map(|part| (id, part)));
         true
-    }
-
-    /// Looks up the tasks that a new leader found on workers, so that tasks with the same key wait for them.
-    pub(super) fn look_up_held(&mut self, state: &State) {
-        let cached = |id: &BatchId| {
-            let batch = state.batches.get(id);
-            batch.is_some_and(|batch| batch.spec.policy.caching.is_some())
-        };
-        for attempt in self.attempts.values().filter(|attempt| cached(&attempt.batch)) {
-            for open in attempt.open.iter() {
-                self.single_flight.queued_look_ups.push_front((attempt.batch, open));
-            }
-        }
-    }
-
-    /// Sends the queued look-ups to the shell. A new leader first waits until it knows what is running.
-    pub(super) fn ask_cache(&mut self, now: Instant, out: &mut Vec<Action>) {
-        if self.workers.is_resuming() {
-            return;
-        }
-        let mut room = LOOKED_UP_PER_STEP_MAX;
-        while let Some((batch, range)) = self.single_flight.queued_look_ups.pop_front() {
-            if room == 0 {
-                self.single_flight.queued_look_ups.push_front((batch, range));
-                return self.timers.set(now, Timer::Send);
-            }
-            let end = range.end.min(range.start.saturating_add(room));
-            if end < range.end {
-                self.single_flight
-                    .queued_look_ups
-                    .push_front((batch, TaskRange::new(end, range.end)));
-            }
-            room -= end - range.start;
-            self.single_flight.last_look_up += 1;
-            let first = TaskId { batch, index: range.start };
-            self.single_flight.open_look_ups.insert(first, (self.single_flight.last_look_up, end));
-            out.push(Action::LookUp { batch, range: TaskRange::new(range.start, end) });
-        }
     }
 
     /// Handles the answer to a look-up. Tasks in `found` end with the cached result. The others are computed, unless their
@@ -194,7 +278,7 @@ impl Dispatcher {
         let Some(batch) = state.batches.get(&id).filter(|batch| batch.stopped().is_none()) else {
             return Vec::new();
         };
-        let Some(active) = self.active.get_mut(&id) else { return Vec::new() };
+        let Some(active) = self.backlog.get_mut(&id) else { return Vec::new() };
         let (step, mut steps) = (batch.spec.cache_step(), Vec::new());
         // A delayed task must not make other tasks wait.
         let is_shared = batch.spec.policy.delay_ms.is_none();
@@ -255,9 +339,9 @@ impl Dispatcher {
         }
         self.requeue(state, id);
         for (by, foreign_waiter) in foreign_waiters {
-            if self.is_held_up(state, by, foreign_waiter) {
+            if self.backlog.is_held_up(state, by, foreign_waiter) {
                 self.hand_over(state, by, foreign_waiter);
-            } else if self.graph.blocked.contains_key(&by) {
+            } else if self.graph.is_blocked(by).is_some() {
                 // The computing task may be blocked on this waiter, directly or not.
                 self.stays_stuck(state, foreign_waiter);
             }
@@ -276,11 +360,7 @@ impl Dispatcher {
 
     /// Makes a task pending, if it still waits for the cache.
     fn send_to_workers(&mut self, state: &State, task: TaskId) {
-        if self
-            .active
-            .get(&task.batch)
-            .is_some_and(|active| active.awaiting_cache.contains(task.index))
-        {
+        if self.backlog.awaits_cache(task) {
             self.let_compute(state, task.batch, TaskRange::new(task.index, task.index + 1));
             self.requeue(state, task.batch);
         }
@@ -288,7 +368,7 @@ impl Dispatcher {
 
     /// Makes tasks pending that waited for the cache or for a computation. Their queue timeout starts now.
     fn let_compute(&mut self, state: &State, id: BatchId, range: TaskRange) {
-        let Some(active) = self.active.get_mut(&id) else { return };
+        let Some(active) = self.backlog.get_mut(&id) else { return };
         active.awaiting_cache.remove(range);
         active.pending.insert(range);
         self.depend(state, id, range);
@@ -297,25 +377,6 @@ impl Dispatcher {
         if known.is_some_and(|known| known.spec.policy.queue_timeout_ms.is_some()) {
             (range.start..range.end).for_each(|index| self.note_ready(state, id, index));
         }
-    }
-
-    /// Whether `task` is unstarted and will not start before `other`. It may wait for dependencies, its batch may be paused,
-    /// or it may come later by priority and position in its batch.
-    fn is_held_up(&self, state: &State, task: TaskId, other: TaskId) -> bool {
-        let Some(active) = self.active.get(&task.batch) else { return false };
-        let priority = |task: TaskId| Some(state.batches.get(&task.batch)?.spec.policy.priority);
-        let before = |task: TaskId| {
-            let pending =
-                self.active.get(&task.batch).and_then(|active| active.pending.iter().next());
-            pending.map_or(0, |next| task.index.saturating_sub(next.start))
-        };
-        let later = || match priority(task).cmp(&priority(other)) {
-            Ordering::Less => true,
-            Ordering::Equal => before(task) > before(other),
-            Ordering::Greater => false,
-        };
-        let is_pending = active.pending.contains(task.index);
-        active.waits(task.index) || is_pending && (active.position.is_none() || later())
     }
 
     /// Swaps the roles of the computing task `by` and its waiter `to`.
@@ -338,7 +399,7 @@ impl Dispatcher {
         waiters.remove(&to);
         waiters.insert(by, key);
         let one = |task: TaskId| TaskRange::new(task.index, task.index + 1);
-        if let Some(active) = self.active.get_mut(&by.batch) {
+        if let Some(active) = self.backlog.get_mut(&by.batch) {
             active.pending.remove(one(by));
             active.wait_no_more(one(by));
             active.awaiting_cache.insert(one(by));
@@ -350,22 +411,20 @@ impl Dispatcher {
 
     /// Hands the unstarted computations of a paused batch over to waiters from other batches.
     pub(super) fn hand_over_stuck(&mut self, state: &State, id: BatchId) {
-        let Some(active) = self.active.get(&id).filter(|active| !active.pending.is_empty()) else {
+        let Some(active) = self.backlog.get(&id).filter(|active| !active.pending.is_empty()) else {
             return;
         };
         let at = |index| TaskId { batch: id, index };
-        let is_asked = |task: &TaskId| {
-            self.active
-                .get(&task.batch)
-                .is_some_and(|active| active.awaiting_cache.contains(task.index))
-        };
+
         let theirs = self.single_flight.with_foreign_waiters.range(at(0)..=at(u32::MAX));
         let theirs = theirs.filter(|by| active.pending.contains(by.index));
         let stuck = theirs.filter_map(|by| {
             let computation =
                 self.single_flight.in_progress.get(self.single_flight.keys.get(by)?)?;
-            let foreign_waiter =
-                computation.waiting.iter().find(|task| task.batch != id && is_asked(task))?;
+            let foreign_waiter = computation
+                .waiting
+                .iter()
+                .find(|task| task.batch != id && self.backlog.awaits_cache(**task))?;
             Some((*by, *foreign_waiter))
         });
         let stuck: Vec<(TaskId, TaskId)> = stuck.collect();
@@ -374,91 +433,13 @@ impl Dispatcher {
             .for_each(|(by, foreign_waiter)| self.hand_over(state, by, foreign_waiter));
     }
 
-    /// Shares the outcomes of tasks that have ended with their waiters.
-    pub(super) fn share_outcomes(&mut self, id: BatchId, range: TaskRange, out: &mut Vec<Action>) {
-        for (of, with) in self.take_computations(id, range) {
-            out.push(Action::Share { of, with });
-        }
-    }
-
-    /// Drops computations that will have no outcome. Their waiters are looked up again, and the first one computes.
-    pub(super) fn abandon_computations(&mut self, id: BatchId, range: TaskRange) {
-        for (_, waiting) in self.take_computations(id, range) {
-            self.look_up_again(&waiting);
-        }
-    }
-
     /// Handles waiters with which an outcome could not be shared. If the reason was specific to the computing task
     /// (`its_own`), the first waiter takes over. Otherwise such outcomes are never shared, and all waiters compute.
     pub(super) fn not_shared(&mut self, state: &State, tasks: &[TaskId], its_own: bool) {
         if its_own {
-            return self.look_up_again(tasks);
+            return self.single_flight.look_up_again(tasks);
         }
         tasks.iter().for_each(|task| self.send_to_workers(state, *task));
-    }
-
-    /// Closes computations to new waiters after the cache was cleared, if their results will not be published.
-    pub(super) fn close_computations(&mut self, state: &State, which: &CacheSelection) {
-        let in_progress = &self.single_flight.in_progress;
-        let is_stale = |computation: &Computation| {
-            let progress = state.batches.get(&computation.by.batch).and_then(Batch::progress);
-            progress.is_some_and(|progress| computation.by.index < progress.unpublished)
-        };
-        let stale: Vec<CacheKey> = match which {
-            CacheSelection::Call { key, .. } => Vec::from([*key]),
-            _ => {
-                let stale = in_progress.iter().filter(|(_, computation)| is_stale(computation));
-                stale.map(|(key, _)| *key).collect()
-            }
-        };
-        for key in &stale {
-            let computation =
-                self.single_flight.take(key).filter(|computation| !computation.waiting.is_empty());
-            self.single_flight
-                .closed
-                .extend(computation.map(|computation| (computation.by, computation.waiting)));
-        }
-    }
-
-    /// Queues another look-up of `tasks`.
-    fn look_up_again(&mut self, tasks: &[TaskId]) {
-        let one = |index| TaskRange::new(index, index + 1);
-        self.single_flight
-            .queued_look_ups
-            .extend(tasks.iter().map(|task| (task.batch, one(task.index))));
-    }
-
-    /// Removes the computations of these tasks. Returns those that have waiters, with the waiters.
-    fn take_computations(&mut self, id: BatchId, range: TaskRange) -> Vec<(TaskId, Vec<TaskId>)> {
-        if self.single_flight.keys.is_empty() && self.single_flight.closed.is_empty() {
-            return Vec::new();
-        }
-        let at = |index| TaskId { batch: id, index };
-        let ended = self.single_flight.keys.range(at(range.start)..at(range.end));
-        let ended: Vec<(TaskId, CacheKey)> = ended.map(|(task, key)| (*task, *key)).collect();
-        let mut taken = Vec::new();
-        for (by, key) in ended {
-            if !self.single_flight.open_look_ups.is_empty() {
-                self.single_flight.recently_ended.insert(key, self.single_flight.last_look_up);
-            }
-            let computation = self.single_flight.take(&key);
-            taken.extend(computation.map(|computation| (by, computation.waiting)));
-        }
-        let closed = self.single_flight.closed.range(at(range.start)..at(range.end));
-        let closed: Vec<TaskId> = closed.map(|(by, _)| *by).collect();
-        for by in closed {
-            taken.extend(self.single_flight.closed.remove(&by).map(|waiting| (by, waiting)));
-        }
-        // Waiters may have been cancelled in the meantime.
-        for (_, waiting) in &mut taken {
-            waiting.retain(|task| {
-                self.active
-                    .get(&task.batch)
-                    .is_some_and(|active| active.awaiting_cache.contains(task.index))
-            });
-        }
-        taken.retain(|(_, waiting)| !waiting.is_empty());
-        taken
     }
 }
 

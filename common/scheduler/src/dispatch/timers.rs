@@ -144,13 +144,15 @@ impl Dispatcher {
                 Timer::Session(session) => {
                     self.clients.check_lease(&mut self.timers, at, now, state, session, out)
                 }
-                Timer::Batch(batch) => self.check_batch(now, state, batch, out),
+                Timer::Batch(batch) => self.attempt_handler().check_batch(now, state, batch, out),
                 Timer::Job(job) => self.timers.check_job(now, state, job, out),
-                Timer::Class(class) => self.check_class(now, state, class, out),
+                Timer::Class(class) => self.task_handler().check_class(now, state, class, out),
                 Timer::Balance => self.balance(now, state),
                 Timer::Deadlock => self.look_for_deadlock(now, state, out),
-                Timer::Unheard(task) => self.check_unheard(state, task),
-                Timer::Reservations => self.check_reservations(now, state),
+                Timer::Unheard(task) => self.task_handler().check_unheard(state, task),
+                Timer::Reservations => {
+                    self.single_flight.check_reservations(&mut self.timers, now, state)
+                }
                 Timer::Orders(id) => self.workers.orders_due(id),
                 Timer::Send => {}
             }

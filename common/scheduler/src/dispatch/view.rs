@@ -70,7 +70,7 @@ impl Dispatcher {
             .filter(|batch| batch.stopped().is_none())
             .map(|batch| u64::from(batch.tasks - batch.ended()))
             .sum();
-        let running: u64 = self.attempts.values().map(|a| u64::from(a.open.len())).sum();
+        let running: u64 = self.attempts.all().values().map(|a| u64::from(a.open.len())).sum();
         Status {
             term: self.config.term,
             leader: self.config.leader,
@@ -137,7 +137,7 @@ impl Dispatcher {
 
     /// Tasks of a batch that are with a worker.
     fn running(&self, id: BatchId) -> u32 {
-        let theirs = self.active.get(&id).into_iter().flat_map(|active| &active.attempts);
+        let theirs = self.backlog.get(&id).into_iter().flat_map(|active| &active.attempts);
         let held = theirs.filter_map(|attempt| self.attempts.get(attempt));
         held.map(|attempt| attempt.open.len()).sum()
     }

@@ -1,13 +1,9 @@
 //! Workers: registration, capacity and load, outgoing orders, and the detection of silence. `losses` handles lost workers.
 
-pub(super) mod call_off;
 mod check;
 pub(super) mod classes;
 pub(super) mod losses;
 mod orders;
-pub(super) mod outcomes;
-pub(super) mod reconcile;
-pub(super) mod report;
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -24,7 +20,7 @@ use allhands_common::time::Instant;
 use allhands_common::wire::worker::{FromWorker, Order, Registration};
 use smallvec::SmallVec;
 
-use super::attempt::{Hold, UNSENT};
+use super::attempts::call_off;
 use super::clients::refusal;
 use super::timers::Silence;
 use super::{Dispatcher, Timer};
@@ -433,8 +429,8 @@ impl Dispatcher {
                 if self.workers.get(&id).is_some_and(|worker| worker.given_up) {
                     self.take_back(now, state, id, &held, out);
                 }
-                self.reconcile(state, id, processed, &held, out);
-                self.stop_all_called_off(now, state, id);
+                self.attempt_handler().reconcile(state, id, processed, &held, out);
+                self.attempt_handler().stop_all_called_off(now, state, id);
                 self.workers.forget_refusals(now, id);
                 if lags {
                     // The last message may have been lost. An empty one reveals the gap.
@@ -444,12 +440,16 @@ impl Dispatcher {
             FromWorker::Report { processed, ended } => {
                 self.workers.forget_given(id, processed);
                 for one in ended {
-                    self.report(now, state, id, one, out);
+                    self.attempt_handler().report(now, state, id, one, out);
                     self.blobs.tell_missed(&mut self.clients, out);
                 }
             }
-            FromWorker::Watch { owner, of } => self.watch_for(state, id, &owner, of),
-            FromWorker::Look { owner, of } => self.look_up(state, id, &owner, of),
+            FromWorker::Watch { owner, of } => {
+                self.graph.watch_for(&mut self.workers, state, id, &owner, of)
+            }
+            FromWorker::Look { owner, of } => {
+                self.graph.look_up(&mut self.workers, state, id, &owner, of)
+            }
             FromWorker::Cancel { owner, batch, tasks } => {
                 call_off::cancel_tasks(state, &owner, batch, tasks, out);
             }
@@ -474,7 +474,9 @@ impl Dispatcher {
             }
             FromWorker::CannotKeep { blob, why } => self.blob_handler().cannot_keep(id, blob, why),
             FromWorker::Said(notes) => self.handle_notes(now, state, id, notes, out),
-            FromWorker::Observed(attempt, what) => self.note_observation(id, attempt, what),
+            FromWorker::Observed(attempt, what) => {
+                self.records.note_observation(&self.attempts, id, attempt, what)
+            }
             FromWorker::Draining => {
                 self.workers.change(id, |worker| worker.draining = true);
                 self.blob_handler().keepers_changed(id);
@@ -510,22 +512,9 @@ impl Dispatcher {
         self.timers.set(now + self.config.worker_lost, Timer::Worker(id));
         out.push(Action::Welcome { worker: id });
         self.blob_handler().register_store(state, id, *new.store_info, out);
-        // Whatever was sent in an earlier registration counts as sent in message 0 of this one.
-        let attempts: Vec<AttemptId> = self
-            .workers
-            .get(&id)
-            .into_iter()
-            .flat_map(|known| known.attempts.iter().copied())
-            .collect();
-        for attempt in attempts {
-            let sent = self.attempts.get_mut(&attempt).filter(|attempt| attempt.sent != UNSENT);
-            if let Some(attempt) = sent {
-                attempt.sent = 0;
-                attempt.retract_sent = None;
-            }
-        }
-        self.adopt(now, state, id, &new.held);
-        self.reconcile(state, id, 0, &new.held, out);
+        self.workers.get(&id).into_iter().for_each(|known| self.attempts.registered(known));
+        self.attempt_handler().adopt(now, state, id, &new.held);
+        self.attempt_handler().reconcile(state, id, 0, &new.held, out);
         if let Some(awaited) = &mut self.workers.awaited {
             awaited.remove(&id);
             if awaited.is_empty() {
@@ -563,38 +552,15 @@ impl Dispatcher {
         }
     }
 
-    /// Updates what an attempt holds on its worker. It holds slots while some open task is not blocked, and its other
-    /// resources while any task is open.
-    pub(super) fn occupy(&mut self, state: &State, id: AttemptId) {
-        let Some(attempt) = self.attempts.get_mut(&id) else { return };
-        let hold = match attempt.due() {
-            Hold::AllButSlots if crate::planted("blocked_keeps_its_slot") => Hold::All,
-            hold => hold,
-        };
-        if attempt.hold == hold {
-            return;
-        }
-        let (did, before) = (attempt.occupies(), attempt.held());
-        attempt.hold = hold;
-        let (does, after) = (attempt.occupies(), attempt.held());
-        let (batch, job, worker) = (attempt.batch, attempt.job, attempt.worker);
-        let long = i32::from(!attempt.short) * (i32::from(does) - i32::from(did));
-        self.workers.rehold(worker, &before, &after, long);
-        if did != does {
-            self.queues.count(job, does);
-            self.count_range(state, batch, does);
-        }
-    }
-
     /// Ends a new leader's wait for the roster. Tasks that no worker brought are assigned again.
     pub(super) fn finish_resume(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
         if self.workers.awaited.take().is_none() {
             return;
         }
         self.blob_handler().plan_under_replicated();
-        self.fail_abandoned(state, out);
-        self.supersede_all(now, state, out);
-        self.look_up_held(state);
+        self.attempt_handler().fail_abandoned(state, out);
+        self.attempt_handler().supersede_all(now, state, out);
+        self.single_flight.look_up_held(&self.attempts, state);
     }
 
     /// Handles a worker's addition to the roster, or its removal.

@@ -8,7 +8,7 @@
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::policy::{Policy, Prefer};
 
-use crate::dispatch::batches::ActiveBatch;
+use crate::dispatch::backlog::ActiveBatch;
 use crate::dispatch::place::size::Cost;
 use crate::state::Batch;
 

@@ -5,27 +5,41 @@ use alloc::format;
 
 use allhands_common::id::{SessionId, TaskId};
 
+use super::{Graph, Watcher};
 use crate::State;
-use crate::dispatch::Dispatcher;
+use crate::dispatch::attempts::Attempts;
+use crate::dispatch::backlog::Backlog;
 use crate::dispatch::check::{Violation, broken};
-use crate::dispatch::graph::Watcher;
+use crate::dispatch::clients::Clients;
+use crate::dispatch::workers::Workers;
 use crate::state::Fate;
 
-impl Dispatcher {
-    pub(in crate::dispatch) fn check_graph(&self, state: &State) -> Result<(), Violation> {
-        let graph = &self.graph;
-        if !graph.hopeless.is_empty() || !graph.unheard.is_empty() || !graph.given.is_empty() {
-            return broken("a step works off what it has found of the graph", format!("{graph:?}"));
+impl Graph {
+    pub(in crate::dispatch) fn check(
+        &self,
+        backlog: &Backlog,
+        attempts: &Attempts,
+        clients: &Clients,
+        workers: &Workers,
+        state: &State,
+    ) -> Result<(), Violation> {
+        if !self.hopeless.is_empty() || !self.unheard.is_empty() || !self.given.is_empty() {
+            return broken("a step works off what it has found of the graph", format!("{self:?}"));
         }
-        self.check_watchers(state)?;
-        self.check_blocked(state)
+        self.check_watchers(backlog, clients, state)?;
+        self.check_blocked(attempts, workers, state)
     }
 
     /// Checks that only unfinished tasks are watched, and that the counts of waits are right.
-    fn check_watchers(&self, state: &State) -> Result<(), Violation> {
+    fn check_watchers(
+        &self,
+        backlog: &Backlog,
+        clients: &Clients,
+        state: &State,
+    ) -> Result<(), Violation> {
         let mut edges: BTreeMap<TaskId, u32> = BTreeMap::new();
         let mut awaited: BTreeMap<SessionId, usize> = BTreeMap::new();
-        for (end, watchers) in &self.graph.watchers {
+        for (end, watchers) in &self.watchers {
             let fate = state.fate(*end);
             if watchers.is_empty() || fate.is_final() {
                 let what = format!("{end}, {fate:?}: {watchers:?}");
@@ -39,14 +53,14 @@ impl Dispatcher {
                 }
             }
         }
-        if awaited != self.graph.awaited {
-            let what = format!("{awaited:?}, books say {:?}", self.graph.awaited);
+        if awaited != self.awaited {
+            let what = format!("{awaited:?}, books say {:?}", self.awaited);
             return broken("what clients await is counted", what);
         }
-        if let Some(session) = awaited.keys().find(|session| !self.clients.knows(session)) {
+        if let Some(session) = awaited.keys().find(|session| !clients.knows(session)) {
             return broken("only clients that are known await", format!("{session}"));
         }
-        for (id, active) in &self.active {
+        for (id, active) in backlog.iter() {
             for (index, others) in active.waiting() {
                 let task = TaskId { batch: *id, index };
                 let there = edges.get(&task).copied().unwrap_or(0);
@@ -60,22 +74,27 @@ impl Dispatcher {
     }
 
     /// Checks that each blocked task belongs to an attempt and will be answered.
-    fn check_blocked(&self, state: &State) -> Result<(), Violation> {
+    fn check_blocked(
+        &self,
+        attempts: &Attempts,
+        workers: &Workers,
+        state: &State,
+    ) -> Result<(), Violation> {
         let mut blocked = BTreeSet::new();
-        for attempt in self.attempts.values() {
+        for attempt in attempts.all().values() {
             for index in attempt.blocked.iter().flat_map(|range| range.start..range.end) {
                 let task = TaskId { batch: attempt.batch, index };
                 blocked.insert(task);
-                let Some(waits) = self.graph.blocked.get(&task) else {
+                let Some(waits) = self.blocked.get(&task) else {
                     return broken("it is known for what a blocked task waits", format!("{task}"));
                 };
                 let unseen = waits.on.iter().filter(|_| !waits.stuck).find(|awaited| {
-                    let end = self.graph.end_of(state, **awaited);
+                    let end = self.end_of(state, **awaited);
                     let watcher = Watcher::Worker(attempt.worker, **awaited);
-                    let watched = self.graph.watchers.get(&end);
+                    let watched = self.watchers.get(&end);
                     state.fate(end) == Fate::Unfinished
                         && !watched.is_some_and(|all| all.contains(&watcher))
-                        && !self.workers.was_given(attempt.worker, **awaited)
+                        && !workers.was_given(attempt.worker, **awaited)
                 });
                 if let Some(awaited) = unseen {
                     let what = format!("{task} waits for {awaited:?}");
@@ -83,7 +102,7 @@ impl Dispatcher {
                 }
             }
         }
-        match self.graph.blocked.keys().find(|task| !blocked.contains(task)) {
+        match self.blocked.keys().find(|task| !blocked.contains(task)) {
             Some(task) => broken("a blocked task is with an attempt", format!("{task}")),
             None => Ok(()),
         }

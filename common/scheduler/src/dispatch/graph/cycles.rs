@@ -13,9 +13,10 @@ use allhands_common::id::{BatchId, TaskId, WorkerId};
 use allhands_common::limit::BLOCKED_ON_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
 
+use super::{Graph, Waits};
 use crate::State;
-use crate::dispatch::Dispatcher;
-use crate::dispatch::graph::Waits;
+use crate::dispatch::handlers::{TaskHandler, WaitSearch};
+use crate::dispatch::workers::Workers;
 use crate::state::{Batch, Fate};
 
 /// Maximum number of tasks that one search visits. Longer cycles are not found.
@@ -24,76 +25,26 @@ const CYCLE_TASKS_MAX: usize = 1 << 16;
 /// Maximum number of tasks of one batch that a search visits. A search runs whenever a stretch ends.
 const STRETCH_TASKS_MAX: usize = 1 << 10;
 
-impl Dispatcher {
-    /// Fails a dependant if its new wait closes a cycle. A task without watchers cannot be part of one.
-    pub(in crate::dispatch) fn look_for_cycle(&mut self, state: &State, task: TaskId) {
-        if self.graph.watchers.contains_key(&task) && self.stays_stuck(state, task) {
-            let message = format!("execution {task} depends on itself, by way of its arguments");
-            self.fail_dependant(task, Cause::Cycle { message });
-        }
-    }
-
-    /// Answers blocked tasks whose awaited task has ended or was forwarded. A forward may close a cycle.
-    pub(in crate::dispatch) fn answer_again(
-        &mut self,
-        state: &State,
-        worker: WorkerId,
-        awaited: Awaited,
-    ) {
-        self.answer_worker(state, worker, awaited);
-        let Some((end, _)) = self.graph.wait_at(state, None, awaited) else { return };
-        if !self.stays_stuck(state, end) {
-            return;
-        }
-        let theirs = self.graph.blocked.iter().filter(|(_, known)| known.on.contains(&awaited));
-        let tasks: Vec<TaskId> = theirs.map(|(task, _)| *task).collect();
-        for task in tasks {
-            if self.holds(worker, task) && self.stays_stuck(state, task) {
-                self.tell_stuck(state, worker, task);
-            }
-        }
-    }
-
-    /// Whether a task is blocked on this worker.
-    fn holds(&self, worker: WorkerId, task: TaskId) -> bool {
-        let attempts = self.active.get(&task.batch).into_iter().flat_map(|active| &active.attempts);
-        let mut known = attempts.filter_map(|id| self.attempts.get(id));
-        known.any(|attempt| attempt.worker == worker && attempt.blocked.contains(task.index))
-    }
-
+impl Graph {
     /// Answers all waits of a blocked task that is part of a cycle. It gets that error instead of the outcomes.
     pub(in crate::dispatch) fn tell_stuck(
         &mut self,
+        workers: &mut Workers,
         state: &State,
         worker: WorkerId,
         task: TaskId,
     ) {
-        let Some(known) = self.graph.blocked.get_mut(&task) else { return };
+        let Some(known) = self.blocked.get_mut(&task) else { return };
         known.stuck = true;
         for awaited in known.on.clone() {
-            if !self.workers.was_given(worker, awaited) {
-                self.give_worker(state, worker, awaited);
+            if !workers.was_given(worker, awaited) {
+                workers.give(state, worker, awaited);
             }
         }
     }
+}
 
-    /// Whether `task` can never continue because its waits lead into a cycle. First tries to break the cycle by having
-    /// waiters of a shared computation compute the result themselves.
-    pub(in crate::dispatch) fn stays_stuck(&mut self, state: &State, task: TaskId) -> bool {
-        loop {
-            let left = self.unmet_waits(state, alloc::vec![task], &|_| false);
-            if left.get(&task).is_none_or(|left| *left == 0) || crate::planted("circle_not_found") {
-                return false;
-            }
-            let mut stuck = left.iter().filter(|(_, left)| **left > 0).map(|(one, _)| *one);
-            let Some(shares) = stuck.find(|one| self.single_flight.awaited_by(*one).is_some())
-            else {
-                return true;
-            };
-            self.compute_itself(state, shares);
-        }
-    }
-
+impl WaitSearch<'_> {
     /// For `tasks` and all that they transitively wait for, the number of required waits that can never end.
     ///
     /// Running and finished tasks are free. A dependant is free if all its dependencies are, and a blocked task if any
@@ -147,7 +98,7 @@ impl Dispatcher {
     ) -> (Vec<TaskId>, usize) {
         let Some(batch) = state.batches.get(&id) else { return (Vec::new(), 0) };
         let all = batch.unfinished(TaskRange::new(0, batch.tasks));
-        let left = match self.active.get(&id) {
+        let left = match self.backlog.get(&id) {
             _ if !has_no_room => all,
             Some(active) => all.iter().flat_map(|part| active.pending.gaps(part)).collect(),
             // No task was ever assigned.
@@ -156,7 +107,7 @@ impl Dispatcher {
         let left = left.iter().flat_map(|range| range.start..range.end);
         let mut all = Vec::new();
         for task in left.map(|index| TaskId { batch: id, index }) {
-            let depends = self.active.get(&id).is_some_and(|active| active.waits(task.index));
+            let depends = self.backlog.waits(task);
             let waits = depends || self.graph.blocked.contains_key(&task);
             if !waits || all.len() >= STRETCH_TASKS_MAX {
                 return (Vec::new(), 0);
@@ -164,18 +115,6 @@ impl Dispatcher {
             all.push(task);
         }
         (all, 1)
-    }
-
-    /// Whether a task waits only for a worker. For a stretch, whether any task of the batch does.
-    pub(in crate::dispatch) fn is_pending(&self, state: &State, task: TaskId) -> bool {
-        let Some(batch) = state.batches.get(&task.batch) else { return false };
-        match (self.active.get(&task.batch), task.stretch()) {
-            (Some(active), Some(_)) => !active.pending.is_empty(),
-            (Some(active), None) => active.pending.contains(task.index),
-            // No task was ever assigned.
-            (None, Some(_)) => !batch.over(),
-            (None, None) => task.index < batch.tasks && !batch.has_ended(task.index),
-        }
     }
 
     /// The tasks that a task waits for, and how many of them must end for it to continue.
@@ -205,7 +144,7 @@ impl Dispatcher {
                     }
                     (on.iter().map(|of| self.graph.end_of(state, *of)).collect(), 1)
                 }
-                None if self.active.get(&task.batch).is_some_and(|a| a.waits(task.index)) => {
+                None if self.backlog.waits(task) => {
                     let links = state.batches.get(&task.batch).and_then(Batch::links);
                     let named = links.and_then(|links| links.mentions.get(&task.index));
                     let waits = named.into_iter().flatten().filter(|(_, need)| need.waits());
@@ -217,10 +156,58 @@ impl Dispatcher {
                     // Another task with the same key computes its result.
                     Some(by) => (alloc::vec![by], 1),
                     None if !has_no_room(task.batch) => (Vec::new(), 0),
-                    None => (Vec::new(), usize::from(self.is_pending(state, task))),
+                    None => (Vec::new(), usize::from(self.backlog.is_pending(state, task))),
                 },
             },
             Fate::Unknown | Fate::Value | Fate::Fault(_) | Fate::Stopped(_) => (Vec::new(), 0),
+        }
+    }
+}
+
+impl TaskHandler<'_> {
+    /// Fails a dependant if its new wait closes a cycle. A task without watchers cannot be part of one.
+    pub(in crate::dispatch) fn look_for_cycle(&mut self, state: &State, task: TaskId) {
+        if self.graph.watchers.contains_key(&task) && self.stays_stuck(state, task) {
+            let message = format!("execution {task} depends on itself, by way of its arguments");
+            self.fail_dependant(task, Cause::Cycle { message });
+        }
+    }
+
+    /// Answers blocked tasks whose awaited task has ended or was forwarded. A forward may close a cycle.
+    pub(in crate::dispatch) fn answer_again(
+        &mut self,
+        state: &State,
+        worker: WorkerId,
+        awaited: Awaited,
+    ) {
+        self.graph.answer_worker(self.workers, state, worker, awaited);
+        let Some((end, _)) = self.graph.wait_at(state, None, awaited) else { return };
+        if !self.stays_stuck(state, end) {
+            return;
+        }
+        let theirs = self.graph.blocked.iter().filter(|(_, known)| known.on.contains(&awaited));
+        let tasks: Vec<TaskId> = theirs.map(|(task, _)| *task).collect();
+        for task in tasks {
+            if self.attempts.holds(self.backlog, worker, task) && self.stays_stuck(state, task) {
+                self.graph.tell_stuck(self.workers, state, worker, task);
+            }
+        }
+    }
+
+    /// Whether `task` can never continue because its waits lead into a cycle. First tries to break the cycle by having
+    /// waiters of a shared computation compute the result themselves.
+    pub(in crate::dispatch) fn stays_stuck(&mut self, state: &State, task: TaskId) -> bool {
+        loop {
+            let left = self.wait_search().unmet_waits(state, alloc::vec![task], &|_| false);
+            if left.get(&task).is_none_or(|left| *left == 0) || crate::planted("circle_not_found") {
+                return false;
+            }
+            let mut stuck = left.iter().filter(|(_, left)| **left > 0).map(|(one, _)| *one);
+            let Some(shares) = stuck.find(|one| self.single_flight.awaited_by(*one).is_some())
+            else {
+                return true;
+            };
+            self.compute_itself(state, shares);
         }
     }
 }

@@ -21,7 +21,8 @@ use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 use allhands_common::wire::admin::shown;
 
-use crate::dispatch::attempt::Hold;
+use crate::dispatch::attempts::Hold;
+use crate::dispatch::handlers::{Placer, TaskHandler, WaitSearch};
 use crate::dispatch::place::ANY;
 use crate::dispatch::place::threads::Assignment;
 use crate::dispatch::workers::classes::{Class, ClassId};
@@ -63,16 +64,6 @@ struct Stuck {
 }
 
 impl Dispatcher {
-    /// Schedules a deadlock check if one could explain why a class found no room.
-    pub(in crate::dispatch) fn suspect_deadlock(&mut self, now: Instant, class: ClassId) {
-        let class = self.workers.class(class);
-        let is_plain = class.is_none_or(|class| class.need.is_plain());
-        if !is_plain && !self.graph.blocked.is_empty() && !self.graph.deadlock_check.planned {
-            self.graph.deadlock_check.planned = true;
-            self.timers.set(now + self.graph.deadlock_check.patience, Timer::Deadlock);
-        }
-    }
-
     /// Searches for deadlocks, and breaks one.
     pub(in crate::dispatch) fn look_for_deadlock(
         &mut self,
@@ -81,16 +72,60 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         let looks = !self.workers.is_resuming() && !crate::planted("deadlock_not_found");
-        let stuck = if looks { self.stuck(state) } else { None };
+        let stuck = if looks { self.wait_search().stuck(state) } else { None };
         let opened = stuck.is_some_and(|stuck| self.open(now, state, &stuck, out));
         let patience = if opened { PATIENCE[0] } else { self.graph.deadlock_check.patience * 2 };
         self.graph.deadlock_check =
             DeadlockCheck { planned: false, patience: patience.min(PATIENCE[1]) };
     }
 
+    /// Breaks the deadlock of the first stuck attempt. Returns whether anything was done.
+    fn open(&mut self, now: Instant, state: &State, stuck: &Stuck, out: &mut Vec<Action>) -> bool {
+        let mut needed =
+            stuck.attempts.iter().map(|id| self.wait_search().needed_by(state, *id, stuck));
+        let needed = needed.find(|needed| !needed.is_empty()).unwrap_or_default();
+        let (mut opened, mut given) = (false, false);
+        for (task, class) in needed {
+            let Some(known) = self.workers.class(class) else { continue };
+            let need = Resources { memory_bytes: 0, ..known.need.clone() };
+            let workers = known.able.iter().map(|(_, worker)| *worker);
+            let lacking = |id: &WorkerId| self.wait_search().shortage(&need, *id, &stuck.kept);
+            let able: Vec<WorkerId> = workers.clone().filter(|id| lacking(id).is_none()).collect();
+            let range = match task.stretch() {
+                Some(_) => ANY,
+                None => TaskRange::new(task.index, task.index + 1),
+            };
+            if able.is_empty() {
+                let lacking = workers.clone().find_map(|id| lacking(&id));
+                let Some((name, count)) = lacking else { continue };
+                let (need, holders) =
+                    (format!("{count} {name}"), self.wait_search().holders(state, name, stuck));
+                let cause = Cause::ResourceDeadlock { need, holders };
+                self.task_handler().end_waiting(
+                    state,
+                    task.batch,
+                    &RangeSet::of(range),
+                    &cause,
+                    out,
+                );
+                opened = true;
+            } else if !given
+                && let Some(assignment) =
+                    self.placer().overcommit(state, class, task.batch, &able, &need)
+            {
+                self.attempt_handler().give(now, state, assignment, false, range, out);
+                (opened, given) = (true, true);
+            }
+        }
+        opened
+    }
+}
+
+impl WaitSearch<'_> {
     /// The deadlocked ranges, if there are any.
     fn stuck(&self, state: &State) -> Option<Stuck> {
-        let waits = self.attempts.iter().filter(|(_, attempt)| attempt.hold == Hold::AllButSlots);
+        let waits =
+            self.attempts.all().iter().filter(|(_, attempt)| attempt.hold == Hold::AllButSlots);
         let keeps = waits.filter(|(_, attempt)| !attempt.need.is_plain());
         let mut attempts: Vec<AttemptId> = keeps.map(|(id, _)| *id).collect();
         for _ in 0..ROUNDS_MAX {
@@ -106,12 +141,12 @@ impl Dispatcher {
             let scarce = self.workers.classes().filter(|(_, class)| !class.need.is_plain());
             let full = scarce.filter(|(_, class)| is_full(class)).map(|(id, _)| *id);
             let full: BTreeSet<ClassId> = full.collect();
-            let tasks = attempts.iter().flat_map(|id| self.blocked_in(*id)).collect();
+            let tasks = attempts.iter().flat_map(|id| self.attempts.blocked_in(*id)).collect();
             let lacking = self
                 .unmet_waits(state, tasks, &|batch| self.class_in(state, batch, &full).is_some());
             let before = attempts.len();
             let is_stuck = |task: &TaskId| lacking.get(task).is_some_and(|left| *left > 0);
-            attempts.retain(|id| self.blocked_in(*id).any(|task| is_stuck(&task)));
+            attempts.retain(|id| self.attempts.blocked_in(*id).any(|task| is_stuck(&task)));
             if attempts.is_empty() {
                 return None;
             }
@@ -120,14 +155,6 @@ impl Dispatcher {
             }
         }
         None
-    }
-
-    /// The blocked tasks of an attempt.
-    fn blocked_in(&self, id: AttemptId) -> impl Iterator<Item = TaskId> + '_ {
-        self.attempts.get(&id).into_iter().flat_map(|attempt| {
-            let indices = attempt.blocked.iter().flat_map(|range| range.start..range.end);
-            indices.map(|index| TaskId { batch: attempt.batch, index })
-        })
     }
 
     /// The class of a batch, if it is among `classes`.
@@ -154,68 +181,18 @@ impl Dispatcher {
     /// The tasks without room that an attempt transitively waits for, with their classes.
     fn needed_by(&self, state: &State, id: AttemptId, stuck: &Stuck) -> Vec<(TaskId, ClassId)> {
         let full = |batch| self.class_in(state, batch, &stuck.full);
-        let mut open: VecDeque<TaskId> = self.blocked_in(id).collect();
+        let mut open: VecDeque<TaskId> = self.attempts.blocked_in(id).collect();
         let (mut seen, mut needed) = (BTreeSet::new(), Vec::new());
         while let Some(task) = open.pop_front() {
             let is_stuck = stuck.lacking.get(&task).is_some_and(|left| *left > 0);
             if !is_stuck || !seen.insert(task) {
                 continue;
             }
-            let class = full(task.batch).filter(|_| self.is_pending(state, task));
+            let class = full(task.batch).filter(|_| self.backlog.is_pending(state, task));
             needed.extend(class.map(|class| (task, class)));
             open.extend(self.waits_of(state, task, &|batch| full(batch).is_some()).0);
         }
         needed
-    }
-
-    /// Breaks the deadlock of the first stuck attempt. Returns whether anything was done.
-    fn open(&mut self, now: Instant, state: &State, stuck: &Stuck, out: &mut Vec<Action>) -> bool {
-        let mut needed = stuck.attempts.iter().map(|id| self.needed_by(state, *id, stuck));
-        let needed = needed.find(|needed| !needed.is_empty()).unwrap_or_default();
-        let (mut opened, mut given) = (false, false);
-        for (task, class) in needed {
-            let Some(known) = self.workers.class(class) else { continue };
-            let need = Resources { memory_bytes: 0, ..known.need.clone() };
-            let workers = known.able.iter().map(|(_, worker)| *worker);
-            let lacking = |id: &WorkerId| self.shortage(&need, *id, &stuck.kept);
-            let able: Vec<WorkerId> = workers.clone().filter(|id| lacking(id).is_none()).collect();
-            let range = match task.stretch() {
-                Some(_) => ANY,
-                None => TaskRange::new(task.index, task.index + 1),
-            };
-            if able.is_empty() {
-                let lacking = workers.clone().find_map(|id| lacking(&id));
-                let Some((name, count)) = lacking else { continue };
-                let (need, holders) = (format!("{count} {name}"), self.holders(state, name, stuck));
-                let cause = Cause::ResourceDeadlock { need, holders };
-                self.end_waiting(state, task.batch, &RangeSet::of(range), &cause, out);
-                opened = true;
-            } else if !given
-                && let Some(assignment) = self.overcommit(state, class, task.batch, &able, &need)
-            {
-                self.give(now, state, assignment, false, range, out);
-                (opened, given) = (true, true);
-            }
-        }
-        opened
-    }
-
-    /// Assigns a batch to one of the workers `able` that has room for `need`, which leaves memory out.
-    fn overcommit(
-        &self,
-        state: &State,
-        class: ClassId,
-        id: BatchId,
-        able: &[WorkerId],
-        need: &Resources,
-    ) -> Option<Assignment> {
-        let batch = state.batches.get(&id);
-        if batch.is_none_or(|batch| self.queue_position(id, batch, class).is_none()) {
-            return None;
-        }
-        let has_room = |id: &&WorkerId| self.workers.has_room(**id, need, false);
-        let worker = able.iter().find(has_room);
-        self.assignment(state, class, id, *worker?)
     }
 
     /// Lists the stuck tasks that hold a resource, for an error message.
@@ -227,7 +204,7 @@ impl Dispatcher {
         let holders: Vec<&AttemptId> = stuck.attempts.iter().filter(has).collect();
         let more = holders.len().saturating_sub(HOLDERS_NAMED_MAX);
         let named = holders.into_iter().take(HOLDERS_NAMED_MAX).filter_map(|id| {
-            let (task, attempt) = (self.blocked_in(*id).next()?, self.attempts.get(id)?);
+            let (task, attempt) = (self.attempts.blocked_in(*id).next()?, self.attempts.get(id)?);
             let spec = &state.batches.get(&task.batch)?.spec;
             let function = match spec.functions.as_slice() {
                 [only] => &only.label,
@@ -241,5 +218,39 @@ impl Dispatcher {
             named.push(format!("{more} more"));
         }
         named.join(", ")
+    }
+}
+
+impl TaskHandler<'_> {
+    /// Schedules a deadlock check if one could explain why a class found no room.
+    pub(in crate::dispatch) fn suspect_deadlock(&mut self, now: Instant, class: ClassId) {
+        let class = self.workers.class(class);
+        let is_plain = class.is_none_or(|class| class.need.is_plain());
+        if !is_plain && self.graph.has_blocked() && !self.graph.deadlock_check.planned {
+            self.graph.deadlock_check.planned = true;
+            self.timers.set(now + self.graph.deadlock_check.patience, Timer::Deadlock);
+        }
+    }
+}
+
+impl Placer<'_> {
+    /// Assigns a batch to one of the workers `able` that has room for `need`, which leaves memory out.
+    fn overcommit(
+        &self,
+        state: &State,
+        class: ClassId,
+        id: BatchId,
+        able: &[WorkerId],
+        need: &Resources,
+    ) -> Option<Assignment> {
+        let batch = state.batches.get(&id);
+        if batch.is_none_or(|batch| {
+            self.backlog.queue_position(self.workers, self.attempts, id, batch, class).is_none()
+        }) {
+            return None;
+        }
+        let has_room = |id: &&WorkerId| self.workers.has_room(**id, need, false);
+        let worker = able.iter().find(has_room);
+        self.assignment(state, class, id, *worker?)
     }
 }

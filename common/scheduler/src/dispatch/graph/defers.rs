@@ -7,13 +7,27 @@ use allhands_common::id::{BatchId, TaskId};
 use allhands_common::policy::EqualCalls;
 use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
-use allhands_common::wire::worker::{ALL_TASKS, Order};
+use allhands_common::wire::worker::ALL_TASKS;
 
-use crate::dispatch::Dispatcher;
-use crate::dispatch::attempt::UNSENT;
+use crate::dispatch::attempts::UNSENT;
+use crate::dispatch::handlers::{AttemptHandler, TaskHandler};
 use crate::{Action, Batch, Command, State};
 
-impl Dispatcher {
+impl TaskHandler<'_> {
+    /// Makes a task pending again because the call that it was to be forwarded to was cancelled.
+    pub(in crate::dispatch) fn not_forwarded(&mut self, state: &State, task: TaskId) {
+        let TaskId { batch, index } = task;
+        let one = TaskRange::new(index, index + 1);
+        let Some(active) = self.backlog.get_mut(&batch) else { return };
+        active.deciding.remove(one);
+        active.pending.insert(one);
+        self.depend(state, batch, one);
+        self.apply_delay(state, batch, one);
+        self.requeue(state, batch);
+    }
+}
+
+impl AttemptHandler<'_> {
     /// Forwards `task` to a newer equal call if it is unassigned. Otherwise asks its worker to return it if it has not
     /// started.
     pub(in crate::dispatch) fn supersede(
@@ -28,22 +42,20 @@ impl Dispatcher {
             // This leader does not know yet what is running. `supersede_all` catches up later.
             return;
         }
-        let Some(active) = self.activate(state, batch) else { return };
+        let Some(active) = self.backlog.activate(self.workers, state, batch) else { return };
         if active.take_unbegun(index) {
             out.push(Action::Propose(Command::Forward { task }));
-            return self.requeue(state, batch);
+            return self.task_handler().requeue(state, batch);
         }
         let attempts: Vec<_> = active.attempts.iter().copied().collect();
         for id in attempts {
-            if let Some(attempt) = self.attempts.get_mut(&id)
+            if let Some(attempt) = self.attempts.get(&id)
                 && attempt.open.contains(index)
                 && !attempt.blocked.contains(index)
                 && attempt.sent != UNSENT
                 && attempt.may_retract(now)
             {
-                attempt.retract_sent = Some(now);
-                let worker = attempt.worker;
-                self.workers.order(worker, Order::Retract { attempt: id, tasks: ALL_TASKS });
+                self.attempts.retract(self.workers, now, id, ALL_TASKS);
             }
         }
     }
@@ -61,15 +73,8 @@ impl Dispatcher {
         let keyed = links.map(|links| links.keys.range(range.start..range.end));
         let tasks =
             keyed.into_iter().flatten().map(|(index, _)| TaskId { batch: id, index: *index });
-        let older: Vec<TaskId> = tasks.filter(|task| self.is_older(state, *task)).collect();
+        let older: Vec<TaskId> = tasks.filter(|task| is_older(state, *task)).collect();
         older.into_iter().for_each(|task| self.supersede(now, state, task, out));
-    }
-
-    /// Whether a task was deferred, and there is a newer one.
-    fn is_older(&self, state: &State, task: TaskId) -> bool {
-        let batch = state.batches.get(&task.batch);
-        let policy = batch.map(|batch| &batch.spec.policy.equal_calls);
-        matches!(policy, Some(Some(EqualCalls::Defer { .. }))) && state.newest_of(task).is_some()
     }
 
     /// Supersedes all outdated deferred calls, once a new leader knows what is running.
@@ -83,19 +88,14 @@ impl Dispatcher {
             let keys = batch.links().into_iter().flat_map(|links| links.keys.keys());
             keys.map(|index| TaskId { batch: *id, index: *index })
         });
-        let older: Vec<TaskId> = tasks.filter(|task| self.is_older(state, *task)).collect();
+        let older: Vec<TaskId> = tasks.filter(|task| is_older(state, *task)).collect();
         older.into_iter().for_each(|task| self.supersede(now, state, task, out));
     }
+}
 
-    /// Makes a task pending again because the call that it was to be forwarded to was cancelled.
-    pub(in crate::dispatch) fn not_forwarded(&mut self, state: &State, task: TaskId) {
-        let TaskId { batch, index } = task;
-        let one = TaskRange::new(index, index + 1);
-        let Some(active) = self.active.get_mut(&batch) else { return };
-        active.deciding.remove(one);
-        active.pending.insert(one);
-        self.depend(state, batch, one);
-        self.apply_delay(state, batch, one);
-        self.requeue(state, batch);
-    }
+/// Whether a task was deferred, and there is a newer one.
+fn is_older(state: &State, task: TaskId) -> bool {
+    let batch = state.batches.get(&task.batch);
+    let policy = batch.map(|batch| &batch.spec.policy.equal_calls);
+    matches!(policy, Some(Some(EqualCalls::Defer { .. }))) && state.newest_of(task).is_some()
 }

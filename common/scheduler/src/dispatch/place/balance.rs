@@ -7,10 +7,11 @@ use core::time::Duration;
 
 use allhands_common::id::{AttemptId, WorkerId};
 use allhands_common::time::Instant;
-use allhands_common::wire::worker::Order;
 
 use super::Retractable;
 use crate::State;
+use crate::dispatch::handlers::Placer;
+use crate::dispatch::timers::Timers;
 use crate::dispatch::workers::Workers;
 use crate::dispatch::workers::classes::ClassId;
 use crate::dispatch::{Dispatcher, Timer};
@@ -23,6 +24,16 @@ const LOOKED_AT_MAX: usize = 256;
 
 /// Load of a worker of which every slot is taken.
 const ALL_SLOTS: u32 = 1000;
+
+/// The result of a balancing pass.
+struct Moves {
+    /// Attempts to retract from, with the number of tasks.
+    asked: Vec<(AttemptId, u32)>,
+    /// Attempts whose tasks stay for now, because moving their data would take longer than waiting.
+    move_deferred: Vec<AttemptId>,
+    /// Where the pass was cut short, if it was.
+    next: Option<AttemptId>,
+}
 
 /// The state between two balancing passes.
 #[derive(Debug, Default)]
@@ -43,28 +54,55 @@ impl Workers {
     }
 }
 
-impl Dispatcher {
-    pub(in crate::dispatch) fn somebody_is_idle(&self) -> bool {
-        self.workers.idle_slots() > 0
-            && self.workers.iter().len() > 1
-            && !self.attempts.is_empty()
-            && self.workers.classes().any(|(class, _)| self.workers.idle_worker(*class).is_some())
-    }
-
-    pub(in crate::dispatch) fn plan_balance(&mut self, now: Instant) {
-        if !self.balancing.planned {
-            self.balancing.planned = true;
-            self.timers.set(now + BALANCE_AFTER, Timer::Balance);
+impl Balancing {
+    pub(in crate::dispatch) fn plan(&mut self, timers: &mut Timers, now: Instant) {
+        if !self.planned {
+            self.planned = true;
+            timers.set(now + BALANCE_AFTER, Timer::Balance);
         }
     }
+}
 
+impl Dispatcher {
     /// Asks workers with queued tasks to give some back, newest attempts first.
     pub(in crate::dispatch) fn balance(&mut self, now: Instant, state: &State) {
         self.balancing.planned = false;
         let below = self.balancing.continue_below.take().map_or(Bound::Unbounded, Bound::Excluded);
-        if !self.somebody_is_idle() {
+        if !self.placer().somebody_is_idle() {
             return;
         }
+        let Moves { asked, move_deferred, next } = self.placer().moves(now, state, below);
+        self.balancing.continue_below = next;
+        let any = !asked.is_empty() || !move_deferred.is_empty() || next.is_some();
+        for (id, tasks) in asked {
+            if let Some((batch, since)) = self.attempts.move_deferred(id)
+                && since.is_some()
+            {
+                self.blobs.needs.set_waits_since(batch, since.take());
+            }
+            self.attempts.retract(&mut self.workers, now, id, tasks);
+        }
+        for id in move_deferred {
+            if let Some((_, since)) = self.attempts.move_deferred(id) {
+                since.get_or_insert(now);
+            }
+        }
+        if any {
+            self.balancing.plan(&mut self.timers, now);
+        }
+    }
+}
+
+impl Placer<'_> {
+    pub(in crate::dispatch) fn somebody_is_idle(&self) -> bool {
+        self.workers.idle_slots() > 0
+            && self.workers.iter().len() > 1
+            && !self.attempts.all().is_empty()
+            && self.workers.classes().any(|(class, _)| self.workers.idle_worker(*class).is_some())
+    }
+
+    /// Chooses among the attempts `below` those whose tasks idle workers should get.
+    fn moves(&self, now: Instant, state: &State, below: Bound<AttemptId>) -> Moves {
         let idle_workers: BTreeMap<ClassId, WorkerId> = self
             .workers
             .classes()
@@ -72,7 +110,7 @@ impl Dispatcher {
             .collect();
         let mut asked: Vec<(AttemptId, u32)> = Vec::new();
         let (mut move_deferred, mut next) = (Vec::new(), None);
-        let attempts = self.attempts.range((Bound::Unbounded, below)).rev();
+        let attempts = self.attempts.all().range((Bound::Unbounded, below)).rev();
         for (number, (id, attempt)) in attempts.enumerate() {
             if asked.len() >= self.workers.idle_slots() as usize {
                 break;
@@ -105,25 +143,6 @@ impl Dispatcher {
                 Retractable::Not => move_deferred.push(*id),
             }
         }
-        self.balancing.continue_below = next;
-        let any = !asked.is_empty() || !move_deferred.is_empty() || next.is_some();
-        for (id, tasks) in asked {
-            let Some(attempt) = self.attempts.get_mut(&id) else { continue };
-            attempt.retract_sent = Some(now);
-            let (worker, batch, move_deferred) =
-                (attempt.worker, attempt.batch, attempt.move_deferred.take());
-            if move_deferred.is_some() {
-                self.blobs.needs.set_waits_since(batch, move_deferred);
-            }
-            self.workers.order(worker, Order::Retract { attempt: id, tasks });
-        }
-        for id in move_deferred {
-            if let Some(attempt) = self.attempts.get_mut(&id) {
-                attempt.move_deferred.get_or_insert(now);
-            }
-        }
-        if any {
-            self.plan_balance(now);
-        }
+        Moves { asked, move_deferred, next }
     }
 }

@@ -13,7 +13,7 @@ use allhands_common::time::Instant;
 
 use super::Candidate;
 use crate::State;
-use crate::dispatch::Dispatcher;
+use crate::dispatch::handlers::Placer;
 use crate::dispatch::workers::Worker;
 use crate::state::Batch;
 
@@ -23,7 +23,7 @@ const WAITING_PER_SLOT: u32 = 2;
 /// The pause for a crowd of one more. It grows with the square, so that an hour adds fewer than 50 processes.
 const PAUSE: Duration = Duration::from_millis(100);
 
-impl Dispatcher {
+impl Placer<'_> {
     /// `chosen`, or another worker with room if that has a crowd.
     ///
     /// # Errors
@@ -52,7 +52,7 @@ impl Dispatcher {
     /// Until when a worker gets no task like those of `batch`, if it has a crowd of them.
     fn paused_until(&self, state: &State, batch: &Batch, id: WorkerId) -> Option<Instant> {
         let worker = self.workers.get(&id)?;
-        if self.graph.blocked.is_empty() || batch.spec.isolation() != Some(Isolation::Task) {
+        if !self.graph.has_blocked() || batch.spec.isolation() != Some(Isolation::Task) {
             return None;
         }
         let is_alike = |other: &Batch| {

@@ -4,17 +4,67 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::failure::{Cause, Failed};
-use allhands_common::id::{AttemptId, BatchId};
+use allhands_common::id::BatchId;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::time::{ClusterTime, Instant};
-use allhands_common::wire::worker::{ALL_TASKS, Order};
 
-use crate::dispatch::attempt::UNSENT;
-use crate::dispatch::{Dispatcher, Timer};
+use crate::dispatch::Timer;
+use crate::dispatch::handlers::{AttemptHandler, TaskHandler};
+use crate::dispatch::timers::Timers;
 use crate::state::{ArgumentSegment, Batch};
 use crate::{Action, Command, State};
 
-impl Dispatcher {
+impl Timers {
+    /// Checks a batch's queue timeout in this step, before any tasks are assigned.
+    pub(in crate::dispatch) fn check_queue_timeout(&mut self, batch: &Batch, id: BatchId) {
+        if batch.spec.policy.queue_timeout_ms.is_some() {
+            self.set_due(Timer::Batch(id));
+        }
+    }
+}
+
+impl TaskHandler<'_> {
+    /// Makes delayed tasks pending that are due. Returns when the next one is due.
+    fn retry_due(&mut self, state: &State, id: BatchId, time: ClusterTime) -> Option<ClusterTime> {
+        let active = self.backlog.get_mut(&id)?;
+        let due = active.delayed.extract_if(.., |_, until| *until <= time);
+        let due: Vec<u32> = due.map(|(index, _)| index).collect();
+        let next = active.delayed.values().min().copied();
+        for index in due {
+            let one = TaskRange::new(index, index + 1);
+            if let Some(active) = self.backlog.get_mut(&id) {
+                active.pending.insert(one);
+            }
+            self.depend(state, id, one);
+        }
+        next
+    }
+
+    /// Proposes to fail the pending tasks in `among`.
+    pub(in crate::dispatch) fn end_waiting(
+        &mut self,
+        state: &State,
+        id: BatchId,
+        among: &RangeSet,
+        cause: &Cause,
+        out: &mut Vec<Action>,
+    ) {
+        let Some(batch) = state.batches.get(&id).filter(|_| !among.is_empty()) else { return };
+        let Some(active) = self.backlog.activate(self.workers, state, id) else { return };
+        let waiting: Vec<TaskRange> =
+            among.iter().flat_map(|part| active.pending.intersection(part)).collect();
+        for range in waiting {
+            active.pending.remove(range);
+            active.deciding.insert(range);
+            let tries = batch.next_try(range.start) - 1;
+            let failed = Failed { cause: cause.clone(), worker: None, attempt: None, tries };
+            out.push(Action::Propose(Command::Fail { batch: id, range, failed }));
+        }
+        self.requeue(state, id);
+    }
+}
+
+impl AttemptHandler<'_> {
     /// Enforces a batch's time limits, and releases delayed tasks that are due.
     pub(in crate::dispatch) fn check_batch(
         &mut self,
@@ -40,30 +90,14 @@ impl Dispatcher {
             .and_then(|limit_ms| self.end_late(now, state, id, batch, limit_ms, out));
         let ends = end_overdue(id, batch, time, out);
         let deadline = deadline.into_iter().chain(ends).min();
-        let retry = self.retry_due(state, id, time);
+        let retry = self.task_handler().retry_due(state, id, time);
         let moments =
             deadline.into_iter().chain(retry).map(|at| self.timers.instant_of(at)).chain(late);
         if let Some(next) = moments.min() {
             // Cluster time counts whole milliseconds. Never fire again in the same instant.
             self.timers.set(next.max(now + Duration::from_millis(1)), Timer::Batch(id));
         }
-        self.requeue(state, id);
-    }
-
-    /// Makes delayed tasks pending that are due. Returns when the next one is due.
-    fn retry_due(&mut self, state: &State, id: BatchId, time: ClusterTime) -> Option<ClusterTime> {
-        let active = self.active.get_mut(&id)?;
-        let due = active.delayed.extract_if(.., |_, until| *until <= time);
-        let due: Vec<u32> = due.map(|(index, _)| index).collect();
-        let next = active.delayed.values().min().copied();
-        for index in due {
-            let one = TaskRange::new(index, index + 1);
-            if let Some(active) = self.active.get_mut(&id) {
-                active.pending.insert(one);
-            }
-            self.depend(state, id, one);
-        }
-        next
+        self.task_handler().requeue(state, id);
     }
 
     /// Enforces the queue timeout: fails late pending tasks, and retracts late tasks queued on workers. Returns when to
@@ -92,7 +126,7 @@ impl Dispatcher {
             late.insert(argument.tasks);
         }
         // The timeout of a task that waited for others counts from when it became ready.
-        let ready = self.active.get(&id).into_iter().flat_map(|active| &active.ready);
+        let ready = self.backlog.get(&id).into_iter().flat_map(|active| &active.ready);
         for (index, since) in ready {
             let limit = since.after(limit_ms.saturating_add(1));
             if limit > time && late.contains(*index) {
@@ -105,60 +139,12 @@ impl Dispatcher {
         for (index, _) in exceptions.filter(|(_, exception)| exception.was_tried()) {
             late.remove(TaskRange::new(*index, *index + 1));
         }
-        self.end_waiting(state, id, &late, &Cause::QueueTimedOut { limit_ms }, out);
-        self.ask_back(now, id, &late).into_iter().chain(next).min()
-    }
-
-    /// Asks workers to return the unstarted tasks among `late`. Returns when to ask again.
-    fn ask_back(&mut self, now: Instant, id: BatchId, late: &RangeSet) -> Option<Instant> {
-        let attempts: Vec<AttemptId> = self.active.get(&id)?.attempts.iter().copied().collect();
-        let mut again = None;
-        for attempt in attempts {
-            let Some(known) = self.attempts.get_mut(&attempt) else { continue };
-            if known.open.iter().all(|open| late.intersection(open).next().is_none()) {
-                continue;
-            }
-            let ask = known.sent != UNSENT && known.may_retract(now);
-            if ask {
-                known.retract_sent = Some(now);
-            }
-            let worker = known.worker;
-            again = again.max(Some(known.next_retract(now)));
-            if ask && !crate::planted("late_not_asked_back") {
-                self.workers.order(worker, Order::Retract { attempt, tasks: ALL_TASKS });
-            }
-        }
-        again
-    }
-
-    /// Checks a batch's queue timeout in this step, before any tasks are assigned.
-    pub(in crate::dispatch) fn check_queue_timeout(&mut self, batch: &Batch, id: BatchId) {
-        if batch.spec.policy.queue_timeout_ms.is_some() {
-            self.timers.set_due(Timer::Batch(id));
-        }
-    }
-
-    /// Proposes to fail the pending tasks in `among`.
-    pub(in crate::dispatch) fn end_waiting(
-        &mut self,
-        state: &State,
-        id: BatchId,
-        among: &RangeSet,
-        cause: &Cause,
-        out: &mut Vec<Action>,
-    ) {
-        let Some(batch) = state.batches.get(&id).filter(|_| !among.is_empty()) else { return };
-        let Some(active) = self.activate(state, id) else { return };
-        let waiting: Vec<TaskRange> =
-            among.iter().flat_map(|part| active.pending.intersection(part)).collect();
-        for range in waiting {
-            active.pending.remove(range);
-            active.deciding.insert(range);
-            let tries = batch.next_try(range.start) - 1;
-            let failed = Failed { cause: cause.clone(), worker: None, attempt: None, tries };
-            out.push(Action::Propose(Command::Fail { batch: id, range, failed }));
-        }
-        self.requeue(state, id);
+        self.task_handler().end_waiting(state, id, &late, &Cause::QueueTimedOut { limit_ms }, out);
+        self.attempts
+            .ask_back(self.workers, self.backlog, now, id, &late)
+            .into_iter()
+            .chain(next)
+            .min()
     }
 }
 

@@ -4,10 +4,9 @@
 use allhands_common::id::{BatchId, WorkerId};
 use allhands_common::policy::Prefer;
 
-use super::cap::CallUsage;
 use crate::State;
-use crate::dispatch::Dispatcher;
-use crate::dispatch::batches::ActiveBatch;
+use crate::dispatch::backlog::cap::CallUsage;
+use crate::dispatch::handlers::Placer;
 use crate::dispatch::workers::classes::ClassId;
 
 /// Where the next range of a batch goes.
@@ -20,7 +19,7 @@ pub(in crate::dispatch) struct Assignment {
     pub(in crate::dispatch) threads: u16,
 }
 
-impl Dispatcher {
+impl Placer<'_> {
     /// Assigns the next range of a batch to `worker`, which has room for its class. If the call has no threads left for it,
     /// chooses a worker that already runs the call. `None` if those have no room.
     pub(in crate::dispatch) fn assignment(
@@ -41,7 +40,7 @@ impl Dispatcher {
             return Some(assign(worker, thread_count(cpus)));
         }
         let class = self.workers.class(class)?;
-        let CallUsage { ranges, lanes } = self.call_usage(batch);
+        let CallUsage { ranges, lanes } = self.backlog.call_usage(self.attempts, batch);
         let cap = policy.cap(self.workers.slots()).saturating_sub(ranges);
         let out: u32 = lanes.values().sum();
         let others = class.able.len().saturating_sub(lanes.len()).max(1);
@@ -61,17 +60,6 @@ impl Dispatcher {
             let room = able && threads > 0 && known.has_room(&class.need, false);
             room.then_some(assign(*worker, thread_count(threads)))
         })
-    }
-
-    /// The worker and thread count of each range of a batch that occupies slots.
-    pub(in crate::dispatch) fn lanes(
-        &self,
-        active: &ActiveBatch,
-    ) -> impl Iterator<Item = (WorkerId, u32)> {
-        let attempts = active.attempts.iter().filter_map(|attempt| self.attempts.get(attempt));
-        attempts
-            .filter(|attempt| attempt.occupies())
-            .map(|attempt| (attempt.worker, attempt.threads.into()))
     }
 }
 

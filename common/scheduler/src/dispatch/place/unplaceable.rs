@@ -12,9 +12,10 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 
+use crate::dispatch::Timer;
+use crate::dispatch::handlers::TaskHandler;
 use crate::dispatch::workers::classes::ClassId;
 use crate::dispatch::workers::{Worker, Workers};
-use crate::dispatch::{Dispatcher, Timer};
 use crate::{Action, State};
 
 /// Maximum number of workers that an error names. They are usually alike.
@@ -49,7 +50,7 @@ impl Workers {
     }
 }
 
-impl Dispatcher {
+impl TaskHandler<'_> {
     /// Handles a queued class that found no room. If no worker suits it, starts the grace period for one that may be
     /// joining.
     pub(in crate::dispatch) fn note_no_room(&mut self, now: Instant, id: ClassId) {
@@ -80,7 +81,7 @@ impl Dispatcher {
         let Some(class) = self.workers.class(id) else { return };
         let cause =
             Cause::Unplaceable { message: self.workers.lacking(&class.program, &class.need) };
-        let waiting: Vec<BatchId> = self.queues.batches_of(id).collect();
+        let waiting: Vec<BatchId> = self.backlog.queues().batches_of(id).collect();
         let all = RangeSet::of(TaskRange::new(0, u32::MAX));
         for batch in waiting {
             self.end_waiting(state, batch, &all, &cause, out);

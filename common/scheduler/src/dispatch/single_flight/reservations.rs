@@ -13,8 +13,10 @@ use allhands_common::id::{JobId, TaskId};
 use allhands_common::settings::CacheStep;
 use allhands_common::time::Instant;
 
-use super::{Computation, parent_of};
-use crate::dispatch::{Dispatcher, Timer};
+use super::{Computation, SingleFlight, parent_of};
+use crate::dispatch::Timer;
+use crate::dispatch::handlers::TaskHandler;
+use crate::dispatch::timers::Timers;
 use crate::{Action, State};
 
 /// How often reservations are checked for callers that have ended.
@@ -54,7 +56,33 @@ impl Caller {
     }
 }
 
-impl Dispatcher {
+impl SingleFlight {
+    /// Ends the reservations of callers that have ended.
+    pub(in crate::dispatch) fn check_reservations(
+        &mut self,
+        timers: &mut Timers,
+        now: Instant,
+        state: &State,
+    ) {
+        let reservations = &mut self.reservations;
+        reservations.is_checked = false;
+        let ended = reservations.by_key.extract_if(.., |_, one| one.caller.has_ended(state));
+        let waiting: Vec<TaskId> = ended.flat_map(|(_, one)| one.waiting).collect();
+        self.look_up_again(&waiting);
+        self.check_reservations_later(timers, now);
+    }
+
+    fn check_reservations_later(&mut self, timers: &mut Timers, now: Instant) {
+        let reservations = &mut self.reservations;
+        if !reservations.by_key.is_empty()
+            && !core::mem::replace(&mut reservations.is_checked, true)
+        {
+            timers.set(now + CHECK_EVERY, Timer::Reservations);
+        }
+    }
+}
+
+impl TaskHandler<'_> {
     /// Carries out a step whose key the cache does not have.
     pub(super) fn take_step(
         &mut self,
@@ -82,11 +110,11 @@ impl Dispatcher {
                 if reservation.caller != caller {
                     return reservation.waiting.push(task);
                 }
-                self.check_reservations_later(now);
+                self.single_flight.check_reservations_later(self.timers, now);
             }
             CacheStep::Release => {
                 let own = reserved.extract_if(key..=key, |_, one| one.caller == caller).next();
-                own.into_iter().for_each(|(_, own)| self.look_up_again(&own.waiting));
+                own.into_iter().for_each(|(_, own)| self.single_flight.look_up_again(&own.waiting));
             }
             CacheStep::Store { .. } | CacheStep::Upload { .. } => {
                 // The waiters join its computation when they are looked up again, or find its result.
@@ -95,31 +123,12 @@ impl Dispatcher {
                     vacant.insert(Computation { by: task, waiting: Vec::new() });
                     flights.keys.insert(task, key);
                 }
-                self.look_up_again(&waiting);
+                self.single_flight.look_up_again(&waiting);
             }
         }
         match step {
             CacheStep::Upload { .. } => self.send_to_workers(state, task),
             _ => out.push(Action::Echo { task, is_cached: step.task_us().is_some() }),
-        }
-    }
-
-    /// Ends the reservations of callers that have ended.
-    pub(in crate::dispatch) fn check_reservations(&mut self, now: Instant, state: &State) {
-        let reservations = &mut self.single_flight.reservations;
-        reservations.is_checked = false;
-        let ended = reservations.by_key.extract_if(.., |_, one| one.caller.has_ended(state));
-        let waiting: Vec<TaskId> = ended.flat_map(|(_, one)| one.waiting).collect();
-        self.look_up_again(&waiting);
-        self.check_reservations_later(now);
-    }
-
-    fn check_reservations_later(&mut self, now: Instant) {
-        let reservations = &mut self.single_flight.reservations;
-        if !reservations.by_key.is_empty()
-            && !core::mem::replace(&mut reservations.is_checked, true)
-        {
-            self.timers.set(now + CHECK_EVERY, Timer::Reservations);
         }
     }
 }

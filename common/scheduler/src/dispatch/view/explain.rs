@@ -168,12 +168,12 @@ impl Dispatcher {
         if let Some(stop) = batch.stopped() {
             return Explanation::Stopped { reason: format!("{}", stop.rest.cause) };
         }
-        let holder = self.attempts.iter().find(|(_, attempt)| {
+        let holder = self.attempts.all().iter().find(|(_, attempt)| {
             attempt.batch == task.batch
                 && [&attempt.open, &attempt.owed].iter().any(|set| set.contains(task.index))
         });
         if let Some((_, attempt)) = holder
-            && let Some(on) = self.is_blocked(task)
+            && let Some(on) = self.graph.is_blocked(task)
         {
             let name = state.worker_name(attempt.worker);
             return Explanation::Blocked { name, on: on.iter().map(|on| on.task).collect() };
@@ -188,7 +188,7 @@ impl Dispatcher {
             };
         }
         let policy = &batch.spec.policy;
-        if let Some(active) = self.active.get(&task.batch) {
+        if let Some(active) = self.backlog.get(&task.batch) {
             if active.waits(task.index) {
                 return Explanation::Waits { on: waits_for(state, task) };
             }
@@ -207,7 +207,7 @@ impl Dispatcher {
         let cap = policy.cap(self.workers.slots());
         if policy.n_jobs != -1
             && cap < self.workers.slots()
-            && self.call_usage(batch).tasks() >= cap
+            && self.backlog.call_usage(&self.attempts, batch).tasks() >= cap
         {
             return Explanation::AtCap { cap };
         }
@@ -218,7 +218,7 @@ impl Dispatcher {
         if unread > self.config.unread_bytes_max {
             return Explanation::Unread { bytes: unread };
         }
-        let unfetched = self.active.get(&task.batch).map(|active| &active.unfetched);
+        let unfetched = self.backlog.get(&task.batch).map(|active| &active.unfetched);
         if let Some(unfetched) = unfetched.filter(|unfetched| unfetched.is_full()) {
             return Explanation::Unread { bytes: unfetched.bytes() };
         }
@@ -228,7 +228,7 @@ impl Dispatcher {
             let workers = self.workers.obstacles(&job.program, &policy.resources).collect();
             return Explanation::Unplaceable { workers };
         }
-        let before = match self.active.get(&task.batch) {
+        let before = match self.backlog.get(&task.batch) {
             Some(active) => {
                 let ahead = allhands_common::range::TaskRange::new(0, task.index);
                 active.pending.intersection(ahead).map(|range| range.len()).sum()

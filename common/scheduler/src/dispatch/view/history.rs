@@ -15,7 +15,9 @@ use allhands_common::wire::history::{Details, Error, Event, Live, Observation, Q
 use allhands_common::wire::record::Page;
 
 use super::observed::{Observed, SpanPlacement};
+use super::record::Records;
 use crate::dispatch::Dispatcher;
+use crate::dispatch::attempts::Attempts;
 use crate::state::{Batch, error};
 use crate::{Action, Command, State};
 
@@ -41,7 +43,7 @@ impl Dispatcher {
 
     /// Takes everything that was observed since the last call.
     pub fn take_details(&mut self, state: &State, clock_ms: u64) -> Vec<Details> {
-        let unread = self.active.iter().take(SAMPLED_MAX).filter_map(|(id, active)| {
+        let unread = self.backlog.iter().take(SAMPLED_MAX).filter_map(|(id, active)| {
             let batch = state.batches.get(id)?;
             let is_unread = batch.progress()?.unread_bytes > self.config.unread_bytes_max;
             (is_unread || active.unfetched.is_full()).then_some(batch.job)
@@ -87,22 +89,25 @@ impl Dispatcher {
         let (term, slots) = (self.config.term, self.workers.slots());
         Details { term, clock_ms, slots, workers: workers.collect(), ..details }
     }
+}
 
+impl Records {
     /// Records a worker's observation of one of its own attempts. Ignores other attempts.
     pub(in crate::dispatch) fn note_observation(
         &mut self,
+        attempts: &Attempts,
         worker: WorkerId,
         attempt: AttemptId,
         mut what: Observation,
     ) {
-        let Some(known) = self.attempts.get(&attempt).filter(|known| known.worker == worker) else {
+        let Some(known) = attempts.get(&attempt).filter(|known| known.worker == worker) else {
             return;
         };
         if let Observation::Call { text, .. } = &mut what {
             *text = kept(text);
-            self.records.runs(attempt);
+            self.runs(attempt);
         }
-        self.records.event(known.job, || Event::Observed { attempt, what });
+        self.event(known.job, || Event::Observed { attempt, what });
     }
 
     /// Notes the errors among outcomes that begin with task `first`, and the executions that were returned.
@@ -112,8 +117,8 @@ impl Dispatcher {
         first: TaskId,
         outcomes: &Segment,
     ) {
-        let (now, job) = (self.records.now, batch.job);
-        let Some(observed) = &mut self.records.observed else { return };
+        let (now, job) = (self.now, batch.job);
+        let Some(observed) = &mut self.observed else { return };
         let task = |row| TaskId { index: first.index + row, ..first };
         let error = |row| error(task(row), batch.spec.label(), outcomes, row);
         for (tag, rows) in outcomes.runs().filter(|_| batch.spec.policy.record) {
@@ -158,18 +163,23 @@ impl Dispatcher {
         range: TaskRange,
         cause: &Cause,
     ) {
-        let Some(observed) = &mut self.records.observed else { return };
+        let Some(observed) = &mut self.observed else { return };
         let Some(known) = state.batches.get(&batch) else { return };
         let (task, call) = (TaskId { batch, index: range.start }, known.spec.label().into());
         let error = Error { task, call, cause: kept(&cause.to_string()) };
-        observed.error(known.job, self.records.now, error, range.len().into());
+        observed.error(known.job, self.now, error, range.len().into());
     }
 
     /// Records the loss of a worker for each job that had attempts on it.
-    pub(in crate::dispatch) fn note_worker_lost(&mut self, worker: WorkerId, held: &[AttemptId]) {
-        let jobs = held.iter().filter_map(|attempt| Some(self.attempts.get(attempt)?.job));
+    pub(in crate::dispatch) fn note_worker_lost(
+        &mut self,
+        attempts: &Attempts,
+        worker: WorkerId,
+        held: &[AttemptId],
+    ) {
+        let jobs = held.iter().filter_map(|attempt| Some(attempts.get(attempt)?.job));
         for job in jobs.collect::<BTreeSet<_>>() {
-            self.records.event(job, || Event::WorkerLost { worker });
+            self.event(job, || Event::WorkerLost { worker });
         }
     }
 }

@@ -22,7 +22,7 @@ use allhands_common::wire::record::{
 use smallvec::SmallVec;
 
 use super::observed::{Observed, SpanPlacement};
-use crate::dispatch::workers::report::Origin;
+use crate::dispatch::attempts::report::Origin;
 use crate::state::Batch;
 
 /// Maximum stretches per job. At about 250 bytes each, that is a megabyte.

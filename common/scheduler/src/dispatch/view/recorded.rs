@@ -78,7 +78,7 @@ impl Dispatcher {
         let mut bytes = 0;
         for ((_, id), batch) in batches {
             let whole = TaskRange::new(0, batch.tasks);
-            let idle: Vec<TaskRange> = match self.active.get(&id) {
+            let idle: Vec<TaskRange> = match self.backlog.get(&id) {
                 Some(active) => active.idle(whole).collect(),
                 None => batch.unfinished(whole).iter().collect(),
             };
@@ -89,7 +89,7 @@ impl Dispatcher {
                 }
                 let stretch = new_stretch(id, batch, range);
                 bytes += bytes_of(&stretch);
-                let waits = self.active.get(&id).is_some_and(|active| active.waits(range.start));
+                let waits = self.backlog.get(&id).is_some_and(|active| active.waits(range.start));
                 let ready = (!waits).then(|| self.records.ready_at(id, range.start));
                 let ready = ready.map(|at| at.unwrap_or(stretch.submitted));
                 page.waiting.push(Stretch { ready, ..stretch });

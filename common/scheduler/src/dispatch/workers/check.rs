@@ -3,22 +3,19 @@
 use alloc::collections::BTreeMap;
 use alloc::format;
 
-use allhands_common::id::{AttemptId, WorkerId};
+use allhands_common::id::WorkerId;
 use allhands_common::resources::Resources;
 
 use super::Workers;
-use crate::dispatch::attempt::Attempt;
+use crate::dispatch::attempts::Attempts;
 use crate::dispatch::check::{Violation, broken};
 
 impl Workers {
     /// Checks each worker's load, and the slot counts.
-    pub(in crate::dispatch) fn check(
-        &self,
-        attempts: &BTreeMap<AttemptId, Attempt>,
-    ) -> Result<(), Violation> {
+    pub(in crate::dispatch) fn check(&self, attempts: &Attempts) -> Result<(), Violation> {
         let mut sums: BTreeMap<WorkerId, Resources> = BTreeMap::new();
         let mut long: BTreeMap<WorkerId, u32> = BTreeMap::new();
-        for (id, attempt) in attempts {
+        for (id, attempt) in attempts.all() {
             if attempt.blocked.iter().any(|range| !attempt.open.covers(range)) {
                 return broken("what is blocked is open", format!("attempt {id}"));
             }

@@ -14,8 +14,9 @@ use allhands_common::wire::admin::Loss;
 use allhands_common::wire::worker::Held;
 
 use super::Workers;
-use super::report::Origin;
-use crate::dispatch::attempt::UNSENT;
+use crate::dispatch::attempts::UNSENT;
+use crate::dispatch::attempts::report::Origin;
+use crate::dispatch::handlers::AttemptHandler;
 use crate::dispatch::{Dispatcher, Timer};
 use crate::{Action, Charge, Command, State};
 
@@ -84,11 +85,11 @@ impl Dispatcher {
         worker.bundle_bytes = 0;
         out.push(Action::Propose(Command::LeaveWorker { worker: id }));
         let attempts: Vec<AttemptId> = worker.attempts.iter().copied().collect();
-        self.note_worker_lost(id, &attempts);
+        self.records.note_worker_lost(&self.attempts, id, &attempts);
         for attempt in attempts {
-            self.lose_attempt(now, state, attempt, out);
+            self.attempt_handler().lose_attempt(now, state, attempt, out);
         }
-        self.forget_watches(id);
+        self.graph.forget_watches(id);
         self.workers.forget_batches_sent(id);
         self.blob_handler().keepers_changed(id);
         if !connected {
@@ -135,11 +136,13 @@ impl Dispatcher {
         // It has already reported the outcomes that it owes, and will not repeat them.
         let open: Vec<Held> =
             held.iter().map(|held| Held { owed: Vec::new(), ..held.clone() }).collect();
-        self.adopt(now, state, id, &open);
+        self.attempt_handler().adopt(now, state, id, &open);
         self.blob_handler().store_is_back(id, out);
         self.clients.announce_slots(self.workers.slots(), out);
     }
+}
 
+impl AttemptHandler<'_> {
     /// Gives up an attempt. Outcomes that it has already reported are still committed.
     fn lose_attempt(&mut self, now: Instant, state: &State, id: AttemptId, out: &mut Vec<Action>) {
         let Some(attempt) = self.attempts.get(&id) else { return };
@@ -174,14 +177,19 @@ impl Dispatcher {
         // Blocked tasks were not running, so they are not charged.
         let (blocked, open): (Vec<TaskRange>, Vec<TaskRange>) =
             open.iter().partition(|range| blocked.covers(**range));
-        blocked.iter().for_each(|range| self.put_back(state, origin.batch, *range));
+        blocked.iter().for_each(|range| self.task_handler().put_back(state, origin.batch, *range));
         let mut rest = open.iter();
         // Only a running task can have caused the loss. The range's progress is unknown, so its first task is charged.
         if let Some(first) = rest.next() {
             self.charge_loss(now, state, origin, first.start, out);
-            self.put_back(state, origin.batch, TaskRange::new(first.start + 1, first.end));
+            self.task_handler().put_back(
+                state,
+                origin.batch,
+                TaskRange::new(first.start + 1, first.end),
+            );
         }
-        rest.chain(&owed).for_each(|range| self.put_back(state, origin.batch, *range));
+        rest.chain(&owed)
+            .for_each(|range| self.task_handler().put_back(state, origin.batch, *range));
     }
 
     fn charge_loss(

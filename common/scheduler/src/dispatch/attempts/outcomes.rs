@@ -16,7 +16,7 @@ use allhands_common::wire::worker::Order;
 use bytes::Bytes;
 
 use super::report::{Origin, RunInfo, propose_finish};
-use crate::dispatch::Dispatcher;
+use crate::dispatch::handlers::AttemptHandler;
 use crate::state::Batch;
 use crate::{Action, Charge, State};
 
@@ -48,7 +48,7 @@ const UNLENT_WAIT_MS: u64 = 500;
 /// Delay of the retry while a lost blob is recomputed.
 const LOST_WAIT_MS: u64 = 1_000;
 
-impl Dispatcher {
+impl AttemptHandler<'_> {
     /// Charges the tasks that will be retried, and proposes the other outcomes.
     #[expect(clippy::too_many_arguments, reason = "who, what, where of one report")]
     pub(in crate::dispatch) fn outcomes(
@@ -70,12 +70,12 @@ impl Dispatcher {
             return self.fail(state, origin, range, Cause::Program { message }, out);
         };
         // Results of kept batches are fetched only on demand, so they are not counted.
-        if let Some(active) = self.active.get_mut(&batch).filter(|_| !known.kept) {
+        if let Some(active) = self.backlog.get_mut(&batch).filter(|_| !known.kept) {
             active.unfetched.note(range, &segment);
         }
         let (segment, for_good) = strip_for_good_tags(range, segment);
         let segment = with_tries(known, range, &segment).unwrap_or(segment);
-        self.note_outcomes(known, TaskId { batch, index: range.start }, &segment);
+        self.records.note_outcomes(known, TaskId { batch, index: range.start }, &segment);
         let (mut failed, mut rounds) = (0, 0);
         for (tag, rows) in segment.runs().filter(|(tag, _)| !is_value(*tag)) {
             *(if tag == AGAIN { &mut rounds } else { &mut failed }) += rows.len();
@@ -85,7 +85,7 @@ impl Dispatcher {
         }
         if known.unfinished(range).is_empty() {
             self.unsettle(origin, range);
-            return self.put_back(state, batch, range);
+            return self.task_handler().put_back(state, batch, range);
         }
         let is_made_again = |blob: &BlobId| self.blobs.makes_again(blob).is_some();
         let again = to_try_again(known, origin, range, &segment, &for_good, is_made_again);
@@ -108,7 +108,7 @@ impl Dispatcher {
             let one = TaskRange::new(index, index + 1);
             self.unsettle(origin, one);
             if counted {
-                self.put_back(state, batch, one);
+                self.task_handler().put_back(state, batch, one);
                 continue;
             }
             let failures = known.exception(index).failures + 1;
@@ -132,10 +132,25 @@ impl Dispatcher {
     /// Drops reported outcomes without committing them, and tells the worker that it may do so too.
     fn unsettle(&mut self, origin: Origin, range: TaskRange) {
         let Origin { attempt, worker, .. } = origin;
-        if let Some(known) = self.attempts.get_mut(&attempt) {
+        if let Some(known) = self.attempts.by_id.get_mut(&attempt) {
             known.settling.remove(range);
         }
         self.forget_if_over(attempt);
+        self.workers.order(worker, Order::Committed { attempt, range });
+    }
+
+    /// Handles the commit of an attempt's outcomes. Its worker may drop them.
+    pub(in crate::dispatch) fn settled(&mut self, state: &State, origin: Origin, range: TaskRange) {
+        let Origin { batch, attempt, worker } = origin;
+        if let Some(known) = self.attempts.by_id.get_mut(&attempt) {
+            let decided: Vec<TaskRange> = known.settling.intersection(range).collect();
+            known.settling.remove(range);
+            self.records.committed(attempt, range);
+            self.forget_if_over(attempt);
+            // Tasks whose outcome was not accepted have ended otherwise, or become pending again.
+            decided.into_iter().for_each(|part| self.task_handler().put_back(state, batch, part));
+            self.backlog.deactivate(state, batch);
+        }
         self.workers.order(worker, Order::Committed { attempt, range });
     }
 }

@@ -14,14 +14,14 @@ use allhands_common::time::Instant;
 use allhands_common::wire::history::QueuedFor;
 use allhands_common::wire::worker::{ALL_TASKS, Blocked, Held, Order};
 
+use super::give::occupied;
 use super::report::Origin;
-use crate::dispatch::Dispatcher;
-use crate::dispatch::attempt::{Attempt, Hold};
-use crate::dispatch::place::pump::occupied;
+use super::{Attempt, Hold};
+use crate::dispatch::handlers::AttemptHandler;
 use crate::dispatch::view::observed::SpanPlacement;
 use crate::{Action, State};
 
-impl Dispatcher {
+impl AttemptHandler<'_> {
     /// Compares an inventory with the worker's attempts.
     pub(in crate::dispatch) fn reconcile(
         &mut self,
@@ -54,7 +54,8 @@ impl Dispatcher {
         for held in inventory {
             let batch = state.batches.get(&held.batch);
             let unwanted = batch.is_none_or(|batch| batch.stopped().is_some());
-            match self.attempts.get_mut(&held.attempt).filter(|attempt| attempt.worker == id) {
+            match self.attempts.by_id.get_mut(&held.attempt).filter(|attempt| attempt.worker == id)
+            {
                 Some(attempt) if !unwanted => {
                     if held.running && !attempt.running {
                         attempt.running = true;
@@ -69,7 +70,7 @@ impl Dispatcher {
 
     /// Takes an attempt's set of blocked tasks from the inventory.
     fn take_blocked(&mut self, state: &State, worker: WorkerId, held: &Held) {
-        let Some(attempt) = self.attempts.get_mut(&held.attempt) else { return };
+        let Some(attempt) = self.attempts.by_id.get_mut(&held.attempt) else { return };
         let mut blocked = RangeSet::new();
         for Blocked { index, .. } in held.blocked.iter().filter(|b| attempt.open.contains(b.index))
         {
@@ -81,14 +82,14 @@ impl Dispatcher {
         let gone: Vec<TaskRange> =
             attempt.blocked.iter().flat_map(|was| blocked.gaps(was).collect::<Vec<_>>()).collect();
         attempt.blocked = blocked;
-        gone.into_iter().for_each(|range| self.unblock(held.batch, range));
+        gone.into_iter().for_each(|range| self.graph.unblock(held.batch, range));
         self.occupy(state, held.attempt);
         for Blocked { index, on, .. } in &held.blocked {
             let there =
                 self.attempts.get(&held.attempt).is_some_and(|a| a.blocked.contains(*index));
             if there && !crate::planted("give_not_repeated") {
                 let task = TaskId { batch: held.batch, index: *index };
-                self.block(state, worker, task, on.clone());
+                self.task_handler().block(state, worker, task, on.clone());
             }
         }
     }
@@ -109,7 +110,7 @@ impl Dispatcher {
             // It may have been started, and there is no way to tell.
             self.fail(state, Origin { batch, attempt, worker }, range, Cause::Abandoned, out);
         } else {
-            self.put_back(state, batch, range);
+            self.task_handler().put_back(state, batch, range);
         }
     }
 
@@ -151,7 +152,7 @@ impl Dispatcher {
             (batch.is_none_or(|batch| batch.spec.policy.idempotent), !held.running)
         });
         for held in inventory {
-            if self.attempts.contains_key(&held.attempt) {
+            if self.attempts.all().contains_key(&held.attempt) {
                 continue;
             }
             let Some(batch) = state.batches.get(&held.batch).filter(|b| b.stopped().is_none())
@@ -165,7 +166,9 @@ impl Dispatcher {
             if !held.open.is_empty() && !has_room {
                 continue;
             }
-            let Some(active) = self.activate(state, held.batch) else { continue };
+            let Some(active) = self.backlog.activate(self.workers, state, held.batch) else {
+                continue;
+            };
             // A task that must not run twice belongs to the attempt that the log names. Another one is an earlier round.
             let started = batch.progress().into_iter().flat_map(|progress| &progress.started);
             let others = started.filter(|started| started.attempt != held.attempt);
@@ -226,7 +229,7 @@ impl Dispatcher {
             for Blocked { index, on, since_us } in &held.blocked {
                 self.records.blocked(held.attempt, *index, on, *since_us, None);
             }
-            self.attempts.insert(held.attempt, attempt);
+            self.attempts.by_id.insert(held.attempt, attempt);
             if behind {
                 // Some of its tasks have ended otherwise, perhaps by cancellation, and may run for ever. Retract the tasks
                 // queued behind them. An attempt with nothing open is cancelled by `reconcile`.
@@ -234,7 +237,7 @@ impl Dispatcher {
                 self.workers.order(worker, Order::Retract { attempt, tasks });
             }
             self.occupy(state, held.attempt);
-            self.requeue(state, held.batch);
+            self.task_handler().requeue(state, held.batch);
         }
     }
 
@@ -244,7 +247,7 @@ impl Dispatcher {
             let Some(progress) = batch.progress() else { continue };
             for started in &progress.started {
                 let held =
-                    self.active.get(id).map(|active| active.held.clone()).unwrap_or_default();
+                    self.backlog.get(id).map(|active| active.held.clone()).unwrap_or_default();
                 let unfinished = batch.unfinished(started.range);
                 let gone: Vec<TaskRange> = unfinished
                     .iter()

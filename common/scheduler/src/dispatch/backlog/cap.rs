@@ -7,8 +7,10 @@ use alloc::vec::Vec;
 use allhands_common::id::{BatchId, JobId, WorkerId};
 use allhands_common::policy::Prefer;
 
+use super::Backlog;
 use crate::State;
-use crate::dispatch::Dispatcher;
+use crate::dispatch::attempts::Attempts;
+use crate::dispatch::handlers::TaskHandler;
 use crate::state::Batch;
 
 /// Identifies a call by its job and the number of its first batch in the session.
@@ -44,7 +46,7 @@ const fn call_of(batch: &Batch) -> CallId {
     (batch.job, batch.call)
 }
 
-impl Dispatcher {
+impl Backlog {
     /// Notes a batch that has a cap.
     pub(in crate::dispatch) fn cap(&mut self, id: BatchId, batch: &Batch) {
         let policy = &batch.spec.policy;
@@ -57,6 +59,29 @@ impl Dispatcher {
         }
     }
 
+    /// The usage of the call that a capped batch belongs to.
+    pub(in crate::dispatch) fn call_usage(&self, attempts: &Attempts, batch: &Batch) -> CallUsage {
+        let Some(capped) = self.capped.get(&call_of(batch)) else { return CallUsage::default() };
+        let mut out = CallUsage { ranges: capped.ranges, lanes: BTreeMap::new() };
+        let threaded = capped.threaded.iter().filter_map(|id| self.get(id));
+        // Only one of a call's ranges runs on a worker at a time. The others are queued.
+        for (worker, threads) in threaded.flat_map(|active| attempts.lanes(active)) {
+            let lanes = out.lanes.entry(worker).or_default();
+            *lanes = (*lanes).max(threads);
+        }
+        out
+    }
+
+    /// Whether a batch is registered as capped, and its call's range count is right.
+    pub(in crate::dispatch) fn is_capped(&self, id: BatchId, batch: &Batch) -> bool {
+        let Some(capped) = self.capped.get(&call_of(batch)) else { return false };
+        let ranges = |id: &BatchId| self.get(id).map_or(0, |active| active.ranges);
+        let counted = capped.batches.difference(&capped.threaded).map(ranges).sum::<u32>();
+        capped.batches.contains(&id) && capped.ranges == counted
+    }
+}
+
+impl TaskHandler<'_> {
     /// Removes a batch that had `ranges` assigned, and requeues the other batches of its call.
     pub(in crate::dispatch) fn uncap(
         &mut self,
@@ -66,7 +91,7 @@ impl Dispatcher {
         ranges: u32,
     ) {
         // A batch without a cap may share its call with batches that have one.
-        let Some(capped) = self.capped.get_mut(&call) else { return };
+        let Some(capped) = self.backlog.capped.get_mut(&call) else { return };
         if !capped.batches.remove(&id) {
             return;
         }
@@ -74,33 +99,28 @@ impl Dispatcher {
             capped.ranges -= ranges;
         }
         if capped.batches.is_empty() {
-            self.capped.remove(&call);
+            self.backlog.capped.remove(&call);
         } else {
             self.requeue_all_of(state, call);
         }
     }
 
-    /// The usage of the call that a capped batch belongs to.
-    pub(in crate::dispatch) fn call_usage(&self, batch: &Batch) -> CallUsage {
-        let Some(capped) = self.capped.get(&call_of(batch)) else { return CallUsage::default() };
-        let mut out = CallUsage { ranges: capped.ranges, lanes: BTreeMap::new() };
-        let threaded = capped.threaded.iter().filter_map(|id| self.active.get(id));
-        // Only one of a call's ranges runs on a worker at a time. The others are queued.
-        for (worker, threads) in threaded.flat_map(|active| self.lanes(active)) {
-            let lanes = out.lanes.entry(worker).or_default();
-            *lanes = (*lanes).max(threads);
-        }
-        out
-    }
-
     /// Counts one range of a batch more or fewer, and requeues the batch. Requeues its whole call if the cap may have been
     /// crossed.
-    pub(in crate::dispatch) fn count_range(&mut self, state: &State, id: BatchId, more: bool) {
-        let Some(active) = self.active.get_mut(&id) else { return };
+    pub(in crate::dispatch) fn count_range(
+        &mut self,
+        state: &State,
+        job: JobId,
+        id: BatchId,
+        more: bool,
+    ) {
+        self.backlog.queues.count(job, more);
+        let Some(active) = self.backlog.get_mut(&id) else { return };
         active.ranges = if more { active.ranges + 1 } else { active.ranges.saturating_sub(1) };
         let Some(batch) = state.batches.get(&id) else { return self.requeue(state, id) };
         let (call, cap) = (call_of(batch), batch.spec.policy.cap(self.workers.slots()));
-        let capped = self.capped.get_mut(&call).filter(|capped| capped.batches.contains(&id));
+        let capped =
+            self.backlog.capped.get_mut(&call).filter(|capped| capped.batches.contains(&id));
         let Some(capped) = capped else { return self.requeue(state, id) };
         let threaded = !capped.threaded.is_empty();
         if batch.spec.policy.prefer == Prefer::Processes {
@@ -116,23 +136,15 @@ impl Dispatcher {
     }
 
     fn requeue_all_of(&mut self, state: &State, call: CallId) {
-        let all = self.capped.get(&call).into_iter().flat_map(|capped| &capped.batches);
+        let all = self.backlog.capped.get(&call).into_iter().flat_map(|capped| &capped.batches);
         let all: Vec<BatchId> = all.copied().collect();
         all.into_iter().for_each(|id| self.requeue(state, id));
     }
 
     /// Requeues all capped batches, because caps depend on the number of slots.
     pub(in crate::dispatch) fn requeue_capped(&mut self, state: &State) {
-        let all = self.capped.values().flat_map(|capped| &capped.batches);
+        let all = self.backlog.capped.values().flat_map(|capped| &capped.batches);
         let all: Vec<BatchId> = all.copied().collect();
         all.into_iter().for_each(|id| self.requeue(state, id));
-    }
-
-    /// Whether a batch is registered as capped, and its call's range count is right.
-    pub(in crate::dispatch) fn is_capped(&self, id: BatchId, batch: &Batch) -> bool {
-        let Some(capped) = self.capped.get(&call_of(batch)) else { return false };
-        let ranges = |id: &BatchId| self.active.get(id).map_or(0, |active| active.ranges);
-        let counted = capped.batches.difference(&capped.threaded).map(ranges).sum::<u32>();
-        capped.batches.contains(&id) && capped.ranges == counted
     }
 }

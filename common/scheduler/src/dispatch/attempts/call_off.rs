@@ -7,15 +7,49 @@
 use alloc::vec::Vec;
 
 use allhands_common::id::{AttemptId, BatchId, WorkerId};
-use allhands_common::range::TaskRange;
+use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{ALL_TASKS, Order};
 
-use crate::dispatch::attempt::UNSENT;
-use crate::dispatch::{Dispatcher, cancelled};
+use super::{Attempts, UNSENT};
+use crate::dispatch::backlog::Backlog;
+use crate::dispatch::cancelled;
+use crate::dispatch::handlers::AttemptHandler;
+use crate::dispatch::workers::Workers;
 use crate::{Action, Command, State};
 
-impl Dispatcher {
+impl Attempts {
+    /// Asks workers to return the unstarted tasks among `late`. Returns when to ask again.
+    pub(in crate::dispatch) fn ask_back(
+        &mut self,
+        workers: &mut Workers,
+        backlog: &Backlog,
+        now: Instant,
+        id: BatchId,
+        late: &RangeSet,
+    ) -> Option<Instant> {
+        let attempts: Vec<AttemptId> = backlog.get(&id)?.attempts.iter().copied().collect();
+        let mut again = None;
+        for attempt in attempts {
+            let Some(known) = self.by_id.get_mut(&attempt) else { continue };
+            if known.open.iter().all(|open| late.intersection(open).next().is_none()) {
+                continue;
+            }
+            let ask = known.sent != UNSENT && known.may_retract(now);
+            if ask {
+                known.retract_sent = Some(now);
+            }
+            let worker = known.worker;
+            again = again.max(Some(known.next_retract(now)));
+            if ask && !crate::planted("late_not_asked_back") {
+                workers.order(worker, Order::Retract { attempt, tasks: ALL_TASKS });
+            }
+        }
+        again
+    }
+}
+
+impl AttemptHandler<'_> {
     /// Handles cancelled tasks that may belong to attempts.
     pub(in crate::dispatch) fn call_off(
         &mut self,
@@ -27,9 +61,9 @@ impl Dispatcher {
         if crate::planted("cancelled_not_called_off") {
             return;
         }
-        let attempts = self.active.get(&id).map(|active| active.attempts.clone());
+        let attempts = self.backlog.get(&id).map(|active| active.attempts.clone());
         for attempt in attempts.unwrap_or_default() {
-            let Some(known) = self.attempts.get_mut(&attempt) else { continue };
+            let Some(known) = self.attempts.by_id.get_mut(&attempt) else { continue };
             let parts: Vec<TaskRange> = known.open.intersection(range).collect();
             if parts.is_empty() {
                 continue;
@@ -45,7 +79,7 @@ impl Dispatcher {
             if parts.iter().map(|part| part.len()).sum::<u32>() == known.open.len() {
                 for part in parts {
                     self.withdraw(state, attempt, part, false);
-                    self.put_back(state, id, part);
+                    self.task_handler().put_back(state, id, part);
                 }
             }
         }
@@ -71,8 +105,11 @@ impl Dispatcher {
         state: &State,
         id: AttemptId,
     ) {
-        let Some(attempt) =
-            self.attempts.get_mut(&id).filter(|known| known.called_off && known.sent != UNSENT)
+        let Some(attempt) = self
+            .attempts
+            .by_id
+            .get_mut(&id)
+            .filter(|known| known.called_off && known.sent != UNSENT)
         else {
             return;
         };
@@ -92,10 +129,24 @@ impl Dispatcher {
         let worker = attempt.worker;
         self.workers.order(worker, order);
     }
+
+    /// Cancels all attempts of a batch.
+    pub(in crate::dispatch) fn call_back(&mut self, state: &State, id: BatchId) {
+        let attempts = self.backlog.get(&id).map(|active| active.attempts.clone());
+        for attempt in attempts.unwrap_or_default() {
+            let Some(known) = self.attempts.get(&attempt) else { continue };
+            let (worker, open) = (known.worker, known.open.clone());
+            if known.sent == UNSENT {
+                open.iter().for_each(|range| self.withdraw(state, attempt, range, false));
+            } else if !open.is_empty() {
+                self.workers.order(worker, Order::Cancel { attempt });
+            }
+        }
+    }
 }
 
 /// Handles a request by a task of `owner` to cancel other tasks.
-pub(super) fn cancel_tasks(
+pub(in crate::dispatch) fn cancel_tasks(
     state: &State,
     owner: &str,
     batch: BatchId,

@@ -17,8 +17,10 @@ use allhands_common::wire::record::End;
 use allhands_common::wire::worker::{Ended, Order, RangeEnd};
 use bytes::Bytes;
 
-use crate::dispatch::workers::outcomes::values;
-use crate::dispatch::{Dispatcher, Timer};
+use super::Attempt;
+use super::outcomes::values;
+use crate::dispatch::Timer;
+use crate::dispatch::handlers::AttemptHandler;
 use crate::state::Batch;
 use crate::{Action, Charge, Command, State};
 
@@ -38,7 +40,7 @@ struct LateReport<'a> {
     info: RunInfo<'a>,
 }
 
-impl Dispatcher {
+impl AttemptHandler<'_> {
     /// Handles one item of a worker's report.
     pub(in crate::dispatch) fn report(
         &mut self,
@@ -63,8 +65,7 @@ impl Dispatcher {
             | RangeEnd::Interrupted
             | RangeEnd::Refused { .. } => {}
         }
-        let is_mine =
-            |known: &&crate::dispatch::Attempt| known.worker == worker && known.batch == batch;
+        let is_mine = |known: &&Attempt| known.worker == worker && known.batch == batch;
         let mine = self.attempts.get(&attempt).filter(is_mine);
         let (is_held, mut news, mut known) = (mine.is_some(), RangeSet::new(), RangeSet::new());
         if let Some(mine) = mine {
@@ -97,8 +98,7 @@ impl Dispatcher {
     ) {
         let Origin { batch, attempt, worker } = origin;
         // Tasks that come back unasked were held up by an earlier task, or the worker does not know their batch.
-        let unasked =
-            |known: &crate::dispatch::Attempt| known.retract_sent.is_none() && !known.chained;
+        let unasked = |known: &Attempt| known.retract_sent.is_none() && !known.chained;
         let is_unknown = self.attempts.get(&attempt).is_none_or(unasked);
         let ran = matches!(how, RangeEnd::Ran { .. });
         let Some(known) = state.batches.get(&batch).filter(|known| known.stopped().is_none())
@@ -113,7 +113,7 @@ impl Dispatcher {
         self.withdraw(state, attempt, range, ran);
         match how {
             RangeEnd::Ran { segment, run_us, mentions } => {
-                self.learn_cost(state, batch, range.len(), run_us);
+                self.backlog.learn_cost(state, batch, range.len(), run_us);
                 self.blobs.needs_there(worker, batch, range);
                 let info = RunInfo::new(&mentions, run_us, range);
                 self.outcomes(now, state, known, origin, range, segment.bytes, info, out);
@@ -122,7 +122,8 @@ impl Dispatcher {
             RangeEnd::Blocked { .. } | RangeEnd::Resumed => {}
             RangeEnd::Returned => {
                 self.blobs.needs_recalled(worker, batch, range);
-                if is_unknown && !self.active.get(&batch).is_some_and(|active| active.has_blocked) {
+                if is_unknown && !self.backlog.get(&batch).is_some_and(|active| active.has_blocked)
+                {
                     self.workers.forget_batch_sent(worker, batch);
                 }
                 self.put_back_unstarted(now, state, origin, range, out);
@@ -139,12 +140,14 @@ impl Dispatcher {
                     self.charge(now, state, origin, index, Charge::Return, 0, out);
                 });
             }
-            RangeEnd::Cancelled | RangeEnd::Interrupted => self.put_back(state, batch, range),
+            RangeEnd::Cancelled | RangeEnd::Interrupted => {
+                self.task_handler().put_back(state, batch, range)
+            }
             RangeEnd::Bystander => (range.start..range.end).for_each(|index| {
                 self.charge(now, state, origin, index, Charge::Suspicion, 0, out);
             }),
             RangeEnd::Killed { cause } => {
-                self.note_failure(state, batch, range, &cause);
+                self.records.note_failure(state, batch, range, &cause);
                 for index in range.start..range.end {
                     self.killed(now, state, known, origin, index, cause.clone(), out);
                 }
@@ -163,22 +166,22 @@ impl Dispatcher {
         range: TaskRange,
         come: bool,
     ) {
-        let Some(attempt) = self.attempts.get_mut(&id) else { return };
+        let Some(attempt) = self.attempts.by_id.get_mut(&id) else { return };
         let batch = attempt.batch;
         attempt.open.remove(range);
         attempt.blocked.remove(range);
         attempt.owed.remove(range);
         attempt.retract_sent = None;
-        self.diagnostics.messages.ended(attempt.job, batch, range);
+        self.messages.ended(attempt.job, batch, range);
         if come {
             attempt.settling.insert(range);
         } else {
             self.records.given_up(id, range);
         }
-        self.unblock(batch, range);
+        self.graph.unblock(batch, range);
         self.occupy(state, id);
         self.forget_if_over(id);
-        self.deactivate(state, batch);
+        self.backlog.deactivate(state, batch);
     }
 
     /// Adds the end of tasks to the record.
@@ -207,38 +210,38 @@ impl Dispatcher {
         run_us: Option<u64>,
     ) {
         let Origin { batch, attempt, worker } = origin;
-        let mine = self.attempts.get_mut(&attempt).filter(|known| known.worker == worker);
+        let mine = self.attempts.by_id.get_mut(&attempt).filter(|known| known.worker == worker);
         let Some(known) = mine.filter(|known| known.open.contains(index)) else { return };
         known.blocked.insert(TaskRange::new(index, index + 1));
-        if let Some(active) = self.active.get_mut(&batch) {
+        if let Some(active) = self.backlog.get_mut(&batch) {
             active.has_blocked = true;
         }
         self.records.blocked(attempt, index, &on, 0, run_us);
         self.occupy(state, attempt);
-        self.block(state, worker, TaskId { batch, index }, on);
+        self.task_handler().block(state, worker, TaskId { batch, index }, on);
     }
 
     /// Handles a blocked task that has resumed, even if the worker's slots are all taken.
     fn resumed(&mut self, state: &State, origin: Origin, index: u32) {
         let Origin { batch, attempt, worker } = origin;
         let one = TaskRange::new(index, index + 1);
-        let mine = self.attempts.get_mut(&attempt).filter(|known| known.worker == worker);
+        let mine = self.attempts.by_id.get_mut(&attempt).filter(|known| known.worker == worker);
         let Some(known) = mine else { return };
         known.blocked.remove(one);
         self.records.resumed(attempt, index);
-        self.unblock(batch, one);
+        self.graph.unblock(batch, one);
         self.occupy(state, attempt);
     }
 
     /// An attempt with nothing left is forgotten.
     pub(in crate::dispatch) fn forget_if_over(&mut self, id: AttemptId) {
-        if !self.attempts.get(&id).is_some_and(crate::dispatch::Attempt::is_over) {
+        if !self.attempts.get(&id).is_some_and(Attempt::is_over) {
             return;
         }
-        let Some(attempt) = self.attempts.remove(&id) else { return };
+        let Some(attempt) = self.attempts.by_id.remove(&id) else { return };
         self.records.close(id);
         self.workers.remove_attempt(attempt.worker, id);
-        if let Some(active) = self.active.get_mut(&attempt.batch) {
+        if let Some(active) = self.backlog.get_mut(&attempt.batch) {
             active.attempts.remove(&id);
         }
     }
@@ -324,7 +327,7 @@ impl Dispatcher {
         let (program, need) = (&job.program, &known.spec.policy.resources);
         self.workers.note_refusal(now, origin.worker, program.id, cause.clone());
         if self.workers.any_suits(need, program) {
-            self.put_back(state, origin.batch, range);
+            self.task_handler().put_back(state, origin.batch, range);
         } else {
             self.fail(state, origin, range, cause, out);
         }
@@ -345,7 +348,7 @@ impl Dispatcher {
                 self.charge(now, state, origin, index, Charge::Return, 0, out);
             }
         } else {
-            self.put_back(state, origin.batch, range);
+            self.task_handler().put_back(state, origin.batch, range);
         }
     }
 
@@ -363,7 +366,7 @@ impl Dispatcher {
     ) {
         let Origin { batch, attempt, .. } = origin;
         let one = TaskRange::new(index, index + 1);
-        let Some(active) = self.active.get_mut(&batch) else { return };
+        let Some(active) = self.backlog.get_mut(&batch) else { return };
         active.held.remove(one);
         if state.batches.get(&batch).is_none_or(|known| known.has_ended(index)) {
             return;
@@ -385,7 +388,7 @@ impl Dispatcher {
     ) {
         let Origin { batch, attempt, worker } = origin;
         let Some(known) = state.batches.get(&batch) else { return };
-        if let Some(active) = self.active.get_mut(&batch) {
+        if let Some(active) = self.backlog.get_mut(&batch) {
             active.held.remove(range);
             known.unfinished(range).iter().for_each(|part| active.deciding.insert(part));
         }
@@ -406,22 +409,22 @@ impl Dispatcher {
         let not_before = known.exception(index).not_before;
         let (one, time) = (TaskRange::new(index, index + 1), self.timers.cluster_time(now));
         let at = self.timers.instant_of(not_before);
-        let Some(active) = self.activate(state, batch) else { return };
+        let Some(active) = self.backlog.activate(self.workers, state, batch) else { return };
         if !active.deciding.contains(index) || known.has_ended(index) {
             return;
         }
         active.deciding.remove(one);
         if not_before <= time {
             active.pending.insert(one);
-            self.depend(state, batch, one);
-            self.check_queue_timeout(known, batch);
+            self.task_handler().depend(state, batch, one);
+            self.timers.check_queue_timeout(known, batch);
         } else {
             active.delayed.insert(index, not_before);
             self.timers.set(at, Timer::Batch(batch));
         }
         let ready = self.records.now.max(self.timers.moment(at));
         self.records.became_ready(batch, one, ready);
-        self.requeue(state, batch);
+        self.task_handler().requeue(state, batch);
     }
 }
 
