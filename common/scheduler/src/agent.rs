@@ -20,7 +20,7 @@ mod suspended;
 mod watches;
 
 use alloc::boxed::Box;
-use alloc::collections::{BTreeMap, VecDeque};
+use alloc::collections::VecDeque;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -42,6 +42,8 @@ use bytes::Bytes;
 use calls::{Calls, PendingCancel};
 use executors::Executor;
 use holdings::{Attempt, Batch, Owed, Piece};
+
+use crate::sorted::SortedMap;
 pub use schedule::PIECES_MAX;
 
 /// How long a worker without a leader keeps running its tasks.
@@ -253,28 +255,28 @@ pub struct Agent {
     draining: bool,
     /// Since when all remaining tasks of a draining worker have been blocked.
     blocked_since: Option<Instant>,
-    batches: BTreeMap<BatchId, Batch>,
-    programs: BTreeMap<ProgramId, ProgramState>,
-    attempts: BTreeMap<AttemptId, Attempt>,
+    batches: SortedMap<BatchId, Batch>,
+    programs: SortedMap<ProgramId, ProgramState>,
+    attempts: SortedMap<AttemptId, Attempt>,
     /// Cancelled attempts, and when to kill the executors that still run them.
-    kills: BTreeMap<AttemptId, Instant>,
+    kills: SortedMap<AttemptId, Instant>,
     /// Pieces not yet given to an executor.
     waiting: VecDeque<Piece>,
-    executors: BTreeMap<ExecutorId, Executor>,
+    executors: SortedMap<ExecutorId, Executor>,
     next_executor: ExecutorId,
     /// Resources that no executor occupies.
     free: Resources,
-    owed: BTreeMap<(AttemptId, u32), Owed>,
+    owed: SortedMap<(AttemptId, u32), Owed>,
     /// Calls made by tasks here that are not known to be committed.
     calls: Calls,
     /// For each polled outcome: the executors that poll, and the heartbeat count when the leader was asked.
-    looks: BTreeMap<Awaited, BTreeMap<ExecutorId, u64>>,
+    looks: SortedMap<Awaited, SortedMap<ExecutorId, u64>>,
     /// Recent cancels by tasks here, kept in case the leader fails before it commits them.
     cancels: VecDeque<PendingCancel>,
     /// Outcomes held back until their tasks' calls are committed.
-    deferred: BTreeMap<(AttemptId, u32), Owed>,
+    deferred: SortedMap<(AttemptId, u32), Owed>,
     /// For each program: how many executors in a row died before they were ready.
-    failed_starts: BTreeMap<ProgramId, u8>,
+    failed_starts: SortedMap<ProgramId, u8>,
     /// When idle executors next try to steal work.
     next_balance: Option<Instant>,
     /// Reports collected during the current step.
@@ -305,19 +307,19 @@ impl Agent {
             next_heartbeat: now,
             draining: false,
             blocked_since: None,
-            batches: BTreeMap::new(),
-            programs: BTreeMap::new(),
-            attempts: BTreeMap::new(),
-            kills: BTreeMap::new(),
+            batches: SortedMap::new(),
+            programs: SortedMap::new(),
+            attempts: SortedMap::new(),
+            kills: SortedMap::new(),
             waiting: VecDeque::new(),
-            executors: BTreeMap::new(),
+            executors: SortedMap::new(),
             next_executor: ExecutorId(0),
-            owed: BTreeMap::new(),
+            owed: SortedMap::new(),
             calls: Calls::default(),
-            looks: BTreeMap::new(),
+            looks: SortedMap::new(),
             cancels: VecDeque::new(),
-            deferred: BTreeMap::new(),
-            failed_starts: BTreeMap::new(),
+            deferred: SortedMap::new(),
+            failed_starts: SortedMap::new(),
             next_balance: None,
             reports: Vec::new(),
             abandoned: Vec::new(),

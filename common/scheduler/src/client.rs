@@ -27,7 +27,7 @@ pub use attachment::{AttachedJob, Purpose};
 pub use event::{Action, End, Event, Peer};
 pub use names::Names;
 
-use alloc::collections::{BTreeMap, VecDeque};
+use alloc::collections::VecDeque;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec;
@@ -54,6 +54,8 @@ use cancels::PendingCancel;
 use keeps::Keeps;
 use no_workers::NoWorkers;
 use send::{SendQueue, Turn};
+
+use crate::sorted::SortedMap;
 
 /// The longest silence towards the leader.
 const HEARTBEAT: Duration = Duration::from_millis(HEARTBEAT_MS);
@@ -90,7 +92,7 @@ pub struct Client {
     config: Config,
     now: Instant,
     /// Connected links.
-    peers: BTreeMap<Peer, Option<CoordinatorId>>,
+    peers: SortedMap<Peer, Option<CoordinatorId>>,
     /// The highest term heard of.
     term: Term,
     /// The leader of that term, once it has accepted the session.
@@ -106,19 +108,19 @@ pub struct Client {
     request: RequestId,
     /// All requests of this session below this number are answered.
     low: RequestId,
-    batches: BTreeMap<BatchId, Batch>,
+    batches: SortedMap<BatchId, Batch>,
     queue: SendQueue,
     acknowledgements: Acknowledgements,
     /// Recent cancels of groups and of batches that the session does not track.
     cancels: VecDeque<PendingCancel>,
     /// Blobs that this process serves to others.
-    offered: BTreeMap<BlobId, Offer>,
+    offered: SortedMap<BlobId, Offer>,
     /// Blobs that workers must keep for a detached job, and do not keep yet.
-    entrusted: BTreeMap<BlobId, Entrusted>,
+    entrusted: SortedMap<BlobId, Entrusted>,
     /// Results whose holders this process has asked for, with their lengths.
-    wanted: BTreeMap<BlobId, u64>,
+    wanted: SortedMap<BlobId, u64>,
     /// Unanswered questions to the result cache.
-    cache_asked: BTreeMap<u64, CacheQuestion>,
+    cache_asked: SortedMap<u64, CacheQuestion>,
     awaits: Awaits,
     keeps: Keeps,
     sent_at: Instant,
@@ -140,7 +142,7 @@ impl Client {
         Self {
             config,
             now,
-            peers: BTreeMap::new(),
+            peers: SortedMap::new(),
             term: Term(0),
             leader: None,
             leaderless_since: now,
@@ -150,14 +152,14 @@ impl Client {
             attachment: Attachment::default(),
             request: RequestId(0),
             low: RequestId(0),
-            batches: BTreeMap::new(),
+            batches: SortedMap::new(),
             queue: SendQueue::default(),
             acknowledgements: Acknowledgements::default(),
             cancels: VecDeque::new(),
-            offered: BTreeMap::new(),
-            entrusted: BTreeMap::new(),
-            wanted: BTreeMap::new(),
-            cache_asked: BTreeMap::new(),
+            offered: SortedMap::new(),
+            entrusted: SortedMap::new(),
+            wanted: SortedMap::new(),
+            cache_asked: SortedMap::new(),
             awaits: Awaits::default(),
             keeps: Keeps::default(),
             sent_at: now,

@@ -24,6 +24,7 @@ mod dispatch;
 mod effect;
 mod event;
 mod planted;
+mod sorted;
 mod state;
 
 use planted::planted;

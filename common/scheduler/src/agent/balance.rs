@@ -26,8 +26,8 @@ impl Agent {
 
     /// If a slot is free and no piece waits, takes unstarted tasks back from a busy executor.
     pub(super) fn balance(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
-        let busy = self.executors.values().filter(|executor| executor.is_busy());
-        if !self.waiting.is_empty() || busy.clone().count() == 0 || self.free.cpus == 0 {
+        let is_busy = || self.executors.values().any(|executor| executor.is_busy());
+        if !self.waiting.is_empty() || !is_busy() || self.free.cpus == 0 {
             return;
         }
         let mut look_again = false;

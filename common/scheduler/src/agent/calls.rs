@@ -3,7 +3,6 @@
 //! A call is resent until the leader confirms its commit. A task's outcome is held back until all its calls are committed.
 //! Otherwise a worker's death could leave a finished task whose calls were never recorded.
 
-use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -19,6 +18,7 @@ use super::executors::{Executor, TaskKey};
 use super::holdings::Owed;
 use super::suspended::Wait;
 use super::{Agent, AgentAction};
+use crate::sorted::SortedMap;
 
 /// A call is resent after this many heartbeats without an answer.
 const ANSWER_HEARTBEATS: u64 = 4;
@@ -35,9 +35,9 @@ const CALL_BYTES: usize = 1024;
 /// Calls that are not known to be committed.
 #[derive(Debug, Default)]
 pub(super) struct Calls {
-    all: BTreeMap<CallId, Call>,
+    all: SortedMap<CallId, Call>,
     /// The number of these calls per calling task.
-    by_task: BTreeMap<(AttemptId, u32), u32>,
+    by_task: SortedMap<(AttemptId, u32), u32>,
     /// Calls to send, in the order in which they were made.
     unsent: Vec<CallId>,
     /// The number of calls made so far.
@@ -82,8 +82,8 @@ impl Calls {
 
     /// The uncommitted call that opens `batch`, if there is one.
     fn find(&mut self, batch: BatchId) -> Option<&mut Call> {
-        let mut all = self.all.range_mut((batch, AttemptId::default())..);
-        all.next().filter(|((of, _), _)| *of == batch).map(|(_, call)| call)
+        let (&id, _) = self.all.range((batch, AttemptId::default())..).next()?;
+        self.all.get_mut(&id).filter(|_| id.0 == batch)
     }
 
     fn remove(&mut self, id: CallId) -> Option<Call> {

@@ -1,6 +1,6 @@
 //! The agent's record of each executor, its events, and what happens to its tasks when it dies.
 
-use alloc::collections::{BTreeSet, VecDeque};
+use alloc::collections::VecDeque;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -18,6 +18,7 @@ use super::balance::STEAL_DELAY;
 use super::holdings::Piece;
 use super::suspended::Suspended;
 use super::{Agent, AgentAction, ExecutorEvent};
+use crate::sorted::SortedSet;
 
 /// Failed starts in a row after which a program counts as unable to run here.
 const FAILED_STARTS_MAX: u8 = 2;
@@ -47,7 +48,7 @@ pub(super) struct Executor {
     pub(super) watching: Suspended,
     pub(super) repeated: Option<Awaited>,
     /// Tasks that were blocked and run again.
-    pub(super) resumed: BTreeSet<TaskKey>,
+    pub(super) resumed: SortedSet<TaskKey>,
     /// Resources that it needs while it has work.
     pub(super) need: Resources,
     /// Resources subtracted from `Agent::free` for it. Less than `need` if a task resumed while too little was free. Custom
@@ -107,7 +108,7 @@ impl Executor {
             suspended: Suspended::default(),
             watching: Suspended::default(),
             repeated: None,
-            resumed: BTreeSet::new(),
+            resumed: SortedSet::new(),
             need: Resources::cpus(0),
             taken: Resources::cpus(0),
             since: now,
@@ -237,7 +238,7 @@ impl Agent {
                     theirs.for_each(|loaded| loaded.open.remove(range));
                     executor.since = now;
                     let theirs = (attempt, range.start)..(attempt, range.end);
-                    executor.resumed.extract_if(theirs, |_| true).for_each(drop);
+                    executor.resumed.remove_range(theirs);
                     executor.suspended.remove_all(attempt, range);
                     executor.watching.remove_all(attempt, range);
                 }
@@ -474,7 +475,7 @@ impl Agent {
 
     pub(super) fn stop_idle(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         let idle = self.idle_max();
-        for (id, executor) in &mut self.executors {
+        for (id, executor) in self.executors.iter_mut() {
             if executor.stops_at(idle).is_some_and(|at| at <= now) {
                 executor.ending = true;
                 out.push(AgentAction::Stop { executor: *id });

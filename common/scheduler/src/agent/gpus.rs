@@ -1,12 +1,12 @@
 //! GPU assignment: an executor sees as many GPUs as its tasks ask for, and shares none with another executor.
 
-use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use allhands_common::resources::Resources;
 
 use super::executors::Executor;
 use super::{Agent, AgentAction};
+use crate::sorted::SortedSet;
 
 /// The custom resource that counts GPUs.
 const GPU: &str = "gpu";
@@ -25,7 +25,7 @@ impl Agent {
         out: &mut Vec<AgentAction>,
     ) -> Option<Vec<u32>> {
         let seen = |executor: &Executor| executor.gpus.clone();
-        let taken: BTreeSet<u32> = self.executors.values().flat_map(seen).collect();
+        let taken: SortedSet<u32> = self.executors.values().flat_map(seen).collect();
         let all = 0..count(&self.config.resources);
         let free: Vec<u32> = all.filter(|gpu| !taken.contains(gpu)).take(wanted as usize).collect();
         if free.len() == wanted as usize {

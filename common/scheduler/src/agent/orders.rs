@@ -91,8 +91,8 @@ impl Agent {
             Order::Give { owner, given } => self.give(owner.as_deref(), &given, out),
             Order::NotYet { of } => {
                 let looks = self.looks.remove(&of).unwrap_or_default();
-                let looks = looks.into_keys();
-                out.extend(looks.map(|executor| AgentAction::NotYet { executor, of }));
+
+                out.extend(looks.keys().map(|&executor| AgentAction::NotYet { executor, of }));
             }
             Order::Opened { batch, attempt } => self.opened((batch, attempt), out),
             Order::Forget { batch } => self.forget_batch(batch),

@@ -1,6 +1,5 @@
 //! An executor's blocked tasks, indexed by the outcomes that they wait for. Nested calls can block thousands.
 
-use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 use core::ops::Bound;
 
@@ -10,22 +9,23 @@ use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
 
 use super::executors::TaskKey;
+use crate::sorted::{SortedMap, SortedSet};
 
 /// The blocked tasks of one executor.
 #[derive(Debug, Default)]
 pub(super) struct Suspended {
-    tasks: BTreeMap<TaskKey, Wait>,
+    tasks: SortedMap<TaskKey, Wait>,
     /// The blocked tasks that must not run twice.
-    once: BTreeSet<TaskKey>,
+    once: SortedSet<TaskKey>,
     /// Index by outcome, so that an arriving outcome touches only its waiters.
-    by_outcome: BTreeSet<(Awaited, TaskKey)>,
+    by_outcome: SortedSet<(Awaited, TaskKey)>,
 }
 
 /// What a task waits for.
 #[derive(Debug)]
 pub(super) struct Wait {
     /// The outcomes that have not arrived yet.
-    pub(super) on: BTreeSet<Awaited>,
+    pub(super) on: SortedSet<Awaited>,
     pub(super) since: Instant,
 }
 
@@ -38,8 +38,8 @@ impl Suspended {
     /// Adds outcomes to those that a task waits for.
     pub(super) fn add(&mut self, task: TaskKey, on: &[Awaited], since: Instant) {
         self.by_outcome.extend(on.iter().map(|awaited| (*awaited, task)));
-        let wait = self.tasks.entry(task).or_insert_with(|| Wait { on: BTreeSet::new(), since });
-        wait.on.extend(on);
+        let wait = self.tasks.entry(task).or_insert_with(|| Wait { on: SortedSet::new(), since });
+        wait.on.extend(on.iter().copied());
     }
 
     /// Marks a blocked task as one that must not run twice.
@@ -108,6 +108,6 @@ impl Suspended {
     /// Whether the index `by_outcome` agrees with `tasks`.
     pub(super) fn is_listed_right(&self) -> bool {
         let said = self.tasks.iter().flat_map(|(task, wait)| wait.on.iter().map(|of| (*of, *task)));
-        said.collect::<BTreeSet<_>>() == self.by_outcome
+        said.collect::<SortedSet<_>>() == self.by_outcome
     }
 }

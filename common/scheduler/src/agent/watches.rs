@@ -32,7 +32,7 @@ impl Agent {
     /// Repeats overdue polls, or all polls if the leader is new.
     pub(super) fn repeat_looks(&mut self, is_new: bool, out: &mut Vec<AgentAction>) {
         let (now, executors) = (self.heartbeats, &self.executors);
-        for (of, by) in &mut self.looks {
+        for (of, by) in self.looks.iter_mut() {
             by.retain(|id, _| executors.contains_key(id));
             for (id, sent) in by.iter_mut() {
                 let is_late = is_new || *sent + ANSWER_HEARTBEATS <= now;

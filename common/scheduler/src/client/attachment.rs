@@ -1,6 +1,6 @@
 //! Detached jobs: opening one, or attaching to another client's and reading its batches a few at a time.
 
-use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::collections::VecDeque;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -13,6 +13,7 @@ use allhands_common::wire::client::{FromClient, JobBatch};
 
 use super::batch::Inbox;
 use super::{Action, Client, Config, End, JobState, Peer};
+use crate::sorted::{SortedMap, SortedSet};
 
 /// The kind of job that a session has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -44,13 +45,13 @@ pub(super) struct Attachment {
     /// Batches waiting to be read, in order.
     waiting: VecDeque<BatchId>,
     /// Batches being read.
-    reading: BTreeMap<BatchId, Inbox>,
+    reading: SortedMap<BatchId, Inbox>,
     /// Whether the caller waits for the job's summary.
     looks: bool,
     /// Why the job was refused or lost.
     refused: Option<String>,
     /// Coordinators that have the program.
-    held_by: BTreeSet<Peer>,
+    held_by: SortedSet<Peer>,
 }
 
 impl Client {

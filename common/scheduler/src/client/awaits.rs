@@ -1,7 +1,6 @@
 //! Outcomes that must be asked for: those of other sessions' or tasks' batches, and forwarded ones. Each leader is asked once.
 //! A task of the session's own batch is asked for only after it is committed.
 
-use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use allhands_common::execution::{Awaited, Given};
@@ -10,13 +9,14 @@ use allhands_common::limit::AWAITED_MAX;
 use allhands_common::wire::client::FromClient;
 
 use super::{Action, Client, Peer};
+use crate::sorted::SortedSet;
 
 #[derive(Debug, Default)]
 pub(super) struct Awaits {
     /// Outcomes that the leader was asked for.
-    asked: BTreeSet<Awaited>,
+    asked: SortedSet<Awaited>,
     /// Outcomes that the leader was not asked for yet.
-    to_ask: BTreeSet<Awaited>,
+    to_ask: SortedSet<Awaited>,
 }
 
 impl Client {

@@ -1,7 +1,7 @@
 //! One batch as its submitter sees it: an outbox of what a new leader would need again, and an inbox of outcomes.
 
 use alloc::boxed::Box;
-use alloc::collections::{BTreeMap, VecDeque};
+use alloc::collections::VecDeque;
 use alloc::string::String;
 use alloc::sync::Arc;
 use alloc::vec::Vec;
@@ -16,6 +16,8 @@ use allhands_common::time::Instant;
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::needs::Needs;
 use bytes::Bytes;
+
+use crate::sorted::SortedMap;
 
 /// A batch that is not over, or whose last acknowledgement is not sent.
 #[derive(Debug)]
@@ -126,7 +128,7 @@ pub(super) struct Inbox {
     /// The number of segments delivered to the caller.
     pub(super) received: u32,
     /// Segments that came before their predecessors.
-    early: BTreeMap<u32, (TaskRange, Bytes)>,
+    early: SortedMap<u32, (TaskRange, Bytes)>,
     /// The number of segments that the caller has consumed.
     pub(super) consumed: u32,
     /// Sizes of the segments that are delivered and not consumed.

@@ -1,6 +1,6 @@
 //! Sends messages to the leader, within the send credit, and resends them to a new leader.
 
-use alloc::collections::{BTreeMap, VecDeque};
+use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 use core::time::Duration;
 
@@ -12,6 +12,7 @@ use bytes::Bytes;
 
 use super::batch::PendingSegment;
 use super::{Action, Batch, Client, End, JobState, Peer, Purpose, SendState};
+use crate::sorted::SortedMap;
 
 /// How long a leader that does not know a committed batch is asked again. Its answer may predate the batch or be a duplicate,
 /// but no answer travels for this long.
@@ -236,7 +237,7 @@ impl Client {
     /// Resynchronises with a leader that has listed the batches it knows: everything else is resent.
     pub(super) fn resume(
         &mut self,
-        known: &BTreeMap<BatchId, u32>,
+        known: &SortedMap<BatchId, u32>,
         peer: Peer,
         out: &mut Vec<Action>,
     ) {
@@ -246,7 +247,7 @@ impl Client {
         let mut forgotten = Vec::new();
         self.queue.turns.clear();
         self.queue.waiting.clear();
-        for (id, batch) in &mut self.batches {
+        for (id, batch) in self.batches.iter_mut() {
             batch.outbox.again();
             if let Some(tasks) = known.get(id) {
                 batch.outbox.commit(*tasks);
@@ -278,7 +279,7 @@ impl Client {
 }
 
 /// The send queue for a new leader: first the segments of kept batches, in their original order, then all the rest.
-fn turns(batches: &BTreeMap<BatchId, Batch>) -> VecDeque<Turn> {
+fn turns(batches: &SortedMap<BatchId, Batch>) -> VecDeque<Turn> {
     let kept = batches.iter().filter(|(_, batch)| batch.kept);
     let segments =
         kept.flat_map(|(id, batch)| batch.outbox.held.iter().map(|held| (held.order, *id)));

@@ -4,7 +4,7 @@ pub(super) mod cap;
 mod check;
 pub(super) mod queue;
 
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeMap;
 use core::cmp::{Ordering, Reverse};
 
 use allhands_common::function::FunctionName;
@@ -23,6 +23,7 @@ use super::workers::Workers;
 use super::workers::classes::ClassId;
 use super::{Config, Timer};
 use crate::State;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::state::{Batch, Job};
 use cap::{CallId, Capped};
 use queue::{QueuePosition, Queues};
@@ -34,9 +35,9 @@ pub(super) struct Backlog {
     active: BTreeMap<BatchId, ActiveBatch>,
     queues: Queues,
     /// Batches with an `n_jobs` other than -1, by the call that they belong to.
-    capped: BTreeMap<CallId, Capped>,
+    capped: SortedMap<CallId, Capped>,
     /// Measured run time of one task, per function. Kept while a job runs the program.
-    costs: BTreeMap<(ProgramId, FunctionName), Cost>,
+    costs: SortedMap<(ProgramId, FunctionName), Cost>,
     /// See [`Config::unread_bytes_max`].
     unread_bytes_max: u64,
 }
@@ -63,7 +64,7 @@ pub(super) struct ActiveBatch {
     pub(super) awaiting_cache: RangeSet,
     /// Number of attempts that occupy slots.
     ranges: u32,
-    pub(super) attempts: BTreeSet<AttemptId>,
+    pub(super) attempts: SortedSet<AttemptId>,
     /// Measured run time of a task.
     pub(super) cost: Cost,
     /// Its position in the queue, while it is queued.
@@ -84,7 +85,7 @@ impl ActiveBatch {
             deciding: RangeSet::new(),
             awaiting_cache: RangeSet::new(),
             ranges: 0,
-            attempts: BTreeSet::new(),
+            attempts: SortedSet::new(),
             cost: Cost::default(),
             position: None,
             unfetched: Unfetched::default(),

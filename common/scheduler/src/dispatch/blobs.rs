@@ -22,7 +22,6 @@ mod sessions;
 pub(super) mod unfetched;
 mod view;
 
-use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::ops::Bound;
@@ -38,6 +37,7 @@ use allhands_common::wire::worker::StoreInfo;
 
 use super::clients::Clients;
 use super::handlers::BlobHandler;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::{Action, Asker, State};
 use keeps::ClaimedBlob;
 use locations::ChunkLocations;
@@ -58,39 +58,39 @@ const CLIENTS_NAMED_MAX: usize = 2;
 /// The directory.
 #[derive(Debug, Default)]
 pub(super) struct Blobs {
-    known: BTreeMap<BlobId, KnownBlob>,
+    known: SortedMap<BlobId, KnownBlob>,
     /// The store of every known worker.
-    stores: BTreeMap<WorkerId, WorkerStore>,
-    offers: BTreeMap<SessionId, Offers>,
+    stores: SortedMap<WorkerId, WorkerStore>,
+    offers: SortedMap<SessionId, Offers>,
     /// The blobs that each session has asked for.
-    session_wants: BTreeMap<SessionId, BTreeSet<BlobId>>,
+    session_wants: SortedMap<SessionId, SortedSet<BlobId>>,
     /// Per batch, the workers that reported results of it when they registered.
-    results: BTreeMap<BatchId, BTreeSet<WorkerId>>,
+    results: SortedMap<BatchId, SortedSet<WorkerId>>,
     /// Blobs that workers must keep for some owner.
-    claimed: BTreeMap<BlobId, ClaimedBlob>,
+    claimed: SortedMap<BlobId, ClaimedBlob>,
     /// Number of blobs that the result cache claims.
     cached: usize,
     /// The blobs that each session claims, and whether it has confirmed the claim since it last attached.
-    session_claims: BTreeMap<SessionId, BTreeMap<BlobId, bool>>,
+    session_claims: SortedMap<SessionId, SortedMap<BlobId, bool>>,
     /// The blobs that each worker was told to keep.
-    kept_by_worker: BTreeMap<WorkerId, BTreeSet<BlobId>>,
+    kept_by_worker: SortedMap<WorkerId, SortedSet<BlobId>>,
     /// Claimed blobs with too few keepers. Planned again when a worker registers.
-    under_replicated: BTreeSet<BlobId>,
+    under_replicated: SortedSet<BlobId>,
     /// Entrusted blobs whose placement may have changed in this step.
-    replanned: BTreeSet<BlobId>,
+    replanned: SortedSet<BlobId>,
     /// The worker that was last told to fetch a blob. Keepers are chosen in rotation.
     last_keeper: Option<WorkerId>,
     /// Per node name, the workers that received corrupt bytes from it.
-    corruption_reports: BTreeMap<String, BTreeSet<WorkerId>>,
+    corruption_reports: SortedMap<String, SortedSet<WorkerId>>,
     /// Nodes that cannot reach holders, and until when their blobs are relayed.
-    relayed_until: BTreeMap<Asker, Instant>,
+    relayed_until: SortedMap<Asker, Instant>,
     /// When a node that others may have tried to reach was last lost.
     last_loss: Option<Instant>,
     /// Which chunks went to which worker with its tasks.
     locations: ChunkLocations,
     pub(super) needs: Needs,
     /// Blobs that tasks have just missed, and that a session can have recomputed.
-    missed: BTreeSet<BlobId>,
+    missed: SortedSet<BlobId>,
 }
 
 /// What a session offers.
@@ -98,7 +98,7 @@ pub(super) struct Blobs {
 struct Offers {
     /// The name in its certificate, by which workers recognise its connections.
     owner: String,
-    blobs: BTreeSet<BlobId>,
+    blobs: SortedSet<BlobId>,
 }
 
 /// The directory entry of a blob that some node has, offers or wants.
@@ -107,19 +107,19 @@ struct KnownBlob {
     /// The length, as reported by the first node that named the blob.
     bytes: u64,
     /// Workers that hold all of it.
-    whole: BTreeSet<WorkerId>,
+    whole: SortedSet<WorkerId>,
     /// Workers that hold some of it.
-    part: BTreeSet<WorkerId>,
+    part: SortedSet<WorkerId>,
     /// Holders that have sent corrupt bytes. They are named only if there is no other holder.
-    distrusted: BTreeSet<WorkerId>,
+    distrusted: SortedSet<WorkerId>,
     /// Sessions that offer it.
-    offered: BTreeSet<SessionId>,
+    offered: SortedSet<SessionId>,
     /// Sessions whose in-place file for the blob has changed, with the file's path.
-    changed: BTreeMap<SessionId, String>,
+    changed: SortedMap<SessionId, String>,
     /// Workers that want it, with the last answer for each.
-    wanting: BTreeMap<WorkerId, Availability>,
+    wanting: SortedMap<WorkerId, Availability>,
     /// Sessions that want it, and whether a holder was named to them.
-    wanting_sessions: BTreeMap<SessionId, bool>,
+    wanting_sessions: SortedMap<SessionId, bool>,
     /// Rotation cursors: the last named complete holder, partial holder and wanting worker.
     named: [Option<WorkerId>; 3],
 }
@@ -139,10 +139,10 @@ enum Availability {
 #[derive(Debug)]
 struct WorkerStore {
     holder: Holder,
-    blobs: BTreeSet<BlobId>,
-    wants: BTreeSet<BlobId>,
+    blobs: SortedSet<BlobId>,
+    wants: SortedSet<BlobId>,
     /// Batches whose results it reported when it registered.
-    results: BTreeSet<BatchId>,
+    results: SortedSet<BatchId>,
 }
 
 impl Blobs {
@@ -379,8 +379,8 @@ impl BlobHandler<'_> {
         let StoreInfo { node, mut addresses, blobs, results } = store_info;
         addresses.truncate(ADDRESSES_MAX);
         let holder = Holder { node: Node { role: Role::Worker, name: node }, addresses };
-        let (blobs_of, wants) = (BTreeSet::new(), BTreeSet::new());
-        let store = WorkerStore { holder, blobs: blobs_of, wants, results: BTreeSet::new() };
+        let (blobs_of, wants) = (SortedSet::new(), SortedSet::new());
+        let store = WorkerStore { holder, blobs: blobs_of, wants, results: SortedSet::new() };
         self.blobs.stores.insert(worker, store);
         self.take_results(state, worker, results);
         let is_all = blobs.len() < WORKER_BLOBS_MAX;
@@ -402,7 +402,7 @@ impl BlobHandler<'_> {
     pub(super) fn store_is_back(&mut self, worker: WorkerId, out: &mut Vec<Action>) {
         self.resend_keeps(worker);
         let Some(store) = self.blobs.stores.get(&worker) else { return };
-        let both: BTreeSet<BlobId> = store.blobs.union(&store.wants).copied().collect();
+        let both: SortedSet<BlobId> = store.blobs.iter().chain(&store.wants).copied().collect();
         both.into_iter().for_each(|blob| self.serve_waiting(blob, out));
     }
 
@@ -520,7 +520,7 @@ impl BlobHandler<'_> {
                 && self.workers.is_present(*id)
         };
         let [last_whole, last_part, last_wanting] = known.named;
-        let keepers: BTreeSet<WorkerId> =
+        let keepers: SortedSet<WorkerId> =
             self.blobs.claimed.get(&blob).into_iter().flat_map(ClaimedBlob::holders).collect();
         // A confirmed keeper has the blob, even if its own list of blobs omits it.
         let kept = keepers.iter().copied().filter(usable);

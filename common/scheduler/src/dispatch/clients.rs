@@ -3,7 +3,6 @@
 pub(super) mod deliver;
 pub(super) mod detached;
 
-use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::{String, ToString};
 use alloc::vec;
 use alloc::vec::Vec;
@@ -19,6 +18,7 @@ use allhands_common::wire::client::{Appended, FromClient, ToClient};
 use super::timers::{Silence, Timers};
 use super::view::messages::MessageBudget;
 use super::{Config, Dispatcher, Timer, cancelled};
+use crate::sorted::{SortedMap, SortedSet};
 use crate::state::Batch;
 use crate::{Action, Asker, Command, State};
 use deliver::Delivery;
@@ -29,12 +29,12 @@ pub(super) struct Clients {
     term: Term,
     /// How long a client may be silent, unless it has asked for another lease.
     lease: Duration,
-    by_session: BTreeMap<SessionId, ClientEntry>,
-    deliveries: BTreeMap<BatchId, Delivery>,
+    by_session: SortedMap<SessionId, ClientEntry>,
+    deliveries: SortedMap<BatchId, Delivery>,
     /// Clients with unsent [`Notices`].
-    with_notices: BTreeSet<SessionId>,
+    with_notices: SortedSet<SessionId>,
     /// Clients that get another message in this step, which their notices can travel with.
-    messaged: BTreeSet<SessionId>,
+    messaged: SortedSet<SessionId>,
 }
 
 /// A client that this leader knows of.
@@ -57,7 +57,7 @@ struct ClientEntry {
 /// Batches whose commit progress a client has not been told yet. Sent with the next message to it, or after a short delay.
 #[derive(Debug, Default)]
 struct Notices {
-    batches: BTreeSet<BatchId>,
+    batches: SortedSet<BatchId>,
     /// Bytes of arguments that were committed.
     bytes: u64,
     due: Option<Instant>,
@@ -98,10 +98,10 @@ impl Clients {
         let mut clients = Self {
             term: config.term,
             lease: config.client_lease,
-            by_session: BTreeMap::new(),
-            deliveries: BTreeMap::new(),
-            with_notices: BTreeSet::new(),
-            messaged: BTreeSet::new(),
+            by_session: SortedMap::new(),
+            deliveries: SortedMap::new(),
+            with_notices: SortedSet::new(),
+            messaged: SortedSet::new(),
         };
         for session in state.sessions.keys() {
             timers.set(now + clients.lease_of(state, session), Timer::Session(*session));
@@ -235,7 +235,7 @@ impl Clients {
         out: &mut Vec<Action>,
     ) {
         let Some(client) = self.by_session.get_mut(&session) else { return };
-        let named: BTreeMap<BatchId, u32> = client.batches.drain(..).collect();
+        let named: SortedMap<BatchId, u32> = client.batches.drain(..).collect();
         let theirs = |id: &BatchId| {
             let batch = state.batches.get(id)?;
             state.job_of(batch).filter(|job| job.session == session).map(|_| batch)
@@ -274,7 +274,7 @@ impl Clients {
         state: &State,
         out: &mut Vec<Action>,
     ) {
-        let mut waiting = BTreeSet::new();
+        let mut waiting = SortedSet::new();
         let company = core::mem::take(&mut self.messaged);
         for session in core::mem::take(&mut self.with_notices) {
             let Some(client) = self.by_session.get_mut(&session) else { continue };

@@ -11,7 +11,7 @@ pub(super) mod deadlocks;
 pub(super) mod defers;
 pub(super) mod failures;
 
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::ToString;
 use alloc::vec::Vec;
@@ -34,6 +34,7 @@ use super::handlers::TaskHandler;
 use super::timers::Timers;
 use super::view::record::Records;
 use super::workers::Workers;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::state::{Batch, Fate, FaultKind, unknown_execution};
 use crate::{Action, Command, State};
 use deadlocks::DeadlockCheck;
@@ -63,13 +64,13 @@ enum Watcher {
 /// Everything that waits for outcomes.
 #[derive(Debug, Default)]
 pub(super) struct Graph {
-    watchers: BTreeMap<TaskId, BTreeSet<Watcher>>,
+    watchers: BTreeMap<TaskId, SortedSet<Watcher>>,
     /// Tasks that have started and wait for outcomes.
-    blocked: BTreeMap<TaskId, Waits>,
+    blocked: SortedMap<TaskId, Waits>,
     /// Outcomes that clients get at the end of this step.
-    given: BTreeMap<SessionId, Vec<Awaited>>,
+    given: SortedMap<SessionId, Vec<Awaited>>,
     /// Number of outcomes that each client awaits.
-    awaited: BTreeMap<SessionId, usize>,
+    awaited: SortedMap<SessionId, usize>,
     /// Dependants whose dependencies cannot be met. They are failed at the end of this step.
     hopeless: Vec<(TaskId, Cause)>,
     /// Unknown tasks that were named in this step.
@@ -382,7 +383,7 @@ impl TaskHandler<'_> {
         let Some(links) = state.batches.get(&id).and_then(Batch::links) else { return };
         for (index, named) in links.mentions.range(range.start..range.end) {
             let task = TaskId { batch: id, index: *index };
-            let needs: BTreeSet<&(TaskId, Need)> =
+            let needs: SortedSet<&(TaskId, Need)> =
                 named.iter().filter(|(_, need)| need.waits()).collect();
             let (mut waits, mut hopeless) = (0, None);
             for (on, need) in needs {
@@ -425,7 +426,7 @@ impl TaskHandler<'_> {
         let ended = self.graph.watchers.range(at(range.start)..at(range.end.min(STRETCHES)));
         let stretches = self.graph.watchers.range(at(STRETCHES)..=at(u32::MAX));
         let ended: Vec<TaskId> = ended.chain(stretches).map(|(task, _)| *task).collect();
-        let mut changed = BTreeSet::new();
+        let mut changed = SortedSet::new();
         for end in ended {
             for watcher in self.graph.watchers.remove(&end).unwrap_or_default() {
                 match watcher {

@@ -25,7 +25,6 @@ pub(super) mod size;
 pub(super) mod threads;
 pub(super) mod unplaceable;
 
-use alloc::collections::BTreeMap;
 use core::time::Duration;
 
 use allhands_common::blob::CHUNK_BYTES;
@@ -40,6 +39,7 @@ use super::handlers::Placer;
 use super::workers::Worker;
 use super::workers::classes::{Class, ClassId};
 use crate::State;
+use crate::sorted::SortedMap;
 
 /// Assumed transfer rate to a worker: that of a 2.5 GBit/s network, or a tenth of a 25 GBit/s one.
 const MOVED_BYTES_PER_S: u64 = 256 << 20;
@@ -123,7 +123,7 @@ impl Placer<'_> {
             self.workers.get(&roomy).is_some_and(|known| known.is_idle_for(&class.need));
         let since = self.blobs.needs.waits_since(id);
         let first = active.pending.first().map(|first| first.start);
-        let mut busy_for = BTreeMap::new();
+        let mut busy_for = SortedMap::new();
         let (mut moved, mut late_at, mut looked_to) = (None, None, None);
         let ranges = self.blobs.needs.in_turn(id, &active.pending);
         let pieces = ranges.flat_map(|range| {

@@ -21,6 +21,7 @@ use super::attempts::Attempts;
 use super::backlog::Backlog;
 use super::handlers::TaskHandler;
 use super::timers::Timers;
+use crate::sorted::SortedMap;
 use crate::state::Batch;
 use crate::{Action, State};
 use reservations::Reservations;
@@ -39,16 +40,16 @@ pub(super) struct SingleFlight {
     /// The key of each waiting task.
     waiters: BTreeMap<TaskId, CacheKey>,
     /// Waiters of computations that began before the cache was cleared, by computing task. No task may join these.
-    closed: BTreeMap<TaskId, Vec<TaskId>>,
+    closed: SortedMap<TaskId, Vec<TaskId>>,
     /// Tasks that still have to be looked up.
     queued_look_ups: VecDeque<(BatchId, TaskRange)>,
     /// Outstanding look-ups by their first task: the look-up's number and its exclusive end.
-    open_look_ups: BTreeMap<TaskId, (u64, u32)>,
+    open_look_ups: SortedMap<TaskId, (u64, u32)>,
     /// Number of the latest look-up.
     last_look_up: u64,
     /// Keys whose computation ended while look-ups were outstanding, with the number of the latest look-up at that time.
     /// Look-ups up to that number may have missed the result.
-    recently_ended: BTreeMap<CacheKey, u64>,
+    recently_ended: SortedMap<CacheKey, u64>,
     reservations: Reservations,
 }
 

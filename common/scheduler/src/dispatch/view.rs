@@ -7,7 +7,6 @@ pub(super) mod observed;
 pub(super) mod record;
 pub(super) mod recorded;
 
-use alloc::collections::BTreeMap;
 use alloc::string::ToString as _;
 use alloc::vec::Vec;
 
@@ -21,6 +20,7 @@ use allhands_common::wire::admin::{
 use super::Dispatcher;
 use super::graph::failures::Failures;
 use crate::State;
+use crate::sorted::SortedMap;
 use crate::state::{Batch, Job};
 use messages::TaskMessages;
 
@@ -92,16 +92,16 @@ impl Dispatcher {
         let all = state.jobs.iter().filter(|(_, job)| owner.is_none_or(|owner| job.owner == owner));
         let more = all.clone().count().saturating_sub(JOBS_SHOWN_MAX);
         let shown = all.skip(more).map(|(id, job)| (*id, summary(*id, job)));
-        let mut shown: BTreeMap<JobId, JobSummary> = shown.collect();
+        let mut shown: SortedMap<JobId, JobSummary> = shown.collect();
         for (id, batch) in &state.batches {
             if let Some(summary) = shown.get_mut(&batch.job) {
                 self.count(*id, batch, summary);
             }
         }
         for job in state.shrunk_calls() {
-            shown.entry(job).and_modify(count_shrunk);
+            shown.get_mut(&job).into_iter().for_each(count_shrunk);
         }
-        Jobs { jobs: shown.into_values().collect(), more: more as u64 }
+        Jobs { jobs: shown.into_iter().map(|(_, summary)| summary).collect(), more: more as u64 }
     }
 
     /// One job with its batches. Looks at each batch once.

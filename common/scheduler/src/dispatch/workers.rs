@@ -6,7 +6,7 @@ pub(super) mod losses;
 mod orders;
 
 use alloc::boxed::Box;
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -24,6 +24,7 @@ use super::attempts::call_off;
 use super::clients::refusal;
 use super::timers::Silence;
 use super::{Dispatcher, Timer};
+use crate::sorted::{SortedMap, SortedSet};
 use crate::{Action, Asker, Command, State};
 use classes::{Class, Classes};
 use losses::LostWorker;
@@ -61,11 +62,11 @@ pub(super) struct Workers {
     /// Workers that may have orders to be sent at the end of this step.
     to_flush: Vec<WorkerId>,
     /// Per batch, the workers that were sent its shared part (`Order::Batch`).
-    batch_sent_to: BTreeMap<BatchId, SmallVec<[WorkerId; 1]>>,
+    batch_sent_to: SortedMap<BatchId, SmallVec<[WorkerId; 1]>>,
     /// Workers of the roster that a new leader still waits for. `None` once it has begun to assign work.
-    awaited: Option<BTreeSet<WorkerId>>,
+    awaited: Option<SortedSet<WorkerId>>,
     /// Workers that were lost and have not come back. Only for display.
-    lost: BTreeMap<WorkerId, LostWorker>,
+    lost: SortedMap<WorkerId, LostWorker>,
 }
 
 /// A worker that has registered.
@@ -96,12 +97,12 @@ pub(super) struct Worker {
     /// The value of `sent` at its last heartbeat.
     sent_before: u64,
     /// Batches whose shared part it has.
-    known_batches: BTreeSet<BatchId>,
-    pub(super) attempts: BTreeSet<AttemptId>,
+    known_batches: SortedSet<BatchId>,
+    pub(super) attempts: SortedSet<AttemptId>,
     /// Programs that it has refused.
-    pub(super) refused: BTreeMap<ProgramId, Refusal>,
+    pub(super) refused: SortedMap<ProgramId, Refusal>,
     /// Outcomes sent for its tasks, with the number of the message, until it has processed that message.
-    given: BTreeMap<Awaited, u64>,
+    given: SortedMap<Awaited, u64>,
     /// Orders that are not sent yet.
     orders: Vec<Order>,
     /// Indices in `orders` at which a new message begins because the previous one is full.
@@ -227,7 +228,7 @@ impl Workers {
 
     /// For how many workers it waits, if it does.
     pub(super) fn awaited(&self) -> Option<usize> {
-        self.awaited.as_ref().map(BTreeSet::len)
+        self.awaited.as_ref().map(SortedSet::len)
     }
 
     pub(super) fn add_attempt(&mut self, id: WorkerId, attempt: AttemptId) {
@@ -300,7 +301,7 @@ impl Workers {
         self.lost.retain(|known, lost| *known != id && lost.name != new.name);
         let (held, long, attempts) = match self.get(&id) {
             Some(known) => (known.held.clone(), known.long, known.attempts.clone()),
-            None => (Resources::cpus(0), 0, BTreeSet::new()),
+            None => (Resources::cpus(0), 0, SortedSet::new()),
         };
         self.change(id, |known| known.present = false);
         self.forget_batches_sent(id);
@@ -321,10 +322,10 @@ impl Workers {
                 sent: 0,
                 heartbeat: 0,
                 sent_before: 0,
-                known_batches: BTreeSet::new(),
+                known_batches: SortedSet::new(),
                 attempts,
-                refused: BTreeMap::new(),
-                given: BTreeMap::new(),
+                refused: SortedMap::new(),
+                given: SortedMap::new(),
                 orders: Vec::new(),
                 cuts: Vec::new(),
                 bundle_bytes: 0,

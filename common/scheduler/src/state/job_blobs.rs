@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Job, State};
 use crate::Effect;
+use crate::sorted::SortedMap;
 
 /// The blobs that workers keep for a job.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
@@ -104,8 +105,8 @@ impl JobBlobs {
 
     /// Whether each blob's batch count is right, and every entry is needed.
     pub(super) fn is_sound(&self) -> bool {
-        let mut counts: BTreeMap<&BlobId, u32> = BTreeMap::new();
-        self.outcomes.values().flatten().for_each(|blob| *counts.entry(blob).or_default() += 1);
+        let mut counts: SortedMap<BlobId, u32> = SortedMap::new();
+        self.outcomes.values().flatten().for_each(|blob| *counts.entry(*blob).or_default() += 1);
         let mut all = self.blobs.iter();
         let sound = all.all(|(blob, needed)| {
             needed.batches == counts.remove(blob).unwrap_or(0) && !needed.is_unneeded()

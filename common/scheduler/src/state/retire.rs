@@ -1,6 +1,6 @@
 //! Removes consumed and abandoned batches, jobs and sessions from the state.
 
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use allhands_common::id::{BatchId, JobId, SessionId, TaskId};
@@ -10,6 +10,7 @@ use allhands_common::wire::client::DONE_WITH_BATCH;
 use super::links::Callees;
 use super::{Batch, Job, State};
 use crate::Effect;
+use crate::sorted::SortedSet;
 
 /// The largest detected cycle of batches whose outcomes pin each other. Larger cycles stay until their job ends.
 const CIRCLE_BATCHES_MAX: usize = 64;
@@ -143,7 +144,7 @@ impl State {
         };
         let batches = self.batches.iter().filter(|(_, batch)| mine(&batch.job));
         let batches: Vec<BatchId> = batches.map(|(id, _)| *id).collect();
-        let gone: BTreeSet<JobId> = self.jobs.keys().copied().filter(mine).collect();
+        let gone: SortedSet<JobId> = self.jobs.keys().copied().filter(mine).collect();
         gone.iter().for_each(|job| self.close_summary(*job, out));
         batches.into_iter().for_each(|batch| self.forget(batch, out));
         self.forget_shrunk_of(|job| gone.contains(job), out);

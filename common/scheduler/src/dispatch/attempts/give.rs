@@ -1,7 +1,6 @@
 //! The start of an attempt: cuts a range to size, and sends it.
 
 use alloc::boxed::Box;
-use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 use allhands_common::execution::{Awaited, Earlier};
@@ -25,6 +24,7 @@ use crate::dispatch::place::threads::Assignment;
 use crate::dispatch::view::history::queued_for;
 use crate::dispatch::view::observed::SpanPlacement;
 use crate::dispatch::workers::Worker;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::state::Batch;
 use crate::{Action, Command, State};
 
@@ -158,7 +158,7 @@ impl AttemptHandler<'_> {
         let is_there = |task: &TaskId| chained && task.batch == id && range.contains(task.index);
         let given = taken(batch, range).filter(|task| !is_there(task));
         // An outcome that several tasks take is sent once.
-        let given: BTreeSet<Awaited> = given.map(|task| Awaited { task, follow: true }).collect();
+        let given: SortedSet<Awaited> = given.map(|task| Awaited { task, follow: true }).collect();
         bytes += given.iter().map(|of| GIVEN_BYTES + outcome_bytes(state, of.task)).sum::<usize>();
         let earlier = earlier_of(state, batch, range);
         bytes += 4 * earlier.iter().map(|task| 16 * (1 + task.failed.len())).sum::<usize>();
@@ -211,7 +211,7 @@ impl AttemptHandler<'_> {
 fn earlier_of(state: &State, batch: &Batch, range: TaskRange) -> Vec<Earlier> {
     let Some(progress) = batch.progress() else { return Vec::new() };
     let places = range.start..range.end;
-    let mut earlier = BTreeMap::<u32, (u32, Vec<BatchId>)>::new();
+    let mut earlier = SortedMap::<u32, (u32, Vec<BatchId>)>::new();
     if batch.spec.policy.recurs.is_some() {
         let tried = progress.exceptions.range(places.clone()).filter(|(_, known)| known.rounds > 0);
         earlier.extend(tried.map(|(index, known)| (*index, (known.rounds, Vec::new()))));

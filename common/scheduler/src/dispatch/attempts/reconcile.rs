@@ -3,7 +3,6 @@
 //! A range counts as lost only if the worker has processed its message and does not list it. It then becomes pending again.
 //! A new leader adopts unknown attempts. If a task turns up in two, the first attempt stays.
 
-use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use allhands_common::failure::Cause;
@@ -19,6 +18,7 @@ use super::report::Origin;
 use super::{Attempt, Hold};
 use crate::dispatch::handlers::AttemptHandler;
 use crate::dispatch::view::observed::SpanPlacement;
+use crate::sorted::SortedMap;
 use crate::{Action, State};
 
 impl AttemptHandler<'_> {
@@ -32,7 +32,7 @@ impl AttemptHandler<'_> {
         out: &mut Vec<Action>,
     ) {
         let Some(worker) = self.workers.get(&id) else { return };
-        let listed: BTreeMap<AttemptId, RangeSet> = list(inventory);
+        let listed: SortedMap<AttemptId, RangeSet> = list(inventory);
         let mut missing: Vec<(AttemptId, TaskRange)> = Vec::new();
         for attempt in &worker.attempts {
             let Some(known) = self.attempts.get(attempt).filter(|known| known.sent <= processed)
@@ -274,8 +274,8 @@ fn threads(policy: &Policy, workers: u32) -> u16 {
 }
 
 /// Everything that an inventory lists, by attempt.
-fn list(inventory: &[Held]) -> BTreeMap<AttemptId, RangeSet> {
-    let mut listed: BTreeMap<AttemptId, RangeSet> = BTreeMap::new();
+fn list(inventory: &[Held]) -> SortedMap<AttemptId, RangeSet> {
+    let mut listed: SortedMap<AttemptId, RangeSet> = SortedMap::new();
     for held in inventory {
         let set = listed.entry(held.attempt).or_default();
         held.open.iter().chain(&held.owed).for_each(|range| set.insert(*range));

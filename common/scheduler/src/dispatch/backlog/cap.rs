@@ -1,7 +1,6 @@
 //! The cap `n_jobs`: how many tasks of a call run at once. A call is one batch, or several if its tasks have different
 //! policies.
 
-use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 use allhands_common::id::{BatchId, JobId, WorkerId};
@@ -11,6 +10,7 @@ use super::Backlog;
 use crate::State;
 use crate::dispatch::attempts::Attempts;
 use crate::dispatch::handlers::TaskHandler;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::state::Batch;
 
 /// Identifies a call by its job and the number of its first batch in the session.
@@ -19,9 +19,9 @@ pub(in crate::dispatch) type CallId = (JobId, u32);
 /// The batches of a call that has a cap.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Capped {
-    batches: BTreeSet<BatchId>,
+    batches: SortedSet<BatchId>,
     /// The batches that prefer threads.
-    threaded: BTreeSet<BatchId>,
+    threaded: SortedSet<BatchId>,
     /// Number of assigned ranges of the other batches.
     ranges: u32,
 }
@@ -32,7 +32,7 @@ pub(in crate::dispatch) struct CallUsage {
     /// Ranges that run in processes, one task at a time each.
     pub(in crate::dispatch) ranges: u32,
     /// Threads at each worker.
-    pub(in crate::dispatch) lanes: BTreeMap<WorkerId, u32>,
+    pub(in crate::dispatch) lanes: SortedMap<WorkerId, u32>,
 }
 
 impl CallUsage {
@@ -62,7 +62,7 @@ impl Backlog {
     /// The usage of the call that a capped batch belongs to.
     pub(in crate::dispatch) fn call_usage(&self, attempts: &Attempts, batch: &Batch) -> CallUsage {
         let Some(capped) = self.capped.get(&call_of(batch)) else { return CallUsage::default() };
-        let mut out = CallUsage { ranges: capped.ranges, lanes: BTreeMap::new() };
+        let mut out = CallUsage { ranges: capped.ranges, lanes: SortedMap::new() };
         let threaded = capped.threaded.iter().filter_map(|id| self.get(id));
         // Only one of a call's ranges runs on a worker at a time. The others are queued.
         for (worker, threads) in threaded.flat_map(|active| attempts.lanes(active)) {
@@ -76,7 +76,12 @@ impl Backlog {
     pub(in crate::dispatch) fn is_capped(&self, id: BatchId, batch: &Batch) -> bool {
         let Some(capped) = self.capped.get(&call_of(batch)) else { return false };
         let ranges = |id: &BatchId| self.get(id).map_or(0, |active| active.ranges);
-        let counted = capped.batches.difference(&capped.threaded).map(ranges).sum::<u32>();
+        let counted = capped
+            .batches
+            .iter()
+            .filter(|id| !capped.threaded.contains(id))
+            .map(ranges)
+            .sum::<u32>();
         capped.batches.contains(&id) && capped.ranges == counted
     }
 }

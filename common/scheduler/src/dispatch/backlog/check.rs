@@ -1,6 +1,5 @@
 //! The invariants of [`Backlog`].
 
-use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 
 use allhands_common::id::BatchId;
@@ -11,6 +10,7 @@ use crate::State;
 use crate::dispatch::attempts::Attempts;
 use crate::dispatch::check::{Violation, broken};
 use crate::dispatch::workers::Workers;
+use crate::sorted::{SortedMap, SortedSet};
 
 impl Backlog {
     /// Each unfinished task of a running batch is in exactly one place.
@@ -19,7 +19,7 @@ impl Backlog {
         attempts: &Attempts,
         state: &State,
     ) -> Result<(), Violation> {
-        let mut held: BTreeMap<BatchId, RangeSet> = BTreeMap::new();
+        let mut held: SortedMap<BatchId, RangeSet> = SortedMap::new();
         for (id, attempt) in attempts.all() {
             let set = held.entry(attempt.batch).or_default();
             for range in
@@ -77,7 +77,7 @@ impl Backlog {
 
     /// Checks the range counts of batches and jobs against the attempts.
     pub(in crate::dispatch) fn check_ranges(&self, attempts: &Attempts) -> Result<(), Violation> {
-        let (mut ranges, mut jobs) = (BTreeMap::new(), BTreeMap::new());
+        let (mut ranges, mut jobs) = (SortedMap::new(), SortedMap::new());
         for attempt in attempts.all().values().filter(|attempt| attempt.occupies()) {
             *ranges.entry(attempt.batch).or_insert(0) += 1;
             *jobs.entry(attempt.job).or_insert(0) += 1;
@@ -103,7 +103,7 @@ impl Backlog {
         attempts: &Attempts,
         state: &State,
     ) -> Result<(), Violation> {
-        let mut waiting: BTreeSet<BatchId> = self.queues.batches().collect();
+        let mut waiting: SortedSet<BatchId> = self.queues.batches().collect();
         for (id, batch) in &state.batches {
             let Some(job) = state.job_of(batch) else { continue };
             let class = workers.known_class(&job.program, &batch.spec.policy.resources);
@@ -121,7 +121,7 @@ impl Backlog {
                 return broken("a batch knows where it waits", what);
             }
         }
-        match waiting.first() {
+        match waiting.pop_first() {
             Some(id) => broken("only known batches wait", format!("{id}")),
             None => Ok(()),
         }

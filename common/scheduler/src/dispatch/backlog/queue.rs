@@ -4,12 +4,13 @@
 //! A queued batch costs one entry here and nothing else in the dispatcher. Each *class* (resource needs and program) has its
 //! own queue, so that a class without a free worker is skipped as a whole.
 
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeSet;
 use core::cmp::Reverse;
 
 use allhands_common::id::{BatchId, JobId};
 
 use crate::dispatch::workers::classes::ClassId;
+use crate::sorted::SortedMap;
 
 /// The position of a batch in the queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -25,7 +26,7 @@ pub(in crate::dispatch) struct QueuePosition {
 }
 
 /// Batches of one priority and class, by job.
-type Line = BTreeMap<JobId, BTreeSet<Waiting>>;
+type Line = SortedMap<JobId, BTreeSet<Waiting>>;
 
 /// The sort key of a batch within its job: depth, assigned ranges, age.
 type Waiting = (Reverse<u32>, u32, u32, BatchId);
@@ -33,10 +34,10 @@ type Waiting = (Reverse<u32>, u32, u32, BatchId);
 /// All queued batches.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Queues {
-    lines: BTreeMap<(Reverse<i16>, ClassId), Line>,
+    lines: SortedMap<(Reverse<i16>, ClassId), Line>,
 
     /// Number of assigned ranges per job.
-    running: BTreeMap<JobId, u32>,
+    running: SortedMap<JobId, u32>,
 }
 
 impl Queues {
@@ -129,7 +130,7 @@ impl Queues {
     }
 
     /// Number of assigned ranges of each job that has any.
-    pub(in crate::dispatch) const fn running(&self) -> &BTreeMap<JobId, u32> {
+    pub(in crate::dispatch) const fn running(&self) -> &SortedMap<JobId, u32> {
         &self.running
     }
 

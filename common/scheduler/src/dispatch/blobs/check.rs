@@ -1,6 +1,5 @@
 //! The directory's invariants.
 
-use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 
@@ -15,6 +14,7 @@ use crate::State;
 use crate::dispatch::check::{Violation, broken};
 use crate::dispatch::clients::Clients;
 use crate::dispatch::workers::Workers;
+use crate::sorted::SortedMap;
 
 impl Blobs {
     pub(in crate::dispatch) fn check(
@@ -64,7 +64,7 @@ impl Blobs {
             if !known.distrusted.iter().all(holds) {
                 return wrong(format!("one that has nothing of {blob} is distrusted for it"));
             }
-            if !known.whole.is_disjoint(&known.part) {
+            if known.part.iter().any(|id| known.whole.contains(id)) {
                 return wrong(format!("a worker holds {blob}, and a part of it"));
             }
             held += known.whole.len() + known.part.len();
@@ -182,7 +182,7 @@ impl Blobs {
 
     /// Checks that the claims of calls match the state.
     fn check_claims_of_calls(&self, state: &State) -> Result<(), Violation> {
-        let mut needed: BTreeMap<_, u32> = BTreeMap::new();
+        let mut needed: SortedMap<_, u32> = SortedMap::new();
         for (holder, blob) in state.arrays_of_calls() {
             *needed.entry((blob.id, holder)).or_default() += 1;
         }
@@ -192,7 +192,7 @@ impl Blobs {
                 Owner::Job(_) | Owner::Session(_) | Owner::Cache => None,
             })
         });
-        let lent: BTreeMap<_, u32> = lent.collect();
+        let lent: SortedMap<_, u32> = lent.collect();
         match lent == needed {
             true => Ok(()),
             false => broken("what calls need is kept", format!("{lent:?}, not {needed:?}")),

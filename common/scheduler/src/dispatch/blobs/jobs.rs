@@ -3,7 +3,6 @@
 //! The claims are in the log (`state::JobBlobs`), so a new leader knows them at once. It learns the holders from the
 //! workers. Keepers chosen by an earlier leader keep the blobs in the meantime.
 
-use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -15,13 +14,14 @@ use allhands_common::wire::client::{Placement, ToClient};
 use super::claims::{Claim, Owner};
 use super::keeps::{KeepOrders, KeeperState};
 use crate::dispatch::handlers::BlobHandler;
+use crate::sorted::SortedMap;
 use crate::{Action, State};
 
 /// Clients that wait until workers keep a blob.
 #[derive(Debug, Default)]
 pub(super) struct Entrusting {
     /// The last placement that was sent to each client.
-    told: BTreeMap<SessionId, Option<Placement>>,
+    told: SortedMap<SessionId, Option<Placement>>,
     /// The last reason why a worker could not keep the blob.
     refusal: Option<String>,
 }
@@ -107,7 +107,7 @@ impl BlobHandler<'_> {
 
     /// Sends clients the placements of entrusted blobs that changed in this step.
     pub(in crate::dispatch) fn tell_entrusted(&mut self, out: &mut Vec<Action>) {
-        let mut news: BTreeMap<SessionId, Vec<(BlobId, Placement)>> = BTreeMap::new();
+        let mut news: SortedMap<SessionId, Vec<(BlobId, Placement)>> = SortedMap::new();
         for blob in core::mem::take(&mut self.blobs.replanned) {
             let Some(placement) = self.placement(blob) else { continue };
             let Some(kept) = self.blobs.claimed.get_mut(&blob) else { continue };

@@ -9,7 +9,6 @@
 //! is out of room evicts blobs that only the cache needs. No third worker is asked then, because it might evict another blob
 //! in turn. Claims of detached [jobs](super::jobs) and of [calls](super::calls) work like those of sessions.
 
-use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -26,6 +25,7 @@ use crate::Action;
 use crate::dispatch::clients::Clients;
 use crate::dispatch::handlers::BlobHandler;
 use crate::dispatch::workers::Workers;
+use crate::sorted::{SortedMap, SortedSet};
 
 /// Weighted size of a blob in an order, see [`Workers::order_sized`](crate::dispatch::Workers::order_sized).
 const BLOB_BYTES: usize = 4 * 42;
@@ -34,13 +34,13 @@ const BLOB_BYTES: usize = 4 * 42;
 #[derive(Debug)]
 pub(in crate::dispatch) struct ClaimedBlob {
     pub(super) bytes: u64,
-    pub(super) claims: BTreeMap<Owner, Claim>,
+    pub(super) claims: SortedMap<Owner, Claim>,
     /// Clients that wait until the blob is kept for a detached job.
     pub(super) entrusting: Entrusting,
     /// Workers that were told to keep the blob.
-    pub(super) keepers: BTreeMap<WorkerId, KeeperState>,
+    pub(super) keepers: SortedMap<WorkerId, KeeperState>,
     /// Workers that could not keep it.
-    pub(super) unable: BTreeSet<WorkerId>,
+    pub(super) unable: SortedSet<WorkerId>,
     /// The owner that the keepers were last told of.
     told: NeededBy,
 }
@@ -55,8 +55,8 @@ pub(super) enum KeeperState {
 /// Keep and release orders that are collected for workers.
 #[derive(Debug, Default)]
 pub(super) struct KeepOrders {
-    keep: BTreeMap<WorkerId, BTreeSet<BlobRef>>,
-    pub(super) let_go: BTreeMap<WorkerId, Vec<BlobId>>,
+    keep: SortedMap<WorkerId, SortedSet<BlobRef>>,
+    pub(super) let_go: SortedMap<WorkerId, Vec<BlobId>>,
 }
 
 impl KeepOrders {
@@ -68,7 +68,7 @@ impl KeepOrders {
 impl ClaimedBlob {
     /// An entry without claims.
     pub(super) fn new(bytes: u64) -> Self {
-        let (claims, keepers, unable) = (BTreeMap::new(), BTreeMap::new(), BTreeSet::new());
+        let (claims, keepers, unable) = (SortedMap::new(), SortedMap::new(), SortedSet::new());
         let (entrusting, told) = (Entrusting::default(), NeededBy::Session);
         Self { bytes, claims, entrusting, keepers, unable, told }
     }
@@ -164,8 +164,8 @@ impl Blobs {
 
     /// Marks the claims of a session that has attached as unconfirmed. It will repeat them.
     pub(in crate::dispatch) fn unconfirm_claims(&mut self, session: SessionId) {
-        let keeps = self.session_claims.get_mut(&session).into_iter().flatten();
-        keeps.for_each(|(_, said)| *said = false);
+        let keeps = self.session_claims.get_mut(&session).into_iter();
+        keeps.flat_map(SortedMap::values_mut).for_each(|said| *said = false);
     }
 
     fn kept_at(&self, worker: WorkerId) -> Vec<BlobId> {
@@ -414,7 +414,7 @@ impl BlobHandler<'_> {
 
     pub(super) fn send_keep_orders(&mut self, orders: KeepOrders) {
         for (worker, blobs) in orders.keep {
-            let mut by_need: BTreeMap<NeededBy, Vec<BlobRef>> = BTreeMap::new();
+            let mut by_need: SortedMap<NeededBy, Vec<BlobRef>> = SortedMap::new();
             for blob in blobs {
                 let told =
                     self.blobs.claimed.get(&blob.id).map_or(NeededBy::Session, |kept| kept.told);

@@ -4,13 +4,14 @@
 //! those of finished tasks as *here*. Chunks of tasks returned unstarted no longer count. This knowledge is bounded and lost
 //! with the leader. A missing entry only causes an extra transfer.
 
-use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
 use allhands_common::id::{BlobId, WorkerId};
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
+
+use crate::sorted::SortedMap;
 
 /// Maximum number of blobs tracked per worker.
 pub(super) const SEEN_BLOBS_MAX: usize = 256;
@@ -24,9 +25,9 @@ pub(super) const LAST_RUNS_MAX: usize = 1 << 16;
 /// Which worker has which chunks, as far as the leader has seen.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct ChunkLocations {
-    pub(super) seen: BTreeMap<WorkerId, BTreeMap<BlobId, Seen>>,
+    pub(super) seen: SortedMap<WorkerId, SortedMap<BlobId, Seen>>,
     /// By blob and first chunk: the exclusive end of the run, and the worker that was last assigned it.
-    pub(super) last: BTreeMap<(BlobId, u32), (u32, WorkerId)>,
+    pub(super) last: SortedMap<(BlobId, u32), (u32, WorkerId)>,
 }
 
 /// Chunks of one blob at one worker.
@@ -158,7 +159,7 @@ impl ChunkLocations {
             return;
         }
         let (mut start, mut end) = (chunks.start, chunks.end);
-        let before = self.last.range_mut((blob, 0)..(blob, start)).next_back();
+        let before = self.last.range((blob, 0)..(blob, start)).next_back();
         if let Some(((_, first), (behind, who))) = before
             && *behind >= start
         {
@@ -166,7 +167,7 @@ impl ChunkLocations {
             if old == worker {
                 (start, end) = (*first, end.max(old_end));
             } else {
-                *behind = start;
+                self.last.insert((blob, *first), (start, old));
                 if old_end > end {
                     self.last.insert((blob, end), (old_end, old));
                 }

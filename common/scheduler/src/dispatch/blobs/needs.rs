@@ -7,7 +7,6 @@
 mod check;
 
 use alloc::boxed::Box;
-use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use allhands_common::id::{BatchId, BlobId, SessionId, WorkerId};
@@ -20,6 +19,7 @@ use super::Blobs;
 use crate::State;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::place::ANY;
+use crate::sorted::SortedMap;
 
 /// Maximum number of runs per session: those of a thousand segments, about 10 MiB. Further tasks are placed as if they
 /// mapped nothing.
@@ -28,11 +28,11 @@ const SESSION_RUNS_MAX: usize = 1 << 16;
 /// What tasks map.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Needs {
-    batches: BTreeMap<BatchId, BatchNeeds>,
+    batches: SortedMap<BatchId, BatchNeeds>,
     /// Number of runs per session, if it has any.
-    runs_of: BTreeMap<SessionId, usize>,
+    runs_of: SortedMap<SessionId, usize>,
     /// Per task, the worker that could not provide its data (`Cause::Unlent`). The retry goes elsewhere if another has room.
-    unlent: BTreeMap<(BatchId, u32), WorkerId>,
+    unlent: SortedMap<(BatchId, u32), WorkerId>,
 }
 
 /// Maximum number of entries in `Needs::unlent`: 1 MiB.
@@ -43,7 +43,7 @@ const UNLENT_MAX: usize = 1 << 14;
 struct BatchNeeds {
     session: SessionId,
     /// By their first task; they do not overlap.
-    runs: BTreeMap<u32, Run>,
+    runs: SortedMap<u32, Run>,
     /// Since when tasks have waited for a worker with their data, although another worker could take them.
     waits_since: Option<Instant>,
     /// The task at which the next scan starts, if the last one was cut short.
@@ -99,7 +99,7 @@ impl Needs {
     fn insert(&mut self, session: SessionId, batch: BatchId, first: u32, said: WireNeeds) {
         let runs_of = self.runs_of.get(&session).copied().unwrap_or(0);
         let known = self.batches.get(&batch);
-        let next = known.and_then(|wanted| wanted.runs.last_key_value());
+        let next = known.and_then(|wanted| wanted.runs.iter().next_back());
         // A client may repeat itself over another connection.
         let again = next.is_some_and(|(_, run)| run.end > first);
         let foreign = known.is_some_and(|wanted| wanted.session != session);
@@ -124,7 +124,8 @@ impl Needs {
             return;
         }
         self.runs_of.insert(session, runs_of + runs.len());
-        let new = || BatchNeeds { session, runs: BTreeMap::new(), waits_since: None, look_from: 0 };
+        let new =
+            || BatchNeeds { session, runs: SortedMap::new(), waits_since: None, look_from: 0 };
         self.batches.entry(batch).or_insert_with(new).runs.extend(runs);
     }
 

@@ -4,7 +4,6 @@
 //! A partial holder may still have the missing chunks, but is not asked. A task that uses a changed file may fail wherever
 //! it runs.
 
-use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use allhands_common::id::{BlobId, SessionId, WorkerId};
@@ -15,12 +14,13 @@ use super::{Blobs, Offers};
 use crate::Action;
 use crate::dispatch::handlers::BlobHandler;
 use crate::dispatch::workers::Workers;
+use crate::sorted::SortedSet;
 
 impl Blobs {
     fn add_offer(&mut self, session: SessionId, owner: &str, offer: &Offer) -> bool {
         let Offer { blob: reference, changed, .. } = offer;
         let blob = &reference.id;
-        let new = || Offers { owner: owner.into(), blobs: BTreeSet::new() };
+        let new = || Offers { owner: owner.into(), blobs: SortedSet::new() };
         let offers = self.offers.entry(session).or_insert_with(new);
         if !offers.blobs.contains(blob) && offers.blobs.len() >= SESSION_OFFERS_MAX {
             return false;

@@ -40,7 +40,7 @@ impl BlobHandler<'_> {
             self.workers.order(worker, Order::Forget { batch });
         }
         let Some(store) = self.blobs.stores.get_mut(&worker) else { return };
-        store.results.extend(&there);
+        store.results.extend(there.iter().copied());
         for batch in there {
             self.blobs.results.entry(batch).or_default().insert(worker);
         }
@@ -61,7 +61,7 @@ impl BlobHandler<'_> {
     /// Tells workers that the client has fetched the results of `tasks`.
     pub(in crate::dispatch) fn tell_fetched(&mut self, batch: BatchId, tasks: &[TaskRange]) {
         let mut workers = self.blobs.results.get(&batch).cloned().unwrap_or_default();
-        workers.extend(self.workers.batch_sent_to(batch));
+        workers.extend(self.workers.batch_sent_to(batch).iter().copied());
         for worker in workers {
             self.workers.order(worker, Order::Fetched { batch, tasks: tasks.to_vec() });
         }

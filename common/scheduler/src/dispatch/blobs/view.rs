@@ -1,6 +1,5 @@
 //! What an operator is shown of the blobs.
 
-use alloc::collections::BTreeSet;
 use alloc::string::String;
 
 use allhands_common::id::SessionId;
@@ -11,6 +10,7 @@ use allhands_common::wire::admin::{
 use super::super::Dispatcher;
 use super::KnownBlob;
 use super::keeps::ClaimedBlob;
+use crate::sorted::SortedSet;
 
 impl Dispatcher {
     /// Blobs that some node has, offers or wants.
@@ -32,7 +32,7 @@ impl Dispatcher {
         let kept = self.blobs.claimed.get(&blob);
         let offering = known.offered.iter().chain(known.changed.keys());
         let keeping = kept.into_iter().flat_map(ClaimedBlob::sessions);
-        let holding: BTreeSet<&SessionId> = offering.chain(keeping).collect();
+        let holding: SortedSet<&SessionId> = offering.chain(keeping).collect();
         BlobView {
             blob,
             workers: workers.collect(),

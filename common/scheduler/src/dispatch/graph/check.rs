@@ -1,6 +1,5 @@
 //! The invariants of [`Graph`](super::Graph).
 
-use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::format;
 
 use allhands_common::id::{SessionId, TaskId};
@@ -12,6 +11,7 @@ use crate::dispatch::backlog::Backlog;
 use crate::dispatch::check::{Violation, broken};
 use crate::dispatch::clients::Clients;
 use crate::dispatch::workers::Workers;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::state::Fate;
 
 impl Graph {
@@ -37,8 +37,8 @@ impl Graph {
         clients: &Clients,
         state: &State,
     ) -> Result<(), Violation> {
-        let mut edges: BTreeMap<TaskId, u32> = BTreeMap::new();
-        let mut awaited: BTreeMap<SessionId, usize> = BTreeMap::new();
+        let mut edges: SortedMap<TaskId, u32> = SortedMap::new();
+        let mut awaited: SortedMap<SessionId, usize> = SortedMap::new();
         for (end, watchers) in &self.watchers {
             let fate = state.fate(*end);
             if watchers.is_empty() || fate.is_final() {
@@ -80,7 +80,7 @@ impl Graph {
         workers: &Workers,
         state: &State,
     ) -> Result<(), Violation> {
-        let mut blocked = BTreeSet::new();
+        let mut blocked = SortedSet::new();
         for attempt in attempts.all().values() {
             for index in attempt.blocked.iter().flat_map(|range| range.start..range.end) {
                 let task = TaskId { batch: attempt.batch, index };

@@ -3,7 +3,6 @@
 //!
 //! This is soft state: a new leader finds the edges again, and the cycles with them.
 
-use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::vec::Vec;
 
@@ -17,6 +16,7 @@ use super::{Graph, Waits};
 use crate::State;
 use crate::dispatch::handlers::{TaskHandler, WaitSearch};
 use crate::dispatch::workers::Workers;
+use crate::sorted::SortedMap;
 use crate::state::{Batch, Fate};
 
 /// Maximum number of tasks that one search visits. Longer cycles are not found.
@@ -55,16 +55,16 @@ impl WaitSearch<'_> {
         state: &State,
         tasks: Vec<TaskId>,
         has_no_room: &dyn Fn(BatchId) -> bool,
-    ) -> BTreeMap<TaskId, usize> {
-        let mut waits: BTreeMap<TaskId, usize> = BTreeMap::new();
-        let mut waited_for_by: BTreeMap<TaskId, Vec<TaskId>> = BTreeMap::new();
+    ) -> SortedMap<TaskId, usize> {
+        let mut waits: SortedMap<TaskId, usize> = SortedMap::new();
+        let mut waited_for_by: SortedMap<TaskId, Vec<TaskId>> = SortedMap::new();
         let (mut open, mut free) = (tasks, Vec::new());
         while let Some(next) = open.pop() {
             if waits.contains_key(&next) {
                 continue;
             }
             if waits.len() >= CYCLE_TASKS_MAX {
-                return BTreeMap::new();
+                return SortedMap::new();
             }
             let (on, enough) = self.waits_of(state, next, has_no_room);
             waits.insert(next, enough);

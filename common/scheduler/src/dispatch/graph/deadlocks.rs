@@ -8,7 +8,7 @@
 //! overcommitted, for one range at a time. Custom resources never are: the awaited tasks fail with an error that names the
 //! holders.
 
-use alloc::collections::{BTreeMap, BTreeSet, VecDeque};
+use alloc::collections::VecDeque;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -27,6 +27,7 @@ use crate::dispatch::place::ANY;
 use crate::dispatch::place::threads::Assignment;
 use crate::dispatch::workers::classes::{Class, ClassId};
 use crate::dispatch::{Dispatcher, Timer};
+use crate::sorted::{SortedMap, SortedSet};
 use crate::{Action, State};
 
 /// Minimum and maximum delay of a check. Each fruitless check doubles it, so the added wait is at most the time already
@@ -56,11 +57,11 @@ impl Default for DeadlockCheck {
 struct Stuck {
     attempts: Vec<AttemptId>,
     /// The resources that they hold on each worker.
-    kept: BTreeMap<WorkerId, Resources>,
+    kept: SortedMap<WorkerId, Resources>,
     /// Classes that do not fit beside `kept`, even if all other work ends.
-    full: BTreeSet<ClassId>,
+    full: SortedSet<ClassId>,
     /// The result of [`Dispatcher::unmet_waits`] for their tasks.
-    lacking: BTreeMap<TaskId, usize>,
+    lacking: SortedMap<TaskId, usize>,
 }
 
 impl Dispatcher {
@@ -129,7 +130,7 @@ impl WaitSearch<'_> {
         let keeps = waits.filter(|(_, attempt)| !attempt.need.is_plain());
         let mut attempts: Vec<AttemptId> = keeps.map(|(id, _)| *id).collect();
         for _ in 0..ROUNDS_MAX {
-            let mut kept: BTreeMap<WorkerId, Resources> = BTreeMap::new();
+            let mut kept: SortedMap<WorkerId, Resources> = SortedMap::new();
             for attempt in attempts.iter().filter_map(|id| self.attempts.get(id)) {
                 kept.entry(attempt.worker).or_insert(Resources::cpus(0)).add(&attempt.held());
             }
@@ -140,7 +141,7 @@ impl WaitSearch<'_> {
             };
             let scarce = self.workers.classes().filter(|(_, class)| !class.need.is_plain());
             let full = scarce.filter(|(_, class)| is_full(class)).map(|(id, _)| *id);
-            let full: BTreeSet<ClassId> = full.collect();
+            let full: SortedSet<ClassId> = full.collect();
             let tasks = attempts.iter().flat_map(|id| self.attempts.blocked_in(*id)).collect();
             let lacking = self
                 .unmet_waits(state, tasks, &|batch| self.class_in(state, batch, &full).is_some());
@@ -158,7 +159,12 @@ impl WaitSearch<'_> {
     }
 
     /// The class of a batch, if it is among `classes`.
-    fn class_in(&self, state: &State, id: BatchId, classes: &BTreeSet<ClassId>) -> Option<ClassId> {
+    fn class_in(
+        &self,
+        state: &State,
+        id: BatchId,
+        classes: &SortedSet<ClassId>,
+    ) -> Option<ClassId> {
         let batch = state.batches.get(&id)?;
         let need = Some(&batch.spec.policy.resources).filter(|need| !need.is_plain())?;
         let class = self.workers.known_class(&state.job_of(batch)?.program, need)?;
@@ -170,7 +176,7 @@ impl WaitSearch<'_> {
         &self,
         need: &'a Resources,
         id: WorkerId,
-        kept: &BTreeMap<WorkerId, Resources>,
+        kept: &SortedMap<WorkerId, Resources>,
     ) -> Option<(&'a str, u64)> {
         let worker = self.workers.get(&id)?;
         let mut rest = worker.total.clone();
@@ -182,7 +188,7 @@ impl WaitSearch<'_> {
     fn needed_by(&self, state: &State, id: AttemptId, stuck: &Stuck) -> Vec<(TaskId, ClassId)> {
         let full = |batch| self.class_in(state, batch, &stuck.full);
         let mut open: VecDeque<TaskId> = self.attempts.blocked_in(id).collect();
-        let (mut seen, mut needed) = (BTreeSet::new(), Vec::new());
+        let (mut seen, mut needed) = (SortedSet::new(), Vec::new());
         while let Some(task) = open.pop_front() {
             let is_stuck = stuck.lacking.get(&task).is_some_and(|left| *left > 0);
             if !is_stuck || !seen.insert(task) {

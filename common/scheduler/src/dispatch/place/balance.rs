@@ -1,6 +1,5 @@
 //! Balancing: workers with queued tasks give some back when others are idle.
 
-use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Bound;
 use core::time::Duration;
@@ -15,6 +14,7 @@ use crate::dispatch::timers::Timers;
 use crate::dispatch::workers::Workers;
 use crate::dispatch::workers::classes::ClassId;
 use crate::dispatch::{Dispatcher, Timer};
+use crate::sorted::SortedMap;
 
 /// How long an idle worker waits before others are asked to give back.
 const BALANCE_AFTER: Duration = Duration::from_millis(5);
@@ -103,7 +103,7 @@ impl Placer<'_> {
 
     /// Chooses among the attempts `below` those whose tasks idle workers should get.
     fn moves(&self, now: Instant, state: &State, below: Bound<AttemptId>) -> Moves {
-        let idle_workers: BTreeMap<ClassId, WorkerId> = self
+        let idle_workers: SortedMap<ClassId, WorkerId> = self
             .workers
             .classes()
             .filter_map(|(class, _)| Some((*class, self.workers.idle_worker(*class)?)))

@@ -1,6 +1,5 @@
 //! Events that the leader collects for the history, and the methods through which the shell takes them.
 
-use alloc::collections::BTreeSet;
 use alloc::string::ToString as _;
 use alloc::vec::Vec;
 
@@ -18,6 +17,7 @@ use super::observed::{Observed, SpanPlacement};
 use super::record::Records;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::attempts::Attempts;
+use crate::sorted::SortedSet;
 use crate::state::{Batch, error};
 use crate::{Action, Command, State};
 
@@ -48,7 +48,7 @@ impl Dispatcher {
             let is_unread = batch.progress()?.unread_bytes > self.config.unread_bytes_max;
             (is_unread || active.unfetched.is_full()).then_some(batch.job)
         });
-        for job in unread.collect::<BTreeSet<_>>() {
+        for job in unread.collect::<SortedSet<_>>() {
             self.records.event(job, || Event::Unread);
         }
         let observed = self.records.observed.as_mut().map(core::mem::take).unwrap_or_default();
@@ -80,7 +80,7 @@ impl Dispatcher {
 
     fn completed(&self, state: &State, details: Details, clock_ms: u64) -> Details {
         let named = details.spans.iter().filter_map(|span| Some(span.stretch.attempt?.1));
-        let workers = named.collect::<BTreeSet<WorkerId>>().into_iter().filter_map(|id| {
+        let workers = named.collect::<SortedSet<WorkerId>>().into_iter().filter_map(|id| {
             let there = state.workers.get(&id).map(|of| (state.worker_name(id), &of.resources));
             let lost =
                 || self.workers.lost().get(&id).map(|lost| (kept(&lost.name), &lost.resources));
@@ -178,7 +178,7 @@ impl Records {
         held: &[AttemptId],
     ) {
         let jobs = held.iter().filter_map(|attempt| Some(attempts.get(attempt)?.job));
-        for job in jobs.collect::<BTreeSet<_>>() {
+        for job in jobs.collect::<SortedSet<_>>() {
             self.event(job, || Event::WorkerLost { worker });
         }
     }

@@ -3,7 +3,7 @@
 //! None of this is replicated, and nothing waits for it. A client over its rate limit gets a count of dropped lines instead.
 //! A new leader starts empty.
 
-use alloc::collections::{BTreeMap, VecDeque};
+use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
 use allhands_common::id::{BatchId, JobId, SessionId, TaskId, WorkerId};
@@ -16,6 +16,7 @@ use allhands_common::wire::note::{Note, TaskMessage};
 use allhands_common::wire::record::Moment;
 
 use crate::dispatch::Dispatcher;
+use crate::sorted::SortedMap;
 use crate::{Action, State};
 
 /// Maximum number of lines kept per job.
@@ -40,7 +41,7 @@ const NOTE_BYTES: usize = 48;
 /// The messages of tasks, by job.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct TaskMessages {
-    jobs: BTreeMap<JobId, OfJob>,
+    jobs: SortedMap<JobId, OfJob>,
 }
 
 #[derive(Debug, Default)]
@@ -48,7 +49,7 @@ struct OfJob {
     lines: VecDeque<(Moment, Note)>,
     bytes: usize,
     forgotten: u64,
-    progress: BTreeMap<TaskId, (u64, u64)>,
+    progress: SortedMap<TaskId, (u64, u64)>,
 }
 
 /// The rate limiter for task messages to one client.
@@ -119,7 +120,7 @@ impl Dispatcher {
         notes: Vec<Note>,
         out: &mut Vec<Action>,
     ) {
-        let mut told: BTreeMap<SessionId, Vec<Note>> = BTreeMap::new();
+        let mut told: SortedMap<SessionId, Vec<Note>> = SortedMap::new();
         for note in notes {
             let attempt = self.attempts.get(&note.attempt).filter(|attempt| {
                 let theirs = attempt.worker == worker && attempt.batch == note.task.batch;

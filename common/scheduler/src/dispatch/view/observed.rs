@@ -1,12 +1,13 @@
 //! A bounded buffer of observations that the history has not taken yet. Excess items are dropped.
 
-use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
 use allhands_common::id::{JobId, TaskId};
 use allhands_common::wire::history::{Details, Error, Event, Observation, QueuedFor, Span};
 use allhands_common::wire::record::{Moment, Stretch};
+
+use crate::sorted::SortedMap;
 
 /// Approximate size limit of one [`Details`]. A message holds four.
 const DETAILS_BYTES_MAX: usize = 256 << 10;
@@ -32,7 +33,7 @@ pub(in crate::dispatch) struct SpanPlacement {
 
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Observed {
-    jobs: BTreeMap<JobId, OfJob>,
+    jobs: SortedMap<JobId, OfJob>,
     bytes: usize,
 }
 
@@ -43,7 +44,7 @@ struct OfJob {
     open_bytes: usize,
     errors: Vec<(Moment, Error, u64)>,
     /// Index in `errors` of the last error of each kind.
-    kinds: BTreeMap<String, usize>,
+    kinds: SortedMap<String, usize>,
 }
 
 impl Observed {

@@ -23,6 +23,7 @@ use smallvec::SmallVec;
 
 use super::observed::{Observed, SpanPlacement};
 use crate::dispatch::attempts::report::Origin;
+use crate::sorted::SortedMap;
 use crate::state::Batch;
 
 /// Maximum stretches per job. At about 250 bytes each, that is a megabyte.
@@ -54,7 +55,7 @@ pub(in crate::dispatch) struct Records {
     /// The stretches of open attempts.
     live: BTreeMap<AttemptId, OpenAttempt>,
     /// Ranges that became ready after submission, by first task: the range's end, and the time.
-    ready: BTreeMap<(BatchId, u32), (u32, Moment)>,
+    ready: SortedMap<(BatchId, u32), (u32, Moment)>,
     /// Number of stretches of all jobs.
     stretches: usize,
 }
@@ -67,9 +68,9 @@ pub(in crate::dispatch) struct Record {
     /// In order of assignment. An empty stretch was merged into another.
     stretches: VecDeque<Stretch>,
     /// Evicted stretches of open attempts, by number. The history still needs them.
-    overdue: BTreeMap<u64, Stretch>,
+    overdue: SortedMap<u64, Stretch>,
     /// Batches of these stretches.
-    batches: BTreeMap<BatchId, RecordedBatch>,
+    batches: SortedMap<BatchId, RecordedBatch>,
     edges: usize,
 }
 

@@ -1,6 +1,5 @@
 //! Pages of the record, for operators.
 
-use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::vec::Vec;
 
 use allhands_common::id::{BatchId, JobId, TaskId};
@@ -13,6 +12,7 @@ use allhands_common::wire::record::{PAGE_BYTES_MAX, Page, Recorded, Stretch, WAI
 use crate::State;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::view::record::new_stretch;
+use crate::sorted::{SortedMap, SortedSet};
 use crate::state::Batch;
 
 /// Approximate size of a stretch and its batch in a page, without dependencies and waits.
@@ -52,8 +52,8 @@ impl Dispatcher {
             self.add_waiting(state, &mut page, usize::MAX);
         }
         let all = || page.stretches.iter().chain(&page.waiting);
-        let batches: BTreeSet<BatchId> = all().map(|stretch| stretch.batch).collect();
-        let workers: BTreeSet<_> = all().filter_map(|one| Some(one.attempt?.1)).collect();
+        let batches: SortedSet<BatchId> = all().map(|stretch| stretch.batch).collect();
+        let workers: SortedSet<_> = all().filter_map(|one| Some(one.attempt?.1)).collect();
         page.batches = batches
             .into_iter()
             .filter_map(|id| {
@@ -73,7 +73,7 @@ impl Dispatcher {
         let open = state
             .batches_of(page.job)
             .filter(|(_, batch)| !batch.over() && batch.spec.policy.record);
-        let batches: BTreeMap<(u32, BatchId), &Batch> =
+        let batches: SortedMap<(u32, BatchId), &Batch> =
             open.take(batches_max).map(|(id, batch)| ((batch.sequence, *id), batch)).collect();
         let mut bytes = 0;
         for ((_, id), batch) in batches {

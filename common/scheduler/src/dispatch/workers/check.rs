@@ -1,6 +1,5 @@
 //! The invariants of [`Workers`].
 
-use alloc::collections::BTreeMap;
 use alloc::format;
 
 use allhands_common::id::WorkerId;
@@ -9,12 +8,13 @@ use allhands_common::resources::Resources;
 use super::Workers;
 use crate::dispatch::attempts::Attempts;
 use crate::dispatch::check::{Violation, broken};
+use crate::sorted::SortedMap;
 
 impl Workers {
     /// Checks each worker's load, and the slot counts.
     pub(in crate::dispatch) fn check(&self, attempts: &Attempts) -> Result<(), Violation> {
-        let mut sums: BTreeMap<WorkerId, Resources> = BTreeMap::new();
-        let mut long: BTreeMap<WorkerId, u32> = BTreeMap::new();
+        let mut sums: SortedMap<WorkerId, Resources> = SortedMap::new();
+        let mut long: SortedMap<WorkerId, u32> = SortedMap::new();
         for (id, attempt) in attempts.all() {
             if attempt.blocked.iter().any(|range| !attempt.open.covers(range)) {
                 return broken("what is blocked is open", format!("attempt {id}"));

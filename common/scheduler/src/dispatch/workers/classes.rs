@@ -1,6 +1,6 @@
 //! Classes: workers indexed by what they can run, and by load. A *class* is a program with the resources that its tasks need.
 
-use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use allhands_common::id::WorkerId;
@@ -10,6 +10,7 @@ use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 
 use super::Workers;
+use crate::sorted::SortedMap;
 use crate::state::Job;
 
 /// What a batch needs of a worker, interned.
@@ -36,8 +37,8 @@ impl Class {
 /// All classes of the programs that jobs run.
 #[derive(Debug, Default)]
 pub(super) struct Classes {
-    pub(super) by_id: BTreeMap<ClassId, Class>,
-    by_need: BTreeMap<(ProgramId, Resources), ClassId>,
+    pub(super) by_id: SortedMap<ClassId, Class>,
+    by_need: SortedMap<(ProgramId, Resources), ClassId>,
     next: u32,
 }
 

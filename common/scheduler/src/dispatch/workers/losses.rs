@@ -1,6 +1,5 @@
 //! Workers that are lost, and what becomes of the work that they held.
 
-use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -18,6 +17,7 @@ use crate::dispatch::attempts::UNSENT;
 use crate::dispatch::attempts::report::Origin;
 use crate::dispatch::handlers::AttemptHandler;
 use crate::dispatch::{Dispatcher, Timer};
+use crate::sorted::SortedMap;
 use crate::{Action, Charge, Command, State};
 
 /// Number of lost workers that are remembered for display.
@@ -50,7 +50,7 @@ impl Workers {
     }
 
     /// Workers that were lost and have not come back.
-    pub(in crate::dispatch) const fn lost(&self) -> &BTreeMap<WorkerId, LostWorker> {
+    pub(in crate::dispatch) const fn lost(&self) -> &SortedMap<WorkerId, LostWorker> {
         &self.lost
     }
 }

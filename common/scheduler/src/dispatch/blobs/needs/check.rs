@@ -1,12 +1,12 @@
 //! The invariants of [`Needs`](super::Needs).
 
-use alloc::collections::BTreeMap;
 use alloc::format;
 
 use super::{Needs, SESSION_RUNS_MAX, UNLENT_MAX};
 use crate::State;
 use crate::dispatch::check::{Violation, broken};
 use crate::dispatch::clients::Clients;
+use crate::sorted::SortedMap;
 
 impl Needs {
     /// Runs do not overlap, are counted, and belong to sessions that are known.
@@ -16,7 +16,7 @@ impl Needs {
         state: &State,
     ) -> Result<(), Violation> {
         let wrong = |what| broken("what tasks map is of one piece", what);
-        let mut counts = BTreeMap::new();
+        let mut counts = SortedMap::new();
         for (batch, wanted) in &self.batches {
             if wanted.runs.is_empty() {
                 return wrong(format!("nothing is known of {batch}"));

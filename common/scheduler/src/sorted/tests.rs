@@ -1,0 +1,40 @@
+use alloc::collections::BTreeMap;
+use alloc::vec::Vec;
+use core::ops::Bound;
+
+use proptest::prelude::*;
+
+use super::SortedMap;
+
+proptest! {
+    #[test]
+    fn it_behaves_like_a_b_tree(steps in prop::collection::vec((0..32u8, 0..60u8, 0..60u8), 0..300)) {
+        let (mut map, mut model) = (SortedMap::new(), BTreeMap::new());
+        for (step, key, other) in steps {
+            match step {
+                0..12 => prop_assert_eq!(map.insert(key, other), model.insert(key, other)),
+                12..16 => prop_assert_eq!(map.entry(key).or_insert(other), model.entry(key).or_insert(other)),
+                16..28 => prop_assert_eq!(map.remove(&key), model.remove(&key)),
+                28..31 => prop_assert_eq!(map.pop_first(), model.pop_first()),
+                _ => {
+                    map.retain(|known, _| !(key..other).contains(known));
+                    model.retain(|known, _| !(key..other).contains(known));
+                }
+            }
+            prop_assert_eq!((map.len(), map.get(&other)), (model.len(), model.get(&other)));
+            prop_assert!(map.iter().eq(&model));
+            prop_assert!(map.chunks.len() <= 1 || !map.chunks.iter().any(Vec::is_empty));
+            let bound = |key, kind| [Bound::Included(key), Bound::Excluded(key), Bound::Unbounded][kind % 3];
+            let range = (bound(key.min(other), step.into()), bound(key.max(other) + 1, key.into()));
+            prop_assert!(map.range(range).eq(model.range(range)));
+            prop_assert!(map.range(range).rev().eq(model.range(range).rev()));
+        }
+    }
+}
+
+#[test]
+fn chunks_that_have_become_sparse_are_merged() {
+    let mut map: SortedMap<u32, ()> = (0..1000).map(|key| (key, ())).collect();
+    (0..1000).rev().filter(|key| key % 10 != 0).for_each(|key| _ = map.remove(&key));
+    assert!(map.chunks.len() <= 67, "{}", map.chunks.len());
+}
