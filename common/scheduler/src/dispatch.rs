@@ -6,12 +6,17 @@
 //! Nothing runs before it is committed: batches, cancels and outcomes are learned from applied
 //! entries only ([`Event::Applied`]).
 //!
+//! Each part owns its state, and only its module changes it. A step that involves several parts runs on one of the
+//! [`handlers`]. The dispatcher itself routes events, runs the steps that involve nearly all parts, and answers operators.
+//!
 //! | what is decided | where |
 //! |---|---|
-//! | which worker gets which tasks, how many at a time, and in which order | `place` |
+//! | which worker gets which tasks, and how many at a time | `place` |
+//! | which tasks wait, and which batch is next | `backlog` |
+//! | the start of a range on a worker, and what follows from reports about it | `attempts` |
 //! | dependencies between tasks, and waits for outcomes | `graph` |
 //! | where blobs are, and which workers fetch or keep them | `blobs` |
-//! | orders to workers, their reports, and the loss of a worker | `workers` |
+//! | the load of workers, orders to them, and their loss | `workers` |
 //! | messages to clients, and the delivery of outcomes | `clients` |
 //! | cache look-ups, and computing equal cached calls only once | `single_flight` |
 //! | what operators see | `view` |
@@ -46,10 +51,11 @@ use backlog::Backlog;
 use blobs::Blobs;
 use clients::Clients;
 use graph::Graph;
+use graph::failures::Failures;
 use place::balance::Balancing;
 use single_flight::{Answer, SingleFlight};
 use timers::{Timer, Timers};
-use view::Diagnostics;
+use view::messages::TaskMessages;
 use view::record::Records;
 use workers::Workers;
 
@@ -97,18 +103,16 @@ impl Config {
 #[derive(Debug)]
 pub struct Dispatcher {
     config: Config,
-
     workers: Workers,
     attempts: Attempts,
     backlog: Backlog,
     clients: Clients,
-
     blobs: Blobs,
     graph: Graph,
     single_flight: SingleFlight,
-
     records: Records,
-    diagnostics: Diagnostics,
+    failures: Failures,
+    messages: TaskMessages,
     timers: Timers,
     balancing: Balancing,
 }
@@ -124,25 +128,22 @@ impl Dispatcher {
             attempts: Attempts::new(&config),
             backlog: Backlog::new(&config),
             clients: Clients::resume(&config, now, state, &mut timers),
-
             blobs: Blobs::default(),
             graph: Graph::default(),
             single_flight: SingleFlight::default(),
-
             records: Records::default(),
-            diagnostics: Diagnostics::default(),
+            failures: Failures::default(),
+            messages: TaskMessages::default(),
             timers,
             balancing: Balancing::default(),
-
             config,
         };
-
         for worker in state.workers.keys() {
             let lost = now + dispatcher.config.worker_lost;
             dispatcher.timers.set(lost, Timer::Worker(*worker));
         }
         for id in state.batches.keys() {
-            dispatcher.task_handler().watch_batch(state, *id);
+            dispatcher.task_handler(state).watch_batch(*id);
         }
         for job in state.jobs.keys().filter(|_| !crate::planted("new_leader_keeps_jobs")) {
             dispatcher.timers.watch_job(state, *job);
@@ -168,7 +169,7 @@ impl Dispatcher {
         events.into_iter().for_each(|event| self.take(now, state, event, out));
         self.fire_timers(now, state, out);
         if self.workers.take_slots_changed() {
-            self.task_handler().requeue_capped(state);
+            self.task_handler(state).requeue_capped();
         }
         self.graph.settle(&mut self.clients, &mut self.records, &mut self.timers, now, state, out);
         // A new leader first waits until it knows what is running.
@@ -196,9 +197,8 @@ impl Dispatcher {
                 self.handle_client(now, state, session, owner, message, out);
             }
             Event::LookedUp { batch, range, keys, found } => {
-                self.task_handler().looked_up(
+                self.task_handler(state).looked_up(
                     now,
-                    state,
                     Answer { batch, range, keys: &keys, found: &found },
                     out,
                 );
@@ -207,7 +207,7 @@ impl Dispatcher {
                 self.blob_handler().cache_needs(blobs, &no_more)
             }
             Event::NotShared { tasks, its_own } => {
-                self.task_handler().not_shared(state, &tasks, its_own)
+                self.task_handler(state).not_shared(&tasks, its_own)
             }
             Event::ClientGone { session } => {
                 self.clients.gone(session);

@@ -22,7 +22,6 @@ use super::check::{Violation, broken};
 use super::handlers::AttemptHandler;
 use super::workers::classes::ClassId;
 use super::workers::{Worker, Workers};
-use crate::State;
 
 /// Greater than the number of any message.
 pub(super) const UNSENT: u64 = u64::MAX;
@@ -54,7 +53,7 @@ impl Attempts {
         self.next.number
     }
 
-    pub(super) fn new_id(&mut self) -> AttemptId {
+    fn new_id(&mut self) -> AttemptId {
         let id = self.next;
         self.next.number += 1;
         if crate::planted("attempts_reused") { AttemptId { term: Term(0), ..id } } else { id }
@@ -192,7 +191,7 @@ const ANSWER_PATIENCE: Duration = Duration::from_secs(1);
 
 impl Attempt {
     /// When the next `Order::Retract` may be sent. Counts from `now` if none is unanswered.
-    pub(super) fn next_retract(&self, now: Instant) -> Instant {
+    fn next_retract(&self, now: Instant) -> Instant {
         self.retract_sent.unwrap_or(now) + ANSWER_PATIENCE
     }
 
@@ -223,7 +222,7 @@ impl Attempt {
         }
     }
 
-    pub(super) fn is_over(&self) -> bool {
+    fn is_over(&self) -> bool {
         self.open.is_empty() && self.owed.is_empty() && self.settling.is_empty()
     }
 }
@@ -231,7 +230,7 @@ impl Attempt {
 impl AttemptHandler<'_> {
     /// Updates what an attempt holds on its worker. It holds slots while some open task is not blocked, and its other
     /// resources while any task is open.
-    pub(super) fn occupy(&mut self, state: &State, id: AttemptId) {
+    fn occupy(&mut self, id: AttemptId) {
         let Some(attempt) = self.attempts.by_id.get_mut(&id) else { return };
         let hold = match attempt.due() {
             Hold::AllButSlots if crate::planted("blocked_keeps_its_slot") => Hold::All,
@@ -247,7 +246,7 @@ impl AttemptHandler<'_> {
         let long = i32::from(!attempt.short) * (i32::from(does) - i32::from(did));
         self.workers.rehold(worker, &before, &after, long);
         if did != does {
-            self.task_handler().count_range(state, job, batch, does);
+            self.task_handler().count_range(job, batch, does);
         }
     }
 }

@@ -186,7 +186,7 @@ impl ActiveBatch {
         self.waiting.extract_if(range.start..range.end, |_, _| true).for_each(drop);
     }
 
-    pub(super) fn delay(&mut self, index: u32, until: ClusterTime) {
+    fn delay(&mut self, index: u32, until: ClusterTime) {
         let one = TaskRange::new(index, index + 1);
         if self.pending.contains(index) {
             self.pending.remove(one);
@@ -388,9 +388,9 @@ impl Backlog {
 
 impl TaskHandler<'_> {
     /// Inserts, moves or removes a batch's queue entry to match its current state.
-    pub(super) fn requeue(&mut self, state: &State, id: BatchId) {
-        let Some(batch) = state.batches.get(&id) else { return self.backlog.unqueue(id) };
-        let Some(job) = state.job_of(batch) else { return };
+    pub(super) fn requeue(&mut self, id: BatchId) {
+        let Some(batch) = self.state.batches.get(&id) else { return self.backlog.unqueue(id) };
+        let Some(job) = self.state.job_of(batch) else { return };
         let class = self.workers.class_of(job, &batch.spec.policy);
         let place = self.backlog.queue_position(self.workers, self.attempts, id, batch, class);
         let Some(active) = self.backlog.get_mut(&id) else {
@@ -404,7 +404,7 @@ impl TaskHandler<'_> {
         if let Some(old) = old.filter(|old| place != Some(*old)) {
             self.backlog.queues.remove(old, id);
             if place.is_none() && batch.spec.policy.caching.is_some() {
-                self.hand_over_stuck(state, id);
+                self.hand_over_stuck(id);
             }
         }
         if let Some(place) = place {
@@ -413,8 +413,8 @@ impl TaskHandler<'_> {
     }
 
     /// Starts tracking a batch that is new to this leader.
-    pub(super) fn watch_batch(&mut self, state: &State, id: BatchId) {
-        let Some(batch) = state.batches.get(&id) else { return };
+    pub(super) fn watch_batch(&mut self, id: BatchId) {
+        let Some(batch) = self.state.batches.get(&id) else { return };
         if batch.stopped().is_some() {
             return;
         }
@@ -426,14 +426,14 @@ impl TaskHandler<'_> {
             self.timers.set_at(passed(batch.opened, wait), Timer::Batch(id));
         }
         let all = TaskRange::new(0, batch.tasks);
-        let is_cached = self.ask_first(state, id, all);
+        let is_cached = self.ask_first(id, all);
         if batch.progress().is_some() || policy.delay_ms.is_some() || is_cached {
-            self.backlog.activate(self.workers, state, id);
+            self.backlog.activate(self.workers, self.state, id);
             if !is_cached {
                 if !crate::planted("new_leader_forgets_dependants") || !self.workers.is_resuming() {
-                    self.depend(state, id, all);
+                    self.depend(id, all);
                 }
-                self.apply_delay(state, id, all);
+                self.apply_delay(id, all);
             }
             let delayed =
                 self.backlog.get(&id).map(|active| active.delayed.values().min().copied());
@@ -441,19 +441,20 @@ impl TaskHandler<'_> {
                 self.timers.set_at(until, Timer::Batch(id));
             }
         }
-        self.requeue(state, id);
+        self.requeue(id);
     }
 
     /// Delays the pending tasks of `range` until their policy's `delay_ms` is over.
-    pub(super) fn apply_delay(&mut self, state: &State, id: BatchId, range: TaskRange) {
+    pub(super) fn apply_delay(&mut self, id: BatchId, range: TaskRange) {
         // A batch that was stopped before this leader saw it is not tracked.
-        let Some(batch) = state.batches.get(&id).filter(|batch| batch.stopped().is_none()) else {
+        let Some(batch) = self.state.batches.get(&id).filter(|batch| batch.stopped().is_none())
+        else {
             return;
         };
         if batch.spec.policy.delay_ms.is_none() || crate::planted("delay_ignored") {
             return;
         }
-        let Some(active) = self.backlog.activate(self.workers, state, id) else { return };
+        let Some(active) = self.backlog.activate(self.workers, self.state, id) else { return };
         let mut first = None;
         for argument in batch.arguments_of(range) {
             let until = could_start(batch, argument);
@@ -468,8 +469,8 @@ impl TaskHandler<'_> {
 
     /// Starts the queue timeout of a task whose wait for other tasks is over: now, or when its delay ends. The log does not
     /// say when the wait ended, so it also starts now under a new leader.
-    pub(super) fn note_ready(&mut self, state: &State, id: BatchId, index: u32) {
-        let Some(batch) = state.batches.get(&id) else { return };
+    pub(super) fn note_ready(&mut self, id: BatchId, index: u32) {
+        let Some(batch) = self.state.batches.get(&id) else { return };
         let policy = &batch.spec.policy;
         if policy.queue_timeout_ms.is_none() {
             return;
@@ -477,15 +478,15 @@ impl TaskHandler<'_> {
         let one = TaskRange::new(index, index + 1);
         let Some(argument) = batch.arguments_of(one).next() else { return };
         let due = could_start(batch, argument);
-        if let Some(active) = self.backlog.activate(self.workers, state, id) {
-            active.ready.insert(index, due.max(state.at));
+        if let Some(active) = self.backlog.activate(self.workers, self.state, id) {
+            active.ready.insert(index, due.max(self.state.at));
             self.timers.check_queue_timeout(batch, id);
         }
     }
 
     /// Makes the unfinished tasks of `range` pending again after their attempt has dropped them.
-    pub(super) fn put_back(&mut self, state: &State, id: BatchId, range: TaskRange) {
-        let Some(batch) = state.batches.get(&id) else { return };
+    pub(super) fn put_back(&mut self, id: BatchId, range: TaskRange) {
+        let Some(batch) = self.state.batches.get(&id) else { return };
         let Some(active) = self.backlog.get_mut(&id) else { return };
         active.held.remove(range);
         if batch.stopped().is_none() {
@@ -494,41 +495,34 @@ impl TaskHandler<'_> {
                 self.records.became_ready(id, part, self.records.now);
             }
             // All tasks of a chain but the first had an unmet dependency when they were assigned.
-            self.depend(state, id, range);
+            self.depend(id, range);
             self.timers.check_queue_timeout(batch, id);
         }
-        self.requeue(state, id);
+        self.requeue(id);
     }
 
     /// Removes a batch from the backlog.
-    pub(super) fn leave_backlog(
-        &mut self,
-        state: &State,
-        id: BatchId,
-        job: JobId,
-        sequence: u32,
-        call: u32,
-    ) {
+    pub(super) fn leave_backlog(&mut self, id: BatchId, job: JobId, sequence: u32, call: u32) {
         let Some(active) = self.backlog.active.remove(&id) else {
-            self.uncap(state, id, (job, call), 0);
+            self.uncap(id, (job, call), 0);
             return self.backlog.queues.forget_untouched(job, sequence, id);
         };
         if let Some(place) = active.position {
             self.backlog.queues.remove(place, id);
         }
-        self.uncap(state, id, (job, call), active.ranges);
+        self.uncap(id, (job, call), active.ranges);
     }
 
     /// Starts tracking tasks that were appended to a batch.
-    pub(super) fn add_tasks(&mut self, state: &State, id: BatchId, range: TaskRange) {
+    pub(super) fn add_tasks(&mut self, id: BatchId, range: TaskRange) {
         if let Some(active) = self.backlog.get_mut(&id) {
             active.pending.insert(range);
         }
-        if !self.ask_first(state, id, range) {
-            self.depend(state, id, range);
-            self.apply_delay(state, id, range);
+        if !self.ask_first(id, range) {
+            self.depend(id, range);
+            self.apply_delay(id, range);
         }
-        if let Some(batch) = state.batches.get(&id)
+        if let Some(batch) = self.state.batches.get(&id)
             && let Some(argument) = batch.arguments.last()
         {
             let policy = &batch.spec.policy;
@@ -541,7 +535,7 @@ impl TaskHandler<'_> {
                 self.timers.set_at(moment, Timer::Batch(id));
             }
         }
-        self.requeue(state, id);
+        self.requeue(id);
     }
 }
 

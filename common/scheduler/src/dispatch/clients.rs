@@ -165,7 +165,7 @@ impl Clients {
     }
 
     /// How long a client may be away.
-    pub(super) fn lease_of(&self, state: &State, session: &SessionId) -> Duration {
+    fn lease_of(&self, state: &State, session: &SessionId) -> Duration {
         let own = state.leases.get(session).map(|ms| Duration::from_millis((*ms).into()));
         own.unwrap_or(self.lease)
     }
@@ -496,12 +496,11 @@ impl Dispatcher {
             // Its workers were told to forget it.
             return;
         }
-
         if let Some(active) = self.backlog.get_mut(&batch) {
             active.unfetched.fetched(&tasks);
         }
         self.blob_handler().tell_fetched(batch, &tasks);
-        self.task_handler().requeue(state, batch);
+        self.task_handler(state).requeue(batch);
     }
 }
 

@@ -66,28 +66,26 @@ impl Dispatcher {
             Effect::Sealed { batch } => {
                 // Tasks beyond the sealed length will never exist, so their waiters are answered.
                 let tasks = state.batches.get(&batch).map_or(0, |known| known.tasks);
-                self.task_handler().release(state, batch, TaskRange::new(tasks, u32::MAX));
+                self.task_handler(state).release(batch, TaskRange::new(tasks, u32::MAX));
                 self.clients.tell_appended(state, batch, 0);
-                self.task_handler().requeue(state, batch);
+                self.task_handler(state).requeue(batch);
                 self.clients.deliver(state, batch, out);
             }
             Effect::Repeated { batch } => self.clients.tell_appended(state, batch, 0),
             Effect::Ended { batch, range } => self.ended(state, batch, range, out),
             Effect::CalledOff { batch, range } => {
-                self.attempt_handler().call_off(now, state, batch, range)
+                self.attempt_handler(now, state).call_off(batch, range)
             }
             Effect::Settled { worker, attempt, batch, range } => {
-                self.attempt_handler().settled(state, Origin { batch, attempt, worker }, range);
+                self.attempt_handler(now, state).settled(Origin { batch, attempt, worker }, range);
             }
-            Effect::Superseded { task } => self.attempt_handler().supersede(now, state, task, out),
-            Effect::NotForwarded { task } => self.task_handler().not_forwarded(state, task),
+            Effect::Superseded { task } => self.attempt_handler(now, state).supersede(task, out),
+            Effect::NotForwarded { task } => self.task_handler(state).not_forwarded(task),
             Effect::Charged { batch, index } => {
-                self.attempt_handler().charge_applied(now, state, batch, index)
+                self.attempt_handler(now, state).charge_applied(batch, index)
             }
             Effect::Started { batch, attempt, worker, range } => {
-                self.attempt_handler().started(
-                    now,
-                    state,
+                self.attempt_handler(now, state).started(
                     Origin { batch, attempt, worker },
                     range,
                     out,
@@ -95,7 +93,7 @@ impl Dispatcher {
             }
             Effect::Called { batch, attempt, worker, new } => {
                 if new {
-                    self.task_handler().watch_batch(state, batch);
+                    self.task_handler(state).watch_batch(batch);
                 }
                 self.workers.order(worker, Order::Opened { batch, attempt });
             }
@@ -105,18 +103,18 @@ impl Dispatcher {
             Effect::CallsEnded { holder, arrays } => {
                 self.blob_handler().calls_ended(holder, &arrays, out)
             }
-            Effect::BatchOver { batch } => self.batch_over(state, batch, out),
+            Effect::BatchOver { batch } => self.batch_over(now, state, batch, out),
             Effect::Shrunk { batch, job, sequence, call } => {
                 // The job may have ended with the same entry.
                 self.timers.watch_job(state, job);
-                self.unwatch_batch(state, batch, job, sequence, call);
+                self.unwatch_batch(now, state, batch, job, sequence, call);
             }
             Effect::Acknowledged { batch } => {
-                self.task_handler().requeue(state, batch);
-                self.clients.consumed(state, batch, 0, out);
+                self.task_handler(state).requeue(batch);
+                self.clients.deliver_more(state, batch, out);
             }
             Effect::BatchForgotten { batch, job, sequence, call } => {
-                self.batch_forgotten(state, batch, job, sequence, call);
+                self.batch_forgotten(now, state, batch, job, sequence, call);
             }
             Effect::JobBlobs { job, blobs } => {
                 self.blob_handler().claim_for_job(state, job, &blobs)
@@ -132,13 +130,13 @@ impl Dispatcher {
     }
 
     fn batch_opened(&mut self, state: &State, id: BatchId) {
-        self.task_handler().watch_batch(state, id);
+        self.task_handler(state).watch_batch(id);
         let argument = state.batches.get(&id).and_then(|batch| batch.arguments.first());
         self.clients.tell_appended(state, id, argument.map_or(0, |argument| argument.bytes.into()));
     }
 
     fn appended(&mut self, state: &State, id: BatchId, range: TaskRange) {
-        self.task_handler().add_tasks(state, id, range);
+        self.task_handler(state).add_tasks(id, range);
         let bytes = state.batches.get(&id).and_then(|batch| batch.arguments.last());
         self.clients.tell_appended(state, id, bytes.map_or(0, |argument| argument.bytes.into()));
     }
@@ -156,30 +154,30 @@ impl Dispatcher {
             active.end(range);
             active.deciding.remove(range);
         }
-        self.diagnostics.failures.note(state, id, range);
+        self.failures.note(state, id, range);
         self.single_flight.share_outcomes(&self.backlog, id, range, out);
-        self.task_handler().release(state, id, range);
+        self.task_handler(state).release(id, range);
         self.blobs.needs.ended(id, range);
-        self.task_handler().requeue(state, id);
+        self.task_handler(state).requeue(id);
         self.clients.deliver(state, id, out);
     }
 
     /// Handles the end of a batch: cancels its attempts if it was stopped, and tells its client.
-    fn batch_over(&mut self, state: &State, id: BatchId, out: &mut Vec<Action>) {
+    fn batch_over(&mut self, now: Instant, state: &State, id: BatchId, out: &mut Vec<Action>) {
         if state.batches.get(&id).is_some_and(|batch| batch.stopped().is_some()) {
-            self.attempt_handler().call_back(state, id);
+            self.attempt_handler(now, state).call_back(id);
             self.note_not_run(state, id);
             if let Some(active) = self.backlog.get_mut(&id) {
                 active.end(ANY);
             }
             self.single_flight.abandon_computations(&self.backlog, id, ANY);
-            self.task_handler().release(state, id, ANY);
+            self.task_handler(state).release(id, ANY);
             self.blobs.needs.forget(id);
         }
         if let Some(job) = state.batches.get(&id).map(|batch| batch.job) {
             self.timers.watch_job(state, job);
         }
-        self.task_handler().requeue(state, id);
+        self.task_handler(state).requeue(id);
         self.backlog.deactivate(state, id);
         self.clients.deliver(state, id, out);
     }
@@ -199,6 +197,7 @@ impl Dispatcher {
 
     fn batch_forgotten(
         &mut self,
+        now: Instant,
         state: &State,
         id: BatchId,
         job: JobId,
@@ -212,20 +211,28 @@ impl Dispatcher {
         if !state.jobs.contains_key(&job) {
             self.backlog.forget_job(job);
         }
-        self.task_handler().release(state, id, ANY);
+        self.task_handler(state).release(id, ANY);
         self.graph.forget(id);
         self.records.forget_batch(id);
         self.blob_handler().forget_results(id);
-        self.unwatch_batch(state, id, job, sequence, call);
+        self.unwatch_batch(now, state, id, job, sequence, call);
     }
 
     /// Stops tracking a batch: cancels its attempts, and tells workers to drop its shared part.
-    fn unwatch_batch(&mut self, state: &State, id: BatchId, job: JobId, sequence: u32, call: u32) {
-        self.attempt_handler().call_back(state, id);
+    fn unwatch_batch(
+        &mut self,
+        now: Instant,
+        state: &State,
+        id: BatchId,
+        job: JobId,
+        sequence: u32,
+        call: u32,
+    ) {
+        self.attempt_handler(now, state).call_back(id);
         self.clients.end_delivery(id);
         self.single_flight.abandon_computations(&self.backlog, id, ANY);
         self.blobs.needs.forget(id);
         self.workers.forget_batch(id);
-        self.task_handler().leave_backlog(state, id, job, sequence, call);
+        self.task_handler(state).leave_backlog(id, job, sequence, call);
     }
 }

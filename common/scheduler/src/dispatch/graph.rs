@@ -263,7 +263,7 @@ impl Graph {
         self.blocked.get(&task).map(|waits| waits.on.as_slice())
     }
 
-    pub(super) fn answer_worker(
+    fn answer_worker(
         &mut self,
         workers: &mut Workers,
         state: &State,
@@ -379,15 +379,15 @@ impl Workers {
 
 impl TaskHandler<'_> {
     /// Makes the tasks of `range` wait for their unfinished dependencies.
-    pub(super) fn depend(&mut self, state: &State, id: BatchId, range: TaskRange) {
-        let Some(links) = state.batches.get(&id).and_then(Batch::links) else { return };
+    pub(super) fn depend(&mut self, id: BatchId, range: TaskRange) {
+        let Some(links) = self.state.batches.get(&id).and_then(Batch::links) else { return };
         for (index, named) in links.mentions.range(range.start..range.end) {
             let task = TaskId { batch: id, index: *index };
             let needs: SortedSet<&(TaskId, Need)> =
                 named.iter().filter(|(_, need)| need.waits()).collect();
             let (mut waits, mut hopeless) = (0, None);
             for (on, need) in needs {
-                match self.graph.check_dependency(state, task, *on, *need) {
+                match self.graph.check_dependency(self.state, task, *on, *need) {
                     DependencyState::Met => {}
                     DependencyState::Pending => waits += 1,
                     DependencyState::Failed(cause) => hopeless = Some(cause),
@@ -396,23 +396,23 @@ impl TaskHandler<'_> {
             if waits == 0 && hopeless.is_none() {
                 // The dependencies were met at submission, or this leader does not know since when they are.
                 if self.workers.is_resuming() && named.iter().any(|(_, need)| need.waits()) {
-                    self.note_ready(state, id, *index);
+                    self.note_ready(id, *index);
                 }
                 continue;
             }
-            let Some(active) = self.backlog.activate(self.workers, state, id) else { return };
+            let Some(active) = self.backlog.activate(self.workers, self.state, id) else { return };
             if !active.hold_back(*index, waits) {
                 continue;
             }
             match hopeless {
                 Some(cause) => self.fail_dependant(task, cause),
-                None => self.look_for_cycle(state, task),
+                None => self.look_for_cycle(task),
             }
         }
     }
 
     /// Fails a dependant at the end of this step, because a dependency cannot be met.
-    pub(super) fn fail_dependant(&mut self, task: TaskId, cause: Cause) {
+    fn fail_dependant(&mut self, task: TaskId, cause: Cause) {
         let active = self.backlog.get_mut(&task.batch).filter(|active| active.waits(task.index));
         if let Some(active) = active {
             active.give_up(task.index);
@@ -421,7 +421,7 @@ impl TaskHandler<'_> {
     }
 
     /// Checks the waiters of tasks that have ended or can no longer exist.
-    pub(super) fn release(&mut self, state: &State, batch: BatchId, range: TaskRange) {
+    pub(super) fn release(&mut self, batch: BatchId, range: TaskRange) {
         let at = |index| TaskId { batch, index };
         let ended = self.graph.watchers.range(at(range.start)..at(range.end.min(STRETCHES)));
         let stretches = self.graph.watchers.range(at(STRETCHES)..=at(u32::MAX));
@@ -432,51 +432,51 @@ impl TaskHandler<'_> {
                 match watcher {
                     Watcher::Dependant { task, need, named } => {
                         changed.insert(task.batch);
-                        self.recheck_dependant(state, task, named, need);
+                        self.recheck_dependant(task, named, need);
                     }
-                    Watcher::Worker(worker, awaited) => self.answer_again(state, worker, awaited),
+                    Watcher::Worker(worker, awaited) => self.answer_again(worker, awaited),
                     Watcher::Session(session, awaited) => {
                         self.graph.count_awaited(session, false);
-                        self.graph.answer_client(state, session, awaited);
+                        self.graph.answer_client(self.state, session, awaited);
                     }
                 }
             }
         }
-        changed.into_iter().for_each(|batch| self.requeue(state, batch));
+        changed.into_iter().for_each(|batch| self.requeue(batch));
     }
 
     /// Checks a dependant again after one of its dependencies has ended.
-    fn recheck_dependant(&mut self, state: &State, task: TaskId, named: TaskId, need: Need) {
+    fn recheck_dependant(&mut self, task: TaskId, named: TaskId, need: Need) {
         let waits = self.backlog.waits(task);
-        let unfinished = state.fate(task) == Fate::Unfinished;
+        let unfinished = self.state.fate(task) == Fate::Unfinished;
         if !waits || !unfinished {
             return;
         }
-        match self.graph.check_dependency(state, task, named, need) {
-            DependencyState::Pending => self.look_for_cycle(state, task),
+        match self.graph.check_dependency(self.state, task, named, need) {
+            DependencyState::Pending => self.look_for_cycle(task),
             DependencyState::Met => {
                 let active = self.backlog.get_mut(&task.batch);
                 if active.is_some_and(|active| active.dependency_met(task.index)) {
-                    self.note_ready(state, task.batch, task.index);
+                    self.note_ready(task.batch, task.index);
                     let one = TaskRange::new(task.index, task.index + 1);
                     self.records.became_ready(task.batch, one, self.records.now);
                 }
-                self.apply_delay(state, task.batch, TaskRange::new(task.index, task.index + 1));
+                self.apply_delay(task.batch, TaskRange::new(task.index, task.index + 1));
             }
             DependencyState::Failed(cause) => self.fail_dependant(task, cause),
         }
     }
 
     /// Answers the waiters of a task that is still unknown after the grace period. It was forgotten or never existed.
-    pub(super) fn check_unheard(&mut self, state: &State, task: TaskId) {
-        if state.fate(task) != Fate::Unknown {
+    pub(super) fn check_unheard(&mut self, task: TaskId) {
+        if self.state.fate(task) != Fate::Unknown {
             return;
         }
         for watcher in self.graph.watchers.remove(&task).unwrap_or_default() {
             match watcher {
                 Watcher::Dependant { task, named, .. } => self.fail_dependant(task, expired(named)),
                 // The shell finds nothing, and says so.
-                Watcher::Worker(worker, awaited) => self.workers.give(state, worker, awaited),
+                Watcher::Worker(worker, awaited) => self.workers.give(self.state, worker, awaited),
                 Watcher::Session(session, awaited) => {
                     self.graph.count_awaited(session, false);
                     self.graph.given.entry(session).or_default().push(awaited);
@@ -486,16 +486,10 @@ impl TaskHandler<'_> {
     }
 
     /// Notes that a started task waits for the outcomes `on`.
-    pub(super) fn block(
-        &mut self,
-        state: &State,
-        worker: WorkerId,
-        task: TaskId,
-        mut on: Vec<Awaited>,
-    ) {
-        let owner = owner_of(state, task);
+    pub(super) fn block(&mut self, worker: WorkerId, task: TaskId, mut on: Vec<Awaited>) {
+        let owner = owner_of(self.state, task);
         on.retain(|awaited| {
-            let may = owner.is_none() || may_read(state, owner, awaited.task);
+            let may = owner.is_none() || may_read(self.state, owner, awaited.task);
             if !may {
                 self.workers.refuse(worker, owner, *awaited);
             }
@@ -503,15 +497,15 @@ impl TaskHandler<'_> {
         });
         for awaited in &on {
             if !self.workers.was_given(worker, *awaited) {
-                self.graph.answer_worker(self.workers, state, worker, *awaited);
+                self.graph.answer_worker(self.workers, self.state, worker, *awaited);
             }
         }
         // Every inventory repeats the wait. Cycles are searched only if the awaited set is new or has changed.
         let known = self.graph.blocked.get(&task).filter(|known| known.on == on);
         let (new, stuck) = (known.is_none(), known.is_some_and(|known| known.stuck));
         self.graph.blocked.insert(task, Waits { on, stuck });
-        if stuck || new && self.stays_stuck(state, task) {
-            self.graph.tell_stuck(self.workers, state, worker, task);
+        if stuck || new && self.stays_stuck(task) {
+            self.graph.tell_stuck(self.workers, self.state, worker, task);
         }
     }
 }

@@ -1,6 +1,8 @@
 //! Handlers. A step that involves several parts runs on a handler, which borrows just those parts. So its fields say what
 //! the step can read and change.
 
+use allhands_common::time::Instant;
+
 use super::attempts::Attempts;
 use super::backlog::Backlog;
 use super::blobs::Blobs;
@@ -12,6 +14,7 @@ use super::view::messages::TaskMessages;
 use super::view::record::Records;
 use super::workers::Workers;
 use super::{Config, Dispatcher};
+use crate::State;
 
 /// Answers those who ask for blobs, and chooses the workers that keep them.
 pub(super) struct BlobHandler<'a> {
@@ -24,32 +27,37 @@ pub(super) struct BlobHandler<'a> {
 ///
 /// Dependencies and the cache are handled together, because each may release tasks that the other holds back.
 pub(super) struct TaskHandler<'a> {
+    pub(super) state: &'a State,
+    pub(super) config: &'a Config,
+    pub(super) attempts: &'a Attempts,
     pub(super) backlog: &'a mut Backlog,
     pub(super) graph: &'a mut Graph,
     pub(super) single_flight: &'a mut SingleFlight,
     pub(super) workers: &'a mut Workers,
     pub(super) records: &'a mut Records,
     pub(super) timers: &'a mut Timers,
-    pub(super) attempts: &'a Attempts,
-    pub(super) config: &'a Config,
 }
 
 /// Starts attempts and ends them, and hands their unfinished tasks back to the [`TaskHandler`].
 pub(super) struct AttemptHandler<'a> {
+    pub(super) now: Instant,
+    pub(super) state: &'a State,
+    pub(super) config: &'a Config,
     pub(super) attempts: &'a mut Attempts,
-    pub(super) blobs: &'a mut Blobs,
-    pub(super) messages: &'a mut TaskMessages,
     pub(super) backlog: &'a mut Backlog,
     pub(super) graph: &'a mut Graph,
     pub(super) single_flight: &'a mut SingleFlight,
     pub(super) workers: &'a mut Workers,
     pub(super) records: &'a mut Records,
     pub(super) timers: &'a mut Timers,
-    pub(super) config: &'a Config,
+    pub(super) blobs: &'a mut Blobs,
+    pub(super) messages: &'a mut TaskMessages,
 }
 
 /// Chooses workers for tasks. Changes nothing.
 pub(super) struct Placer<'a> {
+    pub(super) now: Instant,
+    pub(super) state: &'a State,
     pub(super) workers: &'a Workers,
     pub(super) backlog: &'a Backlog,
     pub(super) attempts: &'a Attempts,
@@ -59,6 +67,7 @@ pub(super) struct Placer<'a> {
 
 /// Finds out what tasks wait for. Changes nothing.
 pub(super) struct WaitSearch<'a> {
+    pub(super) state: &'a State,
     pub(super) graph: &'a Graph,
     pub(super) single_flight: &'a SingleFlight,
     pub(super) backlog: &'a Backlog,
@@ -72,51 +81,99 @@ impl Dispatcher {
         BlobHandler { blobs, workers, clients }
     }
 
-    pub(super) const fn task_handler(&mut self) -> TaskHandler<'_> {
+    pub(super) const fn task_handler<'a>(&'a mut self, state: &'a State) -> TaskHandler<'a> {
         let Self {
-            backlog, graph, single_flight, workers, records, timers, attempts, config, ..
+            config, attempts, backlog, graph, single_flight, workers, records, timers, ..
         } = self;
-        TaskHandler { backlog, graph, single_flight, workers, records, timers, attempts, config }
-    }
-
-    pub(super) const fn wait_search(&self) -> WaitSearch<'_> {
-        let Self { graph, single_flight, backlog, attempts, workers, .. } = self;
-        WaitSearch { graph, single_flight, backlog, attempts, workers }
-    }
-
-    pub(super) const fn attempt_handler(&mut self) -> AttemptHandler<'_> {
-        AttemptHandler {
-            attempts: &mut self.attempts,
-            blobs: &mut self.blobs,
-            messages: &mut self.diagnostics.messages,
-            backlog: &mut self.backlog,
-            graph: &mut self.graph,
-            single_flight: &mut self.single_flight,
-            workers: &mut self.workers,
-            records: &mut self.records,
-            timers: &mut self.timers,
-            config: &self.config,
+        TaskHandler {
+            state,
+            config,
+            attempts,
+            backlog,
+            graph,
+            single_flight,
+            workers,
+            records,
+            timers,
         }
     }
 
-    pub(super) const fn placer(&self) -> Placer<'_> {
-        let Self { workers, backlog, attempts, blobs, graph, .. } = self;
-        Placer { workers, backlog, attempts, blobs, graph }
+    pub(super) const fn attempt_handler<'a>(
+        &'a mut self,
+        now: Instant,
+        state: &'a State,
+    ) -> AttemptHandler<'a> {
+        let Self {
+            config,
+            attempts,
+            backlog,
+            graph,
+            single_flight,
+            workers,
+            records,
+            timers,
+            blobs,
+            messages,
+            ..
+        } = self;
+        AttemptHandler {
+            now,
+            state,
+            config,
+            attempts,
+            backlog,
+            graph,
+            single_flight,
+            workers,
+            records,
+            timers,
+            blobs,
+            messages,
+        }
     }
-}
 
-impl TaskHandler<'_> {
-    pub(super) const fn wait_search(&self) -> WaitSearch<'_> {
+    pub(super) const fn placer<'a>(&'a self, now: Instant, state: &'a State) -> Placer<'a> {
+        let Self { workers, backlog, attempts, blobs, graph, .. } = self;
+        Placer { now, state, workers, backlog, attempts, blobs, graph }
+    }
+
+    pub(super) const fn wait_search<'a>(&'a self, state: &'a State) -> WaitSearch<'a> {
         let Self { graph, single_flight, backlog, attempts, workers, .. } = self;
-        WaitSearch { graph, single_flight, backlog, attempts, workers }
+        WaitSearch { state, graph, single_flight, backlog, attempts, workers }
     }
 }
 
 impl AttemptHandler<'_> {
     pub(super) const fn task_handler(&mut self) -> TaskHandler<'_> {
         let Self {
-            backlog, graph, single_flight, workers, records, timers, attempts, config, ..
+            state,
+            config,
+            attempts,
+            backlog,
+            graph,
+            single_flight,
+            workers,
+            records,
+            timers,
+            ..
         } = self;
-        TaskHandler { backlog, graph, single_flight, workers, records, timers, attempts, config }
+        TaskHandler {
+            state,
+            config,
+            attempts,
+            backlog,
+            graph,
+            single_flight,
+            workers,
+            records,
+            timers,
+        }
+    }
+}
+
+impl TaskHandler<'_> {
+    pub(super) const fn wait_search(&self) -> WaitSearch<'_> {
+        let Self { state, graph, single_flight, backlog, attempts, workers, .. } = self;
+        WaitSearch { state, graph, single_flight, backlog, attempts, workers }
     }
 }

@@ -81,7 +81,7 @@ pub(super) const ANY: TaskRange = TaskRange::new(0, u32::MAX);
 
 impl Dispatcher {
     /// Chooses the worker for the next tasks of a batch.
-    pub(super) fn choose(&mut self, now: Instant, state: &State, candidate: Candidate) -> Choice {
+    fn choose(&mut self, now: Instant, state: &State, candidate: Candidate) -> Choice {
         let Candidate { batch: id, roomy, .. } = candidate;
         if !self.blobs.needs.has(id) {
             return Choice::Give(roomy, ANY);
@@ -95,7 +95,7 @@ impl Dispatcher {
         }
         let fixed = policy.batch_size;
         self.backlog.activate(&mut self.workers, state, id);
-        let (choice, looked_to) = self.placer().look(now, state, candidate, fixed);
+        let (choice, looked_to) = self.placer(now, state).look(candidate, fixed);
         if let Some(index) = looked_to {
             self.blobs.needs.set_look_from(id, index);
         }
@@ -108,13 +108,7 @@ impl Dispatcher {
 
 impl Placer<'_> {
     /// Scans the pending tasks. Returns the choice, and the task at which the scan was cut short, if it was.
-    fn look(
-        &self,
-        now: Instant,
-        state: &State,
-        candidate: Candidate,
-        fixed: Option<u32>,
-    ) -> (Choice, Option<u32>) {
+    fn look(&self, candidate: Candidate, fixed: Option<u32>) -> (Choice, Option<u32>) {
         let Candidate { class: class_id, batch: id, roomy, short } = candidate;
         let to_roomy = (Choice::Give(roomy, ANY), None);
         let Some(class) = self.workers.class(class_id) else { return to_roomy };
@@ -154,14 +148,14 @@ impl Placer<'_> {
             }
             let travels = self.lacks(roomy, parts) - self.lacks(holder, parts);
             let travel = travel_time(travels);
-            let is_late = since.is_some_and(|since| since + travel <= now);
-            let busy = *busy_for.entry(holder).or_insert_with(|| self.busy_for(state, holder));
+            let is_late = since.is_some_and(|since| since + travel <= self.now);
+            let busy = *busy_for.entry(holder).or_insert_with(|| self.busy_for(holder));
             if roomy_is_idle && (is_late || busy.is_none_or(|busy| busy > travel)) {
                 moved.get_or_insert_with(|| if fixed.is_some() { all } else { piece });
             } else if known.has_room(&class.need, short) {
                 return give(holder);
             } else if roomy_is_idle {
-                let at = since.unwrap_or(now) + travel;
+                let at = since.unwrap_or(self.now) + travel;
                 late_at = Some(late_at.map_or(at, |late_at: Instant| late_at.min(at)));
             }
         }
@@ -221,7 +215,7 @@ impl Placer<'_> {
     }
 
     /// Estimates how long a worker needs for its attempts. `None` if the run time of a task is unknown.
-    fn busy_for(&self, state: &State, id: WorkerId) -> Option<Duration> {
+    fn busy_for(&self, id: WorkerId) -> Option<Duration> {
         let worker = self.workers.get(&id)?;
         let mut sum_ns = 0u64;
         for attempt in worker.attempts.iter().take(ATTEMPTS_LOOKED_AT_MAX) {
@@ -229,8 +223,8 @@ impl Placer<'_> {
             else {
                 continue;
             };
-            let batch = state.batches.get(&attempt.batch)?;
-            let task_ns = self.backlog.cost(state, attempt.batch, batch).task_ns?;
+            let batch = self.state.batches.get(&attempt.batch)?;
+            let task_ns = self.backlog.cost(self.state, attempt.batch, batch).task_ns?;
             let all_ns = task_ns.saturating_mul(attempt.open.len().into());
             sum_ns = sum_ns.saturating_add(all_ns.saturating_mul(attempt.need.cpus.into()));
         }
@@ -238,7 +232,7 @@ impl Placer<'_> {
     }
 
     /// Redirects a choice whose first task's data `worker` could not provide before, if another worker has room.
-    pub(super) fn avoid(
+    fn avoid(
         &self,
         candidate: Candidate,
         worker: WorkerId,
@@ -268,13 +262,7 @@ impl Placer<'_> {
 
     /// How many tasks may be retracted from the end of an attempt for `idle`, which must fetch their data first. The aim is
     /// that both workers finish together. There is no limit once the attempt has taken longer than expected.
-    pub(super) fn worth_moving(
-        &self,
-        now: Instant,
-        state: &State,
-        id: AttemptId,
-        idle: WorkerId,
-    ) -> Retractable {
+    fn worth_moving(&self, id: AttemptId, idle: WorkerId) -> Retractable {
         let Some(attempt) = self.attempts.get(&id).filter(|one| self.blobs.needs.has(one.batch))
         else {
             return Retractable::Any;
@@ -286,8 +274,9 @@ impl Placer<'_> {
         };
         let there = self.lacks(attempt.worker, parts);
         let travel = travel_time(self.lacks(idle, parts).saturating_sub(there));
-        let Some(busy) = self.busy_for(state, attempt.worker) else { return Retractable::Any };
-        if travel.is_zero() || attempt.move_deferred.is_some_and(|since| since + travel <= now) {
+        let Some(busy) = self.busy_for(attempt.worker) else { return Retractable::Any };
+        if travel.is_zero() || attempt.move_deferred.is_some_and(|since| since + travel <= self.now)
+        {
             return Retractable::Any;
         }
         let open = attempt.open.len().max(1);

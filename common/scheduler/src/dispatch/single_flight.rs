@@ -221,7 +221,7 @@ impl SingleFlight {
 
 impl TaskHandler<'_> {
     /// Makes new tasks wait for a cache look-up if their batch reads the cache. Returns whether it does.
-    pub(super) fn ask_first(&mut self, state: &State, id: BatchId, range: TaskRange) -> bool {
+    pub(super) fn ask_first(&mut self, id: BatchId, range: TaskRange) -> bool {
         // A batch that was stopped before this leader saw it is not tracked.
         let caching = |batch: &Batch| {
             let caching = batch.spec.policy.caching.as_ref();
@@ -230,10 +230,12 @@ impl TaskHandler<'_> {
                 || batch.spec.cache_step().is_some();
             asks && batch.stopped().is_none()
         };
-        if !state.batches.get(&id).is_some_and(caching) || crate::planted("cache_not_asked") {
+        if !self.state.batches.get(&id).is_some_and(caching) || crate::planted("cache_not_asked") {
             return false;
         }
-        let Some(active) = self.backlog.activate(self.workers, state, id) else { return false };
+        let Some(active) = self.backlog.activate(self.workers, self.state, id) else {
+            return false;
+        };
         let waiting: Vec<TaskRange> = active.pending.intersection(range).collect();
         for part in &waiting {
             active.pending.remove(*part);
@@ -245,13 +247,7 @@ impl TaskHandler<'_> {
 
     /// Handles the answer to a look-up. Tasks in `found` end with the cached result. The others are computed, unless their
     /// key has a computation in progress.
-    pub(super) fn looked_up(
-        &mut self,
-        now: Instant,
-        state: &State,
-        answer: Answer<'_>,
-        out: &mut Vec<Action>,
-    ) {
+    pub(super) fn looked_up(&mut self, now: Instant, answer: Answer<'_>, out: &mut Vec<Action>) {
         let Answer { batch: id, range, .. } = answer;
         let first = TaskId { batch: id, index: range.start };
         let (look_up, end) = self.single_flight.open_look_ups.remove(&first).unwrap_or_default();
@@ -259,8 +255,8 @@ impl TaskHandler<'_> {
             let rest = TaskId { batch: id, index: range.end };
             self.single_flight.open_look_ups.insert(rest, (look_up, end));
         }
-        for (step, key) in self.compute_missing(state, answer, look_up) {
-            self.take_step(now, state, step, key, out);
+        for (step, key) in self.compute_missing(answer, look_up) {
+            self.take_step(now, step, key, out);
         }
         let SingleFlight { open_look_ups, recently_ended, .. } = &mut self.single_flight;
         match open_look_ups.values().map(|(look_up, _)| look_up).min() {
@@ -272,11 +268,11 @@ impl TaskHandler<'_> {
     /// Lets the misses compute or wait. Returns those that are steps of their callers' computations.
     fn compute_missing(
         &mut self,
-        state: &State,
         Answer { batch: id, range, keys, found }: Answer<'_>,
         look_up: u64,
     ) -> Vec<((TaskId, CacheStep), CacheKey)> {
-        let Some(batch) = state.batches.get(&id).filter(|batch| batch.stopped().is_none()) else {
+        let Some(batch) = self.state.batches.get(&id).filter(|batch| batch.stopped().is_none())
+        else {
             return Vec::new();
         };
         let Some(active) = self.backlog.get_mut(&id) else { return Vec::new() };
@@ -314,7 +310,7 @@ impl TaskHandler<'_> {
                 Some((_, Entry::Occupied(_))) if !is_asked => false,
                 // Waiting for its own caller would deadlock.
                 Some((_, Entry::Occupied(computation)))
-                    if was_called_by(state, by, computation.get().by) =>
+                    if was_called_by(self.state, by, computation.get().by) =>
                 {
                     true
                 }
@@ -336,52 +332,52 @@ impl TaskHandler<'_> {
             }
         }
         for part in free.iter() {
-            self.let_compute(state, id, part);
+            self.let_compute(id, part);
         }
-        self.requeue(state, id);
+        self.requeue(id);
         for (by, foreign_waiter) in foreign_waiters {
-            if self.backlog.is_held_up(state, by, foreign_waiter) {
-                self.hand_over(state, by, foreign_waiter);
+            if self.backlog.is_held_up(self.state, by, foreign_waiter) {
+                self.hand_over(by, foreign_waiter);
             } else if self.graph.is_blocked(by).is_some() {
                 // The computing task may be blocked on this waiter, directly or not.
-                self.stays_stuck(state, foreign_waiter);
+                self.stays_stuck(foreign_waiter);
             }
         }
         steps
     }
 
     /// Makes a waiter leave its computation and compute the result itself.
-    pub(super) fn compute_itself(&mut self, state: &State, task: TaskId) {
+    pub(super) fn compute_itself(&mut self, task: TaskId) {
         let SingleFlight { in_progress, waiters, .. } = &mut self.single_flight;
         let computation = waiters.remove(&task).and_then(|key| in_progress.get_mut(&key));
         let Some(computation) = computation else { return };
         computation.waiting.retain(|other| *other != task);
-        self.send_to_workers(state, task);
+        self.send_to_workers(task);
     }
 
     /// Makes a task pending, if it still waits for the cache.
-    fn send_to_workers(&mut self, state: &State, task: TaskId) {
+    fn send_to_workers(&mut self, task: TaskId) {
         if self.backlog.awaits_cache(task) {
-            self.let_compute(state, task.batch, TaskRange::new(task.index, task.index + 1));
-            self.requeue(state, task.batch);
+            self.let_compute(task.batch, TaskRange::new(task.index, task.index + 1));
+            self.requeue(task.batch);
         }
     }
 
     /// Makes tasks pending that waited for the cache or for a computation. Their queue timeout starts now.
-    fn let_compute(&mut self, state: &State, id: BatchId, range: TaskRange) {
+    fn let_compute(&mut self, id: BatchId, range: TaskRange) {
         let Some(active) = self.backlog.get_mut(&id) else { return };
         active.awaiting_cache.remove(range);
         active.pending.insert(range);
-        self.depend(state, id, range);
-        self.apply_delay(state, id, range);
-        let known = state.batches.get(&id);
+        self.depend(id, range);
+        self.apply_delay(id, range);
+        let known = self.state.batches.get(&id);
         if known.is_some_and(|known| known.spec.policy.queue_timeout_ms.is_some()) {
-            (range.start..range.end).for_each(|index| self.note_ready(state, id, index));
+            (range.start..range.end).for_each(|index| self.note_ready(id, index));
         }
     }
 
     /// Swaps the roles of the computing task `by` and its waiter `to`.
-    fn hand_over(&mut self, state: &State, by: TaskId, to: TaskId) {
+    fn hand_over(&mut self, by: TaskId, to: TaskId) {
         let SingleFlight { in_progress, keys, with_foreign_waiters, waiters, .. } =
             &mut self.single_flight;
         let Some(key) = keys.get(&by).copied() else { return };
@@ -405,18 +401,17 @@ impl TaskHandler<'_> {
             active.wait_no_more(one(by));
             active.awaiting_cache.insert(one(by));
         }
-        self.let_compute(state, to.batch, one(to));
-        self.requeue(state, by.batch);
-        self.requeue(state, to.batch);
+        self.let_compute(to.batch, one(to));
+        self.requeue(by.batch);
+        self.requeue(to.batch);
     }
 
     /// Hands the unstarted computations of a paused batch over to waiters from other batches.
-    pub(super) fn hand_over_stuck(&mut self, state: &State, id: BatchId) {
+    pub(super) fn hand_over_stuck(&mut self, id: BatchId) {
         let Some(active) = self.backlog.get(&id).filter(|active| !active.pending.is_empty()) else {
             return;
         };
         let at = |index| TaskId { batch: id, index };
-
         let theirs = self.single_flight.with_foreign_waiters.range(at(0)..=at(u32::MAX));
         let theirs = theirs.filter(|by| active.pending.contains(by.index));
         let stuck = theirs.filter_map(|by| {
@@ -429,18 +424,16 @@ impl TaskHandler<'_> {
             Some((*by, *foreign_waiter))
         });
         let stuck: Vec<(TaskId, TaskId)> = stuck.collect();
-        stuck
-            .into_iter()
-            .for_each(|(by, foreign_waiter)| self.hand_over(state, by, foreign_waiter));
+        stuck.into_iter().for_each(|(by, foreign_waiter)| self.hand_over(by, foreign_waiter));
     }
 
     /// Handles waiters with which an outcome could not be shared. If the reason was specific to the computing task
     /// (`its_own`), the first waiter takes over. Otherwise such outcomes are never shared, and all waiters compute.
-    pub(super) fn not_shared(&mut self, state: &State, tasks: &[TaskId], its_own: bool) {
+    pub(super) fn not_shared(&mut self, tasks: &[TaskId], its_own: bool) {
         if its_own {
             return self.single_flight.look_up_again(tasks);
         }
-        tasks.iter().for_each(|task| self.send_to_workers(state, *task));
+        tasks.iter().for_each(|task| self.send_to_workers(*task));
     }
 }
 

@@ -144,12 +144,12 @@ impl Dispatcher {
                 Timer::Session(session) => {
                     self.clients.check_lease(&mut self.timers, at, now, state, session, out)
                 }
-                Timer::Batch(batch) => self.attempt_handler().check_batch(now, state, batch, out),
+                Timer::Batch(batch) => self.attempt_handler(now, state).check_batch(batch, out),
                 Timer::Job(job) => self.timers.check_job(now, state, job, out),
-                Timer::Class(class) => self.task_handler().check_class(now, state, class, out),
+                Timer::Class(class) => self.task_handler(state).check_class(now, class, out),
                 Timer::Balance => self.balance(now, state),
                 Timer::Deadlock => self.look_for_deadlock(now, state, out),
-                Timer::Unheard(task) => self.task_handler().check_unheard(state, task),
+                Timer::Unheard(task) => self.task_handler(state).check_unheard(task),
                 Timer::Reservations => {
                     self.single_flight.check_reservations(&mut self.timers, now, state)
                 }

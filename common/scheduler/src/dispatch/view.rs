@@ -18,18 +18,9 @@ use allhands_common::wire::admin::{
 };
 
 use super::Dispatcher;
-use super::graph::failures::Failures;
 use crate::State;
 use crate::sorted::SortedMap;
 use crate::state::{Batch, Job};
-use messages::TaskMessages;
-
-/// Bounded memory of recent events. It is only for display and never affects scheduling.
-#[derive(Debug, Default)]
-pub(super) struct Diagnostics {
-    pub(super) failures: Failures,
-    pub(super) messages: TaskMessages,
-}
 
 impl Dispatcher {
     /// The cluster at a glance; the shell adds the coordinators.

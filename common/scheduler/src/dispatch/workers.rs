@@ -1,4 +1,4 @@
-//! Workers: registration, capacity and load, outgoing orders, and the detection of silence. `losses` handles lost workers.
+//! Workers: registration, capacity and load, and the detection of silence. `losses` handles lost workers.
 
 mod check;
 pub(super) mod classes;
@@ -129,7 +129,7 @@ impl Worker {
     }
 
     /// Slots occupied, in thousandths of those there are.
-    pub(super) fn load(&self) -> u32 {
+    fn load(&self) -> u32 {
         let (held, total) = (u64::from(self.held.cpus), u64::from(self.total.cpus.max(1)));
         u32::try_from(held * 1000 / total).unwrap_or(u32::MAX)
     }
@@ -337,7 +337,7 @@ impl Workers {
     }
 
     /// Changes a worker, and updates the slot counts and its entries in the classes.
-    pub(super) fn change(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker)) {
+    fn change(&mut self, id: WorkerId, change: impl FnOnce(&mut Worker)) {
         let Some(worker) = self.by_id.get_mut(&id) else { return };
         let (was, old, slots) = (worker.usable(), worker.load(), worker.total.cpus);
         self.idle_slots -= worker.idle_slots();
@@ -430,8 +430,8 @@ impl Dispatcher {
                 if self.workers.get(&id).is_some_and(|worker| worker.given_up) {
                     self.take_back(now, state, id, &held, out);
                 }
-                self.attempt_handler().reconcile(state, id, processed, &held, out);
-                self.attempt_handler().stop_all_called_off(now, state, id);
+                self.attempt_handler(now, state).reconcile(id, processed, &held, out);
+                self.attempt_handler(now, state).stop_all_called_off(id);
                 self.workers.forget_refusals(now, id);
                 if lags {
                     // The last message may have been lost. An empty one reveals the gap.
@@ -441,7 +441,7 @@ impl Dispatcher {
             FromWorker::Report { processed, ended } => {
                 self.workers.forget_given(id, processed);
                 for one in ended {
-                    self.attempt_handler().report(now, state, id, one, out);
+                    self.attempt_handler(now, state).report(id, one, out);
                     self.blobs.tell_missed(&mut self.clients, out);
                 }
             }
@@ -498,7 +498,6 @@ impl Dispatcher {
         if has_restarted {
             self.lose_worker(now, state, id, out);
         }
-
         let record = state.workers.get(&id);
         if record.is_none_or(|record| record.boot != new.boot || record.resources != new.resources)
         {
@@ -514,8 +513,8 @@ impl Dispatcher {
         out.push(Action::Welcome { worker: id });
         self.blob_handler().register_store(state, id, *new.store_info, out);
         self.workers.get(&id).into_iter().for_each(|known| self.attempts.registered(known));
-        self.attempt_handler().adopt(now, state, id, &new.held);
-        self.attempt_handler().reconcile(state, id, 0, &new.held, out);
+        self.attempt_handler(now, state).adopt(id, &new.held);
+        self.attempt_handler(now, state).reconcile(id, 0, &new.held, out);
         if let Some(awaited) = &mut self.workers.awaited {
             awaited.remove(&id);
             if awaited.is_empty() {
@@ -559,8 +558,8 @@ impl Dispatcher {
             return;
         }
         self.blob_handler().plan_under_replicated();
-        self.attempt_handler().fail_abandoned(state, out);
-        self.attempt_handler().supersede_all(now, state, out);
+        self.attempt_handler(now, state).fail_abandoned(out);
+        self.attempt_handler(now, state).supersede_all(out);
         self.single_flight.look_up_held(&self.attempts, state);
     }
 

@@ -51,13 +51,7 @@ impl Attempts {
 
 impl AttemptHandler<'_> {
     /// Handles cancelled tasks that may belong to attempts.
-    pub(in crate::dispatch) fn call_off(
-        &mut self,
-        now: Instant,
-        state: &State,
-        id: BatchId,
-        range: TaskRange,
-    ) {
+    pub(in crate::dispatch) fn call_off(&mut self, id: BatchId, range: TaskRange) {
         if crate::planted("cancelled_not_called_off") {
             return;
         }
@@ -71,40 +65,30 @@ impl AttemptHandler<'_> {
             if known.sent != UNSENT {
                 known.called_off = true;
                 known.retract_sent = None;
-                self.stop_called_off(now, state, attempt);
+                self.stop_called_off(attempt);
                 continue;
             }
             // The attempt's start is still being committed. The rest of its range will not be sent as it is.
             known.called_off = true;
             if parts.iter().map(|part| part.len()).sum::<u32>() == known.open.len() {
                 for part in parts {
-                    self.withdraw(state, attempt, part, false);
-                    self.task_handler().put_back(state, id, part);
+                    self.withdraw(attempt, part, false);
+                    self.task_handler().put_back(id, part);
                 }
             }
         }
     }
 
     /// Repeats [`Self::stop_called_off`] for a worker's attempts with cancelled tasks.
-    pub(in crate::dispatch) fn stop_all_called_off(
-        &mut self,
-        now: Instant,
-        state: &State,
-        id: WorkerId,
-    ) {
+    pub(in crate::dispatch) fn stop_all_called_off(&mut self, id: WorkerId) {
         let Some(worker) = self.workers.get(&id) else { return };
         let called_off = |id: &&AttemptId| self.attempts.get(id).is_some_and(|a| a.called_off);
         let attempts: Vec<AttemptId> = worker.attempts.iter().filter(called_off).copied().collect();
-        attempts.into_iter().for_each(|attempt| self.stop_called_off(now, state, attempt));
+        attempts.into_iter().for_each(|attempt| self.stop_called_off(attempt));
     }
 
     /// Stops an attempt if all its open tasks were cancelled. If only some were, retracts its unstarted tasks.
-    pub(in crate::dispatch) fn stop_called_off(
-        &mut self,
-        now: Instant,
-        state: &State,
-        id: AttemptId,
-    ) {
+    pub(super) fn stop_called_off(&mut self, id: AttemptId) {
         let Some(attempt) = self
             .attempts
             .by_id
@@ -113,15 +97,15 @@ impl AttemptHandler<'_> {
         else {
             return;
         };
-        let Some(batch) = state.batches.get(&attempt.batch) else { return };
+        let Some(batch) = self.state.batches.get(&attempt.batch) else { return };
         let wanted: u32 = attempt.open.iter().map(|range| batch.unfinished(range).len()).sum();
         let order = if wanted == attempt.open.len() {
             attempt.called_off = false;
             return;
         } else if wanted == 0 {
             Order::Cancel { attempt: id }
-        } else if attempt.may_retract(now) {
-            attempt.retract_sent = Some(now);
+        } else if attempt.may_retract(self.now) {
+            attempt.retract_sent = Some(self.now);
             Order::Retract { attempt: id, tasks: ALL_TASKS }
         } else {
             return;
@@ -131,13 +115,13 @@ impl AttemptHandler<'_> {
     }
 
     /// Cancels all attempts of a batch.
-    pub(in crate::dispatch) fn call_back(&mut self, state: &State, id: BatchId) {
+    pub(in crate::dispatch) fn call_back(&mut self, id: BatchId) {
         let attempts = self.backlog.get(&id).map(|active| active.attempts.clone());
         for attempt in attempts.unwrap_or_default() {
             let Some(known) = self.attempts.get(&attempt) else { continue };
             let (worker, open) = (known.worker, known.open.clone());
             if known.sent == UNSENT {
-                open.iter().for_each(|range| self.withdraw(state, attempt, range, false));
+                open.iter().for_each(|range| self.withdraw(attempt, range, false));
             } else if !open.is_empty() {
                 self.workers.order(worker, Order::Cancel { attempt });
             }

@@ -9,7 +9,7 @@ use allhands_common::limit::{BUNDLE_BYTES_MAX, SEGMENT_BYTES_MAX};
 use allhands_common::policy::{BatchSpec, Policy, Prefer};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resources::Resources;
-use allhands_common::time::{ClusterTime, Instant};
+use allhands_common::time::ClusterTime;
 use allhands_common::wire::worker::{Order, Run, Shared};
 use bytes::Bytes;
 
@@ -47,8 +47,6 @@ impl AttemptHandler<'_> {
     /// Cuts a range from the pending tasks `within`, and starts an attempt for it.
     pub(in crate::dispatch) fn give(
         &mut self,
-        now: Instant,
-        state: &State,
         assignment: Assignment,
         short: bool,
         within: TaskRange,
@@ -56,18 +54,19 @@ impl AttemptHandler<'_> {
     ) {
         let Assignment { class, batch: id, worker, threads } = assignment;
         let slots = self.workers.slots();
-        let Some(batch) = state.batches.get(&id) else { return };
+        let Some(batch) = self.state.batches.get(&id) else { return };
         let policy = &batch.spec.policy;
         let Some(total) = self.workers.get(&worker).map(|worker| worker.total.clone()) else {
             return;
         };
-        let learned = self.backlog.learned(state, batch);
+        let learned = self.backlog.learned(self.state, batch);
         let maps = self.blobs.needs.has(id);
-        let Some(active) = self.backlog.activate(self.workers, state, id) else { return };
-        let cut = cut(state, id, batch, active, Sizing { learned, slots, threads, maps }, within);
+        let Some(active) = self.backlog.activate(self.workers, self.state, id) else { return };
+        let cut =
+            cut(self.state, id, batch, active, Sizing { learned, slots, threads, maps }, within);
         let Some(Cut { range, chained }) = cut else {
             // All pending tasks have ended in the meantime.
-            return self.task_handler().requeue(state, id);
+            return self.task_handler().requeue(id);
         };
         active.pending.remove(range);
         let mut short = short;
@@ -100,7 +99,7 @@ impl AttemptHandler<'_> {
                 retract_sent: None,
                 move_deferred: None,
                 called_off: false,
-                since: now,
+                since: self.now,
                 short,
                 chained,
                 threads,
@@ -112,28 +111,24 @@ impl AttemptHandler<'_> {
         let origin = Origin { batch: id, attempt, worker };
         self.records.assigned(origin, batch, range, placement, 0);
         self.workers.assign(worker, attempt, &need, short);
-        self.task_handler().count_range(state, batch.job, id, true);
+        self.task_handler().count_range(batch.job, id, true);
         if policy.idempotent || crate::planted("run_before_commit") {
-            self.send_run(state, attempt, range);
+            self.send_run(attempt, range);
         } else {
             out.push(Action::Propose(Command::Start { batch: id, attempt, worker, range }));
         }
     }
 
     /// Sends the range of an attempt, preceded by the batch's shared part if the worker lacks it.
-    pub(in crate::dispatch) fn send_run(
-        &mut self,
-        state: &State,
-        attempt: AttemptId,
-        range: TaskRange,
-    ) {
+    fn send_run(&mut self, attempt: AttemptId, range: TaskRange) {
         let Some(known) = self.attempts.get(&attempt) else { return };
         let (id, to, threads, chained) = (known.batch, known.worker, known.threads, known.chained);
-        let Some(batch) = state.batches.get(&id).filter(|batch| batch.stopped().is_none()) else {
+        let Some(batch) = self.state.batches.get(&id).filter(|batch| batch.stopped().is_none())
+        else {
             return;
         };
-        let Some(job) = state.job_of(batch) else { return };
-        let task_ns = self.backlog.cost(state, id, batch).task_ns;
+        let Some(job) = self.state.job_of(batch) else { return };
+        let task_ns = self.backlog.cost(self.state, id, batch).task_ns;
         if !self.workers.is_present(to) {
             return;
         }
@@ -159,8 +154,9 @@ impl AttemptHandler<'_> {
         let given = taken(batch, range).filter(|task| !is_there(task));
         // An outcome that several tasks take is sent once.
         let given: SortedSet<Awaited> = given.map(|task| Awaited { task, follow: true }).collect();
-        bytes += given.iter().map(|of| GIVEN_BYTES + outcome_bytes(state, of.task)).sum::<usize>();
-        let earlier = earlier_of(state, batch, range);
+        bytes +=
+            given.iter().map(|of| GIVEN_BYTES + outcome_bytes(self.state, of.task)).sum::<usize>();
+        let earlier = earlier_of(self.state, batch, range);
         bytes += 4 * earlier.iter().map(|task| 16 * (1 + task.failed.len())).sum::<usize>();
         let run = Run {
             attempt,
@@ -186,8 +182,6 @@ impl AttemptHandler<'_> {
     /// Sends a non-idempotent range, now that its start is committed.
     pub(in crate::dispatch) fn started(
         &mut self,
-        now: Instant,
-        state: &State,
         origin: Origin,
         range: TaskRange,
         out: &mut Vec<Action>,
@@ -199,10 +193,10 @@ impl AttemptHandler<'_> {
         // The arguments of a task that was cancelled may be gone.
         let whole = !known.called_off;
         if whole && self.workers.is_present(worker) {
-            self.send_run(state, attempt, range);
+            self.send_run(attempt, range);
         } else {
-            self.withdraw(state, attempt, range, false);
-            self.put_back_unstarted(now, state, origin, range, out);
+            self.withdraw(attempt, range, false);
+            self.put_back_unstarted(origin, range, out);
         }
     }
 }

@@ -11,14 +11,13 @@ use allhands_common::segment::{
     AGAIN, ARITY_MAX, ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, Segment, SegmentBuilder,
     is_value,
 };
-use allhands_common::time::Instant;
 use allhands_common::wire::worker::Order;
 use bytes::Bytes;
 
 use super::report::{Origin, RunInfo, propose_finish};
 use crate::dispatch::handlers::AttemptHandler;
 use crate::state::Batch;
-use crate::{Action, Charge, State};
+use crate::{Action, Charge};
 
 /// A task that is run again instead of ending.
 #[derive(Debug, Clone, Copy)]
@@ -50,11 +49,8 @@ const LOST_WAIT_MS: u64 = 1_000;
 
 impl AttemptHandler<'_> {
     /// Charges the tasks that will be retried, and proposes the other outcomes.
-    #[expect(clippy::too_many_arguments, reason = "who, what, where of one report")]
     pub(in crate::dispatch) fn outcomes(
         &mut self,
-        now: Instant,
-        state: &State,
         known: &Batch,
         origin: Origin,
         range: TaskRange,
@@ -67,7 +63,7 @@ impl AttemptHandler<'_> {
         let Some(segment) = whole else {
             let message = "the worker sent outcomes that are none: upgrade it".into();
             self.unsettle(origin, range);
-            return self.fail(state, origin, range, Cause::Program { message }, out);
+            return self.fail(origin, range, Cause::Program { message }, out);
         };
         // Results of kept batches are fetched only on demand, so they are not counted.
         if let Some(active) = self.backlog.get_mut(&batch).filter(|_| !known.kept) {
@@ -85,7 +81,7 @@ impl AttemptHandler<'_> {
         }
         if known.unfinished(range).is_empty() {
             self.unsettle(origin, range);
-            return self.task_handler().put_back(state, batch, range);
+            return self.task_handler().put_back(batch, range);
         }
         let is_made_again = |blob: &BlobId| self.blobs.makes_again(blob).is_some();
         let again = to_try_again(known, origin, range, &segment, &for_good, is_made_again);
@@ -103,12 +99,11 @@ impl AttemptHandler<'_> {
             }
             start = index + 1;
         }
-
         for Retry { index, counted, reason } in again {
             let one = TaskRange::new(index, index + 1);
             self.unsettle(origin, one);
             if counted {
-                self.task_handler().put_back(state, batch, one);
+                self.task_handler().put_back(batch, one);
                 continue;
             }
             let failures = known.exception(index).failures + 1;
@@ -125,7 +120,7 @@ impl AttemptHandler<'_> {
                 }
                 RetryReason::Round => (Charge::Round, known.spec.policy.round_wait_ms()),
             };
-            self.charge(now, state, origin, index, charge, wait, out);
+            self.charge(origin, index, charge, wait, out);
         }
     }
 
@@ -140,7 +135,7 @@ impl AttemptHandler<'_> {
     }
 
     /// Handles the commit of an attempt's outcomes. Its worker may drop them.
-    pub(in crate::dispatch) fn settled(&mut self, state: &State, origin: Origin, range: TaskRange) {
+    pub(in crate::dispatch) fn settled(&mut self, origin: Origin, range: TaskRange) {
         let Origin { batch, attempt, worker } = origin;
         if let Some(known) = self.attempts.by_id.get_mut(&attempt) {
             let decided: Vec<TaskRange> = known.settling.intersection(range).collect();
@@ -148,8 +143,8 @@ impl AttemptHandler<'_> {
             self.records.committed(attempt, range);
             self.forget_if_over(attempt);
             // Tasks whose outcome was not accepted have ended otherwise, or become pending again.
-            decided.into_iter().for_each(|part| self.task_handler().put_back(state, batch, part));
-            self.backlog.deactivate(state, batch);
+            decided.into_iter().for_each(|part| self.task_handler().put_back(batch, part));
+            self.backlog.deactivate(self.state, batch);
         }
         self.workers.order(worker, Order::Committed { attempt, range });
     }

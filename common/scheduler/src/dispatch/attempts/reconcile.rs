@@ -9,23 +9,21 @@ use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, TaskId, WorkerId};
 use allhands_common::policy::{Policy, Prefer};
 use allhands_common::range::{RangeSet, TaskRange};
-use allhands_common::time::Instant;
 use allhands_common::wire::history::QueuedFor;
 use allhands_common::wire::worker::{ALL_TASKS, Blocked, Held, Order};
 
 use super::give::occupied;
 use super::report::Origin;
 use super::{Attempt, Hold};
+use crate::Action;
 use crate::dispatch::handlers::AttemptHandler;
 use crate::dispatch::view::observed::SpanPlacement;
 use crate::sorted::SortedMap;
-use crate::{Action, State};
 
 impl AttemptHandler<'_> {
     /// Compares an inventory with the worker's attempts.
     pub(in crate::dispatch) fn reconcile(
         &mut self,
-        state: &State,
         id: WorkerId,
         processed: u64,
         inventory: &[Held],
@@ -49,10 +47,10 @@ impl AttemptHandler<'_> {
         }
         for (attempt, range) in missing.into_iter().filter(|_| !crate::planted("no_reconciliation"))
         {
-            self.lost_on_the_way(state, id, attempt, range, out);
+            self.lost_on_the_way(id, attempt, range, out);
         }
         for held in inventory {
-            let batch = state.batches.get(&held.batch);
+            let batch = self.state.batches.get(&held.batch);
             let unwanted = batch.is_none_or(|batch| batch.stopped().is_some());
             match self.attempts.by_id.get_mut(&held.attempt).filter(|attempt| attempt.worker == id)
             {
@@ -61,15 +59,15 @@ impl AttemptHandler<'_> {
                         attempt.running = true;
                         self.records.runs(held.attempt);
                     }
-                    self.take_blocked(state, id, held);
+                    self.take_blocked(id, held);
                 }
-                Some(_) | None => self.disown(state, id, held, processed == 0),
+                Some(_) | None => self.disown(id, held, processed == 0),
             }
         }
     }
 
     /// Takes an attempt's set of blocked tasks from the inventory.
-    fn take_blocked(&mut self, state: &State, worker: WorkerId, held: &Held) {
+    fn take_blocked(&mut self, worker: WorkerId, held: &Held) {
         let Some(attempt) = self.attempts.by_id.get_mut(&held.attempt) else { return };
         let mut blocked = RangeSet::new();
         for Blocked { index, .. } in held.blocked.iter().filter(|b| attempt.open.contains(b.index))
@@ -83,13 +81,13 @@ impl AttemptHandler<'_> {
             attempt.blocked.iter().flat_map(|was| blocked.gaps(was).collect::<Vec<_>>()).collect();
         attempt.blocked = blocked;
         gone.into_iter().for_each(|range| self.graph.unblock(held.batch, range));
-        self.occupy(state, held.attempt);
+        self.occupy(held.attempt);
         for Blocked { index, on, .. } in &held.blocked {
             let there =
                 self.attempts.get(&held.attempt).is_some_and(|a| a.blocked.contains(*index));
             if there && !crate::planted("give_not_repeated") {
                 let task = TaskId { batch: held.batch, index: *index };
-                self.task_handler().block(state, worker, task, on.clone());
+                self.task_handler().block(worker, task, on.clone());
             }
         }
     }
@@ -97,31 +95,30 @@ impl AttemptHandler<'_> {
     /// Handles a sent range that the worker does not have. The order or the report was lost.
     fn lost_on_the_way(
         &mut self,
-        state: &State,
         worker: WorkerId,
         attempt: AttemptId,
         range: TaskRange,
         out: &mut Vec<Action>,
     ) {
         let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
-        self.withdraw(state, attempt, range, false);
+        self.withdraw(attempt, range, false);
         self.workers.forget_batch_sent(worker, batch);
-        if state.batches.get(&batch).is_some_and(|known| !known.spec.policy.idempotent) {
+        if self.state.batches.get(&batch).is_some_and(|known| !known.spec.policy.idempotent) {
             // It may have been started, and there is no way to tell.
-            self.fail(state, Origin { batch, attempt, worker }, range, Cause::Abandoned, out);
+            self.fail(Origin { batch, attempt, worker }, range, Cause::Abandoned, out);
         } else {
-            self.task_handler().put_back(state, batch, range);
+            self.task_handler().put_back(batch, range);
         }
     }
 
     /// Tells a worker to drop an unwanted attempt. Its owed outcomes were already reported and decided, unless the worker
     /// has just registered (`just_come`), in which case the report follows.
-    fn disown(&mut self, state: &State, worker: WorkerId, held: &Held, just_come: bool) {
+    fn disown(&mut self, worker: WorkerId, held: &Held, just_come: bool) {
         if !held.open.is_empty() {
             self.workers.order(worker, Order::Cancel { attempt: held.attempt });
         }
         for range in &held.owed {
-            let batch = state.batches.get(&held.batch).filter(|_| just_come);
+            let batch = self.state.batches.get(&held.batch).filter(|_| just_come);
             let wanted = batch.is_some_and(|batch| {
                 batch.stopped().is_none() && !batch.unfinished(*range).is_empty()
             });
@@ -133,40 +130,34 @@ impl AttemptHandler<'_> {
     }
 
     /// Adopts the attempts that a worker brings from an earlier leader, or from before it was given up.
-    pub(in crate::dispatch) fn adopt(
-        &mut self,
-        now: Instant,
-        state: &State,
-        worker: WorkerId,
-        inventory: &[Held],
-    ) {
+    pub(in crate::dispatch) fn adopt(&mut self, worker: WorkerId, inventory: &[Held]) {
         let Some(total) = self.workers.get(&worker).map(|known| known.total.clone()) else {
             return;
         };
-        let roster = u32::try_from(state.workers.len()).unwrap_or(u32::MAX).max(1);
+        let roster = u32::try_from(self.state.workers.len()).unwrap_or(u32::MAX).max(1);
         // A worker that was given up may hold an unnoticed range and a later one that needs the same GPU. The running one
         // stays, unless the other is not idempotent.
         let mut inventory: Vec<&Held> = inventory.iter().collect();
         inventory.sort_by_key(|held| {
-            let batch = state.batches.get(&held.batch);
+            let batch = self.state.batches.get(&held.batch);
             (batch.is_none_or(|batch| batch.spec.policy.idempotent), !held.running)
         });
         for held in inventory {
             if self.attempts.all().contains_key(&held.attempt) {
                 continue;
             }
-            let Some(batch) = state.batches.get(&held.batch).filter(|b| b.stopped().is_none())
+            let Some(batch) = self.state.batches.get(&held.batch).filter(|b| b.stopped().is_none())
             else {
                 continue;
             };
-            let Some(job) = state.job_of(batch) else { continue };
+            let Some(job) = self.state.job_of(batch) else { continue };
             let policy = &batch.spec.policy;
             let (need, class) = (occupied(policy, &total), self.workers.class_of(job, policy));
             let has_room = self.workers.get(&worker).is_some_and(|known| known.has_custom(&need));
             if !held.open.is_empty() && !has_room {
                 continue;
             }
-            let Some(active) = self.backlog.activate(self.workers, state, held.batch) else {
+            let Some(active) = self.backlog.activate(self.workers, self.state, held.batch) else {
                 continue;
             };
             // A task that must not run twice belongs to the attempt that the log names. Another one is an earlier round.
@@ -210,10 +201,10 @@ impl AttemptHandler<'_> {
                 settling: RangeSet::new(),
                 sent: 0,
                 running: held.running,
-                retract_sent: behind.then_some(now),
+                retract_sent: behind.then_some(self.now),
                 move_deferred: None,
                 called_off: false,
-                since: now,
+                since: self.now,
                 short: false,
                 // The worker knows whether it is a chain, and returns a chain only as a whole.
                 chained: false,
@@ -236,14 +227,14 @@ impl AttemptHandler<'_> {
                 let (attempt, tasks) = (held.attempt, ALL_TASKS);
                 self.workers.order(worker, Order::Retract { attempt, tasks });
             }
-            self.occupy(state, held.attempt);
-            self.task_handler().requeue(state, held.batch);
+            self.occupy(held.attempt);
+            self.task_handler().requeue(held.batch);
         }
     }
 
     /// Fails the non-idempotent tasks that may have started, and that no worker has brought to a new leader.
-    pub(in crate::dispatch) fn fail_abandoned(&mut self, state: &State, out: &mut Vec<Action>) {
-        for (id, batch) in &state.batches {
+    pub(in crate::dispatch) fn fail_abandoned(&mut self, out: &mut Vec<Action>) {
+        for (id, batch) in &self.state.batches {
             let Some(progress) = batch.progress() else { continue };
             for started in &progress.started {
                 let held =
@@ -256,7 +247,7 @@ impl AttemptHandler<'_> {
                 for part in gone {
                     let origin =
                         Origin { batch: *id, attempt: started.attempt, worker: started.worker };
-                    self.fail(state, origin, part, Cause::Abandoned, out);
+                    self.fail(origin, part, Cause::Abandoned, out);
                 }
             }
         }

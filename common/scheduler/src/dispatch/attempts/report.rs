@@ -12,7 +12,6 @@ use allhands_common::id::{AttemptId, BatchId, TaskId, WorkerId};
 use allhands_common::limit::EXECUTOR_DEATHS_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
-use allhands_common::time::Instant;
 use allhands_common::wire::record::End;
 use allhands_common::wire::worker::{Ended, Order, RangeEnd};
 use bytes::Bytes;
@@ -22,7 +21,7 @@ use super::outcomes::values;
 use crate::dispatch::Timer;
 use crate::dispatch::handlers::AttemptHandler;
 use crate::state::Batch;
-use crate::{Action, Charge, Command, State};
+use crate::{Action, Charge, Command};
 
 /// The attempt that a report or log entry is about.
 #[derive(Debug, Clone, Copy)]
@@ -44,8 +43,6 @@ impl AttemptHandler<'_> {
     /// Handles one item of a worker's report.
     pub(in crate::dispatch) fn report(
         &mut self,
-        now: Instant,
-        state: &State,
         worker: WorkerId,
         ended: Ended,
         out: &mut Vec<Action>,
@@ -54,9 +51,9 @@ impl AttemptHandler<'_> {
         let origin = Origin { batch, attempt, worker };
         match how {
             RangeEnd::Blocked { on, run_us } => {
-                return self.blocked(state, origin, range.start, on, run_us);
+                return self.blocked(origin, range.start, on, run_us);
             }
-            RangeEnd::Resumed => return self.resumed(state, origin, range.start),
+            RangeEnd::Resumed => return self.resumed(origin, range.start),
             RangeEnd::Ran { .. }
             | RangeEnd::Returned
             | RangeEnd::Cancelled
@@ -78,19 +75,17 @@ impl AttemptHandler<'_> {
             let info = RunInfo { is_held, ..RunInfo::new(mentions, *run_us, range) };
             let late: Vec<TaskRange> = known.gaps(range).collect();
             let report = LateReport { range, bytes: segment, info };
-            late.into_iter().for_each(|part| self.late(state, origin, report, part, out));
+            late.into_iter().for_each(|part| self.late(origin, report, part, out));
         }
         for part in news.iter() {
-            self.handle_end(now, state, origin, part, part_of(&how, range, part), out);
+            self.handle_end(origin, part, part_of(&how, range, part), out);
         }
-        self.stop_called_off(now, state, attempt);
+        self.stop_called_off(attempt);
     }
 
     /// Handles the end of tasks that the attempt still has.
     fn handle_end(
         &mut self,
-        now: Instant,
-        state: &State,
         origin: Origin,
         range: TaskRange,
         how: RangeEnd,
@@ -101,22 +96,22 @@ impl AttemptHandler<'_> {
         let unasked = |known: &Attempt| known.retract_sent.is_none() && !known.chained;
         let is_unknown = self.attempts.get(&attempt).is_none_or(unasked);
         let ran = matches!(how, RangeEnd::Ran { .. });
-        let Some(known) = state.batches.get(&batch).filter(|known| known.stopped().is_none())
+        let Some(known) = self.state.batches.get(&batch).filter(|known| known.stopped().is_none())
         else {
-            self.withdraw(state, attempt, range, false);
+            self.withdraw(attempt, range, false);
             if ran {
                 self.workers.order(worker, Order::Committed { attempt, range });
             }
             return;
         };
         self.note_end(attempt, range, &how);
-        self.withdraw(state, attempt, range, ran);
+        self.withdraw(attempt, range, ran);
         match how {
             RangeEnd::Ran { segment, run_us, mentions } => {
-                self.backlog.learn_cost(state, batch, range.len(), run_us);
+                self.backlog.learn_cost(self.state, batch, range.len(), run_us);
                 self.blobs.needs_there(worker, batch, range);
                 let info = RunInfo::new(&mentions, run_us, range);
-                self.outcomes(now, state, known, origin, range, segment.bytes, info, out);
+                self.outcomes(known, origin, range, segment.bytes, info, out);
             }
             // `report` has handled these.
             RangeEnd::Blocked { .. } | RangeEnd::Resumed => {}
@@ -126,46 +121,38 @@ impl AttemptHandler<'_> {
                 {
                     self.workers.forget_batch_sent(worker, batch);
                 }
-                self.put_back_unstarted(now, state, origin, range, out);
-                self.supersede_returned(now, state, batch, range, out);
+                self.put_back_unstarted(origin, range, out);
+                self.supersede_returned(batch, range, out);
             }
             RangeEnd::Cancelled | RangeEnd::Bystander | RangeEnd::Interrupted
                 if !known.spec.policy.idempotent =>
             {
-                self.fail(state, origin, range, Cause::Abandoned, out);
+                self.fail(origin, range, Cause::Abandoned, out);
             }
             // Go through the log, so that the task's calls and cancels are committed before its retry.
             RangeEnd::Interrupted if known.has_called(range) => {
                 (range.start..range.end).for_each(|index| {
-                    self.charge(now, state, origin, index, Charge::Return, 0, out);
+                    self.charge(origin, index, Charge::Return, 0, out);
                 });
             }
             RangeEnd::Cancelled | RangeEnd::Interrupted => {
-                self.task_handler().put_back(state, batch, range)
+                self.task_handler().put_back(batch, range)
             }
             RangeEnd::Bystander => (range.start..range.end).for_each(|index| {
-                self.charge(now, state, origin, index, Charge::Suspicion, 0, out);
+                self.charge(origin, index, Charge::Suspicion, 0, out);
             }),
             RangeEnd::Killed { cause } => {
-                self.records.note_failure(state, batch, range, &cause);
+                self.records.note_failure(self.state, batch, range, &cause);
                 for index in range.start..range.end {
-                    self.killed(now, state, known, origin, index, cause.clone(), out);
+                    self.killed(known, origin, index, cause.clone(), out);
                 }
             }
-            RangeEnd::Refused { cause } => {
-                self.refused(now, state, known, origin, range, cause, out)
-            }
+            RangeEnd::Refused { cause } => self.refused(known, origin, range, cause, out),
         }
     }
 
     /// Removes `range` from an attempt's open and owed tasks. If their outcomes have `come`, they move to `settling`.
-    pub(in crate::dispatch) fn withdraw(
-        &mut self,
-        state: &State,
-        id: AttemptId,
-        range: TaskRange,
-        come: bool,
-    ) {
+    pub(in crate::dispatch) fn withdraw(&mut self, id: AttemptId, range: TaskRange, come: bool) {
         let Some(attempt) = self.attempts.by_id.get_mut(&id) else { return };
         let batch = attempt.batch;
         attempt.open.remove(range);
@@ -179,9 +166,9 @@ impl AttemptHandler<'_> {
             self.records.given_up(id, range);
         }
         self.graph.unblock(batch, range);
-        self.occupy(state, id);
+        self.occupy(id);
         self.forget_if_over(id);
-        self.backlog.deactivate(state, batch);
+        self.backlog.deactivate(self.state, batch);
     }
 
     /// Adds the end of tasks to the record.
@@ -201,14 +188,7 @@ impl AttemptHandler<'_> {
     }
 
     /// Handles a task that has blocked, which frees its slot.
-    fn blocked(
-        &mut self,
-        state: &State,
-        origin: Origin,
-        index: u32,
-        on: Vec<Awaited>,
-        run_us: Option<u64>,
-    ) {
+    fn blocked(&mut self, origin: Origin, index: u32, on: Vec<Awaited>, run_us: Option<u64>) {
         let Origin { batch, attempt, worker } = origin;
         let mine = self.attempts.by_id.get_mut(&attempt).filter(|known| known.worker == worker);
         let Some(known) = mine.filter(|known| known.open.contains(index)) else { return };
@@ -217,12 +197,12 @@ impl AttemptHandler<'_> {
             active.has_blocked = true;
         }
         self.records.blocked(attempt, index, &on, 0, run_us);
-        self.occupy(state, attempt);
-        self.task_handler().block(state, worker, TaskId { batch, index }, on);
+        self.occupy(attempt);
+        self.task_handler().block(worker, TaskId { batch, index }, on);
     }
 
     /// Handles a blocked task that has resumed, even if the worker's slots are all taken.
-    fn resumed(&mut self, state: &State, origin: Origin, index: u32) {
+    fn resumed(&mut self, origin: Origin, index: u32) {
         let Origin { batch, attempt, worker } = origin;
         let one = TaskRange::new(index, index + 1);
         let mine = self.attempts.by_id.get_mut(&attempt).filter(|known| known.worker == worker);
@@ -230,11 +210,11 @@ impl AttemptHandler<'_> {
         known.blocked.remove(one);
         self.records.resumed(attempt, index);
         self.graph.unblock(batch, one);
-        self.occupy(state, attempt);
+        self.occupy(attempt);
     }
 
     /// An attempt with nothing left is forgotten.
-    pub(in crate::dispatch) fn forget_if_over(&mut self, id: AttemptId) {
+    pub(super) fn forget_if_over(&mut self, id: AttemptId) {
         if !self.attempts.get(&id).is_some_and(Attempt::is_over) {
             return;
         }
@@ -249,7 +229,6 @@ impl AttemptHandler<'_> {
     /// Handles outcomes of `part`, whose tasks the attempt does not have (any more).
     fn late(
         &mut self,
-        state: &State,
         origin: Origin,
         report: LateReport<'_>,
         part: TaskRange,
@@ -257,7 +236,7 @@ impl AttemptHandler<'_> {
     ) {
         let LateReport { range, bytes, info } = report;
         let Origin { batch, attempt, worker } = origin;
-        let batch_known = state.batches.get(&batch).filter(|known| known.stopped().is_none());
+        let batch_known = self.state.batches.get(&batch).filter(|known| known.stopped().is_none());
         let wanted = batch_known.map(|known| known.unfinished(part)).unwrap_or_default();
         let mut kept = RangeSet::new();
         if let Ok(segment) = Segment::parse(bytes.bytes.clone())
@@ -279,11 +258,8 @@ impl AttemptHandler<'_> {
     }
 
     /// Handles a task that killed its executor, or whose executor had to be killed.
-    #[expect(clippy::too_many_arguments, reason = "who, what, where of one death")]
     fn killed(
         &mut self,
-        now: Instant,
-        state: &State,
         known: &Batch,
         origin: Origin,
         index: u32,
@@ -296,68 +272,60 @@ impl AttemptHandler<'_> {
         if cause.is_users() && policy.idempotent && exception.failures < policy.retries {
             let task = TaskId { batch: origin.batch, index };
             let wait = policy.backoff.spread(exception.failures + 1, task);
-            return self.charge(now, state, origin, index, Charge::Failure, wait, out);
+            return self.charge(origin, index, Charge::Failure, wait, out);
         }
         let deaths = exception.deaths + 1;
         let cause = match cause {
             Cause::ExecutorDied { signal, exit, stderr_tail, .. } => {
                 if policy.idempotent && deaths < EXECUTOR_DEATHS_MAX {
-                    return self.charge(now, state, origin, index, Charge::Death, 0, out);
+                    return self.charge(origin, index, Charge::Death, 0, out);
                 }
                 Cause::ExecutorDied { signal, exit, stderr_tail, deaths }
             }
             cause => cause,
         };
-        self.fail(state, origin, one, cause, out);
+        self.fail(origin, one, cause, out);
     }
 
     /// Handles a worker's refusal to run a program. The tasks fail unless another worker suits them.
-    #[expect(clippy::too_many_arguments, reason = "who, what and why of one refusal")]
     fn refused(
         &mut self,
-        now: Instant,
-        state: &State,
         known: &Batch,
         origin: Origin,
         range: TaskRange,
         cause: Cause,
         out: &mut Vec<Action>,
     ) {
-        let Some(job) = state.job_of(known) else { return };
+        let Some(job) = self.state.job_of(known) else { return };
         let (program, need) = (&job.program, &known.spec.policy.resources);
-        self.workers.note_refusal(now, origin.worker, program.id, cause.clone());
+        self.workers.note_refusal(self.now, origin.worker, program.id, cause.clone());
         if self.workers.any_suits(need, program) {
-            self.task_handler().put_back(state, origin.batch, range);
+            self.task_handler().put_back(origin.batch, range);
         } else {
-            self.fail(state, origin, range, cause, out);
+            self.fail(origin, range, cause, out);
         }
     }
 
     /// Makes unstarted tasks pending again. For a non-idempotent batch, the log must first record their return.
     pub(in crate::dispatch) fn put_back_unstarted(
         &mut self,
-        now: Instant,
-        state: &State,
         origin: Origin,
         range: TaskRange,
         out: &mut Vec<Action>,
     ) {
-        let known = state.batches.get(&origin.batch);
+        let known = self.state.batches.get(&origin.batch);
         if known.is_some_and(|batch| !batch.spec.policy.idempotent) {
             for index in range.start..range.end {
-                self.charge(now, state, origin, index, Charge::Return, 0, out);
+                self.charge(origin, index, Charge::Return, 0, out);
             }
         } else {
-            self.task_handler().put_back(state, origin.batch, range);
+            self.task_handler().put_back(origin.batch, range);
         }
     }
 
     /// Proposes to charge a try to a task. Once that is applied, the task is retried `wait_ms` from now.
-    #[expect(clippy::too_many_arguments, reason = "who, what, why and when of one charge")]
     pub(in crate::dispatch) fn charge(
         &mut self,
-        now: Instant,
-        state: &State,
         origin: Origin,
         index: u32,
         charge: Charge,
@@ -368,11 +336,11 @@ impl AttemptHandler<'_> {
         let one = TaskRange::new(index, index + 1);
         let Some(active) = self.backlog.get_mut(&batch) else { return };
         active.held.remove(one);
-        if state.batches.get(&batch).is_none_or(|known| known.has_ended(index)) {
+        if self.state.batches.get(&batch).is_none_or(|known| known.has_ended(index)) {
             return;
         }
         active.deciding.insert(one);
-        let not_before = self.timers.cluster_time(now).after(wait_ms);
+        let not_before = self.timers.cluster_time(self.now).after(wait_ms);
         let command = Command::Charge { batch, index, attempt, charge, not_before };
         out.push(Action::Propose(command));
     }
@@ -380,14 +348,13 @@ impl AttemptHandler<'_> {
     /// Proposes to fail tasks.
     pub(in crate::dispatch) fn fail(
         &mut self,
-        state: &State,
         origin: Origin,
         range: TaskRange,
         cause: Cause,
         out: &mut Vec<Action>,
     ) {
         let Origin { batch, attempt, worker } = origin;
-        let Some(known) = state.batches.get(&batch) else { return };
+        let Some(known) = self.state.batches.get(&batch) else { return };
         if let Some(active) = self.backlog.get_mut(&batch) {
             active.held.remove(range);
             known.unfinished(range).iter().for_each(|part| active.deciding.insert(part));
@@ -398,25 +365,19 @@ impl AttemptHandler<'_> {
     }
 
     /// Makes a task pending or delayed after its charge was applied.
-    pub(in crate::dispatch) fn charge_applied(
-        &mut self,
-        now: Instant,
-        state: &State,
-        batch: BatchId,
-        index: u32,
-    ) {
-        let Some(known) = state.batches.get(&batch) else { return };
+    pub(in crate::dispatch) fn charge_applied(&mut self, batch: BatchId, index: u32) {
+        let Some(known) = self.state.batches.get(&batch) else { return };
         let not_before = known.exception(index).not_before;
-        let (one, time) = (TaskRange::new(index, index + 1), self.timers.cluster_time(now));
+        let (one, time) = (TaskRange::new(index, index + 1), self.timers.cluster_time(self.now));
         let at = self.timers.instant_of(not_before);
-        let Some(active) = self.backlog.activate(self.workers, state, batch) else { return };
+        let Some(active) = self.backlog.activate(self.workers, self.state, batch) else { return };
         if !active.deciding.contains(index) || known.has_ended(index) {
             return;
         }
         active.deciding.remove(one);
         if not_before <= time {
             active.pending.insert(one);
-            self.task_handler().depend(state, batch, one);
+            self.task_handler().depend(batch, one);
             self.timers.check_queue_timeout(known, batch);
         } else {
             active.delayed.insert(index, not_before);
@@ -424,7 +385,7 @@ impl AttemptHandler<'_> {
         }
         let ready = self.records.now.max(self.timers.moment(at));
         self.records.became_ready(batch, one, ready);
-        self.task_handler().requeue(state, batch);
+        self.task_handler().requeue(batch);
     }
 }
 

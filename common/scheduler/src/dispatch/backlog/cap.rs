@@ -7,7 +7,6 @@ use allhands_common::id::{BatchId, JobId, WorkerId};
 use allhands_common::policy::Prefer;
 
 use super::Backlog;
-use crate::State;
 use crate::dispatch::attempts::Attempts;
 use crate::dispatch::handlers::TaskHandler;
 use crate::sorted::{SortedMap, SortedSet};
@@ -73,7 +72,7 @@ impl Backlog {
     }
 
     /// Whether a batch is registered as capped, and its call's range count is right.
-    pub(in crate::dispatch) fn is_capped(&self, id: BatchId, batch: &Batch) -> bool {
+    pub(super) fn is_capped(&self, id: BatchId, batch: &Batch) -> bool {
         let Some(capped) = self.capped.get(&call_of(batch)) else { return false };
         let ranges = |id: &BatchId| self.get(id).map_or(0, |active| active.ranges);
         let counted = capped
@@ -88,13 +87,7 @@ impl Backlog {
 
 impl TaskHandler<'_> {
     /// Removes a batch that had `ranges` assigned, and requeues the other batches of its call.
-    pub(in crate::dispatch) fn uncap(
-        &mut self,
-        state: &State,
-        id: BatchId,
-        call: CallId,
-        ranges: u32,
-    ) {
+    pub(super) fn uncap(&mut self, id: BatchId, call: CallId, ranges: u32) {
         // A batch without a cap may share its call with batches that have one.
         let Some(capped) = self.backlog.capped.get_mut(&call) else { return };
         if !capped.batches.remove(&id) {
@@ -106,27 +99,21 @@ impl TaskHandler<'_> {
         if capped.batches.is_empty() {
             self.backlog.capped.remove(&call);
         } else {
-            self.requeue_all_of(state, call);
+            self.requeue_all_of(call);
         }
     }
 
     /// Counts one range of a batch more or fewer, and requeues the batch. Requeues its whole call if the cap may have been
     /// crossed.
-    pub(in crate::dispatch) fn count_range(
-        &mut self,
-        state: &State,
-        job: JobId,
-        id: BatchId,
-        more: bool,
-    ) {
+    pub(in crate::dispatch) fn count_range(&mut self, job: JobId, id: BatchId, more: bool) {
         self.backlog.queues.count(job, more);
         let Some(active) = self.backlog.get_mut(&id) else { return };
         active.ranges = if more { active.ranges + 1 } else { active.ranges.saturating_sub(1) };
-        let Some(batch) = state.batches.get(&id) else { return self.requeue(state, id) };
+        let Some(batch) = self.state.batches.get(&id) else { return self.requeue(id) };
         let (call, cap) = (call_of(batch), batch.spec.policy.cap(self.workers.slots()));
         let capped =
             self.backlog.capped.get_mut(&call).filter(|capped| capped.batches.contains(&id));
-        let Some(capped) = capped else { return self.requeue(state, id) };
+        let Some(capped) = capped else { return self.requeue(id) };
         let threaded = !capped.threaded.is_empty();
         if batch.spec.policy.prefer == Prefer::Processes {
             capped.ranges = if more { capped.ranges + 1 } else { capped.ranges.saturating_sub(1) };
@@ -134,22 +121,22 @@ impl TaskHandler<'_> {
         // The cap was just reached or left.
         let turns = threaded || (cap.saturating_sub(1)..=cap).contains(&capped.ranges);
         if turns && capped.batches.len() > 1 {
-            self.requeue_all_of(state, call);
+            self.requeue_all_of(call);
         } else {
-            self.requeue(state, id);
+            self.requeue(id);
         }
     }
 
-    fn requeue_all_of(&mut self, state: &State, call: CallId) {
+    fn requeue_all_of(&mut self, call: CallId) {
         let all = self.backlog.capped.get(&call).into_iter().flat_map(|capped| &capped.batches);
         let all: Vec<BatchId> = all.copied().collect();
-        all.into_iter().for_each(|id| self.requeue(state, id));
+        all.into_iter().for_each(|id| self.requeue(id));
     }
 
     /// Requeues all capped batches, because caps depend on the number of slots.
-    pub(in crate::dispatch) fn requeue_capped(&mut self, state: &State) {
+    pub(in crate::dispatch) fn requeue_capped(&mut self) {
         let all = self.backlog.capped.values().flat_map(|capped| &capped.batches);
         let all: Vec<BatchId> = all.copied().collect();
-        all.into_iter().for_each(|id| self.requeue(state, id));
+        all.into_iter().for_each(|id| self.requeue(id));
     }
 }

@@ -35,7 +35,6 @@ type Waiting = (Reverse<u32>, u32, u32, BatchId);
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Queues {
     lines: SortedMap<(Reverse<i16>, ClassId), Line>,
-
     /// Number of assigned ranges per job.
     running: SortedMap<JobId, u32>,
 }
@@ -95,12 +94,7 @@ impl Queues {
     }
 
     /// Removes a batch that never had an attempt.
-    pub(in crate::dispatch) fn forget_untouched(
-        &mut self,
-        job: JobId,
-        sequence: u32,
-        batch: BatchId,
-    ) {
+    pub(super) fn forget_untouched(&mut self, job: JobId, sequence: u32, batch: BatchId) {
         self.lines.retain(|_, line| {
             if let Some(batches) = line.get_mut(&job) {
                 batches.remove(&(Reverse(0), 0, sequence, batch));

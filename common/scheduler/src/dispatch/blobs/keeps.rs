@@ -104,7 +104,7 @@ impl Blobs {
     }
 
     /// Removes a worker that may never come back from the keepers of all blobs.
-    pub(in crate::dispatch) fn forget_keeper(&mut self, worker: WorkerId) {
+    pub(super) fn forget_keeper(&mut self, worker: WorkerId) {
         for blob in self.kept_by_worker.remove(&worker).unwrap_or_default() {
             if let Some(kept) = self.claimed.get_mut(&blob) {
                 kept.keepers.remove(&worker);

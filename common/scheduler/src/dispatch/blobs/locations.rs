@@ -53,12 +53,7 @@ impl ChunkLocations {
     }
 
     /// Notes that tasks that need these chunks ran on a worker.
-    pub(in crate::dispatch) fn arrived(
-        &mut self,
-        worker: WorkerId,
-        blob: BlobId,
-        chunks: ChunkRange,
-    ) {
+    pub(super) fn arrived(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
         self.change(worker, blob, |seen| {
             seen.coming.remove(chunks);
             if seen.here.iter().count() < SEEN_RUNS_MAX {
@@ -68,12 +63,7 @@ impl ChunkLocations {
     }
 
     /// Notes that tasks that need these chunks were returned unstarted.
-    pub(in crate::dispatch) fn recall(
-        &mut self,
-        worker: WorkerId,
-        blob: BlobId,
-        chunks: ChunkRange,
-    ) {
+    pub(super) fn recall(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
         self.change(worker, blob, |seen| seen.coming.remove(chunks));
     }
 

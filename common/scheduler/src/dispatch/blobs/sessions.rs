@@ -34,7 +34,7 @@ impl Blobs {
         self.change(blob, |known| _ = known.wanting_sessions.remove(&session));
     }
 
-    pub(in crate::dispatch) fn forget_session_wants(&mut self, session: SessionId) {
+    pub(super) fn forget_session_wants(&mut self, session: SessionId) {
         for blob in self.session_wants.remove(&session).unwrap_or_default() {
             self.change(blob, |known| _ = known.wanting_sessions.remove(&session));
         }

@@ -92,7 +92,7 @@ impl Clients {
     }
 
     /// Notes that the client has consumed the first `segments` outcome segments.
-    pub(in crate::dispatch) fn consumed(
+    pub(super) fn consumed(
         &mut self,
         state: &State,
         id: BatchId,
@@ -109,7 +109,7 @@ impl Clients {
     }
 
     /// Restarts delivery after the first `received` outcome segments.
-    pub(in crate::dispatch) fn redeliver(
+    pub(super) fn redeliver(
         &mut self,
         state: &State,
         id: BatchId,
@@ -121,5 +121,17 @@ impl Clients {
         let reader = job.map(|job| job.session);
         self.deliveries.insert(id, Delivery { reader, sent, ..Delivery::default() });
         self.deliver(state, id, out);
+    }
+
+    /// Like [`Self::deliver`], but only with a cursor. Without one, the client got everything from an earlier leader.
+    pub(in crate::dispatch) fn deliver_more(
+        &mut self,
+        state: &State,
+        id: BatchId,
+        out: &mut Vec<Action>,
+    ) {
+        if self.deliveries.contains_key(&id) {
+            self.deliver(state, id, out);
+        }
     }
 }

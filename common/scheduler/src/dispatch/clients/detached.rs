@@ -88,7 +88,7 @@ impl Clients {
     }
 
     /// Starts delivering batches of a job to the client that has attached to it.
-    pub(in crate::dispatch) fn read(
+    pub(super) fn read(
         &mut self,
         state: &State,
         session: SessionId,
@@ -107,7 +107,7 @@ impl Clients {
 
 impl Dispatcher {
     /// Sends a client the summary of its own job. Ignores other jobs.
-    pub(in crate::dispatch) fn look_at_job(
+    pub(super) fn look_at_job(
         &mut self,
         state: &State,
         session: SessionId,

@@ -27,7 +27,7 @@ const STRETCH_TASKS_MAX: usize = 1 << 10;
 
 impl Graph {
     /// Answers all waits of a blocked task that is part of a cycle. It gets that error instead of the outcomes.
-    pub(in crate::dispatch) fn tell_stuck(
+    pub(super) fn tell_stuck(
         &mut self,
         workers: &mut Workers,
         state: &State,
@@ -50,9 +50,8 @@ impl WaitSearch<'_> {
     /// Running and finished tasks are free. A dependant is free if all its dependencies are, and a blocked task if any
     /// awaited task is. A task that was already told of a cycle is free too. The remaining tasks wait in a cycle, or for a
     /// pending task of a batch that `has_no_room`.
-    pub(in crate::dispatch) fn unmet_waits(
+    pub(super) fn unmet_waits(
         &self,
-        state: &State,
         tasks: Vec<TaskId>,
         has_no_room: &dyn Fn(BatchId) -> bool,
     ) -> SortedMap<TaskId, usize> {
@@ -66,7 +65,7 @@ impl WaitSearch<'_> {
             if waits.len() >= CYCLE_TASKS_MAX {
                 return SortedMap::new();
             }
-            let (on, enough) = self.waits_of(state, next, has_no_room);
+            let (on, enough) = self.waits_of(next, has_no_room);
             waits.insert(next, enough);
             if enough == 0 {
                 free.push(next);
@@ -90,13 +89,8 @@ impl WaitSearch<'_> {
     }
 
     /// The waits of a batch's next stretch: any one of the remaining tasks, provided that all of them wait too.
-    fn waits_of_batch(
-        &self,
-        state: &State,
-        id: BatchId,
-        has_no_room: bool,
-    ) -> (Vec<TaskId>, usize) {
-        let Some(batch) = state.batches.get(&id) else { return (Vec::new(), 0) };
+    fn waits_of_batch(&self, id: BatchId, has_no_room: bool) -> (Vec<TaskId>, usize) {
+        let Some(batch) = self.state.batches.get(&id) else { return (Vec::new(), 0) };
         let all = batch.unfinished(TaskRange::new(0, batch.tasks));
         let left = match self.backlog.get(&id) {
             _ if !has_no_room => all,
@@ -118,34 +112,33 @@ impl WaitSearch<'_> {
     }
 
     /// The tasks that a task waits for, and how many of them must end for it to continue.
-    pub(in crate::dispatch) fn waits_of(
+    pub(super) fn waits_of(
         &self,
-        state: &State,
         task: TaskId,
         has_no_room: &dyn Fn(BatchId) -> bool,
     ) -> (Vec<TaskId>, usize) {
-        match state.fate(task) {
+        match self.state.fate(task) {
             Fate::Forwarded(_) => {
-                let end = self.graph.end_of(state, Awaited { task, follow: true });
+                let end = self.graph.end_of(self.state, Awaited { task, follow: true });
                 (alloc::vec![end], 1)
             }
             Fate::Unfinished if task.stretch().is_some() => {
-                self.waits_of_batch(state, task.batch, has_no_room(task.batch))
+                self.waits_of_batch(task.batch, has_no_room(task.batch))
             }
             Fate::Unfinished => match self.graph.blocked.get(&task) {
                 Some(Waits { on, stuck }) => {
                     // An outcome that exists is still on its way to the task.
-                    let there = |of: &Awaited| self.graph.wait_at(state, None, *of).is_none();
+                    let there = |of: &Awaited| self.graph.wait_at(self.state, None, *of).is_none();
                     // A full list may be truncated. The task watches the other outcomes.
                     let lacks_room = || on.iter().any(|of| has_no_room(of.task.batch));
                     let is_all = on.len() < BLOCKED_ON_MAX || lacks_room();
                     if *stuck || on.is_empty() || !is_all || on.iter().any(there) {
                         return (Vec::new(), 0);
                     }
-                    (on.iter().map(|of| self.graph.end_of(state, *of)).collect(), 1)
+                    (on.iter().map(|of| self.graph.end_of(self.state, *of)).collect(), 1)
                 }
                 None if self.backlog.waits(task) => {
-                    let links = state.batches.get(&task.batch).and_then(Batch::links);
+                    let links = self.state.batches.get(&task.batch).and_then(Batch::links);
                     let named = links.and_then(|links| links.mentions.get(&task.index));
                     let waits = named.into_iter().flatten().filter(|(_, need)| need.waits());
                     let on: Vec<TaskId> = waits.map(|(on, _)| *on).collect();
@@ -156,7 +149,7 @@ impl WaitSearch<'_> {
                     // Another task with the same key computes its result.
                     Some(by) => (alloc::vec![by], 1),
                     None if !has_no_room(task.batch) => (Vec::new(), 0),
-                    None => (Vec::new(), usize::from(self.backlog.is_pending(state, task))),
+                    None => (Vec::new(), usize::from(self.backlog.is_pending(self.state, task))),
                 },
             },
             Fate::Unknown | Fate::Value | Fate::Fault(_) | Fate::Stopped(_) => (Vec::new(), 0),
@@ -166,39 +159,34 @@ impl WaitSearch<'_> {
 
 impl TaskHandler<'_> {
     /// Fails a dependant if its new wait closes a cycle. A task without watchers cannot be part of one.
-    pub(in crate::dispatch) fn look_for_cycle(&mut self, state: &State, task: TaskId) {
-        if self.graph.watchers.contains_key(&task) && self.stays_stuck(state, task) {
+    pub(super) fn look_for_cycle(&mut self, task: TaskId) {
+        if self.graph.watchers.contains_key(&task) && self.stays_stuck(task) {
             let message = format!("execution {task} depends on itself, by way of its arguments");
             self.fail_dependant(task, Cause::Cycle { message });
         }
     }
 
     /// Answers blocked tasks whose awaited task has ended or was forwarded. A forward may close a cycle.
-    pub(in crate::dispatch) fn answer_again(
-        &mut self,
-        state: &State,
-        worker: WorkerId,
-        awaited: Awaited,
-    ) {
-        self.graph.answer_worker(self.workers, state, worker, awaited);
-        let Some((end, _)) = self.graph.wait_at(state, None, awaited) else { return };
-        if !self.stays_stuck(state, end) {
+    pub(super) fn answer_again(&mut self, worker: WorkerId, awaited: Awaited) {
+        self.graph.answer_worker(self.workers, self.state, worker, awaited);
+        let Some((end, _)) = self.graph.wait_at(self.state, None, awaited) else { return };
+        if !self.stays_stuck(end) {
             return;
         }
         let theirs = self.graph.blocked.iter().filter(|(_, known)| known.on.contains(&awaited));
         let tasks: Vec<TaskId> = theirs.map(|(task, _)| *task).collect();
         for task in tasks {
-            if self.attempts.holds(self.backlog, worker, task) && self.stays_stuck(state, task) {
-                self.graph.tell_stuck(self.workers, state, worker, task);
+            if self.attempts.holds(self.backlog, worker, task) && self.stays_stuck(task) {
+                self.graph.tell_stuck(self.workers, self.state, worker, task);
             }
         }
     }
 
     /// Whether `task` can never continue because its waits lead into a cycle. First tries to break the cycle by having
     /// waiters of a shared computation compute the result themselves.
-    pub(in crate::dispatch) fn stays_stuck(&mut self, state: &State, task: TaskId) -> bool {
+    pub(in crate::dispatch) fn stays_stuck(&mut self, task: TaskId) -> bool {
         loop {
-            let left = self.wait_search().unmet_waits(state, alloc::vec![task], &|_| false);
+            let left = self.wait_search().unmet_waits(alloc::vec![task], &|_| false);
             if left.get(&task).is_none_or(|left| *left == 0) || crate::planted("circle_not_found") {
                 return false;
             }
@@ -207,7 +195,7 @@ impl TaskHandler<'_> {
             else {
                 return true;
             };
-            self.compute_itself(state, shares);
+            self.compute_itself(shares);
         }
     }
 }

@@ -60,7 +60,7 @@ struct Stuck {
     kept: SortedMap<WorkerId, Resources>,
     /// Classes that do not fit beside `kept`, even if all other work ends.
     full: SortedSet<ClassId>,
-    /// The result of [`Dispatcher::unmet_waits`] for their tasks.
+    /// The result of [`WaitSearch::unmet_waits`] for their tasks.
     lacking: SortedMap<TaskId, usize>,
 }
 
@@ -73,7 +73,7 @@ impl Dispatcher {
         out: &mut Vec<Action>,
     ) {
         let looks = !self.workers.is_resuming() && !crate::planted("deadlock_not_found");
-        let stuck = if looks { self.wait_search().stuck(state) } else { None };
+        let stuck = if looks { self.wait_search(state).stuck() } else { None };
         let opened = stuck.is_some_and(|stuck| self.open(now, state, &stuck, out));
         let patience = if opened { PATIENCE[0] } else { self.graph.deadlock_check.patience * 2 };
         self.graph.deadlock_check =
@@ -83,14 +83,14 @@ impl Dispatcher {
     /// Breaks the deadlock of the first stuck attempt. Returns whether anything was done.
     fn open(&mut self, now: Instant, state: &State, stuck: &Stuck, out: &mut Vec<Action>) -> bool {
         let mut needed =
-            stuck.attempts.iter().map(|id| self.wait_search().needed_by(state, *id, stuck));
+            stuck.attempts.iter().map(|id| self.wait_search(state).needed_by(*id, stuck));
         let needed = needed.find(|needed| !needed.is_empty()).unwrap_or_default();
         let (mut opened, mut given) = (false, false);
         for (task, class) in needed {
             let Some(known) = self.workers.class(class) else { continue };
             let need = Resources { memory_bytes: 0, ..known.need.clone() };
             let workers = known.able.iter().map(|(_, worker)| *worker);
-            let lacking = |id: &WorkerId| self.wait_search().shortage(&need, *id, &stuck.kept);
+            let lacking = |id: &WorkerId| self.wait_search(state).shortage(&need, *id, &stuck.kept);
             let able: Vec<WorkerId> = workers.clone().filter(|id| lacking(id).is_none()).collect();
             let range = match task.stretch() {
                 Some(_) => ANY,
@@ -100,21 +100,15 @@ impl Dispatcher {
                 let lacking = workers.clone().find_map(|id| lacking(&id));
                 let Some((name, count)) = lacking else { continue };
                 let (need, holders) =
-                    (format!("{count} {name}"), self.wait_search().holders(state, name, stuck));
+                    (format!("{count} {name}"), self.wait_search(state).holders(name, stuck));
                 let cause = Cause::ResourceDeadlock { need, holders };
-                self.task_handler().end_waiting(
-                    state,
-                    task.batch,
-                    &RangeSet::of(range),
-                    &cause,
-                    out,
-                );
+                self.task_handler(state).end_waiting(task.batch, &RangeSet::of(range), &cause, out);
                 opened = true;
             } else if !given
                 && let Some(assignment) =
-                    self.placer().overcommit(state, class, task.batch, &able, &need)
+                    self.placer(now, state).overcommit(class, task.batch, &able, &need)
             {
-                self.attempt_handler().give(now, state, assignment, false, range, out);
+                self.attempt_handler(now, state).give(assignment, false, range, out);
                 (opened, given) = (true, true);
             }
         }
@@ -124,7 +118,7 @@ impl Dispatcher {
 
 impl WaitSearch<'_> {
     /// The deadlocked ranges, if there are any.
-    fn stuck(&self, state: &State) -> Option<Stuck> {
+    fn stuck(&self) -> Option<Stuck> {
         let waits =
             self.attempts.all().iter().filter(|(_, attempt)| attempt.hold == Hold::AllButSlots);
         let keeps = waits.filter(|(_, attempt)| !attempt.need.is_plain());
@@ -143,8 +137,7 @@ impl WaitSearch<'_> {
             let full = scarce.filter(|(_, class)| is_full(class)).map(|(id, _)| *id);
             let full: SortedSet<ClassId> = full.collect();
             let tasks = attempts.iter().flat_map(|id| self.attempts.blocked_in(*id)).collect();
-            let lacking = self
-                .unmet_waits(state, tasks, &|batch| self.class_in(state, batch, &full).is_some());
+            let lacking = self.unmet_waits(tasks, &|batch| self.class_in(batch, &full).is_some());
             let before = attempts.len();
             let is_stuck = |task: &TaskId| lacking.get(task).is_some_and(|left| *left > 0);
             attempts.retain(|id| self.attempts.blocked_in(*id).any(|task| is_stuck(&task)));
@@ -159,15 +152,10 @@ impl WaitSearch<'_> {
     }
 
     /// The class of a batch, if it is among `classes`.
-    fn class_in(
-        &self,
-        state: &State,
-        id: BatchId,
-        classes: &SortedSet<ClassId>,
-    ) -> Option<ClassId> {
-        let batch = state.batches.get(&id)?;
+    fn class_in(&self, id: BatchId, classes: &SortedSet<ClassId>) -> Option<ClassId> {
+        let batch = self.state.batches.get(&id)?;
         let need = Some(&batch.spec.policy.resources).filter(|need| !need.is_plain())?;
-        let class = self.workers.known_class(&state.job_of(batch)?.program, need)?;
+        let class = self.workers.known_class(&self.state.job_of(batch)?.program, need)?;
         classes.contains(&class).then_some(class)
     }
 
@@ -185,8 +173,8 @@ impl WaitSearch<'_> {
     }
 
     /// The tasks without room that an attempt transitively waits for, with their classes.
-    fn needed_by(&self, state: &State, id: AttemptId, stuck: &Stuck) -> Vec<(TaskId, ClassId)> {
-        let full = |batch| self.class_in(state, batch, &stuck.full);
+    fn needed_by(&self, id: AttemptId, stuck: &Stuck) -> Vec<(TaskId, ClassId)> {
+        let full = |batch| self.class_in(batch, &stuck.full);
         let mut open: VecDeque<TaskId> = self.attempts.blocked_in(id).collect();
         let (mut seen, mut needed) = (SortedSet::new(), Vec::new());
         while let Some(task) = open.pop_front() {
@@ -194,15 +182,15 @@ impl WaitSearch<'_> {
             if !is_stuck || !seen.insert(task) {
                 continue;
             }
-            let class = full(task.batch).filter(|_| self.backlog.is_pending(state, task));
+            let class = full(task.batch).filter(|_| self.backlog.is_pending(self.state, task));
             needed.extend(class.map(|class| (task, class)));
-            open.extend(self.waits_of(state, task, &|batch| full(batch).is_some()).0);
+            open.extend(self.waits_of(task, &|batch| full(batch).is_some()).0);
         }
         needed
     }
 
     /// Lists the stuck tasks that hold a resource, for an error message.
-    fn holders(&self, state: &State, name: &str, stuck: &Stuck) -> String {
+    fn holders(&self, name: &str, stuck: &Stuck) -> String {
         let has = |id: &&AttemptId| {
             let need = self.attempts.get(id).and_then(|attempt| attempt.need.custom.get(name));
             need.is_some_and(|count| *count > 0)
@@ -211,12 +199,12 @@ impl WaitSearch<'_> {
         let more = holders.len().saturating_sub(HOLDERS_NAMED_MAX);
         let named = holders.into_iter().take(HOLDERS_NAMED_MAX).filter_map(|id| {
             let (task, attempt) = (self.attempts.blocked_in(*id).next()?, self.attempts.get(id)?);
-            let spec = &state.batches.get(&task.batch)?.spec;
+            let spec = &self.state.batches.get(&task.batch)?.spec;
             let function = match spec.functions.as_slice() {
                 [only] => &only.label,
                 _ => &spec.name,
             };
-            let worker = state.worker_name(attempt.worker);
+            let worker = self.state.worker_name(attempt.worker);
             Some(format!("{} (execution {task}, on {worker})", shown(function)))
         });
         let mut named: Vec<String> = named.collect();
@@ -243,13 +231,12 @@ impl Placer<'_> {
     /// Assigns a batch to one of the workers `able` that has room for `need`, which leaves memory out.
     fn overcommit(
         &self,
-        state: &State,
         class: ClassId,
         id: BatchId,
         able: &[WorkerId],
         need: &Resources,
     ) -> Option<Assignment> {
-        let batch = state.batches.get(&id);
+        let batch = self.state.batches.get(&id);
         if batch.is_none_or(|batch| {
             self.backlog.queue_position(self.workers, self.attempts, id, batch, class).is_none()
         }) {
@@ -257,6 +244,6 @@ impl Placer<'_> {
         }
         let has_room = |id: &&WorkerId| self.workers.has_room(**id, need, false);
         let worker = able.iter().find(has_room);
-        self.assignment(state, class, id, *worker?)
+        self.assignment(class, id, *worker?)
     }
 }

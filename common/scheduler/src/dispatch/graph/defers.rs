@@ -6,7 +6,6 @@ use alloc::vec::Vec;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::policy::EqualCalls;
 use allhands_common::range::TaskRange;
-use allhands_common::time::Instant;
 use allhands_common::wire::worker::ALL_TASKS;
 
 use crate::dispatch::attempts::UNSENT;
@@ -15,37 +14,31 @@ use crate::{Action, Batch, Command, State};
 
 impl TaskHandler<'_> {
     /// Makes a task pending again because the call that it was to be forwarded to was cancelled.
-    pub(in crate::dispatch) fn not_forwarded(&mut self, state: &State, task: TaskId) {
+    pub(in crate::dispatch) fn not_forwarded(&mut self, task: TaskId) {
         let TaskId { batch, index } = task;
         let one = TaskRange::new(index, index + 1);
         let Some(active) = self.backlog.get_mut(&batch) else { return };
         active.deciding.remove(one);
         active.pending.insert(one);
-        self.depend(state, batch, one);
-        self.apply_delay(state, batch, one);
-        self.requeue(state, batch);
+        self.depend(batch, one);
+        self.apply_delay(batch, one);
+        self.requeue(batch);
     }
 }
 
 impl AttemptHandler<'_> {
     /// Forwards `task` to a newer equal call if it is unassigned. Otherwise asks its worker to return it if it has not
     /// started.
-    pub(in crate::dispatch) fn supersede(
-        &mut self,
-        now: Instant,
-        state: &State,
-        task: TaskId,
-        out: &mut Vec<Action>,
-    ) {
+    pub(in crate::dispatch) fn supersede(&mut self, task: TaskId, out: &mut Vec<Action>) {
         let TaskId { batch, index } = task;
         if self.workers.is_resuming() {
             // This leader does not know yet what is running. `supersede_all` catches up later.
             return;
         }
-        let Some(active) = self.backlog.activate(self.workers, state, batch) else { return };
+        let Some(active) = self.backlog.activate(self.workers, self.state, batch) else { return };
         if active.take_unbegun(index) {
             out.push(Action::Propose(Command::Forward { task }));
-            return self.task_handler().requeue(state, batch);
+            return self.task_handler().requeue(batch);
         }
         let attempts: Vec<_> = active.attempts.iter().copied().collect();
         for id in attempts {
@@ -53,9 +46,9 @@ impl AttemptHandler<'_> {
                 && attempt.open.contains(index)
                 && !attempt.blocked.contains(index)
                 && attempt.sent != UNSENT
-                && attempt.may_retract(now)
+                && attempt.may_retract(self.now)
             {
-                self.attempts.retract(self.workers, now, id, ALL_TASKS);
+                self.attempts.retract(self.workers, self.now, id, ALL_TASKS);
             }
         }
     }
@@ -63,33 +56,26 @@ impl AttemptHandler<'_> {
     /// Supersedes the tasks returned by a worker that have a newer equal call.
     pub(in crate::dispatch) fn supersede_returned(
         &mut self,
-        now: Instant,
-        state: &State,
         id: BatchId,
         range: TaskRange,
         out: &mut Vec<Action>,
     ) {
-        let links = state.batches.get(&id).and_then(Batch::links);
+        let links = self.state.batches.get(&id).and_then(Batch::links);
         let keyed = links.map(|links| links.keys.range(range.start..range.end));
         let tasks =
             keyed.into_iter().flatten().map(|(index, _)| TaskId { batch: id, index: *index });
-        let older: Vec<TaskId> = tasks.filter(|task| is_older(state, *task)).collect();
-        older.into_iter().for_each(|task| self.supersede(now, state, task, out));
+        let older: Vec<TaskId> = tasks.filter(|task| is_older(self.state, *task)).collect();
+        older.into_iter().for_each(|task| self.supersede(task, out));
     }
 
     /// Supersedes all outdated deferred calls, once a new leader knows what is running.
-    pub(in crate::dispatch) fn supersede_all(
-        &mut self,
-        now: Instant,
-        state: &State,
-        out: &mut Vec<Action>,
-    ) {
-        let tasks = state.batches.iter().flat_map(|(id, batch)| {
+    pub(in crate::dispatch) fn supersede_all(&mut self, out: &mut Vec<Action>) {
+        let tasks = self.state.batches.iter().flat_map(|(id, batch)| {
             let keys = batch.links().into_iter().flat_map(|links| links.keys.keys());
             keys.map(|index| TaskId { batch: *id, index: *index })
         });
-        let older: Vec<TaskId> = tasks.filter(|task| is_older(state, *task)).collect();
-        older.into_iter().for_each(|task| self.supersede(now, state, task, out));
+        let older: Vec<TaskId> = tasks.filter(|task| is_older(self.state, *task)).collect();
+        older.into_iter().for_each(|task| self.supersede(task, out));
     }
 }
 

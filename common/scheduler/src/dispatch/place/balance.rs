@@ -55,7 +55,7 @@ impl Workers {
 }
 
 impl Balancing {
-    pub(in crate::dispatch) fn plan(&mut self, timers: &mut Timers, now: Instant) {
+    pub(super) fn plan(&mut self, timers: &mut Timers, now: Instant) {
         if !self.planned {
             self.planned = true;
             timers.set(now + BALANCE_AFTER, Timer::Balance);
@@ -68,10 +68,10 @@ impl Dispatcher {
     pub(in crate::dispatch) fn balance(&mut self, now: Instant, state: &State) {
         self.balancing.planned = false;
         let below = self.balancing.continue_below.take().map_or(Bound::Unbounded, Bound::Excluded);
-        if !self.placer().somebody_is_idle() {
+        if !self.placer(now, state).somebody_is_idle() {
             return;
         }
-        let Moves { asked, move_deferred, next } = self.placer().moves(now, state, below);
+        let Moves { asked, move_deferred, next } = self.placer(now, state).moves(below);
         self.balancing.continue_below = next;
         let any = !asked.is_empty() || !move_deferred.is_empty() || next.is_some();
         for (id, tasks) in asked {
@@ -94,7 +94,7 @@ impl Dispatcher {
 }
 
 impl Placer<'_> {
-    pub(in crate::dispatch) fn somebody_is_idle(&self) -> bool {
+    pub(super) fn somebody_is_idle(&self) -> bool {
         self.workers.idle_slots() > 0
             && self.workers.iter().len() > 1
             && !self.attempts.all().is_empty()
@@ -102,7 +102,7 @@ impl Placer<'_> {
     }
 
     /// Chooses among the attempts `below` those whose tasks idle workers should get.
-    fn moves(&self, now: Instant, state: &State, below: Bound<AttemptId>) -> Moves {
+    fn moves(&self, below: Bound<AttemptId>) -> Moves {
         let idle_workers: SortedMap<ClassId, WorkerId> = self
             .workers
             .classes()
@@ -125,7 +125,8 @@ impl Placer<'_> {
             };
             let Some(worker) = self.workers.get(&attempt.worker) else { continue };
             let fixed = attempt.chained
-                || state
+                || self
+                    .state
                     .batches
                     .get(&attempt.batch)
                     .is_none_or(|b| b.spec.policy.batch_size.is_some());
@@ -133,10 +134,10 @@ impl Placer<'_> {
             let waits = worker.held.cpus > worker.total.cpus;
             let open = attempt.open.len() - attempt.blocked.len();
             let tasks = if waits { open } else { open / 2 };
-            if !attempt.may_retract(now) || tasks == 0 || (fixed && !waits) {
+            if !attempt.may_retract(self.now) || tasks == 0 || (fixed && !waits) {
                 continue;
             }
-            match self.worth_moving(now, state, *id, *idle) {
+            match self.worth_moving(*id, *idle) {
                 Retractable::Any => asked.push((*id, tasks)),
                 Retractable::AtMost(_) if fixed => asked.push((*id, tasks)),
                 Retractable::AtMost(most) => asked.push((*id, tasks.min(most))),

@@ -12,7 +12,6 @@ use allhands_common::settings::Isolation;
 use allhands_common::time::Instant;
 
 use super::Candidate;
-use crate::State;
 use crate::dispatch::handlers::Placer;
 use crate::dispatch::workers::Worker;
 use crate::state::Batch;
@@ -30,13 +29,11 @@ impl Placer<'_> {
     /// All have one. The error is the end of the first pause.
     pub(super) fn uncrowded(
         &self,
-        now: Instant,
-        state: &State,
         candidate: Candidate,
         chosen: WorkerId,
     ) -> Result<WorkerId, Instant> {
-        let Some(batch) = state.batches.get(&candidate.batch) else { return Ok(chosen) };
-        let paused = |id| self.paused_until(state, batch, id).filter(|until| *until > now);
+        let Some(batch) = self.state.batches.get(&candidate.batch) else { return Ok(chosen) };
+        let paused = |id| self.paused_until(batch, id).filter(|until| *until > self.now);
         let Some(mut first) = paused(chosen) else { return Ok(chosen) };
         let Some(class) = self.workers.class(candidate.class) else { return Err(first) };
         let has_room = |id: &WorkerId| self.workers.has_room(*id, &class.need, candidate.short);
@@ -50,7 +47,7 @@ impl Placer<'_> {
     }
 
     /// Until when a worker gets no task like those of `batch`, if it has a crowd of them.
-    fn paused_until(&self, state: &State, batch: &Batch, id: WorkerId) -> Option<Instant> {
+    fn paused_until(&self, batch: &Batch, id: WorkerId) -> Option<Instant> {
         let worker = self.workers.get(&id)?;
         if !self.graph.has_blocked() || batch.spec.isolation() != Some(Isolation::Task) {
             return None;
@@ -60,8 +57,9 @@ impl Placer<'_> {
                 == (batch.job, batch.depth(), batch.spec.label())
         };
         let attempts = worker.attempts.iter().filter_map(|attempt| self.attempts.get(attempt));
-        let alike: Vec<_> =
-            attempts.filter(|one| state.batches.get(&one.batch).is_some_and(is_alike)).collect();
+        let alike: Vec<_> = attempts
+            .filter(|one| self.state.batches.get(&one.batch).is_some_and(is_alike))
+            .collect();
         let waiting: u32 = alike.iter().map(|attempt| attempt.blocked.len()).sum();
         let excess = waiting.saturating_sub(WAITING_PER_SLOT * worker.total.cpus);
         let last = alike.iter().map(|attempt| attempt.since).max()?;

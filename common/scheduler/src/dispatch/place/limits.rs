@@ -12,7 +12,7 @@ use crate::dispatch::Timer;
 use crate::dispatch::handlers::{AttemptHandler, TaskHandler};
 use crate::dispatch::timers::Timers;
 use crate::state::{ArgumentSegment, Batch};
-use crate::{Action, Command, State};
+use crate::{Action, Command};
 
 impl Timers {
     /// Checks a batch's queue timeout in this step, before any tasks are assigned.
@@ -25,7 +25,7 @@ impl Timers {
 
 impl TaskHandler<'_> {
     /// Makes delayed tasks pending that are due. Returns when the next one is due.
-    fn retry_due(&mut self, state: &State, id: BatchId, time: ClusterTime) -> Option<ClusterTime> {
+    fn retry_due(&mut self, id: BatchId, time: ClusterTime) -> Option<ClusterTime> {
         let active = self.backlog.get_mut(&id)?;
         let due = active.delayed.extract_if(.., |_, until| *until <= time);
         let due: Vec<u32> = due.map(|(index, _)| index).collect();
@@ -35,7 +35,7 @@ impl TaskHandler<'_> {
             if let Some(active) = self.backlog.get_mut(&id) {
                 active.pending.insert(one);
             }
-            self.depend(state, id, one);
+            self.depend(id, one);
         }
         next
     }
@@ -43,14 +43,13 @@ impl TaskHandler<'_> {
     /// Proposes to fail the pending tasks in `among`.
     pub(in crate::dispatch) fn end_waiting(
         &mut self,
-        state: &State,
         id: BatchId,
         among: &RangeSet,
         cause: &Cause,
         out: &mut Vec<Action>,
     ) {
-        let Some(batch) = state.batches.get(&id).filter(|_| !among.is_empty()) else { return };
-        let Some(active) = self.backlog.activate(self.workers, state, id) else { return };
+        let Some(batch) = self.state.batches.get(&id).filter(|_| !among.is_empty()) else { return };
+        let Some(active) = self.backlog.activate(self.workers, self.state, id) else { return };
         let waiting: Vec<TaskRange> =
             among.iter().flat_map(|part| active.pending.intersection(part)).collect();
         for range in waiting {
@@ -60,21 +59,15 @@ impl TaskHandler<'_> {
             let failed = Failed { cause: cause.clone(), worker: None, attempt: None, tries };
             out.push(Action::Propose(Command::Fail { batch: id, range, failed }));
         }
-        self.requeue(state, id);
+        self.requeue(id);
     }
 }
 
 impl AttemptHandler<'_> {
     /// Enforces a batch's time limits, and releases delayed tasks that are due.
-    pub(in crate::dispatch) fn check_batch(
-        &mut self,
-        now: Instant,
-        state: &State,
-        id: BatchId,
-        out: &mut Vec<Action>,
-    ) {
-        let Some(batch) = state.batches.get(&id).filter(|batch| !batch.over()) else { return };
-        let time = self.timers.cluster_time(now);
+    pub(in crate::dispatch) fn check_batch(&mut self, id: BatchId, out: &mut Vec<Action>) {
+        let Some(batch) = self.state.batches.get(&id).filter(|batch| !batch.over()) else { return };
+        let time = self.timers.cluster_time(self.now);
         let policy = &batch.spec.policy;
         let deadline = policy.deadline_ms.map(|limit| passed(batch.opened, limit));
         if let Some(limit_ms) = policy.deadline_ms
@@ -85,27 +78,24 @@ impl AttemptHandler<'_> {
             out.push(Action::Propose(Command::Stop { batch: id, rest }));
             return;
         }
-        let late = policy
-            .queue_timeout_ms
-            .and_then(|limit_ms| self.end_late(now, state, id, batch, limit_ms, out));
+        let late =
+            policy.queue_timeout_ms.and_then(|limit_ms| self.end_late(id, batch, limit_ms, out));
         let ends = end_overdue(id, batch, time, out);
         let deadline = deadline.into_iter().chain(ends).min();
-        let retry = self.task_handler().retry_due(state, id, time);
+        let retry = self.task_handler().retry_due(id, time);
         let moments =
             deadline.into_iter().chain(retry).map(|at| self.timers.instant_of(at)).chain(late);
         if let Some(next) = moments.min() {
             // Cluster time counts whole milliseconds. Never fire again in the same instant.
-            self.timers.set(next.max(now + Duration::from_millis(1)), Timer::Batch(id));
+            self.timers.set(next.max(self.now + Duration::from_millis(1)), Timer::Batch(id));
         }
-        self.task_handler().requeue(state, id);
+        self.task_handler().requeue(id);
     }
 
     /// Enforces the queue timeout: fails late pending tasks, and retracts late tasks queued on workers. Returns when to
     /// check again.
     fn end_late(
         &mut self,
-        now: Instant,
-        state: &State,
         id: BatchId,
         batch: &Batch,
         limit_ms: u64,
@@ -113,9 +103,9 @@ impl AttemptHandler<'_> {
     ) -> Option<Instant> {
         if self.workers.is_resuming() {
             // This leader does not know yet what is running.
-            return Some(now + self.config.resume_wait);
+            return Some(self.now + self.config.resume_wait);
         }
-        let time = self.timers.cluster_time(now);
+        let time = self.timers.cluster_time(self.now);
         let (mut late, mut next) = (RangeSet::new(), None);
         for argument in &batch.arguments {
             let limit = could_start(batch, argument).after(limit_ms);
@@ -139,9 +129,9 @@ impl AttemptHandler<'_> {
         for (index, _) in exceptions.filter(|(_, exception)| exception.was_tried()) {
             late.remove(TaskRange::new(*index, *index + 1));
         }
-        self.task_handler().end_waiting(state, id, &late, &Cause::QueueTimedOut { limit_ms }, out);
+        self.task_handler().end_waiting(id, &late, &Cause::QueueTimedOut { limit_ms }, out);
         self.attempts
-            .ask_back(self.workers, self.backlog, now, id, &late)
+            .ask_back(self.workers, self.backlog, self.now, id, &late)
             .into_iter()
             .chain(next)
             .min()

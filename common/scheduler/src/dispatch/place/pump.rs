@@ -36,14 +36,14 @@ impl Dispatcher {
             let short = self.backlog.is_short(state, batch);
             let Some(roomy) = self.workers.roomy_worker(class, short) else {
                 full.push(class);
-                self.task_handler().note_no_room(now, class);
+                self.task_handler(state).note_no_room(now, class);
                 continue;
             };
             let candidate = Candidate { class, batch, roomy, short };
             match self.choose(now, state, candidate) {
                 Choice::Give(worker, within) => {
-                    let (worker, within) = self.placer().avoid(candidate, worker, within);
-                    let worker = match self.placer().uncrowded(now, state, candidate, worker) {
+                    let (worker, within) = self.placer(now, state).avoid(candidate, worker, within);
+                    let worker = match self.placer(now, state).uncrowded(candidate, worker) {
                         Ok(worker) => worker,
                         Err(until) => {
                             passed.push(batch);
@@ -51,9 +51,9 @@ impl Dispatcher {
                             continue;
                         }
                     };
-                    match self.placer().assignment(state, class, batch, worker) {
+                    match self.placer(now, state).assignment(class, batch, worker) {
                         Some(assignment) => {
-                            self.attempt_handler().give(now, state, assignment, short, within, out)
+                            self.attempt_handler(now, state).give(assignment, short, within, out)
                         }
                         None => passed.push(batch),
                     }
@@ -65,7 +65,7 @@ impl Dispatcher {
             }
         }
         // Workers that are still idle cannot take any queued task.
-        if self.placer().somebody_is_idle() {
+        if self.placer(now, state).somebody_is_idle() {
             self.balancing.plan(&mut self.timers, now);
         }
     }

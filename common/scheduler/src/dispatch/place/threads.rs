@@ -4,7 +4,6 @@
 use allhands_common::id::{BatchId, WorkerId};
 use allhands_common::policy::Prefer;
 
-use crate::State;
 use crate::dispatch::backlog::cap::CallUsage;
 use crate::dispatch::handlers::Placer;
 use crate::dispatch::workers::classes::ClassId;
@@ -24,12 +23,11 @@ impl Placer<'_> {
     /// chooses a worker that already runs the call. `None` if those have no room.
     pub(in crate::dispatch) fn assignment(
         &self,
-        state: &State,
         class: ClassId,
         id: BatchId,
         worker: WorkerId,
     ) -> Option<Assignment> {
-        let batch = state.batches.get(&id)?;
+        let batch = self.state.batches.get(&id)?;
         let policy = &batch.spec.policy;
         let assign = |worker, threads| Assignment { class, batch: id, worker, threads };
         let cpus = self.workers.get(&worker)?.total.cpus;

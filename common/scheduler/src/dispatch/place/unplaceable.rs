@@ -12,11 +12,11 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 
+use crate::Action;
 use crate::dispatch::Timer;
 use crate::dispatch::handlers::TaskHandler;
 use crate::dispatch::workers::classes::ClassId;
 use crate::dispatch::workers::{Worker, Workers};
-use crate::{Action, State};
 
 /// Maximum number of workers that an error names. They are usually alike.
 const NAMED_MAX: usize = 8;
@@ -53,7 +53,7 @@ impl Workers {
 impl TaskHandler<'_> {
     /// Handles a queued class that found no room. If no worker suits it, starts the grace period for one that may be
     /// joining.
-    pub(in crate::dispatch) fn note_no_room(&mut self, now: Instant, id: ClassId) {
+    pub(super) fn note_no_room(&mut self, now: Instant, id: ClassId) {
         self.suspect_deadlock(now, id);
         let is_unable = self.workers.is_unable(id) && !crate::planted("unplaceable_waits");
         let Some(since) = self.workers.unable_since(id) else { return };
@@ -69,7 +69,6 @@ impl TaskHandler<'_> {
     pub(in crate::dispatch) fn check_class(
         &mut self,
         now: Instant,
-        state: &State,
         id: ClassId,
         out: &mut Vec<Action>,
     ) {
@@ -84,7 +83,7 @@ impl TaskHandler<'_> {
         let waiting: Vec<BatchId> = self.backlog.queues().batches_of(id).collect();
         let all = RangeSet::of(TaskRange::new(0, u32::MAX));
         for batch in waiting {
-            self.end_waiting(state, batch, &all, &cause, out);
+            self.end_waiting(batch, &all, &cause, out);
         }
     }
 }

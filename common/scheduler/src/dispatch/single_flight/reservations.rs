@@ -87,12 +87,11 @@ impl TaskHandler<'_> {
     pub(super) fn take_step(
         &mut self,
         now: Instant,
-        state: &State,
         (task, step): (TaskId, CacheStep),
         key: CacheKey,
         out: &mut Vec<Action>,
     ) {
-        let Some(caller) = Caller::of(state, task) else { return };
+        let Some(caller) = Caller::of(self.state, task) else { return };
         let flights = &mut self.single_flight;
         let reserved = &mut flights.reservations.by_key;
         match step {
@@ -127,7 +126,7 @@ impl TaskHandler<'_> {
             }
         }
         match step {
-            CacheStep::Upload { .. } => self.send_to_workers(state, task),
+            CacheStep::Upload { .. } => self.send_to_workers(task),
             _ => out.push(Action::Echo { task, is_cached: step.task_us().is_some() }),
         }
     }

@@ -147,7 +147,7 @@ impl Dispatcher {
         let Some(batch) = state.batches.get(&task.batch) else {
             return match state.shrunk_job(task) {
                 Some(job) => self.ended_as(state, job, task, Ending::Value),
-                None => match self.diagnostics.failures.of(task) {
+                None => match self.failures.of(task) {
                     Some(reason) => {
                         let fate = Ending::Failed { reason: reason.into() };
                         Explanation::Ended { fate, attempts: 0, name: None }

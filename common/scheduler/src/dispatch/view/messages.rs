@@ -127,7 +127,7 @@ impl Dispatcher {
                 theirs && attempt.open.contains(note.task.index)
             });
             let Some(job) = attempt.map(|attempt| attempt.job) else { continue };
-            self.diagnostics.messages.note(self.records.now, job, &note);
+            self.messages.note(self.records.now, job, &note);
             if let TaskMessage::Line(line) = &note.said {
                 let Note { task, attempt, .. } = note;
                 self.records.event(job, || Event::Logged { task, attempt, line: line.clone() });
@@ -155,7 +155,7 @@ impl Dispatcher {
     /// The stored messages of a job's tasks. `None` if the job neither exists nor has messages.
     pub fn said(&self, now: Instant, state: &State, job: JobId) -> Option<SaidView> {
         let now = self.timers.moment(now);
-        let Some(known) = self.diagnostics.messages.jobs.get(&job) else {
+        let Some(known) = self.messages.jobs.get(&job) else {
             let there = state.jobs.contains_key(&job);
             return there.then(|| SaidView { now, ..SaidView::default() });
         };

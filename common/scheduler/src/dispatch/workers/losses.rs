@@ -41,7 +41,7 @@ impl LostWorker {
 }
 
 impl Workers {
-    pub(in crate::dispatch) fn note_loss(&mut self, id: WorkerId, lost: LostWorker) {
+    pub(super) fn note_loss(&mut self, id: WorkerId, lost: LostWorker) {
         self.lost.insert(id, lost);
         if self.lost.len() > LOST_MAX {
             let oldest = self.lost.iter().min_by_key(|(_, lost)| lost.at).map(|(id, _)| *id);
@@ -62,7 +62,7 @@ impl Dispatcher {
     }
 
     /// Gives up a worker that is gone or has restarted. Its tasks go to other workers.
-    pub(in crate::dispatch) fn lose_worker(
+    pub(super) fn lose_worker(
         &mut self,
         now: Instant,
         state: &State,
@@ -87,7 +87,7 @@ impl Dispatcher {
         let attempts: Vec<AttemptId> = worker.attempts.iter().copied().collect();
         self.records.note_worker_lost(&self.attempts, id, &attempts);
         for attempt in attempts {
-            self.attempt_handler().lose_attempt(now, state, attempt, out);
+            self.attempt_handler(now, state).lose_attempt(attempt, out);
         }
         self.graph.forget_watches(id);
         self.workers.forget_batches_sent(id);
@@ -114,7 +114,7 @@ impl Dispatcher {
     }
 
     /// Restores a worker that was given up and has reappeared on its old connection.
-    pub(in crate::dispatch) fn take_back(
+    pub(super) fn take_back(
         &mut self,
         now: Instant,
         state: &State,
@@ -136,7 +136,7 @@ impl Dispatcher {
         // It has already reported the outcomes that it owes, and will not repeat them.
         let open: Vec<Held> =
             held.iter().map(|held| Held { owed: Vec::new(), ..held.clone() }).collect();
-        self.attempt_handler().adopt(now, state, id, &open);
+        self.attempt_handler(now, state).adopt(id, &open);
         self.blob_handler().store_is_back(id, out);
         self.clients.announce_slots(self.workers.slots(), out);
     }
@@ -144,7 +144,7 @@ impl Dispatcher {
 
 impl AttemptHandler<'_> {
     /// Gives up an attempt. Outcomes that it has already reported are still committed.
-    fn lose_attempt(&mut self, now: Instant, state: &State, id: AttemptId, out: &mut Vec<Action>) {
+    fn lose_attempt(&mut self, id: AttemptId, out: &mut Vec<Action>) {
         let Some(attempt) = self.attempts.get(&id) else { return };
         let origin = Origin { batch: attempt.batch, attempt: id, worker: attempt.worker };
         let unsent = attempt.sent == UNSENT;
@@ -155,19 +155,20 @@ impl AttemptHandler<'_> {
         }
         let owed: Vec<TaskRange> = attempt.owed.iter().collect();
         for range in open.iter().chain(&owed) {
-            self.withdraw(state, id, *range, false);
+            self.withdraw(id, *range, false);
         }
         self.workers.remove_attempt(origin.worker, id);
-        let Some(batch) = state.batches.get(&origin.batch).filter(|b| b.stopped().is_none()) else {
+        let Some(batch) = self.state.batches.get(&origin.batch).filter(|b| b.stopped().is_none())
+        else {
             return;
         };
         if unsent {
-            open.iter().for_each(|range| self.put_back_unstarted(now, state, origin, *range, out));
+            open.iter().for_each(|range| self.put_back_unstarted(origin, *range, out));
             return;
         }
         if !batch.spec.policy.idempotent {
             for range in open.iter().chain(&owed) {
-                self.fail(state, origin, *range, Cause::Abandoned, out);
+                self.fail(origin, *range, Cause::Abandoned, out);
             }
             return;
         }
@@ -177,36 +178,24 @@ impl AttemptHandler<'_> {
         // Blocked tasks were not running, so they are not charged.
         let (blocked, open): (Vec<TaskRange>, Vec<TaskRange>) =
             open.iter().partition(|range| blocked.covers(**range));
-        blocked.iter().for_each(|range| self.task_handler().put_back(state, origin.batch, *range));
+        blocked.iter().for_each(|range| self.task_handler().put_back(origin.batch, *range));
         let mut rest = open.iter();
         // Only a running task can have caused the loss. The range's progress is unknown, so its first task is charged.
         if let Some(first) = rest.next() {
-            self.charge_loss(now, state, origin, first.start, out);
-            self.task_handler().put_back(
-                state,
-                origin.batch,
-                TaskRange::new(first.start + 1, first.end),
-            );
+            self.charge_loss(origin, first.start, out);
+            self.task_handler().put_back(origin.batch, TaskRange::new(first.start + 1, first.end));
         }
-        rest.chain(&owed)
-            .for_each(|range| self.task_handler().put_back(state, origin.batch, *range));
+        rest.chain(&owed).for_each(|range| self.task_handler().put_back(origin.batch, *range));
     }
 
-    fn charge_loss(
-        &mut self,
-        now: Instant,
-        state: &State,
-        origin: Origin,
-        index: u32,
-        out: &mut Vec<Action>,
-    ) {
-        let known = state.batches.get(&origin.batch);
+    fn charge_loss(&mut self, origin: Origin, index: u32, out: &mut Vec<Action>) {
+        let known = self.state.batches.get(&origin.batch);
         let losses = known.map_or(0, |batch| batch.exception(index).losses);
         if losses + 1 > SYSTEM_RETRIES {
             let range = TaskRange::new(index, index + 1);
-            self.fail(state, origin, range, Cause::Lost { workers: losses + 1 }, out);
+            self.fail(origin, range, Cause::Lost { workers: losses + 1 }, out);
         } else {
-            self.charge(now, state, origin, index, Charge::Loss, 0, out);
+            self.charge(origin, index, Charge::Loss, 0, out);
         }
     }
 }

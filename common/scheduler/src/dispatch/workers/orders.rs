@@ -45,7 +45,7 @@ impl Workers {
     }
 
     /// Has the end of this step check whether a worker is due a message.
-    pub(in crate::dispatch) fn mark_for_flush(&mut self, id: WorkerId) {
+    pub(super) fn mark_for_flush(&mut self, id: WorkerId) {
         if let Some(worker) = self.by_id.get_mut(&id)
             && !core::mem::replace(&mut worker.to_flush, true)
         {
@@ -104,7 +104,7 @@ impl Workers {
         }
     }
 
-    pub(in crate::dispatch) fn forget_batches_sent(&mut self, id: WorkerId) {
+    pub(super) fn forget_batches_sent(&mut self, id: WorkerId) {
         let Some(worker) = self.by_id.get_mut(&id) else { return };
         for batch in core::mem::take(&mut worker.known_batches) {
             self.forget_batch_sent(id, batch);
@@ -118,7 +118,7 @@ impl Workers {
 
     /// Forgets the outcomes sent in messages up to `processed`. A task that still waits for one has missed it, and gets it
     /// again.
-    pub(in crate::dispatch) fn forget_given(&mut self, id: WorkerId, processed: u64) {
+    pub(super) fn forget_given(&mut self, id: WorkerId, processed: u64) {
         if let Some(worker) = self.by_id.get_mut(&id) {
             worker.given.retain(|_, number| *number > processed);
         }
