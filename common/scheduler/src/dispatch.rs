@@ -6,8 +6,8 @@
 //! Nothing runs before it is committed: batches, cancels and outcomes are learned from applied
 //! entries only ([`Event::Applied`]).
 //!
-//! Each part owns its state, and only its module changes it. A step that involves several parts runs on one of the
-//! [`handlers`]. The dispatcher itself routes events, runs the steps that involve nearly all parts, and answers operators.
+//! Each part is a type with private fields. A step that involves several parts runs on one of the [`handlers`].
+//! The dispatcher itself routes events, runs the steps that involve nearly all parts, and answers operators.
 //!
 //! | what is decided | where |
 //! |---|---|

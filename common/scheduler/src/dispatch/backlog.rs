@@ -28,7 +28,7 @@ use crate::state::{Batch, Job};
 use cap::{CallId, Capped};
 use queue::{QueuePosition, Queues};
 
-/// The batches that are not over. Their queue entries follow their state through [`TaskHandler::requeue`].
+/// The batches that have tasks to run. Their queue entries follow their state through [`TaskHandler::requeue`].
 #[derive(Debug, Default)]
 pub(super) struct Backlog {
     /// Batches that need more than a queue entry, such as those with attempts.

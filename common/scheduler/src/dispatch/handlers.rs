@@ -82,19 +82,16 @@ impl Dispatcher {
     }
 
     pub(super) const fn task_handler<'a>(&'a mut self, state: &'a State) -> TaskHandler<'a> {
-        let Self {
-            config, attempts, backlog, graph, single_flight, workers, records, timers, ..
-        } = self;
         TaskHandler {
             state,
-            config,
-            attempts,
-            backlog,
-            graph,
-            single_flight,
-            workers,
-            records,
-            timers,
+            config: &self.config,
+            attempts: &self.attempts,
+            backlog: &mut self.backlog,
+            graph: &mut self.graph,
+            single_flight: &mut self.single_flight,
+            workers: &mut self.workers,
+            records: &mut self.records,
+            timers: &mut self.timers,
         }
     }
 
@@ -103,32 +100,19 @@ impl Dispatcher {
         now: Instant,
         state: &'a State,
     ) -> AttemptHandler<'a> {
-        let Self {
-            config,
-            attempts,
-            backlog,
-            graph,
-            single_flight,
-            workers,
-            records,
-            timers,
-            blobs,
-            messages,
-            ..
-        } = self;
         AttemptHandler {
             now,
             state,
-            config,
-            attempts,
-            backlog,
-            graph,
-            single_flight,
-            workers,
-            records,
-            timers,
-            blobs,
-            messages,
+            config: &self.config,
+            attempts: &mut self.attempts,
+            backlog: &mut self.backlog,
+            graph: &mut self.graph,
+            single_flight: &mut self.single_flight,
+            workers: &mut self.workers,
+            records: &mut self.records,
+            timers: &mut self.timers,
+            blobs: &mut self.blobs,
+            messages: &mut self.messages,
         }
     }
 
@@ -145,28 +129,16 @@ impl Dispatcher {
 
 impl AttemptHandler<'_> {
     pub(super) const fn task_handler(&mut self) -> TaskHandler<'_> {
-        let Self {
-            state,
-            config,
-            attempts,
-            backlog,
-            graph,
-            single_flight,
-            workers,
-            records,
-            timers,
-            ..
-        } = self;
         TaskHandler {
-            state,
-            config,
-            attempts,
-            backlog,
-            graph,
-            single_flight,
-            workers,
-            records,
-            timers,
+            state: self.state,
+            config: self.config,
+            attempts: self.attempts,
+            backlog: self.backlog,
+            graph: self.graph,
+            single_flight: self.single_flight,
+            workers: self.workers,
+            records: self.records,
+            timers: self.timers,
         }
     }
 }

@@ -512,7 +512,9 @@ impl Dispatcher {
         self.timers.set(now + self.config.worker_lost, Timer::Worker(id));
         out.push(Action::Welcome { worker: id });
         self.blob_handler().register_store(state, id, *new.store_info, out);
-        self.workers.get(&id).into_iter().for_each(|known| self.attempts.registered(known));
+        if let Some(known) = self.workers.get(&id) {
+            self.attempts.registered(known);
+        }
         self.attempt_handler(now, state).adopt(id, &new.held);
         self.attempt_handler(now, state).reconcile(id, 0, &new.held, out);
         if let Some(awaited) = &mut self.workers.awaited {
