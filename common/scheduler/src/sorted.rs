@@ -96,6 +96,7 @@ impl<K, V> SortedMap<K, V> {
         &mut self.chunks[chunk][index].1
     }
 
+    #[inline(never)]
     fn insert_at(&mut self, (mut chunk, mut index): Position, entry: (K, V)) -> &mut V {
         if self.chunks.is_empty() {
             self.chunks.reserve_exact(1);
@@ -114,6 +115,7 @@ impl<K, V> SortedMap<K, V> {
         self.value_at((chunk, index))
     }
 
+    #[inline(never)]
     fn remove_at(&mut self, (chunk, index): Position) -> (K, V) {
         let entry = self.chunks[chunk].remove(index);
         self.len -= 1;
@@ -196,6 +198,7 @@ impl<K: Ord, V> SortedMap<K, V> {
     }
 
     /// Where `key` is, or else where it belongs.
+    #[inline(never)]
     fn find<Q: Ord + ?Sized>(&self, key: &Q) -> Result<Position, Position>
     where
         K: Borrow<Q>,

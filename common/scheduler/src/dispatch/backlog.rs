@@ -4,7 +4,7 @@ pub(super) mod cap;
 mod check;
 pub(super) mod queue;
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use core::cmp::{Ordering, Reverse};
 
 use allhands_common::function::FunctionName;
@@ -23,7 +23,7 @@ use super::workers::Workers;
 use super::workers::classes::ClassId;
 use super::{Config, Timer};
 use crate::State;
-use crate::sorted::{SortedMap, SortedSet};
+use crate::sorted::SortedMap;
 use crate::state::{Batch, Job};
 use cap::{CallId, Capped};
 use queue::{QueuePosition, Queues};
@@ -64,7 +64,7 @@ pub(super) struct ActiveBatch {
     pub(super) awaiting_cache: RangeSet,
     /// Number of attempts that occupy slots.
     ranges: u32,
-    pub(super) attempts: SortedSet<AttemptId>,
+    pub(super) attempts: BTreeSet<AttemptId>,
     /// Measured run time of a task.
     pub(super) cost: Cost,
     /// Its position in the queue, while it is queued.
@@ -85,7 +85,7 @@ impl ActiveBatch {
             deciding: RangeSet::new(),
             awaiting_cache: RangeSet::new(),
             ranges: 0,
-            attempts: SortedSet::new(),
+            attempts: BTreeSet::new(),
             cost: Cost::default(),
             position: None,
             unfetched: Unfetched::default(),
@@ -401,14 +401,15 @@ impl TaskHandler<'_> {
             return;
         };
         let old = core::mem::replace(&mut active.position, place);
+        // Insert first, so that the job's line is not freed and allocated again.
+        if let Some(place) = place {
+            self.backlog.queues.insert(place, id);
+        }
         if let Some(old) = old.filter(|old| place != Some(*old)) {
             self.backlog.queues.remove(old, id);
             if place.is_none() && batch.spec.policy.caching.is_some() {
                 self.hand_over_stuck(id);
             }
-        }
-        if let Some(place) = place {
-            self.backlog.queues.insert(place, id);
         }
     }
 

@@ -455,7 +455,7 @@ impl BlobHandler<'_> {
         let Some(known) = self.blobs.known.get(&blob) else { return };
         let there = |id: &WorkerId| self.workers.is_present(*id);
         let waiting =
-            known.wanting.iter().filter(|(id, told)| **told != Availability::All && there(*id));
+            known.wanting.iter().filter(|(id, told)| **told != Availability::All && there(id));
         let waiting: Vec<(WorkerId, Availability)> =
             waiting.map(|(id, told)| (*id, *told)).collect();
         let reference = BlobRef { id: blob, bytes: known.bytes };

@@ -6,7 +6,7 @@ pub(super) mod losses;
 mod orders;
 
 use alloc::boxed::Box;
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
@@ -26,7 +26,7 @@ use super::timers::Silence;
 use super::{Dispatcher, Timer};
 use crate::sorted::{SortedMap, SortedSet};
 use crate::{Action, Asker, Command, State};
-use classes::{Class, Classes};
+use classes::Classes;
 use losses::LostWorker;
 
 /// Ranges per slot that a worker may hold: one running and one queued, so that executors never wait for the leader.
@@ -98,7 +98,7 @@ pub(super) struct Worker {
     sent_before: u64,
     /// Batches whose shared part it has.
     known_batches: SortedSet<BatchId>,
-    pub(super) attempts: SortedSet<AttemptId>,
+    pub(super) attempts: BTreeSet<AttemptId>,
     /// Programs that it has refused.
     pub(super) refused: SortedMap<ProgramId, Refusal>,
     /// Outcomes sent for its tasks, with the number of the message, until it has processed that message.
@@ -301,7 +301,7 @@ impl Workers {
         self.lost.retain(|known, lost| *known != id && lost.name != new.name);
         let (held, long, attempts) = match self.get(&id) {
             Some(known) => (known.held.clone(), known.long, known.attempts.clone()),
-            None => (Resources::cpus(0), 0, SortedSet::new()),
+            None => (Resources::cpus(0), 0, BTreeSet::new()),
         };
         self.change(id, |known| known.present = false);
         self.forget_batches_sent(id);
@@ -352,8 +352,7 @@ impl Workers {
             }
             (false, true) => {
                 self.slots += worker.total.cpus;
-                let able = |class: &Class| worker.suits(&class.need, &class.program);
-                self.classes.enlist(id, worker.load(), able);
+                self.classes.enlist(id, worker);
             }
             (false, false) => {}
         }
@@ -541,7 +540,7 @@ impl Dispatcher {
         let allowed = self.config.worker_lost;
         let worker = self.workers.get(&id);
         // A worker of the roster may not have registered with this leader yet.
-        let last_heard = worker.map_or(self.timers.began(), |worker| worker.last_heard);
+        let last_heard = worker.map_or_else(|| self.timers.began(), |worker| worker.last_heard);
         match Silence::of(last_heard + allowed, at, now, allowed) {
             Silence::Until(then) => self.timers.set(then, Timer::Worker(id)),
             Silence::TooLong if worker.is_some() => self.lose_worker(now, state, id, out),

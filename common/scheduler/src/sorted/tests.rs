@@ -24,7 +24,7 @@ proptest! {
             prop_assert_eq!((map.len(), map.get(&other)), (model.len(), model.get(&other)));
             prop_assert!(map.iter().eq(&model));
             prop_assert!(map.chunks.len() <= 1 || !map.chunks.iter().any(Vec::is_empty));
-            let bound = |key, kind| [Bound::Included(key), Bound::Excluded(key), Bound::Unbounded][kind % 3];
+            let bound = |key, kind: usize| [Bound::Included(key), Bound::Excluded(key), Bound::Unbounded][kind % 3];
             let range = (bound(key.min(other), step.into()), bound(key.max(other) + 1, key.into()));
             prop_assert!(map.range(range).eq(model.range(range)));
             prop_assert!(map.range(range).rev().eq(model.range(range).rev()));

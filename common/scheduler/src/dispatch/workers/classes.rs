@@ -9,7 +9,7 @@ use allhands_common::program::{Program, ProgramId};
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 
-use super::Workers;
+use super::{Worker, Workers};
 use crate::sorted::SortedMap;
 use crate::state::Job;
 
@@ -43,10 +43,12 @@ pub(super) struct Classes {
 }
 
 impl Classes {
-    /// Adds a worker to the classes for which `able` holds.
-    pub(super) fn enlist(&mut self, worker: WorkerId, load: u32, able: impl Fn(&Class) -> bool) {
-        for class in self.by_id.values_mut().filter(|class| able(class)) {
-            class.able.insert((load, worker));
+    /// Adds a worker to the classes that it suits.
+    pub(super) fn enlist(&mut self, id: WorkerId, worker: &Worker) {
+        for class in self.by_id.values_mut() {
+            if worker.suits(&class.need, &class.program) {
+                class.able.insert((worker.load(), id));
+            }
         }
     }
 
