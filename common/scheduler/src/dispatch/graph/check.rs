@@ -1,4 +1,4 @@
-//! The invariants of [`Graph`](super::Graph).
+//! The invariants of [`Graph`].
 
 use alloc::format;
 

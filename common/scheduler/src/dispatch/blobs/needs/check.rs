@@ -1,4 +1,4 @@
-//! The invariants of [`Needs`](super::Needs).
+//! The invariants of [`Needs`].
 
 use alloc::format;
 
