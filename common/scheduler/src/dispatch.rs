@@ -6,66 +6,61 @@
 //! Nothing runs before it is committed: batches, cancels and outcomes are learned from applied
 //! entries only ([`Event::Applied`]).
 //!
+//! Each part is a type with private fields. A step that involves several parts runs on one of the [`handlers`].
+//! The dispatcher itself routes events, runs the steps that involve nearly all parts, and answers operators.
+//!
 //! | what is decided | where |
 //! |---|---|
-//! | which worker gets which tasks, how many at a time, and in which order | `place` |
+//! | which worker gets which tasks, and how many at a time | `place` |
+//! | which tasks wait, and which batch is next | `backlog` |
+//! | the start of a range on a worker, and what follows from reports about it | `attempts` |
 //! | dependencies between tasks, and waits for outcomes | `graph` |
 //! | where blobs are, and which workers fetch or keep them | `blobs` |
-//! | orders to workers, their reports, and the loss of a worker | `workers` |
+//! | the load of workers, orders to them, and their loss | `workers` |
 //! | messages to clients, and the delivery of outcomes | `clients` |
 //! | cache look-ups, and computing equal cached calls only once | `single_flight` |
 //! | what operators see | `view` |
 
-mod attempt;
-mod batches;
+mod attempts;
+mod backlog;
 mod blobs;
 mod check;
 mod clients;
 mod effects;
 mod graph;
+mod handlers;
 mod place;
 mod single_flight;
 mod timers;
 mod view;
 mod workers;
 
-use alloc::boxed::Box;
-use alloc::collections::{BTreeMap, BTreeSet};
 use alloc::string::String;
 use alloc::vec::Vec;
 use core::time::Duration;
 
 use allhands_common::failure::{Cause, Failed};
-use allhands_common::function::FunctionName;
-use allhands_common::id::{AttemptId, BatchId, CoordinatorId, SessionId, TaskId, Term, WorkerId};
-use allhands_common::program::ProgramId;
+use allhands_common::id::{BlobId, CoordinatorId, TaskId, Term};
 use allhands_common::range::TaskRange;
 use allhands_common::time::{ClusterTime, Instant};
 use allhands_common::wire::admin::Question;
-use allhands_common::wire::record::Moment;
 
-use smallvec::SmallVec;
+use crate::{Action, Command, Event, State};
+use attempts::Attempts;
+use backlog::Backlog;
+use blobs::Blobs;
+use clients::Clients;
+use graph::Graph;
+use graph::failures::Failures;
+use place::balance::Balancing;
+use single_flight::{Answer, SingleFlight};
+use timers::{Timer, Timers};
+use view::messages::TaskMessages;
+use view::record::Records;
+use workers::Workers;
 
 pub use check::Violation;
 pub use view::explain::{Ending, Explanation};
-
-use crate::{Action, Command, Event, State};
-use attempt::Attempt;
-use batches::ActiveBatch;
-use blobs::Blobs;
-use blobs::needs::Needs;
-use clients::deliver::Delivery;
-use clients::{ClientEntry, ClientsToNotify};
-use graph::Graph;
-use place::balance::Balancing;
-use place::cap::{CallId, Capped};
-use place::queue::Queues;
-use place::size::Cost;
-use single_flight::{Answer, SingleFlight};
-use timers::{Timer, Timers};
-use view::Diagnostics;
-use view::record::Records;
-use workers::{Slots, Worker};
 
 /// The settings of a dispatcher.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -108,96 +103,54 @@ impl Config {
 #[derive(Debug)]
 pub struct Dispatcher {
     config: Config,
-    epoch: Epoch,
-    /// Boxed, so that a look-up by id touches only ids.
-    workers: BTreeMap<WorkerId, Box<Worker>>,
-    slots: Slots,
-    /// Workers that may have orders to be sent at the end of this step.
-    workers_to_flush: Vec<WorkerId>,
-    attempts: BTreeMap<AttemptId, Attempt>,
-    next_attempt: u64,
-    /// Batches that need more than a queue entry, such as those with attempts.
-    active: BTreeMap<BatchId, ActiveBatch>,
-    /// Per batch, the workers that were sent its shared part (`Order::Batch`).
-    batch_sent_to: BTreeMap<BatchId, SmallVec<[WorkerId; 1]>>,
-    /// Batches with an `n_jobs` other than -1, by the call that they belong to.
-    capped: BTreeMap<CallId, Capped>,
-    queues: Queues,
-    clients: BTreeMap<SessionId, ClientEntry>,
-    to_notify: ClientsToNotify,
-    /// Measured run time of one task, per function. Kept while a job runs the program.
-    costs: BTreeMap<(ProgramId, FunctionName), Cost>,
-    deliveries: BTreeMap<BatchId, Delivery>,
+    workers: Workers,
+    attempts: Attempts,
+    backlog: Backlog,
+    clients: Clients,
     blobs: Blobs,
     graph: Graph,
     single_flight: SingleFlight,
-    needs: Needs,
     records: Records,
-    diagnostics: Diagnostics,
+    failures: Failures,
+    messages: TaskMessages,
     timers: Timers,
     balancing: Balancing,
-    /// Workers of the roster that a new leader still waits for. `None` once it has begun to assign work.
-    awaited_workers: Option<BTreeSet<WorkerId>>,
-}
-
-/// The moment at which the dispatcher was created, on both clocks.
-#[derive(Debug, Clone, Copy)]
-struct Epoch {
-    local: Instant,
-    cluster: ClusterTime,
 }
 
 impl Dispatcher {
     /// Creates the dispatcher of a new leader. Its first own entry must be applied to `state`.
     pub fn resume(config: Config, now: Instant, state: &State) -> Self {
-        let mut timers = Timers::default();
-        let awaited: BTreeSet<WorkerId> = state.workers.keys().copied().collect();
-        let wait = if awaited.is_empty() { Duration::ZERO } else { config.resume_wait };
+        let mut timers = Timers::new(now, state.at);
+        let wait = if state.workers.is_empty() { Duration::ZERO } else { config.resume_wait };
         timers.set(now + wait, Timer::Resume);
         let mut dispatcher = Self {
-            epoch: Epoch { local: now, cluster: state.at },
-            workers: BTreeMap::new(),
-            slots: Slots::default(),
-            workers_to_flush: Vec::new(),
-            attempts: BTreeMap::new(),
-            next_attempt: config.first_attempt,
-            active: BTreeMap::new(),
-            batch_sent_to: BTreeMap::new(),
-            capped: BTreeMap::new(),
-            queues: Queues::default(),
-            clients: BTreeMap::new(),
-            to_notify: ClientsToNotify::default(),
-            costs: BTreeMap::new(),
-            deliveries: BTreeMap::new(),
+            workers: Workers::awaiting(state),
+            attempts: Attempts::new(&config),
+            backlog: Backlog::new(&config),
+            clients: Clients::resume(&config, now, state, &mut timers),
             blobs: Blobs::default(),
             graph: Graph::default(),
             single_flight: SingleFlight::default(),
-            needs: Needs::default(),
             records: Records::default(),
-            diagnostics: Diagnostics::default(),
+            failures: Failures::default(),
+            messages: TaskMessages::default(),
             timers,
             balancing: Balancing::default(),
-            awaited_workers: Some(awaited),
             config,
         };
-        for session in state.sessions.keys() {
-            let lease = now + dispatcher.lease_of(state, session);
-            dispatcher.timers.set(lease, Timer::Session(*session));
-            dispatcher.clients.insert(*session, ClientEntry::absent(now));
-        }
         for worker in state.workers.keys() {
             let lost = now + dispatcher.config.worker_lost;
             dispatcher.timers.set(lost, Timer::Worker(*worker));
         }
         for id in state.batches.keys() {
-            dispatcher.watch_batch(state, *id);
+            dispatcher.task_handler(state).watch_batch(*id);
         }
         for job in state.jobs.keys().filter(|_| !crate::planted("new_leader_keeps_jobs")) {
-            dispatcher.watch_job(state, *job);
+            dispatcher.timers.watch_job(state, *job);
         }
         if !crate::planted("new_leader_keeps_nothing") {
-            dispatcher.claim_for_all_jobs(state);
-            dispatcher.claim_for_all_calls(state);
+            dispatcher.blob_handler().claim_for_all_jobs(state);
+            dispatcher.blob_handler().claim_for_all_calls(state);
         }
         dispatcher
     }
@@ -211,20 +164,23 @@ impl Dispatcher {
         events: impl IntoIterator<Item = Event>,
         out: &mut Vec<Action>,
     ) {
-        self.records.now = self.moment(now);
+        self.records.now = self.timers.moment(now);
         let before = out.len();
         events.into_iter().for_each(|event| self.take(now, state, event, out));
         self.fire_timers(now, state, out);
-        if core::mem::take(&mut self.slots.changed) {
-            self.requeue_capped(state);
+        if self.workers.take_slots_changed() {
+            self.task_handler(state).requeue_capped();
         }
-        self.settle_graph(now, state, out);
-        self.ask_cache(now, out);
-        self.pump(now, state, out);
-        self.tell_entrusted(out);
-        self.flush_orders(now, out);
-        self.flush_notices(now, state, out);
-        self.note_proposals(state, &out[before..]);
+        self.graph.settle(&mut self.clients, &mut self.records, &mut self.timers, now, state, out);
+        // A new leader first waits until it knows what is running.
+        if !self.workers.is_resuming() {
+            self.single_flight.ask_cache(&mut self.timers, now, out);
+            self.pump(now, state, out);
+        }
+        self.blob_handler().tell_entrusted(out);
+        self.workers.flush_orders(&mut self.timers, now, out);
+        self.clients.flush_notices(&mut self.timers, now, state, out);
+        self.records.note_proposals(state, &out[before..]);
     }
 
     fn take(&mut self, now: Instant, state: &State, event: Event, out: &mut Vec<Action>) {
@@ -241,23 +197,21 @@ impl Dispatcher {
                 self.handle_client(now, state, session, owner, message, out);
             }
             Event::LookedUp { batch, range, keys, found } => {
-                self.looked_up(
+                self.task_handler(state).looked_up(
                     now,
-                    state,
                     Answer { batch, range, keys: &keys, found: &found },
                     out,
                 );
             }
-            Event::CacheNeeds { blobs, no_more } => self.cache_needs(blobs, &no_more),
-            Event::NotShared { tasks, its_own } => self.not_shared(state, &tasks, its_own),
+            Event::CacheNeeds { blobs, no_more } => {
+                self.blob_handler().cache_needs(blobs, &no_more)
+            }
+            Event::NotShared { tasks, its_own } => {
+                self.task_handler(state).not_shared(&tasks, its_own)
+            }
             Event::ClientGone { session } => {
-                if let Some(client) = self.clients.get_mut(&session) {
-                    client.attached = false;
-                    if self.blobs.offers.contains_key(&session) {
-                        self.note_peer_lost(now);
-                    }
-                }
-                self.blobs.forget_session_wants(session);
+                self.clients.gone(session);
+                self.blobs.client_gone(now, session);
             }
             Event::Worker { worker, message } => {
                 self.handle_worker(now, state, worker, message, out)
@@ -274,21 +228,7 @@ impl Dispatcher {
 
     /// The cluster's time, for the next entry.
     pub fn cluster_time(&self, now: Instant) -> ClusterTime {
-        let Epoch { local: then, cluster: at } = self.epoch;
-        at.after(u64::try_from(now.since(then).as_millis()).unwrap_or(u64::MAX))
-    }
-
-    /// The cluster's time in microseconds, for the record.
-    fn moment(&self, now: Instant) -> Moment {
-        let Epoch { local: then, cluster: at } = self.epoch;
-        let since = u64::try_from(now.since(then).as_micros()).unwrap_or(u64::MAX);
-        Moment(at.0.saturating_mul(1000).saturating_add(since))
-    }
-
-    /// Converts cluster time to local time.
-    fn instant_of(&self, at: ClusterTime) -> Instant {
-        let Epoch { local: then, cluster: epoch } = self.epoch;
-        then + Duration::from_millis(at.0.saturating_sub(epoch.0))
+        self.timers.cluster_time(now)
     }
 
     /// The leader's term.
@@ -298,14 +238,12 @@ impl Dispatcher {
 
     /// Number of the next attempt of this term.
     pub const fn next_attempt(&self) -> u64 {
-        self.next_attempt
+        self.attempts.next_number()
     }
 
-    fn new_attempt_id(&mut self) -> AttemptId {
-        let number = self.next_attempt;
-        self.next_attempt += 1;
-        let term = if crate::planted("attempts_reused") { Term(0) } else { self.config.term };
-        AttemptId { term, number }
+    /// Whether each blob is complete on some present worker.
+    pub fn has_all(&self, blobs: &[BlobId]) -> bool {
+        self.blobs.has_all(&self.workers, blobs)
     }
 }
 

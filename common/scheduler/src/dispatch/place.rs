@@ -16,16 +16,15 @@
 //! A partial holder without observations, as after a change of leader, is assumed to have half.
 
 pub(super) mod balance;
-pub(super) mod cap;
+
 mod crowds;
 pub(super) mod limits;
 pub(super) mod pump;
-pub(super) mod queue;
+
 pub(super) mod size;
 pub(super) mod threads;
 pub(super) mod unplaceable;
 
-use alloc::collections::BTreeMap;
 use core::time::Duration;
 
 use allhands_common::blob::CHUNK_BYTES;
@@ -35,10 +34,12 @@ use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
 
 use super::Dispatcher;
+use super::blobs::needs::MappedChunks;
+use super::handlers::Placer;
 use super::workers::Worker;
+use super::workers::classes::{Class, ClassId};
 use crate::State;
-use crate::dispatch::blobs::needs::MappedChunks;
-use crate::dispatch::place::queue::{Class, ClassId};
+use crate::sorted::SortedMap;
 
 /// Assumed transfer rate to a worker: that of a 2.5 GBit/s network, or a tenth of a 25 GBit/s one.
 const MOVED_BYTES_PER_S: u64 = 256 << 20;
@@ -80,9 +81,9 @@ pub(super) const ANY: TaskRange = TaskRange::new(0, u32::MAX);
 
 impl Dispatcher {
     /// Chooses the worker for the next tasks of a batch.
-    pub(super) fn choose(&mut self, now: Instant, state: &State, candidate: Candidate) -> Choice {
+    fn choose(&mut self, now: Instant, state: &State, candidate: Candidate) -> Choice {
         let Candidate { batch: id, roomy, .. } = candidate;
-        if !self.needs.has(id) {
+        if !self.blobs.needs.has(id) {
             return Choice::Give(roomy, ANY);
         }
         let Some(policy) = state.batches.get(&id).map(|batch| &batch.spec.policy) else {
@@ -93,38 +94,34 @@ impl Dispatcher {
             return Choice::Give(roomy, ANY);
         }
         let fixed = policy.batch_size;
-        self.activate(state, id);
-        let (choice, looked_to) = self.look(now, state, candidate, fixed);
+        self.backlog.activate(&mut self.workers, state, id);
+        let (choice, looked_to) = self.placer(now, state).look(candidate, fixed);
         if let Some(index) = looked_to {
-            self.needs.set_look_from(id, index);
+            self.blobs.needs.set_look_from(id, index);
         }
         let waits = matches!(choice, Choice::Wait(Some(_)));
-        let since = self.needs.waits_since(id).unwrap_or(now);
-        self.needs.set_waits_since(id, waits.then_some(since));
+        let since = self.blobs.needs.waits_since(id).unwrap_or(now);
+        self.blobs.needs.set_waits_since(id, waits.then_some(since));
         choice
     }
+}
 
+impl Placer<'_> {
     /// Scans the pending tasks. Returns the choice, and the task at which the scan was cut short, if it was.
-    fn look(
-        &self,
-        now: Instant,
-        state: &State,
-        candidate: Candidate,
-        fixed: Option<u32>,
-    ) -> (Choice, Option<u32>) {
+    fn look(&self, candidate: Candidate, fixed: Option<u32>) -> (Choice, Option<u32>) {
         let Candidate { class: class_id, batch: id, roomy, short } = candidate;
         let to_roomy = (Choice::Give(roomy, ANY), None);
-        let Some(class) = self.queues.classes.get(&class_id) else { return to_roomy };
-        let Some(active) = self.active.get(&id) else { return to_roomy };
+        let Some(class) = self.workers.class(class_id) else { return to_roomy };
+        let Some(active) = self.backlog.get(&id) else { return to_roomy };
         let roomy_is_idle =
             self.workers.get(&roomy).is_some_and(|known| known.is_idle_for(&class.need));
-        let since = self.needs.waits_since(id);
+        let since = self.blobs.needs.waits_since(id);
         let first = active.pending.first().map(|first| first.start);
-        let mut busy_for = BTreeMap::new();
+        let mut busy_for = SortedMap::new();
         let (mut moved, mut late_at, mut looked_to) = (None, None, None);
-        let ranges = self.needs.in_turn(id, &active.pending);
+        let ranges = self.blobs.needs.in_turn(id, &active.pending);
         let pieces = ranges.flat_map(|range| {
-            self.needs.pieces(id, range).map(move |(piece, parts)| (piece, parts, range.end))
+            self.blobs.needs.pieces(id, range).map(move |(piece, parts)| (piece, parts, range.end))
         });
         for (number, (piece, parts, end)) in pieces.enumerate() {
             if number == PIECES_LOOKED_AT_MAX {
@@ -151,14 +148,14 @@ impl Dispatcher {
             }
             let travels = self.lacks(roomy, parts) - self.lacks(holder, parts);
             let travel = travel_time(travels);
-            let is_late = since.is_some_and(|since| since + travel <= now);
-            let busy = *busy_for.entry(holder).or_insert_with(|| self.busy_for(state, holder));
+            let is_late = since.is_some_and(|since| since + travel <= self.now);
+            let busy = *busy_for.entry(holder).or_insert_with(|| self.busy_for(holder));
             if roomy_is_idle && (is_late || busy.is_none_or(|busy| busy > travel)) {
                 moved.get_or_insert_with(|| if fixed.is_some() { all } else { piece });
             } else if known.has_room(&class.need, short) {
                 return give(holder);
             } else if roomy_is_idle {
-                let at = since.unwrap_or(now) + travel;
+                let at = since.unwrap_or(self.now) + travel;
                 late_at = Some(late_at.map_or(at, |late_at: Instant| late_at.min(at)));
             }
         }
@@ -200,7 +197,7 @@ impl Dispatcher {
         worker: WorkerId,
     ) -> TaskRange {
         let has_all = self.lacks(worker, parts) == 0;
-        let behind = self.needs.pieces(id, TaskRange::new(piece.end, all.end));
+        let behind = self.blobs.needs.pieces(id, TaskRange::new(piece.end, all.end));
         let alike = behind.take(PIECES_OF_RANGE_MAX).take_while(|(_, parts)| {
             let lacks_none = self.lacks(worker, parts) == 0;
             has_all == lacks_none && (has_all || self.holder(class, worker, parts) == worker)
@@ -218,7 +215,7 @@ impl Dispatcher {
     }
 
     /// Estimates how long a worker needs for its attempts. `None` if the run time of a task is unknown.
-    fn busy_for(&self, state: &State, id: WorkerId) -> Option<Duration> {
+    fn busy_for(&self, id: WorkerId) -> Option<Duration> {
         let worker = self.workers.get(&id)?;
         let mut sum_ns = 0u64;
         for attempt in worker.attempts.iter().take(ATTEMPTS_LOOKED_AT_MAX) {
@@ -226,10 +223,8 @@ impl Dispatcher {
             else {
                 continue;
             };
-            let batch = state.batches.get(&attempt.batch)?;
-            let cost =
-                self.active.get(&attempt.batch).map(|active| active.cost).unwrap_or_default();
-            let task_ns = cost.or(self.learned(state, batch)).task_ns?;
+            let batch = self.state.batches.get(&attempt.batch)?;
+            let task_ns = self.backlog.cost(self.state, attempt.batch, batch).task_ns?;
             let all_ns = task_ns.saturating_mul(attempt.open.len().into());
             sum_ns = sum_ns.saturating_add(all_ns.saturating_mul(attempt.need.cpus.into()));
         }
@@ -237,7 +232,7 @@ impl Dispatcher {
     }
 
     /// Redirects a choice whose first task's data `worker` could not provide before, if another worker has room.
-    pub(super) fn avoid(
+    fn avoid(
         &self,
         candidate: Candidate,
         worker: WorkerId,
@@ -245,23 +240,21 @@ impl Dispatcher {
     ) -> (WorkerId, TaskRange) {
         let Candidate { class, batch: id, short, .. } = candidate;
         let same = (worker, within);
-        if !self.needs.has_unlent() {
+        if !self.blobs.needs.has_unlent() {
             return same;
         }
-        let pending = self.active.get(&id).map(|active| &active.pending);
+        let pending = self.backlog.get(&id).map(|active| &active.pending);
         let Some(first) = pending.and_then(|pending| pending.intersection(within).next()) else {
             return same;
         };
-        let Some(index) = self.needs.first_unlent(id, first, worker) else { return same };
+        let Some(index) = self.blobs.needs.first_unlent(id, first, worker) else { return same };
         if index > first.start {
             // End the range before that task.
             return (worker, TaskRange::new(first.start, index));
         }
-        let other = self.queues.classes.get(&class).and_then(|class| {
+        let other = self.workers.class(class).and_then(|class| {
             let others = class.below(Worker::full_load(short)).filter(|id| *id != worker);
-            let has_room = |id: &WorkerId| {
-                self.workers.get(id).is_some_and(|known| known.has_room(&class.need, short))
-            };
+            let has_room = |id: &WorkerId| self.workers.has_room(*id, &class.need, short);
             others.take(HOLDERS_LOOKED_AT_MAX).find(has_room)
         });
         (other.unwrap_or(worker), TaskRange::new(index, index + 1))
@@ -269,25 +262,21 @@ impl Dispatcher {
 
     /// How many tasks may be retracted from the end of an attempt for `idle`, which must fetch their data first. The aim is
     /// that both workers finish together. There is no limit once the attempt has taken longer than expected.
-    pub(super) fn worth_moving(
-        &self,
-        now: Instant,
-        state: &State,
-        id: AttemptId,
-        idle: WorkerId,
-    ) -> Retractable {
-        let Some(attempt) = self.attempts.get(&id).filter(|one| self.needs.has(one.batch)) else {
+    fn worth_moving(&self, id: AttemptId, idle: WorkerId) -> Retractable {
+        let Some(attempt) = self.attempts.get(&id).filter(|one| self.blobs.needs.has(one.batch))
+        else {
             return Retractable::Any;
         };
         let Some(last) = attempt.open.iter().next_back() else { return Retractable::Any };
         let one = TaskRange::new(last.end - 1, last.end);
-        let Some((_, parts)) = self.needs.pieces(attempt.batch, one).next() else {
+        let Some((_, parts)) = self.blobs.needs.pieces(attempt.batch, one).next() else {
             return Retractable::Any;
         };
         let there = self.lacks(attempt.worker, parts);
         let travel = travel_time(self.lacks(idle, parts).saturating_sub(there));
-        let Some(busy) = self.busy_for(state, attempt.worker) else { return Retractable::Any };
-        if travel.is_zero() || attempt.move_deferred.is_some_and(|since| since + travel <= now) {
+        let Some(busy) = self.busy_for(attempt.worker) else { return Retractable::Any };
+        if travel.is_zero() || attempt.move_deferred.is_some_and(|since| since + travel <= self.now)
+        {
             return Retractable::Any;
         }
         let open = attempt.open.len().max(1);

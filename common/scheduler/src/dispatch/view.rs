@@ -7,31 +7,20 @@ pub(super) mod observed;
 pub(super) mod record;
 pub(super) mod recorded;
 
-use alloc::collections::BTreeMap;
 use alloc::string::ToString as _;
 use alloc::vec::Vec;
 
-use allhands_common::id::{BatchId, JobId, WorkerId};
+use allhands_common::id::{BatchId, JobId};
 use allhands_common::time::Instant;
 use allhands_common::wire::admin::{
     BATCHES_SHOWN_MAX, BatchView, JOBS_SHOWN_MAX, JobSummary, JobView, Jobs, Status, WorkerView,
     shown,
 };
 
-use self::messages::TaskMessages;
 use super::Dispatcher;
-use super::graph::failures::Failures;
-use super::workers::losses::LostWorker;
 use crate::State;
+use crate::sorted::SortedMap;
 use crate::state::{Batch, Job};
-
-/// Bounded memory of recent events. It is only for display and never affects scheduling.
-#[derive(Debug, Default)]
-pub(super) struct Diagnostics {
-    pub(super) lost_workers: BTreeMap<WorkerId, LostWorker>,
-    pub(super) failures: Failures,
-    pub(super) messages: TaskMessages,
-}
 
 impl Dispatcher {
     /// The cluster at a glance; the shell adds the coordinators.
@@ -56,7 +45,7 @@ impl Dispatcher {
                 lost: None,
             }
         });
-        let lost = self.diagnostics.lost_workers.iter().map(|(id, lost)| WorkerView {
+        let lost = self.workers.lost().iter().map(|(id, lost)| WorkerView {
             worker: *id,
             name: lost.name.clone(),
             present: false,
@@ -72,19 +61,19 @@ impl Dispatcher {
             .filter(|batch| batch.stopped().is_none())
             .map(|batch| u64::from(batch.tasks - batch.ended()))
             .sum();
-        let running: u64 = self.attempts.values().map(|a| u64::from(a.open.len())).sum();
+        let running: u64 = self.attempts.all().values().map(|a| u64::from(a.open.len())).sum();
         Status {
             term: self.config.term,
             leader: self.config.leader,
             coordinators: Vec::new(),
             workers: workers
-                .filter(|one| !self.diagnostics.lost_workers.contains_key(&one.worker))
+                .filter(|one| !self.workers.lost().contains_key(&one.worker))
                 .chain(lost)
                 .collect(),
             jobs: u32::try_from(state.jobs.len()).unwrap_or(u32::MAX),
             pending: unfinished.saturating_sub(running),
             running,
-            idle_slots: self.slots.idle,
+            idle_slots: self.workers.idle_slots(),
             protocol: state.protocol,
         }
     }
@@ -94,16 +83,16 @@ impl Dispatcher {
         let all = state.jobs.iter().filter(|(_, job)| owner.is_none_or(|owner| job.owner == owner));
         let more = all.clone().count().saturating_sub(JOBS_SHOWN_MAX);
         let shown = all.skip(more).map(|(id, job)| (*id, summary(*id, job)));
-        let mut shown: BTreeMap<JobId, JobSummary> = shown.collect();
+        let mut shown: SortedMap<JobId, JobSummary> = shown.collect();
         for (id, batch) in &state.batches {
             if let Some(summary) = shown.get_mut(&batch.job) {
                 self.count(*id, batch, summary);
             }
         }
         for job in state.shrunk_calls() {
-            shown.entry(job).and_modify(count_shrunk);
+            shown.get_mut(&job).into_iter().for_each(count_shrunk);
         }
-        Jobs { jobs: shown.into_values().collect(), more: more as u64 }
+        Jobs { jobs: shown.into_iter().map(|(_, summary)| summary).collect(), more: more as u64 }
     }
 
     /// One job with its batches. Looks at each batch once.
@@ -139,7 +128,7 @@ impl Dispatcher {
 
     /// Tasks of a batch that are with a worker.
     fn running(&self, id: BatchId) -> u32 {
-        let theirs = self.active.get(&id).into_iter().flat_map(|active| &active.attempts);
+        let theirs = self.backlog.get(&id).into_iter().flat_map(|active| &active.attempts);
         let held = theirs.filter_map(|attempt| self.attempts.get(attempt));
         held.map(|attempt| attempt.open.len()).sum()
     }

@@ -3,7 +3,6 @@
 //! The claims are in the log (`state::JobBlobs`), so a new leader knows them at once. It learns the holders from the
 //! workers. Keepers chosen by an earlier leader keep the blobs in the meantime.
 
-use alloc::collections::BTreeMap;
 use alloc::string::String;
 use alloc::vec::Vec;
 
@@ -12,16 +11,17 @@ use allhands_common::id::{BlobId, JobId, SessionId};
 use allhands_common::limit::BLOB_NEWS_MAX;
 use allhands_common::wire::client::{Placement, ToClient};
 
-use super::super::Dispatcher;
 use super::claims::{Claim, Owner};
 use super::keeps::{KeepOrders, KeeperState};
+use crate::dispatch::handlers::BlobHandler;
+use crate::sorted::SortedMap;
 use crate::{Action, State};
 
 /// Clients that wait until workers keep a blob.
 #[derive(Debug, Default)]
 pub(super) struct Entrusting {
     /// The last placement that was sent to each client.
-    told: BTreeMap<SessionId, Option<Placement>>,
+    told: SortedMap<SessionId, Option<Placement>>,
     /// The last reason why a worker could not keep the blob.
     refusal: Option<String>,
 }
@@ -39,9 +39,9 @@ impl Entrusting {
     }
 }
 
-impl Dispatcher {
+impl BlobHandler<'_> {
     /// Restores the claims of jobs for a new leader. Keepers are chosen once workers register.
-    pub(in super::super) fn claim_for_all_jobs(&mut self, state: &State) {
+    pub(in crate::dispatch) fn claim_for_all_jobs(&mut self, state: &State) {
         for (id, job) in &state.jobs {
             let needed = job.detached.iter().flat_map(|detached| detached.blobs.iter());
             let blobs: Vec<BlobId> = needed.map(|(blob, _)| *blob).collect();
@@ -50,7 +50,12 @@ impl Dispatcher {
     }
 
     /// Updates a job's claims on `blobs` from the state.
-    pub(in super::super) fn claim_for_job(&mut self, state: &State, job: JobId, blobs: &[BlobId]) {
+    pub(in crate::dispatch) fn claim_for_job(
+        &mut self,
+        state: &State,
+        job: JobId,
+        blobs: &[BlobId],
+    ) {
         let mut orders = KeepOrders::default();
         let detached = state.jobs.get(&job).and_then(|known| known.detached.as_ref());
         for blob in blobs {
@@ -67,7 +72,7 @@ impl Dispatcher {
     }
 
     /// Handles blobs that a client has entrusted to workers. The client is told about their placement.
-    pub(in super::super) fn entrusted(
+    pub(in crate::dispatch) fn entrusted(
         &mut self,
         state: &State,
         session: SessionId,
@@ -87,7 +92,7 @@ impl Dispatcher {
         }
         if !beyond.is_empty() {
             let beyond = beyond.into_iter().map(|blob| (blob, Placement::TooMany)).collect();
-            self.tell(session, ToClient::Entrusted(beyond), out);
+            self.clients.tell(session, ToClient::Entrusted(beyond), out);
         }
     }
 
@@ -101,8 +106,8 @@ impl Dispatcher {
     }
 
     /// Sends clients the placements of entrusted blobs that changed in this step.
-    pub(in super::super) fn tell_entrusted(&mut self, out: &mut Vec<Action>) {
-        let mut news: BTreeMap<SessionId, Vec<(BlobId, Placement)>> = BTreeMap::new();
+    pub(in crate::dispatch) fn tell_entrusted(&mut self, out: &mut Vec<Action>) {
+        let mut news: SortedMap<SessionId, Vec<(BlobId, Placement)>> = SortedMap::new();
         for blob in core::mem::take(&mut self.blobs.replanned) {
             let Some(placement) = self.placement(blob) else { continue };
             let Some(kept) = self.blobs.claimed.get_mut(&blob) else { continue };
@@ -111,12 +116,12 @@ impl Dispatcher {
                     *told = Some(placement.clone());
                     news.entry(*session).or_default().push((blob, placement.clone()));
                 }
-                placement != Placement::Kept && self.clients.contains_key(session)
+                placement != Placement::Kept && self.clients.knows(session)
             });
         }
         for (session, news) in news {
             for some in news.chunks(BLOB_NEWS_MAX) {
-                self.tell(session, ToClient::Entrusted(some.to_vec()), out);
+                self.clients.tell(session, ToClient::Entrusted(some.to_vec()), out);
             }
         }
     }
@@ -124,13 +129,13 @@ impl Dispatcher {
     /// The current placement of a claimed blob.
     fn placement(&self, blob: BlobId) -> Option<Placement> {
         let kept = self.blobs.claimed.get(&blob)?;
-        let keeping = kept.keepers.iter().filter(|(id, _)| self.is_usable(**id));
+        let keeping = kept.keepers.iter().filter(|(id, _)| self.workers.is_usable(**id));
         let (have, coming): (Vec<_>, Vec<_>) =
             keeping.partition(|(_, keeper_state)| **keeper_state == KeeperState::Has);
-        let more_may_come = self.awaited_workers.is_some() && have.len() < self.blobs.wanted(&blob);
+        let more_may_come = self.workers.is_resuming() && have.len() < self.blobs.wanted(&blob);
         let can_be_reached = || {
             let mut stores = self.blobs.stores.iter();
-            stores.any(|(id, p)| self.is_usable(*id) && !p.holder.addresses.is_empty())
+            stores.any(|(id, p)| self.workers.is_usable(*id) && !p.holder.addresses.is_empty())
         };
         Some(match &kept.entrusting.refusal {
             _ if !coming.is_empty() || more_may_come => Placement::Coming,

@@ -4,13 +4,14 @@
 //! those of finished tasks as *here*. Chunks of tasks returned unstarted no longer count. This knowledge is bounded and lost
 //! with the leader. A missing entry only causes an extra transfer.
 
-use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::String;
 use alloc::vec::Vec;
 
 use allhands_common::id::{BlobId, WorkerId};
 use allhands_common::wire::data::{ChunkRange, ChunkSet};
+
+use crate::sorted::SortedMap;
 
 /// Maximum number of blobs tracked per worker.
 pub(super) const SEEN_BLOBS_MAX: usize = 256;
@@ -23,10 +24,10 @@ pub(super) const LAST_RUNS_MAX: usize = 1 << 16;
 
 /// Which worker has which chunks, as far as the leader has seen.
 #[derive(Debug, Default)]
-pub(in super::super) struct ChunkLocations {
-    pub(super) seen: BTreeMap<WorkerId, BTreeMap<BlobId, Seen>>,
+pub(in crate::dispatch) struct ChunkLocations {
+    pub(super) seen: SortedMap<WorkerId, SortedMap<BlobId, Seen>>,
     /// By blob and first chunk: the exclusive end of the run, and the worker that was last assigned it.
-    pub(super) last: BTreeMap<(BlobId, u32), (u32, WorkerId)>,
+    pub(super) last: SortedMap<(BlobId, u32), (u32, WorkerId)>,
 }
 
 /// Chunks of one blob at one worker.
@@ -52,7 +53,7 @@ impl ChunkLocations {
     }
 
     /// Notes that tasks that need these chunks ran on a worker.
-    pub(in super::super) fn arrived(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
+    pub(super) fn arrived(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
         self.change(worker, blob, |seen| {
             seen.coming.remove(chunks);
             if seen.here.iter().count() < SEEN_RUNS_MAX {
@@ -62,7 +63,7 @@ impl ChunkLocations {
     }
 
     /// Notes that tasks that need these chunks were returned unstarted.
-    pub(in super::super) fn recall(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
+    pub(super) fn recall(&mut self, worker: WorkerId, blob: BlobId, chunks: ChunkRange) {
         self.change(worker, blob, |seen| seen.coming.remove(chunks));
     }
 
@@ -89,7 +90,7 @@ impl ChunkLocations {
     }
 
     /// Stops tracking a blob for a worker that has all of it or none.
-    pub(in super::super) fn forget(&mut self, worker: WorkerId, blob: BlobId) {
+    pub(in crate::dispatch) fn forget(&mut self, worker: WorkerId, blob: BlobId) {
         let Some(blobs) = self.seen.get_mut(&worker) else { return };
         if blobs.remove(&blob).is_none() {
             return;
@@ -101,7 +102,7 @@ impl ChunkLocations {
     }
 
     /// Keeps tracking only those blobs of a worker for which `is_there` holds.
-    pub(in super::super) fn retain(
+    pub(in crate::dispatch) fn retain(
         &mut self,
         worker: WorkerId,
         is_there: impl Fn(&BlobId) -> bool,
@@ -148,7 +149,7 @@ impl ChunkLocations {
             return;
         }
         let (mut start, mut end) = (chunks.start, chunks.end);
-        let before = self.last.range_mut((blob, 0)..(blob, start)).next_back();
+        let before = self.last.range((blob, 0)..(blob, start)).next_back();
         if let Some(((_, first), (behind, who))) = before
             && *behind >= start
         {
@@ -156,7 +157,7 @@ impl ChunkLocations {
             if old == worker {
                 (start, end) = (*first, end.max(old_end));
             } else {
-                *behind = start;
+                self.last.insert((blob, *first), (start, old));
                 if old_end > end {
                     self.last.insert((blob, end), (old_end, old));
                 }

@@ -7,7 +7,6 @@
 mod check;
 
 use alloc::boxed::Box;
-use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use allhands_common::id::{BatchId, BlobId, SessionId, WorkerId};
@@ -16,9 +15,11 @@ use allhands_common::time::Instant;
 use allhands_common::wire::data::ChunkRange;
 use allhands_common::wire::needs::{BlobPart as WirePart, Needs as WireNeeds};
 
+use super::Blobs;
 use crate::State;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::place::ANY;
+use crate::sorted::SortedMap;
 
 /// Maximum number of runs per session: those of a thousand segments, about 10 MiB. Further tasks are placed as if they
 /// mapped nothing.
@@ -27,11 +28,11 @@ const SESSION_RUNS_MAX: usize = 1 << 16;
 /// What tasks map.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Needs {
-    batches: BTreeMap<BatchId, BatchNeeds>,
+    batches: SortedMap<BatchId, BatchNeeds>,
     /// Number of runs per session, if it has any.
-    runs_of: BTreeMap<SessionId, usize>,
+    runs_of: SortedMap<SessionId, usize>,
     /// Per task, the worker that could not provide its data (`Cause::Unlent`). The retry goes elsewhere if another has room.
-    unlent: BTreeMap<(BatchId, u32), WorkerId>,
+    unlent: SortedMap<(BatchId, u32), WorkerId>,
 }
 
 /// Maximum number of entries in `Needs::unlent`: 1 MiB.
@@ -42,7 +43,7 @@ const UNLENT_MAX: usize = 1 << 14;
 struct BatchNeeds {
     session: SessionId,
     /// By their first task; they do not overlap.
-    runs: BTreeMap<u32, Run>,
+    runs: SortedMap<u32, Run>,
     /// Since when tasks have waited for a worker with their data, although another worker could take them.
     waits_since: Option<Instant>,
     /// The task at which the next scan starts, if the last one was cut short.
@@ -98,7 +99,7 @@ impl Needs {
     fn insert(&mut self, session: SessionId, batch: BatchId, first: u32, said: WireNeeds) {
         let runs_of = self.runs_of.get(&session).copied().unwrap_or(0);
         let known = self.batches.get(&batch);
-        let next = known.and_then(|wanted| wanted.runs.last_key_value());
+        let next = known.and_then(|wanted| wanted.runs.iter().next_back());
         // A client may repeat itself over another connection.
         let again = next.is_some_and(|(_, run)| run.end > first);
         let foreign = known.is_some_and(|wanted| wanted.session != session);
@@ -123,7 +124,8 @@ impl Needs {
             return;
         }
         self.runs_of.insert(session, runs_of + runs.len());
-        let new = || BatchNeeds { session, runs: BTreeMap::new(), waits_since: None, look_from: 0 };
+        let new =
+            || BatchNeeds { session, runs: SortedMap::new(), waits_since: None, look_from: 0 };
         self.batches.entry(batch).or_insert_with(new).runs.extend(runs);
     }
 
@@ -235,12 +237,7 @@ impl Needs {
     }
 }
 
-impl Dispatcher {
-    /// Number of stored runs of needs, for monitoring memory.
-    pub fn needs_runs(&self) -> usize {
-        self.needs.runs_of.values().sum()
-    }
-
+impl Blobs {
     /// Stores what a client's tasks from `first` on will map.
     pub(in crate::dispatch) fn needs_said(
         &mut self,
@@ -262,8 +259,12 @@ impl Dispatcher {
         batch: BatchId,
         range: TaskRange,
     ) {
-        for (_, parts) in self.needs.pieces(batch, range) {
-            parts.iter().for_each(|part| self.blobs.sent(worker, part.blob, part.chunks));
+        for part in self.needs.pieces(batch, range).flat_map(|(_, parts)| parts) {
+            let is_whole =
+                self.known.get(&part.blob).is_some_and(|known| known.whole.contains(&worker));
+            if !is_whole && self.stores.contains_key(&worker) {
+                self.locations.send(worker, part.blob, part.chunks);
+            }
         }
     }
 
@@ -275,7 +276,7 @@ impl Dispatcher {
         range: TaskRange,
     ) {
         for (_, parts) in self.needs.pieces(batch, range) {
-            let locations = &mut self.blobs.locations;
+            let locations = &mut self.locations;
             parts.iter().for_each(|part| locations.arrived(worker, part.blob, part.chunks));
         }
     }
@@ -288,7 +289,7 @@ impl Dispatcher {
         range: TaskRange,
     ) {
         for (_, parts) in self.needs.pieces(batch, range) {
-            let locations = &mut self.blobs.locations;
+            let locations = &mut self.locations;
             parts.iter().for_each(|part| locations.recall(worker, part.blob, part.chunks));
         }
     }
@@ -301,12 +302,19 @@ impl Dispatcher {
         task: u32,
     ) {
         for (_, parts) in self.needs.pieces(batch, TaskRange::new(task, task + 1)) {
-            let locations = &mut self.blobs.locations;
+            let locations = &mut self.locations;
             parts.iter().for_each(|part| locations.forget(worker, part.blob));
         }
         if self.needs.unlent.len() < UNLENT_MAX {
             self.needs.unlent.insert((batch, task), worker);
         }
+    }
+}
+
+impl Dispatcher {
+    /// Number of stored runs of needs, for monitoring memory.
+    pub fn needs_runs(&self) -> usize {
+        self.blobs.needs.runs_of.values().sum()
     }
 }
 

@@ -7,11 +7,12 @@ use alloc::vec::Vec;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{BlobId, SessionId};
 use allhands_common::limit::SESSION_WANTS_MAX;
+use allhands_common::time::Instant;
 use allhands_common::wire::client::ToClient;
 
-use super::super::Dispatcher;
 use super::{Blobs, NamedHolders};
 use crate::Action;
+use crate::dispatch::handlers::BlobHandler;
 
 impl Blobs {
     fn add_session_want(&mut self, session: SessionId, reference: BlobRef, told: bool) {
@@ -24,7 +25,7 @@ impl Blobs {
         self.know(reference).wanting_sessions.insert(session, told);
     }
 
-    pub(in super::super) fn remove_session_want(&mut self, session: SessionId, blob: BlobId) {
+    pub(in crate::dispatch) fn remove_session_want(&mut self, session: SessionId, blob: BlobId) {
         let Some(wants) = self.session_wants.get_mut(&session) else { return };
         wants.remove(&blob);
         if wants.is_empty() {
@@ -33,16 +34,24 @@ impl Blobs {
         self.change(blob, |known| _ = known.wanting_sessions.remove(&session));
     }
 
-    pub(in super::super) fn forget_session_wants(&mut self, session: SessionId) {
+    pub(super) fn forget_session_wants(&mut self, session: SessionId) {
         for blob in self.session_wants.remove(&session).unwrap_or_default() {
             self.change(blob, |known| _ = known.wanting_sessions.remove(&session));
         }
     }
+
+    /// Handles a client's disconnection. Workers may have tried to reach it for what it offers.
+    pub(in crate::dispatch) fn client_gone(&mut self, now: Instant, session: SessionId) {
+        if self.offers.contains_key(&session) {
+            self.note_peer_lost(now);
+        }
+        self.forget_session_wants(session);
+    }
 }
 
-impl Dispatcher {
+impl BlobHandler<'_> {
     /// Handles a session's request for the holders of a blob.
-    pub(in super::super) fn session_wants(
+    pub(in crate::dispatch) fn session_wants(
         &mut self,
         session: SessionId,
         blob: BlobRef,
@@ -74,7 +83,7 @@ impl Dispatcher {
         named: NamedHolders,
         out: &mut Vec<Action>,
     ) {
-        let holders = self.holders_of(&named.workers);
-        self.tell(session, ToClient::Holders { blob, holders }, out);
+        let holders = self.blobs.holders_of(&named.workers);
+        self.clients.tell(session, ToClient::Holders { blob, holders }, out);
     }
 }

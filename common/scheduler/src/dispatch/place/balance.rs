@@ -1,18 +1,20 @@
 //! Balancing: workers with queued tasks give some back when others are idle.
 
-use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Bound;
 use core::time::Duration;
 
 use allhands_common::id::{AttemptId, WorkerId};
 use allhands_common::time::Instant;
-use allhands_common::wire::worker::Order;
 
+use super::Retractable;
 use crate::State;
-use crate::dispatch::place::Retractable;
-use crate::dispatch::place::queue::ClassId;
+use crate::dispatch::handlers::Placer;
+use crate::dispatch::timers::Timers;
+use crate::dispatch::workers::Workers;
+use crate::dispatch::workers::classes::ClassId;
 use crate::dispatch::{Dispatcher, Timer};
+use crate::sorted::SortedMap;
 
 /// How long an idle worker waits before others are asked to give back.
 const BALANCE_AFTER: Duration = Duration::from_millis(5);
@@ -23,6 +25,16 @@ const LOOKED_AT_MAX: usize = 256;
 /// Load of a worker of which every slot is taken.
 const ALL_SLOTS: u32 = 1000;
 
+/// The result of a balancing pass.
+struct Moves {
+    /// Attempts to retract from, with the number of tasks.
+    asked: Vec<(AttemptId, u32)>,
+    /// Attempts whose tasks stay for now, because moving their data would take longer than waiting.
+    move_deferred: Vec<AttemptId>,
+    /// Where the pass was cut short, if it was.
+    next: Option<AttemptId>,
+}
+
 /// The state between two balancing passes.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct Balancing {
@@ -32,47 +44,75 @@ pub(in crate::dispatch) struct Balancing {
     continue_below: Option<AttemptId>,
 }
 
-impl Dispatcher {
-    pub(in crate::dispatch) fn somebody_is_idle(&self) -> bool {
-        self.slots.idle > 0
-            && self.workers.len() > 1
-            && !self.attempts.is_empty()
-            && self.queues.classes.keys().any(|class| self.idle_worker(*class).is_some())
-    }
-
+impl Workers {
     /// A worker that could start a task of `class` at once.
     fn idle_worker(&self, class: ClassId) -> Option<WorkerId> {
-        let class = self.queues.classes.get(&class)?;
+        let class = self.class(class)?;
         class
             .below(ALL_SLOTS)
-            .find(|id| self.workers.get(id).is_some_and(|worker| worker.is_idle_for(&class.need)))
+            .find(|id| self.get(id).is_some_and(|worker| worker.is_idle_for(&class.need)))
     }
+}
 
-    pub(in crate::dispatch) fn plan_balance(&mut self, now: Instant) {
-        if !self.balancing.planned {
-            self.balancing.planned = true;
-            self.timers.set(now + BALANCE_AFTER, Timer::Balance);
+impl Balancing {
+    pub(super) fn plan(&mut self, timers: &mut Timers, now: Instant) {
+        if !self.planned {
+            self.planned = true;
+            timers.set(now + BALANCE_AFTER, Timer::Balance);
         }
     }
+}
 
+impl Dispatcher {
     /// Asks workers with queued tasks to give some back, newest attempts first.
     pub(in crate::dispatch) fn balance(&mut self, now: Instant, state: &State) {
         self.balancing.planned = false;
         let below = self.balancing.continue_below.take().map_or(Bound::Unbounded, Bound::Excluded);
-        if !self.somebody_is_idle() {
+        if !self.placer(now, state).somebody_is_idle() {
             return;
         }
-        let idle_workers: BTreeMap<ClassId, WorkerId> = self
-            .queues
-            .classes
-            .keys()
-            .filter_map(|class| Some((*class, self.idle_worker(*class)?)))
+        let Moves { asked, move_deferred, next } = self.placer(now, state).moves(below);
+        self.balancing.continue_below = next;
+        let any = !asked.is_empty() || !move_deferred.is_empty() || next.is_some();
+        for (id, tasks) in asked {
+            if let Some((batch, since)) = self.attempts.move_deferred(id)
+                && since.is_some()
+            {
+                self.blobs.needs.set_waits_since(batch, since.take());
+            }
+            self.attempts.retract(&mut self.workers, now, id, tasks);
+        }
+        for id in move_deferred {
+            if let Some((_, since)) = self.attempts.move_deferred(id) {
+                since.get_or_insert(now);
+            }
+        }
+        if any {
+            self.balancing.plan(&mut self.timers, now);
+        }
+    }
+}
+
+impl Placer<'_> {
+    pub(super) fn somebody_is_idle(&self) -> bool {
+        self.workers.idle_slots() > 0
+            && self.workers.iter().len() > 1
+            && !self.attempts.all().is_empty()
+            && self.workers.classes().any(|(class, _)| self.workers.idle_worker(*class).is_some())
+    }
+
+    /// Chooses among the attempts `below` those whose tasks idle workers should get.
+    fn moves(&self, below: Bound<AttemptId>) -> Moves {
+        let idle_workers: SortedMap<ClassId, WorkerId> = self
+            .workers
+            .classes()
+            .filter_map(|(class, _)| Some((*class, self.workers.idle_worker(*class)?)))
             .collect();
         let mut asked: Vec<(AttemptId, u32)> = Vec::new();
         let (mut move_deferred, mut next) = (Vec::new(), None);
-        let attempts = self.attempts.range((Bound::Unbounded, below)).rev();
+        let attempts = self.attempts.all().range((Bound::Unbounded, below)).rev();
         for (number, (id, attempt)) in attempts.enumerate() {
-            if asked.len() >= self.slots.idle as usize {
+            if asked.len() >= self.workers.idle_slots() as usize {
                 break;
             }
             if number == LOOKED_AT_MAX {
@@ -85,7 +125,8 @@ impl Dispatcher {
             };
             let Some(worker) = self.workers.get(&attempt.worker) else { continue };
             let fixed = attempt.chained
-                || state
+                || self
+                    .state
                     .batches
                     .get(&attempt.batch)
                     .is_none_or(|b| b.spec.policy.batch_size.is_some());
@@ -93,35 +134,16 @@ impl Dispatcher {
             let waits = worker.held.cpus > worker.total.cpus;
             let open = attempt.open.len() - attempt.blocked.len();
             let tasks = if waits { open } else { open / 2 };
-            if !attempt.may_retract(now) || tasks == 0 || (fixed && !waits) {
+            if !attempt.may_retract(self.now) || tasks == 0 || (fixed && !waits) {
                 continue;
             }
-            match self.worth_moving(now, state, *id, *idle) {
+            match self.worth_moving(*id, *idle) {
                 Retractable::Any => asked.push((*id, tasks)),
                 Retractable::AtMost(_) if fixed => asked.push((*id, tasks)),
                 Retractable::AtMost(most) => asked.push((*id, tasks.min(most))),
                 Retractable::Not => move_deferred.push(*id),
             }
         }
-        self.balancing.continue_below = next;
-        let any = !asked.is_empty() || !move_deferred.is_empty() || next.is_some();
-        for (id, tasks) in asked {
-            let Some(attempt) = self.attempts.get_mut(&id) else { continue };
-            attempt.retract_sent = Some(now);
-            let (worker, batch, move_deferred) =
-                (attempt.worker, attempt.batch, attempt.move_deferred.take());
-            if move_deferred.is_some() {
-                self.needs.set_waits_since(batch, move_deferred);
-            }
-            self.order(worker, Order::Retract { attempt: id, tasks });
-        }
-        for id in move_deferred {
-            if let Some(attempt) = self.attempts.get_mut(&id) {
-                attempt.move_deferred.get_or_insert(now);
-            }
-        }
-        if any {
-            self.plan_balance(now);
-        }
+        Moves { asked, move_deferred, next }
     }
 }

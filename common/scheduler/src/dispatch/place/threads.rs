@@ -4,11 +4,9 @@
 use allhands_common::id::{BatchId, WorkerId};
 use allhands_common::policy::Prefer;
 
-use crate::State;
-use crate::dispatch::Dispatcher;
-use crate::dispatch::batches::ActiveBatch;
-use crate::dispatch::place::cap::CallUsage;
-use crate::dispatch::place::queue::ClassId;
+use crate::dispatch::backlog::cap::CallUsage;
+use crate::dispatch::handlers::Placer;
+use crate::dispatch::workers::classes::ClassId;
 
 /// Where the next range of a batch goes.
 #[derive(Debug, Clone, Copy)]
@@ -20,17 +18,16 @@ pub(in crate::dispatch) struct Assignment {
     pub(in crate::dispatch) threads: u16,
 }
 
-impl Dispatcher {
+impl Placer<'_> {
     /// Assigns the next range of a batch to `worker`, which has room for its class. If the call has no threads left for it,
     /// chooses a worker that already runs the call. `None` if those have no room.
     pub(in crate::dispatch) fn assignment(
         &self,
-        state: &State,
         class: ClassId,
         id: BatchId,
         worker: WorkerId,
     ) -> Option<Assignment> {
-        let batch = state.batches.get(&id)?;
+        let batch = self.state.batches.get(&id)?;
         let policy = &batch.spec.policy;
         let assign = |worker, threads| Assignment { class, batch: id, worker, threads };
         let cpus = self.workers.get(&worker)?.total.cpus;
@@ -40,9 +37,9 @@ impl Dispatcher {
         if policy.n_jobs == -1 {
             return Some(assign(worker, thread_count(cpus)));
         }
-        let class = self.queues.classes.get(&class)?;
-        let CallUsage { ranges, lanes } = self.call_usage(batch);
-        let cap = policy.cap(self.slots.total).saturating_sub(ranges);
+        let class = self.workers.class(class)?;
+        let CallUsage { ranges, lanes } = self.backlog.call_usage(self.attempts, batch);
+        let cap = policy.cap(self.workers.slots()).saturating_sub(ranges);
         let out: u32 = lanes.values().sum();
         let others = class.able.len().saturating_sub(lanes.len()).max(1);
         let share = cap.saturating_sub(out).div_ceil(u32::try_from(others).unwrap_or(u32::MAX));
@@ -61,17 +58,6 @@ impl Dispatcher {
             let room = able && threads > 0 && known.has_room(&class.need, false);
             room.then_some(assign(*worker, thread_count(threads)))
         })
-    }
-
-    /// The worker and thread count of each range of a batch that occupies slots.
-    pub(in crate::dispatch) fn lanes(
-        &self,
-        active: &ActiveBatch,
-    ) -> impl Iterator<Item = (WorkerId, u32)> {
-        let attempts = active.attempts.iter().filter_map(|attempt| self.attempts.get(attempt));
-        attempts
-            .filter(|attempt| attempt.occupies())
-            .map(|attempt| (attempt.worker, attempt.threads.into()))
     }
 }
 

@@ -147,7 +147,7 @@ impl Dispatcher {
         let Some(batch) = state.batches.get(&task.batch) else {
             return match state.shrunk_job(task) {
                 Some(job) => self.ended_as(state, job, task, Ending::Value),
-                None => match self.diagnostics.failures.of(task) {
+                None => match self.failures.of(task) {
                     Some(reason) => {
                         let fate = Ending::Failed { reason: reason.into() };
                         Explanation::Ended { fate, attempts: 0, name: None }
@@ -168,12 +168,12 @@ impl Dispatcher {
         if let Some(stop) = batch.stopped() {
             return Explanation::Stopped { reason: format!("{}", stop.rest.cause) };
         }
-        let holder = self.attempts.iter().find(|(_, attempt)| {
+        let holder = self.attempts.all().iter().find(|(_, attempt)| {
             attempt.batch == task.batch
                 && [&attempt.open, &attempt.owed].iter().any(|set| set.contains(task.index))
         });
         if let Some((_, attempt)) = holder
-            && let Some(on) = self.is_blocked(task)
+            && let Some(on) = self.graph.is_blocked(task)
         {
             let name = state.worker_name(attempt.worker);
             return Explanation::Blocked { name, on: on.iter().map(|on| on.task).collect() };
@@ -188,7 +188,7 @@ impl Dispatcher {
             };
         }
         let policy = &batch.spec.policy;
-        if let Some(active) = self.active.get(&task.batch) {
+        if let Some(active) = self.backlog.get(&task.batch) {
             if active.waits(task.index) {
                 return Explanation::Waits { on: waits_for(state, task) };
             }
@@ -204,31 +204,31 @@ impl Dispatcher {
                 return Explanation::Deciding;
             }
         }
-        let cap = policy.cap(self.slots.total);
-        if policy.n_jobs != -1 && cap < self.slots.total && self.call_usage(batch).tasks() >= cap {
+        let cap = policy.cap(self.workers.slots());
+        if policy.n_jobs != -1
+            && cap < self.workers.slots()
+            && self.backlog.call_usage(&self.attempts, batch).tasks() >= cap
+        {
             return Explanation::AtCap { cap };
         }
-        if let Some(awaited) = &self.awaited_workers {
-            return Explanation::Resuming { workers: awaited.len() };
+        if let Some(workers) = self.workers.awaited() {
+            return Explanation::Resuming { workers };
         }
         let unread = batch.progress().map_or(0, |progress| progress.unread_bytes);
         if unread > self.config.unread_bytes_max {
             return Explanation::Unread { bytes: unread };
         }
-        let unfetched = self.active.get(&task.batch).map(|active| &active.unfetched);
+        let unfetched = self.backlog.get(&task.batch).map(|active| &active.unfetched);
         if let Some(unfetched) = unfetched.filter(|unfetched| unfetched.is_full()) {
             return Explanation::Unread { bytes: unfetched.bytes() };
         }
         if let Some(job) = state.job_of(batch)
-            && !self
-                .workers
-                .values()
-                .any(|w| w.usable() && w.suits(&policy.resources, &job.program))
+            && !self.workers.any_suits(&policy.resources, &job.program)
         {
-            let workers = self.obstacles(&job.program, &policy.resources).collect();
+            let workers = self.workers.obstacles(&job.program, &policy.resources).collect();
             return Explanation::Unplaceable { workers };
         }
-        let before = match self.active.get(&task.batch) {
+        let before = match self.backlog.get(&task.batch) {
             Some(active) => {
                 let ahead = allhands_common::range::TaskRange::new(0, task.index);
                 active.pending.intersection(ahead).map(|range| range.len()).sum()

@@ -1,6 +1,5 @@
 //! Events that the leader collects for the history, and the methods through which the shell takes them.
 
-use alloc::collections::BTreeSet;
 use alloc::string::ToString as _;
 use alloc::vec::Vec;
 
@@ -15,7 +14,10 @@ use allhands_common::wire::history::{Details, Error, Event, Live, Observation, Q
 use allhands_common::wire::record::Page;
 
 use super::observed::{Observed, SpanPlacement};
+use super::record::Records;
 use crate::dispatch::Dispatcher;
+use crate::dispatch::attempts::Attempts;
+use crate::sorted::SortedSet;
 use crate::state::{Batch, error};
 use crate::{Action, Command, State};
 
@@ -41,12 +43,12 @@ impl Dispatcher {
 
     /// Takes everything that was observed since the last call.
     pub fn take_details(&mut self, state: &State, clock_ms: u64) -> Vec<Details> {
-        let unread = self.active.iter().take(SAMPLED_MAX).filter_map(|(id, active)| {
+        let unread = self.backlog.iter().take(SAMPLED_MAX).filter_map(|(id, active)| {
             let batch = state.batches.get(id)?;
             let is_unread = batch.progress()?.unread_bytes > self.config.unread_bytes_max;
             (is_unread || active.unfetched.is_full()).then_some(batch.job)
         });
-        for job in unread.collect::<BTreeSet<_>>() {
+        for job in unread.collect::<SortedSet<_>>() {
             self.records.event(job, || Event::Unread);
         }
         let observed = self.records.observed.as_mut().map(core::mem::take).unwrap_or_default();
@@ -58,7 +60,7 @@ impl Dispatcher {
         let summary = state.summary(job)?;
         let mut open = Observed::default();
         self.records.open_spans(job, &mut open);
-        let mut page = Page { job, now: self.moment(now), ..Page::default() };
+        let mut page = Page { job, now: self.timers.moment(now), ..Page::default() };
         self.add_waiting(state, &mut page, LIVE_BATCHES_MAX);
         for stretch in page.waiting {
             let Some(batch) = state.batches.get(&stretch.batch) else { continue };
@@ -66,7 +68,7 @@ impl Dispatcher {
             let totals = || self.workers.values().map(|worker| &worker.total);
             let total = totals().find(|total| policy.resources.fits(total));
             let queued_for = (total.or_else(|| totals().next()))
-                .map_or(QueuedFor::Slot, |total| queued_for(policy, total, self.slots.total));
+                .map_or(QueuedFor::Slot, |total| queued_for(policy, total, self.workers.slots()));
             let placement = SpanPlacement { queued_for, slots: 0 };
             open.span(job, stretch, batch.spec.label(), batch.parent(), placement);
         }
@@ -78,35 +80,34 @@ impl Dispatcher {
 
     fn completed(&self, state: &State, details: Details, clock_ms: u64) -> Details {
         let named = details.spans.iter().filter_map(|span| Some(span.stretch.attempt?.1));
-        let workers = named.collect::<BTreeSet<WorkerId>>().into_iter().filter_map(|id| {
+        let workers = named.collect::<SortedSet<WorkerId>>().into_iter().filter_map(|id| {
             let there = state.workers.get(&id).map(|of| (state.worker_name(id), &of.resources));
-            let lost = || {
-                self.diagnostics
-                    .lost_workers
-                    .get(&id)
-                    .map(|lost| (kept(&lost.name), &lost.resources))
-            };
+            let lost =
+                || self.workers.lost().get(&id).map(|lost| (kept(&lost.name), &lost.resources));
             there.or_else(lost).map(|(name, resources)| (id, name, resources.cpus))
         });
-        let (term, slots) = (self.config.term, self.slots.total);
+        let (term, slots) = (self.config.term, self.workers.slots());
         Details { term, clock_ms, slots, workers: workers.collect(), ..details }
     }
+}
 
+impl Records {
     /// Records a worker's observation of one of its own attempts. Ignores other attempts.
     pub(in crate::dispatch) fn note_observation(
         &mut self,
+        attempts: &Attempts,
         worker: WorkerId,
         attempt: AttemptId,
         mut what: Observation,
     ) {
-        let Some(known) = self.attempts.get(&attempt).filter(|known| known.worker == worker) else {
+        let Some(known) = attempts.get(&attempt).filter(|known| known.worker == worker) else {
             return;
         };
         if let Observation::Call { text, .. } = &mut what {
             *text = kept(text);
-            self.records.runs(attempt);
+            self.runs(attempt);
         }
-        self.records.event(known.job, || Event::Observed { attempt, what });
+        self.event(known.job, || Event::Observed { attempt, what });
     }
 
     /// Notes the errors among outcomes that begin with task `first`, and the executions that were returned.
@@ -116,8 +117,8 @@ impl Dispatcher {
         first: TaskId,
         outcomes: &Segment,
     ) {
-        let (now, job) = (self.records.now, batch.job);
-        let Some(observed) = &mut self.records.observed else { return };
+        let (now, job) = (self.now, batch.job);
+        let Some(observed) = &mut self.observed else { return };
         let task = |row| TaskId { index: first.index + row, ..first };
         let error = |row| error(task(row), batch.spec.label(), outcomes, row);
         for (tag, rows) in outcomes.runs().filter(|_| batch.spec.policy.record) {
@@ -162,18 +163,23 @@ impl Dispatcher {
         range: TaskRange,
         cause: &Cause,
     ) {
-        let Some(observed) = &mut self.records.observed else { return };
+        let Some(observed) = &mut self.observed else { return };
         let Some(known) = state.batches.get(&batch) else { return };
         let (task, call) = (TaskId { batch, index: range.start }, known.spec.label().into());
         let error = Error { task, call, cause: kept(&cause.to_string()) };
-        observed.error(known.job, self.records.now, error, range.len().into());
+        observed.error(known.job, self.now, error, range.len().into());
     }
 
     /// Records the loss of a worker for each job that had attempts on it.
-    pub(in crate::dispatch) fn note_worker_lost(&mut self, worker: WorkerId, held: &[AttemptId]) {
-        let jobs = held.iter().filter_map(|attempt| Some(self.attempts.get(attempt)?.job));
-        for job in jobs.collect::<BTreeSet<_>>() {
-            self.records.event(job, || Event::WorkerLost { worker });
+    pub(in crate::dispatch) fn note_worker_lost(
+        &mut self,
+        attempts: &Attempts,
+        worker: WorkerId,
+        held: &[AttemptId],
+    ) {
+        let jobs = held.iter().filter_map(|attempt| Some(attempts.get(attempt)?.job));
+        for job in jobs.collect::<SortedSet<_>>() {
+            self.event(job, || Event::WorkerLost { worker });
         }
     }
 }

@@ -3,7 +3,7 @@
 //! None of this is replicated, and nothing waits for it. A client over its rate limit gets a count of dropped lines instead.
 //! A new leader starts empty.
 
-use alloc::collections::{BTreeMap, VecDeque};
+use alloc::collections::VecDeque;
 use alloc::vec::Vec;
 
 use allhands_common::id::{BatchId, JobId, SessionId, TaskId, WorkerId};
@@ -16,6 +16,7 @@ use allhands_common::wire::note::{Note, TaskMessage};
 use allhands_common::wire::record::Moment;
 
 use crate::dispatch::Dispatcher;
+use crate::sorted::SortedMap;
 use crate::{Action, State};
 
 /// Maximum number of lines kept per job.
@@ -40,7 +41,7 @@ const NOTE_BYTES: usize = 48;
 /// The messages of tasks, by job.
 #[derive(Debug, Default)]
 pub(in crate::dispatch) struct TaskMessages {
-    jobs: BTreeMap<JobId, OfJob>,
+    jobs: SortedMap<JobId, OfJob>,
 }
 
 #[derive(Debug, Default)]
@@ -48,7 +49,7 @@ struct OfJob {
     lines: VecDeque<(Moment, Note)>,
     bytes: usize,
     forgotten: u64,
-    progress: BTreeMap<TaskId, (u64, u64)>,
+    progress: SortedMap<TaskId, (u64, u64)>,
 }
 
 /// The rate limiter for task messages to one client.
@@ -119,21 +120,20 @@ impl Dispatcher {
         notes: Vec<Note>,
         out: &mut Vec<Action>,
     ) {
-        let mut told: BTreeMap<SessionId, Vec<Note>> = BTreeMap::new();
+        let mut told: SortedMap<SessionId, Vec<Note>> = SortedMap::new();
         for note in notes {
             let attempt = self.attempts.get(&note.attempt).filter(|attempt| {
                 let theirs = attempt.worker == worker && attempt.batch == note.task.batch;
                 theirs && attempt.open.contains(note.task.index)
             });
             let Some(job) = attempt.map(|attempt| attempt.job) else { continue };
-            self.diagnostics.messages.note(self.records.now, job, &note);
+            self.messages.note(self.records.now, job, &note);
             if let TaskMessage::Line(line) = &note.said {
                 let Note { task, attempt, .. } = note;
                 self.records.event(job, || Event::Logged { task, attempt, line: line.clone() });
             }
             let Some(session) = state.jobs.get(&job).map(|job| job.session) else { continue };
-            let Some(client) = self.clients.get_mut(&session) else { continue };
-            let message_budget = &mut client.message_budget;
+            let Some(message_budget) = self.clients.message_budget(session) else { continue };
             // A `Dropped` note is short, and is never dropped itself.
             let counts = matches!(note.said, TaskMessage::Dropped(_));
             if !message_budget.admit(now, bytes_of(&note)) && !counts {
@@ -148,14 +148,14 @@ impl Dispatcher {
             notes.push(note);
         }
         for (session, notes) in told {
-            self.tell(session, ToClient::Said(notes), out);
+            self.clients.tell(session, ToClient::Said(notes), out);
         }
     }
 
     /// The stored messages of a job's tasks. `None` if the job neither exists nor has messages.
     pub fn said(&self, now: Instant, state: &State, job: JobId) -> Option<SaidView> {
-        let now = self.moment(now);
-        let Some(known) = self.diagnostics.messages.jobs.get(&job) else {
+        let now = self.timers.moment(now);
+        let Some(known) = self.messages.jobs.get(&job) else {
             let there = state.jobs.contains_key(&job);
             return there.then(|| SaidView { now, ..SaidView::default() });
         };

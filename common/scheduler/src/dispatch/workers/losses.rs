@@ -12,9 +12,12 @@ use allhands_common::time::Instant;
 use allhands_common::wire::admin::Loss;
 use allhands_common::wire::worker::Held;
 
-use crate::dispatch::attempt::UNSENT;
-use crate::dispatch::workers::report::Origin;
+use super::Workers;
+use crate::dispatch::attempts::UNSENT;
+use crate::dispatch::attempts::report::Origin;
+use crate::dispatch::handlers::AttemptHandler;
 use crate::dispatch::{Dispatcher, Timer};
+use crate::sorted::SortedMap;
 use crate::{Action, Charge, Command, State};
 
 /// Number of lost workers that are remembered for display.
@@ -37,42 +40,44 @@ impl LostWorker {
     }
 }
 
-impl Dispatcher {
-    /// How a worker was lost, if it was and has not come back.
-    pub fn loss_of(&self, now: Instant, id: WorkerId) -> Option<Loss> {
-        Some(self.diagnostics.lost_workers.get(&id)?.view(now))
-    }
-
-    pub(in crate::dispatch) fn note_loss(&mut self, id: WorkerId, lost: LostWorker) {
-        self.diagnostics.lost_workers.insert(id, lost);
-        if self.diagnostics.lost_workers.len() > LOST_MAX {
-            let oldest = self
-                .diagnostics
-                .lost_workers
-                .iter()
-                .min_by_key(|(_, lost)| lost.at)
-                .map(|(id, _)| *id);
-            oldest.and_then(|id| self.diagnostics.lost_workers.remove(&id));
+impl Workers {
+    pub(super) fn note_loss(&mut self, id: WorkerId, lost: LostWorker) {
+        self.lost.insert(id, lost);
+        if self.lost.len() > LOST_MAX {
+            let oldest = self.lost.iter().min_by_key(|(_, lost)| lost.at).map(|(id, _)| *id);
+            oldest.and_then(|id| self.lost.remove(&id));
         }
     }
 
+    /// Workers that were lost and have not come back.
+    pub(in crate::dispatch) const fn lost(&self) -> &SortedMap<WorkerId, LostWorker> {
+        &self.lost
+    }
+}
+
+impl Dispatcher {
+    /// How a worker was lost, if it was and has not come back.
+    pub fn loss_of(&self, now: Instant, id: WorkerId) -> Option<Loss> {
+        Some(self.workers.lost().get(&id)?.view(now))
+    }
+
     /// Gives up a worker that is gone or has restarted. Its tasks go to other workers.
-    pub(in crate::dispatch) fn lose_worker(
+    pub(super) fn lose_worker(
         &mut self,
         now: Instant,
         state: &State,
         id: WorkerId,
         out: &mut Vec<Action>,
     ) {
-        self.note_peer_lost(now);
-        let connected = self.workers.get(&id).is_some_and(|worker| worker.present);
+        self.blobs.note_peer_lost(now);
+        let connected = self.workers.is_present(id);
         // A draining worker was told to leave, so it is not shown as lost.
         if let Some(worker) = self.workers.get(&id).filter(|worker| !worker.draining) {
             let (name, resources) = (worker.name.clone(), worker.total.clone());
-            self.note_loss(id, LostWorker { name, resources, at: now, silent: connected });
+            self.workers.note_loss(id, LostWorker { name, resources, at: now, silent: connected });
         }
-        self.change_worker(id, |worker| worker.present = false);
-        let Some(worker) = self.workers.get_mut(&id) else { return };
+        self.workers.change(id, |worker| worker.present = false);
+        let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
         worker.given_up = true;
         worker.orders.clear();
         worker.cuts.clear();
@@ -80,38 +85,36 @@ impl Dispatcher {
         worker.bundle_bytes = 0;
         out.push(Action::Propose(Command::LeaveWorker { worker: id }));
         let attempts: Vec<AttemptId> = worker.attempts.iter().copied().collect();
-        self.note_worker_lost(id, &attempts);
+        self.records.note_worker_lost(&self.attempts, id, &attempts);
         for attempt in attempts {
-            self.lose_attempt(now, state, attempt, out);
+            self.attempt_handler(now, state).lose_attempt(attempt, out);
         }
-        self.forget_watches(id);
-        self.forget_batches_sent(id);
-        self.keepers_changed(id);
+        self.graph.forget_watches(id);
+        self.workers.forget_batches_sent(id);
+        self.blob_handler().keepers_changed(id);
         if !connected {
             self.forget_worker(id);
         }
-        self.announce_slots(out);
+        self.clients.announce_slots(self.workers.slots(), out);
     }
 
     fn forget_worker(&mut self, id: WorkerId) {
-        self.workers.remove(&id);
-        self.blobs.remove_worker(id);
-        self.blobs.forget_keeper(id);
-        self.blobs.locations.retain(id, |_| false);
+        self.workers.by_id.remove(&id);
+        self.blobs.forget_worker(id);
     }
 
     /// Handles a worker's disconnection.
     pub(in crate::dispatch) fn worker_gone(&mut self, id: WorkerId) {
-        self.forget_wants(id);
+        self.blobs.forget_wants(id);
         if self.workers.get(&id).is_some_and(|worker| worker.given_up) {
             self.forget_worker(id);
         }
-        self.change_worker(id, |worker| worker.present = false);
-        self.keeper_is_away(id);
+        self.workers.change(id, |worker| worker.present = false);
+        self.blob_handler().keeper_is_away(id);
     }
 
     /// Restores a worker that was given up and has reappeared on its old connection.
-    pub(in crate::dispatch) fn take_back(
+    pub(super) fn take_back(
         &mut self,
         now: Instant,
         state: &State,
@@ -119,8 +122,8 @@ impl Dispatcher {
         held: &[Held],
         out: &mut Vec<Action>,
     ) {
-        let Some(worker) = self.workers.get_mut(&id) else { return };
-        self.diagnostics.lost_workers.remove(&id);
+        let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
+        self.workers.lost.remove(&id);
         worker.given_up = false;
         out.push(Action::Propose(Command::JoinWorker {
             worker: id,
@@ -128,18 +131,20 @@ impl Dispatcher {
             name: worker.name.clone(),
             resources: worker.total.clone(),
         }));
-        self.change_worker(id, |worker| worker.present = true);
+        self.workers.change(id, |worker| worker.present = true);
         self.timers.set(now + self.config.worker_lost, Timer::Worker(id));
         // It has already reported the outcomes that it owes, and will not repeat them.
         let open: Vec<Held> =
             held.iter().map(|held| Held { owed: Vec::new(), ..held.clone() }).collect();
-        self.adopt(now, state, id, &open);
-        self.store_is_back(id, out);
-        self.announce_slots(out);
+        self.attempt_handler(now, state).adopt(id, &open);
+        self.blob_handler().store_is_back(id, out);
+        self.clients.announce_slots(self.workers.slots(), out);
     }
+}
 
+impl AttemptHandler<'_> {
     /// Gives up an attempt. Outcomes that it has already reported are still committed.
-    fn lose_attempt(&mut self, now: Instant, state: &State, id: AttemptId, out: &mut Vec<Action>) {
+    fn lose_attempt(&mut self, id: AttemptId, out: &mut Vec<Action>) {
         let Some(attempt) = self.attempts.get(&id) else { return };
         let origin = Origin { batch: attempt.batch, attempt: id, worker: attempt.worker };
         let unsent = attempt.sent == UNSENT;
@@ -150,21 +155,20 @@ impl Dispatcher {
         }
         let owed: Vec<TaskRange> = attempt.owed.iter().collect();
         for range in open.iter().chain(&owed) {
-            self.withdraw(state, id, *range, false);
+            self.withdraw(id, *range, false);
         }
-        if let Some(worker) = self.workers.get_mut(&origin.worker) {
-            worker.attempts.remove(&id);
-        }
-        let Some(batch) = state.batches.get(&origin.batch).filter(|b| b.stopped().is_none()) else {
+        self.workers.remove_attempt(origin.worker, id);
+        let Some(batch) = self.state.batches.get(&origin.batch).filter(|b| b.stopped().is_none())
+        else {
             return;
         };
         if unsent {
-            open.iter().for_each(|range| self.put_back_unstarted(now, state, origin, *range, out));
+            open.iter().for_each(|range| self.put_back_unstarted(origin, *range, out));
             return;
         }
         if !batch.spec.policy.idempotent {
             for range in open.iter().chain(&owed) {
-                self.fail(state, origin, *range, Cause::Abandoned, out);
+                self.fail(origin, *range, Cause::Abandoned, out);
             }
             return;
         }
@@ -174,31 +178,24 @@ impl Dispatcher {
         // Blocked tasks were not running, so they are not charged.
         let (blocked, open): (Vec<TaskRange>, Vec<TaskRange>) =
             open.iter().partition(|range| blocked.covers(**range));
-        blocked.iter().for_each(|range| self.put_back(state, origin.batch, *range));
+        blocked.iter().for_each(|range| self.task_handler().put_back(origin.batch, *range));
         let mut rest = open.iter();
         // Only a running task can have caused the loss. The range's progress is unknown, so its first task is charged.
         if let Some(first) = rest.next() {
-            self.charge_loss(now, state, origin, first.start, out);
-            self.put_back(state, origin.batch, TaskRange::new(first.start + 1, first.end));
+            self.charge_loss(origin, first.start, out);
+            self.task_handler().put_back(origin.batch, TaskRange::new(first.start + 1, first.end));
         }
-        rest.chain(&owed).for_each(|range| self.put_back(state, origin.batch, *range));
+        rest.chain(&owed).for_each(|range| self.task_handler().put_back(origin.batch, *range));
     }
 
-    fn charge_loss(
-        &mut self,
-        now: Instant,
-        state: &State,
-        origin: Origin,
-        index: u32,
-        out: &mut Vec<Action>,
-    ) {
-        let known = state.batches.get(&origin.batch);
+    fn charge_loss(&mut self, origin: Origin, index: u32, out: &mut Vec<Action>) {
+        let known = self.state.batches.get(&origin.batch);
         let losses = known.map_or(0, |batch| batch.exception(index).losses);
         if losses + 1 > SYSTEM_RETRIES {
             let range = TaskRange::new(index, index + 1);
-            self.fail(state, origin, range, Cause::Lost { workers: losses + 1 }, out);
+            self.fail(origin, range, Cause::Lost { workers: losses + 1 }, out);
         } else {
-            self.charge(now, state, origin, index, Charge::Loss, 0, out);
+            self.charge(origin, index, Charge::Loss, 0, out);
         }
     }
 }

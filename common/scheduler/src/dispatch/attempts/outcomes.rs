@@ -1,6 +1,5 @@
 //! Reported outcomes: failures that will be retried are charged, and the rest is proposed to the log.
 
-use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 
 use allhands_common::codec;
@@ -12,14 +11,13 @@ use allhands_common::segment::{
     AGAIN, ARITY_MAX, ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, Segment, SegmentBuilder,
     is_value,
 };
-use allhands_common::time::Instant;
 use allhands_common::wire::worker::Order;
 use bytes::Bytes;
 
-use crate::dispatch::Dispatcher;
-use crate::dispatch::workers::report::{Origin, RunInfo, propose_finish};
+use super::report::{Origin, RunInfo, propose_finish};
+use crate::dispatch::handlers::AttemptHandler;
 use crate::state::Batch;
-use crate::{Action, Charge, State};
+use crate::{Action, Charge};
 
 /// A task that is run again instead of ending.
 #[derive(Debug, Clone, Copy)]
@@ -49,13 +47,10 @@ const UNLENT_WAIT_MS: u64 = 500;
 /// Delay of the retry while a lost blob is recomputed.
 const LOST_WAIT_MS: u64 = 1_000;
 
-impl Dispatcher {
+impl AttemptHandler<'_> {
     /// Charges the tasks that will be retried, and proposes the other outcomes.
-    #[expect(clippy::too_many_arguments, reason = "who, what, where of one report")]
     pub(in crate::dispatch) fn outcomes(
         &mut self,
-        now: Instant,
-        state: &State,
         known: &Batch,
         origin: Origin,
         range: TaskRange,
@@ -68,15 +63,15 @@ impl Dispatcher {
         let Some(segment) = whole else {
             let message = "the worker sent outcomes that are none: upgrade it".into();
             self.unsettle(origin, range);
-            return self.fail(state, origin, range, Cause::Program { message }, out);
+            return self.fail(origin, range, Cause::Program { message }, out);
         };
         // Results of kept batches are fetched only on demand, so they are not counted.
-        if let Some(active) = self.active.get_mut(&batch).filter(|_| !known.kept) {
+        if let Some(active) = self.backlog.get_mut(&batch).filter(|_| !known.kept) {
             active.unfetched.note(range, &segment);
         }
         let (segment, for_good) = strip_for_good_tags(range, segment);
         let segment = with_tries(known, range, &segment).unwrap_or(segment);
-        self.note_outcomes(known, TaskId { batch, index: range.start }, &segment);
+        self.records.note_outcomes(known, TaskId { batch, index: range.start }, &segment);
         let (mut failed, mut rounds) = (0, 0);
         for (tag, rows) in segment.runs().filter(|(tag, _)| !is_value(*tag)) {
             *(if tag == AGAIN { &mut rounds } else { &mut failed }) += rows.len();
@@ -86,7 +81,7 @@ impl Dispatcher {
         }
         if known.unfinished(range).is_empty() {
             self.unsettle(origin, range);
-            return self.put_back(state, batch, range);
+            return self.task_handler().put_back(batch, range);
         }
         let is_made_again = |blob: &BlobId| self.blobs.makes_again(blob).is_some();
         let again = to_try_again(known, origin, range, &segment, &for_good, is_made_again);
@@ -104,12 +99,11 @@ impl Dispatcher {
             }
             start = index + 1;
         }
-        let mut lost = BTreeSet::new();
         for Retry { index, counted, reason } in again {
             let one = TaskRange::new(index, index + 1);
             self.unsettle(origin, one);
             if counted {
-                self.put_back(state, batch, one);
+                self.task_handler().put_back(batch, one);
                 continue;
             }
             let failures = known.exception(index).failures + 1;
@@ -117,28 +111,42 @@ impl Dispatcher {
             let (charge, wait) = match reason {
                 RetryReason::Failed => (Charge::Failure, backoff),
                 RetryReason::Unlent => {
-                    self.needs_not_there(origin.worker, origin.batch, index);
+                    self.blobs.needs_not_there(origin.worker, origin.batch, index);
                     (Charge::Failure, backoff.max(UNLENT_WAIT_MS * u64::from(failures)))
                 }
                 RetryReason::Lost(blob) => {
-                    lost.insert(blob);
+                    self.blobs.note_missed(blob);
                     (Charge::Return, LOST_WAIT_MS)
                 }
                 RetryReason::Round => (Charge::Round, known.spec.policy.round_wait_ms()),
             };
-            self.charge(now, state, origin, index, charge, wait, out);
+            self.charge(origin, index, charge, wait, out);
         }
-        lost.into_iter().for_each(|blob| self.tell_lost(blob, out));
     }
 
     /// Drops reported outcomes without committing them, and tells the worker that it may do so too.
     fn unsettle(&mut self, origin: Origin, range: TaskRange) {
         let Origin { attempt, worker, .. } = origin;
-        if let Some(known) = self.attempts.get_mut(&attempt) {
+        if let Some(known) = self.attempts.by_id.get_mut(&attempt) {
             known.settling.remove(range);
         }
         self.forget_if_over(attempt);
-        self.order(worker, Order::Committed { attempt, range });
+        self.workers.order(worker, Order::Committed { attempt, range });
+    }
+
+    /// Handles the commit of an attempt's outcomes. Its worker may drop them.
+    pub(in crate::dispatch) fn settled(&mut self, origin: Origin, range: TaskRange) {
+        let Origin { batch, attempt, worker } = origin;
+        if let Some(known) = self.attempts.by_id.get_mut(&attempt) {
+            let decided: Vec<TaskRange> = known.settling.intersection(range).collect();
+            known.settling.remove(range);
+            self.records.committed(attempt, range);
+            self.forget_if_over(attempt);
+            // Tasks whose outcome was not accepted have ended otherwise, or become pending again.
+            decided.into_iter().for_each(|part| self.task_handler().put_back(batch, part));
+            self.backlog.deactivate(self.state, batch);
+        }
+        self.workers.order(worker, Order::Committed { attempt, range });
     }
 }
 

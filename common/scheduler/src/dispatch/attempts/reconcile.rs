@@ -3,36 +3,34 @@
 //! A range counts as lost only if the worker has processed its message and does not list it. It then becomes pending again.
 //! A new leader adopts unknown attempts. If a task turns up in two, the first attempt stays.
 
-use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, TaskId, WorkerId};
 use allhands_common::policy::{Policy, Prefer};
 use allhands_common::range::{RangeSet, TaskRange};
-use allhands_common::time::Instant;
 use allhands_common::wire::history::QueuedFor;
 use allhands_common::wire::worker::{ALL_TASKS, Blocked, Held, Order};
 
-use crate::dispatch::attempt::Hold;
-use crate::dispatch::place::pump::occupied;
+use super::give::occupied;
+use super::report::Origin;
+use super::{Attempt, Hold};
+use crate::Action;
+use crate::dispatch::handlers::AttemptHandler;
 use crate::dispatch::view::observed::SpanPlacement;
-use crate::dispatch::workers::report::Origin;
-use crate::dispatch::{Attempt, Dispatcher};
-use crate::{Action, State};
+use crate::sorted::SortedMap;
 
-impl Dispatcher {
+impl AttemptHandler<'_> {
     /// Compares an inventory with the worker's attempts.
     pub(in crate::dispatch) fn reconcile(
         &mut self,
-        state: &State,
         id: WorkerId,
         processed: u64,
         inventory: &[Held],
         out: &mut Vec<Action>,
     ) {
         let Some(worker) = self.workers.get(&id) else { return };
-        let listed: BTreeMap<AttemptId, RangeSet> = list(inventory);
+        let listed: SortedMap<AttemptId, RangeSet> = list(inventory);
         let mut missing: Vec<(AttemptId, TaskRange)> = Vec::new();
         for attempt in &worker.attempts {
             let Some(known) = self.attempts.get(attempt).filter(|known| known.sent <= processed)
@@ -49,35 +47,28 @@ impl Dispatcher {
         }
         for (attempt, range) in missing.into_iter().filter(|_| !crate::planted("no_reconciliation"))
         {
-            self.lost_on_the_way(state, id, attempt, range, out);
+            self.lost_on_the_way(id, attempt, range, out);
         }
         for held in inventory {
-            let batch = state.batches.get(&held.batch);
+            let batch = self.state.batches.get(&held.batch);
             let unwanted = batch.is_none_or(|batch| batch.stopped().is_some());
-            match self.attempts.get_mut(&held.attempt).filter(|attempt| attempt.worker == id) {
+            match self.attempts.by_id.get_mut(&held.attempt).filter(|attempt| attempt.worker == id)
+            {
                 Some(attempt) if !unwanted => {
                     if held.running && !attempt.running {
                         attempt.running = true;
                         self.records.runs(held.attempt);
                     }
-                    self.take_blocked(state, id, held);
+                    self.take_blocked(id, held);
                 }
-                Some(_) | None => self.disown(state, id, held, processed == 0),
+                Some(_) | None => self.disown(id, held, processed == 0),
             }
         }
     }
 
-    /// Forgets the outcomes sent in messages up to `processed`. A task that still waits for one has missed it, and gets it
-    /// again.
-    pub(in crate::dispatch) fn forget_given(&mut self, id: WorkerId, processed: u64) {
-        if let Some(worker) = self.workers.get_mut(&id) {
-            worker.given.retain(|_, number| *number > processed);
-        }
-    }
-
     /// Takes an attempt's set of blocked tasks from the inventory.
-    fn take_blocked(&mut self, state: &State, worker: WorkerId, held: &Held) {
-        let Some(attempt) = self.attempts.get_mut(&held.attempt) else { return };
+    fn take_blocked(&mut self, worker: WorkerId, held: &Held) {
+        let Some(attempt) = self.attempts.by_id.get_mut(&held.attempt) else { return };
         let mut blocked = RangeSet::new();
         for Blocked { index, .. } in held.blocked.iter().filter(|b| attempt.open.contains(b.index))
         {
@@ -89,14 +80,14 @@ impl Dispatcher {
         let gone: Vec<TaskRange> =
             attempt.blocked.iter().flat_map(|was| blocked.gaps(was).collect::<Vec<_>>()).collect();
         attempt.blocked = blocked;
-        gone.into_iter().for_each(|range| self.unblock(held.batch, range));
-        self.occupy(state, held.attempt);
+        gone.into_iter().for_each(|range| self.graph.unblock(held.batch, range));
+        self.occupy(held.attempt);
         for Blocked { index, on, .. } in &held.blocked {
             let there =
                 self.attempts.get(&held.attempt).is_some_and(|a| a.blocked.contains(*index));
             if there && !crate::planted("give_not_repeated") {
                 let task = TaskId { batch: held.batch, index: *index };
-                self.block(state, worker, task, on.clone());
+                self.task_handler().block(worker, task, on.clone());
             }
         }
     }
@@ -104,76 +95,71 @@ impl Dispatcher {
     /// Handles a sent range that the worker does not have. The order or the report was lost.
     fn lost_on_the_way(
         &mut self,
-        state: &State,
         worker: WorkerId,
         attempt: AttemptId,
         range: TaskRange,
         out: &mut Vec<Action>,
     ) {
         let Some(batch) = self.attempts.get(&attempt).map(|attempt| attempt.batch) else { return };
-        self.withdraw(state, attempt, range, false);
-        self.forget_batch_sent(worker, batch);
-        if state.batches.get(&batch).is_some_and(|known| !known.spec.policy.idempotent) {
+        self.withdraw(attempt, range, false);
+        self.workers.forget_batch_sent(worker, batch);
+        if self.state.batches.get(&batch).is_some_and(|known| !known.spec.policy.idempotent) {
             // It may have been started, and there is no way to tell.
-            self.fail(state, Origin { batch, attempt, worker }, range, Cause::Abandoned, out);
+            self.fail(Origin { batch, attempt, worker }, range, Cause::Abandoned, out);
         } else {
-            self.put_back(state, batch, range);
+            self.task_handler().put_back(batch, range);
         }
     }
 
     /// Tells a worker to drop an unwanted attempt. Its owed outcomes were already reported and decided, unless the worker
     /// has just registered (`just_come`), in which case the report follows.
-    fn disown(&mut self, state: &State, worker: WorkerId, held: &Held, just_come: bool) {
+    fn disown(&mut self, worker: WorkerId, held: &Held, just_come: bool) {
         if !held.open.is_empty() {
-            self.order(worker, Order::Cancel { attempt: held.attempt });
+            self.workers.order(worker, Order::Cancel { attempt: held.attempt });
         }
         for range in &held.owed {
-            let batch = state.batches.get(&held.batch).filter(|_| just_come);
+            let batch = self.state.batches.get(&held.batch).filter(|_| just_come);
             let wanted = batch.is_some_and(|batch| {
                 batch.stopped().is_none() && !batch.unfinished(*range).is_empty()
             });
             if !wanted {
                 let order = Order::Committed { attempt: held.attempt, range: *range };
-                self.order(worker, order);
+                self.workers.order(worker, order);
             }
         }
     }
 
     /// Adopts the attempts that a worker brings from an earlier leader, or from before it was given up.
-    pub(in crate::dispatch) fn adopt(
-        &mut self,
-        now: Instant,
-        state: &State,
-        worker: WorkerId,
-        inventory: &[Held],
-    ) {
+    pub(in crate::dispatch) fn adopt(&mut self, worker: WorkerId, inventory: &[Held]) {
         let Some(total) = self.workers.get(&worker).map(|known| known.total.clone()) else {
             return;
         };
-        let roster = u32::try_from(state.workers.len()).unwrap_or(u32::MAX).max(1);
+        let roster = u32::try_from(self.state.workers.len()).unwrap_or(u32::MAX).max(1);
         // A worker that was given up may hold an unnoticed range and a later one that needs the same GPU. The running one
         // stays, unless the other is not idempotent.
         let mut inventory: Vec<&Held> = inventory.iter().collect();
         inventory.sort_by_key(|held| {
-            let batch = state.batches.get(&held.batch);
+            let batch = self.state.batches.get(&held.batch);
             (batch.is_none_or(|batch| batch.spec.policy.idempotent), !held.running)
         });
         for held in inventory {
-            if self.attempts.contains_key(&held.attempt) {
+            if self.attempts.all().contains_key(&held.attempt) {
                 continue;
             }
-            let Some(batch) = state.batches.get(&held.batch).filter(|b| b.stopped().is_none())
+            let Some(batch) = self.state.batches.get(&held.batch).filter(|b| b.stopped().is_none())
             else {
                 continue;
             };
-            let Some(job) = state.job_of(batch) else { continue };
+            let Some(job) = self.state.job_of(batch) else { continue };
             let policy = &batch.spec.policy;
-            let (need, class) = (occupied(policy, &total), self.class_of(job, policy));
+            let (need, class) = (occupied(policy, &total), self.workers.class_of(job, policy));
             let has_room = self.workers.get(&worker).is_some_and(|known| known.has_custom(&need));
             if !held.open.is_empty() && !has_room {
                 continue;
             }
-            let Some(active) = self.activate(state, held.batch) else { continue };
+            let Some(active) = self.backlog.activate(self.workers, self.state, held.batch) else {
+                continue;
+            };
             // A task that must not run twice belongs to the attempt that the log names. Another one is an earlier round.
             let started = batch.progress().into_iter().flat_map(|progress| &progress.started);
             let others = started.filter(|started| started.attempt != held.attempt);
@@ -202,7 +188,7 @@ impl Dispatcher {
             }
             let blocked: RangeSet =
                 open.iter().flat_map(|o| blocked.intersection(o).collect::<Vec<_>>()).collect();
-            self.change_worker(worker, |known| _ = known.attempts.insert(held.attempt));
+            self.workers.add_attempt(worker, held.attempt);
             let attempt = Attempt {
                 batch: held.batch,
                 job: batch.job,
@@ -215,10 +201,10 @@ impl Dispatcher {
                 settling: RangeSet::new(),
                 sent: 0,
                 running: held.running,
-                retract_sent: behind.then_some(now),
+                retract_sent: behind.then_some(self.now),
                 move_deferred: None,
                 called_off: false,
-                since: now,
+                since: self.now,
                 short: false,
                 // The worker knows whether it is a chain, and returns a chain only as a whole.
                 chained: false,
@@ -234,35 +220,25 @@ impl Dispatcher {
             for Blocked { index, on, since_us } in &held.blocked {
                 self.records.blocked(held.attempt, *index, on, *since_us, None);
             }
-            self.attempts.insert(held.attempt, attempt);
+            self.attempts.by_id.insert(held.attempt, attempt);
             if behind {
                 // Some of its tasks have ended otherwise, perhaps by cancellation, and may run for ever. Retract the tasks
                 // queued behind them. An attempt with nothing open is cancelled by `reconcile`.
                 let (attempt, tasks) = (held.attempt, ALL_TASKS);
-                self.order(worker, Order::Retract { attempt, tasks });
+                self.workers.order(worker, Order::Retract { attempt, tasks });
             }
-            self.occupy(state, held.attempt);
-            self.requeue(state, held.batch);
+            self.occupy(held.attempt);
+            self.task_handler().requeue(held.batch);
         }
     }
 
-    /// Ends a new leader's wait for the roster. Tasks that no worker brought are assigned again. Non-idempotent ones that
-    /// may have started fail instead.
-    pub(in crate::dispatch) fn finish_resume(
-        &mut self,
-        now: Instant,
-        state: &State,
-        out: &mut Vec<Action>,
-    ) {
-        if self.awaited_workers.take().is_none() {
-            return;
-        }
-        self.plan_under_replicated();
-        for (id, batch) in &state.batches {
+    /// Fails the non-idempotent tasks that may have started, and that no worker has brought to a new leader.
+    pub(in crate::dispatch) fn fail_abandoned(&mut self, out: &mut Vec<Action>) {
+        for (id, batch) in &self.state.batches {
             let Some(progress) = batch.progress() else { continue };
             for started in &progress.started {
                 let held =
-                    self.active.get(id).map(|active| active.held.clone()).unwrap_or_default();
+                    self.backlog.get(id).map(|active| active.held.clone()).unwrap_or_default();
                 let unfinished = batch.unfinished(started.range);
                 let gone: Vec<TaskRange> = unfinished
                     .iter()
@@ -271,12 +247,10 @@ impl Dispatcher {
                 for part in gone {
                     let origin =
                         Origin { batch: *id, attempt: started.attempt, worker: started.worker };
-                    self.fail(state, origin, part, Cause::Abandoned, out);
+                    self.fail(origin, part, Cause::Abandoned, out);
                 }
             }
         }
-        self.supersede_all(now, state, out);
-        self.look_up_held(state);
     }
 }
 
@@ -291,8 +265,8 @@ fn threads(policy: &Policy, workers: u32) -> u16 {
 }
 
 /// Everything that an inventory lists, by attempt.
-fn list(inventory: &[Held]) -> BTreeMap<AttemptId, RangeSet> {
-    let mut listed: BTreeMap<AttemptId, RangeSet> = BTreeMap::new();
+fn list(inventory: &[Held]) -> SortedMap<AttemptId, RangeSet> {
+    let mut listed: SortedMap<AttemptId, RangeSet> = SortedMap::new();
     for held in inventory {
         let set = listed.entry(held.attempt).or_default();
         held.open.iter().chain(&held.owed).for_each(|range| set.insert(*range));

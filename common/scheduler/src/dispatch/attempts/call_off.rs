@@ -1,0 +1,145 @@
+//! Cancelling single tasks that belong to attempts.
+//!
+//! A cancelled task has ended in the state. It stays in its attempt until the worker has dropped it, so that no cap is
+//! exceeded meanwhile. All unstarted tasks of the attempt are retracted, cancelled or not. The attempt is stopped once only
+//! cancelled tasks remain. Orders may be lost, so they are repeated on each inventory.
+
+use alloc::vec::Vec;
+
+use allhands_common::id::{AttemptId, BatchId, WorkerId};
+use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::time::Instant;
+use allhands_common::wire::worker::{ALL_TASKS, Order};
+
+use super::{Attempts, UNSENT};
+use crate::dispatch::backlog::Backlog;
+use crate::dispatch::cancelled;
+use crate::dispatch::handlers::AttemptHandler;
+use crate::dispatch::workers::Workers;
+use crate::{Action, Command, State};
+
+impl Attempts {
+    /// Asks workers to return the unstarted tasks among `late`. Returns when to ask again.
+    pub(in crate::dispatch) fn ask_back(
+        &mut self,
+        workers: &mut Workers,
+        backlog: &Backlog,
+        now: Instant,
+        id: BatchId,
+        late: &RangeSet,
+    ) -> Option<Instant> {
+        let attempts: Vec<AttemptId> = backlog.get(&id)?.attempts.iter().copied().collect();
+        let mut again = None;
+        for attempt in attempts {
+            let Some(known) = self.by_id.get_mut(&attempt) else { continue };
+            if known.open.iter().all(|open| late.intersection(open).next().is_none()) {
+                continue;
+            }
+            let ask = known.sent != UNSENT && known.may_retract(now);
+            if ask {
+                known.retract_sent = Some(now);
+            }
+            let worker = known.worker;
+            again = again.max(Some(known.next_retract(now)));
+            if ask && !crate::planted("late_not_asked_back") {
+                workers.order(worker, Order::Retract { attempt, tasks: ALL_TASKS });
+            }
+        }
+        again
+    }
+}
+
+impl AttemptHandler<'_> {
+    /// Handles cancelled tasks that may belong to attempts.
+    pub(in crate::dispatch) fn call_off(&mut self, id: BatchId, range: TaskRange) {
+        if crate::planted("cancelled_not_called_off") {
+            return;
+        }
+        let attempts = self.backlog.get(&id).map(|active| active.attempts.clone());
+        for attempt in attempts.unwrap_or_default() {
+            let Some(known) = self.attempts.by_id.get_mut(&attempt) else { continue };
+            let parts: Vec<TaskRange> = known.open.intersection(range).collect();
+            if parts.is_empty() {
+                continue;
+            }
+            if known.sent != UNSENT {
+                known.called_off = true;
+                known.retract_sent = None;
+                self.stop_called_off(attempt);
+                continue;
+            }
+            // The attempt's start is still being committed. The rest of its range will not be sent as it is.
+            known.called_off = true;
+            if parts.iter().map(|part| part.len()).sum::<u32>() == known.open.len() {
+                for part in parts {
+                    self.withdraw(attempt, part, false);
+                    self.task_handler().put_back(id, part);
+                }
+            }
+        }
+    }
+
+    /// Repeats [`Self::stop_called_off`] for a worker's attempts with cancelled tasks.
+    pub(in crate::dispatch) fn stop_all_called_off(&mut self, id: WorkerId) {
+        let Some(worker) = self.workers.get(&id) else { return };
+        let called_off = |id: &&AttemptId| self.attempts.get(id).is_some_and(|a| a.called_off);
+        let attempts: Vec<AttemptId> = worker.attempts.iter().filter(called_off).copied().collect();
+        attempts.into_iter().for_each(|attempt| self.stop_called_off(attempt));
+    }
+
+    /// Stops an attempt if all its open tasks were cancelled. If only some were, retracts its unstarted tasks.
+    pub(super) fn stop_called_off(&mut self, id: AttemptId) {
+        let Some(attempt) = self
+            .attempts
+            .by_id
+            .get_mut(&id)
+            .filter(|known| known.called_off && known.sent != UNSENT)
+        else {
+            return;
+        };
+        let Some(batch) = self.state.batches.get(&attempt.batch) else { return };
+        let wanted: u32 = attempt.open.iter().map(|range| batch.unfinished(range).len()).sum();
+        let order = if wanted == attempt.open.len() {
+            attempt.called_off = false;
+            return;
+        } else if wanted == 0 {
+            Order::Cancel { attempt: id }
+        } else if attempt.may_retract(self.now) {
+            attempt.retract_sent = Some(self.now);
+            Order::Retract { attempt: id, tasks: ALL_TASKS }
+        } else {
+            return;
+        };
+        let worker = attempt.worker;
+        self.workers.order(worker, order);
+    }
+
+    /// Cancels all attempts of a batch.
+    pub(in crate::dispatch) fn call_back(&mut self, id: BatchId) {
+        let attempts = self.backlog.get(&id).map(|active| active.attempts.clone());
+        for attempt in attempts.unwrap_or_default() {
+            let Some(known) = self.attempts.get(&attempt) else { continue };
+            let (worker, open) = (known.worker, known.open.clone());
+            if known.sent == UNSENT {
+                open.iter().for_each(|range| self.withdraw(attempt, range, false));
+            } else if !open.is_empty() {
+                self.workers.order(worker, Order::Cancel { attempt });
+            }
+        }
+    }
+}
+
+/// Handles a request by a task of `owner` to cancel other tasks.
+pub(in crate::dispatch) fn cancel_tasks(
+    state: &State,
+    owner: &str,
+    batch: BatchId,
+    range: TaskRange,
+    out: &mut Vec<Action>,
+) {
+    let job = state.batches.get(&batch).and_then(|batch| state.job_of(batch));
+    if job.is_some_and(|job| job.owner == owner) {
+        let failed = cancelled("a task that has a handle on it wants no more of it".into());
+        out.push(Action::Propose(Command::CancelTasks { batch, range, failed }));
+    }
+}
