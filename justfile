@@ -1,15 +1,13 @@
-# `just verify` never writes; `just fix` rewrites.
-
+# What CI runs. It changes no source; `just fix` does.
 verify:
-    cargo fmt --all --check
-    cargo clippy --workspace --all-targets -- -D warnings
-    cargo check -p allhands-scheduler --target thumbv7em-none-eabihf
-    cargo test --workspace
-    RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps
-    cargo deny check
+    .ci/run
+
+# Looks for known vulnerabilities of the dependencies.
+audit:
+    cargo deny check advisories
 
 fix:
-    cargo clippy --workspace --all-targets --fix --allow-dirty
+    cargo clippy --workspace --features services --all-targets --fix --allow-dirty
     cargo fmt --all
 
 # A thousand seeds of the simulator; `just sim 0..100000` for a night.
@@ -34,7 +32,7 @@ test-package:
 
 # From bare machines, which it boots, to a cluster and back (as root), with the oldest Ansible that we claim and with a new one.
 test-ansible: dist
-    cargo build --release --examples
+    cargo build --release --examples --features services
     python3 -m venv target/ansible-core
     for version in 2.15.0 2.19.15; do \
         target/ansible-core/bin/pip install --quiet ansible-core==$version && \

@@ -2,7 +2,7 @@
 //! None of the updates is lost.
 //!
 //! ```text
-//! cargo run --release --example db_updates
+//! cargo run --release --example db_updates --features services
 //! ```
 //! The database is a file of this machine, so the tasks have to run here: without a cluster, or with `allhands dev`.
 

@@ -2,7 +2,7 @@
 //! as threads of one executor, twenty at once.
 //!
 //! ```text
-//! cargo run --release --example fetch_urls
+//! cargo run --release --example fetch_urls --features services
 //! ```
 //! The server is this program's own, on loopback. On a cluster of several machines say by which of its addresses they reach
 //! this one: `fetch_urls 192.0.2.10`.

@@ -2,7 +2,7 @@
 //! there is none, in this user's cache folder.
 //!
 //! ```text
-//! cargo run --release --example rates
+//! cargo run --release --example rates --features services
 //! ```
 //! The server is this program's own, on loopback, and counts its requests. Two calls are one request; another process,
 //! which is this program once more, makes none; a call for which that rate is too old makes one again. On a cluster of several

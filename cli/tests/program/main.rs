@@ -38,6 +38,9 @@ mod surroundings;
 mod upgrade;
 mod user;
 
+/// The test that the quick tier runs. The others are for `--ignored`.
+const QUICK: &str = "faults::the_leader_is_killed";
+
 /// The tests, by their paths.
 macro_rules! tests {
     ($($module:ident::$test:ident,)*) => {
@@ -130,6 +133,7 @@ fn trial((name, test): (&'static str, fn())) -> Trial {
         test();
         Ok(())
     })
+    .with_ignored_flag(name != QUICK)
 }
 
 #[allhands::main]

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 use std::sync::{Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use allhands_calls::error::{Error, ErrorKind, Result, error_of_end};
 use allhands_common::caching::{CacheAnswer, CacheQuestion};
 use allhands_scheduler::client::{End, Event};
 
 use super::Session;
-use allhands_calls::error::{Error, ErrorKind, Result, error_of_end};
 
 /// A hit ends for the cluster with the next log entry. One that takes longer is being computed after all.
 const HITS_PATIENCE: Duration = Duration::from_secs(5);

@@ -4,36 +4,15 @@ use std::fmt::Debug;
 use std::io::Read;
 use std::sync::Arc;
 
+use allhands_calls::arrays::mapping::{Mapping, Origin, Stored};
+use allhands_calls::error::{Error, ErrorKind, Result};
 use allhands_common::blob::BlobId;
 use allhands_common::id::{ClusterId, TaskId};
 use allhands_store::blobs::{Blob, PutError, Store};
 use allhands_store::in_place::FileInPlace;
 
 use crate::data_plane::DataPlane;
-use allhands_calls::arrays::mapping::{Mapping, Origin, Stored};
-use allhands_calls::error::{Error, ErrorKind, Result};
-
-/// Why a blob could not be put into this process's store.
-#[derive(Debug, thiserror::Error)]
-pub enum NotPut {
-    #[error(
-        "there is no room for it in {}, where this program keeps what it puts: free some there, or set TMPDIR to a \
-         directory on a larger disk",
-        std::env::temp_dir().display()
-    )]
-    NoRoom(#[source] PutError),
-    #[error(transparent)]
-    Other(PutError),
-}
-
-impl From<PutError> for NotPut {
-    fn from(error: PutError) -> Self {
-        match error {
-            PutError::Full(_) | PutError::DiskFull { .. } => Self::NoRoom(error),
-            _ => Self::Other(error),
-        }
-    }
-}
+use crate::holdings::NotPut;
 
 /// The worker of an embedded cluster. The program uses its store, so no blob has to travel.
 pub trait LocalWorker: Debug + Send + Sync {

@@ -11,6 +11,8 @@ use std::ops::Range;
 use std::sync::{Arc, Mutex, PoisonError, mpsc as blocking};
 use std::time::Duration;
 
+use allhands_calls::arrays::mapping;
+use allhands_calls::error::{Error, ErrorKind};
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::chain::chain;
 use allhands_common::id::ClusterId;
@@ -32,8 +34,6 @@ use super::Session;
 use super::fetching::{CannotLoad, FetchOrder, Fetching};
 use super::holdings::Holdings;
 use crate::notice::notice;
-use allhands_calls::arrays::mapping;
-use allhands_calls::error::{Error, ErrorKind};
 
 /// How long one address of a worker may take to answer; a live one takes a few milliseconds.
 const CONNECT_DEADLINE: Duration = Duration::from_secs(1);

@@ -8,6 +8,8 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use allhands_calls::arrays::mapping::Mapping;
+use allhands_calls::promise::{Outcome, Settled, error_said};
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
@@ -17,8 +19,6 @@ use allhands_scheduler::client::{AttachedJob, End, Event};
 use super::Session;
 use super::submits::string_of;
 use super::thread::PATIENCE;
-use allhands_calls::arrays::mapping::Mapping;
-use allhands_calls::promise::{Outcome, Settled, error_said};
 use entrusting::Entrusting;
 pub use entrusting::Unplaced;
 

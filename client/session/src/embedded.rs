@@ -10,6 +10,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
+use allhands_calls::error::{Error, chain};
 use allhands_common::blob::BlobId;
 use allhands_common::id::{BootId, TaskId, WorkerId};
 use allhands_common::net::channel::Channel;
@@ -30,7 +31,6 @@ use crate::data::LocalWorker;
 use crate::link::ClientChannel;
 use crate::program::SCRIPT;
 use crate::thread::{EmbeddedConfig, random_id};
-use allhands_calls::error::{Error, chain};
 
 /// How long shutdown may take: the worker's grace period for executors, plus its own exit.
 const END_MAX: Duration = allhands_worker::END_MAX.saturating_add(Duration::from_millis(300));

@@ -11,6 +11,7 @@ use std::io;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use allhands_calls::arrays::transport::{Keeper, Offering};
 use allhands_calls::outcomes::Fetched;
 use allhands_common::blob::{BlobId, BlobRef, Manifest};
 use allhands_common::chain::chain;
@@ -26,8 +27,6 @@ use allhands_transfer::neighbours::{Lender, Lent};
 use allhands_transfer::store::{ChunkStore, Found, Hold, StoreError, Verified};
 
 use super::Session;
-use crate::data::NotPut;
-use allhands_calls::arrays::transport::{Keeper, Offering};
 
 /// The blobs that this process holds for the cluster. Cheap to clone. Dropping the last clone removes the store.
 #[derive(Debug, Clone)]
@@ -56,6 +55,28 @@ struct Inventory {
     putting: usize,
     /// Blobs that are no longer offered, and are to be removed.
     doomed: BTreeSet<BlobId>,
+}
+
+/// Why a blob could not be put into this process's store.
+#[derive(Debug, thiserror::Error)]
+pub enum NotPut {
+    #[error(
+        "there is no room for it in {}, where this program keeps what it puts: free some there, or set TMPDIR to a \
+         directory on a larger disk",
+        std::env::temp_dir().display()
+    )]
+    NoRoom(#[source] PutError),
+    #[error(transparent)]
+    Other(PutError),
+}
+
+impl From<PutError> for NotPut {
+    fn from(error: PutError) -> Self {
+        match error {
+            PutError::Full(_) | PutError::DiskFull { .. } => Self::NoRoom(error),
+            _ => Self::Other(error),
+        }
+    }
 }
 
 /// Why this process cannot hold a blob.

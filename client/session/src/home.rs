@@ -2,13 +2,13 @@
 
 use std::sync::Arc;
 
+use allhands_calls::promise::{Home, Promise};
 use allhands_common::blob::BlobRef;
 use allhands_common::execution::Awaited;
 use allhands_common::id::BatchId;
 
 use super::Session;
 use super::thread::known;
-use allhands_calls::promise::{Home, Promise};
 
 impl Home for Session {
     fn ask(&self, promise: &Arc<Promise>) {

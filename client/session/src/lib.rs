@@ -35,6 +35,13 @@ use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::Waker;
 use std::time::{Duration, Instant};
 
+#[cfg(feature = "embedded")]
+use allhands_calls::arrays::mapping::{Mapping, Stored};
+use allhands_calls::arrays::transport::Keeper;
+use allhands_calls::caller::Caller;
+use allhands_calls::inbox::{Inbox, Mail, Wanted};
+use allhands_calls::outbox::Outbox;
+use allhands_calls::promise::Outcome;
 use allhands_common::blob::BlobRef;
 use allhands_common::caching::{CacheKey, Caching};
 use allhands_common::id::{BlobId, ClusterId};
@@ -45,10 +52,7 @@ use allhands_common::wire::data::Holder;
 use allhands_server::cache::{Found, Lookup};
 use tokio::sync::{Notify, mpsc};
 
-use allhands_calls::caller::Caller;
 pub use allhands_calls::error::NoLink;
-use allhands_calls::inbox::{Inbox, Mail, Wanted};
-use allhands_calls::outbox::Outbox;
 use allhands_scheduler::client::{End, Event, Purpose};
 use asking::Asking;
 use detached::DetachedJobs;
@@ -59,13 +63,8 @@ use listeners::Listeners;
 pub use shell::{Beginning, run};
 use workers::Workers;
 
-use allhands_calls::arrays::transport::Keeper;
-
 #[cfg(feature = "embedded")]
 use crate::notice::notice;
-#[cfg(feature = "embedded")]
-use allhands_calls::arrays::mapping::{Mapping, Stored};
-use allhands_calls::promise::Outcome;
 
 /// The callers' side of a session.
 #[derive(Debug, Default)]

@@ -7,15 +7,14 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use allhands_calls::keep_alive::KeepAlive;
+use allhands_calls::outbox::Called;
 use allhands_common::caching::Caching;
 use allhands_common::execution::{Mention, Need, StandIn};
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ARITY_MAX, Segment, split_argument_tag};
 use bytes::Bytes;
-
-use allhands_calls::keep_alive::KeepAlive;
-use allhands_calls::outbox::Called;
 
 /// Most bytes of arguments in the lineage of one session. Stored arguments count with their weight.
 const BYTES_MAX: usize = 64 << 20;

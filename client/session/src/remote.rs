@@ -7,6 +7,9 @@ use std::any::Any;
 use std::ops::Range;
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
+use allhands_calls::arrays::mapping::{self, Origin};
+use allhands_calls::arrays::transport::{Keeper, OnWorkers};
+use allhands_calls::error::chain;
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::failure::Cause;
 use allhands_common::id::{BatchId, ClusterId, WorkerId};
@@ -16,9 +19,6 @@ use super::CannotLoad;
 use crate::data_plane::DataPlane;
 use crate::holdings::Received;
 use crate::lineage::{Lineage, NO_LINEAGE};
-use allhands_calls::arrays::mapping::{self, Origin};
-use allhands_calls::arrays::transport::{Keeper, OnWorkers};
-use allhands_calls::error::chain;
 
 /// An array on a remote worker.
 #[derive(Debug)]

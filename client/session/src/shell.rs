@@ -10,6 +10,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use allhands_calls::outbox::{Destination, Outbox, Taken};
+use allhands_calls::outcomes::Outcomes;
 use allhands_common::id::{BatchId, BlobId};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::SegmentError;
@@ -29,8 +31,6 @@ use super::program::Executable;
 use super::{NoLink, Session};
 use crate::data::Data;
 use crate::notice::notice;
-use allhands_calls::outbox::{Destination, Outbox, Taken};
-use allhands_calls::outcomes::Outcomes;
 
 /// The interval at which open segments are checked. It takes two beats to see that a segment is old and send it, so this is
 /// half of the 5 ms that a user would notice.

@@ -19,6 +19,13 @@ use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use allhands_calls::arrays::mapping::Mapping;
+use allhands_calls::keep_alive::KeepAlive;
+use allhands_calls::needs::ChunkNeeds;
+use allhands_calls::outbox::Called;
+use allhands_calls::promise::named::NamedExecution;
+use allhands_calls::promise::{Promise, Settled};
+use allhands_calls::writer::MENTION_BYTES;
 use allhands_common::blob::BlobId;
 use allhands_common::execution::Awaited;
 use allhands_common::id::{BatchId, ClusterId, SessionId, TaskId};
@@ -34,13 +41,6 @@ use bytes::Bytes;
 use self::unobserved::Unobserved;
 use super::Session;
 use crate::notice::notice;
-use allhands_calls::arrays::mapping::Mapping;
-use allhands_calls::keep_alive::KeepAlive;
-use allhands_calls::needs::ChunkNeeds;
-use allhands_calls::outbox::Called;
-use allhands_calls::promise::named::NamedExecution;
-use allhands_calls::promise::{Promise, Settled};
-use allhands_calls::writer::MENTION_BYTES;
 
 pub(super) use batch::string_of;
 use foreign::Foreign;

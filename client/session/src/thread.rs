@@ -4,6 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak, mpsc};
 use std::time::Duration;
 
+use allhands_calls::error::{Error, chain};
 use allhands_common::id::{ClusterId, SessionId};
 #[cfg(any(test, feature = "played"))]
 use allhands_common::net::channel::Channel;
@@ -24,7 +25,6 @@ use super::program::{Executable, SCRIPT, program_name};
 use super::{Beginning, Session, link, run};
 use crate::data::Data;
 use crate::notice::notice;
-use allhands_calls::error::{Error, chain};
 
 /// How long a call waits for a leader before it is given up: longer than any failover, shorter than a
 /// user's own patience.

@@ -82,7 +82,11 @@ fn nothing_is_left_when_main_is_left_however_that_happens() {
     }
     let folder = tempfile::tempdir().unwrap();
     for role in ["works", "fails", "panics"] {
-        again("ending::nothing_is_left_when_main_is_left_however_that_happens", role, folder.path());
+        again(
+            "ending::nothing_is_left_when_main_is_left_however_that_happens",
+            role,
+            folder.path(),
+        );
     }
 }
 
@@ -217,7 +221,11 @@ fn results_that_are_read_one_by_one_need_no_room_for_all() {
             return;
         }
         let folder = tempfile::tempdir().unwrap();
-        again("ending::results_that_are_read_one_by_one_need_no_room_for_all", "small", folder.path());
+        again(
+            "ending::results_that_are_read_one_by_one_need_no_room_for_all",
+            "small",
+            folder.path(),
+        );
         return;
     }
     // The longer ones are files of their own, the others lie in the log.
@@ -236,7 +244,11 @@ fn results_that_are_read_one_by_one_need_no_room_for_all() {
 fn arrays_are_not_bounded_by_how_many_files_a_shell_allows() {
     if role().is_none() {
         let folder = tempfile::tempdir().unwrap();
-        again("ending::arrays_are_not_bounded_by_how_many_files_a_shell_allows", "few", folder.path());
+        again(
+            "ending::arrays_are_not_bounded_by_how_many_files_a_shell_allows",
+            "few",
+            folder.path(),
+        );
         return;
     }
     let arrays: Vec<Shared<[u64]>> = (0..1000).map(|n| allhands::put(&[n; 10]).unwrap()).collect();

@@ -133,8 +133,15 @@ fn a_small_program_is_little_work_for_the_compiler() {
     const LINES_MAX: usize = 60_000;
     let compiler = Compiler::find();
     let mut rustc = compiler.rustc(Path::new("tests/ui/pass_small.rs"));
-    let built = rustc.args(["--emit=llvm-ir", "-Ccodegen-units=1", "-Cno-prepopulate-passes"]).output().unwrap();
+    let built = rustc
+        .args(["--emit=llvm-ir", "-Ccodegen-units=1", "-Cno-prepopulate-passes"])
+        .output()
+        .unwrap();
     assert!(built.status.success(), "{}", said(&built));
-    let lines = fs::read_to_string(compiler.out.path().join("pass_small.ll")).unwrap().lines().count();
-    assert!(lines <= LINES_MAX, "{lines} lines of LLVM IR: move what needs no type of the user out of generic functions");
+    let lines =
+        fs::read_to_string(compiler.out.path().join("pass_small.ll")).unwrap().lines().count();
+    assert!(
+        lines <= LINES_MAX,
+        "{lines} lines of LLVM IR: move what needs no type of the user out of generic functions"
+    );
 }

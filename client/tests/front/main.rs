@@ -478,7 +478,7 @@ mod changed {
 mod included {
     #[allhands::task]
     pub(super) fn same(a: u8) -> u8 {
-        if cfg!(unix) { a + 1 } else { include_bytes!("front.rs").len() as u8 }
+        if cfg!(unix) { a + 1 } else { include_bytes!("main.rs").len() as u8 }
     }
 }
 

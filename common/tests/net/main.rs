@@ -5,6 +5,7 @@
 #![expect(clippy::disallowed_methods, reason = "certificates are valid by the wall clock")]
 
 mod dial;
+mod figures;
 mod frame;
 mod hostile;
 mod identity;
@@ -12,4 +13,3 @@ mod join;
 mod link;
 mod refusal;
 mod support;
-mod throughput;

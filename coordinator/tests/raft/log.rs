@@ -1,7 +1,6 @@
 //! The log on disk through crashes and damage: what was acknowledged is there, a torn tail goes, nothing else is
 //! forgotten silently.
 
-
 use std::fs;
 use std::path::Path;
 

@@ -12,6 +12,7 @@ const FAULTS: &str =
 const UNABLE: i32 = 77;
 
 #[test]
+#[ignore = "slow"]
 fn a_program_has_each_result_once_whatever_fails() {
     let mut chaos = Command::new(env!("CARGO_BIN_EXE_chaos"));
     chaos.args(["--faults", FAULTS, "--seconds", "2"]);

@@ -4,6 +4,9 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use allhands_calls::arrays::mention::NamedArray;
+use allhands_calls::error::{Error, ErrorKind};
+use allhands_calls::keep_alive::KeepAlive;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::BlobId;
 use allhands_common::limit::{JOB_BLOBS_MAX, JOB_REPLICAS};
@@ -11,9 +14,6 @@ use allhands_common::wire::client::{Entrusted, Placement};
 use allhands_scheduler::client::{Event, Purpose};
 
 use super::{Session, Unknown};
-use allhands_calls::arrays::mention::NamedArray;
-use allhands_calls::error::{Error, ErrorKind};
-use allhands_calls::keep_alive::KeepAlive;
 
 /// The blobs that the job's calls name, and their status.
 #[derive(Debug, Default)]
@@ -101,7 +101,7 @@ impl Session {
     }
 
     /// Records the status of blobs, as reported by the leader.
-    pub(in super::super) fn placed(&self, news: Vec<(BlobId, Placement)>) {
+    pub(crate) fn placed(&self, news: Vec<(BlobId, Placement)>) {
         let mut free = Vec::new();
         self.detached.change(|table| {
             for (blob, placement) in news {

@@ -13,6 +13,8 @@
 use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 
+use allhands_calls::error::error_of_end;
+use allhands_calls::outcomes::result_of;
 use allhands_common::blob::Content;
 use allhands_common::chain::chain;
 use allhands_common::codec;
@@ -28,8 +30,6 @@ use super::{Opened, Shell};
 use crate::Remade;
 use crate::lineage::{Lineage, NO_LINEAGE};
 use crate::remote;
-use allhands_calls::error::error_of_end;
-use allhands_calls::outcomes::result_of;
 
 /// A task that is being rerun.
 #[derive(Debug)]

@@ -4,6 +4,8 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use allhands_calls::arrays::mapping::{self, Mapping};
+use allhands_calls::outcomes::{result_of, without};
 use allhands_common::blob::{BlobRef, Content};
 use allhands_common::execution::Given;
 use allhands_common::id::{BatchId, TaskId};
@@ -16,8 +18,6 @@ use allhands_scheduler::client::Event;
 use super::{Opened, Shell};
 use crate::lineage::Lineage;
 use crate::remote::{Maker, RemoteArray};
-use allhands_calls::arrays::mapping::{self, Mapping};
-use allhands_calls::outcomes::{result_of, without};
 
 impl Shell {
     /// Keeps the arrays that the outcomes of `range` refer to, and returns them with the segment. A task whose array cannot

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use allhands_calls::outcomes::Outcomes;
 use allhands_common::blob::BlobRef;
 use allhands_common::id::{BatchId, BlobId, TaskId};
 use allhands_common::range::TaskRange;
@@ -15,7 +16,6 @@ use super::{Opened, Shell};
 use crate::deliveries::Delivery;
 use crate::fetching::{CannotLoad, FetchOrder, FetchedResult};
 use crate::holdings::Received;
-use allhands_calls::outcomes::Outcomes;
 
 impl Shell {
     /// Handles the next outcomes of a batch.

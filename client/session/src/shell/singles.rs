@@ -5,6 +5,10 @@ use std::any::Any;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
+use allhands_calls::needs::ChunkNeeds;
+use allhands_calls::outbox::{Destination, Outbox, Taken};
+use allhands_calls::outcomes::Outcomes;
+use allhands_calls::writer::Cut;
 use allhands_common::id::BatchId;
 use allhands_common::policy::{BatchSpec, Policy, Prefer};
 use allhands_common::range::TaskRange;
@@ -13,10 +17,6 @@ use allhands_scheduler::client::{End, Event};
 
 use super::{Opened, Shell};
 use crate::submits::{Key, Submission};
-use allhands_calls::needs::ChunkNeeds;
-use allhands_calls::outbox::{Destination, Outbox, Taken};
-use allhands_calls::outcomes::Outcomes;
-use allhands_calls::writer::Cut;
 
 /// The calls of one batch that wait for their outcomes.
 #[derive(Debug, Default)]

@@ -1,5 +1,7 @@
 //! A session's loop without a cluster: when waiters are woken, and that it sleeps otherwise.
 
+use allhands_calls::inbox::{Inbox, Rules};
+use allhands_calls::promise::named::NamedExecution;
 use allhands_common::execution::Need;
 use bytes::Bytes;
 use rustix::time::{ClockId, clock_gettime};
@@ -8,8 +10,6 @@ use tokio::sync::mpsc::unbounded_channel;
 use super::*;
 use crate::submits::tests::{spec, submit};
 use crate::thread::{Absence, JobSpec, config};
-use allhands_calls::inbox::{Inbox, Rules};
-use allhands_calls::promise::named::NamedExecution;
 
 /// A session that is about to begin with `peers` coordinators, and what it hears of its links.
 fn beginning(peers: usize) -> (Beginning, UnboundedSender<LinkEvent>) {

@@ -3,6 +3,13 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Weak};
 
+use allhands_calls::arrays::mapping::Mapping;
+use allhands_calls::inbox::PendingArguments;
+use allhands_calls::keep_alive::KeepAlive;
+use allhands_calls::outbox::Called;
+use allhands_calls::outcomes::named;
+use allhands_calls::promise::named::NamedExecution;
+use allhands_calls::promise::{Outcome, Promise, Settled, error_said};
 use allhands_common::execution::Awaited;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{BatchId, TaskId};
@@ -12,13 +19,6 @@ use allhands_scheduler::client::End;
 use bytes::Bytes;
 
 use super::unobserved::{Unobserved, root_of};
-use allhands_calls::arrays::mapping::Mapping;
-use allhands_calls::inbox::PendingArguments;
-use allhands_calls::keep_alive::KeepAlive;
-use allhands_calls::outbox::Called;
-use allhands_calls::outcomes::named;
-use allhands_calls::promise::named::NamedExecution;
-use allhands_calls::promise::{Outcome, Promise, Settled, error_said};
 
 /// A batch takes no more calls once its results have this many bytes. Otherwise a loop that waits for one call after another
 /// would leave hundreds of long results in the cluster.

@@ -4,6 +4,9 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
+use allhands_calls::arrays::mapping::Mapping;
+use allhands_calls::outcomes::Fetched;
+use allhands_calls::promise::{Long, Outcome, Promise, Settled, outcome_of};
 use allhands_common::blob::{BlobId, BlobRef};
 use allhands_common::chain::chain;
 use allhands_common::execution::{Awaited, Given};
@@ -12,9 +15,6 @@ use allhands_scheduler::client::{End, Event};
 use crate::Session;
 use crate::data::Data;
 use crate::fetching::FetchedResult;
-use allhands_calls::arrays::mapping::Mapping;
-use allhands_calls::outcomes::Fetched;
-use allhands_calls::promise::{Long, Outcome, Promise, Settled, outcome_of};
 
 /// The promises that wait for each requested outcome.
 #[derive(Debug, Default)]

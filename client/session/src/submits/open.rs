@@ -8,6 +8,7 @@ use std::fmt;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use allhands_calls::writer::Writer;
 use allhands_common::id::{BatchId, TaskId};
 use allhands_common::policy::BatchSpec;
 use allhands_common::time::Instant;
@@ -17,7 +18,6 @@ use bytes::Bytes;
 use super::batch::Submitted;
 use super::{Submission, Table};
 use crate::Session;
-use allhands_calls::writer::Writer;
 
 /// Most open batches, one per key in current use.
 pub(super) const OPEN_MAX: usize = 16;

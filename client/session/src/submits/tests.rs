@@ -2,6 +2,7 @@
 
 use std::any::Any;
 
+use allhands_calls::promise::Beginning;
 use allhands_common::execution::Need;
 use allhands_common::segment::{DONE, SegmentBuilder};
 
@@ -9,7 +10,6 @@ use allhands_common::time::Instant;
 
 use super::open::{IDLE, OPEN_MAX};
 use super::*;
-use allhands_calls::promise::Beginning;
 
 /// Of calls of the function that is called so.
 #[derive(Debug, Clone, PartialEq)]

@@ -136,11 +136,11 @@ fn another_file_is_refused() {
     assert!(matches!(Cell::open(short), Err(CellError::NotACell(_))));
 }
 
-/// `cargo test --release -p allhands-store -- --ignored --nocapture ns_per_take`
+/// `cargo test --release -p allhands-store -- --ignored --nocapture figures`
 #[test]
 #[ignore = "prints a figure, proves nothing"]
 #[expect(clippy::print_stderr, reason = "the figure is the point")]
-fn ns_per_take() {
+fn figures_of_a_take() {
     let (worker, executor) = twice();
     const TASKS: u32 = 20_000_000;
     for timed in [false, true] {

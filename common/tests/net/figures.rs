@@ -1,5 +1,5 @@
 //! Measures, does not judge: how fast bulk and small frames go over loopback. Run it with
-//! `cargo test -p allhands-common --features net --test net throughput -- --ignored --nocapture`.
+//! `cargo test -p allhands-common --features net --test net figures -- --ignored --nocapture`.
 #![expect(clippy::print_stdout, reason = "figures are its product")]
 
 use std::time::Instant;
