@@ -13,6 +13,9 @@ pub const ISOLATION: &str = "ALLHANDS_ISOLATION";
 /// The variable that holds a batch's [`CacheStep`].
 pub const CACHE_STEP: &str = "ALLHANDS_CACHE_STEP";
 
+/// The variable that holds a batch's [affinity](BatchSpec::affinity), in hexadecimal.
+pub const AFFINITY: &str = "ALLHANDS_AFFINITY";
+
 /// What an executor's tasks have in common, beside their program. An interpreter's globals belong to the whole process.
 ///
 /// Such an executor ends with its job, and its temporary files outlive it.
@@ -94,6 +97,11 @@ impl BatchSpec {
     pub fn cache_step(&self) -> Option<CacheStep> {
         self.policy.caching.as_ref()?;
         CacheStep::parse(self.variable(CACHE_STEP)?)
+    }
+
+    /// The calls of one job with equal numbers go to the same worker, and so find what the earlier ones have left there.
+    pub fn affinity(&self) -> Option<u64> {
+        u64::from_str_radix(self.variable(AFFINITY)?, 16).ok()
     }
 
     fn variable(&self, wanted: &str) -> Option<&str> {

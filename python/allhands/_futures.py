@@ -78,6 +78,9 @@ class Executor(futures.Executor):
         # Its calls find nothing that others have left in a process.
         env = {"ALLHANDS_PYTHON_EXECUTOR": os.urandom(8).hex()}
         env[TASKS_MAX] = str(int(max_tasks_per_child or -1))
+        if max_workers == 1:
+            # Programs keep their state in its one process.
+            env["ALLHANDS_AFFINITY"] = env["ALLHANDS_PYTHON_EXECUTOR"]
         self._dismissal = Dismissal() if _session.is_embedded() else None
         if self._dismissal:
             env[PIPES] = self._dismissal.pipes

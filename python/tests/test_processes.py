@@ -6,6 +6,7 @@ import os
 import queue
 import random
 import tempfile
+import time
 from concurrent import futures
 from pathlib import Path
 
@@ -107,6 +108,15 @@ def test_each_executor_has_processes_of_its_own():
     for word in "one", "two":
         with Executor(1) as executor:
             assert executor.submit(lambda x: os.environ.setdefault("W", x), word).result() == word
+
+
+def test_an_executor_of_one_worker_is_one_process():
+    with Executor(1) as executor, Executor(2) as other:
+        processes = set()
+        for _ in range(8):
+            other.submit(time.sleep, 0.05)
+            processes.add(executor.submit(os.getpid).result())
+    assert len(processes) == 1
 
 
 def test_a_task_is_in_a_child_process():

@@ -52,6 +52,7 @@ use blobs::Blobs;
 use clients::Clients;
 use graph::Graph;
 use graph::failures::Failures;
+use place::affinity::Affinities;
 use place::balance::Balancing;
 use single_flight::{Answer, SingleFlight};
 use timers::{Timer, Timers};
@@ -115,6 +116,7 @@ pub struct Dispatcher {
     messages: TaskMessages,
     timers: Timers,
     balancing: Balancing,
+    affinities: Affinities,
 }
 
 impl Dispatcher {
@@ -136,6 +138,7 @@ impl Dispatcher {
             messages: TaskMessages::default(),
             timers,
             balancing: Balancing::default(),
+            affinities: Affinities::default(),
             config,
         };
         for worker in state.workers.keys() {

@@ -28,8 +28,8 @@ impl Dispatcher {
             Effect::Keep { .. }
             | Effect::Drop { .. }
             | Effect::Publish { .. }
-            | Effect::JobOver(_)
             | Effect::Trust { .. } => {}
+            Effect::JobOver(summary) => self.affinities.forget(summary.job),
             Effect::ReduceCache { which, room, .. } => {
                 if room == CacheLimits::NONE {
                     self.single_flight.close_computations(state, &which);

@@ -15,12 +15,11 @@
 //! A worker has all chunks of a blob if it reports so, and otherwise those that were seen to go there (`blobs::locations`).
 //! A partial holder without observations, as after a change of leader, is assumed to have half.
 
+pub(super) mod affinity;
 pub(super) mod balance;
-
 mod crowds;
 pub(super) mod limits;
 pub(super) mod pump;
-
 pub(super) mod size;
 pub(super) mod threads;
 pub(super) mod unplaceable;

@@ -8,6 +8,7 @@ use allhands_common::id::{AttemptId, WorkerId};
 use allhands_common::time::Instant;
 
 use super::Retractable;
+use super::affinity::affinity;
 use crate::State;
 use crate::dispatch::handlers::Placer;
 use crate::dispatch::timers::Timers;
@@ -135,6 +136,9 @@ impl Placer<'_> {
             let open = attempt.open.len() - attempt.blocked.len();
             let tasks = if waits { open } else { open / 2 };
             if !attempt.may_retract(self.now) || tasks == 0 || (fixed && !waits) {
+                continue;
+            }
+            if affinity(self.state, attempt.batch).is_some() {
                 continue;
             }
             match self.worth_moving(*id, *idle) {

@@ -51,7 +51,10 @@ impl Dispatcher {
                             continue;
                         }
                     };
-                    match self.placer(now, state).assignment(class, batch, worker) {
+                    let worker = self.affinities.place(state, &self.workers, candidate, worker);
+                    match worker
+                        .and_then(|worker| self.placer(now, state).assignment(class, batch, worker))
+                    {
                         Some(assignment) => {
                             self.attempt_handler(now, state).give(assignment, short, within, out)
                         }

@@ -1,0 +1,54 @@
+//! Calls that must find what earlier ones have left on their worker.
+
+use allhands_common::id::JobId;
+use allhands_common::policy::Policy;
+use allhands_common::settings::AFFINITY;
+use allhands_common::wire::client::FromClient;
+use allhands_scheduler::Action;
+
+use crate::support::*;
+
+fn submit_with_affinity(leader: &mut Leader, sequence: u32) -> Vec<Action> {
+    leader.client(FromClient::OpenBatch {
+        batch: batch(sequence),
+        sequence,
+        call: sequence,
+        job: JobId(0),
+        spec: spec_with(Policy::default(), AFFINITY, "7f").into(),
+        context: bytes::Bytes::new().into(),
+        tasks: 1,
+        segment: arguments(range(0, 1)).into(),
+        sealed: true,
+        kept: false,
+        mentions: Vec::new(),
+    })
+}
+
+/// A leader of two workers, and the one that has run a call with an affinity.
+fn after_first_call() -> (Leader, u64) {
+    let mut leader = Leader::with_workers(2, 1);
+    let (own, attempt, range) = runs(&submit_with_affinity(&mut leader, 0))[0];
+    leader.finish(own, attempt, 0, range);
+    (leader, own)
+}
+
+#[test]
+fn a_call_stays_with_its_busy_worker_beside_an_idle_one() {
+    let (mut leader, own) = after_first_call();
+    let (busy, attempt, range) = runs(&leader.submit(1, 1, Policy::default()))[0];
+    assert_eq!(busy, own);
+    let mut actions = submit_with_affinity(&mut leader, 2);
+    let meanwhile = leader.live(&[1, 2], 500);
+    assert_eq!(orders(&meanwhile), [], "nothing is retracted");
+    actions.extend(leader.finish(own, attempt, 1, range));
+    let workers: Vec<u64> = runs(&actions).iter().map(|run| run.0).collect();
+    assert_eq!(workers, [own]);
+}
+
+#[test]
+fn a_call_moves_when_its_worker_is_lost() {
+    let (mut leader, own) = after_first_call();
+    let other = 3 - own;
+    leader.live(&[other], 5_000);
+    assert_eq!(runs(&submit_with_affinity(&mut leader, 1))[0].0, other);
+}
