@@ -14,6 +14,7 @@ use allhands_calls::error::{Error, chain};
 use allhands_common::blob::BlobId;
 use allhands_common::id::{BootId, TaskId, WorkerId};
 use allhands_common::net::channel::Channel;
+use allhands_common::net::random;
 use allhands_common::resources::Resources;
 use allhands_scheduler::AgentConfig;
 use allhands_server::cache;
@@ -27,10 +28,10 @@ use allhands_worker::{Config, Coordinators, platform};
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_local};
 
+use crate::EmbeddedConfig;
 use crate::data::LocalWorker;
 use crate::link::ClientChannel;
 use crate::program::SCRIPT;
-use crate::thread::{EmbeddedConfig, random_id};
 
 /// How long shutdown may take: the worker's grace period for executors, plus its own exit.
 const END_MAX: Duration = allhands_worker::END_MAX.saturating_add(Duration::from_millis(300));
@@ -103,7 +104,7 @@ pub(super) fn start(config: EmbeddedConfig) -> Result<(Embedded, ClientChannel, 
     let data = Directory::temporary().map_err(unmade)?;
     let scratch = Directory::for_sockets().map_err(unmade)?;
     let segments = data.path().join("segments");
-    let boot = random_id().map_err(failed)?;
+    let boot = random::bytes().map_err(failed)?;
     let store = data.path().join("blobs");
     let store = StorePlace::temporary(store, config.cluster).map_err(failed)?;
     let blobs = Blobs::embedded(store);

@@ -29,6 +29,7 @@ pub mod submits;
 pub mod thread;
 mod workers;
 
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::mpsc::{RecvError, SyncSender, sync_channel};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
@@ -65,6 +66,22 @@ use workers::Workers;
 
 #[cfg(feature = "embedded")]
 use crate::notice::notice;
+
+/// The settings of an embedded cluster.
+#[derive(Debug)]
+pub struct EmbeddedConfig {
+    /// 128 random bits.
+    pub cluster: ClusterId,
+    /// Tasks at once.
+    pub slots: u32,
+    /// The directory of the result cache.
+    pub cache: PathBuf,
+    /// The size limit of the result cache.
+    pub cache_bytes: u64,
+    /// Arguments with which this program becomes an executor: none, or those that make a test binary
+    /// run just the test that enters.
+    pub arguments: Vec<String>,
+}
 
 /// The callers' side of a session.
 #[derive(Debug, Default)]

@@ -1,6 +1,5 @@
 //! Starts a session's thread, with links to a remote cluster or with an embedded cluster.
 
-use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak, mpsc};
 use std::time::Duration;
 
@@ -22,7 +21,7 @@ use tokio::sync::mpsc::unbounded_channel;
 
 use super::data_plane::DataPlane;
 use super::program::{Executable, SCRIPT, program_name};
-use super::{Beginning, Session, link, run};
+use super::{Beginning, EmbeddedConfig, Session, link, run};
 use crate::data::Data;
 use crate::notice::notice;
 
@@ -35,22 +34,6 @@ const GOODBYE: Duration = Duration::from_secs(3);
 
 /// The same for an interpreter, whose executors run exit handlers.
 const GOODBYE_OF_SCRIPT: Duration = allhands_worker::END_MAX.saturating_add(Duration::from_secs(1));
-
-/// The settings of an embedded cluster.
-#[derive(Debug)]
-pub struct EmbeddedConfig {
-    /// 128 random bits.
-    pub cluster: ClusterId,
-    /// Tasks at once.
-    pub slots: u32,
-    /// The directory of the result cache.
-    pub cache: PathBuf,
-    /// The size limit of the result cache.
-    pub cache_bytes: u64,
-    /// Arguments with which this program becomes an executor: none, or those that make a test binary
-    /// run just the test that enters.
-    pub arguments: Vec<String>,
-}
 
 /// Where the coordinators are.
 #[derive(Debug)]

@@ -13,7 +13,8 @@ use allhands_common::segment::argument_tag;
 use allhands_executor::calls::children::Children;
 use allhands_executor::enter_if_executor;
 use allhands_executor::program::{Begin, CallFn, CallStatus, Callable, Codec, Program};
-use allhands_session::thread::{Absence, EmbeddedConfig, Source, random_id, start};
+use allhands_session::EmbeddedConfig;
+use allhands_session::thread::{Absence, Source, random_id, start};
 use bytes::Bytes;
 
 const CODEC: Codec = Codec::Cbor;
