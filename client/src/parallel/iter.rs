@@ -35,8 +35,9 @@ const LAP: Duration = Duration::from_millis(250);
 
 /// The outcomes of a call, one by one.
 pub(super) struct Results<R, I: Iterator> {
-    source: Calls<R, I>,
+    /// Dropped first, so that the calls are cancelled however long the iterator takes to end.
     reader: Box<Reader>,
+    source: Calls<R, I>,
 }
 
 impl<R, I: Iterator<Item = Delayed<R>>> Results<R, I> {

@@ -4,6 +4,7 @@ use allhands_common::id::JobId;
 use allhands_common::policy::Policy;
 use allhands_common::settings::AFFINITY;
 use allhands_common::wire::client::FromClient;
+use allhands_common::wire::worker::Order;
 use allhands_scheduler::Action;
 
 use crate::support::*;
@@ -38,11 +39,13 @@ fn a_call_stays_with_its_busy_worker_beside_an_idle_one() {
     let (busy, attempt, range) = runs(&leader.submit(1, 1, Policy::default()))[0];
     assert_eq!(busy, own);
     let mut actions = submit_with_affinity(&mut leader, 2);
-    let meanwhile = leader.live(&[1, 2], 500);
-    assert_eq!(orders(&meanwhile), [], "nothing is retracted");
+    actions.extend(leader.live(&[1, 2], 500));
     actions.extend(leader.finish(own, attempt, 1, range));
-    let workers: Vec<u64> = runs(&actions).iter().map(|run| run.0).collect();
-    assert_eq!(workers, [own]);
+    let [(worker, given, _)] = runs(&actions)[..] else { panic!("{actions:?}") };
+    assert_eq!(worker, own);
+    let is_retracted =
+        |order: &Order| matches!(order, Order::Retract { attempt, .. } if *attempt == given);
+    assert!(!orders(&actions).iter().any(|(_, order)| is_retracted(order)));
 }
 
 #[test]
