@@ -37,7 +37,7 @@ def clone(tmp_path):
 
 @pytest.mark.parametrize("address", ["{}/python", "git+file://{}#subdirectory=python"])
 def test_pip_installs_the_package_and_the_command_from_a_clone(clone, tmp_path, address):
-    # An optimised build takes twenty minutes, so this cargo delivers the files under test.
+    # An optimised build takes ten minutes, so this cargo delivers the files under test.
     script(
         tmp_path / "cargo",
         f"""[ "$1 $2" = "build --release" ] || exec {shutil.which("cargo")} "$@"
