@@ -33,7 +33,10 @@ pub const PATIENCE: Duration = Duration::from_secs(30);
 const GOODBYE: Duration = Duration::from_secs(3);
 
 /// The same for an interpreter, whose executors run exit handlers.
+#[cfg(feature = "embedded")]
 const GOODBYE_OF_SCRIPT: Duration = allhands_worker::END_MAX.saturating_add(Duration::from_secs(1));
+#[cfg(not(feature = "embedded"))]
+const GOODBYE_OF_SCRIPT: Duration = GOODBYE;
 
 /// Where the coordinators are.
 #[derive(Debug)]
