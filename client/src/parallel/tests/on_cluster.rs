@@ -495,3 +495,15 @@ fn the_end_never_overtakes_the_last_outcomes() {
         assert_eq!(results.unwrap().len() as u64, n % 23);
     }
 }
+
+#[test]
+fn an_execution_of_another_cluster_is_refused() {
+    let cluster = cluster(Manner::default());
+    let task = crate::TaskId { batch: crate::BatchId([7; 16]), index: 0 };
+    let foreign = crate::execution::tests::unknown::<u64>(task);
+    let calls = [crate::call(square, (foreign,))];
+    let said = Parallel::new().on(&cluster).run(calls).unwrap_err().to_string();
+    let single =
+        cluster.submit(crate::call(square, (crate::execution::tests::unknown::<u64>(task),)));
+    assert!(said.contains(&single.unwrap_err().to_string()), "{said}");
+}

@@ -1,3 +1,5 @@
+//! The sorted map and set behave as the standard B-trees do.
+
 use alloc::collections::BTreeMap;
 use alloc::vec::Vec;
 use core::ops::Bound;
