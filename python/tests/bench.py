@@ -70,7 +70,8 @@ def submit():
     def bare():
         """The round trip of a call that is pickled already, without a future."""
         caller, function = Caller(), named("abs", None)
-        parcel, (options, common) = caller.pack("abs", (abs, (1,), {}))
+        packed = caller.pack("abs", (abs, (1,), {}))
+        parcel, (options, common) = packed.parcel, packed.setup
         parcels = [parcel, *common]
         return statistics.median(
             timed(lambda: function.submit(options, parcels, "abs").wait(None)) for _ in range(500)
