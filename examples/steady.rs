@@ -21,9 +21,15 @@ const LINE: Duration = Duration::from_secs(1);
 const NUMBERS: u64 = 200_000;
 const PARTS: usize = 4;
 
-fn next(n: u64) -> u64 {
+/// A text of so many kilobytes that differs for each number.
+fn text(n: u64, kilobytes: usize) -> String {
+    format!("{n:020}").repeat(50 * kilobytes)
+}
+
+/// Its argument and its result are long enough to travel directly between the program and the worker.
+fn next(number: String) -> String {
     std::thread::sleep(NAP);
-    n + 1
+    text(number[..20].parse::<u64>().map_or(0, |n| n + 1), 100)
 }
 
 #[allhands::task]
@@ -97,10 +103,10 @@ fn main() -> anyhow::Result<()> {
     let (begin, end, goes_on) = (tell.clone(), tell.clone(), is_on.clone());
     std::thread::spawn(move || {
         let begin = move |n: &u64| _ = begin.send((0, *n as usize, Event::Begun));
-        let calls = (0..).take_while(goes_on).inspect(begin).map(delayed(next));
+        let calls = (0..).take_while(goes_on).inspect(begin).map(|n| delayed(next)(text(n, 10)));
         let parallel = Parallel::new().on_error(Collect);
         parallel.run_unordered(calls).for_each(|(index, result)| {
-            _ = end.send((0, index, ended(result, index as u64 + 1)));
+            _ = end.send((0, index, ended(result, text(index as u64 + 1, 100))));
         });
     });
     std::thread::spawn(move || {

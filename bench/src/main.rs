@@ -61,6 +61,12 @@ enum Workload {
     CachedBatch,
     /// What a program costs that has a cache of 10,000 and of N results, and how long it looks for one.
     CachedMany,
+    /// Calls that sleep, on the cluster that ALLHANDS_CLUSTER names. `bench/wide.py` makes one that is wide or far.
+    WideNaps,
+    /// The same for calls that return long strings.
+    WideResults,
+    /// The same for calls that take them.
+    WideArguments,
 }
 
 /// The command line.
@@ -108,6 +114,12 @@ pub(crate) struct Arguments {
     /// `broadcast`: one of them is killed in the middle.
     #[arg(long)]
     kill: bool,
+    /// `wide-naps`: how long each call sleeps.
+    #[arg(long, default_value_t = 100)]
+    ms: u64,
+    /// `wide-results`, `wide-arguments`: the length of each string.
+    #[arg(long, default_value_t = 100_000)]
+    bytes: usize,
     /// `graph`: a Python that has `dask` and `distributed`, which runs the same graphs after each repeat.
     #[arg(long)]
     dask: Option<PathBuf>,

@@ -53,6 +53,9 @@ pub(crate) struct Line {
     /// The number of workers, where the measurement depends on it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) workers: Option<u32>,
+    /// The share of the slots' time that calls got.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) busy_ratio: Option<f64>,
     /// The scheduler's time per range.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) per_range_us: Option<f64>,

@@ -17,6 +17,7 @@ mod sleep;
 mod slices;
 pub(crate) mod startup;
 mod transfer;
+mod wide;
 
 use std::time::Instant;
 
@@ -53,6 +54,9 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
         Workload::Cached => cached::one_by_one(arguments),
         Workload::CachedBatch => cached::batch(arguments),
         Workload::CachedMany => many::run(arguments),
+        Workload::WideNaps => wide::naps(arguments),
+        Workload::WideResults => wide::results(arguments),
+        Workload::WideArguments => wide::arguments(arguments),
     }
 }
 

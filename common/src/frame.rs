@@ -110,11 +110,13 @@ pub enum Kind {
     /// From a worker that renews its certificate.
     RenewalRequest = 16,
     RenewalReply = 17,
+    ClientToWorker = 18,
+    WorkerToClient = 19,
 }
 
 impl Kind {
     /// Every kind, in the order of their codes.
-    pub const ALL: [Self; 17] = [
+    pub const ALL: [Self; 19] = [
         Self::Hello,
         Self::Welcome,
         Self::Refused,
@@ -132,6 +134,8 @@ impl Kind {
         Self::JoinReply,
         Self::RenewalRequest,
         Self::RenewalReply,
+        Self::ClientToWorker,
+        Self::WorkerToClient,
     ];
 
     /// The number on the wire.
@@ -161,7 +165,9 @@ impl Kind {
             | Self::AdminRequest
             | Self::AdminReply
             | Self::ChunkRequest
-            | Self::ChunkReply => HEAD_BYTES_MAX,
+            | Self::ChunkReply
+            | Self::ClientToWorker
+            | Self::WorkerToClient => HEAD_BYTES_MAX,
         }
     }
 
@@ -183,7 +189,9 @@ impl Kind {
             | Self::AdminRequest
             | Self::AdminReply
             | Self::ChunkRequest
-            | Self::ChunkReply => BULK_BYTES_MAX,
+            | Self::ChunkReply
+            | Self::ClientToWorker
+            | Self::WorkerToClient => BULK_BYTES_MAX,
         }
     }
 }

@@ -22,6 +22,16 @@ pub const SEGMENT_BYTES_MAX: usize = ENTRY_BYTES_MAX - (64 << 10);
 /// Most tasks of a segment.
 pub const SEGMENT_TASKS_MAX: u32 = 1 << 20;
 
+/// Shortest segment that bypasses the log over a direct link. A shorter one costs the leader less than the additional
+/// report, and is not worth a round trip.
+pub const DIRECT_BYTES_MIN: usize = 8 << 10;
+
+/// Shortest segment that waits for a direct link to be set up. So a job with a few short results never waits.
+pub const LINK_WAIT_BYTES_MIN: usize = 64 << 10;
+
+/// How long it waits: three round trips between continents.
+pub const LINK_PATIENCE_MS: u64 = 500;
+
 /// Most submitted but uncommitted bytes of one session. The leader holds them in memory.
 pub const SUBMIT_BYTES_MAX: usize = 16 << 20;
 

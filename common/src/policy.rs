@@ -104,6 +104,12 @@ impl Policy {
         self.delay_ms.unwrap_or(ROUND_WAIT_MS)
     }
 
+    /// Whether the segments of a batch that is not kept may travel over direct links. The cache reads segments, and a task
+    /// that must not run twice should not depend on more links than it has to.
+    pub const fn may_bypass_log(&self) -> bool {
+        self.idempotent && self.caching.is_none()
+    }
+
     /// The cap on tasks that run at once, on a cluster of `slots`.
     pub fn cap(&self, slots: u32) -> u32 {
         match u32::try_from(self.n_jobs) {

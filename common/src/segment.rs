@@ -12,9 +12,10 @@
 //!           layout = 0: tasks x arity x u32 ends;  layout = 1, 2: arity x u32 lengths
 //!           payload: the strings, task by task;  layout = 2: those of one task, which are all tasks'
 //! ```
-//! Integers are little-endian. The codec byte says how user values in the strings are encoded; the
-//! cluster does not look at it.
+//! Integers are little-endian. The codec byte says how user values in the strings are encoded. The
+//! cluster looks at it only to recognise a [stub].
 
+pub mod stub;
 mod tag;
 
 use alloc::vec::Vec;

@@ -6,6 +6,7 @@
 pub mod admin;
 pub mod client;
 pub mod data;
+pub mod direct;
 pub mod executor;
 pub mod history;
 pub mod members;
@@ -18,7 +19,7 @@ mod kinds {
     //! The frame kind of each message enum.
 
     use crate::frame::{Kind, Message};
-    use crate::wire::{admin, client, data, worker};
+    use crate::wire::{admin, client, data, direct, worker};
 
     impl Message for client::FromClient {
         const KIND: Kind = Kind::ClientToCoordinator;
@@ -50,5 +51,13 @@ mod kinds {
 
     impl Message for data::Answer {
         const KIND: Kind = Kind::ChunkReply;
+    }
+
+    impl Message for direct::ClientToWorker {
+        const KIND: Kind = Kind::ClientToWorker;
+    }
+
+    impl Message for direct::WorkerToClient {
+        const KIND: Kind = Kind::WorkerToClient;
     }
 }

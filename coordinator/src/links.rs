@@ -184,7 +184,7 @@ impl Acceptor {
                 }
                 Err(error) => Err(error),
             },
-            Purpose::Chunks => Err(applicant.refuse(Refusal::Busy).await),
+            Purpose::Chunks | Purpose::Direct => Err(applicant.refuse(Refusal::Busy).await),
         };
         if let Err(error) = served {
             tracing::info!(error = chain(&error), "a link was not opened");

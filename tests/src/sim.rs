@@ -15,6 +15,7 @@ mod client;
 mod climate;
 mod connection;
 mod consensus;
+mod direct;
 mod executor;
 mod graph;
 mod leader;

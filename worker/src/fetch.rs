@@ -49,6 +49,8 @@ pub use error::FetchError;
 use reporter::BlobReporter;
 use wants::Wants;
 
+use crate::direct::ClientLinks;
+
 /// The most messages to the leader that may wait for the worker's loop.
 const MESSAGES_MAX: usize = 256;
 
@@ -199,6 +201,12 @@ impl Plane {
             // Not reached: `self` holds a sender.
             None => std::future::pending().await,
         }
+    }
+
+    /// Starts accepting direct links on the bulk endpoint.
+    pub(crate) fn client_links(&self) -> ClientLinks {
+        let _entered = self.runtime.enter();
+        ClientLinks::start(self.fetcher.transfer.clone())
     }
 
     /// Bytes that other nodes have fetched from this one.

@@ -13,6 +13,7 @@
 //! Invariants: no user code runs in this process; no executor outlives it; only the pool's spawner thread starts processes.
 
 pub mod blobs;
+mod direct;
 pub mod fetch;
 pub mod helper;
 pub mod platform;

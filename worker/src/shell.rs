@@ -23,6 +23,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use crate::blobs::Blobs;
+use crate::direct::ClientLinks;
 use crate::fetch::Plane;
 use crate::pool::output::Written;
 use crate::pool::{Launch, Pool, PoolConfig, STOP_GRACE};
@@ -136,6 +137,7 @@ pub async fn run(
         executors,
         programs,
         blobs,
+        client_links: plane.as_ref().map(Plane::client_links),
         plane,
         alone_max,
         alone_until: None,
@@ -160,6 +162,8 @@ struct Shell {
     programs: Programs,
     blobs: Blobs,
     plane: Option<Plane>,
+    /// `None` in an embedded cluster.
+    client_links: Option<ClientLinks>,
     alone_max: Duration,
     /// When a draining worker without a leader gives up.
     alone_until: Option<tokio::time::Instant>,
@@ -211,6 +215,7 @@ impl Shell {
                     lost.into_iter().for_each(|lost| self.session.send(lost));
                     None
                 }
+                Some(event) = next_client_event(&mut self.client_links) => Some(event),
                 Some(answer) = self.looks.recv() => {
                     // The requester may be gone.
                     _ = answer.send(self.standing());
@@ -323,6 +328,11 @@ impl Shell {
     fn act(&mut self, action: AgentAction) -> Option<AgentEvent> {
         match action {
             AgentAction::Send(message) => self.send(message),
+            AgentAction::Direct { client, message } => {
+                if let Some(links) = &self.client_links {
+                    links.send(&client, message);
+                }
+            }
             AgentAction::FetchProgram(program) => {
                 let step = self.programs.fetch(program);
                 return self.step(step);
@@ -429,6 +439,8 @@ impl Shell {
                     | ToWorker::SourceChanged { .. }
                     | ToWorker::Revoked(_)
                     | ToWorker::Members(_)
+                    | ToWorker::AllowDirect
+                    | ToWorker::NoLink { .. }
                     | ToWorker::Holders { .. } => {}
                 }
                 Some(AgentEvent::Leader(message))
@@ -496,9 +508,13 @@ impl Shell {
             tracing::warn!("executors are still there after they were killed");
         }
         // Close the transfer endpoint first, so that peers notice while the links are closing.
-        drop(self.plane.take());
+        drop((self.client_links.take(), self.plane.take()));
         self.session.end().await;
     }
+}
+
+async fn next_client_event(links: &mut Option<ClientLinks>) -> Option<AgentEvent> {
+    links.as_mut()?.next().await
 }
 
 async fn next_fetch_message(plane: &mut Option<Plane>) -> FromWorker {

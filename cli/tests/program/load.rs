@@ -10,8 +10,9 @@ use rustix::process::{Resource, Rlimit, prlimit};
 use crate::batch::connect;
 use crate::support::{Dev, eventually, kill_9};
 
-/// The memory of each process, in MiB. A coordinator caches 256 MiB of segments.
-const MEMORY: [(&str, u64); 2] = [("coordinator-1", 448), ("worker-1", 160)];
+/// The memory of each process, in MiB. A coordinator caches 256 MiB of segments, and a worker holds about 64 MiB of
+/// outcomes, in buffers of up to twice their length.
+const MEMORY: [(&str, u64); 2] = [("coordinator-1", 448), ("worker-1", 256)];
 
 /// Results of a batch, of 60 kB each.
 const RESULTS: u64 = 2_500;
@@ -29,7 +30,7 @@ fn counted_long(n: u64, tally: PathBuf) -> String {
     long(n)
 }
 
-/// The results wait on the coordinators' disks, other programs are served meanwhile, and a late reader gets them all.
+/// The results wait for a late reader, who gets them all. Other programs are served meanwhile.
 pub(crate) fn results_longer_than_memory_wait_for_who_reads_them() {
     let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
     for (name, mebibytes) in MEMORY {

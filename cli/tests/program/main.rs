@@ -15,6 +15,7 @@ mod arrays;
 mod batch;
 mod cached;
 mod detached;
+mod direct;
 mod faults;
 mod full;
 mod graphs;
@@ -93,6 +94,10 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         arrays::processes_of_one_machine_share_files,
         arrays::a_coordinator_passes_on_what_others_cannot_reach,
         places::tasks_run_where_their_bytes_are,
+        direct::long_segments_bypass_the_log,
+        direct::the_relay_carries_the_segments_of_an_unreachable_worker,
+        direct::a_worker_of_the_last_release_gets_its_arguments,
+        direct::segments_survive_a_worker_and_a_leader,
         results::long_results_come_from_workers,
         results::long_results_survive_a_leader,
         results::a_result_whose_worker_is_lost_is_made_again,

@@ -60,6 +60,8 @@ pub struct Mail {
     pub parts: u32,
     /// No part will be added, and no task to one.
     pub sealed: bool,
+    /// The slots that the call's window must keep busy.
+    pub slots: u32,
     waiting: Option<Wanted>,
     waker: Option<(Wanted, Waker)>,
 }
@@ -150,7 +152,8 @@ impl Inbox {
     /// Records that the first `tasks` tasks of a part are committed.
     pub fn commit(&self, part: u32, tasks: u32) {
         let mut mail = self.mail();
-        mail.pending_of(part).commit(tasks);
+        let scale = mail.scale();
+        mail.pending_of(part).commit(tasks, scale);
         self.ring(mail);
     }
 
@@ -253,9 +256,14 @@ impl Mail {
         self.is_over() || self.is_stopped(rules) || self.is_met(wanted)
     }
 
-    /// Bytes of arguments of unfinished tasks.
+    /// How many times wider than usual the window is: it has room for a mebibyte a slot, up to 256.
+    fn scale(&self) -> usize {
+        (self.slots as usize / 16).clamp(1, 16)
+    }
+
+    /// Bytes of arguments of unfinished tasks, as they count for the window.
     pub fn pending_bytes(&self) -> usize {
-        self.pending.iter().map(PendingArguments::bytes).sum()
+        self.pending.iter().map(|pending| pending.bytes(self.scale())).sum()
     }
 
     /// Bytes of arguments that are not committed.

@@ -1,5 +1,5 @@
-//! The data plane serves chunks to workers and [fetches](super::fetching) long results from them. It has its own endpoint and
-//! thread, so that calls never wait behind bulk data. Both start when the first blob is offered or fetched.
+//! The data plane serves chunks to workers, [fetches](super::fetching) long results from them, and has the direct links.
+//! It has its own endpoint and thread, so that calls never wait behind bulk data. Both start on first use.
 //!
 //! A program accepts no connections. When a worker wants one of its blobs, the leader tells the program
 //! ([`ToClient::Wanted`](allhands_common::wire::client::ToClient::Wanted)). The program dials the worker, which requests
@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use allhands_calls::arrays::mapping;
 use allhands_calls::error::{Error, ErrorKind};
-use allhands_common::blob::{BlobId, BlobRef};
+use allhands_common::blob::BlobRef;
 use allhands_common::chain::chain;
 use allhands_common::id::ClusterId;
 use allhands_common::net::connection::Connection;
@@ -31,6 +31,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
 use super::Session;
+use super::direct::{LinkOrder, WorkerLinks};
 use super::fetching::{CannotLoad, FetchOrder, Fetching};
 use super::holdings::Holdings;
 use crate::notice::notice;
@@ -46,6 +47,14 @@ const WANTED_MAX: usize = 1024;
 
 /// How long the thread may take to shut down.
 const GOODBYE: Duration = Duration::from_millis(500);
+
+/// An order to connect to a worker, or to the relay.
+#[derive(Debug)]
+pub(super) struct DialOrder {
+    pub(super) node: Holder,
+    /// The direct link to open on the connection. `None` if the node wants chunks.
+    pub(super) link: Option<LinkOrder>,
+}
 
 /// A session's bulk transfers to and from workers. Starts on first use.
 #[derive(Debug)]
@@ -171,7 +180,7 @@ impl Node {
                 return Err(Error::data_plane("its thread does not start".into()));
             }
         }
-        data_plane.session.tell_wanted(wanted);
+        data_plane.session.tell_dials(wanted);
         data_plane.session.tell_fetching(fetching);
         Ok(Self { stop: Some(stop), ended })
     }
@@ -215,7 +224,7 @@ async fn live(
     holdings: Holdings,
     session: Arc<Session>,
     local_peers: Option<LocalPeers>,
-    mut wants: mpsc::Receiver<(BlobId, Holder)>,
+    mut wants: mpsc::Receiver<DialOrder>,
     mut orders: mpsc::UnboundedReceiver<FetchOrder>,
     mut stopped: oneshot::Receiver<()>,
 ) {
@@ -224,16 +233,25 @@ async fn live(
     let store = Arc::new(holdings.clone());
     let (transfer, _) = Transfer::start(endpoint.clone(), store, options);
     let neighbours = local_peers.as_ref().map(|local_peers| local_peers.neighbours.clone());
+    let mut links = WorkerLinks::new(Arc::clone(&session));
     let mut fetching = Fetching::new(transfer.clone(), neighbours, holdings, session);
     let mut dials = Dials::default();
     loop {
         tokio::select! {
             wanted = wants.recv(), if dials.running.len() < DIALS_MAX => match wanted {
-                Some((blob, by)) => dials.dial(&endpoint, blob, by),
+                Some(DialOrder { node, link }) => {
+                    let (name, wants_chunks) = (node.node.name.clone(), link.is_none());
+                    link.into_iter().for_each(|link| links.want(&name, link));
+                    if let Some(standing) = dials.dial(&endpoint, node, wants_chunks) {
+                        links.dialled(&name, Some(standing));
+                    }
+                }
                 None => break,
             },
             Some(Ok((worker, dialled))) = dials.running.join_next() => {
-                if let Some(connection) = dials.ended(&worker, dialled) {
+                let connection = dials.ended(&worker, dialled);
+                links.dialled(&worker, connection.as_ref());
+                if let Some(connection) = connection {
                     transfer.adopt(connection).await;
                 }
             }
@@ -242,7 +260,7 @@ async fn live(
             _ = &mut stopped => break,
         }
     }
-    drop(fetching);
+    drop((fetching, links));
     drop(transfer);
     _ = tokio::time::timeout(GOODBYE / 2, endpoint.close("the client is done")).await;
 }
@@ -254,21 +272,33 @@ type Causes = Vec<String>;
 #[derive(Debug, Default)]
 struct Dials {
     standing: BTreeMap<String, Connection>,
-    dialled: BTreeSet<String>,
+    /// Workers that are being dialled, each with whether it wants chunks.
+    dialled: BTreeMap<String, bool>,
     running: JoinSet<(String, Result<Connection, Causes>)>,
     /// Unreachable workers that the user was already told about.
     complained: BTreeSet<String>,
 }
 
 impl Dials {
-    fn dial(&mut self, endpoint: &Endpoint, blob: BlobId, by: Holder) {
-        let Holder { node, mut addresses } = by;
+    /// Returns the connection to a worker, or starts dialling it.
+    fn dial(
+        &mut self,
+        endpoint: &Endpoint,
+        worker: Holder,
+        wants_chunks: bool,
+    ) -> Option<&Connection> {
+        let Holder { node, mut addresses } = worker;
         let worker = node.name;
         self.standing.retain(|_, connection| connection.close_cause().is_none());
-        if self.standing.contains_key(&worker) || !self.dialled.insert(worker.clone()) {
-            return;
+        if self.standing.contains_key(&worker) {
+            return self.standing.get(&worker);
         }
-        tracing::debug!(worker, %blob, "is dialled");
+        if let Some(wanted) = self.dialled.get_mut(&worker) {
+            *wanted |= wants_chunks;
+            return None;
+        }
+        self.dialled.insert(worker.clone(), wants_chunks);
+        tracing::debug!(worker, "dialling a worker");
         addresses.truncate(ADDRESSES_MAX);
         let endpoint = endpoint.clone();
         self.running.spawn(async move {
@@ -285,15 +315,21 @@ impl Dials {
             }
             (worker, Err(causes))
         });
+        None
     }
 
     fn ended(&mut self, worker: &str, dialled: Result<Connection, Causes>) -> Option<Connection> {
-        self.dialled.remove(worker);
+        let wants_chunks = self.dialled.remove(worker) == Some(true);
         match dialled {
             Ok(connection) => {
                 self.complained.remove(worker);
                 self.standing.insert(worker.to_owned(), connection.clone());
                 Some(connection)
+            }
+            // The relay or the log carries what the link would have, so the user need not act.
+            Err(causes) if !wants_chunks => {
+                tracing::info!(worker, causes = causes.join("; "), "cannot open a direct link");
+                None
             }
             Err(causes) => {
                 let causes = causes.join("; ");

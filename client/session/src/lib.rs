@@ -13,6 +13,7 @@ pub mod data;
 pub mod data_plane;
 mod deliveries;
 pub mod detached;
+mod direct;
 #[cfg(feature = "embedded")]
 mod embedded;
 pub mod fetching;
@@ -48,15 +49,16 @@ use allhands_common::caching::{CacheKey, Caching};
 use allhands_common::id::{BlobId, ClusterId};
 use allhands_common::limit::SESSION_KEEPS_MAX;
 use allhands_common::wire::client::{Keep, Offer};
-use allhands_common::wire::data::Holder;
 #[cfg(feature = "embedded")]
 use allhands_server::cache::{Found, Lookup};
 use tokio::sync::{Notify, mpsc};
 
 pub use allhands_calls::error::NoLink;
-use allhands_scheduler::client::{End, Event, Purpose};
+use allhands_scheduler::client::{End, Event, Purpose, WorkerLink};
 use asking::Asking;
+use data_plane::DialOrder;
 use detached::DetachedJobs;
+use direct::DirectEvent;
 pub use fetching::CannotLoad;
 use fetching::FetchOrder;
 use holdings::Received;
@@ -122,8 +124,10 @@ struct State {
     notes: Vec<Arc<Outbox>>,
     /// New offers and withdrawals (`None`) that the loop has not seen, in order.
     offers: Vec<(BlobId, Option<Offer>)>,
-    /// Tells the data plane which workers want an offered blob.
-    wanted: Option<mpsc::Sender<(BlobId, Holder)>>,
+    /// Tells the data plane which workers to dial.
+    dials: Option<mpsc::Sender<DialOrder>>,
+    /// Events on direct links that the loop has not seen.
+    direct: Vec<(WorkerLink, DirectEvent)>,
     /// Tells the data plane which results to fetch.
     fetching: Option<mpsc::UnboundedSender<FetchOrder>>,
     /// `Want` and `Unwant` events, in order: they start and end queries to the leader for a blob's holders.
@@ -209,9 +213,25 @@ impl Session {
         self.bell.notify_one();
     }
 
-    /// Sets the channel for workers' requests for offered blobs.
-    pub fn tell_wanted(&self, wanted: mpsc::Sender<(BlobId, Holder)>) {
-        self.state().wanted = Some(wanted);
+    /// Sets the channel for orders to dial workers.
+    fn tell_dials(&self, dials: mpsc::Sender<DialOrder>) {
+        self.state().dials = Some(dials);
+    }
+
+    /// Has the data plane dial a worker. If the order is dropped, the worker asks again.
+    fn order_dial(&self, order: DialOrder) {
+        _ = self.state().dials.as_ref().map(|dials| dials.try_send(order));
+    }
+
+    /// Reports an event on a direct link to the loop.
+    fn note_direct(&self, link: WorkerLink, event: DirectEvent) {
+        let mut state = self.state();
+        if state.ended.is_some() {
+            return;
+        }
+        state.direct.push((link, event));
+        drop(state);
+        self.bell.notify_one();
     }
 
     /// Sets the channel for orders to fetch results.

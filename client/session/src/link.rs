@@ -42,7 +42,7 @@ pub enum LinkEvent {
 }
 
 /// Release of this library, for the other side's log.
-const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
+pub(super) const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 
 /// How long a link may take to end.
 const END_MAX: Duration = Duration::from_millis(500);

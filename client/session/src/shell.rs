@@ -1,5 +1,6 @@
 //! The session's loop: it feeds events to the `Client` and carries out the resulting actions.
 
+mod direct;
 mod lineage;
 mod naming;
 mod results;
@@ -18,6 +19,7 @@ use allhands_common::segment::SegmentError;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::{FromClient, Offer};
 use allhands_scheduler::client::{Action, Client, Config, End, Event, Peer};
+use direct::Direct;
 use lineage::{Requester, Rerun};
 use singles::{Singles, shared_spec};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
@@ -30,6 +32,8 @@ use super::link::LinkEvent;
 use super::program::Executable;
 use super::{NoLink, Session};
 use crate::data::Data;
+use crate::data_plane::DialOrder;
+use crate::direct::LinkOrder;
 use crate::notice::notice;
 
 /// The interval at which open segments are checked. It takes two beats to see that a segment is old and send it, so this is
@@ -60,6 +64,7 @@ struct Shell {
     data: Data,
     started: tokio::time::Instant,
     out: BTreeMap<Peer, UnboundedSender<FromClient>>,
+    direct: Direct,
     batches: BTreeMap<BatchId, Opened>,
     /// Outcomes that wait for results on other machines.
     deliveries: Deliveries<Arc<Received>>,
@@ -162,6 +167,7 @@ impl Shell {
             data,
             started: tokio::time::Instant::now(),
             out: BTreeMap::new(),
+            direct: Direct::default(),
             batches: BTreeMap::new(),
             deliveries: Deliveries::default(),
             naming: BTreeSet::new(),
@@ -212,8 +218,10 @@ impl Shell {
         let lost = std::mem::take(&mut state.lost);
         let keeps = std::mem::take(&mut state.keeps);
         let let_go = std::mem::take(&mut state.let_go);
+        let direct = std::mem::take(&mut state.direct);
         let closing = state.closing;
         drop(state);
+        direct.into_iter().for_each(|(link, event)| self.take_direct(link, event));
         self.events.extend(self.session.detached.take_events());
         self.events.extend(self.session.asking.take_events());
         for some in offers.chunk_by(|(_, one), (_, next)| one.is_some() == next.is_some()) {
@@ -371,11 +379,21 @@ impl Shell {
                 }
                 Action::Said(notes) => self.session.listeners.tell(notes),
                 Action::Workers(names) => self.session.workers().learn(names),
-                Action::Wanted { blob, by } => {
-                    let wanted = self.session.state().wanted.clone();
-                    // If the request is dropped, the worker asks again.
-                    _ = wanted.map(|wanted| wanted.try_send((blob, by)));
+                Action::Wanted { by: node, .. } => {
+                    self.session.order_dial(DialOrder { node, link: None })
                 }
+                Action::Dial { job, worker: node } => {
+                    let worker = node.node.name.clone();
+                    self.dial(node, LinkOrder { job, worker, is_relayed: false });
+                }
+                Action::DialRelay { job, relay, worker } => {
+                    self.dial(relay, LinkOrder { job, worker, is_relayed: true })
+                }
+                Action::Answer { link, message } => self.direct.answer(link, message),
+                Action::Serve { batch, first, manifest, bytes } => {
+                    self.serve(batch, first, manifest, bytes)
+                }
+                Action::StopServing { batch, first } => self.direct.stop_serving(batch, first),
                 Action::Holders { blob, holders } => {
                     // If the fetcher has ended, it has already notified the loop.
                     _ = self.session.order(FetchOrder::Holders { blob, holders });

@@ -145,6 +145,9 @@ impl Run {
             true => (Groups::of(options, hold), None),
         };
         let elsewhere = backend.data().is_some_and(|data| data.data_plane().is_some());
+        if elsewhere {
+            inbox.mail().slots = backend.slots();
+        }
         let env =
             surroundings::environment(elsewhere).into_iter().chain(options.env.iter().cloned());
         let env = env.collect();

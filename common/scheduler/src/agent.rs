@@ -10,6 +10,7 @@
 mod balance;
 mod calls;
 mod check;
+mod direct;
 mod drain;
 mod executors;
 mod gpus;
@@ -34,16 +35,19 @@ use allhands_common::program::{Platform, Program, ProgramId};
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
+use allhands_common::wire::direct::WorkerToClient;
 use allhands_common::wire::history::Observation;
 use allhands_common::wire::note::Note;
 use allhands_common::wire::worker::{ChildCall, FromWorker, Registration, Shared, ToWorker};
 use bytes::Bytes;
 
 use calls::{Calls, PendingCancel};
+use direct::Direct;
 use executors::Executor;
 use holdings::{Attempt, Batch, Owed, Piece};
 
 use crate::sorted::SortedMap;
+pub use direct::{ClientEvent, JobClient};
 pub use schedule::PIECES_MAX;
 
 /// How long a worker without a leader keeps running its tasks.
@@ -83,6 +87,7 @@ pub enum AgentEvent {
     /// A program cannot be fetched, or cannot run here.
     ProgramFailed(ProgramId, Cause),
     Executor(ExecutorId, ExecutorEvent),
+    Client(JobClient, ClientEvent),
     /// The daemon was told to stop: finish running tasks, return the rest, accept nothing new.
     Drain,
 }
@@ -158,6 +163,8 @@ pub enum ExecutorEvent {
 pub enum AgentAction {
     /// Send a message to the leader.
     Send(FromWorker),
+    /// Send a request over a direct link.
+    Direct { client: JobClient, message: WorkerToClient },
     /// Fetch this program into the store; answer `ProgramReady` or `ProgramFailed`.
     FetchProgram(Program),
     /// Start an executor.
@@ -266,7 +273,10 @@ pub struct Agent {
     next_executor: ExecutorId,
     /// Resources that no executor occupies.
     free: Resources,
+    /// Outcomes that were reported, and their bytes.
     owed: SortedMap<(AttemptId, u32), Owed>,
+    owed_bytes: usize,
+    direct: Direct,
     /// Calls made by tasks here that are not known to be committed.
     calls: Calls,
     /// For each polled outcome: the executors that poll, and the heartbeat count when the leader was asked.
@@ -315,6 +325,8 @@ impl Agent {
             executors: SortedMap::new(),
             next_executor: ExecutorId(0),
             owed: SortedMap::new(),
+            owed_bytes: 0,
+            direct: Direct::default(),
             calls: Calls::default(),
             looks: SortedMap::new(),
             cancels: VecDeque::new(),
@@ -336,13 +348,14 @@ impl Agent {
     ) {
         events.into_iter().for_each(|event| self.handle_event(now, event, out));
         self.fire_timers(now, out);
+        self.flush_links(now, out);
         self.schedule(now, out);
         self.drain_blocked(now, out);
         self.flush_calls(out);
         self.flush_reports(out);
         let abandoned = self.abandoned.drain(..);
         out.extend(abandoned.map(|(attempt, range)| AgentAction::LetGo { attempt, range }));
-        if self.draining && self.attempts.is_empty() && self.owed.is_empty() {
+        if self.draining && self.attempts.is_empty() && self.owes_nothing() {
             out.push(AgentAction::Exit);
         }
     }
@@ -363,6 +376,7 @@ impl Agent {
             AgentEvent::Executor(executor, event) => {
                 self.handle_executor_event(now, executor, event, out)
             }
+            AgentEvent::Client(client, event) => self.handle_client_event(client, event),
             AgentEvent::Drain => self.drain(out),
         }
     }
@@ -375,7 +389,8 @@ impl Agent {
         let cancels = self.kills.iter().filter(|(id, _)| self.attempts.contains_key(id));
         let cancels = cancels.map(|(_, at)| *at).min();
         let drained = self.drain_deadline();
-        let moments = [heartbeat, orphan, self.next_balance, cancels, idle, drained];
+        let links = self.direct.next_deadline();
+        let moments = [heartbeat, orphan, self.next_balance, cancels, idle, drained, links];
         moments.into_iter().flatten().min()
     }
 
@@ -384,10 +399,14 @@ impl Agent {
         let begun =
             |executor: &Executor| !executor.suspended.is_empty() || !executor.resumed.is_empty();
         self.attempts.is_empty()
-            && self.owed.is_empty()
+            && self.owes_nothing()
             && self.calls.is_empty()
             && self.deferred.is_empty()
             && !self.executors.values().any(begun)
+    }
+
+    fn owes_nothing(&self) -> bool {
+        self.owed.is_empty() && self.direct.is_idle()
     }
 
     fn connected(&mut self, now: Instant, term: Term, out: &mut Vec<AgentAction>) {

@@ -13,6 +13,7 @@ mod awaits;
 mod batch;
 mod cache;
 mod cancels;
+mod direct;
 mod entrust;
 mod event;
 mod keeps;
@@ -24,6 +25,7 @@ mod send;
 mod wants;
 
 pub use attachment::{AttachedJob, Purpose};
+pub use direct::{WorkerEvent, WorkerLink};
 pub use event::{Action, End, Event, Peer};
 pub use names::Names;
 
@@ -51,6 +53,7 @@ use attachment::Attachment;
 use awaits::Awaits;
 use batch::{Batch, Inbox, Outbox, PendingSegment, SendState};
 use cancels::PendingCancel;
+use direct::Direct;
 use keeps::Keeps;
 use no_workers::NoWorkers;
 use send::{SendQueue, Turn};
@@ -123,6 +126,7 @@ pub struct Client {
     cache_asked: SortedMap<u64, CacheQuestion>,
     awaits: Awaits,
     keeps: Keeps,
+    direct: Direct,
     sent_at: Instant,
     no_workers: NoWorkers,
 }
@@ -162,6 +166,7 @@ impl Client {
             cache_asked: SortedMap::new(),
             awaits: Awaits::default(),
             keeps: Keeps::default(),
+            direct: Direct::default(),
             sent_at: now,
             no_workers: NoWorkers::default(),
         }
@@ -181,7 +186,9 @@ impl Client {
     /// When a [`Event::Tick`] is due.
     pub fn next_deadline(&self) -> Option<Instant> {
         match self.leader {
-            Some(_) => Some(self.sent_at + HEARTBEAT),
+            Some(_) => {
+                self.direct.next_deadline().into_iter().chain([self.sent_at + HEARTBEAT]).min()
+            }
             None => {
                 let waiting = self.batches.values().filter(|batch| batch.is_wanted());
                 let patience = waiting.map(|batch| self.gives_up_at(batch));
@@ -210,7 +217,9 @@ impl Client {
             }
             self.handle_event(event, out);
         }
+        self.expire_probe();
         self.send_due(out);
+        self.direct.drop_ended(&self.batches, out);
     }
 
     fn detach(&self, out: &mut Vec<Action>) {
@@ -235,6 +244,8 @@ impl Client {
                 }
             }
             Event::Said { peer, message } => self.receive(peer, message, out),
+            Event::Unreachable { worker } => self.want_relay(worker, out),
+            Event::Worker(link, event) => self.handle_worker_event(link, event, out),
             Event::Open { batch, sequence, call, spec, context, kept } => {
                 self.open(batch, sequence, call, spec, context, kept);
             }

@@ -25,12 +25,21 @@ pub enum Purpose {
     Chunks,
     /// Renew the presented certificate.
     Renewal,
+    /// Exchange long segments with a worker, perhaps through the relay.
+    Direct,
 }
 
 impl Purpose {
     /// Every purpose.
-    pub const ALL: [Self; 6] =
-        [Self::Client, Self::Admin, Self::Worker, Self::Peer, Self::Chunks, Self::Renewal];
+    pub const ALL: [Self; 7] = [
+        Self::Client,
+        Self::Admin,
+        Self::Worker,
+        Self::Peer,
+        Self::Chunks,
+        Self::Renewal,
+        Self::Direct,
+    ];
 
     /// The frame kinds that the opener sends and receives.
     pub const fn kinds(self) -> (Kind, Kind) {
@@ -41,6 +50,7 @@ impl Purpose {
             Self::Peer => (Kind::PeerRequest, Kind::PeerReply),
             Self::Chunks => (Kind::ChunkRequest, Kind::ChunkReply),
             Self::Renewal => (Kind::RenewalRequest, Kind::RenewalReply),
+            Self::Direct => (Kind::ClientToWorker, Kind::WorkerToClient),
         }
     }
 
@@ -51,15 +61,19 @@ impl Purpose {
     pub const fn allows(self, opener: Role, acceptor: Role) -> bool {
         use Role::{Admin, Client, Coordinator, Worker};
         match (self, acceptor) {
-            (Self::Client | Self::Admin, Coordinator) => matches!(opener, Client | Admin),
+            (Self::Client | Self::Admin | Self::Direct, Coordinator) => {
+                matches!(opener, Client | Admin)
+            }
             (Self::Worker | Self::Renewal, Coordinator) => matches!(opener, Worker),
+            (Self::Direct, Worker) => !matches!(opener, Worker),
             (Self::Peer, Coordinator) => matches!(opener, Coordinator),
             (Self::Chunks, Coordinator | Worker) => true,
             (Self::Chunks, Client | Admin) => matches!(opener, Coordinator | Worker),
             (
                 Self::Client | Self::Admin | Self::Worker | Self::Peer | Self::Renewal,
                 Worker | Client | Admin,
-            ) => false,
+            )
+            | (Self::Direct, Client | Admin) => false,
         }
     }
 }
@@ -73,6 +87,7 @@ impl fmt::Display for Purpose {
             Self::Peer => "peer",
             Self::Chunks => "chunk",
             Self::Renewal => "renewal",
+            Self::Direct => "direct",
         })
     }
 }
@@ -82,13 +97,14 @@ mod tests {
     use super::*;
 
     /// Columns: coordinator, worker, client, admin as opener.
-    const AT_A_COORDINATOR: [(Purpose, [bool; 4]); 6] = [
+    const AT_A_COORDINATOR: [(Purpose, [bool; 4]); 7] = [
         (Purpose::Client, [false, false, true, true]),
         (Purpose::Admin, [false, false, true, true]),
         (Purpose::Worker, [false, true, false, false]),
         (Purpose::Peer, [true, false, false, false]),
         (Purpose::Chunks, [true, true, true, true]),
         (Purpose::Renewal, [false, true, false, false]),
+        (Purpose::Direct, [false, false, true, true]),
     ];
 
     #[test]
@@ -101,16 +117,19 @@ mod tests {
     }
 
     #[test]
-    fn everybody_else_serves_chunks_and_nothing_more() {
+    fn other_nodes_serve_only_chunks_and_direct_links() {
         for acceptor in [Role::Worker, Role::Client, Role::Admin] {
             for (opener, purpose) in
                 Role::ALL.into_iter().flat_map(|role| Purpose::ALL.map(|purpose| (role, purpose)))
             {
                 let stranger =
                     acceptor != Role::Worker && matches!(opener, Role::Client | Role::Admin);
+                let is_direct = purpose == Purpose::Direct
+                    && acceptor == Role::Worker
+                    && opener != Role::Worker;
                 assert_eq!(
                     purpose.allows(opener, acceptor),
-                    purpose == Purpose::Chunks && !stranger,
+                    purpose == Purpose::Chunks && !stranger || is_direct,
                     "{opener} opens {purpose} at {acceptor}"
                 );
             }

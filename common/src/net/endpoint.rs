@@ -43,7 +43,7 @@ const INCOMING_MAX: usize = 256;
 const INCOMING_BYTES_MAX: u64 = 1 << 20;
 
 /// A handshake that takes longer is given up.
-pub(super) const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(5);
+pub const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(5);
 
 /// Minimum interval between stateless resets. Short, because a restarted coordinator has thousands of peers to tell.
 const RESET_INTERVAL: Duration = Duration::from_millis(1);

@@ -59,6 +59,9 @@ const REORDERED_PACKETS: u32 = 1;
 /// Links that a peer may hold open on one connection; a worker needs a handful, chunk requests some dozens.
 const LINKS_MAX: u32 = 128;
 
+/// As [`LINKS_MAX`], on a bulk connection. A client opens one link to the relay for each worker that it cannot reach.
+const BULK_LINKS_MAX: u32 = 1024;
+
 /// Largest UDP payload; discovery finds what the path carries (1,472 on plain Ethernet). It decides the
 /// speed of bulk. Not more: quinn hands ten packets at a time to the kernel as one datagram of at most
 /// 65,507 bytes, and quinn-udp takes the refusal of a longer one for a lost probe, so that all ten are
@@ -106,6 +109,7 @@ pub(super) fn config(traffic: Traffic, idle: Duration) -> TransportConfig {
             (BULK_STREAM_WINDOW_BYTES, BULK_CONNECTION_WINDOW_BYTES, BULK_SEND_WINDOW_BYTES)
         }
     };
+    let links = if traffic == Traffic::Bulk { BULK_LINKS_MAX } else { LINKS_MAX };
     let mut cubic = CubicConfig::default();
     cubic.initial_window(CONGESTION_WINDOW_START_BYTES);
     let mut mtu = MtuDiscoveryConfig::default();
@@ -125,7 +129,7 @@ pub(super) fn config(traffic: Traffic, idle: Duration) -> TransportConfig {
         .congestion_controller_factory(Arc::new(cubic))
         .mtu_discovery_config(Some(mtu))
         .ack_frequency_config(Some(acks))
-        .max_concurrent_bidi_streams(VarInt::from_u32(LINKS_MAX))
+        .max_concurrent_bidi_streams(VarInt::from_u32(links))
         .max_concurrent_uni_streams(VarInt::from_u32(0))
         .datagram_receive_buffer_size(None);
     config

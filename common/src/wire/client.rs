@@ -187,6 +187,12 @@ pub enum FromClient {
     ///
     /// [`CLIENT_LEASE_MS`]: crate::limit::CLIENT_LEASE_MS
     Lease(u32),
+    /// Asks for any worker to open a [direct link](super::direct) to, after [`ToClient::AllowDirect`]. Answered by
+    /// [`ToClient::Dial`].
+    WantWorker,
+    /// The client cannot reach this worker, which [`ToClient::Dial`] has named. Answered by [`ToClient::DialRelay`], or not at
+    /// all.
+    WantRelay { worker: String },
 }
 
 /// A blob that workers must keep for a detached job.
@@ -274,6 +280,8 @@ impl Carries for FromClient {
             | Self::Needs { .. }
             | Self::Entrust { .. }
             | Self::Lease(_)
+            | Self::WantWorker
+            | Self::WantRelay { .. }
             | Self::Detach => {}
         }
     }
@@ -401,6 +409,12 @@ pub enum ToClient {
     LetGo(Vec<BlobId>),
     /// The list of coordinators. Every coordinator sends it first, and whenever it changes.
     Members(Members),
+    /// The log accepts stubs, so [direct links](super::direct) may be used from now on.
+    AllowDirect,
+    /// Open a direct link to this worker. `None` if the client has asked, and no worker accepts one.
+    Dial(Option<Holder>),
+    /// Open a direct link to `worker` through the relay. The worker was told to dial the relay too.
+    DialRelay { relay: Holder, worker: String },
 }
 
 /// A batch of a job that a client has attached to.
@@ -452,6 +466,9 @@ impl Carries for ToClient {
             | Self::LetGo(_)
             | Self::Lost { .. }
             | Self::Members(_)
+            | Self::AllowDirect
+            | Self::Dial(_)
+            | Self::DialRelay { .. }
             | Self::Holders { .. } => {}
         }
     }

@@ -112,6 +112,9 @@ pub enum FromWorker {
     },
     /// An observation for the history. Never resent.
     Observed(AttemptId, Observation),
+    /// Asks the job's client to open a [direct link](super::direct), after [`ToWorker::AllowDirect`]. Answered by the link,
+    /// by [`ToWorker::NoLink`], or not at all.
+    WantLink { job: JobId },
 }
 
 /// A batch submitted by a task: a single call, or many calls whose outcomes only that task reads.
@@ -255,6 +258,8 @@ pub enum RangeEnd {
     Interrupted,
     /// They cannot run on this worker.
     Refused { cause: Cause },
+    /// Not an end: they ran, and their outcomes are on a direct link. They occupy no slot, and `Ran` follows.
+    Delivering,
 }
 
 impl FromWorker {
@@ -301,6 +306,7 @@ impl Carries for FromWorker {
             | Self::SentWrong { .. }
             | Self::Said(_)
             | Self::Observed(..)
+            | Self::WantLink { .. }
             | Self::Look { .. }
             | Self::Watch { .. }
             | Self::HaveBlobs { .. } => {}
@@ -322,6 +328,7 @@ impl Ended {
             RangeEnd::Blocked { on, .. } => 4 * Awaited::BYTES * on.len(),
             RangeEnd::Returned
             | RangeEnd::Resumed
+            | RangeEnd::Delivering
             | RangeEnd::Cancelled
             | RangeEnd::Killed { .. }
             | RangeEnd::Bystander
@@ -338,6 +345,7 @@ impl Carries for Ended {
             RangeEnd::Returned
             | RangeEnd::Blocked { .. }
             | RangeEnd::Resumed
+            | RangeEnd::Delivering
             | RangeEnd::Cancelled
             | RangeEnd::Killed { .. }
             | RangeEnd::Bystander
@@ -400,6 +408,10 @@ pub enum ToWorker {
     Members(Members),
     /// The jobs that exist: after registration, and whenever one ends. From protocol [`JOBS_VERSION`] on.
     Jobs(Vec<JobId>),
+    /// The log accepts stubs, so [direct links](super::direct) may be used from now on.
+    AllowDirect,
+    /// The job's client will open no direct link: the job is detached, or the client is away or of an earlier release.
+    NoLink { job: JobId },
 }
 
 /// The first protocol that has [`ToWorker::Jobs`].
@@ -538,6 +550,8 @@ impl Carries for ToWorker {
             | Self::Revoked(_)
             | Self::Members(_)
             | Self::Jobs(_)
+            | Self::AllowDirect
+            | Self::NoLink { .. }
             | Self::Holders { .. } => {}
         }
     }

@@ -30,6 +30,7 @@ use std::time::Duration;
 use allhands_common::blob::{BlobId, Manifest};
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::{ConnectError, Endpoint};
+use allhands_common::net::handshake::Applicant;
 use allhands_common::wire::data::{Holder, Node};
 use tokio::runtime::{Builder, Runtime};
 use tokio::sync::{mpsc, oneshot};
@@ -47,6 +48,9 @@ const INPUTS_MAX: usize = 32;
 
 /// The capacity of the report queue. Further reports are only logged.
 const REPORTS_MAX: usize = 64;
+
+/// Most direct links that wait to be served. Further ones are refused.
+const APPLICANTS_MAX: usize = 64;
 
 /// Release of this node, for the other side's log.
 const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
@@ -233,6 +237,21 @@ impl Transfer {
         let connection = asking::dial(endpoint, &holder.node, &holder.addresses).await?;
         self.adopt(connection.clone()).await;
         Ok(connection)
+    }
+
+    /// Receives the direct links that clients open on this node's connections. Until this is called, they are refused.
+    pub async fn direct_links(&self) -> mpsc::Receiver<Applicant> {
+        let (applicants, receiver) = mpsc::channel(APPLICANTS_MAX);
+        // Fails only if the loop has ended.
+        let _ = self.inputs.send(Input::AcceptDirect(applicants)).await;
+        receiver
+    }
+
+    /// The open connection with a worker or a coordinator, if there is one.
+    pub async fn connection(&self, node: Node) -> Option<Connection> {
+        let (answer, answered) = oneshot::channel();
+        self.inputs.send(Input::Connection { node, answer }).await.ok()?;
+        answered.await.ok()?
     }
 
     /// Serves and requests chunks on a connection that was established elsewhere.

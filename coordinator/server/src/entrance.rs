@@ -34,6 +34,16 @@ pub enum Transport<Out, In> {
     Channel(Channel<Out, In>),
 }
 
+impl<Out: Message, In: Message> Transport<Out, In> {
+    /// The protocol that both ends speak.
+    fn version(&self) -> u16 {
+        match self {
+            Self::Link(link) => link.version(),
+            Self::Channel(_) => PROTOCOL_VERSION,
+        }
+    }
+}
+
 impl<Out, In> From<Link<Out, In>> for Transport<Out, In> {
     fn from(link: Link<Out, In>) -> Self {
         Self::Link(Box::new(link))
@@ -60,8 +70,11 @@ impl ServerHandle {
 
     /// Serves a client until its link ends.
     pub async fn client(self, owner: String, link: Transport<ToClient, FromClient>) {
+        let version = link.version();
         let convert = |link, event| match event {
-            Event::Up { out, .. } => LinkEvent::ClientUp { link, owner: owner.clone(), out },
+            Event::Up { out, .. } => {
+                LinkEvent::ClientUp { link, owner: owner.clone(), version, out }
+            }
             Event::Said(message) => LinkEvent::Client { link, message },
             Event::Down(_) => LinkEvent::Down { link },
         };
@@ -70,10 +83,7 @@ impl ServerHandle {
 
     /// Serves the worker named `node` until its link ends. The embedded worker has no name.
     pub async fn worker(self, node: &str, link: Transport<ToWorker, FromWorker>) {
-        let version = match &link {
-            Transport::Link(link) => link.version(),
-            Transport::Channel(_) => PROTOCOL_VERSION,
-        };
+        let version = link.version();
         let convert = |link, event| match event {
             Event::Up { out, .. } => {
                 LinkEvent::WorkerUp { link, node: node.to_owned(), version, out }

@@ -6,6 +6,7 @@
 mod act;
 mod admin;
 pub(crate) mod catch_up;
+mod direct;
 pub(crate) mod history;
 mod link_events;
 pub(crate) mod links;
@@ -62,7 +63,7 @@ const ACTIONS_KEPT: usize = 1024;
 #[derive(Debug)]
 pub(crate) enum LinkEvent {
     /// A client has connected.
-    ClientUp { link: LinkId, owner: String, out: mpsc::UnboundedSender<ToClient> },
+    ClientUp { link: LinkId, owner: String, version: u16, out: mpsc::UnboundedSender<ToClient> },
     /// A message of a client.
     Client { link: LinkId, message: FromClient },
     /// A worker has connected.
@@ -543,8 +544,11 @@ impl Shell {
         index: LogIndex,
         entry: allhands_scheduler::Entry,
     ) -> Result<Vec<Effect>, AppendError> {
-        let mut effects = Vec::new();
+        let (mut effects, protocol) = (Vec::new(), self.state.protocol);
         self.state.apply(index, entry, &mut effects);
+        if self.state.protocol != protocol {
+            self.allow_all();
+        }
         for effect in &effects {
             match effect {
                 Effect::Keep { segment, bytes } => self.segments.append(*segment, bytes)?,

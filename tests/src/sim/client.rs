@@ -89,6 +89,8 @@ pub(super) struct Batch {
     unwanted: bool,
     /// Outcome segments that the leader has sent.
     pub(super) received: u32,
+    /// Those of them that are not delivered yet, with their real bytes in place of stubs.
+    heard: VecDeque<Bytes>,
     done: RangeSet,
     counted: u32,
     /// Whether the leader has announced the end.
@@ -118,6 +120,7 @@ impl Batch {
             cancelled: false,
             unwanted: false,
             received: 0,
+            heard: VecDeque::new(),
             done: RangeSet::new(),
             counted: 0,
             over: false,
@@ -285,6 +288,10 @@ impl World {
             }
             Action::End { batch, end } if attaches => self.has_read(number, batch, end, events)?,
             Action::End { batch, end } => self.call_ends(number, batch, end)?,
+            Action::Dial { job, worker } => self.dial(number, job, &worker),
+            Action::Answer { link, message } => self.answer_worker(link, message),
+            Action::Serve { manifest, bytes, .. } => self.links.serve(&manifest, bytes),
+            Action::StopServing { batch, first } => self.check_unneeded(number, batch, first)?,
             Action::Given(given) => self.client_is_given(number, given)?,
             Action::Renamed(session) => self.expired(number, session)?,
             Action::JobOpen(job) if attaches => self.begin_attachment(number, job),
@@ -300,6 +307,7 @@ impl World {
             | Action::Workers(_)
             | Action::Said(_)
             | Action::Wanted { .. }
+            | Action::DialRelay { .. }
             | Action::Holders { .. }
             | Action::Recalled { .. }
             | Action::CacheSays { .. }
@@ -439,7 +447,7 @@ impl World {
         self.client_gets(number, Event::Said { peer: half::Peer(id.0), message })
     }
 
-    fn client_gets(&mut self, number: usize, event: Event) -> Result<(), Violation> {
+    pub(super) fn client_gets(&mut self, number: usize, event: Event) -> Result<(), Violation> {
         let client = &mut self.clients[number];
         if client.silent_until > self.now || !client.waiting.is_empty() {
             client.waiting.push_back(event);
@@ -461,6 +469,22 @@ impl World {
         self.attach_answered(number)
     }
 
+    /// Checks that no task needs the argument segment that begins at `first`.
+    fn check_unneeded(&mut self, number: usize, id: BatchId, first: u32) -> Result<(), Violation> {
+        let Some(batch) = self.clients[number].batch(id) else { return Ok(()) };
+        let mut ends = batch.plan.appends.iter().scan(0, |end, tasks| {
+            *end += tasks;
+            Some(*end)
+        });
+        let range = TaskRange::new(first, ends.find(|end| *end > first).unwrap_or(first));
+        match batch.over || batch.is_finished() || batch.done.covers(range) {
+            true => Ok(()),
+            false => {
+                Err(broken("arguments stay until their tasks end", format!("{range} of {id}")))
+            }
+        }
+    }
+
     /// Checks a leader's message to a client.
     fn hear(&mut self, number: usize, message: &ToClient) -> Result<(), Violation> {
         let attaches = self.clients[number].attachment.is_some();
@@ -480,7 +504,8 @@ impl World {
                 self.check_read(number, *batch, *sequence, (*range, &segment.bytes))
             }
             ToClient::Outcomes { batch, sequence, range, segment, last } => {
-                self.receive(number, *batch, *sequence, *range, segment.bytes.clone())?;
+                let real = self.links.resolve(*range, &segment.bytes)?;
+                self.receive(number, *batch, *sequence, *range, real)?;
                 match last {
                     true => self.batch_ended(number, *batch, sequence + 1, None),
                     false => Ok(()),
@@ -541,6 +566,7 @@ impl World {
             return wrong("outcomes come once, in order of commit", what);
         }
         batch.received += 1;
+        batch.heard.push_back(bytes.clone());
         let parsed = Segment::parse(bytes).ok().filter(|segment| segment.tasks() == range.len());
         let Some(segment) = parsed else {
             return wrong("outcomes are a segment of their tasks", format!("{range}"));
@@ -598,6 +624,10 @@ impl World {
         if batch.is_finished() || batch.delivered > batch.received {
             let what = format!("{range} of batch {id}");
             return Err(broken("a caller gets what came, once, and before the end", what));
+        }
+        if batch.heard.pop_front().is_none_or(|heard| heard != bytes) {
+            let what = format!("{range} of batch {id}");
+            return Err(broken("a caller gets the outcomes that were committed", what));
         }
         self.stats.add("tasks delivered", range.len().into());
         if let Ok(segment) = Segment::parse(bytes) {

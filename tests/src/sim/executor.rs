@@ -13,6 +13,7 @@ use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, ExecutorId, TaskId};
 use allhands_common::program::ProgramId;
 use allhands_common::range::TaskRange;
+use allhands_common::segment::stub::Stub;
 use allhands_common::segment::{ARITY_MAX, Segment, SegmentBuilder};
 use allhands_scheduler::{AgentEvent, ExecutorEvent, Load, PIECES_MAX, Share, Spawn};
 
@@ -277,7 +278,11 @@ impl World {
         for bytes in &load.segments {
             let Ok(segment) = Segment::parse(bytes.clone()) else { continue };
             let tasks = segment.tasks();
-            arguments.push((first, segment));
+            if Stub::of(&segment).is_some() {
+                self.stats.count("arguments fetched by executors");
+            }
+            let real = self.links.resolve(TaskRange::new(first, first + tasks), bytes)?;
+            arguments.push((first, Segment::parse(real).unwrap_or(segment)));
             first += tasks;
         }
         let (next, limit) = (load.range.start, load.range.end);

@@ -120,6 +120,7 @@ impl World {
             }
             Action::Welcome { worker } => {
                 self.send_worker(term, worker, ToWorker::Registered { term });
+                self.send_worker(term, worker, ToWorker::AllowDirect);
             }
             Action::Holders { worker, blob, holders } => {
                 self.send_worker(term, worker, ToWorker::Holders { blob, holders });
@@ -161,13 +162,13 @@ impl World {
         Ok(())
     }
 
-    fn send_worker(&mut self, term: Term, worker: WorkerId, message: ToWorker) {
+    pub(super) fn send_worker(&mut self, term: Term, worker: WorkerId, message: ToWorker) {
         if let Some(id) = self.leader(term).workers.get(&worker).copied() {
             self.send(id, End::Peer, Message::ToWorker(message));
         }
     }
 
-    fn send_client(&mut self, term: Term, session: SessionId, message: ToClient) {
+    pub(super) fn send_client(&mut self, term: Term, session: SessionId, message: ToClient) {
         if let Some(id) = self.leader(term).clients.get(&session).copied() {
             self.send(id, End::Peer, Message::ToClient(message));
         }
@@ -234,6 +235,9 @@ impl World {
         } else if leader.workers.get(&worker) != Some(&id) {
             return Ok(());
         }
+        if let FromWorker::WantLink { job } = message {
+            self.want_link(term, number, job);
+        }
         self.lead(term, Event::Worker { worker, message })
     }
 
@@ -263,6 +267,14 @@ impl World {
         }
         if !self.leaders[term.0 as usize - 1].deposed {
             self.client_is_heard(client, true);
+        }
+        match message {
+            FromClient::Attach { .. } => self.send_client(term, session, ToClient::AllowDirect),
+            FromClient::WantWorker => {
+                let answer = self.any_worker();
+                self.send_client(term, session, answer);
+            }
+            _ => {}
         }
         self.lead(term, Event::Client { session, owner, message })
     }

@@ -8,7 +8,7 @@ use allhands_common::program::ProgramId;
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{FromWorker, Order, ToWorker};
-use allhands_scheduler::{Agent, AgentAction, AgentConfig, AgentEvent};
+use allhands_scheduler::{Agent, AgentAction, AgentConfig, AgentEvent, JobClient};
 
 use super::Violation;
 use super::arrays::Arrays;
@@ -36,6 +36,8 @@ pub(super) struct Worker {
     /// Programs whose last executor here had a false start.
     pub(super) doubtful: BTreeSet<ProgramId>,
     pub(super) arrays: Arrays,
+    /// The newest direct link of each client.
+    pub(super) links: BTreeMap<JobClient, usize>,
     ticks: BTreeSet<u64>,
 }
 
@@ -52,6 +54,7 @@ impl Worker {
             executors: BTreeMap::new(),
             doubtful: BTreeSet::new(),
             arrays: Arrays::default(),
+            links: BTreeMap::new(),
             ticks: BTreeSet::new(),
         }
     }
@@ -183,6 +186,7 @@ impl World {
                 }
                 self.say_to_leader(number, message);
             }
+            AgentAction::Direct { client, message } => self.say_to_client(number, &client, message),
             AgentAction::FetchProgram(program) => {
                 let (start, nobody) = (self.workers[number].start, ExecutorId(u32::MAX));
                 let at = self.now + self.rng.skewed(100..500 * MS);
@@ -263,10 +267,12 @@ impl World {
     /// Ends a worker's process and its executors, and schedules a restart.
     fn end_process(&mut self, number: usize, away_max: u64) {
         self.lose_arrays(number);
+        self.break_links_of(number);
         let worker = &mut self.workers[number];
         worker.agent = None;
         worker.standing = None;
         worker.doubtful.clear();
+        worker.links.clear();
         let executors = std::mem::take(&mut worker.executors);
         executors.into_values().for_each(|executor| self.oracle.gone(executor.running()));
         if let Some(id) = self.workers[number].connection.take() {

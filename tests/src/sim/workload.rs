@@ -17,6 +17,7 @@ use bytes::Bytes;
 
 use super::cache;
 use super::climate::{Climate, Fault, MS};
+use super::direct::padding;
 use super::graph::{self, Nameable, Node};
 use super::rng::{Rng, mix};
 
@@ -356,6 +357,10 @@ pub(super) fn arguments(batch: BatchId, plan: &Plan, first: u32, tasks: u32) -> 
         let mut string = [0; 9];
         string[..8].copy_from_slice(&bytes);
         match plan.spec.policy.caching {
+            None if plan.nodes.is_empty() => builder.push_with(0, |bytes| {
+                bytes.extend_from_slice(&string[..length]);
+                bytes.extend_from_slice(padding(batch));
+            }),
             None => builder.push(0, [&string[..length]].into_iter()),
             Some(_) => {
                 let key = cache::key(index).map(|key| key.0);

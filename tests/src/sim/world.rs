@@ -12,6 +12,7 @@ use super::client::Client;
 use super::climate::{Climate, FAULTS, Fault, MS, SECOND};
 use super::connection::{Connection, ConnectionId, End, Message, Peer};
 use super::consensus::Replica;
+use super::direct::{LinkEvent, Links};
 use super::executor::Moment;
 use super::leader::Leader;
 use super::oracle::Oracle;
@@ -45,6 +46,8 @@ pub(super) enum Happening {
     Deliver(ConnectionId, End, Message),
     /// One end learns that a connection is dead.
     Broken(ConnectionId, End),
+    /// An event at one end of a direct link.
+    OnLink(usize, LinkEvent),
     /// The oldest proposal of a term's leader has its quorum.
     Committed(Term),
     /// A replica catches up with the log.
@@ -89,6 +92,7 @@ pub(super) struct World {
     happenings: BTreeMap<u64, Happening>,
     next_planned: u64,
     pub(super) connections: Vec<Connection>,
+    pub(super) links: Links,
     /// The committed log.
     pub(super) log: Vec<Entry>,
     /// Digests of the state by log index, from the first replica that was checked there.
@@ -119,6 +123,7 @@ impl World {
             happenings: BTreeMap::new(),
             next_planned: 0,
             connections: Vec::new(),
+            links: Links::default(),
             log: Vec::new(),
             digests: BTreeMap::new(),
             replicas: (0..REPLICAS).map(|_| Replica::new()).collect(),
@@ -250,6 +255,7 @@ impl World {
         match happening {
             Happening::Deliver(id, end, message) => self.deliver(id, end, message),
             Happening::Broken(id, end) => self.broken(id, end),
+            Happening::OnLink(id, event) => self.on_link(id, event),
             Happening::Committed(term) => self.committed(term),
             Happening::Apply(replica) => self.catch_up(replica),
             Happening::Elect => self.elect(),

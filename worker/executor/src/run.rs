@@ -13,6 +13,7 @@ mod lanes;
 mod load;
 mod notes;
 mod rate_limit;
+mod stubs;
 pub mod tasks;
 pub(crate) mod threads;
 mod waiters;

@@ -6,7 +6,7 @@ use std::collections::VecDeque;
 use allhands_common::range::TaskRange;
 use bytes::Bytes;
 
-/// Beyond this many bytes, committed segments are dropped, oldest first, even if their tasks have not ended. Errors of those
+/// Beyond this many bytes, times the window's scale, committed segments are dropped, oldest first, even if their tasks have not ended. Errors of those
 /// tasks show no arguments. Calls with a smaller window never reach this.
 const COMMITTED_BYTES_MAX: usize = 32 << 20;
 
@@ -15,6 +15,8 @@ const COMMITTED_BYTES_MAX: usize = 32 << 20;
 pub struct PendingArguments {
     segments: VecDeque<PendingSegment>,
     bytes: usize,
+    /// The part of `bytes` that is the weight of stored arguments.
+    stored: usize,
     /// Bytes of `segments` below `committed`.
     committed_bytes: usize,
     committed: u32,
@@ -49,11 +51,13 @@ impl PendingArguments {
         self.tasks = range.end;
         let pending = PendingSegment { range, open: tasks, arguments, stored };
         self.bytes += pending.bytes();
+        self.stored += stored;
         self.segments.push_back(pending);
     }
 
-    pub const fn bytes(&self) -> usize {
-        self.bytes
+    /// The bytes that count for a window that is `scale` times as wide. The room in the store does not grow with it.
+    pub const fn bytes(&self, scale: usize) -> usize {
+        (self.bytes - self.stored) / scale + self.stored
     }
 
     pub const fn uncommitted_bytes(&self) -> usize {
@@ -61,15 +65,16 @@ impl PendingArguments {
     }
 
     /// Records that the first `tasks` tasks are committed.
-    pub fn commit(&mut self, tasks: u32) {
+    pub fn commit(&mut self, tasks: u32, scale: usize) {
         let from = self.segments.partition_point(|pending| pending.range.end <= self.committed);
         self.committed = self.committed.max(tasks);
         let newly = self.segments.range(from..).take_while(|pending| pending.range.end <= tasks);
         self.committed_bytes += newly.map(PendingSegment::bytes).sum::<usize>();
-        while self.committed_bytes > COMMITTED_BYTES_MAX
+        while self.committed_bytes > COMMITTED_BYTES_MAX * scale
             && let Some(oldest) = self.segments.pop_front()
         {
             self.bytes -= oldest.bytes();
+            self.stored -= oldest.stored;
             self.committed_bytes -= oldest.bytes();
         }
     }
@@ -90,6 +95,7 @@ impl PendingArguments {
                 && let Some(gone) = self.segments.remove(at)
             {
                 self.bytes -= gone.bytes();
+                self.stored -= gone.stored;
                 if gone.range.end <= self.committed {
                     self.committed_bytes -= gone.bytes();
                 }
@@ -127,32 +133,39 @@ mod tests {
     fn a_segment_goes_with_the_last_of_its_tasks() {
         let mut pending = three();
         pending.finish(TaskRange::new(5, 35));
-        assert_eq!(pending.bytes(), 10 + 30);
+        assert_eq!(pending.bytes(1), 10 + 30);
         pending.finish(TaskRange::new(0, 5));
         pending.finish(TaskRange::new(35, 60));
-        assert_eq!(pending.bytes(), 0);
+        assert_eq!(pending.bytes(1), 0);
     }
 
     #[test]
     fn what_was_stored_counts_until_its_tasks_have_ended() {
         let mut pending = PendingArguments::default();
         pending.push(2, Bytes::from_static(b"abc"), 100);
-        pending.commit(2);
-        assert_eq!((pending.bytes(), pending.uncommitted_bytes()), (103, 0));
+        pending.commit(2, 1);
+        assert_eq!((pending.bytes(1), pending.uncommitted_bytes()), (103, 0));
         pending.finish(TaskRange::new(0, 2));
-        assert_eq!((pending.bytes(), pending.uncommitted_bytes()), (0, 0));
+        assert_eq!((pending.bytes(1), pending.uncommitted_bytes()), (0, 0));
+    }
+
+    #[test]
+    fn a_wider_window_holds_more_arguments_but_no_more_stored_ones() {
+        let mut pending = PendingArguments::default();
+        pending.push(2, Bytes::from(vec![0; 40]), 100);
+        assert_eq!((pending.bytes(1), pending.bytes(4)), (140, 110));
     }
 
     #[test]
     fn committed_bytes_follow_in_any_order() {
         let mut pending = three();
-        pending.commit(30);
+        pending.commit(30, 1);
         assert_eq!(pending.uncommitted_bytes(), 30);
         pending.finish(TaskRange::new(30, 60));
-        assert_eq!((pending.bytes(), pending.uncommitted_bytes()), (30, 0));
-        pending.commit(60);
+        assert_eq!((pending.bytes(1), pending.uncommitted_bytes()), (30, 0));
+        pending.commit(60, 1);
         pending.finish(TaskRange::new(0, 30));
-        assert_eq!((pending.bytes(), pending.uncommitted_bytes()), (0, 0));
+        assert_eq!((pending.bytes(1), pending.uncommitted_bytes()), (0, 0));
     }
 
     #[test]

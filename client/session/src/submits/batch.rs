@@ -176,7 +176,7 @@ impl Submitted {
         let tasks = tasks.min(self.tasks);
         let calls = (tasks.saturating_sub(self.committed) as usize).min(self.ahead.len());
         self.committed = self.committed.max(tasks);
-        self.arguments.commit(tasks);
+        self.arguments.commit(tasks, 1);
         let mut committed = Committed { calls, ..Committed::default() };
         for Ahead { bytes, named } in self.ahead.drain(..calls) {
             committed.bytes += bytes;

@@ -214,6 +214,8 @@ impl Fake {
             | FromClient::Offer { .. }
             | FromClient::Withdraw { .. }
             | FromClient::Lease(_)
+            | FromClient::WantWorker
+            | FromClient::WantRelay { .. }
             | FromClient::WantBlob { .. }
             | FromClient::AskCache { .. }
             | FromClient::UnwantBlob { .. }

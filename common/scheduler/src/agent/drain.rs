@@ -33,7 +33,7 @@ impl Agent {
 
     /// The number of tasks with an uncommitted outcome, and the number of unfinished tasks.
     pub fn left(&self) -> (u64, u64) {
-        let owed = self.owed.values().map(|owed| u64::from(owed.range.len())).sum();
+        let owed = self.all_owed().map(|(_, owed)| u64::from(owed.range.len())).sum();
         let open = self.attempts.values().map(|attempt| u64::from(attempt.open.len())).sum();
         (owed, open)
     }

@@ -8,6 +8,7 @@ use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, TaskId};
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
+use allhands_common::segment::stub::Stub;
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{Ended, FromWorker, Held, RangeEnd, Shared};
 use bytes::Bytes;
@@ -45,6 +46,8 @@ pub(super) struct Attempt {
     pub(super) open: RangeSet,
     /// Argument segments, each with the index of its first task.
     pub(super) arguments: Vec<(u32, Segment)>,
+    /// Whether it waits for the arguments that its stubs stand for.
+    pub(super) is_fetching: bool,
     pub(super) threads: u16,
     pub(super) alone: bool,
     /// Whether each of its tasks but the first takes the value of the one before it.
@@ -86,6 +89,26 @@ pub(super) struct Owed {
     pub(super) mentions: Vec<Mention>,
 }
 
+impl Owed {
+    /// The outcomes of the tasks `range` alone. `segment` is its own, parsed.
+    pub(super) fn part(&self, segment: &Segment, range: TaskRange) -> Option<Self> {
+        let rows = TaskRange::new(range.start - self.range.start, range.end - self.range.start);
+        Some(Self {
+            batch: self.batch,
+            range,
+            segment: segment.slice(rows).ok()?,
+            run_us: self.run_us * u64::from(range.len()) / u64::from(self.range.len()),
+            mentions: self.mentions.clone(),
+        })
+    }
+
+    fn report(&self, attempt: AttemptId) -> Ended {
+        let (segment, mentions) = (self.segment.clone().into(), self.mentions.clone());
+        let how = RangeEnd::Ran { segment, run_us: self.run_us, mentions };
+        Ended { attempt, batch: self.batch, range: self.range, how }
+    }
+}
+
 impl Agent {
     /// Sends the inventory in parts, and returns the last part for the caller's message. Usually there is only one part.
     pub(super) fn send_inventory(&self, now: Instant, out: &mut Vec<AgentAction>) -> Vec<Held> {
@@ -117,12 +140,12 @@ impl Agent {
                 since_us: now.since(attempt.since).as_micros() as u64,
             });
         }
-        for ((id, _), owed) in &self.owed {
-            let at = match held.binary_search_by_key(id, |held| held.attempt) {
+        for (id, owed) in self.all_owed() {
+            let at = match held.binary_search_by_key(&id, |held| held.attempt) {
                 Ok(at) => at,
                 Err(at) => {
                     let entry = Held {
-                        attempt: *id,
+                        attempt: id,
                         batch: owed.batch,
                         open: Vec::new(),
                         running: false,
@@ -139,13 +162,17 @@ impl Agent {
         held
     }
 
-    /// Closes tasks of an attempt that have ended or are returned, and queues their report.
+    /// All uncommitted outcomes with their attempts, whether they were reported or are being delivered.
+    pub(super) fn all_owed(&self) -> impl Iterator<Item = (AttemptId, &Owed)> {
+        self.owed.iter().map(|((id, _), owed)| (*id, owed)).chain(self.direct.delivering())
+    }
+
+    /// Closes tasks of an attempt that have ended without an outcome or are returned, and queues their report.
     pub(super) fn end(&mut self, id: AttemptId, range: TaskRange, how: RangeEnd) {
         let Some(attempt) = self.attempts.get_mut(&id) else { return };
         let batch = attempt.batch;
         attempt.open.remove(range);
-        let may_have_left =
-            !matches!(how, RangeEnd::Ran { .. } | RangeEnd::Returned | RangeEnd::Refused { .. });
+        let may_have_left = !matches!(how, RangeEnd::Returned | RangeEnd::Refused { .. });
         self.reports.push(Ended { attempt: id, batch, range, how });
         if may_have_left && !self.calls.has_any_of(id, range) {
             self.abandoned.push((id, range));
@@ -153,63 +180,46 @@ impl Agent {
         self.forget_if_over(id);
     }
 
-    /// Reports an outcome, and keeps it until it is committed.
+    /// Closes tasks that have an outcome, and keeps it until it is committed.
     pub(super) fn owe(&mut self, id: AttemptId, owed: Owed) {
-        let (range, segment, run_us) = (owed.range, owed.segment.clone(), owed.run_us);
-        let mentions = owed.mentions.clone();
-        self.owed.insert((id, range.start), owed);
-        self.end(id, range, RangeEnd::Ran { segment: segment.into(), run_us, mentions });
+        let Some(attempt) = self.attempts.get_mut(&id) else { return };
+        attempt.open.remove(owed.range);
+        self.deliver_or_report(id, owed);
+        self.forget_if_over(id);
     }
 
-    /// Queues all owed outcomes again, for a new leader.
+    /// Queues the report of outcomes.
+    pub(super) fn report(&mut self, id: AttemptId, owed: Owed) {
+        self.reports.push(owed.report(id));
+        self.keep_owed(id, owed);
+    }
+
+    fn keep_owed(&mut self, id: AttemptId, owed: Owed) {
+        self.owed_bytes += owed.segment.len();
+        let replaced = self.owed.insert((id, owed.range.start), owed);
+        self.owed_bytes -= replaced.map_or(0, |owed| owed.segment.len());
+    }
+
+    /// Queues all reported outcomes again, for a new leader.
     pub(super) fn repeat_owed(&mut self) {
-        let again = self.owed.iter().map(|((attempt, _), owed)| Ended {
-            attempt: *attempt,
-            batch: owed.batch,
-            range: owed.range,
-            how: RangeEnd::Ran {
-                segment: owed.segment.clone().into(),
-                run_us: owed.run_us,
-                mentions: owed.mentions.clone(),
-            },
-        });
-        self.reports.extend(again);
+        self.reports.extend(self.owed.iter().map(|((attempt, _), owed)| owed.report(*attempt)));
     }
 
     /// Drops owed outcomes on which the leader has decided.
     pub(super) fn settle(&mut self, id: AttemptId, range: TaskRange) {
-        let settled: Vec<(AttemptId, u32)> = self
-            .owed
-            .range((id, 0)..=(id, u32::MAX))
-            .filter(|(_, owed)| range.covers(owed.range))
-            .map(|(key, _)| *key)
-            .collect();
-        for key in settled {
-            self.owed.remove(&key);
-        }
-        // A retried task is settled alone, in the midst of an outcome segment: the rest stays owed.
-        let split: Vec<((AttemptId, u32), Owed)> = self
-            .owed
-            .range((id, 0)..=(id, u32::MAX))
-            .filter(|(_, owed)| !owed.range.intersection(range).is_empty())
-            .map(|(key, owed)| (*key, owed.clone()))
-            .collect();
-        for (key, owed) in split {
-            self.owed.remove(&key);
+        self.direct.settle(id, range);
+        let theirs = self.owed.range((id, 0)..=(id, u32::MAX));
+        let touched = theirs.filter(|(_, owed)| !owed.range.intersection(range).is_empty());
+        for key in touched.map(|(key, _)| *key).collect::<Vec<_>>() {
+            let Some(owed) = self.owed.remove(&key) else { continue };
+            self.owed_bytes -= owed.segment.len();
+            if range.covers(owed.range) {
+                continue;
+            }
+            // A retried task is settled alone, in the midst of an outcome segment: the rest stays owed.
             let Ok(segment) = Segment::parse(owed.segment.clone()) else { continue };
-            let parts = [
-                TaskRange::new(owed.range.start, range.start),
-                TaskRange::new(range.end, owed.range.end),
-            ];
-            for part in parts.into_iter().filter(|part| !part.is_empty()) {
-                let rows =
-                    TaskRange::new(part.start - owed.range.start, part.end - owed.range.start);
-                if let Ok(segment) = segment.slice(rows) {
-                    let (batch, run_us, mentions) =
-                        (owed.batch, owed.run_us, owed.mentions.clone());
-                    let rest = Owed { batch, range: part, segment, run_us, mentions };
-                    self.owed.insert((id, part.start), rest);
-                }
+            for rest in RangeSet::of(range).gaps(owed.range) {
+                owed.part(&segment, rest).into_iter().for_each(|rest| self.keep_owed(id, rest));
             }
         }
     }
@@ -253,6 +263,12 @@ impl Agent {
 }
 
 impl Attempt {
+    /// The tasks of each argument segment that is a stub.
+    pub(super) fn stubs(&self) -> impl Iterator<Item = TaskRange> + '_ {
+        let stubs = self.arguments.iter().filter(|(_, segment)| Stub::of(segment).is_some());
+        stubs.map(|(first, segment)| TaskRange::new(*first, first + segment.tasks()))
+    }
+
     /// Whether `range` starts in the middle of a chain. Its first task lacks its input, and only the leader
     /// knows when that exists.
     pub(super) const fn starts_mid_chain(&self, range: TaskRange) -> bool {

@@ -60,7 +60,12 @@ impl Agent {
                     self.carry_out(now, order, out);
                 }
             }
-            ToWorker::Jobs(jobs) => self.keep_jobs(&jobs),
+            ToWorker::Jobs(jobs) => {
+                self.keep_jobs(&jobs);
+                self.direct.keep_jobs(&jobs);
+            }
+            ToWorker::AllowDirect => self.direct.is_allowed = true,
+            ToWorker::NoLink { job } => self.direct.refused(job),
             ToWorker::Registered { .. }
             | ToWorker::Orders { .. }
             | ToWorker::Leader { .. }
@@ -161,6 +166,7 @@ impl Agent {
                 range,
                 open,
                 arguments,
+                is_fetching: false,
                 threads,
                 alone,
                 chained,
@@ -176,6 +182,7 @@ impl Agent {
             },
         );
         self.waiting.push_back(Piece { attempt: id, range });
+        self.fetch_arguments(id);
     }
 
     /// Returns up to `tasks` unstarted tasks of an attempt to the leader.
@@ -314,6 +321,8 @@ impl Agent {
         self.batches.clear();
         self.kills.clear();
         self.owed.clear();
+        self.owed_bytes = 0;
+        self.direct.drop_outcomes();
         self.calls = Calls::default();
         self.deferred.clear();
         out.extend(self.executors.keys().map(|executor| AgentAction::Kill { executor: *executor }));

@@ -24,6 +24,10 @@ const SHORT_NS: u64 = 1_000_000;
 /// Warm executors allowed beyond one per slot, for programs that take turns.
 const SPARE_EXECUTORS: usize = 4;
 
+/// No piece is given to an executor while more bytes of outcomes than this wait for their commit. Otherwise a slow log would
+/// fill the worker's memory.
+const OWED_BYTES_MAX: usize = 32 << 20;
+
 impl Agent {
     /// Gives waiting pieces to executors.
     pub(super) fn schedule(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
@@ -46,7 +50,8 @@ impl Agent {
     /// Gives `piece` to an executor, to run now or next. Returns `false` if none can take it.
     fn place(&mut self, now: Instant, piece: Piece, out: &mut Vec<AgentAction>) -> bool {
         let Some((kind, need)) = self.kind_of(piece) else { return false };
-        if !self.has_program(piece, out) {
+        let is_fetching = self.attempts.get(&piece.attempt).is_some_and(|known| known.is_fetching);
+        if !self.has_program(piece, out) || is_fetching || self.owed_bytes > OWED_BYTES_MAX {
             return false;
         }
         if self.is_undivided(piece.attempt)

@@ -236,3 +236,18 @@ fn what_was_cancelled_while_its_order_was_made_is_no_fault_of_its_program() {
     let hows: Vec<&RangeEnd> = said.iter().flatten().map(|ended| &ended.how).collect();
     assert!(matches!(hows[..], [RangeEnd::Returned, RangeEnd::Refused { .. }]), "{hows:?}");
 }
+
+#[test]
+fn no_range_starts_while_the_log_is_far_behind() {
+    let (mut agent, said) = owing(&[MIB; 100]);
+    let ran = attempts(&reports(said));
+    assert!(ran.len() <= 32 + PIECES_MAX, "{} have run", ran.len());
+    let committed = |number: &u64| {
+        let index = u32::try_from(*number).unwrap();
+        Order::Committed { attempt: attempt(*number), range: TaskRange::new(index, index + 1) }
+    };
+    let orders =
+        ToWorker::Orders { term: TERM, number: 2, orders: ran.iter().map(committed).collect() };
+    let next = step(&mut agent, AgentEvent::Leader(orders));
+    assert!(next.iter().any(|action| matches!(action, AgentAction::Load { .. })));
+}

@@ -12,6 +12,7 @@ use allhands_common::failure::Failed;
 use allhands_common::id::BatchId;
 use allhands_common::policy::BatchSpec;
 use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::segment::stub::Stub;
 use allhands_common::time::Instant;
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::needs::Needs;
@@ -228,7 +229,7 @@ impl Inbox {
         self.early.insert(sequence, (range, segment));
         while let Some((range, segment)) = self.early.remove(&self.received) {
             self.received += 1;
-            self.sizes.push_back(segment.len());
+            self.sizes.push_back(Stub::real_bytes(&segment));
             hand_on(range, segment);
         }
     }

@@ -6,22 +6,24 @@ use alloc::sync::Arc;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use allhands_common::blob::BlobRef;
+use allhands_common::blob::{BlobRef, Manifest};
 use allhands_common::caching::{CacheAnswer, CacheQuestion};
 use allhands_common::execution::{Awaited, Given, Mention};
 use allhands_common::failure::Failed;
-use allhands_common::id::{BatchId, BlobId, CoordinatorId, SessionId, WorkerId};
+use allhands_common::id::{BatchId, BlobId, CoordinatorId, JobId, SessionId, WorkerId};
 use allhands_common::policy::BatchSpec;
 use allhands_common::program::{Piece, ProgramId};
 use allhands_common::range::TaskRange;
 use allhands_common::wire::admin::JobSummary;
 use allhands_common::wire::client::{Entrusted, FromClient, Keep, Offer, Placement, ToClient};
 use allhands_common::wire::data::Holder;
+use allhands_common::wire::direct::ClientToWorker;
 use allhands_common::wire::needs::Needs;
 use allhands_common::wire::note::Note;
 use bytes::Bytes;
 
 use super::attachment::AttachedJob;
+use super::direct::{WorkerEvent, WorkerLink};
 
 /// The link to one coordinator, by its index in the list of addresses. Stable for the life of the session.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -129,6 +131,10 @@ pub enum Event {
         /// Shown to the user.
         reason: String,
     },
+    /// An event on a direct link.
+    Worker(WorkerLink, WorkerEvent),
+    /// The worker of an [`Action::Dial`] does not answer.
+    Unreachable { worker: String },
     /// Time has passed.
     Tick,
     /// The last handle is gone.
@@ -147,6 +153,16 @@ pub enum Action {
         /// Their outcomes.
         segment: Bytes,
     },
+    /// Open a direct link to a worker, unless there is one.
+    Dial { job: JobId, worker: Holder },
+    /// Likewise, through the relay.
+    DialRelay { job: JobId, relay: Holder, worker: String },
+    /// Answer a request on a direct link.
+    Answer { link: WorkerLink, message: ClientToWorker },
+    /// Offer an argument segment as a blob, for workers without a direct link. `first` is its first task.
+    Serve { batch: BatchId, first: u32, manifest: Manifest, bytes: Bytes },
+    /// Undoes `Serve`.
+    StopServing { batch: BatchId, first: u32 },
     /// This many tasks of a batch are committed.
     Committed { batch: BatchId, tasks: u32 },
     /// Nothing more will come of a batch.

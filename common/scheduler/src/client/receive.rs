@@ -1,13 +1,14 @@
 //! Handles messages from coordinators, and tracks which of them leads.
 
 use alloc::format;
+use alloc::string::String;
 use alloc::vec::Vec;
 
 use allhands_common::failure::Failed;
 use allhands_common::id::{BatchId, CoordinatorId, RequestId, SessionId, Term};
 use allhands_common::wire::client::{Appended, FromClient, ToClient};
 
-use super::{Action, AttachedJob, Client, End, Peer, SendState};
+use super::{Action, AttachedJob, Client, End, JobState, Peer, SendState};
 
 impl Client {
     pub(super) fn receive(&mut self, peer: Peer, message: ToClient, out: &mut Vec<Action>) {
@@ -30,6 +31,13 @@ impl Client {
             ToClient::Leader { term, leader } => self.follow(term, leader, out),
             // The shell handles this: it owns the links.
             ToClient::Members(_) => {}
+            ToClient::AllowDirect => self.direct.is_allowed = true,
+            ToClient::Dial(worker) => self.dial(worker, out),
+            ToClient::DialRelay { relay, worker } => {
+                if let JobState::Open(job) = self.job {
+                    out.push(Action::DialRelay { job, relay, worker });
+                }
+            }
             ToClient::JobOpened { request, job } => {
                 self.job_opened(request, job, out);
             }
@@ -56,14 +64,26 @@ impl Client {
                     return self.settle_attached(id, out);
                 };
                 let wanted = batch.cancelled.is_none();
-                let outbox = &mut batch.outbox;
+                let (outbox, mut is_whole) = (&mut batch.outbox, true);
                 batch.inbox.take_in(sequence, range, segment.bytes, |range, segment| {
                     outbox.unwanted.remove(range);
                     outbox.unwanted_due.remove(range);
-                    if wanted {
-                        out.push(Action::Deliver { batch: id, range, segment });
+                    if wanted && is_whole {
+                        match self.direct.resolve(id, range, segment, out) {
+                            Some(segment) => {
+                                out.push(Action::Deliver { batch: id, range, segment })
+                            }
+                            None => is_whole = false,
+                        }
                     }
                 });
+                if !is_whole {
+                    self.unreadable(
+                        id,
+                        "the log names results that no worker has delivered".into(),
+                        out,
+                    );
+                }
                 match last {
                     true => self.ended(id, sequence + 1, None, out),
                     false => self.settle(id, out),
@@ -88,9 +108,7 @@ impl Client {
             ToClient::SessionExpired => self.expire(peer, out),
             ToClient::SegmentUnreadable { batch, segment, reason } => {
                 if self.batches.contains_key(&batch) {
-                    let end = End::Unreadable(format!("segment {segment}: {reason}"));
-                    out.push(Action::End { batch, end });
-                    self.cancel(batch, "its outcomes cannot be read".into());
+                    self.unreadable(batch, format!("segment {segment}: {reason}"), out);
                 } else if self.attached_batch(batch).is_some() {
                     let end = End::Unreadable(format!("segment {segment}: {reason}"));
                     self.give_up_attached(batch, end, out);
@@ -119,6 +137,11 @@ impl Client {
                 }
             }
         }
+    }
+
+    fn unreadable(&mut self, batch: BatchId, why: String, out: &mut Vec<Action>) {
+        out.push(Action::End { batch, end: End::Unreadable(why) });
+        self.cancel(batch, "its outcomes cannot be read".into());
     }
 
     fn appended(&mut self, appended: Appended, out: &mut Vec<Action>) {

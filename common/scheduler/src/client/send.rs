@@ -86,7 +86,9 @@ impl Client {
                 }
                 continue;
             }
-            if !self.send_turn(turn, job, peer, out) {
+            if !self.stub_arguments(turn.batch(), peer, out)
+                || !self.send_turn(turn, job, peer, out)
+            {
                 break;
             }
             early = 0;

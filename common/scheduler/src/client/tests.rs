@@ -3,6 +3,7 @@
 
 mod attaching;
 mod cancels;
+mod direct;
 mod keeps;
 mod kept;
 mod model;

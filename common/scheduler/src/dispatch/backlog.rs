@@ -294,14 +294,25 @@ impl Backlog {
         key.and_then(|key| self.costs.get(&key)).copied().unwrap_or_default()
     }
 
-    /// Records that `tasks` tasks of a batch took `run_us` together.
-    pub(super) fn learn_cost(&mut self, state: &State, id: BatchId, tasks: u32, run_us: u64) {
+    /// Records that `tasks` tasks of a batch took `run_us` together, and returned `bytes`.
+    pub(super) fn learn_cost(
+        &mut self,
+        state: &State,
+        id: BatchId,
+        tasks: u32,
+        run_us: u64,
+        bytes: usize,
+    ) {
+        let learn = |cost: &mut Cost| {
+            cost.measure(tasks, run_us);
+            cost.weigh(tasks, bytes);
+        };
         if let Some(active) = self.get_mut(&id) {
-            active.cost.measure(tasks, run_us);
+            learn(&mut active.cost);
         }
         let Some(batch) = state.batches.get(&id) else { return };
         if let Some(key) = state.job_of(batch).and_then(|job| cost_key(job, batch)) {
-            self.costs.entry(key).or_default().measure(tasks, run_us);
+            learn(self.costs.entry(key).or_default());
         }
     }
 

@@ -336,6 +336,8 @@ impl Dispatcher {
             FromClient::Attach { .. }
             | FromClient::Alive
             | FromClient::Program(_)
+            | FromClient::WantWorker
+            | FromClient::WantRelay { .. }
             | FromClient::ProgramPiece { .. } => return,
             FromClient::OpenJob { request, program, name, detached } => {
                 let low = client.low;

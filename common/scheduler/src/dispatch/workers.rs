@@ -404,8 +404,11 @@ impl Dispatcher {
         let Some(worker) = self.workers.by_id.get_mut(&id) else { return };
         worker.last_heard = now;
         match message {
-            // The shell joins the parts of inventories, and serves programs.
-            FromWorker::Register(_) | FromWorker::Held(_) | FromWorker::WantProgram { .. } => {}
+            // The shell joins the parts of inventories, serves programs, and arranges direct links.
+            FromWorker::Register(_)
+            | FromWorker::Held(_)
+            | FromWorker::WantProgram { .. }
+            | FromWorker::WantLink { .. } => {}
             FromWorker::WantBlob { blob, pass_on } => {
                 if !self.blobs.tell_source_changed(&self.workers, id, blob.id, out)
                     && !self.blob_handler().try_relay(now, Asker::Worker(id), blob, pass_on, out)

@@ -11,6 +11,7 @@ use allhands_common::limit::SESSION_REPLIES_MAX;
 use allhands_common::policy::BatchSpec;
 use allhands_common::program::Program;
 use allhands_common::range::TaskRange;
+use allhands_common::segment::stub::Stub;
 use allhands_common::time::ClusterTime;
 use bytes::Bytes;
 use smallvec::SmallVec;
@@ -220,7 +221,7 @@ impl State {
             return;
         }
         let range = TaskRange::new(first, end);
-        known.grow(segment, range, bytes.len(), at.0 - known.opened.0);
+        known.grow(segment, range, Stub::real_bytes(&bytes), at.0 - known.opened.0);
         self.next_segment.0 += 1;
         self.link(batch, range, mentions);
         self.count(batch, |counts| counts.tasks += u64::from(tasks));

@@ -8,6 +8,7 @@ use allhands_common::execution::Mention;
 use allhands_common::failure::{Cause, Failed};
 use allhands_common::id::{AttemptId, BatchId, JobId, SegmentId, WorkerId};
 use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::segment::stub::Stub;
 use allhands_common::segment::{ERROR, FAILED, Segment, SegmentBuilder, is_value};
 use bytes::Bytes;
 
@@ -295,7 +296,7 @@ impl Batch {
         is_read: bool,
     ) {
         let errors_count = self.spec.policy.errors_count;
-        let bytes = u64::try_from(outcomes.bytes().len()).unwrap_or(u64::MAX);
+        let bytes = u64::try_from(Stub::real_bytes(outcomes.bytes())).unwrap_or(u64::MAX);
         let progress = self.progress_mut();
         for (tag, rows) in outcomes.runs() {
             let tasks = TaskRange::new(range.start + rows.start, range.start + rows.end);

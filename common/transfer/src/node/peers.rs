@@ -85,6 +85,12 @@ impl Peers {
         peer
     }
 
+    /// The open connection with a worker or a coordinator.
+    pub(super) fn connection_with(&self, node: &Node) -> Option<Connection> {
+        let known = self.known.get(self.by_node.get(node)?)?;
+        known.connection.clone().filter(|connection| connection.close_cause().is_none())
+    }
+
     /// Whether a client of that name is connected.
     pub(super) fn is_there(&self, client: &Node) -> bool {
         self.known.values().any(|known| is_client(&known.node, &client.name))

@@ -61,6 +61,10 @@ pub(super) async fn connection(
     let mut links = JoinSet::new();
     loop {
         match accept_link(&connection).await {
+            Ok(Some(applicant)) if applicant.hello().purpose == Purpose::Direct => {
+                // Fails only if the loop has ended.
+                let _ = inputs.send(Input::Direct(Box::new(applicant))).await;
+            }
             Ok(Some(applicant)) => {
                 while links.try_join_next().is_some() {}
                 if applicant.hello().purpose != Purpose::Chunks || links.len() >= LINKS_MAX {

@@ -12,8 +12,9 @@ use allhands_common::blob::{BlobId, chunks_of};
 use allhands_common::chain::chain;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::Endpoint;
+use allhands_common::net::handshake::Applicant;
 use allhands_common::time;
-use allhands_common::wire::data::{Ask, ChunkRange, ChunkSet, Holder};
+use allhands_common::wire::data::{Ask, ChunkRange, ChunkSet, Holder, Node};
 use bytes::Bytes;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::{AbortHandle, JoinSet};
@@ -54,6 +55,9 @@ pub(super) enum Input {
     Holders { blob: BlobId, holders: Vec<(Holder, bool)> },
     Connected(Connection),
     Disconnected(Peer),
+    Connection { node: Node, answer: oneshot::Sender<Option<Connection>> },
+    AcceptDirect(mpsc::Sender<Applicant>),
+    Direct(Box<Applicant>),
 
     Answered { peer: Peer, link: u64, answer: HolderAnswer },
     AskingEnded { peer: Peer, link: u64, why: HolderLinkError },
@@ -150,6 +154,8 @@ pub(super) struct Shell {
     undialled: BTreeSet<Peer>,
     askers: BTreeMap<Peer, mpsc::Sender<Outgoing>>,
     links: u64,
+    /// Receives the direct links that peers open.
+    direct: Option<mpsc::Sender<Applicant>>,
     repairs: Repairs,
     want_ids: WantIds,
     counter: Counter,
@@ -188,6 +194,7 @@ impl Shell {
             undialled: BTreeSet::new(),
             askers: BTreeMap::new(),
             links: 0,
+            direct: None,
             repairs: Repairs::default(),
             want_ids,
             counter,

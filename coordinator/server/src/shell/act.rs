@@ -43,6 +43,7 @@ impl Shell {
                     self.links.send_to_worker(worker, ToWorker::Revoked(revoked));
                 }
                 self.links.send_jobs([worker], self.state.jobs.keys());
+                self.allow_worker(worker);
             }
             Action::Order { worker, number, mut orders } => {
                 let Some(term) = self.dispatcher.as_ref().map(|d| d.term()) else { return };

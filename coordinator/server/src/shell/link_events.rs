@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use allhands_common::wire::admin::{Answer, Question};
 use allhands_common::wire::client::{FromClient, ToClient};
+use allhands_common::wire::data::ADDRESSES_MAX;
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use allhands_scheduler::{Command, Event};
 
@@ -15,7 +16,7 @@ use crate::shell::links::{ConnectedClient, ConnectedWorker, LinkId};
 impl Shell {
     pub(super) fn handle_link_event(&mut self, event: LinkEvent) {
         match event {
-            LinkEvent::ClientUp { link, owner, out } => {
+            LinkEvent::ClientUp { link, owner, version, out } => {
                 self.introduce_leader(|term, leader| {
                     let _ = out.send(ToClient::Leader { term, leader });
                 });
@@ -25,6 +26,7 @@ impl Shell {
                 let all_hits = Arc::default();
                 let new = ConnectedClient {
                     owner,
+                    version,
                     out,
                     attach: None,
                     session: None,
@@ -44,6 +46,7 @@ impl Shell {
                     node,
                     version,
                     out,
+                    addresses: Vec::new(),
                     held: Vec::new(),
                     register: None,
                     worker: None,
@@ -116,6 +119,12 @@ impl Shell {
                 return self.ask_cache(Some(owner), question.clone(), responder);
             }
             FromClient::AskCache { .. } => {}
+            FromClient::WantRelay { worker } => {
+                session.into_iter().for_each(|session| self.want_relay(session, worker.clone()))
+            }
+            FromClient::WantWorker => {
+                session.into_iter().for_each(|session| self.want_worker(session))
+            }
             FromClient::Attach { .. }
             | FromClient::Alive
             | FromClient::OpenBatch { .. }
@@ -156,6 +165,7 @@ impl Shell {
         link.term = Some(term);
         let owner = link.owner.clone();
         self.links.sessions.insert(session, id);
+        self.allow_client(id);
         self.events.push(Event::Client { session, owner, message });
     }
 
@@ -165,6 +175,8 @@ impl Shell {
         if let FromWorker::Register(registration) = &mut message {
             // Others dial the worker by the name in its certificate, not by a name that it chooses.
             registration.store_info.node = link.node.clone();
+            link.addresses =
+                registration.store_info.addresses.iter().copied().take(ADDRESSES_MAX).collect();
             link.worker = Some(registration.worker);
             link.register = Some(message);
             return self.register_worker(id);
@@ -172,6 +184,9 @@ impl Shell {
         let (Some(worker), Some(_)) = (link.worker, link.term) else { return };
         if let FromWorker::WantProgram { program, piece } = message {
             return self.serve_program(worker, program, piece);
+        }
+        if let FromWorker::WantLink { job } = message {
+            return self.want_link(worker, job);
         }
         self.events.push(Event::Worker { worker, message });
     }

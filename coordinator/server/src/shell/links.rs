@@ -1,6 +1,7 @@
 //! The links of connected clients and workers, and what the loop knows about each peer.
 
 use std::collections::BTreeMap;
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
@@ -18,6 +19,8 @@ pub(crate) struct LinkId(pub(crate) u64);
 pub(crate) struct ConnectedClient {
     /// The name in its certificate.
     pub(crate) owner: String,
+    /// The protocol of the link.
+    pub(crate) version: u16,
     /// The outgoing queue. It needs no bound: deliveries are limited by their batch's credit, and answers by the number of
     /// requests that the client may have in flight.
     pub(crate) out: UnboundedSender<ToClient>,
@@ -40,6 +43,8 @@ pub(crate) struct ConnectedWorker {
     pub(crate) version: u16,
     /// The outgoing queue. Orders are limited by the number of ranges that the worker has room for.
     pub(crate) out: UnboundedSender<ToWorker>,
+    /// The addresses of its bulk endpoint, once it has sent `Register`.
+    pub(crate) addresses: Vec<SocketAddr>,
     /// The parts received so far of an incomplete inventory.
     pub(crate) held: Vec<Held>,
     /// Its last `Register`.

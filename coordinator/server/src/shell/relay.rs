@@ -7,6 +7,7 @@
 //! and socket, started on first use, so the log never waits for bulk data.
 
 mod cache;
+mod direct;
 mod pass_through;
 
 use std::net::{IpAddr, SocketAddr};
@@ -131,12 +132,21 @@ async fn serve(
     // The reports are not needed: failures are logged too.
     let (node, _) =
         Transfer::start_serving_from(endpoint, cache, Arc::clone(&pass_through) as _, options);
+    tokio::spawn(direct::serve(node.clone()));
     pass_through.begin(node);
     // An error also means that the coordinator has ended.
     _ = stopped.await;
 }
 
 impl Shell {
+    /// The relay as a holder of programs; `None` if it cannot run.
+    pub(crate) fn relay_holder(&mut self) -> Option<Holder> {
+        let running = self.relay.as_mut()?.running().inspect_err(|error| {
+            tracing::error!(error = chain(error), "cannot start the relay");
+        });
+        Some(running.ok()?.holder.clone())
+    }
+
     /// Relays a blob to a node that cannot reach its holders.
     pub(crate) fn pass_on(
         &mut self,

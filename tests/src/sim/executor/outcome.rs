@@ -8,6 +8,7 @@ use allhands_common::segment::{AGAIN, DONE, ERROR, FAILED, FORWARDED, SegmentBui
 use bytes::Bytes;
 
 use super::{Made, Running};
+use crate::sim::direct::padding;
 use crate::sim::workload::Fate;
 
 impl Running {
@@ -40,7 +41,7 @@ impl Running {
     pub(super) fn write(&self, builder: &mut SegmentBuilder, worker: WorkerId) {
         let number = self.execution.0.to_le_bytes();
         let value = match self.made {
-            Made::Nothing => Vec::new(),
+            Made::Nothing => padding(self.batch).to_vec(),
             Made::Value(value, _) => value.to_le_bytes().to_vec(),
             Made::Forward(_) => vec![0; 8],
         };

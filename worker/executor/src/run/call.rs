@@ -163,6 +163,18 @@ pub(super) fn run(
     conclude(functions, segment.codec(), identity, answer, named, out, names)
 }
 
+/// Ends a task that cannot be called.
+#[cold]
+pub(super) fn fail(
+    identity: Identity,
+    cause: Cause,
+    out: &mut Vec<u8>,
+    names: &mut Vec<u8>,
+) -> Completion {
+    names.clear();
+    Completion { tag: write_failure(Err(cause), identity, out), named: Vec::new() }
+}
+
 /// Calls a function that has stand-ins among its arguments. Not inlined, to keep the common path short.
 #[inline(never)]
 fn run_filled(

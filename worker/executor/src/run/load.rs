@@ -10,6 +10,7 @@ use allhands_calls::context;
 use allhands_common::execution::Earlier;
 use allhands_common::id::{AttemptId, BatchId, JobId, TaskId, WorkerId};
 use allhands_common::range::TaskRange;
+use allhands_common::segment::stub::Stub;
 use allhands_common::segment::{ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, Segment};
 use allhands_common::wire::executor::{self, Begun, FromExecutor};
 use bytes::Bytes;
@@ -18,6 +19,7 @@ use super::call::{self, Completion, Functions, Identity};
 use super::fill::GivenOutcomes;
 use super::futures::{self, FutureTask};
 use super::lanes::ActiveLoad;
+use super::stubs;
 use super::tasks::{self, Current};
 use super::threads::Executor;
 use crate::collect::{Collector, Outcome};
@@ -266,25 +268,38 @@ impl Load {
             };
             current.begin(index);
             let started = several.then(Instant::now);
-            let row = index - tasks.start;
-            describes = describes && self.describe(current.begun(), segment, row, executor);
-            let ended = match call::as_future(&self.batch.functions, segment, row) {
-                None => call::run(
-                    &self.batch.functions,
-                    segment,
-                    row,
-                    self.identity,
-                    &self.given,
-                    out,
-                    &mut names,
-                ),
-                Some(call) => match futures::begin(current, call, executor, out, &mut names) {
-                    Some(ended) => ended,
-                    None => return LoadExit::Waited,
-                },
+            let fetched = Stub::of(segment).map(|stub| stubs::fetch(stub, self.task(index).index));
+            let arguments = match &fetched {
+                None => Ok((segment, index - tasks.start)),
+                Some(Ok((segment, row))) => Ok((segment, *row)),
+                Some(Err(cause)) => Err(cause),
+            };
+            let (functions, identity) = (&self.batch.functions, self.identity);
+            let codec = arguments.map_or(0, |(segment, _)| segment.codec());
+            let ended = match arguments {
+                Ok((segment, row)) => {
+                    describes = describes && self.describe(current.begun(), segment, row, executor);
+                    match call::as_future(functions, segment, row) {
+                        None => call::run(
+                            functions,
+                            segment,
+                            row,
+                            identity,
+                            &self.given,
+                            out,
+                            &mut names,
+                        ),
+                        Some(call) => {
+                            match futures::begin(current, call, executor, out, &mut names) {
+                                Some(ended) => ended,
+                                None => return LoadExit::Waited,
+                            }
+                        }
+                    }
+                }
+                Err(cause) => call::fail(identity, cause.clone(), out, &mut names),
             };
             let run_us = started.map_or(0, |started| started.elapsed().as_micros() as u64);
-            let codec = segment.codec();
             if current.has_waited() {
                 self.end_late(current, codec, ended, out, &names, executor);
                 return LoadExit::Waited;

@@ -179,6 +179,11 @@ impl Model {
                 | Action::Slots(_)
                 | Action::Workers(_)
                 | Action::Said(_) => {}
+                Action::Dial { .. }
+                | Action::DialRelay { .. }
+                | Action::Answer { .. }
+                | Action::Serve { .. }
+                | Action::StopServing { .. } => unreachable!("direct links are not allowed"),
                 Action::NoWorkers => unreachable!("there are two slots"),
                 Action::SendProgram { .. } => unreachable!("nobody asks for the program"),
                 Action::Wanted { .. } | Action::Hold { .. } => {
@@ -416,6 +421,8 @@ impl Model {
             | FromClient::Offer { .. }
             | FromClient::Withdraw { .. }
             | FromClient::Lease(_)
+            | FromClient::WantWorker
+            | FromClient::WantRelay { .. }
             | FromClient::WantBlob { .. }
             | FromClient::AskCache { .. }
             | FromClient::UnwantBlob { .. }

@@ -12,6 +12,7 @@ use allhands_common::id::{AttemptId, BatchId, TaskId, WorkerId};
 use allhands_common::limit::EXECUTOR_DEATHS_MAX;
 use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::Segment;
+use allhands_common::segment::stub::Stub;
 use allhands_common::wire::record::End;
 use allhands_common::wire::worker::{Ended, Order, RangeEnd};
 use bytes::Bytes;
@@ -54,6 +55,7 @@ impl AttemptHandler<'_> {
                 return self.blocked(origin, range.start, on, run_us);
             }
             RangeEnd::Resumed => return self.resumed(origin, range.start),
+            RangeEnd::Delivering => return self.delivering(origin, range),
             RangeEnd::Ran { .. }
             | RangeEnd::Returned
             | RangeEnd::Cancelled
@@ -108,13 +110,14 @@ impl AttemptHandler<'_> {
         self.withdraw(attempt, range, ran);
         match how {
             RangeEnd::Ran { segment, run_us, mentions } => {
-                self.backlog.learn_cost(self.state, batch, range.len(), run_us);
+                let bytes = Stub::real_bytes(&segment.bytes);
+                self.backlog.learn_cost(self.state, batch, range.len(), run_us, bytes);
                 self.blobs.needs_there(worker, batch, range);
                 let info = RunInfo::new(&mentions, run_us, range);
                 self.outcomes(known, origin, range, segment.bytes, info, out);
             }
             // `report` has handled these.
-            RangeEnd::Blocked { .. } | RangeEnd::Resumed => {}
+            RangeEnd::Blocked { .. } | RangeEnd::Resumed | RangeEnd::Delivering => {}
             RangeEnd::Returned => {
                 self.blobs.needs_recalled(worker, batch, range);
                 if is_unknown && !self.backlog.get(&batch).is_some_and(|active| active.has_blocked)
@@ -180,7 +183,7 @@ impl AttemptHandler<'_> {
             RangeEnd::Killed { .. } => (End::Killed, 0),
             RangeEnd::Bystander | RangeEnd::Interrupted => (End::Bystander, 0),
             RangeEnd::Refused { .. } => (End::Refused, 0),
-            RangeEnd::Blocked { .. } | RangeEnd::Resumed => return,
+            RangeEnd::Blocked { .. } | RangeEnd::Resumed | RangeEnd::Delivering => return,
         };
         let lanes = self.attempts.get(&id).map_or(1, |attempt| u32::from(attempt.threads));
         let lanes = lanes.min(range.len()).into();
@@ -210,6 +213,21 @@ impl AttemptHandler<'_> {
         known.blocked.remove(one);
         self.records.resumed(attempt, index);
         self.graph.unblock(batch, one);
+        self.occupy(attempt);
+    }
+
+    /// Handles tasks that have run, and whose outcomes are on their way to the client. That frees their slot.
+    fn delivering(&mut self, origin: Origin, range: TaskRange) {
+        let Origin { batch, attempt, worker } = origin;
+        let mine = self.attempts.by_id.get_mut(&attempt).filter(|known| known.worker == worker);
+        let Some(known) = mine else { return };
+        for part in known.open.intersection(range).collect::<Vec<_>>() {
+            known.open.remove(part);
+            known.blocked.remove(part);
+            known.owed.insert(part);
+            self.graph.unblock(batch, part);
+        }
+        known.retract_sent = None;
         self.occupy(attempt);
     }
 

@@ -2,7 +2,8 @@
 //!
 //! A range should be long enough to amortise its overhead (about 50 ms of run time), and short enough that all executors
 //! finish together. So it is at most a fair share of the pending tasks, but at least about a millisecond of run time. Ranges
-//! that turn out too long are split later, by `balance` and by the agent.
+//! that turn out too long are split later, by `balance` and by the agent. A range of long results is shorter, because its
+//! worker holds them in memory until they are committed.
 
 /// Run time that a range aims at.
 const TARGET_NS: u64 = 50_000_000;
@@ -13,16 +14,20 @@ const LEAST_NS: u64 = 1_000_000;
 const FIRST_TASKS: u32 = 2;
 /// Maximum run time of a short range: one message's round trip.
 const SHORT_NS: u64 = 200_000;
+/// Maximum expected bytes of a range's outcomes.
+const OUTCOME_BYTES_MAX: u32 = 4 << 20;
 /// Earlier measurements weigh at most this many times the newest, which therefore has at least a quarter of the weight.
 const MEMORY: u32 = 3;
 
-/// The measured run time of a task.
+/// The measured run time of a task, and the length of its outcome.
 #[derive(Debug, Clone, Copy, Default)]
 pub(in crate::dispatch) struct Cost {
     /// Nanoseconds a task; `None` until something was measured.
     pub(in crate::dispatch) task_ns: Option<u64>,
     /// Number of tasks behind the mean. A single task may have waited for a page or a lock.
     weight: u32,
+    /// Bytes of an outcome: the recent maximum.
+    outcome_bytes: u32,
 }
 
 impl Cost {
@@ -36,6 +41,12 @@ impl Cost {
         let sum_ns = known_ns.saturating_add(run_us.saturating_mul(1000));
         self.weight = weight.saturating_add(tasks);
         self.task_ns = Some((sum_ns / u64::from(self.weight)).max(1));
+    }
+
+    /// `tasks` tasks returned `bytes` together.
+    pub(in crate::dispatch) fn weigh(&mut self, tasks: u32, bytes: usize) {
+        let each = u32::try_from(bytes / tasks.max(1) as usize).unwrap_or(u32::MAX);
+        self.outcome_bytes = each.max(self.outcome_bytes / 2);
     }
 
     /// This, or `other` where nothing was measured.
@@ -68,7 +79,8 @@ impl Cost {
                 share.clamp(least.min(target), target)
             }
         };
-        u32::try_from(tasks).unwrap_or(u32::MAX).max(1)
+        let fit = OUTCOME_BYTES_MAX / self.or(learned).outcome_bytes.max(1);
+        u32::try_from(tasks).unwrap_or(u32::MAX).min(fit).max(1)
     }
 }
 
@@ -84,6 +96,15 @@ mod tests {
         let mut short = Cost::default();
         short.measure(1000, 50);
         assert_eq!(short.range_tasks(10_000_000, 2, Cost::default()), 1_000_000);
+    }
+
+    #[test]
+    fn quick_tasks_with_long_results_go_a_few_at_a_time() {
+        let mut cost = Cost::default();
+        cost.measure(2, 20);
+        cost.weigh(2, 200_000);
+        assert_eq!(cost.range_tasks(1_000_000, 2, Cost::default()), 41);
+        assert_eq!(Cost::default().range_tasks(1_000_000, 2, cost), 41);
     }
 
     #[test]

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use allhands_common::blob::BlobId;
 use allhands_common::chain::chain;
+use allhands_common::net::handshake::Refusal;
 use allhands_common::wire::data::{Answer, Ask, FAILED_MAX, HAVE_OTHERS_MAX, Holder};
 use bytes::Bytes;
 use tokio::sync::mpsc;
@@ -46,6 +47,16 @@ impl Shell {
                 self.undialled.remove(&peer);
                 self.add_expected_holder(peer);
             }
+            Input::Connection { node, answer } => {
+                _ = answer.send(self.peers.connection_with(&node))
+            }
+            Input::AcceptDirect(applicants) => self.direct = Some(applicants),
+            Input::Direct(applicant) => match self.direct.as_ref().map(mpsc::Sender::try_reserve) {
+                Some(Ok(room)) => room.send(*applicant),
+                Some(Err(_)) | None => {
+                    self.tasks.spawn(async move { drop(applicant.refuse(Refusal::Busy).await) });
+                }
+            },
             Input::Disconnected(peer) => {
                 self.peers.disconnected(peer);
                 // The link's task was aborted before it could report its end.

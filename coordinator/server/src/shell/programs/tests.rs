@@ -77,7 +77,15 @@ fn rig_in(dir: TempDir) -> Rig {
         let (out, owner) = (out.clone(), String::new());
         let all_hits = Arc::default();
         let (attach, term) = (None, None);
-        let link = ConnectedClient { owner, out, attach, session: Some(session), term, all_hits };
+        let link = ConnectedClient {
+            owner,
+            version: 17,
+            out,
+            attach,
+            session: Some(session),
+            term,
+            all_hits,
+        };
         shell.links.clients.insert(link_id, link);
         shell.links.sessions.insert(session, link_id);
     }
@@ -85,7 +93,16 @@ fn rig_in(dir: TempDir) -> Rig {
     let node = "worker-1".to_owned();
     let (held, register, term) = (Vec::new(), None, None);
     let version = allhands_common::frame::PROTOCOL_VERSION;
-    let link = ConnectedWorker { node, version, out, held, register, worker: Some(WORKER), term };
+    let link = ConnectedWorker {
+        node,
+        version,
+        out,
+        addresses: Vec::new(),
+        held,
+        register,
+        worker: Some(WORKER),
+        term,
+    };
     shell.links.workers.insert(LinkId(3), link);
     shell.links.registered.insert(WORKER, LinkId(3));
     Rig { shell, client, worker, dir }

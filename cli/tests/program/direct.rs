@@ -1,0 +1,112 @@
+//! Long arguments and results of a `Parallel` travel between this program and the workers, and not through the log.
+
+use std::collections::BTreeSet;
+use std::process::Command;
+
+use allhands::Cluster;
+use allhands::prelude::*;
+use allhands_common::frame::OLDEST_VERSION;
+
+use crate::batch::{cluster, connect};
+use crate::support::{Again, Dev, eventually, kill_9};
+
+/// Bytes of each argument, and of each result.
+const BYTES: usize = 50_000;
+const CALLS: u64 = 200;
+
+fn text(n: u64) -> String {
+    format!("{n:>10}").repeat(BYTES / 10)
+}
+
+/// Every seventh call fails, so that errors lie between the values. A value names its worker.
+fn next_text(n: u64, argument: String) -> Result<(String, u32), String> {
+    assert!(argument == text(n), "call {n} has another argument");
+    if n % 7 == 3 {
+        Err(format!("no {n}"))
+    } else {
+        Ok((text(n + 1), std::os::unix::process::parent_id()))
+    }
+}
+
+/// Makes `calls` calls, checks their outcomes, and passes each call's number to `after`. Returns the workers that ran them.
+fn run(cluster: &Cluster, calls: u64, mut after: impl FnMut(u64)) -> BTreeSet<u32> {
+    let all = (0..calls).map(|n| delayed(next_text)(n, text(n)));
+    let (mut workers, mut n) = (BTreeSet::new(), 0);
+    for outcome in Parallel::new().on(cluster).run_iter(all) {
+        match outcome.unwrap() {
+            Ok((value, worker)) => {
+                assert!(value == text(n + 1), "call {n} has another result");
+                workers.insert(worker);
+            }
+            Err(error) => assert_eq!((n % 7, error), (3, format!("no {n}"))),
+        }
+        after(n);
+        n += 1;
+    }
+    assert_eq!(n, calls);
+    workers
+}
+
+/// Runs calls until a whole round of them has bypassed the log. The first ones need not: the links are being set up.
+fn bypass_the_log(dev: &Dev) {
+    let io = format!("/proc/{}/io", dev.pid("coordinator-1").as_raw_nonzero());
+    let written = || {
+        let counts = std::fs::read_to_string(&io).unwrap();
+        counts.lines().find_map(|line| line.strip_prefix("wchar: ")?.parse::<u64>().ok()).unwrap()
+    };
+    let cluster = connect(dev);
+    eventually("a round that bypasses the log", || {
+        let before = written();
+        run(&cluster, CALLS, |_| {});
+        (written() - before < CALLS * BYTES as u64 / 5).then_some(())
+    });
+}
+
+/// Starts `worker-1` again, with a changed command.
+fn restart_worker(dev: &Dev, change: impl FnOnce(&mut Command)) -> Again {
+    let workers = dev.workers_ready();
+    kill_9(dev.pid("worker-1"));
+    eventually("the worker is gone", || (dev.workers_ready() < workers).then_some(()));
+    let (worker, _) = dev.start_again_as("worker-1", |mut command| {
+        change(&mut command);
+        command
+    });
+    eventually("the worker is back", || (dev.workers_ready() == workers).then_some(()));
+    worker
+}
+
+pub(crate) fn long_segments_bypass_the_log() {
+    bypass_the_log(&Dev::start(&["--coordinators", "1", "--workers", "2", "--slots", "1"]));
+}
+
+pub(crate) fn the_relay_carries_the_segments_of_an_unreachable_worker() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
+    let _worker =
+        restart_worker(&dev, |command| _ = command.args(["--data-address", "127.0.0.1:9"]));
+    bypass_the_log(&dev);
+}
+
+/// Its executors fetch the arguments as blobs, since the other worker's link keeps those out of the log.
+pub(crate) fn a_worker_of_the_last_release_gets_its_arguments() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "2", "--slots", "1"]);
+    let old = OLDEST_VERSION.to_string();
+    let _worker = restart_worker(&dev, |command| _ = command.env("ALLHANDS_TEST_PROTOCOL", old));
+    let cluster = connect(&dev);
+    for _ in 0..2 {
+        eventually("both workers in one round", || {
+            (run(&cluster, CALLS, |_| {}).len() == 2).then_some(())
+        });
+    }
+}
+
+pub(crate) fn segments_survive_a_worker_and_a_leader() {
+    let dev = cluster();
+    run(&connect(&dev), 6 * CALLS, |n| {
+        if n == 2 * CALLS {
+            kill_9(dev.pid("worker-1"));
+        } else if n == 3 * CALLS {
+            let leader = eventually("a leader", || dev.leader());
+            kill_9(dev.pid(&format!("coordinator-{leader}")));
+        }
+    });
+}

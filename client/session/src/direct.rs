@@ -1,0 +1,123 @@
+//! Direct links to workers, on the connections and the thread of the [`data_plane`](super::data_plane).
+//! [`Client`](allhands_scheduler::client::Client) decides what they carry.
+
+use std::collections::BTreeMap;
+use std::future::ready;
+use std::sync::Arc;
+use std::time::Duration;
+
+use allhands_common::chain::chain;
+use allhands_common::id::JobId;
+use allhands_common::net::access::Purpose;
+use allhands_common::net::connection::Connection;
+use allhands_common::net::dial::{self, Down, Event};
+use allhands_common::net::handshake::open_link;
+use allhands_common::wire::direct::{ClientToWorker, WorkerToClient};
+use allhands_scheduler::client::WorkerLink;
+use bytes::Bytes;
+use tokio::sync::mpsc::UnboundedSender;
+use tokio::task::{AbortHandle, JoinSet};
+
+use super::Session;
+use super::link::BUILD;
+
+/// A link that is to be opened.
+#[derive(Debug)]
+pub(super) struct LinkOrder {
+    pub(super) job: JobId,
+    /// The name in the worker's certificate.
+    pub(super) worker: String,
+    pub(super) is_relayed: bool,
+}
+
+/// An event on a direct link, for the session's loop.
+#[derive(Debug)]
+pub(super) enum DirectEvent {
+    Up {
+        out: UnboundedSender<ClientToWorker>,
+        round_trip: Duration,
+        is_relayed: bool,
+    },
+    Said(WorkerToClient),
+    /// The link has ended, or could not be opened.
+    Down,
+    /// The worker cannot be dialled.
+    Unreachable(String),
+}
+
+/// The direct links of a session.
+#[derive(Debug)]
+pub(super) struct WorkerLinks {
+    session: Arc<Session>,
+    /// Links that wait for a connection, by the name of the worker or relay that is being dialled.
+    wanted: BTreeMap<String, Vec<LinkOrder>>,
+    /// The job and the task of each worker's last link.
+    opened: BTreeMap<String, (JobId, AbortHandle)>,
+    tasks: JoinSet<()>,
+    next: u64,
+}
+
+impl WorkerLinks {
+    pub(super) fn new(session: Arc<Session>) -> Self {
+        let (wanted, opened) = (BTreeMap::new(), BTreeMap::new());
+        Self { session, wanted, opened, tasks: JoinSet::new(), next: 0 }
+    }
+
+    /// Notes a link that is to be opened once `node` is dialled.
+    pub(super) fn want(&mut self, node: &str, order: LinkOrder) {
+        self.wanted.entry(node.to_owned()).or_default().push(order);
+    }
+
+    /// Opens the links that wait for `node`, unless they exist. `connection` is `None` if it cannot be reached.
+    pub(super) fn dialled(&mut self, node: &str, connection: Option<&Connection>) {
+        while self.tasks.try_join_next().is_some() {}
+        for order in self.wanted.remove(node).unwrap_or_default() {
+            let last = self.opened.get(&order.worker);
+            if last.is_some_and(|(job, task)| *job == order.job && !task.is_finished()) {
+                continue;
+            }
+            self.next += 1;
+            let link = WorkerLink(self.next);
+            match connection {
+                Some(connection) => self.open(link, connection.clone(), order),
+                None if order.is_relayed => self.session.note_direct(link, DirectEvent::Down),
+                None => self.session.note_direct(link, DirectEvent::Unreachable(order.worker)),
+            }
+        }
+    }
+
+    fn open(&mut self, link: WorkerLink, connection: Connection, order: LinkOrder) {
+        let (session, job, worker) = (Arc::clone(&self.session), order.job, order.worker.clone());
+        let task = self.tasks.spawn(async move {
+            if let Err(down) = serve(&connection, order, link, &session).await {
+                tracing::debug!(cause = chain(&down), "a direct link ended");
+            }
+            session.note_direct(link, DirectEvent::Down);
+        });
+        self.opened.insert(worker, (job, task));
+    }
+}
+
+async fn serve(
+    connection: &Connection,
+    LinkOrder { job, worker, is_relayed }: LinkOrder,
+    id: WorkerLink,
+    session: &Session,
+) -> Result<(), Down> {
+    let (mut link, _) = open_link(connection, Purpose::Direct, BUILD).await?;
+    if is_relayed {
+        link.send(ClientToWorker::To { worker }, Bytes::new()).await?;
+    }
+    link.send(ClientToWorker::Job(job), Bytes::new()).await?;
+    let tell = |event| {
+        let round_trip = connection.round_trip();
+        let event = match event {
+            Event::Up { out, .. } => DirectEvent::Up { out, round_trip, is_relayed },
+            Event::Said(message) => DirectEvent::Said(message),
+            Event::Down(_) => DirectEvent::Down,
+        };
+        session.note_direct(id, event);
+        ready(true)
+    };
+    dial::serve(link, None, tell).await.map_or(Ok(()), Err)
+}

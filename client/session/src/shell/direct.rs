@@ -1,0 +1,81 @@
+//! Connects the client with its direct links, and offers the arguments that it keeps.
+
+use std::collections::BTreeMap;
+
+use allhands_common::blob::Manifest;
+use allhands_common::chain::chain;
+use allhands_common::id::BatchId;
+use allhands_common::wire::data::Holder;
+use allhands_common::wire::direct::ClientToWorker;
+use allhands_scheduler::client::{Event, WorkerEvent, WorkerLink};
+use bytes::Bytes;
+use tokio::sync::mpsc::UnboundedSender;
+
+use super::Shell;
+use crate::data_plane::DialOrder;
+use crate::direct::{DirectEvent, LinkOrder};
+use crate::holdings::Offered;
+
+/// What the loop holds for direct links.
+#[derive(Debug, Default)]
+pub(super) struct Direct {
+    /// The send queue of each link. It has at most one answer for each of the worker's requests.
+    out: BTreeMap<WorkerLink, UnboundedSender<ClientToWorker>>,
+    /// Argument segments that are offered as blobs, by batch and first task.
+    offered: BTreeMap<(BatchId, u32), Offered>,
+}
+
+impl Direct {
+    pub(super) fn answer(&self, link: WorkerLink, message: ClientToWorker) {
+        if let Some(out) = self.out.get(&link) {
+            // A closed link is reported by its own event.
+            _ = out.send(message);
+        }
+    }
+
+    pub(super) fn stop_serving(&mut self, batch: BatchId, first: u32) {
+        self.offered.remove(&(batch, first));
+    }
+}
+
+impl Shell {
+    pub(super) fn take_direct(&mut self, link: WorkerLink, event: DirectEvent) {
+        let event = match event {
+            DirectEvent::Up { out, round_trip, is_relayed } => {
+                self.direct.out.insert(link, out);
+                WorkerEvent::Up { round_trip, is_relayed }
+            }
+            DirectEvent::Said(message) => WorkerEvent::Said(message),
+            DirectEvent::Down => {
+                self.direct.out.remove(&link);
+                WorkerEvent::Down
+            }
+            DirectEvent::Unreachable(worker) => {
+                return self.events.push(Event::Unreachable { worker });
+            }
+        };
+        self.events.push(Event::Worker(link, event));
+    }
+
+    /// Starts the data plane, and has it open a link at `node`. If that fails, the log carries the bytes.
+    pub(super) fn dial(&self, node: Holder, link: LinkOrder) {
+        match self.data.data_plane().map(|data_plane| data_plane.holdings()) {
+            Some(Err(error)) => tracing::warn!(error = chain(&error), "cannot open a direct link"),
+            Some(Ok(_)) | None => self.session.order_dial(DialOrder { node, link: Some(link) }),
+        }
+    }
+
+    pub(super) fn serve(&mut self, batch: BatchId, first: u32, manifest: Manifest, bytes: Bytes) {
+        // A link exists, so the data plane has started.
+        let Some(Ok(holdings)) = self.data.data_plane().map(|plane| plane.holdings()) else {
+            return;
+        };
+        match holdings.add_segment(manifest, bytes) {
+            Ok(offered) => _ = self.direct.offered.insert((batch, first), offered),
+            Err(error) => {
+                let error = chain(&error);
+                tracing::warn!(error, "cannot offer arguments to workers without a direct link");
+            }
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! Which segments bypass the log, and how much of them the client holds.
+
+use allhands_common::id::AttemptId;
+use allhands_common::limit::LINK_PATIENCE_MS;
+use allhands_common::segment::stub::{Origin, Stub};
+use allhands_common::segment::{DONE, SegmentBuilder};
+use allhands_common::wire::direct::{ClientToWorker, WorkerToClient};
+
+use super::*;
+
+const LINK: WorkerLink = WorkerLink(1);
+const ATTEMPT: AttemptId = AttemptId { term: Term(1), number: 0 };
+
+fn segment(tasks: u32, task_bytes: usize) -> Bytes {
+    let mut builder = SegmentBuilder::new(0);
+    (0..tasks).for_each(|task| builder.push(DONE, [&vec![task as u8; task_bytes][..]].into_iter()));
+    builder.finish()
+}
+
+/// A client with an open batch, which may use direct links, and has one if it has a round trip.
+fn opened(round_trip_ms: Option<u64>) -> (Bench, BatchId) {
+    let mut bench = Bench::attached();
+    bench.hear(ToClient::AllowDirect);
+    let (batch, _) = bench.open();
+    bench.hear(ToClient::JobOpened { request: RequestId(0), job: JobId(7) });
+    if let Some(round_trip) = round_trip_ms.map(Duration::from_millis) {
+        bench.step(Event::Worker(LINK, WorkerEvent::Up { round_trip, is_relayed: false }));
+    }
+    (bench, batch)
+}
+
+fn append(bench: &mut Bench, batch: BatchId, tasks: u32, task_bytes: usize) -> Vec<Action> {
+    let segment = segment(tasks, task_bytes);
+    bench.step(Event::Append { batch, tasks, segment, mentions: Vec::new(), needs: None })
+}
+
+/// For each segment that `actions` send, whether it is a stub.
+fn stubs(actions: &[Action]) -> Vec<bool> {
+    let is_stub = |action: &Action| match action {
+        Action::Send { message: FromClient::Append { segment, .. }, .. } => {
+            Some(Stub::read(&segment.bytes).is_some())
+        }
+        _ => None,
+    };
+    actions.iter().filter_map(is_stub).collect()
+}
+
+/// A worker delivers outcomes. Returns whether the client keeps them.
+fn deliver(bench: &mut Bench, batch: BatchId, range: TaskRange, segment: &Bytes) -> bool {
+    let segment = segment.clone().into();
+    let outcomes = WorkerToClient::Outcomes { attempt: ATTEMPT, batch, range, segment };
+    match bench.step(Event::Worker(LINK, WorkerEvent::Said(outcomes)))[..] {
+        [Action::Answer { message: ClientToWorker::Received { is_kept, .. }, .. }] => is_kept,
+        ref other => panic!("{other:?}"),
+    }
+}
+
+fn commit(bench: &mut Bench, batch: BatchId, range: TaskRange) -> Vec<Action> {
+    let segment = Stub::segment(Origin::Outcomes(ATTEMPT), range, 1).into();
+    bench.hear(ToClient::Outcomes { batch, sequence: 0, range, segment, last: false })
+}
+
+#[test]
+fn arguments_bypass_the_log_if_each_is_worth_the_round_trip() {
+    let bypass = |round_trip_ms, tasks, task_bytes| {
+        let (mut bench, batch) = opened(Some(round_trip_ms));
+        stubs(&append(&mut bench, batch, tasks, task_bytes)) == [true]
+    };
+    assert!(bypass(0, 100, 1_000) && bypass(60, 2, 100_000));
+    assert!(!bypass(0, 1, 1_000) && !bypass(0, 30_000, 8) && !bypass(60, 100, 1_000));
+}
+
+#[test]
+fn long_arguments_wait_once_for_a_link_and_then_take_the_log() {
+    let (mut bench, batch) = opened(None);
+    let asked = append(&mut bench, batch, 2, 100_000);
+    assert_eq!(asked, [Action::Send { peer: LEADER, message: FromClient::WantWorker }]);
+    assert_eq!(stubs(&bench.pass(Duration::from_millis(LINK_PATIENCE_MS))), [false]);
+    bench.pass(Duration::from_secs(60));
+    assert_eq!(stubs(&append(&mut bench, batch, 2, 100_000)), [false]);
+}
+
+#[test]
+fn outcomes_beyond_the_room_are_declined_until_some_are_read() {
+    let (mut bench, batch) = opened(Some(0));
+    let (long, one) = (segment(1, (4 << 20) - 100), |task| TaskRange::new(task, task + 1));
+    let kept = (0..200).filter(|task| deliver(&mut bench, batch, one(*task), &long)).count();
+    assert_eq!(kept, 128);
+    let delivered = Action::Deliver { batch, range: one(0), segment: long.clone() };
+    assert!(commit(&mut bench, batch, one(0)) == [delivered]);
+    assert!(deliver(&mut bench, batch, one(200), &long));
+}
+
+#[test]
+fn a_stub_without_its_bytes_ends_the_call_with_an_error() {
+    let (mut bench, batch) = opened(Some(0));
+    let actions = commit(&mut bench, batch, TaskRange::new(0, 1));
+    assert!(matches!(actions[0], Action::End { end: End::Unreadable(_), .. }), "{actions:?}");
+}

@@ -1,0 +1,105 @@
+//! Stubs: segments that stand in the log for bytes that travel over a [direct link](crate::wire::direct).
+//!
+//! A stub is a segment in a codec of its own. All its tasks have the tag [`DONE`] and the same string, so coordinators
+//! store, count and slice it like any other, and each slice still says where its bytes are.
+
+use alloc::vec::Vec;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+
+use super::{DONE, Segment, SegmentBuilder};
+use crate::blob::BlobRef;
+use crate::codec;
+use crate::id::AttemptId;
+use crate::range::TaskRange;
+
+/// The codec byte of a stub.
+const CODEC: u8 = u8::MAX;
+
+/// The string of each task of a stub.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Stub {
+    pub origin: Origin,
+    /// The index, in its batch, of the real segment's first task.
+    pub first: u32,
+    /// The real segment's bytes per task.
+    task_bytes: u32,
+}
+
+/// Identifies the real segment, which the client has in either case.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Origin {
+    /// Arguments. The client also offers them as this blob, for workers without a link.
+    Arguments(BlobRef),
+    /// Outcomes that this attempt has delivered.
+    Outcomes(AttemptId),
+}
+
+impl Stub {
+    /// Builds the stub for a segment of `bytes` bytes that holds the tasks `range`.
+    pub fn segment(origin: Origin, range: TaskRange, bytes: usize) -> Bytes {
+        let task_bytes = bytes.div_ceil(range.len().max(1) as usize);
+        let task_bytes = u32::try_from(task_bytes).unwrap_or(u32::MAX);
+        let mut string = Vec::new();
+        // Encoding plain numbers cannot fail.
+        _ = codec::encode(&Self { origin, first: range.start, task_bytes }, &mut string);
+        SegmentBuilder::repeated(CODEC, DONE, &[&string], range.len())
+    }
+
+    /// Reads a stub. Returns `None` for any other segment.
+    #[inline]
+    pub fn of(segment: &Segment) -> Option<Self> {
+        if segment.codec() != CODEC {
+            return None;
+        }
+        codec::decode(segment.value(0)?.1).ok()
+    }
+
+    /// Like [`of`](Self::of), for a segment that is not parsed yet. Also returns its number of tasks.
+    pub fn read(bytes: &Bytes) -> Option<(Self, u32)> {
+        if bytes.get(1) != Some(&CODEC) {
+            return None;
+        }
+        let segment = Segment::parse(bytes.clone()).ok()?;
+        Some((Self::of(&segment)?, segment.tasks()))
+    }
+
+    /// The length of a segment, or that of the bytes for which it stands.
+    pub fn real_bytes(bytes: &Bytes) -> usize {
+        Self::read(bytes).map_or(bytes.len(), |(stub, tasks)| {
+            (stub.task_bytes as usize).saturating_mul(tasks as usize)
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::id::Term;
+
+    const ORIGIN: Origin = Origin::Outcomes(AttemptId { term: Term(2), number: 3 });
+
+    #[test]
+    fn a_slice_of_a_stub_names_the_same_segment_and_weighs_its_share() {
+        let whole = Stub::segment(ORIGIN, TaskRange::new(10, 20), 1000);
+        let part = Segment::parse(whole.clone()).unwrap().slice(TaskRange::new(4, 7)).unwrap();
+        let stub = Stub { origin: ORIGIN, first: 10, task_bytes: 100 };
+        assert_eq!((Stub::read(&whole), Stub::read(&part)), (Some((stub, 10)), Some((stub, 3))));
+        assert_eq!((Stub::real_bytes(&whole), Stub::real_bytes(&part)), (1000, 300));
+    }
+
+    #[test]
+    fn other_segments_weigh_their_length() {
+        let plain = SegmentBuilder::repeated(1, DONE, &[b"abc"], 5);
+        assert_eq!((Stub::read(&plain), Stub::real_bytes(&plain)), (None, plain.len()));
+    }
+
+    /// Stubs are in logs and snapshots.
+    #[test]
+    fn stubs_keep_their_golden_bytes() {
+        let stub = Stub::segment(ORIGIN, TaskRange::new(10, 12), 200);
+        assert_eq!(stub[..2], [1, 255]);
+        assert_eq!(stub[28..], [1, 2, 3, 10, 100]);
+    }
+}

@@ -1,0 +1,69 @@
+//! Client ↔ worker: the *direct link*, on which long segments bypass the coordinators. The log has
+//! [stubs](crate::segment::stub) in their place.
+//!
+//! The client dials, because it accepts no connections. After its first message it only answers: once for each request,
+//! and a worker may have any number of requests on their way. If the client cannot reach the worker, the leader's relay
+//! forwards the link.
+
+use alloc::string::String;
+
+use serde::{Deserialize, Serialize};
+
+use crate::bulk::{Bulk, Carries};
+use crate::id::{AttemptId, BatchId, JobId};
+use crate::range::TaskRange;
+
+/// The first protocol that has direct links and stubs.
+pub const DIRECT_VERSION: u16 = 17;
+
+/// A worker's request.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum WorkerToClient {
+    /// Asks for the arguments of tasks that have one stub. Answered by [`ClientToWorker::Arguments`].
+    WantArguments { attempt: AttemptId, batch: BatchId, range: TaskRange },
+    /// The values of these tasks. They count only once the leader has committed their stub. Answered by
+    /// [`ClientToWorker::Received`].
+    Outcomes { attempt: AttemptId, batch: BatchId, range: TaskRange, segment: Bulk },
+}
+
+/// A client's message. `first` is the first task of the request that it answers.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum ClientToWorker {
+    /// First on a link to the relay: names the worker, as its certificate does.
+    To { worker: String },
+    /// What the relay sends in place of `To`: the name in the client's certificate.
+    From { owner: String },
+    /// First on the link, or after `From`: names the client's job. The worker uses the link only if the client's certificate is that of
+    /// the job's owner.
+    Job(JobId),
+    Arguments {
+        attempt: AttemptId,
+        first: u32,
+        /// Empty if the client no longer has them.
+        segment: Bulk,
+    },
+    Received {
+        attempt: AttemptId,
+        first: u32,
+        /// Whether the client keeps the outcomes until their stub arrives. If not, they go through the log.
+        is_kept: bool,
+    },
+}
+
+impl Carries for WorkerToClient {
+    fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
+        match self {
+            Self::Outcomes { segment, .. } => visit(segment),
+            Self::WantArguments { .. } => {}
+        }
+    }
+}
+
+impl Carries for ClientToWorker {
+    fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
+        match self {
+            Self::Arguments { segment, .. } => visit(segment),
+            Self::To { .. } | Self::From { .. } | Self::Job(_) | Self::Received { .. } => {}
+        }
+    }
+}

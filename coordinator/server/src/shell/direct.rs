@@ -1,0 +1,81 @@
+//! Arranges direct links between clients and workers. The leader only passes addresses on, and keeps no record of links.
+
+use allhands_common::id::{JobId, SessionId, WorkerId};
+use allhands_common::role::Role;
+use allhands_common::wire::client::ToClient;
+use allhands_common::wire::data::{Holder, Node};
+use allhands_common::wire::direct::DIRECT_VERSION;
+use allhands_common::wire::worker::ToWorker;
+
+use super::Shell;
+use super::links::{ConnectedWorker, LinkId};
+
+impl Shell {
+    /// Whether the log accepts stubs: an earlier release would count their bytes differently. Never in an embedded
+    /// cluster, whose protocol is not raised.
+    const fn allows_direct(&self) -> bool {
+        self.state.protocol >= DIRECT_VERSION
+    }
+
+    /// Tells a client that it may use direct links, if it may.
+    pub(super) fn allow_client(&self, link: LinkId) {
+        let client = self.links.clients.get(&link).filter(|_| self.allows_direct());
+        if client.is_some_and(|client| client.version >= DIRECT_VERSION) {
+            self.links.send_to_client(link, ToClient::AllowDirect);
+        }
+    }
+
+    /// Likewise for a registered worker.
+    pub(super) fn allow_worker(&self, worker: WorkerId) {
+        if self.allows_direct() && self.dialable(worker).is_some() {
+            self.links.send_to_worker(worker, ToWorker::AllowDirect);
+        }
+    }
+
+    /// Likewise for all peers, after the protocol was raised.
+    pub(super) fn allow_all(&self) {
+        self.links.sessions.values().for_each(|link| self.allow_client(*link));
+        self.links.registered.keys().for_each(|worker| self.allow_worker(*worker));
+    }
+
+    /// The link of a registered worker that accepts direct links.
+    fn dialable(&self, worker: WorkerId) -> Option<&ConnectedWorker> {
+        let link = self.links.workers.get(self.links.registered.get(&worker)?)?;
+        Some(link).filter(|link| link.version >= DIRECT_VERSION && !link.addresses.is_empty())
+    }
+
+    /// Tells the client of `job` to dial `worker`, or the worker that no link will come.
+    pub(super) fn want_link(&self, worker: WorkerId, job: JobId) {
+        let attached = self.state.jobs.get(&job).filter(|job| job.detached.is_none());
+        let link = attached.and_then(|job| self.links.sessions.get(&job.session));
+        let client = link.and_then(|link| self.links.clients.get(link));
+        match (client.filter(|client| client.version >= DIRECT_VERSION), self.dialable(worker)) {
+            (Some(client), Some(worker)) => {
+                _ = client.out.send(ToClient::Dial(Some(holder(worker))))
+            }
+            _ => self.links.send_to_worker(worker, ToWorker::NoLink { job }),
+        }
+    }
+
+    /// Names a worker for a client's first link. The choice varies with the time, since the last one may be unreachable.
+    pub(super) fn want_worker(&self, session: SessionId) {
+        let all = || self.links.registered.keys().filter_map(|worker| self.dialable(*worker));
+        let chosen =
+            (self.now().0 as usize).checked_rem(all().count()).and_then(|at| all().nth(at));
+        self.links.send_to_session(session, ToClient::Dial(chosen.map(holder)));
+    }
+
+    /// Tells a client and the worker that it cannot reach to meet at the relay.
+    pub(super) fn want_relay(&mut self, session: SessionId, worker: String) {
+        let is_it = |id: &&WorkerId| self.dialable(**id).is_some_and(|link| link.node == worker);
+        let Some(&id) = self.links.registered.keys().find(is_it) else { return };
+        let Some(relay) = self.relay_holder() else { return };
+        self.links.send_to_worker(id, ToWorker::Wanted { by: relay.clone() });
+        self.links.send_to_session(session, ToClient::DialRelay { relay, worker });
+    }
+}
+
+fn holder(worker: &ConnectedWorker) -> Holder {
+    let node = Node { role: Role::Worker, name: worker.node.clone() };
+    Holder { node, addresses: worker.addresses.clone() }
+}

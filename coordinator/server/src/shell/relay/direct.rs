@@ -1,0 +1,79 @@
+//! Forwards direct links between a client and a worker that it cannot reach. Both have dialled the relay.
+//!
+//! One message each way is held at a time, so the slower side slows the other through QUIC's flow control.
+
+use std::error::Error;
+use std::time::Duration;
+
+use allhands_common::bulk::Carries;
+use allhands_common::chain::chain;
+use allhands_common::frame::Message;
+use allhands_common::net::access::Purpose;
+use allhands_common::net::endpoint::HANDSHAKE_DEADLINE;
+use allhands_common::net::handshake::{Applicant, open_link};
+use allhands_common::net::link::{Link, LinkError, LinkReceiver, LinkSender};
+use allhands_common::role::Role;
+use allhands_common::wire::data::Node;
+use allhands_common::wire::direct::{ClientToWorker, WorkerToClient};
+use allhands_transfer::node::Transfer;
+use tokio::time::{sleep, timeout};
+
+/// How often the relay looks whether the worker has dialled.
+const LOOK_EVERY: Duration = Duration::from_millis(10);
+
+/// Release of this coordinator, for the other side's log.
+const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
+
+/// Forwards every direct link that is opened on the connections of `node`.
+pub(super) async fn serve(node: Transfer) {
+    let mut applicants = node.direct_links().await;
+    while let Some(applicant) = applicants.recv().await {
+        let node = node.clone();
+        tokio::spawn(async move {
+            if let Err(error) = forward(&node, applicant).await {
+                tracing::debug!(error = chain(&*error), "a relayed link ended");
+            }
+        });
+    }
+}
+
+async fn forward(
+    node: &Transfer,
+    applicant: Applicant,
+) -> Result<(), Box<dyn Error + Send + Sync>> {
+    let owner = applicant.connection().peer().name.clone();
+    let client: Link<WorkerToClient, ClientToWorker> = applicant.welcome(BUILD).await?;
+    let (to_client, mut from_client) = client.split();
+    let Some(ClientToWorker::To { worker }) =
+        timeout(HANDSHAKE_DEADLINE, from_client.hear()).await??
+    else {
+        return Err("the client has named no worker".into());
+    };
+    let worker = Node { role: Role::Worker, name: worker };
+    let dialled = async {
+        loop {
+            match node.connection(worker.clone()).await {
+                Some(connection) => return connection,
+                None => sleep(LOOK_EVERY).await,
+            }
+        }
+    };
+    let connection = timeout(HANDSHAKE_DEADLINE, dialled).await?;
+    let (worker, _) = open_link(&connection, Purpose::Direct, BUILD).await?;
+    let (mut to_worker, from_worker) = worker.split();
+    to_worker.say(ClientToWorker::From { owner }).await?;
+    tokio::select! {
+        ended = copy(from_client, to_worker) => Ok(ended?),
+        ended = copy::<WorkerToClient>(from_worker, to_client) => Ok(ended?),
+    }
+}
+
+async fn copy<T: Message + Carries>(
+    mut from: LinkReceiver<T>,
+    mut to: LinkSender<T>,
+) -> Result<(), LinkError> {
+    while let Some((message, bulk)) = from.recv().await? {
+        to.send(message, bulk).await?;
+    }
+    Ok(())
+}
