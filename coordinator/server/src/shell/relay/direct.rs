@@ -72,8 +72,9 @@ async fn copy<T: Message + Carries>(
     mut from: LinkReceiver<T>,
     mut to: LinkSender<T>,
 ) -> Result<(), LinkError> {
-    while let Some((message, bulk)) = from.recv().await? {
-        to.send(message, bulk).await?;
+    while let Some(message) = from.hear().await? {
+        to.say(message).await?;
+        to.flush().await?;
     }
     Ok(())
 }
