@@ -440,6 +440,7 @@ impl Shell {
                     | ToWorker::Revoked(_)
                     | ToWorker::Members(_)
                     | ToWorker::AllowDirect
+                    | ToWorker::Arguments(_)
                     | ToWorker::NoLink { .. }
                     | ToWorker::Holders { .. } => {}
                 }

@@ -30,7 +30,7 @@ pub struct Stub {
 /// Identifies the real segment, which the client has in either case.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Origin {
-    /// Arguments. The client also offers them as this blob, for workers without a link.
+    /// Arguments. The client also offers them as this blob, for workers of an earlier release.
     Arguments(BlobRef),
     /// Outcomes that this attempt has delivered.
     Outcomes(AttemptId),

@@ -22,6 +22,7 @@ use crate::program::{Piece, Program, ProgramId};
 use crate::range::TaskRange;
 use crate::wire::admin::JobSummary;
 use crate::wire::data::Holder;
+use crate::wire::direct::{Arguments, WantArguments};
 use crate::wire::members::Members;
 use crate::wire::needs::Needs;
 use crate::wire::note::Note;
@@ -193,6 +194,8 @@ pub enum FromClient {
     /// The client cannot reach this worker, which [`ToClient::Dial`] has named. Answered by [`ToClient::DialRelay`], or not at
     /// all.
     WantRelay { worker: String },
+    /// The answer to [`ToClient::WantArguments`].
+    Arguments(WorkerId, Arguments),
 }
 
 /// A blob that workers must keep for a detached job.
@@ -254,6 +257,7 @@ impl Carries for FromClient {
             Self::Append { segment: bulk, .. } | Self::ProgramPiece { bytes: bulk, .. } => {
                 visit(bulk)
             }
+            Self::Arguments(_, arguments) => visit(&mut arguments.segment),
             Self::Attach { .. }
             | Self::Alive
             | Self::Program(_)
@@ -415,6 +419,8 @@ pub enum ToClient {
     Dial(Option<Holder>),
     /// Open a direct link to `worker` through the relay. The worker was told to dial the relay too.
     DialRelay { relay: Holder, worker: String },
+    /// A worker without a direct link asks for arguments.
+    WantArguments(WorkerId, WantArguments),
 }
 
 /// A batch of a job that a client has attached to.
@@ -469,6 +475,7 @@ impl Carries for ToClient {
             | Self::AllowDirect
             | Self::Dial(_)
             | Self::DialRelay { .. }
+            | Self::WantArguments(..)
             | Self::Holders { .. } => {}
         }
     }

@@ -16,34 +16,50 @@ use crate::range::TaskRange;
 /// The first protocol that has direct links and stubs.
 pub const DIRECT_VERSION: u16 = 17;
 
+/// Asks for the arguments of tasks that have one stub.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct WantArguments {
+    pub attempt: AttemptId,
+    pub batch: BatchId,
+    pub range: TaskRange,
+}
+
+/// The answer to [`WantArguments`].
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub struct Arguments {
+    pub wanted: WantArguments,
+    /// Empty if the client no longer has them.
+    pub segment: Bulk,
+}
+
 /// A worker's request.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum WorkerToClient {
-    /// Asks for the arguments of tasks that have one stub. Answered by [`ClientToWorker::Arguments`].
-    WantArguments { attempt: AttemptId, batch: BatchId, range: TaskRange },
+    /// Answered by [`ClientToWorker::Arguments`].
+    WantArguments(WantArguments),
     /// The values of these tasks. They count only once the leader has committed their stub. Answered by
     /// [`ClientToWorker::Received`].
     Outcomes { attempt: AttemptId, batch: BatchId, range: TaskRange, segment: Bulk },
 }
 
-/// A client's message. `first` is the first task of the request that it answers.
+/// A client's message.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub enum ClientToWorker {
     /// First on a link to the relay: names the worker, as its certificate does.
-    To { worker: String },
+    To {
+        worker: String,
+    },
     /// What the relay sends in place of `To`: the name in the client's certificate.
-    From { owner: String },
+    From {
+        owner: String,
+    },
     /// First on the link, or after `From`: names the client's job. The worker uses the link only if the client's certificate is that of
     /// the job's owner.
     Job(JobId),
-    Arguments {
-        attempt: AttemptId,
-        first: u32,
-        /// Empty if the client no longer has them.
-        segment: Bulk,
-    },
+    Arguments(Arguments),
     Received {
         attempt: AttemptId,
+        /// The first task of the outcomes.
         first: u32,
         /// Whether the client keeps the outcomes until their stub arrives. If not, they go through the log.
         is_kept: bool,
@@ -54,7 +70,7 @@ impl Carries for WorkerToClient {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
             Self::Outcomes { segment, .. } => visit(segment),
-            Self::WantArguments { .. } => {}
+            Self::WantArguments(_) => {}
         }
     }
 }
@@ -62,7 +78,7 @@ impl Carries for WorkerToClient {
 impl Carries for ClientToWorker {
     fn each_bulk(&mut self, visit: &mut dyn FnMut(&mut Bulk)) {
         match self {
-            Self::Arguments { segment, .. } => visit(segment),
+            Self::Arguments(arguments) => visit(&mut arguments.segment),
             Self::To { .. } | Self::From { .. } | Self::Job(_) | Self::Received { .. } => {}
         }
     }

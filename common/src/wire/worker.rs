@@ -23,6 +23,7 @@ use crate::range::TaskRange;
 use crate::resources::Resources;
 use crate::trust::Revoked;
 use crate::wire::data::{Holder, Node};
+use crate::wire::direct::{Arguments, WantArguments};
 use crate::wire::history::Observation;
 use crate::wire::members::Members;
 use crate::wire::note::Note;
@@ -115,6 +116,8 @@ pub enum FromWorker {
     /// Asks the job's client to open a [direct link](super::direct), after [`ToWorker::AllowDirect`]. Answered by the link,
     /// by [`ToWorker::NoLink`], or not at all.
     WantLink { job: JobId },
+    /// Asks the client by way of the leader, because there is no direct link. Resent until [`ToWorker::Arguments`] comes.
+    WantArguments(WantArguments),
 }
 
 /// A batch submitted by a task: a single call, or many calls whose outcomes only that task reads.
@@ -307,6 +310,7 @@ impl Carries for FromWorker {
             | Self::Said(_)
             | Self::Observed(..)
             | Self::WantLink { .. }
+            | Self::WantArguments(_)
             | Self::Look { .. }
             | Self::Watch { .. }
             | Self::HaveBlobs { .. } => {}
@@ -412,6 +416,8 @@ pub enum ToWorker {
     AllowDirect,
     /// The job's client will open no direct link: the job is detached, or the client is away or of an earlier release.
     NoLink { job: JobId },
+    /// The client's answer to [`FromWorker::WantArguments`].
+    Arguments(Arguments),
 }
 
 /// The first protocol that has [`ToWorker::Jobs`].
@@ -542,6 +548,7 @@ impl Carries for ToWorker {
                 | Order::Fetched { .. } => {}
             }),
             Self::ProgramPiece { bytes, .. } => visit(bytes),
+            Self::Arguments(arguments) => visit(&mut arguments.segment),
             Self::Registered { .. }
             | Self::Wanted { .. }
             | Self::Leader { .. }

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 
 use allhands_common::blob::Manifest;
-use allhands_common::id::{AttemptId, BatchId, BlobId, JobId, Term};
+use allhands_common::id::{AttemptId, BatchId, BlobId, JobId, Term, WorkerId};
 use allhands_common::range::TaskRange;
 use allhands_common::role::Role;
 use allhands_common::segment::Segment;
 use allhands_common::segment::stub::{Origin, Stub};
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::data::{Holder, Node};
-use allhands_common::wire::direct::{ClientToWorker, WorkerToClient};
+use allhands_common::wire::direct::{ClientToWorker, WantArguments, WorkerToClient};
 use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::client::{Event, WorkerEvent, WorkerLink};
 use allhands_scheduler::{AgentEvent, ClientEvent, JobClient};
@@ -98,6 +98,14 @@ impl World {
         }
     }
 
+    /// Likewise for a worker that wants arguments.
+    pub(super) fn want_arguments(&mut self, term: Term, worker: WorkerId, wanted: WantArguments) {
+        let state = &self.replicas[self.leaders[term.0 as usize - 1].replica].state;
+        if let Some(job) = state.batches.get(&wanted.batch).and_then(|batch| state.job_of(batch)) {
+            self.send_client(term, job.session, ToClient::WantArguments(worker, wanted));
+        }
+    }
+
     /// The leader's answer to a client that wants a worker to dial.
     pub(super) fn any_worker(&mut self) -> ToClient {
         ToClient::Dial(Some(holder(self.rng.within(0..self.workers.len() as u64) as usize)))
@@ -137,7 +145,7 @@ impl World {
 
     pub(super) fn answer_worker(&mut self, link: WorkerLink, message: ClientToWorker) {
         self.stats.count(match &message {
-            ClientToWorker::Arguments { .. } => "arguments sent over direct links",
+            ClientToWorker::Arguments(_) => "arguments sent over direct links",
             _ => "outcomes received over direct links",
         });
         self.send_on_link(link.0 as usize, LinkEvent::AtWorker(ClientEvent::Said(message)));

@@ -120,7 +120,10 @@ impl World {
             }
             Action::Welcome { worker } => {
                 self.send_worker(term, worker, ToWorker::Registered { term });
-                self.send_worker(term, worker, ToWorker::AllowDirect);
+                // The second worker plays one of an earlier release.
+                if worker != WorkerId(2) {
+                    self.send_worker(term, worker, ToWorker::AllowDirect);
+                }
             }
             Action::Holders { worker, blob, holders } => {
                 self.send_worker(term, worker, ToWorker::Holders { blob, holders });
@@ -235,8 +238,10 @@ impl World {
         } else if leader.workers.get(&worker) != Some(&id) {
             return Ok(());
         }
-        if let FromWorker::WantLink { job } = message {
-            self.want_link(term, number, job);
+        match message {
+            FromWorker::WantLink { job } => self.want_link(term, number, job),
+            FromWorker::WantArguments(wanted) => self.want_arguments(term, worker, wanted),
+            _ => {}
         }
         self.lead(term, Event::Worker { worker, message })
     }
@@ -270,6 +275,10 @@ impl World {
         }
         match message {
             FromClient::Attach { .. } => self.send_client(term, session, ToClient::AllowDirect),
+            FromClient::Arguments(worker, ref arguments) => {
+                self.stats.count("arguments passed on by the leader");
+                self.send_worker(term, worker, ToWorker::Arguments(arguments.clone()));
+            }
             FromClient::WantWorker => {
                 let answer = self.any_worker();
                 self.send_client(term, session, answer);

@@ -50,6 +50,7 @@ fn no_seed_breaks_a_rule_and_each_runs_twice_alike() {
         "fault: direct links cut",
         "fault: direct links that do not come up",
         "arguments sent over direct links",
+        "arguments passed on by the leader",
         "arguments fetched by executors",
         "outcomes received over direct links",
         "rounds",

@@ -74,7 +74,7 @@ impl Shell {
             Ok(offered) => _ = self.direct.offered.insert((batch, first), offered),
             Err(error) => {
                 let error = chain(&error);
-                tracing::warn!(error, "cannot offer arguments to workers without a direct link");
+                tracing::warn!(error, "cannot offer arguments to workers of an earlier release");
             }
         }
     }

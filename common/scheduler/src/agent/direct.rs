@@ -3,7 +3,7 @@
 //! Outcomes are delivered first and reported afterwards, as a stub. So the client has the bytes of every committed stub,
 //! and a worker that is lost in between costs what any lost worker costs: its tasks run again.
 //!
-//! No task depends on a link. Without one, outcomes go through the log, and executors fetch their arguments as blobs.
+//! No task depends on a link. Without one, outcomes go through the log, and the leader passes the arguments on.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -15,7 +15,7 @@ use allhands_common::range::{RangeSet, TaskRange};
 use allhands_common::segment::stub::{Origin, Stub};
 use allhands_common::segment::{DONE, Segment};
 use allhands_common::time::Instant;
-use allhands_common::wire::direct::{ClientToWorker, WorkerToClient};
+use allhands_common::wire::direct::{Arguments, ClientToWorker, WantArguments, WorkerToClient};
 use allhands_common::wire::worker::{Ended, FromWorker, RangeEnd};
 
 use super::holdings::Owed;
@@ -24,6 +24,10 @@ use crate::sorted::SortedMap;
 
 /// How often a client that has not dialled is asked again.
 const ASK_EVERY: Duration = Duration::from_secs(2);
+
+/// When a request for arguments through the leader is first repeated. The wait then doubles, since the way may be slow.
+const REPEAT_AFTER: Duration = Duration::from_secs(2);
+const REPEAT_AFTER_MAX: Duration = Duration::from_secs(16);
 
 /// While more bytes than this are on their way to a client, its finished ranges keep their slots. A slow link so slows
 /// the tasks down, and does not fill the worker's memory.
@@ -62,9 +66,21 @@ struct Link {
     asked: Option<Instant>,
     /// Until when work waits for the client to dial. Only the first request is waited for.
     awaited_until: Option<Instant>,
-    /// Attempts that wait for arguments, each with whether it has asked for them.
-    arguments: SortedMap<AttemptId, bool>,
+    /// Attempts that wait for arguments.
+    arguments: SortedMap<AttemptId, Asked>,
     outcomes: SortedMap<(AttemptId, u32), Delivery>,
+}
+
+/// How an attempt has asked for its arguments.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Asked {
+    NotYet,
+    OnLink,
+    /// Through the leader, which drops the request while the client is away.
+    Leader {
+        at: Instant,
+        repeat_after: Duration,
+    },
 }
 
 /// Outcomes that the client has not confirmed yet.
@@ -138,15 +154,34 @@ impl Agent {
         if attempt.stubs().next().is_some()
             && let Some(link) = self.link_of(attempt.batch)
         {
-            link.arguments.insert(id, false);
-            self.set_fetching(id, true);
+            link.arguments.insert(id, Asked::NotYet);
+            if let Some(attempt) = self.attempts.get_mut(&id) {
+                attempt.is_fetching = true;
+            }
         }
     }
 
-    fn set_fetching(&mut self, id: AttemptId, is_fetching: bool) {
-        if let Some(attempt) = self.attempts.get_mut(&id) {
-            attempt.is_fetching = is_fetching;
+    /// Puts arguments in place of their stub. If the client no longer has them, the executors get the stubs, and fail.
+    pub(super) fn take_arguments(&mut self, Arguments { wanted, segment }: Arguments) {
+        let attempt = self.attempts.get_mut(&wanted.attempt);
+        let Some(attempt) = attempt.filter(|known| known.batch == wanted.batch) else { return };
+        let at = attempt.arguments.iter_mut().find(|(first, _)| *first == wanted.range.start);
+        let Some((_, stub)) = at.filter(|(_, segment)| Stub::of(segment).is_some()) else { return };
+        match Segment::parse(segment.bytes) {
+            Ok(real) if real.tasks() == stub.tasks() => {
+                *stub = real;
+                let lacks_more = attempt.stubs().next().is_some();
+                attempt.is_fetching &= lacks_more;
+            }
+            _ => attempt.is_fetching = false,
         }
+    }
+
+    /// The requests for the arguments that an attempt still lacks.
+    fn wanted_by(&self, attempt: AttemptId) -> impl Iterator<Item = WantArguments> + '_ {
+        self.attempts.get(&attempt).into_iter().flat_map(move |known| {
+            known.stubs().map(move |range| WantArguments { attempt, batch: known.batch, range })
+        })
     }
 
     /// Queues the long runs of values in `owed` for their client, and reports the rest: the leader reads errors.
@@ -180,7 +215,7 @@ impl Agent {
         match event {
             ClientEvent::Up => {
                 (link.is_up, link.awaited_until) = (true, None);
-                link.arguments.values_mut().for_each(|has_asked| *has_asked = false);
+                link.arguments.values_mut().for_each(|asked| *asked = Asked::NotYet);
                 link.outcomes.values_mut().for_each(|delivery| delivery.is_sent = false);
             }
             ClientEvent::Down => link.is_up = crate::planted("broken_link_stays_up"),
@@ -199,21 +234,10 @@ impl Agent {
                 }
                 self.report(attempt, owed);
             }
-            ClientEvent::Said(ClientToWorker::Arguments { attempt: id, first, segment }) => {
-                let waiting =
-                    self.attempts.get_mut(&id).filter(|_| link.arguments.contains_key(&id));
-                let Some(attempt) = waiting else { return };
-                let stub = attempt.arguments.iter_mut().find(|(its, _)| *its == first);
-                let is_replaced = match (stub, Segment::parse(segment.bytes)) {
-                    (Some((_, stub)), Ok(real)) if real.tasks() == stub.tasks() => {
-                        *stub = real;
-                        true
-                    }
-                    _ => false,
-                };
-                if !is_replaced || attempt.stubs().next().is_none() {
-                    attempt.is_fetching = false;
-                    link.arguments.remove(&id);
+            ClientEvent::Said(ClientToWorker::Arguments(arguments)) => {
+                // A client supplies only the attempts of its own job.
+                if link.arguments.contains_key(&arguments.wanted.attempt) {
+                    self.take_arguments(arguments);
                 }
             }
         }
@@ -224,12 +248,13 @@ impl Agent {
         let mut links = core::mem::take(&mut self.direct.links);
         for (client, link) in links.iter_mut() {
             link.awaited_until.take_if(|until| *until <= now);
-            link.arguments.retain(|id, _| self.attempts.contains_key(id));
+            link.arguments
+                .retain(|id, _| self.attempts.get(id).is_some_and(|known| known.is_fetching));
             if link.is_up {
                 self.send_requests(client, link, out);
             } else if link.has_work() {
                 self.ask_for_link(now, client.job, link, out);
-                self.do_without(link);
+                self.do_without(now, link, out);
             }
             self.announce(link);
         }
@@ -238,12 +263,9 @@ impl Agent {
 
     fn send_requests(&self, client: &JobClient, link: &mut Link, out: &mut Vec<AgentAction>) {
         let mut send = |message| out.push(AgentAction::Direct { client: client.clone(), message });
-        for (id, has_asked) in link.arguments.iter_mut().filter(|(_, has_asked)| !**has_asked) {
-            *has_asked = true;
-            let Some(attempt) = self.attempts.get(id) else { continue };
-            for range in attempt.stubs() {
-                send(WorkerToClient::WantArguments { attempt: *id, batch: attempt.batch, range });
-            }
+        for (id, asked) in link.arguments.iter_mut().filter(|(_, asked)| **asked != Asked::OnLink) {
+            *asked = Asked::OnLink;
+            self.wanted_by(*id).map(WorkerToClient::WantArguments).for_each(&mut send);
         }
         for ((attempt, _), delivery) in link.outcomes.iter_mut().filter(|(_, one)| !one.is_sent) {
             delivery.is_sent = true;
@@ -263,8 +285,8 @@ impl Agent {
         out.push(AgentAction::Send(FromWorker::WantLink { job }));
     }
 
-    /// Sends outcomes through the log, and leaves arguments to the executors, unless they should wait for the link.
-    fn do_without(&mut self, link: &mut Link) {
+    /// Reports outcomes to the leader, and asks it for arguments, unless they should wait for the link.
+    fn do_without(&mut self, now: Instant, link: &mut Link, out: &mut Vec<AgentAction>) {
         let is_awaited = link.awaited_until.is_some();
         link.outcomes.retain(|(attempt, _), delivery| {
             let waits = is_awaited && delivery.owed.segment.len() >= LINK_WAIT_BYTES_MIN;
@@ -273,10 +295,19 @@ impl Agent {
             }
             waits
         });
-        if !is_awaited {
-            core::mem::take(&mut link.arguments)
-                .keys()
-                .for_each(|id| self.set_fetching(*id, false));
+        if is_awaited || !self.registered {
+            return;
+        }
+        for (id, asked) in link.arguments.iter_mut() {
+            let repeat_after = match *asked {
+                Asked::NotYet | Asked::OnLink => REPEAT_AFTER,
+                Asked::Leader { at, repeat_after } if at + repeat_after <= now => {
+                    (2 * repeat_after).min(REPEAT_AFTER_MAX)
+                }
+                Asked::Leader { .. } => continue,
+            };
+            *asked = Asked::Leader { at: now, repeat_after };
+            out.extend(self.wanted_by(*id).map(FromWorker::WantArguments).map(AgentAction::Send));
         }
     }
 

@@ -64,6 +64,7 @@ impl Agent {
                 self.keep_jobs(&jobs);
                 self.direct.keep_jobs(&jobs);
             }
+            ToWorker::Arguments(arguments) => self.take_arguments(arguments),
             ToWorker::AllowDirect => self.direct.is_allowed = true,
             ToWorker::NoLink { job } => self.direct.refused(job),
             ToWorker::Registered { .. }

@@ -17,7 +17,7 @@ use allhands_common::segment::stub::{Origin, Stub};
 use allhands_common::time::Instant;
 use allhands_common::wire::client::FromClient;
 use allhands_common::wire::data::Holder;
-use allhands_common::wire::direct::{ClientToWorker, WorkerToClient};
+use allhands_common::wire::direct::{Arguments, ClientToWorker, WantArguments, WorkerToClient};
 use bytes::Bytes;
 
 use super::batch::{Batch, PendingSegment};
@@ -143,8 +143,12 @@ impl Direct {
         slice
     }
 
-    fn arguments(&self, batch: BatchId, range: TaskRange) -> Option<Bytes> {
-        self.batches.get(&batch)?.arguments.range(..=range.start).next_back()?.1.slice(range)
+    pub(super) fn arguments(&self, wanted: WantArguments) -> Arguments {
+        let WantArguments { batch, range, .. } = wanted;
+        let kept = self.batches.get(&batch).map(|segments| &segments.arguments);
+        let real = kept.and_then(|kept| kept.range(..=range.start).next_back());
+        let segment = real.and_then(|(_, real)| real.slice(range)).unwrap_or_default().into();
+        Arguments { wanted, segment }
     }
 
     /// Keeps outcomes until their stub arrives. Returns `false` if there is no room.
@@ -302,9 +306,8 @@ impl Client {
                 direct.links.remove(&link);
                 return direct.awaited_until = None;
             }
-            WorkerEvent::Said(WorkerToClient::WantArguments { attempt, batch, range }) => {
-                let segment = direct.arguments(batch, range).unwrap_or_default().into();
-                ClientToWorker::Arguments { attempt, first: range.start, segment }
+            WorkerEvent::Said(WorkerToClient::WantArguments(wanted)) => {
+                ClientToWorker::Arguments(direct.arguments(wanted))
             }
             WorkerEvent::Said(WorkerToClient::Outcomes { attempt, batch, range, segment }) => {
                 let is_kept = match self.batches.get(&batch) {

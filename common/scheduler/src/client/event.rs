@@ -159,7 +159,7 @@ pub enum Action {
     DialRelay { job: JobId, relay: Holder, worker: String },
     /// Answer a request on a direct link.
     Answer { link: WorkerLink, message: ClientToWorker },
-    /// Offer an argument segment as a blob, for workers without a direct link. `first` is its first task.
+    /// Offer an argument segment as a blob, for workers of an earlier release. `first` is its first task.
     Serve { batch: BatchId, first: u32, manifest: Manifest, bytes: Bytes },
     /// Undoes `Serve`.
     StopServing { batch: BatchId, first: u32 },

@@ -33,6 +33,9 @@ impl Client {
             ToClient::Members(_) => {}
             ToClient::AllowDirect => self.direct.is_allowed = true,
             ToClient::Dial(worker) => self.dial(worker, out),
+            ToClient::WantArguments(worker, wanted) => {
+                self.send(peer, FromClient::Arguments(worker, self.direct.arguments(wanted)), out);
+            }
             ToClient::DialRelay { relay, worker } => {
                 if let JobState::Open(job) = self.job {
                     out.push(Action::DialRelay { job, relay, worker });

@@ -337,6 +337,7 @@ impl Dispatcher {
             | FromClient::Alive
             | FromClient::Program(_)
             | FromClient::WantWorker
+            | FromClient::Arguments(..)
             | FromClient::WantRelay { .. }
             | FromClient::ProgramPiece { .. } => return,
             FromClient::OpenJob { request, program, name, detached } => {

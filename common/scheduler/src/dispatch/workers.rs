@@ -408,7 +408,8 @@ impl Dispatcher {
             FromWorker::Register(_)
             | FromWorker::Held(_)
             | FromWorker::WantProgram { .. }
-            | FromWorker::WantLink { .. } => {}
+            | FromWorker::WantLink { .. }
+            | FromWorker::WantArguments(_) => {}
             FromWorker::WantBlob { blob, pass_on } => {
                 if !self.blobs.tell_source_changed(&self.workers, id, blob.id, out)
                     && !self.blob_handler().try_relay(now, Asker::Worker(id), blob, pass_on, out)

@@ -1,10 +1,11 @@
-//! Arranges direct links between clients and workers. The leader only passes addresses on, and keeps no record of links.
+//! Arranges direct links between clients and workers. The leader passes addresses on, and arguments where no link
+//! comes up. It keeps no record of either.
 
-use allhands_common::id::{JobId, SessionId, WorkerId};
+use allhands_common::id::{BatchId, JobId, SessionId, WorkerId};
 use allhands_common::role::Role;
 use allhands_common::wire::client::ToClient;
 use allhands_common::wire::data::{Holder, Node};
-use allhands_common::wire::direct::DIRECT_VERSION;
+use allhands_common::wire::direct::{Arguments, DIRECT_VERSION, WantArguments};
 use allhands_common::wire::worker::ToWorker;
 
 use super::Shell;
@@ -72,6 +73,25 @@ impl Shell {
         let Some(relay) = self.relay_holder() else { return };
         self.links.send_to_worker(id, ToWorker::Wanted { by: relay.clone() });
         self.links.send_to_session(session, ToClient::DialRelay { relay, worker });
+    }
+
+    /// Passes a worker's request for arguments to the client of their batch.
+    pub(super) fn want_arguments(&self, worker: WorkerId, wanted: WantArguments) {
+        if let Some(session) = self.session_of(wanted.batch) {
+            self.links.send_to_session(session, ToClient::WantArguments(worker, wanted));
+        }
+    }
+
+    /// Passes the answer back, if it comes from that client.
+    pub(super) fn pass_arguments(&self, from: SessionId, worker: WorkerId, arguments: Arguments) {
+        if self.session_of(arguments.wanted.batch) == Some(from) && self.dialable(worker).is_some()
+        {
+            self.links.send_to_worker(worker, ToWorker::Arguments(arguments));
+        }
+    }
+
+    fn session_of(&self, batch: BatchId) -> Option<SessionId> {
+        Some(self.state.job_of(self.state.batches.get(&batch)?)?.session)
     }
 }
 

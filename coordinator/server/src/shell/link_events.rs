@@ -122,6 +122,9 @@ impl Shell {
             FromClient::WantRelay { worker } => {
                 session.into_iter().for_each(|session| self.want_relay(session, worker.clone()))
             }
+            FromClient::Arguments(worker, arguments) => session
+                .into_iter()
+                .for_each(|from| self.pass_arguments(from, *worker, arguments.clone())),
             FromClient::WantWorker => {
                 session.into_iter().for_each(|session| self.want_worker(session))
             }
@@ -184,6 +187,9 @@ impl Shell {
         let (Some(worker), Some(_)) = (link.worker, link.term) else { return };
         if let FromWorker::WantProgram { program, piece } = message {
             return self.serve_program(worker, program, piece);
+        }
+        if let FromWorker::WantArguments(wanted) = message {
+            return self.want_arguments(worker, wanted);
         }
         if let FromWorker::WantLink { job } = message {
             return self.want_link(worker, job);

@@ -1,5 +1,5 @@
-//! Arguments that are still a stub, because this executor's worker has no direct link to the client, or is of an earlier
-//! release. The client offers the real segment as a blob.
+//! Arguments that are still a stub, because this executor's worker is of a release without direct links. The client
+//! offers the real segment as a blob.
 
 use std::sync::Arc;
 
