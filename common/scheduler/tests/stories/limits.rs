@@ -149,6 +149,25 @@ fn jobs_share_evenly_and_so_do_batches_of_a_job() {
 }
 
 #[test]
+fn jobs_with_different_needs_share_evenly() {
+    let mut leader = Leader::with_workers(0, 0);
+    leader.register(1, Resources::cpus(4).with("licence", 100), Vec::new());
+    leader.open_job(1);
+    let policy = |resources| Policy { resources, batch_size: Some(1), ..Policy::default() };
+    let licensed = policy(Resources::cpus(1).with("licence", 1));
+    let mut out = VecDeque::from(full_runs(&leader.submit(0, 100, policy(Resources::cpus(1)))));
+    out.extend(full_runs(&leader.submit_in(JobId(1), 1, 100, licensed)));
+    let mut count = [0u32; 2];
+    for step in 0..80 {
+        let (worker, run) = out.pop_front().unwrap();
+        let sequence = u32::from(run.batch == batch(1));
+        count[sequence as usize] += u32::from(step >= 16);
+        out.extend(full_runs(&leader.finish(worker, run.attempt, sequence, run.range)));
+    }
+    assert!(count[0].abs_diff(count[1]) <= 4, "{count:?}");
+}
+
+#[test]
 fn a_task_goes_where_its_resources_are() {
     let mut leader = Leader::with_workers(1, 8);
     leader.register(2, Resources::cpus(2).with("gpu", 1), Vec::new());

@@ -81,16 +81,16 @@ impl Queues {
         let first = |batches: &BTreeSet<Waiting>| {
             batches.iter().map(|(.., batch)| *batch).find(|batch| !passed.contains(batch))
         };
-        self.lines.iter().filter(|((_, class), _)| !full.contains(class)).find_map(|(key, line)| {
-            let next = match line.len() {
-                1 => line.values().find_map(first),
-                _ => {
-                    let jobs = line.iter().filter_map(|(job, all)| Some((held(job), first(all)?)));
-                    jobs.min_by_key(|(held, _)| *held).map(|(_, batch)| batch)
-                }
-            };
-            next.map(|batch| (key.1, batch))
-        })
+        let lines = self.lines.iter().filter(|((_, class), _)| !full.contains(class));
+        // The first batch of each job in each line, by priority.
+        let mut all = lines.flat_map(|(&(priority, class), line)| {
+            line.iter()
+                .filter_map(move |(job, all)| Some((priority, held(job), class, first(all)?)))
+        });
+        let top = all.next()?;
+        let equals = core::iter::once(top).chain(all.take_while(|next| next.0 == top.0));
+        let (.., class, batch) = equals.min_by_key(|(_, held, ..)| *held)?;
+        Some((class, batch))
     }
 
     /// Removes a batch that never had an attempt.
