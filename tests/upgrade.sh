@@ -54,7 +54,7 @@ upgrade() {
     echo "$1 is upgraded"
 }
 
-for name in coordinator-{1,2,3} worker-{1,2}; do start "$old" $name; done
+for name in coordinator-{1,2,3} worker-{1,2}; do start "$old" "$name"; done
 eventually status_has '"protocol":[1-9]'
 touch "$home/runs" "$home"/{old,new}.log
 for program in old new; do
@@ -64,7 +64,7 @@ done
 programs_go_on
 
 # A new worker first meets an old leader, and an old worker last meets a new one.
-for name in worker-1 coordinator-{1,2,3}; do upgrade $name; done
+for name in worker-1 coordinator-{1,2,3}; do upgrade "$name"; done
 protocol=$(grep -oP 'PROTOCOL_VERSION: u16 = \K\d+' "$new/../../common/src/frame.rs")
 eventually status_has "\"protocol\":$protocol"
 programs_go_on
