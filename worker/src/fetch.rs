@@ -18,6 +18,7 @@
 //! After a crash the store keeps the chunks that had arrived, and the next registration reports them.
 
 mod error;
+mod program;
 mod reporter;
 mod wants;
 
@@ -40,12 +41,13 @@ use allhands_transfer::inquiry::WITHIN;
 use allhands_transfer::neighbours::Neighbours;
 use allhands_transfer::node::{Fetch, FetchError as Unfetched, Options, Report, Transfer};
 use allhands_transfer::obtain::obtain;
-use allhands_transfer::store::Hold;
+use allhands_transfer::store::{Hold, WithPrograms};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 
 pub use error::FetchError;
+pub(crate) use program::ProgramFetch;
 use reporter::BlobReporter;
 use wants::Wants;
 
@@ -63,6 +65,8 @@ pub struct Bulk {
     pub addresses: Vec<SocketAddr>,
     /// Where chunks are kept.
     pub store: Store,
+    /// The folder of programs, whose chunks other workers fetch too.
+    pub programs: Option<PathBuf>,
     /// This process's temporary directory, through which other stores on this machine find this one. `None` disables that.
     pub scratch: Option<PathBuf>,
 }
@@ -73,6 +77,7 @@ pub struct Fetcher {
     transfer: Transfer,
     neighbours: Option<Neighbours>,
     store: Store,
+    programs: Arc<WithPrograms>,
     wants: Wants,
     reporter: BlobReporter,
 }
@@ -94,13 +99,15 @@ pub struct Plane {
 
 /// Starts serving the store on the current tokio runtime, which should be [a dedicated one](allhands_transfer::node::runtime).
 pub fn start(bulk: Bulk) -> (Fetcher, Plane) {
-    let Bulk { endpoint, mut addresses, store, scratch } = bulk;
+    let Bulk { endpoint, mut addresses, store, programs, scratch } = bulk;
     addresses.truncate(ADDRESSES_MAX);
     let place = blake3::hash(endpoint.identity().own().name.as_bytes());
     let place = place.as_bytes().first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
     let config = Config { place, ..Config::default() };
     let options = Options { addresses: addresses.clone(), config };
-    let (transfer, reports) = Transfer::start(endpoint.clone(), Arc::new(store.clone()), options);
+    let programs = WithPrograms::new(programs, Arc::new(store.clone()));
+    let (transfer, reports) =
+        Transfer::start(endpoint.clone(), Arc::clone(&programs) as _, options);
     let (to_leader, messages) = mpsc::channel(MESSAGES_MAX);
     let (wants, reporter) = (Wants::new(to_leader.clone()), BlobReporter::default());
     let cluster = endpoint.identity().own().cluster;
@@ -111,8 +118,14 @@ pub fn start(bulk: Bulk) -> (Fetcher, Plane) {
             })
             .ok()
     });
-    let fetcher =
-        Fetcher { transfer, neighbours, store: store.clone(), wants, reporter: reporter.clone() };
+    let fetcher = Fetcher {
+        transfer,
+        neighbours,
+        store: store.clone(),
+        programs,
+        wants,
+        reporter: reporter.clone(),
+    };
     let mut tasks = JoinSet::new();
     tasks.spawn(reporter.run(store, to_leader));
     tasks.spawn(handle_reports(fetcher.clone(), reports));
@@ -153,6 +166,7 @@ impl Fetcher {
             return Ok(Hold::new(in_use));
         }
         let mut want = self.wants.want(reference, &self.reporter).await?;
+        self.programs.takes_as_data(blob).await;
         let changed = want.changed();
         tokio::select! {
             biased;
@@ -194,6 +208,10 @@ impl Fetcher {
 }
 
 impl Plane {
+    pub(crate) fn fetcher(&self) -> Fetcher {
+        self.fetcher.clone()
+    }
+
     /// The next message for the leader.
     pub(crate) async fn next(&mut self) -> FromWorker {
         match self.messages.recv().await {

@@ -1,23 +1,26 @@
 //! The program store: executables by id, which is a hash over their chunks.
 //!
-//! A program is fetched from the leader piece by piece: first its manifest, then the chunks that no earlier program here
-//! contains ([`program`](allhands_store::program)). Searching those programs and syncing the file are slow, and run on a
-//! blocking thread ([`BlockingJob`]).
+//! Each missing program has a task, its [`download`]. The worker's loop carries the messages between those tasks and the leader.
+
+mod download;
+mod reach;
 
 use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use allhands_common::chain::chain;
 use allhands_common::failure::Cause;
 use allhands_common::program::{Piece, Platform, Program, ProgramId};
-use allhands_store::program::{Assembly, AssemblyError};
-use bytes::Bytes;
+use allhands_store::program;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+use tokio::task::JoinSet;
 
-/// The path of a completely fetched program.
-pub(crate) fn file(directory: &Path, program: ProgramId) -> PathBuf {
-    directory.join(program.to_string())
-}
+use crate::fetch::Fetcher;
+use download::Download;
+pub(crate) use download::Heard;
+pub(crate) use reach::Holders;
+use reach::Reach;
 
 /// The programs of a worker.
 #[derive(Debug)]
@@ -26,29 +29,17 @@ pub(crate) struct Programs {
     directory: Option<PathBuf>,
     /// What this machine can run.
     platform: Platform,
-    downloads: BTreeMap<ProgramId, Download>,
+    fetcher: Option<Fetcher>,
+    reach: Reach,
+    /// The way to each download. The leader sends at most two messages for a question.
+    downloads: BTreeMap<ProgramId, UnboundedSender<Heard>>,
+    /// The way back. A download has one open question at a time.
+    steps: (UnboundedSender<Step>, UnboundedReceiver<Step>),
+    /// Aborted on drop.
+    tasks: JoinSet<()>,
 }
 
-/// A program that is being fetched.
-#[derive(Debug)]
-struct Download {
-    program: Program,
-    stage: Stage,
-    /// Whether a damaged piece has arrived before.
-    again: bool,
-}
-
-#[derive(Debug)]
-enum Stage {
-    /// The manifest has not arrived.
-    Unknown,
-    /// A blocking job is working on it.
-    Busy,
-    /// Chunks are missing.
-    Open(Assembly),
-}
-
-/// What is to be done next for a program.
+/// What the worker's loop has to do for a program.
 #[derive(Debug)]
 pub(crate) enum Step {
     Nothing,
@@ -58,160 +49,81 @@ pub(crate) enum Step {
     Ready(ProgramId),
     /// The program cannot be fetched, or cannot run here.
     Failed(ProgramId, Cause),
-    /// Run this job on a blocking thread.
-    Do(ProgramId, BlockingJob),
-}
-
-/// Work on a program that blocks on the disk.
-#[derive(Debug)]
-pub(crate) enum BlockingJob {
-    /// Start assembling a program from its manifest.
-    Begin { directory: PathBuf, program: ProgramId, manifest: Bytes, bytes: u64 },
-    /// Finish a program whose chunks are all there.
-    Finish(Assembly),
-}
-
-/// The result of a [`BlockingJob`].
-#[derive(Debug)]
-pub(crate) enum Done {
-    Begun(Assembly),
-    Finished,
-}
-
-impl BlockingJob {
-    pub(crate) fn run(self) -> Result<Done, AssemblyError> {
-        match self {
-            Self::Begin { directory, program, manifest, bytes } => {
-                Assembly::begin(&directory, program, &manifest, bytes).map(Done::Begun)
-            }
-            Self::Finish(assembly) => {
-                assembly.finish()?;
-                Ok(Done::Finished)
-            }
-        }
-    }
 }
 
 impl Programs {
-    /// Opens the store, and creates `directory`. Without a directory, every program is this process's own.
-    pub(crate) fn open(directory: Option<PathBuf>, platform: Platform) -> io::Result<Self> {
+    /// Opens the store, and creates `directory`. Without a directory, every program is this process's own. Without a `fetcher`,
+    /// all chunks come from the leader.
+    pub(crate) fn open(
+        directory: Option<PathBuf>,
+        platform: Platform,
+        fetcher: Option<Fetcher>,
+    ) -> io::Result<Self> {
         if let Some(directory) = &directory {
             std::fs::create_dir_all(directory)?;
         }
-        Ok(Self { directory, platform, downloads: BTreeMap::new() })
+        let (reach, downloads) = (Reach::default(), BTreeMap::new());
+        let (steps, tasks) = (unbounded_channel(), JoinSet::new());
+        Ok(Self { directory, platform, fetcher, reach, downloads, steps, tasks })
     }
 
     /// Starts fetching `program`, unless it is in the store.
     pub(crate) fn fetch(&mut self, program: Program) -> Step {
-        let id = program.id;
-        let Some(directory) = &self.directory else {
+        let Program { id, bytes, name, platform } = program;
+        let Some(directory) = self.directory.clone() else {
             return Step::Ready(id);
         };
-        if let Some(message) = program.platform.obstacle(&self.platform) {
-            let message = format!("{} cannot run on this worker: {message}", program.name);
+        if let Some(message) = platform.obstacle(&self.platform) {
+            let message = format!("{name} cannot run on this worker: {message}");
             return Step::Failed(id, Cause::Program { message });
         }
-        if std::fs::metadata(file(directory, id)).is_ok_and(|file| file.len() == program.bytes) {
+        if self.downloads.contains_key(&id) {
+            return Step::Nothing;
+        }
+        if std::fs::metadata(program::path(&directory, id)).is_ok_and(|file| file.len() == bytes) {
             return Step::Ready(id);
         }
-        self.downloads.insert(id, Download { program, stage: Stage::Unknown, again: false });
-        Step::Want(id, Piece::Manifest)
+        let (tell, heard) = unbounded_channel();
+        self.downloads.insert(id, tell);
+        let (steps, reach) = (self.steps.0.clone(), self.reach.clone());
+        let fetcher = self.fetcher.clone();
+        let download =
+            Download { id, bytes, directory, fetcher, reach, steps: steps.clone(), heard };
+        while self.tasks.try_join_next().is_some() {}
+        self.tasks.spawn(async move {
+            // This fails only if the worker's loop has ended.
+            _ = steps.send(match download.run().await {
+                Ok(()) => Step::Ready(id),
+                Err(error) => {
+                    let message = format!("{name} cannot be had by this worker: {}", chain(&error));
+                    Step::Failed(id, Cause::Program { message })
+                }
+            });
+        });
+        Step::Nothing
     }
 
-    /// Takes a piece of a program.
-    pub(crate) fn take(&mut self, id: ProgramId, piece: Piece, bytes: Bytes) -> Step {
-        let (Some(download), Some(directory)) = (self.downloads.get_mut(&id), &self.directory)
-        else {
-            return Step::Nothing;
-        };
-        match (&mut download.stage, piece) {
-            (stage @ Stage::Unknown, Piece::Manifest) => {
-                *stage = Stage::Busy;
-                let (directory, length) = (directory.clone(), download.program.bytes);
-                Step::Do(
-                    id,
-                    BlockingJob::Begin { directory, program: id, manifest: bytes, bytes: length },
-                )
-            }
-            (Stage::Open(assembly), Piece::Chunk(chunk)) => match assembly.take(chunk, &bytes) {
-                Ok(()) => self.next(id),
-                Err(error) => self.failed(id, &error),
-            },
-            // A duplicate: the question was repeated over another connection.
-            (Stage::Unknown | Stage::Busy | Stage::Open(_), _) => Step::Nothing,
+    /// Waits for the next step of any download. Cancel-safe.
+    pub(crate) async fn next(&mut self) -> Step {
+        // The channel never closes: `self` holds a sender.
+        let step = self.steps.1.recv().await.unwrap_or(Step::Nothing);
+        if let Step::Ready(id) | Step::Failed(id, _) = &step {
+            self.downloads.remove(id);
+        }
+        step
+    }
+
+    /// Passes a message of the leader to a download.
+    pub(crate) fn hear(&self, id: ProgramId, heard: Heard) {
+        if let Some(download) = self.downloads.get(&id) {
+            // It may just have ended.
+            _ = download.send(heard);
         }
     }
 
-    /// Gives up on a program that no coordinator has.
-    pub(crate) fn unknown(&mut self, id: ProgramId) -> Step {
-        self.give_up(id, "no coordinator has it any more: submit the call again from its client")
-    }
-
-    /// The pieces to ask a new leader for: earlier requests may be lost.
-    pub(crate) fn wanted(&self) -> impl Iterator<Item = (ProgramId, Piece)> + '_ {
-        self.downloads.iter().filter_map(|(id, download)| Some((*id, download.next_missing()?)))
-    }
-
-    /// Handles the result of a blocking job.
-    pub(crate) fn done(&mut self, id: ProgramId, done: Result<Done, AssemblyError>) -> Step {
-        let Some(download) = self.downloads.get_mut(&id) else { return Step::Nothing };
-        match done {
-            Ok(Done::Begun(assembly)) => {
-                download.stage = Stage::Open(assembly);
-                self.next(id)
-            }
-            Ok(Done::Finished) => {
-                self.downloads.remove(&id);
-                Step::Ready(id)
-            }
-            Err(error) => self.failed(id, &error),
-        }
-    }
-
-    fn next(&mut self, id: ProgramId) -> Step {
-        let Some(download) = self.downloads.get_mut(&id) else { return Step::Nothing };
-        if let Some(piece) = download.next_missing() {
-            return Step::Want(id, piece);
-        }
-        match std::mem::replace(&mut download.stage, Stage::Busy) {
-            Stage::Open(assembly) => Step::Do(id, BlockingJob::Finish(assembly)),
-            Stage::Unknown | Stage::Busy => Step::Nothing,
-        }
-    }
-
-    /// Asks again after the first damaged piece. Gives up on any other error.
-    fn failed(&mut self, id: ProgramId, error: &AssemblyError) -> Step {
-        let Some(download) = self.downloads.get_mut(&id) else { return Step::Nothing };
-        let was_damaged = match error {
-            AssemblyError::OtherManifest | AssemblyError::Damaged { .. } => true,
-            AssemblyError::TooLong { .. } | AssemblyError::Io(_) => false,
-        };
-        if was_damaged && !std::mem::replace(&mut download.again, true) {
-            if matches!(download.stage, Stage::Busy) {
-                download.stage = Stage::Unknown;
-            }
-            return self.next(id);
-        }
-        self.give_up(id, &chain(error))
-    }
-
-    fn give_up(&mut self, id: ProgramId, why: &str) -> Step {
-        let Some(Download { program, .. }) = self.downloads.remove(&id) else {
-            return Step::Nothing;
-        };
-        let message = format!("{} cannot be had by this worker: {why}", program.name);
-        Step::Failed(id, Cause::Program { message })
-    }
-}
-
-impl Download {
-    /// The next missing piece.
-    fn next_missing(&self) -> Option<Piece> {
-        match &self.stage {
-            Stage::Unknown => Some(Piece::Manifest),
-            Stage::Busy => None,
-            Stage::Open(assembly) => assembly.next().map(Piece::Chunk),
-        }
+    /// Makes the downloads repeat their open questions, which an earlier leader may have dropped.
+    pub(crate) fn ask_again(&self) {
+        self.downloads.keys().for_each(|id| self.hear(*id, Heard::NewLeader));
     }
 }
 

@@ -12,22 +12,19 @@ use std::time::Duration;
 
 use allhands_common::id::{ExecutorId, WorkerId};
 use allhands_common::limit::{DRAIN_MOVES_MS, KEEP_GRACE_MS};
-use allhands_common::program::ProgramId;
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{FromWorker, Order, StoreInfo, ToWorker};
 use allhands_scheduler::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent};
 use allhands_store::open_files;
-use allhands_store::program::AssemblyError;
 use rustix::process::{PidfdFlags, getpid, pidfd_open};
 use tokio::sync::{mpsc, oneshot};
-use tokio::task::JoinSet;
 
 use crate::blobs::Blobs;
 use crate::direct::ClientLinks;
 use crate::fetch::Plane;
 use crate::pool::output::Written;
 use crate::pool::{Launch, Pool, PoolConfig, STOP_GRACE};
-use crate::programs::{Done, Programs, Step};
+use crate::programs::{Heard, Holders, Programs, Step};
 use crate::session::{Coordinators, Session, SessionEvent};
 use crate::standing::Standing;
 
@@ -124,7 +121,9 @@ pub async fn run(
         Launch::Own(_) => None,
         Launch::Stored(stored) => Some(stored.programs.clone()),
     };
-    let programs = Programs::open(store, agent.platform.clone()).map_err(RunError::Programs)?;
+    let programs =
+        Programs::open(store, agent.platform.clone(), plane.as_ref().map(Plane::fetcher));
+    let programs = programs.map_err(RunError::Programs)?;
     let worker: WorkerId = agent.worker;
     let shared = blobs.clone();
     let pool = PoolConfig { worker, launch, directory: scratch.clone(), output, blobs: shared };
@@ -142,7 +141,6 @@ pub async fn run(
         alone_max,
         alone_until: None,
         looks,
-        jobs: JoinSet::new(),
         began: tokio::time::Instant::now(),
         keep_until: None,
         leave_by: None,
@@ -168,8 +166,6 @@ struct Shell {
     /// When a draining worker without a leader gives up.
     alone_until: Option<tokio::time::Instant>,
     looks: mpsc::Receiver<oneshot::Sender<Standing>>,
-    /// Blocking jobs of the program store.
-    jobs: JoinSet<(ProgramId, Result<Done, AssemblyError>)>,
     began: tokio::time::Instant,
     /// When the previous leader's list of blobs to keep expires.
     keep_until: Option<tokio::time::Instant>,
@@ -202,10 +198,7 @@ impl Shell {
                     Some(news) => self.handle_session_event(news),
                     None => break,
                 },
-                Some(Ok((program, done))) = self.jobs.join_next() => {
-                    let step = self.programs.done(program, done);
-                    self.step(step)
-                }
+                step = self.programs.next() => self.step(step),
                 message = next_fetch_message(&mut self.plane) => {
                     let lost = match &message {
                         FromWorker::HaveBlobs { gone, .. } => self.blobs.gone(gone),
@@ -386,12 +379,16 @@ impl Shell {
                 None
             }
             SessionEvent::Said(ToWorker::ProgramPiece { program, piece, bytes }) => {
-                let step = self.programs.take(program, piece, bytes.bytes);
-                self.step(step)
+                self.programs.hear(program, Heard::Piece(piece, bytes.bytes));
+                None
+            }
+            SessionEvent::Said(ToWorker::ProgramHolders { program, worker, relay }) => {
+                self.programs.hear(program, Heard::Holders(Holders { worker, relay }));
+                None
             }
             SessionEvent::Said(ToWorker::ProgramUnknown { program }) => {
-                let step = self.programs.unknown(program);
-                self.step(step)
+                self.programs.hear(program, Heard::Unknown);
+                None
             }
             SessionEvent::Said(ToWorker::Holders { blob, holders }) => {
                 if let Some(plane) = &self.plane {
@@ -436,6 +433,7 @@ impl Shell {
                     | ToWorker::ProgramPiece { .. }
                     | ToWorker::Wanted { .. }
                     | ToWorker::ProgramUnknown { .. }
+                    | ToWorker::ProgramHolders { .. }
                     | ToWorker::SourceChanged { .. }
                     | ToWorker::Revoked(_)
                     | ToWorker::Members(_)
@@ -469,14 +467,12 @@ impl Shell {
 
     /// Repeats the questions that an earlier leader has not answered.
     fn ask_again(&self) {
-        for (program, piece) in self.programs.wanted() {
-            self.session.send(FromWorker::WantProgram { program, piece });
-        }
+        self.programs.ask_again();
         let wanted = self.plane.as_ref().map(Plane::registered);
         wanted.into_iter().flatten().for_each(|message| self.session.send(message));
     }
 
-    fn step(&mut self, step: Step) -> Option<AgentEvent> {
+    fn step(&self, step: Step) -> Option<AgentEvent> {
         match step {
             Step::Nothing => None,
             Step::Want(program, piece) => {
@@ -487,10 +483,6 @@ impl Shell {
             Step::Failed(program, cause) => {
                 tracing::warn!("{cause}");
                 Some(AgentEvent::ProgramFailed(program, cause))
-            }
-            Step::Do(program, job) => {
-                self.jobs.spawn_blocking(move || (program, job.run()));
-                None
             }
         }
     }

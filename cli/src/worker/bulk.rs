@@ -48,7 +48,8 @@ pub(super) fn open(
         .with_context(|| format!("the chunk store {} cannot be opened", dir.display()))?;
     tracing::info!(listen = %bound, announced = ?addresses, quota_bytes, "serves chunks");
     let scratch = (!command.apart).then(|| scratch.to_owned());
-    Ok(Bulk { endpoint, addresses, store, scratch })
+    let programs = Some(command.dir.join("programs"));
+    Ok(Bulk { endpoint, addresses, store, programs, scratch })
 }
 
 /// This machine's address on the route to the coordinators, at which they can usually reach it too. Waits until there is one:

@@ -89,7 +89,8 @@ fn fetch_as_extra(dir: &Path, blob: BlobId, length: usize) -> Vec<u8> {
     local::run(async move {
         let endpoint = Endpoint::bind_bulk(identity.clone(), ([127, 0, 0, 1], 0).into()).unwrap();
         let addresses = vec![endpoint.local_address().unwrap()];
-        let bulk = Bulk { endpoint, addresses, store: store.clone(), scratch: None };
+        let bulk =
+            Bulk { endpoint, addresses, store: store.clone(), programs: None, scratch: None };
         let (fetcher, plane) = fetch::start(bulk);
         let blobs = Blobs::of_worker(store.clone(), fetcher.clone());
         let endpoint = Endpoint::bind_to_dial(identity, &places).unwrap();

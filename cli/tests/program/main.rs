@@ -30,6 +30,7 @@ mod operator;
 mod owners;
 mod places;
 mod policy;
+mod programs;
 mod record;
 mod recover;
 mod remote_arrays;
@@ -93,6 +94,9 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         arrays::a_worker_needs_room_for_the_slices_that_it_uses,
         arrays::processes_of_one_machine_share_files,
         arrays::a_coordinator_passes_on_what_others_cannot_reach,
+        programs::the_second_worker_gets_a_program_from_the_first,
+        programs::workers_that_cannot_reach_each_other_get_a_program_from_the_relay,
+        programs::workers_that_reach_only_the_leader_get_a_program_over_their_links,
         places::tasks_run_where_their_bytes_are,
         direct::long_segments_bypass_the_log,
         direct::the_relay_carries_the_segments_of_an_unreachable_worker,

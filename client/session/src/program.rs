@@ -132,9 +132,9 @@ mod tests {
         let (id, bytes) = (executable.program.id, executable.program.bytes);
         let directory = tempfile::tempdir().unwrap();
         let manifest = executable.read(Piece::Manifest).unwrap();
-        let mut assembly = Assembly::begin(directory.path(), id, &manifest, bytes).unwrap();
-        while let Some(chunk) = assembly.next() {
-            assembly.take(chunk, &executable.read(Piece::Chunk(chunk)).unwrap()).unwrap();
+        let assembly = Assembly::begin(directory.path(), id, &manifest, bytes).unwrap();
+        for chunk in assembly.missing() {
+            assembly.take(chunk, executable.read(Piece::Chunk(chunk)).unwrap()).unwrap();
         }
         assert_eq!(assembly.finish().unwrap().bytes(), bytes);
         assert_eq!(own_id(), Some(id));

@@ -21,8 +21,9 @@ use crate::policy::BatchSpec;
 use crate::program::{Piece, Platform, Program, ProgramId};
 use crate::range::TaskRange;
 use crate::resources::Resources;
+use crate::role::Role;
 use crate::trust::Revoked;
-use crate::wire::data::{Holder, Node};
+use crate::wire::data::{ADDRESSES_MAX, Holder, Node};
 use crate::wire::direct::{Arguments, WantArguments};
 use crate::wire::history::Observation;
 use crate::wire::members::Members;
@@ -178,13 +179,22 @@ pub struct Registration {
 pub struct StoreInfo {
     /// The name in the worker's certificate. The receiving coordinator overwrites it.
     pub node: String,
-    /// Addresses of its bulk endpoint; at most [`crate::wire::data::ADDRESSES_MAX`].
+    /// Addresses of its bulk endpoint; at most [`ADDRESSES_MAX`].
     pub addresses: Vec<SocketAddr>,
     /// Its blobs, and whether each is complete. Pinned ones first, then the most recently used. At most [`crate::limit::WORKER_BLOBS_MAX`].
     pub blobs: Vec<(BlobRef, bool)>,
     /// The batches whose results it stores. The leader sends [`Order::Forget`] when one is over. At most
     /// [`crate::limit::WORKER_RESULTS_MAX`].
     pub results: Vec<BatchId>,
+}
+
+impl StoreInfo {
+    /// The worker as a holder of chunks; `None` if it cannot be dialled.
+    pub fn holder(&self) -> Option<Holder> {
+        let node = Node { role: Role::Worker, name: self.node.clone() };
+        let addresses: Vec<_> = self.addresses.iter().copied().take(ADDRESSES_MAX).collect();
+        (!addresses.is_empty()).then_some(Holder { node, addresses })
+    }
 }
 
 /// An inventory entry: the tasks of one attempt that the worker still holds.
@@ -418,7 +428,19 @@ pub enum ToWorker {
     NoLink { job: JobId },
     /// The client's answer to [`FromWorker::WantArguments`].
     Arguments(Arguments),
+    /// Precedes the manifest of a program, and says where its chunks are. A worker that gets none, or reaches neither
+    /// holder, asks for them with [`FromWorker::WantProgram`]. From protocol [`PROGRAM_HOLDERS_VERSION`] on.
+    ProgramHolders {
+        program: ProgramId,
+        /// A worker that has the program, or is fetching it from front to back.
+        worker: Option<Holder>,
+        /// The leader's relay, for use if that worker is missing or unreachable.
+        relay: Option<Holder>,
+    },
 }
+
+/// The first protocol that has [`ToWorker::ProgramHolders`].
+pub const PROGRAM_HOLDERS_VERSION: u16 = 17;
 
 /// The first protocol that has [`ToWorker::Jobs`].
 pub const JOBS_VERSION: u16 = 17;
@@ -553,6 +575,7 @@ impl Carries for ToWorker {
             | Self::Wanted { .. }
             | Self::Leader { .. }
             | Self::ProgramUnknown { .. }
+            | Self::ProgramHolders { .. }
             | Self::SourceChanged { .. }
             | Self::Revoked(_)
             | Self::Members(_)

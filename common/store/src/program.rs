@@ -9,17 +9,19 @@
 //! DIR/ID.part   one that is on its way; after a crash, what is there of it is used
 //! ```
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io;
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use allhands_common::blob::{CHUNK_BYTES, ChunkId, Manifest};
 use allhands_common::codec;
 use allhands_common::program::{Piece, ProgramId};
 use bytes::Bytes;
+
+use crate::blobs::Verified;
 
 /// How many of the newest programs are searched for equal chunks. Each is read and hashed for that.
 const EARLIER_MAX: usize = 4;
@@ -27,6 +29,11 @@ const EARLIER_MAX: usize = 4;
 /// The id of the program with this manifest.
 pub fn id_of(manifest: &Manifest) -> ProgramId {
     ProgramId(manifest.id().0)
+}
+
+/// The path of a complete program.
+pub fn path(directory: &Path, program: ProgramId) -> PathBuf {
+    directory.join(program.to_string())
 }
 
 /// Computes a file's manifest. Blocks while it reads the whole file.
@@ -77,13 +84,15 @@ pub fn chunk_of(file: &File, chunk: u32) -> io::Result<Bytes> {
     Ok(bytes.into())
 }
 
-/// A program that is being assembled from chunks.
+/// A program that is being assembled from chunks, in any order and by any thread.
+///
+/// It keeps no file open, because the system refuses to execute a file that is open for writing.
 #[derive(Debug)]
 pub struct Assembly {
     part: PathBuf,
-    file: File,
     manifest: Arc<Manifest>,
-    missing: VecDeque<u32>,
+    /// Locked during a write, so that none is under way once nothing is missing.
+    missing: Mutex<BTreeSet<u32>>,
 }
 
 /// Why assembling a program failed.
@@ -140,45 +149,77 @@ impl Assembly {
             }
         }
         file.set_len(bytes)?;
-        let mut missing: Vec<u32> = wanted.into_values().flatten().collect();
-        missing.sort_unstable();
-        Ok(Self { part, file, manifest, missing: missing.into() })
+        let missing = Mutex::new(wanted.into_values().flatten().collect());
+        Ok(Self { part, manifest, missing })
     }
 
-    /// The next missing chunk.
-    pub fn next(&self) -> Option<u32> {
-        self.missing.front().copied()
+    pub const fn manifest(&self) -> &Arc<Manifest> {
+        &self.manifest
     }
 
-    /// Writes the [next](Self::next) chunk. Any other chunk was not asked for, and is ignored.
+    /// The missing chunks, in ascending order. Waits for a write that is under way.
+    pub fn missing(&self) -> Vec<u32> {
+        self.lock().iter().copied().collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeSet<u32>> {
+        self.missing.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Verifies a chunk, and writes it if it is missing. Blocks.
     ///
     /// # Errors
     /// The chunk does not match its hash, or cannot be written.
-    pub fn take(&mut self, chunk: u32, bytes: &[u8]) -> Result<(), AssemblyError> {
-        if self.next() != Some(chunk) {
-            return Ok(());
-        }
-        if self.manifest.chunks().get(chunk as usize) != Some(&ChunkId::of(bytes)) {
+    pub fn take(&self, chunk: u32, bytes: Bytes) -> Result<(), AssemblyError> {
+        let id = self.manifest.chunks().get(chunk as usize);
+        let verified = id.and_then(|id| Verified::check(bytes, id));
+        self.write(chunk, &verified.ok_or(AssemblyError::Damaged { chunk })?)
+    }
+
+    /// As [`Self::take`], for a chunk that was hashed already.
+    ///
+    /// # Errors
+    /// The bytes are another chunk, or cannot be written.
+    pub fn write(&self, chunk: u32, bytes: &Verified) -> Result<(), AssemblyError> {
+        if self.manifest.chunks().get(chunk as usize) != Some(&bytes.id()) {
             return Err(AssemblyError::Damaged { chunk });
         }
-        self.file.write_all_at(bytes, offset_of(chunk))?;
-        self.missing.pop_front();
+        let mut missing = self.lock();
+        if missing.contains(&chunk) {
+            let file = OpenOptions::new().write(true).open(&self.part)?;
+            file.write_all_at(bytes.bytes(), offset_of(chunk))?;
+            missing.remove(&chunk);
+        }
         Ok(())
+    }
+
+    /// Reads a chunk; `None` if it is missing, or the program has none of that number. Blocks.
+    ///
+    /// # Errors
+    /// It cannot be read.
+    pub fn read(&self, chunk: u32) -> io::Result<Option<Bytes>> {
+        if chunk as usize >= self.manifest.chunks().len() || self.lock().contains(&chunk) {
+            return Ok(None);
+        }
+        // `finish` may have renamed the file.
+        let file = File::open(&self.part).or_else(|_| File::open(self.part.with_extension("")))?;
+        chunk_of(&file, chunk).map(Some)
     }
 
     /// Syncs the complete file and renames it to its id. Returns its manifest. Blocks on the disk.
     ///
     /// # Errors
     /// It cannot be written.
-    pub fn finish(self) -> io::Result<Arc<Manifest>> {
-        debug_assert!(self.missing.is_empty(), "all of it is there");
-        self.file.set_permissions(Permissions::from_mode(0o555))?;
-        self.file.sync_all()?;
+    pub fn finish(&self) -> io::Result<Arc<Manifest>> {
+        debug_assert!(self.lock().is_empty(), "all of it is there");
+        let file = File::open(&self.part)?;
+        file.set_permissions(Permissions::from_mode(0o555))?;
+        file.sync_all()?;
         fs::rename(&self.part, self.part.with_extension(""))?;
         if let Some(directory) = self.part.parent() {
             File::open(directory)?.sync_all()?;
         }
-        Ok(self.manifest)
+        Ok(Arc::clone(&self.manifest))
     }
 }
 

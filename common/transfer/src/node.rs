@@ -185,6 +185,24 @@ impl Transfer {
     /// # Errors
     /// No holder is left, the length differs, the time is up, or the store cannot keep the bytes.
     pub async fn fetch(&self, fetch: Fetch) -> Result<Fetched, FetchError> {
+        self.want(fetch, false).await
+    }
+
+    /// As [`Self::fetch`], from holders that may be trailing others themselves. All of them fetch from front to back, so a
+    /// chunk is passed on as soon as it arrives. No other node is asked. Afterwards idle connections to workers among them
+    /// are closed: each blob has other holders, and a connection costs ten packets a second.
+    ///
+    /// # Errors
+    /// As [`Self::fetch`].
+    pub async fn trail(&self, fetch: Fetch) -> Result<Fetched, FetchError> {
+        let holders = fetch.holders.iter().map(|(holder, _)| holder.node.clone()).collect();
+        let fetched = self.want(fetch, true).await;
+        // Fails only if the loop has ended.
+        let _ = self.inputs.send(Input::Trailed(holders)).await;
+        fetched
+    }
+
+    async fn want(&self, fetch: Fetch, trails: bool) -> Result<Fetched, FetchError> {
         let blob = fetch.blob;
         let known = jobs::open_known(Arc::clone(&self.store.0), blob, fetch.bytes.clone())
             .await
@@ -192,7 +210,7 @@ impl Transfer {
         let want = self.want_ids.next();
         let (done, outcome) = oneshot::channel();
         let (mut reply, replied) = oneshot::channel();
-        let new = NewWant { want, fetch, known, repair: false, done };
+        let new = NewWant { want, fetch, known, repair: false, trails, done };
         let stopped = |_| FetchError::Stopped { blob };
         self.inputs
             .send(Input::Want(Box::new(new)))

@@ -1,9 +1,10 @@
 //! The interface that a node needs from a chunk store.
 //!
 //! Its functions may block: they are called on the blocking pool. `disk` implements it for the real store; tests wrap that to
-//! inject faults.
+//! inject faults. `programs` adds a folder of programs to any store.
 
 mod disk;
+mod programs;
 
 use std::any::Any;
 use std::error::Error;
@@ -16,6 +17,8 @@ pub use allhands_store::blobs::Verified;
 use allhands_common::blob::{BlobId, Manifest};
 use allhands_common::wire::data::ChunkSet;
 use bytes::Bytes;
+
+pub use self::programs::{Arrival, WithPrograms};
 
 /// A store of chunks, shared by the whole process.
 pub trait ChunkStore: Send + Sync + 'static {

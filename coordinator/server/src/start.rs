@@ -105,9 +105,9 @@ pub fn clustered(
 ) -> Result<(ServerHandle, impl Future<Output = ()> + Send + use<>), StartError> {
     let ClusteredConfig { id, segments, programs, others, identity, issuing, .. } = parts;
     let opened = Programs::open(Some(programs.clone()), Some(others.clone()));
-    let opened = opened.map_err(|source| StartError::Programs { dir: programs, source })?;
+    let opened = opened.map_err(|source| StartError::Programs { dir: programs.clone(), source })?;
     let mut shell = Shell::new(id, segments, opened, Cache::new(parts.cache), Log::Direct);
-    shell.relay = Some(Relay::new(identity.clone(), parts.data_listen, parts.reached_at));
+    shell.relay = Some(Relay::new(identity.clone(), parts.data_listen, parts.reached_at, programs));
     shell.catch_up = Some(CatchUp::new(others));
     shell.recording.recorder = Some(parts.recorder);
     shell.credentials = Some(Credentials { identity, issuing });

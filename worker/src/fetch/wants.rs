@@ -75,6 +75,11 @@ impl Wants {
         Ok(want)
     }
 
+    /// Whether anybody waits for a blob.
+    pub(super) fn has(&self, blob: BlobId) -> bool {
+        self.open().contains_key(&blob)
+    }
+
     /// Queues any other message to the leader.
     pub(super) async fn send(
         &self,

@@ -12,7 +12,6 @@ use allhands_store::open_files;
 
 use super::gpus;
 use crate::helper;
-use crate::programs;
 use allhands_scheduler::Spawn;
 
 /// Variables that tell libraries how many threads to start. They are set to the task's cpus; otherwise every executor would
@@ -149,7 +148,7 @@ impl Launch {
 
 impl Stored {
     fn command(&self, program: ProgramId, name: &str) -> Command {
-        let file = programs::file(&self.programs, program);
+        let file = allhands_store::program::path(&self.programs, program);
         let mut command = Command::new(&self.helper);
         command.args(helper::arguments(&file, name));
         command.env_clear().env("PATH", "/usr/local/bin:/usr/bin:/bin");

@@ -1,7 +1,9 @@
 //! Programs that arrive whole, wrong, in part, or not at all.
 
+use std::path::Path;
+
 use allhands_common::blob::{CHUNK_BYTES, Manifest};
-use allhands_store::program;
+use bytes::Bytes;
 
 use super::*;
 
@@ -27,7 +29,7 @@ fn piece_of(bytes: &[u8], piece: Piece) -> Bytes {
 }
 
 /// Fetches from a leader that gives what `give` says; the last step and the questions.
-fn fetch_from(
+async fn fetch_from(
     programs: &mut Programs,
     wanted: Program,
     mut give: impl FnMut(Piece) -> Bytes,
@@ -35,23 +37,31 @@ fn fetch_from(
     let mut step = programs.fetch(wanted);
     let mut asked = Vec::new();
     loop {
-        step = match step {
+        match step {
+            Step::Nothing => {}
             Step::Want(id, piece) => {
                 asked.push(piece);
-                programs.take(id, piece, give(piece))
+                programs.hear(id, Heard::Piece(piece, give(piece)));
             }
-            Step::Do(id, job) => programs.done(id, job.run()),
             other => return (other, asked),
-        };
+        }
+        step = programs.next().await;
     }
 }
 
-fn fetch(programs: &mut Programs, bytes: &[u8]) -> (Step, Vec<Piece>) {
-    fetch_from(programs, program(bytes), |piece| piece_of(bytes, piece))
+async fn fetch(programs: &mut Programs, bytes: &[u8]) -> (Step, Vec<Piece>) {
+    fetch_from(programs, program(bytes), |piece| piece_of(bytes, piece)).await
+}
+
+async fn question(programs: &mut Programs) -> Piece {
+    match programs.next().await {
+        Step::Want(_, piece) => piece,
+        other => panic!("{other:?}"),
+    }
 }
 
 fn store(directory: &Path) -> Programs {
-    Programs::open(Some(directory.to_owned()), here()).unwrap()
+    Programs::open(Some(directory.to_owned()), here(), None).unwrap()
 }
 
 /// Of ten chunks.
@@ -59,43 +69,41 @@ fn long() -> Vec<u8> {
     (0..10).flat_map(|chunk| vec![chunk; CHUNK]).collect()
 }
 
-#[test]
-fn a_program_is_fetched_once_and_of_the_next_build_what_has_changed() {
+#[tokio::test]
+async fn a_program_is_fetched_once_and_of_the_next_build_what_has_changed() {
     let directory = tempfile::tempdir().unwrap();
     let mut bytes = long();
-    let (step, asked) = fetch(&mut store(directory.path()), &bytes);
+    let (step, asked) = fetch(&mut store(directory.path()), &bytes).await;
     assert!(matches!(step, Step::Ready(id) if id == program(&bytes).id));
     assert_eq!((asked[0], asked.len()), (Piece::Manifest, 11));
-    let (_, asked) = fetch(&mut store(directory.path()), &bytes);
+    let (_, asked) = fetch(&mut store(directory.path()), &bytes).await;
     assert_eq!(asked, []);
     bytes[7 * CHUNK] = 0;
-    let (step, asked) = fetch(&mut store(directory.path()), &bytes);
+    let (step, asked) = fetch(&mut store(directory.path()), &bytes).await;
     assert!(matches!(step, Step::Ready(_)));
     assert_eq!(asked, [Piece::Manifest, Piece::Chunk(7)]);
 }
 
-#[test]
-fn a_part_is_gone_on_with_after_a_restart() {
+#[tokio::test]
+async fn a_part_is_gone_on_with_after_a_restart() {
     let directory = tempfile::tempdir().unwrap();
     let bytes = &long()[..3 * CHUNK];
     let wanted = program(bytes);
     let mut before = store(directory.path());
     before.fetch(wanted.clone());
-    assert_eq!(before.wanted().collect::<Vec<_>>(), [(wanted.id, Piece::Manifest)]);
-    let step = before.take(wanted.id, Piece::Manifest, piece_of(bytes, Piece::Manifest));
-    let Step::Do(id, job) = step else { panic!("{step:?}") };
-    assert_eq!(before.wanted().count(), 0, "nothing is asked while the disk is looked at");
-    before.done(id, job.run());
-    before.take(id, Piece::Chunk(0), piece_of(bytes, Piece::Chunk(0)));
-    assert_eq!(before.wanted().collect::<Vec<_>>(), [(id, Piece::Chunk(1))]);
+    for piece in [Piece::Manifest, Piece::Chunk(0)] {
+        assert_eq!(question(&mut before).await, piece);
+        before.hear(wanted.id, Heard::Piece(piece, piece_of(bytes, piece)));
+    }
+    assert_eq!(question(&mut before).await, Piece::Chunk(1));
     drop(before);
-    let (step, asked) = fetch(&mut store(directory.path()), bytes);
+    let (step, asked) = fetch(&mut store(directory.path()), bytes).await;
     assert!(matches!(step, Step::Ready(_)));
     assert_eq!(asked, [Piece::Manifest, Piece::Chunk(1), Piece::Chunk(2)]);
 }
 
-#[test]
-fn a_damaged_piece_is_asked_for_once_more_and_then_refused() {
+#[tokio::test]
+async fn a_damaged_piece_is_asked_for_once_more_and_then_refused() {
     for damaged in [Piece::Manifest, Piece::Chunk(0)] {
         for times in [1, 2] {
             let directory = tempfile::tempdir().unwrap();
@@ -107,14 +115,15 @@ fn a_damaged_piece_is_asked_for_once_more_and_then_refused() {
                     }
                     left -= 1;
                     piece_of(b"abX", piece)
-                });
+                })
+                .await;
             assert_eq!(asked.iter().filter(|piece| **piece == damaged).count(), 2);
             match step {
                 Step::Ready(_) => assert_eq!(times, 1),
                 Step::Failed(_, Cause::Program { message }) => {
                     assert_eq!(times, 2);
                     assert!(message.contains("app") && message.contains("damaged"), "{message}");
-                    assert!(!file(directory.path(), program(b"abc").id).exists());
+                    assert!(!program::path(directory.path(), program(b"abc").id).exists());
                 }
                 other => panic!("{other:?}"),
             }
@@ -122,12 +131,12 @@ fn a_damaged_piece_is_asked_for_once_more_and_then_refused() {
     }
 }
 
-#[test]
-fn longer_ones_than_announced_and_other_platforms_are_refused() {
+#[tokio::test]
+async fn longer_ones_than_announced_and_other_platforms_are_refused() {
     let directory = tempfile::tempdir().unwrap();
     let mut programs = store(directory.path());
     let shorter = Program { bytes: 3, ..program(b"0123") };
-    let (step, _) = fetch_from(&mut programs, shorter, |piece| piece_of(b"0123", piece));
+    let (step, _) = fetch_from(&mut programs, shorter, |piece| piece_of(b"0123", piece)).await;
     let Step::Failed(_, Cause::Program { message }) = step else { panic!("{step:?}") };
     assert!(message.contains("3 were announced"), "{message}");
     let mut newer = program(b"xyz");
@@ -136,8 +145,26 @@ fn longer_ones_than_announced_and_other_platforms_are_refused() {
     assert!(message.contains("2.99"), "{message}");
 }
 
-#[test]
-fn the_own_program_is_always_there() {
-    let mut programs = Programs::open(None, here()).unwrap();
+#[tokio::test]
+async fn the_own_program_is_always_there() {
+    let mut programs = Programs::open(None, here(), None).unwrap();
     assert!(matches!(programs.fetch(program(b"x")), Step::Ready(_)));
+}
+
+#[tokio::test]
+async fn a_new_leader_gets_the_open_question_and_may_not_know_the_program() {
+    let directory = tempfile::tempdir().unwrap();
+    let (mut programs, wanted) = (store(directory.path()), program(b"abc"));
+    programs.fetch(wanted.clone());
+    let manifest = || Heard::Piece(Piece::Manifest, piece_of(b"abc", Piece::Manifest));
+    assert_eq!(question(&mut programs).await, Piece::Manifest);
+    programs.hear(wanted.id, manifest());
+    assert_eq!(question(&mut programs).await, Piece::Chunk(0));
+    // A second answer is ignored.
+    programs.hear(wanted.id, manifest());
+    programs.ask_again();
+    assert_eq!(question(&mut programs).await, Piece::Chunk(0));
+    programs.hear(wanted.id, Heard::Unknown);
+    let Step::Failed(_, Cause::Program { message }) = programs.next().await else { panic!() };
+    assert!(message.contains("no coordinator has it"), "{message}");
 }

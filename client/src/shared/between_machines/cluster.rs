@@ -232,7 +232,13 @@ impl TestCluster {
                 let endpoint = Endpoint::bind_bulk(identity.clone(), (LOOPBACK, 0).into()).unwrap();
                 let own = endpoint.local_address().unwrap();
                 let addresses = if at.is_empty() { vec![own] } else { at };
-                let bulk = Bulk { endpoint, addresses, store: kept.clone(), scratch: None };
+                let bulk = Bulk {
+                    endpoint,
+                    addresses,
+                    store: kept.clone(),
+                    programs: None,
+                    scratch: None,
+                };
                 let (fetcher, plane) = fetch::start(bulk);
                 let blobs = blobs::Blobs::of_worker(kept, fetcher.clone());
                 begun.send(fetcher).unwrap();

@@ -73,6 +73,7 @@ impl Agent {
             | ToWorker::Wanted { .. }
             | ToWorker::ProgramPiece { .. }
             | ToWorker::ProgramUnknown { .. }
+            | ToWorker::ProgramHolders { .. }
             | ToWorker::SourceChanged { .. }
             | ToWorker::Revoked(_)
             | ToWorker::Members(_)

@@ -17,11 +17,10 @@ fn fetch(directory: &Path, bytes: &[u8]) -> Result<Vec<u32>, AssemblyError> {
     let source = tempfile::tempfile().unwrap();
     source.write_all_at(bytes, 0).unwrap();
     let list = read(&source, &manifest, Piece::Manifest).unwrap();
-    let mut assembly = Assembly::begin(directory, id_of(&manifest), &list, bytes.len() as u64)?;
-    let mut travelled = Vec::new();
-    while let Some(chunk) = assembly.next() {
-        assembly.take(chunk, &read(&source, &manifest, Piece::Chunk(chunk))?)?;
-        travelled.push(chunk);
+    let assembly = Assembly::begin(directory, id_of(&manifest), &list, bytes.len() as u64)?;
+    let travelled = assembly.missing();
+    for chunk in travelled.iter().rev().copied() {
+        assembly.take(chunk, read(&source, &manifest, Piece::Chunk(chunk))?)?;
     }
     let kept = assembly.finish()?;
     assert_eq!(*kept, manifest);
@@ -69,10 +68,27 @@ fn nothing_is_taken_for_what_it_is_not() {
     list.clear();
     codec::encode(&manifest, &mut list).unwrap();
     assert!(matches!(begin(&list, 9), Err(AssemblyError::TooLong { bytes_max: 9, .. })));
-    let mut assembly = begin(&list, u64::MAX).unwrap();
-    assembly.take(1, &bytes[CHUNK..2 * CHUNK]).unwrap();
-    assert_eq!(assembly.next(), Some(0), "it was not asked for");
-    assert!(matches!(assembly.take(0, b"x"), Err(AssemblyError::Damaged { chunk: 0 })));
+    let assembly = begin(&list, u64::MAX).unwrap();
+    let second = Bytes::copy_from_slice(&bytes[CHUNK..2 * CHUNK]);
+    for chunk in [0, 3] {
+        assert!(matches!(assembly.take(chunk, second.clone()), Err(AssemblyError::Damaged { .. })));
+    }
+    assert_eq!(assembly.missing(), [0, 1, 2]);
+}
+
+#[test]
+fn a_chunk_can_be_read_from_its_arrival_on() {
+    let directory = tempfile::tempdir().unwrap();
+    let manifest = Manifest::of(b"abc").unwrap();
+    let list = encoded(&manifest).unwrap();
+    let assembly = Assembly::begin(directory.path(), id_of(&manifest), &list, 3).unwrap();
+    assert_eq!(assembly.read(0).unwrap(), None);
+    assembly.take(0, "abc".into()).unwrap();
+    assert_eq!(assembly.read(0).unwrap().unwrap(), "abc");
+    assembly.finish().unwrap();
+    assembly.take(0, "abc".into()).expect("a late duplicate is ignored");
+    assert_eq!(assembly.read(0).unwrap().unwrap(), "abc");
+    assert_eq!(assembly.read(1).unwrap(), None);
 }
 
 #[test]

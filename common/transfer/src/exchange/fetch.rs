@@ -37,6 +37,9 @@ pub struct Wanted {
     pub deadline: Instant,
     /// The want replaces a damaged chunk. Askers are not parked for that chunk, because it may have to come from them.
     pub repair: bool,
+    /// The named holders may be fetching the blob themselves. Chunks are then requested from front to back, as they arrive
+    /// there, and from no other node.
+    pub trails: bool,
 }
 
 /// What a store has of a blob.

@@ -82,7 +82,7 @@ async fn fetch(
     let (done, outcome) = oneshot::channel();
     let length = manifest.bytes();
     let fetch = Fetch { blob, length, bytes, holders: vec![(holder, false)], within: WITHIN };
-    let new = NewWant { want: want_ids.next(), fetch, known, repair: true, done };
+    let new = NewWant { want: want_ids.next(), fetch, known, repair: true, trails: false, done };
     inputs.send(Input::Want(Box::new(new))).await?;
     outcome.await??;
     Ok(())

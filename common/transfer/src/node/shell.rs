@@ -10,6 +10,8 @@ use std::sync::Arc;
 
 use allhands_common::blob::{BlobId, chunks_of};
 use allhands_common::chain::chain;
+use allhands_common::net::access::Role;
+use allhands_common::net::cause::CloseCode;
 use allhands_common::net::connection::Connection;
 use allhands_common::net::endpoint::Endpoint;
 use allhands_common::net::handshake::Applicant;
@@ -44,6 +46,8 @@ pub(super) struct NewWant {
     pub(super) known: Option<Opened>,
     /// Whether the want replaces a damaged chunk.
     pub(super) repair: bool,
+    /// See [`Transfer::trail`](super::Transfer::trail).
+    pub(super) trails: bool,
     pub(super) done: oneshot::Sender<Outcome>,
 }
 
@@ -52,6 +56,7 @@ pub(super) struct NewWant {
 pub(super) enum Input {
     Want(Box<NewWant>),
     Unwant(Want),
+    Trailed(Vec<Node>),
     Holders { blob: BlobId, holders: Vec<(Holder, bool)> },
     Connected(Connection),
     Disconnected(Peer),
@@ -250,6 +255,18 @@ impl Shell {
         }
         for event in failed {
             self.tell(event);
+        }
+    }
+
+    /// Closes the connection to a worker, unless either side may be using it. Workers can dial each other again, whereas a relay
+    /// may depend on a connection that it has not used yet.
+    fn close_if_idle(&self, node: &Node) {
+        if let Some(peer) = self.peers.numbered(node).filter(|_| node.role == Role::Worker)
+            && self.blobs.is_empty()
+            && !self.askers.contains_key(&peer)
+            && let Some((_, _, Some(connection))) = self.peers.route_to(peer)
+        {
+            connection.close(CloseCode::Done, "nothing more is wanted");
         }
     }
 

@@ -53,6 +53,21 @@ async fn only_the_chunks_under_a_range_travel() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_has_trailed_closes_its_connection_and_can_dial_again() {
+    let cluster = Cluster::new();
+    let (source, sink) = (TestStore::new(), TestStore::new());
+    let (from, to) = (cluster.worker("source", &source), cluster.worker("sink", &sink));
+    let connection = to.transfer.dial(&to.endpoint, &from.holder).await.unwrap();
+    for bytes in [MIB, 3 * MIB] {
+        let content = content(bytes);
+        let blob = source.put(&content);
+        let _fetched = to.transfer.trail(blob.fetch(&[&from])).await.unwrap();
+        assert!(*sink.bytes(blob.blob) == *content);
+        connection.closed().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_broadcast_is_passed_on() {
     let cluster = Cluster::new();
     let source = TestStore::new();

@@ -2,14 +2,13 @@
 //! comes up. It keeps no record of either.
 
 use allhands_common::id::{BatchId, JobId, SessionId, WorkerId};
-use allhands_common::role::Role;
 use allhands_common::wire::client::ToClient;
-use allhands_common::wire::data::{Holder, Node};
+use allhands_common::wire::data::Holder;
 use allhands_common::wire::direct::{Arguments, DIRECT_VERSION, WantArguments};
 use allhands_common::wire::worker::ToWorker;
 
 use super::Shell;
-use super::links::{ConnectedWorker, LinkId};
+use super::links::LinkId;
 
 impl Shell {
     /// Whether the log accepts stubs: an earlier release would count their bytes differently. Never in an embedded
@@ -39,10 +38,9 @@ impl Shell {
         self.links.registered.keys().for_each(|worker| self.allow_worker(*worker));
     }
 
-    /// The link of a registered worker that accepts direct links.
-    fn dialable(&self, worker: WorkerId) -> Option<&ConnectedWorker> {
-        let link = self.links.workers.get(self.links.registered.get(&worker)?)?;
-        Some(link).filter(|link| link.version >= DIRECT_VERSION && !link.addresses.is_empty())
+    /// The address of a registered worker that accepts direct links.
+    fn dialable(&self, worker: WorkerId) -> Option<&Holder> {
+        self.links.of_worker(worker).filter(|link| link.version >= DIRECT_VERSION)?.holder.as_ref()
     }
 
     /// Tells the client of `job` to dial `worker`, or the worker that no link will come.
@@ -52,7 +50,7 @@ impl Shell {
         let client = link.and_then(|link| self.links.clients.get(link));
         match (client.filter(|client| client.version >= DIRECT_VERSION), self.dialable(worker)) {
             (Some(client), Some(worker)) => {
-                _ = client.out.send(ToClient::Dial(Some(holder(worker))))
+                _ = client.out.send(ToClient::Dial(Some(worker.clone())))
             }
             _ => self.links.send_to_worker(worker, ToWorker::NoLink { job }),
         }
@@ -63,12 +61,12 @@ impl Shell {
         let all = || self.links.registered.keys().filter_map(|worker| self.dialable(*worker));
         let chosen =
             (self.now().0 as usize).checked_rem(all().count()).and_then(|at| all().nth(at));
-        self.links.send_to_session(session, ToClient::Dial(chosen.map(holder)));
+        self.links.send_to_session(session, ToClient::Dial(chosen.cloned()));
     }
 
     /// Tells a client and the worker that it cannot reach to meet at the relay.
     pub(super) fn want_relay(&mut self, session: SessionId, worker: String) {
-        let is_it = |id: &&WorkerId| self.dialable(**id).is_some_and(|link| link.node == worker);
+        let is_it = |id: &&WorkerId| self.dialable(**id).is_some_and(|it| it.node.name == worker);
         let Some(&id) = self.links.registered.keys().find(is_it) else { return };
         let Some(relay) = self.relay_holder() else { return };
         self.links.send_to_worker(id, ToWorker::Wanted { by: relay.clone() });
@@ -93,9 +91,4 @@ impl Shell {
     fn session_of(&self, batch: BatchId) -> Option<SessionId> {
         Some(self.state.job_of(self.state.batches.get(&batch)?)?.session)
     }
-}
-
-fn holder(worker: &ConnectedWorker) -> Holder {
-    let node = Node { role: Role::Worker, name: worker.node.clone() };
-    Holder { node, addresses: worker.addresses.clone() }
 }

@@ -4,7 +4,6 @@ use std::sync::Arc;
 
 use allhands_common::wire::admin::{Answer, Question};
 use allhands_common::wire::client::{FromClient, ToClient};
-use allhands_common::wire::data::ADDRESSES_MAX;
 use allhands_common::wire::worker::{FromWorker, ToWorker};
 use allhands_scheduler::{Command, Event};
 
@@ -46,7 +45,7 @@ impl Shell {
                     node,
                     version,
                     out,
-                    addresses: Vec::new(),
+                    holder: None,
                     held: Vec::new(),
                     register: None,
                     worker: None,
@@ -104,6 +103,10 @@ impl Shell {
         match &message {
             // Followers accept programs too.
             FromClient::ProgramPiece { program, piece, bytes } => {
+                // On a slow link the client's own signs of life wait behind its chunks.
+                if let (Some(session), Some(_)) = (session, term) {
+                    self.events.push(Event::Client { session, owner, message: FromClient::Alive });
+                }
                 return self.take_piece(id, *program, *piece, bytes.bytes.clone());
             }
             FromClient::Program(program) => return self.offered_program(id, program.clone()),
@@ -178,8 +181,7 @@ impl Shell {
         if let FromWorker::Register(registration) = &mut message {
             // Others dial the worker by the name in its certificate, not by a name that it chooses.
             registration.store_info.node = link.node.clone();
-            link.addresses =
-                registration.store_info.addresses.iter().copied().take(ADDRESSES_MAX).collect();
+            link.holder = registration.store_info.holder();
             link.worker = Some(registration.worker);
             link.register = Some(message);
             return self.register_worker(id);

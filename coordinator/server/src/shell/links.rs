@@ -1,12 +1,12 @@
 //! The links of connected clients and workers, and what the loop knows about each peer.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
 use allhands_common::id::{JobId, SessionId, Term, WorkerId};
 use allhands_common::wire::client::{FromClient, ToClient};
+use allhands_common::wire::data::Holder;
 use allhands_common::wire::worker::{FromWorker, Held, JOBS_VERSION, ToWorker};
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -43,8 +43,8 @@ pub(crate) struct ConnectedWorker {
     pub(crate) version: u16,
     /// The outgoing queue. Orders are limited by the number of ranges that the worker has room for.
     pub(crate) out: UnboundedSender<ToWorker>,
-    /// The addresses of its bulk endpoint, once it has sent `Register`.
-    pub(crate) addresses: Vec<SocketAddr>,
+    /// Where other workers can dial it, once it has registered an address.
+    pub(crate) holder: Option<Holder>,
     /// The parts received so far of an incomplete inventory.
     pub(crate) held: Vec<Held>,
     /// Its last `Register`.
@@ -102,9 +102,14 @@ impl LinkTable {
         }
     }
 
+    /// The link of a registered worker.
+    pub(crate) fn of_worker(&self, worker: WorkerId) -> Option<&ConnectedWorker> {
+        self.workers.get(self.registered.get(&worker)?)
+    }
+
     /// Sends to a registered worker. Drops the message if there is none: its next inventory shows what it missed.
     pub(crate) fn send_to_worker(&self, worker: WorkerId, message: ToWorker) {
-        if let Some(link) = self.registered.get(&worker).and_then(|link| self.workers.get(link)) {
+        if let Some(link) = self.of_worker(worker) {
             let _ = link.out.send(message);
         }
     }

@@ -1,12 +1,11 @@
 //! Moves programs from clients to workers.
 //!
-//! The leader asks the client for a program that it lacks, piece by piece: first the manifest, then the chunks that no stored
-//! program shares. It keeps the program in its [`store`], and workers request it in the same way. A new leader asks the client
-//! again, or [fetches](fetch) the program from another coordinator: the client of a detached job gives its program to all of
-//! them. Slow work (reading earlier programs, syncing, hashing) runs outside the loop, and requests for the program wait
-//! meanwhile.
+//! The leader asks the client for a program that it lacks: first the manifest, then the chunks that no stored program shares. It
+//! keeps the program in its [`store`], and [hands it out](hand_out) to workers. A new leader asks the client again, or
+//! [fetches](fetch) the program from another coordinator: the client of a detached job gives its program to all of them. Chunks
+//! are read, hashed and written outside the loop, and requests for the program wait meanwhile.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -19,6 +18,7 @@ use allhands_common::wire::client::ToClient;
 use allhands_common::wire::worker::ToWorker;
 use allhands_store::program::{Assembly, AssemblyError};
 use bytes::Bytes;
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use crate::peers::Others;
@@ -26,13 +26,21 @@ use crate::shell::Shell;
 use crate::shell::links::LinkId;
 
 mod fetch;
+mod hand_out;
 mod store;
+mod tree;
 
+use hand_out::CHUNKS_UNDER_WAY_MAX;
 pub use store::serve;
 use store::{STORE_BYTES_MAX, Store};
+use tree::Tree;
 
 /// The largest program: several times what a debug build of a large one takes.
 const PROGRAM_BYTES_MAX: u64 = 2 << 30;
+
+/// Chunks of one upload that are asked for and not yet written. Four fill the window of a link; more would only queue in front of
+/// the client's other messages.
+const CHUNKS_ASKED_MAX: usize = 4;
 
 /// The programs of this coordinator.
 #[derive(Debug)]
@@ -45,6 +53,10 @@ pub(crate) struct Programs {
     busy: BTreeSet<ProgramId>,
     /// Workers waiting for a program, with the piece that each has requested.
     waiting: BTreeMap<ProgramId, BTreeMap<WorkerId, Piece>>,
+    /// Which worker fetches from which, for the programs of jobs.
+    trees: BTreeMap<ProgramId, Tree>,
+    /// A permit for each chunk on its way over a worker's link.
+    under_way: Arc<Semaphore>,
     /// Clients to notify when a program is stored.
     subscribers: BTreeMap<ProgramId, BTreeSet<LinkId>>,
     /// `None` in an embedded cluster.
@@ -58,7 +70,18 @@ struct Upload {
     /// The link that sends it.
     from: LinkId,
     /// The chunks received so far; `None` until the manifest is processed.
-    assembly: Option<Assembly>,
+    assembly: Option<Arc<Assembly>>,
+    /// Missing chunks that were not asked for yet.
+    unasked: VecDeque<u32>,
+    /// Chunks that were asked for and are not written yet, and whether each has come.
+    asked: BTreeMap<u32, bool>,
+}
+
+impl Upload {
+    /// Whether only writes are left, so that the client is no longer needed.
+    fn has_come(&self) -> bool {
+        self.assembly.is_some() && self.unasked.is_empty() && self.asked.values().all(|came| *came)
+    }
 }
 
 /// The result of background work.
@@ -66,6 +89,8 @@ struct Upload {
 pub(crate) enum WorkDone {
     /// A manifest was compared with the stored programs.
     Begun { id: ProgramId, result: Result<Assembly, AssemblyError> },
+    /// A chunk was verified and written.
+    Written { id: ProgramId, to: Arc<Assembly>, chunk: u32, result: Result<(), AssemblyError> },
     /// A program was stored.
     Stored { id: ProgramId, from: LinkId, result: io::Result<Arc<Manifest>> },
     /// Other coordinators were asked for a program. The result is its manifest, if one had it.
@@ -83,6 +108,8 @@ impl Programs {
             work: JoinSet::new(),
             busy: BTreeSet::new(),
             waiting: BTreeMap::new(),
+            trees: BTreeMap::new(),
+            under_way: Arc::new(Semaphore::new(CHUNKS_UNDER_WAY_MAX)),
             subscribers: BTreeMap::new(),
             others: others.map(Arc::new),
         })
@@ -137,12 +164,11 @@ impl Shell {
             );
             return self.refuse_program(link, id, &cause);
         }
-        self.programs.uploads.insert(id, Upload { program, from: link, assembly: None });
-        self.ask(link, id, Piece::Manifest);
-    }
-
-    fn ask(&self, link: LinkId, program: ProgramId, piece: Piece) {
-        self.links.send_to_client(link, ToClient::WantProgram { program, piece });
+        let (unasked, asked) = Default::default();
+        let upload = Upload { program, from: link, assembly: None, unasked, asked };
+        self.programs.uploads.insert(id, upload);
+        self.links
+            .send_to_client(link, ToClient::WantProgram { program: id, piece: Piece::Manifest });
     }
 
     /// Gives up receiving a program. Tells the client why, and tells waiting workers that it will not come.
@@ -170,7 +196,7 @@ impl Shell {
         if upload.from != link || self.programs.busy.contains(&id) {
             return;
         }
-        match (&mut upload.assembly, piece) {
+        match (&upload.assembly, piece) {
             (None, Piece::Manifest) => {
                 let (dir, length) = (store.dir().to_owned(), upload.program.bytes);
                 self.programs.start(id, move || {
@@ -178,20 +204,51 @@ impl Shell {
                     WorkDone::Begun { id, result }
                 });
             }
-            (Some(assembly), Piece::Chunk(chunk)) => match assembly.take(chunk, &bytes) {
-                Ok(()) => self.go_on(id),
-                Err(error) => self.refuse_program(link, id, &chain(&error)),
-            },
+            (Some(assembly), Piece::Chunk(chunk)) if upload.asked.get(&chunk) == Some(&false) => {
+                upload.asked.insert(chunk, true);
+                let to = Arc::clone(assembly);
+                self.programs.work.spawn_blocking(move || {
+                    let result = to.take(chunk, bytes);
+                    WorkDone::Written { id, to, chunk, result }
+                });
+            }
             (None | Some(_), _) => {}
         }
     }
 
-    /// Asks for the next chunk of a program, or stores it.
-    fn go_on(&mut self, id: ProgramId) {
-        let Some(upload) = self.programs.uploads.get(&id) else { return };
+    /// Continues after a chunk was written, unless its upload was given up or begun anew.
+    fn written(
+        &mut self,
+        id: ProgramId,
+        to: &Arc<Assembly>,
+        chunk: u32,
+        result: Result<(), AssemblyError>,
+    ) {
+        let Some(upload) = self.programs.uploads.get_mut(&id) else { return };
+        if !upload.assembly.as_ref().is_some_and(|assembly| Arc::ptr_eq(assembly, to)) {
+            return;
+        }
+        upload.asked.remove(&chunk);
         let from = upload.from;
-        if let Some(chunk) = upload.assembly.as_ref().and_then(Assembly::next) {
-            return self.ask(from, id, Piece::Chunk(chunk));
+        match result {
+            Ok(()) => self.go_on(id),
+            Err(error) => self.refuse_program(from, id, &chain(&error)),
+        }
+    }
+
+    /// Asks for the next chunks of a program, or stores it.
+    fn go_on(&mut self, id: ProgramId) {
+        let Some(upload) = self.programs.uploads.get_mut(&id) else { return };
+        let from = upload.from;
+        while upload.asked.len() < CHUNKS_ASKED_MAX
+            && let Some(chunk) = upload.unasked.pop_front()
+        {
+            upload.asked.insert(chunk, false);
+            let piece = Piece::Chunk(chunk);
+            self.links.send_to_client(from, ToClient::WantProgram { program: id, piece });
+        }
+        if !upload.asked.is_empty() {
+            return;
         }
         let upload = self.programs.uploads.remove(&id);
         let Some(assembly) = upload.and_then(|upload| upload.assembly) else { return };
@@ -216,7 +273,8 @@ impl Shell {
         match result {
             Ok(assembly) => {
                 if let Some(upload) = self.programs.uploads.get_mut(&id) {
-                    upload.assembly = Some(assembly);
+                    upload.unasked = assembly.missing().into();
+                    upload.assembly = Some(Arc::new(assembly));
                 }
                 self.go_on(id);
             }
@@ -232,17 +290,11 @@ impl Shell {
         let Some(store) = &mut self.programs.store else { return };
         let checked = store.is_checked(program);
         if checked == Some(true) {
-            let message = match store.read(program, piece) {
-                Ok(bytes) => ToWorker::ProgramPiece { program, piece, bytes: bytes.into() },
-                Err(error) => {
-                    tracing::error!(%error, %program, "a program cannot be read");
-                    ToWorker::ProgramUnknown { program }
-                }
-            };
-            return self.links.send_to_worker(worker, message);
+            return self.hand_out(worker, program, piece);
         }
         self.programs.waiting.entry(program).or_default().insert(worker, piece);
-        if self.programs.busy.contains(&program) {
+        let has_come = self.programs.uploads.get(&program).is_some_and(Upload::has_come);
+        if has_come || self.programs.busy.contains(&program) {
             return;
         }
         match self.source_of(program) {
@@ -294,6 +346,9 @@ impl Shell {
             WorkDone::Begun { id, result } => {
                 self.programs.busy.remove(&id);
                 return self.begun(id, result);
+            }
+            WorkDone::Written { id, to, chunk, result } => {
+                return self.written(id, &to, chunk, result);
             }
             WorkDone::Stored { id, from, result } => {
                 self.programs.busy.remove(&id);

@@ -1,4 +1,5 @@
-//! The relay: forwards chunks between nodes that can reach this coordinator, but not each other.
+//! The relay: forwards chunks between nodes that can reach this coordinator, but not each other. It also serves the
+//! coordinator's programs.
 //!
 //! ```text
 //! holder ◄── request ── relay: a few chunks in memory ◄── request ── node that needs the blob
@@ -11,6 +12,7 @@ mod direct;
 mod pass_through;
 
 use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
@@ -25,6 +27,7 @@ use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::Asker;
 use allhands_transfer::exchange::Config;
 use allhands_transfer::node::{Options, Transfer};
+use allhands_transfer::store::WithPrograms;
 use tokio::runtime::{Builder, Handle};
 use tokio::sync::oneshot;
 
@@ -40,6 +43,8 @@ pub(crate) struct Relay {
     listen: SocketAddr,
     /// Where others reach this machine.
     reached_at: IpAddr,
+    /// The coordinator's folder of programs.
+    programs: PathBuf,
     running: Option<Running>,
 }
 
@@ -64,8 +69,13 @@ enum RelayError {
 }
 
 impl Relay {
-    pub(crate) const fn new(identity: Identity, listen: SocketAddr, reached_at: IpAddr) -> Self {
-        Self { identity, listen, reached_at, running: None }
+    pub(crate) const fn new(
+        identity: Identity,
+        listen: SocketAddr,
+        reached_at: IpAddr,
+        programs: PathBuf,
+    ) -> Self {
+        Self { identity, listen, reached_at, programs, running: None }
     }
 
     fn running(&mut self) -> Result<&Running, RelayError> {
@@ -77,7 +87,8 @@ impl Relay {
     }
 
     fn start(&self) -> Result<Running, RelayError> {
-        let (identity, listen) = (self.identity.clone(), self.listen);
+        let (identity, listen, programs) =
+            (self.identity.clone(), self.listen, self.programs.clone());
         let own = identity.own();
         let node = Node { role: own.role, name: own.name.clone() };
         let (begun, begins) = mpsc::sync_channel(1);
@@ -93,14 +104,14 @@ impl Relay {
                     Ok((address, endpoint)) => {
                         // `start` waits for this message.
                         _ = begun.send(Ok(address));
-                        serve(endpoint, address, theirs, stopped).await;
+                        serve(endpoint, address, theirs, programs, stopped).await;
                     }
                     Err(error) => _ = begun.send(Err(error)),
                 }
             });
         })?;
         let address = SocketAddr::new(self.reached_at, begins.recv()??.port());
-        tracing::info!(%address, "passes chunks on between those who cannot reach each other");
+        tracing::info!(%address, "the relay serves chunks");
         let holder = Holder { node, addresses: vec![address] };
         Ok(Running { sources, holder, _stop: stop })
     }
@@ -122,6 +133,7 @@ async fn serve(
     endpoint: Endpoint,
     address: SocketAddr,
     sources: Arc<Sources>,
+    programs: PathBuf,
     stopped: oneshot::Receiver<()>,
 ) {
     let cache = Arc::new(Cache::default());
@@ -129,9 +141,9 @@ async fn serve(
     // Never redirect: nodes use the relay because they cannot reach the others.
     let config = Config { redirect: Duration::ZERO, ..Config::default() };
     let options = Options { addresses: vec![address], config };
+    let served = WithPrograms::new(Some(programs), Arc::clone(&pass_through) as _);
     // The reports are not needed: failures are logged too.
-    let (node, _) =
-        Transfer::start_serving_from(endpoint, cache, Arc::clone(&pass_through) as _, options);
+    let (node, _) = Transfer::start_serving_from(endpoint, cache, served, options);
     tokio::spawn(direct::serve(node.clone()));
     pass_through.begin(node);
     // An error also means that the coordinator has ended.
@@ -139,7 +151,7 @@ async fn serve(
 }
 
 impl Shell {
-    /// The relay as a holder of programs; `None` if it cannot run.
+    /// The name and address of the relay, which this starts; `None` if it cannot run.
     pub(crate) fn relay_holder(&mut self) -> Option<Holder> {
         let running = self.relay.as_mut()?.running().inspect_err(|error| {
             tracing::error!(error = chain(error), "cannot start the relay");

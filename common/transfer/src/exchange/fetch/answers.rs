@@ -110,6 +110,11 @@ impl Fetcher {
         };
         self.heard(peer, now);
         let Some(blob) = self.blobs.get_mut(&id) else { return };
+        if blob.trails {
+            // The holder serves the chunk itself once the request names `to` as failed.
+            retry.failed_at(to);
+            return self.put_back(id, piece, retry);
+        }
         blob.add_holder(config, to, false);
         retry.hops += 1;
         let known = blob.holders.contains_key(&to);
@@ -168,7 +173,7 @@ impl Fetcher {
         others: &[Peer],
     ) {
         self.heard(peer, now);
-        let Some(blob) = self.blobs.get_mut(&id) else { return };
+        let Some(blob) = self.blobs.get_mut(&id).filter(|blob| !blob.trails) else { return };
         blob.add_holder(config, peer, false);
         if let Some(holder) = blob.holders.get_mut(&peer) {
             let runs = || chunks.iter().take(HAVE_RUNS_MAX).copied();

@@ -95,6 +95,8 @@ pub(super) struct Blob {
     pub(super) ever_holders: BTreeSet<Peer>,
     /// The chunk at which the search for the next request starts.
     pub(super) cursor: u32,
+    /// See [`Wanted::trails`](super::Wanted::trails). The first want decides.
+    pub(super) trails: bool,
     pub(super) in_flight: u32,
     /// Since when no holder has had the missing chunks.
     pub(super) starved: Option<Instant>,
@@ -119,6 +121,7 @@ impl Blob {
             quarantined: BTreeSet::new(),
             ever_holders: BTreeSet::new(),
             cursor: 0,
+            trails: false,
             in_flight: 0,
             starved: None,
         }

@@ -250,7 +250,8 @@ impl Fetcher {
             return;
         }
         let since = *blob.starved.get_or_insert(now);
-        if since + config.grace <= now {
+        // No advert can bring another holder to a node that trails.
+        if blob.trails || since + config.grace <= now {
             let holders = blob.ever_holders.iter().copied().collect();
             self.fail_all(id, &Unfetched::Lost { holders }, out);
         }

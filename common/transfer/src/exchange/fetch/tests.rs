@@ -22,7 +22,15 @@ impl Wants {
         let mut wants = Self(Exchange::new(Config::default()));
         let known = Some(LocalChunks { bytes: chunks << 20, present: ChunkSet::new() });
         let (holders, deadline) = (vec![(FELLOW, false)], Instant(u64::MAX));
-        let wanted = Wanted { blob: BLOB, bytes: None, holders, known, deadline, repair: false };
+        let wanted = Wanted {
+            blob: BLOB,
+            bytes: None,
+            holders,
+            known,
+            deadline,
+            repair: false,
+            trails: false,
+        };
         wants.hears(0, Event::Want { want: Want(0), wanted });
         wants
     }
@@ -90,7 +98,7 @@ impl Asks {
         let known = Some(LocalChunks { bytes: u64::from(of) << 20, present: ChunkSet::new() });
         let bytes = Some(u64::from(of - chunks) << 20..u64::from(of) << 20);
         let (holders, deadline) = (vec![(SOURCE, true)], Instant(u64::MAX));
-        let wanted = Wanted { blob, bytes, holders, known, deadline, repair: false };
+        let wanted = Wanted { blob, bytes, holders, known, deadline, repair: false, trails: false };
         self.hear(Event::Want { want: Want(want), wanted });
     }
 
@@ -147,8 +155,44 @@ fn requests_for_manifests_keep_to_the_limit_of_all_requests() {
     for n in 0..100u8 {
         let (blob, holders) = (BlobId([n; 32]), vec![(Peer(n.into()), true)]);
         let deadline = Instant(u64::MAX);
-        let wanted = Wanted { blob, bytes: None, holders, known: None, deadline, repair: false };
+        let wanted = Wanted {
+            blob,
+            bytes: None,
+            holders,
+            known: None,
+            deadline,
+            repair: false,
+            trails: false,
+        };
         asked.extend(wants.hears(0, Event::Want { want: Want(n.into()), wanted }));
     }
     assert_eq!(asked.len(), Config::default().total_chunks_max as usize);
+}
+
+#[test]
+fn a_node_that_trails_asks_only_its_holder_from_front_to_back() {
+    let exchange = Exchange::new(Config { place: 7, ..Config::default() });
+    let mut asks = Asks { exchange, open: VecDeque::new() };
+    let known = Some(LocalChunks { bytes: 100 << 20, present: ChunkSet::new() });
+    let (holders, deadline) = (vec![(SOURCE, true)], Instant(u64::MAX));
+    let wanted =
+        Wanted { blob: BLOB, bytes: None, holders, known, deadline, repair: false, trails: true };
+    asks.hear(Event::Want { want: Want(0), wanted });
+    let all = || vec![ChunkRange::new(0, 100)];
+    asks.hear(Event::Have { peer: SOURCE, blob: BLOB, chunks: all(), others: vec![FELLOW] });
+    asks.hear(Event::Have { peer: FELLOW, blob: BLOB, chunks: all(), others: Vec::new() });
+    assert_eq!(asks.open.len(), 8, "a second holder would get requests of its own");
+
+    let (request, ..) = asks.open.pop_back().unwrap();
+    let mut out = Vec::new();
+    asks.exchange.handle(Instant(0), Event::Redirected { request, to: FELLOW }, &mut out);
+    let [Action::Ask { peer: SOURCE, request, chunk, failed, .. }] = &out[..] else {
+        panic!("{out:?}")
+    };
+    assert_eq!(failed, &[FELLOW]);
+    asks.open.push_back((*request, BLOB, *chunk));
+    for chunk in 0..100 {
+        assert_eq!(asks.open[0].2, chunk);
+        asks.come();
+    }
 }

@@ -21,7 +21,7 @@ impl Fetcher {
             let turn = self.next;
             self.next += 1;
             self.order.insert(turn, id);
-            Blob::new(id, turn)
+            Blob { trails: wanted.trails, ..Blob::new(id, turn) }
         });
         let chunks = Default::default();
         let Wanted { bytes, deadline, repair, .. } = wanted;
@@ -104,7 +104,9 @@ impl Fetcher {
         let Some(blob) = self.blobs.get_mut(&id) else { return };
         blob.bytes = Some(bytes);
         let chunks = u32::try_from(bytes.div_ceil(allhands_common::blob::CHUNK_BYTES.into()));
-        blob.cursor = start_of(config.place, id, chunks.unwrap_or(u32::MAX));
+        if !blob.trails {
+            blob.cursor = start_of(config.place, id, chunks.unwrap_or(u32::MAX));
+        }
         let waiting = blob.waiters.iter().filter(|(_, waiter)| !waiter.reserved);
         out.extend(waiting.map(|(want, _)| Action::Reserve { want: *want }));
     }

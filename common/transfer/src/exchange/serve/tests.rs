@@ -41,7 +41,15 @@ impl Asked {
     fn wants(&mut self) {
         let deadline = Instant(u64::MAX);
         let (blob, holders) = (BLOB, vec![(Peer(9), true)]);
-        let wanted = Wanted { blob, bytes: None, holders, known: None, deadline, repair: false };
+        let wanted = Wanted {
+            blob,
+            bytes: None,
+            holders,
+            known: None,
+            deadline,
+            repair: false,
+            trails: false,
+        };
         self.hears(0, Event::Want { want: Want(0), wanted });
     }
 }

@@ -33,6 +33,7 @@ impl Shell {
                 self.blobs.retain(|_, blob| !blob.waiters.is_empty());
                 self.tell(Event::Unwant { want });
             }
+            Input::Trailed(holders) => holders.iter().for_each(|node| self.close_if_idle(node)),
             Input::Holders { blob, holders } => {
                 if let Some(awaited) = self.blobs.get_mut(&blob) {
                     awaited.expected.add(&holders);
@@ -151,7 +152,7 @@ impl Shell {
     }
 
     fn want(&mut self, new: NewWant) {
-        let NewWant { want, fetch, known, repair, done } = new;
+        let NewWant { want, fetch, known, repair, trails, done } = new;
         let blob = fetch.blob;
         let mut expected = ExpectedClients::default();
         expected.add(&fetch.holders);
@@ -176,7 +177,7 @@ impl Shell {
             LocalChunks { bytes, present }
         });
         let deadline = self.now() + fetch.within;
-        let wanted = Wanted { blob, bytes: fetch.bytes, holders, known, deadline, repair };
+        let wanted = Wanted { blob, bytes: fetch.bytes, holders, known, deadline, repair, trails };
         self.tell(Event::Want { want, wanted });
     }
 

@@ -48,15 +48,12 @@ impl Others {
     ) -> Result<Option<Arc<Manifest>>, AssemblyError> {
         let Some(manifest) = self.piece(other, id, Piece::Manifest).await else { return Ok(None) };
         let begin = move || Assembly::begin(&dir, id, &manifest, PROGRAM_BYTES_MAX);
-        let mut assembly = blocking(begin).await?;
-        while let Some(chunk) = assembly.next() {
+        let assembly = Arc::new(blocking(begin).await?);
+        for chunk in assembly.missing() {
             let bytes = self.piece(other, id, Piece::Chunk(chunk)).await;
             let Some(bytes) = bytes else { return Ok(None) };
-            assembly = blocking(move || {
-                assembly.take(chunk, &bytes)?;
-                Ok(assembly)
-            })
-            .await?;
+            let assembly = Arc::clone(&assembly);
+            blocking(move || assembly.take(chunk, bytes)).await?;
         }
         blocking(move || Ok(Some(assembly.finish()?))).await
     }

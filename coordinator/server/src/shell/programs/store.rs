@@ -67,7 +67,7 @@ impl Store {
 
     /// The path of a program's file.
     pub(super) fn path(&self, id: ProgramId) -> PathBuf {
-        self.dir.join(id.to_string())
+        program::path(&self.dir, id)
     }
 
     /// Records a program that was stored or verified.
@@ -92,11 +92,9 @@ impl Store {
         Some(known.manifest.is_some())
     }
 
-    /// Reads a piece of a verified program.
-    pub(super) fn read(&self, id: ProgramId, piece: Piece) -> io::Result<Bytes> {
-        let known = self.known.get(&id).and_then(|known| known.manifest.as_ref());
-        let manifest = known.ok_or(io::ErrorKind::NotFound)?;
-        program::read(&File::open(self.path(id))?, manifest, piece)
+    /// The manifest of a verified program.
+    pub(super) fn manifest(&self, id: ProgramId) -> Option<Arc<Manifest>> {
+        self.known.get(&id)?.manifest.clone()
     }
 
     /// Removes a program and its file.
@@ -123,7 +121,7 @@ impl Store {
 /// Reads a piece of a program in `dir` for another coordinator, which verifies it; `None` if it is not there. Blocks.
 pub fn serve(dir: &Path, id: ProgramId, piece: Piece) -> Option<Bytes> {
     // A file has this name only once it is complete and synced.
-    let file = File::open(dir.join(id.to_string())).ok()?;
+    let file = File::open(program::path(dir, id)).ok()?;
     let piece = match piece {
         Piece::Manifest => manifest_of(&file).and_then(|manifest| program::encoded(&manifest)),
         Piece::Chunk(chunk) => program::chunk_of(&file, chunk),

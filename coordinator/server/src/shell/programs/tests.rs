@@ -4,8 +4,11 @@ use std::fs;
 use std::path::Path;
 
 use allhands_common::blob::CHUNK_BYTES;
+use allhands_common::frame::PROTOCOL_VERSION;
 use allhands_common::id::{CoordinatorId, SessionId};
 use allhands_common::program::Platform;
+use allhands_common::role::Role;
+use allhands_common::wire::data::{Holder, Node};
 use allhands_store::program::{encoded, id_of as name_of};
 use tempfile::TempDir;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
@@ -89,23 +92,23 @@ fn rig_in(dir: TempDir) -> Rig {
         shell.links.clients.insert(link_id, link);
         shell.links.sessions.insert(session, link_id);
     }
-    let (out, worker) = unbounded_channel();
-    let node = "worker-1".to_owned();
-    let (held, register, term) = (Vec::new(), None, None);
-    let version = allhands_common::frame::PROTOCOL_VERSION;
-    let link = ConnectedWorker {
-        node,
-        version,
-        out,
-        addresses: Vec::new(),
-        held,
-        register,
-        worker: Some(WORKER),
-        term,
-    };
-    shell.links.workers.insert(LinkId(3), link);
-    shell.links.registered.insert(WORKER, LinkId(3));
+    let worker = register(&mut shell, WORKER, PROTOCOL_VERSION);
     Rig { shell, client, worker, dir }
+}
+
+fn holder(worker: WorkerId) -> Holder {
+    let node = Node { role: Role::Worker, name: format!("worker-{}", worker.0) };
+    Holder { node, addresses: Vec::new() }
+}
+
+fn register(shell: &mut Shell, id: WorkerId, version: u16) -> UnboundedReceiver<ToWorker> {
+    let (out, heard) = unbounded_channel();
+    let (node, holder, worker) = (holder(id).node.name, Some(holder(id)), Some(id));
+    let (held, register, term) = (Vec::new(), None, None);
+    let link = ConnectedWorker { node, version, out, holder, held, register, worker, term };
+    shell.links.workers.insert(LinkId(100 + id.0), link);
+    shell.links.registered.insert(id, LinkId(100 + id.0));
+    heard
 }
 
 impl Rig {
@@ -146,8 +149,8 @@ impl Rig {
         }
     }
 
-    fn served(&mut self) -> Option<Bytes> {
-        match self.worker.try_recv().ok()? {
+    async fn served(&mut self) -> Option<Bytes> {
+        match self.worker.recv().await? {
             ToWorker::ProgramPiece { bytes, .. } => Some(bytes.bytes),
             ToWorker::ProgramUnknown { .. } => None,
             other => panic!("{other:?}"),
@@ -177,21 +180,21 @@ async fn a_program_comes_from_whom_it_was_asked_of_and_is_served_once_it_is_on_d
     rig.shell.serve_program(WORKER, id_of(BYTES), Piece::Chunk(0));
     assert!(rig.worker.try_recv().is_err(), "its name is not on the disk yet");
     rig.work().await;
-    assert_eq!(rig.served().unwrap(), BYTES);
+    assert_eq!(rig.served().await.unwrap(), BYTES);
     assert_eq!(rig.files(), [id_of(BYTES).to_string()]);
 }
 
 #[tokio::test]
 async fn of_a_program_that_was_built_again_only_what_has_changed_is_asked_for() {
     let mut rig = rig();
-    let mut bytes: Vec<u8> = (0..10).flat_map(|chunk| vec![chunk; CHUNK]).collect();
+    let mut bytes = ten_chunks();
     rig.shell.want_program(FIRST, program(&bytes));
     assert_eq!(rig.give(&bytes).await.len(), 11);
     bytes[7 * CHUNK] = 0;
     rig.shell.want_program(FIRST, program(&bytes));
     assert_eq!(rig.give(&bytes).await, [Piece::Manifest, Piece::Chunk(7)]);
     rig.shell.serve_program(WORKER, id_of(&bytes), Piece::Chunk(7));
-    assert!(rig.served().unwrap() == bytes[7 * CHUNK..8 * CHUNK]);
+    assert!(rig.served().await.unwrap() == bytes[7 * CHUNK..8 * CHUNK]);
 }
 
 #[tokio::test]
@@ -230,11 +233,11 @@ async fn what_was_there_before_is_served_only_if_it_is_what_its_name_says() {
         assert!(rig.worker.try_recv().is_err(), "it is not checked yet");
         rig.work().await;
         let expected = (id != torn).then_some(BYTES);
-        assert_eq!(rig.served().as_deref(), expected);
+        assert_eq!(rig.served().await.as_deref(), expected);
     }
     assert_eq!(rig.files(), [id_of(BYTES).to_string()]);
     rig.shell.serve_program(WORKER, id_of(BYTES), Piece::Manifest);
-    assert_eq!(rig.served().unwrap(), piece_of(BYTES, Piece::Manifest), "it is checked once");
+    assert_eq!(rig.served().await.unwrap(), piece_of(BYTES, Piece::Manifest), "it is checked once");
 }
 
 #[tokio::test]
@@ -301,4 +304,69 @@ async fn who_gives_its_program_to_all_is_told_when_it_is_on_the_disk() {
     assert_eq!(told(&mut rig), None);
     rig.work().await;
     assert_eq!(told(&mut rig), Some(id_of(BYTES)));
+}
+
+/// A rig that has stored a program of ten chunks.
+async fn with_long_program() -> (Rig, ProgramId) {
+    let (mut rig, bytes) = (rig(), ten_chunks());
+    rig.shell.want_program(FIRST, program(&bytes));
+    rig.give(&bytes).await;
+    (rig, id_of(&bytes))
+}
+
+fn ten_chunks() -> Vec<u8> {
+    (0..10).flat_map(|chunk| vec![chunk; CHUNK]).collect()
+}
+
+#[tokio::test]
+async fn an_upload_has_several_chunks_under_way_and_ends_at_a_damaged_one() {
+    let (mut rig, bytes) = (rig(), ten_chunks());
+    rig.shell.want_program(FIRST, program(&bytes));
+    assert_eq!(rig.asked(), Some(Piece::Manifest));
+    rig.say(FIRST, &bytes, Piece::Manifest);
+    rig.work().await;
+    let asked = |rig: &mut Rig| std::iter::from_fn(|| rig.asked()).collect::<Vec<_>>();
+    assert_eq!(asked(&mut rig), [0, 1, 2, 3].map(Piece::Chunk));
+    for chunk in [2, 2, 9] {
+        rig.say(FIRST, &bytes, Piece::Chunk(chunk));
+    }
+    rig.work().await;
+    assert_eq!(asked(&mut rig), [Piece::Chunk(4)], "only one was asked for");
+    rig.shell.take_piece(FIRST, id_of(&bytes), Piece::Chunk(0), "wrong".into());
+    rig.work().await;
+    assert!(rig.refused().contains("chunk 0 was damaged"));
+}
+
+#[tokio::test]
+async fn a_worker_is_sent_to_an_earlier_one_that_is_still_there_unless_its_release_is_old() {
+    let (mut rig, id) = with_long_program().await;
+    let first_answer = |rig: &mut Rig, worker, version| {
+        let mut heard = register(&mut rig.shell, WorkerId(worker), version);
+        rig.shell.serve_program(WorkerId(worker), id, Piece::Manifest);
+        heard.try_recv().unwrap()
+    };
+    let named = |worker: Option<u64>| {
+        let worker = worker.map(|id| holder(WorkerId(id)));
+        ToWorker::ProgramHolders { program: id, worker, relay: None }
+    };
+    assert!(matches!(first_answer(&mut rig, 9, 16), ToWorker::ProgramPiece { .. }));
+    for (worker, above) in [(10, None), (11, Some(10)), (12, Some(10)), (13, Some(11))] {
+        assert_eq!(first_answer(&mut rig, worker, PROTOCOL_VERSION), named(above));
+    }
+    rig.shell.links.registered.remove(&WorkerId(11));
+    assert_eq!(first_answer(&mut rig, 14, PROTOCOL_VERSION), named(Some(10)));
+}
+
+#[tokio::test]
+async fn a_chunk_for_a_worker_waits_until_an_earlier_one_has_arrived() {
+    let (mut rig, id) = with_long_program().await;
+    (0..10).for_each(|chunk| rig.shell.serve_program(WORKER, id, Piece::Chunk(chunk)));
+    let mut under_way = Vec::new();
+    for _ in 0..CHUNKS_UNDER_WAY_MAX {
+        under_way.push(rig.served().await.unwrap());
+    }
+    assert_eq!(rig.shell.programs.under_way.available_permits(), 0);
+    assert!(rig.worker.is_empty());
+    under_way.pop();
+    assert_eq!(rig.served().await.unwrap()[0], 8);
 }

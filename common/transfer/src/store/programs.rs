@@ -1,0 +1,205 @@
+//! A folder of programs as a [`ChunkStore`], in front of the store for data.
+//!
+//! A program's chunks go straight into its file and are served from there. So a program is on the disk once, and takes no room
+//! from data.
+
+use std::collections::BTreeMap;
+use std::error::Error;
+use std::fmt;
+use std::fs::File;
+use std::ops::Range;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use allhands_common::blob::{BlobId, Manifest, chunks_of};
+use allhands_common::program::ProgramId;
+use allhands_common::wire::data::{ChunkRange, ChunkSet};
+use allhands_store::program::{self, Assembly};
+use tokio::sync::watch;
+
+use super::{ChunkStore, Found, Hold, StoreError, Verified};
+
+/// Has the chunks of programs, and passes on what concerns any other blob.
+pub struct WithPrograms {
+    directory: Option<PathBuf>,
+    arriving: watch::Sender<BTreeMap<BlobId, Arc<Assembly>>>,
+    data: Arc<dyn ChunkStore>,
+}
+
+/// While this exists, fetched chunks of one blob go into a program's file.
+#[derive(Debug)]
+pub struct Arrival {
+    store: Arc<WithPrograms>,
+    blob: BlobId,
+}
+
+impl WithPrograms {
+    /// Serves the programs in `directory`, if there is one.
+    pub fn new(directory: Option<PathBuf>, data: Arc<dyn ChunkStore>) -> Arc<Self> {
+        Arc::new(Self { directory, arriving: watch::Sender::default(), data })
+    }
+
+    /// Starts to keep and serve the chunks of a program that is being assembled.
+    pub fn receive(self: &Arc<Self>, assembly: Arc<Assembly>) -> Arrival {
+        let blob = assembly.manifest().id();
+        self.arriving.send_modify(|arriving| _ = arriving.insert(blob, assembly));
+        Arrival { store: Arc::clone(self), blob }
+    }
+
+    /// Waits until fetched chunks of `blob` go to the store for data. A program's file may be used as data too.
+    pub async fn takes_as_data(&self, blob: BlobId) {
+        // This cannot fail: `self` holds the sender.
+        _ = self.arriving.subscribe().wait_for(|arriving| !arriving.contains_key(&blob)).await;
+    }
+
+    fn assembly(&self, blob: BlobId) -> Option<Arc<Assembly>> {
+        self.arriving.borrow().get(&blob).cloned()
+    }
+
+    /// A complete program, and its number of chunks. It is not hashed here: the receiver does that.
+    fn file(&self, blob: BlobId) -> Option<(File, u32)> {
+        let file = File::open(program::path(self.directory.as_ref()?, ProgramId(blob.0))).ok()?;
+        let chunks = chunks_of(0..file.metadata().ok()?.len()).end;
+        Some((file, chunks))
+    }
+}
+
+impl ChunkStore for WithPrograms {
+    /// A complete program has none here: workers get that from the leader.
+    fn manifest(&self, blob: BlobId) -> Result<Option<Arc<Manifest>>, StoreError> {
+        match self.assembly(blob) {
+            Some(assembly) => Ok(Some(Arc::clone(assembly.manifest()))),
+            None => self.data.manifest(blob),
+        }
+    }
+
+    fn open(&self, manifest: &Manifest) -> Result<Hold, StoreError> {
+        match self.assembly(manifest.id()) {
+            Some(assembly) => Ok(Hold::new(assembly)),
+            None => self.data.open(manifest),
+        }
+    }
+
+    fn gather(
+        &self,
+        manifest: &Manifest,
+        bytes: Range<u64>,
+    ) -> Result<(ChunkSet, Hold), StoreError> {
+        match self.assembly(manifest.id()) {
+            Some(assembly) => Ok((present(&assembly), Hold::new(assembly))),
+            None => self.data.gather(manifest, bytes),
+        }
+    }
+
+    fn present(&self, blob: BlobId) -> Result<ChunkSet, StoreError> {
+        if let Some(assembly) = self.assembly(blob) {
+            return Ok(present(&assembly));
+        }
+        match self.file(blob) {
+            Some((_, chunks)) => Ok(first(chunks)),
+            None => self.data.present(blob),
+        }
+    }
+
+    fn read(&self, blob: BlobId, chunk: u32) -> Result<Found, StoreError> {
+        let read = match self.assembly(blob) {
+            Some(assembly) => assembly.read(chunk),
+            None => match self.file(blob) {
+                Some((file, chunks)) if chunk < chunks => program::chunk_of(&file, chunk).map(Some),
+                Some(_) | None => Ok(None),
+            },
+        };
+        match read.map_err(|source| failed("read", blob, chunk, source))? {
+            Some(bytes) => Ok(Found::Whole(bytes)),
+            None => self.data.read(blob, chunk),
+        }
+    }
+
+    fn write(&self, blob: BlobId, chunk: u32, bytes: &Verified) -> Result<(), StoreError> {
+        let Some(assembly) = self.assembly(blob) else {
+            return self.data.write(blob, chunk, bytes);
+        };
+        assembly.write(chunk, bytes).map_err(|source| failed("write", blob, chunk, source))
+    }
+}
+
+impl fmt::Debug for WithPrograms {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("WithPrograms").field("directory", &self.directory).finish_non_exhaustive()
+    }
+}
+
+impl Drop for Arrival {
+    fn drop(&mut self) {
+        self.store.arriving.send_modify(|arriving| _ = arriving.remove(&self.blob));
+    }
+}
+
+fn first(chunks: u32) -> ChunkSet {
+    (chunks > 0).then(|| ChunkRange::new(0, chunks)).into_iter().collect()
+}
+
+fn present(assembly: &Assembly) -> ChunkSet {
+    let mut present = first(chunks_of(0..assembly.manifest().bytes()).end);
+    for chunk in assembly.missing() {
+        present.remove(ChunkRange::new(chunk, chunk + 1));
+    }
+    present
+}
+
+fn failed(
+    verb: &str,
+    blob: BlobId,
+    chunk: u32,
+    source: impl Error + Send + Sync + 'static,
+) -> StoreError {
+    let what = format!("cannot {verb} chunk {chunk} of program {blob}");
+    StoreError { what, retry_can_help: true, source: Some(Box::new(source)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::pin::pin;
+    use std::task::{Context, Waker};
+
+    use allhands_common::blob::CHUNK_BYTES;
+    use allhands_common::id::ClusterId;
+    use allhands_store::blobs::Store;
+    use bytes::Bytes;
+
+    use super::*;
+
+    #[test]
+    fn a_program_is_served_while_it_arrives_and_afterwards_and_takes_no_room_from_data() {
+        let (programs, blobs) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        let data = Store::open(blobs.path(), ClusterId([1; 16]), 1 << 20).unwrap();
+        let store = WithPrograms::new(Some(programs.path().into()), Arc::new(data.clone()));
+        let chunks = [Bytes::from(vec![1; CHUNK_BYTES as usize]), Bytes::from("the end")];
+        let manifest = Manifest::of(&chunks.concat()).unwrap();
+        let (blob, list) = (manifest.id(), program::encoded(&manifest).unwrap());
+        let assembly = Assembly::begin(programs.path(), ProgramId(blob.0), &list, u64::MAX);
+        let assembly = Arc::new(assembly.unwrap());
+        let write = |chunk: usize| {
+            let verified = Verified::check(chunks[chunk].clone(), &manifest.chunks()[chunk]);
+            store.write(blob, chunk as u32, &verified.unwrap()).unwrap();
+        };
+
+        let arrival = store.receive(Arc::clone(&assembly));
+        let mut as_data = pin!(store.takes_as_data(blob));
+        let mut context = Context::from_waker(Waker::noop());
+        assert!(as_data.as_mut().poll(&mut context).is_pending());
+        write(0);
+        assert_eq!(store.gather(&manifest, 0..manifest.bytes()).unwrap().0, first(1));
+        assert_eq!(store.read(blob, 0).unwrap(), Found::Whole(chunks[0].clone()));
+        assert_eq!(store.read(blob, 1).unwrap(), Found::Absent);
+        write(1);
+        assembly.finish().unwrap();
+        drop(arrival);
+
+        assert!(as_data.poll(&mut context).is_ready());
+        assert_eq!(store.present(blob).unwrap(), first(2));
+        assert_eq!(store.read(blob, 1).unwrap(), Found::Whole(chunks[1].clone()));
+        assert_eq!(store.read(blob, 2).unwrap(), Found::Absent);
+        assert!(data.list().is_empty());
+    }
+}

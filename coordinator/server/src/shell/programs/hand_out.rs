@@ -1,0 +1,87 @@
+//! Answers workers that ask for a stored program.
+//!
+//! The manifest comes with the holders of the chunks: a worker that has asked earlier ([`Tree`](super::tree::Tree)), and the
+//! relay. Only workers that reach neither, or speak protocol 16, ask for chunks here.
+
+use std::fs::File;
+use std::io;
+use std::sync::Arc;
+
+use allhands_common::id::WorkerId;
+use allhands_common::program::{Piece, ProgramId};
+use allhands_common::wire::worker::{PROGRAM_HOLDERS_VERSION, ToWorker};
+use allhands_store::program;
+use bytes::Bytes;
+use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::spawn_blocking;
+
+use crate::shell::Shell;
+
+/// Chunks that are being read or sent, over all links of workers. They share the socket with Raft, so they go only as fast as
+/// workers acknowledge them. Eight keep a network busy even if some go to slow workers.
+pub(super) const CHUNKS_UNDER_WAY_MAX: usize = 8;
+
+/// Up to this length a program, such as a script, costs less to send than a connection between two workers.
+const SHORT_PROGRAM_BYTES_MAX: u64 = 64 << 10;
+
+/// A chunk that holds its permit until QUIC drops it, which is when the worker has acknowledged it.
+struct UnderWay {
+    bytes: Bytes,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl AsRef<[u8]> for UnderWay {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl Shell {
+    /// Sends a worker a piece of a verified program.
+    pub(super) fn hand_out(&mut self, worker: WorkerId, id: ProgramId, piece: Piece) {
+        let Some(store) = &self.programs.store else { return };
+        let (Some(link), Some(manifest)) = (self.links.of_worker(worker), store.manifest(id))
+        else {
+            return;
+        };
+        let Piece::Chunk(chunk) = piece else {
+            if link.version >= PROGRAM_HOLDERS_VERSION && manifest.bytes() > SHORT_PROGRAM_BYTES_MAX
+            {
+                self.name_holders(worker, id);
+            }
+            let message = answer(id, piece, program::encoded(&manifest));
+            return self.links.send_to_worker(worker, message);
+        };
+        // A strong sender would keep a dismissed link open.
+        let (out, path) = (link.out.downgrade(), store.path(id));
+        let under_way = Arc::clone(&self.programs.under_way);
+        tokio::spawn(async move {
+            let _permit = under_way.acquire_owned().await.ok()?;
+            let out = out.upgrade()?;
+            let read = spawn_blocking(move || program::chunk_of(&File::open(path)?, chunk));
+            let read = read.await.ok()?.map(|bytes| Bytes::from_owner(UnderWay { bytes, _permit }));
+            out.send(answer(id, piece, read)).ok()
+        });
+    }
+
+    fn name_holders(&mut self, to: WorkerId, program: ProgramId) {
+        let relay = self.relay_holder();
+        let trees = &mut self.programs.trees;
+        if !trees.contains_key(&program) {
+            trees.retain(|id, _| self.state.jobs.values().any(|job| job.program.id == *id));
+        }
+        let mut above = trees.entry(program).or_default().above(to);
+        let worker = above.find_map(|id| self.links.of_worker(id)?.holder.clone());
+        self.links.send_to_worker(to, ToWorker::ProgramHolders { program, worker, relay });
+    }
+}
+
+fn answer(program: ProgramId, piece: Piece, read: io::Result<Bytes>) -> ToWorker {
+    match read {
+        Ok(bytes) => ToWorker::ProgramPiece { program, piece, bytes: bytes.into() },
+        Err(error) => {
+            tracing::error!(%error, %program, "a program cannot be read");
+            ToWorker::ProgramUnknown { program }
+        }
+    }
+}

@@ -1,0 +1,48 @@
+//! Decides from which worker another one fetches a program.
+//!
+//! Workers form a binary tree in the order in which they ask. So each sends two copies, the leader sends one, and a chunk
+//! reaches the last of a thousand after ten hops. A worker fetches only from one that has asked before it, so no two wait for
+//! each other.
+
+use std::collections::BTreeMap;
+use std::iter::successors;
+
+use allhands_common::id::WorkerId;
+
+/// The workers that have asked for one program.
+#[derive(Debug, Default)]
+pub(super) struct Tree {
+    /// The worker at `n` is below the one at `(n - 1) / 2`.
+    workers: Vec<WorkerId>,
+    /// Each worker's place in `workers`, and how often it has asked.
+    places: BTreeMap<WorkerId, (usize, usize)>,
+}
+
+impl Tree {
+    /// Notes a worker's question, and returns the workers above it, nearest first. A worker asks again if its holder has
+    /// failed, so each further question begins one level higher.
+    pub(super) fn above(&mut self, worker: WorkerId) -> impl Iterator<Item = WorkerId> {
+        let (place, questions) = self.places.entry(worker).or_insert_with(|| {
+            self.workers.push(worker);
+            (self.workers.len() - 1, 0)
+        });
+        *questions += 1;
+        let upwards = successors(Some(*place), |place| Some(place.checked_sub(1)? / 2));
+        upwards.skip(*questions).map(|place| self.workers[place])
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn workers_form_a_binary_tree_and_climb_it_after_failures() {
+        let mut tree = Tree::default();
+        let mut above = |worker| tree.above(WorkerId(worker)).map(|id| id.0).collect::<Vec<_>>();
+        let first: Vec<_> = (10..17).map(|worker| above(worker).first().copied()).collect();
+        assert_eq!(first, [None, Some(10), Some(10), Some(11), Some(11), Some(12), Some(12)]);
+        assert_eq!([above(17), above(17)], [vec![13, 11, 10], vec![11, 10]]);
+        assert_eq!([above(17), above(17)], [vec![10], vec![]]);
+    }
+}

@@ -1,0 +1,40 @@
+//! Fetches the chunks of a program into its file, and serves them to other workers meanwhile.
+
+use std::sync::Arc;
+
+use allhands_common::blob::BlobRef;
+use allhands_common::wire::data::Holder;
+use allhands_store::program::Assembly;
+use allhands_transfer::inquiry::WITHIN;
+use allhands_transfer::node::{Fetch, FetchError, Transfer};
+use allhands_transfer::store::Arrival;
+
+use super::Fetcher;
+
+/// A program that this worker's transfer node keeps and serves while it arrives.
+#[derive(Debug)]
+pub(crate) struct ProgramFetch {
+    transfer: Transfer,
+    blob: BlobRef,
+    _arrival: Arrival,
+}
+
+impl Fetcher {
+    /// Returns `None` if the same bytes are being fetched as data: the node fetches a blob to one place at a time.
+    pub(crate) fn program(&self, assembly: &Arc<Assembly>) -> Option<ProgramFetch> {
+        let blob = BlobRef { id: assembly.manifest().id(), bytes: assembly.manifest().bytes() };
+        // A fetch of data also announces itself before it looks for the other, so one of the two gives way.
+        let _arrival = self.programs.receive(Arc::clone(assembly));
+        let transfer = self.transfer.clone();
+        (!self.wants.has(blob.id)).then_some(ProgramFetch { transfer, blob, _arrival })
+    }
+}
+
+impl ProgramFetch {
+    /// Fetches the missing chunks from `holder`, which may still be fetching them itself.
+    pub(crate) async fn trail(&self, holder: Holder) -> Result<(), FetchError> {
+        let (blob, length, holders) = (self.blob.id, self.blob.bytes, vec![(holder, true)]);
+        let fetch = Fetch { blob, length, bytes: None, holders, within: WITHIN };
+        self.transfer.trail(fetch).await.map(drop)
+    }
+}

@@ -1,0 +1,61 @@
+//! Chooses the holder of a program, and remembers which kinds of holder this worker cannot reach.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::{Duration, Instant};
+
+use allhands_common::role::Role;
+use allhands_common::wire::data::Holder;
+
+/// How long a kind of holder is avoided. Behind a firewall each try costs three seconds, which not every build should pay.
+const AVOIDED: Duration = Duration::from_mins(10);
+
+/// The holders that the leader has named.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Holders {
+    pub(crate) worker: Option<Holder>,
+    pub(crate) relay: Option<Holder>,
+}
+
+/// When a holder of each role was last unreachable. Clones share it.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Reach(Arc<Mutex<BTreeMap<Role, Instant>>>);
+
+impl Reach {
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<Role, Instant>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn cut_off(&self, from: Role, now: Instant) {
+        self.lock().insert(from, now);
+    }
+
+    /// The holder to fetch from: the worker if possible, because the relay is one for all.
+    pub(super) fn choose(&self, holders: Holders, now: Instant) -> Option<Holder> {
+        let cut_off = self.lock();
+        let may_answer =
+            |holder: &Holder| cut_off.get(&holder.node.role).is_none_or(|at| *at + AVOIDED <= now);
+        holders.worker.into_iter().chain(holders.relay).find(may_answer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use allhands_common::wire::data::Node;
+
+    use super::*;
+
+    #[test]
+    fn an_unreachable_kind_of_holder_is_avoided_for_a_while() {
+        let holder =
+            |role| Some(Holder { node: Node { role, name: String::new() }, addresses: Vec::new() });
+        let holders = Holders { worker: holder(Role::Worker), relay: holder(Role::Coordinator) };
+        let (reach, now) = (Reach::default(), Instant::now());
+        assert_eq!(reach.choose(holders.clone(), now), holders.worker);
+        reach.cut_off(Role::Worker, now);
+        assert_eq!(reach.choose(holders.clone(), now), holders.relay);
+        reach.cut_off(Role::Coordinator, now);
+        assert_eq!(reach.choose(holders.clone(), now), None);
+        assert_eq!(reach.choose(holders.clone(), now + AVOIDED), holders.worker);
+    }
+}
