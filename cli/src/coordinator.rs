@@ -35,8 +35,8 @@ pub(crate) fn run(command: &Coordinator) -> anyhow::Result<()> {
     let config = config(command)?;
     // Lock before opening anything: opening may truncate a file that another process is writing.
     let _lock = directory::lock(&command.dir, "lock", "a coordinator")?;
-    // One thread. A proposal passes through some twenty tasks of a few microseconds each, so handing it between threads would
-    // cost more than the work. Disk I/O has its own threads.
+    // One thread for Raft and the core loop. A proposal passes through some twenty tasks of a few microseconds each, so handing
+    // it between threads would cost more than the work. Disk I/O, pages and most links have other threads.
     Builder::new_current_thread().enable_all().build()?.block_on(async {
         let shutdown = shutdown::on_signals()?;
         serve(config, command, shutdown).await
@@ -120,7 +120,8 @@ async fn serve(
             certificate: command.http_cert.clone().zip(command.http_key.clone()),
         };
         let observer = coordinator.observer();
-        allhands_dashboard::serve(pages, observer.clone(), http::router(observer)).await
+        let serving = allhands_dashboard::serve(pages, observer.clone(), http::router(observer));
+        anyhow::Ok(coordinator.second_thread().spawn(serving).await??)
     };
     let announced = async {
         let address = coordinator.address();

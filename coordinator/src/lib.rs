@@ -4,7 +4,7 @@
 //! This crate makes several machines one cluster. [`raft`] keeps the log. `peers` calls other coordinators, and `peer_service`
 //! answers their calls. `admission` decides who may vote, and `members` changes the membership. `recovery` founds a cluster
 //! again from one coordinator's data. `protocol` keeps entries that an older release cannot read out of the log. `history`
-//! copies the others' records of past jobs.
+//! copies the others' records of past jobs. `pace` and `threads` keep the load of many connections away from Raft.
 
 mod admission;
 pub mod config;
@@ -13,6 +13,7 @@ mod history;
 mod links;
 mod members;
 mod observer;
+mod pace;
 mod peer_service;
 mod peers;
 mod protocol;
@@ -21,6 +22,7 @@ mod recovery;
 mod secrets;
 mod silence;
 mod start;
+mod threads;
 
 pub use admission::Admission;
 pub use allhands_history::Retention;

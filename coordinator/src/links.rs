@@ -7,7 +7,7 @@ use allhands_common::chain::chain;
 use allhands_common::net::access::{Purpose, Role};
 use allhands_common::net::complaint::Complaint;
 use allhands_common::net::connection::Connection;
-use allhands_common::net::endpoint::{AcceptError, Arrived, Endpoint};
+use allhands_common::net::endpoint::{AcceptError, Arrived, Arriving, Endpoint};
 use allhands_common::net::handshake::{AdmitError, Applicant, Refusal, accept_link};
 use allhands_common::net::issuing::Issuing;
 use allhands_common::net::join::{JoinRefusal, JoinReply, JoinRequest, Joiner};
@@ -19,8 +19,10 @@ use tokio::sync::Semaphore;
 
 use crate::config::BUILD;
 use crate::members::MembershipChanger;
+use crate::pace::{Pace, Turn};
 use crate::peer_service::PeerService;
 use crate::peers::{PeerFrame, PeerFrameBack};
+use crate::threads::Threads;
 
 /// Accepts connections and serves their links.
 #[derive(Debug, Clone)]
@@ -92,20 +94,31 @@ impl Acceptor {
     }
 
     /// Accepts connections and their links until the endpoint is closed.
-    pub(crate) async fn serve(self, endpoint: Endpoint) {
+    pub(crate) async fn serve(self, endpoint: Endpoint, threads: Threads) {
+        let mut pace = Pace::new(Instant::now().into());
         while let Some(arriving) = endpoint.accept().await {
-            let acceptor = self.clone();
-            tokio::spawn(async move {
-                match arriving.greet().await {
-                    Ok(Arrived::Peer(connection)) => {
-                        acceptor.serve_connection(connection).await;
-                    }
-                    Ok(Arrived::Joiner(joiner)) => acceptor.let_join(joiner).await,
-                    // The peer dials all coordinators, and another one was faster.
-                    Err(AcceptError::Failed { source, .. }) if source.in_order() => {}
-                    Err(error) => acceptor.log_refusal(&error),
-                }
-            });
+            if self.changer.peers.may_dial_from(arriving.remote_address().port()) {
+                tokio::spawn(self.clone().greet(arriving, None));
+            } else if let Some(turn) = pace.turn(Instant::now().into()) {
+                threads.serve(self.clone().greet(arriving, Some(turn)));
+            }
+            // Dropping a newcomer refuses it.
+        }
+    }
+
+    /// Shakes hands when it is the newcomer's turn, and serves its connection until that ends.
+    async fn greet(self, arriving: Arriving, turn: Option<Turn>) {
+        if let Some(turn) = &turn {
+            turn.wait().await;
+        }
+        let arrived = arriving.greet().await;
+        drop(turn);
+        match arrived {
+            Ok(Arrived::Peer(connection)) => self.serve_connection(connection).await,
+            Ok(Arrived::Joiner(joiner)) => self.let_join(joiner).await,
+            // The peer dials all coordinators, and another one was faster.
+            Err(AcceptError::Failed { source, .. }) if source.in_order() => {}
+            Err(error) => self.log_refusal(&error),
         }
     }
 

@@ -214,6 +214,14 @@ impl QuicPeers {
         self.given.get(&node).cloned().or_else(learned)
     }
 
+    /// Whether a newcomer with this source port may be a coordinator, which dials from the port that it listens on. Others dial
+    /// from any port. It is a hint before the handshake, and grants no access.
+    pub(crate) fn may_dial_from(&self, port: u16) -> bool {
+        let learned = self.learned.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut places = self.given.values().chain(learned.values());
+        places.any(|place| place::check(place.name()).is_ok_and(|(_, known)| known == port))
+    }
+
     /// Waits until another coordinator says that this one was removed from the cluster.
     pub(crate) async fn removed(&self) {
         // This cannot fail: `self` holds the sender.

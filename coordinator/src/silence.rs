@@ -1,6 +1,6 @@
 //! Decides when to log that another coordinator does not answer.
 //!
-//! Heartbeats are sent ten times a second, with a timeout of 75 ms. On a busy machine one is late now and then, and while a
+//! Heartbeats are sent ten times a second, with a timeout of 180 ms. On a busy machine one is late now and then, and while a
 //! cluster starts some coordinator is always missing. Neither counts as silence.
 
 use std::collections::BTreeMap;

@@ -19,6 +19,7 @@ use allhands_server::peers::{Others, Peers, name_of};
 use allhands_server::segments::{CACHE_BYTES, Segments};
 use allhands_server::{ClusteredConfig, cache};
 use rustix::io::Errno;
+use tokio::runtime::Handle;
 use tokio::sync::{Mutex, mpsc, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
@@ -36,6 +37,7 @@ use crate::protocol;
 use crate::raft::config::{Compaction, Config as RaftConfig};
 use crate::raft::error::{StartError, StoppedError};
 use crate::raft::node::Node;
+use crate::threads::{SecondThread, Threads};
 
 /// How long a hand-over of leadership may take. An election takes longer.
 const HAND_OVER: Duration = Duration::from_secs(1);
@@ -60,6 +62,9 @@ pub enum RunError {
     /// The thread of its history cannot be started.
     #[error("cannot open the history")]
     History(#[source] std::io::Error),
+    /// Its second thread cannot be started.
+    #[error("cannot start the thread for links")]
+    Thread(#[source] std::io::Error),
     /// The log cannot be opened or joined.
     #[error("cannot start the replicated log")]
     Raft(#[from] StartError),
@@ -104,6 +109,8 @@ pub struct Coordinator {
     tasks: Vec<JoinHandle<()>>,
     address: SocketAddr,
     dir: PathBuf,
+    threads: Threads,
+    _second_thread: SecondThread,
 }
 
 /// Starts a coordinator of a cluster.
@@ -119,6 +126,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     let directory = Directory::open(&config.dir, &config.identity_dir, config.data_lost)?;
     let endpoint = Endpoint::bind(config.identity.clone(), config.listen)?.open_to_joiners()?;
     let address = endpoint.local_address()?;
+    let (threads, _second_thread) = Threads::start().map_err(RunError::Thread)?;
     let segments = Segments::open(&config.dir.join("segments"), config.durability, CACHE_BYTES)
         .map_err(allhands_server::StartError::from)?;
     let programs_dir = config.dir.join("programs");
@@ -197,7 +205,7 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     let raising = protocol::follow(node.clone(), Arc::clone(&peers), entrance.clone());
     let raising = tokio::spawn(raising);
     let acceptor = Acceptor::new(entrance, peer_service, changer, issuing, config.programs_max);
-    let accepting = tokio::spawn(acceptor.serve(endpoint.clone()));
+    let accepting = tokio::spawn(acceptor.serve(endpoint.clone(), threads.clone()));
     let (others, members) = (Arc::clone(&peers), node.members());
     let following = tokio::spawn(async move { others.follow(members).await });
     let removal = Arc::clone(&peers);
@@ -217,6 +225,8 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
         tasks,
         address,
         dir,
+        threads,
+        _second_thread,
     })
 }
 
@@ -233,6 +243,11 @@ impl Coordinator {
     /// Where it listens.
     pub const fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// The thread for work that must not delay Raft, such as pages. It ends with the coordinator.
+    pub const fn second_thread(&self) -> &Handle {
+        &self.threads.second
     }
 
     /// A handle for inspecting it from this process.

@@ -33,7 +33,7 @@ pub use error::{AcceptError, BindError, ConnectError};
 const SOCKET_BUFFER_BYTES: usize = 4 << 20;
 
 /// Handshakes in progress. Beyond it newcomers are refused at once, at the price of one packet.
-const HANDSHAKES_MAX: usize = 256;
+pub const HANDSHAKES_MAX: usize = 256;
 
 /// From this many handshakes in progress on, a newcomer must first prove that it owns its address.
 const HANDSHAKES_UNPROVEN: usize = 64;
@@ -277,6 +277,11 @@ pub enum Arrived {
 }
 
 impl Arriving {
+    /// Where the first packet came from. Nothing is proven yet.
+    pub fn remote_address(&self) -> SocketAddr {
+        self.incoming.remote_address()
+    }
+
     /// Completes the handshake: afterwards the peer's certificate is verified and read.
     pub async fn establish(self) -> Result<Connection, AcceptError> {
         let address = self.incoming.remote_address();

@@ -18,7 +18,7 @@ pub(crate) mod trust;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
-use std::time::Instant as Clock;
+use std::time::{Duration, Instant as Clock};
 
 use allhands_common::chain::chain;
 use allhands_common::id::{CoordinatorId, LogIndex, Term, WorkerId};
@@ -55,6 +55,9 @@ pub(crate) const LINK_EVENTS_MAX: usize = 1024;
 
 /// Messages handled in one step. They share a log entry, and one message to each worker.
 const LINK_EVENTS_PER_STEP_MAX: usize = 256;
+
+/// After this much work the loop lets Raft run. Links on another thread can keep it from ever having to wait.
+const BUSY_MAX: Duration = Duration::from_millis(2);
 
 /// Capacity of the action buffer that is kept between steps.
 const ACTIONS_KEPT: usize = 1024;
@@ -208,6 +211,7 @@ impl Shell {
     /// # Errors
     /// An embedded cluster failed to store a segment. With a replicated log, the log stops instead.
     pub(crate) async fn run(mut self, mut channels: Channels) -> Result<(), AppendError> {
+        let mut busy = Duration::ZERO;
         loop {
             let deadline = self.dispatcher.as_ref().and_then(Dispatcher::next_deadline);
             // While too many entries are in flight, due proposals wait for a decision, not for the clock. A deadline in the
@@ -247,6 +251,7 @@ impl Shell {
                 // The step below handles expired deadlines.
                 () = sleep(wait) => {}
             }
+            let woken = Clock::now();
             self.take_lead();
             loop {
                 self.step();
@@ -257,6 +262,11 @@ impl Shell {
                 }
             }
             self.record_if_due();
+            busy += woken.elapsed();
+            if busy >= BUSY_MAX && matches!(self.log, Log::Replicated(_)) {
+                busy = Duration::ZERO;
+                tokio::task::yield_now().await;
+            }
         }
     }
 
@@ -596,7 +606,7 @@ fn term_of(leader: Leader) -> Term {
     Term(leader.term << LEADER_BITS | leader.id.0)
 }
 
-async fn sleep(wait: Option<std::time::Duration>) {
+async fn sleep(wait: Option<Duration>) {
     match wait {
         Some(wait) => tokio::time::sleep(wait).await,
         None => std::future::pending().await,

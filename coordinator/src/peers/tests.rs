@@ -70,3 +70,12 @@ async fn a_call_that_is_answered_late_leaves_its_link_to_the_next() {
     call(patience).await.unwrap();
     assert_eq!(links.load(Ordering::Relaxed), 1);
 }
+
+#[tokio::test]
+async fn only_the_ports_of_coordinators_skip_the_queue_of_newcomers() {
+    let endpoint = bind(&Authority::create(ClusterId([1; 16])).unwrap(), 1);
+    let given = BTreeMap::from([(2, Place::new("c2:7110").unwrap())]);
+    let peers = QuicPeers::new(endpoint, Ipv4Addr::LOCALHOST.into(), given);
+    peers.learn_place(3, "[::1]:7120");
+    assert_eq!([7110, 7120, 40_000].map(|port| peers.may_dial_from(port)), [true, true, false]);
+}

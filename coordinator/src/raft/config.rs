@@ -10,6 +10,9 @@ pub use allhands_server::Durability;
 
 /// Interval of the leader's heartbeats.
 pub const HEARTBEAT_MS: u64 = 100;
+/// What openraft takes for that interval. It drops an answer that takes more than three quarters of this, and without answers the
+/// lease ends. So this is as long as the election timeout allows, and `leadership::beat` sends the heartbeats.
+const OPENRAFT_HEARTBEAT_MS: u64 = 240;
 /// An election starts between these two; the second is also the leader's lease. Measured: failover p99 1.2 s, max
 /// 1.5 s; twice as long comes too near the promised 2 s.
 pub const ELECTION_MS: (u64, u64) = (300, 600);
@@ -59,7 +62,8 @@ impl Default for Compaction {
 pub(crate) fn openraft_config(config: &Config) -> openraft::Config {
     openraft::Config {
         cluster_name: config.cluster.to_string(),
-        heartbeat_interval: HEARTBEAT_MS,
+        heartbeat_interval: OPENRAFT_HEARTBEAT_MS,
+        enable_heartbeat: false,
         election_timeout_min: ELECTION_MS.0,
         election_timeout_max: ELECTION_MS.1,
         enable_pre_vote: Some(true),

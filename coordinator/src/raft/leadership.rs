@@ -1,5 +1,5 @@
 //! Publishes the current leader to the rest of the process: the core loop, which tells workers and clients, and the operator's
-//! views. Derived from openraft's metrics, and never stored.
+//! views. Derived from openraft's metrics, and never stored. A leader keeps its lease by heartbeats.
 
 use std::time::Duration;
 
@@ -56,4 +56,11 @@ pub(crate) async fn follow(raft: Raft, leadership: watch::Sender<Leadership>) {
         }
     }
     leadership.send_replace(Leadership::NONE);
+}
+
+/// Sends heartbeats whenever this node leads, until openraft stops.
+pub(crate) async fn beat(raft: Raft) {
+    while raft.trigger().heartbeat().await.is_ok() {
+        sleep(Duration::from_millis(HEARTBEAT_MS)).await;
+    }
 }

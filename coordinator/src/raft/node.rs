@@ -72,7 +72,7 @@ pub struct Node {
 /// Tasks and the directory lock, kept as long as a clone of the node lives.
 #[derive(Debug)]
 struct NodeGuards {
-    _tasks: [AbortOnDropHandle<()>; 2],
+    _tasks: [AbortOnDropHandle<()>; 3],
     _claim: Claim,
 }
 
@@ -140,6 +140,7 @@ impl Node {
         };
         let tasks = [
             AbortOnDropHandle::new(tokio::spawn(leadership::follow(raft.clone(), seen))),
+            AbortOnDropHandle::new(tokio::spawn(leadership::beat(raft.clone()))),
             AbortOnDropHandle::new(tokio::spawn(compactor.run())),
         ];
         let server = Server {

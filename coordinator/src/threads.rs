@@ -1,0 +1,90 @@
+//! Decides which of a coordinator's two threads serves a connection.
+//!
+//! Raft and the core loop share the first thread, because a call passes between them many times. A thread runs its tasks in turn,
+//! and each step of a heartbeat waits for a whole round. So only a few connections are served there, which spares a small
+//! cluster the hops between threads. The second thread shakes hands, encrypts and decodes for all others, and serves the pages.
+
+use std::io;
+use std::sync::Arc;
+
+use tokio::runtime::{Builder, Handle, Runtime};
+use tokio::sync::Semaphore;
+
+/// Connections of workers, programs and commands on the first thread. A busy one takes up to a millisecond of each round, and
+/// a heartbeat may take 180.
+const FIRST_CONNECTIONS_MAX: usize = 8;
+
+/// Owns the second thread, which ends on drop.
+#[derive(Debug)]
+pub(crate) struct SecondThread(Option<Runtime>);
+
+/// Starts tasks on either thread.
+#[derive(Debug, Clone)]
+pub(crate) struct Threads {
+    /// A permit for each connection that the first thread may serve.
+    first: Arc<Semaphore>,
+    pub(crate) second: Handle,
+}
+
+impl Threads {
+    /// Starts the second thread.
+    pub(crate) fn start() -> io::Result<(Self, SecondThread)> {
+        let mut builder = Builder::new_multi_thread();
+        let runtime =
+            builder.worker_threads(1).thread_name("allhands-links").enable_all().build()?;
+        let first = Arc::new(Semaphore::new(FIRST_CONNECTIONS_MAX));
+        Ok((Self { first, second: runtime.handle().clone() }, SecondThread(Some(runtime))))
+    }
+
+    /// Runs a connection from its handshake on. QUIC drives a connection on the thread that has accepted it. Must be called on
+    /// the first thread.
+    pub(crate) fn serve(&self, connection: impl Future<Output = ()> + Send + 'static) {
+        match Arc::clone(&self.first).try_acquire_owned() {
+            Ok(permit) => tokio::spawn(async move {
+                connection.await;
+                drop(permit);
+            }),
+            Err(_) => self.second.spawn(connection),
+        };
+    }
+}
+
+impl Drop for SecondThread {
+    fn drop(&mut self) {
+        // A plain drop would block, which a task must not.
+        self.0.take().into_iter().for_each(Runtime::shutdown_background);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use tokio::sync::oneshot;
+
+    use super::*;
+
+    /// Opens a connection. Returns whether it runs on this thread, and a receiver whose drop ends it.
+    async fn connect(threads: &Threads) -> (bool, oneshot::Receiver<()>) {
+        let ((tell, told), (mut open, close)) = (oneshot::channel(), oneshot::channel());
+        threads.serve(async move {
+            tell.send(thread::current().id()).unwrap();
+            open.closed().await;
+        });
+        (told.await.unwrap() == thread::current().id(), close)
+    }
+
+    #[tokio::test]
+    async fn only_a_few_connections_at_a_time_share_the_thread_of_raft() {
+        let (threads, _second) = Threads::start().unwrap();
+        let mut open = Vec::new();
+        for before in 0..2 * FIRST_CONNECTIONS_MAX {
+            let (is_here, close) = connect(&threads).await;
+            assert_eq!(is_here, before < FIRST_CONNECTIONS_MAX);
+            open.push(close);
+        }
+        open.remove(0);
+        drop(threads.first.acquire().await);
+        assert!(connect(&threads).await.0, "a place has become free");
+    }
+}
