@@ -1,14 +1,14 @@
 //! Long arguments and results of a `Parallel` travel between this program and the workers, and not through the log.
 
 use std::collections::BTreeSet;
-use std::process::Command;
 
 use allhands::Cluster;
 use allhands::prelude::*;
 use allhands_common::frame::OLDEST_VERSION;
 
 use crate::batch::{cluster, connect};
-use crate::support::{Again, Dev, eventually, kill_9};
+use crate::firewall::{block_relay, restart, restart_as, silent};
+use crate::support::{Dev, eventually, kill_9};
 
 /// Bytes of each argument, and of each result.
 const BYTES: usize = 50_000;
@@ -62,41 +62,46 @@ fn bypass_the_log(dev: &Dev) {
     });
 }
 
-/// Starts `worker-1` again, with a changed command.
-fn restart_worker(dev: &Dev, change: impl FnOnce(&mut Command)) -> Again {
-    let workers = dev.workers_ready();
-    kill_9(dev.pid("worker-1"));
-    eventually("the worker is gone", || (dev.workers_ready() < workers).then_some(()));
-    let (worker, _) = dev.start_again_as("worker-1", |mut command| {
-        change(&mut command);
-        command
-    });
-    eventually("the worker is back", || (dev.workers_ready() == workers).then_some(()));
-    worker
-}
-
-pub(crate) fn long_segments_bypass_the_log() {
-    bypass_the_log(&Dev::start(&["--coordinators", "1", "--workers", "2", "--slots", "1"]));
-}
-
-pub(crate) fn the_relay_carries_the_segments_of_an_unreachable_worker() {
-    let dev = Dev::start(&["--coordinators", "1", "--workers", "1", "--slots", "1"]);
-    let _worker =
-        restart_worker(&dev, |command| _ = command.args(["--data-address", "127.0.0.1:9"]));
-    bypass_the_log(&dev);
-}
-
-/// Its executors fetch the arguments as blobs, since the other worker's link keeps those out of the log.
-pub(crate) fn a_worker_of_the_last_release_gets_its_arguments() {
-    let dev = Dev::start(&["--coordinators", "1", "--workers", "2", "--slots", "1"]);
-    let old = OLDEST_VERSION.to_string();
-    let _worker = restart_worker(&dev, |command| _ = command.env("ALLHANDS_TEST_PROTOCOL", old));
-    let cluster = connect(&dev);
+/// Runs calls until two workers have shared a round, twice: in the first, the links may not be up.
+fn run_on_both_workers(dev: &Dev) {
+    let cluster = connect(dev);
     for _ in 0..2 {
         eventually("both workers in one round", || {
             (run(&cluster, CALLS, |_| {}).len() == 2).then_some(())
         });
     }
+}
+
+fn with_workers(workers: &str) -> Dev {
+    Dev::start(&["--coordinators", "1", "--workers", workers, "--slots", "1"])
+}
+
+pub(crate) fn long_segments_bypass_the_log() {
+    bypass_the_log(&with_workers("2"));
+}
+
+pub(crate) fn the_relay_carries_the_segments_of_an_unreachable_worker() {
+    let (dev, (_socket, address)) = (with_workers("1"), silent());
+    let _worker = restart(&dev, "worker-1", ["--data-address", &address]);
+    bypass_the_log(&dev);
+}
+
+/// The other worker's link keeps the arguments out of the log.
+pub(crate) fn a_worker_that_reaches_only_the_leader_gets_its_arguments() {
+    let (dev, (_socket, address)) = (with_workers("2"), silent());
+    let _coordinator = block_relay(&dev, &address);
+    let _worker = restart(&dev, "worker-1", ["--data-address", &address]);
+    run_on_both_workers(&dev);
+}
+
+/// Its executors fetch the arguments as blobs.
+pub(crate) fn a_worker_of_the_last_release_gets_its_arguments() {
+    let dev = with_workers("2");
+    let _worker = restart_as(&dev, "worker-1", |mut command| {
+        command.env("ALLHANDS_TEST_PROTOCOL", OLDEST_VERSION.to_string());
+        command
+    });
+    run_on_both_workers(&dev);
 }
 
 pub(crate) fn segments_survive_a_worker_and_a_leader() {

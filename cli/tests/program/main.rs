@@ -17,6 +17,7 @@ mod cached;
 mod detached;
 mod direct;
 mod faults;
+mod firewall;
 mod full;
 mod graphs;
 mod http;
@@ -100,6 +101,7 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         places::tasks_run_where_their_bytes_are,
         direct::long_segments_bypass_the_log,
         direct::the_relay_carries_the_segments_of_an_unreachable_worker,
+        direct::a_worker_that_reaches_only_the_leader_gets_its_arguments,
         direct::a_worker_of_the_last_release_gets_its_arguments,
         direct::segments_survive_a_worker_and_a_leader,
         results::long_results_come_from_workers,
