@@ -265,12 +265,11 @@ pub(crate) fn results_of_programs_without_a_cluster_are_seen_and_cleared() {
     }
 }
 
-/// As good as a mebibyte, which goes through the log.
 fn length(text: String) -> usize {
     text.len()
 }
 
-/// More than coordinators keep of their log, in such arguments.
+/// More than coordinators keep of their log, in arguments of a megabyte.
 const BEYOND_THE_LOG: usize = 340;
 
 /// Results that were cached while a coordinator was away, for longer than the log goes back, are copied when it is there again.
@@ -299,7 +298,8 @@ pub(crate) fn a_coordinator_that_was_away_has_what_was_cached_meanwhile() {
     ask_for_long(&dev, &tally);
     assert_eq!(counted(&tally), 3);
     let calls = (0..BEYOND_THE_LOG).map(|_| delayed(length)("x".repeat(1_000_000)));
-    let lengths = Parallel::new().on(&connect(&dev)).run(calls).unwrap();
+    // The arguments of idempotent tasks would bypass the log.
+    let lengths = Parallel::new().on(&connect(&dev)).idempotent(false).run(calls).unwrap();
     assert_eq!(lengths, [1_000_000; BEYOND_THE_LOG]);
     for id in (1..=3).filter(|id| *id != away) {
         eventually("what it lacks is in no log", || {

@@ -13,8 +13,9 @@ use crate::support::{Dev, eventually, kill_9};
 /// First word of this program when it is to fill the disk of an embedded cluster.
 pub(crate) const AS_EMBEDDED: &str = "embedded";
 
-const TASKS: u64 = 128;
-const ARGUMENT_BYTES: usize = 128 << 10;
+const TASKS: u64 = 1 << 16;
+/// So short that the arguments do not bypass the coordinator.
+const ARGUMENT_BYTES: usize = 256;
 
 /// A chunk of the log is closed at 4 MiB, a file of segments at 64 MiB: which of them a limit stops.
 const STOPS_THE_LOG: u32 = 2 << 20;

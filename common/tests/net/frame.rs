@@ -35,7 +35,7 @@ fn codes_are_dense_and_stable() {
         assert_eq!(Kind::from_code(kind.code()), Some(kind));
     }
     assert_eq!(Kind::from_code(0), None);
-    assert_eq!(Kind::from_code(18), None);
+    assert_eq!(Kind::from_code(20), None);
 }
 
 #[test]
