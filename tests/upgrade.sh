@@ -34,15 +34,13 @@ eventually() {
     return 1
 }
 
-calls_of() { tail -n 1 "$home/$1.log" | cut -d, -f1; }
-has_more() { [[ $(calls_of "$1") == calls* && $(calls_of "$1") != "$2" ]]; }
+calls_of() { for one; do tail -n 1 "$home/$one.log" | cut -d, -f1; done; }
+has_more() { [[ $(calls_of "${@:2}") == *calls* && $(calls_of "${@:2}") != "$1" ]]; }
 status_has() { "$new/allhands" status --json | grep -q "$1"; }
 
-programs_go_on() {
-    for program in old new; do
-        eventually has_more $program "$(calls_of $program)"
-        eventually has_more $program "$(calls_of $program)"
-    done
+# Waits until any of these programs has more results. A leader of 92746355 may give all slots to one of two.
+goes_on() {
+    for _ in 1 2; do eventually has_more "$(calls_of "$@")" "$@"; done
 }
 
 upgrade() {
@@ -50,25 +48,28 @@ upgrade() {
     kill "${pids[$1]}"
     wait "${pids[$1]}"
     start "$new" "$1"
-    programs_go_on
+    goes_on old new
     echo "$1 is upgraded"
 }
 
 for name in coordinator-{1,2,3} worker-{1,2}; do start "$old" "$name"; done
 eventually status_has '"protocol":[1-9]'
 touch "$home/runs" "$home"/{old,new}.log
-for program in old new; do
+for program in new old; do
     "${!program}/examples/steady" "$home/runs" >"$home/$program.log" 2>"$home/$program-errors.log" &
     pids[$program]=$!
+    goes_on new
 done
-programs_go_on
 
 # A new worker first meets an old leader, and an old worker last meets a new one.
 for name in worker-1 coordinator-{1,2,3}; do upgrade "$name"; done
 protocol=$(grep -oP 'PROTOCOL_VERSION: u16 = \K\d+' "$new/../../common/src/frame.rs")
 eventually status_has "\"protocol\":$protocol"
-programs_go_on
+goes_on old
+goes_on new
 upgrade worker-2
+goes_on old
+goes_on new
 
 rm "$home/runs"
 for program in old new; do
