@@ -374,7 +374,12 @@ impl Oracle {
         if let Some(key) = key {
             let computed = self.computed.entry((known.owner, key)).or_default();
             computed.push(TaskId { batch, index });
-            if climate.is_calm() && computed.iter().any(|by| *by != computed[0]) {
+            // A waiter takes over from a task whose batch is stopped, and that task may still be running.
+            let is_other = |by: &TaskId| {
+                *by != TaskId { batch, index }
+                    && self.batches.get(&by.batch).is_some_and(|known| !known.cut)
+            };
+            if climate.is_calm() && computed.iter().any(is_other) {
                 let what = format!("{computed:?}");
                 return Err(broken("a key is computed by one task at a time", what));
             }

@@ -206,8 +206,7 @@ impl World {
             let Some(happening) = self.happenings.remove(&number) else { continue };
             self.stats.count("steps");
             self.happen(happening)?;
-            let done = self.clients.iter().all(|client| client.left);
-            if done && done_at.is_none() {
+            if done_at.is_none() && self.is_done() {
                 done_at = Some(self.now.max(self.climate.faults_end) + AFTERWARDS);
             }
             if done_at.is_some_and(|at| at <= self.now) {
@@ -218,6 +217,14 @@ impl World {
             }
         }
         self.check_end()
+    }
+
+    /// Whether all clients have left, and the detached jobs have ended. Their retention starts only then.
+    fn is_done(&self) -> bool {
+        self.clients.iter().all(|client| client.left) && {
+            let jobs = self.newest().state.jobs.values();
+            jobs.filter_map(|job| job.detached.as_ref()).all(|detached| detached.open == 0)
+        }
     }
 
     fn hang(&self) -> Violation {
