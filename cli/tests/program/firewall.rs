@@ -4,7 +4,7 @@ use std::net::UdpSocket;
 use std::path::PathBuf;
 use std::process::Command;
 
-use crate::support::{Again, Dev, eventually, kill_9};
+use crate::support::{Again, Dev, kill_9};
 
 /// A socket that never answers, and its address.
 pub(crate) fn silent() -> (UdpSocket, String) {
@@ -20,7 +20,6 @@ pub(crate) fn restart_as(
     change: impl FnOnce(Command) -> Command,
 ) -> (Again, PathBuf) {
     kill_9(dev.pid(name));
-    eventually("it is gone", || dev.said().contains(&format!("{name} (pid ")).then_some(()));
     dev.start_again_as(name, change)
 }
 

@@ -9,7 +9,8 @@ use std::process::{Child, Command, ExitStatus, Output, Stdio};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::process::{Pid, PidfdFlags, Signal, kill_process, pidfd_open};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -54,9 +55,15 @@ pub(crate) fn eventually<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> 
     }
 }
 
-/// Kills a process that cannot object.
+/// Kills a process, and waits for its end. Until then it holds its ports and locks, and cannot be started again.
 pub(crate) fn kill_9(pid: Pid) {
+    let process = pidfd_open(pid, PidfdFlags::empty()).unwrap();
     kill_process(pid, Signal::KILL).unwrap();
+    let (mut end, second) =
+        ([PollFd::new(&process, PollFlags::IN)], Timespec { tv_sec: 1, tv_nsec: 0 });
+    eventually("the end of a killed process", || {
+        (poll(&mut end, Some(&second)) == Ok(1)).then_some(())
+    });
 }
 
 /// All processes whose command line, program or working directory mentions `dir`.
