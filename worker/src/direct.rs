@@ -15,11 +15,10 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
+use crate::session::link::BUILD;
+
 /// Events that may wait for the worker's loop. Beyond that the links wait.
 const EVENTS_MAX: usize = 64;
-
-/// Release of this worker, for the other side's log.
-const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 
 /// An event, with its client and the number of its link.
 type LinkEvent = (JobClient, u64, Event<WorkerToClient, ClientToWorker>);

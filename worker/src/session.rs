@@ -5,7 +5,7 @@
 //! registers only with the leader of the highest term.
 
 mod leader;
-mod link;
+pub(crate) mod link;
 
 use std::collections::BTreeMap;
 use std::time::Duration;

@@ -11,7 +11,7 @@ use tokio::sync::mpsc;
 use super::Peer;
 
 /// Release of this worker, for the coordinator's log.
-const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
+pub(crate) const BUILD: &str = concat!("allhands ", env!("CARGO_PKG_VERSION"));
 
 /// An event and the link that it happened on.
 pub(crate) type LinkEvent = (Peer, Event<FromWorker, ToWorker>);
