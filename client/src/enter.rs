@@ -1,11 +1,13 @@
 //! Entering the executor: the first statement of `main`, or of a test.
 
 use allhands_common::function::FunctionName;
+use allhands_common::id::BatchId;
 use allhands_executor as executor;
 use allhands_executor::program::{Callable, Program};
 
 use crate::entered;
 use crate::function::entry::Entry;
+use crate::parallel::map::forget_context;
 use crate::payload::forget_what_was_read;
 
 /// The functions of this program, for its executors.
@@ -17,8 +19,9 @@ impl Program for ThisProgram {
         Entry::resolve(name).map(|entry| entry as _).map_err(|error| error.to_string())
     }
 
-    fn forget_arguments(&self) {
+    fn forget_arguments(&self, batch: BatchId) {
         forget_what_was_read();
+        forget_context(batch);
     }
 }
 

@@ -1,21 +1,35 @@
 //! Hooks for an interpreter's extension module. Not part of the public API.
 //!
-//! An extension has one Rust function that runs all functions of its language. Each of these is an [alias](Function::alias) of it.
+//! An extension has one Rust function that runs the single calls of its language, each under an [alias](Function::alias), and one
+//! that runs the encoded calls of an [`UntypedRun`].
 
 use std::marker::PhantomData;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, PoisonError};
+use std::time::Duration;
 
-use allhands_calls::arrays::mapping;
+use allhands_calls::arrays::{mapping, mention};
+use allhands_calls::context::with_context;
+use allhands_calls::promise::named;
 use allhands_common::codec;
+use allhands_common::function::FunctionName;
+use allhands_common::id::BatchId;
 use allhands_common::settings::CACHE_STEP;
-use allhands_session::program::SCRIPT;
+use allhands_executor::program::{Callable, Program};
+use allhands_session::program::{JOB_NAME, SCRIPT};
 use allhands_session::thread;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use crate::execution::watch::Watch;
+pub use crate::function::entry::TextFn;
+pub use crate::parallel::map::lend as lend_context;
+pub use crate::parallel::untyped::{MapValue, Part, ReadAhead, UntypedCall, UntypedRun};
+pub use allhands_calls::inbox::CallNumber;
+pub use allhands_common::policy::{Backoff, Policy};
 pub use allhands_common::settings::CacheStep;
 pub use allhands_executor::is_executor;
+pub use allhands_executor::program::{CallFn, CallStatus, Codec};
+pub use allhands_executor::said::note_verbatim as note_error;
 pub use allhands_executor::tasks::retire;
 pub use allhands_session::program::Script;
 pub use allhands_store::in_place::Copies;
@@ -23,13 +37,15 @@ pub use allhands_store::in_place::Copies;
 use crate::cluster::{self, Cluster};
 use crate::enter::ThisProgram;
 use crate::entered;
-use crate::error::{Error, Result};
+use crate::error::{Error, Finished, Result, RunError};
+use crate::function::call::ParallelOptions;
 use crate::function::delayed::Delayed;
 use crate::function::entry::{self, Entry, NotATask, listed};
 use crate::function::judge::RetryWhen;
 use crate::function::registry::{Task, TaskCaching, TaskPolicy, Version};
 use crate::function::{Args, NoCapture, Value};
-use crate::payload::Codec;
+use crate::parallel::Options;
+use crate::payload;
 use crate::shared::Shared;
 use crate::source::Digest;
 
@@ -88,10 +104,111 @@ impl<R: DeserializeOwned> Function<R> {
         Self(listed::stand_in(self.0, other.0), PhantomData)
     }
 
-    /// A call whose executor has the variables `env`.
-    pub fn call(&self, arguments: &impl Args, env: Arc<[(String, String)]>) -> Delayed<R> {
-        Delayed::new(self.0, |writer| arguments.put(writer)).patched(|patch| patch.env = Some(env))
+    /// A call with `settings`.
+    pub fn call(&self, arguments: &impl Args, settings: &Settings) -> Delayed<R> {
+        let call = Delayed::new(self.0, |writer| arguments.put(writer));
+        call.patched(|patch| patch.base = Some(Arc::clone(&settings.of_single)))
     }
+
+    /// A function that runs `call` on encoded strings, and shows them by `text`. Its errors are encoded and judged as this
+    /// function's are. It is never freed.
+    pub fn untyped(&self, call: CallFn, text: TextFn) -> UntypedFunction {
+        UntypedFunction(listed::untyped::<UntypedFunction>(self.0, call, text))
+    }
+}
+
+/// The function of an [`UntypedRun`].
+#[derive(Debug, Clone, Copy)]
+pub struct UntypedFunction(&'static Entry);
+
+impl UntypedFunction {
+    /// A part of `run` whose tasks are shown as `label`, and have the further variables `env`. They get `context` from
+    /// [`lend_context`].
+    ///
+    /// # Errors
+    /// The context cannot be encoded.
+    pub fn part(
+        self,
+        run: &UntypedRun,
+        label: String,
+        env: Vec<(String, String)>,
+        context: &impl Serialize,
+    ) -> Result<Part> {
+        Ok(run.part(self.0, label, env, context)?)
+    }
+}
+
+/// How calls are run, whether one by one or in an [`UntypedRun`].
+#[derive(Debug)]
+pub struct Settings {
+    options: Options,
+    of_single: Arc<ParallelOptions>,
+}
+
+impl Settings {
+    /// Calls with the same `call` share one `n_jobs`. The deadline of `policy` is that of a whole run, or of each single call.
+    ///
+    /// # Errors
+    /// The policy is invalid.
+    pub fn new(
+        policy: Policy,
+        env: Vec<(String, String)>,
+        call: Option<CallNumber>,
+    ) -> Result<Self> {
+        let of_single = Arc::new(ParallelOptions::new(&policy, &env, call.clone()));
+        let mut options = Options::of(policy);
+        (options.env, options.call) = (env, call);
+        options.check(None).map_err(|reason| RunError::new(reason, Finished::default()))?;
+        Ok(Self { options, of_single })
+    }
+
+    /// These settings with one more variable.
+    ///
+    /// # Errors
+    /// As [`Settings::new`].
+    pub fn with(&self, variable: (String, String)) -> Result<Self> {
+        let Options { policy, env, call, .. } = self.options.clone();
+        Self::new(policy, env.into_iter().chain([variable]).collect(), call)
+    }
+
+    /// Opens a run, which is shown as `name`. The interpreter stores long arguments itself.
+    ///
+    /// # Errors
+    /// The cluster is unavailable.
+    pub fn open(&self, name: Option<String>, ahead: ReadAhead) -> Result<UntypedRun> {
+        let mut options = self.options.clone();
+        (options.name, options.max_nbytes) = (name, None);
+        options.pre_dispatch = (!ahead.grows).then_some(ahead.calls).filter(|calls| *calls > 0);
+        Ok(UntypedRun::open(&options, ahead)?)
+    }
+}
+
+/// Appends `value` to the result of the running task. The cluster keeps the arrays and executions that it names.
+///
+/// # Errors
+/// The value cannot be encoded.
+pub fn encode_result(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), String> {
+    named::during(0, || mention::during(|| payload::encode(Codec::Bincode, value, out)))
+        .map_err(|error| error.to_string())
+}
+
+/// Reads what [`encode_result`] or [`UntypedCall::with_handles`] has written.
+///
+/// # Errors
+/// The bytes are no `T`, or an array cannot be had.
+pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
+    payload::decode(Codec::Bincode, bytes).map_err(|error| error.to_string())
+}
+
+/// The batch of the task on this thread.
+#[inline]
+pub fn batch() -> Option<[u8; 16]> {
+    with_context(|_, batch| batch.0)
+}
+
+/// The time that a message takes to the leader of `cluster` and back.
+pub fn round_trip(cluster: &Cluster) -> Duration {
+    cluster.session().round_trip()
 }
 
 /// The variable that makes a call this step.
@@ -107,13 +224,12 @@ pub fn fingerprint(array: &Shared<[u8]>) -> Vec<u8> {
     bytes
 }
 
-/// Lets other processes find `function`, its aliases, the `retry_when` of its task, and `other`. The fourth argument of
-/// `function` is the call as text.
-pub fn list<R>(&Function(function, _): &Function<R>, &Function(other, _): &Function<R>) {
-    let judge = function.task().and_then(|task| task.policy.retry_when).map(|judge| judge.0);
-    let function = listed::with_text(function);
-    _ = listed::LIST
-        .set([entry::of_return(), function].into_iter().chain(judge).chain([other]).collect());
+/// Lets other processes find `function`, its aliases, the `retry_when` of its task, and the others. The fourth argument of
+/// `function` is its arguments as text.
+pub fn list<R>(function: &Function<R>, other: &Function<R>, untyped: UntypedFunction) {
+    let judge = function.0.task().and_then(|task| task.policy.retry_when).map(|judge| judge.0);
+    let first = [entry::of_return(), function.0];
+    _ = listed::LIST.set(first.into_iter().chain(judge).chain([other.0, untyped.0]).collect());
 }
 
 /// Sets how executors are started. An embedded cluster passes `arguments` to the interpreter. Only the first call counts.
@@ -122,9 +238,31 @@ pub fn describe(script: Script, arguments: Vec<String>) {
     entered::note(|| arguments);
 }
 
+/// Names the job of the next session. By default it has the program's name.
+pub fn name_job(name: Option<String>) {
+    *JOB_NAME.lock().unwrap_or_else(PoisonError::into_inner) = name;
+}
+
 /// Becomes an executor that runs tasks on this thread, if a worker started this process to be one. Returns whether it was.
-pub fn enter() -> bool {
-    allhands_executor::enter_on_this_thread(&ThisProgram)
+///
+/// `forget` is called when a batch has ended, to drop what its tasks have shared.
+pub fn enter(forget: fn([u8; 16])) -> bool {
+    static PROGRAM: OnceLock<Interpreted> = OnceLock::new();
+    allhands_executor::enter_on_this_thread(PROGRAM.get_or_init(|| Interpreted(forget)))
+}
+
+#[derive(Debug)]
+struct Interpreted(fn([u8; 16]));
+
+impl Program for Interpreted {
+    fn find(&self, name: FunctionName) -> Result<&'static dyn Callable, String> {
+        ThisProgram.find(name)
+    }
+
+    fn forget_arguments(&self, batch: BatchId) {
+        ThisProgram.forget_arguments(batch);
+        self.0(batch.0);
+    }
 }
 
 /// A copy of `bytes` among `copies`, as a file in place.

@@ -17,7 +17,7 @@ mod gather;
 mod groups;
 mod inline;
 mod iter;
-mod map;
+pub(crate) mod map;
 mod on_error;
 mod options;
 mod outcome;
@@ -25,6 +25,8 @@ mod reduce;
 mod run;
 mod sink;
 mod stream;
+pub(crate) mod untyped;
+mod window;
 
 pub use on_error::{Collect, FailAfter, FailFast, OnError};
 pub use options::BatchSize;
@@ -299,7 +301,7 @@ impl<M: OnError> Parallel<M> {
         if bytes.len() > max_nbytes.unwrap_or(CALL_BYTES_MAX) && !self.options.inline() {
             bytes = map::store_context(&bytes, cluster.as_ref())?;
         }
-        let label = Some(std::any::type_name::<F>());
+        let label = Some(std::any::type_name::<F>().to_owned());
         let shared = MapContext { context: bytes, named: mention::take(), label };
         let calls = map::calls::<C, I, F, R, K>(items, f);
         self.gather(calls, shared)

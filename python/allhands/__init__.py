@@ -11,8 +11,9 @@ from allhands._errors import (
     TaskError,
     TaskTimeoutError,
 )
-from allhands._execution import Execution, as_completed
+from allhands._execution import Execution, as_completed, wait
 from allhands._futures import Executor
+from allhands._jobs import Detached, Job, detached, job
 from allhands._memory import (
     MemorizedFunc,
     MemorizedResult,
@@ -24,8 +25,10 @@ from allhands._memory import (
 from allhands._native import delayed
 from allhands._parallel import Parallel
 from allhands._plugin import joblib as joblib
+from allhands._policy import Retries
 from allhands._session import init, put, shutdown, wait_all
-from allhands._task import Cache, Retries, Task, task
+from allhands._task import Cache, Task, task
+from allhands._task_context import Context, cancel_group, context
 
 __version__ = _native.VERSION
 
@@ -33,8 +36,11 @@ __version__ = _native.VERSION
 __all__ = [
     "Cache",
     "ClusterError",
+    "Context",
+    "Detached",
     "Execution",
     "Executor",
+    "Job",
     "MemorizedFunc",
     "MemorizedResult",
     "Memory",
@@ -48,12 +54,17 @@ __all__ = [
     "TaskError",
     "TaskTimeoutError",
     "as_completed",
+    "cancel_group",
+    "context",
     "delayed",
+    "detached",
     "expires_after",
     "init",
+    "job",
     "put",
     "shutdown",
     "task",
+    "wait",
     "wait_all",
 ]
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import mmap
 import os
+import pickle
 import weakref
 from collections.abc import Callable
 from contextlib import suppress
@@ -225,6 +226,17 @@ class Arrays:
     __del__ = forget
 
 
+class Attached(Arrays):
+    """Stores nothing: the buffers of a result go with its outcome, beside the pickle."""
+
+    def __init__(self) -> None:
+        super().__init__(PART_BYTES_MIN, writable=True)
+        self.buffers: list[memoryview] = []
+
+    def _store(self, owner: object, content: Callable[[], bytes | memoryview]) -> Any:
+        return pickle.PickleBuffer(content())
+
+
 def _address(array: NDArray[Any]) -> int:
     return int(array.__array_interface__["data"][0])
 
@@ -253,10 +265,13 @@ def _settle(path: str) -> bool:
     return True
 
 
-def _buffer(source: Array | bytes, writable: bool) -> Any:
+def _buffer(source: Any, writable: bool) -> Any:
     if isinstance(source, Array):
         return source.map(writable)
-    return bytearray(source) if writable else source
+    if isinstance(source, bytes):
+        return bytearray(source) if writable else source
+    # It was attached. Pickle wraps it if the sender's was read-only.
+    return source.obj if isinstance(source, memoryview) else source
 
 
 def _view(source: Array | bytes, writable: bool, format: Any, shape: tuple[int, ...]) -> Any:

@@ -21,11 +21,11 @@ from allhands._context import CODE, REPEATED_BYTES_MAX, Surroundings
 from allhands._errors import ClusterError, ResultLostError, UnreadableResultError
 from allhands._globals import Lifetime, Sender
 from allhands._pickling import PLAIN, Parcel, pack, unpack, unpicklable
-from allhands._text import call_text
+from allhands._text import arguments_text
 
 Call: TypeAlias = tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]
 
-#: How long a function ran. It follows the pickle, so that equal long results are equal arrays.
+#: How long a single call ran. It follows the pickle, so that equal long results are equal arrays.
 SECONDS = struct.Struct("<d")
 
 #: Of the results of one call: as many as the workers that the cluster lets it lose.
@@ -45,11 +45,21 @@ def name_of(function: Any) -> str:
     return name if module in (None, "__main__", "builtins") else f"{module}.{name}"
 
 
+def unsendable(name: str, error: Exception) -> Exception:
+    return unpicklable(f"the task to send it to the workers, a call of {name}", error)
+
+
+def not_a_call(item: object) -> TypeError:
+    kind = type(item).__name__
+    return TypeError(f"Parallel takes calls like `delayed(f)(x)`, and was given `{kind}`")
+
+
 class Caller:
     """Sends calls that have the same settings. `options` are those of `_native.Options`.
 
     `may_share`: other such calls may enter the process of one while it waits.
     `has_own_processes`: they stay, although the program changes what only a new one would read.
+    `retry_when`: says of an exception whether the call may be tried again.
     `is_like_fork`: they get the program's `_settings`, as those are at the first call.
     """
 
@@ -67,6 +77,7 @@ class Caller:
         has_own_processes: bool = False,
         is_like_fork: bool = False,
         workers: int = 0,
+        retry_when: Callable[[BaseException], bool] | None = None,
         lifetime: Lifetime = Lifetime.UNTIL_CHANGE,
         **options: Any,
     ) -> None:
@@ -83,7 +94,7 @@ class Caller:
         self._inherited = _session.thread.inherited
         self._session = None if self._inherited else _session.session()
         self._env = (_nesting.SHARING if may_share else _nesting.ALONE) | dict(env or {})
-        self._said, self._may_share = options, may_share
+        self._said, self._may_share, self.retry_when = options, may_share, retry_when
         self._initializer = self._inherited[1:] if self._inherited else []
         self._surroundings = Surroundings(self._inherited[0], {}, {}) if self._inherited else None
         self._setup: Setup | None = None
@@ -112,20 +123,21 @@ class Caller:
         self._env["ALLHANDS_PYTHON_INITIALIZER"] = digest.hexdigest()
         self._initializer, self._setup = [parcel], None
 
-    def _look_around(self) -> "Setup":
+    def look_around(self) -> "Setup":
         now = self._session.surroundings() if self._session else self._surroundings
         assert now is not None
         if self._setup is None or now is not self._surroundings:
             if self._at_start is None or not self._has_own_processes:
                 self._at_start = now.at_start
-            options = _native.Options(self._at_start | now.env | self._env, **self._said)
+            env = self._at_start | now.env | self._env
+            options = _native.Options(env, **self._said)
             if self._is_like_fork and self._code != now.env[CODE]:
                 settings = _settings.of_program()
                 self._settings = [pack(settings, Arrays(), REPEATED_BYTES_MAX)] if settings else []
                 self._code = now.env[CODE]
             initializer = self._initializer or [NO_INITIALIZER] * len(self._settings)
             parcels = [now.parcel, *initializer, *self._settings]
-            self._surroundings, self._setup = now, Setup(options, parcels)
+            self._surroundings, self._setup = now, Setup(options, env, parcels)
         return self._setup
 
     def pack(
@@ -136,7 +148,7 @@ class Caller:
         retry_when: object = None,
         is_initializer: bool = False,
     ) -> "Packed":
-        setup, ancestry = self._look_around(), _nesting.ancestry()
+        setup, ancestry = self.look_around(), _nesting.ancestry()
         try:
             function, args, kwargs = call
             if (
@@ -149,13 +161,33 @@ class Caller:
                 (call, retry_when, ancestry), inline_bytes_max, is_initializer
             )
         except Exception as error:
-            raise unpicklable(f"the task to send it to the workers, a call of {name}", error)  # noqa: B904
+            raise unsendable(name, error)  # noqa: B904
         # To pickle it may have imported modules.
-        return Packed(parcel, self._look_around())
+        return Packed(parcel, self.look_around())
 
-    def text(self, name: str, call: Call, calls: int = 1) -> str:
-        """What the cluster calls a task that begins with `call`."""
-        return call_text(name, tuple(call[1]), call[2], calls) if self._has_history else name
+    def pack_shared(
+        self, name: str, value: object, inline_bytes_max: int
+    ) -> tuple[Parcel, dict[int, object], "Setup"]:
+        """What the calls of a batch share. See `Sender.pack_shared`."""
+        try:
+            return *self._sender.pack_shared(value, inline_bytes_max), self.look_around()
+        except Exception as error:
+            raise unsendable(name, error)  # noqa: B904
+
+    def pack_calls(self, calls: list[Call], inline_bytes_max: int | None) -> Parcel:
+        try:
+            return self._sender.pack(calls, inline_bytes_max or INLINE_BYTES_MAX)
+        except Exception as error:
+            raise unsendable(name_of(calls[0][0]), error)  # noqa: B904
+
+    def run_options(self) -> _native.Options:
+        """Those of a run. Each of its parts has its own variables."""
+        self.look_around()
+        return _native.Options({}, **self._said)
+
+    def text(self, call: Call) -> str:
+        """The arguments of a single call, for the history."""
+        return arguments_text(tuple(call[1]), call[2]) if self._has_history else ""
 
     def send(
         self,
@@ -164,6 +196,7 @@ class Caller:
         text: str,
         awaited: Sequence[_native.Execution] = (),
         key: str = "",
+        job: _native.Detached | None = None,
     ) -> "Sent":
         def submit() -> _native.Execution:
             if self._session is not None and self._session.has_ended:
@@ -173,7 +206,7 @@ class Caller:
                 chain, is_link = _nesting.chain()
                 options = _native.Options(self._env | chain, **self._said)
             parcels = [call.parcel, *call.setup.parcels]
-            execution = function.submit(options, parcels, text, awaited, key)
+            execution = function.submit(options, parcels, text, awaited, key, job)
             if is_link:
                 _nesting.thread.link = execution
             return execution
@@ -183,6 +216,7 @@ class Caller:
 
 class Setup(NamedTuple):
     options: _native.Options
+    env: dict[str, str]
     #: The context, and perhaps the initializer and the settings.
     parcels: list[Parcel]
 
@@ -225,9 +259,8 @@ def unpack_call(parcel: Parcel) -> tuple[Call, Any, _nesting.Ancestry | None]:
 class Outcome:
     value: Any = None
     error: BaseException | None = None
-    #: How long the function ran, and how long its result is.
+    #: How long the function ran.
     seconds: float = 0
-    nbytes: int = 0
 
     def get(self) -> Any:
         if self.error is not None:
@@ -256,7 +289,12 @@ class Sent:
             while True:
                 try:
                     ended = self.execution.wait(timeout)
-                    return None if ended is None else _read(*ended)
+                    if ended is None:
+                        return None
+                    outcome = _read(*ended)
+                    if outcome.error is None:
+                        (outcome.seconds,) = SECONDS.unpack_from(ended[1][0], -SECONDS.size)
+                    return outcome
                 except ResultLostError:
                     self._losses += 1
                     if self._again is None or self._losses > LOSSES_MAX:
@@ -274,9 +312,20 @@ class Sent:
             raise
 
 
-def _read(has_returned: bool, parcel: Parcel) -> Outcome:
+def read_piece(piece: Any) -> list[Any] | BaseException:
+    """What `_native.Run.read` has given: the values of neighbouring calls, or an exception."""
+    if type(piece) is not tuple:
+        return piece  # type: ignore[no-any-return]
     try:
-        value, said = unpack(parcel)
+        outcome = _read(*piece)
+    except ResultLostError as error:
+        return error
+    return [outcome.value] if outcome.error is None else outcome.error
+
+
+def _read(has_returned: bool, parcel: Parcel, buffers: list[Any] | None = None) -> Outcome:
+    try:
+        value, said = unpack(parcel, buffers)
     except ClusterError as error:
         raise ResultLostError(f"the result of a task cannot be had: {error}") from None
     except (Exception, SystemExit) as error:
@@ -291,11 +340,4 @@ def _read(has_returned: bool, parcel: Parcel) -> Outcome:
             return Outcome(error=error)
     if not has_returned:
         return Outcome(error=_exceptions.load(*value))
-    data, arrays, _ = parcel
-    (seconds,) = SECONDS.unpack_from(data, -SECONDS.size)
-    return Outcome(
-        value,
-        None,
-        seconds,
-        len(data) + sum(array.nbytes for array in arrays) if arrays else len(data),
-    )
+    return Outcome(value)

@@ -2,7 +2,9 @@
 
 import time
 from collections.abc import Generator, Iterable, Iterator
-from typing import Any, Generic, TypeVar
+from concurrent import futures
+from contextlib import suppress
+from typing import Any, Generic, NamedTuple, TypeVar
 
 from allhands import _coroutines, _native
 from allhands._calls import Outcome, Sent
@@ -39,20 +41,53 @@ class Execution(Generic[T]):
 
         After `timeout` seconds `TimeoutError` is raised, and the execution goes on.
         """
+        value: T = self._wait(timeout).get()
+        return value
+
+    def exception(self, timeout: float | None = None) -> BaseException | None:
+        """Like `result`, but returns its exception, or `None` if it has a value."""
+        return self._wait(timeout).error
+
+    def _wait(self, timeout: float | None) -> Outcome:
         if self._ended is None:
             self._ended = Sent(self._handle).wait(timeout)
         if self._ended is None:
             raise TimeoutError(f"execution {self.id} has not ended within {timeout} s")
-        value: T = self._ended.get()
-        return value
+        return self._ended
 
     def done(self) -> bool:
         """Whether it has ended, in whatever way."""
         return self._handle.done()
 
     def cancel(self) -> bool:
-        """End it, also if it runs, with what it has called. False if it had ended."""
+        """Cancel the task and its children, even if they are running. False if it had ended."""
         return self._handle.cancel()
+
+
+class Waited(NamedTuple):
+    done: set[Execution[Any]]
+    not_done: set[Execution[Any]]
+
+
+def wait(
+    executions: Iterable[Execution[Any]],
+    timeout: float | None = None,
+    return_when: str = futures.ALL_COMPLETED,
+) -> Waited:
+    """Like `concurrent.futures.wait`, whose constants `return_when` takes."""
+    conditions = futures.ALL_COMPLETED, futures.FIRST_COMPLETED, futures.FIRST_EXCEPTION
+    if return_when not in conditions:
+        raise ValueError(f"return_when must be one of {conditions}, not {return_when!r}")
+    given, done = set(executions), set()
+    with suppress(TimeoutError):
+        for one in as_completed(given, timeout):
+            done.add(one)
+            if return_when == futures.FIRST_COMPLETED or (
+                return_when == futures.FIRST_EXCEPTION and one.exception() is not None
+            ):
+                break
+    done |= {one for one in given - done if one.done()}
+    return Waited(done, given - done)
 
 
 def as_completed(

@@ -7,28 +7,23 @@ import sys
 import threading
 import time
 import weakref
-from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
-from itertools import islice
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, ParamSpec, TypeVar, Unpack
 
-from allhands import _coroutines, _session
+from allhands import _nesting, _policy, _session
 from allhands._calls import Call, Caller, name_of
 from allhands._ending import PIPES, Dismissal
 from allhands._errors import ClusterError, InitializerError
 from allhands._globals import Lifetime
-from allhands._pool import Pool
+from allhands._mapping import Mapping
+from allhands._pool import Pool, cap
 
 P = ParamSpec("P")
 T = TypeVar("T")
 
 _pools: weakref.WeakSet[Pool] = weakref.WeakSet()
 os.register_at_fork(after_in_child=_pools.clear)
-
-
-#: The variable with the number of tasks after which an executor ends.
-TASKS_MAX = "ALLHANDS_PYTHON_TASKS_MAX"
 
 _is_ending = False
 
@@ -53,6 +48,7 @@ class Executor(futures.Executor):
     A process ends after `max_tasks_per_child` calls, and a new one takes its place.
     Workers start the processes. If `mp_context` would fork them, they get the program's filters of
     warnings, and what it has assigned in its own modules.
+    `policy` are `resources`, `retries`, `timeout` and the others of `allhands.task`, for each call.
     """
 
     def __init__(
@@ -63,7 +59,9 @@ class Executor(futures.Executor):
         initargs: tuple[Any, ...] = (),
         *,
         max_tasks_per_child: int | None = None,
+        **policy: Unpack[_policy.Policy],
     ) -> None:
+        settings = _policy.read("Executor", policy)
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
         if max_tasks_per_child is not None and not isinstance(max_tasks_per_child, int):
@@ -76,14 +74,15 @@ class Executor(futures.Executor):
                 "allhands.Parallel or @allhands.task"
             )
         # Its calls find nothing that others have left in a process.
-        env = {"ALLHANDS_PYTHON_EXECUTOR": os.urandom(8).hex()}
-        env[TASKS_MAX] = str(int(max_tasks_per_child or -1))
+        env = {**settings.pop("env", {}), "ALLHANDS_PYTHON_EXECUTOR": os.urandom(8).hex()}
+        env[_nesting.TASKS_MAX] = str(int(max_tasks_per_child or -1))
         if max_workers == 1:
             # Programs keep their state in its one process.
             env["ALLHANDS_AFFINITY"] = env["ALLHANDS_PYTHON_EXECUTOR"]
         self._dismissal = Dismissal() if _session.is_embedded() else None
         if self._dismissal:
             env[PIPES] = self._dismissal.pipes
+        settings |= cap(max_workers)
         caller = Caller(
             mmap_mode="c",
             initializer=initializer,
@@ -93,10 +92,14 @@ class Executor(futures.Executor):
             has_own_processes=True,
             workers=max_workers or 0,
             is_like_fork=max_tasks_per_child is None and _start_method(mp_context) == "fork",
+            **settings,
         )
         # Its futures may outlive the executor.
         caller.arrays.in_use[id(self._dismissal)] = self._dismissal
-        self._pool, self._limit = Pool(caller, max_workers), max_workers
+        self._pool, self._limit = (
+            Pool(caller, 1 if max_workers == 1 else settings.get("n_jobs")),
+            max_workers,
+        )
         self._lock = threading.RLock()
         self._is_shut_down = False
         #: The calls of `map` that are reading their input.
@@ -119,22 +122,16 @@ class Executor(futures.Executor):
             finally:
                 self._pool.caller.arrays.forget()
 
-    def _submit(self, name: str, calls: Iterable[Call]) -> list[futures.Future[Any]]:
-        submitted: list[futures.Future[Any]] = []
+    def _feed(self, mapping: Mapping, calls: Iterator[Call], chunks: int | None) -> None:
         with self._lock:
             self._check_open()
             self._maps += 1
         try:
-            # To read the calls may block, or submit others.
-            for call in calls:
-                with self._lock:
-                    self._check_open()
-                    submitted.append(self._pool.submit(name, call))
+            self._pool.feed(mapping, calls, chunks)
         finally:
             with self._lock:
                 self._maps -= 1
                 self._pool.caller.arrays.forget()
-        return submitted
 
     def _check_open(self) -> None:
         if self._pool.broken is not None:
@@ -158,24 +155,28 @@ class Executor(futures.Executor):
         if buffersize is not None and buffersize < 1:
             raise ValueError("buffersize must be None or > 0")
         deadline = None if timeout is None else time.monotonic() + timeout
-        name, rows = name_of(fn), zip(*iterables, strict=False)
-        chunks = iter(lambda: list(islice(rows, chunksize)), [])
-        calls: Iterator[Call] = ((_run_chunk, (fn, chunk), {}) for chunk in chunks)
-        submitted = deque(self._submit(name, islice(calls, buffersize)))
+
+        def calls() -> Iterator[Call]:
+            kwargs: dict[str, Any] = {}
+            for row in zip(*iterables, strict=False):
+                # To read a row may have taken any time.
+                if self._is_shut_down:
+                    self._check_open()
+                yield fn, row, kwargs
+
+        with self._lock:
+            self._check_open()
+            pool, source = self._pool, calls()
+            mapping = pool.map(chunksize, self._lock)
+        self._feed(mapping, source, buffersize)
 
         def results() -> Iterator[T]:
             try:
-                while submitted:
-                    submitted[0].result(None if deadline is None else deadline - time.monotonic())
-                    if call := next(calls, None):
-                        submitted.extend(self._submit(name, [call]))
-                    values = submitted.popleft().result()[::-1]
-                    # No value is kept that the caller has taken.
-                    while values:
-                        yield values.pop()
+                yield from mapping.results(
+                    deadline, lambda: self._feed(mapping, source, 1), lambda: pool.is_idle(mapping)
+                )
             finally:
-                for future in submitted:
-                    future.cancel()
+                pool.close(mapping)
 
         return results()
 
@@ -216,7 +217,3 @@ class Executor(futures.Executor):
 def _start_method(context: Any) -> str:
     chosen = getattr(context, "get_start_method", multiprocessing.get_start_method)(allow_none=True)
     return chosen or multiprocessing.get_all_start_methods()[0]
-
-
-def _run_chunk(function: Callable[..., T], rows: list[tuple[Any, ...]]) -> list[T]:
-    return [_coroutines.result(function(*row)) for row in rows]

@@ -58,6 +58,18 @@ class Sender:
         self.may_be_reset: dict[Key, bool] = {}
 
     def pack(self, call: object, inline_bytes_max: float, is_initializer: bool = False) -> Parcel:
+        return self._pack(call, inline_bytes_max, is_initializer)[0]
+
+    def pack_shared(
+        self, value: object, inline_bytes_max: float
+    ) -> tuple[Parcel, dict[int, object]]:
+        """Also gives, by their ids, the objects in it that an argument must not be a copy of."""
+        parcel, packer = self._pack(value, inline_bytes_max, False)
+        return parcel, packer.held()
+
+    def _pack(
+        self, call: object, inline_bytes_max: float, is_initializer: bool
+    ) -> tuple[Parcel, "_Packer"]:
         groups: dict[Key, tuple[Key, ...]] = {}
         while True:
             try:
@@ -76,7 +88,7 @@ class Sender:
                     for key in assigned
                     if _has_identity(_value(key))
                 }
-            return parcel
+            return parcel, packer
 
 
 class _Entangled(BaseException):
@@ -111,6 +123,7 @@ class _Packer:
         self._absent: dict[Key, None] = {}
         #: By its id: an object whose identity matters, and a global that holds it.
         self._held: dict[int, tuple[object, Key]] = {}
+        self._call_memo: Any = None
 
     def pack(self, inline_bytes_max: float) -> Parcel:
         keys = self._group(_CALL)
@@ -161,6 +174,8 @@ class _Packer:
         self.parts[keys] = _Part(parcel, pickler.uses, pickler.has_memo, pickler.held)
         if keys[0] != _CALL:
             self._hold(keys[0], pickler.memo.copy(), len(pickler.held))
+        else:
+            self._call_memo = pickler.memo
         for key in pickler.uses:
             if key[1] not in (_script.namespace(key[0]) or ()):
                 self._absent[key] = None
@@ -168,13 +183,20 @@ class _Packer:
                 self._add(other)
         if keys[0] == _CALL and self._held:
             for shared in self._held.keys() & pickler.memo.copy().keys():
-                value, holder = self._held[shared]
-                # A pool's arguments are copies, which cannot replace what its initializer has set.
-                is_kept = (
-                    self._is_initializer or self.sender.is_pool or holder in self.sender.prepared
-                )
-                if type(value) is object or not is_kept:
-                    raise _Entangled(_CALL, holder)
+                if self._is_shared_with_call(*self._held[shared]):
+                    raise _Entangled(_CALL, self._held[shared][1])
+
+    def _is_shared_with_call(self, value: object, holder: Key) -> bool:
+        # A pool's arguments are copies, which cannot replace what its initializer has set.
+        is_kept = self._is_initializer or self.sender.is_pool or holder in self.sender.prepared
+        return type(value) is object or not is_kept
+
+    def held(self) -> dict[int, object]:
+        held = {at: one[0] for at, one in self._held.items() if self._is_shared_with_call(*one)}
+        own = self._call_memo.copy().items()
+        return held | {
+            at: one for at, (_, one) in own if type(one) not in _IMMUTABLE and _has_identity(one)
+        }
 
     def _prepared_in(self, pickler: "_CallPickler", keys: tuple[Key, ...]) -> list[Key]:
         """The initializer's globals in the pickle of others."""
@@ -258,7 +280,19 @@ class _Packer:
         return [key for key in reached if key not in keys]
 
 
-class _CallPickler(Pickler):
+class ArgumentPickler(Pickler):
+    """Also pickles the objects of `multiprocessing`."""
+
+    def reducer_override(self, value: Any) -> Any:
+        kind = type(value)
+        if kind.__module__.startswith("multiprocessing.") or type(kind).__module__ == "_ctypes":
+            from allhands import _multiprocessing
+
+            return _multiprocessing.reduce(value, self.arrays)
+        return super().reducer_override(value)
+
+
+class _CallPickler(ArgumentPickler):
     def __init__(self, packer: _Packer, keys: tuple[Key, ...]) -> None:
         super().__init__(packer.sender.arrays)
         self._packer, self._keys = packer, keys
@@ -287,10 +321,6 @@ class _CallPickler(Pickler):
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
         if not isinstance(value, DEFINITIONS):
-            if kind.__module__.startswith("multiprocessing.") or type(kind).__module__ == "_ctypes":
-                from allhands import _multiprocessing
-
-                return _multiprocessing.reduce(value, self.arrays)
             if kind.__name__ == "ndarray" and "multiprocessing.sharedctypes" in sys.modules:
                 from allhands import _multiprocessing
 

@@ -28,6 +28,9 @@ _inputs: dict[Key, set[Key]] = {}
 _rounds: dict[Key, bytes] = {}
 _installing = threading.RLock()
 
+#: Counts the changes that calls have brought to the globals.
+assignments = 0
+
 
 def install(
     absent: list[Key],
@@ -36,8 +39,10 @@ def install(
     shared: tuple[Key, ...],
     call: Parcel,
 ) -> Any:
+    global assignments
     with _installing:
         deleted = {key for key in absent if _installed.get(key) is not None}
+        assignments += len(deleted)
         for key in deleted:
             _namespace(key).pop(key[1], None)
             _arrived.pop(key, None)
@@ -89,6 +94,8 @@ def _has(key: Key, version: Version) -> bool:
 
 
 def _assign(keys: tuple[Key, ...], values: list[Any], version: Version) -> None:
+    global assignments
+    assignments += 1
     for key, value in zip(keys, values, strict=True):
         _namespace(key)[key[1]] = _arrived[key] = value
         _installed[key] = version

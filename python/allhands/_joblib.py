@@ -7,13 +7,13 @@ from typing import Any
 from joblib import ParallelBackendBase, register_parallel_backend
 from joblib.parallel import AutoBatchingMixin, FallbackToBackend, SequentialBackend
 
-from allhands import _session
+from allhands import _policy, _session
 from allhands._arrays import Folder
 from allhands._calls import Caller, name_of
 from allhands._coroutines import result
 from allhands._errors import TaskTimeoutError
 from allhands._globals import Lifetime
-from allhands._pool import Future, Pool
+from allhands._pool import Future, Pool, cap
 
 
 class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
@@ -48,14 +48,23 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         known = ("max_nbytes", "mmap_mode", "initializer", "initargs")
         self._settings = {name: options[name] for name in known if name in options}
         self._settings["folder"] = Folder.of_joblib(options.get("temp_folder"))
-        self._env = dict.fromkeys(self.MAX_NUM_THREADS_VARS, str(threads)) if threads else {}
+        said = {name: options[name] for name in _policy.Policy.__annotations__ if name in options}
+        self._policy = _policy.read("allhands.joblib", said)
+        env = dict.fromkeys(self.MAX_NUM_THREADS_VARS, str(threads)) if threads else {}
+        self._policy["env"] = env | dict(self._policy.get("env", {}))
         self._running_max = None if n_jobs == -1 else effective
         self.parallel = parallel
         return effective
 
     def start_call(self) -> None:
-        caller = Caller(as_memmap=True, env=self._env, lifetime=Lifetime.ROUND, **self._settings)
-        self._pool = Pool(caller, self._running_max)
+        settings = self._settings | self._policy | cap(self._running_max)
+        caller = Caller(as_memmap=True, lifetime=Lifetime.ROUND, **settings)
+        self._pool = Pool(caller, settings.get("n_jobs"))
+
+    def compute_batch_size(self) -> int:
+        """A timeout or a retry is of one call."""
+        is_single = not self._policy.keys().isdisjoint({"timeout", "retries"})
+        return 1 if is_single else int(super().compute_batch_size())
 
     def stop_call(self) -> None:
         pool, self._pool = self._pool, None

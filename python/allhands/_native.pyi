@@ -71,8 +71,101 @@ class Options:
         retries: tuple[int, float, float] | None = None,
         delay: float = 0,
         timeout: float = 0,
+        deadline: float = 0,
+        queue_timeout: float = 0,
         resources: tuple[int, int, dict[str, int]] | None = None,
+        priority: int = 0,
+        idempotent: bool = True,
+        group: str | None = None,
+        record: bool = True,
+        defer: str | None = None,
+        n_jobs: int = -1,
+        cap: Cap | None = None,
+        threads: bool = False,
+        batch_size: int | None = None,
     ) -> None: ...
+
+@final
+class Cap:
+    """Calls with the same one share their `n_jobs`."""
+
+@final
+class Part:
+    """A function with what its calls in a run share."""
+
+@final
+class Run:
+    """Calls that stream into batches. With `may_queue` a call waits here for the window."""
+
+    def __init__(self, options: Options, name: str | None, ahead: tuple[int, int, bool]) -> None:
+        """`ahead` is the first window: calls for each slot, calls in all, and whether it grows."""
+    def part(
+        self,
+        label: str,
+        env: list[tuple[str, str]],
+        parcels: list[_Parcel],
+        function: object,
+        held: dict[int, object],
+    ) -> Part: ...
+    def extend(
+        self, part: Part | None, calls: Iterator[_Call], may_queue: bool
+    ) -> tuple[bool, tuple[Any] | None]:
+        """Append plain calls of the part's function. Whether more follow, and one that is not."""
+    def append_plain(
+        self, part: Part, args: tuple[Any, ...], kwargs: dict[str, Any], may_queue: bool
+    ) -> bool: ...
+    def append(
+        self, part: Part, parcel: _Parcel, text: str, place: bytes, stored: int, may_queue: bool
+    ) -> None: ...
+    def room(self) -> int:
+        """How many more calls the window takes."""
+    def has_grown(self) -> bool: ...
+    def counts(self) -> tuple[int, int, int]:
+        """The calls that were sent, those of them that were not read, and the queued ones."""
+    def send(self) -> None:
+        """Update the window, and send the appended calls that fit."""
+    def pause(self, is_paused: bool) -> None: ...
+    def complete(self, drop_queue: bool) -> None:
+        """No further call is appended."""
+    def refusal(self) -> Exception | None:
+        """If it has ended and all outcomes were read: the error of a call that was not sent."""
+    def cancel(self) -> None: ...
+    def read(self) -> list[tuple[int, Any]]:
+        """Outcomes that have arrived, by index. See `_calls.read_piece`."""
+    def wait(self, timeout: float | None) -> bool:
+        """Whether there is something to read."""
+    def notify(self, watch: Watch, number: int) -> None:
+        """Give `number` to `watch` when there is something to read."""
+
+@final
+class Context:
+    def ids(self) -> tuple[str, str, int, str] | None:
+        """Task, attempt, job and idempotency key."""
+    def seconds_left(self) -> float | None: ...
+    def progress(self, done: int, total: int) -> None: ...
+    def is_cancelled(self) -> bool: ...
+    def cancel_group(self, name: str) -> None: ...
+    def cancel_job(self, reason: str) -> None: ...
+
+@final
+class Detached:
+    id: int
+
+    def __init__(self, name: str, seconds: float) -> None: ...
+    def leave(self) -> None: ...
+
+@final
+class Job:
+    def __init__(self, id: int) -> None: ...
+    def name(self) -> str: ...
+    def progress(self) -> tuple[int, int, int]: ...
+    def execution(self, id: str) -> Execution: ...
+    def cancel(self, reason: str) -> None: ...
+    def results(self) -> JobResults: ...
+
+@final
+class JobResults:
+    def next(self) -> Execution | None: ...
 
 @final
 class Function:
@@ -84,8 +177,9 @@ class Function:
         options: Options,
         parcels: list[_Parcel],
         text: str,
-        awaited: Sequence[Execution] = (),
-        key: str = "",
+        awaited: Sequence[Execution],
+        key: str,
+        job: Detached | None,
     ) -> Execution: ...
 
 @final
@@ -106,33 +200,33 @@ class Lines:
 def delayed(function: Callable[_P, Any]) -> Callable[_P, _Call]:
     """`delayed(f)(x)` is the call `f(x)`, for `Parallel` to make."""
 
-def take_alike(calls: Iterator[_Call], items: list[Any]) -> tuple[Any, _Call | None]:
-    """Append each `x` while calls are `f(x)` of one `f`. Returns `f`, and the call that was not."""
-
-def call_each(
-    function: Callable[..., Any],
-    items: list[Any],
-    seconds: float,
-    coroutines: tuple[type, Callable[[Any], Any]],
-) -> list[Any]:
-    """Begins no further call after `seconds`. `coroutines` are their type, and what runs one."""
-
 def address_of(buffer: memoryview) -> int: ...
 def poll_with(sleep: Callable[[float], object]) -> None:
     """Make all waits poll, and call `sleep` in between."""
 
 def start(
-    name: str, text: str, interpreter: str, arguments: list[str], slots: int | None
+    name: str, text: str, interpreter: str, arguments: list[str], slots: int | None, job: str | None
 ) -> Lines: ...
 def shutdown() -> None: ...
 def forked() -> None: ...
 def slots() -> int: ...
+def round_trip() -> float: ...
 def wait_all() -> None: ...
+def cancel_group(name: str) -> None: ...
 def reduce_cache(
     namespace: str, function: str | None, results: int | None, bytes: int | None, age_ms: int | None
 ) -> int: ...
-def enter(run: Callable[[list[_Parcel]], tuple[_Parcel, tuple[str, bool] | None]]) -> bool:
+def enter(runner: object) -> bool:
     """Run tasks until the executor ends. False if no worker has started this process."""
+
+def shared_parcels() -> list[_Parcel]:
+    """What the calls of the running task's batch share."""
+
+def stay_ready(function: Callable[..., Any]) -> None:
+    """Let the next plain calls of the running task's batch go straight to `function`."""
+
+def note_said() -> None:
+    """The running task has logged or warned."""
 
 def directory() -> str: ...
 def retire() -> None:

@@ -21,6 +21,9 @@ CHAINS_MAX = 200
 
 ISOLATION, _CHAIN = "ALLHANDS_ISOLATION", "ALLHANDS_PYTHON_CHAIN"
 
+#: The variable with the number of tasks after which an executor ends.
+TASKS_MAX = "ALLHANDS_PYTHON_TASKS_MAX"
+
 #: The variables of a call that has its process to itself, and of one that need not.
 ALONE = {ISOLATION: "task", _CHAIN: ""}
 SHARING = {ISOLATION: "job", _CHAIN: ""}

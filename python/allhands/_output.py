@@ -85,6 +85,7 @@ class Said:
                 _handle(record)
             elif len(thread.said.held) < HELD_RECORDS_MAX:
                 thread.said.held.append(record)
+                _native.note_said()
         for text, category, file, row in self.warned:
             message = Warning.__new__(_of_text(category), text)
             warnings.warn_explicit(
@@ -153,6 +154,7 @@ class _ToProgram(logging.Handler):
                 (self._process, number), text, origin, pickled, len(record.message), handled
             )
             is_full = len(said.held) >= HELD_RECORDS_MAX
+            _native.note_said()
             # Only the task's own thread can send.
             if thread.said and (self._may_send() or is_full) and _send(own, extra):
                 said.sent = said.sent or deque(maxlen=SENT_RECORDS_MAX)
@@ -260,6 +262,7 @@ def capture(is_importing: Callable[[], bool]) -> None:
                 show(message, category, filename, lineno, file, line)
         elif len(said.warned) < WARNINGS_MAX:
             said.warned[str(message), category, filename, lineno] = None
+            _native.note_said()
 
     warnings.showwarning = note
     # The program's filters decide.

@@ -1,9 +1,9 @@
-"""joblib's `Parallel` and `delayed`, at a cost for each chunk of calls instead of each call.
+"""joblib's `Parallel`. Each call is a task of the cluster.
 
-Everything happens on the caller's thread, which sleeps until a chunk ends.
+Everything happens on the caller's thread, which sleeps until outcomes arrive.
 """
 
-import math
+import functools
 import operator
 import os
 import time
@@ -11,14 +11,23 @@ import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, contextmanager
 from itertools import chain
-from typing import Any, Literal, Self
+from typing import Any, Literal, Self, Unpack
 
-from allhands import _chunks, _coroutines, _native, _session
+from allhands import _coroutines, _native, _nesting, _policy, _reduce, _session
 from allhands._arrays import Folder
-from allhands._calls import Call, Caller, Sent, name_of, named
+from allhands._calls import Call, Caller, name_of, named, read_piece
 from allhands._errors import TaskTimeoutError
 from allhands._globals import Lifetime
+from allhands._rows import Rows
 from allhands._units import size_in_bytes
+
+#: The values of neighbouring calls, or the exception of one, with the index of the first.
+Piece = tuple[int, list[Any] | BaseException]
+
+#: A window that takes any number of calls.
+ALL = 1 << 40
+
+_NO_INITIAL: Any = object()
 
 
 class Parallel:
@@ -27,9 +36,17 @@ class Parallel:
     n_jobs: at most so many calls at once; by default all slots. 1 runs them in this thread.
     backend, require: "threading" and "sharedmem" leave the calls to joblib's threads.
     verbose: any number above 0 shows a progress bar.
-    pre_dispatch: how many chunks are with the cluster.
-    prefer: with "threads" `n_jobs` may be more than the slots, which run several threads each.
+    timeout: as in joblib. With `retries`, `on_error` or `fail_after` it limits each run of a call.
+    prefer: with "threads" `n_jobs` may be more than the slots.
     idle_worker_timeout: has no effect, workers decide that.
+
+    These are new:
+
+    on_error: with "collect" the exception of a call is its result, and the other calls go on.
+    fail_after: the same, but the first exception is raised when so many calls have failed.
+    name: what the cluster shows these calls as.
+    policy: `resources`, `retries`, `deadline` and the others of `allhands.task`. The deadline is
+        that of all calls together.
     """
 
     def __init__(
@@ -50,6 +67,10 @@ class Parallel:
         initializer: Callable[..., object] | None = None,
         initargs: tuple[Any, ...] = (),
         idle_worker_timeout: float | None = None,
+        on_error: Literal["raise", "collect"] = "raise",
+        fail_after: int | None = None,
+        name: str | None = None,
+        **policy: Unpack[_policy.SharedPolicy],
     ) -> None:
         _check(
             "backend",
@@ -65,6 +86,9 @@ class Parallel:
         _check("mmap_mode", mmap_mode, None, "r", "r+", "w+", "c")
         _check("prefer", prefer, None, "processes", "threads")
         _check("require", require, None, "sharedmem")
+        _check("on_error", on_error, "raise", "collect")
+        if fail_after is not None and fail_after < 1:
+            raise ValueError(f"fail_after must be at least 1, not {fail_after}")
         if batch_size != "auto" and not (hasattr(batch_size, "__index__") and batch_size > 0):
             raise ValueError(
                 f"batch_size must be 'auto' or a positive integer, got: {batch_size!r}"
@@ -75,6 +99,14 @@ class Parallel:
         self._temp_folder = temp_folder
         self._prefers_threads = prefer == "threads"
         self._shares_memory = backend == "threading" or require == "sharedmem"
+        self._name = name
+        #: After so many failed calls the first exception is raised.
+        self._fail_after = fail_after or (None if on_error == "collect" else 1)
+        self._policy = _policy.read("Parallel", policy, _policy.SharedPolicy)
+        if timeout is not None and ("retries" in self._policy or self._fail_after != 1):
+            self._policy["timeout"] = timeout
+        if self._shares_memory and (self._policy or self._fail_after != 1):
+            raise ValueError("calls that share this process's memory take only joblib's options")
         self._settings: dict[str, Any] = {
             "max_nbytes": size_in_bytes(max_nbytes),
             "mmap_mode": mmap_mode,
@@ -98,8 +130,7 @@ class Parallel:
 
             options = self.return_as, self.verbose, self.timeout, self.pre_dispatch, self.batch_size
             return joblib.Parallel(self.n_jobs, "threading", *options)(iterable)
-        is_inline = _session.effective_n_jobs(self.n_jobs) == 1
-        chunks = self._inline(iterable) if is_inline else self._on_cluster(iterable)
+        chunks = self._chunks(iterable)
         if self.return_as == "list":
             with closing(chunks):
                 return list(chain.from_iterable(chunks))
@@ -107,112 +138,172 @@ class Parallel:
         next(results)
         return results
 
-    def _inline(self, calls: Iterable[Call]) -> Generator[list[Any], None, None]:
-        if self._settings["initializer"] is not None:
-            self._settings["initializer"](*self._settings["initargs"])
-        with _progress(self.verbose, calls) as advance:
-            yield []
-            for function, args, kwargs in calls:
-                yield [_coroutines.result(function(*args, **kwargs))]
-                advance(1)
+    def reduce(
+        self, calls: Iterable[Call], function: Callable[[Any, Any], Any], initial: Any = _NO_INITIAL
+    ) -> Any:
+        """Like `functools.reduce` on the results, which workers combine in order.
 
-    def _on_cluster(self, calls: Iterable[Call]) -> Generator[list[Any], None, None]:
-        """Nothing when the first chunks are sent, then the results of each chunk."""
-        threads = self._threads()
-        size = None if self.batch_size == "auto" else int(self.batch_size)
-        caller = Caller(
-            folder=Folder.of_joblib(self._temp_folder), lifetime=Lifetime.ROUND, **self._settings
-        )
-        run = _Run(caller, calls, size, threads)
+        `function` has to be associative. The first exception is raised.
+        """
+        if self._shares_memory or self._is_inline():
+            values: Iterable[Any] = (_coroutines.result(f(*a, **k)) for f, a, k in calls)
+        else:
+            values = _reduce.reduce(self._caller(is_single=True), calls, function)
+        return functools.reduce(function, values, *([] if initial is _NO_INITIAL else [initial]))
+
+    def _is_inline(self) -> bool:
+        """Only the cluster can apply a policy."""
+        is_one = _session.effective_n_jobs(self.n_jobs) == 1
+        return is_one and not (self._policy and _session.effective_n_jobs(2) == 2)
+
+    def _chunks(self, calls: Iterable[Call]) -> Generator[list[Any], None, None]:
+        """Nothing when the first calls are sent, then the results as `return_as` orders them."""
+        if self._is_inline():
+            pieces = self._inline(calls)
+        elif _session.in_task() and _nesting.is_deep():
+            pieces = self._chained(calls)
+        else:
+            pieces = self._streamed(calls)
         early: dict[int, list[Any]] = {}
-        given = 0
-        with _progress(self.verbose, calls) as advance, closing(run):
-            run.send(self._window(threads))
+        given, failures = 0, list[BaseException]()
+        with _progress(self.verbose, calls) as advance, closing(pieces):
+            next(pieces)
             yield []
             since = time.monotonic()
-            while run.running:
-                left = None if self.timeout is None else since + self.timeout - time.monotonic()
-                ended = run.wait(left)
-                if not ended:
-                    raise TaskTimeoutError(
-                        f"the next result has not come within the timeout of {self.timeout} s"
-                    )
-                advance(sum(map(len, ended.values())))
-                early |= ended
-                run.send(self._window(threads))
+            while some := pieces.send(self._time_left(since)):
+                for index, piece in some:
+                    if isinstance(piece, BaseException) and self._fail_after:
+                        failures.append(piece)
+                        if len(failures) >= self._fail_after:
+                            raise failures[0]
+                    early[index] = piece if isinstance(piece, list) else [piece]
+                    advance(len(early[index]))
+                del some, piece
                 while early and (given in early or self.return_as == "generator_unordered"):
                     results = early.pop(given if given in early else next(iter(early)))
                     given += len(results)
                     yield results
                     since = time.monotonic()
 
-    def _threads(self) -> int:
-        """How many calls of a chunk run at once. It divides `n_jobs`, so that all jobs are used."""
-        if not self._prefers_threads or self.n_jobs < 0:
-            return 1
-        slots = range(1, max(_session.slots(), 1) + 1)
-        return self.n_jobs // max(used for used in slots if self.n_jobs % used == 0)
+    def _time_left(self, since: float) -> float | None:
+        if self.timeout is None or "timeout" in self._policy:
+            return None
+        return since + self.timeout - time.monotonic()
 
-    def _window(self, threads: int) -> float:
-        """How many chunks may be with the cluster."""
-        jobs = _session.effective_n_jobs(self.n_jobs) // threads
+    def _overdue(self) -> TaskTimeoutError:
+        return TaskTimeoutError(
+            f"the next result has not come within the timeout of {self.timeout} s"
+        )
+
+    # The three ways to run calls are sent how long they may wait. They end with an empty list.
+
+    def _inline(self, calls: Iterable[Call]) -> Generator[list[Piece], float | None, None]:
+        if self._settings["initializer"] is not None:
+            self._settings["initializer"](*self._settings["initargs"])
+        yield []
+        for index, (function, args, kwargs) in enumerate(calls):
+            try:
+                piece: Piece = index, [_coroutines.result(function(*args, **kwargs))]
+            except Exception as error:
+                piece = index, error
+            yield [piece]
+        yield []
+
+    def _chained(self, calls: Iterable[Call]) -> Generator[list[Piece], float | None, None]:
+        """One after the other, so that each can share the process of its waiting callers."""
+        caller = self._caller(is_single=True)
+        timeout = yield []
+        for index, call in enumerate(calls):
+            name = name_of(call[0])
+            packed = caller.pack(name, call, retry_when=caller.retry_when)
+            sent = caller.send(named(name, None), packed, caller.text(call))
+            if (outcome := sent.wait(timeout)) is None:
+                sent.execution.cancel()
+                raise self._overdue()
+            timeout = yield [(index, [outcome.value] if outcome.error is None else outcome.error)]
+        yield []
+
+    def _streamed(self, iterable: Iterable[Call]) -> Generator[list[Piece], float | None, None]:
+        is_listed, caller = type(iterable) in (list, tuple), self._caller(is_single=False)
+        run = _native.Run(caller.run_options(), self._name, self._ahead(is_listed))
+        try:
+            rows, calls = Rows(caller, run, self._batch_size(), is_listed=is_listed), iter(iterable)
+
+            def feed() -> bool:
+                if not (has_more := rows.feed(calls)):
+                    run.complete(False)
+                return has_more
+
+            has_more = feed()
+            timeout = yield []
+            while has_more or run.counts()[1]:
+                if some := [(index, read_piece(piece)) for index, piece in run.read()]:
+                    # The slots get their next calls before the program has these results.
+                    if has_more and all(type(piece) is list for _, piece in some):
+                        has_more = feed()
+                    timeout = yield some
+                    del some
+                elif has_more and (refusal := run.refusal()):
+                    unsent = enumerate(calls, run.counts()[0])
+                    for index, _ in unsent:
+                        yield [(index, refusal)]
+                    break
+                else:
+                    has_more = has_more and feed()
+                    if not (has_more and run.room()) and not run.wait(timeout):
+                        raise self._overdue()
+            yield []
+        finally:
+            run.cancel()
+
+    def _caller(self, *, is_single: bool) -> Caller:
+        jobs, ahead = _session.effective_n_jobs(self.n_jobs), self._pre_dispatch()
+        if ahead is not None and ahead < jobs:
+            cap = ahead
+        else:
+            cap = jobs if self.n_jobs != -1 and _session.may_exceed(jobs) else -1
+        threads = self._has_threads() and not is_single
+        return Caller(
+            folder=Folder.of_joblib(self._temp_folder),
+            lifetime=Lifetime.ROUND,
+            may_share=threads,
+            threads=threads,
+            n_jobs=min(jobs, ahead or jobs) if threads else cap,
+            cap=_native.Cap(),
+            batch_size=None if threads else self._batch_size(),
+            **self._settings,
+            **self._policy,
+        )
+
+    def _has_threads(self) -> bool:
+        return self._prefers_threads and self.n_jobs > max(_session.slots(), 1)
+
+    def _batch_size(self) -> int | None:
+        return None if self.batch_size == "auto" else int(self.batch_size)
+
+    def _pre_dispatch(self) -> int | None:
+        """How many of joblib's batches may be with the cluster, if the program has chosen that."""
         ahead: Any = self.pre_dispatch
         if ahead == "2 * n_jobs":
-            ahead = 2 * jobs
-        elif ahead == "all":
-            ahead = math.inf
-        elif isinstance(ahead, str):
+            return None
+        if isinstance(ahead, str) and ahead != "all":
             from joblib.parallel import eval_expr
 
-            ahead = eval_expr(ahead.replace("n_jobs", str(jobs)))
-        is_capped = self.n_jobs != -1 and _session.may_exceed(jobs)
-        return float(max(min(ahead, jobs) if is_capped else ahead, 1))
+            ahead = eval_expr(ahead.replace("n_jobs", str(_session.effective_n_jobs(self.n_jobs))))
+        return ALL if ahead == "all" else max(int(min(ahead, ALL)), 1)
 
-
-class _Run:
-    """The chunks of one call of `Parallel` that are with the cluster."""
-
-    def __init__(
-        self, caller: Caller, calls: Iterable[Call], size: int | None, threads: int
-    ) -> None:
-        self._caller, self._how = caller, (threads, size is not None)
-        self._chunker = _chunks.Chunker(calls, size, threads)
-        self._watch = _native.Watch()
-        #: By the place of its first call: a chunk, its call, and the bytes that it took.
-        self.running: dict[int, tuple[_chunks.Chunk, Sent, int]] = {}
-
-    def send(self, window: float) -> None:
-        while len(self.running) < window and (chunk := self._chunker.next()):
-            item = chunk.items[0]
-            first: Call = item if chunk.function is None else (chunk.function, (item,), {})
-            name = name_of(first[0])
-            before = self._caller.arrays.stored_bytes
-            call = self._caller.pack(
-                name, (_chunks.run, (chunk.function, chunk.items, *self._how), {})
-            )
-            text = self._caller.text(name, first, len(chunk.items))
-            sent = self._caller.send(named(name, None), call, text)
-            length = len(call.parcel[0]) + self._caller.arrays.stored_bytes - before
-            self.running[chunk.start] = chunk, sent, length
-            self._watch.add(chunk.start, sent.execution)
-
-    def wait(self, timeout: float | None) -> dict[int, list[Any]]:
-        """The results of the chunks that end next, by their places."""
-        ended = {}
-        for start in self._watch.wait(timeout):
-            chunk, sent, length = self.running[start]
-            outcome = sent.wait()
-            del self.running[start]
-            results = outcome.get()
-            bytes_each = max(length / len(chunk.items), outcome.nbytes / len(results))
-            self._chunker.measure(len(results), outcome.seconds, bytes_each)
-            self._chunker.give_back(chunk.after(len(results)))
-            ended[start] = results
-        return ended
-
-    def close(self) -> None:
-        for _, sent, _ in self.running.values():
-            sent.execution.cancel()
+    def _ahead(self, is_listed: bool) -> tuple[int, int, bool]:
+        """The first window: calls for each slot, calls in all, and whether it grows."""
+        batches, size = self._pre_dispatch(), self._batch_size()
+        # Nobody sees how far a list was read.
+        if batches == ALL or (batches is None and is_listed and self.return_as == "list"):
+            return 0, ALL, True
+        if batches is not None:
+            return 0, batches * (size or 1), size is None
+        if _session.in_task():
+            # Only Python knows the slots there.
+            return 0, 2 * (size or 1) * _session.effective_n_jobs(self.n_jobs), True
+        return 2 * (size or 1), 0, True
 
 
 def _flatten(chunks: Generator[list[Any], None, None]) -> Generator[Any, None, None]:

@@ -23,7 +23,7 @@ from cloudpickle.cloudpickle import _DYNAMIC_CLASS_TRACKER_BY_CLASS as ID_OF_CLA
 from cloudpickle.cloudpickle import _DYNAMIC_CLASS_TRACKER_BY_ID as CLASS_OF_ID
 
 from allhands import _script
-from allhands._arrays import INLINE_BYTES_MAX, Arrays
+from allhands._arrays import INLINE_BYTES_MAX, Arrays, Attached
 from allhands._errors import ClusterError
 from allhands._native import Array, Execution
 from allhands._wrapper import Wrapper
@@ -58,6 +58,7 @@ class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
     def pack(self, value: object, inline_bytes_max: float = INLINE_BYTES_MAX) -> Parcel:
         self.dump(value)
         data, (named, executions) = self._file.getvalue(), self._named
+        self.length = len(data)
         is_long = len(data) > inline_bytes_max
         if self._buffers or is_long:
             outer = Reduced(_inner, None if is_long else data, len(named), self.arrays.writable)
@@ -157,6 +158,9 @@ def _register(dispatcher: Any, known: dict[type, Any]) -> None:
 def _is_inline(arrays: Arrays, buffers: list[Array], buffer: pickle.PickleBuffer) -> bool:
     if buffer.raw().nbytes <= arrays.inline_bytes_max:
         return True
+    if isinstance(arrays, Attached):
+        arrays.buffers.append(buffer.raw())
+        return False
     buffers.append(arrays.put_once(buffer.raw()))
     return False
 
@@ -277,12 +281,13 @@ def dumps(value: object) -> bytes:
     return data
 
 
-def unpack(parcel: Parcel) -> Any:
+def unpack(parcel: Parcel, buffers: Iterable[Any] | None = None) -> Any:
+    """`buffers` are those of a result that was packed with `Attached`."""
     if not parcel[1] and not parcel[2]:
-        return pickle.loads(parcel[0])
+        return pickle.loads(parcel[0], buffers=buffers)
     token = _unpacking.set(parcel)
     try:
-        return pickle.loads(parcel[0])
+        return pickle.loads(parcel[0], buffers=buffers)
     finally:
         _unpacking.reset(token)
 

@@ -16,7 +16,8 @@ from allhands import _sources
 def joblib(n_jobs: int | None = -1, **config: Any) -> AbstractContextManager[Any]:
     """Within `with allhands.joblib():` joblib's `Parallel` runs on the cluster.
 
-    The arguments are those of `joblib.parallel_config`. Calls that name no `n_jobs` use all slots.
+    The arguments are those of `joblib.parallel_config`, and the policy of `allhands.task`:
+    `resources`, `retries`, `timeout` and the others. Calls that name no `n_jobs` use all slots.
     """
     from joblib import parallel_config
 

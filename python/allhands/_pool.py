@@ -1,22 +1,25 @@
 """Calls as futures, of which a limited number is with the cluster. The others wait here.
 
-In a program a thread completes the futures. In a task `wait` does, on the task's own thread.
+A `map` takes its turn among them. In a program a thread completes the futures.
+In a task `wait` does, on the task's own thread.
 """
 
 import itertools
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent import futures
 from concurrent.futures._base import FINISHED
+from contextlib import AbstractContextManager
 from typing import Any
 
 from allhands import _native, _session
 from allhands._calls import Call, Caller, Outcome, Packed, Sent, named
 from allhands._errors import InitializerError
+from allhands._mapping import Mapping
 
-#: Work that waits at each slot, so that none is idle while outcomes travel, ...
+#: Work that waits at each slot beyond a round trip's, so that none is idle, ...
 AHEAD_SECONDS = 0.01
 #: ... and how many calls that may be. They count as running, and cannot be cancelled.
 AHEAD_MIN, AHEAD_MAX = 2, 128
@@ -44,19 +47,33 @@ class Future(futures.Future[Any]):
         return super().result(None if timeout is None else timeout - (time.monotonic() - begun))
 
 
+def cap(running_max: int | None) -> dict[str, Any]:
+    """The arguments of a `Caller` whose calls run at most so many at once."""
+    if running_max is None or not _session.may_exceed(running_max):
+        return {}
+    return {"n_jobs": running_max, "cap": _native.Cap()}
+
+
 class Pool:
+    """`running_max` is the cap of `caller`, if it has one."""
+
     def __init__(self, caller: Caller, running_max: int | None) -> None:
         self.caller = caller
-        is_capped = running_max is not None and _session.may_exceed(running_max)
-        self._running_max = running_max if is_capped else None
+        self._running_max = running_max
         self._in_task = _session.in_task()
+        self.round_trip = 0.0 if self._in_task else _native.round_trip()
+        #: Under a cap: calls on their way for each that may run.
+        self._in_flight = 1.0
         self._resize(_session.slots(), AHEAD_MIN)
         self._lock = threading.RLock()
         self._changed = threading.Condition(self._lock)
         self._watch = _native.Watch()
         self._numbers = itertools.count(1)
-        self._queued: deque[Future] = deque()
+        self._queued: deque[Future | Mapping] = deque()
         self._running: dict[int, Future] = {}
+        #: The maps that have had their turn, and those of them with unfinished calls.
+        self._maps: dict[int, Mapping] = {}
+        self._busy: set[Mapping] = set()
         #: Futures whose callbacks have not returned.
         self._open = 0
         self._has_thread = False
@@ -73,12 +90,14 @@ class Pool:
         """What goes wrong is the future's exception. `done` is never called from here."""
         work: _Work
         try:
-            shown = stands_for or [call]
-            work = self.caller.pack(name, call), self.caller.text(name, shown[0], len(shown))
+            text = self.caller.text(stands_for[0] if stands_for else call)
+            if text and len(stands_for) > 1:
+                text += f" and {len(stands_for) - 1} more"
+            work = self.caller.pack(name, call, retry_when=self.caller.retry_when), text
         except Exception as error:
             work = error
         with self._lock:
-            if not self._queued and len(self._running) < self._limit:
+            if not self._queued and len(self._running) < self._limit and self._is_turn():
                 # The future is made while the call travels.
                 work = self._begin(name, work)
             future = Future(self, next(self._numbers), name)
@@ -88,15 +107,63 @@ class Pool:
             self._open += 1
             self._queued.append(future)
             self._send()
-            if not self._has_thread and not self._in_task:
-                self._has_thread = True
-                threading.Thread(target=self._collect, name="allhands-pool", daemon=True).start()
+            self._start_thread()
         return future
+
+    def map(self, chunksize: int, lock: AbstractContextManager[Any]) -> Mapping:
+        """A map whose calls start after those that were submitted before it."""
+        mapping = Mapping(self.caller, chunksize, self._changed, lock)
+        mapping.run.pause(True)
+        with self._lock:
+            self._queued.append(mapping)
+            self._open += 1
+            self._send()
+        return mapping
+
+    def feed(self, mapping: Mapping, calls: Iterator[Call], chunks: int | None) -> None:
+        """Give a map more calls."""
+        with self._lock:
+            mapping.is_feeding = True
+            self._look_at(mapping)
+        try:
+            mapping.feed(calls, chunks)
+        finally:
+            with self._lock:
+                mapping.is_feeding = False
+                self._look_at(mapping)
+
+    def close(self, mapping: Mapping) -> None:
+        """Drop the calls of a map that were not sent."""
+        mapping.cancel(running=False)
+        self._watch.give(mapping.number)
+
+    def is_idle(self, mapping: Mapping) -> bool:
+        """Whether no further outcome of a map is to come."""
+        return mapping not in self._busy
+
+    def _look_at(self, mapping: Mapping) -> None:
+        self._busy.add(mapping)
+        self._watch.give(mapping.number)
+        self._start_thread()
+
+    def _start_thread(self) -> None:
+        if not self._has_thread and not self._in_task:
+            self._has_thread = True
+            threading.Thread(target=self._collect, name="allhands-pool", daemon=True).start()
+
+    def _is_turn(self) -> bool:
+        """Whether the next in the queue may start. With one process, all keep their order."""
+        if not self._maps:
+            return True
+        counts = [mapping.run.counts() for mapping in self._maps.values()]
+        return not any(
+            queued or (unread and self._running_max == 1) for _, unread, queued in counts
+        )
 
     def wait(self, enough: Callable[[], bool] = bool, timeout: float | None = None) -> bool:
         """Wait for all futures, or until `enough`. False if none has ended for `timeout`."""
         with self._lock:
-            while self._open and not enough():
+            while (self._open or self._busy) and not enough():
                 if not (self._step(timeout) if self._in_task else self._changed.wait(timeout)):
                     return False
         return True
@@ -106,13 +173,19 @@ class Pool:
             queued, self._queued = self._queued, deque()
             begun = [future._work for future in self._running.values()] if running else []
             self._open -= len(queued)
+            waiting = [one for one in queued if isinstance(one, Mapping)]
+            for mapping in [*waiting, *self._maps.values()]:
+                mapping.cancel(running=running)
+                self._watch.give(mapping.number)
+            self._busy.difference_update(waiting)
             self._changed.notify_all()
         for work in begun:
             if isinstance(work, Sent):
                 work.execution.cancel()
         for future in queued:
-            future.cancel()
-            future.set_running_or_notify_cancel()
+            if isinstance(future, Future):
+                future.cancel()
+                future.set_running_or_notify_cancel()
 
     def release(self) -> None:
         """Let the thread end now, if it has nothing to do."""
@@ -133,8 +206,15 @@ class Pool:
         return outcome
 
     def _send(self) -> None:
-        while self._queued and len(self._running) < self._limit:
+        while self._queued and len(self._running) < self._limit and self._is_turn():
             future = self._queued.popleft()
+            if isinstance(future, Mapping):
+                self._open -= 1
+                future.number = next(self._numbers)
+                self._maps[future.number] = future
+                future.run.pause(False)
+                self._look_at(future)
+                continue
             if not future.set_running_or_notify_cancel():
                 self._open -= 1
                 continue
@@ -156,13 +236,22 @@ class Pool:
     def _resize(self, slots: int, ahead: int) -> None:
         useful = max(slots, 1) * ahead
         self._slots, self._ahead = slots, ahead
-        self._limit = min(useful, self._running_max or useful)
+        self._limit = min(useful, int((self._running_max or useful) * self._in_flight))
+
+    def _adapt(self, seconds: float) -> None:
+        """Keep enough calls on their way, if they take as long as this one."""
+        trips = self.round_trip / seconds
+        wanted = int(AHEAD_SECONDS / seconds) + (trips > 0.1) * (2 + int(1.5 * trips))
+        ahead = max(min(wanted, self._ahead + 1, AHEAD_MAX), AHEAD_MIN)
+        if self._running_max not in (None, 1):
+            self._in_flight = 1 + min(1.5 * trips, self._in_flight)
+        self._resize(self._slots, ahead)
 
     def _collect(self) -> None:
         while True:
             is_idle = not self._step(IDLE_SECONDS)
             with self._lock:
-                if is_idle and not self._open:
+                if is_idle and not self._open and not self._busy:
                     self._has_thread = False
                     return
                 if self._queued:
@@ -174,6 +263,9 @@ class Pool:
         """Complete the futures that end next; whether there were any."""
         numbers = [number for number in self._watch.wait(timeout) if number]
         for number in numbers:
+            if number not in self._running:
+                self._step_map(number)
+                continue
             future = self._running[number]
             work = future._work
             try:
@@ -184,6 +276,23 @@ class Pool:
                 outcome = Outcome(error=error)
             self._complete(future, outcome)
         return bool(numbers)
+
+    def _step_map(self, number: int) -> None:
+        if (mapping := self._maps.get(number)) is None:
+            return
+        for error in mapping.step():
+            if isinstance(error, InitializerError):
+                self.broken = error
+        with self._lock:
+            if mapping.is_feeding or any(mapping.run.counts()[1:]):
+                self._busy.add(mapping)
+                mapping.run.notify(self._watch, number)
+            else:
+                self._busy.discard(mapping)
+                if mapping.is_complete:
+                    del self._maps[number]
+            self._send()
+            self._changed.notify_all()
 
     def _complete(self, future: Future, outcome: Outcome) -> None:
         error, seconds = outcome.error, outcome.seconds
@@ -200,8 +309,6 @@ class Pool:
                 del self._running[future._number]
                 self._open -= 1
                 if seconds and self._queued:
-                    ahead = min(int(AHEAD_SECONDS / seconds), self._ahead + 1, AHEAD_MAX)
-                    if ahead != self._ahead:
-                        self._resize(self._slots, max(AHEAD_MIN, ahead))
+                    self._adapt(seconds)
                 self._send()
                 self._changed.notify_all()

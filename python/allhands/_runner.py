@@ -8,12 +8,14 @@ import multiprocessing
 import os
 import pickle
 import sys
+import threading
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from multiprocessing.reduction import ForkingPickler
 from types import FunctionType
-from typing import Any
+from typing import Any, TypeAlias
 
 from allhands import (
     _coroutines,
@@ -26,13 +28,17 @@ from allhands import (
     _session,
     _settings,
 )
-from allhands._arrays import Arrays
+from allhands._arrays import Arrays, Attached
 from allhands._calls import SECONDS, name_of, unpack_call
 from allhands._context import Adopter
 from allhands._errors import ClusterError, InitializerError
-from allhands._futures import TASKS_MAX
 from allhands._globals import Lifetime, Sender
 from allhands._pickling import PLAIN, Parcel, pack, unpack, unpicklable
+from allhands._prelude import Loaded
+from allhands._text import error_text
+
+#: The types of which the extension encodes small values.
+MAY_BE_PLAIN = PLAIN | {str, bytes, tuple, list, dict}
 
 
 def main() -> None:
@@ -47,7 +53,7 @@ def main() -> None:
     _become_child()
     reduce = partial(_reduce_for_child, os.getpid())
     ForkingPickler.reducer_override = staticmethod(reduce)  # type: ignore[method-assign]
-    if not _native.enter(_Runner().run):
+    if not _native.enter(_Runner()):
         sys.exit(f"{sys.executable} is a wrapper that starts Python as its child: it has to `exec`")
     _ending.note_end()
 
@@ -76,55 +82,139 @@ def _for_child(place: _script.Place, parcel: Parcel) -> Any:
     return _script.find(place) or unpack(parcel)
 
 
+#: An outcome. Of an exception also its text, and whether it may be tried again.
+Ended: TypeAlias = tuple[Parcel, tuple[str, bool] | None]
+#: The same for a call of a batch, with the buffers of its value.
+EndedRow: TypeAlias = tuple[Parcel, list[memoryview], tuple[str, bool] | None]
+
+#: Batches whose preludes stay unpickled.
+BATCHES_MAX = 8
+
+
 class _Runner:
+    """What the extension calls for each task.
+
+    A process that runs one task at a time stays set up for its last batch. The extension then makes
+    the plain calls of that batch itself.
+    """
+
     def __init__(self) -> None:
         self._adopter = Adopter()
         self._context = b""
         self._is_initialized = self._has_settings = False
         self._settings: Parcel | None = None
         self._is_alone = os.environ.get(_nesting.ISOLATION) == _nesting.ALONE[_nesting.ISOLATION]
-        self._is_busy = False
-        self._tasks_left = int(os.environ.get(TASKS_MAX) or -1)
+        self._main_thread = threading.get_ident()
+        self._tasks_left = int(os.environ.get(_nesting.TASKS_MAX) or -1)
+        self._batches: dict[bytes, Loaded] = {}
+        #: Held while a call of a batch is unpickled: threads may run several.
+        self._loading = threading.RLock()
+        #: The batch that this process is set up for.
+        self._ready: Loaded | None = None
 
-    def run(self, parcels: list[Parcel]) -> tuple[Parcel, tuple[str, bool] | None]:
-        """A task's outcome. Of an exception also its text, and whether it may be tried again."""
-        if self._is_busy:
+    def run_single(self, parcels: list[Parcel]) -> Ended:
+        if self._is_intruder():
             return _raised(ClusterError(_OLD_WORKER), _output.Said(), None, False)
-        self._is_busy = self._is_alone
-        said = _output.begin(self._is_alone)
-        if len(parcels) > 3:
-            self._settings = parcels.pop()
-            if not parcels[2][0]:
-                del parcels[2]
-        _session.thread.inherited = parcels[1:]
+        said, self._ready = _output.begin(self._is_alone), None
         retry_when, is_loaded = None, False
         try:
-            if parcels[1][0] != self._context:
-                _session.entered = self._adopter.adopt(parcels[1])
-                self._context = parcels[1][0]
-            if len(parcels) > 2 and not self._is_initialized:
-                self._initialize(parcels[2])
-            (function, args, kwargs), retry_when, ancestry = _load(parcels[0])
-            if self._settings:
-                self._adopt_settings()
-            is_loaded = True
+            self._enter(parcels[1:])
+            (function, args, kwargs), retry_when, ancestry = _load(parcels[0], unpack_call)
             self._begin(ancestry)
-            begun = time.perf_counter()
+            is_loaded, begun = True, time.perf_counter()
             value = _coroutines.result(function(*args, **kwargs))
             return _returned(value, said, time.perf_counter() - begun), None
         except BaseException as error:
             return _raised(error, said, retry_when, not is_loaded)
         finally:
-            _session.thread.inherited = _nesting.thread.link = None
-            _output.end()
-            self._is_busy = False
-            try:
-                sys.stdout.flush()
-                sys.stderr.flush()
-            except (AttributeError, OSError, ValueError):
-                pass
+            _leave()
+
+    def run_row(self, batch: bytes, row: tuple[Any, Any, Parcel | None, bytes]) -> Any:
+        """An `EndedRow`, or a tuple of just the value, which may be plain."""
+        if self._is_intruder():
+            return _row_raised(ClusterError(_OLD_WORKER), _output.Said(), None, False)
+        args, kwargs, parcel, place = row
+        said, self._ready = _output.begin(self._is_alone), None
+        try:
+            with self._loading:
+                loaded = self._enter_batch(batch)
+                if parcel is None:
+                    function = loaded.function()
+                else:
+                    function, args, kwargs = loaded.call_of(parcel, place)
+                self._begin(loaded.prelude.ancestry)
+        except BaseException as error:
+            _leave()
+            return _row_raised(error, said, None, True)
+        if self._is_alone:
+            self._ready = loaded
+            if parcel is None and self._tasks_left < 0:
+                _native.stay_ready(function)
+        try:
+            value = function(*args, **kwargs or {})
+        except BaseException as error:
+            return self._finish(loaded, error, False)
+        if self._is_alone and type(value) in MAY_BE_PLAIN and said.is_empty():
+            return (value,)
+        return self._finish(loaded, value, True)
+
+    def finish(self, result: Any, has_returned: bool) -> EndedRow:
+        """The outcome of a call of the batch that this process is set up for."""
+        assert self._ready is not None
+        return self._finish(self._ready, result, has_returned)
+
+    def forget(self, batch: bytes) -> None:
+        """A batch has ended."""
+        loaded = self._batches.pop(batch, None)
+        if loaded is not None and loaded is self._ready and not self._is_intruder():
+            self._ready = None
+            _leave()
+
+    def _finish(self, loaded: Loaded, result: Any, has_returned: bool) -> EndedRow:
+        said = _output.thread.said or _output.Said()
+        try:
+            if has_returned:
+                return _row_returned(_coroutines.result(result), said)
+            return _row_raised(result, said, loaded.prelude.retry_when, False)
+        except BaseException as error:
+            return _row_raised(error, said, loaded.prelude.retry_when, False)
+        finally:
+            if self._is_alone:
+                _output.begin(True)
+                _flush()
+            else:
+                _leave()
+
+    def _is_intruder(self) -> bool:
+        return self._is_alone and threading.get_ident() != self._main_thread
+
+    def _enter_batch(self, batch: bytes) -> Loaded:
+        loaded = self._batches.get(batch)
+        parcels = loaded.parcels if loaded else _native.shared_parcels()
+        self._enter(parcels[1:])
+        if loaded is None:
+            if len(self._batches) >= BATCHES_MAX:
+                del self._batches[next(iter(self._batches))]
+            loaded = self._batches[batch] = Loaded(parcels, _load, self._is_alone)
+        loaded.restore_globals()
+        return loaded
+
+    def _enter(self, parcels: list[Parcel]) -> None:
+        """Set up a task's context, and its initializer and settings if it has those."""
+        if len(parcels) > 2:
+            self._settings = parcels.pop()
+            if not parcels[1][0]:
+                del parcels[1]
+        _session.thread.inherited = parcels
+        if parcels[0][0] != self._context:
+            _session.entered = self._adopter.adopt(parcels[0])
+            self._context = parcels[0][0]
+        if len(parcels) > 1 and not self._is_initialized:
+            self._initialize(parcels[1])
 
     def _begin(self, ancestry: _nesting.Ancestry | None) -> None:
+        if self._settings:
+            self._adopt_settings()
         depth, computing = ancestry or (0, ())
         _nesting.thread.depth = depth + 1
         if computing != _nesting.computing.get():
@@ -140,10 +230,10 @@ class _Runner:
             self._has_settings = True
 
     def _initialize(self, parcel: Parcel) -> None:
-        (function, args, _), *_ = _load(parcel)
+        (function, args, _), *_ = _load(parcel, unpack_call)
         self._adopt_settings()
         # What the initializer calls must not run it again.
-        self._is_initialized = True
+        self._is_initialized, _nesting.thread.depth = True, 1
         try:
             function(*args)
         except BaseException as error:
@@ -161,10 +251,25 @@ _OLD_WORKER = (
 )
 
 
-def _load(call: Parcel) -> Any:
+def _leave() -> None:
+    _session.thread.inherited = _nesting.thread.link = None
+    _output.end()
+    _flush()
+
+
+def _flush() -> None:
+    try:
+        sys.stdout.flush()
+        sys.stderr.flush()
+    except (AttributeError, OSError, ValueError):
+        pass
+
+
+def _load(call: Parcel, read: Callable[[Parcel], Any] = unpack) -> Any:
+    depth = _nesting.thread.depth
     _session.thread.is_loading, _nesting.thread.depth = True, 1
     try:
-        return unpack_call(call)
+        return read(call)
     except ModuleNotFoundError as error:
         error.add_note(
             f"A call needs it on {os.uname().nodename}: install it for {sys.executable} there, or "
@@ -172,7 +277,7 @@ def _load(call: Parcel) -> Any:
         )
         raise
     finally:
-        _session.thread.is_loading = False
+        _session.thread.is_loading, _nesting.thread.depth = False, depth
 
 
 def _returned(value: object, said: _output.Said, seconds: float) -> Parcel:
@@ -185,12 +290,24 @@ def _returned(value: object, said: _output.Said, seconds: float) -> Parcel:
     return data + SECONDS.pack(seconds), arrays, executions
 
 
-def _raised(
+def _row_returned(value: object, said: _output.Said) -> EndedRow:
+    arrays = Attached()
+    try:
+        return pack((value, said.take()), arrays, math.inf), arrays.buffers, None
+    except Exception as error:
+        raise unpicklable("the result of the task", error)  # noqa: B904
+
+
+def _row_raised(
     error: BaseException, said: _output.Said, retry_when: Any, breaks_pool: bool
-) -> tuple[Parcel, tuple[str, bool]]:
+) -> EndedRow:
+    parcel, raised = _raised(error, said, retry_when, breaks_pool)
+    return parcel, [], raised
+
+
+def _raised(error: BaseException, said: _output.Said, retry_when: Any, breaks_pool: bool) -> Ended:
     retry = retry_when is None
     with suppress(Exception):
         retry = retry or bool(retry_when(error))
     parts, trace = _exceptions.dump(error)
-    last = trace.strip().rpartition("\n")[2][:200].encode(errors="replace").decode()
-    return pack(((parts, trace, breaks_pool), said.take()), Arrays()), (last, retry)
+    return pack(((parts, trace, breaks_pool), said.take()), Arrays()), (error_text(error), retry)

@@ -29,14 +29,14 @@ UPLOAD_SECONDS_MAX = 600
 
 
 class Session:
-    def __init__(self, slots: int | None, env: Mapping[str, str]) -> None:
+    def __init__(self, slots: int | None, env: Mapping[str, str], name: str | None) -> None:
         self.is_embedded = "ALLHANDS_CLUSTER" not in os.environ
         self.has_cached = self.has_ended = False
         metadata = "" if self.is_embedded else _launcher.metadata()
         script, arguments = _launcher.script(metadata), _launcher.arguments()
         slots = slots if self.is_embedded else None
         _script.adopt_spawned_main()
-        lines = _native.start(_launcher.name(), script, sys.executable, arguments, slots)
+        lines = _native.start(_launcher.name(), script, sys.executable, arguments, slots, name)
         if _has_green_threads():
             _native.poll_with(time.sleep)
         self.listener = threading.Thread(
@@ -92,11 +92,13 @@ _lock = threading.RLock()
 _session: Session | None = None
 
 
-def init(*, slots: int | None = None, env: Mapping[str, str] | None = None) -> None:
+def init(
+    *, slots: int | None = None, env: Mapping[str, str] | None = None, name: str | None = None
+) -> None:
     """Begin the session. Without this the first call begins it.
 
     `slots` is how many tasks run at once without a cluster, by default one for each core.
-    `env` are environment variables for tasks.
+    `env` are environment variables for tasks. `name` is the job's, by default the script's.
     """
     global _session
     if slots is not None and slots < 1:
@@ -109,7 +111,7 @@ def init(*, slots: int | None = None, env: Mapping[str, str] | None = None) -> N
             )
         if _session is not None:
             raise ClusterError("the session has begun: call allhands.init() before the first call")
-        _session = Session(slots, env or {})
+        _session = Session(slots, env or {}, name)
         if multiprocessing.parent_process() is not None:
             from multiprocessing.util import Finalize
 

@@ -3,12 +3,13 @@
 import functools
 import inspect
 import sys
-from collections.abc import Callable, Iterable, Mapping
+import time
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
-from datetime import timedelta
-from typing import Any, Generic, ParamSpec, TypedDict, TypeVar, Unpack, overload
+from datetime import datetime, timedelta
+from typing import Any, Generic, ParamSpec, TypeVar, Unpack, overload
 
-from allhands import _coroutines, _session
+from allhands import _coroutines, _native, _policy, _session
 from allhands._cache import Caching
 from allhands._calls import Caller, Packed, Sent, name_of, named
 from allhands._entry import Entry
@@ -16,31 +17,11 @@ from allhands._errors import ClusterError
 from allhands._execution import Execution
 from allhands._pickling import pack
 from allhands._sources import AUTORELOAD
-from allhands._units import seconds, size_in_bytes
+from allhands._units import seconds
 from allhands._wrapper import Wrapper, invoke, names_of, parameters
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-
-@dataclass(frozen=True)
-class Retries:
-    """How often a task is run again after an exception or a timeout; `None` is for ever.
-
-    The pause doubles from the first number of `backoff` to the second, in seconds. `when` are the
-    exceptions that are tried again, or a function that says it of one.
-    """
-
-    limit: int | None = None
-    backoff: tuple[float, float] = (0.1, 30)
-    when: type[BaseException] | tuple[type[BaseException], ...] | Callable[[Any], bool] | None = (
-        None
-    )
-
-    def _allows(self, error: BaseException) -> bool:
-        if isinstance(self.when, type | tuple):
-            return isinstance(error, self.when)
-        return self.when is None or self.when(error)
 
 
 @dataclass(frozen=True)
@@ -53,50 +34,48 @@ class Cache:
     version: str | int | None = None
 
 
-class _Options(TypedDict, total=False):
+class _Options(_policy.Policy, total=False):
     name: str
     wait: bool | str | Iterable[str]
-    retries: int | Retries
     cache: bool | float | timedelta | Cache
     delay: float | timedelta
-    timeout: float | timedelta
-    resources: Mapping[str, int | str]
+    start_at: datetime | None
+    defer: str | None
 
 
 class Task(Wrapper, Generic[P, T]):
     """A function with `@task` on it."""
 
+    _travels_as: "Task[..., Any] | None" = None
+
     def __init__(self, function: Callable[P, T], **options: Unpack[_Options]) -> None:
         super().__init__(function)
-        if unknown := options.keys() - _Options.__annotations__:
-            raise TypeError(
-                f"a task has no option {unknown.pop()!r}, but {list(_Options.__annotations__)}"
-            )
+        self._options, self._policy = options, _policy.read("a task", options, _Options)
         self._name = options.get("name") or name_of(function)
         wait = options.get("wait", False)
         self._wait = wait if isinstance(wait, bool) else names_of(function, "wait", wait)
         cache = options.get("cache", False)
         self._caching = _caching(function, cache)
         self._namespace = cache.namespace if isinstance(cache, Cache) else ""
-        retries = options.get("retries", 0)
-        if not isinstance(retries, Retries):
-            retries = Retries(None if retries is True else retries)
-        limit = 2**32 - 2 if retries.limit is None else retries.limit
-        if limit < 0:
-            raise ValueError(f"retries must not be negative, and is {limit}")
-        self._retry_when = retries._allows if retries.when else None
-        self._policy: dict[str, Any] = {
-            "may_share": inspect.iscoroutinefunction(function),
-            "retries": (limit, *retries.backoff),
-            "delay": seconds("delay", options.get("delay", 0)),
-            "timeout": seconds("timeout", options.get("timeout", 0)),
-        }
-        if needs := dict(options.get("resources", {})):
-            self._policy["resources"] = (
-                needs.pop("cpus", 1),
-                size_in_bytes(needs.pop("memory", 0)),
-                needs,
-            )
+        self._policy["may_share"] = inspect.iscoroutinefunction(function)
+        self._policy["delay"] = seconds("delay", options.get("delay", 0))
+        self._policy["defer"] = options.get("defer")
+        #: The object that it is a method of, as its first argument.
+        self._bound: tuple[object, ...] = ()
+
+    def options(self, **options: Unpack[_Options]) -> "Task[P, T]":
+        """This task with other options, for single calls: `f.options(retries=3).submit(x)`."""
+        changed: Task[P, T] = Task(self.func, **(self._options | options))
+        # A call names the task that its module has, whose function finds its globals there.
+        changed._travels_as, changed._bound = self._travels_as or self, self._bound
+        return changed
+
+    def __get__(self, instance: object, owner: type | None = None) -> "Task[..., T]":
+        if instance is None or self._bound or not inspect.isfunction(self.func):
+            return self
+        bound = object.__new__(type(self))
+        vars(bound).update(vars(self), _travels_as=self._travels_as or self, _bound=(instance,))
+        return bound
 
     def __repr__(self) -> str:
         return f"<task {self._name}>"
@@ -105,7 +84,7 @@ class Task(Wrapper, Generic[P, T]):
         """Submit the call and wait for it. Ctrl-C cancels it."""
         value: T
         if self._is_being_imported():
-            value = _coroutines.result(self.func(*args, **kwargs))
+            value = _coroutines.result(self.func(*self._bound, *args, **kwargs))
         else:
             value = self._send(args, kwargs).result()
         return value
@@ -126,7 +105,7 @@ class Task(Wrapper, Generic[P, T]):
 
     def _autoreloaded(self) -> "Task[..., Any] | None":
         """`%autoreload` patches the functions that were imported by name, but no tasks."""
-        if AUTORELOAD not in sys.modules or self.__module__ == "__main__":
+        if AUTORELOAD not in sys.modules or self.__module__ == "__main__" or self._travels_as:
             return None
         newer = getattr(sys.modules.get(self.__module__), getattr(self, "__qualname__", ""), None)
         if isinstance(newer, Task) and newer.func is not self.func:
@@ -134,15 +113,20 @@ class Task(Wrapper, Generic[P, T]):
             return None if isinstance(self.func, Task) else newer
         return None
 
-    def _send(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Sent:
+    def _send(
+        self, args: tuple[Any, ...], kwargs: dict[str, Any], job: _native.Detached | None = None
+    ) -> Sent:
         if newer := self._autoreloaded():
-            return newer._send(args, kwargs)
-        caller = Caller(**self._policy)
-        text = caller.text(self._name, (self.func, args, kwargs))
+            return newer._send(args, kwargs, job)
+        args, policy = (*self._bound, *args), self._policy
+        if start := self._options.get("start_at"):
+            policy = policy | {"delay": max(start.timestamp() - time.time(), policy["delay"])}
+        caller = Caller(**policy)
+        text = caller.text((self.func, args, kwargs))
 
         def packed(function: Callable[..., Any], *first: object) -> Packed:
-            call = function, (*first, self, *args), kwargs
-            return caller.pack(self._name, call, retry_when=self._retry_when)
+            call = function, (*first, self._travels_as or self, *args), kwargs
+            return caller.pack(self._name, call, retry_when=caller.retry_when)
 
         call = packed(invoke)
         executions = call.parcel[2]
@@ -152,11 +136,12 @@ class Task(Wrapper, Generic[P, T]):
             awaited = pack([given.get(name) for name in self._wait], caller.arrays)[2]
         # Nobody knows yet what an execution among the arguments will be.
         if self._caching is None or executions:
-            return caller.send(named(self._name, None), call, text, awaited)
+            return caller.send(named(self._name, None), call, text, awaited, job=job)
         key = self._caching.key(self.func, args, kwargs)
         if key.released is not None:
             call = packed(_recall_or_invoke, key.released)
-        return caller.send(self._caching.function(self._namespace), call, text, key=key.digest)
+        function = self._caching.function(self._namespace)
+        return caller.send(function, call, text, key=key.digest, job=job)
 
 
 def _recall_or_invoke(key: str, task: Task[..., Any], /, *args: Any, **kwargs: Any) -> Any:
@@ -187,14 +172,22 @@ def task(function: Callable[P, T], /, **options: Unpack[_Options]) -> Task[P, T]
 @overload
 def task(**options: Unpack[_Options]) -> Callable[[Callable[P, T]], Task[P, T]]: ...
 def task(function: Any = None, /, **options: Unpack[_Options]) -> Any:
-    """Make a function one that runs on the cluster. Times are seconds or a `timedelta`.
+    """Make a function or a method one that runs on the cluster. Times are seconds or a `timedelta`.
 
     name: what the cluster shows it as.
     wait: it starts when the executions in all its arguments, or in the named ones, have ended.
     retries: how often it is run again after an exception or a timeout, or `Retries`.
     cache: `True`, the age up to which a result is used, or `Cache`.
-    delay: it starts so long after its submit at the earliest.
+    delay, start_at: it starts so long after its submit, or at this `datetime`, at the earliest.
+    defer: of the calls with this key that have not started, only the newest runs.
     timeout: it is ended when it has run so long.
+    deadline: it fails so long after its submit, whatever it has waited for.
+    queue_timeout: it fails when it has waited so long for a slot.
+    priority: calls with a higher one start first.
+    idempotent: with `False` it never runs a second time, even if its worker is lost.
+    group: a label, for `allhands.cancel_group`.
+    env: environment variables of its process.
+    record: with `False` the cluster keeps no timeline of it.
     resources: what it needs, like `{"cpus": 2, "memory": "4G", "gpu": 1}`.
     """
     return functools.partial(Task, **options) if function is None else Task(function, **options)

@@ -24,3 +24,11 @@ def _value(value: object) -> str:
     if is_short or value is None or type(value) in (bool, float, complex):
         return repr(value)
     return f"<{type(value).__name__}>"
+
+
+def arguments_text(args: Sequence[object], kwargs: Mapping[str, object] | None) -> str:
+    return call_text("", args, kwargs or {}, 1)
+
+
+def error_text(error: BaseException) -> str:
+    return f"raised {type(error).__name__}"

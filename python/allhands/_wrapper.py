@@ -24,8 +24,10 @@ class Wrapper:
     def __reduce_ex__(self, protocol: Any) -> Any:
         """By name if an executor can import it, so that it has the globals of its module."""
         name = getattr(self, "__qualname__", "")
-        is_there = getattr(sys.modules.get(self.__module__), name, None) is self
-        if is_there and _script.namespace(self.__module__) is None:
+        found: Any = sys.modules.get(self.__module__)
+        for part in name.split("."):
+            found = getattr(found, part, None)
+        if found is self and _script.namespace(self.__module__) is None:
             return name
         return super().__reduce_ex__(protocol)
 

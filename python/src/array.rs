@@ -2,7 +2,9 @@
 #![expect(unsafe_code, reason = "the buffer protocol passes pointers; see each block")]
 
 use std::ffi::c_int;
+use std::ops::Range;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use allhands::{Shared, SharedMut, interpreter};
 use pyo3::buffer::PyBuffer;
@@ -67,7 +69,9 @@ impl Array {
                 Some(pages) => pages.as_mut_ptr().expose_provenance(),
                 None => shared.load()?.as_ptr().expose_provenance(),
             };
-            Ok(Map { shared: (!writable).then(|| Local::new(shared)), private, address, bytes })
+            let (shared, private) =
+                ((!writable).then(|| Local::new(shared)), private.map(Arc::new));
+            Ok(Map { shared, private, address, bytes })
         };
         apart(py, map)
     }
@@ -96,7 +100,7 @@ pub(crate) fn address_of(buffer: PyBuffer<u8>) -> usize {
     buffer.buf_ptr().addr()
 }
 
-fn bytes_of(buffer: &PyBuffer<u8>) -> PyResult<&[u8]> {
+pub(crate) fn bytes_of(buffer: &PyBuffer<u8>) -> PyResult<&[u8]> {
     let bytes = buffer.as_slice_ptr().ok_or_else(|| PyBufferError::new_err("not contiguous"))?;
     // SAFETY: `buffer` keeps these bytes where they are. Python cannot keep other threads from writing them, as with a
     // mapped file: the store compares its copy with what it has hashed, and fails then. A plain copy has some of both.
@@ -107,9 +111,26 @@ fn bytes_of(buffer: &PyBuffer<u8>) -> PyResult<&[u8]> {
 #[pyclass(frozen, module = "allhands._native")]
 pub(crate) struct Map {
     shared: Option<Local<Shared<[u8]>>>,
-    private: Option<SharedMut<[u8]>>,
+    private: Option<Arc<SharedMut<[u8]>>>,
     address: usize,
     bytes: usize,
+}
+
+impl Map {
+    /// A map of each of the `parts` of `pages`.
+    pub(crate) fn of_parts(
+        mut pages: SharedMut<[u8]>,
+        parts: &[Range<usize>],
+    ) -> impl Iterator<Item = Self> {
+        assert!(parts.iter().all(|part| part.start <= part.end && part.end <= pages.len()));
+        let (start, pages) = (pages.as_mut_ptr().expose_provenance(), Arc::new(pages));
+        parts.iter().map(move |part| Self {
+            shared: None,
+            private: Some(Arc::clone(&pages)),
+            address: start + part.start,
+            bytes: part.len(),
+        })
+    }
 }
 
 #[pymethods]

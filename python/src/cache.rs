@@ -1,18 +1,17 @@
 //! The cluster's cache for results that their callers compute.
 
-use std::sync::Arc;
-
-use allhands::interpreter::{self, CacheStep};
+use allhands::interpreter::{self, CacheStep, Policy, Settings};
 use allhands::{CacheLimits, CacheSelection, Cluster, Delayed, Memory};
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
 
 use crate::error::of_cluster;
 use crate::execution::{Execution, Given, Outcome, Parcel, Raised};
-use crate::function::{Function, Options};
+use crate::function::Function;
+use crate::options::Options;
 use crate::wait::apart;
 
-/// A [`CacheStep`]. Its arguments have the places of those of `function::run`, so that its key is the same.
+/// A [`CacheStep`]. Its arguments have the places of those of `executor::run_single`, so that its key is the same.
 fn echo(outcome: Outcome, _awaited: (), _key: String, _text: String) -> Outcome {
     outcome
 }
@@ -65,19 +64,15 @@ impl Results {
     }
 
     fn forget(&self, py: Python<'_>, key: String) -> PyResult<bool> {
-        let call = self.call(missing(), key, Arc::default());
+        let settings = Settings::new(Policy::default(), Vec::new(), None).map_err(of_cluster)?;
+        let call = self.call(missing(), key, &settings);
         py.detach(|| memory()?.forget(&call)).map_err(of_cluster)
     }
 }
 
 impl Results {
-    fn call(
-        &self,
-        outcome: Outcome,
-        key: String,
-        env: Arc<[(String, String)]>,
-    ) -> Delayed<Outcome> {
-        self.0.call(&(outcome, (), key, String::new()), env)
+    fn call(&self, outcome: Outcome, key: String, settings: &Settings) -> Delayed<Outcome> {
+        self.0.call(&(outcome, (), key, String::new()), settings)
     }
 
     fn submit(
@@ -89,8 +84,8 @@ impl Results {
         key: String,
     ) -> PyResult<Execution> {
         let submit = || {
-            let env = options.env().iter().cloned().chain([interpreter::variable_of(step)]);
-            let call = self.call(outcome, key, env.collect());
+            let settings = options.settings.with(interpreter::variable_of(step))?;
+            let call = self.call(outcome, key, &settings);
             match step {
                 CacheStep::Find | CacheStep::Reserve => call.submit(),
                 // Other callers wait for these.

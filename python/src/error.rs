@@ -3,6 +3,7 @@
 use std::error::Error;
 
 use allhands::{Cause, TaskErrorKind};
+use pyo3::exceptions::PyValueError;
 use pyo3::{PyErr, import_exception};
 
 import_exception!(allhands._errors, ClusterError);
@@ -13,8 +14,21 @@ import_exception!(allhands._errors, TaskCrashedError);
 import_exception!(allhands._errors, TaskTimeoutError);
 
 pub(crate) fn of_cluster(error: allhands::Error) -> PyErr {
-    let chain = std::iter::successors(Some(&error as &dyn Error), |error| (*error).source());
-    refusal(chain.map(ToString::to_string).collect::<Vec<_>>().join(": "))
+    refusal(with_causes(&error))
+}
+
+/// An error in the options of a call.
+pub(crate) fn invalid(error: allhands::Error) -> PyErr {
+    PyValueError::new_err(with_causes(&error))
+}
+
+fn with_causes(error: &dyn Error) -> String {
+    let chain = std::iter::successors(Some(error), |error| (*error).source());
+    chain.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+}
+
+pub(crate) fn lost(cause: String) -> PyErr {
+    ResultLostError::new_err(format!("the result of a task cannot be had: {cause}"))
 }
 
 pub(crate) fn refusal(text: impl Into<String>) -> PyErr {
@@ -25,7 +39,10 @@ pub(crate) fn of_task(error: &allhands::TaskError) -> PyErr {
     let text = error.to_string();
     match error.cause() {
         Some(Cause::Cancelled { .. }) => TaskCancelledError::new_err(text),
-        Some(Cause::TimedOut { .. }) => TaskTimeoutError::new_err(text),
+        Some(Cause::ResultLost { .. }) => ResultLostError::new_err(text),
+        Some(
+            Cause::TimedOut { .. } | Cause::DeadlinePassed { .. } | Cause::QueueTimedOut { .. },
+        ) => TaskTimeoutError::new_err(text),
         Some(Cause::ExecutorDied { .. }) => TaskCrashedError::new_err(text),
         Some(_) => TaskError::new_err(text),
         // A task fetches the arrays of a result while it decodes it.

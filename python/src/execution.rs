@@ -16,7 +16,7 @@ use crate::fork::Local;
 use crate::wait::{duration, interruptible};
 
 /// A pickle, and what it refers to. The cluster sees the handles, and keeps what they name.
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(crate) struct Parcel {
     pickle: ByteBuf,
     arrays: Vec<Shared<[u8]>>,
@@ -30,17 +30,30 @@ pub(crate) type Taken<'py> = (Bound<'py, PyBytes>, Vec<Array>, Vec<Execution>);
 
 impl Parcel {
     pub(crate) fn new((pickle, arrays, executions): Given<'_>) -> PyResult<Self> {
-        Ok(Self {
-            pickle: pickle.as_bytes().to_vec().into(),
-            arrays: arrays.iter().map(|one| one.get().0.get().cloned()).collect::<PyResult<_>>()?,
-            executions: handles(&executions)?,
-        })
+        let Handles(arrays, executions) = Handles::new(&arrays, &executions)?;
+        Ok(Self { pickle: pickle.as_bytes().to_vec().into(), arrays, executions })
     }
 
     pub(crate) fn take(self, py: Python<'_>) -> Taken<'_> {
-        let arrays = self.arrays.into_iter().map(Array::new).collect();
-        let executions = self.executions.into_iter().map(Execution::new).collect();
+        let (arrays, executions) = Handles(self.arrays, self.executions).take();
         (PyBytes::new(py, &self.pickle), arrays, executions)
+    }
+}
+
+/// What a pickle refers to.
+#[derive(Default, Serialize, Deserialize)]
+pub(crate) struct Handles(Vec<Shared<[u8]>>, Vec<Handle>);
+
+impl Handles {
+    pub(crate) fn new(arrays: &[Py<Array>], executions: &[Py<Execution>]) -> PyResult<Self> {
+        let arrays =
+            arrays.iter().map(|one| one.get().0.get().cloned()).collect::<PyResult<_>>()?;
+        Ok(Self(arrays, handles(executions)?))
+    }
+
+    pub(crate) fn take(self) -> (Vec<Array>, Vec<Execution>) {
+        let arrays = self.0.into_iter().map(Array::new).collect();
+        (arrays, self.1.into_iter().map(Execution::new).collect())
     }
 }
 
@@ -51,6 +64,15 @@ pub(crate) struct Raised {
     pub(crate) text: String,
     pub(crate) retry: bool,
     pub(crate) parcel: Parcel,
+}
+
+impl Raised {
+    /// The exception that the running task ends with. The history shows `text`.
+    pub(crate) fn noted(text: String, retry: bool, parcel: Parcel) -> Self {
+        let first_line = text.lines().next().unwrap_or_default().to_owned();
+        interpreter::note_error(text);
+        Self { text: first_line, retry, parcel }
+    }
 }
 
 impl Serialize for Raised {
@@ -127,7 +149,7 @@ impl Execution {
 }
 
 #[pyclass(frozen, module = "allhands._native")]
-pub(crate) struct Watch(Local<interpreter::Watch>);
+pub(crate) struct Watch(pub(crate) Local<interpreter::Watch>);
 
 #[pymethods]
 impl Watch {

@@ -4,11 +4,18 @@
 
 mod array;
 mod cache;
-mod calls;
+mod context;
+mod delayed;
 mod error;
 mod execution;
+mod executor;
 mod fork;
 mod function;
+mod job;
+mod options;
+mod outcome;
+mod plain;
+mod run;
 mod session;
 mod wait;
 
@@ -19,15 +26,25 @@ mod _native {
     #[pymodule_export]
     use crate::cache::{Results, reduce_cache};
     #[pymodule_export]
-    use crate::calls::{Delayed, call_each, delayed, take_alike};
+    use crate::context::{Context, log};
+    #[pymodule_export]
+    use crate::delayed::{Delayed, delayed};
     #[pymodule_export]
     use crate::execution::{Execution, Watch};
     #[pymodule_export]
+    use crate::executor::{enter, note_said, retire, shared_parcels, stay_ready};
+    #[pymodule_export]
     use crate::fork::forked;
     #[pymodule_export]
-    use crate::function::{Function, Options, enter, retire};
+    use crate::function::Function;
     #[pymodule_export]
-    use crate::session::{Lines, directory, log, shutdown, slots, start, wait_all};
+    use crate::job::{Detached, Job, JobResults, cancel_group};
+    #[pymodule_export]
+    use crate::options::{Cap, Options};
+    #[pymodule_export]
+    use crate::run::{Part, Run};
+    #[pymodule_export]
+    use crate::session::{Lines, directory, round_trip, shutdown, slots, start, wait_all};
     #[pymodule_export]
     use crate::wait::poll_with;
 

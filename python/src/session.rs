@@ -6,7 +6,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::time::Duration;
 
 use allhands::interpreter::{self, Script};
-use allhands::{Cluster, Level, Line, TaskMessage, context};
+use allhands::{Cluster, Level, Line, TaskMessage};
 use pyo3::prelude::*;
 
 use crate::error::of_cluster;
@@ -21,9 +21,11 @@ pub(crate) fn start(
     interpreter: PathBuf,
     arguments: Vec<String>,
     slots: Option<u32>,
+    job: Option<String>,
 ) -> PyResult<Lines> {
     forget_parent();
     interpreter::describe(Script { name, text, interpreter }, arguments);
+    interpreter::name_job(job);
     let (tell, told) = sync_channel(0);
     let start = || {
         if let Some(slots) = slots {
@@ -52,6 +54,11 @@ pub(crate) fn slots() -> PyResult<u32> {
     Ok(Cluster::from_env().map_err(of_cluster)?.slots())
 }
 
+#[pyfunction]
+pub(crate) fn round_trip() -> PyResult<f64> {
+    Ok(interpreter::round_trip(&Cluster::from_env().map_err(of_cluster)?).as_secs_f64())
+}
+
 /// The working directory, or "" if it was removed. `os.getcwd` hands the GIL to another thread, which each call would pay for.
 #[pyfunction]
 pub(crate) fn directory() -> std::ffi::OsString {
@@ -61,18 +68,6 @@ pub(crate) fn directory() -> std::ffi::OsString {
 #[pyfunction]
 pub(crate) fn wait_all(py: Python<'_>) -> PyResult<()> {
     apart(py, || Cluster::from_env()?.wait_all())
-}
-
-#[pyfunction]
-pub(crate) fn log(number: i64, text: &str, fields: Vec<(String, String)>) {
-    let level = match number {
-        40.. => Level::Error,
-        30.. => Level::Warn,
-        20.. => Level::Info,
-        _ => Level::Debug,
-    };
-    let fields: Vec<_> = fields.iter().map(|(name, value)| (name.as_str(), value as _)).collect();
-    context().log(level, text, &fields);
 }
 
 type Fields = Vec<(String, String)>;

@@ -6,7 +6,7 @@
 mod arguments;
 
 use std::collections::VecDeque;
-use std::sync::{Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::task::Waker;
 use std::time::Duration;
 
@@ -24,9 +24,11 @@ pub struct Inbox {
     mail: Mutex<Mail>,
     bell: Condvar,
     rules: Rules,
-    /// Number of the first batch that was opened for the call.
-    call: OnceLock<u32>,
+    call: CallNumber,
 }
+
+/// The number of the first batch that was opened for a call. All batches with this number share one `n_jobs`.
+pub type CallNumber = Arc<OnceLock<u32>>;
 
 /// How a call treats its outcomes.
 #[derive(Debug, Clone, Copy)]
@@ -92,8 +94,8 @@ pub enum Wanted {
 }
 
 impl Inbox {
-    pub fn new(rules: Rules) -> Self {
-        Self { mail: Mutex::default(), bell: Condvar::new(), rules, call: OnceLock::new() }
+    pub fn new(rules: Rules, call: CallNumber) -> Self {
+        Self { mail: Mutex::default(), bell: Condvar::new(), rules, call }
     }
 
     /// The call's number: the `sequence` of the first batch that was opened for it.

@@ -10,7 +10,7 @@ use allhands_common::failure::{Cause, Failed};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::{ARITY_MAX, ERROR, STORED, Segment, SegmentBuilder, SegmentError};
 use allhands_store::blobs::{Blob, ReadError};
-use allhands_store::map::Map;
+use allhands_store::map::{FileRange, Map};
 
 use super::writer::STORED_SHARE;
 use crate::arrays::mapping::{self, Mapping};
@@ -133,10 +133,19 @@ impl Outcomes {
 
     /// Maps the long result that `reference` names.
     pub fn stored(&self, reference: &[u8]) -> Result<Map, StoredError> {
-        let reference = BlobRef::from_bytes(reference).ok_or(StoredError::Gone)?;
-        let stored = self.stored.iter().find(|stored| stored.is(&reference.id));
-        let blob = stored.and_then(LongResult::blob);
-        Ok(blob.ok_or(StoredError::Gone)?.map(0..reference.bytes)?)
+        let (blob, bytes) = self.blob(reference).ok_or(StoredError::Gone)?;
+        Ok(blob.map(0..bytes)?)
+    }
+
+    /// The file of the long result that `reference` names.
+    pub fn stored_file(&self, reference: &[u8]) -> Result<FileRange, StoredError> {
+        let (blob, bytes) = self.blob(reference).ok_or(StoredError::Gone)?;
+        Ok(blob.file_range(0..bytes)?)
+    }
+
+    fn blob(&self, reference: &[u8]) -> Option<(&Blob, u64)> {
+        let BlobRef { id, bytes } = BlobRef::from_bytes(reference)?;
+        Some((self.stored.iter().find(|stored| stored.is(&id))?.blob()?, bytes))
     }
 
     /// Extracts one row.

@@ -97,6 +97,8 @@ pub struct Session {
     attached: Condvar,
     /// Slots of the cluster, as last heard.
     slots: AtomicU32,
+    /// How long the leader took to answer the last `Attach`, in microseconds.
+    round_trip_us: AtomicU32,
     /// Whether any task has ended.
     has_run: AtomicBool,
     /// The number of handles on blobs that workers keep for this process.
@@ -174,6 +176,11 @@ impl Session {
     /// The names of the workers.
     pub fn workers(&self) -> MutexGuard<'_, Workers> {
         self.workers.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// The time that a message takes to the leader and back.
+    pub fn round_trip(&self) -> Duration {
+        Duration::from_micros(self.round_trip_us.load(Ordering::Relaxed).into())
     }
 
     pub fn purpose(&self) -> Purpose {

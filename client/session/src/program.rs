@@ -6,7 +6,7 @@
 use std::fs::File;
 use std::io::{self, Seek, Write};
 use std::path::PathBuf;
-use std::sync::{LazyLock, OnceLock};
+use std::sync::{LazyLock, Mutex, OnceLock};
 
 use allhands_common::blob::Manifest;
 use allhands_common::program::{Piece, Platform, Program, ProgramId};
@@ -27,6 +27,9 @@ pub struct Script {
 
 /// Set before the first session, if this process is an interpreter.
 pub static SCRIPT: OnceLock<Script> = OnceLock::new();
+
+/// The name of a session's own job, if a script has chosen one.
+pub static JOB_NAME: Mutex<Option<String>> = Mutex::new(None);
 
 /// This process's executable.
 #[derive(Debug)]

@@ -17,7 +17,7 @@ use allhands_common::id::{BatchId, BlobId};
 use allhands_common::range::TaskRange;
 use allhands_common::segment::SegmentError;
 use allhands_common::time::Instant;
-use allhands_common::wire::client::{FromClient, Offer};
+use allhands_common::wire::client::{FromClient, Offer, ToClient};
 use allhands_scheduler::client::{Action, Client, Config, End, Event, Peer};
 use direct::Direct;
 use lineage::{Requester, Rerun};
@@ -81,6 +81,8 @@ struct Shell {
     beat: Option<Instant>,
     /// Pieces of the program sent so far.
     pieces_sent: u32,
+    /// When the last `Attach` was sent.
+    attach_sent: Instant,
     /// Events for the client's next step.
     events: Vec<Event>,
     actions: Vec<Action>,
@@ -95,6 +97,9 @@ enum Opened {
     /// Calls of one task each.
     Singles(Singles),
 }
+
+/// A later answer has waited for something else, such as an election.
+const ROUND_TRIP_US_MAX: u64 = 500_000;
 
 /// Runs `session` until it is closed. However the loop ends, no caller is left waiting.
 pub async fn run(session: Arc<Session>, beginning: Beginning) {
@@ -177,6 +182,7 @@ impl Shell {
             watched: Vec::new(),
             beat: None,
             pieces_sent: 0,
+            attach_sent: Instant(0),
             events: Vec::new(),
             actions: Vec::new(),
             end: None,
@@ -325,7 +331,13 @@ impl Shell {
                 self.note_cause(peer, None);
                 self.events.push(Event::LinkUp { peer, coordinator });
             }
-            LinkEvent::Said { peer, message } => self.events.push(Event::Said { peer, message }),
+            LinkEvent::Said { peer, message } => {
+                if let ToClient::Attached { .. } = message {
+                    let us = (self.now().0 - self.attach_sent.0).min(ROUND_TRIP_US_MAX);
+                    self.session.round_trip_us.store(us as u32, Ordering::Relaxed);
+                }
+                self.events.push(Event::Said { peer, message });
+            }
             LinkEvent::Down { peer, why } => {
                 self.out.remove(&peer);
                 self.note_cause(peer, Some(why));
@@ -352,7 +364,12 @@ impl Shell {
     fn act(&mut self) {
         for action in std::mem::take(&mut self.actions) {
             match action {
-                Action::Send { peer, message } => self.send(peer, message),
+                Action::Send { peer, message } => {
+                    if let FromClient::Attach { .. } = message {
+                        self.attach_sent = self.now();
+                    }
+                    self.send(peer, message);
+                }
                 Action::Deliver { batch, range, segment } => self.came(batch, range, segment),
                 Action::Committed { batch, tasks } => {
                     match self.batches.get(&batch) {

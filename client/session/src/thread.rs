@@ -20,7 +20,7 @@ use allhands_store::open_files;
 use tokio::sync::mpsc::unbounded_channel;
 
 use super::data_plane::DataPlane;
-use super::program::{Executable, SCRIPT, program_name};
+use super::program::{Executable, JOB_NAME, SCRIPT, program_name};
 use super::{Beginning, EmbeddedConfig, Session, link, run};
 use crate::data::Data;
 use crate::notice::notice;
@@ -333,6 +333,7 @@ pub(super) fn config(
     let session = SessionId(random_id().map_err(Error::thread)?);
     let program = executable.program.clone();
     let JobSpec { name, purpose } = job;
+    let name = name.or_else(|| JOB_NAME.lock().ok()?.clone());
     let (name, batches_max) = (name.unwrap_or_else(program_name), BATCHES_MAX);
     let Absence { patience, lease } = absence;
     let config = Config { cluster, session, program, name, purpose, patience, lease, batches_max };

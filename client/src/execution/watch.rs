@@ -13,7 +13,7 @@ use super::{Execution, home};
 use crate::error::Result;
 
 /// A set of executions, each with a number. Any thread may change the set, but only one may wait at a time.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct Watch(Arc<Mutex<State>>);
 
 #[derive(Debug, Default)]

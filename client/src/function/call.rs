@@ -53,6 +53,8 @@ struct Extra {
     named: Vec<mention::NamedArray>,
     /// Executions that the arguments depend on or contain.
     needs: Vec<NamedExecution>,
+    /// Bytes of the arrays that the caller has stored for this call.
+    stored_bytes: usize,
     /// The cluster to submit to, if the call is bound to one.
     cluster: Option<Cluster>,
     /// Decides whether a cached result may be used.
@@ -79,6 +81,30 @@ impl Call {
     #[inline(always)]
     pub(crate) const fn of(entry: &'static Entry, arguments: Arguments) -> Self {
         Self { entry, arguments, extra: None }
+    }
+
+    /// A call whose arguments are encoded already, and refer to no array and no execution.
+    #[inline]
+    pub(crate) fn of_strings(entry: &'static Entry, strings: &[&[u8]]) -> Self {
+        let mut call = Self::of(entry, Arguments::new(Codec::Bincode));
+        let mut writer = ArgWriter::new(&mut call.arguments);
+        if let Err(error) = strings.iter().try_for_each(|string| writer.put_written(string)) {
+            call.refuse(&error);
+        }
+        call
+    }
+
+    /// Appends an argument with handles on arrays and executions. `stored_bytes` of the arrays were stored for this call.
+    pub(crate) fn put_handles(&mut self, put: Put<'_>, stored_bytes: usize) {
+        let (written, needs) = named::gather(|| put(&mut ArgWriter::new(&mut self.arguments)));
+        self.refer_to(mention::take(), needs);
+        self.extra.get_or_insert_default().stored_bytes = stored_bytes;
+        written.unwrap_or_else(|error| self.refuse(&error));
+    }
+
+    #[cold]
+    fn refuse(&mut self, error: &EncodeError) {
+        self.extra.get_or_insert_default().error = Some(first::refused(self.entry, 0, error));
     }
 
     /// Encodes the arguments in their final place: copying freshly written bytes would stall on the stores.
@@ -159,6 +185,11 @@ impl Call {
         self.extra.as_ref().map_or(&[], |extra| &extra.needs)
     }
 
+    /// Bytes of the arrays that the caller has stored for this call. They count for the window.
+    pub(crate) fn stored_bytes(&self) -> usize {
+        self.extra.as_ref().map_or(0, |extra| extra.stored_bytes)
+    }
+
     /// Takes the cluster that the call is bound to, if any.
     pub(crate) fn take_cluster(&mut self) -> Option<Cluster> {
         self.extra.as_mut()?.cluster.take()
@@ -202,9 +233,6 @@ impl Call {
         let mut policy = base.map_or_else(Policy::default, |base| base.policy.clone());
         env.extend(base.into_iter().flat_map(|base| base.env.iter().cloned()));
         self.apply_policy(&mut policy);
-        env.extend_from_slice(
-            self.patch().and_then(|patch| patch.env.as_deref()).unwrap_or_default(),
-        );
         let label = self.entry.label();
         let functions = vec![described(self.entry, name, label.clone())];
         BatchSpec { name: label, functions, policy, env }

@@ -57,7 +57,7 @@ pub type BeginFn = fn(&'static Entry, Codec, &[&[u8]]) -> CallFuture;
 type CheckFn = fn(Codec, &[&[u8]], u8) -> Result<(), BadArgument>;
 
 /// Formats encoded arguments, with the names of their parameters if known.
-type TextFn = fn(codec: Codec, args: &[&[u8]], names: &[&str]) -> String;
+pub type TextFn = fn(codec: Codec, args: &[&[u8]], names: &[&str]) -> String;
 
 /// The first bytes of every entry. Checked before an offset is trusted.
 const MAGIC: [u8; 16] = *b"\x7fallhands-entry\x01";
@@ -243,7 +243,7 @@ impl Callable for Entry {
     }
 
     fn text(&'static self, codec: Codec, args: &[&[u8]], stand_ins: u8) -> String {
-        format!("{}{}", self.label(), Self::text(self, codec, args, stand_ins))
+        Self::text(self, codec, args, stand_ins)
     }
 }
 

@@ -68,6 +68,11 @@ impl Backend {
         self.cluster.as_ref().map_or(SLOTS_PRESUMED, Cluster::slots)
     }
 
+    /// The time that a message takes to the leader and back.
+    pub(super) fn round_trip(&self) -> Duration {
+        self.cluster.as_ref().map_or(Duration::ZERO, |cluster| cluster.session().round_trip())
+    }
+
     /// The display name of a worker.
     pub(super) fn worker_name(&self, worker: Option<WorkerId>) -> Option<String> {
         self.cluster.as_ref()?.session().workers().name(worker?)

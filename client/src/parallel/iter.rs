@@ -3,35 +3,20 @@
 
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker};
-use std::time::{Duration, Instant};
 
-use allhands_calls::inbox::Wanted;
-use allhands_store::scratch::room_bytes;
 use futures_util::Stream;
 
-use super::gather::WINDOW_BYTES;
+use super::fail;
 use super::inline::Inline;
-use super::run::{Added, Plan, Run};
-use super::stream::{Outcomes, Taken, call_failed};
-use super::{Options, fail};
+use super::run::{Added, Plan};
+use super::stream::{Taken, call_failed};
+use super::untyped::UntypedRun;
+use super::window::ReadAhead;
 use crate::error::{Reason, RunError, TaskError};
 use crate::function::call::{Source, Validated};
 use crate::function::delayed::{Calls, Delayed};
 use crate::payload::{Decode, result_of};
 use crate::progress::Display;
-
-/// The initial window, in tasks per slot: enough that no executor waits for its next task.
-const TASKS_PER_SLOT: usize = 4;
-const TASKS_MIN: usize = 64;
-
-/// The largest window, in tasks. A task may take no bytes but its index, so the byte limit is not enough.
-const TASKS_MAX: usize = 1 << 20;
-
-/// With fewer free bytes than this for temporary files, the window starts small: the size of results is not known yet.
-const ROOM_SMALL: u64 = 1 << 30;
-
-/// The window doubles if it is worked off faster than this. One such pass is a *lap*.
-const LAP: Duration = Duration::from_millis(250);
 
 /// The outcomes of a call, one by one.
 pub(super) struct Results<R, I: Iterator> {
@@ -91,13 +76,18 @@ struct Reader {
 
 enum Engine {
     Inline(Box<Inline>),
-    Cluster {
-        outcomes: Box<Outcomes>,
-        window: ReadAhead,
-        /// Why a call could not be sent. This error is yielded last.
-        refused: Option<Reason>,
-    },
+    Cluster(Box<OnCluster>),
     Failed(Option<Box<RunError>>),
+}
+
+struct OnCluster {
+    run: UntypedRun,
+    /// Why a call could not be sent. This error is yielded last.
+    refused: Option<Reason>,
+    /// A call was read from the iterator, but not sent because the `Parallel` call had ended.
+    has_unsent: bool,
+    /// The number of unsent calls whose errors were yielded.
+    ungiven: usize,
 }
 
 impl Reader {
@@ -126,18 +116,12 @@ impl Reader {
             if let Poll::Ready(next) = self.step(source, decode) {
                 return Poll::Ready(self.hand_out(next));
             }
-            let Engine::Cluster { outcomes, .. } = &self.engine else { continue };
-            outcomes.run.show(&mut self.display);
+            let Engine::Cluster(cluster) = &mut self.engine else { continue };
+            cluster.run.outcomes.run.show(&mut self.display);
             match waker {
-                Some(waker) if outcomes.run.wake_at(Wanted::Outcome, waker) => {
-                    return Poll::Pending;
-                }
+                Some(waker) if cluster.run.wake_at_outcome(waker) => return Poll::Pending,
                 Some(_) => {}
-                None => drop(
-                    outcomes
-                        .run
-                        .wait(Wanted::Outcome, self.display.as_ref().map(Display::patience)),
-                ),
+                None => _ = cluster.run.wait(self.display.as_ref().map(Display::patience)),
             }
         }
         Poll::Ready(None)
@@ -157,10 +141,10 @@ impl Reader {
                     display.show(done, self.failed);
                 }
             }
-            Engine::Cluster { outcomes, .. } if self.over => {
-                outcomes.run.show_end(self.display.take());
+            Engine::Cluster(cluster) if self.over => {
+                cluster.run.outcomes.run.show_end(self.display.take());
             }
-            Engine::Cluster { outcomes, .. } => outcomes.run.show(&mut self.display),
+            Engine::Cluster(cluster) => cluster.run.outcomes.run.show(&mut self.display),
         }
     }
 
@@ -181,36 +165,29 @@ impl Reader {
                     (index, ran)
                 })
             }
-            Engine::Cluster { outcomes, window, refused } => {
-                if let Some(outcome) = outcomes.next(decode) {
+            Engine::Cluster(cluster) => {
+                if let Some(outcome) = cluster.run.outcomes.next(decode) {
                     return Poll::Ready(Some(outcome));
                 }
-                if let Err(reason) = window.fill(outcomes, &mut self.calls, source) {
-                    // The earlier calls are in flight, and their outcomes come first.
-                    *refused = Some(reason);
-                    self.calls = None;
-                    outcomes.run.seal();
-                }
-                if let Some(outcome) = outcomes.next(decode) {
+                cluster.fill(&mut self.calls, source);
+                if let Some(outcome) = cluster.run.outcomes.next(decode) {
                     return Poll::Ready(Some(outcome));
                 }
-                let has_ended = outcomes.run.inbox.mail().is_over();
-                if !outcomes.is_done() || self.calls.is_some() && !has_ended {
-                    window.starved = true;
-                    outcomes.make_room();
-                    outcomes.run.complete_ranges();
+                if !cluster.run.is_done() {
                     return Poll::Pending;
                 }
                 // The call ended early. Calls that were never sent still get an outcome.
-                if window.has_ungiven(&mut self.calls, source) {
-                    let index = outcomes.run.given + window.ungiven;
-                    window.ungiven += 1;
-                    return Poll::Ready(Some((index, Err(outcomes.run.never_given(index)))));
+                let run = &cluster.run.outcomes.run;
+                if std::mem::take(&mut cluster.has_unsent)
+                    || self.calls.as_mut().and_then(|calls| calls.next(source)).is_some()
+                {
+                    let index = run.given + cluster.ungiven;
+                    cluster.ungiven += 1;
+                    return Poll::Ready(Some((index, Err(run.never_given(index)))));
                 }
-                let index = outcomes.run.given;
-                refused.take().map(|reason| {
+                cluster.refused.take().map(|reason| {
                     self.over = true;
-                    (index, Err(call_failed(index, fail(reason))))
+                    (run.given, Err(call_failed(run.given, fail(reason))))
                 })
             }
         })
@@ -243,113 +220,32 @@ impl Engine {
         if inline {
             return Ok(Self::Inline(Box::new(Inline::new(plan))));
         }
-        // The consumer sees every outcome and decides; the cluster goes on until the iterator ends.
-        let run = Run::open(Plan { stop_after: None, ..plan }, false)?;
-        let window = ReadAhead::new(options, run.slots());
-        let outcomes = Box::new(Outcomes::new(run, ordered));
-        Ok(Self::Cluster { outcomes, window, refused: None })
+        let run = UntypedRun::of_plan(plan, ReadAhead::of(options), ordered)?;
+        Ok(Self::Cluster(Box::new(OnCluster { run, refused: None, has_unsent: false, ungiven: 0 })))
     }
 }
 
-/// How far the calls are consumed ahead of the outcomes that were taken.
-struct ReadAhead {
-    tasks: usize,
-    fixed: bool,
-    /// Bytes that results may take among the temporary files.
-    room: u64,
-    /// Whether the caller had to wait for an outcome in this lap.
-    starved: bool,
-    lap_begun: Option<Instant>,
-    /// The count of taken outcomes at which this lap ends.
-    lap_end: usize,
-    /// A call was read from the iterator, but not sent because the `Parallel` call had ended.
-    refused_one: bool,
-    /// The number of unsent calls whose errors were yielded.
-    ungiven: usize,
-}
-
-impl ReadAhead {
-    fn new(options: &Options, slots: u32) -> Self {
-        let room = room_bytes(&std::env::temp_dir()).unwrap_or(u64::MAX) / 2;
-        let first = match slots as usize {
-            slots if room < ROOM_SMALL => slots + 1,
-            slots => (slots * TASKS_PER_SLOT).max(TASKS_MIN),
-        };
-        let tasks = options.pre_dispatch.unwrap_or(first);
-        let fixed = options.pre_dispatch.is_some();
-        Self {
-            tasks,
-            fixed,
-            room,
-            starved: false,
-            lap_begun: None,
-            lap_end: 0,
-            refused_one: false,
-            ungiven: 0,
-        }
-    }
-
-    /// Consumes the next unsent call, and returns whether there was one.
-    fn has_ungiven(&mut self, calls: &mut Option<Validated>, source: &mut dyn Source) -> bool {
-        std::mem::take(&mut self.refused_one)
-            || calls.as_mut().and_then(|calls| calls.next(source)).is_some()
-    }
-
+impl OnCluster {
     /// Sends calls until the window is full.
-    fn fill(
-        &mut self,
-        outcomes: &mut Outcomes,
-        calls: &mut Option<Validated>,
-        source: &mut dyn Source,
-    ) -> Result<(), Reason> {
-        let Some(unsent) = calls else { return Ok(()) };
-        if outcomes.run.inbox.mail().is_over() {
-            outcomes.run.seal();
-            return Ok(());
-        }
-        self.grow(outcomes.taken);
-        if !self.fixed {
-            let roomy = usize::try_from(self.room / outcomes.longest.max(1)).unwrap_or(usize::MAX);
-            self.tasks = self.tasks.min(roomy.max(1));
-        }
-        let bytes = outcomes.bytes + {
-            let mail = outcomes.run.inbox.mail();
-            mail.arrived_bytes + mail.pending_bytes()
-        };
-        let mut full = bytes >= WINDOW_BYTES;
-        let run = &mut outcomes.run;
-        loop {
-            let ahead = run.given - outcomes.taken;
-            if ahead >= run.least_ahead() && (full || ahead >= self.tasks) {
-                break;
-            }
+    fn fill(&mut self, calls: &mut Option<Validated>, source: &mut dyn Source) {
+        let Some(unsent) = calls else { return };
+        self.run.measure_window();
+        while self.run.has_room() {
             let Some(next) = &mut unsent.next(source) else {
                 *calls = None;
-                run.seal();
-                return Ok(());
+                return self.run.seal();
             };
-            let last = run.given == 0 && unsent.left(source) == Some(0);
-            if run.give(next, last)? == Added::Stopped {
-                self.refused_one = true;
-                run.seal();
-                return Ok(());
+            let last = self.run.appended() == 0 && unsent.left(source) == Some(0);
+            match self.run.give(next, last) {
+                Ok(Added::Yes) => {}
+                Ok(Added::Stopped) => self.has_unsent = true,
+                // The earlier calls are in flight, and their outcomes come first.
+                Err(reason) => {
+                    (self.refused, *calls) = (Some(reason), None);
+                    return self.run.seal();
+                }
             }
-            full = run.has_told() && run.inbox.mail().pending_bytes() >= WINDOW_BYTES;
         }
-        run.flush();
-        Ok(())
-    }
-
-    /// Doubles the window if the last lap was fast and the caller had to wait. Reads the clock once per lap.
-    fn grow(&mut self, taken: usize) {
-        if self.fixed || taken < self.lap_end {
-            return;
-        }
-        let now = Instant::now();
-        let fast = self.lap_begun.is_some_and(|begun| now - begun < LAP);
-        if fast && self.starved {
-            self.tasks = (2 * self.tasks).min(TASKS_MAX);
-        }
-        (self.lap_begun, self.starved, self.lap_end) = (Some(now), false, taken + self.tasks);
+        self.run.flush();
     }
 }

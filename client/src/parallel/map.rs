@@ -127,7 +127,10 @@ struct Decoded {
 }
 
 /// The running task's context. It is cached for the next task.
-fn lend<C: Arg + 'static>() -> Rc<C> {
+///
+/// # Panics
+/// No task runs on this thread, or the context cannot be read. That fails the task.
+pub fn lend<C: Arg + 'static>() -> Rc<C> {
     let lent = with_context(|bytes, batch| {
         let kept = DECODED.with_borrow(|kept| {
             let kept = kept.as_ref().filter(|kept| kept.batch == batch)?;
@@ -151,6 +154,11 @@ fn lend<C: Arg + 'static>() -> Rc<C> {
         Some(context) => context,
         None => panic!("a function of `map_with` was called outside of a task"),
     }
+}
+
+/// Drops the context of `batch` with its arrays, if this thread has cached it.
+pub(crate) fn forget_context(batch: BatchId) {
+    drop(DECODED.with_borrow_mut(|kept| kept.take_if(|kept| kept.batch == batch)));
 }
 
 /// Decodes the context. Panics if that fails, which fails the task.

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use allhands_calls::inbox::CallNumber;
 use allhands_common::policy::{Backoff, Policy, Prefer};
 use allhands_common::resources::Resources;
 use allhands_executor as executor;
@@ -45,6 +46,8 @@ pub(crate) struct Options {
     pub(crate) verbose: u32,
     pub(crate) progress: Option<Callback>,
     pub(crate) cluster: Option<Cluster>,
+    /// Set if other calls count towards the same `n_jobs`.
+    pub(crate) call: Option<CallNumber>,
     /// `ALLHANDS_N_JOBS` is set, but is 0 or not an integer.
     is_n_jobs_invalid: bool,
 }
@@ -63,8 +66,12 @@ impl Options {
         if let Some(Ok(n_jobs)) = n_jobs {
             policy.n_jobs = n_jobs;
         }
+        Self { is_n_jobs_invalid: matches!(n_jobs, Some(Err(_) | Ok(0))), ..Self::of(policy) }
+    }
+
+    pub(crate) const fn of(policy: Policy) -> Self {
         Self {
-            is_n_jobs_invalid: matches!(n_jobs, Some(Err(_) | Ok(0))),
+            is_n_jobs_invalid: false,
             policy,
             env: Vec::new(),
             name: None,
@@ -74,6 +81,7 @@ impl Options {
             verbose: 0,
             progress: None,
             cluster: None,
+            call: None,
         }
     }
 
@@ -88,7 +96,7 @@ impl Options {
     }
 
     /// Validates the options. Invalid ones fail the call, so that the builder never panics.
-    pub(super) fn check(&self, stop_after: Option<u32>) -> Result<(), Reason> {
+    pub(crate) fn check(&self, stop_after: Option<u32>) -> Result<(), Reason> {
         let Self { policy, pre_dispatch, .. } = self;
         if self.is_n_jobs_invalid {
             return Err(Reason::Option(

@@ -10,9 +10,10 @@ use allhands_common::segment::{
     ARITY_MAX, DONE, ERROR, FAILED, FORWARDED, STORED, Segment, split_argument_tag,
 };
 use allhands_scheduler::client::End;
+use allhands_store::map::PrivateMap;
 use bytes::Bytes;
 
-use super::run::Run;
+use super::run::{OpenBatch, Run};
 use crate::error::{Error, TaskError, TaskErrorKind, error_of_end};
 use crate::payload::{Codec, Decode};
 
@@ -59,6 +60,16 @@ impl Run {
             return decode(lend_string(reference).map_err(TaskErrorKind::Ended)?.all());
         }
         decode(&arrived.outcomes.stored(reference).map_err(|error| undecodable(&error))?)
+    }
+
+    /// Maps the long result in `row` copy-on-write. `None` if the result is not long, or cannot be mapped.
+    pub(super) fn map_stored(&self, arrived: &Arrived, row: u32) -> Option<PrivateMap> {
+        let (_, reference) = arrived.outcomes.value(row).filter(|(tag, _)| *tag == STORED)?;
+        if self.backend.is_task() {
+            let lent = lend_string(reference).ok()?;
+            return lent.private(&(0..lent.length())).ok();
+        }
+        arrived.outcomes.stored_file(reference).ok()?.map_private().ok()
     }
 
     /// The error of a row without a value, or with an `Err` that counts as a failure.
@@ -147,7 +158,7 @@ impl Run {
         pending: Option<&PendingSegment>,
         kind: TaskErrorKind,
     ) -> TaskError {
-        let entries = &self.parts[part as usize].entries;
+        let OpenBatch { entries, defaults, .. } = &self.parts[part as usize];
         let found = pending.and_then(|pending| {
             let segment = Segment::parse(pending.arguments.clone()).ok()?;
             let codec = Codec::from_byte(segment.codec())?;
@@ -155,10 +166,11 @@ impl Run {
             let (tag, arity) = segment.row(task - pending.range.start, &mut strings)?;
             let (function, stand_ins) = split_argument_tag(tag);
             let entry = *entries.get(usize::from(function))?;
-            Some((self.label(entry), entry.text(codec, &strings[..arity], stand_ins)))
+            Some((defaults.shared.label(entry), entry.text(codec, &strings[..arity], stand_ins)))
         });
         let (function, arguments) = found.unwrap_or_else(|| {
-            let label = entries.first().map(|entry| self.label(entry)).unwrap_or_default();
+            let label =
+                entries.first().map(|entry| defaults.shared.label(entry)).unwrap_or_default();
             (label, "(arguments no longer at hand)".into())
         });
         TaskError::new(index, function, arguments, kind)

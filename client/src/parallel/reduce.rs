@@ -1,6 +1,6 @@
 //! `reduce` and `fold`: a tree of tasks combines neighbouring results on the workers.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 
 use allhands_common::policy::Policy;
 
@@ -156,12 +156,8 @@ impl<M: OnError> Parallel<M> {
     fn tree(&self) -> Result<Tree<'_>> {
         self.options.check(self.mode.stop_after()).map_err(super::fail)?;
         let Options { policy, env, cluster, .. } = &self.options;
-        // Submitted calls share batches that stay open, so a batch has neither a deadline nor a range to fill.
-        let task_deadline_ms = policy.deadline_ms;
-        let policy =
-            Policy { deadline_ms: None, task_deadline_ms, batch_size: None, ..policy.clone() };
-        let is_plain = policy == Policy::default() && env.is_empty();
-        let base = ParallelOptions { policy, env: env.clone(), call: OnceLock::new() };
+        let base = ParallelOptions::new(policy, env, Some(Arc::default()));
+        let is_plain = base.policy == Policy::default() && env.is_empty();
         Ok(Tree { cluster: cluster.as_ref(), base: (!is_plain).then(|| Arc::new(base)) })
     }
 }

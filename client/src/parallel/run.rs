@@ -1,5 +1,4 @@
-//! One `Parallel` on a cluster, in bytes: open it, append calls, read outcomes, drop it to cancel the rest. Its tasks are
-//! sent in *parts*: one batch for each distinct policy.
+//! Sends the calls of one `Parallel` to a cluster, in *parts*: one batch for each distinct policy. Dropping it cancels the rest.
 //!
 //! The caller's thread pulls the iterator and writes arguments straight into the open segment of the
 //! part; nothing else is done per task, and no clock is read.
@@ -14,7 +13,7 @@ use allhands_calls::inbox::{Arrived, Inbox, Rules};
 use allhands_calls::keep_alive::{KeepAlive, KeepAlives};
 use allhands_calls::needs::ChunkNeeds;
 use allhands_calls::outbox::{Notify, Outbox, SPEC_BYTES_MAX, spec_bytes};
-use allhands_calls::writer::CALL_BYTES_MAX;
+use allhands_calls::writer::{CALL_BYTES_MAX, STORED_SHARE};
 use allhands_common::id::WorkerId;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::segment::argument_tag;
@@ -25,7 +24,7 @@ use bytes::Bytes;
 use super::Options;
 use super::backend::Backend;
 use super::groups::Groups;
-use crate::error::{Error, Finished, Reason, RunError};
+use crate::error::{Finished, Reason, RunError};
 use crate::function::call::{Call, Patch};
 use crate::function::entry::Entry;
 use crate::function::registry::described;
@@ -45,7 +44,8 @@ pub(crate) struct Run {
     last_plain: Option<Target>,
     /// The options and target of the last task with options of its own.
     last_patched: Option<(Patch, Target)>,
-    base: PartDefaults,
+    /// Those of the next task.
+    defaults: Arc<PartDefaults>,
     begun: Instant,
     /// Tasks that were taken from the iterator.
     pub(super) given: usize,
@@ -71,12 +71,13 @@ pub(super) struct Plan<'a> {
     pub(super) shared: MapContext,
 }
 
-/// What all parts have in common.
-struct PartDefaults {
+/// What a part has, unless its calls override it. Calls with other defaults go to other parts.
+#[derive(Debug, Clone)]
+pub(super) struct PartDefaults {
     policy: Policy,
-    env: Vec<(String, String)>,
+    pub(super) env: Vec<(String, String)>,
     name: Option<String>,
-    shared: MapContext,
+    pub(super) shared: MapContext,
 }
 
 /// What `map_with` adds to a call.
@@ -87,13 +88,13 @@ pub(super) struct MapContext {
     /// Arrays that the context refers to.
     pub(super) named: Vec<mention::NamedArray>,
     /// The function's display name. The entry's own name would be that of an internal wrapper.
-    pub(super) label: Option<&'static str>,
+    pub(super) label: Option<String>,
 }
 
 impl MapContext {
     /// The function's display name.
     pub(super) fn label(&self, entry: &'static Entry) -> String {
-        self.label.map_or_else(|| entry.label(), ToOwned::to_owned)
+        self.label.clone().unwrap_or_else(|| entry.label())
     }
 }
 
@@ -101,6 +102,7 @@ impl MapContext {
 pub(super) struct OpenBatch {
     pub(super) outbox: Arc<Outbox>,
     policy: Policy,
+    pub(super) defaults: Arc<PartDefaults>,
     /// Its functions, by number.
     pub(super) entries: Vec<&'static Entry>,
     pub(super) indices: Indices,
@@ -134,12 +136,9 @@ impl Run {
         policy.fail_after = stop_after;
         policy.errors_count = errors_count;
         let (stop_after, replicas) = (stop_after.map(u64::from), options.replicas);
-        let inbox = Arc::new(Inbox::new(Rules { hold, stop_after, errors_count, replicas }));
+        let rules = Rules { hold, stop_after, errors_count, replicas };
+        let inbox = Arc::new(Inbox::new(rules, options.call.clone().unwrap_or_default()));
         let backend = Backend::of(options, &inbox)?;
-        if let Some(data) = backend.data() {
-            let provided = shared.named.iter().try_for_each(|named| data.provide(&named.mapping));
-            provided.map_err(Error::from)?;
-        }
         let (groups, max_nbytes) = match backend.is_task() {
             false => (Groups::NONE, options.max_nbytes),
             true => (Groups::of(options, hold), None),
@@ -152,14 +151,14 @@ impl Run {
             surroundings::environment(elsewhere).into_iter().chain(options.env.iter().cloned());
         let env = env.collect();
         let name = options.name.clone();
-        let base = PartDefaults { policy, env, name, shared };
+        let defaults = Arc::new(PartDefaults { policy, env, name, shared });
         Ok(Self {
             backend,
             inbox,
             parts: Vec::new(),
             last_plain: None,
             last_patched: None,
-            base,
+            defaults,
             begun: Instant::now(),
             given: 0,
             seen: 0,
@@ -172,13 +171,22 @@ impl Run {
     }
 
     /// The deadline that the user gave, in milliseconds.
-    pub(super) const fn deadline_ms(&self) -> Option<u64> {
-        self.base.policy.deadline_ms
+    pub(super) fn deadline_ms(&self) -> Option<u64> {
+        self.defaults.policy.deadline_ms
     }
 
-    /// The display name of a function of this call.
-    pub(super) fn label(&self, entry: &'static Entry) -> String {
-        self.base.shared.label(entry)
+    /// The defaults of the next task.
+    pub(super) const fn defaults(&self) -> &Arc<PartDefaults> {
+        &self.defaults
+    }
+
+    /// Gives the following tasks these defaults.
+    #[inline]
+    pub(super) fn set_defaults(&mut self, defaults: &Arc<PartDefaults>) {
+        if !Arc::ptr_eq(&self.defaults, defaults) {
+            self.defaults = Arc::clone(defaults);
+            (self.last_plain, self.last_patched) = (None, None);
+        }
     }
 
     /// Slots of the cluster.
@@ -228,7 +236,7 @@ impl Run {
             self.keep_alives.keep(self.given, held);
         }
         let tag = argument_tag(target.function, prepared.stand_ins());
-        let bytes = (prepared.bytes, prepared.stored_bytes());
+        let bytes = (prepared.bytes, prepared.stored_bytes() + call.stored_bytes() / STORED_SHARE);
         self.push(call, target, tag, bytes, prepared.strings(), last)
     }
 
@@ -289,11 +297,12 @@ impl Run {
         let index = self.given;
         let entry = call.entry;
         let name = call.function_name().map_err(|source| Reason::Function { index, source })?;
-        let policy = policy_of(&self.base.policy, call)?;
-        let shared = &self.base.shared;
+        let policy = policy_of(&self.defaults.policy, call)?;
+        let shared = &self.defaults.shared;
         let function = || described(entry, name, shared.label(entry));
         for (place, part) in self.parts.iter_mut().enumerate() {
-            if part.policy != policy || part.sealed || part.indices.tasks() == PART_TASKS_MAX {
+            let is_alike = Arc::ptr_eq(&part.defaults, &self.defaults) && part.policy == policy;
+            if !is_alike || part.sealed || part.indices.tasks() == PART_TASKS_MAX {
                 continue;
             }
             let number = match part.entries.iter().position(|known| ptr::eq(*known, entry)) {
@@ -309,10 +318,10 @@ impl Run {
         let passed = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
         let deadline_ms = policy.deadline_ms.map(|limit| limit.saturating_sub(passed));
         let spec = BatchSpec {
-            name: self.base.name.clone().unwrap_or_else(|| self.base.shared.label(entry)),
+            name: self.defaults.name.clone().unwrap_or_else(|| self.defaults.shared.label(entry)),
             functions: vec![function()],
             policy: Policy { deadline_ms, ..policy.clone() },
-            env: self.base.env.clone(),
+            env: self.defaults.env.clone(),
         };
         let bytes = spec_bytes(&spec);
         if bytes > SPEC_BYTES_MAX {
@@ -322,8 +331,11 @@ impl Run {
         let number = u32::try_from(place).unwrap_or(u32::MAX);
         let inbox = Arc::clone(&self.inbox);
         self.inbox.mail().parts = number + 1;
-        let outbox = Outbox::new(spec, self.base.shared.context.clone(), inbox, number);
-        let (data, named) = (self.backend.data(), &self.base.shared.named);
+        let outbox = Outbox::new(spec, self.defaults.shared.context.clone(), inbox, number);
+        let (data, named) = (self.backend.data(), &self.defaults.shared.named);
+        if let Some(data) = data {
+            named.iter().try_for_each(|named| data.provide(&named.mapping)).map_err(of_cluster)?;
+        }
         let data_plane = data.and_then(Data::data_plane);
         if let Some(data_plane) = data_plane {
             data_plane.session().entrust(named, (&[], &[])).map_err(of_cluster)?;
@@ -335,7 +347,8 @@ impl Run {
         }
         let outbox = Arc::new(outbox);
         let (entries, indices) = (vec![entry], Indices::default());
-        self.parts.push(OpenBatch { outbox, policy, entries, indices, sealed: false });
+        let defaults = Arc::clone(&self.defaults);
+        self.parts.push(OpenBatch { outbox, policy, defaults, entries, indices, sealed: false });
         Ok(self.remember(call, place, 0))
     }
 
@@ -385,7 +398,7 @@ impl Run {
     /// per part: an incomplete range would wait for the caller, and the caller for it. In a task it is at least one
     /// group.
     pub(super) fn least_ahead(&self) -> usize {
-        let size = self.base.policy.batch_size.map_or(0, |size| size as usize);
+        let size = self.defaults.policy.batch_size.map_or(0, |size| size as usize);
         size.saturating_mul(self.parts.len().max(1)).max(self.groups.size)
     }
 
@@ -394,7 +407,7 @@ impl Run {
     /// ranges run. Until then it returns the count of ended tasks at which to call it again. In a task, every group is
     /// complete.
     pub(super) fn complete_ranges(&mut self) -> Option<u64> {
-        let size = self.base.policy.batch_size?;
+        let size = self.defaults.policy.batch_size?;
         if self.parts.len() < 2 || self.groups.size > 0 {
             return None;
         }

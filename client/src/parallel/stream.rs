@@ -17,6 +17,11 @@ use crate::payload::Decode;
 /// A task's index in the call, and its error unless its value was decoded.
 pub(super) type Taken = (usize, Result<(), TaskError>);
 
+/// Reads one outcome.
+pub(super) trait Read: FnMut(&Run, &Arrived, u32, usize) -> Result<(), TaskError> {}
+
+impl<F: FnMut(&Run, &Arrived, u32, usize) -> Result<(), TaskError>> Read for F {}
+
 /// The outcomes of a call that have arrived, but were not taken yet.
 pub(crate) struct Outcomes {
     pub(crate) run: Run,
@@ -98,6 +103,12 @@ impl Outcomes {
     /// The next outcome and its index in the call, if it has arrived. Does not wait.
     #[inline]
     pub(super) fn next(&mut self, decode: Decode<'_>) -> Option<Taken> {
+        self.next_with(&mut |run, arrived, row, index| run.read(arrived, row, index, decode))
+    }
+
+    /// Like [`next`](Self::next). `read` gets the segment, the row in it, and the task's index in the call.
+    #[inline]
+    pub(super) fn next_with(&mut self, read: &mut impl Read) -> Option<Taken> {
         if let Some(piece) = &mut self.current
             && piece.taken < piece.run.tasks
         {
@@ -105,22 +116,22 @@ impl Outcomes {
                 (piece.run.first + piece.taken, piece.run.index + piece.taken as usize);
             piece.taken += 1;
             self.taken += 1;
-            let outcome = self.run.read(&piece.arrived, row, index, decode);
+            let outcome = read(&self.run, &piece.arrived, row, index);
             self.run.keep_alives.release(index);
             return Some((index, outcome));
         }
-        self.next_piece(decode)
+        self.next_piece(read)
     }
 
     #[cold]
-    fn next_piece(&mut self, decode: Decode<'_>) -> Option<Taken> {
+    fn next_piece(&mut self, read: &mut impl Read) -> Option<Taken> {
         self.finish_piece();
         self.absorb();
         let due =
             !self.ordered || self.pieces.first_key_value().is_some_and(|(at, _)| *at == self.taken);
         if due && let Some((_, piece)) = self.pieces.pop_first() {
             self.current = Some(piece);
-            return self.next(decode);
+            return self.next_with(read);
         }
         self.next_missing()
     }

@@ -161,8 +161,7 @@ impl Arguments {
     /// A list of one argument that is already encoded.
     pub(crate) fn written(codec: Codec, bytes: &[u8]) -> Result<Self, EncodeError> {
         let mut arguments = Self::new(codec);
-        arguments.buffer.extend(bytes);
-        ArgWriter::new(&mut arguments).end_argument(type_name::<()>())?;
+        ArgWriter::new(&mut arguments).put_written(bytes)?;
         Ok(arguments)
     }
 
@@ -309,6 +308,13 @@ impl<'a> ArgWriter<'a> {
         {
             awaited.give(row);
         }
+    }
+
+    /// Appends an argument that is already encoded.
+    #[inline]
+    pub(crate) fn put_written(&mut self, bytes: &[u8]) -> Result<(), EncodeError> {
+        self.arguments.buffer.extend(bytes);
+        self.end_argument(type_name::<[u8]>())
     }
 
     /// The index of the next argument.

@@ -6,7 +6,7 @@ use std::pin::Pin;
 use std::sync::{Arc, OnceLock};
 
 use allhands_common::function::FunctionName;
-use allhands_common::id::TaskId;
+use allhands_common::id::{BatchId, TaskId};
 
 /// The codec of a segment's values. It is stored as one byte of the segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -81,8 +81,8 @@ pub trait Program: fmt::Debug + Sync {
     /// A readable explanation, if there is no such function.
     fn find(&self, name: FunctionName) -> Result<&'static dyn Callable, String>;
 
-    /// Drops cached arguments: no task that shares them will follow soon.
-    fn forget_arguments(&self);
+    /// Drops cached arguments: `batch` has ended, so no task that shares them will follow soon.
+    fn forget_arguments(&self, batch: BatchId);
 }
 
 /// A function of the program.
@@ -93,7 +93,7 @@ pub trait Callable: fmt::Debug + Sync {
     /// The constructor of the function's future, if that future may move between threads.
     fn begin(&'static self) -> Option<Begin>;
 
-    /// Formats a call for display. `stand_ins` has one bit for each argument that is a stand-in.
+    /// Formats a call's arguments for display, in parentheses. `stand_ins` has one bit for each argument that is a stand-in.
     fn text(&'static self, codec: Codec, args: &[&[u8]], stand_ins: u8) -> String;
 }
 
@@ -113,8 +113,8 @@ pub(crate) fn find(name: FunctionName) -> Result<&'static dyn Callable, String> 
 }
 
 /// See [`Program::forget_arguments`].
-pub(crate) fn forget_arguments() {
+pub(crate) fn forget_arguments(batch: BatchId) {
     if let Some(program) = PROGRAM.get() {
-        program.forget_arguments();
+        program.forget_arguments(batch);
     }
 }

@@ -36,7 +36,7 @@ impl Program for Functions {
         }
     }
 
-    fn forget_arguments(&self) {}
+    fn forget_arguments(&self, _: allhands_common::id::BatchId) {}
 }
 
 /// A function of a text.
@@ -71,7 +71,7 @@ fn all_loud(_: Codec, args: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
 
 fn inbox() -> Arc<Inbox> {
     let rules = Rules { hold: true, stop_after: None, errors_count: false, replicas: None };
-    Arc::new(Inbox::new(rules))
+    Arc::new(Inbox::new(rules, Default::default()))
 }
 
 /// What a function returns for each of these arguments.

@@ -18,7 +18,7 @@ fn outcomes(tags: &[u16]) -> Outcomes {
 #[test]
 fn failures_are_counted_as_the_rules_say() {
     for (errors_count, stopped) in [(false, false), (true, true)] {
-        let inbox = Inbox::new(Rules { errors_count, ..RULES });
+        let inbox = Inbox::new(Rules { errors_count, ..RULES }, Default::default());
         inbox.deliver(0, TaskRange::new(0, 3), outcomes(&[DONE, FAILED, ERROR]));
         assert_eq!(inbox.mail().is_stopped(inbox.rules()), stopped);
         assert!(!inbox.mail().is_over());
@@ -27,7 +27,7 @@ fn failures_are_counted_as_the_rules_say() {
 
 #[test]
 fn arguments_come_along_where_a_task_has_no_value() {
-    let inbox = Inbox::new(RULES);
+    let inbox = Inbox::new(RULES, Default::default());
     inbox.keep(0, 2, Bytes::from_static(b"first"), 0);
     inbox.keep(0, 2, Bytes::from_static(b"second"), 0);
     inbox.deliver(0, TaskRange::new(0, 2), outcomes(&[DONE, DONE]));
@@ -41,7 +41,7 @@ fn arguments_come_along_where_a_task_has_no_value() {
 #[test]
 fn a_call_is_over_with_its_last_part_or_at_once_in_disorder() {
     let complete = || End::Complete { rest: None };
-    let inbox = Inbox::new(RULES);
+    let inbox = Inbox::new(RULES, Default::default());
     inbox.mail().parts = 2;
     inbox.mail().sealed = true;
     inbox.end(0, complete());
@@ -49,7 +49,7 @@ fn a_call_is_over_with_its_last_part_or_at_once_in_disorder() {
     inbox.end(1, complete());
     assert!(inbox.mail().is_over());
 
-    let inbox = Inbox::new(RULES);
+    let inbox = Inbox::new(RULES, Default::default());
     inbox.mail().parts = 2;
     inbox.end(0, End::Expired);
     assert!(inbox.mail().is_over());
@@ -57,7 +57,7 @@ fn a_call_is_over_with_its_last_part_or_at_once_in_disorder() {
 
 #[test]
 fn who_waits_is_woken_by_what_it_wants() {
-    let inbox = Arc::new(Inbox::new(RULES));
+    let inbox = Arc::new(Inbox::new(RULES, Default::default()));
     inbox.mail().parts = 1;
     let other = Arc::clone(&inbox);
     let waiter = std::thread::spawn(move || other.wait(Wanted::Finished(3), None).finished);

@@ -23,7 +23,7 @@ fn outbox() -> Outbox {
         policy: Policy::default(),
         env: Vec::new(),
     };
-    Outbox::new(spec, Bytes::new(), Arc::new(Inbox::new(rules)), 0)
+    Outbox::new(spec, Bytes::new(), Arc::new(Inbox::new(rules, Default::default())), 0)
 }
 
 fn push(outbox: &Outbox, bytes: &[u8], last: bool) -> Notify {

@@ -121,7 +121,12 @@ fn a_task_that_is_cut_at_a_beat_follows_the_execution_that_it_names() {
     let session = Arc::new(Session::default());
     let (mut shell, _) = Shell::new(Arc::clone(&session), beginning(1).0);
     let rules = Rules { hold: true, stop_after: None, errors_count: false, replicas: None };
-    let outbox = Arc::new(Outbox::new(spec(), Bytes::new(), Arc::new(Inbox::new(rules)), 0));
+    let outbox = Arc::new(Outbox::new(
+        spec(),
+        Bytes::new(),
+        Arc::new(Inbox::new(rules, Default::default())),
+        0,
+    ));
     let push = |needs| _ = outbox.push(1, 0, (1, 0), ([&b"7"[..]].into_iter(), needs), false);
     push(&[]);
     session.note(&outbox);

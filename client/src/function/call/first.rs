@@ -15,7 +15,7 @@ use crate::function::entry::Entry;
 use crate::function::registry::{KnownFunction, known};
 use crate::payload::{ArgWriter, ArgumentError, Arguments, Codec, EncodeError};
 
-pub(super) type Put<'a> = &'a dyn Fn(&mut ArgWriter<'_>) -> Result<(), EncodeError>;
+pub(crate) type Put<'a> = &'a dyn Fn(&mut ArgWriter<'_>) -> Result<(), EncodeError>;
 
 /// Encodes the arguments in the function's codec, or in the first one that works, and appends the cache key if there is
 /// one. An error is stored in `extra`. With `is_given`, the encoding of long arguments may be postponed.

@@ -3,6 +3,7 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
+use allhands_calls::inbox::CallNumber;
 use allhands_common::function::FunctionName;
 use allhands_common::policy::{Backoff, EqualCalls, GROUP_BYTES_MAX, Policy};
 use allhands_common::resources::Resources;
@@ -30,8 +31,6 @@ pub(crate) struct Patch {
     pub(crate) detached: bool,
     pub(crate) priority: Option<i16>,
     pub(crate) resources: Option<Resources>,
-    /// Environment variables for the executor of a submitted call.
-    pub(crate) env: Option<Arc<[(String, String)]>>,
     pub(crate) base: Option<Arc<ParallelOptions>>,
 }
 
@@ -40,8 +39,17 @@ pub(crate) struct Patch {
 pub(crate) struct ParallelOptions {
     pub(crate) policy: Policy,
     pub(crate) env: Vec<(String, String)>,
-    /// Set when the first batch is opened. All batches with this number share one `n_jobs`.
-    pub(crate) call: OnceLock<u32>,
+    pub(crate) call: Option<CallNumber>,
+}
+
+impl ParallelOptions {
+    /// Submitted calls share batches that stay open, so a batch has neither a deadline nor a range to fill.
+    pub(crate) fn new(policy: &Policy, env: &[(String, String)], call: Option<CallNumber>) -> Self {
+        let task_deadline_ms = policy.deadline_ms;
+        let policy =
+            Policy { deadline_ms: None, task_deadline_ms, batch_size: None, ..policy.clone() };
+        Self { policy, env: env.to_vec(), call }
+    }
 }
 
 impl Patch {
@@ -51,7 +59,7 @@ impl Patch {
 
     /// The number under which the cluster counts this call together with others, for `n_jobs`.
     pub(crate) fn call(&self) -> Option<&OnceLock<u32>> {
-        self.base.as_ref().map(|base| &base.call)
+        self.base.as_ref()?.call.as_deref()
     }
 
     /// Rejects options that are invalid on any cluster.

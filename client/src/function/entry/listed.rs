@@ -1,17 +1,19 @@
 //! Functions of an interpreter's extension. They are named by their place in a list, because the program and its executors
 //! may have different builds of the extension.
 
+use std::any::TypeId;
 use std::sync::OnceLock;
 
 use allhands_common::function::FunctionName;
+use allhands_common::segment::ARITY_MAX;
 
-use super::Entry;
+use super::{CallFn, Entry, TextFn};
 use crate::function::registry::Task;
 use crate::payload::decode;
 
 const MODULE: u16 = 1;
 
-/// The index of the argument that holds the call as text.
+/// The index of the argument that holds the arguments as text.
 const TEXT: usize = 3;
 
 /// All functions, if this library is part of an extension.
@@ -27,11 +29,14 @@ pub(super) fn find(name: FunctionName) -> Option<&'static Entry> {
     list.get(usize::try_from(name.offset).ok()?).copied()
 }
 
-/// A copy of `entry` with the name and policy of `task`. The copy is leaked. It shows no arguments, because only the
-/// interpreter can read them.
+/// A copy of `entry` with the name and policy of `task`. The copy is leaked. It shows a call by its text argument,
+/// because only the interpreter can read the others.
 pub(crate) fn alias(entry: &Entry, task: Task) -> &'static Entry {
     let task = Some(&*Box::leak(Box::new(task)));
-    Box::leak(Box::new(Entry { task, text: |_, _, _| String::new(), ..*entry }))
+    let text: TextFn = |codec, args, _| {
+        args.get(TEXT).and_then(|text| decode(codec, text).ok()).unwrap_or_default()
+    };
+    Box::leak(Box::new(Entry { task, text, ..*entry }))
 }
 
 /// A copy of `entry` whose calls have the name, policy and cache keys of those of `other`. The copy is leaked.
@@ -40,12 +45,8 @@ pub(crate) fn stand_in(entry: &Entry, other: &Entry) -> &'static Entry {
     Box::leak(Box::new(Entry { task, text, type_name, ..*entry }))
 }
 
-/// A copy of `entry` for executors, which have no aliases. It shows a call by its text argument.
-pub(crate) fn with_text(entry: &Entry) -> &'static Entry {
-    Box::leak(Box::new(Entry {
-        text: |codec, args, _| {
-            args.get(TEXT).and_then(|text| decode(codec, text).ok()).unwrap_or_default()
-        },
-        ..*entry
-    }))
+/// A copy of `entry` that runs `call` on encoded strings. `K` tells it from other functions. The copy is leaked.
+pub(crate) fn untyped<K: 'static>(entry: &Entry, call: CallFn, text: TextFn) -> &'static Entry {
+    let (type_id, arity) = (TypeId::of::<K>(), ARITY_MAX as u8);
+    Box::leak(Box::new(Entry { call, text, type_id, arity, ..*entry }))
 }

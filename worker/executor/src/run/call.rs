@@ -39,7 +39,8 @@ const BUFFER_BYTES_MAX: usize = 1 << 20;
 /// The functions of a batch, found in this program.
 pub(super) struct Functions {
     all: Vec<Result<CallFn, Cause>>,
-    callables: Vec<Option<&'static dyn Callable>>,
+    /// Each with its display name.
+    callables: Vec<Option<(&'static dyn Callable, String)>>,
     /// Constructors of the futures that may move between threads. Empty if no function has one.
     begin: Vec<Option<Begin>>,
     /// The predicate that decides which failures are retried.
@@ -59,7 +60,9 @@ impl Functions {
         let begin: Vec<_> = found.iter().map(|found| found.as_ref().ok()?.begin()).collect();
         let any_begins = begin.iter().any(Option::is_some);
         Self {
-            callables: found.iter().map(|found| found.as_ref().ok().copied()).collect(),
+            callables: (found.iter().zip(&common.functions))
+                .map(|(found, function)| Some((*found.as_ref().ok()?, function.label.clone())))
+                .collect(),
             all: found.into_iter().map(|found| found.map(Callable::call)).collect(),
             begin: if any_begins { begin } else { Vec::new() },
             retry_when: common
@@ -81,11 +84,11 @@ impl Functions {
         let mut strings = [&[][..]; ARITY_MAX];
         let (tag, arity) = segment.row(row, &mut strings)?;
         let (function, stand_ins) = split_argument_tag(tag);
-        let callable = self.callables.get(usize::from(function)).copied().flatten()?;
+        let (callable, label) = self.callables.get(usize::from(function))?.as_ref()?;
         let codec = Codec::from_byte(segment.codec())?;
         let bytes: usize = strings.iter().map(|string| string.len()).sum();
         let text = || panics::catch(|| callable.text(codec, &strings[..arity], stand_ins)).ok();
-        (bytes <= bytes_max).then(text)?
+        Some(format!("{label}{}", (bytes <= bytes_max).then(text)??))
     }
 
     /// Applies `recurs`, if the batch has one, to a task's result.

@@ -291,7 +291,7 @@ impl Executor {
             }
             ToExecutor::Forget { batch } => {
                 input.batches.remove(&batch);
-                program::forget_arguments();
+                program::forget_arguments(batch);
             }
             ToExecutor::Give(given) => self.waiters.give(&given),
             ToExecutor::NotYet { of } => self.waiters.not_yet(of),

@@ -1,0 +1,228 @@
+//! A `Parallel` in bytes: open it, append calls while its window has room, read outcomes, drop it to cancel the rest.
+//!
+//! The iterators and streams of `Parallel` stand on this, and so does an interpreter. Nothing here has a type of the user.
+
+use std::sync::Arc;
+use std::task::Waker;
+use std::time::Duration;
+
+use allhands_calls::arrays::mention;
+use allhands_calls::inbox::{Arrived, Wanted};
+use serde::Serialize;
+
+use super::gather::WINDOW_BYTES;
+use super::run::{Added, MapContext, PartDefaults, Plan, Run};
+use super::stream::Outcomes;
+use super::window::Window;
+use super::{Options, fail};
+use crate::error::{Reason, RunError, TaskError};
+use crate::function::call::Call;
+use crate::function::entry::Entry;
+use crate::payload::{Codec, encode};
+use crate::shared::SharedMut;
+
+pub use super::window::ReadAhead;
+
+/// Calls on a cluster, and their outcomes.
+pub struct UntypedRun {
+    pub(super) outcomes: Outcomes,
+    window: Window,
+    /// The defaults that its options give.
+    base: Arc<PartDefaults>,
+    is_sealed: bool,
+}
+
+/// A function with what all its calls share. The calls of one part form one batch.
+#[derive(Debug, Clone)]
+pub struct Part {
+    entry: &'static Entry,
+    defaults: Arc<PartDefaults>,
+}
+
+/// The encoded arguments of a call of a [`Part`].
+#[derive(Debug)]
+pub struct UntypedCall {
+    call: Call,
+    part: Part,
+}
+
+/// Maps the value that is being read copy-on-write, if it is in a file.
+pub type MapValue<'a> = &'a dyn Fn() -> Option<SharedMut<[u8]>>;
+
+impl UntypedRun {
+    /// Outcomes are read as they arrive. No failure ends the other calls: the reader decides.
+    pub(crate) fn open(options: &Options, ahead: ReadAhead) -> Result<Self, RunError> {
+        options.check(None).map_err(fail)?;
+        let shared = MapContext::default();
+        Self::of_plan(Plan { options, stop_after: None, errors_count: false, shared }, ahead, false)
+    }
+
+    pub(super) fn of_plan(
+        plan: Plan<'_>,
+        ahead: ReadAhead,
+        ordered: bool,
+    ) -> Result<Self, RunError> {
+        let window = Window::new(ahead, &plan.options.policy);
+        let run = Run::open(Plan { stop_after: None, ..plan }, false)?;
+        let base = Arc::clone(run.defaults());
+        Ok(Self { outcomes: Outcomes::new(run, ordered), window, base, is_sealed: false })
+    }
+
+    /// A part whose tasks run `entry`, are shown as `label`, and have `context` and the further variables `env`.
+    pub(crate) fn part(
+        &self,
+        entry: &'static Entry,
+        label: String,
+        env: Vec<(String, String)>,
+        context: &impl Serialize,
+    ) -> Result<Part, RunError> {
+        let mut bytes = vec![Codec::Bincode.byte()];
+        let written = mention::during(|| encode(Codec::Bincode, context, &mut bytes));
+        let shared =
+            MapContext { context: bytes.into(), named: mention::take(), label: Some(label) };
+        written.map_err(|source| fail(Reason::Context { source }))?;
+        let mut defaults = PartDefaults::clone(&self.base);
+        defaults.env.extend(env);
+        defaults.shared = shared;
+        Ok(Part { entry, defaults: Arc::new(defaults) })
+    }
+
+    /// Brings the window up to date. Call it before a series of appends.
+    pub fn measure_window(&mut self) {
+        if self.outcomes.run.inbox.mail().is_over() {
+            self.seal();
+        }
+        self.window.measure(&self.outcomes);
+    }
+
+    /// Whether the window has room for another call.
+    #[inline]
+    pub fn has_room(&self) -> bool {
+        !self.is_sealed && self.window.has_room(&self.outcomes)
+    }
+
+    /// How many more calls the window takes, by their count alone.
+    pub const fn room(&self) -> usize {
+        self.window.tasks.saturating_sub(self.unread())
+    }
+
+    /// Whether the window has grown, because the calls are quick.
+    pub const fn has_grown(&self) -> bool {
+        self.window.has_grown
+    }
+
+    /// How many calls were appended.
+    pub const fn appended(&self) -> usize {
+        self.outcomes.run.given
+    }
+
+    /// How many of those have not been read.
+    pub const fn unread(&self) -> usize {
+        self.outcomes.run.given - self.outcomes.taken
+    }
+
+    /// Sends a call.
+    ///
+    /// # Errors
+    /// The call cannot be sent, or the run has ended.
+    #[inline]
+    pub fn append(&mut self, mut call: UntypedCall) -> Result<(), RunError> {
+        self.outcomes.run.set_defaults(&call.part.defaults);
+        match self.give(&mut call.call, false).map_err(fail)? {
+            Added::Yes => Ok(()),
+            Added::Stopped => Err(self.refusal().into()),
+        }
+    }
+
+    /// The error of a call that comes after the run has ended.
+    pub fn refusal(&self) -> TaskError {
+        self.outcomes.run.never_given(self.appended())
+    }
+
+    #[inline]
+    pub(super) fn give(&mut self, call: &mut Call, last: bool) -> Result<Added, Reason> {
+        let run = &mut self.outcomes.run;
+        let added = run.give(call, last)?;
+        if run.has_told() {
+            self.window.is_heavy |= run.inbox.mail().pending_bytes() >= WINDOW_BYTES;
+        }
+        if added == Added::Stopped {
+            self.seal();
+        }
+        Ok(added)
+    }
+
+    /// Sends the appended calls now, instead of with the next ones.
+    pub fn flush(&self) {
+        self.outcomes.run.flush();
+    }
+
+    /// Marks the end of the calls.
+    pub fn seal(&mut self) {
+        self.is_sealed = true;
+        self.outcomes.run.seal();
+    }
+
+    /// Gives the next value that has arrived to `take`. Returns its task's index, and its error if it has no value.
+    #[inline]
+    pub fn read(
+        &mut self,
+        mut take: impl FnMut(&[u8], MapValue<'_>),
+    ) -> Option<(usize, Result<(), TaskError>)> {
+        self.outcomes.next_with(&mut |run: &Run, arrived: &Arrived, row, index| {
+            run.read(arrived, row, index, &mut |_, bytes| {
+                let shape = || vec![bytes.len()];
+                take(bytes, &|| Some(SharedMut::of(run.map_stored(arrived, row)?, shape())));
+                Ok(())
+            })
+        })
+    }
+
+    /// Whether the run has ended, and all outcomes were read.
+    pub fn is_done(&self) -> bool {
+        self.outcomes.is_done()
+    }
+
+    /// Waits until there is something to read, or `patience` has passed. May return early. Returns whether there is.
+    pub fn wait(&mut self, patience: Option<Duration>) -> bool {
+        self.prepare_wait();
+        let run = &self.outcomes.run;
+        run.wait(Wanted::Outcome, patience).has(Wanted::Outcome, run.inbox.rules())
+    }
+
+    /// Registers `waker` for when there is something to read. Returns `false` if there is already.
+    pub fn wake_at_outcome(&mut self, waker: &Waker) -> bool {
+        self.prepare_wait();
+        self.outcomes.run.wake_at(Wanted::Outcome, waker)
+    }
+
+    fn prepare_wait(&mut self) {
+        self.window.starved = true;
+        self.outcomes.make_room();
+        self.outcomes.run.complete_ranges();
+    }
+}
+
+impl std::fmt::Debug for UntypedRun {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "UntypedRun({} calls, {} unread)", self.appended(), self.unread())
+    }
+}
+
+impl Part {
+    /// A call whose function gets these strings.
+    #[inline]
+    pub fn call(&self, strings: &[&[u8]]) -> UntypedCall {
+        UntypedCall { call: Call::of_strings(self.entry, strings), part: self.clone() }
+    }
+}
+
+impl UntypedCall {
+    /// Appends a string with the encoded `handles` on arrays and executions, which the cluster then keeps for the task.
+    /// `stored_bytes` of the arrays were stored for this call.
+    #[must_use]
+    pub fn with_handles(mut self, handles: &impl Serialize, stored_bytes: usize) -> Self {
+        self.call.put_handles(&|writer| writer.put(handles), stored_bytes);
+        self
+    }
+}

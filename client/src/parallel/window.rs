@@ -1,0 +1,125 @@
+//! How far the calls of a streamed `Parallel` are sent ahead of the outcomes that were taken.
+
+use std::time::{Duration, Instant};
+
+use allhands_common::policy::{Policy, Prefer};
+use allhands_store::scratch::room_bytes;
+
+use super::Options;
+use super::gather::WINDOW_BYTES;
+use super::stream::Outcomes;
+
+/// The largest window, in tasks. A task may take no bytes but its index, so the byte limit is not enough.
+const TASKS_MAX: usize = 1 << 20;
+
+/// With fewer free bytes than this for temporary files, the window starts small: the size of results is not known yet.
+const ROOM_SMALL: u64 = 1 << 30;
+
+/// The window grows if it is worked off faster than this, plus `LAP_TRIPS` round trips. One such pass is a *lap*.
+const LAP: Duration = Duration::from_millis(250);
+const LAP_TRIPS: u32 = 3;
+
+/// The size at which a window starts.
+#[derive(Debug, Clone, Copy)]
+pub struct ReadAhead {
+    /// Calls for each slot that they may use.
+    pub per_slot: usize,
+    /// The fewest calls.
+    pub calls: usize,
+    /// Whether it grows while calls are quick.
+    pub grows: bool,
+}
+
+impl ReadAhead {
+    /// `pre_dispatch`, or else enough that no executor waits for its next task.
+    pub(super) const fn of(options: &Options) -> Self {
+        match options.pre_dispatch {
+            Some(calls) => Self { per_slot: 0, calls, grows: false },
+            None => Self { per_slot: 4, calls: 64, grows: true },
+        }
+    }
+}
+
+pub(super) struct Window {
+    first: ReadAhead,
+    policy: Policy,
+    /// The most tasks in flight.
+    pub(super) tasks: usize,
+    pub(super) has_grown: bool,
+    /// So many tasks are sent whatever their bytes: every slot needs one.
+    least: usize,
+    /// Whether the bytes in flight have reached their limit.
+    pub(super) is_heavy: bool,
+    /// Bytes that results may take among the temporary files.
+    room: u64,
+    /// Whether the caller had to wait for an outcome in this lap.
+    pub(super) starved: bool,
+    lap_begun: Option<Instant>,
+    /// The count of taken outcomes at which this lap ends.
+    lap_end: usize,
+}
+
+impl Window {
+    pub(super) fn new(first: ReadAhead, policy: &Policy) -> Self {
+        Self {
+            first,
+            policy: policy.clone(),
+            tasks: 0,
+            has_grown: false,
+            least: 0,
+            is_heavy: false,
+            room: room_bytes(&std::env::temp_dir()).unwrap_or(u64::MAX) / 2,
+            starved: false,
+            lap_begun: None,
+            lap_end: 0,
+        }
+    }
+
+    /// Whether another call may be sent.
+    #[inline]
+    pub(super) fn has_room(&self, outcomes: &Outcomes) -> bool {
+        let ahead = outcomes.run.given - outcomes.taken;
+        ahead < self.tasks && (!self.is_heavy || ahead < self.least)
+            || ahead < outcomes.run.least_ahead()
+    }
+
+    /// Adapts the window to the slots, the pace of the tasks, and the bytes in flight.
+    pub(super) fn measure(&mut self, outcomes: &Outcomes) {
+        let (run, ReadAhead { per_slot, calls, grows }) = (&outcomes.run, self.first);
+        // Workers may have joined.
+        let slots = run.slots().max(1);
+        let usable = match self.policy.prefer {
+            Prefer::Processes => self.policy.cap(slots).min(slots),
+            Prefer::Threads => self.policy.cap(slots),
+        } as usize;
+        let is_tight = grows && self.room < ROOM_SMALL;
+        let first = if is_tight { usable + 1 } else { (usable * per_slot).max(calls) };
+        self.tasks = self.tasks.max(first);
+        if grows {
+            self.grow(outcomes.taken, LAP + LAP_TRIPS * run.backend.round_trip());
+            let roomy = usize::try_from(self.room / outcomes.longest.max(1)).unwrap_or(usize::MAX);
+            self.tasks = self.tasks.min(roomy.max(1));
+        }
+        self.least = if run.backend.is_task() { 1 } else { usable + 1 };
+        let mail = run.inbox.mail();
+        self.is_heavy = outcomes.bytes + mail.arrived_bytes + mail.pending_bytes() >= WINDOW_BYTES;
+    }
+
+    /// Widens the window if the last lap was fast and the caller had to wait. Reads the clock once per lap.
+    fn grow(&mut self, taken: usize, fast: Duration) {
+        if taken < self.lap_end {
+            return;
+        }
+        let now = Instant::now();
+        if let Some(lap) = self.lap_begun.map(|begun| now - begun).filter(|_| self.starved) {
+            let factor = match lap {
+                lap if lap < fast / 16 => 8,
+                lap if lap < fast => 2,
+                _ => 1,
+            };
+            self.has_grown |= factor > 1;
+            self.tasks = (factor * self.tasks).min(TASKS_MAX);
+        }
+        (self.lap_begun, self.starved, self.lap_end) = (Some(now), false, taken + self.tasks);
+    }
+}

@@ -1,0 +1,142 @@
+"""One call of `Executor.map`: its calls stream into a batch, and its pool reads their outcomes."""
+
+import threading
+import time
+from collections.abc import Callable, Iterator
+from concurrent import futures
+from contextlib import AbstractContextManager
+from itertools import islice
+from typing import Any
+
+from allhands import _native
+from allhands._calls import Call, Caller, read_piece
+from allhands._errors import TaskCancelledError
+from allhands._rows import Rows
+
+#: Calls for each slot that are with the cluster at first. They cannot be cancelled.
+AHEAD = 2, 0, True
+
+
+class Mapping:
+    """`changed` is its pool's condition. `lock` guards the caller."""
+
+    def __init__(
+        self,
+        caller: Caller,
+        chunksize: int,
+        changed: threading.Condition,
+        lock: AbstractContextManager[Any],
+    ) -> None:
+        self.run = _native.Run(caller.run_options(), None, AHEAD)
+        self._rows = Rows(caller, self.run, chunksize, may_queue=True, lock=lock)
+        self._chunksize, self._changed = chunksize, changed
+        #: By the index of the first: the values of neighbouring calls, or the exception of one.
+        self._pieces: dict[int, list[Any] | BaseException] = {}
+        #: The first call that cannot be sent. The indices of later ones are off, and never read.
+        self._refused: tuple[int, BaseException] | None = None
+        #: Why the calls without an outcome will get none.
+        self._end: BaseException | None = None
+        self._calls = 0
+        #: Its number in its pool's watch, once it has had its turn.
+        self.number = 0
+        self.is_feeding = self.is_complete = self._is_unwanted = False
+
+    def feed(self, calls: Iterator[Call], chunks: int | None) -> None:
+        """Encode the next chunks, or all. They are sent as the window has room."""
+        count, failures = None if chunks is None else chunks * self._chunksize, []
+
+        def guarded() -> Iterator[Call]:
+            try:
+                yield from islice(calls, count)
+            except Exception as error:
+                failures.append(error)
+
+        source, before, skipped = guarded(), self._appended(), 0
+        while True:
+            try:
+                self._rows.feed(source)
+                break
+            except Exception as error:
+                self._refused = self._refused or (self._appended(), error)
+                skipped += 1
+        self._calls = self._appended()
+        if count is None or failures or self._calls - before + skipped < count:
+            self.is_complete = True
+            self.run.complete(False)
+        for failure in failures:
+            raise failure
+
+    def _appended(self) -> int:
+        sent, _, queued = self.run.counts()
+        return sent + queued
+
+    def step(self) -> list[BaseException]:
+        """Take the outcomes that have arrived, and send more calls. Returns their exceptions."""
+        pieces, end = {}, None
+        try:
+            pieces = {index: read_piece(piece) for index, piece in self.run.read()}
+            self.run.send()
+            end = self.run.refusal() if self.run.counts()[2] else None
+        except Exception as error:
+            end = error
+        if end is not None:
+            self.run.cancel()
+        with self._changed:
+            self._end = self._end or end
+            if not self._is_unwanted:
+                self._pieces |= pieces
+        return [piece for piece in pieces.values() if isinstance(piece, BaseException)]
+
+    def cancel(self, *, running: bool) -> None:
+        """Drop the calls that were not sent."""
+        self.is_complete = True
+        if running:
+            self.run.cancel()
+            self._end = self._end or TaskCancelledError("the executor's calls were cancelled")
+        else:
+            self.run.complete(True)
+
+    def results(
+        self, deadline: float | None, more: Callable[[], None], is_over: Callable[[], bool]
+    ) -> Iterator[Any]:
+        """The values in order. `more` is called before those of each chunk."""
+        index, values = 0, list[Any]()
+        try:
+            while piece := self._take(index, deadline, is_over):
+                index += len(piece)
+                values += piece
+                del piece
+                whole = len(values) - len(values) % self._chunksize
+                # As in a process pool, an exception takes the place of its whole chunk.
+                ready, values = values[:whole][::-1], values[whole:]
+                while ready:
+                    if not self.is_complete and len(ready) % self._chunksize == 0:
+                        more()
+                    # No value is kept that the caller has taken.
+                    yield ready.pop()
+            values.reverse()
+            while values:
+                yield values.pop()
+        finally:
+            self._is_unwanted = True
+            self._pieces.clear()
+
+    def _take(self, index: int, deadline: float | None, is_over: Callable[[], bool]) -> list[Any]:
+        """The values from `index` on that have arrived. Empty at the end."""
+        with self._changed:
+            while True:
+                limit, refusal = self._refused or (self._calls, None)
+                if index >= limit and refusal is None:
+                    return []
+                if index >= limit or index in self._pieces:
+                    piece = refusal if index >= limit else self._pieces.pop(index)
+                    if isinstance(piece, list):
+                        return piece[: limit - index]
+                    assert piece is not None
+                    raise piece
+                if is_over():
+                    raise self._end or futures.CancelledError()
+                if not self._changed.wait(
+                    None if deadline is None else deadline - time.monotonic()
+                ):
+                    raise TimeoutError()

@@ -1,0 +1,76 @@
+"""When and how often a call runs. Every way to call takes these options."""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, TypedDict
+
+from allhands._units import seconds, size_in_bytes
+
+
+@dataclass(frozen=True)
+class Retries:
+    """How often a call is run again after an exception or a timeout; `None` is for ever.
+
+    The pause doubles from the first number of `backoff` to the second, in seconds. `when` are the
+    exceptions that are tried again, or a function that says it of one.
+    """
+
+    limit: int | None = None
+    backoff: tuple[float, float] = (0.1, 30)
+    when: type[BaseException] | tuple[type[BaseException], ...] | Callable[[Any], bool] | None = (
+        None
+    )
+
+    def _allows(self, error: BaseException) -> bool:
+        if isinstance(self.when, type | tuple):
+            return isinstance(error, self.when)
+        return self.when is None or self.when(error)
+
+
+class SharedPolicy(TypedDict, total=False):
+    """All but `timeout`, which joblib's `Parallel` has too."""
+
+    resources: Mapping[str, int | str]
+    retries: int | Retries
+    deadline: float | timedelta | None
+    queue_timeout: float | timedelta | None
+    priority: int
+    idempotent: bool
+    group: str | None
+    env: Mapping[str, str]
+    record: bool
+
+
+class Policy(SharedPolicy, total=False):
+    timeout: float | timedelta | None
+
+
+def read(owner: str, options: Mapping[str, Any], known: type = Policy) -> dict[str, Any]:
+    """The arguments of a `Caller` for those `options` that are a policy."""
+    names = known.__annotations__
+    for name in options.keys() - names:
+        raise TypeError(f"{owner} has no option {name!r}, but {list(names)}")
+    settings = {name: options[name] for name in _AS_GIVEN if name in options}
+    for name in ("timeout", "deadline", "queue_timeout"):
+        if options.get(name) is not None:
+            settings[name] = seconds(name, options[name])
+    if not -(2**15) <= settings.get("priority", 0) < 2**15:
+        raise ValueError(f"priority must be from -32768 to 32767, not {settings['priority']}")
+    for name, value in settings.get("env", {}).items():
+        if not isinstance(value, str) or not name or "=" in name or "\0" in name + value:
+            raise ValueError(f"env cannot set {name!r} to {value!r}: both must be plain strings")
+    if retries := options.get("retries"):
+        if not isinstance(retries, Retries):
+            retries = Retries(None if retries is True else retries)
+        limit = 2**32 - 2 if retries.limit is None else retries.limit
+        if limit < 0:
+            raise ValueError(f"retries must not be negative, and is {limit}")
+        settings["retries"] = limit, *retries.backoff
+        settings["retry_when"] = retries._allows if retries.when else None
+    if needs := dict(options.get("resources") or {}):
+        settings["resources"] = needs.pop("cpus", 1), size_in_bytes(needs.pop("memory", 0)), needs
+    return settings
+
+
+_AS_GIVEN = ("priority", "idempotent", "group", "env", "record")

@@ -1,0 +1,45 @@
+"""`Parallel.reduce`: a tree of tasks combines neighbouring results on the workers."""
+
+import functools
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from allhands._calls import Call, Caller, Sent, name_of, named
+from allhands._execution import Execution
+
+#: The results that one task combines.
+TOGETHER = 16
+
+
+def reduce(caller: Caller, calls: Iterable[Call], function: Callable[[Any, Any], Any]) -> list[Any]:
+    """The combined results, as the only item. No item if there are no calls."""
+    sent: list[Sent] = []
+
+    def submit(name: str, call: Call, is_leaf: bool) -> Execution[Any]:
+        packed = caller.pack(name, call, retry_when=caller.retry_when if is_leaf else _never)
+        awaited = [] if is_leaf else packed.parcel[2]
+        sent.append(caller.send(named(name, None), packed, caller.text(call), awaited))
+        return Execution(sent[-1].execution)
+
+    try:
+        level = [submit(name_of(call[0]), call, True) for call in calls]
+        while len(level) > 1:
+            groups = (level[at : at + TOGETHER] for at in range(0, len(level), TOGETHER))
+            level = [
+                submit(name_of(function), (_combine, (function, some), {}), False)
+                for some in groups
+            ]
+        return [last.result() for last in level]
+    except BaseException:
+        for one in sent:
+            one.execution.cancel()
+        raise
+
+
+def _combine(function: Callable[[Any, Any], Any], executions: list[Execution[Any]]) -> Any:
+    return functools.reduce(function, (one.result() for one in executions))
+
+
+def _never(_error: BaseException) -> bool:
+    """The call that has failed was tried as often as it may be."""
+    return False

@@ -1,0 +1,286 @@
+"""The calls of a `Parallel` or a `map` as rows of a batch. Each call is a task.
+
+What the calls of one function share is pickled once, as the *prelude* of their part: the function,
+the script's definitions among their arguments, and the globals that those use. A row has one of:
+
+* plain arguments, which the extension encodes;
+* a pickle of the arguments;
+* a place in a *bundle*: one pickle of several whole calls. Those need more of the script than the
+  prelude has, or share long arguments.
+"""
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, nullcontext
+from dataclasses import dataclass
+from types import FunctionType, MethodType
+from typing import Any
+
+from allhands import _native, _nesting, _prelude, _script
+from allhands._arrays import Arrays
+from allhands._calls import Call, Caller, Setup, name_of, not_a_call, unsendable
+from allhands._context import REPEATED_BYTES_MAX
+from allhands._globals import ArgumentPickler
+from allhands._pickling import DEFINITIONS, Parcel
+from allhands._text import arguments_text
+
+#: Functions with a part of their own. The calls of further ones share a part.
+FUNCTIONS_MAX = 32
+OTHERS = "other functions"
+
+#: How often preludes are made anew for a definition among the arguments.
+DEFINITIONS_MAX = 16
+
+#: A longer prelude is stored, so that workers get it from each other and not from the leader.
+PRELUDE_BYTES_MAX = 16 << 10
+
+#: Calls with longer pickles may share much of them.
+LONG_BYTES = 4 << 10
+
+#: Of a bundle, and what it may have beyond its first call.
+BUNDLE_CALLS_MAX, BUNDLE_SLACK_BYTES = 1024, 16 << 10
+
+#: What a handle on an array or an execution costs a task, in bytes of a pickle.
+HANDLE_BYTES = 1 << 10
+
+#: How long calls are read before the caller looks at outcomes, and for one bundle.
+TURN_SECONDS, BUNDLE_SECONDS = 0.05, 0.01
+
+
+@dataclass(slots=True)
+class _Part:
+    native: _native.Part
+    label: str
+    setup: Setup
+    #: None if each call brings its own.
+    function: Callable[..., Any] | None
+    #: What its closure held when it was pickled.
+    cells: list[object]
+    definitions: list[object]
+    #: By their ids: the objects in the prelude that an argument must not be a copy of.
+    held: dict[int, object]
+
+
+class Rows:
+    """Appends calls to a run.
+
+    `together`: how many calls may share their objects, as those of one of joblib's batches do.
+    Without a number, that depends on how quick they are. `lock` guards the caller.
+    """
+
+    def __init__(
+        self,
+        caller: Caller,
+        run: _native.Run,
+        together: int | None,
+        *,
+        is_listed: bool = False,
+        may_queue: bool = False,
+        lock: AbstractContextManager[Any] | None = None,
+    ) -> None:
+        self._caller, self._run, self._together = caller, run, together
+        self._is_listed, self._may_queue = is_listed, may_queue
+        self._lock = lock or nullcontext()
+        self._parts: dict[str, _Part] = {}
+        self._part: _Part | None = None
+        self._definitions_left = DEFINITIONS_MAX
+        self._bundles = _Bundles()
+
+    def feed(self, calls: Iterator[Call]) -> bool:
+        """Append calls until the window is full, or for a turn. False if there are no more."""
+        run, until = self._run, time.monotonic() + TURN_SECONDS
+        run.send()
+        try:
+            while self._may_queue or (run.room() and time.monotonic() < until):
+                part = None if self._part is None else self._part.native
+                has_more, call = run.extend(part, calls, self._may_queue)
+                if not has_more:
+                    return False
+                if call is not None:
+                    self._append(_checked(call[0]), calls)
+            return True
+        finally:
+            run.send()
+
+    def _append(self, call: Call, others: Iterator[Call]) -> None:
+        function, args, kwargs = call
+        with self._lock:
+            part, is_own = self._part_of(function)
+            if is_own and self._run.append_plain(part.native, args, kwargs, self._may_queue):
+                return
+            size = self._bundles.size
+            size = 1 if size == 1 else min(size, self._bundle_calls_max())
+            if size == 1 and self._append_alone(part, is_own, call):
+                return
+        bundle, until = [call], time.monotonic() + BUNDLE_SECONDS
+        # To read a call may block, or submit others.
+        while len(bundle) < size and time.monotonic() < until:
+            if (other := next(others, self)) is self:
+                break
+            bundle.append(_checked(other))
+        with self._lock:
+            self._append_bundle(bundle)
+
+    def _bundle_calls_max(self) -> int:
+        if self._together is not None:
+            return self._together
+        # A generator may change an argument that it has given, and joblib has sent it by then.
+        return self._run.room() or 1 if self._is_listed or self._run.has_grown() else 1
+
+    def _part_of(self, function: Callable[..., Any]) -> tuple[_Part, bool]:
+        """The part for a call, and whether that has its function."""
+        if self._part is not None and _is_same(function, self._part):
+            return self._part, True
+        label = name_of(function)
+        if label not in self._parts and len(self._parts) >= FUNCTIONS_MAX:
+            label = OTHERS
+        part = self._parts.get(label) or self._open(label, function, [])
+        self._part = part
+        return part, _is_same(function, part)
+
+    def _open(self, label: str, function: Any, definitions: list[object]) -> _Part:
+        function = None if label == OTHERS else function
+        prelude = _prelude.Prelude(
+            function, definitions, self._caller.retry_when, _nesting.ancestry(), self._together == 1
+        )
+        parcel, held, setup = self._caller.pack_shared(label, tuple(prelude), PRELUDE_BYTES_MAX)
+        if parcel[2] and function is not None:
+            # The cluster keeps an execution for the calls that name it.
+            return self._open(label, None, definitions)
+        parcels = [parcel, *setup.parcels]
+        native = self._run.part(label, list(setup.env.items()), parcels, function, held)
+        part = _Part(native, label, setup, function, _cells(function), definitions, held)
+        self._part = self._parts[label] = part
+        return part
+
+    def _refreshed(self, part: _Part) -> _Part:
+        """To read or pickle a call may have imported modules, which have to travel."""
+        setup = self._caller.look_around()
+        if setup is part.setup or setup.parcels[0][0] == part.setup.parcels[0][0]:
+            return part
+        return self._open(part.label, part.function, part.definitions)
+
+    def _append_alone(self, part: _Part, is_own: bool, call: Call) -> bool:
+        """False if the call needs a bundle."""
+        arrays = self._caller.arrays
+        before, pickler = arrays.stored_bytes, _RowPickler(arrays, part.definitions)
+        try:
+            parcel = pickler.pack((None if is_own else call[0], call[1], call[2]))
+        except _ByValue as missing:
+            value = missing.value
+            if not self._definitions_left or not (
+                isinstance(value, type) or _script.place_of(value)
+            ):
+                return False
+            self._definitions_left -= 1
+            wider = self._open(part.label, part.function, [*part.definitions, value])
+            return self._append_alone(wider, is_own and wider.function is not None, call)
+        except Exception as error:
+            raise unsendable(name_of(call[0]), error)  # noqa: B904
+        if part.held and not part.held.keys().isdisjoint(pickler.memo.copy()):
+            return False
+        self._send(self._refreshed(part), parcel, call, b"", arrays.stored_bytes - before)
+        if pickler.length > LONG_BYTES:
+            self._bundles.note(1, pickler.length)
+        return True
+
+    def _append_bundle(self, calls: list[Call]) -> None:
+        arrays = self._caller.arrays
+        before = arrays.stored_bytes
+        parcel = self._caller.pack_calls(calls, REPEATED_BYTES_MAX if len(calls) > 1 else None)
+        stored = (arrays.stored_bytes - before) // len(calls)
+        number = self._bundles.note(len(calls), _weight(parcel))
+        for place, call in enumerate(calls):
+            part = self._refreshed(self._part_of(call[0])[0])
+            self._send(part, parcel, call, _prelude.PLACE.pack(number, place), stored)
+
+    def _send(self, part: _Part, parcel: Parcel, call: Call, place: bytes, stored: int) -> None:
+        text = arguments_text(call[1], call[2])
+        self._run.append(part.native, parcel, text, place, stored, self._may_queue)
+
+
+class _Bundles:
+    """How many calls the next bundle has. It grows while they share most of their bytes."""
+
+    def __init__(self) -> None:
+        self.size = 1
+        self._count = self._alone_bytes = 0
+        #: Calls that go alone before the next try, and as many after the next that does not pay.
+        self._pause, self._next_pause = 0, 2
+
+    def note(self, calls: int, length: int) -> int:
+        """So many calls were pickled together. Returns the number of their bundle."""
+        if calls == 1:
+            self._alone_bytes, self._pause = length, self._pause - 1
+            self.size = max(self.size, 1 if self._pause > 0 else 2)
+        elif length > 0.75 * calls * self._alone_bytes:
+            self.size, self._pause = 1, self._next_pause
+            self._next_pause *= 4
+        elif length < 1.5 * self._alone_bytes + BUNDLE_SLACK_BYTES:
+            self.size = min(max(self.size, 4 * calls), BUNDLE_CALLS_MAX)
+        else:
+            self.size = max(calls // 2, 2)
+        self._count += 1
+        return self._count
+
+
+class _ByValue(BaseException):
+    def __init__(self, value: object) -> None:
+        self.value = value
+
+
+class _RowPickler(ArgumentPickler):
+    """Pickles no function or class by value: it names those of the prelude."""
+
+    def __init__(self, arrays: Arrays, definitions: list[object]) -> None:
+        super().__init__(arrays)
+        self._definitions = definitions
+
+    def reducer_override(self, value: Any) -> Any:
+        if not isinstance(value, DEFINITIONS):
+            return super().reducer_override(value)
+        for place, definition in enumerate(self._definitions):
+            if definition is value:
+                return _prelude.definition, (place,)
+        if _script.place_of(value) or super().reducer_override(value) is not NotImplemented:
+            raise _ByValue(value)
+        return NotImplemented
+
+
+def _checked(call: Any) -> Call:
+    try:
+        function, args, kwargs = call
+        return function, tuple(args), dict(kwargs)
+    except (TypeError, ValueError):
+        raise not_a_call(call) from None
+
+
+def _weight(parcel: Parcel) -> int:
+    data, arrays, executions = parcel
+    handles = HANDLE_BYTES * (len(arrays) + len(executions))
+    return len(data) + handles + sum(array.nbytes for array in arrays)
+
+
+def _is_same(function: Any, part: _Part) -> bool:
+    """Each `model.predict` or `lambda` in a generator is a new object."""
+    known: Any = part.function
+    if type(function) is MethodType and type(known) is MethodType:
+        return function.__self__ is known.__self__ and function.__func__ is known.__func__
+    if type(function) is not FunctionType or type(known) is not FunctionType:
+        return function is known
+    is_alike = function is known or (
+        function.__code__ is known.__code__
+        and function.__globals__ is known.__globals__
+        and not (function.__defaults__ or function.__kwdefaults__ or vars(function) or vars(known))
+    )
+    return is_alike and list(map(id, _cells(function))) == list(map(id, part.cells))
+
+
+def _cells(function: Any) -> list[object]:
+    cells: list[object] = []
+    for cell in (type(function) is FunctionType and function.__closure__) or ():
+        try:
+            cells.append(cell.cell_contents)
+        except ValueError:
+            cells.append(cell)
+    return cells

@@ -1,0 +1,99 @@
+//! `delayed`, which runs for each call. In Python it takes twice as long.
+
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use pyo3::prelude::*;
+use pyo3::types::{PyDict, PyTuple, PyType};
+use pyo3::{PyTraverseError, PyVisit};
+
+type Call<'py> = (Bound<'py, PyAny>, Bound<'py, PyTuple>, Bound<'py, PyDict>);
+type Parts<'a, 'py> =
+    (Borrowed<'a, 'py, PyAny>, Borrowed<'a, 'py, PyTuple>, Borrowed<'a, 'py, PyDict>);
+
+/// `delayed(f)(x)` is the call `f(x)`, for `Parallel` to make.
+#[pyfunction]
+pub(crate) fn delayed(function: &Bound<'_, PyAny>) -> PyResult<Py<Delayed>> {
+    let py = function.py();
+    if let Some(last) = last().as_ref().filter(|last| function.is(&last.get().0)) {
+        return Ok(last.clone_ref(py));
+    }
+    let new = Py::new(py, Delayed(function.clone().unbind()))?;
+    if READING.load(Ordering::Relaxed) > 0 {
+        remember(Some(new.clone_ref(py)));
+    }
+    Ok(new)
+}
+
+/// How many [`Reading`]s there are.
+static READING: AtomicUsize = AtomicUsize::new(0);
+
+/// Exists while calls are read from an iterator.
+pub(crate) struct Reading;
+
+impl Reading {
+    pub(crate) fn begin() -> Self {
+        READING.fetch_add(1, Ordering::Relaxed);
+        Self
+    }
+}
+
+impl Drop for Reading {
+    fn drop(&mut self) {
+        READING.fetch_sub(1, Ordering::Relaxed);
+        remember(None);
+    }
+}
+
+/// What [`delayed`] has made last: a generator asks for the same with each call. Kept only while one is read, as it holds its
+/// function.
+fn last() -> MutexGuard<'static, Option<Py<Delayed>>> {
+    static LAST: Mutex<Option<Py<Delayed>>> = Mutex::new(None);
+    LAST.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+fn remember(new: Option<Py<Delayed>>) {
+    // Its end may run any code: not under the lock.
+    let old = std::mem::replace(&mut *last(), new);
+    drop(old);
+}
+
+#[pyclass(frozen, module = "allhands._native")]
+pub(crate) struct Delayed(Py<PyAny>);
+
+#[pymethods]
+impl Delayed {
+    #[new]
+    const fn new(function: Py<PyAny>) -> Self {
+        Self(function)
+    }
+
+    #[pyo3(signature = (*args, **kwargs))]
+    fn __call__<'py>(
+        &self,
+        args: &Bound<'py, PyTuple>,
+        kwargs: Option<&Bound<'py, PyDict>>,
+    ) -> PyResult<Call<'py>> {
+        let py = args.py();
+        let kwargs = kwargs.map_or_else(|| Ok(PyDict::new(py)), PyDictMethods::copy)?;
+        Ok((self.0.bind(py).clone(), args.clone(), kwargs))
+    }
+
+    fn __reduce__<'py>(&self, py: Python<'py>) -> (Bound<'py, PyType>, (Py<PyAny>,)) {
+        (py.get_type::<Self>(), (self.0.clone_ref(py),))
+    }
+
+    fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        visit.call(&self.0)
+    }
+}
+
+/// The function and arguments of a call that [`delayed`] has made. In the stable ABI each count of a reference and each look at a
+/// subclass is a function call.
+#[inline]
+pub(crate) fn parts_of<'a, 'py>(call: &'a Bound<'py, PyAny>) -> Option<Parts<'a, 'py>> {
+    let call = call.cast_exact::<PyTuple>().ok().filter(|call| call.len() == 3)?;
+    let args = call.get_borrowed_item(1).ok()?.cast_exact::<PyTuple>().ok()?;
+    let kwargs = call.get_borrowed_item(2).ok()?.cast_exact::<PyDict>().ok()?;
+    Some((call.get_borrowed_item(0).ok()?, args, kwargs))
+}

@@ -1,0 +1,219 @@
+//! Runs tasks in an executor. `allhands/_runner.py` does the work, except for plain calls that follow another of their batch.
+
+use std::cell::RefCell;
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use allhands::interpreter::{self, CallStatus, Codec};
+use pyo3::intern;
+use pyo3::prelude::*;
+use pyo3::types::{PyBytes, PyDict};
+use rustix::time::{ClockId, Timespec, clock_gettime};
+
+use crate::execution::{Given, Handle, Handles, Outcome, Parcel, Raised, Taken};
+use crate::{outcome, plain};
+
+/// The runner, and the namespace of `sys`.
+static RUNNER: OnceLock<(Py<PyAny>, Py<PyDict>)> = OnceLock::new();
+
+/// Whether the running task has logged or warned. That has to go with its result.
+static HAS_SAID: AtomicBool = AtomicBool::new(false);
+
+thread_local! {
+    static READY: RefCell<Option<Ready>> = const { RefCell::new(None) };
+}
+
+/// The batch for whose next call this process is set up.
+struct Ready {
+    batch: Option<[u8; 16]>,
+    function: Py<PyAny>,
+    /// When the files in its context were last checked for changes.
+    checked: Timespec,
+}
+
+#[pyfunction]
+pub(crate) fn enter(py: Python<'_>, runner: Py<PyAny>) -> PyResult<bool> {
+    _ = RUNNER.set((runner, py.import("sys")?.dict().unbind()));
+    Ok(py.detach(|| interpreter::enter(forget)))
+}
+
+#[pyfunction]
+pub(crate) fn retire() {
+    interpreter::retire();
+}
+
+#[pyfunction]
+pub(crate) fn note_said() {
+    HAS_SAID.store(true, Ordering::Relaxed);
+}
+
+/// The parcels that all calls of the running task's batch share.
+#[pyfunction]
+pub(crate) fn shared_parcels(py: Python<'_>) -> Vec<Taken<'_>> {
+    let parcels = interpreter::lend_context::<Vec<Parcel>>();
+    parcels.iter().map(|parcel| parcel.clone().take(py)).collect()
+}
+
+/// Lets the next plain calls of the running task's batch go straight to `function`.
+#[pyfunction]
+pub(crate) fn stay_ready(function: Py<PyAny>) {
+    HAS_SAID.store(false, Ordering::Relaxed);
+    READY.set(Some(Ready { batch: interpreter::batch(), function, checked: coarse_now() }));
+}
+
+fn runner(py: Python<'_>) -> &Bound<'_, PyAny> {
+    RUNNER.get().expect("tasks run only in executors").0.bind(py)
+}
+
+fn forget(batch: [u8; 16]) {
+    Python::attach(|py| {
+        drop(READY.with_borrow_mut(|ready| ready.take_if(|ready| ready.batch == Some(batch))));
+        _ = runner(py).call_method1(intern!(py, "forget"), (PyBytes::new(py, &batch),));
+    });
+}
+
+/// Runs a single call. It starts when `_awaited` have ended. `_key` is all that the cache sees of it, and `_text` all that
+/// people do.
+pub(crate) fn run_single(
+    parcels: Vec<Parcel>,
+    _awaited: Vec<Handle>,
+    _key: String,
+    _text: String,
+) -> Outcome {
+    let outcome = Python::attach(|py| {
+        READY.take();
+        let parcels: Vec<_> = parcels.into_iter().map(|parcel| parcel.take(py)).collect();
+        let ended = runner(py).call_method1(intern!(py, "run_single"), (parcels,))?;
+        let (parcel, raised): (Given<'_>, Option<_>) = ended.extract()?;
+        let parcel = Parcel::new(parcel)?;
+        PyResult::Ok(match raised {
+            None => Ok(parcel),
+            Some((text, retry)) => Err(Raised::noted(text, retry, parcel)),
+        })
+    });
+    // The executor makes the task's failure of a panic.
+    outcome.unwrap_or_else(|error| panic!("its outcome cannot be sent: {error}"))
+}
+
+/// Runs a call of a run: one string of plain arguments, or the strings that `Run::append` writes.
+pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
+    // To decode may fetch arrays, which must not stop the threads of other tasks.
+    let handles = match strings.get(3).map(|handles| interpreter::decode::<Handles>(handles)) {
+        Some(Err(message)) => return CallStatus::BadArgument { position: 3, message },
+        Some(Ok(handles)) => handles,
+        None => Handles::default(),
+    };
+    let batch = interpreter::batch();
+    let status = Python::attach(|py| {
+        let ready = READY.with_borrow(|ready| {
+            Some(ready.as_ref().filter(|ready| ready.batch == batch)?.function.clone_ref(py))
+        });
+        if let (Some(function), [arguments]) = (ready, strings) {
+            return run_plain(function.bind(py), arguments, out);
+        }
+        READY.take();
+        py.detach(check_context);
+        let row = match strings {
+            [pickle, _text, place, ..] => {
+                let (arrays, executions) = handles.take();
+                let parcel = (PyBytes::new(py, pickle), arrays, executions);
+                (py.None(), py.None(), parcel, PyBytes::new(py, place)).into_pyobject(py)?
+            }
+            _ => {
+                let (args, kwargs) = plain::read_call(py, strings.first().unwrap_or(&&[][..]))?;
+                (args, kwargs, py.None(), py.None()).into_pyobject(py)?
+            }
+        };
+        let batch = PyBytes::new(py, &batch.unwrap_or_default());
+        match runner(py).call_method1(intern!(py, "run_row"), (batch, row))?.extract()? {
+            Ran::Plain((value,)) => finish(Ok(value), true, out),
+            Ran::Ended(ended) => outcome::write(ended, out),
+        }
+    });
+    status.unwrap_or_else(|error| panic!("its outcome cannot be sent: {error}"))
+}
+
+/// What the runner gives for a call of a run.
+#[derive(FromPyObject)]
+enum Ran<'py> {
+    /// A value that may be plain.
+    Plain((Bound<'py, PyAny>,)),
+    Ended(outcome::Ended<'py>),
+}
+
+#[inline]
+fn run_plain(
+    function: &Bound<'_, PyAny>,
+    arguments: &[u8],
+    out: &mut Vec<u8>,
+) -> PyResult<CallStatus> {
+    let (args, kwargs) = plain::read_call(function.py(), arguments)?;
+    let ended = function.call(args, kwargs.as_ref());
+    let now = coarse_now();
+    let last = READY.with_borrow_mut(|ready| {
+        ready.as_mut().map(|ready| std::mem::replace(&mut ready.checked, now))
+    });
+    if last != Some(now) {
+        check_context();
+    }
+    let is_silent = !HAS_SAID.load(Ordering::Relaxed);
+    finish(
+        ended.map_err(|error| error.into_value(function.py()).into_bound(function.py()).into_any()),
+        is_silent,
+        out,
+    )
+}
+
+/// Writes the value or exception of a call, after which the runner is still set up for its batch.
+#[inline]
+fn finish<'py>(
+    ended: Result<Bound<'py, PyAny>, Bound<'py, PyAny>>,
+    is_silent: bool,
+    out: &mut Vec<u8>,
+) -> PyResult<CallStatus> {
+    let (Ok(object) | Err(object)) = &ended;
+    let py = object.py();
+    if ended.is_ok() && is_silent && plain::Writer::new(out, None).value(object, 0).is_some() {
+        flush(py);
+        return Ok(CallStatus::Done);
+    }
+    out.clear();
+    HAS_SAID.store(false, Ordering::Relaxed);
+    let ended = runner(py).call_method1(intern!(py, "finish"), (object, ended.is_ok()))?;
+    outcome::write(ended.extract()?, out)
+}
+
+/// Makes the task fail if a file that its batch's context uses in place has changed.
+fn check_context() {
+    interpreter::lend_context::<Vec<Parcel>>();
+}
+
+/// What a task has printed precedes its result, even half a line.
+fn flush(py: Python<'_>) {
+    let Some((_, sys)) = RUNNER.get() else { return };
+    for name in [intern!(py, "stdout"), intern!(py, "stderr")] {
+        if let Ok(Some(stream)) = sys.bind(py).get_item(name) {
+            _ = stream.call_method0(intern!(py, "flush"));
+        }
+    }
+}
+
+/// The arguments of a call of a run, as people see them.
+pub(crate) fn row_text(_: Codec, strings: &[&[u8]], _: &[&str]) -> String {
+    let plain = |arguments| {
+        Python::attach(|py| {
+            let text = py.import("allhands._text")?.getattr("arguments_text")?;
+            text.call1(plain::read_call(py, arguments)?)?.extract::<String>()
+        })
+    };
+    match strings {
+        [arguments] => plain(arguments).unwrap_or_default(),
+        [_, text, ..] => String::from_utf8_lossy(text).into_owned(),
+        [] => String::new(),
+    }
+}
+
+/// The time to a few milliseconds: to read the exact clock takes as long as a short call.
+fn coarse_now() -> Timespec {
+    clock_gettime(ClockId::MonotonicCoarse)
+}

@@ -1,0 +1,103 @@
+//! Jobs that outlive their program.
+
+use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread;
+
+use allhands::{Cluster, JobId};
+use pyo3::prelude::*;
+
+use crate::error::{of_cluster, refusal};
+use crate::execution::{Execution, Handle};
+use crate::fork::Local;
+use crate::wait::{apart, duration, interruptible};
+
+/// A job that takes calls.
+#[pyclass(frozen, module = "allhands._native")]
+pub(crate) struct Detached(Local<Mutex<Option<allhands::Detached>>>, #[pyo3(get, name = "id")] u64);
+
+#[pymethods]
+impl Detached {
+    #[new]
+    fn new(py: Python<'_>, name: String, seconds: f64) -> PyResult<Self> {
+        let job = apart(py, move || Cluster::from_env()?.detached(name, duration(seconds)))?;
+        let id = job.id().0;
+        Ok(Self(Local::new(Mutex::new(Some(job))), id))
+    }
+
+    fn leave(&self, py: Python<'_>) -> PyResult<()> {
+        let job = self.0.get()?.lock().unwrap_or_else(PoisonError::into_inner).take();
+        job.map_or(Ok(()), |job| apart(py, move || job.leave().map(drop)))
+    }
+}
+
+impl Detached {
+    pub(crate) fn cluster(&self) -> PyResult<Cluster> {
+        let job = self.0.get()?.lock().unwrap_or_else(PoisonError::into_inner);
+        let left = || refusal(format!("cannot submit to job {}: the program has left it", self.1));
+        job.as_deref().cloned().ok_or_else(left)
+    }
+}
+
+/// A detached job, as a later program sees it.
+#[pyclass(frozen, module = "allhands._native")]
+pub(crate) struct Job(Local<Arc<allhands::Job>>);
+
+#[pymethods]
+impl Job {
+    #[new]
+    fn new(py: Python<'_>, id: u64) -> PyResult<Self> {
+        let job = apart(py, move || Cluster::from_env()?.job(JobId(id)))?;
+        Ok(Self(Local::new(Arc::new(job))))
+    }
+
+    fn name(&self) -> PyResult<&str> {
+        Ok(self.0.get()?.name())
+    }
+
+    fn progress(&self, py: Python<'_>) -> PyResult<(u64, u64, u64)> {
+        let job = Arc::clone(self.0.get()?);
+        let progress = apart(py, move || job.progress())?;
+        Ok((progress.done, progress.failed, progress.total.unwrap_or(0)))
+    }
+
+    fn execution(&self, id: &str) -> PyResult<Execution> {
+        let task =
+            id.parse().map_err(|_| refusal(format!("{id:?} is not the id of an execution")))?;
+        Ok(Execution::new(self.0.get()?.execution(task)))
+    }
+
+    fn cancel(&self, reason: String) -> PyResult<()> {
+        self.0.get().map(|job| job.cancel(reason))
+    }
+
+    fn results(&self, py: Python<'_>) -> PyResult<JobResults> {
+        // A session reads a job's results once, and cannot be interrupted meanwhile.
+        let id = self.0.get()?.id();
+        let mut job = apart(py, move || Cluster::from_env()?.job(id))?;
+        let (tell, told) = sync_channel(1);
+        let read = move || _ = job.results().try_for_each(|ended| tell.send(ended));
+        thread::Builder::new().name("allhands-results".into()).spawn(read)?;
+        Ok(JobResults(Local::new(Mutex::new(told))))
+    }
+}
+
+#[pyclass(frozen, module = "allhands._native")]
+pub(crate) struct JobResults(Local<Mutex<Receiver<Handle>>>);
+
+#[pymethods]
+impl JobResults {
+    fn next(&self, py: Python<'_>) -> PyResult<Option<Execution>> {
+        let told = self.0.get()?;
+        let next = |time| match told.lock().map(|told| told.recv_timeout(time)) {
+            Ok(Err(RecvTimeoutError::Timeout)) => Ok(None),
+            ended => Ok(Some(ended.ok().and_then(Result::ok))),
+        };
+        Ok(interruptible(py, None, next)?.flatten().map(Execution::new))
+    }
+}
+
+#[pyfunction]
+pub(crate) fn cancel_group(name: &str) -> PyResult<()> {
+    Cluster::from_env().map(|cluster| cluster.cancel_group(name)).map_err(of_cluster)
+}

@@ -1,0 +1,91 @@
+//! How calls are run: Python's keywords as the engine's policy.
+
+use std::collections::BTreeMap;
+
+use allhands::interpreter::{Backoff, CallNumber, Policy, Settings};
+use allhands::{Prefer, Resources};
+use pyo3::prelude::*;
+
+use crate::error::invalid;
+use crate::wait::duration;
+
+/// Calls with the same one share their `n_jobs`.
+#[pyclass(frozen, module = "allhands._native")]
+pub(crate) struct Cap(CallNumber);
+
+#[pymethods]
+impl Cap {
+    #[new]
+    fn new() -> Self {
+        Self(CallNumber::default())
+    }
+}
+
+/// Times are seconds, and 0 is no limit.
+#[pyclass(frozen, module = "allhands._native")]
+pub(crate) struct Options {
+    pub(crate) settings: Settings,
+    /// The key among whose calls only the newest runs.
+    pub(crate) defer: Option<String>,
+}
+
+#[pymethods]
+impl Options {
+    #[new]
+    #[pyo3(signature = (
+        env, *, retries=None, delay=0.0, timeout=0.0, deadline=0.0, queue_timeout=0.0, resources=None,
+        priority=0, idempotent=true, group=None, record=true, defer=None, n_jobs=-1, cap=None,
+        threads=false, batch_size=None
+    ))]
+    #[expect(clippy::too_many_arguments, reason = "they are keywords")]
+    fn new(
+        env: BTreeMap<String, String>,
+        retries: Option<(u32, f64, f64)>,
+        delay: f64,
+        timeout: f64,
+        deadline: f64,
+        queue_timeout: f64,
+        resources: Option<(u32, u64, BTreeMap<String, u32>)>,
+        priority: i16,
+        idempotent: bool,
+        group: Option<String>,
+        record: bool,
+        defer: Option<String>,
+        n_jobs: i32,
+        cap: Option<&Cap>,
+        threads: bool,
+        batch_size: Option<u32>,
+    ) -> PyResult<Self> {
+        let limit = |seconds: f64| (seconds > 0.0).then(|| millis(seconds));
+        let mut policy = Policy {
+            delay_ms: limit(delay),
+            timeout_ms: limit(timeout),
+            deadline_ms: limit(deadline),
+            queue_timeout_ms: limit(queue_timeout),
+            prefer: if threads { Prefer::Threads } else { Prefer::Processes },
+            priority,
+            idempotent,
+            group,
+            record,
+            n_jobs,
+            batch_size,
+            ..Policy::default()
+        };
+        if let Some((retries, first, longest)) = retries {
+            policy.retries = retries;
+            policy.backoff = Backoff { first_ms: millis(first), max_ms: millis(longest) };
+        }
+        if let Some((cpus, memory_bytes, custom)) = resources {
+            let plain = Resources::cpus(cpus).memory(memory_bytes);
+            policy.resources =
+                custom.into_iter().fold(plain, |all, (name, count)| all.with(name, count));
+        }
+        let settings =
+            Settings::new(policy, env.into_iter().collect(), cap.map(|cap| cap.0.clone()));
+        Ok(Self { settings: settings.map_err(invalid)?, defer })
+    }
+}
+
+fn millis(seconds: f64) -> u64 {
+    u64::try_from(duration(seconds).as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX).max(1)
+}

@@ -1,0 +1,119 @@
+//! The outcome of a call of a run, in bytes. Its first byte tells three kinds apart:
+//!
+//! * a [plain](crate::plain) value;
+//! * an exception, encoded like that of a single call;
+//! * a pickle with its buffers. Those of a long result are mapped where they are.
+//!
+//! ```text
+//! PICKLED | count of pieces u64 | length of each u64 | handles | pickle | buffer | buffer ...
+//! ```
+//!
+//! Each piece begins at a multiple of [`ALIGNMENT`].
+
+use allhands::interpreter::{self, CallStatus, MapValue};
+use pyo3::buffer::PyBuffer;
+use pyo3::prelude::*;
+use pyo3::types::{PyByteArray, PyBytes};
+
+use crate::array::{Map, bytes_of};
+use crate::error::lost;
+use crate::execution::{Given, Handles, Outcome, Parcel, Raised};
+use crate::plain;
+
+const PICKLED: u8 = 0;
+
+/// What NumPy and Arrow like.
+const ALIGNMENT: usize = 64;
+
+/// What the runner makes of a call: a parcel, its buffers, and of an exception its text and whether it may be tried again.
+pub(crate) type Ended<'py> = (Given<'py>, Vec<PyBuffer<u8>>, Option<(String, bool)>);
+
+/// An outcome as the program reads it.
+pub(crate) enum Read<'py> {
+    Plain(Bound<'py, PyAny>),
+    /// Whether the call has returned, its parcel, and the buffers of that.
+    Pickled(Bound<'py, PyAny>),
+}
+
+pub(crate) fn write(ended: Ended<'_>, out: &mut Vec<u8>) -> PyResult<CallStatus> {
+    let ((pickle, arrays, executions), buffers, raised) = ended;
+    let refused = |message| Ok(CallStatus::BadResult { message });
+    if let Some((text, retry)) = raised {
+        let raised = Raised::noted(text, retry, Parcel::new((pickle, arrays, executions))?);
+        let written = interpreter::encode_result(&Outcome::Err(raised), out);
+        return written.map_or_else(refused, |()| Ok(CallStatus::Failed));
+    }
+    let mut handles = Vec::new();
+    if !arrays.is_empty() || !executions.is_empty() {
+        let named = Handles::new(&arrays, &executions)?;
+        if let Err(message) = interpreter::encode_result(&named, &mut handles) {
+            return refused(message);
+        }
+    }
+    let buffers = buffers.iter().map(bytes_of).collect::<PyResult<Vec<_>>>()?;
+    let pieces = [&[&handles[..], pickle.as_bytes()], &buffers[..]].concat();
+    out.reserve(pieces.iter().map(|piece| piece.len() + 2 * ALIGNMENT).sum());
+    out.push(PICKLED);
+    let lengths = [pieces.len()].into_iter().chain(pieces.iter().map(|piece| piece.len()));
+    out.extend(lengths.flat_map(|length| (length as u64).to_le_bytes()));
+    for (place, piece) in pieces.into_iter().enumerate() {
+        out.resize(start_of(place, out.len()), 0);
+        out.extend_from_slice(piece);
+    }
+    Ok(CallStatus::Done)
+}
+
+/// Where a piece begins if the one before it ends at `end`.
+const fn start_of(place: usize, end: usize) -> usize {
+    if place < 2 { end } else { end.next_multiple_of(ALIGNMENT) }
+}
+
+#[inline]
+pub(crate) fn read<'py>(py: Python<'py>, bytes: &[u8], map: MapValue<'_>) -> PyResult<Read<'py>> {
+    match bytes.first() {
+        Some(plain::FIRST_TAG..) => plain::read(py, &mut &*bytes).map(Read::Plain),
+        Some(&PICKLED) => read_pickled(py, bytes, map).map(Read::Pickled),
+        _ => {
+            let Err(raised) = interpreter::decode::<Outcome>(bytes).map_err(lost)? else {
+                return Err(plain::damaged());
+            };
+            let outcome = (false, raised.parcel.take(py), py.None());
+            Ok(Read::Pickled(outcome.into_pyobject(py)?.into_any()))
+        }
+    }
+}
+
+fn read_pickled<'py>(
+    py: Python<'py>,
+    bytes: &[u8],
+    map: MapValue<'_>,
+) -> PyResult<Bound<'py, PyAny>> {
+    let mut rest = &bytes[1..];
+    let mut number = || plain::take(&mut rest).map(|bytes| u64::from_le_bytes(bytes) as usize);
+    let lengths = (0..number()?).map(|_| number()).collect::<PyResult<Vec<_>>>()?;
+    let (mut end, mut pieces) = (bytes.len() - rest.len(), Vec::new());
+    for (place, length) in lengths.into_iter().enumerate() {
+        let start = start_of(place, end);
+        end = start
+            .checked_add(length)
+            .filter(|end| *end <= bytes.len())
+            .ok_or_else(plain::damaged)?;
+        pieces.push(start..end);
+    }
+    let [handles, pickle, buffers @ ..] = &pieces[..] else { return Err(plain::damaged()) };
+    let (arrays, executions) = match &bytes[handles.clone()] {
+        [] => Default::default(),
+        handles => interpreter::decode::<Handles>(handles).map_err(lost)?.take(),
+    };
+    let buffers: Vec<Bound<'py, PyAny>> = match (!buffers.is_empty()).then(map).flatten() {
+        Some(pages) => {
+            let maps = Map::of_parts(pages, buffers);
+            maps.map(|map| Ok(Bound::new(py, map)?.into_any())).collect::<PyResult<_>>()?
+        }
+        None => {
+            buffers.iter().map(|at| PyByteArray::new(py, &bytes[at.clone()]).into_any()).collect()
+        }
+    };
+    let parcel = (PyBytes::new(py, &bytes[pickle.clone()]), arrays, executions);
+    Ok((true, parcel, buffers).into_pyobject(py)?.into_any())
+}

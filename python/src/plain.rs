@@ -1,0 +1,188 @@
+//! Small values of Python's own types, without a pickle. A call with such arguments and such a result runs no Python code of
+//! ours, on either side.
+//!
+//! A value is a tag and its content. Lengths are `u32`, and all numbers are little-endian.
+
+use pyo3::exceptions::PyValueError;
+use pyo3::prelude::*;
+use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyTuple};
+
+/// Tags below this begin outcomes of other kinds.
+pub(crate) const FIRST_TAG: u8 = NONE;
+
+const NONE: u8 = 2;
+const TRUE: u8 = 3;
+const FALSE: u8 = 4;
+const INT: u8 = 5;
+const FLOAT: u8 = 6;
+const STR: u8 = 7;
+const BYTES: u8 = 8;
+const TUPLE: u8 = 9;
+const LIST: u8 = 10;
+const DICT: u8 = 11;
+
+/// A longer value is pickled: calls may share parts of it.
+const BYTES_MAX: usize = 4 << 10;
+
+/// Of lists and dicts in one value, and of its depth.
+const CONTAINERS_MAX: usize = 32;
+
+/// Writes values until one is not plain.
+pub(crate) struct Writer<'a, 'py> {
+    out: &'a mut Vec<u8>,
+    /// The ids of objects that a copy must not replace.
+    held: Option<&'a Bound<'py, PyDict>>,
+    /// The lists and dicts so far. Only a pickle keeps one object at two places.
+    seen: Vec<usize>,
+}
+
+impl<'a, 'py> Writer<'a, 'py> {
+    pub(crate) const fn new(out: &'a mut Vec<u8>, held: Option<&'a Bound<'py, PyDict>>) -> Self {
+        Self { out, held, seen: Vec::new() }
+    }
+
+    /// Writes arguments: their count, each of them, and then the pairs of `kwargs`.
+    #[inline]
+    pub(crate) fn call(
+        &mut self,
+        args: &Bound<'py, PyTuple>,
+        kwargs: &Bound<'py, PyDict>,
+    ) -> Option<()> {
+        self.out.push(u8::try_from(args.len()).ok()?);
+        args.iter_borrowed().try_for_each(|arg| self.value(&arg, 0))?;
+        if kwargs.is_empty() { Some(()) } else { self.pairs(kwargs, 0) }
+    }
+
+    /// `None` if the value is not plain. Some of it may have been written then.
+    #[inline]
+    pub(crate) fn value(&mut self, value: &Bound<'py, PyAny>, depth: usize) -> Option<()> {
+        if value.is_exact_instance_of::<PyInt>() {
+            self.put(INT, &value.extract::<i64>().ok()?.to_le_bytes())
+        } else if let Ok(float) = value.cast_exact::<PyFloat>() {
+            self.put(FLOAT, &float.value().to_le_bytes())
+        } else if value.is_none() {
+            self.put(NONE, &[])
+        } else {
+            self.other(value, depth)
+        }
+    }
+
+    fn other(&mut self, value: &Bound<'py, PyAny>, depth: usize) -> Option<()> {
+        if let Ok(truth) = value.cast_exact::<PyBool>() {
+            self.put(if truth.is_true() { TRUE } else { FALSE }, &[])
+        } else if let Ok(text) = value.cast_exact::<PyString>() {
+            // A long text would keep its UTF-8 copy.
+            let text = (value.len().ok()? <= BYTES_MAX).then(|| text.to_str().ok())??;
+            self.string(STR, text.as_bytes())
+        } else if let Ok(bytes) = value.cast_exact::<PyBytes>() {
+            self.string(BYTES, bytes.as_bytes())
+        } else if let Ok(tuple) = value.cast_exact::<PyTuple>() {
+            self.begin(TUPLE, tuple.len(), depth)?;
+            tuple.iter_borrowed().try_for_each(|item| self.value(&item, depth + 1))
+        } else if let Ok(list) = value.cast_exact::<PyList>() {
+            self.visit(value)?;
+            self.begin(LIST, list.len(), depth)?;
+            list.iter().try_for_each(|item| self.value(&item, depth + 1))
+        } else {
+            let dict = value.cast_exact::<PyDict>().ok()?;
+            self.visit(value)?;
+            self.begin(DICT, dict.len(), depth)?;
+            self.pairs(dict, depth + 1)
+        }
+    }
+
+    fn pairs(&mut self, dict: &Bound<'py, PyDict>, depth: usize) -> Option<()> {
+        dict.iter().try_for_each(|(key, value)| {
+            self.value(&key, depth)?;
+            self.value(&value, depth)
+        })
+    }
+
+    fn visit(&mut self, container: &Bound<'py, PyAny>) -> Option<()> {
+        let id = container.as_ptr().addr();
+        let is_held = self.held.is_some_and(|held| held.contains(id).unwrap_or(true));
+        let is_new = !is_held && self.seen.len() < CONTAINERS_MAX && !self.seen.contains(&id);
+        is_new.then(|| self.seen.push(id))
+    }
+
+    fn begin(&mut self, tag: u8, length: usize, depth: usize) -> Option<()> {
+        let fits = length <= BYTES_MAX && depth < CONTAINERS_MAX;
+        fits.then(|| self.put(tag, &(length as u32).to_le_bytes()))?
+    }
+
+    fn string(&mut self, tag: u8, bytes: &[u8]) -> Option<()> {
+        self.begin(tag, bytes.len(), 0)?;
+        self.out.extend_from_slice(bytes);
+        Some(())
+    }
+
+    #[inline]
+    fn put(&mut self, tag: u8, content: &[u8]) -> Option<()> {
+        self.out.push(tag);
+        self.out.extend_from_slice(content);
+        (self.out.len() <= BYTES_MAX).then_some(())
+    }
+}
+
+/// Positional arguments, and those with names if there are any.
+pub(crate) type Arguments<'py> = (Bound<'py, PyTuple>, Option<Bound<'py, PyDict>>);
+
+/// Reads what [`Writer::call`] has written.
+#[inline]
+pub(crate) fn read_call<'py>(py: Python<'py>, mut bytes: &[u8]) -> PyResult<Arguments<'py>> {
+    let args = match take(&mut bytes)? {
+        [1] => PyTuple::new(py, [read(py, &mut bytes)?])?,
+        [count] => PyTuple::new(py, items(py, &mut bytes, count.into())?)?,
+    };
+    let kwargs = (!bytes.is_empty()).then(|| PyDict::new(py));
+    while let Some(kwargs) = kwargs.as_ref().filter(|_| !bytes.is_empty()) {
+        kwargs.set_item(read(py, &mut bytes)?, read(py, &mut bytes)?)?;
+    }
+    Ok((args, kwargs))
+}
+
+/// Reads one value from the start of `bytes`.
+pub(crate) fn read<'py>(py: Python<'py>, bytes: &mut &[u8]) -> PyResult<Bound<'py, PyAny>> {
+    let [tag] = take(bytes)?;
+    let length = match tag {
+        STR..=DICT => u32::from_le_bytes(take(bytes)?) as usize,
+        _ => 0,
+    };
+    let mut string = || bytes.split_off(..length).ok_or_else(damaged);
+    Ok(match tag {
+        NONE => py.None().into_bound(py),
+        TRUE | FALSE => PyBool::new(py, tag == TRUE).to_owned().into_any(),
+        STR => PyString::from_bytes(py, string()?)?.into_any(),
+        BYTES => PyBytes::new(py, string()?).into_any(),
+        INT => PyInt::new(py, i64::from_le_bytes(take(bytes)?)).into_any(),
+        FLOAT => PyFloat::new(py, f64::from_le_bytes(take(bytes)?)).into_any(),
+        TUPLE => PyTuple::new(py, items(py, bytes, length)?)?.into_any(),
+        LIST => PyList::new(py, items(py, bytes, length)?)?.into_any(),
+        DICT => {
+            let dict = PyDict::new(py);
+            (0..length).try_for_each(|_| dict.set_item(read(py, bytes)?, read(py, bytes)?))?;
+            dict.into_any()
+        }
+        _ => return Err(damaged()),
+    })
+}
+
+fn items<'py>(
+    py: Python<'py>,
+    bytes: &mut &[u8],
+    count: usize,
+) -> PyResult<Vec<Bound<'py, PyAny>>> {
+    (0..count).map(|_| read(py, bytes)).collect()
+}
+
+#[inline]
+pub(crate) fn take<const N: usize>(bytes: &mut &[u8]) -> PyResult<[u8; N]> {
+    let (first, rest) = bytes.split_first_chunk().ok_or_else(damaged)?;
+    *bytes = rest;
+    Ok(*first)
+}
+
+#[cold]
+pub(crate) fn damaged() -> PyErr {
+    PyValueError::new_err("cannot decode a value: it was damaged on its way")
+}

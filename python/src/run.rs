@@ -1,0 +1,311 @@
+//! The calls of one `Parallel` or `Executor.map` on their way, and their outcomes.
+
+use std::collections::VecDeque;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Wake, Waker};
+
+use allhands::interpreter::{self, ReadAhead, UntypedCall, UntypedRun, is_executor};
+use pyo3::prelude::*;
+use pyo3::sync::MutexExt;
+use pyo3::types::{PyDict, PyList, PyTuple};
+
+use crate::delayed;
+use crate::error::{of_cluster, of_task, refusal};
+use crate::execution::{Given, Handles, Parcel, Watch};
+use crate::fork::Local;
+use crate::function::row_function;
+use crate::options::Options;
+use crate::outcome::{self, Read};
+use crate::plain;
+use crate::wait::interruptible;
+
+/// One thread may append calls while another reads outcomes.
+#[pyclass(frozen, module = "allhands._native")]
+pub(crate) struct Run(Local<Mutex<State>>);
+
+struct State {
+    /// `None` after `cancel`.
+    run: Option<UntypedRun>,
+    /// Calls that wait for room in the window.
+    queue: VecDeque<UntypedCall>,
+    /// Whether the queue has to wait, although the window has room.
+    is_paused: bool,
+    /// Whether no call follows those of the queue.
+    is_complete: bool,
+}
+
+/// A function with what its calls share.
+#[pyclass(frozen, module = "allhands._native")]
+pub(crate) struct Part {
+    part: Local<interpreter::Part>,
+    function: Py<PyAny>,
+    /// By their ids: the objects that travel with the function.
+    held: Py<PyDict>,
+}
+
+impl State {
+    fn run(&mut self) -> PyResult<&mut UntypedRun> {
+        self.run.as_mut().ok_or_else(|| refusal("the calls were cancelled"))
+    }
+
+    /// Sends or queues a call. Returns whether the next would be sent too.
+    #[inline]
+    fn append(&mut self, call: UntypedCall, may_queue: bool) -> PyResult<bool> {
+        let is_first = self.queue.is_empty() && !self.is_paused;
+        let run = self.run()?;
+        if may_queue && !(is_first && run.has_room()) {
+            self.queue.push_back(call);
+            return Ok(false);
+        }
+        run.append(call).map_err(|error| of_cluster(error.into()))?;
+        Ok(run.has_room())
+    }
+
+    fn send(&mut self) -> PyResult<()> {
+        let Some(run) = &mut self.run else { return Ok(()) };
+        run.measure_window();
+        while !self.is_paused
+            && run.has_room()
+            && let Some(call) = self.queue.pop_front()
+        {
+            run.append(call).map_err(|error| of_cluster(error.into()))?;
+        }
+        if self.is_complete && self.queue.is_empty() {
+            run.seal();
+        }
+        run.flush();
+        Ok(())
+    }
+}
+
+impl Run {
+    fn state(&self, py: Python<'_>) -> PyResult<MutexGuard<'_, State>> {
+        Ok(self.0.get()?.lock_py_attached(py).unwrap_or_else(PoisonError::into_inner))
+    }
+
+    /// Does what may wait for the cluster, without the interpreter's lock.
+    fn detached<T: Send>(
+        &self,
+        py: Python<'_>,
+        work: impl FnOnce(&mut State) -> PyResult<T> + Send,
+    ) -> PyResult<T> {
+        let state = self.0.get()?;
+        py.detach(|| work(&mut state.lock().unwrap_or_else(PoisonError::into_inner)))
+    }
+
+    /// Appends a call if its arguments are plain. Returns whether the window has room for the next.
+    #[inline]
+    fn try_plain(
+        &self,
+        part: &Part,
+        (args, kwargs): (&Bound<'_, PyTuple>, &Bound<'_, PyDict>),
+        may_queue: bool,
+        buffer: &mut Vec<u8>,
+    ) -> PyResult<Option<bool>> {
+        let py = args.py();
+        buffer.clear();
+        if plain::Writer::new(buffer, Some(part.held.bind(py))).call(args, kwargs).is_none() {
+            return Ok(None);
+        }
+        let call = part.part.get()?.call(&[buffer]);
+        // A task may have to wait for its worker.
+        match is_executor() {
+            true => self.detached(py, |state| state.append(call, may_queue)).map(Some),
+            false => self.state(py)?.append(call, may_queue).map(Some),
+        }
+    }
+}
+
+#[pymethods]
+impl Run {
+    #[new]
+    fn new(
+        py: Python<'_>,
+        options: &Options,
+        name: Option<String>,
+        ahead: (usize, usize, bool),
+    ) -> PyResult<Self> {
+        let (per_slot, calls, grows) = ahead;
+        let open = || options.settings.open(name, ReadAhead { per_slot, calls, grows });
+        let mut run = py.detach(open).map_err(of_cluster)?;
+        run.measure_window();
+        let (run, queue) = (Some(run), VecDeque::new());
+        Ok(Self(Local::new(Mutex::new(State { run, queue, is_paused: false, is_complete: false }))))
+    }
+
+    fn part(
+        &self,
+        py: Python<'_>,
+        label: String,
+        env: Vec<(String, String)>,
+        parcels: Vec<Given<'_>>,
+        function: Py<PyAny>,
+        held: Py<PyDict>,
+    ) -> PyResult<Part> {
+        let parcels: Vec<Parcel> = parcels.into_iter().map(Parcel::new).collect::<PyResult<_>>()?;
+        let part = self.detached(py, |state| {
+            row_function().part(state.run()?, label, env, &parcels).map_err(of_cluster)
+        })?;
+        Ok(Part { part: Local::new(part), function, held })
+    }
+
+    fn extend<'py>(
+        &self,
+        part: Option<&Part>,
+        calls: &Bound<'py, PyAny>,
+        may_queue: bool,
+    ) -> PyResult<(bool, Option<(Bound<'py, PyAny>,)>)> {
+        let (_reading, mut buffer) = (delayed::Reading::begin(), Vec::new());
+        for call in calls.try_iter()? {
+            let call = call?;
+            let has_room = match (part, delayed::parts_of(&call)) {
+                (Some(part), Some((function, args, kwargs))) if function.is(&part.function) => {
+                    self.try_plain(part, (&args, &kwargs), may_queue, &mut buffer)?
+                }
+                _ => None,
+            };
+            match has_room {
+                None => return Ok((true, Some((call,)))),
+                Some(false) if !may_queue => return Ok((true, None)),
+                Some(_) => {}
+            }
+        }
+        Ok((false, None))
+    }
+
+    fn append_plain(
+        &self,
+        part: &Part,
+        args: &Bound<'_, PyTuple>,
+        kwargs: &Bound<'_, PyDict>,
+        may_queue: bool,
+    ) -> PyResult<bool> {
+        Ok(self.try_plain(part, (args, kwargs), may_queue, &mut Vec::new())?.is_some())
+    }
+
+    fn append(
+        &self,
+        part: &Part,
+        parcel: Given<'_>,
+        text: &str,
+        place: &[u8],
+        stored_bytes: usize,
+        may_queue: bool,
+    ) -> PyResult<()> {
+        let (pickle, arrays, executions) = parcel;
+        let py = pickle.py();
+        let call = part.part.get()?.call(&[pickle.as_bytes(), text.as_bytes(), place]);
+        if arrays.is_empty() && executions.is_empty() && !is_executor() {
+            return self.state(py)?.append(call, may_queue).map(drop);
+        }
+        let handles = Handles::new(&arrays, &executions)?;
+        self.detached(py, |state| {
+            state.append(call.with_handles(&handles, stored_bytes), may_queue).map(drop)
+        })
+    }
+
+    fn room(&self, py: Python<'_>) -> PyResult<usize> {
+        let mut state = self.state(py)?;
+        let run = state.run()?;
+        Ok(if run.has_room() { run.room().max(1) } else { 0 })
+    }
+
+    fn has_grown(&self, py: Python<'_>) -> PyResult<bool> {
+        Ok(self.state(py)?.run()?.has_grown())
+    }
+
+    fn counts(&self, py: Python<'_>) -> PyResult<(usize, usize, usize)> {
+        let state = self.state(py)?;
+        let (sent, unread) =
+            state.run.as_ref().map_or((0, 0), |run| (run.appended(), run.unread()));
+        Ok((sent, unread, state.queue.len()))
+    }
+
+    fn send(&self, py: Python<'_>) -> PyResult<()> {
+        self.detached(py, State::send)
+    }
+
+    fn pause(&self, py: Python<'_>, is_paused: bool) -> PyResult<()> {
+        self.state(py)?.is_paused = is_paused;
+        Ok(())
+    }
+
+    fn complete(&self, py: Python<'_>, drop_queue: bool) -> PyResult<()> {
+        self.detached(py, |state| {
+            state.is_complete = true;
+            if drop_queue {
+                state.queue.clear();
+            }
+            state.send()
+        })
+    }
+
+    fn refusal(&self, py: Python<'_>) -> PyResult<Option<PyErr>> {
+        let state = self.state(py)?;
+        let ended = state.run.as_ref().filter(|run| run.is_done());
+        Ok(ended.map(|run| of_task(&run.refusal())))
+    }
+
+    fn cancel(&self, py: Python<'_>) {
+        _ = self.detached(py, |state| {
+            state.queue.clear();
+            state.run = None;
+            Ok(())
+        });
+    }
+
+    fn read<'py>(&self, py: Python<'py>) -> PyResult<Vec<(usize, Bound<'py, PyAny>)>> {
+        let mut state = self.state(py)?;
+        let Some(run) = &mut state.run else { return Ok(Vec::new()) };
+        let mut pieces = Vec::new();
+        // The plain values of neighbouring calls, and the index of the next.
+        let mut values: Option<(Bound<'py, PyList>, usize)> = None;
+        let mut taken = None;
+        while let Some((index, read)) =
+            run.read(|bytes, map| taken = Some(outcome::read(py, bytes, map)))
+        {
+            let read = read.map_err(|error| of_task(&error));
+            match read.and_then(|()| taken.take().ok_or_else(plain::damaged)?) {
+                Ok(Read::Plain(value)) => {
+                    let neighbours = values.take().filter(|(_, next)| *next == index);
+                    let list = neighbours.map(|(list, _)| list).unwrap_or_else(|| {
+                        let list = PyList::empty(py);
+                        pieces.push((index, list.clone().into_any()));
+                        list
+                    });
+                    list.append(value)?;
+                    values = Some((list, index + 1));
+                }
+                Ok(Read::Pickled(outcome)) => pieces.push((index, outcome)),
+                Err(error) => pieces.push((index, error.into_value(py).into_bound(py).into_any())),
+            }
+        }
+        Ok(pieces)
+    }
+
+    fn wait(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<bool> {
+        let state = self.0.get()?;
+        let wait = |time| {
+            let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
+            Ok(state.run()?.wait(Some(time)).then_some(()))
+        };
+        Ok(interruptible(py, timeout, wait)?.is_some())
+    }
+
+    fn notify(&self, py: Python<'_>, watch: &Watch, number: u64) -> PyResult<()> {
+        let waker = Waker::from(Arc::new(Giving(watch.0.get()?.clone(), number)));
+        if !self.state(py)?.run.as_mut().is_some_and(|run| run.wake_at_outcome(&waker)) {
+            waker.wake();
+        }
+        Ok(())
+    }
+}
+
+/// Gives a number to a watch.
+struct Giving(interpreter::Watch, u64);
+
+impl Wake for Giving {
+    fn wake(self: Arc<Self>) {
+        self.0.give(self.1);
+    }
+}

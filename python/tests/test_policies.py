@@ -1,0 +1,192 @@
+"""Every way to call takes the engine's policies."""
+
+import operator
+import os
+import time
+from concurrent import futures
+from datetime import datetime, timedelta
+
+import joblib
+import pytest
+from support import alone, until
+
+import allhands
+from allhands import delayed
+
+pytestmark = pytest.mark.usefixtures("cluster")
+
+
+def parallel(function, items, **policy):
+    return allhands.Parallel(**policy)(delayed(function)(item) for item in items)
+
+
+def mapped(function, items, **policy):
+    with allhands.Executor(**policy) as executor:
+        return list(executor.map(function, items))
+
+
+def submitted(function, items, **policy):
+    with allhands.Executor(**policy) as executor:
+        return [future.result() for future in [executor.submit(function, item) for item in items]]
+
+
+def backend(function, items, **policy):
+    with allhands.joblib(**policy):
+        return joblib.Parallel()(joblib.delayed(function)(item) for item in items)
+
+
+def tasks(function, items, **policy):
+    task = allhands.task(function).options(**policy)
+    return [execution.result() for execution in [task.submit(item) for item in items]]
+
+
+each_way = pytest.mark.parametrize("run", [parallel, mapped, submitted, backend, tasks])
+
+
+@each_way
+def test_only_the_call_that_failed_is_retried(run, tmp_path):
+    def flaky(n):
+        with (tmp_path / str(n)).open("a") as file:
+            file.write("x")
+        if n == 37 and (tmp_path / "37").read_text() == "x":
+            raise OSError
+        return n
+
+    retries = allhands.Retries(1, backoff=(0.001, 0.001), when=OSError)
+    assert run(flaky, range(60), retries=retries) == list(range(60))
+    assert [path.name for path in tmp_path.iterdir() if path.read_text() != "x"] == ["37"]
+
+
+@each_way
+@pytest.mark.parametrize("limit", ["timeout", "deadline"])
+def test_a_limit_ends_a_call(run, limit):
+    with pytest.raises(allhands.TaskTimeoutError):
+        run(time.sleep, [1000], **{limit: 0.2})
+
+
+@each_way
+def test_resources_and_variables(run, tmp_path):
+    def look(_):
+        return alone(tmp_path), os.environ["COLOUR"], os.environ["OMP_NUM_THREADS"]
+
+    policy = {"resources": {"cpus": 2}, "env": {"COLOUR": "red"}, "priority": 3}
+    assert run(look, range(3), idempotent=False, **policy) == [(True, "red", "2")] * 3
+
+
+@each_way
+def test_a_group_is_cancelled(run):
+    def stop(_):
+        allhands.cancel_group("night")
+        time.sleep(1000)
+
+    with pytest.raises(allhands.TaskCancelledError):
+        run(stop, [0], group="night")
+
+
+@pytest.mark.parametrize("make", [allhands.Parallel, allhands.Executor, allhands.task(abs).options])
+def test_an_unknown_option_is_named(make):
+    with pytest.raises(TypeError, match="retrys"):
+        make(retrys=1)
+
+
+@pytest.mark.parametrize("jobs", [1, -1])
+def test_errors_are_collected(jobs):
+    results = parallel(int, "1x3y", on_error="collect", n_jobs=jobs)
+    assert [type(one) for one in results] == [int, ValueError, int, ValueError]
+    assert len(parallel(int, "1x3", fail_after=2, n_jobs=jobs)) == 3
+    with pytest.raises(ValueError, match="literal"):
+        parallel(int, "1x3y", fail_after=2, n_jobs=jobs)
+
+
+def test_a_timeout_is_of_one_call_where_the_others_go_on():
+    results = parallel(time.sleep, [0, 1000, 0], on_error="collect", timeout=2)
+    assert [type(one) for one in results] == [type(None), allhands.TaskTimeoutError, type(None)]
+
+
+def test_calls_beyond_a_deadline_have_its_error():
+    results = parallel(time.sleep, [1000] * 30, on_error="collect", deadline=0.2)
+    assert len(results) == 30
+    assert all(isinstance(one, allhands.TaskError) for one in results)
+
+
+def test_one_job_keeps_its_policy():
+    assert parallel(os.getenv, ["COLOUR"], n_jobs=1, env={"COLOUR": "red"}) == ["red"]
+
+
+@pytest.mark.parametrize("jobs", [1, -1])
+def test_reduce_keeps_the_order(jobs):
+    run = allhands.Parallel(jobs)
+    assert run.reduce(map(delayed(str), range(40)), operator.add) == "".join(map(str, range(40)))
+    assert run.reduce([delayed(str)(1)], operator.add, "0") == "01"
+    assert run.reduce([], operator.add, 7) == 7
+    with pytest.raises(ValueError, match="literal"):
+        run.reduce(map(delayed(int), "12x"), operator.add)
+
+
+def test_a_task_knows_itself():
+    def look():
+        own = allhands.context()
+        own.progress(1, 2)
+        return own.task, own.cancelled(), own.deadline > time.monotonic()
+
+    execution = allhands.task(look, timeout=100).submit()
+    assert execution.result() == (execution.id, False, True)
+    keys = parallel(lambda _: allhands.context().idempotency_key, range(50))
+    assert len(set(keys)) == 50
+    assert (allhands.context().task, allhands.context().cancelled()) == (None, False)
+
+
+def test_wait_for_several():
+    slow, wrong = allhands.task(time.sleep).submit(1000), allhands.task(int).submit("x")
+    for condition in (futures.FIRST_COMPLETED, futures.FIRST_EXCEPTION):
+        assert allhands.wait([slow, wrong], return_when=condition) == ({wrong}, {slow})
+    assert allhands.wait([slow, wrong], timeout=0.01).not_done == {slow}
+    slow.cancel()
+    assert allhands.wait([slow, wrong]).not_done == set()
+    assert isinstance(wrong.exception(), ValueError)
+
+
+def test_methods_are_tasks():
+    class Shop:
+        def __init__(self, price):
+            self.price = price
+
+        @allhands.task(retries=1)
+        def total(self, count):
+            return self.price * count, os.getpid()
+
+    assert Shop(2).total(3)[0] == Shop.total(Shop(3), 2)[0] == 6
+    total, process = Shop(4).total.options(priority=1).submit(2).result()
+    assert (total, process != os.getpid()) == (8, True)
+    assert parallel(Shop(5).total, [1])[0][0] == 5
+
+
+def test_a_start_time_and_a_deferred_call():
+    later = allhands.task(str).options(start_at=datetime.now() + timedelta(seconds=2), defer="key")
+    assert [one.result() for one in [later.submit(1), later.submit(2)]] == ["2", "2"]
+
+
+def test_a_detached_job_outlives_its_program(cluster, program, tmp_path):
+    if cluster == "embedded":
+        with pytest.raises(allhands.ClusterError, match="embedded"):
+            allhands.detached("nightly")
+        return
+    text = """
+        import os, time, allhands
+
+        def square(n):
+            while not os.path.exists("go"):
+                time.sleep(0.01)
+            return n * n
+
+        allhands.init(name="launcher")
+        with allhands.detached("nightly", keep=600) as job:
+            for n in range(5):
+                job.submit(square, n)
+        print(job.id)
+    """
+    job = allhands.job(int(program(text).stdout))
+    assert (job.name, job.progress()) == ("nightly", (0, 0, 5))
+    (tmp_path / "go").touch()
+    assert sorted(one.result() for one in job.results()) == [0, 1, 4, 9, 16]
+    until(lambda: job.progress().ended == 5)

@@ -1,0 +1,199 @@
+"""Each call of a `Parallel` or a `map` is a task, however its function and arguments travel."""
+
+import dataclasses
+import functools
+import os
+import time
+
+import numpy as np
+import pytest
+from support import until
+
+import allhands
+from allhands import delayed
+
+pytestmark = pytest.mark.usefixtures("cluster")
+
+
+def parallel(function, items):
+    return allhands.Parallel()(delayed(function)(item) for item in items)
+
+
+def listed(function, items):
+    return allhands.Parallel()([delayed(function)(item) for item in items])
+
+
+def mapped(function, items):
+    with allhands.Executor() as executor:
+        return list(executor.map(function, items))
+
+
+each_way = pytest.mark.parametrize("run", [parallel, listed, mapped])
+
+
+@each_way
+def test_values_come_back_as_they_went(run):
+    shared, cycle = [1], []
+    cycle.append(cycle)
+    values = [
+        *(None, True, False, 0, -(2**63), 2**63, 0.5, float("inf"), 1j),
+        *("", "é€😀", "\udc80", "x" * 5000, b"", b"\0" * 5000, bytearray(b"a")),
+        *((), (1, (2.0, "a")), [], [[None], {}], {"a": [1], (1, 2): b"b"}, {1}, list(range(5000))),
+    ]
+    back = run(lambda value: value, [*values, [shared, shared], cycle])
+    assert [(type(one), one) for one in back[:-2]] == [(type(one), one) for one in values]
+    assert back[-2][0] is back[-2][1]
+    assert back[-1][0] is back[-1]
+
+
+@each_way
+@pytest.mark.parametrize("length", [10, 10_000, 1_000_000])
+def test_arrays_come_back_writable(run, length):
+    def make(n):
+        plain, frozen = np.full(length, float(n)), np.arange(length * 2.0).reshape(2, -1).T
+        frozen.flags.writeable = length == 10
+        return plain, frozen, plain[::2]
+
+    for n, (plain, frozen, strided) in enumerate(run(make, range(3))):
+        for array in (plain, frozen, strided):
+            array += 1
+        assert (plain == n + 1).all()
+        assert frozen[-1].tolist() == [length, 2 * length]
+        assert strided.tolist() == [n + 1] * (length // 2)
+
+
+@each_way
+def test_a_closure_is_unpickled_once_in_each_process(run, tmp_path):
+    class Table:
+        def __init__(self):
+            self.folder = tmp_path
+
+        def __setstate__(self, state):
+            vars(self).update(state)
+            (self.folder / str(os.getpid())).touch(exist_ok=False)
+
+    table = Table()
+    assert run(lambda n: table and n, range(2000)) == list(range(2000))
+
+
+@each_way
+def test_a_call_does_not_see_what_another_did_to_their_function(run):
+    class Model:
+        def __init__(self):
+            self.seen = []
+
+        def fit(self, n):
+            self.seen.append(n)
+            time.sleep(0.01)
+            return self.seen
+
+    def count(n):
+        nonlocal total
+        total += n
+        time.sleep(0.01)
+        return total
+
+    total = 0
+    assert run(Model().fit, range(8)) == [[n] for n in range(8)]
+    assert run(functools.partial(Model.fit, Model()), range(8)) == [[n] for n in range(8)]
+    assert run(count, range(8)) == list(range(8))
+
+
+def test_a_long_argument_of_many_calls_is_not_pickled_for_each():
+    class Table(dict):
+        def __reduce__(self):
+            pickles.append(None)
+            return dict, (dict(self),)
+
+    pickles, table = [], Table((n, str(n)) for n in range(5000))
+    calls = [delayed(dict.get)(table, n) for n in range(3000)]
+    assert allhands.Parallel()(calls) == [str(n) for n in range(3000)]
+    assert len(pickles) < 30
+
+
+def test_slow_calls_get_their_own_copies_of_an_argument():
+    def grow(rows):
+        rows.append(0)
+        time.sleep(0.25)
+        return len(rows)
+
+    assert listed(grow, [list(range(5000))] * 6) == [5001] * 6
+
+
+def test_an_argument_stays_the_object_that_the_function_holds():
+    rows = [[n] for n in range(100)]
+    places = listed(lambda row: [one is row for one in rows].index(True), rows)
+    assert places == list(range(100))
+
+
+@each_way
+def test_arguments_of_local_classes_and_new_functions(run):
+    @dataclasses.dataclass
+    class Point:
+        x: int
+
+    assert run(lambda point: point.x, [Point(n) for n in range(500)]) == list(range(500))
+    assert run(lambda get: get(), [lambda n=n: n for n in range(500)]) == list(range(500))
+
+
+def test_more_functions_than_parts():
+    def named(n):
+        function = lambda: n  # noqa: E731
+        function.__qualname__ = f"f{n % 40}"
+        return function
+
+    assert allhands.Parallel()(delayed(named(n))() for n in range(120)) == list(range(120))
+
+
+def test_a_generator_may_change_what_a_closure_holds():
+    def calls():
+        for n in range(6):
+            yield delayed(lambda: n)()  # noqa: B023
+
+    assert allhands.Parallel()(calls()) == list(range(6))
+
+
+def test_a_crash_names_its_call_and_spares_the_others():
+    def fragile(n, name):
+        return os._exit(3) if n == 249 else n
+
+    results = allhands.Parallel(on_error="collect")(delayed(fragile)(n, name="x") for n in range(500))
+    crash = results.pop(249)
+    assert isinstance(crash, allhands.TaskCrashedError)
+    assert "fragile(249, name='x')" in str(crash)
+    assert results == [n for n in range(500) if n != 249]
+
+
+def test_a_map_runs_although_nobody_reads_it(tmp_path):
+    with allhands.Executor() as executor:
+        executor.map(lambda n: (tmp_path / str(n)).touch(), range(300))
+    assert len(list(tmp_path.iterdir())) == 300
+
+
+def test_an_exception_of_a_map_lets_running_calls_finish(tmp_path):
+    def step(n):
+        if n == 0:
+            until((tmp_path / "begun").exists)
+            raise KeyError(n)
+        (tmp_path / "begun").touch()
+        until((tmp_path / "go").exists)
+        (tmp_path / f"ended-{n}").touch()
+
+    with allhands.Executor() as executor:
+        with pytest.raises(KeyError):
+            next(executor.map(step, range(100)))
+        (tmp_path / "go").touch()
+    assert 0 < len(list(tmp_path.glob("ended-*"))) < 20
+
+
+def test_one_process_runs_maps_and_futures_in_order(tmp_path):
+    def note(n):
+        with (tmp_path / "order").open("a") as file:
+            print(n, file=file)
+
+    with allhands.Executor(1) as executor:
+        executor.submit(note, 0)
+        executor.map(note, range(1, 50))
+        executor.submit(note, 50)
+        executor.map(note, range(51, 60))
+    assert (tmp_path / "order").read_text().split() == list(map(str, range(60)))
