@@ -66,6 +66,16 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         is_single = not self._policy.keys().isdisjoint({"timeout", "retries"})
         return 1 if is_single else int(super().compute_batch_size())
 
+    def batch_completed(self, batch_size: int, duration: float) -> None:
+        """joblib replaces each batch that ends by one. A distant cluster needs more at a time."""
+        super().batch_completed(batch_size, duration)
+        parallel, pool = self.parallel, self._pool
+        is_default = str(parallel.pre_dispatch).replace(" ", "") == "2*n_jobs"
+        if is_default and pool and pool.is_starved():
+            with parallel._lock:
+                if parallel._original_iterator is not None:
+                    parallel.dispatch_next()
+
     def stop_call(self) -> None:
         pool, self._pool = self._pool, None
         if pool is not None:

@@ -24,6 +24,9 @@ AHEAD_SECONDS = 0.01
 #: ... and how many calls that may be. They count as running, and cannot be cancelled.
 AHEAD_MIN, AHEAD_MAX = 2, 128
 
+#: A longer round trip to the cluster needs more calls on their way than a nearby one.
+FAR_SECONDS = 0.005
+
 #: The thread ends when it had nothing to do for so long.
 IDLE_SECONDS = 1.0
 
@@ -187,6 +190,10 @@ class Pool:
                 future.cancel()
                 future.set_running_or_notify_cancel()
 
+    def is_starved(self) -> bool:
+        """Whether the round trip to the cluster needs more calls than there are."""
+        return self.round_trip > FAR_SECONDS and self._open < self._limit
+
     def release(self) -> None:
         """Let the thread end now, if it has nothing to do."""
         self._watch.give(0)
@@ -240,7 +247,7 @@ class Pool:
 
     def _adapt(self, seconds: float) -> None:
         """Keep enough calls on their way, if they take as long as this one."""
-        trips = self.round_trip / seconds
+        trips = self.round_trip / seconds if self.round_trip > FAR_SECONDS else 0
         wanted = int(AHEAD_SECONDS / seconds) + (trips > 0.1) * (2 + int(1.5 * trips))
         ahead = max(min(wanted, self._ahead + 1, AHEAD_MAX), AHEAD_MIN)
         if self._running_max not in (None, 1):
@@ -308,7 +315,7 @@ class Pool:
             with self._lock:
                 del self._running[future._number]
                 self._open -= 1
-                if seconds and self._queued:
+                if seconds and (self._queued or self.round_trip > FAR_SECONDS):
                     self._adapt(seconds)
                 self._send()
                 self._changed.notify_all()

@@ -27,6 +27,7 @@ from allhands import (
     _script,
     _session,
     _settings,
+    _template,
 )
 from allhands._arrays import Arrays, Attached
 from allhands._calls import SECONDS, name_of, unpack_call
@@ -42,6 +43,7 @@ MAY_BE_PLAIN = PLAIN | {str, bytes, tuple, list, dict}
 
 
 def main() -> None:
+    _template.serve()
     # The last words of a process that crashes are in the error of its task.
     faulthandler.enable(all_threads=False)
     for stream in (sys.stdout, sys.stderr):

@@ -13,7 +13,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any, TypeVar, overload
 
-from allhands import _launcher, _native, _output, _script
+from allhands import _launcher, _native, _output, _script, _template
 from allhands._arrays import Arrays, in_flight, recent
 from allhands._context import Context, Observer, Surroundings
 from allhands._errors import ClusterError
@@ -46,6 +46,8 @@ class Session:
         env = dict(env)
         if not self.is_embedded and "ALLHANDS_ECHO" not in os.environ:
             env.setdefault("ALLHANDS_ECHO", "1")
+        if not self.is_embedded:
+            env[_template.VARIABLE] = "1"
         if metadata:
             env.setdefault("ALLHANDS_START_SECONDS", str(INSTALL_SECONDS_MAX))
         # A worker of release 0.1.0 would keep its executors for the next run.

@@ -25,6 +25,7 @@ pub mod output;
 mod postmortem;
 mod spawner;
 mod supervisor;
+mod template;
 mod temporary;
 mod timeouts;
 
@@ -47,6 +48,7 @@ use crate::blobs::Blobs;
 pub use command::{Environment, ExecutorCommand, Launch, Stored};
 use handle::ExecutorHandle;
 use spawner::Spawner;
+use template::Templates;
 use temporary::JobDirectories;
 
 /// Events that may wait for the worker's loop. Beyond that the supervisors wait, then the sockets fill, then the executors
@@ -80,6 +82,7 @@ pub struct Pool {
     spawner: Spawner,
     handles: BTreeMap<ExecutorId, Rc<ExecutorHandle>>,
     jobs: JobDirectories,
+    templates: Templates,
     events: mpsc::Sender<(ExecutorId, ExecutorEvent)>,
 }
 
@@ -95,7 +98,8 @@ impl Pool {
         let (events, receiver) = mpsc::channel(EVENTS_MAX);
         let spawner = Spawner::start()?;
         let (handles, jobs) = (BTreeMap::new(), JobDirectories::default());
-        let pool = Self { config: Rc::new(config), spawner, handles, jobs, events };
+        let (config, templates) = (Rc::new(config), Templates::default());
+        let pool = Self { config, spawner, handles, jobs, templates, events };
         Ok((pool, receiver))
     }
 
@@ -123,6 +127,7 @@ impl Pool {
             handle,
             echoes: RefCell::default(),
             spawner: self.spawner.clone(),
+            kin: self.templates.of(&spawn),
             config: Rc::clone(&self.config),
             events: self.events.clone(),
         };

@@ -43,7 +43,7 @@ pub(super) fn start_timeout(spawn: &Spawn) -> Duration {
 }
 
 /// The value of [`SOCKET_VARIABLE`] for the executor that is to connect to `socket`.
-pub(super) fn announced(socket: &Path) -> OsString {
+fn announced(socket: &Path) -> OsString {
     let mut announced = OsString::from(format!("{}:", std::process::id()));
     announced.push(socket);
     announced

@@ -9,18 +9,19 @@ use std::path::Path;
 use allhands_common::wire::executor::SOCKET_VARIABLE;
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 
-use super::command::announced;
-
 /// Kills all descendants of the executor that had `socket`.
 pub(super) fn end(socket: &Path) {
-    let mark = [SOCKET_VARIABLE.as_bytes(), b"=", announced(socket).as_bytes()].concat();
+    // Between the two is the id of its parent: the worker, or a template.
+    let [name, path] = [[SOCKET_VARIABLE.as_bytes(), b"="], [b":", socket.as_os_str().as_bytes()]];
+    let (name, path) = (name.concat(), path.concat());
+    let is_mark = |variable: &[u8]| variable.starts_with(&name) && variable.ends_with(&path);
     let processes = fs::read_dir("/proc").into_iter().flatten().flatten();
     let numbers = processes.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     for process in numbers.filter_map(Pid::from_raw) {
         // Open the pidfd first: the process id may be reused a moment later.
         let Ok(held) = pidfd_open(process, PidfdFlags::empty()) else { continue };
         let variables = fs::read(format!("/proc/{process}/environ")).unwrap_or_default();
-        if variables.split(|byte| *byte == 0).any(|variable| variable == mark) {
+        if variables.split(|byte| *byte == 0).any(is_mark) {
             _ = pidfd_send_signal(held, Signal::KILL);
         }
     }

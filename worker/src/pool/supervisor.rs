@@ -36,6 +36,7 @@ use super::handle::{ExecutorHandle, KillReason};
 use super::inbox::{Inbox, Read};
 use super::output::{self, Stream, Tail, Written};
 use super::spawner::Spawner;
+use super::template::{Fork, Kin};
 use super::timeouts::{self, TimeoutCheck};
 use super::{PoolConfig, escaped, postmortem, temporary};
 
@@ -54,13 +55,15 @@ pub(super) struct Supervisor {
     /// Forwarders of its output, if its program asks for that.
     pub(super) echoes: RefCell<Vec<Rc<Echo>>>,
     pub(super) spawner: Spawner,
+    pub(super) kin: Option<Kin>,
     pub(super) config: Rc<PoolConfig>,
     pub(super) events: mpsc::Sender<(ExecutorId, ExecutorEvent)>,
 }
 
 /// A started process.
 struct Process {
-    child: Child,
+    /// `None` if a template has forked it.
+    child: Option<Child>,
     /// Becomes readable when it exits.
     exit: AsyncFd<OwnedFd>,
     tail: Rc<RefCell<Tail>>,
@@ -139,8 +142,7 @@ impl Supervisor {
         }
         self.handle.kill_group();
         _ = process.exit.readable().await;
-        let status = process.child.wait().ok();
-        self.handle.process.set(None);
+        let status = self.reap(process.child.take()).await;
         if let Some(stderr) = process.stderr.take() {
             _ = timeout(STDERR_WAIT_MAX, stderr).await;
         }
@@ -158,34 +160,65 @@ impl Supervisor {
         let listener = UnixListener::bind(socket)?;
         // The directory's permissions restrict who can connect, and the peer's process id decides who is accepted.
         std::fs::set_permissions(socket, PermissionsExt::from_mode(0o666))?;
-        let command = self.config.launch.command(spawn, socket, tmpdir);
-        let mut child = self.spawner.spawn(command).await?;
-        self.handle.process.set(Some(Pid::from_child(&child)));
-        match self.watch(&mut child, echo::is_wanted(&spawn.env)) {
+        let (child, (id, output)) = match self.fork(spawn, socket, tmpdir).await {
+            Some(fork) => (None, fork),
+            None => {
+                let command = self.config.launch.command(spawn, socket, tmpdir);
+                let mut child = self.spawner.spawn(command).await?;
+                let (Some(out), Some(err)) = (child.stdout.take(), child.stderr.take()) else {
+                    unreachable!("the command has pipes");
+                };
+                let id = Pid::from_child(&child);
+                (Some(child), (id, [out.into(), err.into()]))
+            }
+        };
+        self.handle.process.set(Some(id));
+        match self.watch((id, output), echo::is_wanted(&spawn.env)) {
             Ok((exit, tail, stderr)) => Ok((listener, Process { child, exit, tail, stderr })),
             Err(error) => {
                 // No descriptor is left to watch the process with. Kill and reap it, or it would stay a zombie.
                 self.handle.kill_group();
-                self.handle.process.set(None);
-                tokio::task::spawn_blocking(move || child.wait());
+                self.reap(child).await;
                 Err(error)
             }
         }
     }
 
-    /// Opens a pidfd for the process's exit, and starts forwarding its output.
-    fn watch(&self, child: &mut Child, echoes: bool) -> io::Result<Watch> {
-        let exit = pidfd_open(Pid::from_child(child), PidfdFlags::empty())?;
-        let tail = Rc::new(RefCell::new(Tail::default()));
-        if let Some(pipe) = child.stdout.take() {
-            self.forward(pipe.into(), Stream::Out, None, echoes)?;
-        }
-        let stderr = match child.stderr.take() {
-            Some(pipe) => {
-                Some(self.forward(pipe.into(), Stream::Err, Some(Rc::clone(&tail)), echoes)?)
+    /// Forks the process from the template of its kind, if that pays and works.
+    async fn fork(&self, spawn: &Spawn, socket: &Path, tmpdir: Option<&Path>) -> Option<Fork> {
+        let Kin { template, .. } = self.kin.as_ref().filter(|kin| kin.forks)?;
+        let command = |mark: &Path| self.config.launch.command(spawn, mark, tmpdir);
+        let ready = template.ready(&self.spawner, command, socket.with_file_name("template"));
+        let killed = async {
+            while !self.handle.is_killed() {
+                self.handle.changed.notified().await;
             }
-            None => None,
         };
+        tokio::select! {
+            ready = timeout(start_timeout(spawn), ready) => ready.ok()?,
+            () = killed => return None,
+        }
+        template.fork(socket).await
+    }
+
+    /// The status of the process, which has ended or was killed.
+    async fn reap(&self, child: Option<Child>) -> Option<ExitStatus> {
+        let id = self.handle.process.take()?;
+        match child {
+            Some(mut child) => match child.try_wait() {
+                Ok(None) => tokio::task::spawn_blocking(move || child.wait().ok()).await.ok()?,
+                ended => ended.ok()?,
+            },
+            None => self.kin.as_ref()?.template.wait(id).await,
+        }
+    }
+
+    /// Opens a pidfd for the process's exit, and starts forwarding its output.
+    fn watch(&self, (id, [out, err]): Fork, echoes: bool) -> io::Result<Watch> {
+        let exit = pidfd_open(id, PidfdFlags::empty())?;
+        let tail = Rc::new(RefCell::new(Tail::default()));
+        self.forward(out, Stream::Out, None, echoes)?;
+        let stderr = Some(self.forward(err, Stream::Err, Some(Rc::clone(&tail)), echoes)?);
         #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
         let exit = AsyncFd::with_interest(exit, Interest::READABLE)?;
         Ok((exit, tail, stderr))

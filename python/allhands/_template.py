@@ -1,0 +1,54 @@
+"""A process that has imported the runner forks the executors of its worker.
+
+`worker/src/pool/template.rs` has the protocol.
+"""
+
+import gc
+import os
+import socket
+
+#: A program says by this variable that it can be a template. For the template it is "serve".
+VARIABLE = "ALLHANDS_TEMPLATE"
+
+_EXECUTOR = "ALLHANDS_EXECUTOR"
+
+
+def serve() -> None:
+    """In a template this returns only in its forks. Elsewhere it returns at once."""
+    if os.environ.get(VARIABLE) != "serve":
+        return
+    os.environ[VARIABLE] = "1"
+    worker, parent = socket.socket(fileno=os.dup(0)), os.getpid()
+    _move(os.open(os.devnull, os.O_RDONLY), 0)
+    # A collection in a fork would copy every page.
+    gc.freeze()
+    answer = 0
+    while True:
+        worker.send(answer.to_bytes(4, "little", signed=True))
+        request, files, _, _ = socket.recv_fds(worker, 4096, 2)
+        if not request:
+            os._exit(0)
+        if request.startswith(b"w"):
+            answer = os.waitpid(int(request[1:]), 0)[1]
+            continue
+        try:
+            answer = os.fork()
+        except OSError:
+            answer = -1
+        if answer == 0:
+            os.setpgid(0, 0)
+            worker.close()
+            _move(files[0], 1)
+            _move(files[1], 2)
+            os.environ[_EXECUTOR] = f"{parent}:{os.fsdecode(request[1:])}"
+            return
+        if answer > 0:
+            # The worker may kill the group before the fork has run.
+            os.setpgid(answer, answer)
+        for file in files:
+            os.close(file)
+
+
+def _move(file: int, place: int) -> None:
+    os.dup2(file, place)
+    os.close(file)

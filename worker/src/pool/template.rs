@@ -1,0 +1,175 @@
+//! Executors that are forked from a *template*: a process of an interpreter that has loaded only the runner. A fork takes a
+//! tenth of the time of a start.
+//!
+//! The template gets a socket as its standard input, and sends 0 when it is ready. Then it answers each request with an `i32`:
+//!
+//! | request | answer |
+//! |---|---|
+//! | `f`, the path of the executor's socket; its standard output and error as files | the id of the fork |
+//! | `w`, the id of a fork that has ended | its wait status. Until then the id is not reused |
+
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::process::ExitStatusExt;
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Stdio};
+use std::rc::{Rc, Weak};
+use std::time::Duration;
+
+use allhands_common::id::ExecutorId;
+use allhands_scheduler::Spawn;
+use allhands_store::passing;
+use rustix::process::{Pid, Signal, kill_process_group};
+use tokio::io::Interest;
+use tokio::io::unix::AsyncFd;
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+use super::escaped;
+use super::spawner::Spawner;
+
+/// A program that can be a template sets this variable. The worker sets it to `serve` for the template.
+const VARIABLE: &str = "ALLHANDS_TEMPLATE";
+
+/// How long a template that is ready may take to answer.
+const ANSWER_MAX: Duration = Duration::from_secs(30);
+
+/// The templates of a pool. Each lives as long as an executor of its kind does.
+#[derive(Debug, Default)]
+pub(super) struct Templates(Vec<(Spawn, Weak<Template>)>);
+
+/// An executor's share in the template of its kind.
+#[derive(Debug)]
+pub(super) struct Kin {
+    pub(super) template: Rc<Template>,
+    /// Whether others of its kind exist. A single executor is not worth a second process.
+    pub(super) forks: bool,
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Template(Mutex<State>);
+
+#[derive(Debug, Default)]
+enum State {
+    #[default]
+    Unstarted,
+    Running(Server),
+    /// Executors are started as usual, and report the cause.
+    Failed,
+}
+
+#[derive(Debug)]
+struct Server {
+    child: Option<Child>,
+    socket: AsyncFd<OwnedFd>,
+    is_ready: bool,
+    /// The executor's socket that its variables name. It marks descendants that have not called `exec`.
+    mark: PathBuf,
+}
+
+/// A process that a template has forked, with its standard output and error.
+pub(super) type Fork = (Pid, [OwnedFd; 2]);
+
+impl Templates {
+    /// `None` if the program cannot be a template.
+    pub(super) fn of(&mut self, spawn: &Spawn) -> Option<Kin> {
+        spawn.env.iter().find(|(name, _)| name == VARIABLE)?;
+        self.0.retain(|(_, template)| template.strong_count() > 0);
+        let kind = Spawn { executor: ExecutorId(0), ..spawn.clone() };
+        let known = self.0.iter().find(|(other, _)| *other == kind);
+        if let Some(template) = known.and_then(|(_, template)| template.upgrade()) {
+            return Some(Kin { template, forks: true });
+        }
+        let template = Rc::default();
+        self.0.push((kind, Rc::downgrade(&template)));
+        Some(Kin { template, forks: false })
+    }
+}
+
+impl Template {
+    /// Starts the template with `command` unless it runs, and waits until it is ready. May be cancelled.
+    pub(super) async fn ready(
+        &self,
+        spawner: &Spawner,
+        command: impl FnOnce(&Path) -> Command,
+        mark: PathBuf,
+    ) {
+        let mut state = self.0.lock().await;
+        if let State::Unstarted = *state {
+            let started = Server::start(spawner, command(&mark), mark).await;
+            *state = started.map_or(State::Failed, State::Running);
+        }
+        if let State::Running(server @ Server { is_ready: false, .. }) = &mut *state {
+            match server.answer().await {
+                Ok(_) => server.is_ready = true,
+                Err(_) => *state = State::Failed,
+            }
+        }
+    }
+
+    /// Forks an executor that is to connect to `socket`. `None` if the template is not ready, or has failed.
+    pub(super) async fn fork(&self, socket: &Path) -> Option<Fork> {
+        let ((out, their_out), (err, their_err)) = (io::pipe().ok()?, io::pipe().ok()?);
+        let request = [b"f", socket.as_os_str().as_bytes()].concat();
+        let (fork, parent) = self.ask(&request, &[their_out.as_fd(), their_err.as_fd()]).await?;
+        // The worker will kill this process, so it does not take a program's word for it.
+        let fork = Pid::from_raw(fork.max(0)).filter(|fork| parent_of(*fork) == Some(parent))?;
+        Some((fork, [out.into(), err.into()]))
+    }
+
+    /// Reaps a fork that has ended.
+    pub(super) async fn wait(&self, fork: Pid) -> Option<ExitStatus> {
+        let (status, _) = self.ask(format!("w{fork}").as_bytes(), &[]).await?;
+        Some(ExitStatus::from_raw(status))
+    }
+
+    /// The answer, and the template's process id.
+    async fn ask(&self, request: &[u8], files: &[BorrowedFd<'_>]) -> Option<(i32, u32)> {
+        let mut state = self.0.lock().await;
+        let State::Running(server @ Server { is_ready: true, .. }) = &*state else { return None };
+        let process = server.child.as_ref()?.id();
+        let answer = match passing::send_now(&server.socket, request, files) {
+            Ok(_) => timeout(ANSWER_MAX, server.answer()).await.ok().and_then(Result::ok),
+            Err(_) => None,
+        };
+        if answer.is_none() {
+            *state = State::Failed;
+        }
+        Some((answer?, process))
+    }
+}
+
+impl Server {
+    async fn start(spawner: &Spawner, mut command: Command, mark: PathBuf) -> io::Result<Self> {
+        let (socket, theirs) = passing::pair()?;
+        rustix::io::ioctl_fionbio(&socket, true)?;
+        #[expect(deprecated, reason = "its successor is unsafe, for types that are not an OwnedFd")]
+        let socket = AsyncFd::with_interest(socket, Interest::READABLE)?;
+        command.env(VARIABLE, "serve").stdin(theirs).stdout(Stdio::null()).stderr(Stdio::null());
+        Ok(Self { child: Some(spawner.spawn(command).await?), socket, is_ready: false, mark })
+    }
+
+    async fn answer(&self) -> io::Result<i32> {
+        let receive = |socket: &OwnedFd| passing::receive(socket, size_of::<i32>());
+        let (bytes, _) = self.socket.async_io(Interest::READABLE, receive).await?;
+        Ok(i32::from_le_bytes(bytes.try_into().map_err(|_| io::ErrorKind::UnexpectedEof)?))
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        let (Some(mut child), mark) = (self.child.take(), self.mark.clone()) else { return };
+        _ = kill_process_group(Pid::from_child(&child), Signal::KILL);
+        // The runtime may be shutting down.
+        _ = std::thread::Builder::new().name("allhands-template".into()).spawn(move || {
+            _ = child.wait();
+            escaped::end(&mark);
+        });
+    }
+}
+
+fn parent_of(process: Pid) -> Option<u32> {
+    let stat = std::fs::read_to_string(format!("/proc/{process}/stat")).ok()?;
+    stat.rsplit_once(')')?.1.split_whitespace().nth(1)?.parse().ok()
+}
