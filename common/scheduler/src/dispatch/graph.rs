@@ -10,12 +10,12 @@ pub(super) mod cycles;
 pub(super) mod deadlocks;
 pub(super) mod defers;
 pub(super) mod failures;
+mod unheard;
 
 use alloc::collections::BTreeMap;
 use alloc::format;
 use alloc::string::ToString;
 use alloc::vec::Vec;
-use core::time::Duration;
 
 use allhands_common::bulk::Bulk;
 use allhands_common::execution::{Awaited, Given, Need, STRETCHES};
@@ -28,7 +28,6 @@ use allhands_common::wire::history::QueuedFor;
 use allhands_common::wire::record::End;
 use allhands_common::wire::worker::Order;
 
-use super::Timer;
 use super::clients::Clients;
 use super::handlers::TaskHandler;
 use super::timers::Timers;
@@ -38,9 +37,7 @@ use crate::sorted::{SortedMap, SortedSet};
 use crate::state::{Batch, Fate, FaultKind, unknown_execution};
 use crate::{Action, Command, State};
 use deadlocks::DeadlockCheck;
-
-/// How long a waiter may name an unknown task. The entry that opens its batch may be on its way.
-const UNHEARD_GRACE: Duration = Duration::from_secs(5);
+use unheard::Unheard;
 
 /// Weighted size of an `Order::Give` without its outcome.
 const GIVE_BYTES: usize = 4 * 80;
@@ -73,8 +70,7 @@ pub(super) struct Graph {
     awaited: SortedMap<SessionId, usize>,
     /// Dependants whose dependencies cannot be met. They are failed at the end of this step.
     hopeless: Vec<(TaskId, Cause)>,
-    /// Unknown tasks that were named in this step.
-    unheard: Vec<TaskId>,
+    unheard: Unheard,
     /// How far each forwarded task has been followed, so that each forward is walked once for all waiters.
     ends: BTreeMap<TaskId, TaskId>,
     deadlock_check: DeadlockCheck,
@@ -184,9 +180,13 @@ impl Graph {
     }
 
     fn watch(&mut self, end: TaskId, watcher: Watcher, unheard: bool) {
-        self.watchers.entry(end).or_default().insert(watcher);
+        let is_new = self.watchers.entry(end).or_default().insert(watcher);
+        // A worker repeats its waits with each heartbeat. That must not prolong their grace.
+        if is_new || !matches!(watcher, Watcher::Worker(..)) {
+            self.unheard.end_grace(end, watcher);
+        }
         if unheard {
-            self.unheard.push(end);
+            self.unheard.note(end, watcher);
         }
     }
 
@@ -335,9 +335,7 @@ impl Graph {
             let failed = Failed { cause, worker: None, attempt: None, tries: 0 };
             out.push(Action::Propose(Command::Fail { batch, range, failed }));
         }
-        for task in core::mem::take(&mut self.unheard) {
-            timers.set(now + UNHEARD_GRACE, Timer::Unheard(task));
-        }
+        self.unheard.begin_graces(timers, now);
         for (session, of) in core::mem::take(&mut self.given) {
             clients.give(session, of, out);
         }
@@ -464,24 +462,6 @@ impl TaskHandler<'_> {
                 self.apply_delay(task.batch, TaskRange::new(task.index, task.index + 1));
             }
             DependencyState::Failed(cause) => self.fail_dependant(task, cause),
-        }
-    }
-
-    /// Answers the waiters of a task that is still unknown after the grace period. It was forgotten or never existed.
-    pub(super) fn check_unheard(&mut self, task: TaskId) {
-        if self.state.fate(task) != Fate::Unknown {
-            return;
-        }
-        for watcher in self.graph.watchers.remove(&task).unwrap_or_default() {
-            match watcher {
-                Watcher::Dependant { task, named, .. } => self.fail_dependant(task, expired(named)),
-                // The shell finds nothing, and says so.
-                Watcher::Worker(worker, awaited) => self.workers.give(self.state, worker, awaited),
-                Watcher::Session(session, awaited) => {
-                    self.graph.count_awaited(session, false);
-                    self.graph.given.entry(session).or_default().push(awaited);
-                }
-            }
         }
     }
 

@@ -4,7 +4,7 @@ use alloc::collections::BTreeSet;
 use alloc::vec::Vec;
 use core::time::Duration;
 
-use allhands_common::id::{BatchId, JobId, SessionId, TaskId, WorkerId};
+use allhands_common::id::{BatchId, JobId, SessionId, WorkerId};
 use allhands_common::time::{ClusterTime, Instant};
 use allhands_common::wire::record::Moment;
 
@@ -38,7 +38,7 @@ pub(super) enum Timer {
     /// Blocked tasks may be in a resource deadlock.
     Deadlock,
     /// A task that waiters name may still be unknown.
-    Unheard(TaskId),
+    Unheard,
     /// The caller that has reserved a cache key may have ended.
     Reservations,
     /// A worker's delayed orders are due.
@@ -149,7 +149,7 @@ impl Dispatcher {
                 Timer::Class(class) => self.task_handler(state).check_class(now, class, out),
                 Timer::Balance => self.balance(now, state),
                 Timer::Deadlock => self.look_for_deadlock(now, state, out),
-                Timer::Unheard(task) => self.task_handler(state).check_unheard(task),
+                Timer::Unheard => self.task_handler(state).check_unheard(now),
                 Timer::Reservations => {
                     self.single_flight.check_reservations(&mut self.timers, now, state)
                 }

@@ -20,6 +20,7 @@ mod graph_ended;
 mod graph_forwards;
 mod graph_many;
 mod graph_random;
+mod graph_unheard;
 mod limits;
 mod logs;
 mod places;

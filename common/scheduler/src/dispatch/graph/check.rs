@@ -23,7 +23,7 @@ impl Graph {
         workers: &Workers,
         state: &State,
     ) -> Result<(), Violation> {
-        if !self.hopeless.is_empty() || !self.unheard.is_empty() || !self.given.is_empty() {
+        if !self.hopeless.is_empty() || !self.unheard.is_settled() || !self.given.is_empty() {
             return broken("a step works off what it has found of the graph", format!("{self:?}"));
         }
         self.check_watchers(backlog, clients, state)?;
