@@ -30,6 +30,8 @@
 //!    new state written into snapshots, only once the state's `protocol` has reached it. The leader raises `protocol`
 //!    when all coordinators support the new version.
 //!
+//! A worker's [measurements](crate::wire::measured) need no new version: a reader skips those that it does not know.
+//!
 //! The handshake messages ([`Kind::Hello`] to [`Kind::Refused`]) and the join messages never change, except for new
 //! link purposes. A peer that does not know a purpose closes the connection. If anything else must change,
 //! [`OLDEST_VERSION`] becomes the new number, and clusters have to stop once.

@@ -9,6 +9,7 @@ pub mod data;
 pub mod direct;
 pub mod executor;
 pub mod history;
+pub mod measured;
 pub mod members;
 pub mod needs;
 pub mod note;

@@ -17,6 +17,7 @@ mod gpus;
 mod holdings;
 mod orders;
 mod schedule;
+mod starts;
 mod suspended;
 mod watches;
 
@@ -37,6 +38,7 @@ use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 use allhands_common::wire::direct::WorkerToClient;
 use allhands_common::wire::history::Observation;
+use allhands_common::wire::measured::Measurement;
 use allhands_common::wire::note::Note;
 use allhands_common::wire::worker::{ChildCall, FromWorker, Registration, Shared, ToWorker};
 use bytes::Bytes;
@@ -253,6 +255,8 @@ pub struct Agent {
     term: Term,
     /// Whether the leader of `term` has accepted the registration.
     registered: bool,
+    /// Whether that leader's release knows [`FromWorker::Measured`].
+    may_send_measurements: bool,
     /// Since when the worker has had no leader.
     alone_since: Option<Instant>,
     /// Number of the last processed message from the leader.
@@ -311,6 +315,7 @@ impl Agent {
             config,
             term: Term(0),
             registered: false,
+            may_send_measurements: false,
             alone_since: Some(now),
             processed: 0,
             heartbeats: 0,
@@ -347,6 +352,7 @@ impl Agent {
         out: &mut Vec<AgentAction>,
     ) {
         events.into_iter().for_each(|event| self.handle_event(now, event, out));
+        self.advance_starts(now, out);
         self.fire_timers(now, out);
         self.flush_links(now, out);
         self.schedule(now, out);
@@ -390,7 +396,8 @@ impl Agent {
         let cancels = cancels.map(|(_, at)| *at).min();
         let drained = self.drain_deadline();
         let links = self.direct.next_deadline();
-        let moments = [heartbeat, orphan, self.next_balance, cancels, idle, drained, links];
+        let starts = self.start_deadline();
+        let moments = [heartbeat, orphan, self.next_balance, cancels, idle, drained, links, starts];
         moments.into_iter().flatten().min()
     }
 
@@ -415,6 +422,7 @@ impl Agent {
         }
         self.term = term;
         self.registered = false;
+        self.may_send_measurements = false;
         let held = self.send_inventory(now, out);
         out.push(AgentAction::Send(FromWorker::Register(Registration {
             worker: self.config.worker,
@@ -440,6 +448,7 @@ impl Agent {
             let (number, processed) = (self.heartbeats, self.processed);
             let held = self.send_inventory(now, out);
             out.push(AgentAction::Send(FromWorker::Heartbeat { number, processed, held }));
+            self.send_measurements(out);
             self.repeat_watches(false, out);
             self.repeat_looks(false, out);
         }
@@ -451,6 +460,14 @@ impl Agent {
         self.stop_idle(now, out);
         if self.next_balance.is_some_and(|at| at <= now) {
             self.next_balance = None;
+        }
+    }
+
+    fn send_measurements(&self, out: &mut Vec<AgentAction>) {
+        let starting = self.starting_attempts();
+        if self.may_send_measurements && !starting.is_empty() {
+            let all = [Measurement::Starting(starting)].into_iter().collect();
+            out.push(AgentAction::Send(FromWorker::Measured(all)));
         }
     }
 

@@ -26,6 +26,7 @@ use crate::trust::Revoked;
 use crate::wire::data::{ADDRESSES_MAX, Holder, Node};
 use crate::wire::direct::{Arguments, WantArguments};
 use crate::wire::history::Observation;
+use crate::wire::measured::Measurements;
 use crate::wire::members::Members;
 use crate::wire::note::Note;
 
@@ -119,6 +120,9 @@ pub enum FromWorker {
     WantLink { job: JobId },
     /// Asks the client by way of the leader, because there is no direct link. Resent until [`ToWorker::Arguments`] comes.
     WantArguments(WantArguments),
+    /// Follows a heartbeat if there is anything to say. Only for a leader that has sent [`ToWorker::Jobs`]: earlier ones do
+    /// not know it. Never resent.
+    Measured(Measurements),
 }
 
 /// A batch submitted by a task: a single call, or many calls whose outcomes only that task reads.
@@ -321,6 +325,7 @@ impl Carries for FromWorker {
             | Self::Observed(..)
             | Self::WantLink { .. }
             | Self::WantArguments(_)
+            | Self::Measured(_)
             | Self::Look { .. }
             | Self::Watch { .. }
             | Self::HaveBlobs { .. } => {}

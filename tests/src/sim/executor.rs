@@ -183,7 +183,9 @@ impl World {
         };
         let start = self.workers[number].start;
         self.workers[number].executors.insert(id, executor);
-        let at = self.now + self.rng.skewed(MS..100 * MS);
+        // Some install their dependencies first, and lend their slots meanwhile.
+        let takes = if self.rng.chance(100) { 500 * MS..3000 * MS } else { MS..100 * MS };
+        let at = self.now + self.rng.skewed(takes);
         self.plan(at, Happening::Executor(number, start, id, Moment::Started));
     }
 

@@ -27,12 +27,12 @@ impl Agent {
     /// If a slot is free and no piece waits, takes unstarted tasks back from a busy executor.
     pub(super) fn balance(&mut self, now: Instant, out: &mut Vec<AgentAction>) {
         let is_busy = || self.executors.values().any(|executor| executor.is_busy());
-        if !self.waiting.is_empty() || !is_busy() || self.free.cpus == 0 {
+        if !self.waiting.is_empty() || !is_busy() || self.free.cpus == 0 || self.saves_up() {
             return;
         }
         let mut look_again = false;
         let mut best: Option<(u64, ExecutorId, AttemptId, Share)> = None;
-        for (id, executor) in self.executors.iter().filter(|(_, executor)| executor.ready) {
+        for (id, executor) in self.executors.iter().filter(|(_, executor)| executor.is_ready()) {
             if executor.kind.threads > 1 || !executor.need.fits(&self.free) {
                 continue;
             }

@@ -30,6 +30,9 @@ impl Agent {
             if !executor.is_busy() && !nothing && executor.suspended.is_empty() {
                 return broken("an executor without work occupies nothing", format!("{id}"));
             }
+            if executor.phase.lends() && executor.taken.cpus > 0 {
+                return broken("a slow start holds no slot", format!("{id}"));
+            }
             let loads = executor.loads().len();
             if loads > PIECES_MAX {
                 return broken("an executor has a slot for each piece", format!("{id}: {loads}"));

@@ -16,6 +16,7 @@ use allhands_common::wire::worker::{FromWorker, RangeEnd};
 
 use super::balance::STEAL_DELAY;
 use super::holdings::Piece;
+use super::starts::Phase;
 use super::suspended::Suspended;
 use super::{Agent, AgentAction, ExecutorEvent};
 use crate::sorted::SortedSet;
@@ -26,14 +27,14 @@ const FAILED_STARTS_MAX: u8 = 2;
 /// How long an executor may be idle before it is stopped.
 const IDLE: Duration = Duration::from_secs(300);
 
-/// The same while there are too many, as after tasks have waited in processes of their own.
+/// The same while there are too many, as after tasks have waited in processes of their own, or after slow starts.
 const IDLE_IN_EXCESS: Duration = Duration::from_secs(10);
 
 /// A process that runs a program.
 #[derive(Debug)]
 pub(super) struct Executor {
     pub(super) kind: ExecutorKind,
-    pub(super) ready: bool,
+    pub(super) phase: Phase,
     /// Whether its tasks are notified of cancellation: always with several threads, otherwise once a task has blocked or asked.
     pub(super) is_notified: bool,
     /// Indices of the GPUs that it sees.
@@ -51,8 +52,8 @@ pub(super) struct Executor {
     pub(super) resumed: SortedSet<TaskKey>,
     /// Resources that it needs while it has work.
     pub(super) need: Resources,
-    /// Resources subtracted from `Agent::free` for it. Less than `need` if a task resumed while too little was free. Custom
-    /// resources stay taken while a task is blocked.
+    /// Resources subtracted from `Agent::free` for it. Less than `need` if a task resumed while too little was free, or while
+    /// it lends its slots. Custom resources stay taken while a task is blocked.
     pub(super) taken: Resources,
     /// When its work last changed, or it became idle.
     pub(super) since: Instant,
@@ -99,7 +100,7 @@ pub(super) struct ExecutorKind {
 impl Executor {
     pub(super) fn new(kind: ExecutorKind, gpus: Vec<u32>, now: Instant) -> Self {
         Self {
-            ready: false,
+            phase: Phase::new(now),
             is_notified: kind.threads > 1,
             kind,
             gpus,
@@ -219,14 +220,7 @@ impl Agent {
         out: &mut Vec<AgentAction>,
     ) {
         match event {
-            ExecutorEvent::Ready => {
-                let Some(executor) = self.executors.get_mut(&id) else { return };
-                executor.ready = true;
-                let program = executor.kind.program;
-                let pieces: Vec<Piece> = executor.loads.iter().map(|loaded| loaded.piece).collect();
-                self.failed_starts.remove(&program);
-                pieces.into_iter().for_each(|piece| self.send_load(now, id, piece, out));
-            }
+            ExecutorEvent::Ready => self.started(now, id, out),
             ExecutorEvent::Hears => {
                 if let Some(executor) = self.executors.get_mut(&id) {
                     executor.is_notified = true;
@@ -356,7 +350,7 @@ impl Agent {
     ) {
         let Some(executor) = self.executors.remove(&id) else { return };
         self.free.add(&executor.taken);
-        if !executor.ready && !executor.ending {
+        if !executor.phase.has_started() && !executor.ending {
             let failed = self.failed_starts.entry(executor.kind.program).or_insert(0);
             *failed += 1;
             if *failed >= FAILED_STARTS_MAX {
@@ -443,10 +437,10 @@ impl Agent {
         }
     }
 
-    /// Moves an attempt's pieces from executors that are still starting back to the waiting queue.
+    /// Moves an attempt's pieces from executors that are not ready back to the waiting queue.
     pub(super) fn unload(&mut self, id: AttemptId) {
         let mut unready = Vec::new();
-        for (number, executor) in self.executors.iter_mut().filter(|(_, known)| !known.ready) {
+        for (number, executor) in self.executors.iter_mut().filter(|(_, known)| !known.is_ready()) {
             while let Some(piece) = executor.pop(id) {
                 self.waiting.push_back(piece);
                 unready.push(*number);
@@ -461,9 +455,7 @@ impl Agent {
     }
 
     fn idle_max(&self) -> Duration {
-        let has_excess = self.executors.len() > self.executors_max()
-            && self.executors.values().any(|executor| executor.kind.is_exclusive);
-        if has_excess { IDLE_IN_EXCESS } else { IDLE }
+        if self.executors.len() > self.executors_max() { IDLE_IN_EXCESS } else { IDLE }
     }
 
     /// Marks the executors of all other jobs for stopping.

@@ -61,6 +61,7 @@ impl Agent {
                 }
             }
             ToWorker::Jobs(jobs) => {
+                self.may_send_measurements = true;
                 self.keep_jobs(&jobs);
                 self.direct.keep_jobs(&jobs);
             }

@@ -22,7 +22,7 @@ pub const PIECES_MAX: usize = 32;
 const SHORT_NS: u64 = 1_000_000;
 
 /// Warm executors allowed beyond one per slot, for programs that take turns.
-const SPARE_EXECUTORS: usize = 4;
+pub(super) const SPARE_EXECUTORS: usize = 4;
 
 /// No piece is given to an executor while more bytes of outcomes than this wait for their commit. Otherwise a slow log would
 /// fill the worker's memory.
@@ -60,11 +60,11 @@ impl Agent {
             return false;
         }
         let custom = !need.custom.is_empty();
-        if need.fits(&self.free) {
+        if need.fits(&self.free) && !self.saves_up() {
             // A task with custom resources gets an executor to itself, so that it alone keeps them while it is blocked.
             let is_free = |e: &Executor| if custom { e.is_spare() } else { e.is_idle() };
             let idle = self.executors.iter().filter(|(_, e)| is_free(e) && e.kind == kind);
-            let idle = idle.min_by_key(|(_, e)| !e.suspended.is_empty());
+            let idle = idle.min_by_key(|(_, e)| (e.phase.lends(), !e.suspended.is_empty()));
             // A timeout kills the process with all its blocked tasks. Any task may also crash beside one that
             // must not run twice.
             let may_be_killed = self.may_be_killed(piece);
@@ -72,27 +72,29 @@ impl Agent {
                 let is_at_risk = may_be_killed && !e.suspended.is_empty() || e.suspended.has_once();
                 is_at_risk && self.has_room_for_executors()
             };
-            let id = match idle.filter(|(_, e)| !spares(e)) {
-                Some((id, _)) => *id,
-                None => match self.spawn(now, piece, kind, out) {
-                    Some(id) => id,
-                    None => return false,
-                },
-            };
-            self.free.subtract(&need);
-            if let Some(executor) = self.executors.get_mut(&id) {
-                executor.taken = need.clone();
+            let idle = idle.filter(|(_, e)| !spares(e)).map(|(id, _)| *id);
+            if idle.is_some() || self.may_start(&kind, &need) {
+                let Some(id) = idle.or_else(|| self.spawn(now, piece, kind, out)) else {
+                    return false;
+                };
+                if let Some(executor) = self.executors.get_mut(&id) {
+                    executor.taken =
+                        if executor.phase.lends() { need.kept() } else { need.clone() };
+                    self.free.subtract(&executor.taken);
+                }
+                self.load(now, id, piece, need, out);
+                return true;
             }
-            self.load(now, id, piece, need, out);
-            return true;
         }
         if custom || self.attempts.get(&piece.attempt).is_some_and(|attempt| attempt.alone) {
             return false;
         }
+        // An executor that always has a next piece never gives its slots back.
+        let slots_are_wanted = self.executors.values().any(Executor::is_parked);
         let busy = self.executors.iter().filter(|(_, e)| {
             !e.ending
                 && !e.is_reserved()
-                && e.taken.cpus > 0
+                && (e.phase.lends() || e.taken.cpus > 0 && !slots_are_wanted)
                 && e.kind == kind
                 && e.need == need
                 && !e.works_on(piece.attempt)
@@ -144,7 +146,7 @@ impl Agent {
     }
 
     /// The kind of executor that a piece needs, and the resources that it occupies.
-    fn kind_of(&self, piece: Piece) -> Option<(ExecutorKind, Resources)> {
+    pub(super) fn kind_of(&self, piece: Piece) -> Option<(ExecutorKind, Resources)> {
         let attempt = self.attempts.get(&piece.attempt)?;
         let shared = self.shared_by(piece)?;
         let policy = &shared.spec.policy;
@@ -216,12 +218,14 @@ impl Agent {
     ) -> Option<ExecutorId> {
         let program = self.shared_by(piece)?.program.clone();
         if !self.has_room_for_executors() {
-            // If none is spare and some have blocked tasks, exceed the limit: those tasks may be waiting for this piece.
+            // If none is spare, exceed the limit if some have blocked tasks, which may be waiting for this piece, or have lent
+            // the slots that it is to use.
+            let is_in_the_way = |e: &Executor| !e.suspended.is_empty() || e.phase.lends();
             let oldest = self.executors.iter_mut().filter(|(_, e)| e.is_spare());
             if let Some((id, executor)) = oldest.min_by_key(|(_, executor)| executor.since) {
                 executor.ending = true;
                 out.push(AgentAction::Stop { executor: *id });
-            } else if !self.executors.values().any(|e| !e.suspended.is_empty()) {
+            } else if !self.executors.values().any(is_in_the_way) {
                 return None;
             }
         }
@@ -258,7 +262,7 @@ impl Agent {
         }
         executor.need = need;
         executor.push(piece, expected_ns);
-        if executor.ready {
+        if executor.is_ready() {
             self.send_load(now, id, piece, out);
         }
     }

@@ -27,7 +27,7 @@ pub(super) mod unplaceable;
 use core::time::Duration;
 
 use allhands_common::blob::CHUNK_BYTES;
-use allhands_common::id::{AttemptId, BatchId, WorkerId};
+use allhands_common::id::{AttemptId, BatchId, JobId, WorkerId};
 use allhands_common::policy::Prefer;
 use allhands_common::range::TaskRange;
 use allhands_common::time::Instant;
@@ -60,6 +60,7 @@ const ATTEMPTS_LOOKED_AT_MAX: usize = 64;
 pub(super) struct Candidate {
     class: ClassId,
     batch: BatchId,
+    job: JobId,
     /// The least loaded worker with room.
     roomy: WorkerId,
     /// Whether the batch's pending tasks make a short range.
@@ -108,12 +109,12 @@ impl Dispatcher {
 impl Placer<'_> {
     /// Scans the pending tasks. Returns the choice, and the task at which the scan was cut short, if it was.
     fn look(&self, candidate: Candidate, fixed: Option<u32>) -> (Choice, Option<u32>) {
-        let Candidate { class: class_id, batch: id, roomy, short } = candidate;
+        let Candidate { class: class_id, batch: id, job, roomy, short } = candidate;
         let to_roomy = (Choice::Give(roomy, ANY), None);
         let Some(class) = self.workers.class(class_id) else { return to_roomy };
         let Some(active) = self.backlog.get(&id) else { return to_roomy };
         let roomy_is_idle =
-            self.workers.get(&roomy).is_some_and(|known| known.is_idle_for(&class.need));
+            self.workers.get(&roomy).is_some_and(|known| known.is_idle_for(&class.need, Some(job)));
         let since = self.blobs.needs.waits_since(id);
         let first = active.pending.first().map(|first| first.start);
         let mut busy_for = SortedMap::new();
@@ -142,7 +143,7 @@ impl Placer<'_> {
             let Some(known) = self.workers.get(&holder).filter(|_| holder != roomy) else {
                 return give(roomy);
             };
-            if known.is_idle_for(&class.need) {
+            if known.is_idle_for(&class.need, Some(job)) {
                 return give(holder);
             }
             let travels = self.lacks(roomy, parts) - self.lacks(holder, parts);
@@ -151,7 +152,7 @@ impl Placer<'_> {
             let busy = *busy_for.entry(holder).or_insert_with(|| self.busy_for(holder));
             if roomy_is_idle && (is_late || busy.is_none_or(|busy| busy > travel)) {
                 moved.get_or_insert_with(|| if fixed.is_some() { all } else { piece });
-            } else if known.has_room(&class.need, short) {
+            } else if known.has_room(&class.need, Some(job), short) {
                 return give(holder);
             } else if roomy_is_idle {
                 let at = since.unwrap_or(self.now) + travel;
@@ -237,7 +238,7 @@ impl Placer<'_> {
         worker: WorkerId,
         within: TaskRange,
     ) -> (WorkerId, TaskRange) {
-        let Candidate { class, batch: id, short, .. } = candidate;
+        let Candidate { class, batch: id, job, short, .. } = candidate;
         let same = (worker, within);
         if !self.blobs.needs.has_unlent() {
             return same;
@@ -253,7 +254,7 @@ impl Placer<'_> {
         }
         let other = self.workers.class(class).and_then(|class| {
             let others = class.below(Worker::full_load(short)).filter(|id| *id != worker);
-            let has_room = |id: &WorkerId| self.workers.has_room(*id, &class.need, short);
+            let has_room = |id: &WorkerId| self.workers.has_room(*id, &class.need, job, short);
             others.take(HOLDERS_LOOKED_AT_MAX).find(has_room)
         });
         (other.unwrap_or(worker), TaskRange::new(index, index + 1))

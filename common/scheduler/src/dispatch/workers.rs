@@ -4,6 +4,7 @@ mod check;
 pub(super) mod classes;
 pub(super) mod losses;
 mod orders;
+mod starts;
 
 use alloc::boxed::Box;
 use alloc::collections::{BTreeMap, BTreeSet};
@@ -13,10 +14,11 @@ use core::time::Duration;
 
 use allhands_common::execution::Awaited;
 use allhands_common::failure::{Cause, Failed};
-use allhands_common::id::{AttemptId, BatchId, BootId, WorkerId};
+use allhands_common::id::{AttemptId, BatchId, BootId, JobId, WorkerId};
 use allhands_common::program::{Platform, Program, ProgramId};
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
+use allhands_common::wire::measured::Measurement;
 use allhands_common::wire::worker::{FromWorker, Order, Registration};
 use smallvec::SmallVec;
 
@@ -57,6 +59,8 @@ pub(super) struct Workers {
     /// Slots of all usable workers.
     slots: u32,
     idle_slots: u32,
+    /// Workers on which ranges wait for a start.
+    lenders: SortedSet<WorkerId>,
     /// Whether a worker became usable or unusable in this step.
     slots_changed: bool,
     /// Workers that may have orders to be sent at the end of this step.
@@ -81,6 +85,8 @@ pub(super) struct Worker {
     pub(super) total: Resources,
     /// The resources that its attempts occupy.
     pub(super) held: Resources,
+    /// For each job, the slots among `held` whose ranges wait for a start, as of the last heartbeat.
+    lent: SortedMap<JobId, u32>,
     /// Number of its attempts that occupy slots and are not short.
     long: u32,
     /// Whether it is connected and not given up.
@@ -145,18 +151,18 @@ impl Worker {
     }
 
     /// Whether it can take another range of `need`, to run or to queue. Short ranges may queue deeper, unless every slot has
-    /// a long one.
-    pub(super) fn has_room(&self, need: &Resources, short: bool) -> bool {
+    /// a long one. With a `job`, the slots that others lend to it count as free.
+    pub(super) fn has_room(&self, need: &Resources, job: Option<JobId>, short: bool) -> bool {
         let queues = short && self.long < self.total.cpus;
-        self.has_room_in(need, if queues { SHORT_PREFILL } else { PREFILL })
+        self.has_room_in(need, job, if queues { SHORT_PREFILL } else { PREFILL })
     }
 
     /// Whether `need` fits, with the slots multiplied by `times`. Other resources are not multiplied, because a blocked task
     /// keeps them.
-    fn has_room_in(&self, need: &Resources, times: u32) -> bool {
+    fn has_room_in(&self, need: &Resources, job: Option<JobId>, times: u32) -> bool {
         let fits = |held: u64, need: u64, total: u64| need == 0 || held + need <= total;
         let slots = u64::from(times) * u64::from(self.total.cpus);
-        fits(self.held.cpus.into(), need.cpus.into(), slots)
+        fits(self.slots_held(job).into(), need.cpus.into(), slots)
             && fits(self.held.memory_bytes, need.memory_bytes, self.total.memory_bytes)
             && self.has_custom(need)
     }
@@ -170,8 +176,8 @@ impl Worker {
     }
 
     /// Whether a task of `need` could start here at once.
-    pub(super) fn is_idle_for(&self, need: &Resources) -> bool {
-        self.has_room_in(need, 1)
+    pub(super) fn is_idle_for(&self, need: &Resources, job: Option<JobId>) -> bool {
+        self.has_room_in(need, job, 1)
     }
 }
 
@@ -198,8 +204,8 @@ impl Workers {
     }
 
     /// See [`Worker::has_room`].
-    pub(super) fn has_room(&self, id: WorkerId, need: &Resources, short: bool) -> bool {
-        self.get(&id).is_some_and(|worker| worker.has_room(need, short))
+    pub(super) fn has_room(&self, id: WorkerId, need: &Resources, job: JobId, short: bool) -> bool {
+        self.get(&id).is_some_and(|worker| worker.has_room(need, Some(job), short))
     }
 
     /// Whether some usable worker can hold a task of this kind.
@@ -305,6 +311,7 @@ impl Workers {
         };
         self.change(id, |known| known.present = false);
         self.forget_batches_sent(id);
+        self.forget_starting(id);
         self.by_id.insert(
             id,
             Box::new(Worker {
@@ -314,6 +321,7 @@ impl Workers {
                 platform: new.platform.clone(),
                 total: new.resources.clone(),
                 held,
+                lent: SortedMap::new(),
                 long,
                 present: false,
                 given_up: false,
@@ -428,6 +436,7 @@ impl Dispatcher {
                 worker.heartbeat = number;
                 let lags = processed < worker.sent_before;
                 worker.sent_before = worker.sent;
+                self.workers.forget_starting(id);
                 // This comes first, so that tasks that still wait for a sent outcome are answered again.
                 self.workers.forget_given(id, processed);
                 if self.workers.get(&id).is_some_and(|worker| worker.given_up) {
@@ -439,6 +448,15 @@ impl Dispatcher {
                 if lags {
                     // The last message may have been lost. An empty one reveals the gap.
                     self.workers.mark_for_flush(id);
+                }
+            }
+            FromWorker::Measured(measurements) => {
+                for measurement in measurements.known() {
+                    match measurement {
+                        Measurement::Starting(all) => {
+                            self.workers.note_starting(&self.attempts, id, &all)
+                        }
+                    }
                 }
             }
             FromWorker::Report { processed, ended } => {

@@ -29,6 +29,8 @@ mod replicas;
 mod resources;
 mod rounds;
 mod runs;
+mod starts;
+mod starts_agent;
 mod support;
 mod trust;
 mod unfetched;

@@ -71,26 +71,26 @@ impl Queues {
             })
     }
 
-    /// The next batch that is not among those `passed`, of a class that is not among `full`.
+    /// The next batch that is not among those `passed`, and not among `full`: a whole class, or one job of it.
     pub(in crate::dispatch) fn next(
         &self,
-        full: &[ClassId],
+        full: &[(ClassId, Option<JobId>)],
         passed: &[BatchId],
-    ) -> Option<(ClassId, BatchId)> {
+    ) -> Option<(ClassId, JobId, BatchId)> {
         let held = |job: &JobId| self.running.get(job).copied().unwrap_or(0);
         let first = |batches: &BTreeSet<Waiting>| {
             batches.iter().map(|(.., batch)| *batch).find(|batch| !passed.contains(batch))
         };
-        let lines = self.lines.iter().filter(|((_, class), _)| !full.contains(class));
+        let lines = self.lines.iter().filter(|((_, class), _)| !full.contains(&(*class, None)));
         // The first batch of each job in each line, by priority.
         let mut all = lines.flat_map(|(&(priority, class), line)| {
-            line.iter()
-                .filter_map(move |(job, all)| Some((priority, held(job), class, first(all)?)))
+            let jobs = line.iter().filter(move |(job, _)| !full.contains(&(class, Some(**job))));
+            jobs.filter_map(move |(job, all)| Some((priority, held(job), class, *job, first(all)?)))
         });
         let top = all.next()?;
         let equals = core::iter::once(top).chain(all.take_while(|next| next.0 == top.0));
-        let (.., class, batch) = equals.min_by_key(|(_, held, ..)| *held)?;
-        Some((class, batch))
+        let (.., class, job, batch) = equals.min_by_key(|(_, held, ..)| *held)?;
+        Some((class, job, batch))
     }
 
     /// Removes a batch that never had an attempt.

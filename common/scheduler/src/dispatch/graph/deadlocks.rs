@@ -236,13 +236,9 @@ impl Placer<'_> {
         able: &[WorkerId],
         need: &Resources,
     ) -> Option<Assignment> {
-        let batch = self.state.batches.get(&id);
-        if batch.is_none_or(|batch| {
-            self.backlog.queue_position(self.workers, self.attempts, id, batch, class).is_none()
-        }) {
-            return None;
-        }
-        let has_room = |id: &&WorkerId| self.workers.has_room(**id, need, false);
+        let batch = self.state.batches.get(&id)?;
+        self.backlog.queue_position(self.workers, self.attempts, id, batch, class)?;
+        let has_room = |id: &&WorkerId| self.workers.has_room(**id, need, batch.job, false);
         let worker = able.iter().find(has_room);
         self.assignment(class, id, *worker?)
     }

@@ -27,7 +27,8 @@ impl Affinities {
         if !workers.get(own).is_some_and(|worker| is_able(class, worker)) {
             *own = chosen;
         }
-        (*own == chosen || workers.has_room(*own, &class.need, candidate.short)).then_some(*own)
+        (*own == chosen || workers.has_room(*own, &class.need, candidate.job, candidate.short))
+            .then_some(*own)
     }
 
     pub(in crate::dispatch) fn forget(&mut self, job: JobId) {

@@ -51,7 +51,7 @@ impl Workers {
         let class = self.class(class)?;
         class
             .below(ALL_SLOTS)
-            .find(|id| self.get(id).is_some_and(|worker| worker.is_idle_for(&class.need)))
+            .find(|id| self.get(id).is_some_and(|worker| worker.is_idle_for(&class.need, None)))
     }
 }
 
@@ -96,10 +96,14 @@ impl Dispatcher {
 
 impl Placer<'_> {
     pub(super) fn somebody_is_idle(&self) -> bool {
-        self.workers.idle_slots() > 0
-            && self.workers.iter().len() > 1
+        let has_idle_slot = || {
+            let mut classes = self.workers.classes();
+            self.workers.idle_slots() > 0
+                && classes.any(|(class, _)| self.workers.idle_worker(*class).is_some())
+        };
+        self.workers.iter().len() > 1
             && !self.attempts.all().is_empty()
-            && self.workers.classes().any(|(class, _)| self.workers.idle_worker(*class).is_some())
+            && (has_idle_slot() || self.workers.lenders().next().is_some())
     }
 
     /// Chooses among the attempts `below` those whose tasks idle workers should get.
@@ -109,21 +113,25 @@ impl Placer<'_> {
             .classes()
             .filter_map(|(class, _)| Some((*class, self.workers.idle_worker(*class)?)))
             .collect();
+        let mut idle_lenders = SortedMap::new();
+        let asked_max = self.workers.idle_slots() as usize + self.workers.lenders().count();
         let mut asked: Vec<(AttemptId, u32)> = Vec::new();
         let (mut move_deferred, mut next) = (Vec::new(), None);
         let attempts = self.attempts.all().range((Bound::Unbounded, below)).rev();
         for (number, (id, attempt)) in attempts.enumerate() {
-            if asked.len() >= self.workers.idle_slots() as usize {
+            if asked.len() >= asked_max {
                 break;
             }
             if number == LOOKED_AT_MAX {
                 next = Some(*id);
                 break;
             }
-            let Some(idle) = idle_workers.get(&attempt.class).filter(|id| **id != attempt.worker)
-            else {
-                continue;
-            };
+            let (class, job) = (attempt.class, attempt.job);
+            let idle = idle_workers.get(&class).copied().or_else(|| {
+                let lender = || self.workers.idle_lender(class, job);
+                *idle_lenders.entry((class, job)).or_insert_with(lender)
+            });
+            let Some(idle) = idle.filter(|id| *id != attempt.worker) else { continue };
             let Some(worker) = self.workers.get(&attempt.worker) else { continue };
             let fixed = attempt.chained
                 || self
@@ -132,7 +140,7 @@ impl Placer<'_> {
                     .get(&attempt.batch)
                     .is_none_or(|b| b.spec.policy.batch_size.is_some());
             // A worker with more ranges than slots has queued ones, so ask for all tasks. Otherwise ask for half.
-            let waits = worker.held.cpus > worker.total.cpus;
+            let waits = worker.slots_held(Some(job)) > worker.total.cpus;
             let open = attempt.open.len() - attempt.blocked.len();
             let tasks = if waits { open } else { open / 2 };
             if !attempt.may_retract(self.now) || tasks == 0 || (fixed && !waits) {
@@ -141,7 +149,7 @@ impl Placer<'_> {
             if affinity(self.state, attempt.batch).is_some() {
                 continue;
             }
-            match self.worth_moving(*id, *idle) {
+            match self.worth_moving(*id, idle) {
                 Retractable::Any => asked.push((*id, tasks)),
                 Retractable::AtMost(_) if fixed => asked.push((*id, tasks)),
                 Retractable::AtMost(most) => asked.push((*id, tasks.min(most))),

@@ -36,7 +36,8 @@ impl Placer<'_> {
         let paused = |id| self.paused_until(batch, id).filter(|until| *until > self.now);
         let Some(mut first) = paused(chosen) else { return Ok(chosen) };
         let Some(class) = self.workers.class(candidate.class) else { return Err(first) };
-        let has_room = |id: &WorkerId| self.workers.has_room(*id, &class.need, candidate.short);
+        let has_room =
+            |id: &WorkerId| self.workers.has_room(*id, &class.need, candidate.job, candidate.short);
         for other in class.below(Worker::full_load(candidate.short)).filter(has_room) {
             match paused(other) {
                 Some(until) => first = first.min(until),

@@ -2,7 +2,7 @@
 
 use alloc::vec::Vec;
 
-use allhands_common::id::WorkerId;
+use allhands_common::id::{JobId, WorkerId};
 use allhands_common::resources::Resources;
 use allhands_common::time::Instant;
 
@@ -16,15 +16,19 @@ use crate::{Action, State};
 const LOOKED_AT_MAX: usize = 8;
 
 impl Workers {
-    /// The least loaded worker with room for a range of `class`.
-    fn roomy_worker(&self, class: ClassId, short: bool) -> Option<WorkerId> {
-        let class = self.class(class)?;
+    /// The least loaded worker with room for a range of `job`.
+    fn roomy_worker(&self, id: ClassId, job: JobId, short: bool) -> Option<WorkerId> {
+        let class = self.class(id)?;
         // The least loaded worker has the most free slots, but other resources may be free anywhere.
         let looked_at = if class.need == Resources::cpus(1) { LOOKED_AT_MAX } else { usize::MAX };
-        class
-            .below(Worker::full_load(short))
-            .take(looked_at)
-            .find(|id| self.has_room(*id, &class.need, short))
+        let has_room = |id: &WorkerId| self.has_room(*id, &class.need, job, short);
+        let roomy = class.below(Worker::full_load(short)).take(looked_at).find(has_room);
+        // The loads by which workers are sorted include lent slots.
+        let is_idle =
+            |id: &WorkerId| self.get(id).is_some_and(|it| it.is_idle_for(&class.need, Some(job)));
+        let able = self.lenders().filter(|(_, worker)| worker.suits(&class.need, &class.program));
+        let idle = roomy.filter(is_idle).or_else(|| self.idle_lender(id, job));
+        idle.or(roomy).or_else(|| able.map(|(id, _)| id).find(has_room))
     }
 }
 
@@ -32,14 +36,15 @@ impl Dispatcher {
     /// Assigns queued tasks while workers have room.
     pub(in crate::dispatch) fn pump(&mut self, now: Instant, state: &State, out: &mut Vec<Action>) {
         let (mut full, mut passed) = (Vec::new(), Vec::new());
-        while let Some((class, batch)) = self.backlog.queues().next(&full, &passed) {
+        while let Some((class, job, batch)) = self.backlog.queues().next(&full, &passed) {
             let short = self.backlog.is_short(state, batch);
-            let Some(roomy) = self.workers.roomy_worker(class, short) else {
-                full.push(class);
+            let Some(roomy) = self.workers.roomy_worker(class, job, short) else {
+                // Other jobs of the class may fit on the slots that this one lends.
+                full.push((class, self.workers.is_starting(job).then_some(job)));
                 self.task_handler(state).note_no_room(now, class);
                 continue;
             };
-            let candidate = Candidate { class, batch, roomy, short };
+            let candidate = Candidate { class, batch, job, roomy, short };
             match self.choose(now, state, candidate) {
                 Choice::Give(worker, within) => {
                     let (worker, within) = self.placer(now, state).avoid(candidate, worker, within);

@@ -55,7 +55,7 @@ impl Placer<'_> {
             let known = self.workers.get(worker).filter(|known| known.usable())?;
             // Its threads may belong to another batch of the call that needs less.
             let able = known.suits(&class.need, &class.program);
-            let room = able && threads > 0 && known.has_room(&class.need, false);
+            let room = able && threads > 0 && known.has_room(&class.need, Some(batch.job), false);
             room.then_some(assign(*worker, thread_count(threads)))
         })
     }

@@ -91,6 +91,7 @@ impl Dispatcher {
         }
         self.graph.forget_watches(id);
         self.workers.forget_batches_sent(id);
+        self.workers.forget_starting(id);
         self.blob_handler().keepers_changed(id);
         if !connected {
             self.forget_worker(id);
@@ -99,6 +100,7 @@ impl Dispatcher {
     }
 
     fn forget_worker(&mut self, id: WorkerId) {
+        self.workers.forget_starting(id);
         self.workers.by_id.remove(&id);
         self.blobs.forget_worker(id);
     }

@@ -1,0 +1,57 @@
+//! Ranges that wait for their program to start. They count against their own job on that worker, and against no other.
+
+use allhands_common::id::{AttemptId, JobId, WorkerId};
+
+use super::classes::ClassId;
+use super::{Worker, Workers};
+use crate::dispatch::attempts::Attempts;
+use crate::sorted::SortedMap;
+
+impl Worker {
+    /// The occupied slots, without those that other jobs lend to `job`.
+    pub(in crate::dispatch) fn slots_held(&self, job: Option<JobId>) -> u32 {
+        let others = self.lent.iter().filter(|(by, _)| job.is_some_and(|job| job != **by));
+        self.held.cpus.saturating_sub(others.map(|(_, slots)| *slots).sum())
+    }
+}
+
+impl Workers {
+    /// Notes which attempts of a worker wait for a start.
+    pub(super) fn note_starting(&mut self, attempts: &Attempts, id: WorkerId, all: &[AttemptId]) {
+        let Some(worker) = self.by_id.get_mut(&id) else { return };
+        let mut lent = SortedMap::<JobId, u32>::new();
+        for attempt in all.iter().filter_map(|attempt| attempts.get(attempt)) {
+            if attempt.worker == id && attempt.occupies() {
+                let slots = lent.entry(attempt.job).or_insert(0);
+                *slots = slots.saturating_add(attempt.need.cpus).min(worker.held.cpus);
+            }
+        }
+        worker.lent = lent;
+        self.lenders.insert(id);
+    }
+
+    pub(super) fn forget_starting(&mut self, id: WorkerId) {
+        if self.lenders.remove(&id)
+            && let Some(worker) = self.by_id.get_mut(&id)
+        {
+            worker.lent.clear();
+        }
+    }
+
+    /// The workers on which some job lends slots.
+    pub(in crate::dispatch) fn lenders(&self) -> impl Iterator<Item = (WorkerId, &Worker)> {
+        self.lenders.iter().filter_map(|id| Some((*id, self.get(id).filter(|one| one.usable())?)))
+    }
+
+    /// Whether ranges of `job` wait for a start on some worker.
+    pub(in crate::dispatch) fn is_starting(&self, job: JobId) -> bool {
+        self.lenders().any(|(_, worker)| worker.lent.contains_key(&job))
+    }
+
+    /// A worker that could start a task of `job` at once on lent slots.
+    pub(in crate::dispatch) fn idle_lender(&self, class: ClassId, job: JobId) -> Option<WorkerId> {
+        let class = self.class(class)?;
+        let mut able = self.lenders().filter(|(_, one)| one.suits(&class.need, &class.program));
+        able.find(|(_, worker)| worker.is_idle_for(&class.need, Some(job))).map(|(id, _)| id)
+    }
+}

@@ -1,0 +1,66 @@
+//! The leader gives the slots of ranges that wait for a start to other jobs.
+
+use allhands_common::id::{AttemptId, JobId};
+use allhands_common::policy::Policy;
+use allhands_common::resources::Resources;
+use allhands_common::wire::measured::Measurement;
+use allhands_common::wire::worker::{FromWorker, Order, RangeEnd};
+use allhands_scheduler::Action;
+
+use crate::support::*;
+
+fn singly() -> Policy {
+    Policy { batch_size: Some(1), ..Policy::default() }
+}
+
+fn starting(leader: &mut Leader, worker: u64, attempts: &[AttemptId]) -> Vec<Action> {
+    let all = [Measurement::Starting(attempts.into())].into_iter().collect();
+    leader.worker(worker, FromWorker::Measured(all))
+}
+
+/// A leader whose one slot is filled by job 0, which has more tasks and a higher priority than job 1.
+fn filled() -> Leader {
+    let mut leader = Leader::with_workers(1, 1);
+    leader.open_job(1);
+    assert_eq!(runs(&leader.submit(0, 9, Policy { priority: 1, ..singly() })).len(), 2);
+    leader
+}
+
+#[test]
+fn another_job_gets_the_slots_and_the_starting_one_gets_no_more() {
+    let mut leader = filled();
+    assert_eq!(runs(&leader.submit_in(JobId(1), 1, 9, singly())), []);
+    let given = given_out(&starting(&mut leader, 1, &[attempt(0), attempt(1)]));
+    assert_eq!(given, [(batch(1), range(0, 1), attempt(2)), (batch(1), range(1, 2), attempt(3))]);
+    let given = given_out(&leader.finish(1, attempt(2), 1, range(0, 1)));
+    assert_eq!(given, [(batch(1), range(2, 3), attempt(4))]);
+}
+
+#[test]
+fn the_slots_count_again_from_the_next_heartbeat_on() {
+    let mut leader = filled();
+    starting(&mut leader, 1, &[attempt(0), attempt(1)]);
+    leader.heartbeat(1, 1, 0, Vec::new());
+    assert_eq!(runs(&leader.submit_in(JobId(1), 1, 9, singly())), []);
+}
+
+#[test]
+fn a_range_that_waits_for_a_start_counts_for_n_jobs() {
+    let mut leader = Leader::with_workers(1, 4);
+    assert_eq!(runs(&leader.submit(0, 9, Policy { n_jobs: 1, ..singly() })).len(), 1);
+    assert_eq!(runs(&starting(&mut leader, 1, &[attempt(0)])), []);
+}
+
+#[test]
+fn a_range_that_is_queued_elsewhere_moves_to_a_lent_slot() {
+    let mut leader = Leader::with_workers(1, 1);
+    leader.open_job(1);
+    leader.submit(0, 2, singly());
+    leader.register(2, Resources::cpus(1), Vec::new());
+    leader.submit_in(JobId(1), 1, 2, singly());
+    starting(&mut leader, 1, &[attempt(0), attempt(1)]);
+    let retract = Order::Retract { attempt: attempt(3), tasks: 1 };
+    assert_eq!(orders(&leader.wait(5)), [(2, retract)]);
+    let returned = leader.end(2, attempt(3), 1, range(1, 2), RangeEnd::Returned);
+    assert_eq!(runs(&returned), [(1, attempt(4), range(1, 2))]);
+}

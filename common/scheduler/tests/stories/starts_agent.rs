@@ -1,0 +1,208 @@
+//! An executor that is slow to start lends its slots, and gets them back before it runs anything.
+
+use std::time::Duration;
+
+use allhands_common::failure::Cause;
+use allhands_common::id::{BootId, ExecutorId, JobId, Term, WorkerId};
+use allhands_common::policy::Policy;
+use allhands_common::resources::Resources;
+use allhands_common::time::Instant;
+use allhands_common::wire::measured::Measurement;
+use allhands_common::wire::worker::{FromWorker, Order, RangeEnd, Run, Shared, ToWorker};
+use allhands_scheduler::{Agent, AgentAction, AgentConfig, AgentEvent, ExecutorEvent};
+use bytes::Bytes;
+
+use crate::support::*;
+
+const TERM: Term = Term(1);
+
+/// An agent whose executors start when the test says so. Each job has a kind of executor of its own.
+struct Machine {
+    agent: Agent,
+    now: Instant,
+    orders: u64,
+    attempts: u64,
+}
+
+/// What an agent has done.
+#[derive(Debug, Default)]
+struct Did {
+    spawned: Vec<ExecutorId>,
+    /// The numbers of the attempts that were loaded.
+    loaded: Vec<u64>,
+    sent: Vec<FromWorker>,
+}
+
+impl Machine {
+    fn new(slots: u32) -> Self {
+        let config = AgentConfig {
+            worker: WorkerId(1),
+            boot: BootId([1; 16]),
+            name: "host1".into(),
+            resources: Resources::cpus(slots),
+            platform: platform(),
+        };
+        let agent = Agent::new(config, Instant(0));
+        let mut machine = Self { agent, now: Instant(0), orders: 0, attempts: 0 };
+        machine.register();
+        machine.step(AgentEvent::ProgramReady(program().id));
+        machine
+    }
+
+    fn register(&mut self) {
+        self.step(AgentEvent::Connected { term: TERM });
+        self.step(AgentEvent::Leader(ToWorker::Registered { term: TERM }));
+    }
+
+    fn step(&mut self, event: AgentEvent) -> Did {
+        let (mut out, mut did) = (Vec::new(), Did::default());
+        self.agent.handle(self.now, [event], &mut out);
+        self.agent.check().unwrap();
+        for action in out {
+            match action {
+                AgentAction::Spawn(spawn) => did.spawned.push(spawn.executor),
+                AgentAction::Load { load, .. } => did.loaded.push(load.attempt.number),
+                AgentAction::Send(message) => did.sent.push(message),
+                _ => {}
+            }
+        }
+        did
+    }
+
+    fn wait(&mut self, ms: u64) -> Did {
+        self.now = self.now + Duration::from_millis(ms);
+        self.step(AgentEvent::Tick)
+    }
+
+    fn order(&mut self, orders: Vec<Order>) -> Did {
+        self.orders += 1;
+        self.step(AgentEvent::Leader(ToWorker::Orders { term: TERM, number: self.orders, orders }))
+    }
+
+    /// The leader sends so many attempts of one task, each of which needs `cpus`.
+    fn run(&mut self, job: u32, attempts: u64, cpus: u32) -> Did {
+        let policy = Policy { resources: Resources::cpus(cpus), ..Policy::default() };
+        let shared = Shared {
+            batch: batch(job),
+            job: JobId(job.into()),
+            owner: "ann".into(),
+            program: program(),
+            spec: spec_with(policy, "JOB", &job.to_string()).into(),
+            context: Bytes::new().into(),
+            kept: false,
+        };
+        let runs = (self.attempts..self.attempts + attempts).map(|number| {
+            let range = range(number as u32, number as u32 + 1);
+            Order::Run(Run {
+                attempt: attempt(number),
+                batch: batch(job),
+                range,
+                segments: vec![arguments(range).into()],
+                threads: 1,
+                alone: false,
+                chained: false,
+                task_ns: None,
+                given: Vec::new(),
+                earlier: Vec::new(),
+                ends: Vec::new(),
+            })
+        });
+        self.attempts += attempts;
+        self.order([Order::Batch(shared.into())].into_iter().chain(runs).collect())
+    }
+
+    fn ready(&mut self, executor: ExecutorId) -> Did {
+        self.step(AgentEvent::Executor(executor, ExecutorEvent::Ready))
+    }
+
+    fn finish(&mut self, executor: ExecutorId, number: u64) -> Did {
+        let (attempt, range) = (attempt(number), range(number as u32, number as u32 + 1));
+        let (segment, mentions) = (values(range), Vec::new());
+        let outcomes = ExecutorEvent::Outcomes { attempt, range, segment, run_us: 9000, mentions };
+        self.step(AgentEvent::Executor(executor, outcomes));
+        self.step(AgentEvent::Executor(executor, ExecutorEvent::Finished { attempt }))
+    }
+}
+
+fn measured(did: &Did) -> Vec<Measurement> {
+    let all = did.sent.iter().filter_map(|message| match message {
+        FromWorker::Measured(all) => Some(all.known()),
+        _ => None,
+    });
+    all.flatten().collect()
+}
+
+#[test]
+fn another_job_runs_during_a_slow_start_and_the_slot_is_never_used_twice() {
+    let mut machine = Machine::new(1);
+    let slow = machine.run(0, 2, 1).spawned[0];
+    assert_eq!(machine.run(1, 1, 1).spawned, []);
+    let quick = machine.wait(500).spawned[0];
+    assert_eq!(machine.ready(quick).loaded, [2]);
+    assert_eq!(machine.ready(slow).loaded, [], "the slot is taken");
+    assert_eq!(machine.run(1, 1, 1).loaded, [], "the slot is wanted back");
+    assert_eq!(machine.wait(600_000).spawned, []);
+    assert_eq!(machine.finish(quick, 2).loaded, [0, 1]);
+    machine.finish(slow, 0);
+    assert_eq!(machine.finish(slow, 1).loaded, [3]);
+}
+
+#[test]
+fn a_job_starts_no_more_executors_on_the_slots_that_it_has_lent() {
+    let mut machine = Machine::new(2);
+    assert_eq!(machine.run(0, 9, 1).spawned.len(), 2);
+    assert_eq!(machine.wait(60_000).spawned, []);
+}
+
+#[test]
+fn all_slots_of_a_large_worker_are_lent_and_the_starts_are_bounded() {
+    let mut machine = Machine::new(16);
+    let starts = (0..9).map(|job| {
+        let spawned = machine.run(job, 16, 1).spawned.len();
+        spawned + machine.wait(500).spawned.len()
+    });
+    assert_eq!(starts.collect::<Vec<_>>(), [16, 16, 1, 1, 1, 1, 0, 0, 0]);
+}
+
+#[test]
+fn slots_are_saved_up_for_a_wide_task_but_not_for_ever() {
+    let mut machine = Machine::new(2);
+    let wide = machine.run(0, 1, 2).spawned[0];
+    machine.wait(500);
+    let narrow = machine.run(1, 2, 1).spawned;
+    narrow.iter().for_each(|executor| _ = machine.ready(*executor));
+    machine.ready(wide);
+    machine.run(1, 1, 1);
+    assert_eq!(machine.finish(narrow[0], 1).loaded, []);
+    assert_eq!(machine.wait(10_000).loaded, [3]);
+    machine.finish(narrow[0], 3);
+    assert_eq!(machine.finish(narrow[1], 2).loaded, [0]);
+}
+
+#[test]
+fn a_slow_start_that_fails_twice_refuses_its_tasks() {
+    let mut machine = Machine::new(1);
+    let mut did = machine.run(0, 1, 1);
+    for _ in 0..2 {
+        machine.wait(20_000);
+        let died = ExecutorEvent::Died { running: Vec::new(), culprit: None, cause: death() };
+        did = machine.step(AgentEvent::Executor(did.spawned[0], died));
+    }
+    let [FromWorker::Report { ended, .. }] = &did.sent[..] else { panic!("{did:?}") };
+    assert!(matches!(ended[0].how, RangeEnd::Refused { cause: Cause::Program { .. } }));
+}
+
+#[test]
+fn only_a_leader_that_knows_measurements_is_told_what_waits_for_a_start() {
+    let mut machine = Machine::new(1);
+    let slow = machine.run(0, 2, 1).spawned[0];
+    assert_eq!(measured(&machine.wait(500)), []);
+    let jobs = || AgentEvent::Leader(ToWorker::Jobs(vec![JobId(0)]));
+    machine.step(jobs());
+    assert_eq!(measured(&machine.wait(250)), [Measurement::Starting(vec![attempt(0), attempt(1)])]);
+    machine.register();
+    assert_eq!(measured(&machine.wait(250)), [], "the next leader may be of an earlier release");
+    machine.step(jobs());
+    machine.ready(slow);
+    assert_eq!(measured(&machine.wait(250)), []);
+}

@@ -1,0 +1,58 @@
+//! What a worker measures and tells the leader, in a form that can grow without a new protocol.
+//!
+//! Each [`Measurement`] is encoded on its own, so its variant is a tag and its length is known. A reader skips those that it
+//! cannot decode. So the cluster must work without any of them.
+
+use alloc::vec::Vec;
+
+use serde::{Deserialize, Serialize};
+
+use crate::codec;
+use crate::id::AttemptId;
+
+/// One fact about a worker or its attempts. A new one is a variant at the end, and may be sent to any release.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Measurement {
+    /// These attempts wait for a program that is being fetched, or is slow to start. Their slots are free for other jobs.
+    /// Holds until the next heartbeat.
+    Starting(Vec<AttemptId>),
+}
+
+/// Encoded measurements.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Measurements(Vec<Vec<u8>>);
+
+impl Measurements {
+    /// Those that this release knows.
+    pub fn known(&self) -> impl Iterator<Item = Measurement> + '_ {
+        self.0.iter().filter_map(|bytes| codec::decode(bytes).ok())
+    }
+}
+
+impl FromIterator<Measurement> for Measurements {
+    fn from_iter<I: IntoIterator<Item = Measurement>>(all: I) -> Self {
+        let encoded = all.into_iter().filter_map(|one| {
+            let mut bytes = Vec::new();
+            codec::encode(&one, &mut bytes).ok().map(|()| bytes)
+        });
+        Self(encoded.collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use alloc::vec;
+
+    use super::*;
+    use crate::id::Term;
+
+    #[test]
+    fn measurements_of_a_later_release_are_skipped() {
+        let starting = Measurement::Starting(vec![AttemptId { term: Term(3), number: 7 }]);
+        // Three entries, each after its length. The first and the last have the tags 200 and 201.
+        let sent = [3, 2, 200, 9, 4, 0, 1, 3, 7, 1, 201];
+        let read: Measurements = codec::decode(&sent).unwrap();
+        assert!(read.known().eq([starting.clone()]));
+        assert_eq!(Measurements::from_iter([starting]).0, read.0[1..2]);
+    }
+}
