@@ -6,7 +6,7 @@
 //!   side's. A certificate carries cluster, role and name.
 //! * [`join`] gets a certificate for a machine that has only a token. [`issuing`] is the intermediate authority with
 //!   which coordinators sign it.
-//! * [`endpoint`] is the UDP socket of a process, and [`connection`] one authenticated QUIC connection on it. [`cause`]
+//! * [`endpoint`] is the UDP port of a process, and [`connection`] one authenticated QUIC connection on it. [`cause`]
 //!   explains in plain words why a connection failed.
 //! * [`link`] carries frames of one [`Message`](crate::frame::Message) type each way over a QUIC stream. The embedded
 //!   cluster has a [`channel`] in its place.

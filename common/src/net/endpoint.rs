@@ -1,4 +1,4 @@
-//! The one UDP socket of a process: it accepts and it dials.
+//! The UDP port of a process: it accepts and it dials.
 //!
 //! A driver task of quinn runs behind it on the tokio runtime in which it was bound. Nothing of it survives
 //! a crash but the identity's `reset.key`, thanks to which peers of a restarted process learn at once that
@@ -9,8 +9,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quinn::crypto::rustls::HandshakeData;
-use quinn::{ClientConfig, EndpointConfig, ServerConfig, TokioRuntime};
-use socket2::{Domain, Protocol, Socket, Type};
+use quinn::{ClientConfig, EndpointConfig, ServerConfig};
+use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::access::Role;
@@ -24,13 +24,14 @@ use super::transport::{self, Traffic};
 use super::{peer, reset, tls};
 
 mod error;
+mod sockets;
 
 pub use super::tls::TlsError;
 pub use error::{AcceptError, BindError, ConnectError};
+use sockets::Sockets;
 
-/// Requested size of both socket buffers; the kernel may grant less. The default of 208 KiB drops packets as soon as
-/// two peers send a bundle at once.
-const SOCKET_BUFFER_BYTES: usize = 4 << 20;
+/// Most sockets that accept chunks. Each carries some 4 Gbit/s.
+pub const BULK_SOCKETS_MAX: usize = 8;
 
 /// Handshakes in progress. Beyond it newcomers are refused at once, at the price of one packet.
 pub const HANDSHAKES_MAX: usize = 256;
@@ -51,7 +52,8 @@ const RESET_INTERVAL: Duration = Duration::from_millis(1);
 /// Accepts and dials connections. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
-    quinn: quinn::Endpoint,
+    sockets: Arc<Sockets>,
+    client: ClientConfig,
     identity: Identity,
     traffic: Traffic,
     idle: Duration,
@@ -77,6 +79,7 @@ impl Endpoint {
     }
 
     /// As [`Self::bind`], for chunks. It has larger windows and its own socket, so that bulk never delays control traffic.
+    /// In a runtime of several threads it has a socket for each, all on that one port.
     pub fn bind_bulk(identity: Identity, address: SocketAddr) -> Result<Self, BindError> {
         Self::bind_for(Traffic::Bulk, identity, address)
     }
@@ -97,12 +100,16 @@ impl Endpoint {
             .max_udp_payload_size(transport::UDP_PAYLOAD_BYTES_MAX)
             .map_err(|source| BindError::Config { source })?;
 
-        let socket = socket(address).map_err(failed)?;
-        let quinn = quinn::Endpoint::new(config, None, socket.into(), Arc::new(TokioRuntime))
-            .map_err(failed)?;
+        let count = match traffic {
+            Traffic::Control => 1,
+            Traffic::Bulk => Handle::current().metrics().num_workers().min(BULK_SOCKETS_MAX),
+        };
+        let sockets = Arc::new(Sockets::bind(&config, address, count).map_err(failed)?);
+        let crypto = tls::client(&identity).map_err(|source| BindError::Tls { source })?;
+        let client = ClientConfig::new(Arc::new(crypto));
         let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
         let (idle, is_open) = (transport::IDLE, false);
-        Self { quinn, identity, traffic, idle, is_open, handshakes }.configured()
+        Self { sockets, client, identity, traffic, idle, is_open, handshakes }.configured()
     }
 
     /// Sets the idle timeout, by default 1.5 s, for machines that stall for longer, as under many tests. The peer's
@@ -138,11 +145,8 @@ impl Endpoint {
             .migration(false)
             .max_incoming(INCOMING_MAX)
             .incoming_buffer_size_total(INCOMING_BYTES_MAX);
-        let crypto = tls::client(&self.identity).map_err(unusable)?;
-        let mut client = ClientConfig::new(Arc::new(crypto));
-        client.transport_config(transport);
-        self.quinn.set_server_config(Some(server));
-        self.quinn.set_default_client_config(client);
+        self.client.transport_config(transport);
+        self.sockets.accepting.iter().for_each(|one| one.set_server_config(Some(server.clone())));
         Ok(self)
     }
 
@@ -179,7 +183,7 @@ impl Endpoint {
 
     /// The address in use, with the port that the system chose for port 0.
     pub fn local_address(&self) -> Result<SocketAddr, BindError> {
-        self.quinn.local_addr().map_err(|source| BindError::Address { source })
+        self.sockets.accepting[0].local_addr().map_err(|source| BindError::Address { source })
     }
 
     /// Dials `address` and checks that a peer of our cluster with the expected role answers.
@@ -194,8 +198,9 @@ impl Endpoint {
     ) -> Result<Connection, ConnectError> {
         let host = peer::host_name(self.identity.own().cluster, expected.role);
         let connecting = self
-            .quinn
-            .connect(address, &host)
+            .sockets
+            .next_to_dial()
+            .connect_with(self.client.clone(), address, &host)
             .map_err(|source| ConnectError::Invalid { address, source })?;
         let quinn = tokio::time::timeout(deadline, connecting)
             .await
@@ -224,7 +229,7 @@ impl Endpoint {
     /// Run [`Arriving::establish`] in a task of its own, so that a slow handshake delays nobody.
     pub async fn accept(&self) -> Option<Arriving> {
         loop {
-            let incoming = self.quinn.accept().await?;
+            let incoming = self.sockets.accept().await?;
             let under_way = HANDSHAKES_MAX - self.handshakes.available_permits();
             if under_way >= HANDSHAKES_UNPROVEN && incoming.may_retry() {
                 if let Err(error) = incoming.retry() {
@@ -253,8 +258,10 @@ impl Endpoint {
     }
 
     async fn close_as(&self, code: CloseCode, reason: &str) {
-        self.quinn.close(code.wire(), reason.as_bytes());
-        self.quinn.wait_idle().await;
+        self.sockets.all().for_each(|one| one.close(code.wire(), reason.as_bytes()));
+        for one in self.sockets.all() {
+            one.wait_idle().await;
+        }
     }
 }
 
@@ -318,20 +325,4 @@ impl Arriving {
 fn joins(connection: &quinn::Connection) -> bool {
     let known = connection.handshake_data().and_then(|any| any.downcast::<HandshakeData>().ok());
     known.and_then(|known| known.protocol).is_some_and(|name| name == tls::JOIN_ALPN)
-}
-
-fn socket(address: SocketAddr) -> std::io::Result<Socket> {
-    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
-    if address.is_ipv6() {
-        socket.set_only_v6(false)?;
-    }
-    socket.set_recv_buffer_size(SOCKET_BUFFER_BYTES)?;
-    socket.set_send_buffer_size(SOCKET_BUFFER_BYTES)?;
-    socket.bind(&address.into())?;
-    tracing::debug!(
-        receive_bytes = socket.recv_buffer_size()?,
-        send_bytes = socket.send_buffer_size()?,
-        "socket buffers"
-    );
-    Ok(socket)
 }

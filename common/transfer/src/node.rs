@@ -22,14 +22,16 @@ mod traffic;
 
 use std::io;
 use std::net::SocketAddr;
+use std::num::NonZero;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::thread;
 use std::time::Duration;
 
 use allhands_common::blob::{BlobId, Manifest};
 use allhands_common::net::connection::Connection;
-use allhands_common::net::endpoint::{ConnectError, Endpoint};
+use allhands_common::net::endpoint::{BULK_SOCKETS_MAX, ConnectError, Endpoint};
 use allhands_common::net::handshake::Applicant;
 use allhands_common::wire::data::{Holder, Node};
 use tokio::runtime::{Builder, Runtime};
@@ -133,14 +135,15 @@ impl core::fmt::Debug for DynStore {
     }
 }
 
-/// Builds a runtime for a node in a process that has other work too. It has one thread of its own, so that transfers delay
-/// nothing else, and a blocking pool for the disk.
+/// Builds a runtime for a node in a process that has other work too. It has threads of its own, so that transfers delay
+/// nothing else, and a blocking pool for the disk. It takes one thread for every two cores: the rest is for tasks and hashing.
 ///
 /// # Errors
 /// The system has no thread or no descriptors left.
 pub fn runtime() -> io::Result<Runtime> {
+    let cores = thread::available_parallelism().map_or(1, NonZero::get);
     Builder::new_multi_thread()
-        .worker_threads(1)
+        .worker_threads(cores.div_ceil(2).min(BULK_SOCKETS_MAX))
         .thread_name("allhands-chunks")
         .enable_all()
         .build()

@@ -1,6 +1,7 @@
 //! Nodes over real QUIC on loopback, in one process.
 
 mod length;
+mod sockets;
 mod stores;
 mod support;
 

@@ -4,8 +4,8 @@
 //! ```text
 //! holder ◄── request ── relay: a few chunks in memory ◄── request ── node that needs the blob
 //! ```
-//! A chunk is fetched only on request, then verified and forwarded. Nothing is written to disk. The relay has its own thread
-//! and socket, started on first use, so the log never waits for bulk data.
+//! A chunk is fetched only on request, then verified and forwarded. Nothing is written to disk. The relay has its own threads
+//! and port, started on first use, so the log never waits for bulk data.
 
 mod cache;
 mod direct;
@@ -13,7 +13,7 @@ mod pass_through;
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::{Arc, mpsc};
+use std::sync::Arc;
 use std::time::Duration;
 
 use allhands_common::blob::BlobRef;
@@ -26,10 +26,9 @@ use allhands_common::wire::data::{Holder, Node};
 use allhands_common::wire::worker::ToWorker;
 use allhands_scheduler::Asker;
 use allhands_transfer::exchange::Config;
-use allhands_transfer::node::{Options, Transfer};
+use allhands_transfer::node::{self, Options, Transfer};
 use allhands_transfer::store::WithPrograms;
-use tokio::runtime::{Builder, Handle};
-use tokio::sync::oneshot;
+use tokio::runtime::{Handle, Runtime};
 
 use self::cache::Cache;
 use self::pass_through::{PassThrough, Sources};
@@ -53,8 +52,18 @@ struct Running {
     sources: Arc<Sources>,
     /// The relay's address. Nodes that need a blob dial it, and so do holders that cannot be dialled.
     holder: Holder,
-    /// Dropping this ends the thread.
-    _stop: oneshot::Sender<()>,
+    _threads: Threads,
+}
+
+/// The relay's threads, which end on drop.
+#[derive(Debug)]
+struct Threads(Option<Runtime>);
+
+impl Drop for Threads {
+    fn drop(&mut self) {
+        // A plain drop would block, which a task must not.
+        self.0.take().into_iter().for_each(Runtime::shutdown_background);
+    }
 }
 
 /// Why the relay cannot start.
@@ -64,8 +73,6 @@ enum RelayError {
     Thread(#[from] std::io::Error),
     #[error("it has no address")]
     Bind(#[from] BindError),
-    #[error("its thread has ended")]
-    Ended(#[from] mpsc::RecvError),
 }
 
 impl Relay {
@@ -87,33 +94,20 @@ impl Relay {
     }
 
     fn start(&self) -> Result<Running, RelayError> {
-        let (identity, listen, programs) =
-            (self.identity.clone(), self.listen, self.programs.clone());
-        let own = identity.own();
+        let own = self.identity.own();
         let node = Node { role: own.role, name: own.name.clone() };
-        let (begun, begins) = mpsc::sync_channel(1);
-        let (stop, stopped) = oneshot::channel();
+        let runtime = node::runtime()?;
+        let handle = runtime.handle().clone();
+        let _threads = Threads(Some(runtime));
+        // Raft shares the caller's thread, which therefore must not wait for a new one to get a core.
+        let _inside = handle.enter();
+        let endpoint = bind(self.identity.clone(), self.listen)?;
+        let bound = endpoint.local_address()?;
         let sources = Arc::new(Sources::default());
-        let theirs = Arc::clone(&sources);
-        let runtime = Builder::new_current_thread().enable_all().build()?;
-        std::thread::Builder::new().name("allhands-relay".into()).spawn(move || {
-            runtime.block_on(async move {
-                let bound = bind(identity, listen)
-                    .and_then(|endpoint| Ok((endpoint.local_address()?, endpoint)));
-                match bound {
-                    Ok((address, endpoint)) => {
-                        // `start` waits for this message.
-                        _ = begun.send(Ok(address));
-                        serve(endpoint, address, theirs, programs, stopped).await;
-                    }
-                    Err(error) => _ = begun.send(Err(error)),
-                }
-            });
-        })?;
-        let address = SocketAddr::new(self.reached_at, begins.recv()??.port());
+        handle.spawn(serve(endpoint, bound, Arc::clone(&sources), self.programs.clone()));
+        let address = SocketAddr::new(self.reached_at, bound.port());
         tracing::info!(%address, "the relay serves chunks");
-        let holder = Holder { node, addresses: vec![address] };
-        Ok(Running { sources, holder, _stop: stop })
+        Ok(Running { sources, holder: Holder { node, addresses: vec![address] }, _threads })
     }
 }
 
@@ -129,13 +123,7 @@ fn bind(identity: Identity, listen: SocketAddr) -> Result<Endpoint, BindError> {
 }
 
 /// Forwards requested chunks until the relay is stopped.
-async fn serve(
-    endpoint: Endpoint,
-    address: SocketAddr,
-    sources: Arc<Sources>,
-    programs: PathBuf,
-    stopped: oneshot::Receiver<()>,
-) {
+async fn serve(endpoint: Endpoint, address: SocketAddr, sources: Arc<Sources>, programs: PathBuf) {
     let cache = Arc::new(Cache::default());
     let pass_through = Arc::new(PassThrough::new(Arc::clone(&cache), sources, Handle::current()));
     // Never redirect: nodes use the relay because they cannot reach the others.
@@ -146,8 +134,7 @@ async fn serve(
     let (node, _) = Transfer::start_serving_from(endpoint, cache, served, options);
     tokio::spawn(direct::serve(node.clone()));
     pass_through.begin(node);
-    // An error also means that the coordinator has ended.
-    _ = stopped.await;
+    std::future::pending().await
 }
 
 impl Shell {

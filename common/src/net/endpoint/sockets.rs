@@ -1,0 +1,127 @@
+//! The UDP sockets of an endpoint. One task receives on each, so several let transfers use several cores.
+//!
+//! Those that accept share one port, and the kernel assigns each peer to one of them by its address. They cannot dial, because
+//! the answer might arrive at another one. So those that dial have ports of their own, which no peer needs to reach.
+
+use std::future::poll_fn;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::Poll;
+
+use quinn::{Endpoint, EndpointConfig, Incoming, TokioRuntime};
+use socket2::{Domain, Protocol, Socket, Type};
+
+/// Requested size of both socket buffers; the kernel may grant less. The default of 208 KiB drops packets as soon as
+/// two peers send a bundle at once.
+const BUFFER_BYTES: usize = 4 << 20;
+
+#[derive(Debug)]
+pub(super) struct Sockets {
+    /// Never empty.
+    pub(super) accepting: Vec<Endpoint>,
+    /// Empty if there is only one socket, which then dials too.
+    dialling: Vec<Endpoint>,
+    dials: AtomicUsize,
+}
+
+impl Sockets {
+    /// Binds `count` sockets to `address`. If that is more than one, binds as many for dialling.
+    pub(super) fn bind(
+        config: &EndpointConfig,
+        address: SocketAddr,
+        count: usize,
+    ) -> io::Result<Self> {
+        // The first is shared only once it is bound, so that a port which another process has is refused.
+        let first = socket(address, false)?;
+        let bound = first.local_addr()?.as_socket().unwrap_or(address);
+        let mut any_port = address;
+        any_port.set_port(0);
+        let (mut accepting, mut dialling) = (Vec::new(), Vec::new());
+        if count > 1 {
+            first.set_reuse_port(true)?;
+            accepting = (1..count).map(|_| socket(bound, true)).collect::<io::Result<_>>()?;
+            dialling = (0..count).map(|_| socket(any_port, false)).collect::<io::Result<_>>()?;
+        }
+        accepting.push(first);
+        let drive = |all: Vec<Socket>| {
+            let runtime = || Arc::new(TokioRuntime);
+            let all = all
+                .into_iter()
+                .map(|one| Endpoint::new(config.clone(), None, one.into(), runtime()));
+            all.collect::<io::Result<_>>()
+        };
+        Ok(Self { accepting: drive(accepting)?, dialling: drive(dialling)?, dials: 0.into() })
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = &Endpoint> {
+        self.accepting.iter().chain(&self.dialling)
+    }
+
+    /// The socket whose turn it is to dial.
+    pub(super) fn next_to_dial(&self) -> &Endpoint {
+        let turn = self.dials.fetch_add(1, Ordering::Relaxed).checked_rem(self.dialling.len());
+        turn.map_or(&self.accepting[0], |turn| &self.dialling[turn])
+    }
+
+    /// The next newcomer at any socket; `None` once they are closed. Cancel-safe.
+    pub(super) async fn accept(&self) -> Option<Incoming> {
+        let mut all: Vec<_> = self.accepting.iter().map(|one| Box::pin(one.accept())).collect();
+        poll_fn(|context| {
+            let mut polled = all.iter_mut().map(|one| one.as_mut().poll(context));
+            polled.find(Poll::is_ready).unwrap_or(Poll::Pending)
+        })
+        .await
+    }
+}
+
+fn socket(address: SocketAddr, shares_port: bool) -> io::Result<Socket> {
+    let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
+    if address.is_ipv6() {
+        socket.set_only_v6(false)?;
+    }
+    if shares_port {
+        socket.set_reuse_port(true)?;
+    }
+    socket.set_recv_buffer_size(BUFFER_BYTES)?;
+    socket.set_send_buffer_size(BUFFER_BYTES)?;
+    socket.bind(&address.into())?;
+    tracing::debug!(
+        receive_bytes = socket.recv_buffer_size()?,
+        send_bytes = socket.send_buffer_size()?,
+        "socket buffers"
+    );
+    Ok(socket)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{IpAddr, Ipv4Addr};
+
+    use super::*;
+    use crate::net::reset;
+
+    fn bind(address: SocketAddr, count: usize) -> io::Result<Sockets> {
+        Sockets::bind(&EndpointConfig::new(reset::token_key(&[1; 32])), address, count)
+    }
+
+    const ANY_PORT: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 0);
+
+    #[tokio::test]
+    async fn a_single_socket_accepts_and_dials() {
+        let sockets = bind(ANY_PORT, 1).unwrap();
+        assert_eq!(sockets.all().count(), 1);
+        let own = sockets.accepting[0].local_addr().unwrap();
+        assert_eq!(sockets.next_to_dial().local_addr().unwrap(), own);
+    }
+
+    #[tokio::test]
+    async fn several_sockets_have_one_port_that_nobody_else_gets() {
+        let sockets = bind(ANY_PORT, 4).unwrap();
+        let own = sockets.accepting[0].local_addr().unwrap();
+        assert_eq!(sockets.accepting.len(), 4);
+        assert!(sockets.accepting.iter().all(|one| one.local_addr().unwrap() == own));
+        assert_eq!(bind(own, 4).unwrap_err().kind(), io::ErrorKind::AddrInUse);
+    }
+}

@@ -1,0 +1,68 @@
+//! Nodes with several threads and sockets, as on a large machine, beside nodes with one.
+
+use std::collections::BTreeSet;
+
+use allhands_common::net::access::Role;
+use allhands_common::net::endpoint::Expected;
+use tokio::runtime::{Builder, Runtime};
+
+use crate::MIB;
+use crate::support::*;
+
+fn threads(count: usize) -> Runtime {
+    Builder::new_multi_thread().worker_threads(count).enable_all().build().expect("threads start")
+}
+
+#[test]
+fn a_node_with_four_sockets_serves_and_fetches_from_nodes_with_one_or_two() {
+    let (cluster, runtimes) = (Cluster::new(), [1, 2, 4].map(threads));
+    let store = TestStore::new();
+    let large = runtimes[2].block_on(async { cluster.worker("large", &store) });
+    let served = content(3 * MIB);
+    let put = store.put(&served);
+    let others: Vec<_> = (0..12)
+        .map(|number| {
+            let (store, own) = (TestStore::new(), content(MIB + number));
+            let _inside = runtimes[number % 2].enter();
+            (cluster.worker(&format!("w{number}"), &store), store.put(&own), own, store)
+        })
+        .collect();
+    runtimes[2].block_on(async {
+        // Half of the connections are dialled by each side. All then carry chunks both ways.
+        for (number, (node, own, _, _)) in others.iter().enumerate() {
+            match number % 4 < 2 {
+                true => node.fetch(put, &[&large]).await.unwrap(),
+                false => large.fetch(*own, &[node]).await.unwrap(),
+            };
+        }
+        let both_ways = others.iter().flat_map(|(node, own, _, _)| {
+            [node.spawn_fetch(put, &[&large]), large.spawn_fetch(*own, &[node])]
+        });
+        for fetch in both_ways.collect::<Vec<_>>() {
+            fetch.await.unwrap().unwrap();
+        }
+    });
+    for (_, own, bytes, theirs) in &others {
+        assert!(*theirs.bytes(put.blob) == *served && *store.bytes(own.blob) == **bytes);
+    }
+}
+
+#[test]
+fn dials_take_turns_among_as_many_sockets_as_there_are_threads() {
+    for count in [1, 4] {
+        threads(count).block_on(async {
+            let cluster = Cluster::new();
+            let [from, to] = ["from", "to"].map(|name| cluster.endpoint(Role::Worker, name));
+            let (address, mut ports) = (to.local_address().unwrap(), BTreeSet::new());
+            for _ in 0..8 {
+                let expected = Expected { role: Role::Worker, name: Some("to") };
+                let accept = async { to.accept().await.unwrap().establish().await.unwrap() };
+                let (dialled, accepted) =
+                    tokio::join!(from.connect(address, expected, DEADLINE), accept);
+                dialled.unwrap();
+                ports.insert(accepted.remote_address().port());
+            }
+            assert_eq!(ports.len(), count);
+        });
+    }
+}
