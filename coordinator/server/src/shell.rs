@@ -14,6 +14,7 @@ pub(crate) mod programs;
 mod proposals;
 mod recall;
 pub(crate) mod relay;
+mod snapshot;
 pub(crate) mod trust;
 
 use std::ops::ControlFlow;
@@ -37,7 +38,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use crate::asker::Asker;
 use crate::cache::{Cache, Request, Table};
 use crate::log::{
-    Applied, CoreRequest, Decision, Leader, Leadership, ProposalError, ReplicatedLog, SnapshotImage,
+    Applied, CoreRequest, Decision, Leader, Leadership, ProposalError, ReplicatedLog,
 };
 use crate::segments::{AppendError, Segments};
 
@@ -219,10 +220,13 @@ impl Shell {
             let due = self.proposals.due().filter(|_| self.has_room());
             let deadline = deadline.into_iter().chain(due).chain(self.recording.due).min();
             let wait = deadline.map(|at| at.since(self.now()));
+            // Set by the branches that may work for long.
+            let mut woken = None;
             tokio::select! {
                 biased;
                 Some(request) = channels.core.recv() => {
-                    if self.serve_log(request).is_break() {
+                    woken = Some(Clock::now());
+                    if self.serve_log(request).await.is_break() {
                         return Ok(());
                     }
                 }
@@ -240,6 +244,7 @@ impl Shell {
                 Some(copied) = catch_up::copied(&mut self.catch_up) => self.take_page(copied),
                 event = channels.link_events.recv() => {
                     let Some(event) = event else { return Ok(()) };
+                    woken = Some(Clock::now());
                     self.handle_link_event(event);
                     for _ in 1..LINK_EVENTS_PER_STEP_MAX {
                         match channels.link_events.try_recv() {
@@ -251,7 +256,7 @@ impl Shell {
                 // The step below handles expired deadlines.
                 () = sleep(wait) => {}
             }
-            let woken = Clock::now();
+            let woken = woken.unwrap_or_else(Clock::now);
             self.take_lead();
             loop {
                 self.step();
@@ -282,7 +287,7 @@ impl Shell {
                 biased;
                 request = core.recv() => match request {
                     Some(request) => {
-                        if self.serve_log(request).is_break() {
+                        if self.serve_log(request).await.is_break() {
                             return;
                         }
                     }
@@ -485,7 +490,7 @@ impl Shell {
 
     /// Serves a request of the log. Returns `Break` if it cannot, since no entry may be skipped. The unanswered request then
     /// stops the node.
-    fn serve_log(&mut self, request: CoreRequest) -> ControlFlow<()> {
+    async fn serve_log(&mut self, request: CoreRequest) -> ControlFlow<()> {
         match request {
             CoreRequest::Apply { entries, done } => {
                 for entry in entries {
@@ -496,27 +501,15 @@ impl Shell {
                 let _ = done.send(());
                 self.take_lead();
             }
-            CoreRequest::Snapshot { reply } => {
-                let segments = self.state.segments().collect();
-                let image = SnapshotImage { state: self.state.to_snapshot().into(), segments };
-                let _ = reply.send(image);
-            }
+            CoreRequest::Snapshot { reply } => _ = reply.send(self.snapshot().await?),
             CoreRequest::Install { image, leader, is_sent, done } => {
-                match State::from_snapshot(&image.state) {
-                    Ok(state) => {
-                        self.state = state;
-                        self.distrust_all();
-                        if is_sent {
-                            self.catch_up(true);
-                        }
-                        self.applied_leader = leader;
-                        let _ = done.send(());
-                    }
-                    Err(error) => {
-                        tracing::error!(%error, "a snapshot cannot be installed");
-                        return ControlFlow::Break(());
-                    }
+                self.install(image).await?;
+                self.distrust_all();
+                if is_sent {
+                    self.catch_up(true);
                 }
+                self.applied_leader = leader;
+                let _ = done.send(());
             }
         }
         ControlFlow::Continue(())

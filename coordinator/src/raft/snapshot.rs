@@ -51,7 +51,10 @@ impl SnapshotHandle {
 pub(crate) struct Snapshots {
     root: PathBuf,
     durability: Durability,
+    /// Raft's thread takes this lock, so it is never held while the disk works.
     state: Arc<Mutex<Latest>>,
+    /// Held while a snapshot is named, so that the newest has the highest number.
+    naming: Arc<Mutex<()>>,
 }
 
 #[derive(Debug)]
@@ -94,7 +97,7 @@ impl Snapshots {
             }
         }
         let state = Arc::new(Mutex::new(Latest { newest, before, next }));
-        Ok(Self { root: root.to_owned(), durability, state })
+        Ok(Self { root: root.to_owned(), durability, state, naming: Arc::default() })
     }
 
     pub(crate) fn newest(&self) -> Option<(SnapshotMeta, SnapshotHandle)> {
@@ -108,9 +111,7 @@ impl Snapshots {
 
     /// An empty directory, for a snapshot that is being built or received. Not a snapshot until published.
     pub(crate) fn scratch(&self, purpose: &str) -> io::Result<PathBuf> {
-        let mut known = self.known();
-        let dir = self.root.join(format!("{purpose}-{:020}", known.next));
-        known.next += 1;
+        let dir = self.root.join(format!("{purpose}-{:020}", self.next_number()));
         fs::create_dir(&dir)?;
         Ok(dir)
     }
@@ -129,19 +130,25 @@ impl Snapshots {
             file.sync_all()?;
             File::open(scratch)?.sync_all()?;
         }
-        let mut known = self.known();
+        let _naming = self.naming.lock().unwrap_or_else(PoisonError::into_inner);
         let index = meta.last_log_id.map_or(0, |id| id.index);
-        let handle = SnapshotHandle { dir: self.root.join(name(index, known.next)) };
-        known.next += 1;
+        let handle = SnapshotHandle { dir: self.root.join(name(index, self.next_number())) };
         fs::rename(scratch, &handle.dir)?;
         if self.durability.syncs() {
             File::open(&self.root)?.sync_all()?;
         }
+        let mut known = self.known();
         let newest = known.newest.replace((meta, handle.clone()));
         known.before = newest.and_then(|(meta, _)| Some(meta.last_log_id?.index));
         drop(known);
         self.prune()?;
         Ok(handle)
+    }
+
+    fn next_number(&self) -> u64 {
+        let mut known = self.known();
+        known.next += 1;
+        known.next - 1
     }
 
     fn prune(&self) -> io::Result<()> {

@@ -1,0 +1,87 @@
+//! Encodes and decodes snapshots on another thread, because a large state takes longer than Raft's lease.
+//!
+//! The state itself goes there, since a copy would take as long. So the core loop waits, while Raft's heartbeats go on.
+
+use std::ops::ControlFlow;
+
+use allhands_scheduler::State;
+use tokio::task::spawn_blocking;
+
+use super::Shell;
+use crate::log::SnapshotImage;
+
+impl Shell {
+    /// The image of the state. `Break` means that the state is gone, and the loop must end.
+    pub(super) async fn snapshot(&mut self) -> ControlFlow<(), SnapshotImage> {
+        let encode = |state: &mut State| SnapshotImage {
+            state: state.to_snapshot().into(),
+            segments: state.segments().collect(),
+        };
+        self.with_state_elsewhere(encode).await
+    }
+
+    /// Replaces the state. After `Break` the loop must end.
+    pub(super) async fn install(&mut self, image: SnapshotImage) -> ControlFlow<()> {
+        let replace =
+            move |state: &mut State| State::from_snapshot(&image.state).map(|new| *state = new);
+        if let Err(error) = self.with_state_elsewhere(replace).await? {
+            tracing::error!(%error, "a snapshot cannot be installed");
+            return ControlFlow::Break(());
+        }
+        ControlFlow::Continue(())
+    }
+
+    async fn with_state_elsewhere<T: Send + 'static>(
+        &mut self,
+        work: impl FnOnce(&mut State) -> T + Send + 'static,
+    ) -> ControlFlow<(), T> {
+        let mut state = std::mem::take(&mut self.state);
+        match spawn_blocking(move || (work(&mut state), state)).await {
+            Ok((result, state)) => {
+                self.state = state;
+                ControlFlow::Continue(result)
+            }
+            Err(error) => {
+                tracing::error!(%error, "the work on a snapshot has ended in an unexpected way");
+                ControlFlow::Break(())
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::mpsc;
+
+    use allhands_common::id::LogIndex;
+    use tokio::runtime::Builder;
+
+    use super::*;
+    use crate::shell::programs::tests::rig;
+
+    /// Runs `work` while the only other thread is held up until a neighbour of `work` has had its turn.
+    async fn beside_raft<T>(work: impl Future<Output = T>) -> T {
+        let (release, released) = mpsc::channel::<()>();
+        spawn_blocking(move || released.recv());
+        let mut work = std::pin::pin!(work);
+        tokio::select! {
+            biased;
+            _ = &mut work => panic!("the work was done on the thread of Raft"),
+            () = async {} => drop(release),
+        }
+        work.await
+    }
+
+    #[test]
+    fn the_thread_of_raft_is_free_while_a_snapshot_is_taken_or_installed() {
+        let runtime = Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
+        runtime.block_on(async {
+            let (mut from, mut to) = (rig(), rig());
+            from.shell.state.applied = LogIndex(7);
+            let before = from.shell.state.clone();
+            let image = beside_raft(from.shell.snapshot()).await.continue_value().unwrap();
+            assert!(beside_raft(to.shell.install(image)).await.is_continue());
+            assert_eq!([&from.shell.state, &to.shell.state], [&before; 2]);
+        });
+    }
+}
