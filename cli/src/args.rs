@@ -5,7 +5,7 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use allhands_common::id::{BatchId, CoordinatorId, JobId, TaskId};
+use allhands_common::id::{CoordinatorId, JobId};
 use allhands_common::net::authority::{AUTHORITY_DAYS, IDENTITY_DAYS};
 use allhands_common::net::join::JoinToken;
 use allhands_common::net::place::{self, CLUSTER_VARIABLE};
@@ -19,11 +19,13 @@ use crate::{exit, output};
 mod file;
 mod member;
 mod resource;
+mod target;
 mod trust;
 
 use file::ConfigFile;
 pub(crate) use member::{Member, Recover, SafeToStop};
 pub(crate) use resource::Resource;
+pub(crate) use target::{Batch, Target, Tasks};
 pub(crate) use trust::{
     CreateToken, Identity, Join, JoinScript, RevokeIdentity, RevokeToken, Spot, Token,
 };
@@ -365,8 +367,11 @@ pub(crate) struct QueryJob {
     /// Print the latest log lines of its tasks, also for a finished job
     #[arg(long, conflicts_with_all = ["timeline", "graph"])]
     pub(crate) logs: bool,
+    /// Print every error that is kept of its tasks, grouped by cause, also for a finished job
+    #[arg(long, conflicts_with_all = ["timeline", "graph", "logs"])]
+    pub(crate) errors: bool,
     /// Write all its attempts to a file for Perfetto (ui.perfetto.dev)
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["timeline", "graph", "logs"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["timeline", "graph", "logs", "errors"])]
     pub(crate) trace: Option<PathBuf>,
     /// Show the last N rows of the timeline
     #[arg(long, value_name = "N", default_value = "200", requires = "timeline")]
@@ -377,16 +382,16 @@ pub(crate) struct QueryJob {
 
 #[derive(Debug, Args)]
 pub(crate) struct QueryTask {
-    /// The task, as BATCH:INDEX; `allhands job` lists the batches
-    pub(crate) task: TaskId,
+    /// The task, as BATCH:INDEX, in any form that `allhands job` prints. Of several tasks, the first is explained
+    pub(crate) task: Tasks,
     #[command(flatten)]
     pub(crate) query: Query,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Cancel {
-    /// A job, a batch that `allhands job` lists, or one execution
-    #[arg(value_name = "JOB|BATCH|BATCH:INDEX")]
+    /// A job, a batch that `allhands job` lists, one task, or tasks as the timeline prints them
+    #[arg(value_name = "JOB|BATCH|BATCH:INDEX|BATCH:START..END")]
     pub(crate) target: Target,
     /// Cancel only the job's tasks in this group, which `allhands job` shows
     #[arg(long, value_name = "NAME")]
@@ -416,25 +421,6 @@ impl std::str::FromStr for User {
             None if text.parse::<u32>().is_ok() || text.is_empty() => Err(wrong),
             None => Ok(Self::Name(text.to_owned())),
         }
-    }
-}
-
-/// What can be cancelled: a job (a number), a batch (32 hexadecimal digits), or an execution (`BATCH:INDEX`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Target {
-    Job(JobId),
-    Batch(BatchId),
-    Task(TaskId),
-}
-
-impl std::str::FromStr for Target {
-    type Err = &'static str;
-
-    fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let wrong = "expected a job's number, a batch's 32 hexadecimal digits, or an execution as BATCH:INDEX";
-        let batch = text.parse().map(Self::Batch);
-        let task = batch.or_else(|_| text.parse().map(Self::Task));
-        task.or_else(|_| text.parse().map(Self::Job)).map_err(|_| wrong)
     }
 }
 
@@ -533,13 +519,6 @@ mod tests {
     #[test]
     fn the_definition_is_consistent() {
         Arguments::command().debug_assert();
-    }
-
-    #[test]
-    fn a_number_is_a_job_and_32_digits_are_a_batch() {
-        assert_eq!("17".parse(), Ok(Target::Job(JobId(17))));
-        assert_eq!("11".repeat(16).parse(), Ok(Target::Batch(BatchId([0x11; 16]))));
-        assert!("x".parse::<Target>().is_err());
     }
 
     #[test]

@@ -84,6 +84,10 @@ enum OneError {
     Silent,
     #[error("it does not lead{}", Leads(*leader))]
     Follows { leader: Option<CoordinatorId> },
+    #[error(
+        "its release knows neither short ids nor ranges: give one task with its whole id, as --json prints it"
+    )]
+    Older,
 }
 
 struct Leads(Option<CoordinatorId>);
@@ -114,6 +118,7 @@ impl OneError {
         match self {
             Self::Down(error) => error.retry_can_help(),
             Self::Silent | Self::Follows { .. } => true,
+            Self::Older => false,
         }
     }
 }
@@ -261,6 +266,9 @@ pub(crate) async fn answering(
 async fn ask_one(endpoint: Endpoint, place: Place, question: Question) -> Result<Answer, OneError> {
     let dialler = Dialler { endpoint, place, purpose: Purpose::Admin, build: BUILD };
     let (link, connection): (Link<Question, Answer>, _) = dialler.dial().await?;
+    if !question.is_known_in(link.version()) {
+        return Err(OneError::Older);
+    }
     let (mut sender, mut receiver) = link.split();
     let exchange = async {
         sender.say(question).await?;
@@ -269,7 +277,7 @@ async fn ask_one(endpoint: Endpoint, place: Place, question: Question) -> Result
     };
     let answer = timeout(ANSWER_DEADLINE, exchange).await.map_err(|_| OneError::Silent)??;
     connection.close(CloseCode::Done, "");
-    match answer {
+    match answer.received() {
         Answer::NotLeader { leader } => Err(OneError::Follows { leader }),
         answer => Ok(answer),
     }

@@ -5,6 +5,7 @@ use std::fmt::{self, Display};
 use std::io::{self, Write};
 use std::path::Path;
 
+use allhands_history::words::{escaped, is_direction_mark};
 use serde::Serialize;
 
 /// Prints `data` as one line of JSON, or as text. Control characters in text are escaped, because it contains names from users.
@@ -88,19 +89,15 @@ impl<const N: usize> Display for Table<N> {
     }
 }
 
-/// Escapes control characters, so that untrusted text stays on one line and cannot control the terminal.
+/// Escapes control characters and direction marks, so that untrusted text stays on one line, and can neither control the terminal
+/// nor turn the text around it.
 pub(crate) fn printable(text: &str) -> Cow<'_, str> {
-    if !text.chars().any(char::is_control) {
-        return text.into();
-    }
-    let mut shown = String::with_capacity(text.len() + 8);
-    for c in text.chars() {
-        match c.is_control() {
-            true => shown.extend(c.escape_default()),
-            false => shown.push(c),
-        }
-    }
-    shown.into()
+    escaped(text, |letter| letter.is_control() || is_direction_mark(letter))
+}
+
+/// Indents all lines but the first, so that those of an error are seen to belong to it.
+pub(crate) fn hanging(text: &str) -> String {
+    text.trim_end().replace('\n', "\n    ")
 }
 
 /// Quotes a path for a shell.
@@ -125,6 +122,7 @@ mod tests {
     #[test]
     fn what_others_have_written_does_not_reach_the_terminal_as_it_is() {
         assert_eq!(printable("job \u{1b}[2J7"), "job \\u{1b}[2J7");
+        assert_eq!(printable("a\u{202e}txt.exe"), "a\\u{202e}txt.exe");
         assert_eq!(printable("über 7"), "über 7");
     }
 

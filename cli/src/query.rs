@@ -4,7 +4,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use allhands_common::caching::{CacheAnswer, CacheLimits, CacheQuestion, CacheSelection};
-use allhands_common::id::JobId;
+use allhands_common::id::{BatchId, JobId, TaskId};
 use allhands_common::net::place::Place;
 use allhands_common::role::Role;
 use allhands_common::wire::admin::{Answer, Question, SaidView};
@@ -12,17 +12,19 @@ use allhands_common::wire::record::Page;
 use allhands_server::cache::ask_directory;
 use tokio::runtime::Builder;
 
-use crate::args::{Cache, Cancel, Clear, Query, QueryJob, QueryTask, Target};
+use crate::args::{Batch, Cache, Cancel, Clear, Query, QueryJob, QueryTask, Target, Tasks};
 use crate::operator::{AskError, Operator};
 use crate::output;
 
 mod blobs;
 mod cache;
 mod dashboard;
+mod errors;
 mod graph;
 mod history;
 mod logs;
 mod member;
+mod progress;
 mod record;
 mod timeline;
 mod trust;
@@ -31,10 +33,12 @@ mod view;
 use blobs::BlobsView;
 use cache::{FunctionsView, GoneView, TotalsView};
 pub(crate) use dashboard::dashboard;
+use errors::ErrorsView;
 use graph::Graph;
 use history::{FinishedJobView, FinishedJobsView, or_history};
 use logs::LogsView;
 pub(crate) use member::{member, safe_to_stop};
+use progress::Progress;
 use record::Record;
 use timeline::Timeline;
 pub(crate) use trust::{identity, join_script, token};
@@ -62,14 +66,21 @@ pub(crate) fn jobs(query: &Query) -> anyhow::Result<()> {
         let Answer::Jobs(jobs) = operator.ask(&Question::Jobs).await? else {
             return Err(AskError::Unexpected.into());
         };
-        output::print(&JobsView::new(jobs, FinishedJobsView::fetch(operator).await), query.json)
+        let (running, over) =
+            (Progress::of_all(operator).await, FinishedJobsView::fetch(operator).await);
+        output::print(&JobsView::new(jobs, running, over), query.json)
     })
 }
 
 pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
-    let QueryJob { job, query, timeline, graph, logs, rows, trace } = asked;
+    let QueryJob { job, query, timeline, graph, logs, errors, rows, trace } = asked;
     if let Some(file) = trace {
         return with_user(query, async |operator| history::write_trace(operator, *job, file).await);
+    }
+    if *errors {
+        return with_user(query, async |operator| {
+            output::print(&ErrorsView::new(&history::run(operator, *job).await?), query.json)
+        });
     }
     if *logs {
         return with_user(query, async |operator| {
@@ -102,6 +113,7 @@ pub(crate) fn job(asked: &QueryJob) -> anyhow::Result<()> {
             let progress = said(operator, *job).await.map(|said| said.progress);
             let mut view =
                 JobView::new(view, or_history(operator, *job, progress, |_| Vec::new()).await?);
+            view.set_progress(Progress::of(operator, *job).await);
             if query.json {
                 view.record = Some(recorded(operator, *job).await?);
             }
@@ -137,12 +149,42 @@ async fn pages(operator: &Operator, job: JobId) -> Result<Vec<Page>, AskError> {
 }
 
 pub(crate) fn explain(QueryTask { task, query }: &QueryTask) -> anyhow::Result<()> {
-    with_user(query, async |operator| match operator.ask(&Question::Explain(*task)).await? {
-        Answer::Explanation(lines) => {
-            output::print(&ExplanationView::new(*task, lines), query.json)
+    with_user(query, async |operator| {
+        let Tasks { batch, range } = *task;
+        let task = TaskId {
+            batch: whole(operator, batch).await?,
+            index: range.map_or(0, |range| range.start),
+        };
+        let Answer::Explanation(lines) = operator.ask(&Question::Explain(task)).await? else {
+            return Err(AskError::Unexpected.into());
+        };
+        if range.is_none_or(|range| range.len() > 1) {
+            output::say(format_args!("the first of these tasks is {task}"));
         }
-        _ => Err(AskError::Unexpected.into()),
+        output::print(&ExplanationView::new(task, lines), query.json)
     })
+}
+
+/// The whole id of a batch.
+async fn whole(operator: &Operator, batch: Batch) -> Result<BatchId, AskError> {
+    let prefix = match batch {
+        Batch::Whole(batch) => return Ok(batch),
+        Batch::Short(prefix) => prefix,
+    };
+    let Answer::Batches(found) = operator.ask(&Question::Batches(prefix)).await? else {
+        return Err(AskError::Unexpected);
+    };
+    let short = format!("{:08x}", u32::from_be_bytes(prefix));
+    let what = match found[..] {
+        [batch] => return Ok(batch),
+        [] => format!(
+            "no batch that begins with {short} is found: `allhands job ID --timeline` lists those of a job"
+        ),
+        [one, other, ..] => format!(
+            "several batches begin with {short}, such as {one} and {other}: give the whole id"
+        ),
+    };
+    Err(AskError::Unknown { what })
 }
 
 pub(crate) fn blobs(query: &Query) -> anyhow::Result<()> {
@@ -205,20 +247,27 @@ impl Clear {
 }
 
 pub(crate) fn cancel(Cancel { target, group, query }: &Cancel) -> anyhow::Result<()> {
-    let question = match (target, group) {
-        (Target::Job(job), None) => Question::CancelJob(*job),
-        (Target::Job(job), Some(group)) => Question::CancelGroup(*job, group.clone()),
-        (Target::Task(task), None) => Question::CancelTask(*task),
-        (Target::Batch(batch), None) => Question::CancelBatch(*batch),
-        (Target::Batch(_) | Target::Task(_), Some(_)) => {
-            anyhow::bail!(
-                "--group is of a job: give the number of one, which `allhands jobs` lists"
-            )
+    if let (Target::Tasks(_), Some(_)) = (target, group) {
+        anyhow::bail!("--group is of a job: give the number of one, which `allhands jobs` lists");
+    }
+    with_user(query, async |operator| {
+        let question = match (*target, group) {
+            (Target::Job(job), None) => Question::CancelJob(job),
+            (Target::Job(job), Some(group)) => Question::CancelGroup(job, group.clone()),
+            (Target::Tasks(Tasks { batch, range }), _) => {
+                match (whole(operator, batch).await?, range) {
+                    (batch, None) => Question::CancelBatch(batch),
+                    (batch, Some(one)) if one.len() == 1 => {
+                        Question::CancelTask(TaskId { batch, index: one.start })
+                    }
+                    (batch, Some(range)) => Question::CancelTasks(batch, range),
+                }
+            }
+        };
+        match operator.ask(&question).await? {
+            Answer::Done(done) => output::print(&DoneView { done }, query.json),
+            _ => Err(AskError::Unexpected.into()),
         }
-    };
-    with_user(query, async |operator| match operator.ask(&question).await? {
-        Answer::Done(done) => output::print(&DoneView { done }, query.json),
-        _ => Err(AskError::Unexpected.into()),
     })
 }
 

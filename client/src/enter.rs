@@ -1,8 +1,13 @@
 //! Entering the executor: the first statement of `main`, or of a test.
 
+use std::fmt::Debug;
+use std::process::ExitCode;
+
 use allhands_common::function::FunctionName;
+use allhands_common::wire::report::Exit;
 use allhands_executor as executor;
 use allhands_executor::program::{Callable, Program};
+use allhands_session::plan::exit_with;
 
 use crate::entered;
 use crate::function::entry::Entry;
@@ -56,8 +61,71 @@ impl Drop for Entered {
     }
 }
 
+/// What `main` may return, as far as it is known what that means.
+pub trait MainOutput {
+    fn exit(&self) -> Exit;
+}
+
+impl MainOutput for () {
+    fn exit(&self) -> Exit {
+        Exit::Succeeded
+    }
+}
+
+impl MainOutput for ExitCode {
+    fn exit(&self) -> Exit {
+        match (1..=u8::MAX).find(|status| Self::from(*status) == *self) {
+            Some(status) => Exit::Failed(format!("it exited with status {status}")),
+            None => Exit::Succeeded,
+        }
+    }
+}
+
+impl<T: MainOutput, E: Debug> MainOutput for Result<T, E> {
+    fn exit(&self) -> Exit {
+        match self {
+            Ok(output) => output.exit(),
+            Err(error) => Exit::Failed(format!("main returned an error: {error:?}")),
+        }
+    }
+}
+
+/// The value of `main`. `(&Returned(&value)).tell()` tells the cluster how the program ends. It finds [`Known`] for a
+/// [`MainOutput`], and else [`Unknown`]: a type with its own `Termination` does not say what it means before it is consumed.
+#[derive(Debug)]
+pub struct Returned<'a, T>(pub &'a T);
+
+pub trait Known {
+    fn tell(&self);
+}
+
+impl<T: MainOutput> Known for Returned<'_, T> {
+    fn tell(&self) {
+        exit_with(Some(self.0.exit()));
+    }
+}
+
+pub trait Unknown {
+    fn tell(&self) {}
+}
+
+impl<T> Unknown for &Returned<'_, T> {}
+
 /// Like [`init`], for the test `path`. Executors are started with arguments that run only that test.
 pub fn enter_test(path: &str) {
     enter_if_executor();
     entered::note(|| entered::test_arguments(path));
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_value_of_main_says_how_the_program_ends() {
+        let failed = |text: &str| Exit::Failed(text.into());
+        assert_eq!(Ok::<_, u8>(ExitCode::SUCCESS).exit(), Exit::Succeeded);
+        assert_eq!(Ok::<_, u8>(ExitCode::from(3)).exit(), failed("it exited with status 3"));
+        assert_eq!(Err::<(), _>("no file").exit(), failed("main returned an error: \"no file\""));
+    }
 }

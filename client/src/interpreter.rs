@@ -15,8 +15,10 @@ use serde::de::DeserializeOwned;
 
 pub use crate::execution::watch::Watch;
 pub use allhands_common::settings::CacheStep;
+pub use allhands_common::wire::report::Exit;
 pub use allhands_executor::is_executor;
 pub use allhands_executor::tasks::retire;
+pub use allhands_session::plan::{Plan, exit_with};
 pub use allhands_session::program::Script;
 pub use allhands_store::in_place::Copies;
 
@@ -134,6 +136,17 @@ pub fn enter() -> bool {
 pub fn copy(copies: &Copies, bytes: &[u8]) -> Result<Shared<[u8]>> {
     let file = Arc::new(copies.put(bytes).map_err(Error::data)?);
     Shared::new(mapping::Mapping::in_place(file)?, 0, &[bytes.len() as u64])
+}
+
+/// A share of the total of the default cluster's job. `None` without a session.
+pub fn plan() -> Option<Plan> {
+    cluster::shared().as_ref().map(|cluster| cluster.session().plan())
+}
+
+/// Ends the callbacks of the default cluster, once the output that has come is printed. Its session goes on.
+pub fn stop_listening() {
+    let cluster = cluster::shared().clone();
+    cluster.iter().for_each(|cluster| cluster.session().listeners.end());
 }
 
 /// Makes `cluster` the default cluster.

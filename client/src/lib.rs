@@ -130,7 +130,7 @@ pub mod executor {
 /// Items that the macros' output refers to. Not part of the API.
 #[doc(hidden)]
 pub mod __private {
-    pub use crate::enter::{enter_main, enter_test};
+    pub use crate::enter::{Known, Returned, Unknown, enter_main, enter_test};
     pub use crate::entered::TESTS;
     pub use crate::execution::Fallible;
     pub use crate::function::delayed::{Parts, parts, task_call};

@@ -13,6 +13,7 @@ pub mod members;
 pub mod needs;
 pub mod note;
 pub mod record;
+pub mod report;
 pub mod worker;
 
 mod kinds {

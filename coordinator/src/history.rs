@@ -4,7 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use allhands_common::id::JobId;
 use allhands_common::wire::history::{Details, Summary};
+use allhands_common::wire::report::Report;
 use allhands_history::History;
 use allhands_server::Recorder;
 use tokio::time::sleep;
@@ -23,6 +25,10 @@ pub(crate) struct Writer(pub(crate) History);
 impl Recorder for Writer {
     fn summary(&self, summary: Summary) {
         self.0.add_summary(summary);
+    }
+
+    fn report(&self, job: JobId, report: Report) {
+        self.0.add_report(job, report);
     }
 
     fn details(&self, details: Vec<Details>) {

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use allhands_common::id::{CoordinatorId, JobId, TaskId};
-use allhands_common::wire::admin::{Answer, JOBS_SHOWN_MAX, OwnView, Question};
+use allhands_common::wire::admin::{Answer, BatchPrefix, JOBS_SHOWN_MAX, OwnView, Question};
 use allhands_common::wire::history::{Excerpt, Summary};
 use allhands_common::wire::members::Members;
 use allhands_history::History;
@@ -104,7 +104,7 @@ impl Observer {
             return self.answer(Asker::Operator(name), question).await;
         }
         match self.peers.ask_quietly(at.0, PeerFrame::Ask { name, question }).await? {
-            PeerFrameBack::Answer(answer) => Some(answer),
+            PeerFrameBack::Answer(answer) => Some(answer.received()),
             _ => None,
         }
     }
@@ -166,8 +166,22 @@ impl Observer {
             Question::History { job, from } if self.part().leads => {
                 Answer::History(Box::new(self.excerpt(asker, job, from).await?))
             }
+            Question::Batches(prefix) => self.batches(asker, prefix).await?,
             question => self.entrance.ask(asker, question).await?,
         })
+    }
+
+    /// The batches whose ids begin with `prefix`. Falls back to the history if the leader has none.
+    async fn batches(&self, asker: Asker, prefix: BatchPrefix) -> Option<Answer> {
+        let answer = self.entrance.ask(asker.clone(), Question::Batches(prefix)).await?;
+        if answer != Answer::Batches(Vec::new()) {
+            return Some(answer);
+        }
+        let Some((job, batch)) = self.history.find(prefix).await else { return Some(answer) };
+        let is_seen =
+            matches!(self.entrance.ask(asker.clone(), Question::Job(job)).await?, Answer::Job(_))
+                || self.excerpt(asker, job, u64::MAX).await?.summary.is_some();
+        Some(if is_seen { Answer::Batches(vec![batch]) } else { answer })
     }
 
     /// A page of a job's history. For a job that `asker` may not see it is empty, as for one that does not exist.
@@ -196,7 +210,7 @@ impl Observer {
     pub(crate) async fn explain(&self, asker: Asker, task: TaskId) -> Option<Answer> {
         let answer = self.answer(asker.clone(), Question::Explain(task)).await?;
         let Answer::Unknown(_) = answer else { return Some(answer) };
-        let Some(job) = self.history.job_of(task.batch).await else { return Some(answer) };
+        let Some((job, _)) = self.history.find(task.batch.0).await else { return Some(answer) };
         let live = self.ask(Question::Live(job)).await?.into_live();
         let stored = self.history.stored(job).await;
         let explain =

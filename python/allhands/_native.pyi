@@ -100,6 +100,16 @@ class Results:
     def forget(self, key: str) -> bool: ...
 
 @final
+class Plan:
+    """Calls that wait in the program. They count for the total of its job until this is dropped.
+
+    It belongs to the session in which it is made. Without one it does nothing.
+    """
+
+    def set(self, total: int | None) -> None:
+        """None: nobody knows how many, and so the job has no total."""
+
+@final
 class Lines:
     def next(self) -> tuple[str, list[tuple[str, str]]] | None: ...
 
@@ -125,6 +135,10 @@ def start(
     name: str, text: str, interpreter: str, arguments: list[str], slots: int | None
 ) -> Lines: ...
 def shutdown() -> None: ...
+def shutdown_interrupted() -> None: ...
+def shutdown_at_exit(error: str | None) -> None:
+    """End the session with the process. `error` is the reason, should the status be a failure."""
+
 def forked() -> None: ...
 def slots() -> int: ...
 def wait_all() -> None: ...

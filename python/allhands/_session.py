@@ -9,7 +9,7 @@ import os
 import sys
 import threading
 import time
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, TypeVar, overload
 
@@ -18,6 +18,7 @@ from allhands._arrays import Arrays, in_flight, recent
 from allhands._context import Context, Observer, Surroundings
 from allhands._errors import ClusterError
 from allhands._pickling import Parcel, pack, unpack
+from allhands._text import error_text
 
 T = TypeVar("T")
 
@@ -125,9 +126,27 @@ def session() -> Session:
         return _session
 
 
-@atexit.register
 def shutdown() -> None:
     """End the session, and cancel what still runs. The program's end does it too."""
+    _end(_native.shutdown)
+
+
+@atexit.register
+def _exit() -> None:
+    """End the session so that the cluster's history learns how the program has ended."""
+    # A prompt keeps the exception of any earlier input.
+    has_prompt = hasattr(sys, "ps1") or sys.flags.interactive
+    error = None if has_prompt else getattr(sys, "last_value", None)
+    if _session is None or _session.is_embedded:
+        shutdown()
+    elif isinstance(error, KeyboardInterrupt):
+        _end(_native.shutdown_interrupted)
+    else:
+        text = f"it {error_text(error)}" if isinstance(error, BaseException) else None
+        _end(lambda: _native.shutdown_at_exit(text))
+
+
+def _end(leave: Callable[[], None]) -> None:
     global _session
     for execution, _ in list(_session.uploads().values()) if _session and slots_now() else ():
         with suppress(ClusterError):
@@ -139,7 +158,7 @@ def shutdown() -> None:
             recent.clear()
             in_flight.clear()
             del ended._observer
-            _native.shutdown()
+            leave()
     if ended is not None:
         ended.listener.join(timeout=5)
 

@@ -1,26 +1,248 @@
-"""Calls as the dashboard shows them. Only plain values are spelt out: a `repr` may be slow."""
+"""Calls and their errors as the dashboard and the command show them.
 
-from collections.abc import Mapping, Sequence
+No `repr` of a user's class is called: it may be slow, or fail. Executors import this module, so it
+imports little, and knows libraries by the names of their classes.
+"""
+
+import os
+import sys
+from collections.abc import Callable, Mapping, Sequence
 from itertools import islice
+from types import BuiltinFunctionType, FunctionType
+from typing import Any
 
-ARGUMENTS_MAX = 8
-LETTERS_MAX = 60
+#: What the history keeps of a text, and what is left of that beside a function's name.
+TEXT_BYTES_MAX = 1024
+ARGUMENTS_BYTES_MAX = 900
+
+ARGUMENTS_MAX = 16
+LETTERS_MAX = 80
+#: Of a container: its first items, and its levels.
+ITEMS_MAX = 6
+DEPTH_MAX = 3
+#: Of a model, and of the settings that a search tries.
+PARAMETERS_MAX = 24
+#: Values that one argument may spell out.
+VALUES_MAX = 64
+
+#: The innermost frames of a traceback. A long message leaves them this much room.
+FRAMES_MAX = 12
+FRAMES_BYTES_MIN = 400
+
+_OWN = os.path.dirname(__file__) + os.sep
+_PLAIN = {type(None), bool, float, complex}
+_BRACKETS = {list: "[]", tuple: "()", set: "{}", frozenset: "{}"}
 
 
 def call_text(name: str, args: Sequence[object], kwargs: Mapping[str, object], calls: int) -> str:
     """The first of so many calls that travel as one task."""
-    named = (f"{key}={_value(value)}" for key, value in kwargs.items())
-    shown = [*map(_value, args[:ARGUMENTS_MAX]), *islice(named, ARGUMENTS_MAX)]
-    if len(shown) < len(args) + len(kwargs):
+    return name + arguments_text(args, kwargs) + (f" and {calls - 1} more" if calls > 1 else "")
+
+
+def arguments_text(args: Sequence[object], kwargs: Mapping[str, object] | None) -> str:
+    """`(1, 'x', scale=2.0)`. If that is too long, the longest arguments lose their middles."""
+    shown = [_argument(value) for value in args[:ARGUMENTS_MAX]]
+    if len(args) > ARGUMENTS_MAX:
         shown.append("…")
-    text = f"{name}({', '.join(shown)})" + (f" and {calls - 1} more" if calls > 1 else "")
-    return text.encode(errors="replace").decode()
+    whole = None
+    if kwargs:
+        for key, value in islice(kwargs.items(), ARGUMENTS_MAX):
+            # They are all that tells the calls of scikit-learn's searches apart.
+            if key == "parameters" and type(value) is dict:
+                whole = len(shown)
+                shown.append(f"{key}={_argument(value, PARAMETERS_MAX)}")
+            else:
+                shown.append(f"{key}={_argument(value)}")
+        if len(kwargs) > ARGUMENTS_MAX:
+            shown.append("…")
+    text = ", ".join(shown)
+    if len(text) > ARGUMENTS_BYTES_MAX or not text.isascii():
+        text = ", ".join(_fitted(shown, whole))
+    return f"({text})"
 
 
-def _value(value: object) -> str:
-    if type(value) is str or type(value) is bytes:
-        return repr(value[:LETTERS_MAX]) + "…" * (len(value) > LETTERS_MAX)
-    is_short = type(value) is int and value.bit_length() < 200
-    if is_short or value is None or type(value) in (bool, float, complex):
+def error_text(error: BaseException) -> str:
+    """`raised ValueError: message`, and the innermost frames that are not our own."""
+    try:
+        message = str(error)
+        notes = getattr(error, "__notes__", ())
+        message = "\n".join([message, *(note for note in notes if type(note) is str)])
+    except Exception:
+        message = "<its text cannot be made>"
+    head = f"raised {type(error).__qualname__}" + (f": {message}" if message else "")
+    frames = _frames(error)
+    if not frames:
+        return _cut(head, TEXT_BYTES_MAX)
+    title = "\nTraceback (most recent call last):"
+    needed = _size(title) + sum(map(_size, frames))
+    head = _cut(head, TEXT_BYTES_MAX - min(needed, FRAMES_BYTES_MIN)) + title
+    while len(frames) > 1 and _size(head) + sum(map(_size, frames)) > TEXT_BYTES_MAX:
+        del frames[0]
+    return head + _cut("".join(frames), TEXT_BYTES_MAX - _size(head))
+
+
+def _frames(error: BaseException) -> list[str]:
+    import linecache
+
+    places, trace = [], error.__traceback__
+    while trace is not None:
+        code = trace.tb_frame.f_code
+        if not code.co_filename.startswith(_OWN):
+            places.append((code.co_filename, trace.tb_lineno, code.co_name))
+        trace = trace.tb_next
+    frames = []
+    for file, line, name in places[-FRAMES_MAX:]:
+        frames.append(f'\n  File "{_ends(file, LETTERS_MAX)}", line {line}, in {name}')
+        if source := linecache.getline(file, line or 0).strip():
+            frames[-1] += f"\n    {_ends(source, 2 * LETTERS_MAX)}"
+    return frames
+
+
+def _size(text: str) -> int:
+    return len(text.encode(errors="replace"))
+
+
+def _ends(text: str, letters: int) -> str:
+    """Keeps more of the end, where names of files differ."""
+    if len(text) <= letters:
+        return text
+    return f"{text[: letters // 3]}…{text[letters // 3 + 1 - letters :]}"
+
+
+def _cut(text: str, size: int) -> str:
+    """At most `size` bytes of UTF-8, from both ends."""
+    encoded = text.encode(errors="replace")
+    if len(encoded) > size:
+        half = (size - _size("…")) // 2
+        encoded = encoded[:half] + "…".encode() + encoded[len(encoded) - half :]
+    return encoded.decode(errors="ignore")
+
+
+def _fitted(shown: list[str], whole: int | None) -> list[str]:
+    """Shares the room among the arguments. The one at `whole` is served first."""
+    room = ARGUMENTS_BYTES_MAX - 2 * len(shown)
+    order = sorted(range(len(shown)), key=lambda at: (at != whole, len(shown[at])))
+    for served, at in enumerate(order):
+        others = len(order) - served - 1
+        shown[at] = _cut(shown[at], room - 12 * others if at == whole else room // (others + 1))
+        room -= _size(shown[at])
+    return shown
+
+
+def _argument(value: object, items: int = ITEMS_MAX) -> str:
+    if type(value) is int and value.bit_length() < 200:
         return repr(value)
-    return f"<{type(value).__name__}>"
+    try:
+        return _Speller().value(value, DEPTH_MAX, items)
+    except Exception:
+        # It is not what the name of its class promises, or another thread changes it.
+        return f"<{type(value).__name__}>"
+
+
+class _Speller:
+    """Spells one argument, with a bounded effort."""
+
+    def __init__(self) -> None:
+        self._left = VALUES_MAX
+
+    def value(self, value: Any, depth: int, items: int = ITEMS_MAX) -> str:
+        self._left -= 1
+        kind = type(value)
+        if kind in _PLAIN or (kind is int and value.bit_length() < 200):
+            return repr(value)
+        if kind is str:
+            return repr(_ends(value, LETTERS_MAX))
+        if kind is bytes or kind is bytearray:
+            return repr(value) if len(value) <= 24 else f"<{len(value):,} bytes>"
+        if kind is dict:
+            pairs = self._items(value.items(), len(value), depth, items, self._pair)
+            return f"{{{pairs}}}"
+        if brackets := _BRACKETS.get(kind):
+            if not value and brackets == "{}":
+                return f"{kind.__name__}()"
+            inner = self._items(value, len(value), depth, items, self.value)
+            return brackets[0] + inner + "," * (kind is tuple and len(value) == 1) + brackets[1]
+        if kind is range or kind is slice:
+            bounds = [value.start, value.stop, *([] if value.step in (1, None) else [value.step])]
+            return f"{kind.__name__}({self._items(bounds, len(bounds), depth, 3, self.value)})"
+        if kind is FunctionType or kind is BuiltinFunctionType or issubclass(kind, type):
+            return str(value.__qualname__)
+        return self._instance(value, kind, depth)
+
+    def _instance(self, value: Any, kind: type, depth: int) -> str:
+        name, library = kind.__name__, kind.__module__.partition(".")[0]
+        if library == "pathlib":
+            return f"Path({_ends(str(value), LETTERS_MAX)!r})"
+        if library in ("datetime", "decimal", "uuid") and getattr(value, "tzinfo", None) is None:
+            return _ends(str(value), LETTERS_MAX)
+        if library == "numpy" and isinstance(value, sys.modules["numpy"].generic):
+            if value.dtype.kind in "biufc":
+                return str(value)
+            if value.dtype.kind == "U":
+                return self.value(str(value), depth)
+        # Lazy arrays and frames are not among these: they may compute their shapes.
+        if library in ("numpy", "pandas", "scipy", "torch") and hasattr(kind, "shape"):
+            shape = "×".join(map(str, value.shape)) or "()"  # noqa: RUF001
+            if name == "DataFrame":
+                kinds = sorted(set(map(str, value.dtypes[:VALUES_MAX])))
+                return f"<{name} {shape} {'/'.join(kinds)}>"
+            return f"<{name} {shape} {_ends(str(value.dtype), 24)}>"
+        bases = {(base.__module__, base.__name__) for base in kind.__mro__}
+        if ("enum", "Enum") in bases:
+            return f"{name}.{value._name_}"
+        if ("sklearn.base", "BaseEstimator") in bases:
+            named = _changed_parameters(value)
+        elif issubclass(kind, tuple) and hasattr(kind, "_fields"):
+            named = list(zip(kind._fields, value, strict=True))
+        elif fields := getattr(kind, "__dataclass_fields__", None):
+            # A field without `repr` may be a secret.
+            own = getattr(value, "__dict__", {})
+            named = [(key, own[key]) for key, one in fields.items() if one.repr and key in own]
+            if not named:
+                return f"<{name}>"
+        else:
+            return f"<{name}>"
+        return f"{name}({self._items(named, len(named), depth + 1, PARAMETERS_MAX, self._named)})"
+
+    def _items(
+        self, items: Any, length: int, depth: int, most: int, spell: Callable[[Any, int], str]
+    ) -> str:
+        first = islice(items, most if depth > 0 else 0)
+        shown = [spell(item, depth - 1) for item in first if self._left > 0]
+        if len(shown) < length:
+            shown.append(f"… {length:,} in all" if shown else "…")
+        return ", ".join(shown)
+
+    def _pair(self, pair: tuple[object, object], depth: int) -> str:
+        return f"{self.value(pair[0], depth)}: {self.value(pair[1], depth)}"
+
+    def _named(self, pair: tuple[str, object], depth: int) -> str:
+        return f"{pair[0]}={self.value(pair[1], depth)}"
+
+
+def _changed_parameters(estimator: object) -> list[tuple[str, object]]:
+    """Those that differ from their defaults. An estimator keeps each under its name."""
+    init = type(estimator).__init__
+    init = getattr(init, "__wrapped__", init)
+    if not isinstance(init, FunctionType):
+        return []
+    code, own = init.__code__, vars(estimator)
+    names = code.co_varnames[1 : code.co_argcount + code.co_kwonlyargcount]
+    positional = reversed(code.co_varnames[: code.co_argcount])
+    defaults = dict(zip(positional, reversed(init.__defaults__ or ()), strict=False))
+    defaults |= init.__kwdefaults__ or {}
+    return [
+        (name, own[name])
+        for name in names
+        if name in own and not (name in defaults and _is_same(own[name], defaults[name]))
+    ]
+
+
+def _is_same(value: object, default: object) -> bool:
+    """A default is plain, and a copy of it is equal. NaN is a frequent one."""
+    if type(value) is not type(default):
+        return False
+    if type(value) is tuple and type(default) is tuple:
+        return len(value) == len(default) and all(map(_is_same, value, default))
+    is_plain = type(value) in _PLAIN or type(value) in (int, str)
+    return value is default or (is_plain and repr(value) == repr(default))

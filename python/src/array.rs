@@ -1,4 +1,4 @@
-//! Shared arrays of bytes, and the buffer protocol in both directions. This file holds the crate's `unsafe`.
+//! Shared arrays of bytes, and the buffer protocol in both directions.
 #![expect(unsafe_code, reason = "the buffer protocol passes pointers; see each block")]
 
 use std::ffi::c_int;

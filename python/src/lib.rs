@@ -7,8 +7,10 @@ mod cache;
 mod calls;
 mod error;
 mod execution;
+mod exit;
 mod fork;
 mod function;
+mod plan;
 mod session;
 mod wait;
 
@@ -23,9 +25,13 @@ mod _native {
     #[pymodule_export]
     use crate::execution::{Execution, Watch};
     #[pymodule_export]
+    use crate::exit::{shutdown_at_exit, shutdown_interrupted};
+    #[pymodule_export]
     use crate::fork::forked;
     #[pymodule_export]
     use crate::function::{Function, Options, enter, retire};
+    #[pymodule_export]
+    use crate::plan::Plan;
     #[pymodule_export]
     use crate::session::{Lines, directory, log, shutdown, slots, start, wait_all};
     #[pymodule_export]

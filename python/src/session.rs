@@ -10,6 +10,7 @@ use allhands::{Cluster, Level, Line, TaskMessage, context};
 use pyo3::prelude::*;
 
 use crate::error::of_cluster;
+use crate::exit::end_waiting;
 use crate::fork::{Local, forget_parent};
 use crate::wait::{apart, in_steps};
 
@@ -26,6 +27,7 @@ pub(crate) fn start(
     interpreter::describe(Script { name, text, interpreter }, arguments);
     let (tell, told) = sync_channel(0);
     let start = || {
+        end_waiting();
         if let Some(slots) = slots {
             interpreter::adopt(Cluster::embedded().slots(slots).start()?);
         }

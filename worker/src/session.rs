@@ -177,7 +177,7 @@ impl Session {
             return None;
         }
         let change = match event {
-            Event::Up { coordinator, out } => {
+            Event::Up { coordinator, out, .. } => {
                 let remotes = self.remotes.as_mut().zip(coordinator);
                 let double = remotes.and_then(|(remotes, id)| remotes.roster.met(peer.0, id));
                 if double == Some(peer.0) {

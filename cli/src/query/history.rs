@@ -7,14 +7,17 @@ use std::time::{Duration, UNIX_EPOCH};
 use allhands_common::id::JobId;
 use allhands_common::wire::admin::{Answer, Question};
 use allhands_common::wire::history::{Counts, Details, Excerpt, Summary};
+use allhands_common::wire::report::Exit;
+use allhands_history::progress::exit_text;
 use allhands_history::words::duration;
 use allhands_history::{Run, trace};
 use anyhow::Context as _;
 use serde::Serialize;
 
+use super::errors::ErrorView;
 use super::record::Record;
 use crate::operator::{AskError, Operator};
-use crate::output::{self, Table};
+use crate::output::{self, Table, hanging, printable};
 
 /// How many finished jobs the table of `allhands jobs` shows.
 const ROWS: usize = 20;
@@ -74,17 +77,22 @@ pub(super) async fn summary(
     }
 }
 
+/// All that is known of a job, whether it runs or is over.
+pub(super) async fn run(operator: &Operator, job: JobId) -> Result<Run, AskError> {
+    let (summary, live) = match operator.ask(&Question::Live(job)).await {
+        Ok(Answer::Live(live)) => (live.summary.clone(), Some(*live)),
+        Ok(_) => return Err(AskError::Unexpected),
+        Err(error) => (summary(operator, job, error).await?, None),
+    };
+    Ok(Run::new(summary, details(operator, job).await?, live))
+}
+
 pub(super) async fn write_trace(
     operator: &Operator,
     job: JobId,
     file: &Path,
 ) -> anyhow::Result<()> {
-    let (summary, live) = match operator.ask(&Question::Live(job)).await {
-        Ok(Answer::Live(live)) => (live.summary.clone(), Some(*live)),
-        Ok(_) => return Err(AskError::Unexpected.into()),
-        Err(error) => (summary(operator, job, error).await?, None),
-    };
-    let run = Run::new(summary, details(operator, job).await?, live);
+    let run = run(operator, job).await?;
     let path = file.display();
     std::fs::write(file, trace::trace(&run))
         .with_context(|| format!("{path} cannot be written"))?;
@@ -120,6 +128,12 @@ pub(super) struct FinishedJobView {
     #[serde(flatten)]
     counts: Counts,
     ended: u64,
+    /// With the calls that the program never sent.
+    total: Option<u64>,
+    /// How its program has ended, if that is known.
+    exit: Option<&'static str>,
+    /// The same for people, unless it has succeeded.
+    exit_text: Option<String>,
     first_error: Option<ErrorView>,
     #[serde(flatten)]
     rest: Option<RestView>,
@@ -134,13 +148,6 @@ struct RestView {
     more_batches: u64,
     progress: [(); 0],
     record: Record,
-}
-
-#[derive(Debug, Serialize)]
-struct ErrorView {
-    task: String,
-    call: String,
-    cause: String,
 }
 
 impl FinishedJobsView {
@@ -172,6 +179,14 @@ impl FinishedJobView {
             took_ms: summary.took_ms(started_ms),
             counts,
             rest: None,
+            total: summary.total(),
+            exit: summary.report.exit.as_ref().map(|exit| match exit {
+                Exit::Succeeded => "succeeded",
+                Exit::Failed(_) => "failed",
+                Exit::Interrupted => "interrupted",
+                Exit::Lost => "lost",
+            }),
+            exit_text: exit_text(summary),
             ended: counts.tasks - counts.unfinished(),
             first_error: first_error.map(|error| ErrorView {
                 task: error.task.to_string(),
@@ -228,7 +243,7 @@ impl Display for FinishedJobView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { job, name, program, owner, state, started, .. } = self;
         let Counts { tasks, done, failed, cancelled, cached, retries } = self.counts;
-        writeln!(f, "job {job}  {name}  of {owner}  {state}\n")?;
+        writeln!(f, "job {job}  {}  of {owner}  {state}\n", printable(name))?;
         writeln!(
             f,
             "program {program}  started {started}  took {}",
@@ -238,8 +253,16 @@ impl Display for FinishedJobView {
             f,
             "tasks {tasks}  done {done}  failed {failed}  cancelled {cancelled}  cache hits {cached}  retries {retries}"
         )?;
+        if let Some(total) = self.total.filter(|total| *total > tasks) {
+            writeln!(f, "{} more of {total} calls were never sent", total - tasks)?;
+        }
+        self.exit_text.iter().try_for_each(|text| writeln!(f, "\n{}", hanging(text)))?;
         self.first_error.iter().try_for_each(|ErrorView { task, call, cause }| {
-            writeln!(f, "\nfirst error: {call}: {cause}\nits task: allhands explain {task}")
+            writeln!(f, "\nfirst error: {}: {}", printable(call), hanging(cause))?;
+            writeln!(
+                f,
+                "its task: allhands explain {task}\nall errors: allhands job {job} --errors"
+            )
         })
     }
 }

@@ -5,7 +5,7 @@ use std::fmt::{self, Display};
 
 use allhands_common::id::{AttemptId, JobId, TaskId};
 use allhands_common::wire::admin::SaidView;
-use allhands_common::wire::note::{Line, TaskMessage};
+use allhands_common::wire::note::{Line, PRINTED, TaskMessage};
 use allhands_common::wire::record::Moment;
 use allhands_history::Run;
 use serde::Serialize;
@@ -69,8 +69,9 @@ impl Display for LogsView {
         }
         for LineView { at_us, task, level, text, fields, .. } in &self.lines {
             let seconds = *at_us as f64 / 1e6;
-            write!(f, "{seconds:>12.3}  {level:<5}  {task}  {}", printable(text))?;
-            fields.iter().try_for_each(|(name, value)| {
+            let origin = fields.get(PRINTED).map_or(*level, String::as_str);
+            write!(f, "{seconds:>12.3} s  {origin:<6}  {task}  {}", printable(text))?;
+            fields.iter().filter(|(name, _)| *name != PRINTED).try_for_each(|(name, value)| {
                 write!(f, " {}={}", printable(name), printable(value))
             })?;
             writeln!(f)?;
@@ -95,7 +96,7 @@ mod tests {
         let said = SaidView { lines, forgotten: 4, ..SaidView::default() };
         let view = LogsView::new(JobId(1), said);
         let expected = format!(
-            "4 lines are not here\n      12.346  warn   {task}  read\\n\\u{{1b}}[1m rows=7\n"
+            "4 lines are not here\n      12.346 s  warn    {task}  read\\n\\u{{1b}}[1m rows=7\n"
         );
         assert_eq!(view.to_string(), expected);
         assert_eq!(serde_json::to_value(&view).unwrap()["lines"][0]["fields"]["rows"], "7");

@@ -2,11 +2,14 @@
 
 use std::fmt::{self, Display};
 
+use allhands_common::wire::admin::BatchPrefix;
 use allhands_common::wire::history::Span;
 use allhands_history::phase::{Bar, Phase, bars};
+use allhands_history::words::duration;
 use allhands_history::{Run, State};
 
 use super::record::{Record, waits};
+use crate::output::printable;
 
 /// The least width of a bar, however narrow the terminal.
 const BAR_COLUMNS_MIN: usize = 20;
@@ -14,8 +17,8 @@ const BAR_COLUMNS_MIN: usize = 20;
 /// Longer function names are truncated.
 const FUNCTION_COLUMNS_MAX: usize = 28;
 
-/// Digits of a batch's id that are shown.
-const BATCH_DIGITS: usize = 8;
+/// Digits of a batch's id that are shown. The other commands accept them.
+const BATCH_DIGITS: usize = 2 * size_of::<BatchPrefix>();
 
 const WAITS: char = '·';
 const QUEUED: char = '░';
@@ -53,7 +56,7 @@ impl Display for Timeline<'_> {
         let label = widths.iter().sum::<usize>() + 2 * widths.len();
         let bar = self.columns.saturating_sub(label).max(BAR_COLUMNS_MIN);
         let scale = Scale { start, end: end.max(start + 1), columns: bar };
-        let span = format!("{} ms", (end - start) as f64 / 1000.0);
+        let span = duration(end - start);
         writeln!(f, "{:label$}0{span:>1$}", "", bar.saturating_sub(1))?;
         for (row, cells) in shown.iter().zip(&cells) {
             for (cell, width) in cells.iter().zip(widths) {
@@ -88,7 +91,7 @@ fn cells(run: &Run, span: &Span) -> [String; 4] {
         State::Round if range.len() > 1 => format!("{} rounds", stretch.rounds),
         state => state.text().to_owned(),
     };
-    [task, function, worker, state]
+    [task, function, worker, state].map(|cell| printable(&cell).into_owned())
 }
 
 /// Maps times to the columns of a bar.

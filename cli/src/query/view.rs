@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
 
-use allhands_common::id::{ClusterId, CoordinatorId, TaskId};
+use allhands_common::id::{ClusterId, CoordinatorId, JobId, TaskId};
 use allhands_common::wire::admin::{self, OwnView};
 use serde::Serialize;
 
 use super::history::FinishedJobsView;
+use super::progress::Progress;
 use super::record::Record;
-use crate::output::{Table, printable};
+use crate::output::{Table, hanging, printable};
 
 /// `allhands status`.
 #[derive(Debug, Serialize)]
@@ -204,6 +205,8 @@ struct JobSummaryView {
     failed: u64,
     /// As in [`StatusView`].
     running: u64,
+    #[serde(flatten)]
+    whole: Option<Progress>,
 }
 
 /// `allhands job`.
@@ -243,8 +246,16 @@ struct BatchView {
 }
 
 impl JobsView {
-    pub(crate) fn new(admin::Jobs { jobs, more }: admin::Jobs, over: FinishedJobsView) -> Self {
-        Self { jobs: jobs.into_iter().map(JobSummaryView::new).collect(), more_jobs: more, over }
+    pub(crate) fn new(
+        admin::Jobs { jobs, more }: admin::Jobs,
+        mut running: BTreeMap<JobId, Progress>,
+        over: FinishedJobsView,
+    ) -> Self {
+        let view = |job: admin::JobSummary| JobSummaryView {
+            whole: running.remove(&job.job),
+            ..JobSummaryView::new(job)
+        };
+        Self { jobs: jobs.into_iter().map(view).collect(), more_jobs: more, over }
     }
 }
 
@@ -259,6 +270,7 @@ impl JobSummaryView {
             ended: job.ended,
             failed: job.failed,
             running: job.running,
+            whole: None,
         }
     }
 }
@@ -281,6 +293,10 @@ impl JobView {
             progress: progress.collect(),
             record: None,
         }
+    }
+
+    pub(crate) const fn set_progress(&mut self, whole: Option<Progress>) {
+        self.summary.whole = whole;
     }
 }
 
@@ -306,7 +322,18 @@ impl BatchView {
 
 impl Display for JobsView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let heading = ["job", "name", "owner", "batches", "tasks", "ended", "failed", "given out"];
+        let heading = [
+            "job",
+            "name",
+            "owner",
+            "batches",
+            "tasks",
+            "ended",
+            "failed",
+            "given out",
+            "state",
+            "whole job",
+        ];
         let mut table = Table::new(heading);
         for job in &self.jobs {
             table.row([
@@ -318,6 +345,8 @@ impl Display for JobsView {
                 job.ended.to_string(),
                 job.failed.to_string(),
                 job.running.to_string(),
+                job.whole.as_ref().map(|whole| whole.state).unwrap_or_default().into(),
+                job.whole.as_ref().map(ToString::to_string).unwrap_or_default(),
             ]);
         }
         write!(f, "{table}")?;
@@ -330,8 +359,10 @@ impl Display for JobsView {
 
 impl Display for JobView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let JobSummaryView { job, name, owner, .. } = &self.summary;
-        writeln!(f, "job {job}  {name}  of {owner}\n")?;
+        let JobSummaryView { job, name, owner, whole, .. } = &self.summary;
+        write!(f, "job {job}  {}  of {owner}", printable(name))?;
+        whole.iter().try_for_each(|whole| write!(f, "  {}  {whole}", whole.state))?;
+        writeln!(f, "\n")?;
         let heading = ["batch", "name", "group", "state", "tasks", "ended", "failed", "given out"];
         let mut table = Table::new(heading);
         for batch in &self.batches {
@@ -389,7 +420,7 @@ impl ExplanationView {
 
 impl Display for ExplanationView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.explanation.iter().try_for_each(|line| writeln!(f, "{line}"))
+        self.explanation.iter().try_for_each(|line| writeln!(f, "{}", hanging(line)))
     }
 }
 

@@ -122,7 +122,6 @@ pub(crate) fn a_user_may_ask_nothing_about_the_cluster() {
     assert!(code == Some(1) && error.contains("only an admin"), "{error}");
     for question in [
         Question::Status,
-        Question::Running,
         Question::Blobs,
         Question::Tokens,
         Question::Identities,

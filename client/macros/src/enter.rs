@@ -1,10 +1,10 @@
 //! `#[main]` and `#[test]`. Both insert a first statement that turns the process into an executor, if it was started as
-//! one. `#[main]` also shuts the default cluster down when `main` ends. `#[test]` also registers the test, so that
+//! one. `#[main]` also notes how `main` ends, and shuts the default cluster down. `#[test]` also registers the test, so that
 //! tests without the attribute can start executors through it.
 
 use proc_macro2::TokenStream as Tokens;
 use quote::quote;
-use syn::{Attribute, Error, ItemFn};
+use syn::{Attribute, Error, ItemFn, ReturnType, Type};
 
 use crate::attribute::only_crate;
 
@@ -19,12 +19,21 @@ pub(crate) fn main(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
             "`main` is async and nothing runs it: put #[tokio::main] below #[allhands::main]",
         ));
     }
-    Ok(around(
-        &function,
-        &quote!(),
-        &function.attrs,
-        &quote!(let _entered = #krate::__private::enter_main();),
-    ))
+    let private = quote!(#krate::__private);
+    let enter = quote!(let _entered = #private::enter_main(););
+    let never_returns =
+        matches!(&function.sig.output, ReturnType::Type(_, to) if matches!(**to, Type::Never(_)));
+    Ok(around(&function, &quote!(), &function.attrs, &enter, |call| match never_returns {
+        true => call,
+        false => quote! {
+            let __output = #call;
+            {
+                use #private::{Known as _, Unknown as _};
+                (&#private::Returned(&__output)).tell();
+            }
+            __output
+        },
+    }))
 }
 
 /// `#[test] fn name() { enter_test("path::of::name"); ... }`
@@ -56,7 +65,7 @@ pub(crate) fn test(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
         #private::enter_test(__ALLHANDS_TEST);
     };
     let outer = quote!(#[::core::prelude::v1::test] #(#outer)*);
-    Ok(around(&function, &outer, &inner, &enter))
+    Ok(around(&function, &outer, &inner, &enter, |call| call))
 }
 
 fn function(item: Tokens, says: &str) -> syn::Result<ItemFn> {
@@ -68,20 +77,28 @@ fn function(item: Tokens, says: &str) -> syn::Result<ItemFn> {
     }
 }
 
-/// Generates a function with the same name and return type, which runs `first` and then calls the original.
-fn around(function: &ItemFn, outer: &Tokens, inner: &[Attribute], first: &Tokens) -> Tokens {
+/// Generates a function with the same name and return type, which runs `first` and then what `last` makes of a call of the
+/// original.
+fn around(
+    function: &ItemFn,
+    outer: &Tokens,
+    inner: &[Attribute],
+    first: &Tokens,
+    last: impl FnOnce(Tokens) -> Tokens,
+) -> Tokens {
     let ItemFn { vis, sig, block, .. } = function;
     let (name, output) = (&sig.ident, &sig.output);
     let mut original = sig.clone();
     original.ident = quote::format_ident!("__{name}");
     let original_name = &original.ident;
+    let last = last(quote!(#original_name()));
     quote! {
         #outer
         #vis fn #name() #output {
             #first
             #(#inner)*
             #original #block
-            #original_name()
+            #last
         }
     }
 }
@@ -119,7 +136,12 @@ mod tests {
                 let _entered = ::allhands::__private::enter_main();
                 #[tokio::main]
                 async fn __main() -> R { body() }
-                __main()
+                let __output = __main();
+                {
+                    use ::allhands::__private::{Known as _, Unknown as _};
+                    (&::allhands::__private::Returned(&__output)).tell();
+                }
+                __output
             }
         };
         assert_eq!(text(made), expected.to_string());

@@ -23,6 +23,7 @@ pub mod lineage;
 pub mod link;
 pub mod listeners;
 pub mod notice;
+pub mod plan;
 pub mod program;
 pub mod remote;
 mod shell;
@@ -49,6 +50,7 @@ use allhands_common::caching::{CacheKey, Caching};
 use allhands_common::id::{BlobId, ClusterId};
 use allhands_common::limit::SESSION_KEEPS_MAX;
 use allhands_common::wire::client::{Keep, Offer};
+use allhands_common::wire::report::Exit;
 #[cfg(feature = "embedded")]
 use allhands_server::cache::{Found, Lookup};
 use tokio::sync::{Notify, mpsc};
@@ -91,6 +93,7 @@ pub struct Session {
     state: Mutex<State>,
     /// Calls that are submitted one by one.
     submits: submits::Submits,
+    plans: Mutex<plan::Plans>,
     /// Wakes the session's loop.
     bell: Notify,
     /// Wakes threads that wait for the first attach, or for its failure.
@@ -142,6 +145,8 @@ struct State {
     lost: Vec<(BlobId, SyncSender<Remade>)>,
     /// The last handle is gone.
     closing: bool,
+    /// How the program ends, if that was known when the session was closed.
+    exit: Option<Exit>,
     /// Why the loop has ended. Once this is set, `notes` is never read again.
     ended: Option<End>,
     /// A leader has accepted the session at least once.
@@ -286,7 +291,12 @@ impl Session {
 
     /// Tells the loop to detach and end. Returns how many running executions this cancels.
     pub fn close(&self) -> usize {
-        let first = !std::mem::replace(&mut self.state().closing, true);
+        let mut state = self.state();
+        let first = !std::mem::replace(&mut state.closing, true);
+        if first {
+            state.exit = plan::exit();
+        }
+        drop(state);
         let ends_job = first && self.purpose() == Purpose::Own;
         let left = if ends_job { self.left_running() } else { 0 };
         self.bell.notify_one();

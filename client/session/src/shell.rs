@@ -3,6 +3,7 @@
 mod direct;
 mod lineage;
 mod naming;
+mod report;
 mod results;
 mod singles;
 
@@ -21,6 +22,7 @@ use allhands_common::wire::client::{FromClient, Offer};
 use allhands_scheduler::client::{Action, Client, Config, End, Event, Peer};
 use direct::Direct;
 use lineage::{Requester, Rerun};
+use report::Reporting;
 use singles::{Singles, shared_spec};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender};
 use tokio::time::Sleep;
@@ -65,6 +67,7 @@ struct Shell {
     started: tokio::time::Instant,
     out: BTreeMap<Peer, UnboundedSender<FromClient>>,
     direct: Direct,
+    reporting: Reporting,
     batches: BTreeMap<BatchId, Opened>,
     /// Outcomes that wait for results on other machines.
     deliveries: Deliveries<Arc<Received>>,
@@ -168,6 +171,7 @@ impl Shell {
             started: tokio::time::Instant::now(),
             out: BTreeMap::new(),
             direct: Direct::default(),
+            reporting: Reporting::default(),
             batches: BTreeMap::new(),
             deliveries: Deliveries::default(),
             naming: BTreeSet::new(),
@@ -192,7 +196,7 @@ impl Shell {
     fn next_alarm(&self) -> Instant {
         let deadline = self.client.next_deadline().into_iter();
         let submits = self.session.submits_idle_at();
-        deadline.chain(self.beat).chain(submits).min().unwrap_or(NEVER)
+        deadline.chain(self.beat).chain(submits).chain(self.reporting.due()).min().unwrap_or(NEVER)
     }
 
     fn set(&self, alarm: std::pin::Pin<&mut Sleep>, at: Instant) {
@@ -206,6 +210,7 @@ impl Shell {
             self.client.handle(now, self.events.drain(..), &mut self.actions);
             self.act();
         }
+        self.report_plan();
     }
 
     /// Turns the callers' changes into events.
@@ -219,7 +224,7 @@ impl Shell {
         let keeps = std::mem::take(&mut state.keeps);
         let let_go = std::mem::take(&mut state.let_go);
         let direct = std::mem::take(&mut state.direct);
-        let closing = state.closing;
+        let (closing, exit) = (state.closing, state.exit.take());
         drop(state);
         direct.into_iter().for_each(|(link, event)| self.take_direct(link, event));
         self.events.extend(self.session.detached.take_events());
@@ -248,6 +253,7 @@ impl Shell {
         }
         self.take_submits();
         if closing {
+            exit.iter().for_each(|exit| self.report_exit(exit));
             self.events.push(Event::Detach);
             self.end = Some(End::Closed);
         }
@@ -320,7 +326,8 @@ impl Shell {
 
     fn link(&mut self, event: LinkEvent) {
         match event {
-            LinkEvent::Up { peer, coordinator, out } => {
+            LinkEvent::Up { peer, coordinator, version, out } => {
+                self.reporting.link_up(peer, version);
                 self.out.insert(peer, out);
                 self.note_cause(peer, None);
                 self.events.push(Event::LinkUp { peer, coordinator });
@@ -412,7 +419,10 @@ impl Shell {
                 Action::JobSeen(summary) => self.session.detached.job_seen(summary),
                 Action::Placed(news) => self.session.placed(news),
                 Action::Hold { blobs, held } => self.hold(blobs, held),
-                Action::Renamed(session) => self.session.submits_renamed(session),
+                Action::Renamed(session) => {
+                    self.session.submits_renamed(session);
+                    self.session.plan_anew();
+                }
                 Action::AskedAnew => _ = self.session.order(FetchOrder::AskedAnew),
                 Action::NoWorkers => notice(
                     "no worker is there, so calls wait: start `allhands worker` on some machine \

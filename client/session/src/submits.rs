@@ -84,6 +84,8 @@ struct Table {
     unfinished: usize,
     /// Calls that have not ended.
     running: usize,
+    /// All calls so far.
+    taken: u64,
     /// The number of threads that wait on `Submits::room`.
     waiting: usize,
     /// Whether the user was told that a call waits for batches to end.
@@ -121,6 +123,11 @@ impl Submission<'_> {
 impl Submits {
     fn table(&self) -> MutexGuard<'_, Table> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// How many calls were submitted so far.
+    pub(super) fn taken(&self) -> u64 {
+        self.table().taken
     }
 
     /// Allocates the next batch's id and sequence number. Returns `None` before `begin_submits`.
@@ -296,6 +303,7 @@ impl Session {
         table.ahead_calls += 1;
         table.ahead_bytes += bytes;
         table.running += 1;
+        table.taken += 1;
         self.note_submits(table);
         Ok(promise)
     }

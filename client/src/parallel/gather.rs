@@ -77,7 +77,11 @@ impl Gather {
                 Place::Inline(Box::new(Inline::new(plan)), stop_after.filter(|_| hold))
             }
             Some(0) => Place::Nowhere,
-            _ => Place::Cluster(Box::new(Run::open(plan, hold)?)),
+            _ => {
+                let mut run = Run::open(plan, hold)?;
+                run.expect(total);
+                Place::Cluster(Box::new(run))
+            }
         };
         let window =
             Window { tasks: options.pre_dispatch.filter(|_| hold), until_committed: !hold };

@@ -318,6 +318,9 @@ impl ReadAhead {
         };
         let mut full = bytes >= WINDOW_BYTES;
         let run = &mut outcomes.run;
+        if run.given == 0 {
+            run.expect(unsent.left(source));
+        }
         loop {
             let ahead = run.given - outcomes.taken;
             if ahead >= run.least_ahead() && (full || ahead >= self.tasks) {

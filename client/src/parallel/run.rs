@@ -20,6 +20,7 @@ use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::segment::argument_tag;
 use allhands_executor::surroundings;
 use allhands_session::data::Data;
+use allhands_session::plan;
 use bytes::Bytes;
 
 use super::Options;
@@ -59,6 +60,8 @@ pub(crate) struct Run {
     /// Whether segments were sent since the last call of [`has_told`](Self::has_told).
     told: bool,
     groups: Groups,
+    /// Its share of the job's total. `None` in a task, and once all its tasks are given.
+    planned: Option<plan::Plan>,
 }
 
 /// How a `Parallel` is to run.
@@ -153,6 +156,8 @@ impl Run {
         let env = env.collect();
         let name = options.name.clone();
         let base = PartDefaults { policy, env, name, shared };
+        let mut planned = backend.cluster().map(|cluster| cluster.session().plan());
+        planned.iter_mut().for_each(|planned| planned.set(None));
         Ok(Self {
             backend,
             inbox,
@@ -168,7 +173,19 @@ impl Run {
             released: 0,
             told: false,
             groups,
+            planned,
         })
+    }
+
+    /// Says how many tasks the call has in all, for those who watch its job. Until then that is unknown.
+    pub(super) fn expect(&mut self, total: Option<u64>) {
+        self.planned.iter_mut().for_each(|planned| planned.set(total));
+    }
+
+    /// The call gets no more tasks than it has.
+    fn expect_no_more(&mut self) {
+        self.expect(Some(self.given as u64));
+        self.planned = None;
     }
 
     /// The deadline that the user gave, in milliseconds.
@@ -358,6 +375,7 @@ impl Run {
 
     /// Marks the end of the tasks.
     pub(super) fn seal(&mut self) {
+        self.expect_no_more();
         self.inbox.mail().sealed = true;
         self.seal_parts(|_| true);
     }
@@ -475,6 +493,7 @@ impl Run {
 impl Drop for Run {
     /// Cancels the unfinished parts. Outcomes that were not taken count as consumed.
     fn drop(&mut self) {
+        self.expect_no_more();
         let mail = self.inbox.mail();
         let hold = self.inbox.rules().hold;
         let over = |outbox: &Outbox| {

@@ -177,6 +177,11 @@ impl Client {
         self.leader.is_some()
     }
 
+    /// The leader that has accepted the session, and its term.
+    pub fn leader(&self) -> Option<(Peer, Term)> {
+        Some((self.leader?, self.term))
+    }
+
     /// A batch's specification and context.
     pub fn shared_by(&self, batch: &BatchId) -> Option<(Arc<BatchSpec>, Bytes)> {
         let batch = self.batches.get(batch)?;

@@ -264,6 +264,10 @@ fn operator(state: &State, name: &str, question: &Question, out: &mut Vec<Action
             let (batch, range, failed) = (*batch, TaskRange::new(*index, *index + 1), rest);
             out.push(Action::Propose(Command::CancelTasks { batch, range, failed }));
         }
+        Question::CancelTasks(batch, range) if state.batches.contains_key(batch) => {
+            let (batch, range, failed) = (*batch, *range, rest);
+            out.push(Action::Propose(Command::CancelTasks { batch, range, failed }));
+        }
         Question::CancelGroup(job, group) => {
             let (job, group, failed) = (*job, group.clone(), rest);
             out.push(Action::Propose(Command::CancelGroup { job, group, failed }));
@@ -271,6 +275,8 @@ fn operator(state: &State, name: &str, question: &Question, out: &mut Vec<Action
         Question::CancelJob(_)
         | Question::CancelBatch(_)
         | Question::CancelTask(_)
+        | Question::CancelTasks(..)
+        | Question::Batches(_)
         | Question::Status
         | Question::Jobs
         | Question::Job(_)

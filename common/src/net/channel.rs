@@ -3,6 +3,7 @@
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 
 use super::dial::{Down, Event};
+use crate::frame::PROTOCOL_VERSION;
 
 /// One end of a channel between two loops of a process.
 ///
@@ -29,7 +30,7 @@ impl<Out, In> Channel<Out, In> {
         Told: Future<Output = bool>,
     {
         let Self { out, mut incoming } = self;
-        let mut event = Event::Up { coordinator: None, out };
+        let mut event = Event::Up { coordinator: None, version: PROTOCOL_VERSION, out };
         while tell(event).await {
             match incoming.recv().await {
                 Some(message) => event = Event::Said(message),

@@ -39,6 +39,8 @@ pub enum Event<Out, In> {
     Up {
         /// The dialled coordinator, if its certificate names an id.
         coordinator: Option<CoordinatorId>,
+        /// The protocol that both ends speak.
+        version: u16,
         out: UnboundedSender<Out>,
     },
     /// A message has come.
@@ -205,9 +207,10 @@ where
     In: Message + Carries,
     Told: Future<Output = bool>,
 {
+    let version = link.version();
     let (sender, mut receiver) = link.split();
     let (out, outgoing) = unbounded_channel();
-    if !tell(Event::Up { coordinator, out }).await {
+    if !tell(Event::Up { coordinator, version, out }).await {
         return None;
     }
     let reading = async {

@@ -9,13 +9,15 @@ use serde::{Deserialize, Serialize};
 use crate::bulk::{Bulk, Carries};
 use crate::caching::{CacheAnswer, CacheQuestion};
 use crate::id::{BatchId, BlobId, CoordinatorId, JobId, TaskId, Term, TokenId, WorkerId};
+use crate::range::TaskRange;
 use crate::resources::Resources;
 use crate::role::Role;
 use crate::trust::{Change, Issued, Token};
-use crate::wire::history::{Excerpt, Live, Summaries};
+use crate::wire::history::{Excerpt, Live, Summaries, Summary};
 use crate::wire::members::Members;
 use crate::wire::note::Note;
 use crate::wire::record::{Moment, Page};
+use crate::wire::report::{REPORTS_VERSION, Report};
 
 /// An operator's request, or a user's about their own jobs. Only the leader answers, unless a variant says otherwise.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
@@ -77,6 +79,20 @@ pub enum Question {
         /// Whether the URL should include a one-time login.
         login: bool,
     },
+    /// The batches whose ids begin like this.
+    Batches(BatchPrefix),
+    /// Cancels neighbouring tasks.
+    CancelTasks(BatchId, TaskRange),
+}
+
+/// The first bytes of a batch's id, by which people name it.
+pub type BatchPrefix = [u8; 4];
+
+impl Question {
+    /// Whether a coordinator that speaks protocol `version` can read it.
+    pub const fn is_known_in(&self, version: u16) -> bool {
+        version >= REPORTS_VERSION || !matches!(self, Self::Batches(_) | Self::CancelTasks(..))
+    }
 }
 
 /// A membership change: adds a coordinator, removes one, or replaces one with another.
@@ -138,9 +154,58 @@ pub enum Answer {
     History(Box<Excerpt>),
     /// To [`Question::Dashboard`]. `link` is `None` if the coordinator serves no dashboard.
     Dashboard { coordinator: CoordinatorId, link: Option<String> },
+    /// To [`Question::Batches`].
+    Batches(Vec<BatchId>),
+    /// An answer with the report of each of its summaries. It exists only on links: see [`Self::sent`].
+    Reported(Summarised, Vec<Report>),
+}
+
+/// The answers that have summaries.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
+pub enum Summarised {
+    Summaries(Summaries),
+    Live(Box<Live>),
+    History(Box<Excerpt>),
+}
+
+impl Summarised {
+    fn summaries(&mut self) -> &mut [Summary] {
+        match self {
+            Self::Summaries(all) => &mut all.jobs,
+            Self::Live(live) => core::slice::from_mut(&mut live.summary),
+            Self::History(excerpt) => excerpt.summary.as_mut_slice(),
+        }
+    }
 }
 
 impl Answer {
+    /// The answer as it goes over a link of protocol `version`. The encoding of a summary has no room for its report.
+    #[must_use]
+    pub fn sent(self, version: u16) -> Self {
+        let mut answer = match self {
+            answer if version < REPORTS_VERSION => return answer,
+            Self::Summaries(all) => Summarised::Summaries(all),
+            Self::Live(live) => Summarised::Live(live),
+            Self::History(excerpt) => Summarised::History(excerpt),
+            answer => return answer,
+        };
+        let reports = answer.summaries().iter_mut().map(|job| core::mem::take(&mut job.report));
+        let reports = reports.collect();
+        Self::Reported(answer, reports)
+    }
+
+    /// Undoes [`Self::sent`].
+    #[must_use]
+    pub fn received(self) -> Self {
+        let Self::Reported(mut answer, reports) = self else { return self };
+        answer.summaries().iter_mut().zip(reports).for_each(|(job, report)| job.report = report);
+        match answer {
+            Summarised::Summaries(all) => Self::Summaries(all),
+            Summarised::Live(live) => Self::Live(live),
+            Summarised::History(excerpt) => Self::History(excerpt),
+        }
+    }
+
     /// The job, if this is the answer to [`Question::Live`] and the leader has it.
     pub fn into_live(self) -> Option<Live> {
         match self {
@@ -394,4 +459,28 @@ impl Carries for Question {
 
 impl Carries for Answer {
     fn each_bulk(&mut self, _visit: &mut dyn FnMut(&mut Bulk)) {}
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::codec;
+    use crate::wire::report::Exit;
+
+    #[test]
+    fn reports_reach_those_who_can_read_them() {
+        let listing = |report| {
+            let jobs = alloc::vec![Summary::default(), Summary { report, ..Summary::default() }];
+            Answer::Summaries(Summaries { jobs, more: 0 })
+        };
+        let encoded = |answer: Answer| {
+            let mut bytes = Vec::new();
+            codec::encode(&answer, &mut bytes).unwrap();
+            bytes
+        };
+        let answer = listing(Report { total: Some(7), exit: Some(Exit::Interrupted) });
+        let new = encoded(answer.clone().sent(REPORTS_VERSION));
+        assert_eq!(codec::decode::<Answer>(&new).unwrap().received(), answer);
+        assert_eq!(encoded(answer.sent(REPORTS_VERSION - 1)), encoded(listing(Report::default())));
+    }
 }

@@ -26,6 +26,7 @@ use crate::wire::direct::{Arguments, WantArguments};
 use crate::wire::members::Members;
 use crate::wire::needs::Needs;
 use crate::wire::note::Note;
+use crate::wire::report::Exit;
 
 /// In [`FromClient::Acknowledge`]: the client has all outcomes of the batch and its end ([`ToClient::Ended`]), so the
 /// cluster can forget the batch. Resent on the next connection if it may have been lost. An ordinary count never makes
@@ -196,6 +197,11 @@ pub enum FromClient {
     WantRelay { worker: String },
     /// The answer to [`ToClient::WantArguments`].
     Arguments(WorkerId, Arguments),
+    /// How many tasks the program has called and knows that it will call; `None` while it reads calls from a source of unknown
+    /// length. Resent after each attach. From protocol [`REPORTS_VERSION`](super::report::REPORTS_VERSION) on, as is `Exit`.
+    Expect(Option<u64>),
+    /// How the program ends. Sent right before `Detach`, if the program knows.
+    Exit(Exit),
 }
 
 /// A blob that workers must keep for a detached job.
@@ -286,6 +292,8 @@ impl Carries for FromClient {
             | Self::Lease(_)
             | Self::WantWorker
             | Self::WantRelay { .. }
+            | Self::Expect(_)
+            | Self::Exit(_)
             | Self::Detach => {}
         }
     }

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::id::{AttemptId, JobId, TaskId, Term, WorkerId};
 use crate::wire::note::Line;
 use crate::wire::record::{Moment, Stretch};
+use crate::wire::report::{Exit, Report};
 
 /// The text of a call or error is truncated to this length.
 pub const TEXT_BYTES_MAX: usize = 1024;
@@ -41,18 +42,31 @@ pub struct Summary {
     /// Counts per function. If there are many functions, the last entry sums up the rest.
     pub functions: Vec<(String, Counts)>,
     pub first_error: Option<Error>,
+    /// Added by whoever shows the job. It is stored and sent beside the summary, whose encoding is older.
+    #[serde(skip)]
+    pub report: Report,
 }
 
 impl Summary {
-    /// The job's state as one word.
+    /// The job's state as one word: how its program has ended, or its tasks if that is unknown.
     pub const fn state(&self) -> &'static str {
-        match self.ended_ms {
+        match (self.ended_ms, &self.report.exit) {
             _ if self.is_cancelled => "cancelled",
-            None => "running",
-            Some(_) if self.counts.failed > 0 => "failed",
-            Some(_) if self.counts.unfinished() > 0 => "abandoned",
-            Some(_) => "done",
+            (None, Some(Exit::Lost)) => "disconnected",
+            (None, _) => "running",
+            (Some(_), Some(Exit::Failed(_))) => "failed",
+            (Some(_), Some(Exit::Interrupted)) => "interrupted",
+            (Some(_), Some(Exit::Lost)) => "lost",
+            (Some(_), None) if self.counts.failed > 0 => "failed",
+            (Some(_), _) if self.counts.unfinished() > 0 => "abandoned",
+            (Some(_), _) => "done",
         }
+    }
+
+    /// How many tasks it has, with those that were not sent. `None` while that is unknown.
+    pub fn total(&self) -> Option<u64> {
+        let total = self.report.total.or_else(|| self.ended_ms.map(|_| 0))?;
+        Some(total.max(self.counts.tasks))
     }
 
     /// How long it took, or has taken until `now_ms`.
@@ -70,7 +84,9 @@ impl Summary {
             cause: short(cause),
         });
         let [name, program, owner] = [&self.name, &self.program, &self.owner].map(String::clone);
-        Self { name, program, owner, functions: Vec::new(), first_error, ..*self }
+        let exit = self.report.exit.as_ref().map(|exit| exit.cut(120));
+        let report = Report { exit, ..self.report };
+        Self { name, program, owner, functions: Vec::new(), first_error, report, ..*self }
     }
 }
 
@@ -89,9 +105,14 @@ pub struct Counts {
 }
 
 impl Counts {
+    /// Tasks that have ended, in any way.
+    pub const fn ended(&self) -> u64 {
+        self.done + self.failed + self.cancelled
+    }
+
     /// Tasks that have not ended.
     pub const fn unfinished(&self) -> u64 {
-        self.tasks.saturating_sub(self.done + self.failed + self.cancelled)
+        self.tasks.saturating_sub(self.ended())
     }
 }
 

@@ -103,6 +103,12 @@ impl Line {
         self.bytes() <= LINE_BYTES_MAX && self.fields.len() <= FIELDS_MAX
     }
 
+    /// Where it comes from, for people: the stream to which it was printed, or else its level.
+    pub fn origin(&self) -> &str {
+        let printed = self.fields.iter().find(|(name, _)| name == PRINTED);
+        printed.map_or_else(|| self.level.name(), |(_, stream)| stream)
+    }
+
     /// The length of its text and fields.
     pub fn bytes(&self) -> usize {
         let fields = self.fields.iter().map(|(name, value)| name.len() + value.len());
@@ -113,7 +119,8 @@ impl Line {
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.text)?;
-        self.fields.iter().try_for_each(|(name, value)| write!(f, " {name}={value}"))
+        let mut own = self.fields.iter().filter(|(name, _)| name != PRINTED);
+        own.try_for_each(|(name, value)| write!(f, " {name}={value}"))
     }
 }
 
@@ -131,5 +138,11 @@ mod tests {
         assert_eq!(Line::new(Level::Warn, "x", &many).fields.len(), FIELDS_MAX);
         let line = Line::new(Level::Warn, "read", &[("rows", &3), ("of", &"file")]);
         assert_eq!(line.to_string(), "read rows=3 of=file");
+    }
+
+    #[test]
+    fn a_printed_line_is_shown_as_it_was_printed() {
+        let line = Line::new(Level::Info, "fetching", &[(PRINTED, &"stdout")]);
+        assert_eq!((line.to_string().as_str(), line.origin()), ("fetching", "stdout"));
     }
 }

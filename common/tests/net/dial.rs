@@ -55,7 +55,7 @@ async fn a_kept_link_carries_both_ways_until_nobody_listens() {
     let out: Mutex<Option<UnboundedSender<Up>>> = Mutex::default();
     let kept = dialler.keep(|event: Event<Up, Back>| {
         let goes_on = match event {
-            Event::Up { coordinator, out: new } => {
+            Event::Up { coordinator, out: new, .. } => {
                 new.send(Up("hello".into())).unwrap();
                 *out.lock().unwrap() = Some(new);
                 events.send(format!("up {coordinator:?}")).is_ok()

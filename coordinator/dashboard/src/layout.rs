@@ -5,7 +5,8 @@ use std::time::{Duration, UNIX_EPOCH};
 use allhands_common::id::{JobId, TaskId};
 use allhands_common::wire::history::{Counts, Summary};
 use allhands_history::now_ms;
-use allhands_history::words::{count, duration};
+use allhands_history::progress::left_us;
+use allhands_history::words::{count, duration, escaped, is_direction_mark};
 use axum::http::StatusCode;
 use axum::response::{Html, IntoResponse, Response};
 use maud::{DOCTYPE, Markup, html};
@@ -60,7 +61,8 @@ impl IntoResponse for Page {
                 }
             }
         };
-        Html(page.into_string()).into_response()
+        // Users choose names, arguments and errors. A mark in one would turn the text around it.
+        Html(escaped(&page.into_string(), is_direction_mark).into_owned()).into_response()
     }
 }
 
@@ -117,6 +119,29 @@ pub(crate) fn table(headings: &[&str], rows: Markup) -> Markup {
     }
 }
 
+/// A [`table`] whose rows wrap on a phone. It has no headings there, so a cell says what it counts in `data-unit`.
+pub(crate) fn wrapping_table(headings: &[&str], rows: Markup) -> Markup {
+    html! { div.wrapping { (table(headings, rows)) } }
+}
+
+/// A cell of a [`wrapping_table`]. A phone leaves it out if it is zero.
+pub(crate) fn counted(number: u64, unit: &str) -> Markup {
+    html! { td.number.zero[number == 0].bad[number > 0 && unit == "failed"] data-unit=(unit) { (count(number)) } }
+}
+
+/// Buttons for the pages of a list. `link` gives the link to a page, from 0.
+pub(crate) fn pager(page: usize, pages: usize, link: impl Fn(usize) -> String) -> Markup {
+    html! {
+        @if pages > 1 {
+            p.buttons {
+                @if page > 0 { a.button href=(link(page.min(pages) - 1)) data-key="p" { "Previous" } }
+                span.quiet { "Page " (page.saturating_add(1)) " of " (count(pages as u64)) }
+                @if page < pages - 1 { a.button href=(link(page + 1)) data-key="n" { "Next" } }
+            }
+        }
+    }
+}
+
 pub(crate) fn badge(state: &str) -> Markup {
     html! { span.badge data-state=(state) { (state) } }
 }
@@ -143,8 +168,10 @@ pub(crate) fn percent(share: f64) -> String {
     format!("{:.2}%", share * 100.0)
 }
 
-pub(crate) fn progress(counts: &Counts) -> Markup {
-    let Counts { tasks, done, failed, cancelled, .. } = *counts;
+/// A bar of the tasks that have ended among `total`. Nothing if that is unknown.
+pub(crate) fn progress(counts: &Counts, total: Option<u64>) -> Markup {
+    let Some(tasks) = total else { return html! {} };
+    let Counts { done, failed, cancelled, .. } = *counts;
     let parts = [("idle", done + failed + cancelled), ("fails", done + failed), ("runs", done)];
     html! {
         svg.meter role="img" aria-label={ (count(done)) " of " (count(tasks)) " done" } {
@@ -155,14 +182,16 @@ pub(crate) fn progress(counts: &Counts) -> Markup {
     }
 }
 
-/// A job's duration. For a running job, also the remaining time at its pace so far.
+/// A job's duration. For a running job with a total, also the remaining time.
 pub(crate) fn took(job: &Summary) -> Markup {
-    let (us, left) = (job.took_ms(now_ms()) * 1000, job.counts.unfinished());
-    let ended = job.counts.tasks - left;
     html! {
-        (duration(us))
-        @if job.ended_ms.is_none() && ended > 0 && left > 0 {
-            span.quiet { ", about " (duration((us as f64 * left as f64 / ended as f64) as u64)) " left" }
-        }
+        (duration(job.took_ms(now_ms()) * 1000))
+        @if let Some(us) = left_us(job, now_ms()) { span.quiet { ", about " (duration(us)) " left" } }
     }
+}
+
+/// Whether a job has been over for so long that its last attempts and its report have come.
+pub(crate) fn is_settled(job: &Summary) -> bool {
+    const SETTLED_MS: u64 = 3000;
+    job.ended_ms.is_some_and(|ended_ms| ended_ms + SETTLED_MS < now_ms())
 }

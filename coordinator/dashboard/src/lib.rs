@@ -16,6 +16,7 @@ mod changes;
 mod draw;
 mod layout;
 mod listener;
+mod neighbours;
 mod pages;
 mod site;
 

@@ -20,7 +20,7 @@ use crate::site::Site;
 pub(crate) fn router() -> Router<Arc<Site>> {
     Router::new()
         .route("/", get(jobs::page))
-        .route("/jobs/{job}", job::tab("Overview", overview::body))
+        .route("/jobs/{job}", get(overview::page))
         .route("/jobs/{job}/timeline", job::tab("Timeline", timeline::body))
         .route("/jobs/{job}/graph", job::tab("Graph", graph::body))
         .route("/jobs/{job}/errors", job::tab("Errors", errors::body))

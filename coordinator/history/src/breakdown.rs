@@ -8,11 +8,16 @@ use std::ops::Range;
 
 use allhands_common::id::WorkerId;
 use allhands_common::wire::history::{Event, QueuedFor};
+use allhands_common::wire::record::End;
 
 use crate::lanes::Lanes;
+use crate::neighbour::Neighbour;
 use crate::phase::{Bar, Phase};
 use crate::run::Run;
 use crate::words::duration;
+
+/// Attempts that run for less on average are short beside the time that it takes to hand them to a worker.
+const SHORT_US: u64 = 10_000;
 
 /// What slots did, or why they were idle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,6 +32,9 @@ pub enum Cause {
     Memory,
     Resource,
     Cap,
+    OtherJobs,
+    Starting,
+    Short,
     Handover,
     Queue,
     Dependencies,
@@ -36,11 +44,16 @@ pub enum Cause {
 }
 
 /// The causes of a run with their shares of its time, the largest first. The shares add up to 1.
-pub fn breakdown(run: &Run, lanes: &Lanes<'_>) -> Vec<(Cause, f64)> {
+pub fn breakdown(run: &Run, lanes: &Lanes<'_>, neighbours: &[Neighbour]) -> Vec<(Cause, f64)> {
     let mut changes: Vec<(u64, Cause, i64)> = vec![(run.end, Cause::Program, 0)];
     for (cause, during) in intervals(run, lanes) {
         changes.extend([(during.start, cause, 1), (during.end, cause, -1)]);
     }
+    for (during, slots) in neighbours.iter().flat_map(|other| &other.busy) {
+        let (cause, slots) = (Cause::OtherJobs, i64::from(*slots));
+        changes.extend([(during.start, cause, slots), (during.end, cause, -slots)]);
+    }
+    let is_short = mean_attempt_us(run).is_some_and(|us| us < SHORT_US);
     changes.sort_unstable_by_key(|(at, ..)| *at);
     let worked: u32 = run.workers.values().map(|worker| worker.slots).sum();
     // A cluster that has lost a worker may never have been seen with all its slots.
@@ -60,10 +73,19 @@ pub fn breakdown(run: &Run, lanes: &Lanes<'_>) -> Vec<(Cause, f64)> {
                 }
                 reason = reason.min(match cause {
                     Cause::Work | Cause::Failures | Cause::Cancelled => Cause::Tail,
-                    Cause::LostWorker => Cause::Program,
+                    Cause::LostWorker | Cause::OtherJobs | Cause::Starting => Cause::Program,
                     Cause::Data | Cause::Deaths if is_queued(&now) => Cause::Tail,
                     cause => cause,
                 });
+            }
+            // Tasks were ready, so the job would have used the slots that these causes kept from it.
+            if let Cause::Handover | Cause::Queue = reason {
+                for cause in [Cause::OtherJobs, Cause::Starting] {
+                    let kept = now.get(&cause).map_or(0, |count| idle.min(*count).max(0));
+                    add(cause, kept);
+                    idle -= kept;
+                }
+                reason = if is_short { Cause::Short } else { reason };
             }
             add(reason, idle.max(0));
             since = at;
@@ -81,7 +103,37 @@ pub fn breakdown(run: &Run, lanes: &Lanes<'_>) -> Vec<(Cause, f64)> {
 
 /// Whether any tasks are ready to start. If none are, idle slots wait for the slow tasks.
 fn is_queued(now: &BTreeMap<Cause, i64>) -> bool {
-    now.range(Cause::Unread..=Cause::Queue).any(|(_, count)| *count > 0)
+    let limited = now.range(Cause::Unread..=Cause::Cap);
+    limited.chain(now.range(Cause::Handover..=Cause::Queue)).any(|(_, count)| *count > 0)
+}
+
+/// The mean run time of the attempts that have run to their end.
+fn mean_attempt_us(run: &Run) -> Option<u64> {
+    let ran = run.spans.iter().filter(|span| span.stretch.end == Some(End::Ran));
+    let (us, attempts) = ran.fold((0, 0), |(us, all), span| (us + span.stretch.run_us, all + 1));
+    u64::checked_div(us, attempts)
+}
+
+/// For each slot, the time from its worker's first tasks until it began one. A slot that never did is covered until the last of
+/// its worker has.
+fn starts(run: &Run, lanes: &Lanes<'_>) -> Vec<(WorkerId, Range<u64>)> {
+    let mut given = BTreeMap::<WorkerId, u64>::new();
+    for stretch in run.spans.iter().map(|span| &span.stretch) {
+        if let Some(((_, worker), at)) = stretch.attempt.zip(stretch.assigned) {
+            given.entry(worker).and_modify(|first| *first = at.0.min(*first)).or_insert(at.0);
+        }
+    }
+    let mut begun = BTreeMap::<WorkerId, Vec<u64>>::new();
+    for lane in &lanes.slots {
+        begun.entry(lane.worker).or_default().extend(lane.bars.first().map(|bar| bar.during.start));
+    }
+    let each = given.into_iter().flat_map(|(worker, since)| {
+        let mut begun = begun.remove(&worker).unwrap_or_default();
+        let slots = run.workers.get(&worker).map_or(1, |known| known.slots as usize);
+        begun.resize(slots, begun.iter().copied().max().unwrap_or(run.end));
+        begun.into_iter().map(move |until| (worker, since..until.max(since)))
+    });
+    each.collect()
 }
 
 /// The intervals during which each cause holds. A cause that occupies slots has one interval per slot.
@@ -114,6 +166,7 @@ fn intervals(run: &Run, lanes: &Lanes<'_>) -> Vec<(Cause, Range<u64>)> {
             own.map(|(at, worker)| (Cause::LostWorker, *at..next_start(Some(*worker), *at))),
         );
     }
+    all.extend(starts(run, lanes).into_iter().map(|(_, during)| (Cause::Starting, during)));
     let unread = run.events.iter().filter(|(_, event)| *event == Event::Unread);
     all.extend(unread.map(|(at, _)| (Cause::Unread, at.0..next_start(None, at.0))));
     all
@@ -149,8 +202,11 @@ impl Cause {
             Self::Memory => "Idle: too little memory",
             Self::Resource => "Idle: a resource was taken",
             Self::Cap => "Idle: limited by n_jobs",
-            Self::Handover => "Idle: tasks were on their way",
-            Self::Queue => "Tasks were queued",
+            Self::OtherJobs => "Other jobs had the slots",
+            Self::Starting => "Idle: the program was starting",
+            Self::Short => "Idle: tasks are very short",
+            Self::Handover => "Idle: tasks were queued on a worker",
+            Self::Queue => "Idle: no worker could take the tasks",
             Self::Dependencies => "Idle: tasks waited for each other",
             Self::Tail => "Idle: only the last tasks were left",
             Self::Delay => "Idle: tasks were delayed",
@@ -159,7 +215,7 @@ impl Cause {
     }
 
     /// A text that names the tasks or workers concerned, and what would help.
-    pub fn detail(self, run: &Run, lanes: &Lanes<'_>) -> String {
+    pub fn detail(self, run: &Run, lanes: &Lanes<'_>, neighbours: &[Neighbour]) -> String {
         let bars = || lanes.slots.iter().flat_map(|lane| &lane.bars);
         let us = |bar: &Bar<'_>| bar.during.end - bar.during.start;
         let text = match self {
@@ -174,13 +230,44 @@ impl Cause {
                 "The workers have fewer of what these tasks ask for than they have slots."
             }
             Self::Cap => "The call allows fewer tasks at once than there are slots.",
-            Self::Handover => {
-                "A worker fetched or started the program, or was busy, or the tasks are very short."
+            Self::OtherJobs => {
+                let most = neighbours.iter().max_by_key(|other| other.used());
+                let name = most.and_then(|other| other.name.as_deref());
+                return format!(
+                    "This job's tasks waited for them. Most went to {}.",
+                    name.unwrap_or("a job of another user")
+                );
             }
-            Self::Queue => "Other jobs had the slots, or no worker could take these tasks yet.",
+            Self::Starting => {
+                let each = starts(run, lanes).into_iter();
+                let longest =
+                    each.map(|(worker, during)| (during.end - during.start, worker)).max();
+                let (us, worker) = longest.unwrap_or_default();
+                let (worker, time) = (run.worker_name(worker), duration(us));
+                return format!("{worker} took {time} until its slots ran their first tasks.");
+            }
+            Self::Short => {
+                let time = duration(mean_attempt_us(run).unwrap_or(0));
+                return format!(
+                    "A worker got {time} of work at a time, and then waited for more. Give each task more to do."
+                );
+            }
+            Self::Handover => {
+                let held = lanes.waits.get(&Phase::Assigned).into_iter().flatten();
+                let Some(longest) = held.max_by_key(|bar| us(bar)) else { return String::new() };
+                let worker = longest.span.stretch.attempt.unwrap_or_default().1;
+                let (worker, title) = (run.worker_name(worker), run.title(longest.span));
+                return format!("{title} waited longest: {} on {worker}.", duration(us(longest)));
+            }
+            Self::Queue => {
+                "They were ready. The page of a task that still waits says what the workers lack."
+            }
             Self::Dependencies => "Too few tasks could run at once. More workers would not help.",
             Self::Delay => "They waited for their delay, or to be tried again.",
-            Self::Program => "The program did something else, or its tasks are not recorded.",
+            Self::Program if run.has_unrecorded_tasks() => {
+                "None that is recorded: some tasks of this job are only counted."
+            }
+            Self::Program => "The program had no calls for the cluster.",
             Self::Deaths => {
                 let killed = bars().find(|bar| bar.phase == Phase::Killed).map(|bar| bar.span);
                 let error = run.errors().find(|(error, _)| {
@@ -226,15 +313,57 @@ impl Cause {
 mod tests {
     use allhands_common::execution::{Mention, Need};
     use allhands_common::wire::history::{Details, Observation, Span};
-    use allhands_common::wire::record::{End, Moment};
+    use allhands_common::wire::record::Moment;
 
     use super::*;
     use crate::sample::{at, details, ran, run};
 
     fn percent(spans: Vec<Span>, events: Vec<(Moment, Event)>) -> Vec<(Cause, u32)> {
-        let run = run(Details { events, ..details(spans) });
-        let shares = breakdown(&run, &Lanes::of(&run)).into_iter();
+        percent_of(&run(Details { events, ..details(spans) }), &[])
+    }
+
+    fn percent_of(run: &Run, neighbours: &[Neighbour]) -> Vec<(Cause, u32)> {
+        let shares = breakdown(run, &Lanes::of(run), neighbours).into_iter();
         shares.map(|(cause, share)| (cause, (share * 100.0).round() as u32)).collect()
+    }
+
+    /// Tasks that were given out at the start, and ran during the last two seconds.
+    fn late() -> Run {
+        let mut spans = vec![ran(0, 1, 8..10), ran(1, 2, 8..10)];
+        spans.iter_mut().for_each(|span| span.stretch.assigned = Some(at(0)));
+        run(details(spans))
+    }
+
+    #[test]
+    fn a_program_that_starts_slowly() {
+        assert_eq!(percent_of(&late(), &[]), [(Cause::Starting, 80), (Cause::Work, 20)]);
+    }
+
+    #[test]
+    fn another_job_that_has_the_slots() {
+        let (mut run, mut other) = (late(), run(details(vec![ran(0, 1, 0..9), ran(1, 2, 0..9)])));
+        (run.summary.started_ms, other.summary.name) = (2000, "sweep".into());
+        let neighbours = [Neighbour::of(&other, &run)];
+        let found = percent_of(&run, &neighbours);
+        assert_eq!(found, [(Cause::OtherJobs, 70), (Cause::Work, 20), (Cause::Starting, 10)]);
+        let detail = Cause::OtherJobs.detail(&run, &Lanes::of(&run), &neighbours);
+        assert!(detail.ends_with("job 0 (sweep)."), "{detail}");
+    }
+
+    #[test]
+    fn another_job_is_not_blamed_for_slots_that_this_one_has_no_tasks_for() {
+        let run = run(details(vec![ran(0, 1, 0..10)]));
+        let neighbours = [Neighbour::unread(&run.summary, &run)];
+        assert_eq!(percent_of(&run, &neighbours), [(Cause::Work, 50), (Cause::Tail, 50)]);
+    }
+
+    #[test]
+    fn very_short_tasks() {
+        let mut spans: Vec<_> = (0..10).map(|n| ran(n, 1, n.into()..n.into())).collect();
+        spans.iter_mut().for_each(|span| {
+            span.stretch.finished = span.stretch.started.map(|at| Moment(at.0 + 50))
+        });
+        assert_eq!(percent(spans, vec![])[0], (Cause::Short, 90));
     }
 
     #[test]

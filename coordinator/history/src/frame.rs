@@ -16,6 +16,8 @@ use twox_hash::XxHash3_64;
 pub(crate) const SUMMARY: u32 = 1;
 /// The payload is a `Details`.
 pub(crate) const DETAILS: u32 = 2;
+/// The payload is a `Report`. Of several, the latest counts.
+pub(crate) const REPORT: u32 = 3;
 
 const HEADER_BYTES: usize = 32;
 

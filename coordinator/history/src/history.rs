@@ -10,6 +10,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use allhands_common::codec;
 use allhands_common::id::{BatchId, CoordinatorId, JobId};
 use allhands_common::wire::history::{Details, Excerpt, Live, Summaries, Summary};
+use allhands_common::wire::report::Report;
 use serde::de::DeserializeOwned;
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio::task::spawn_blocking;
@@ -71,6 +72,11 @@ impl History {
         _ = self.requests.try_send(Box::new(move |journal| journal.add_summary(&summary)));
     }
 
+    /// Keeps how the program of a job has ended, unless the disk is far behind.
+    pub fn add_report(&self, job: JobId, report: Report) {
+        _ = self.requests.try_send(Box::new(move |journal| journal.add_report(job, &report)));
+    }
+
     /// Keeps details, unless the disk is far behind.
     pub fn add_details(&self, details: Vec<Details>) {
         let count = details.len().min(DETAILS_MAX) as u32;
@@ -101,25 +107,27 @@ impl History {
     pub async fn stored(&self, job: JobId) -> Stored {
         self.ask(move |journal| Stored {
             summary: journal.frames(job, SUMMARY).pop(),
+            report: journal.report(job),
             details: journal.frames(job, DETAILS),
         })
         .await
     }
 
-    /// Finds the job of a batch. The index has only batches with a job's first error. For others, jobs are read newest first,
+    /// Finds a batch by the first bytes of its id, or by all, and its job. The index has only batches with a job's first error. For others, jobs are read newest first,
     /// for a few seconds.
-    pub async fn job_of(&self, batch: BatchId) -> Option<JobId> {
-        let has_error =
-            move |job: &Summary| job.first_error.iter().any(|one| one.task.batch == batch);
+    pub async fn find<const N: usize>(&self, prefix: [u8; N]) -> Option<(JobId, BatchId)> {
+        let has_error = move |job: &Summary| {
+            job.first_error.iter().any(|one| one.task.batch.0.starts_with(&prefix))
+        };
         if let Some(failed) = self.over(1, has_error).await.jobs.pop() {
-            return Some(failed.job);
+            return Some((failed.job, failed.first_error?.task.batch));
         }
         let (mut job, begun) = (JobId(u64::MAX), Instant::now());
         while begun.elapsed() < SEARCH {
             job = self.ask(move |journal| journal.job_before(job)).await?;
             let stored = self.stored(job).await;
-            if spawn_blocking(move || stored.has(batch)).await.ok()? {
-                return Some(job);
+            if let Some(batch) = spawn_blocking(move || stored.find(&prefix)).await.ok()? {
+                return Some((job, batch));
             }
         }
         None
@@ -171,6 +179,7 @@ impl History {
 #[derive(Debug, Default)]
 pub struct Stored {
     summary: Option<Extent>,
+    report: Report,
     details: Vec<Extent>,
 }
 
@@ -195,15 +204,20 @@ impl Stored {
         excerpt
     }
 
-    fn summary(&self) -> Option<Summary> {
-        decode(self.summary.as_ref()?)
+    /// The length of the job's details.
+    pub fn bytes(&self) -> u64 {
+        self.details.iter().map(|extent| extent.bytes).sum()
     }
 
-    fn has(&self, batch: BatchId) -> bool {
-        let names = |bytes: Vec<u8>| memchr::memmem::find(&bytes, &batch.0).is_some();
+    fn summary(&self) -> Option<Summary> {
+        Some(Summary { report: self.report.clone(), ..decode(self.summary.as_ref()?)? })
+    }
+
+    fn find(&self, prefix: &[u8]) -> Option<BatchId> {
+        let names = |bytes: Vec<u8>| memchr::memmem::find(&bytes, prefix).is_some();
         let naming = self.details.iter().filter(|extent| extent.read().is_ok_and(names));
-        let mut spans = naming.filter_map(decode).flat_map(|details: Details| details.spans);
-        spans.any(|span| span.stretch.batch == batch)
+        let spans = naming.filter_map(decode).flat_map(|details: Details| details.spans);
+        spans.map(|span| span.stretch.batch).find(|batch| batch.0.starts_with(prefix))
     }
 }
 

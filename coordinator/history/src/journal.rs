@@ -15,9 +15,10 @@ use std::time::Duration;
 use allhands_common::codec;
 use allhands_common::id::{CoordinatorId, JobId};
 use allhands_common::wire::history::{Details, Event, Summary};
+use allhands_common::wire::report::Report;
 use serde::{Deserialize, Serialize};
 
-use crate::frame::{self, DETAILS, Frame, SUMMARY};
+use crate::frame::{self, DETAILS, Frame, REPORT, SUMMARY};
 
 /// Limit on the details of one job, so that it cannot evict all others: some 300,000 attempts.
 const JOB_BYTES_MAX: u64 = 32 << 20;
@@ -92,8 +93,25 @@ struct Indexed {
 #[derive(Debug, Default)]
 struct Job {
     brief: Option<Summary>,
+    /// With the time at which it was written.
+    report: Option<(u64, Report)>,
     frames: Vec<Indexed>,
     bytes: u64,
+}
+
+impl Job {
+    /// Keeps what lists show of a frame. The summary and the report have different writers, so they come in any order.
+    fn read(&mut self, frame: &Frame<'_>) {
+        match frame.kind {
+            SUMMARY => self.brief = codec::decode(frame.payload).ok(),
+            REPORT if self.report.as_ref().is_none_or(|(at_ms, _)| *at_ms <= frame.at_ms) => {
+                self.report = codec::decode(frame.payload).ok().map(|report| (frame.at_ms, report));
+            }
+            _ => return,
+        }
+        let report = self.report.as_ref().map(|(_, report)| report.clone()).unwrap_or_default();
+        self.brief = self.brief.take().map(|summary| Summary { report, ..summary }.brief());
+    }
 }
 
 #[derive(Debug)]
@@ -161,6 +179,13 @@ impl Journal {
         }
     }
 
+    pub(crate) fn add_report(&mut self, job: JobId, report: &Report) -> io::Result<()> {
+        match self.is_kept(self.now_ms) {
+            true => self.add(REPORT, job, report),
+            false => Ok(()),
+        }
+    }
+
     pub(crate) fn add_details(&mut self, mut details: Details) -> io::Result<()> {
         let (job, room) = (details.job, JOB_BYTES_MAX.min(self.retention.bytes / 4));
         let taken = |journal: &Self| journal.jobs.get(&job).map_or(0, |job| job.bytes);
@@ -191,6 +216,12 @@ impl Journal {
             .rev()
             .filter(|job| self.is_shown(job))
             .filter_map(|job| job.brief.as_ref())
+    }
+
+    /// How the program of a job has ended, as far as that is known.
+    pub(crate) fn report(&self, job: JobId) -> Report {
+        let known = self.jobs.get(&job).and_then(|job| job.report.as_ref());
+        known.map(|(_, report)| report.clone()).unwrap_or_default()
     }
 
     /// The newest job before this one.
@@ -272,9 +303,7 @@ impl Journal {
             let (job, bytes) = (self.jobs.entry(frame.job).or_default(), frame.bytes() as u32);
             job.frames.push(Indexed { file, offset: listed.bytes, bytes, kind: frame.kind });
             job.bytes += u64::from(bytes);
-            if frame.kind == SUMMARY {
-                job.brief = codec::decode(frame.payload).ok().as_ref().map(Summary::brief);
-            }
+            job.read(&frame);
             listed.bytes += u64::from(bytes);
             listed.written_ms = listed.written_ms.max(frame.at_ms);
             if self.jobs.len() > JOBS_MAX {

@@ -15,7 +15,9 @@ pub mod graph;
 mod history;
 mod journal;
 pub mod lanes;
+pub mod neighbour;
 pub mod phase;
+pub mod progress;
 mod run;
 #[cfg(test)]
 mod sample;

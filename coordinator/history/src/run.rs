@@ -13,9 +13,6 @@ use allhands_common::wire::record::{End, Moment, Stretch};
 
 use crate::words::{count, duration, short};
 
-/// Limit on the examples in a group of errors.
-const EXAMPLES_MAX: usize = 12;
-
 /// One job. All its moments are microseconds since it began, unless it is [in cluster time](Self::in_cluster_time).
 #[derive(Debug, Default)]
 pub struct Run {
@@ -52,9 +49,11 @@ pub struct Worker {
 /// Errors of one [kind](Error::kind).
 #[derive(Debug, Default)]
 pub struct ErrorGroup<'a> {
+    pub kind: String,
+    /// Failed tries, also those that were only counted.
     pub count: u64,
-    /// The errors of the first few tasks; at least one.
-    pub examples: Vec<&'a Error>,
+    /// The last error of each task that has one kept, in the order of their first failures. At least one.
+    pub errors: Vec<&'a Error>,
 }
 
 impl Run {
@@ -104,6 +103,13 @@ impl Run {
     pub fn in_cluster_time(job: JobId, mut details: Vec<Details>) -> Self {
         details.iter_mut().for_each(|details| details.clock_ms = 0);
         Self::new(Summary { job, ..Summary::default() }, details, None)
+    }
+
+    /// Whether more tasks have ended than its spans have.
+    pub fn has_unrecorded_tasks(&self) -> bool {
+        let Counts { done, failed, cached, .. } = self.summary.counts;
+        let recorded: u64 = self.spans.iter().map(|span| u64::from(span.stretch.range.len())).sum();
+        recorded < (done + failed).saturating_sub(cached)
     }
 
     /// The spans in the order of their tasks.
@@ -174,16 +180,19 @@ impl Run {
 
     /// The failed tries by their kind, the most frequent first.
     pub fn error_groups(&self) -> Vec<ErrorGroup<'_>> {
-        let mut groups: BTreeMap<String, ErrorGroup<'_>> = BTreeMap::new();
+        let mut groups: BTreeMap<String, (ErrorGroup<'_>, BTreeMap<TaskId, usize>)> =
+            BTreeMap::new();
         for (error, count) in self.errors() {
-            let group = groups.entry(error.kind()).or_default();
+            let (group, places) = groups.entry(error.kind()).or_default();
             group.count += count;
-            let examples = &mut group.examples;
-            if examples.len() < EXAMPLES_MAX && examples.iter().all(|one| one.task != error.task) {
-                examples.push(error);
+            let place = *places.entry(error.task).or_insert(group.errors.len());
+            match group.errors.get_mut(place) {
+                Some(earlier) => *earlier = error,
+                None => group.errors.push(error),
             }
         }
-        let mut groups: Vec<_> = groups.into_values().collect();
+        let mut groups: Vec<_> =
+            groups.into_iter().map(|(kind, (group, _))| ErrorGroup { kind, ..group }).collect();
         groups.sort_by_key(|group| Reverse(group.count));
         groups
     }
@@ -313,6 +322,19 @@ mod tests {
             said[..2],
             ["it has ended, with a value", "it was begun 2 times, last on worker w2"]
         );
+    }
+
+    #[test]
+    fn every_task_that_has_failed_is_listed_once() {
+        let failed = |index: u32| {
+            let task = TaskId { index: index % 83, ..ran(0, 1, 0..1).stretch.first() };
+            let error = Error { task, call: "f".into(), cause: format!("no line {index}") };
+            (at(1), Event::Failed { error, count: 1 })
+        };
+        let run = run(Details { events: (0..100).map(failed).collect(), ..details(vec![]) });
+        let [group] = &run.error_groups()[..] else { panic!("{:?}", run.error_groups()) };
+        assert_eq!((group.count, group.errors.len()), (100, 83));
+        assert_eq!(group.errors[0].cause, "no line 83");
     }
 
     #[test]

@@ -1,5 +1,7 @@
 //! Formats numbers and names for people.
 
+use std::borrow::Cow;
+
 /// Formats microseconds to about three digits.
 pub fn duration(us: u64) -> String {
     let digits = |value: f64, unit: &str| {
@@ -37,6 +39,31 @@ pub fn short(name: &str) -> &str {
         Some((module, rest)) if is_module(module) && !rest.starts_with('{') => short(rest),
         _ => name,
     }
+}
+
+/// Whether a letter changes the direction of the text around it.
+pub const fn is_direction_mark(letter: char) -> bool {
+    matches!(letter, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
+}
+
+/// Spells out the letters that are `unwanted`, as `\n` or `\u{202e}`.
+pub fn escaped(text: &str, unwanted: impl Fn(char) -> bool) -> Cow<'_, str> {
+    if !text.chars().any(&unwanted) {
+        return text.into();
+    }
+    let mut shown = String::with_capacity(text.len() + 8);
+    for letter in text.chars() {
+        match unwanted(letter) {
+            true => shown.extend(letter.escape_default()),
+            false => shown.push(letter),
+        }
+    }
+    shown.into()
+}
+
+/// The first line of an error, for a list.
+pub fn headline(text: &str) -> &str {
+    text.lines().next().unwrap_or_default()
 }
 
 #[cfg(test)]

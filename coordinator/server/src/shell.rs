@@ -14,6 +14,7 @@ pub(crate) mod programs;
 mod proposals;
 mod recall;
 pub(crate) mod relay;
+mod reports;
 pub(crate) mod trust;
 
 use std::ops::ControlFlow;
@@ -583,6 +584,9 @@ impl Shell {
                     self.record_end(summary);
                     let workers = self.links.registered.keys().copied();
                     self.links.send_jobs(workers, self.state.jobs.keys());
+                }
+                Effect::SessionClosed { session } => {
+                    self.recording.reports.forget_session(*session);
                 }
                 Effect::BatchForgotten { batch, .. } => self.cache.forget(batch),
                 Effect::Trust { change, refused } => self.trust_changed(change, refused.as_ref()),

@@ -217,6 +217,8 @@ impl Fake {
             | FromClient::WantWorker
             | FromClient::Arguments(..)
             | FromClient::WantRelay { .. }
+            | FromClient::Expect(_)
+            | FromClient::Exit(_)
             | FromClient::WantBlob { .. }
             | FromClient::AskCache { .. }
             | FromClient::UnwantBlob { .. }

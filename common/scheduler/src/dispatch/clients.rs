@@ -339,6 +339,8 @@ impl Dispatcher {
             | FromClient::WantWorker
             | FromClient::Arguments(..)
             | FromClient::WantRelay { .. }
+            | FromClient::Expect(_)
+            | FromClient::Exit(_)
             | FromClient::ProgramPiece { .. } => return,
             FromClient::OpenJob { request, program, name, detached } => {
                 let low = client.low;

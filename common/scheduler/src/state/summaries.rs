@@ -199,6 +199,8 @@ pub(crate) fn error(task: TaskId, function: &str, outcomes: &Segment, row: u32) 
     let cause: String = match cause(outcomes, row) {
         Some(cause) => cause.to_string(),
         None if returned.is_empty() => "returned an error, whose text was not kept".into(),
+        // The words of a language with exceptions.
+        None if returned.starts_with("raised ") => returned.into(),
         None => format!("returned an error: {returned}"),
     };
     Error { task, call: kept(call), cause: kept(&cause) }

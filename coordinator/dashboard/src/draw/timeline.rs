@@ -2,7 +2,7 @@
 //! however long the run is.
 
 use std::borrow::Cow;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 
 use allhands_common::id::WorkerId;
@@ -10,9 +10,10 @@ use allhands_common::wire::history::QueuedFor;
 use allhands_history::Run;
 use allhands_history::lanes::Lanes;
 use allhands_history::phase::{Bar, Phase};
-use allhands_history::words::{count, duration};
+use allhands_history::words::{count, duration, short};
 use maud::{Markup, html};
 
+use super::colour::Colour;
 use crate::layout::{percent, task_link};
 
 /// Approximate limit on the shapes of a picture. `ROW_SHAPES` is that of a row.
@@ -41,6 +42,8 @@ struct Shape<'r, 'a> {
     failed: u64,
     /// The time of its bars, without the gaps between them.
     busy: u64,
+    /// The same for each function.
+    functions: BTreeMap<u32, u64>,
     is_one: bool,
 }
 
@@ -66,7 +69,10 @@ pub(crate) fn draw(run: &Run, rows: &[Row<'_, '_>], window: &Range<u64>) -> Mark
     let x = |at: u64| percent((at - window.start) as f64 / width as f64);
     let narrow = width / ROW_SHAPES.min(SHAPES / rows.len()).max(1) as u64;
     let rows: Vec<_> = rows.iter().map(|row| (row, shapes(&row.bars, window, narrow))).collect();
-    let phases = rows.iter().flat_map(|(_, shapes)| shapes).map(|shape| shape.first.phase);
+    let all = || rows.iter().flat_map(|(_, shapes)| shapes);
+    let phases = all().map(|shape| shape.first.phase).filter(|phase| *phase != Phase::Runs);
+    let functions =
+        all().filter_map(|shape| shape.function(run)).map(|name| (Colour::of(run, name), name));
     let (ticks, losses) = (ticks(window), run.losses().collect::<Vec<_>>());
     html! {
         div.timeline data-zoom={ "/jobs/" (run.summary.job) "/timeline" } data-from=(window.start) data-to=(window.end) {
@@ -91,6 +97,7 @@ pub(crate) fn draw(run: &Run, rows: &[Row<'_, '_>], window: &Range<u64>) -> Mark
             }
         }
         p.legend {
+            @for (colour, name) in functions.collect::<BTreeSet<_>>() { span { i.(colour.class()) {} (short(name)) } }
             @for phase in phases.collect::<BTreeSet<_>>() { span { i.(class(phase)) {} (phase.text()) } }
             span.quiet { "Drag to zoom." }
         }
@@ -98,6 +105,13 @@ pub(crate) fn draw(run: &Run, rows: &[Row<'_, '_>], window: &Range<u64>) -> Mark
 }
 
 impl Shape<'_, '_> {
+    /// The function that runs for most of its time, if it is of tasks that run.
+    fn function<'n>(&self, run: &'n Run) -> Option<&'n str> {
+        let (most, _) = self.functions.iter().max_by_key(|(_, us)| **us)?;
+        let name = run.functions.get(*most as usize).map_or("?", String::as_str);
+        (self.first.phase == Phase::Runs).then_some(name)
+    }
+
     fn draw(&self, run: &Run, x: &str, width: u64, is_lane: bool) -> Markup {
         let (Bar { span, phase, .. }, us) = (self.first, self.during.end - self.during.start);
         let (who, what) = match self.is_one {
@@ -115,8 +129,10 @@ impl Shape<'_, '_> {
         let share = (us as f64 / width as f64).max(0.001);
         let is_sparse = is_lane && self.busy < us / 2;
         let partly_failed = *phase == Phase::Runs && self.failed > 0;
+        let colour =
+            self.function(run).map_or_else(|| class(*phase), |name| Colour::of(run, name).class());
         html! {
-            a.(class(*phase)).sparse[is_sparse] href=(link) tabindex="-1" {
+            a.(colour).sparse[is_sparse] href=(link) tabindex="-1" {
                 title { (who) ": " (what) ", " (duration(us.min(self.busy))) @if partly_failed { "; " (count(self.failed)) " failed" } }
                 rect.edged[share > 0.004] x=(x) y="2" width=(percent(share)) height="18" rx="2" {}
                 @if partly_failed { rect.fails x=(x) y="17" width=(percent(share)) height="3" {} }
@@ -155,10 +171,22 @@ fn shapes<'r, 'a>(bars: &'r [Bar<'a>], window: &Range<u64>, narrow: u64) -> Vec<
             Some(last) => {
                 last.during.end = last.during.end.max(during.end);
                 last.busy += busy;
+                *last.functions.entry(bar.span.function).or_default() += busy;
                 (last.tasks, last.failed, last.is_one) =
                     (last.tasks + tasks, last.failed + failed, false);
             }
-            None => shapes.push(Shape { first: bar, during, tasks, failed, busy, is_one: true }),
+            None => {
+                let functions = BTreeMap::from([(bar.span.function, busy)]);
+                shapes.push(Shape {
+                    first: bar,
+                    during,
+                    tasks,
+                    failed,
+                    busy,
+                    functions,
+                    is_one: true,
+                });
+            }
         }
     }
     shapes

@@ -1,33 +1,71 @@
-//! The errors of a job, grouped by their cause.
+//! The errors of a job: grouped by their cause, or all of one group. A page at a time.
 
-use allhands_history::Run;
 use allhands_history::words::count;
+use allhands_history::{ErrorGroup, Run};
 use maud::{Markup, html};
-use serde::de::IgnoredAny;
+use serde::{Deserialize, Serialize};
 
-use crate::layout::task_link;
+use crate::layout::{pager, task_link, with};
 
-const GROUPS_MAX: usize = 50;
+/// Groups, or errors of one group, on a page.
+const ROWS: usize = 50;
 
-pub(super) fn body(run: &Run, _: IgnoredAny) -> Markup {
+/// Tasks that a group names before it is opened.
+const EXAMPLES: usize = 12;
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct Params {
+    /// The group that is open. Its place in the list changes while a job runs.
+    kind: Option<String>,
+    page: usize,
+}
+
+pub(super) fn body(run: &Run, Params { kind, page }: Params) -> Markup {
     let groups = run.error_groups();
+    if let Some(group) = groups.iter().find(|group| Some(&group.kind) == kind.as_ref()) {
+        return opened(run, group, page);
+    }
     html! {
         @match (groups.len(), run.summary.counts.failed) {
             (0, 0) => p.quiet { "No task has failed." },
             (0, _) => p.quiet { "No try has failed that is recorded. The overview has the first error." },
             _ => p.quiet { "Each try counts, also if a later one gave a value." },
         }
-        @for group in groups.iter().take(GROUPS_MAX) {
+        @for group in groups.chunks(ROWS).nth(page).unwrap_or_default() {
             section.group {
                 h2 { (count(group.count)) " ×" }
-                pre.error { (group.examples[0].cause) }
+                pre.error { (group.errors[0].cause) }
                 p.facts {
-                    @for error in &group.examples {
+                    @for error in group.errors.iter().take(EXAMPLES) {
                         a href=(task_link(run.summary.job, error.task)) { (run.task_title(error.task)) }
+                    }
+                    @if group.errors.len() > 1 {
+                        a.button href=(link(Some(group), 0)) { "All " (count(group.errors.len() as u64)) " tasks" }
                     }
                 }
             }
         }
-        @if groups.len() > GROUPS_MAX { p.quiet { "And " (groups.len() - GROUPS_MAX) " rarer causes." } }
+        (pager(page, groups.len().div_ceil(ROWS), |page| link(None, page)))
     }
+}
+
+fn opened(run: &Run, group: &ErrorGroup<'_>, page: usize) -> Markup {
+    let pages = pager(page, group.errors.len().div_ceil(ROWS), |page| link(Some(group), page));
+    html! {
+        p.facts {
+            a href=(link(None, 0)) { "All causes" }
+            span { b { (count(group.count)) } " tries have failed like this" }
+            span.quiet { "The errors of " (count(group.errors.len() as u64)) " tasks are kept." }
+        }
+        (pages)
+        @for error in group.errors.chunks(ROWS).nth(page).unwrap_or_default() {
+            pre.error { a href=(task_link(run.summary.job, error.task)) { (run.task_title(error.task)) } "\n" (error.cause) }
+        }
+        (pages)
+    }
+}
+
+fn link(group: Option<&ErrorGroup<'_>>, page: usize) -> String {
+    with(&Params { kind: group.map(|group| group.kind.clone()), page })
 }

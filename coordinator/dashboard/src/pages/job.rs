@@ -4,8 +4,9 @@ use std::sync::Arc;
 
 use allhands_common::id::JobId;
 use allhands_common::wire::admin::Question;
+use allhands_history::Run;
+use allhands_history::progress::exit_text;
 use allhands_history::words::count;
-use allhands_history::{Run, now_ms};
 use axum::Extension;
 use axum::extract::{Path, Query, State};
 use axum::http::header::CONTENT_DISPOSITION;
@@ -14,7 +15,7 @@ use axum::routing::{MethodRouter, get};
 use maud::{Markup, html};
 use serde::de::DeserializeOwned;
 
-use crate::layout::{Page, Problem, Refresh, badge, progress, time, took};
+use crate::layout::{Page, Problem, Refresh, badge, is_settled, progress, time, took};
 use crate::site::{Site, Viewer};
 
 /// Name, path and shortcut key of each tab.
@@ -25,9 +26,6 @@ const TABS: [(&str, &str, &str); 5] = [
     ("Errors", "/errors", "e"),
     ("Logs", "/logs", "l"),
 ];
-
-/// How long after its end the last attempts of a job may be reported.
-const SETTLED_MS: u64 = 3000;
 
 /// The route of a tab. `body` renders it from the run and the query.
 pub(super) fn tab<Q: DeserializeOwned + Send + 'static>(
@@ -59,12 +57,13 @@ pub(super) fn frame(run: &Run, viewer: &Viewer, tab: &str, body: &Markup) -> Pag
             }
         }
         p.facts {
-            span { b { (count(counts.done)) } " of " (count(counts.tasks)) " tasks done" }
+            span { b { (count(counts.done)) } @if let Some(total) = job.total() { " of " (count(total)) } " tasks done" }
             @for (number, what) in others { @if number > 0 { span { b { (count(number)) } " " (what) } } }
             span { (took(job)) }
             span.quiet { (job.program) ", started by " (job.owner) " on " (time(job.started_ms)) }
         }
-        (progress(&counts))
+        (progress(&counts, job.total()))
+        @if let Some(text) = exit_text(job) { pre.error.exit { (text) } }
         nav.tabs aria-label="Job" {
             @for (name, end, key) in TABS {
                 a href={ (path) (end) } data-key=(key) title={ "Key: " (key) } aria-current=[(name == tab).then_some("page")] { (name) }
@@ -73,8 +72,7 @@ pub(super) fn frame(run: &Run, viewer: &Viewer, tab: &str, body: &Markup) -> Pag
         @if run.is_cut { p.notice { "This job has more attempts or log lines than are shown here. Its counts are complete." } }
         (body)
     };
-    let is_settled = job.ended_ms.is_some_and(|ended_ms| ended_ms + SETTLED_MS < now_ms());
-    let refresh = if is_settled { Refresh::Never } else { Refresh::Always };
+    let refresh = if is_settled(job) { Refresh::Never } else { Refresh::Always };
     Page { title: format!("{tab} of job {}", job.job), section: "/", refresh, body }
 }
 

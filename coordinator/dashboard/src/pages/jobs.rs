@@ -5,13 +5,17 @@ use std::sync::Arc;
 
 use allhands_common::wire::admin::{Answer, Question};
 use allhands_common::wire::history::Summary;
-use allhands_history::words::{count, short};
+use allhands_history::progress::exit_text;
+use allhands_history::words::{count, headline, short};
 use axum::Extension;
 use axum::extract::{Query, State};
 use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
-use crate::layout::{Page, Refresh, badge, is_found, progress, search, table, time, took, with};
+use crate::layout::{
+    Page, Refresh, badge, counted, is_found, is_settled, progress, search, time, took, with,
+    wrapping_table,
+};
 use crate::site::{Site, Viewer};
 
 /// Finished jobs per page.
@@ -28,8 +32,16 @@ impl Params {
     fn wants(&self, job: &Summary) -> bool {
         let text = || {
             let error = job.first_error.as_ref().map_or("", |error| &error.cause);
-            [&job.job.to_string(), &job.name, &job.program, &job.owner, job.state(), error]
-                .join(" ")
+            [
+                &job.job.to_string(),
+                &job.name,
+                &job.program,
+                &job.owner,
+                job.state(),
+                error,
+                &exit_text(job).unwrap_or_default(),
+            ]
+            .join(" ")
         };
         self.before.is_none_or(|before| job.job.0 < before) && is_found(&self.q, text)
     }
@@ -54,14 +66,14 @@ pub(super) async fn page(
     let before = over.jobs.last().filter(|_| over.more > 0).map(|last| last.job.0);
     jobs.extend(over.jobs);
     jobs.sort_by_key(|job| (job.ended_ms.is_some(), Reverse(job.job)));
-    let is_still = problem.is_none() && jobs.iter().all(|job| job.ended_ms.is_some());
+    let is_still = problem.is_none() && jobs.iter().all(is_settled);
     let body = html! {
         div.heading { h1 { "Jobs" } (search(&q, "Search by name, owner, state or error")) }
         @if let Some(problem) = problem { p.notice { "Jobs that run are missing here. " (problem) } }
         @if jobs.is_empty() {
             p.quiet { @if q.is_empty() { "No jobs yet. Run a program with " code { "ALLHANDS_CLUSTER" } " set." } @else { "No job matches." } }
         } @else {
-            (table(&["Job", "State", "Progress", "#Tasks", "#Failed", "Time", "Started", "Owner"], html! { @for job in &jobs { (row(job)) } }))
+            (wrapping_table(&["Job", "State", "Progress", "#Tasks", "#Failed", "Time", "Started", "Owner"], html! { @for job in &jobs { (row(job)) } }))
         }
         @if before.is_some() { p { a href=(with(&Params { q, before })) { (count(over.more)) " older jobs" } } }
     };
@@ -74,15 +86,20 @@ fn row(job: &Summary) -> Markup {
         tr {
             td.wraps {
                 a href={ "/jobs/" (job.job) } { span.quiet { (job.job) } " " (job.name) }
-                @if let Some(error) = &job.first_error { small.bad { (short(&error.call)) ": " (error.cause) } }
+                @if let Some(text) = exit_text(job) { small.bad { (headline(&text)) } }
+                @if let Some(error) = &job.first_error {
+                    small.(if job.state() == "done" { "quiet" } else { "bad" }) { (short(&error.call)) ": " (headline(&error.cause)) }
+                }
             }
             td { (badge(job.state())) }
-            td { (progress(&job.counts)) }
-            td.number { (count(job.counts.tasks)) }
-            td.number { (count(job.counts.failed)) }
+            td { (progress(&job.counts, job.total())) }
+            td.number data-unit="tasks" {
+                @match job.total() { Some(total) => (count(total)), None => { (count(job.counts.tasks)) "+" } }
+            }
+            (counted(job.counts.failed, "failed"))
             td { (took(job)) }
-            td { (time(job.started_ms)) }
-            td { (job.owner) }
+            td.aside { (time(job.started_ms)) }
+            td.aside { (job.owner) }
         }
     }
 }

@@ -7,7 +7,7 @@ use allhands_history::words::{count, duration};
 use maud::{Markup, html};
 use serde::Deserialize;
 
-use crate::layout::{badge, is_found, search, table, task_link};
+use crate::layout::{badge, is_found, search, task_link, wrapping_table};
 
 const LINES_MAX: usize = 500;
 
@@ -20,7 +20,7 @@ pub(super) struct Params {
 pub(super) fn body(run: &Run, Params { q }: Params) -> Markup {
     html! {
         div.heading { (search(&q, "Search by level, task or text")) }
-        (lines(run, |task, line| is_found(&q, || format!("{} {} {line}", line.level, run.task_title(task)))))
+        (lines(run, |task, line| is_found(&q, || format!("{} {} {line}", line.origin(), run.task_title(task)))))
     }
 }
 
@@ -31,11 +31,11 @@ pub(super) fn lines(run: &Run, is_wanted: impl Fn(TaskId, &Line) -> bool) -> Mar
     html! {
         @if earlier > 0 { p.quiet { (count(earlier as u64)) " earlier lines are found by a search." } }
         @if lines.is_empty() { p.quiet { "No lines." } } @else {
-            (table(&["#After", "Level", "Task", "Line"], html! {
+            (wrapping_table(&["#After", "Level", "Task", "Line"], html! {
                 @for (at, task, _, line) in &lines[earlier..] {
                     tr {
                         td.number { (duration(at.0)) }
-                        td { (badge(line.level.name())) }
+                        td { (badge(line.origin())) }
                         td.wraps { a href=(task_link(run.summary.job, *task)) { (run.task_title(*task)) } }
                         td.wraps.wide { pre { (line) } }
                     }

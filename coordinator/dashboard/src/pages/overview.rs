@@ -1,14 +1,23 @@
 //! A job at a glance: where its time went, what its workers did, and its functions.
 
+use std::sync::Arc;
+
+use allhands_common::id::JobId;
 use allhands_history::Run;
 use allhands_history::breakdown::{Cause, breakdown};
 use allhands_history::lanes::Lanes;
+use allhands_history::neighbour::Neighbour;
 use allhands_history::words::{count, duration, short};
+use axum::Extension;
+use axum::extract::{Path, State};
 use maud::{Markup, html};
-use serde::de::IgnoredAny;
 
+use super::job::frame;
+use crate::draw::colour::Colour;
 use crate::draw::timeline::{draw, lane_rows};
-use crate::layout::{percent, progress, table, task_link};
+use crate::layout::{Page, Problem, counted, percent, progress, task_link, wrapping_table};
+use crate::neighbours::Neighbours;
+use crate::site::{Site, Viewer};
 
 /// Causes with a smaller share are not shown.
 const SHARE_MIN: f64 = 0.07;
@@ -16,9 +25,27 @@ const SHARE_MIN: f64 = 0.07;
 /// Limit on the timeline rows in the overview.
 const ROWS: usize = 24;
 
-pub(super) fn body(run: &Run, _: IgnoredAny) -> Markup {
+pub(super) async fn page(
+    State(site): State<Arc<Site>>,
+    Extension(viewer): Extension<Viewer>,
+    Path(job): Path<JobId>,
+) -> Result<Page, Problem> {
+    let neighbours = Neighbours::find(&site, &viewer, job).await;
+    site.with_run(viewer, job, |run, viewer| {
+        frame(run, viewer, "Overview", &body(run, &neighbours.read(run, viewer)))
+    })
+    .await
+}
+
+fn body(run: &Run, neighbours: &[Neighbour]) -> Markup {
     let (job, lanes) = (&run.summary, Lanes::of(run));
     let rows = lane_rows(run, &lanes);
+    // Of calls that the program has not sent, only the number is known.
+    let total_of = |tasks| {
+        job.total()
+            .filter(|total| job.functions.len() == 1 || *total == job.counts.tasks)
+            .map(|total| total - job.counts.tasks + tasks)
+    };
     html! {
         @if let Some(error) = &job.first_error {
             h2 { "First error" }
@@ -27,11 +54,11 @@ pub(super) fn body(run: &Run, _: IgnoredAny) -> Markup {
         @if !run.spans.is_empty() {
             h2 { "Where the time went" small { "of all slots of the cluster; a slot runs one task at a time" } }
             ol.causes {
-                @for (cause, share) in breakdown(run, &lanes) { @if share >= SHARE_MIN {
+                @for (cause, share) in breakdown(run, &lanes, neighbours) { @if share >= SHARE_MIN {
                     li {
                         b.number { (format!("{:.0} %", share * 100.0)) }
                         svg.meter aria-hidden="true" { rect.(class(cause)) height="100%" width=(percent(share)) {} }
-                        span { b { (cause.title()) "." } " " span.quiet { (cause.detail(run, &lanes)) } }
+                        span { b { (cause.title()) "." } " " span.quiet { (cause.detail(run, &lanes, neighbours)) } }
                     }
                 } }
             }
@@ -39,13 +66,18 @@ pub(super) fn body(run: &Run, _: IgnoredAny) -> Markup {
         h2 { "Timeline" @if rows.len() > ROWS { small { a href={ "/jobs/" (job.job) "/timeline" } { "all " (rows.len()) " rows" } } } }
         (draw(run, &rows[..rows.len().min(ROWS)], &(0..run.end)))
         h2 { "Functions" }
-        (table(&["Function", "Progress", "#Tasks", "#Failed", "#Retries", "#Cache hits", "#Mean run time"], html! {
+        (wrapping_table(&["Function", "Progress", "#Tasks", "#Failed", "#Retries", "#Cache hits", "#Mean run time"], html! {
             @for (name, counts) in &job.functions {
                 tr {
-                    td.wraps title=(name) { (short(name)) }
-                    td { (progress(counts)) }
-                    @for number in [counts.tasks, counts.failed, counts.retries, counts.cached] { td.number { (count(number)) } }
-                    td.number { (mean_us(run, name).map(duration).unwrap_or_default()) }
+                    td.wraps title=(name) { i.swatch.(Colour::of(run, name).class()) {} (short(name)) }
+                    td { (progress(counts, total_of(counts.tasks))) }
+                    td.number data-unit="tasks" {
+                        @match total_of(counts.tasks) { Some(total) => (count(total)), None => { (count(counts.tasks)) @if job.ended_ms.is_none() { "+" } } }
+                    }
+                    (counted(counts.failed, "failed"))
+                    (counted(counts.retries, "retries"))
+                    (counted(counts.cached, "cache hits"))
+                    td.number data-unit="each" { (mean_us(run, name).map(duration).unwrap_or_default()) }
                 }
             }
         }))
@@ -70,7 +102,7 @@ const fn class(cause: Cause) -> &'static str {
         Cause::Failures | Cause::Deaths => "fails",
         Cause::Cancelled | Cause::LostWorker => "lost",
         Cause::Data => "fetches",
-        Cause::Memory | Cause::Resource | Cause::Cap => "limited",
+        Cause::Memory | Cause::Resource | Cause::Cap | Cause::OtherJobs => "limited",
         Cause::Dependencies => "blocked",
         _ => "idle",
     }

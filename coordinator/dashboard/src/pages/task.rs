@@ -7,7 +7,7 @@ use allhands_common::id::{JobId, TaskId};
 use allhands_common::wire::admin::{Answer, Question};
 use allhands_common::wire::history::{QueuedFor, Span};
 use allhands_history::phase::bars;
-use allhands_history::words::count;
+use allhands_history::words::{count, headline};
 use allhands_history::{Run, State};
 use axum::Extension;
 use axum::extract::{self, Path};
@@ -43,7 +43,7 @@ pub(super) async fn page(
                 h2 { code { (run.task_title(task)) } small { (task) } }
                 @if is_open { (cancel_button(viewer, &task_link(job, task), "Cancel task")) }
             }
-            ul.explanation { @for line in explanation { li { (line) } } }
+            ul.explanation { @for line in explanation { li { (headline(&line)) } } }
             (details(run, task))
         };
         Ok(frame(run, viewer, "A task", &body))

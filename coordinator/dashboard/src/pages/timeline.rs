@@ -14,7 +14,7 @@ use maud::{Markup, html};
 use serde::{Deserialize, Serialize};
 
 use crate::draw::timeline::{Row, draw, lane_rows};
-use crate::layout::{task_link, with};
+use crate::layout::{pager, task_link, with};
 
 const ROWS: usize = 100;
 
@@ -75,13 +75,7 @@ pub(super) fn body(run: &Run, params: Params) -> Markup {
             (zoom_buttons(run, &window, &params))
         }
         (chart)
-        @if all > ROWS {
-            p.buttons {
-                @if params.page > 0 { a.button href=(page(params.page - 1)) data-key="p" { "Previous" } }
-                span.quiet { "Page " (params.page.saturating_add(1)) " of " (count(all.div_ceil(ROWS) as u64)) }
-                @if first < all - ROWS { a.button href=(page(params.page + 1)) data-key="n" { "Next" } }
-            }
-        }
+        (pager(params.page, all.div_ceil(ROWS), page))
     }
 }
 

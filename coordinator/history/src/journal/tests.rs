@@ -116,3 +116,21 @@ fn the_format_stays() {
         [15278294535849598403, 11191654986921193572]
     );
 }
+
+#[test]
+fn the_latest_report_joins_a_summary_in_any_order() {
+    use allhands_common::wire::report::Exit;
+
+    let dir = tempfile::tempdir().unwrap();
+    let [mut one, mut two] = [1, 2].map(|own| open(dir.path(), own, 1 << 20));
+    let report = |exit| Report { total: None, exit: Some(exit) };
+    one.add_report(JobId(7), &report(Exit::Lost)).unwrap();
+    two.advance(NOW_MS + 1);
+    two.add_summary(&summary(7, NOW_MS)).unwrap();
+    two.add_report(JobId(7), &report(Exit::Interrupted)).unwrap();
+    copy(&one, &mut two);
+    copy(&two, &mut one);
+    for journal in [one, two, open(dir.path(), 1, 1 << 20)] {
+        assert_eq!(journal.over().map(Summary::state).collect::<Vec<_>>(), ["interrupted"]);
+    }
+}

@@ -24,6 +24,9 @@ impl Shell {
                 if let Command::LeaveWorker { worker } = &command {
                     self.log_loss(*worker);
                 }
+                if let Command::CloseSession { session } = &command {
+                    self.record_exit(*session);
+                }
                 if let Command::OpenJob { .. } = &command {
                     self.check_clock();
                 }

@@ -2,7 +2,7 @@
 
 use allhands_common::id::{BatchId, JobId, TaskId, Term};
 use allhands_common::range::TaskRange;
-use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::admin::{Answer, BatchPrefix, Question};
 use allhands_scheduler::{Batch, Ending, Explanation};
 
 use crate::shell::{Log, Shell};
@@ -10,7 +10,7 @@ use crate::shell::{Log, Shell};
 impl Shell {
     pub(crate) fn answer(&mut self, name: String, question: Question) -> Answer {
         // The caller may read the history next.
-        if let Question::Live(_) | Question::Explain(_) = question {
+        if let Question::Live(_) | Question::Explain(_) | Question::Batches(_) = question {
             self.record();
         }
         let Some(dispatcher) = &self.dispatcher else {
@@ -35,7 +35,8 @@ impl Shell {
             Question::Explain(task) => {
                 let group = state.batches.get(&task.batch);
                 let group = group.and_then(|batch| batch.spec.policy.group.as_deref());
-                explained(*task, group, &dispatcher.explain(self.now(), state, *task))
+                let now_ms = dispatcher.cluster_time(self.now()).0;
+                explained(*task, group, now_ms, &dispatcher.explain(self.now(), state, *task))
             }
             Question::Said(job) => match dispatcher.said(self.now(), state, *job) {
                 Some(said) => Answer::Said(said),
@@ -47,11 +48,14 @@ impl Shell {
                     None => self.unknown_job(*job),
                 }
             }
-            Question::Running => Answer::Summaries(state.summaries()),
+            Question::Running => self.running(None),
             Question::Live(job) => {
                 let live = dispatcher.live(self.now(), state, *job, self.recording.clock_ms);
-                live.map_or_else(|| self.unknown_job(*job), |live| Answer::Live(Box::new(live)))
+                let Some(mut live) = live else { return self.unknown_job(*job) };
+                self.add_reports(std::slice::from_mut(&mut live.summary));
+                Answer::Live(Box::new(live))
             }
+            Question::Batches(prefix) => self.batches_like(*prefix, None),
             Question::Blobs => Answer::Blobs(dispatcher.blobs()),
             Question::Tokens => {
                 let tokens = state.trust.tokens.iter();
@@ -118,6 +122,18 @@ impl Shell {
                 self.handle_operator(name, question);
                 Answer::Done(text)
             }
+            Question::CancelTasks(id, range) => {
+                let Some(batch) = state.batches.get(id) else { return unknown_batch(*id) };
+                if range.is_empty() || range.end > batch.tasks {
+                    return Answer::Unknown(format!("batch {id} has {} tasks so far", batch.tasks));
+                }
+                let tasks = format!("tasks {id}:{}..{}", range.start, range.end);
+                if batch.over() || batch.unfinished(*range).is_empty() {
+                    return Answer::Done(format!("{tasks} have ended: nothing is left to cancel"));
+                }
+                self.handle_operator(name, question);
+                Answer::Done(format!("{tasks} are being cancelled"))
+            }
             Question::CancelBatch(id) => {
                 let batch = state.batches.get(id);
                 if batch.is_none() && state.job_by_batch(id).is_none() {
@@ -143,6 +159,12 @@ impl Shell {
         let state = &self.state;
         let (job, subject) = match &question {
             Question::Jobs => return Answer::Jobs(dispatcher.jobs(state, Some(&owner))),
+            Question::Running => return self.running(Some(&owner)),
+            Question::Batches(prefix) => {
+                // The caller may search the history next.
+                self.record();
+                return self.batches_like(*prefix, Some(&owner));
+            }
             Question::Job(job)
             | Question::Said(job)
             | Question::Record { job, .. }
@@ -151,6 +173,7 @@ impl Shell {
             | Question::CancelGroup(job, _) => (state.jobs.get(job), format!("job {job}")),
             Question::Explain(TaskId { batch, .. })
             | Question::CancelTask(TaskId { batch, .. })
+            | Question::CancelTasks(batch, _)
             | Question::CancelBatch(batch) => (state.job_by_batch(batch), format!("batch {batch}")),
             // A coordinator that leads answers these before they reach the loop.
             Question::Own
@@ -160,7 +183,6 @@ impl Shell {
                 return self.not_leader();
             }
             Question::Status
-            | Question::Running
             | Question::Blobs
             | Question::Cache(_)
             | Question::Trust(_)
@@ -177,6 +199,28 @@ impl Shell {
             ));
         }
         self.answer(owner, question)
+    }
+
+    /// The jobs of the state; with an `owner`, only theirs.
+    fn running(&mut self, owner: Option<&str>) -> Answer {
+        let mut all = self.state.summaries();
+        if let Some(owner) = owner {
+            all.jobs
+                .retain(|one| self.state.jobs.get(&one.job).is_some_and(|job| job.owner == owner));
+            all.more = 0;
+        }
+        self.add_reports(&mut all.jobs);
+        Answer::Summaries(all)
+    }
+
+    /// The batches of the state whose ids begin with `prefix`; with an `owner`, only theirs.
+    fn batches_like(&self, prefix: BatchPrefix, owner: Option<&str>) -> Answer {
+        let like = self.state.batches.iter().filter(|(id, _)| id.0.starts_with(&prefix));
+        let seen = like.filter(|(_, batch)| {
+            let job = self.state.jobs.get(&batch.job);
+            job.is_some_and(|job| owner.is_none_or(|owner| job.owner == owner))
+        });
+        Answer::Batches(seen.map(|(id, _)| *id).take(LISTED_MAX).collect())
     }
 
     fn not_leader(&self) -> Answer {
@@ -206,6 +250,15 @@ fn list(tasks: &[TaskId]) -> String {
     format!("{}{rest}", shown.join(", "))
 }
 
+fn time(ms: u64) -> String {
+    match ms / 1000 {
+        0 => format!("{ms} ms"),
+        seconds @ 1..120 => format!("{seconds} s"),
+        seconds @ 120..3600 => format!("{} min {} s", seconds / 60, seconds % 60),
+        seconds => format!("{} h {} min", seconds / 3600, seconds / 60 % 60),
+    }
+}
+
 fn unknown_batch(id: BatchId) -> Answer {
     Answer::Unknown(format!("batch {id} is not here: it is over and consumed, or was never opened"))
 }
@@ -233,7 +286,7 @@ fn nothing_left(task: TaskId) -> Answer {
 }
 
 /// An explanation in sentences.
-fn explained(task: TaskId, group: Option<&str>, found: &Explanation) -> Answer {
+fn explained(task: TaskId, group: Option<&str>, now_ms: u64, found: &Explanation) -> Answer {
     let mut lines = match found {
         Explanation::UnknownBatch => return unknown_batch(task.batch),
         Explanation::NotSubmitted { tasks } => {
@@ -244,7 +297,7 @@ fn explained(task: TaskId, group: Option<&str>, found: &Explanation) -> Answer {
         Explanation::Stopped { reason } => vec![format!("its batch was stopped: {reason}")],
         Explanation::WithWorker { name, attempt, running, since_ms, .. } => {
             let how = if *running { "it runs" } else { "it waits as next" };
-            vec![format!("{how} on worker {name}, attempt {attempt}, for {since_ms} ms")]
+            vec![format!("{how} on worker {name}, attempt {attempt}, for {}", time(*since_ms))]
         }
         Explanation::Blocked { name, on } if on.is_empty() => vec![format!(
             "it has begun on worker {name} and waits, without a slot, until some of its many calls have ended"
@@ -258,11 +311,14 @@ fn explained(task: TaskId, group: Option<&str>, found: &Explanation) -> Answer {
             vec![format!("it is the same call as {as_}: `allhands explain {as_}`")]
         }
         Explanation::Delayed { until, tries: 0 } => {
-            vec![format!("it starts at cluster time {} ms: its delay is not over", until.0)]
+            vec![format!(
+                "it starts in {}: its delay is not over",
+                time(until.0.saturating_sub(now_ms))
+            )]
         }
         Explanation::Delayed { until, tries } => vec![format!(
-            "it was tried {tries} times and is to be tried again at cluster time {} ms",
-            until.0
+            "it was tried {tries} times and is to be tried again in {}",
+            time(until.0.saturating_sub(now_ms))
         )],
         Explanation::Deciding => vec!["something about it is on its way through the log".into()],
         Explanation::LookedUp => vec!["the cache is asked for its result".into()],
@@ -273,7 +329,8 @@ fn explained(task: TaskId, group: Option<&str>, found: &Explanation) -> Answer {
             vec![format!("the leader is new and waits for {workers} workers to say what they hold")]
         }
         Explanation::Unread { bytes } => vec![format!(
-            "its client has {bytes} bytes of results to read first: read them, or read faster"
+            "its client has {:.1} MiB of results to read first: read them, or read faster",
+            *bytes as f64 / f64::from(1 << 20)
         )],
         Explanation::AtCap { cap } => {
             vec![format!("its call runs as many tasks at once as it may: n_jobs is {cap}")]

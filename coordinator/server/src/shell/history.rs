@@ -3,12 +3,15 @@
 use std::fmt::Debug;
 use std::time::Duration;
 
+use allhands_common::id::JobId;
 use allhands_common::time::Instant;
 use allhands_common::wire::history::{Details, Summary};
+use allhands_common::wire::report::Report;
 use allhands_scheduler::{Command, Dispatcher};
 
 use crate::cache::machine_ms;
 use crate::shell::Shell;
+use crate::shell::reports::Reports;
 
 /// How long the leader collects details before it records them. That much is lost with the leader.
 const EVERY: Duration = Duration::from_millis(250);
@@ -20,6 +23,9 @@ const DRIFT_MS_MAX: u64 = 1000;
 pub trait Recorder: Debug + Send + Sync {
     /// Records a finished job. May be called again for the same job after a restart.
     fn summary(&self, summary: Summary);
+
+    /// Records how the program of a job has ended. A later report replaces an earlier one.
+    fn report(&self, job: JobId, report: Report);
 
     /// Records details that the leader has observed.
     fn details(&self, details: Vec<Details>);
@@ -34,6 +40,7 @@ pub(crate) struct Recording {
     pub(super) clock_ms: u64,
     /// When the dispatcher's details are recorded next.
     pub(super) due: Option<Instant>,
+    pub(super) reports: Reports,
 }
 
 impl Shell {
@@ -41,6 +48,7 @@ impl Shell {
     pub(super) fn begin_recording(&mut self) {
         self.dispatcher.iter_mut().for_each(Dispatcher::observe);
         self.recording.clock_ms = 0;
+        self.recording.reports = Reports::default();
         self.check_clock();
     }
 
@@ -68,7 +76,7 @@ impl Shell {
 
     /// Hands over what the dispatcher has observed.
     pub(super) fn record(&mut self) {
-        let Recording { recorder, clock_ms, due } = &mut self.recording;
+        let Recording { recorder, clock_ms, due, .. } = &mut self.recording;
         *due = None;
         if let (Some(recorder), Some(dispatcher)) = (recorder, &mut self.dispatcher)
             && dispatcher.has_details()
@@ -79,6 +87,7 @@ impl Shell {
 
     pub(super) fn record_end(&mut self, summary: &Summary) {
         self.record();
+        self.recording.reports.forget_job(summary.job);
         if let Some(recorder) = &self.recording.recorder {
             recorder.summary(summary.clone());
         }

@@ -131,6 +131,11 @@ impl Shell {
             FromClient::WantWorker => {
                 session.into_iter().for_each(|session| self.want_worker(session))
             }
+            FromClient::Expect(_) | FromClient::Exit(_) | FromClient::Detach => {
+                if let (Some(session), Some(_)) = (session, term) {
+                    self.hear_report(session, &owner, &message);
+                }
+            }
             FromClient::Attach { .. }
             | FromClient::Alive
             | FromClient::OpenBatch { .. }
@@ -155,8 +160,7 @@ impl Shell {
             | FromClient::LetGo { .. }
             | FromClient::Fetched { .. }
             | FromClient::Needs { .. }
-            | FromClient::Lease(_)
-            | FromClient::Detach => {}
+            | FromClient::Lease(_) => {}
         }
         if let (Some(session), Some(_)) = (session, term) {
             self.events.push(Event::Client { session, owner, message });

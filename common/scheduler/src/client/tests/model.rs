@@ -424,6 +424,8 @@ impl Model {
             | FromClient::WantWorker
             | FromClient::Arguments(..)
             | FromClient::WantRelay { .. }
+            | FromClient::Expect(_)
+            | FromClient::Exit(_)
             | FromClient::WantBlob { .. }
             | FromClient::AskCache { .. }
             | FromClient::UnwantBlob { .. }

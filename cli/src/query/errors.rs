@@ -1,0 +1,86 @@
+//! `allhands job ID --errors`: every error that is kept of a job's tasks.
+
+use std::fmt::{self, Display};
+
+use allhands_history::Run;
+use allhands_history::words::count;
+use serde::Serialize;
+
+use crate::output::{hanging, printable};
+
+#[derive(Debug, Serialize)]
+pub(crate) struct ErrorsView {
+    job: u64,
+    /// Tasks that have failed for good.
+    failed: u64,
+    /// The most frequent first.
+    groups: Vec<GroupView>,
+}
+
+/// Failures of one function with like messages.
+#[derive(Debug, Serialize)]
+struct GroupView {
+    /// Failed tries, also those that a later try has made good, and those whose errors are not kept.
+    tries: u64,
+    /// The last one of each task.
+    errors: Vec<ErrorView>,
+}
+
+#[derive(Debug, Serialize)]
+pub(super) struct ErrorView {
+    pub(super) task: String,
+    pub(super) call: String,
+    pub(super) cause: String,
+}
+
+impl ErrorsView {
+    pub(crate) fn new(run: &Run) -> Self {
+        let view = |error: &allhands_common::wire::history::Error| ErrorView {
+            task: error.task.to_string(),
+            // A task that was killed has left its arguments only among the samples.
+            call: run
+                .call(error.task)
+                .filter(|_| !error.call.contains('('))
+                .unwrap_or(&error.call)
+                .into(),
+            cause: error.cause.clone(),
+        };
+        let groups = run.error_groups().into_iter();
+        let mut groups: Vec<_> = groups
+            .map(|group| GroupView {
+                tries: group.count,
+                errors: group.errors.into_iter().map(view).collect(),
+            })
+            .collect();
+        if groups.is_empty() {
+            let first = run.summary.first_error.iter();
+            groups.extend(first.map(|error| GroupView { tries: 1, errors: vec![view(error)] }));
+        }
+        Self { job: run.summary.job.0, failed: run.summary.counts.failed, groups }
+    }
+}
+
+impl Display for ErrorsView {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        writeln!(f, "job {}  failed tasks {}", self.job, count(self.failed))?;
+        for GroupView { tries, errors } in &self.groups {
+            writeln!(
+                f,
+                "\nfailed tries {}  tasks listed {}",
+                count(*tries),
+                count(errors.len() as u64)
+            )?;
+            let mut last_rest = None;
+            for ErrorView { task, call, cause } in errors {
+                let (first, rest) = cause.split_once('\n').unwrap_or((cause, ""));
+                // Most errors of a group have the same traceback.
+                let cause = match last_rest.replace(rest) == Some(rest) && !rest.is_empty() {
+                    true => format!("{first}\n(and so on, as above)"),
+                    false => cause.clone(),
+                };
+                writeln!(f, "{task}  {}\n    {}", printable(call), hanging(&cause))?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,55 @@
+//! How far the jobs are that the leader still has.
+
+use std::collections::BTreeMap;
+use std::fmt::{self, Display};
+
+use allhands_common::id::JobId;
+use allhands_common::wire::admin::{Answer, Question};
+use allhands_common::wire::history::Summary;
+use allhands_history::now_ms;
+use allhands_history::progress::left_us;
+use allhands_history::words::duration;
+use serde::Serialize;
+
+use crate::operator::Operator;
+
+/// Counts all tasks of a job, also those of batches that the leader has forgotten.
+#[derive(Debug, Serialize)]
+pub(crate) struct Progress {
+    pub(super) state: &'static str,
+    /// Tasks that have ended, of `total`.
+    total_ended: u64,
+    /// With the calls that the program has not sent yet; `None` if nobody knows.
+    total: Option<u64>,
+    /// At the pace so far.
+    left_ms: Option<u64>,
+}
+
+impl Progress {
+    fn new(job: &Summary, now_ms: u64) -> Self {
+        let left_ms = left_us(job, now_ms).map(|us| us / 1000);
+        Self { state: job.state(), total_ended: job.counts.ended(), total: job.total(), left_ms }
+    }
+
+    /// Empty if the leader does not say, as that of an older release does not to a user.
+    pub(super) async fn of_all(operator: &Operator) -> BTreeMap<JobId, Self> {
+        let Ok(Answer::Summaries(all)) = operator.ask(&Question::Running).await else {
+            return BTreeMap::new();
+        };
+        all.jobs.iter().map(|job| (job.job, Self::new(job, now_ms()))).collect()
+    }
+
+    pub(super) async fn of(operator: &Operator, job: JobId) -> Option<Self> {
+        let live = operator.ask(&Question::Live(job)).await.ok()?.into_live()?;
+        Some(Self::new(&live.summary, live.details.clock_ms + live.now.0 / 1000))
+    }
+}
+
+impl Display for Progress {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.total_ended)?;
+        self.total.iter().try_for_each(|total| write!(f, " of {total}"))?;
+        f.write_str(" ended")?;
+        self.left_ms.iter().try_for_each(|ms| write!(f, ", about {} left", duration(ms * 1000)))
+    }
+}

@@ -1,0 +1,123 @@
+//! How many tasks a program has called and knows that it will call, and how it ends. People see both beside its job.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use allhands_common::wire::report::Exit;
+
+use super::Session;
+
+/// The sum of a session's plans.
+#[derive(Debug, Default)]
+pub(super) struct Plans {
+    /// Of the plans that are known, also those that were dropped. Wide enough for any number of them.
+    tasks: u128,
+    open_ended: usize,
+    /// Counts the session's jobs. It has a new one after its lease has expired.
+    job: u32,
+    /// Single calls of the jobs before.
+    submitted_before: u64,
+}
+
+/// The tasks of one source of calls. They still count after it is dropped, unless they are unknown.
+#[derive(Debug)]
+pub struct Plan {
+    session: Arc<Session>,
+    job: u32,
+    tasks: Option<u64>,
+}
+
+impl Plan {
+    /// Sets how many tasks the source has in all; `None` if that is unknown.
+    pub fn set(&mut self, tasks: Option<u64>) {
+        let before = std::mem::replace(&mut self.tasks, tasks);
+        if before == tasks {
+            return;
+        }
+        let mut plans = self.session.plans();
+        if plans.job != self.job {
+            return;
+        }
+        plans.tasks =
+            plans.tasks + u128::from(tasks.unwrap_or(0)) - u128::from(before.unwrap_or(0));
+        plans.open_ended =
+            plans.open_ended + usize::from(tasks.is_none()) - usize::from(before.is_none());
+    }
+}
+
+impl Drop for Plan {
+    fn drop(&mut self) {
+        self.set(self.tasks.or(Some(0)));
+    }
+}
+
+/// How this process ends, once it knows.
+static EXIT: Mutex<Option<Exit>> = Mutex::new(None);
+
+/// Says how this process ends. Sessions that end from now on tell their clusters.
+pub fn exit_with(exit: Option<Exit>) {
+    *EXIT.lock().unwrap_or_else(PoisonError::into_inner) = exit;
+}
+
+/// How the program ends, if it is known to. A panic drops sessions before anybody can say so.
+pub(super) fn exit() -> Option<Exit> {
+    let said = EXIT.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    said.or_else(|| std::thread::panicking().then(|| Exit::Failed("it panicked".into())))
+}
+
+impl Session {
+    fn plans(&self) -> MutexGuard<'_, Plans> {
+        self.plans.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// A plan of no tasks so far.
+    pub fn plan(self: &Arc<Self>) -> Plan {
+        Plan { session: Arc::clone(self), job: self.plans().job, tasks: Some(0) }
+    }
+
+    /// Starts from nothing, for a new job.
+    pub(super) fn plan_anew(&self) {
+        let submitted_before = self.submits.taken();
+        let mut plans = self.plans();
+        *plans = Plans { job: plans.job + 1, submitted_before, ..Plans::default() };
+    }
+
+    /// The tasks of all plans, and the calls that were submitted one by one. `None` while a plan is unknown.
+    pub(super) fn planned(&self) -> Option<u64> {
+        let submitted = self.submits.taken();
+        let plans = self.plans();
+        u64::try_from(plans.tasks + u128::from(submitted - plans.submitted_before))
+            .ok()
+            .filter(|_| plans.open_ended == 0)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn plans_add_up_unless_one_is_unknown() {
+        let session = Arc::new(Session::default());
+        let (mut first, mut second) = (session.plan(), session.plan());
+        first.set(Some(5000));
+        second.set(None);
+        assert_eq!(session.planned(), None);
+        second.set(Some(7));
+        assert_eq!(session.planned(), Some(5007));
+        first.set(Some(40));
+        second.set(None);
+        drop((first, second));
+        assert_eq!(session.planned(), Some(40));
+    }
+
+    #[test]
+    fn a_new_job_has_none_of_the_old_plans() {
+        let session = Arc::new(Session::default());
+        let mut old = session.plan();
+        old.set(None);
+        session.plan_anew();
+        old.set(Some(9));
+        session.plan().set(Some(3));
+        assert_eq!(session.planned(), Some(3));
+    }
+}

@@ -1,0 +1,69 @@
+//! Tells the leader of a real cluster what the program [plans](crate::plan), and how it ends.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use allhands_common::id::Term;
+use allhands_common::time::Instant;
+use allhands_common::wire::client::FromClient;
+use allhands_common::wire::history::TEXT_BYTES_MAX;
+use allhands_common::wire::report::{Exit, REPORTS_VERSION};
+use allhands_scheduler::client::Peer;
+
+use super::Shell;
+
+/// The least time between two looks at the plans. They are for people, and must cost short calls nothing.
+const EVERY: Duration = Duration::from_millis(200);
+
+#[derive(Debug, Default)]
+pub(super) struct Reporting {
+    /// The links that carry reports.
+    peers: BTreeSet<Peer>,
+    /// The last plan that was sent, and to which leader.
+    told: Option<((Peer, Term), Option<u64>)>,
+    next_look: Option<Instant>,
+    /// Whether a look was left out, and is made up for at `next_look`.
+    is_behind: bool,
+}
+
+impl Reporting {
+    pub(super) fn link_up(&mut self, peer: Peer, version: u16) {
+        self.peers.remove(&peer);
+        self.peers.extend((version >= REPORTS_VERSION).then_some(peer));
+        self.told.take_if(|((to, _), _)| *to == peer);
+    }
+
+    pub(super) fn due(&self) -> Option<Instant> {
+        self.next_look.filter(|_| self.is_behind)
+    }
+}
+
+impl Shell {
+    /// Sends the plan if the leader lacks it. Called after each step: those of heartbeats find what has changed quietly.
+    pub(super) fn report_plan(&mut self) {
+        self.reporting.is_behind = false;
+        let Some(leader) = self.reader_of_reports() else { return };
+        let now = self.now();
+        if self.reporting.next_look.is_some_and(|next| now < next) {
+            self.reporting.is_behind = true;
+            return;
+        }
+        self.reporting.next_look = Some(now + EVERY);
+        let planned = self.session.planned();
+        if self.reporting.told.replace((leader, planned)) != Some((leader, planned)) {
+            self.send(leader.0, FromClient::Expect(planned));
+        }
+    }
+
+    pub(super) fn report_exit(&self, exit: &Exit) {
+        if let Some((peer, _)) = self.reader_of_reports() {
+            self.send(peer, FromClient::Exit(exit.cut(TEXT_BYTES_MAX)));
+        }
+    }
+
+    /// The leader, if it can read reports and has a history: an embedded one has none.
+    fn reader_of_reports(&self) -> Option<(Peer, Term)> {
+        self.data.data_plane()?;
+        self.client.leader().filter(|(peer, _)| self.reporting.peers.contains(peer))
+    }
+}

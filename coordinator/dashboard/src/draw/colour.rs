@@ -1,0 +1,21 @@
+//! The colour of a function, which is the same on all pages of its job.
+
+use allhands_history::Run;
+
+/// The classes in the style sheet. A job with more functions repeats them.
+const CLASSES: [&str; 8] = ["f0", "f1", "f2", "f3", "f4", "f5", "f6", "f7"];
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Colour(usize);
+
+impl Colour {
+    /// By the order of the functions' first calls, which never changes.
+    pub(crate) fn of(run: &Run, function: &str) -> Self {
+        let place = run.summary.functions.iter().position(|(name, _)| name == function);
+        Self(place.unwrap_or(CLASSES.len() - 1) % CLASSES.len())
+    }
+
+    pub(crate) const fn class(self) -> &'static str {
+        CLASSES[self.0]
+    }
+}

@@ -1,0 +1,62 @@
+//! Another job that had slots while a job ran.
+
+use std::ops::Range;
+
+use allhands_common::wire::history::Summary;
+
+use crate::lanes::Lanes;
+use crate::run::Run;
+
+/// When another job had slots, in the time of the job that is looked at.
+#[derive(Debug)]
+pub struct Neighbour {
+    /// `None` if the viewer may not know it.
+    pub name: Option<String>,
+    /// Each with its number of slots.
+    pub(crate) busy: Vec<(Range<u64>, u32)>,
+}
+
+impl Neighbour {
+    /// The tasks of `other`, as `run` has seen them.
+    pub fn of(other: &Run, run: &Run) -> Self {
+        let shift = |at| shifted(at, &other.summary, run);
+        let lanes = Lanes::of(other);
+        let bars = lanes.slots.iter().flat_map(|lane| &lane.bars);
+        let mut busy: Vec<_> =
+            bars.map(|bar| (shift(bar.during.start)..shift(bar.during.end), 1)).collect();
+        if other.is_cut {
+            let recorded = busy.iter().map(|(during, _)| during.end).max();
+            busy.push((recorded.unwrap_or_else(|| shift(0))..shift(other.end), run.slots));
+        }
+        busy.retain(|(during, _)| !during.is_empty());
+        Self { name: Some(name(&other.summary)), busy }
+    }
+
+    /// A job that is too long to be read. So long a job is taken to use every slot that it can get.
+    pub fn unread(other: &Summary, run: &Run) -> Self {
+        let end = other.ended_ms.map_or(run.end, |_| shifted(other.took_ms(0) * 1000, other, run));
+        Self { name: Some(name(other)), busy: vec![(shifted(0, other, run)..end, run.slots)] }
+    }
+
+    /// Microseconds of slots.
+    pub(crate) fn used(&self) -> u64 {
+        let each =
+            self.busy.iter().map(|(during, slots)| (during.end - during.start) * u64::from(*slots));
+        each.sum()
+    }
+}
+
+/// Whether two jobs have run at the same time.
+pub fn overlap(one: &Summary, other: &Summary) -> bool {
+    let is_before = |a: &Summary, b: &Summary| a.ended_ms.is_some_and(|at| at <= b.started_ms);
+    one.job != other.job && !is_before(one, other) && !is_before(other, one)
+}
+
+/// A moment of `other` in the time of `run`, or the nearest that is.
+fn shifted(at: u64, other: &Summary, run: &Run) -> u64 {
+    (at + other.started_ms * 1000).saturating_sub(run.summary.started_ms * 1000).min(run.end)
+}
+
+fn name(job: &Summary) -> String {
+    format!("job {} ({})", job.job, job.name)
+}

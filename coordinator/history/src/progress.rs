@@ -1,0 +1,59 @@
+//! How far a job is, and how its program has ended, in the words that the command and the dashboard share.
+
+use allhands_common::wire::history::Summary;
+use allhands_common::wire::report::Exit;
+
+/// Microseconds until a running job ends, at its pace so far. `None` without a total, or a pace.
+pub fn left_us(job: &Summary, now_ms: u64) -> Option<u64> {
+    let ended = job.counts.ended();
+    let left = job.total()?.saturating_sub(ended);
+    let us = (job.took_ms(now_ms) * 1000) as f64 * left as f64 / ended as f64;
+    (job.state() == "running" && ended > 0 && left > 0).then_some(us as u64)
+}
+
+/// What has become of a job's program, unless all is well. It may have several lines.
+pub fn exit_text(job: &Summary) -> Option<String> {
+    Some(match job.report.exit.as_ref()? {
+        Exit::Succeeded => return None,
+        Exit::Failed(why) => format!("The program has failed: {why}"),
+        Exit::Interrupted => "The program was interrupted.".into(),
+        Exit::Lost if job.ended_ms.is_none() => {
+            "The program is not connected. The job ends unless it is back within its lease.".into()
+        }
+        Exit::Lost => {
+            "The program went away without a word, as when it is killed or cut off.".into()
+        }
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use allhands_common::wire::history::Counts;
+    use allhands_common::wire::report::Report;
+
+    use super::*;
+
+    fn job(total: Option<u64>, exit: Option<Exit>) -> Summary {
+        let counts = Counts { tasks: 139, done: 99, failed: 1, ..Counts::default() };
+        Summary { counts, report: Report { total, exit }, ..Summary::default() }
+    }
+
+    #[test]
+    fn the_time_that_is_left_needs_a_total_and_a_program() {
+        assert_eq!(left_us(&job(Some(5000), None), 1000), Some(49_000_000));
+        assert_eq!(left_us(&job(None, None), 1000), None);
+        assert_eq!(left_us(&job(Some(5000), Some(Exit::Lost)), 1000), None);
+    }
+
+    #[test]
+    fn the_state_says_how_the_program_has_ended() {
+        let state = |exit| {
+            let counts = Counts { tasks: 2, done: 1, failed: 1, ..Counts::default() };
+            Summary { ended_ms: Some(1), counts, ..job(None, exit) }.state()
+        };
+        let exits = [Exit::Succeeded, Exit::Failed("why".into()), Exit::Interrupted, Exit::Lost];
+        assert_eq!(exits.map(Some).map(state), ["done", "failed", "interrupted", "lost"]);
+        assert_eq!(state(None), "failed");
+        assert_eq!(job(None, Some(Exit::Lost)).state(), "disconnected");
+    }
+}

@@ -1,0 +1,81 @@
+//! Tells the cluster how the program ends. Python shows its exit status to nobody, so the session stays until the C library
+//! has it.
+#![expect(unsafe_code, reason = "only the C library knows the exit status; see the block")]
+
+use std::ffi::{c_int, c_void};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+use allhands::interpreter::{self, Exit};
+use pyo3::prelude::*;
+
+use crate::fork::Local;
+
+/// The status of a process that was interrupted, by the shell's convention.
+const INTERRUPTED: c_int = 130;
+
+/// Set while a session waits for the status: the exception that nobody has caught, if there is one.
+static WAITING: Mutex<Option<Local<Option<String>>>> = Mutex::new(None);
+
+fn waiting() -> MutexGuard<'static, Option<Local<Option<String>>>> {
+    WAITING.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// As `shutdown`, for a program that an interrupt ends. Python then kills itself, and has no status.
+#[pyfunction]
+pub(crate) fn shutdown_interrupted(py: Python<'_>) {
+    py.detach(|| end(Some(Exit::Interrupted)));
+}
+
+/// As `shutdown`, but the session ends with the process. `error` says why, should the status be a failure.
+#[pyfunction]
+pub(crate) fn shutdown_at_exit(py: Python<'_>, error: Option<String>) {
+    py.detach(|| match call_at_exit() {
+        true => {
+            *waiting() = Some(Local::new(error));
+            interpreter::stop_listening();
+        }
+        false => end(error.map(Exit::Failed)),
+    });
+}
+
+/// Ends a session that waits for the status, because a later exit handler begins another.
+pub(crate) fn end_waiting() {
+    let was = waiting().take();
+    if was.is_some_and(|was| was.is_own()) {
+        end(None);
+    }
+}
+
+fn end(exit: Option<Exit>) {
+    interpreter::exit_with(exit);
+    allhands::shutdown();
+}
+
+#[cfg(target_env = "gnu")]
+fn call_at_exit() -> bool {
+    unsafe extern "C" {
+        fn on_exit(handler: extern "C" fn(c_int, *mut c_void), argument: *mut c_void) -> c_int;
+    }
+    // SAFETY: this is glibc's signature. The handler ignores its argument, and stays loaded: Python never unloads an extension.
+    unsafe { on_exit(exits, std::ptr::null_mut()) == 0 }
+}
+
+#[cfg(not(target_env = "gnu"))]
+fn call_at_exit() -> bool {
+    _ = exits;
+    false
+}
+
+extern "C" fn exits(status: c_int, _: *mut c_void) {
+    let Some(error) = waiting().take().filter(Local::is_own) else { return };
+    let exit = match (status & 0xff, error.get().ok().cloned().flatten()) {
+        (0, _) => Exit::Succeeded,
+        (INTERRUPTED, _) => Exit::Interrupted,
+        (1, Some(error)) => Exit::Failed(error),
+        (status, _) => Exit::Failed(format!("it exited with status {status}")),
+    };
+    // This thread's locals are gone already. Without another thread, the session ends with its lease.
+    if let Ok(ending) = std::thread::Builder::new().spawn(|| end(Some(exit))) {
+        _ = ending.join();
+    }
+}

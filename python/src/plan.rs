@@ -1,0 +1,35 @@
+//! Calls that wait in the program, for the total of its job.
+
+use std::sync::{Mutex, PoisonError};
+
+use allhands::interpreter;
+use pyo3::prelude::*;
+
+use crate::fork::Local;
+
+/// A number of tasks that counts beside those which the engine has, until it is dropped.
+#[pyclass(frozen, module = "allhands._native")]
+pub(crate) struct Plan(Local<Mutex<Option<interpreter::Plan>>>);
+
+#[pymethods]
+impl Plan {
+    /// It belongs to the present session. Without one, as in a task, it does nothing.
+    #[new]
+    fn new(py: Python<'_>) -> Self {
+        Self(Local::new(Mutex::new(py.detach(interpreter::plan))))
+    }
+
+    fn set(&self, total: Option<u64>) {
+        if let Ok(plan) = self.0.get()
+            && let Some(plan) = &mut *plan.lock().unwrap_or_else(PoisonError::into_inner)
+        {
+            plan.set(total);
+        }
+    }
+}
+
+impl Drop for Plan {
+    fn drop(&mut self) {
+        self.set(Some(0));
+    }
+}
