@@ -64,18 +64,18 @@ class Sender:
         self, value: object, inline_bytes_max: float
     ) -> tuple[Parcel, dict[int, object]]:
         """Also gives, by their ids, the objects in it that an argument must not be a copy of."""
-        parcel, packer = self._pack(value, inline_bytes_max, False)
+        parcel, packer = self._pack(value, inline_bytes_max, False, True)
         return parcel, packer.held()
 
     def _pack(
-        self, call: object, inline_bytes_max: float, is_initializer: bool
+        self, call: object, inline_bytes_max: float, is_initializer: bool, is_shared: bool = False
     ) -> tuple[Parcel, "_Packer"]:
         groups: dict[Key, tuple[Key, ...]] = {}
         while True:
             try:
-                parcel = (packer := _Packer(self, call, groups, is_initializer)).pack(
-                    inline_bytes_max
-                )
+                packer = _Packer(self, call, groups, is_initializer)
+                packer.is_shared = is_shared
+                parcel = packer.pack(inline_bytes_max)
             except _Entangled as entangled:
                 both = {key for one in entangled.keys for key in groups.get(one, (one,))}
                 groups |= dict.fromkeys(both, tuple(sorted(both)))
@@ -123,7 +123,8 @@ class _Packer:
         self._absent: dict[Key, None] = {}
         #: By its id: an object whose identity matters, and a global that holds it.
         self._held: dict[int, tuple[object, Key]] = {}
-        self._call_memo: Any = None
+        self._call_memo: dict[int, tuple[int, object]] = {}
+        self.is_shared = False
 
     def pack(self, inline_bytes_max: float) -> Parcel:
         keys = self._group(_CALL)
@@ -174,8 +175,8 @@ class _Packer:
         self.parts[keys] = _Part(parcel, pickler.uses, pickler.has_memo, pickler.held)
         if keys[0] != _CALL:
             self._hold(keys[0], pickler.memo.copy(), len(pickler.held))
-        else:
-            self._call_memo = pickler.memo
+        elif self.is_shared:
+            self._call_memo = pickler.memo.copy()
         for key in pickler.uses:
             if key[1] not in (_script.namespace(key[0]) or ()):
                 self._absent[key] = None
@@ -193,7 +194,7 @@ class _Packer:
 
     def held(self) -> dict[int, object]:
         held = {at: one[0] for at, one in self._held.items() if self._is_shared_with_call(*one)}
-        own = self._call_memo.copy().items()
+        own = self._call_memo.items()
         return held | {
             at: one for at, (_, one) in own if type(one) not in _IMMUTABLE and _has_identity(one)
         }

@@ -60,6 +60,8 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         settings = self._settings | self._policy | cap(self._running_max)
         caller = Caller(as_memmap=True, lifetime=Lifetime.ROUND, **settings)
         self._pool = Pool(caller, settings.get("n_jobs"))
+        # joblib reads its calls as batches end.
+        self._pool.expect_more(True)
 
     def compute_batch_size(self) -> int:
         """A timeout or a retry is of one call."""

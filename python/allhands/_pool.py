@@ -79,6 +79,9 @@ class Pool:
         self._busy: set[Mapping] = set()
         #: Futures whose callbacks have not returned.
         self._open = 0
+        #: Tells the cluster of the futures that wait here, unless more may come than it knows of.
+        self._plan = None if self._in_task or _session.is_embedded() else _native.Plan()
+        self._is_open_ended = False
         self._has_thread = False
         #: What an initializer has raised.
         self.broken: InitializerError | None = None
@@ -181,6 +184,7 @@ class Pool:
                 mapping.cancel(running=running)
                 self._watch.give(mapping.number)
             self._busy.difference_update(waiting)
+            self.expect_more(False)
             self._changed.notify_all()
         for work in begun:
             if isinstance(work, Sent):
@@ -193,6 +197,12 @@ class Pool:
     def is_starved(self) -> bool:
         """Whether the round trip to the cluster needs more calls than there are."""
         return self.round_trip > FAR_SECONDS and self._open < self._limit
+
+    def expect_more(self, is_open_ended: bool) -> None:
+        """Whether an unknown number of calls is still to be submitted."""
+        with self._lock:
+            self._is_open_ended = is_open_ended
+            self._send()
 
     def release(self) -> None:
         """Let the thread end now, if it has nothing to do."""
@@ -233,6 +243,8 @@ class Pool:
                     self._watch.add(future._number, future._work.execution)
                 else:
                     self._watch.give(future._number)
+        if self._plan is not None:
+            self._plan.set(None if self._is_open_ended else len(self._queued))
 
     def _begin(self, name: str, work: _Work) -> _Work:
         try:

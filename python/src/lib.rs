@@ -9,12 +9,14 @@ mod delayed;
 mod error;
 mod execution;
 mod executor;
+mod exit;
 mod fork;
 mod function;
 mod job;
 mod options;
 mod outcome;
 mod plain;
+mod plan;
 mod run;
 mod session;
 mod wait;
@@ -34,6 +36,8 @@ mod _native {
     #[pymodule_export]
     use crate::executor::{enter, note_said, retire, shared_parcels, stay_ready};
     #[pymodule_export]
+    use crate::exit::{shutdown_at_exit, shutdown_interrupted};
+    #[pymodule_export]
     use crate::fork::forked;
     #[pymodule_export]
     use crate::function::Function;
@@ -41,6 +45,8 @@ mod _native {
     use crate::job::{Detached, Job, JobResults, cancel_group};
     #[pymodule_export]
     use crate::options::{Cap, Options};
+    #[pymodule_export]
+    use crate::plan::Plan;
     #[pymodule_export]
     use crate::run::{Part, Run};
     #[pymodule_export]

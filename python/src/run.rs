@@ -204,6 +204,11 @@ impl Run {
         })
     }
 
+    fn expect(&self, py: Python<'_>, total: u64) -> PyResult<()> {
+        self.state(py)?.run()?.expect(Some(total));
+        Ok(())
+    }
+
     fn room(&self, py: Python<'_>) -> PyResult<usize> {
         let mut state = self.state(py)?;
         let run = state.run()?;
@@ -235,6 +240,9 @@ impl Run {
             state.is_complete = true;
             if drop_queue {
                 state.queue.clear();
+            }
+            if let Some(run) = &mut state.run {
+                run.expect(Some((run.appended() + state.queue.len()) as u64));
             }
             state.send()
         })

@@ -10,6 +10,7 @@ use allhands::{Cluster, Level, Line, TaskMessage};
 use pyo3::prelude::*;
 
 use crate::error::of_cluster;
+use crate::exit::end_waiting;
 use crate::fork::{Local, forget_parent};
 use crate::wait::{apart, in_steps};
 
@@ -28,6 +29,7 @@ pub(crate) fn start(
     interpreter::name_job(job);
     let (tell, told) = sync_channel(0);
     let start = || {
+        end_waiting();
         if let Some(slots) = slots {
             interpreter::adopt(Cluster::embedded().slots(slots).start()?);
         }

@@ -150,7 +150,7 @@ def test_a_generator_may_change_what_a_closure_holds():
         for n in range(6):
             yield delayed(lambda: n)()  # noqa: B023
 
-    assert allhands.Parallel()(calls()) == list(range(6))
+    assert allhands.Parallel(batch_size=1)(calls()) == list(range(6))
 
 
 def test_a_crash_names_its_call_and_spares_the_others():

@@ -131,7 +131,8 @@ def test_a_random_result_that_is_lost_with_its_worker(program, tmp_path):
                 print(os.getppid(), file=file)
             return os.urandom(3 << 20)
         results = allhands.Parallel(return_as="generator")([allhands.delayed(draw)()])
-        allhands.wait_all()
+        while not os.path.exists("worker") or not open("worker").read().endswith("\\n"):
+            pass
         os.kill(int(open("worker").read()), signal.SIGKILL)
         print(len(next(results)) >> 20)
     """
@@ -179,4 +180,4 @@ def test_the_history_has_a_failed_call_with_its_arguments(program, dev):
         )
 
     until(lambda: "ValueError: no luck" in jobs())
-    assert """call":"fit(0.5, <list>, label='a')",""" in jobs()
+    assert """call":"fit(0.5, [1, 2], label='a')",""" in jobs()

@@ -229,6 +229,9 @@ impl OnCluster {
     /// Sends calls until the window is full.
     fn fill(&mut self, calls: &mut Option<Validated>, source: &mut dyn Source) {
         let Some(unsent) = calls else { return };
+        if self.run.appended() == 0 {
+            self.run.expect(unsent.left(source));
+        }
         self.run.measure_window();
         while self.run.has_room() {
             let Some(next) = &mut unsent.next(source) else {

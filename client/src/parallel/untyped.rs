@@ -87,6 +87,11 @@ impl UntypedRun {
         Ok(Part { entry, defaults: Arc::new(defaults) })
     }
 
+    /// Says how many calls there are in all, for those who watch the job.
+    pub fn expect(&mut self, total: Option<u64>) {
+        self.outcomes.run.expect(total);
+    }
+
     /// Brings the window up to date. Call it before a series of appends.
     pub fn measure_window(&mut self) {
         if self.outcomes.run.inbox.mail().is_over() {
