@@ -46,6 +46,7 @@ use crate::function::entry::{self, Entry, NotATask, listed};
 use crate::function::judge::RetryWhen;
 use crate::function::registry::{Task, TaskCaching, TaskPolicy, Version};
 use crate::function::{Args, NoCapture, Value};
+use crate::job::{Job, Results};
 use crate::parallel::Options;
 use crate::payload;
 use crate::shared::Shared;
@@ -200,6 +201,11 @@ pub fn encode_result(value: &impl Serialize, out: &mut Vec<u8>) -> Result<(), St
 /// The bytes are no `T`, or an array cannot be had.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, String> {
     payload::decode(Codec::Bincode, bytes).map_err(|error| error.to_string())
+}
+
+/// [`Job::results`], while other threads use `job` too. Only one may read its results at a time.
+pub fn results<R: DeserializeOwned>(job: &Job) -> Results<'_, R> {
+    job.read(|_| true)
 }
 
 /// The batch of the task on this thread.

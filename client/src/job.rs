@@ -210,6 +210,14 @@ impl Job {
     /// Like [`results`](Self::results), but only for the batches that `which` accepts.
     pub fn results_of<R: DeserializeOwned>(
         &mut self,
+        which: impl FnMut(&JobBatch) -> bool,
+    ) -> Results<'_, R> {
+        self.read(which)
+    }
+
+    /// The caller makes sure that one reads at a time.
+    pub(crate) fn read<R: DeserializeOwned>(
+        &self,
         mut which: impl FnMut(&JobBatch) -> bool,
     ) -> Results<'_, R> {
         let chosen = self.batches().filter(|batch| which(batch));

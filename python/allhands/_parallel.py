@@ -8,7 +8,7 @@ import operator
 import os
 import time
 import warnings
-from collections.abc import Callable, Generator, Iterable, Iterator, Sized
+from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, contextmanager
 from itertools import chain
 from typing import Any, Literal, Self, Unpack
@@ -227,8 +227,8 @@ class Parallel:
         is_listed, caller = type(iterable) in (list, tuple), self._caller(is_single=False)
         run = _native.Run(caller.run_options(), self._name, self._ahead(is_listed))
         try:
-            if isinstance(iterable, Sized):
-                run.expect(len(iterable))
+            if total := operator.length_hint(iterable):
+                run.expect(total)
             rows, calls = Rows(caller, run, self._batch_size(), is_listed=is_listed), iter(iterable)
 
             def feed() -> bool:

@@ -71,7 +71,8 @@ class Task(Wrapper, Generic[P, T]):
         return changed
 
     def __get__(self, instance: object, owner: type | None = None) -> "Task[..., T]":
-        if instance is None or self._bound or not inspect.isfunction(self.func):
+        # A class may also just hold a task.
+        if instance is None or self._bound or [*parameters(self.func).parameters][:1] != ["self"]:
             return self
         bound = object.__new__(type(self))
         vars(bound).update(vars(self), _travels_as=self._travels_as or self, _bound=(instance,))

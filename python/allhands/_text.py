@@ -31,7 +31,7 @@ FRAMES_BYTES_MIN = 400
 
 _OWN = os.path.dirname(__file__) + os.sep
 _PLAIN = {type(None), bool, float, complex}
-_BRACKETS = {list: "[]", tuple: "()", set: "{}", frozenset: "{}"}
+_BRACKETS: dict[type, str] = {list: "[]", tuple: "()", set: "{}", frozenset: "{}"}
 
 
 def arguments_text(args: Sequence[object], kwargs: Mapping[str, object] | None) -> str:

@@ -4,7 +4,7 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, sync_channel};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 
-use allhands::{Cluster, JobId};
+use allhands::{Cluster, JobId, interpreter};
 use pyo3::prelude::*;
 
 use crate::error::{of_cluster, refusal};
@@ -39,16 +39,16 @@ impl Detached {
     }
 }
 
-/// A detached job, as a later program sees it.
+/// A detached job, as a later program sees it. The reader of its results holds a clone of the second field.
 #[pyclass(frozen, module = "allhands._native")]
-pub(crate) struct Job(Local<Arc<allhands::Job>>);
+pub(crate) struct Job(Local<Arc<allhands::Job>>, Arc<()>);
 
 #[pymethods]
 impl Job {
     #[new]
     fn new(py: Python<'_>, id: u64) -> PyResult<Self> {
         let job = apart(py, move || Cluster::from_env()?.job(JobId(id)))?;
-        Ok(Self(Local::new(Arc::new(job))))
+        Ok(Self(Local::new(Arc::new(job)), Arc::default()))
     }
 
     fn name(&self) -> PyResult<&str> {
@@ -71,12 +71,18 @@ impl Job {
         self.0.get().map(|job| job.cancel(reason))
     }
 
-    fn results(&self, py: Python<'_>) -> PyResult<JobResults> {
-        // A session reads a job's results once, and cannot be interrupted meanwhile.
-        let id = self.0.get()?.id();
-        let mut job = apart(py, move || Cluster::from_env()?.job(id))?;
+    fn results(&self) -> PyResult<JobResults> {
+        let (job, reading) = (Arc::clone(self.0.get()?), Arc::clone(&self.1));
+        // This job and this call have one each.
+        if Arc::strong_count(&reading) > 2 {
+            return Err(refusal("cannot read a job's results twice at a time: finish the first"));
+        }
         let (tell, told) = sync_channel(1);
-        let read = move || _ = job.results().try_for_each(|ended| tell.send(ended));
+        // A wait for the next result cannot be interrupted.
+        let read = move || {
+            _ = interpreter::results(&job).try_for_each(|ended| tell.send(ended));
+            drop((reading, job, tell));
+        };
         thread::Builder::new().name("allhands-results".into()).spawn(read)?;
         Ok(JobResults(Local::new(Mutex::new(told))))
     }

@@ -157,7 +157,9 @@ def test_a_crash_names_its_call_and_spares_the_others():
     def fragile(n, name):
         return os._exit(3) if n == 249 else n
 
-    results = allhands.Parallel(on_error="collect")(delayed(fragile)(n, name="x") for n in range(500))
+    results = allhands.Parallel(on_error="collect")(
+        delayed(fragile)(n, name="x") for n in range(500)
+    )
     crash = results.pop(249)
     assert isinstance(crash, allhands.TaskCrashedError)
     assert "fragile(249, name='x')" in str(crash)

@@ -3,6 +3,7 @@
 use std::fmt::{self, Display};
 
 use allhands_common::wire::admin;
+use bytesize::ByteSize;
 use serde::Serialize;
 
 use crate::output::Table;
@@ -85,7 +86,7 @@ impl Display for BlobsView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut table = Table::new([
             "blob",
-            "bytes",
+            "size",
             "handles",
             "kept by",
             "wanted by",
@@ -95,7 +96,7 @@ impl Display for BlobsView {
         for blob in &self.blobs {
             table.row([
                 blob.blob.clone(),
-                blob.bytes.to_string(),
+                ByteSize(blob.bytes).to_string(),
                 blob.handles.to_string(),
                 blob.kept_by.to_string(),
                 blob.wanted_by.to_string(),
@@ -131,7 +132,7 @@ mod tests {
             more: 7,
         });
         let text = view.to_string();
-        let last = "1048576  1        2        3          -           worker-1, worker-2 (part), and 3 more\nand 7 more\n";
+        let last = "1.0 MiB  1        2        3          -           worker-1, worker-2 (part), and 3 more\nand 7 more\n";
         assert!(text.ends_with(last), "{text}");
         let json = serde_json::to_value(&view).unwrap();
         assert_eq!(json["blobs"][0]["workers"][1]["whole"], false);

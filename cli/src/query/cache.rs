@@ -4,6 +4,7 @@ use std::fmt::{self, Display};
 use std::time::Duration;
 
 use allhands_common::caching::{CachedFunction, CachedNamespace};
+use bytesize::ByteSize;
 use serde::Serialize;
 
 use crate::output::Table;
@@ -65,7 +66,7 @@ impl Display for FunctionsView {
             "namespace",
             "owner",
             "results",
-            "bytes",
+            "size",
             "hits",
             "misses",
             "saved s",
@@ -78,7 +79,7 @@ impl Display for FunctionsView {
                 function.namespace.clone(),
                 function.owner.clone(),
                 function.results.to_string(),
-                function.bytes.to_string(),
+                ByteSize(function.bytes).to_string(),
                 function.hits.to_string(),
                 function.misses.to_string(),
                 format!("{:.1}", function.saved_seconds),
@@ -133,7 +134,7 @@ impl Display for TotalsView {
             "namespace",
             "functions",
             "results",
-            "bytes",
+            "size",
             "hits",
             "misses",
             "saved s",
@@ -144,7 +145,7 @@ impl Display for TotalsView {
                 total.namespace.clone(),
                 total.functions.to_string(),
                 total.results.to_string(),
-                total.bytes.to_string(),
+                ByteSize(total.bytes).to_string(),
                 total.hits.to_string(),
                 total.misses.to_string(),
                 format!("{:.1}", total.saved_seconds),

@@ -1,0 +1,100 @@
+"""What the command says of Python programs."""
+
+import json
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+from support import COMMAND, until
+
+
+@pytest.fixture
+def command(dev):
+    def run(*arguments):
+        line = [COMMAND, *map(str, arguments), "--cluster", dev.folder]
+        return subprocess.check_output(line, text=True)
+
+    return run
+
+
+@pytest.fixture
+def start(dev, tmp_path, request):
+    """Starts a script whose job has the name of the test."""
+
+    def run(text):
+        head = f"import sys, time, allhands\nallhands.init(name={request.node.name!r})\n"
+        (tmp_path / "job.py").write_text(head + "from allhands import Parallel, delayed\n" + text)
+        env = os.environ | {"ALLHANDS_CLUSTER": str(dev.folder)}
+        line = [sys.executable, tmp_path / "job.py"]
+        return subprocess.Popen(line, env=env, stderr=subprocess.DEVNULL, preexec_fn=_hear_ctrl_c)
+
+    return run
+
+
+def _hear_ctrl_c():
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+@pytest.fixture
+def job(command, request):
+    """Waits until the test's job is in a list of `allhands jobs` and meets a condition."""
+
+    def find(among, is_wanted=lambda _: True):
+        found = []
+
+        def is_there():
+            jobs = json.loads(command("jobs", "--json"))[among]
+            found[:] = [one for one in jobs if one["name"] == request.node.name and is_wanted(one)]
+            return found
+
+        until(is_there)
+        return found[0]
+
+    return find
+
+
+@pytest.mark.parametrize(
+    ("end", "state"), [("pass", "done"), ("1 / 0", "failed"), ("sys.exit(3)", "failed")]
+)
+def test_the_state_says_how_the_program_ended(start, job, end, state):
+    start(f"Parallel(on_error='collect')(map(delayed(int), '1x'))\n{end}").wait()
+    ended = job("over")
+    assert (ended["state"], ended["tasks"], ended["failed"]) == (state, 2, 1)
+
+
+@pytest.mark.parametrize(
+    "text",
+    [
+        "next(Parallel(return_as='generator')([delayed(time.sleep)(1000)] * 500))",
+        "next(allhands.Executor().map(time.sleep, [1000] * 500))",
+        "pool = allhands.Executor(); [pool.submit(time.sleep, 1000) for _ in range(500)][0].result()",  # noqa: E501
+    ],
+    ids=["parallel", "map", "submit"],
+)
+def test_the_total_counts_calls_that_were_not_sent(start, job, text):
+    program = start(text)
+    assert job("jobs", lambda one: one["total"] == 500 and one["running"])["tasks"] < 500
+    program.send_signal(signal.SIGINT)
+    program.wait()
+    assert job("over")["state"] == "interrupted"
+
+
+def test_a_generator_has_no_total_and_a_killed_program_is_not_done(start, job, command):
+    program = start("Parallel()(delayed(time.sleep)(1000) for _ in range(500))")
+    assert job("jobs", lambda one: one["running"])["total"] is None
+    program.kill()
+    program.wait()
+    command("cancel", job("jobs", lambda one: one["state"] == "disconnected")["job"])
+
+
+def test_errors_name_their_own_calls(start, job, command):
+    text = "def parse(n):\n    if n % 50 == 49:\n        raise ValueError('bad\\nheader')\n"
+    start(text + "Parallel(on_error='collect')(map(delayed(parse), range(1000)))").wait()
+    ended = job("over")
+    until(lambda: "parse(999)" in command("job", ended["job"], "--errors"))
+    errors = command("job", ended["job"], "--errors")
+    assert all(f"parse({n})" in errors for n in range(49, 1000, 50))
+    assert all(part in errors for part in ("raised ValueError: bad", "header", "in parse"))
+    assert "ValueError" in command("explain", ended["first_error"]["task"])
