@@ -174,7 +174,7 @@ async fn whole(operator: &Operator, batch: Batch) -> Result<BatchId, AskError> {
     let Answer::Batches(found) = operator.ask(&Question::Batches(prefix)).await? else {
         return Err(AskError::Unexpected);
     };
-    let short = format!("{:08x}", u32::from_be_bytes(prefix));
+    let short = prefix.map(|byte| format!("{byte:02x}")).concat();
     let what = match found[..] {
         [batch] => return Ok(batch),
         [] => format!(

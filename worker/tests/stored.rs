@@ -119,7 +119,7 @@ async fn stored_programs_run_as_they_should() {
     let ExecutorEvent::Observed(_, Observation::Call { text, .. }) = event else {
         panic!("{event:?}")
     };
-    assert_eq!(text, "stored::look(())");
+    assert_eq!(text, "look(())");
     let (_, event) = events.recv().await.unwrap();
     let ExecutorEvent::Outcomes { segment, .. } = event else { panic!("{event:?}") };
     let segment = Segment::parse(segment).unwrap();

@@ -19,7 +19,9 @@ const BYTES_MAX: u64 = 8 << 20;
 
 /// Each job, and where its attempts are if they are to be read.
 #[derive(Debug, Default)]
-pub(crate) struct Neighbours(Vec<(Summary, Option<(Stored, Option<Live>)>)>);
+pub(crate) struct Neighbours(Vec<(Summary, Option<Attempts>)>);
+
+type Attempts = (Stored, Option<Live>);
 
 impl Neighbours {
     pub(crate) async fn find(site: &Site, viewer: &Viewer, job: JobId) -> Self {

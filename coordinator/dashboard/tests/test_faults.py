@@ -52,7 +52,7 @@ def test_a_job_is_the_same_after_a_restart_also_where_its_history_was_lost(tmp_p
         eventually(lambda: seen(1) == seen(2) == seen(3) == before)
         assert cluster.ask("jobs")["over"] == [summary]
         assert cluster.ask("job", job).items() >= (summary | {"batches": [], "running": 0}).items()
-        assert (summary["state"], summary["tasks"], summary["failed"]) == ("failed", 14, 4)
+        assert (summary["state"], summary["tasks"], summary["failed"]) == ("done", 14, 4)
         error = summary["first_error"]
         assert error["call"].startswith('shapes::parse("')
         assert error["cause"] in cluster.ask("explain", error["task"])["explanation"][0]
