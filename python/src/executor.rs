@@ -19,6 +19,9 @@ static RUNNER: OnceLock<(Py<PyAny>, Py<PyDict>)> = OnceLock::new();
 /// Whether the running task has logged or warned. That has to go with its result.
 static HAS_SAID: AtomicBool = AtomicBool::new(false);
 
+/// After so many calls of a batch, half lines are flushed every few milliseconds: a flush takes as long as a short call.
+const FLUSHED_CALLS: u64 = 1000;
+
 thread_local! {
     static READY: RefCell<Option<Ready>> = const { RefCell::new(None) };
 }
@@ -29,6 +32,7 @@ struct Ready {
     function: Py<PyAny>,
     /// When the files in its context were last checked for changes.
     checked: Timespec,
+    calls: u64,
 }
 
 #[pyfunction]
@@ -58,7 +62,12 @@ pub(crate) fn shared_parcels(py: Python<'_>) -> Vec<Taken<'_>> {
 #[pyfunction]
 pub(crate) fn stay_ready(function: Py<PyAny>) {
     HAS_SAID.store(false, Ordering::Relaxed);
-    READY.set(Some(Ready { batch: interpreter::batch(), function, checked: coarse_now() }));
+    READY.set(Some(Ready {
+        batch: interpreter::batch(),
+        function,
+        checked: coarse_now(),
+        calls: 0,
+    }));
 }
 
 fn runner(py: Python<'_>) -> &Bound<'_, PyAny> {
@@ -126,7 +135,10 @@ pub(crate) fn run_row(_: Codec, strings: &[&[u8]], out: &mut Vec<u8>) -> CallSta
         };
         let batch = PyBytes::new(py, &batch.unwrap_or_default());
         match runner(py).call_method1(intern!(py, "run_row"), (batch, row))?.extract()? {
-            Ran::Plain((value,)) => finish(Ok(value), true, out),
+            Ran::Plain((value,)) => {
+                flush(py);
+                finish(Ok(value), true, out)
+            }
             Ran::Ended(ended) => outcome::write(ended, out),
         }
     });
@@ -150,18 +162,21 @@ fn run_plain(
     let (args, kwargs) = plain::read_call(function.py(), arguments)?;
     let ended = function.call(args, kwargs.as_ref());
     let now = coarse_now();
-    let last = READY.with_borrow_mut(|ready| {
-        ready.as_mut().map(|ready| std::mem::replace(&mut ready.checked, now))
+    let (last, calls) = READY.with_borrow_mut(|ready| {
+        ready.as_mut().map_or((None, 0), |ready| {
+            ready.calls += 1;
+            (Some(std::mem::replace(&mut ready.checked, now)), ready.calls)
+        })
     });
-    if last != Some(now) {
+    let (py, is_new_tick) = (function.py(), last != Some(now));
+    if is_new_tick {
         check_context();
     }
-    let is_silent = !HAS_SAID.load(Ordering::Relaxed);
-    finish(
-        ended.map_err(|error| error.into_value(function.py()).into_bound(function.py()).into_any()),
-        is_silent,
-        out,
-    )
+    if is_new_tick || calls <= FLUSHED_CALLS {
+        flush(py);
+    }
+    let ended = ended.map_err(|error| error.into_value(py).into_bound(py).into_any());
+    finish(ended, !HAS_SAID.load(Ordering::Relaxed), out)
 }
 
 /// Writes the value or exception of a call, after which the runner is still set up for its batch.
@@ -174,7 +189,6 @@ fn finish<'py>(
     let (Ok(object) | Err(object)) = &ended;
     let py = object.py();
     if ended.is_ok() && is_silent && plain::Writer::new(out, None).value(object, 0).is_some() {
-        flush(py);
         return Ok(CallStatus::Done);
     }
     out.clear();

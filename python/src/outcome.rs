@@ -8,7 +8,7 @@
 //! PICKLED | count of pieces u64 | length of each u64 | handles | pickle | buffer | buffer ...
 //! ```
 //!
-//! Each piece begins at a multiple of [`ALIGNMENT`].
+//! Each buffer begins at a multiple of [`ALIGNMENT`].
 
 use allhands::interpreter::{self, CallStatus, MapValue};
 use pyo3::buffer::PyBuffer;
@@ -52,15 +52,16 @@ pub(crate) fn write(ended: Ended<'_>, out: &mut Vec<u8>) -> PyResult<CallStatus>
     }
     let buffers = buffers.iter().map(bytes_of).collect::<PyResult<Vec<_>>>()?;
     let pieces = [&[&handles[..], pickle.as_bytes()], &buffers[..]].concat();
-    out.reserve(pieces.iter().map(|piece| piece.len() + 2 * ALIGNMENT).sum());
-    out.push(PICKLED);
     let lengths = [pieces.len()].into_iter().chain(pieces.iter().map(|piece| piece.len()));
-    out.extend(lengths.flat_map(|length| (length as u64).to_le_bytes()));
+    let lengths = lengths.flat_map(|length| (length as u64).to_le_bytes());
+    let head: Vec<u8> = [PICKLED].into_iter().chain(lengths).collect();
+    let (mut all, mut end) = (vec![&head[..]], head.len());
     for (place, piece) in pieces.into_iter().enumerate() {
-        out.resize(start_of(place, out.len()), 0);
-        out.extend_from_slice(piece);
+        let start = start_of(place, end);
+        all.extend([&[0; ALIGNMENT][..start - end], piece]);
+        end = start + piece.len();
     }
-    Ok(CallStatus::Done)
+    Ok(pickle.py().detach(|| interpreter::store_pieces(&all, out)))
 }
 
 /// Where a piece begins if the one before it ends at `end`.

@@ -28,7 +28,11 @@ def start(dev, tmp_path, request):
         (tmp_path / "job.py").write_text(head + "from allhands import Parallel, delayed\n" + text)
         env = os.environ | {"ALLHANDS_CLUSTER": str(dev.folder)}
         line = [sys.executable, tmp_path / "job.py"]
-        return subprocess.Popen(line, env=env, stderr=subprocess.DEVNULL, preexec_fn=_hear_ctrl_c)
+        program = subprocess.Popen(
+            line, env=env, stderr=subprocess.DEVNULL, preexec_fn=_hear_ctrl_c
+        )
+        request.addfinalizer(program.kill)
+        return program
 
     return run
 
@@ -83,7 +87,7 @@ def test_the_total_counts_calls_that_were_not_sent(start, job, text):
 
 def test_a_generator_has_no_total_and_a_killed_program_is_not_done(start, job, command):
     program = start("Parallel()(delayed(time.sleep)(1000) for _ in range(500))")
-    assert job("jobs", lambda one: one["running"])["total"] is None
+    assert job("jobs", lambda one: one["running"] and one["total"] is None)["tasks"] < 500
     program.kill()
     program.wait()
     command("cancel", job("jobs", lambda one: one["state"] == "disconnected")["job"])

@@ -113,6 +113,7 @@ impl Inline {
                         .read(call.codec(), failed, decode)
                         .map_err(|kind| self.error(&call, index, kind).at(None, None, tries)));
                 }
+                Ok(CallStatus::Stored) => unreachable!("an interpreter runs no call inline"),
                 Ok(CallStatus::BadArgument { position, message }) => {
                     return Ok(self.ended(
                         &call,

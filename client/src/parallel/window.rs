@@ -96,7 +96,7 @@ impl Window {
         let first = if is_tight { usable + 1 } else { (usable * per_slot).max(calls) };
         self.tasks = self.tasks.max(first);
         if grows {
-            self.grow(outcomes.taken, LAP + LAP_TRIPS * run.backend.round_trip());
+            self.grow(outcomes.taken, run.backend.round_trip());
             let roomy = usize::try_from(self.room / outcomes.longest.max(1)).unwrap_or(usize::MAX);
             self.tasks = self.tasks.min(roomy.max(1));
         }
@@ -106,14 +106,16 @@ impl Window {
     }
 
     /// Widens the window if the last lap was fast and the caller had to wait. Reads the clock once per lap.
-    fn grow(&mut self, taken: usize, fast: Duration) {
+    fn grow(&mut self, taken: usize, round_trip: Duration) {
         if taken < self.lap_end {
             return;
         }
-        let now = Instant::now();
+        let (now, fast) = (Instant::now(), LAP + LAP_TRIPS * round_trip);
         if let Some(lap) = self.lap_begun.map(|begun| now - begun).filter(|_| self.starved) {
             let factor = match lap {
                 lap if lap < fast / 16 => 8,
+                // The calls have hardly waited for a slot.
+                lap if lap < fast / 3 => 4,
                 lap if lap < fast => 2,
                 _ => 1,
             };

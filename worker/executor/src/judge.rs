@@ -43,8 +43,9 @@ pub fn value_of(
             let result = std::mem::take(out);
             panics::catch(|| recurs(codec, &[&result], out))
         }
-        CallStatus::Again | CallStatus::BadArgument { .. } | CallStatus::BadResult { .. } => {
-            Ok(status)
-        }
+        CallStatus::Stored
+        | CallStatus::Again
+        | CallStatus::BadArgument { .. }
+        | CallStatus::BadResult { .. } => Ok(status),
     }
 }

@@ -28,6 +28,7 @@ pub mod said;
 pub mod surroundings;
 mod watch;
 
+pub use run::call::store_pieces;
 pub use run::tasks;
 
 use std::path::PathBuf;

@@ -52,6 +52,8 @@ pub type CallFuture = Pin<Box<dyn Future<Output = (CallStatus, Vec<u8>)> + Send>
 pub enum CallStatus {
     /// `out` holds the result.
     Done,
+    /// The result is with the worker, by [`store_pieces`](crate::store_pieces); `out` holds its reference.
+    Stored,
     /// The function returned `Err`; `out` holds the whole `Result`.
     Failed,
     /// The function returned an execution, or an `Ok` of one; `out` holds the whole result. The outcome of the given task

@@ -6,7 +6,7 @@
 //!   wait without a thread.
 //! * `notes` sends log lines and progress; `rate_limit` limits how many calls are described for the history.
 
-mod call;
+pub(crate) mod call;
 mod fill;
 mod futures;
 mod lanes;

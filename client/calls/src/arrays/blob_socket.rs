@@ -98,8 +98,8 @@ pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
 ///
 /// # Errors
 /// Memory or the worker's store has no room for the bytes.
-pub fn deposit(task: Begun, result: &[u8]) -> Result<BlobRef, Cause> {
-    let bytes = result.len() as u64;
+pub fn deposit(task: Begun, result: &[&[u8]]) -> Result<BlobRef, Cause> {
+    let bytes = result.iter().map(|piece| piece.len() as u64).sum();
     let failed = |error: io::Error| Cause::BadResult {
         message: format!("its {bytes} bytes cannot be handed to the worker: {error}"),
     };
@@ -205,11 +205,11 @@ impl BlobStream {
     }
 }
 
-/// Copies `bytes` into a sealed memory file, which the worker can read without copying it first.
-fn sealed(bytes: &[u8]) -> io::Result<OwnedFd> {
+/// Copies `pieces` into a sealed memory file, which the worker can read without copying it first.
+fn sealed(pieces: &[&[u8]]) -> io::Result<OwnedFd> {
     let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
     let mut file = File::from(memfd_create("allhands-result", flags)?);
-    file.write_all(bytes)?;
+    pieces.iter().try_for_each(|piece| file.write_all(piece))?;
     fcntl_add_seals(&file, SealFlags::SHRINK | SealFlags::GROW | SealFlags::WRITE)?;
     Ok(file.into())
 }

@@ -16,7 +16,7 @@ use allhands_common::segment::{
     AGAIN, ARITY_MAX, DONE, ERROR, ERROR_FOR_GOOD, FAILED, FAILED_FOR_GOOD, FORWARDED, STORED,
     Segment, split_argument_tag,
 };
-use allhands_common::wire::executor::{Begun, Common};
+use allhands_common::wire::executor::Common;
 
 use super::fill::{Filled, GivenOutcomes};
 use super::tasks;
@@ -256,6 +256,7 @@ pub(super) fn conclude(
         }
         Ok(CallStatus::Done) if out.len() > RESULT_BYTES_SENT => store_result(identity, out, names),
         Ok(CallStatus::Done) => DONE,
+        Ok(CallStatus::Stored) => stored(identity, names),
         Ok(CallStatus::Failed) if out.len() <= RESULT_BYTES_MAX => FAILED,
         Ok(CallStatus::Forwarded(task)) if out.len() <= RESULT_BYTES_MAX => {
             out.splice(..0, task.to_bytes());
@@ -279,7 +280,8 @@ fn write_arrays(
     identity: Identity,
     names: &mut Vec<u8>,
 ) -> Result<CallStatus, Cause> {
-    if !matches!(status, CallStatus::Done | CallStatus::Failed | CallStatus::Forwarded(_)) {
+    use CallStatus::{Done, Failed, Forwarded, Stored};
+    if !matches!(status, Done | Stored | Failed | Forwarded(_)) {
         return Ok(status);
     }
     let bad = |message| Cause::BadResult { message };
@@ -304,33 +306,49 @@ fn write_names(
     codec::encode(&Names { worker, contents, has_called }, names)
 }
 
-/// Stores a long result with the worker and replaces it with a reference. Ensures that `names` identifies the worker.
+/// Stores a long result with the worker and replaces it with a reference.
 #[cold]
 fn store_result(identity: Identity, out: &mut Vec<u8>, names: &mut Vec<u8>) -> u16 {
-    tasks::has_returned();
-    let deposited = match tasks::this() {
-        Some(this) => deposit(this.begun, out),
-        None => Err(Cause::BadResult { message: "no task runs on its thread".into() }),
-    };
-    match deposited {
+    match deposit(&[out]) {
         Ok(reference) => {
-            if names.is_empty() {
-                // Encoding plain numbers cannot fail.
-                _ = write_names(identity, Vec::new(), names);
-            }
             *out = reference.to_bytes().to_vec();
-            STORED
+            stored(identity, names)
         }
         Err(_) if out.len() <= RESULT_BYTES_MAX => DONE,
         Err(cause) => write_failure(Err(cause), identity, out),
     }
 }
 
+/// Writes the result of this thread's task, which consists of `pieces`. A long one goes to the worker without a copy in `out`.
+pub fn store_pieces(pieces: &[&[u8]], out: &mut Vec<u8>) -> CallStatus {
+    let bytes = pieces.iter().map(|piece| piece.len()).sum();
+    if bytes > RESULT_BYTES_SENT
+        && let Ok(reference) = deposit(pieces)
+    {
+        out.extend(reference.to_bytes());
+        return CallStatus::Stored;
+    }
+    out.reserve(bytes);
+    pieces.iter().for_each(|piece| out.extend_from_slice(piece));
+    CallStatus::Done
+}
+
+/// The tag of a stored result. Ensures that `names` identifies the worker.
+fn stored(identity: Identity, names: &mut Vec<u8>) -> u16 {
+    if names.is_empty() {
+        // Encoding plain numbers cannot fail.
+        _ = write_names(identity, Vec::new(), names);
+    }
+    STORED
+}
+
 /// Hands a result to the worker, and waits a while if it has no room. Meanwhile the caller reads other results, which frees
 /// room, and this lane starts no task that would need more.
 #[expect(clippy::disallowed_methods, reason = "nobody says when there is room")]
-fn deposit(task: Begun, result: &[u8]) -> Result<BlobRef, Cause> {
-    let begun = Instant::now();
+fn deposit(result: &[&[u8]]) -> Result<BlobRef, Cause> {
+    tasks::has_returned();
+    let no_task = || Cause::BadResult { message: "no task runs on its thread".into() };
+    let (task, begun) = (tasks::this().ok_or_else(no_task)?.begun, Instant::now());
     loop {
         match blob_socket::deposit(task, result) {
             Err(Cause::Unlent { .. }) if begun.elapsed() < ROOM_PATIENCE => {
@@ -350,7 +368,11 @@ fn write_failure(answer: Result<CallStatus, Cause>, identity: Identity, out: &mu
         }
         Ok(CallStatus::BadResult { message }) => Cause::BadResult { message },
         Ok(
-            CallStatus::Done | CallStatus::Failed | CallStatus::Forwarded(_) | CallStatus::Again,
+            CallStatus::Done
+            | CallStatus::Stored
+            | CallStatus::Failed
+            | CallStatus::Forwarded(_)
+            | CallStatus::Again,
         ) => Cause::BadResult {
             message: format!(
                 "it is an error of {} bytes, more than the {RESULT_BYTES_MAX} that one may be: shorten it",

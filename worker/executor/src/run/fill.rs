@@ -178,7 +178,7 @@ fn fill(
         CallStatus::BadArgument { message, .. } | CallStatus::BadResult { message } => {
             Err(refused(message))
         }
-        CallStatus::Failed | CallStatus::Again => {
+        CallStatus::Stored | CallStatus::Failed | CallStatus::Again => {
             Err(refused("it is an error, where a value is wanted".into()))
         }
     }
