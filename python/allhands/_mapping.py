@@ -74,6 +74,8 @@ class Mapping:
         """Take the outcomes that have arrived, and send more calls. Returns their exceptions."""
         pieces, end = {}, None
         try:
+            if self._is_unwanted:
+                self.cancel(running=False)
             pieces = {index: read_piece(piece) for index, piece in self.run.read()}
             self.run.send()
             end = self.run.refusal() if self.run.counts()[2] else None

@@ -139,13 +139,17 @@ class Pool:
                 self._look_at(mapping)
 
     def close(self, mapping: Mapping) -> None:
-        """Drop the calls of a map that were not sent."""
-        mapping.cancel(running=False)
+        """Let the thread see that a map is not read any more. A finalizer may call this."""
         self._watch.give(mapping.number)
 
     def is_idle(self, mapping: Mapping) -> bool:
         """Whether no further outcome of a map is to come."""
         return mapping not in self._busy
+
+    def _admit(self, mapping: Mapping) -> None:
+        mapping.number = next(self._numbers)
+        self._maps[mapping.number] = mapping
+        self._look_at(mapping)
 
     def _look_at(self, mapping: Mapping) -> None:
         self._busy.add(mapping)
@@ -179,11 +183,12 @@ class Pool:
             queued, self._queued = self._queued, deque()
             begun = [future._work for future in self._running.values()] if running else []
             self._open -= len(queued)
-            waiting = [one for one in queued if isinstance(one, Mapping)]
-            for mapping in [*waiting, *self._maps.values()]:
+            for one in queued:
+                if isinstance(one, Mapping):
+                    self._admit(one)
+            for mapping in self._maps.values():
                 mapping.cancel(running=running)
                 self._watch.give(mapping.number)
-            self._busy.difference_update(waiting)
             self.expect_more(False)
             self._changed.notify_all()
         for work in begun:
@@ -227,10 +232,8 @@ class Pool:
             future = self._queued.popleft()
             if isinstance(future, Mapping):
                 self._open -= 1
-                future.number = next(self._numbers)
-                self._maps[future.number] = future
                 future.run.pause(False)
-                self._look_at(future)
+                self._admit(future)
                 continue
             if not future.set_running_or_notify_cancel():
                 self._open -= 1
