@@ -58,7 +58,7 @@ fn ask_directly(user: &Path, question: Question) -> Answer {
         let (mut sender, mut receiver) = link.split();
         sender.say(question).await.unwrap();
         sender.flush().await.unwrap();
-        receiver.hear().await.unwrap().unwrap()
+        Answer::received(receiver.hear().await.unwrap().unwrap())
     })
     .unwrap()
 }
@@ -101,6 +101,8 @@ pub(crate) fn users_see_and_cancel_only_their_own_jobs() {
             other => panic!("{other:?}"),
         };
         assert!(!history(&ann).is_empty() && history(&bob).is_empty());
+        let running = ask_directly(&bob, Question::Running);
+        assert!(matches!(&running, Answer::Summaries(all) if all.jobs.is_empty()), "{running:?}");
     };
 
     assert_eq!(owners(&ann), [vec!["ann"], vec![]]);
