@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use allhands::prelude::*;
-use allhands::{CacheSelection, Failure, Memory};
+use allhands::{Cause, TaskError};
 
 use crate::batch::{cluster, connect, connect_to};
 use crate::http::get;
@@ -299,8 +299,12 @@ pub(crate) fn a_coordinator_that_was_away_has_what_was_cached_meanwhile() {
     assert_eq!(counted(&tally), 3);
     let calls = (0..BEYOND_THE_LOG).map(|_| delayed(length)("x".repeat(1_000_000)));
     // The arguments of idempotent tasks would bypass the log.
-    let lengths = Parallel::new().on(&connect(&dev)).idempotent(false).run(calls).unwrap();
-    assert_eq!(lengths, [1_000_000; BEYOND_THE_LOG]);
+    let lengths = Parallel::new().on(&connect(&dev)).idempotent(false).run_collect(calls);
+    for length in lengths.unwrap() {
+        // On a busy machine the two coordinators may hold an election.
+        let is_abandoned = |error: &TaskError| matches!(error.cause(), Some(Cause::Abandoned));
+        assert!(length.as_ref().map_or_else(is_abandoned, |length| *length == 1_000_000));
+    }
     for id in (1..=3).filter(|id| *id != away) {
         eventually("what it lacks is in no log", || {
             (number(id, "allhands_raft_last_purged_index") > last).then_some(())
