@@ -11,7 +11,7 @@ use crate::function::Function;
 use crate::options::Options;
 use crate::wait::apart;
 
-/// A [`CacheStep`]. Its arguments have the places of those of `executor::run_single`, so that its key is the same.
+/// A [`CacheStep`]. Its arguments have the places of those of `function::run`, so that its key is the same.
 fn echo(outcome: Outcome, _awaited: (), _key: String, _text: String) -> Outcome {
     outcome
 }

@@ -10,7 +10,7 @@ use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict};
 use rustix::time::{ClockId, Timespec, clock_gettime};
 
-use crate::execution::{Given, Handle, Handles, Outcome, Parcel, Raised, Taken};
+use crate::execution::{Given, Handles, Outcome, Parcel, Raised, Taken};
 use crate::{outcome, plain};
 
 /// The runner, and the namespace of `sys`.
@@ -81,14 +81,8 @@ fn forget(batch: [u8; 16]) {
     });
 }
 
-/// Runs a single call. It starts when `_awaited` have ended. `_key` is all that the cache sees of it, and `_text` all that
-/// people do.
-pub(crate) fn run_single(
-    parcels: Vec<Parcel>,
-    _awaited: Vec<Handle>,
-    _key: String,
-    _text: String,
-) -> Outcome {
+/// Runs a single call.
+pub(crate) fn run_single(parcels: Vec<Parcel>) -> Outcome {
     let outcome = Python::attach(|py| {
         READY.take();
         let parcels: Vec<_> = parcels.into_iter().map(|parcel| parcel.take(py)).collect();

@@ -6,15 +6,22 @@ use allhands::interpreter::{self, Alias, Cache, UntypedFunction};
 use pyo3::prelude::*;
 
 use crate::error::of_cluster;
-use crate::execution::{Execution, Given, Outcome, Parcel, Raised, handles};
+use crate::execution::{Execution, Given, Handle, Outcome, Parcel, Raised, handles};
 use crate::executor::{row_text, run_row, run_single};
 use crate::job::Detached;
 use crate::options::Options;
 
-/// Arguments of [`run_single`], a bit each.
+/// Arguments of [`run`], a bit each.
 const PARCELS: u8 = 1;
 const AWAITED: u8 = 2;
 const TEXT: u8 = 8;
+
+/// A single call. It starts when `_awaited` have ended. `_key` is all that the cache sees of it, and `_text` all that people do.
+///
+/// Its path is part of the keys of cached results, so it keeps its name and its module.
+fn run(parcels: Vec<Parcel>, _awaited: Vec<Handle>, _key: String, _text: String) -> Outcome {
+    run_single(parcels)
+}
 
 /// What runs the calls of a run.
 pub(crate) fn row_function() -> UntypedFunction {
@@ -23,7 +30,7 @@ pub(crate) fn row_function() -> UntypedFunction {
     *FUNCTION
 }
 
-/// Lets other processes find [`run_single`], [`run_row`] and `echo`.
+/// Lets other processes find [`run`], [`run_row`] and `echo`.
 pub(crate) fn list(echo: &interpreter::Function<Outcome>) {
     interpreter::list(&Function::new(String::new(), None).0, echo, row_function());
 }
@@ -43,7 +50,7 @@ impl Function {
             ignored,
         });
         let alias = Alias { name, waits: AWAITED, cache };
-        Self(interpreter::Function::of(run_single).alias(alias, |raised: &Raised| raised.retry))
+        Self(interpreter::Function::of(run).alias(alias, |raised: &Raised| raised.retry))
     }
 
     fn submit(
