@@ -94,7 +94,7 @@ impl<T: MainOutput, E: Debug> MainOutput for Result<T, E> {
 }
 
 /// The value of `main`. `(&Returned(&value)).tell()` tells the cluster how the program ends. It finds [`Known`] for a
-/// [`MainOutput`], and else [`Unknown`]: a type with its own `Termination` does not say what it means before it is consumed.
+/// `MainOutput`, and else [`Unknown`]: a type with its own `Termination` does not say what it means before it is consumed.
 #[derive(Debug)]
 pub struct Returned<'a, T>(pub &'a T);
 
