@@ -78,6 +78,7 @@ class Mapping:
                 self.cancel(running=False)
             pieces = {index: read_piece(piece) for index, piece in self.run.read()}
             self.run.send()
+            self._rows.release()
             end = self.run.refusal() if self.run.counts()[2] else None
         except Exception as error:
             end = error

@@ -10,8 +10,9 @@ the script's definitions among their arguments, and the globals that those use. 
 """
 
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from types import FunctionType, MethodType
 from typing import Any
@@ -85,11 +86,14 @@ class Rows:
         self._part: _Part | None = None
         self._definitions_left = DEFINITIONS_MAX
         self._bundles = _Bundles()
+        #: The arrays of the latest calls, by index. Later calls share those that still exist.
+        self._arrays: deque[tuple[int, list[_native.Array]]] = deque()
 
     def feed(self, calls: Iterator[Call]) -> bool:
         """Append calls until the window is full, or for a turn. False if there are no more."""
         run, until = self._run, time.monotonic() + TURN_SECONDS
         run.send()
+        self.release()
         try:
             while self._may_queue or (run.room() and time.monotonic() < until):
                 part = None if self._part is None else self._part.native
@@ -101,6 +105,14 @@ class Rows:
             return True
         finally:
             run.send()
+
+    def release(self) -> None:
+        """Keep the arrays of only as many calls as are unfinished."""
+        sent, unread, queued = self._run.counts()
+        # Two threads may do this.
+        with suppress(IndexError):
+            while self._arrays[0][0] < sent - unread or not (unread or queued):
+                self._arrays.popleft()
 
     def _append(self, call: Call, others: Iterator[Call]) -> None:
         function, args, kwargs = call
@@ -197,6 +209,9 @@ class Rows:
     def _send(self, part: _Part, parcel: Parcel, call: Call, place: bytes, stored: int) -> None:
         text = arguments_text(call[1], call[2])
         self._run.append(part.native, parcel, text, place, stored, self._may_queue)
+        if parcel[1]:
+            sent, _, queued = self._run.counts()
+            self._arrays.append((sent + queued - 1, parcel[1]))
 
 
 class _Bundles:

@@ -3,6 +3,7 @@
 import dataclasses
 import functools
 import os
+import pickle
 import time
 
 import numpy as np
@@ -11,6 +12,7 @@ from support import until
 
 import allhands
 from allhands import delayed
+from allhands._arrays import Arrays
 
 pytestmark = pytest.mark.usefixtures("cluster")
 
@@ -199,3 +201,18 @@ def test_one_process_runs_maps_and_futures_in_order(tmp_path):
         executor.submit(note, 50)
         executor.map(note, range(51, 60))
     assert (tmp_path / "order").read_text().split() == list(map(str, range(60)))
+
+
+def test_a_buffer_of_calls_under_way_is_stored_once(monkeypatch, tmp_path):
+    class Table:
+        def __reduce_ex__(self, protocol):
+            return bytes, (pickle.PickleBuffer(data),)
+
+    data, stored, put = bytes(2 << 20), [], Arrays.put
+    monkeypatch.setattr(Arrays, "put", lambda self, one: stored.append(len(one)) or put(self, one))
+    with allhands.Executor() as executor:
+        go = tmp_path / "go"
+        lengths = executor.map(lambda table: until(go.exists) and len(table), [Table()] * 3)
+        go.touch()
+    assert list(lengths) == [len(data)] * 3
+    assert stored.count(len(data)) == 1
