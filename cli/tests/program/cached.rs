@@ -6,7 +6,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use allhands::prelude::*;
-use allhands::{Cause, TaskError};
+use allhands::{CacheSelection, Cause, Failure, Memory, TaskError};
 
 use crate::batch::{cluster, connect, connect_to};
 use crate::http::get;
