@@ -40,6 +40,8 @@ class Mapping:
         #: Its number in its pool's watch, once it has had its turn.
         self.number = 0
         self.is_feeding = self.is_complete = self._is_unwanted = False
+        #: Whether its input was read to the end. A cancelled map is complete without that.
+        self._is_exhausted = False
 
     def feed(self, calls: Iterator[Call], chunks: int | None) -> None:
         """Encode the next chunks, or all. They are sent as the window has room."""
@@ -61,7 +63,7 @@ class Mapping:
                 skipped += 1
         self._calls = self._appended()
         if count is None or failures or self._calls - before + skipped < count:
-            self.is_complete = True
+            self.is_complete = self._is_exhausted = True
             self.run.complete(False)
         for failure in failures:
             raise failure
@@ -130,6 +132,8 @@ class Mapping:
             while True:
                 limit, refusal = self._refused or (self._calls, None)
                 if index >= limit and refusal is None:
+                    if not self._is_exhausted:
+                        raise self._end or futures.CancelledError()
                     return []
                 if index >= limit or index in self._pieces:
                     piece = refusal if index >= limit else self._pieces.pop(index)

@@ -5,6 +5,7 @@ import functools
 import os
 import pickle
 import time
+from concurrent import futures
 
 import numpy as np
 import pytest
@@ -216,3 +217,11 @@ def test_a_buffer_of_calls_under_way_is_stored_once(monkeypatch, tmp_path):
         go.touch()
     assert list(lengths) == [len(data)] * 3
     assert stored.count(len(data)) == 1
+
+
+def test_a_cancelled_map_does_not_end_as_if_it_were_whole():
+    executor = allhands.Executor()
+    results = executor.map(abs, range(100), buffersize=2)
+    executor.shutdown(cancel_futures=True)
+    with pytest.raises(futures.CancelledError):
+        list(results)

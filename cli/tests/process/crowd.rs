@@ -36,6 +36,7 @@ fn a_thousand_that_dial_at_once_are_all_admitted_and_the_leader_stays() {
     let crowd = async move {
         let bind = |_| Endpoint::bind_to_dial(identity.clone(), &places).unwrap();
         let endpoints: Vec<Endpoint> = (0..SOCKETS).map(bind).collect();
+        // Unbounded, so that a slow test holds back no dial. The number of dials bounds it.
         let ((tell, mut events), mut links) = (mpsc::unbounded_channel(), JoinSet::new());
         for number in 0..WORKERS {
             let endpoint = endpoints[number % SOCKETS].clone();
