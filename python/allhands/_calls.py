@@ -36,10 +36,14 @@ NO_INITIALIZER: Parcel = b"", [], []
 named = functools.cache(_native.Function)
 
 
+def unwrapped(function: Any) -> Any:
+    """The function inside a partial, or inside the wrapper of scikit-learn."""
+    return getattr(function, "func", None) or getattr(function, "function", None) or function
+
+
 def name_of(function: Any) -> str:
     """What people call a function."""
-    # Partials, and the wrapper of scikit-learn.
-    function = getattr(function, "func", None) or getattr(function, "function", None) or function
+    function = unwrapped(function)
     name = str(getattr(function, "__qualname__", type(function).__qualname__))
     module = getattr(function, "__module__", None)
     return name if module in (None, "__main__", "builtins") else f"{module}.{name}"
@@ -52,6 +56,14 @@ def unsendable(name: str, error: Exception) -> Exception:
 def not_a_call(item: object) -> TypeError:
     kind = type(item).__name__
     return TypeError(f"Parallel takes calls like `delayed(f)(x)`, and was given `{kind}`")
+
+
+def checked(call: Any) -> Call:
+    try:
+        function, args, kwargs = call
+        return function, tuple(args), dict(kwargs)
+    except (TypeError, ValueError):
+        raise not_a_call(call) from None
 
 
 class Caller:
@@ -154,7 +166,7 @@ class Caller:
             if (
                 not (kwargs or retry_when or ancestry)
                 and PLAIN.issuperset(map(type, args))
-                and (place := _place_of(function))
+                and (place := imported_as(function))
             ):
                 return Packed((marshal.dumps((*place, *args), 2), [], []), setup)
             parcel = self._sender.pack(
@@ -229,7 +241,7 @@ class Packed:
     setup: Setup
 
 
-def _place_of(function: Any) -> tuple[str, str] | None:
+def imported_as(function: Any) -> tuple[str, str] | None:
     """The module and name of a function, if `Sender` would send nothing else of it."""
     if type(function) is not BuiltinFunctionType and (
         type(function) is not FunctionType

@@ -9,10 +9,12 @@ import time
 import weakref
 from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
+from itertools import chain
 from typing import Any, ParamSpec, TypeVar, Unpack
 
 from allhands import _nesting, _policy, _session
 from allhands._calls import Call, Caller, name_of
+from allhands._chunking import chunked
 from allhands._ending import PIPES, Dismissal
 from allhands._errors import ClusterError, InitializerError
 from allhands._globals import Lifetime
@@ -102,6 +104,8 @@ class Executor(futures.Executor):
         )
         self._lock = threading.RLock()
         self._is_shut_down = False
+        #: A policy is of one call, never of a chunk.
+        self._is_plain = not policy
         #: The calls of `map` that are reading their input.
         self._maps = 0
         _pools.add(self._pool)
@@ -166,16 +170,20 @@ class Executor(futures.Executor):
 
         with self._lock:
             self._check_open()
-            pool, source = self._pool, calls()
-            mapping = pool.map(chunksize, self._lock)
+        pool, (source, each) = self._pool, chunked(calls(), chunksize if self._is_plain else 1)
+        with self._lock:
+            self._check_open()
+            mapping = pool.map(chunksize // each, each > 1, self._lock)
         self._feed(mapping, source, buffersize)
 
         def results() -> Iterator[T]:
+            values = mapping.results(
+                deadline, lambda: self._feed(mapping, source, 1), lambda: pool.is_idle(mapping)
+            )
             try:
-                yield from mapping.results(
-                    deadline, lambda: self._feed(mapping, source, 1), lambda: pool.is_idle(mapping)
-                )
+                yield from values if each == 1 else chain.from_iterable(values)
             finally:
+                values.close()
                 pool.close(mapping)
 
         return results()

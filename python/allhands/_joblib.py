@@ -70,8 +70,9 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
 
     def batch_completed(self, batch_size: int, duration: float) -> None:
         """joblib replaces each batch that ends by one. A distant cluster needs more at a time."""
-        super().batch_completed(batch_size, duration)
         parallel, pool = self.parallel, self._pool
+        # joblib would take the time behind those further batches for work, and keep its own short.
+        super().batch_completed(batch_size, duration / (pool.surplus() if pool else 1))
         is_default = str(parallel.pre_dispatch).replace(" ", "") == "2*n_jobs"
         if is_default and pool and pool.is_starved():
             with parallel._lock:

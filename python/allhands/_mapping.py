@@ -2,7 +2,7 @@
 
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from concurrent import futures
 from contextlib import AbstractContextManager
 from itertools import islice
@@ -18,17 +18,18 @@ AHEAD = 2, 0, True
 
 
 class Mapping:
-    """`changed` is its pool's condition. `lock` guards the caller."""
+    """`changed` is its pool's condition. `is_whole` is that of `Rows`. `lock` guards the caller."""
 
     def __init__(
         self,
         caller: Caller,
         chunksize: int,
+        is_whole: bool,
         changed: threading.Condition,
         lock: AbstractContextManager[Any],
     ) -> None:
         self.run = _native.Run(caller.run_options(), None, AHEAD)
-        self._rows = Rows(caller, self.run, chunksize, may_queue=True, lock=lock)
+        self._rows = Rows(caller, self.run, chunksize, is_whole=is_whole, may_queue=True, lock=lock)
         self._chunksize, self._changed = chunksize, changed
         #: By the index of the first: the values of neighbouring calls, or the exception of one.
         self._pieces: dict[int, list[Any] | BaseException] = {}
@@ -103,7 +104,7 @@ class Mapping:
 
     def results(
         self, deadline: float | None, more: Callable[[], None], is_over: Callable[[], bool]
-    ) -> Iterator[Any]:
+    ) -> Generator[Any, None, None]:
         """The values in order. `more` is called before those of each chunk."""
         index, values = 0, list[Any]()
         try:

@@ -6,17 +6,19 @@ Everything happens on the caller's thread, which sleeps until outcomes arrive.
 import functools
 import operator
 import os
+import threading
 import time
 import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from itertools import chain
 from typing import Any, Literal, Self, Unpack
 
 from allhands import _coroutines, _native, _nesting, _policy, _reduce, _session
 from allhands._arrays import Folder
 from allhands._calls import Call, Caller, name_of, named, read_piece
-from allhands._errors import TaskTimeoutError
+from allhands._chunking import chunked
+from allhands._errors import ClusterError, TaskTimeoutError
 from allhands._globals import Lifetime
 from allhands._rows import Rows
 from allhands._units import size_in_bytes
@@ -224,12 +226,18 @@ class Parallel:
         yield []
 
     def _streamed(self, iterable: Iterable[Call]) -> Generator[list[Piece], float | None, None]:
-        is_listed, caller = type(iterable) in (list, tuple), self._caller(is_single=False)
-        run = _native.Run(caller.run_options(), self._name, self._ahead(is_listed))
+        is_listed, total = type(iterable) in (list, tuple), operator.length_hint(iterable)
+        # A policy is of one call.
+        is_plain = not self._policy and self._fail_after == 1
+        calls, each = chunked(iter(iterable), (self._batch_size() or 1) if is_plain else 1)
+        size = self._batch_size() if each == 1 else 1
+        caller = self._caller(is_single=False, size=size)
+        run = _native.Run(caller.run_options(), self._name, self._ahead(is_listed, size))
         try:
-            if total := operator.length_hint(iterable):
-                run.expect(total)
-            rows, calls = Rows(caller, run, self._batch_size(), is_listed=is_listed), iter(iterable)
+            if total:
+                run.expect(-(-total // each))
+            rows = Rows(caller, run, size, is_listed=is_listed, is_whole=each > 1)
+            outcomes = _Outcomes(run, each)
 
             def feed() -> bool:
                 if not (has_more := rows.feed(calls)):
@@ -238,8 +246,8 @@ class Parallel:
 
             has_more = feed()
             timeout = yield []
-            while has_more or run.counts()[1]:
-                if some := [(index, read_piece(piece)) for index, piece in run.read()]:
+            while has_more or outcomes.are_expected():
+                if some := outcomes.read():
                     # The slots get their next calls before the program has these results.
                     if has_more and all(type(piece) is list for _, piece in some):
                         has_more = feed()
@@ -248,17 +256,17 @@ class Parallel:
                 elif has_more and (refusal := run.refusal()):
                     unsent = enumerate(calls, run.counts()[0])
                     for index, _ in unsent:
-                        yield [(index, refusal)]
+                        yield [(index * each, refusal)]
                     break
                 else:
                     has_more = has_more and feed()
-                    if not (has_more and run.room()) and not run.wait(timeout):
+                    if not (has_more and run.room()) and not outcomes.wait(timeout):
                         raise self._overdue()
             yield []
         finally:
             run.cancel()
 
-    def _caller(self, *, is_single: bool) -> Caller:
+    def _caller(self, *, is_single: bool, size: int | None = None) -> Caller:
         jobs, ahead = _session.effective_n_jobs(self.n_jobs), self._pre_dispatch()
         if ahead is not None and ahead < jobs:
             cap = ahead
@@ -272,7 +280,7 @@ class Parallel:
             threads=threads,
             n_jobs=min(jobs, ahead or jobs) if threads else cap,
             cap=_native.Cap(),
-            batch_size=None if threads else self._batch_size(),
+            batch_size=None if threads else self._batch_size() if is_single else size,
             **self._settings,
             **self._policy,
         )
@@ -294,9 +302,9 @@ class Parallel:
             ahead = eval_expr(ahead.replace("n_jobs", str(_session.effective_n_jobs(self.n_jobs))))
         return ALL if ahead == "all" else max(int(min(ahead, ALL)), 1)
 
-    def _ahead(self, is_listed: bool) -> tuple[int, int, bool]:
+    def _ahead(self, is_listed: bool, size: int | None) -> tuple[int, int, bool]:
         """The first window: calls for each slot, calls in all, and whether it grows."""
-        batches, size = self._pre_dispatch(), self._batch_size()
+        batches = self._pre_dispatch()
         # Nobody sees how far a list was read.
         if batches == ALL or (batches is None and is_listed and self.return_as == "list"):
             return 0, ALL, True
@@ -306,6 +314,38 @@ class Parallel:
             # Only Python knows the slots there.
             return 0, 2 * (size or 1) * _session.effective_n_jobs(self.n_jobs), True
         return 2 * (size or 1), 0, True
+
+
+class _Outcomes:
+    """Reads a run whose tasks each stand for so many calls. `wait_all` may read ahead."""
+
+    def __init__(self, run: _native.Run, each: int) -> None:
+        self._run, self._each, self._lock = run, each, threading.RLock()
+        self._early: list[tuple[int, Any]] = []
+        _session.streams[id(self)] = self
+
+    def are_expected(self) -> bool:
+        with self._lock:
+            return bool(self._early or self._run.counts()[1])
+
+    def read(self) -> list[Piece]:
+        with self._lock:
+            read, self._early = self._early + self._run.read(), []
+        pieces = [(index * self._each, read_piece(piece)) for index, piece in read]
+        if self._each == 1:
+            return pieces
+        return [(at, [*chain(*piece)] if type(piece) is list else piece) for at, piece in pieces]
+
+    def wait(self, timeout: float | None) -> bool:
+        with self._lock:
+            return bool(self._early) or self._run.wait(timeout)
+
+    def wait_all(self) -> None:
+        # Another thread may cancel the run.
+        with self._lock, suppress(ClusterError):
+            while self._run.counts()[1]:
+                self._run.wait(None)
+                self._early += self._run.read()
 
 
 def _flatten(chunks: Generator[list[Any], None, None]) -> Generator[Any, None, None]:

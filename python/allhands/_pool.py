@@ -30,6 +30,8 @@ FAR_SECONDS = 0.005
 #: The thread ends when it had nothing to do for so long.
 IDLE_SECONDS = 1.0
 
+_THREAD = "allhands-pool"
+
 #: A call before and after it is sent, or why it cannot be.
 _Work = tuple[Packed, str] | Sent | Exception | None
 
@@ -116,9 +118,10 @@ class Pool:
             self._start_thread()
         return future
 
-    def map(self, chunksize: int, lock: AbstractContextManager[Any]) -> Mapping:
+    def map(self, chunksize: int, is_whole: bool, lock: AbstractContextManager[Any]) -> Mapping:
         """A map whose calls start after those that were submitted before it."""
-        mapping = Mapping(self.caller, chunksize, self._changed, lock)
+        mapping = Mapping(self.caller, chunksize, is_whole, self._changed, lock)
+        _session.streams[id(self)] = self
         mapping.run.pause(True)
         with self._lock:
             self._queued.append(mapping)
@@ -159,7 +162,7 @@ class Pool:
     def _start_thread(self) -> None:
         if not self._has_thread and not self._in_task:
             self._has_thread = True
-            threading.Thread(target=self._collect, name="allhands-pool", daemon=True).start()
+            threading.Thread(target=self._collect, name=_THREAD, daemon=True).start()
 
     def _is_turn(self) -> bool:
         """Whether the next in the queue may start. With one process, all keep their order."""
@@ -177,6 +180,14 @@ class Pool:
                 if not (self._step(timeout) if self._in_task else self._changed.wait(timeout)):
                     return False
         return True
+
+    def wait_all(self) -> None:
+        """Wait for the maps that have read their input. A callback cannot: its thread ends them."""
+        with self._lock:
+            while threading.current_thread().name != _THREAD and not all(
+                mapping.is_feeding for mapping in self._busy
+            ):
+                self._changed.wait()
 
     def cancel(self, *, running: bool) -> None:
         with self._lock:
@@ -202,6 +213,11 @@ class Pool:
     def is_starved(self) -> bool:
         """Whether the round trip to the cluster needs more calls than there are."""
         return self.round_trip > FAR_SECONDS and self._open < self._limit
+
+    def surplus(self) -> float:
+        """How many times more calls there are than a nearby cluster would have."""
+        usual = AHEAD_MIN * max(min(self._running_max or self._slots, self._slots), 1)
+        return max(self._open / usual, 1) if self.round_trip > FAR_SECONDS else 1
 
     def expect_more(self, is_open_ended: bool) -> None:
         """Whether an unknown number of calls is still to be submitted."""

@@ -51,11 +51,12 @@ class Loaded:
     ) -> None:
         self.parcels, self._load, self._is_alone = parcels, load, is_alone
         self._credit, self._since = FIRST_SECONDS, perf_counter()
-        self._bundle: tuple[int, list[Any]] = 0, []
+        #: Its number with the count of assignments to globals after it was read, and its calls.
+        self._bundle: tuple[object, list[Any]] = None, []
         self._is_changing = False
         self._read()
         function = self.prelude.function
-        self._has_state = is_alone and function is not None and _has_state(function)
+        self._has_state = is_alone and function is not None and has_state(function)
         self._state = _state_of(function) if self._has_state else b""
 
     def _read(self) -> None:
@@ -109,18 +110,20 @@ class Loaded:
             return self._unchanged() if function is None else function, args, kwargs
         number, index = PLACE.unpack(place)
         known, calls = self._bundle
-        if known != number or calls[index] is None:
+        if known != (number, _installer.assignments) or calls[index] is None:
             calls = self._load(parcel)
         elif self._is_alone and self._is_due():
             begun = perf_counter()
             calls = self._load(parcel)
             self._spend(begun)
         call, calls[index] = calls[index], None
-        self._bundle = (number, calls) if index + 1 < len(calls) else (0, [])
+        known = number, _installer.assignments
+        self._bundle = (known, calls) if index + 1 < len(calls) else (None, [])
         return call
 
 
-def _has_state(function: Any) -> bool:
+def has_state(function: Any) -> bool:
+    """Whether a copy of it has objects of its own."""
     if isinstance(function, BuiltinFunctionType):
         return not isinstance(function.__self__, ModuleType | type | None)
     if isinstance(function, FunctionType):

@@ -7,6 +7,9 @@ the script's definitions among their arguments, and the globals that those use. 
 * a pickle of the arguments;
 * a place in a *bundle*: one pickle of several whole calls. Those need more of the script than the
   prelude has, or share long arguments.
+
+A generator, or the reader of the results, may change what a prelude holds. So that is pickled again
+and compared. After a change, all further calls are bundles.
 """
 
 import time
@@ -19,7 +22,7 @@ from typing import Any
 
 from allhands import _native, _nesting, _prelude, _script
 from allhands._arrays import Arrays
-from allhands._calls import Call, Caller, Setup, name_of, not_a_call, unsendable
+from allhands._calls import Call, Caller, Setup, checked, imported_as, name_of, unsendable
 from allhands._context import REPEATED_BYTES_MAX
 from allhands._globals import ArgumentPickler
 from allhands._pickling import DEFINITIONS, Parcel
@@ -47,6 +50,11 @@ HANDLE_BYTES = 1 << 10
 #: How long calls are read before the caller looks at outcomes, and for one bundle.
 TURN_SECONDS, BUNDLE_SECONDS = 0.05, 0.01
 
+#: The share of the time that comparing preludes may take, and the seconds that can be saved up.
+COMPARING, COMPARING_IF_QUICK = (0.5, 1.0), (0.02, 0.002)
+#: A `map` reads its calls before any has run. Each time, so many are compared.
+QUEUED_COMPARED = 4
+
 
 @dataclass(slots=True)
 class _Part:
@@ -60,13 +68,16 @@ class _Part:
     definitions: list[object]
     #: By their ids: the objects in the prelude that an argument must not be a copy of.
     held: dict[int, object]
+    #: Of its prelude. None if the program cannot change that.
+    digest: object
 
 
 class Rows:
     """Appends calls to a run.
 
     `together`: how many calls may share their objects, as those of one of joblib's batches do.
-    Without a number, that depends on how quick they are. `lock` guards the caller.
+    Without a number, that depends on how quick they are. `is_whole`: the calls have nothing in
+    common, and each is a bundle. `lock` guards the caller.
     """
 
     def __init__(
@@ -76,6 +87,7 @@ class Rows:
         together: int | None,
         *,
         is_listed: bool = False,
+        is_whole: bool = False,
         may_queue: bool = False,
         lock: AbstractContextManager[Any] | None = None,
     ) -> None:
@@ -86,6 +98,12 @@ class Rows:
         self._part: _Part | None = None
         self._definitions_left = DEFINITIONS_MAX
         self._bundles = _Bundles()
+        #: Whether calls bring all that they need, and preludes are empty.
+        self._is_whole = is_whole
+        #: The calls that were read in this turn.
+        self._read = 0
+        #: The seconds left for comparisons, and when those were counted.
+        self._credit, self._counted = 0.0, time.monotonic()
         #: The arrays of the latest calls, by index. Later calls share those that still exist.
         self._arrays: deque[tuple[int, list[_native.Array]]] = deque()
 
@@ -94,14 +112,16 @@ class Rows:
         run, until = self._run, time.monotonic() + TURN_SECONDS
         run.send()
         self.release()
+        self._read = 0
         try:
             while self._may_queue or (run.room() and time.monotonic() < until):
-                part = None if self._part is None else self._part.native
+                last = self._part
+                part = None if last is None or self._is_due(last) else last.native
                 has_more, call = run.extend(part, calls, self._may_queue)
                 if not has_more:
                     return False
                 if call is not None:
-                    self._append(_checked(call[0]), calls)
+                    self._append(checked(call[0]), calls)
             return True
         finally:
             run.send()
@@ -117,21 +137,46 @@ class Rows:
     def _append(self, call: Call, others: Iterator[Call]) -> None:
         function, args, kwargs = call
         with self._lock:
+            known = list(self._parts.values())
             part, is_own = self._part_of(function)
-            if is_own and self._run.append_plain(part.native, args, kwargs, self._may_queue):
+            if any(one is part for one in known) and self._is_due(part) and self._has_changed(part):
+                self._is_whole, self._parts, self._part = True, {}, None
+            self._read += 1
+            if self._is_whole:
+                size = min(self._bundle_calls_max(), BUNDLE_CALLS_MAX)
+            elif is_own and self._run.append_plain(part.native, args, kwargs, self._may_queue):
                 return
-            size = self._bundles.size
-            size = 1 if size == 1 else min(size, self._bundle_calls_max())
-            if size == 1 and self._append_alone(part, is_own, call):
-                return
+            else:
+                size = self._bundles.size
+                size = 1 if size == 1 else min(size, self._bundle_calls_max())
+                if size == 1 and self._append_alone(part, is_own, call):
+                    return
         bundle, until = [call], time.monotonic() + BUNDLE_SECONDS
         # To read a call may block, or submit others.
         while len(bundle) < size and time.monotonic() < until:
             if (other := next(others, self)) is self:
                 break
-            bundle.append(_checked(other))
+            bundle.append(checked(other))
         with self._lock:
             self._append_bundle(bundle)
+
+    def _is_due(self, part: _Part) -> bool:
+        """Whether a prelude has to be compared before the next call."""
+        if part.digest is None or (self._is_listed and self._read):
+            return False
+        is_quick, now = self._may_queue or self._run.has_grown(), time.monotonic()
+        share, most = COMPARING_IF_QUICK if is_quick else COMPARING
+        self._credit, self._counted = min(self._credit + share * (now - self._counted), most), now
+        if self._may_queue:
+            return self._credit > 0 or self._read < QUEUED_COMPARED
+        sent, unread, _ = self._run.counts()
+        return self._credit > 0 or self._together == 1 or (sent == unread and not is_quick)
+
+    def _has_changed(self, part: _Part) -> bool:
+        begun = time.monotonic()
+        parcel = self._pack(part.label, part.function, part.definitions)[0]
+        self._credit = max(self._credit, 0) - (time.monotonic() - begun)
+        return _digest(parcel) != part.digest
 
     def _bundle_calls_max(self) -> int:
         if self._together is not None:
@@ -150,18 +195,25 @@ class Rows:
         self._part = part
         return part, _is_same(function, part)
 
-    def _open(self, label: str, function: Any, definitions: list[object]) -> _Part:
-        function = None if label == OTHERS else function
+    def _pack(
+        self, label: str, function: Any, definitions: list[object]
+    ) -> tuple[Parcel, dict[int, object], Setup]:
         prelude = _prelude.Prelude(
             function, definitions, self._caller.retry_when, _nesting.ancestry(), self._together == 1
         )
-        parcel, held, setup = self._caller.pack_shared(label, tuple(prelude), PRELUDE_BYTES_MAX)
+        return self._caller.pack_shared(label, tuple(prelude), PRELUDE_BYTES_MAX)
+
+    def _open(self, label: str, function: Any, definitions: list[object]) -> _Part:
+        function = None if label == OTHERS or self._is_whole else function
+        parcel, held, setup = self._pack(label, function, definitions)
         if parcel[2] and function is not None:
             # The cluster keeps an execution for the calls that name it.
             return self._open(label, None, definitions)
         parcels = [parcel, *setup.parcels]
         native = self._run.part(label, list(setup.env.items()), parcels, function, held)
-        part = _Part(native, label, setup, function, _cells(function), definitions, held)
+        is_constant = not definitions and (function is None or imported_as(function))
+        digest = None if is_constant else _digest(parcel)
+        part = _Part(native, label, setup, function, _cells(function), definitions, held, digest)
         self._part = self._parts[label] = part
         return part
 
@@ -262,12 +314,8 @@ class _RowPickler(ArgumentPickler):
         return NotImplemented
 
 
-def _checked(call: Any) -> Call:
-    try:
-        function, args, kwargs = call
-        return function, tuple(args), dict(kwargs)
-    except (TypeError, ValueError):
-        raise not_a_call(call) from None
+def _digest(parcel: Parcel) -> object:
+    return parcel[0], [array.fingerprint() for array in parcel[1]]
 
 
 def _weight(parcel: Parcel) -> int:

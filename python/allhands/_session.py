@@ -9,6 +9,7 @@ import os
 import sys
 import threading
 import time
+import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from typing import Any, TypeVar, overload
@@ -48,7 +49,7 @@ class Session:
         if not self.is_embedded and "ALLHANDS_ECHO" not in os.environ:
             env.setdefault("ALLHANDS_ECHO", "1")
         if not self.is_embedded:
-            env[_template.VARIABLE] = "1"
+            env[_template.VARIABLE] = _template.OF_FORKS
         if metadata:
             env.setdefault("ALLHANDS_START_SECONDS", str(INSTALL_SECONDS_MAX))
         # A worker of release 0.1.0 would keep its executors for the next run.
@@ -235,9 +236,17 @@ def effective_n_jobs(n_jobs: int) -> int:
     return max(slots() + 1 + n_jobs, 2 if n_jobs == -1 else 1)
 
 
+#: By their ids: the holders of calls that are no executions. Each has a method `wait_all`.
+streams: weakref.WeakValueDictionary[int, Any] = weakref.WeakValueDictionary()
+os.register_at_fork(after_in_child=streams.clear)
+
+
 def wait_all() -> None:
     """Wait for everything that this program and its tasks have submitted."""
     session()
+    for reference in streams.valuerefs():
+        if stream := reference():
+            stream.wait_all()
     _native.wait_all()
 
 

@@ -85,7 +85,7 @@ class Task(Wrapper, Generic[P, T]):
         """Submit the call and wait for it. Ctrl-C cancels it."""
         value: T
         if self._is_being_imported():
-            value = _coroutines.result(self.func(*self._bound, *args, **kwargs))
+            value = _coroutines.result(self.func(*self._with_object(args, kwargs), **kwargs))
         else:
             value = self._send(args, kwargs).result()
         return value
@@ -98,6 +98,14 @@ class Task(Wrapper, Generic[P, T]):
                 "would import it again: call it directly, or submit it from a function"
             )
         return Execution(self._send(args, kwargs).execution)
+
+    def _with_object(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[Any, ...]:
+        """Release 0.1.0 did not bind methods, so its programs pass the object: `a.f(a, 1)`."""
+        bound = (*self._bound, *args)
+        if not self._bound or not _fits(self.func, args, kwargs):
+            return bound
+        is_passed = bool(args) and args[0] is self._bound[0]
+        return args if is_passed or not _fits(self.func, bound, kwargs) else bound
 
     def _is_being_imported(self) -> bool:
         """Whether an executor imports its module just now."""
@@ -119,7 +127,7 @@ class Task(Wrapper, Generic[P, T]):
     ) -> Sent:
         if newer := self._autoreloaded():
             return newer._send(args, kwargs, job)
-        args, policy = (*self._bound, *args), self._policy
+        args, policy = self._with_object(args, kwargs), self._policy
         if start := self._options.get("start_at"):
             policy = policy | {"delay": max(start.timestamp() - time.time(), policy["delay"])}
         caller = Caller(**policy)
@@ -143,6 +151,14 @@ class Task(Wrapper, Generic[P, T]):
             call = packed(_recall_or_invoke, key.released)
         function = self._caching.function(self._namespace)
         return caller.send(function, call, text, key=key.digest, job=job)
+
+
+def _fits(function: Callable[..., Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> bool:
+    try:
+        parameters(function).bind(*args, **kwargs)
+    except TypeError:
+        return False
+    return True
 
 
 def _recall_or_invoke(key: str, task: Task[..., Any], /, *args: Any, **kwargs: Any) -> Any:

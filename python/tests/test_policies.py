@@ -163,6 +163,22 @@ def test_methods_are_tasks():
     assert parallel(Shop(5).total, [1])[0][0] == 5
 
 
+def test_a_method_may_be_passed_its_object():
+    class Shop:
+        @allhands.task
+        def count(self, *items):
+            return len(items)
+
+        @allhands.task
+        def is_same(self, other):
+            return self is other
+
+    shop = Shop()
+    assert shop.count(shop, 1, 2) == shop.count(1, 2) == 2
+    assert shop.is_same(shop)
+    assert not shop.is_same(Shop(), shop)
+
+
 def test_a_start_time_and_a_deferred_call():
     later = allhands.task(str).options(start_at=datetime.now() + timedelta(seconds=2), defer="key")
     assert [one.result() for one in [later.submit(1), later.submit(2)]] == ["2", "2"]

@@ -156,6 +156,71 @@ def test_a_generator_may_change_what_a_closure_holds():
     assert allhands.Parallel(batch_size=1)(calls()) == list(range(6))
 
 
+def test_a_generator_may_change_the_object_of_a_method():
+    class Model:
+        def score(self):
+            return self.alpha
+
+    def calls(model):
+        for model.alpha in range(20):
+            yield delayed(model.score)()
+
+    def alphas(model):
+        for model.alpha in range(20):
+            yield ()
+
+    assert allhands.Parallel(batch_size=1)(calls(Model())) == list(range(20))
+    assert allhands.Parallel(pre_dispatch=20)(calls(Model())) == list(range(20))
+    with allhands.Executor() as executor:
+        model = Model()
+        assert list(executor.map(lambda _: model.alpha, alphas(model))) == list(range(20))
+
+
+def test_later_calls_see_a_changed_global(program):
+    text = """
+        from allhands import Parallel, delayed
+        def read():
+            return best
+        best, seen = 0, []
+        parallel = Parallel(return_as="generator_unordered", batch_size=1, pre_dispatch=2)
+        for value in parallel([delayed(read)()] * 12):
+            best += 1
+            seen.append(value)
+        def calls():
+            global best
+            for best in range(12):
+                yield delayed(read)()
+        print(seen[0], max(seen) > 6, sorted(parallel(calls())) == list(range(12)))
+    """
+    assert program(text).stdout == "0 True True\n"
+
+
+def test_the_calls_of_a_chosen_chunk_share_their_objects():
+    rng = np.random.default_rng(1)
+    expected = (list(np.random.default_rng(1).random(4)) * 3)[:10]
+    for function, item in (np.random.Generator.random, rng), (lambda _: rng.random(), 0):
+        calls = (delayed(function)(item) for _ in range(10))
+        assert allhands.Parallel(batch_size=4)(calls) == expected
+        with allhands.Executor() as executor:
+            assert list(executor.map(function, [item] * 10, chunksize=4)) == expected
+
+
+def test_wait_all_waits_for_a_generator_and_a_map(tmp_path):
+    def touch(n):
+        time.sleep(0.05)
+        (tmp_path / str(n)).touch()
+        return n
+
+    results = allhands.Parallel(return_as="generator")(delayed(touch)(n) for n in range(4))
+    allhands.wait_all()
+    assert len(os.listdir(tmp_path)) == 4
+    assert list(results) == list(range(4))
+    with allhands.Executor() as executor:
+        executor.map(touch, range(12))
+        allhands.wait_all()
+        assert len(os.listdir(tmp_path)) == 12
+
+
 def test_a_crash_names_its_call_and_spares_the_others():
     def fragile(n, name):
         return os._exit(3) if n == 249 else n

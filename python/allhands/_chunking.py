@@ -1,0 +1,51 @@
+"""Chunks whose size a program has chosen, by `batch_size` or `chunksize`.
+
+Their calls share one copy of their objects, so a random generator among those goes on from call to
+call. Where a program could tell, the chunk is one task.
+"""
+
+from collections.abc import Callable, Iterator
+from itertools import chain, islice
+from typing import Any
+
+from allhands import _coroutines
+from allhands._calls import Call, checked, unwrapped
+from allhands._prelude import has_state
+
+_SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
+
+
+class Chunk:
+    """Takes the arguments of its first call, which the history shows, and gives all values."""
+
+    def __init__(self, first: Callable[..., Any], others: list[Call]) -> None:
+        self._first, self._others = first, others
+
+    @property
+    def func(self) -> object:
+        """The function that names it."""
+        return unwrapped(self._first)
+
+    def __call__(self, /, *args: Any, **kwargs: Any) -> list[Any]:
+        calls = [(self._first, args, kwargs), *self._others]
+        return [_coroutines.result(f(*a, **k)) for f, a, k in calls]
+
+
+def chunked(calls: Iterator[Call], size: int) -> tuple[Iterator[Call], int]:
+    """The calls to send, and how many each stands for. That is 1 if they have nothing to share."""
+    first = [*map(checked, islice(calls, 1 if size > 1 else 0))]
+    calls = chain(first, calls) if first else calls
+    if not any(map(_may_share, first)):
+        return calls, 1
+
+    def chunks() -> Iterator[Call]:
+        while chunk := [*map(checked, islice(calls, size))]:
+            function, args, kwargs = chunk[0]
+            yield Chunk(function, chunk[1:]), args, kwargs
+
+    return chunks(), size
+
+
+def _may_share(call: Call) -> bool:
+    function, args, kwargs = call
+    return has_state(function) or not _SCALARS.issuperset(map(type, (*args, *kwargs.values())))
