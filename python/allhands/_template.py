@@ -10,6 +10,9 @@ import socket
 #: A program says by this variable that it can be a template. For the template it is "serve".
 VARIABLE = "ALLHANDS_TEMPLATE"
 
+#: The value of that: the variables that only forks read. Each `Executor` has its own.
+OF_FORKS = "ALLHANDS_PYTHON_EXECUTOR,ALLHANDS_PYTHON_INITIALIZER,ALLHANDS_PYTHON_TASKS_MAX"
+
 _EXECUTOR = "ALLHANDS_EXECUTOR"
 
 
@@ -17,7 +20,7 @@ def serve() -> None:
     """In a template this returns only in its forks. Elsewhere it returns at once."""
     if os.environ.get(VARIABLE) != "serve":
         return
-    os.environ[VARIABLE] = "1"
+    os.environ[VARIABLE] = OF_FORKS
     worker, parent = socket.socket(fileno=os.dup(0)), os.getpid()
     _move(os.open(os.devnull, os.O_RDONLY), 0)
     # A collection in a fork would copy every page.
@@ -40,7 +43,11 @@ def serve() -> None:
             worker.close()
             _move(files[0], 1)
             _move(files[1], 2)
-            os.environ[_EXECUTOR] = f"{parent}:{os.fsdecode(request[1:])}"
+            path, *variables = os.fsdecode(request[1:]).split("\0")
+            for variable in variables:
+                name, _, value = variable.partition("=")
+                os.environ[name] = value
+            os.environ[_EXECUTOR] = f"{parent}:{path}"
             return
         if answer > 0:
             # The worker may kill the group before the fork has run.

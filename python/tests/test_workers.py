@@ -42,6 +42,23 @@ def uv(tmp_path):
     }
 
 
+def test_executors_that_share_a_template_keep_their_own_settings(remote):
+    text = """
+        import os, time, allhands
+        def prepare(value):
+            global prepared
+            prepared = value
+        def look(_):
+            time.sleep(0.05)
+            return prepared, os.getpid()
+        for value, limit in (1, None), (2, 1), (3, None):
+            with allhands.Executor(None, None, prepare, [value], max_tasks_per_child=limit) as pool:
+                values, processes = zip(*pool.map(look, range(8)))
+            print(*set(values), len(set(processes)) == 8)
+    """
+    assert remote(text) == "1 False\n2 True\n3 False\n"
+
+
 def test_declared_dependencies_are_installed_once(remote, uv, tmp_path):
     text = f"""
         # /// script

@@ -11,7 +11,7 @@ mod window;
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use allhands_common::blob::{BlobId, Content, FileRef};
@@ -145,6 +145,14 @@ impl Blobs {
         store.collect_what_nobody_holds();
         self.install_hooks(&store);
         Ok(opened.insert(store).clone())
+    }
+
+    /// The store's directory. It may not exist yet.
+    pub(crate) fn dir(&self) -> &Path {
+        match &self.0.store_slot {
+            LazyStore::Open(store) => store.dir(),
+            LazyStore::Later(place, _) => &place.dir,
+        }
     }
 
     /// Makes `file` available for lending while its owner holds it, also under the id `blob` if that is known.

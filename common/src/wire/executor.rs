@@ -51,6 +51,10 @@ pub const OLDEST_VERSION: u16 = 10;
 /// It applies only to a process whose parent has that id.
 pub const SOCKET_VARIABLE: &str = "ALLHANDS_EXECUTOR";
 
+/// The environment variable that names the directory of the worker's store. A worker that sets it accepts a read-only file
+/// from there in a [`BlobRequest::Deposit`].
+pub const STORE_VARIABLE: &str = "ALLHANDS_EXECUTOR_STORE";
+
 /// Length of a frame's header.
 pub const HEADER_BYTES: usize = 8;
 
@@ -266,7 +270,7 @@ pub const WRITERS_MAX: usize = 16;
 pub enum BlobRequest {
     /// Asks for a descriptor from which bytes `start..end` of `content` can be mapped.
     Borrow { content: Content, start: u64, end: u64 },
-    /// Hands over a long result in a sealed memory file. Its descriptor follows that of the reply socket.
+    /// Hands over a long result in a sealed memory file, or in a file of the [store](STORE_VARIABLE). Its descriptor follows that of the reply socket.
     Deposit {
         /// The task that returned it.
         task: Begun,

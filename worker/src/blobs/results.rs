@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fs::File;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd as _, OwnedFd};
 
 use allhands_common::blob::{BlobId, BlobRef, Content};
 use allhands_common::chain::chain;
@@ -20,7 +20,8 @@ use allhands_common::segment::{ARITY_MAX, Segment};
 use allhands_store::blobs::Blob;
 use allhands_store::map::FileRange;
 use allhands_store::pieces::Pieces;
-use rustix::fs::{SealFlags, fcntl_get_seals};
+use rustix::fs::{SealFlags, fcntl_get_seals, fstat};
+use rustix::process::geteuid;
 
 use super::Blobs;
 
@@ -100,19 +101,28 @@ impl Results {
 }
 
 impl Blobs {
-    /// Stores a long result: the first `bytes` bytes of a memory file. It stays until it is claimed or no longer needed. The
-    /// leader learns that this worker holds it.
+    /// Stores a long result: the first `bytes` bytes of a file. It stays until it is claimed or no longer needed. The leader
+    /// learns that this worker holds it.
     pub(crate) fn keep(&self, of: Producer, file: OwnedFd, bytes: u64) -> Result<BlobRef, Cause> {
         let bad = |what: &str| Cause::BadResult { message: what.to_owned() };
-        // Without seals the executor could change the bytes after they are hashed.
+        // Without seals the executor could change the bytes after they are hashed. One that runs as this user could also
+        // change any file of the store.
         let seals = fcntl_get_seals(&file).unwrap_or(SealFlags::empty());
-        if !seals.contains(SealFlags::WRITE | SealFlags::SHRINK) {
+        let is_like_a_blob = fstat(&file).is_ok_and(|stat| {
+            let is_own = stat.st_uid == geteuid().as_raw();
+            is_own && stat.st_mode & 0o222 == 0 && u64::try_from(stat.st_size) == Ok(bytes)
+        });
+        if !is_like_a_blob && !seals.contains(SealFlags::WRITE | SealFlags::SHRINK) {
             return Err(bad("it was handed over in a file that can still be written"));
         }
-        let map =
-            FileRange { file, offset: 0, bytes }.map().map_err(|error| bad(&chain(&error)))?;
+        let range = FileRange { file, offset: 0, bytes };
+        let map = range.map().map_err(|error| bad(&chain(&error)))?;
         let store = self.store().map_err(|error| full(&error))?;
-        Ok(self.hold_new(of, store.put_bytes(&map).map_err(|error| full(&error))?))
+        let stored = match is_like_a_blob {
+            true => store.put_file(range.file.as_fd(), &map),
+            false => store.put_bytes(&map),
+        };
+        Ok(self.hold_new(of, stored.map_err(|error| full(&error))?))
     }
 
     /// Stores an array that a task writes through a pipe, however long that takes. An unfinished array is discarded. The array

@@ -7,10 +7,10 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use allhands_common::program::ProgramId;
-use allhands_common::wire::executor::SOCKET_VARIABLE;
+use allhands_common::wire::executor::{SOCKET_VARIABLE, STORE_VARIABLE};
 use allhands_store::open_files;
 
-use super::gpus;
+use super::{PoolConfig, gpus};
 use crate::helper;
 use allhands_scheduler::Spawn;
 
@@ -107,11 +107,11 @@ pub struct Stored {
     pub variables: Vec<(OsString, OsString)>,
 }
 
-impl Launch {
+impl PoolConfig {
     /// The command of an executor that is to connect to `socket` and keeps its temporary files in `tmpdir`, or else where this process does.
     pub(super) fn command(&self, spawn: &Spawn, socket: &Path, tmpdir: Option<&Path>) -> Command {
-        let mut command = match self {
-            Self::Own(own) => {
+        let mut command = match &self.launch {
+            Launch::Own(own) => {
                 let mut command = Command::new(&own.exe);
                 command.args(&own.args);
                 if let Environment::Cleared(variables) = &own.environment {
@@ -119,13 +119,13 @@ impl Launch {
                 }
                 command
             }
-            Self::Stored(stored) => stored.command(spawn.program.id, &spawn.program.name),
+            Launch::Stored(stored) => stored.command(spawn.program.id, &spawn.program.name),
         };
         open_files::hand_on(&mut command);
         let cpus = spawn.cpus.max(1).to_string();
         for variable in THREAD_VARIABLES {
             // The user's setting for the whole program takes precedence.
-            if !matches!(self, Self::Own(own) if own.environment.has(variable)) {
+            if !matches!(&self.launch, Launch::Own(own) if own.environment.has(variable)) {
                 command.env(variable, &cpus);
             }
         }
@@ -138,6 +138,7 @@ impl Launch {
             .envs(tmpdir.map(|tmpdir| ("TMPDIR", tmpdir)))
             .envs(spawn.env.iter().map(|(name, value)| (name, value)))
             .env(SOCKET_VARIABLE, announced(socket))
+            .env(STORE_VARIABLE, self.blobs.dir())
             .process_group(0)
             .stdin(Stdio::null())
             .stdout(Stdio::piped())

@@ -36,7 +36,7 @@ use super::handle::{ExecutorHandle, KillReason};
 use super::inbox::{Inbox, Read};
 use super::output::{self, Stream, Tail, Written};
 use super::spawner::Spawner;
-use super::template::{Fork, Kin};
+use super::template::{Fork, Kin, kind_of};
 use super::timeouts::{self, TimeoutCheck};
 use super::{PoolConfig, escaped, postmortem, temporary};
 
@@ -163,7 +163,7 @@ impl Supervisor {
         let (child, (id, output)) = match self.fork(spawn, socket, tmpdir).await {
             Some(fork) => (None, fork),
             None => {
-                let command = self.config.launch.command(spawn, socket, tmpdir);
+                let command = self.config.command(spawn, socket, tmpdir);
                 let mut child = self.spawner.spawn(command).await?;
                 let (Some(out), Some(err)) = (child.stdout.take(), child.stderr.take()) else {
                     unreachable!("the command has pipes");
@@ -187,7 +187,7 @@ impl Supervisor {
     /// Forks the process from the template of its kind, if that pays and works.
     async fn fork(&self, spawn: &Spawn, socket: &Path, tmpdir: Option<&Path>) -> Option<Fork> {
         let Kin { template, .. } = self.kin.as_ref().filter(|kin| kin.forks)?;
-        let command = |mark: &Path| self.config.launch.command(spawn, mark, tmpdir);
+        let command = |mark: &Path| self.config.command(&kind_of(spawn), mark, tmpdir);
         let ready = template.ready(&self.spawner, command, socket.with_file_name("template"));
         let killed = async {
             while !self.handle.is_killed() {
@@ -198,7 +198,7 @@ impl Supervisor {
             ready = timeout(start_timeout(spawn), ready) => ready.ok()?,
             () = killed => return None,
         }
-        template.fork(socket).await
+        template.fork(spawn, socket).await
     }
 
     /// The status of the process, which has ended or was killed.

@@ -5,7 +5,7 @@
 //!
 //! | request | answer |
 //! |---|---|
-//! | `f`, the path of the executor's socket; its standard output and error as files | the id of the fork |
+//! | `f`, the path of the executor's socket, and for each variable of its own a zero byte and `NAME=VALUE`; its standard output and error as files | the id of the fork |
 //! | `w`, the id of a fork that has ended | its wait status. Until then the id is not reused |
 
 use std::io;
@@ -29,7 +29,8 @@ use tokio::time::timeout;
 use super::escaped;
 use super::spawner::Spawner;
 
-/// A program that can be a template sets this variable. The worker sets it to `serve` for the template.
+/// A program that can be a template sets this variable to a list, with commas, of the variables that are read only after the
+/// fork. Executors that differ only in those share a template. The worker sets it to `serve` for the template.
 const VARIABLE: &str = "ALLHANDS_TEMPLATE";
 
 /// How long a template that is ready may take to answer.
@@ -76,7 +77,7 @@ impl Templates {
     pub(super) fn of(&mut self, spawn: &Spawn) -> Option<Kin> {
         spawn.env.iter().find(|(name, _)| name == VARIABLE)?;
         self.0.retain(|(_, template)| template.strong_count() > 0);
-        let kind = Spawn { executor: ExecutorId(0), ..spawn.clone() };
+        let kind = kind_of(spawn);
         let known = self.0.iter().find(|(other, _)| *other == kind);
         if let Some(template) = known.and_then(|(_, template)| template.upgrade()) {
             return Some(Kin { template, forks: true });
@@ -85,6 +86,19 @@ impl Templates {
         self.0.push((kind, Rc::downgrade(&template)));
         Some(Kin { template, forks: false })
     }
+}
+
+type Variables = Vec<(String, String)>;
+
+/// The variables that an executor gets after the fork, and those that its template has.
+fn variables(spawn: &Spawn) -> (Variables, Variables) {
+    let list = spawn.env.iter().find(|(name, _)| name == VARIABLE).map_or("", |(_, list)| list);
+    spawn.env.iter().cloned().partition(|(name, _)| list.split(',').any(|own| own == name))
+}
+
+/// What an executor has in common with its template.
+pub(super) fn kind_of(spawn: &Spawn) -> Spawn {
+    Spawn { executor: ExecutorId(0), env: variables(spawn).1, ..spawn.clone() }
 }
 
 impl Template {
@@ -109,9 +123,12 @@ impl Template {
     }
 
     /// Forks an executor that is to connect to `socket`. `None` if the template is not ready, or has failed.
-    pub(super) async fn fork(&self, socket: &Path) -> Option<Fork> {
+    pub(super) async fn fork(&self, spawn: &Spawn, socket: &Path) -> Option<Fork> {
         let ((out, their_out), (err, their_err)) = (io::pipe().ok()?, io::pipe().ok()?);
-        let request = [b"f", socket.as_os_str().as_bytes()].concat();
+        let mut request = [b"f", socket.as_os_str().as_bytes()].concat();
+        for (name, value) in variables(spawn).0 {
+            request.extend(format!("\0{name}={value}").bytes());
+        }
         let (fork, parent) = self.ask(&request, &[their_out.as_fd(), their_err.as_fd()]).await?;
         // The worker will kill this process, so it does not take a program's word for it.
         let fork = Pid::from_raw(fork.max(0)).filter(|fork| parent_of(*fork) == Some(parent))?;

@@ -5,9 +5,10 @@
 
 use std::fmt::Display;
 use std::fs::File;
-use std::io::{self, PipeWriter, Write as _};
+use std::io::{self, IoSlice, PipeWriter, Write as _};
 use std::ops::Range;
 use std::os::fd::{AsFd, OwnedFd};
+use std::os::unix::fs::MetadataExt as _;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Once, OnceLock};
 use std::thread;
@@ -16,12 +17,15 @@ use allhands_common::blob::{BlobRef, Content, FileRef};
 use allhands_common::codec;
 use allhands_common::failure::Cause;
 use allhands_common::wire::executor::{
-    BLOB_REQUEST_BYTES_MAX, Begun, BlobRequest, CROWDED, Reply, WRITERS_MAX,
+    BLOB_REQUEST_BYTES_MAX, Begun, BlobRequest, CROWDED, Reply, STORE_VARIABLE, WRITERS_MAX,
 };
 use allhands_store::map::FileRange;
 use allhands_store::passing;
 use allhands_store::pieces::PiecesWriter;
-use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
+use rustix::fs::{
+    FallocateFlags, MemfdFlags, Mode, OFlags, SealFlags, fallocate, fcntl_add_seals, memfd_create,
+};
+use rustix::process::geteuid;
 
 use crate::arrays::cache;
 
@@ -104,7 +108,7 @@ pub fn deposit(task: Begun, result: &[&[u8]]) -> Result<BlobRef, Cause> {
         message: format!("its {bytes} bytes cannot be handed to the worker: {error}"),
     };
     let socket = SOCKET.get().ok_or_else(|| failed(io::ErrorKind::NotConnected.into()))?;
-    let file = sealed(result).map_err(failed)?;
+    let file = in_store(result).map_or_else(|| sealed(result), Ok).map_err(failed)?;
     let request = BlobRequest::Deposit { task, bytes };
     kept(round_trip(socket, &request, Some(&file)).map_err(failed)?.0)
 }
@@ -203,6 +207,29 @@ impl BlobStream {
         }
         unpoured(error)
     }
+}
+
+/// Writes `pieces` into a nameless file on the disk of the worker's store, which adopts it. `None` if this user may not, or the
+/// disk is full: only the worker can make room.
+fn in_store(pieces: &[&[u8]]) -> Option<OwnedFd> {
+    let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::CLOEXEC;
+    let store = std::env::var_os(STORE_VARIABLE)?;
+    let mut file = File::from(rustix::fs::open(store, flags, Mode::RUSR).ok()?);
+    let (bytes, stat) =
+        (pieces.iter().map(|piece| piece.len() as u64).sum(), file.metadata().ok()?);
+    // Some file systems ignore owners and modes.
+    if stat.uid() != geteuid().as_raw() || !stat.permissions().readonly() {
+        return None;
+    }
+    fallocate(&file, FallocateFlags::empty(), 0, bytes).ok()?;
+    // One write lets the kernel use huge pages.
+    let mut slices: Vec<_> = pieces.iter().map(|piece| IoSlice::new(piece)).collect();
+    let mut rest = &mut slices[..];
+    while !rest.is_empty() {
+        let written = file.write_vectored(rest).ok().filter(|written| *written > 0)?;
+        IoSlice::advance_slices(&mut rest, written);
+    }
+    Some(file.into())
 }
 
 /// Copies `pieces` into a sealed memory file, which the worker can read without copying it first.

@@ -44,9 +44,18 @@ impl Store {
         manifest: &Manifest,
         file: BorrowedFd<'_>,
     ) -> Result<Option<Blob>, ReserveError> {
+        self.link(manifest, file, ChunkState::Claimed)
+    }
+
+    /// As [`Store::share`], with all chunks in `state`.
+    pub(super) fn link(
+        &self,
+        manifest: &Manifest,
+        file: BorrowedFd<'_>,
+        state: ChunkState,
+    ) -> Result<Option<Blob>, ReserveError> {
         let id = manifest.id();
-        let claimed = vec![ChunkState::Claimed; manifest.chunks().len()];
-        let body = self.body(id, manifest.clone(), claimed);
+        let body = self.body(id, manifest.clone(), vec![state; manifest.chunks().len()]);
         if self.lock().get(&id).is_some() {
             return Ok(None);
         }

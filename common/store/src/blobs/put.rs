@@ -6,7 +6,8 @@
 
 use std::io::{self, Read};
 use std::ops::Range;
-use std::path::PathBuf;
+use std::os::fd::BorrowedFd;
+use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
@@ -76,8 +77,17 @@ impl Store {
     /// There is no room, the disk fails, or the bytes map a file that is being written. A partial blob may be left behind.
     pub fn put_bytes(&self, bytes: &[u8]) -> Result<Blob, PutError> {
         let (manifest, checksums) = hash_chunks(bytes)?;
+        self.put_hashed(bytes, &manifest, &checksums)
+    }
+
+    fn put_hashed(
+        &self,
+        bytes: &[u8],
+        manifest: &Manifest,
+        checksums: &[Checksum],
+    ) -> Result<Blob, PutError> {
         self.check_guest(&manifest.id());
-        let blob = self.reserve(&manifest).map_err(no_space)?;
+        let blob = self.reserve(manifest).map_err(no_space)?;
         let _in_use = blob.reserve(0..manifest.bytes()).map_err(no_space)?;
         let (next, chunks) = (AtomicU32::new(0), manifest.chunks().len() as u32);
         threads::run(chunks.div_ceil(2) as usize, || {
@@ -87,7 +97,7 @@ impl Store {
                 if blob.body.has_proven(first..chunks.min(first + 2)) {
                     continue;
                 }
-                let copied = |index, copy| copy_of(bytes, index, &checksums, copy);
+                let copied = |index, copy| copy_of(bytes, index, checksums, copy);
                 let pair = (copied(first, &mut one)?, copied(first + 1, &mut two)?);
                 let written = match pair {
                     (Some(one), Some(two)) => blob.body.write_pair(first, [one, two]),
@@ -98,6 +108,26 @@ impl Store {
             }
         })?;
         Ok(blob)
+    }
+
+    /// As [`Store::put_bytes`], for the map of a whole `file` that is no longer written. On the store's disk the file itself
+    /// becomes the blob's.
+    ///
+    /// # Errors
+    /// As [`Store::put_bytes`].
+    pub fn put_file(&self, file: BorrowedFd<'_>, map: &[u8]) -> Result<Blob, PutError> {
+        let (manifest, checksums) = hash_chunks(map)?;
+        match self.link(&manifest, file, ChunkState::Proven) {
+            Ok(Some(blob)) => Ok(blob),
+            // The blob is here already, or has to wait for room.
+            Ok(None) | Err(_) => self.put_hashed(map, &manifest, &checksums),
+        }
+    }
+
+    /// The store's directory.
+    #[must_use]
+    pub fn dir(&self) -> &Path {
+        &self.shared.layout.root
     }
 }
 

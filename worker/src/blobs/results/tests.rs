@@ -7,7 +7,7 @@ use allhands_common::id::{ClusterId, Term};
 use allhands_common::names::Names;
 use allhands_common::segment::{DONE, STORED, SegmentBuilder};
 use allhands_store::pieces::PiecesWriter;
-use rustix::fs::{MemfdFlags, fcntl_add_seals, memfd_create};
+use rustix::fs::{MemfdFlags, Mode, OFlags, fcntl_add_seals, memfd_create};
 
 use super::*;
 use crate::blobs::StorePlace;
@@ -112,6 +112,22 @@ fn equal_results_are_claimed_by_task() {
     assert!(blobs.claim(BATCH, 0, &kept.id).is_none());
     let others = [2, 1].map(|task| blobs.claim(BATCH, task, &kept.id));
     assert!(others.iter().all(Option::is_some) && !blobs.is_awaited());
+}
+
+#[test]
+fn a_read_only_file_becomes_the_blob_without_a_copy() {
+    let dir = tempfile::tempdir().unwrap();
+    let blobs = blobs(&dir);
+    let store = blobs.store().unwrap();
+    let deposit = |task| {
+        let flags = OFlags::TMPFILE | OFlags::RDWR;
+        let mut file = File::from(rustix::fs::open(blobs.dir(), flags, Mode::RUSR).unwrap());
+        file.write_all(b"a result").unwrap();
+        let kept = blobs.keep(of(task), file.try_clone().unwrap().into(), 8).unwrap();
+        assert_eq!(*store.get(&kept.id).unwrap().map(0..8).unwrap(), *b"a result");
+        fstat(&file).unwrap().st_nlink
+    };
+    assert_eq!([0, 1].map(deposit), [1, 0], "an equal result shares the first file");
 }
 
 #[test]
