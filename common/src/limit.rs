@@ -57,6 +57,16 @@ pub const WORKER_LOST_MS: u64 = 2_000;
 /// The interval between heartbeats.
 pub const HEARTBEAT_MS: u64 = 250;
 
+/// The run time that a range aims at on a small cluster, in milliseconds: enough to amortise its overhead.
+pub const RANGE_MS: u64 = 50;
+
+/// The same on a cluster of `slots` slots. It grows so that the leader handles some 400 ranges a second, up to half a second:
+/// a more urgent task may have to wait for the end of a range.
+#[must_use]
+pub fn range_ms(slots: u32) -> u64 {
+    (u64::from(slots) * 5 / 2).clamp(RANGE_MS, 500)
+}
+
 /// Attempts that a range may lose to dying workers before its tasks fail as lost.
 pub const SYSTEM_RETRIES: u8 = 3;
 

@@ -2,6 +2,7 @@
 
 use std::time::{Duration, Instant};
 
+use allhands_common::limit::{RANGE_MS, range_ms};
 use allhands_common::policy::{Policy, Prefer};
 use allhands_store::scratch::room_bytes;
 
@@ -15,8 +16,8 @@ const TASKS_MAX: usize = 1 << 20;
 /// With fewer free bytes than this for temporary files, the window starts small: the size of results is not known yet.
 const ROOM_SMALL: u64 = 1 << 30;
 
-/// The window grows if it is worked off faster than this, plus `LAP_TRIPS` round trips. One such pass is a *lap*.
-const LAP: Duration = Duration::from_millis(250);
+/// The window grows if it is worked off faster than so many ranges, plus `LAP_TRIPS` round trips. One such pass is a *lap*.
+const LAP_RANGES: u64 = 5;
 const LAP_TRIPS: u32 = 3;
 
 /// The size at which a window starts.
@@ -45,6 +46,7 @@ pub(super) struct Window {
     policy: Policy,
     /// The most tasks in flight.
     pub(super) tasks: usize,
+    /// Whether it has grown because calls are quick, and not only because the cluster is large.
     pub(super) has_grown: bool,
     /// So many tasks are sent whatever their bytes: every slot needs one.
     least: usize,
@@ -96,7 +98,7 @@ impl Window {
         let first = if is_tight { usable + 1 } else { (usable * per_slot).max(calls) };
         self.tasks = self.tasks.max(first);
         if grows {
-            self.grow(outcomes.taken, run.backend.round_trip());
+            self.grow(outcomes.taken, usable as u32, run.backend.round_trip());
             let roomy = usize::try_from(self.room / outcomes.longest.max(1)).unwrap_or(usize::MAX);
             self.tasks = self.tasks.min(roomy.max(1));
         }
@@ -106,11 +108,12 @@ impl Window {
     }
 
     /// Widens the window if the last lap was fast and the caller had to wait. Reads the clock once per lap.
-    fn grow(&mut self, taken: usize, round_trip: Duration) {
+    fn grow(&mut self, taken: usize, slots: u32, round_trip: Duration) {
         if taken < self.lap_end {
             return;
         }
-        let (now, fast) = (Instant::now(), LAP + LAP_TRIPS * round_trip);
+        let lap_of = |range| Duration::from_millis(LAP_RANGES * range) + LAP_TRIPS * round_trip;
+        let (now, fast) = (Instant::now(), lap_of(range_ms(slots)));
         if let Some(lap) = self.lap_begun.map(|begun| now - begun).filter(|_| self.starved) {
             let factor = match lap {
                 lap if lap < fast / 16 => 8,
@@ -119,7 +122,8 @@ impl Window {
                 lap if lap < fast => 2,
                 _ => 1,
             };
-            self.has_grown |= factor > 1;
+            // A lap of two calls for each slot would be fast on a small cluster too.
+            self.has_grown |= factor > 1 && lap * 2 * slots < lap_of(RANGE_MS) * self.tasks as u32;
             self.tasks = (factor * self.tasks).min(TASKS_MAX);
         }
         (self.lap_begun, self.starved, self.lap_end) = (Some(now), false, taken + self.tasks);

@@ -293,8 +293,10 @@ pub struct Agent {
     failed_starts: SortedMap<ProgramId, u8>,
     /// When idle executors next try to steal work.
     next_balance: Option<Instant>,
-    /// Reports collected during the current step.
+    /// Reports that are not sent yet.
     reports: Vec<allhands_common::wire::worker::Ended>,
+    /// How many of them [may wait](Self::may_wait) for the next message.
+    waiting_reports: usize,
     /// Tasks that ended without an outcome in the current step, and have no uncommitted call.
     abandoned: Vec<(AttemptId, TaskRange)>,
 }
@@ -339,6 +341,7 @@ impl Agent {
             failed_starts: SortedMap::new(),
             next_balance: None,
             reports: Vec::new(),
+            waiting_reports: 0,
             abandoned: Vec::new(),
         }
     }
@@ -351,6 +354,7 @@ impl Agent {
         events: impl IntoIterator<Item = AgentEvent>,
         out: &mut Vec<AgentAction>,
     ) {
+        let earlier = out.len();
         events.into_iter().for_each(|event| self.handle_event(now, event, out));
         self.advance_starts(now, out);
         self.fire_timers(now, out);
@@ -358,7 +362,10 @@ impl Agent {
         self.schedule(now, out);
         self.drain_blocked(now, out);
         self.flush_calls(out);
-        self.flush_reports(out);
+        let is_sending = out[earlier..].iter().any(|action| matches!(action, AgentAction::Send(_)));
+        if is_sending || self.reports.len() > self.waiting_reports.min(REPORT_ENDS_MAX) {
+            self.flush_reports(out);
+        }
         let abandoned = self.abandoned.drain(..);
         out.extend(abandoned.map(|(attempt, range)| AgentAction::LetGo { attempt, range }));
         if self.draining && self.attempts.is_empty() && self.owes_nothing() {
@@ -476,6 +483,7 @@ impl Agent {
             return;
         }
         let reports = core::mem::take(&mut self.reports);
+        self.waiting_reports = 0;
         if !self.registered {
             return;
         }

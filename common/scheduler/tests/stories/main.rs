@@ -26,6 +26,7 @@ mod logs;
 mod places;
 mod records;
 mod replicas;
+mod reports_agent;
 mod resources;
 mod rounds;
 mod runs;

@@ -17,7 +17,7 @@ use crate::support::*;
 const TERM: Term = Term(1);
 
 /// An agent whose executors start when the test says so. Each job has a kind of executor of its own.
-struct Machine {
+pub(crate) struct Machine {
     agent: Agent,
     now: Instant,
     orders: u64,
@@ -26,15 +26,15 @@ struct Machine {
 
 /// What an agent has done.
 #[derive(Debug, Default)]
-struct Did {
-    spawned: Vec<ExecutorId>,
+pub(crate) struct Did {
+    pub(crate) spawned: Vec<ExecutorId>,
     /// The numbers of the attempts that were loaded.
     loaded: Vec<u64>,
-    sent: Vec<FromWorker>,
+    pub(crate) sent: Vec<FromWorker>,
 }
 
 impl Machine {
-    fn new(slots: u32) -> Self {
+    pub(crate) fn new(slots: u32) -> Self {
         let config = AgentConfig {
             worker: WorkerId(1),
             boot: BootId([1; 16]),
@@ -54,7 +54,7 @@ impl Machine {
         self.step(AgentEvent::Leader(ToWorker::Registered { term: TERM }));
     }
 
-    fn step(&mut self, event: AgentEvent) -> Did {
+    pub(crate) fn step(&mut self, event: AgentEvent) -> Did {
         let (mut out, mut did) = (Vec::new(), Did::default());
         self.agent.handle(self.now, [event], &mut out);
         self.agent.check().unwrap();
@@ -69,12 +69,12 @@ impl Machine {
         did
     }
 
-    fn wait(&mut self, ms: u64) -> Did {
+    pub(crate) fn wait(&mut self, ms: u64) -> Did {
         self.now = self.now + Duration::from_millis(ms);
         self.step(AgentEvent::Tick)
     }
 
-    fn order(&mut self, orders: Vec<Order>) -> Did {
+    pub(crate) fn order(&mut self, orders: Vec<Order>) -> Did {
         self.orders += 1;
         self.step(AgentEvent::Leader(ToWorker::Orders { term: TERM, number: self.orders, orders }))
     }
@@ -111,7 +111,7 @@ impl Machine {
         self.order([Order::Batch(shared.into())].into_iter().chain(runs).collect())
     }
 
-    fn ready(&mut self, executor: ExecutorId) -> Did {
+    pub(crate) fn ready(&mut self, executor: ExecutorId) -> Did {
         self.step(AgentEvent::Executor(executor, ExecutorEvent::Ready))
     }
 

@@ -1,12 +1,12 @@
 //! How long the next range of a batch is.
 //!
-//! A range should be long enough to amortise its overhead (about 50 ms of run time), and short enough that all executors
+//! A range should be long enough to amortise its overhead ([`range_ms`]), and short enough that all executors
 //! finish together. So it is at most a fair share of the pending tasks, but at least about a millisecond of run time. Ranges
 //! that turn out too long are split later, by `balance` and by the agent. A range of long results is shorter, because its
 //! worker holds them in memory until they are committed.
 
-/// Run time that a range aims at.
-const TARGET_NS: u64 = 50_000_000;
+use allhands_common::limit::{RANGE_MS, range_ms};
+
 /// Run time below which a range is not worth cutting.
 const LEAST_NS: u64 = 1_000_000;
 /// Length of a range without measurements. It is small because each task may take seconds, and fast tasks report back within
@@ -59,9 +59,9 @@ impl Cost {
         self.task_ns.is_some_and(|ns| ns.saturating_mul(tasks.into()) <= SHORT_NS)
     }
 
-    /// Number of tasks that fill the target run time. 1 without a measurement.
+    /// Number of tasks that fill the shortest target run time. 1 without a measurement.
     pub(in crate::dispatch) fn target_tasks(self) -> u32 {
-        let tasks = self.task_ns.map_or(1, |ns| (TARGET_NS / ns).max(1));
+        let tasks = self.task_ns.map_or(1, |ns| (RANGE_MS * 1_000_000 / ns).max(1));
         u32::try_from(tasks).unwrap_or(u32::MAX)
     }
 
@@ -75,7 +75,7 @@ impl Cost {
                 share.min(short.max(FIRST_TASKS.into()))
             }
             Some(ns) => {
-                let (target, least) = (TARGET_NS / ns, LEAST_NS / ns);
+                let (target, least) = (range_ms(slots) * 1_000_000 / ns, LEAST_NS / ns);
                 share.clamp(least.min(target), target)
             }
         };
@@ -96,6 +96,14 @@ mod tests {
         let mut short = Cost::default();
         short.measure(1000, 50);
         assert_eq!(short.range_tasks(10_000_000, 2, Cost::default()), 1_000_000);
+    }
+
+    #[test]
+    fn ranges_grow_with_the_cluster() {
+        let mut cost = Cost::default();
+        cost.measure(1, 10_000);
+        let tasks = |slots| cost.range_tasks(10_000_000, slots, Cost::default());
+        assert_eq!([2, 20, 128, 10_000].map(tasks), [5, 5, 32, 50]);
     }
 
     #[test]

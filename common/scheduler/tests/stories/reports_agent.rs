@@ -1,0 +1,72 @@
+//! A worker reports the values of a long range together.
+
+use allhands_common::id::JobId;
+use allhands_common::limit::HEARTBEAT_MS;
+use allhands_common::policy::Policy;
+use allhands_common::wire::worker::{FromWorker, Order, Run, Shared};
+use allhands_scheduler::{AgentEvent, ExecutorEvent};
+use bytes::Bytes;
+
+use crate::starts_agent::{Did, Machine};
+use crate::support::*;
+
+/// The first tasks of the outcomes that were reported.
+fn reported(did: Did) -> Vec<u32> {
+    let reports = did.sent.into_iter().filter_map(|message| match message {
+        FromWorker::Report { ended, .. } => Some(ended),
+        _ => None,
+    });
+    reports.flatten().map(|ended| ended.range.start).collect()
+}
+
+/// Runs a range of six tasks, of which the fourth panics, with a heartbeat after the second. Returns the reports of each step.
+fn reports(task_ms: u64, kept: bool) -> Vec<Vec<u32>> {
+    let shared = Shared {
+        batch: batch(0),
+        job: JobId(0),
+        owner: "ann".into(),
+        program: program(),
+        spec: spec_with(Policy::default(), "JOB", "0").into(),
+        context: Bytes::new().into(),
+        kept,
+    };
+    let run = Run {
+        attempt: attempt(0),
+        batch: batch(0),
+        range: range(0, 6),
+        segments: vec![arguments(range(0, 6)).into()],
+        threads: 1,
+        alone: false,
+        chained: false,
+        task_ns: Some(task_ms * 1_000_000),
+        given: Vec::new(),
+        earlier: Vec::new(),
+        ends: Vec::new(),
+    };
+    let mut machine = Machine::new(1);
+    let executor = machine.order(vec![Order::Batch(shared.into()), Order::Run(run)]).spawned[0];
+    machine.ready(executor);
+    let mut steps = Vec::new();
+    for index in 0..6 {
+        let (attempt, range) = (attempt(0), range(index, index + 1));
+        let (segment, mentions) = (outcomes(range, &[3]), Vec::new());
+        let ended = ExecutorEvent::Outcomes { attempt, range, segment, run_us: 9000, mentions };
+        steps.push(reported(machine.step(AgentEvent::Executor(executor, ended))));
+        if index == 1 {
+            steps.push(reported(machine.wait(HEARTBEAT_MS)));
+        }
+    }
+    steps
+}
+
+#[test]
+fn values_of_a_long_range_wait_for_a_heartbeat_an_error_or_its_end() {
+    assert_eq!(reports(20, false), [&[][..], &[], &[0, 1], &[], &[2, 3], &[], &[4, 5]]);
+}
+
+#[test]
+fn values_of_a_short_range_and_of_executions_are_reported_at_once() {
+    for steps in [reports(5, false), reports(20, true)] {
+        assert_eq!(steps, [&[0][..], &[1], &[], &[2], &[3], &[4], &[5]]);
+    }
+}
