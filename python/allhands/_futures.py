@@ -104,8 +104,7 @@ class Executor(futures.Executor):
         )
         self._lock = threading.RLock()
         self._is_shut_down = False
-        #: A policy is of one call, never of a chunk.
-        self._is_plain = not policy
+        self._may_chunk = not _policy.is_of_one_call(settings)
         #: The calls of `map` that are reading their input.
         self._maps = 0
         _pools.add(self._pool)
@@ -170,7 +169,7 @@ class Executor(futures.Executor):
 
         with self._lock:
             self._check_open()
-        pool, (source, each) = self._pool, chunked(calls(), chunksize if self._is_plain else 1)
+        pool, (source, each) = self._pool, chunked(calls(), chunksize if self._may_chunk else 1)
         with self._lock:
             self._check_open()
             mapping = pool.map(chunksize // each, each > 1, self._lock)

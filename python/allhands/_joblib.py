@@ -64,9 +64,7 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         self._pool.expect_more(True)
 
     def compute_batch_size(self) -> int:
-        """A timeout or a retry is of one call."""
-        is_single = not self._policy.keys().isdisjoint({"timeout", "retries"})
-        return 1 if is_single else int(super().compute_batch_size())
+        return 1 if _policy.is_of_one_call(self._policy) else int(super().compute_batch_size())
 
     def batch_completed(self, batch_size: int, duration: float) -> None:
         """joblib replaces each batch that ends by one. A distant cluster needs more at a time."""

@@ -227,9 +227,8 @@ class Parallel:
 
     def _streamed(self, iterable: Iterable[Call]) -> Generator[list[Piece], float | None, None]:
         is_listed, total = type(iterable) in (list, tuple), operator.length_hint(iterable)
-        # A policy is of one call.
-        is_plain = not self._policy and self._fail_after == 1
-        calls, each = chunked(iter(iterable), (self._batch_size() or 1) if is_plain else 1)
+        may_chunk = not _policy.is_of_one_call(self._policy) and self._fail_after == 1
+        calls, each = chunked(iter(iterable), (self._batch_size() or 1) if may_chunk else 1)
         size = self._batch_size() if each == 1 else 1
         caller = self._caller(is_single=False, size=size)
         run = _native.Run(caller.run_options(), self._name, self._ahead(is_listed, size))
@@ -245,6 +244,9 @@ class Parallel:
                 return has_more
 
             has_more = feed()
+            # The program may not ask for a result soon, so the first window is sent whole.
+            while has_more and self.return_as != "list" and run.room():
+                has_more = feed()
             timeout = yield []
             while has_more or outcomes.are_expected():
                 if some := outcomes.read():

@@ -74,3 +74,8 @@ def read(owner: str, options: Mapping[str, Any], known: type = Policy) -> dict[s
 
 
 _AS_GIVEN = ("priority", "idempotent", "group", "env", "record")
+
+
+def is_of_one_call(policy: Mapping[str, Any]) -> bool:
+    """Whether it has a timeout or retries, which would mean something else for a chunk."""
+    return "timeout" in policy or "retries" in policy

@@ -137,9 +137,9 @@ class Rows:
     def _append(self, call: Call, others: Iterator[Call]) -> None:
         function, args, kwargs = call
         with self._lock:
-            known = list(self._parts.values())
+            opened = len(self._parts)
             part, is_own = self._part_of(function)
-            if any(one is part for one in known) and self._is_due(part) and self._has_changed(part):
+            if len(self._parts) == opened and self._is_due(part) and self._has_changed(part):
                 self._is_whole, self._parts, self._part = True, {}, None
             self._read += 1
             if self._is_whole:

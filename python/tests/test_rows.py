@@ -14,6 +14,7 @@ from support import until
 import allhands
 from allhands import delayed
 from allhands._arrays import Arrays
+from allhands._rows import TURN_SECONDS
 
 pytestmark = pytest.mark.usefixtures("cluster")
 
@@ -195,13 +196,14 @@ def test_later_calls_see_a_changed_global(program):
     assert program(text).stdout == "0 True True\n"
 
 
-def test_the_calls_of_a_chosen_chunk_share_their_objects():
+@pytest.mark.parametrize("policy", [{}, {"priority": 1}])
+def test_the_calls_of_a_chosen_chunk_share_their_objects(policy):
     rng = np.random.default_rng(1)
     expected = (list(np.random.default_rng(1).random(4)) * 3)[:10]
     for function, item in (np.random.Generator.random, rng), (lambda _: rng.random(), 0):
         calls = (delayed(function)(item) for _ in range(10))
-        assert allhands.Parallel(batch_size=4)(calls) == expected
-        with allhands.Executor() as executor:
+        assert allhands.Parallel(batch_size=4, **policy)(calls) == expected
+        with allhands.Executor(**policy) as executor:
             assert list(executor.map(function, [item] * 10, chunksize=4)) == expected
 
 
@@ -211,7 +213,12 @@ def test_wait_all_waits_for_a_generator_and_a_map(tmp_path):
         (tmp_path / str(n)).touch()
         return n
 
-    results = allhands.Parallel(return_as="generator")(delayed(touch)(n) for n in range(4))
+    def calls():
+        for n in range(4):
+            time.sleep(TURN_SECONDS)
+            yield delayed(touch)(n)
+
+    results = allhands.Parallel(return_as="generator")(calls())
     allhands.wait_all()
     assert len(os.listdir(tmp_path)) == 4
     assert list(results) == list(range(4))
