@@ -95,6 +95,6 @@ impl Store {
             self.clear(&body.paths);
             return Ok(None);
         }
-        Ok(Some(self.add(&mut index, body, used, true)))
+        Ok(Some(self.add(&mut index, body, used, false)))
     }
 }

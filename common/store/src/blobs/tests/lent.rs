@@ -36,6 +36,19 @@ fn what_is_lent_is_one_file_that_outlives_who_lent_it() {
     whole(&open(&theirs).get(&id(&content)).unwrap(), &content);
 }
 
+#[test]
+fn the_handle_of_an_adopted_file_prevents_eviction() {
+    let dir = tempfile::tempdir().unwrap();
+    let (first, second) = (content(1, SIZE), content(2, SIZE));
+    let store = Store::open(&dir.path().join("store"), CLUSTER, taken(SIZE) + taken(5)).unwrap();
+    let path = dir.path().join("result");
+    std::fs::write(&path, &first).unwrap();
+    let blob = store.put_file(File::open(&path).unwrap().as_fd(), &first).unwrap();
+    std::fs::remove_file(path).unwrap();
+    assert!(matches!(store.put_bytes(&second[..CHUNK]), Err(PutError::Full(_))));
+    whole(&blob, &first);
+}
+
 /// Not even where this user may write to any file.
 #[test]
 fn a_store_that_has_forgotten_a_chunk_takes_it_from_nobody_else() {
