@@ -106,6 +106,7 @@ class Caller:
         self._inherited = _session.thread.inherited
         self._session = None if self._inherited else _session.session()
         self._env = (_nesting.SHARING if may_share else _nesting.ALONE) | dict(env or {})
+        self.group: str | None = options.get("group")
         self._said, self._may_share, self.retry_when = options, may_share, retry_when
         self._initializer = self._inherited[1:] if self._inherited else []
         self._surroundings = Surroundings(self._inherited[0], {}, {}) if self._inherited else None

@@ -11,6 +11,7 @@ from typing import Any
 from allhands import _coroutines
 from allhands._calls import Call, checked, unwrapped
 from allhands._prelude import has_state
+from allhands._task_context import one_by_one
 
 _SCALARS = frozenset({type(None), bool, int, float, complex, str, bytes})
 
@@ -28,7 +29,7 @@ class Chunk:
 
     def __call__(self, /, *args: Any, **kwargs: Any) -> list[Any]:
         calls = [(self._first, args, kwargs), *self._others]
-        return [_coroutines.result(f(*a, **k)) for f, a, k in calls]
+        return [_coroutines.result(f(*a, **k)) for f, a, k in one_by_one(calls)]
 
 
 def chunked(calls: Iterator[Call], size: int) -> tuple[Iterator[Call], int]:

@@ -97,6 +97,8 @@ def as_completed(
     deadline = None if timeout is None else time.monotonic() + timeout
     left, watch = dict(enumerate(executions)), _native.Watch()
     for number, execution in left.items():
+        if not isinstance(execution, Execution):
+            raise TypeError(f"{execution!r} is no Execution; futures have concurrent.futures.wait")
         watch.add(number, execution._handle)
     while left:
         ended = watch.wait(None if deadline is None else deadline - time.monotonic())

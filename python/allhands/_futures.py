@@ -6,7 +6,6 @@ import os
 import sys
 import threading
 import time
-import weakref
 from collections.abc import Callable, Iterable, Iterator
 from concurrent import futures
 from itertools import chain
@@ -19,13 +18,10 @@ from allhands._ending import PIPES, Dismissal
 from allhands._errors import ClusterError, InitializerError
 from allhands._globals import Lifetime
 from allhands._mapping import Mapping
-from allhands._pool import Pool, cap
+from allhands._pool import Pool, cap, executor_pools
 
 P = ParamSpec("P")
 T = TypeVar("T")
-
-_pools: weakref.WeakSet[Pool] = weakref.WeakSet()
-os.register_at_fork(after_in_child=_pools.clear)
 
 _is_ending = False
 
@@ -34,7 +30,7 @@ _is_ending = False
 def _finish() -> None:
     """A program ends when its futures have, as with the executors of the standard library."""
     global _is_ending
-    for pool in list(_pools):
+    for pool in list(executor_pools):
         if isinstance(getattr(sys, "last_value", None), KeyboardInterrupt):
             pool.cancel(running=True)
         else:
@@ -107,7 +103,7 @@ class Executor(futures.Executor):
         self._may_chunk = not _policy.is_of_one_call(settings)
         #: The calls of `map` that are reading their input.
         self._maps = 0
-        _pools.add(self._pool)
+        executor_pools.add(self._pool)
 
     @property
     def _max_workers(self) -> int:

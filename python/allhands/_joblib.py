@@ -14,6 +14,7 @@ from allhands._coroutines import result
 from allhands._errors import TaskTimeoutError
 from allhands._globals import Lifetime
 from allhands._pool import Future, Pool, cap
+from allhands._task_context import one_by_one
 
 
 class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[misc]
@@ -117,8 +118,9 @@ class AllhandsBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[m
         return _nested((self.nesting_level or 0) + 1), None
 
 
-def _run(batch: Callable[[], list[Any]]) -> list[Any]:
-    return list(map(result, batch()))
+def _run(batch: Any) -> list[Any]:
+    batch.items = one_by_one(batch.items)
+    return list(map(result, one_by_one(batch())))
 
 
 def _nested(level: int | None) -> AllhandsBackend:

@@ -11,6 +11,7 @@ import time
 import warnings
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
+from datetime import timedelta
 from itertools import chain
 from typing import Any, Literal, Self, Unpack
 
@@ -57,7 +58,7 @@ class Parallel:
         backend: str | None = None,
         return_as: Literal["list", "generator", "generator_unordered"] = "list",
         verbose: int = 0,
-        timeout: float | None = None,
+        timeout: float | timedelta | None = None,
         pre_dispatch: int | str = "2 * n_jobs",
         batch_size: int | Literal["auto"] = "auto",
         temp_folder: str | os.PathLike[str] | None = None,
@@ -95,6 +96,8 @@ class Parallel:
             raise ValueError(
                 f"batch_size must be 'auto' or a positive integer, got: {batch_size!r}"
             )
+        if isinstance(timeout, timedelta):
+            timeout = timeout.total_seconds()
         self.n_jobs = 1 if backend == "sequential" else -1 if n_jobs is None else int(n_jobs)
         self.return_as, self.verbose, self.timeout = return_as, verbose, timeout
         self.pre_dispatch, self.batch_size = pre_dispatch, batch_size
@@ -145,12 +148,15 @@ class Parallel:
     ) -> Any:
         """Like `functools.reduce` on the results, which workers combine in order.
 
-        `function` has to be associative. The first exception is raised.
+        `function` has to be associative. The first exception cancels the other calls.
         """
         if self._shares_memory or self._is_inline():
-            values: Iterable[Any] = (_coroutines.result(f(*a, **k)) for f, a, k in calls)
+            values: Iterable[Any] | None = (_coroutines.result(f(*a, **k)) for f, a, k in calls)
         else:
-            values = _reduce.reduce(self._caller(is_single=True), calls, function)
+            timeout = self._time_left(time.monotonic())
+            values = _reduce.reduce(self._caller(is_single=True), calls, function, timeout)
+        if values is None:
+            raise self._overdue()
         return functools.reduce(function, values, *([] if initial is _NO_INITIAL else [initial]))
 
     def _is_inline(self) -> bool:

@@ -4,13 +4,16 @@ joblib has no entry points. To import it here would cost every executor the impo
 """
 
 import importlib
+import inspect
 import sys
+import warnings
 from contextlib import AbstractContextManager
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
 from allhands import _sources
+from allhands._policy import Policy
 
 
 def joblib(n_jobs: int | None = -1, **config: Any) -> AbstractContextManager[Any]:
@@ -21,6 +24,10 @@ def joblib(n_jobs: int | None = -1, **config: Any) -> AbstractContextManager[Any
     """
     from joblib import parallel_config
 
+    known = {*inspect.signature(parallel_config).parameters, *Policy.__annotations__}
+    for name in sorted(config.keys() - known - {"initializer", "initargs", "idle_worker_timeout"}):
+        # joblib ignores these too, and programs of release 0.1.0 may pass them.
+        warnings.warn(f"allhands.joblib ignores the unknown option {name!r}", stacklevel=2)
     context: AbstractContextManager[Any] = parallel_config("allhands", n_jobs=n_jobs, **config)
     return context
 

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from datetime import timedelta
+from numbers import Integral
 from typing import Any, TypedDict
 
 from allhands._units import seconds, size_in_bytes
@@ -51,6 +52,9 @@ def read(owner: str, options: Mapping[str, Any], known: type = Policy) -> dict[s
     names = known.__annotations__
     for name in options.keys() - names:
         raise TypeError(f"{owner} has no option {name!r}, but {list(names)}")
+    for name, value in options.items():
+        if name in _TYPES and not isinstance(value, _TYPES[name][0]):
+            raise TypeError(f"{name} must be {_TYPES[name][1]}, not {value!r}")
     settings = {name: options[name] for name in _AS_GIVEN if name in options}
     for name in ("timeout", "deadline", "queue_timeout"):
         if options.get(name) is not None:
@@ -69,11 +73,24 @@ def read(owner: str, options: Mapping[str, Any], known: type = Policy) -> dict[s
         settings["retries"] = limit, *retries.backoff
         settings["retry_when"] = retries._allows if retries.when else None
     if needs := dict(options.get("resources") or {}):
+        for name, amount in needs.items():
+            if name != "memory" and not isinstance(amount, Integral):
+                raise TypeError(f"resources[{name!r}] must be a whole number, not {amount!r}")
         settings["resources"] = needs.pop("cpus", 1), size_in_bytes(needs.pop("memory", 0)), needs
     return settings
 
 
 _AS_GIVEN = ("priority", "idempotent", "group", "env", "record")
+
+_TYPES: dict[str, tuple[Any, str]] = {
+    "resources": (Mapping | None, "a dict"),
+    "retries": (Integral | Retries | None, "a whole number or Retries"),
+    "priority": (Integral, "a whole number"),
+    "idempotent": (bool, "True or False"),
+    "group": (str | None, "a string"),
+    "env": (Mapping, "a dict"),
+    "record": (bool, "True or False"),
+}
 
 
 def is_of_one_call(policy: Mapping[str, Any]) -> bool:

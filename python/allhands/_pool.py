@@ -5,8 +5,10 @@ In a task `wait` does, on the task's own thread.
 """
 
 import itertools
+import os
 import threading
 import time
+import weakref
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from concurrent import futures
@@ -34,6 +36,16 @@ _THREAD = "allhands-pool"
 
 #: A call before and after it is sent, or why it cannot be.
 _Work = tuple[Packed, str] | Sent | Exception | None
+
+executor_pools: "weakref.WeakSet[Pool]" = weakref.WeakSet()
+os.register_at_fork(after_in_child=executor_pools.clear)
+
+
+def cancel_group(name: str) -> None:
+    """Cancel the calls of a group that wait in this process. The cluster does not know them."""
+    for pool in list(executor_pools):
+        if pool.caller.group == name:
+            pool.cancel(running=False)
 
 
 class Future(futures.Future[Any]):

@@ -4,15 +4,24 @@ import functools
 from collections.abc import Callable, Iterable
 from typing import Any
 
-from allhands._calls import Call, Caller, Sent, name_of, named
+from allhands import _native
+from allhands._calls import Call, Caller, Sent, checked, name_of, named
 from allhands._execution import Execution
 
 #: The results that one task combines.
 TOGETHER = 16
 
 
-def reduce(caller: Caller, calls: Iterable[Call], function: Callable[[Any, Any], Any]) -> list[Any]:
-    """The combined results, as the only item. No item if there are no calls."""
+def reduce(
+    caller: Caller,
+    calls: Iterable[Call],
+    function: Callable[[Any, Any], Any],
+    timeout: float | None,
+) -> list[Any] | None:
+    """The combined results, as the only item. No item if there are no calls.
+
+    None if no task has ended for `timeout` seconds.
+    """
     sent: list[Sent] = []
 
     def submit(name: str, call: Call, is_leaf: bool) -> Execution[Any]:
@@ -22,18 +31,30 @@ def reduce(caller: Caller, calls: Iterable[Call], function: Callable[[Any, Any],
         return Execution(sent[-1].execution)
 
     try:
-        level = [submit(name_of(call[0]), call, True) for call in calls]
+        level = [submit(name_of(call[0]), call, True) for call in map(checked, calls)]
         while len(level) > 1:
             groups = (level[at : at + TOGETHER] for at in range(0, len(level), TOGETHER))
             level = [
                 submit(name_of(function), (_combine, (function, some), {}), False)
                 for some in groups
             ]
-        return [last.result() for last in level]
-    except BaseException:
+        return [last.result() for last in level] if _wait(sent, timeout) else None
+    finally:
         for one in sent:
             one.execution.cancel()
-        raise
+
+
+def _wait(sent: list[Sent], timeout: float | None) -> bool:
+    """Raise the first exception at once: the tree would pass it on only when all calls have run."""
+    watch, left = _native.Watch(), len(sent)
+    for number, one in enumerate(sent):
+        watch.add(number, one.execution)
+    while left and (ended := watch.wait(timeout)):
+        left -= len(ended)
+        for number in ended:
+            if sent[number].execution.failed():
+                Execution(sent[number].execution).result()
+    return not left
 
 
 def _combine(function: Callable[[Any, Any], Any], executions: list[Execution[Any]]) -> Any:

@@ -72,7 +72,9 @@ class Task(Wrapper, Generic[P, T]):
 
     def __get__(self, instance: object, owner: type | None = None) -> "Task[..., T]":
         # A class may also just hold a task.
-        if instance is None or self._bound or [*parameters(self.func).parameters][:1] != ["self"]:
+        first = [*parameters(self.func).parameters][:1]
+        is_method = first == ["self"] or (first == ["cls"] and isinstance(instance, type))
+        if instance is None or self._bound or not is_method:
             return self
         bound = object.__new__(type(self))
         vars(bound).update(vars(self), _travels_as=self._travels_as or self, _bound=(instance,))

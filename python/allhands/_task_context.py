@@ -1,9 +1,15 @@
 """`allhands.context()`: the running task's view of itself."""
 
 import time
-from typing import NamedTuple
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple, TypeVar
 
-from allhands import _native, _session
+from allhands import _native, _pool, _session
+
+T = TypeVar("T")
+
+#: By task: the place of the running call, if the task is a chunk of several.
+_places: dict[str | None, int] = {}
 
 
 class _Ids(NamedTuple):
@@ -19,13 +25,15 @@ class Context:
     task: the task's id, as `allhands job` prints it.
     attempt: the id of this run of it.
     job: the number of its job.
-    idempotency_key: the same in every run of this task, and in no other task.
+    idempotency_key: the same in every run of this call, and in no other call.
     deadline: the `time.monotonic()` at which its timeout or deadline ends it, if it has one.
     """
 
     def __init__(self) -> None:
         self._native = _native.Context()
         self.task, self.attempt, self.job, self.idempotency_key = _Ids(*self._native.ids() or ())
+        if place := _places.get(self.task):
+            self.idempotency_key = f"{self.idempotency_key}-{place}"
         left = self._native.seconds_left()
         self.deadline = None if left is None else time.monotonic() + left
 
@@ -39,6 +47,7 @@ class Context:
 
     def cancel_group(self, name: str) -> None:
         """Cancel the unfinished calls of this job that have the policy `group=name`."""
+        _pool.cancel_group(name)
         self._native.cancel_group(name)
 
     def cancel_job(self, reason: str = "a task has cancelled its job") -> None:
@@ -51,11 +60,23 @@ def context() -> Context:
     return Context()
 
 
+def one_by_one(calls: Iterable[T]) -> Iterator[T]:
+    """The calls of a chunk, each with its own idempotency key while it runs."""
+    task = Context().task
+    try:
+        for place, call in enumerate(calls):
+            _places[task] = place
+            yield call
+    finally:
+        _places.pop(task, None)
+
+
 def cancel_group(name: str) -> None:
     """Cancel the unfinished calls with the policy `group=name`. Later ones run as usual."""
     task = Context()
     if task.task is None:
         _session.session()
+        _pool.cancel_group(name)
         _native.cancel_group(name)
     else:
         task.cancel_group(name)

@@ -111,6 +111,11 @@ impl Execution {
         py.detach(|| Ok(self.0.get()?.done()))
     }
 
+    /// Whether it has ended with an error. A value is not fetched.
+    fn failed(&self, py: Python<'_>) -> PyResult<bool> {
+        py.detach(|| self.0.get().map(|handle| handle.done() && handle.error().is_some()))
+    }
+
     fn cancel(&self) -> bool {
         let Ok(handle) = self.0.get() else { return false };
         if !is_executor() {

@@ -85,6 +85,27 @@ def test_a_group_is_cancelled(run):
         run(stop, [0], group="night")
 
 
+def test_cancel_group_reaches_futures_that_were_not_sent():
+    with allhands.Executor(group="day") as executor:
+        waiting = [executor.submit(time.sleep, 1000) for _ in range(50)]
+        allhands.cancel_group("day")
+        assert executor.submit(abs, -1).result() == 1
+    assert all(future.cancelled() or future.exception() for future in waiting)
+
+
+@pytest.mark.parametrize(
+    "option", [{"retries": "3"}, {"priority": None}, {"env": None}, {"resources": {"cpus": 0.5}}]
+)
+def test_an_option_of_the_wrong_type_is_named(option):
+    with pytest.raises(TypeError, match=f"^{next(iter(option))}.* must be"):
+        allhands.Parallel(**option)
+
+
+def test_the_backend_warns_of_an_unknown_option():
+    with pytest.warns(UserWarning, match="retrys"), allhands.joblib(retrys=1):
+        pass
+
+
 @pytest.mark.parametrize("make", [allhands.Parallel, allhands.Executor, allhands.task(abs).options])
 def test_an_unknown_option_is_named(make):
     with pytest.raises(TypeError, match="retrys"):
@@ -125,6 +146,27 @@ def test_reduce_keeps_the_order(jobs):
         run.reduce(map(delayed(int), "12x"), operator.add)
 
 
+def test_reduce_ends_at_the_first_exception_or_timeout():
+    with pytest.raises(TypeError):
+        allhands.Parallel().reduce(map(delayed(time.sleep), ["x", *[1000] * 20]), max)
+    with pytest.raises(allhands.TaskTimeoutError):
+        allhands.Parallel(timeout=timedelta(seconds=0.1)).reduce([delayed(time.sleep)(1000)], max)
+
+
+def test_the_calls_of_a_chunk_have_their_own_keys():
+    def key(_):
+        return allhands.context().idempotency_key
+
+    async def awaited(_):
+        return key(_)
+
+    for function in (key, awaited):
+        calls = [delayed(function)([]) for _ in range(20)]
+        assert len(set(allhands.Parallel(batch_size=5)(calls))) == 20
+        with allhands.joblib():
+            assert len(set(joblib.Parallel(batch_size=5)(calls))) == 20
+
+
 def test_a_task_knows_itself():
     def look():
         own = allhands.context()
@@ -157,6 +199,12 @@ def test_methods_are_tasks():
         def total(self, count):
             return self.price * count, os.getpid()
 
+        @classmethod
+        @allhands.task
+        def named(cls, suffix):
+            return cls.__name__ + suffix
+
+    assert Shop.named("s") == Shop(1).named("s") == "Shops"
     assert Shop(2).total(3)[0] == Shop.total(Shop(3), 2)[0] == 6
     total, process = Shop(4).total.options(priority=1).submit(2).result()
     assert (total, process != os.getpid()) == (8, True)
