@@ -1,5 +1,7 @@
 """Jobs that outlive their program."""
 
+import os
+import weakref
 from collections.abc import Callable, Iterator
 from datetime import timedelta
 from typing import Any, NamedTuple, ParamSpec, Self, TypeVar
@@ -13,6 +15,25 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
+class _OfJob(Execution[T]):
+    """An execution of a detached job. Without a handle it attaches to the job when it is used."""
+
+    def __init__(self, handle: _native.Execution, job_id: int, job: "Job | None") -> None:
+        self._own: _native.Execution | None = handle
+        self._id, self._job_id, self._job, self._ended = handle.id(), job_id, job, None
+
+    @property
+    def id(self) -> str:
+        return self._id
+
+    @property
+    def _handle(self) -> _native.Execution:  # type: ignore[override]
+        if self._own is None:
+            self._job = job(self._job_id)
+            self._own = self._job._job.execution(self._id)
+        return self._own
+
+
 class Detached:
     """A job whose calls go on when the program has ended. `allhands.detached` opens one."""
 
@@ -21,17 +42,23 @@ class Detached:
         self._job = _native.Detached(name, seconds("keep", keep))
         #: What `allhands.job` and the command `allhands` take.
         self.id = self._job.id
+        self._executions: weakref.WeakSet[_OfJob[Any]] = weakref.WeakSet()
 
     def submit(
         self, function: Callable[P, T], /, *args: P.args, **kwargs: P.kwargs
     ) -> Execution[T]:
         """Submit a call. A function with `@task` keeps its options."""
         task = function if isinstance(function, Task) else Task(function)
-        return Execution(task._send(args, kwargs, self._job).execution)
+        execution: _OfJob[T] = _OfJob(task._send(args, kwargs, self._job).execution, self.id, None)
+        self._executions.add(execution)
+        return execution
 
     def leave(self) -> int:
         """Wait until the cluster has all that the calls need. Returns the job's id."""
         self._job.leave()
+        # Their handles would keep the job attached to this program.
+        while self._executions:
+            self._executions.pop()._own = None
         return self.id
 
     def __enter__(self) -> Self:
@@ -51,7 +78,7 @@ class Job:
     """A detached job, as any later program sees it. `allhands.job` finds one."""
 
     def __init__(self, id: int) -> None:
-        _session.session()
+        self._session = _session.session()
         self._job = _native.Job(id)
         self.id, self.name = id, self._job.name()
 
@@ -61,11 +88,11 @@ class Job:
 
     def results(self) -> Iterator[Execution[Any]]:
         """The executions that its program has submitted, as they end."""
-        return map(Execution, iter(self._job.results().next, None))
+        return (_OfJob(one, self.id, self) for one in iter(self._job.results().next, None))
 
     def execution(self, id: str) -> Execution[Any]:
         """The execution with this `Execution.id`."""
-        return Execution(self._job.execution(id))
+        return _OfJob(self._job.execution(id), self.id, self)
 
     def cancel(self, reason: str = "a program has cancelled its job") -> None:
         """Cancel its unfinished calls."""
@@ -80,6 +107,14 @@ def detached(name: str, keep: float | timedelta = timedelta(days=1)) -> Detached
     return Detached(name, keep)
 
 
+#: A job has one client at a time, and a notebook may still hold an execution of an earlier cell.
+_attached: weakref.WeakValueDictionary[int, Job] = weakref.WeakValueDictionary()
+os.register_at_fork(after_in_child=_attached.clear)
+
+
 def job(id: int) -> Job:
-    """Attach to a detached job, to read its results."""
-    return Job(id)
+    """Attach to a detached job, to read its results. Only one program at a time can."""
+    found = _attached.get(id)
+    if found is None or found._session is not _session.session():
+        found = _attached[id] = Job(id)
+    return found

@@ -256,3 +256,13 @@ def test_a_detached_job_outlives_its_program(cluster, program, tmp_path):
     (tmp_path / "go").touch()
     assert sorted(one.result() for one in job.results()) == [0, 1, 4, 9, 16]
     until(lambda: job.progress().ended == 5)
+
+
+def test_a_program_attaches_to_its_own_detached_job(cluster):
+    if cluster == "embedded":
+        pytest.skip("an embedded cluster has no detached jobs")
+    with allhands.detached("nightly") as nightly:
+        submitted = nightly.submit(abs, -1)
+    # As in a notebook, the first execution still exists when the job is read again.
+    first, second = ([*allhands.job(nightly.id).results()] for _ in range(2))
+    assert [one.result() for one in (*first, *second, submitted)] == [1, 1, 1]
