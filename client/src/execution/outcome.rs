@@ -266,10 +266,7 @@ impl Untyped {
                 format!("it returns `{returns}`, and is read as `{wanted}`: {error}")
             }
             Some(_) => error.to_string(),
-            None => format!(
-                "the handle was read as one of `{wanted}`, and its task returned something else, or this \
-                 program has changed that type since: {error}"
-            ),
+            None => format!("{error} (the handle was read as one of `{wanted}`)"),
         }
     }
 
