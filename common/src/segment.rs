@@ -456,6 +456,24 @@ impl Segment {
         Ok(out.into())
     }
 
+    /// Builds one segment of the rows of several. `None` if their codecs differ, or one is corrupt.
+    pub fn concat<'a>(segments: impl IntoIterator<Item = &'a Bytes>) -> Option<Bytes> {
+        let mut builder = None;
+        for bytes in segments {
+            let segment = Self::parse(bytes.clone()).ok()?;
+            let builder = builder.get_or_insert_with(|| SegmentBuilder::new(segment.codec));
+            if segment.codec != builder.codec() {
+                return None;
+            }
+            for index in 0..segment.tasks {
+                let mut strings = [&[][..]; ARITY_MAX];
+                let (tag, arity) = segment.row(index, &mut strings)?;
+                builder.push(tag, strings[..arity].iter().copied());
+            }
+        }
+        Some(builder?.finish())
+    }
+
     fn slice_run(
         &self,
         run: &RunAt,

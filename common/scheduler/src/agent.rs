@@ -16,6 +16,7 @@ mod executors;
 mod gpus;
 mod holdings;
 mod orders;
+mod reports;
 mod schedule;
 mod starts;
 mod suspended;
@@ -31,7 +32,7 @@ use core::time::Duration;
 use allhands_common::execution::{Awaited, Earlier, Given, Mention};
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, BootId, ExecutorId, JobId, Term, WorkerId};
-use allhands_common::limit::{BUNDLE_BYTES_MAX, HEARTBEAT_MS};
+use allhands_common::limit::HEARTBEAT_MS;
 use allhands_common::program::{Platform, Program, ProgramId};
 use allhands_common::range::TaskRange;
 use allhands_common::resources::Resources;
@@ -40,7 +41,7 @@ use allhands_common::wire::direct::WorkerToClient;
 use allhands_common::wire::history::Observation;
 use allhands_common::wire::measured::Measurement;
 use allhands_common::wire::note::Note;
-use allhands_common::wire::worker::{ChildCall, FromWorker, Registration, Shared, ToWorker};
+use allhands_common::wire::worker::{ChildCall, Ended, FromWorker, Registration, Shared, ToWorker};
 use bytes::Bytes;
 
 use calls::{Calls, PendingCancel};
@@ -48,7 +49,7 @@ use direct::Direct;
 use executors::Executor;
 use holdings::{Attempt, Batch, Owed, Piece};
 
-use crate::sorted::SortedMap;
+use crate::sorted::{SortedMap, SortedSet};
 pub use direct::{ClientEvent, JobClient};
 pub use schedule::PIECES_MAX;
 
@@ -294,9 +295,9 @@ pub struct Agent {
     /// When idle executors next try to steal work.
     next_balance: Option<Instant>,
     /// Reports that are not sent yet.
-    reports: Vec<allhands_common::wire::worker::Ended>,
-    /// How many of them [may wait](Self::may_wait) for the next message.
-    waiting_reports: usize,
+    reports: Vec<Ended>,
+    /// Those of them that [may wait](Self::may_wait) for the next message, by attempt and first task.
+    waiting_reports: SortedSet<(AttemptId, u32)>,
     /// Tasks that ended without an outcome in the current step, and have no uncommitted call.
     abandoned: Vec<(AttemptId, TaskRange)>,
 }
@@ -341,7 +342,7 @@ impl Agent {
             failed_starts: SortedMap::new(),
             next_balance: None,
             reports: Vec::new(),
-            waiting_reports: 0,
+            waiting_reports: SortedSet::new(),
             abandoned: Vec::new(),
         }
     }
@@ -363,9 +364,7 @@ impl Agent {
         self.drain_blocked(now, out);
         self.flush_calls(out);
         let is_sending = out[earlier..].iter().any(|action| matches!(action, AgentAction::Send(_)));
-        if is_sending || self.reports.len() > self.waiting_reports.min(REPORT_ENDS_MAX) {
-            self.flush_reports(out);
-        }
+        self.flush_reports(is_sending, out);
         let abandoned = self.abandoned.drain(..);
         out.extend(abandoned.map(|(attempt, range)| AgentAction::LetGo { attempt, range }));
         if self.draining && self.attempts.is_empty() && self.owes_nothing() {
@@ -451,7 +450,7 @@ impl Agent {
             self.forget_cancels();
             self.repeat_calls(false);
             self.flush_calls(out);
-            self.flush_reports(out);
+            self.flush_reports(true, out);
             let (number, processed) = (self.heartbeats, self.processed);
             let held = self.send_inventory(now, out);
             out.push(AgentAction::Send(FromWorker::Heartbeat { number, processed, held }));
@@ -476,32 +475,6 @@ impl Agent {
             let all = [Measurement::Starting(starting)].into_iter().collect();
             out.push(AgentAction::Send(FromWorker::Measured(all)));
         }
-    }
-
-    fn flush_reports(&mut self, out: &mut Vec<AgentAction>) {
-        if self.reports.is_empty() {
-            return;
-        }
-        let reports = core::mem::take(&mut self.reports);
-        self.waiting_reports = 0;
-        if !self.registered {
-            return;
-        }
-        let processed = self.processed;
-        let (mut ended, mut bytes) = (Vec::new(), 0);
-        for one in reports {
-            let more = one.bytes();
-            if bytes + more > BUNDLE_BYTES_MAX && !ended.is_empty()
-                || ended.len() >= REPORT_ENDS_MAX
-            {
-                let ended = core::mem::take(&mut ended);
-                out.push(AgentAction::Send(FromWorker::Report { processed, ended }));
-                bytes = 0;
-            }
-            bytes += more;
-            ended.push(one);
-        }
-        out.push(AgentAction::Send(FromWorker::Report { processed, ended }));
     }
 }
 

@@ -1,9 +1,9 @@
 //! Buffers outcomes and sends them to the worker.
 //!
 //! They are sent when no other load is ready, when [`FLUSH_BYTES`] have accumulated, after each task that must not run twice,
-//! and at the end of a load if the oldest has waited for [`HOLD`]. Otherwise a flush thread sends them every [`FLUSH_EVERY`],
-//! even while a task runs for hours. That thread sleeps unless a load of several tasks is running or outcomes wait for the next
-//! load, so a single task neither waits for it nor pays for waking it.
+//! and at the end of a load if the oldest has waited for [`HOLD`]. Otherwise a flush thread sends them after [`FLUSH_AFTER`],
+//! even while a task runs for hours. Only outcomes that wait for other tasks wake that thread, so a single task neither waits for
+//! it nor pays for it.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,9 +13,8 @@ use std::time::{Duration, Instant};
 use allhands_common::execution::{Awaited, Mention, Need};
 use allhands_common::id::TaskId;
 use allhands_common::range::TaskRange;
-use allhands_common::segment::{ARITY_MAX, Segment, SegmentBuilder};
+use allhands_common::segment::{Segment, SegmentBuilder};
 use allhands_common::wire::executor::{Begun, FromExecutor, Outcomes, Part};
-use bytes::Bytes;
 
 use crate::link::Writer;
 use crate::watch;
@@ -27,7 +26,7 @@ const FLUSH_BYTES: usize = 256 << 10;
 const HOLD: Duration = Duration::from_micros(100);
 
 /// How long an outcome may wait for others.
-const FLUSH_EVERY: Duration = Duration::from_millis(10);
+const FLUSH_AFTER: Duration = Duration::from_millis(10);
 
 /// The outcome of one task, as the strings of its segment row.
 #[derive(Debug, Clone, Copy)]
@@ -71,7 +70,7 @@ struct State {
     ended_bytes: usize,
     /// When the oldest entry of `ended` was added.
     since: Option<Instant>,
-    /// Whether the flushing thread is awake.
+    /// Whether the flushing thread is about to send.
     flushing: bool,
 }
 
@@ -79,6 +78,7 @@ struct State {
 struct LoadOutcomes {
     sequence: u32,
     first: u32,
+    has_several_tasks: bool,
     builder: SegmentBuilder,
     /// The tasks in `builder`, relative to the load's first task.
     open: TaskRange,
@@ -121,10 +121,15 @@ impl Collector {
     pub(super) fn begin(&self, sequence: u32, range: TaskRange, several_lanes: bool) {
         let clock = if several_lanes { Clock::Sum(0) } else { Clock::Since(Instant::now()) };
         let mut state = self.shared.lock();
-        state.loads.push(LoadOutcomes::new(sequence, range.start, clock));
-        if (range.len() > 1 || !state.ended.is_empty()) && !state.flushing {
-            state.flushing = true;
-            drop(state);
+        state.loads.push(LoadOutcomes::new(sequence, range, clock));
+        if !state.ended.is_empty() {
+            self.flush_soon(&mut state);
+        }
+    }
+
+    #[inline]
+    fn flush_soon(&self, state: &mut State) {
+        if !std::mem::replace(&mut state.flushing, true) {
             self.flusher.unpark();
         }
     }
@@ -165,6 +170,8 @@ impl Collector {
             let part = load.take(false);
             state.put(part);
             state.send();
+        } else if load.has_several_tasks {
+            self.flush_soon(state);
         }
     }
 
@@ -216,6 +223,8 @@ impl Collector {
         let long = state.since.is_some_and(|since| since.elapsed() >= HOLD);
         if !may_wait || long || state.ended_bytes >= FLUSH_BYTES {
             state.send();
+        } else if !state.loads.is_empty() {
+            self.flush_soon(&mut state);
         }
     }
 
@@ -266,11 +275,12 @@ impl Shared {
 }
 
 impl LoadOutcomes {
-    fn new(sequence: u32, first: u32, clock: Clock) -> Self {
+    fn new(sequence: u32, range: TaskRange, clock: Clock) -> Self {
         let (builder, open) = (SegmentBuilder::new(0), TaskRange::default());
         Self {
             sequence,
-            first,
+            first: range.start,
+            has_several_tasks: range.len() > 1,
             builder,
             open,
             mentions: Vec::new(),
@@ -366,7 +376,7 @@ fn join(neighbours: &[Part]) -> Vec<Part> {
     let [first, .., last] = neighbours else {
         return neighbours.to_vec();
     };
-    joined(neighbours).map_or_else(
+    Segment::concat(neighbours.iter().map(|part| &part.segment.bytes)).map_or_else(
         || neighbours.to_vec(),
         |segment| {
             let range = TaskRange::new(first.range.start, last.range.end);
@@ -377,46 +387,18 @@ fn join(neighbours: &[Part]) -> Vec<Part> {
     )
 }
 
-/// Concatenates the segments. Returns `None` if their codecs differ.
-fn joined(neighbours: &[Part]) -> Option<Bytes> {
-    let segments: Vec<Segment> = neighbours
-        .iter()
-        .map(|part| Segment::parse(part.segment.bytes.clone()).ok())
-        .collect::<Option<_>>()?;
-    let codec = segments.first()?.codec();
-    let mut builder = SegmentBuilder::new(codec);
-    for segment in &segments {
-        if segment.codec() != codec {
-            return None;
-        }
-        for index in 0..segment.tasks() {
-            let mut strings = [&[][..]; ARITY_MAX];
-            let (tag, arity) = segment.row(index, &mut strings)?;
-            builder.push(tag, strings[..arity].iter().copied());
-        }
-    }
-    Some(builder.finish())
-}
-
-#[expect(clippy::disallowed_methods, reason = "a beat is what is wanted; nothing is waited for")]
+#[expect(clippy::disallowed_methods, reason = "the pause lets outcomes accumulate")]
 fn flush_for_ever(shared: &Shared) {
     loop {
         while !shared.lock().flushing {
             std::thread::park();
         }
-        loop {
-            std::thread::sleep(FLUSH_EVERY);
-            let mut state = shared.lock();
-            let state = &mut *state;
-            if state.loads.is_empty() && state.ended.is_empty() {
-                state.flushing = false;
-                break;
-            }
-            let parts: Vec<Outcomes> =
-                state.loads.iter_mut().map(|load| load.take(false)).collect();
-            parts.into_iter().for_each(|part| state.put(part));
-            state.send();
-        }
+        std::thread::sleep(FLUSH_AFTER);
+        let mut state = shared.lock();
+        state.flushing = false;
+        let parts: Vec<Outcomes> = state.loads.iter_mut().map(|load| load.take(false)).collect();
+        parts.into_iter().for_each(|part| state.put(part));
+        state.send();
     }
 }
 
@@ -427,7 +409,8 @@ mod tests {
     #[test]
     fn the_wait_behind_other_loads_is_no_run_time() {
         let now = Instant::now();
-        let mut load = LoadOutcomes::new(0, 0, Clock::Since(now - Duration::from_secs(1)));
+        let mut load =
+            LoadOutcomes::new(0, TaskRange::new(0, 1), Clock::Since(now - Duration::from_secs(1)));
         load.take_up();
         load.push(0, 1, Outcome { tag: 0, string: b"", names: b"", said: "" }, 0);
         assert!(u128::from(load.take(true).parts[0].run_us) <= now.elapsed().as_micros());

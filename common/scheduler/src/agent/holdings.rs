@@ -6,10 +6,9 @@ use alloc::vec::Vec;
 use allhands_common::execution::{Earlier, Given, Mention, Need};
 use allhands_common::failure::Cause;
 use allhands_common::id::{AttemptId, BatchId, TaskId};
-use allhands_common::limit::{DIRECT_BYTES_MIN, RANGE_MS};
 use allhands_common::range::{RangeSet, TaskRange};
+use allhands_common::segment::Segment;
 use allhands_common::segment::stub::Stub;
-use allhands_common::segment::{DONE, Segment};
 use allhands_common::time::Instant;
 use allhands_common::wire::worker::{Ended, FromWorker, Held, RangeEnd, Shared};
 use bytes::Bytes;
@@ -103,7 +102,7 @@ impl Owed {
         })
     }
 
-    fn report(&self, attempt: AttemptId) -> Ended {
+    pub(super) fn report(&self, attempt: AttemptId) -> Ended {
         let (segment, mentions) = (self.segment.clone().into(), self.mentions.clone());
         let how = RangeEnd::Ran { segment, run_us: self.run_us, mentions };
         Ended { attempt, batch: self.batch, range: self.range, how }
@@ -189,28 +188,7 @@ impl Agent {
         self.forget_if_over(id);
     }
 
-    /// Queues the report of outcomes.
-    pub(super) fn report(&mut self, id: AttemptId, owed: Owed) {
-        self.waiting_reports += usize::from(self.may_wait(id, &owed));
-        self.reports.push(owed.report(id));
-        self.keep_owed(id, owed);
-    }
-
-    /// Whether outcomes may wait for the next message, at most a heartbeat, so that the leader pays for a long range and not for
-    /// each of its tasks. Errors and results that tasks or a deadline wait for may not.
-    fn may_wait(&self, id: AttemptId, owed: &Owed) -> bool {
-        let Some(attempt) = self.attempts.get(&id) else { return false };
-        let run_ns = attempt.task_ns.unwrap_or(0).saturating_mul(attempt.range.len().into());
-        let has_only_values = |segment: Segment| segment.runs().all(|(tag, _)| tag == DONE);
-        run_ns > RANGE_MS * 1_000_000
-            && !attempt.open.is_empty()
-            && attempt.ends.is_empty()
-            && self.batches.get(&attempt.batch).is_some_and(|batch| !batch.shared.kept)
-            && owed.segment.len() < DIRECT_BYTES_MIN
-            && Segment::parse(owed.segment.clone()).is_ok_and(has_only_values)
-    }
-
-    fn keep_owed(&mut self, id: AttemptId, owed: Owed) {
+    pub(super) fn keep_owed(&mut self, id: AttemptId, owed: Owed) {
         self.owed_bytes += owed.segment.len();
         let replaced = self.owed.insert((id, owed.range.start), owed);
         self.owed_bytes -= replaced.map_or(0, |owed| owed.segment.len());

@@ -40,7 +40,7 @@ impl Agent {
                 self.next_heartbeat = now + Duration::from_millis(super::HEARTBEAT_MS);
                 // Unsent reports are covered by the owed outcomes or by the inventory.
                 self.reports.clear();
-                self.waiting_reports = 0;
+                self.waiting_reports.clear();
                 self.repeat_calls(true);
                 self.repeat_cancels(out);
                 self.repeat_watches(true, out);

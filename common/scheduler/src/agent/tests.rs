@@ -6,6 +6,7 @@ use allhands_common::bulk::Carries as _;
 use allhands_common::codec;
 use allhands_common::frame::{Header, Message as _};
 use allhands_common::id::JobId;
+use allhands_common::limit::BUNDLE_BYTES_MAX;
 use allhands_common::limit::STDERR_TAIL_BYTES_MAX;
 use allhands_common::policy::{BatchSpec, Policy};
 use allhands_common::segment::{DONE, SegmentBuilder};

@@ -10,17 +10,17 @@ use bytes::Bytes;
 use crate::starts_agent::{Did, Machine};
 use crate::support::*;
 
-/// The first tasks of the outcomes that were reported.
-fn reported(did: Did) -> Vec<u32> {
+/// The ranges that were reported.
+fn reported(did: Did) -> Vec<(u32, u32)> {
     let reports = did.sent.into_iter().filter_map(|message| match message {
         FromWorker::Report { ended, .. } => Some(ended),
         _ => None,
     });
-    reports.flatten().map(|ended| ended.range.start).collect()
+    reports.flatten().map(|ended| (ended.range.start, ended.range.end)).collect()
 }
 
 /// Runs a range of six tasks, of which the fourth panics, with a heartbeat after the second. Returns the reports of each step.
-fn reports(task_ms: u64, kept: bool) -> Vec<Vec<u32>> {
+fn reports(task_ms: u64, kept: bool) -> Vec<Vec<(u32, u32)>> {
     let shared = Shared {
         batch: batch(0),
         job: JobId(0),
@@ -61,12 +61,14 @@ fn reports(task_ms: u64, kept: bool) -> Vec<Vec<u32>> {
 
 #[test]
 fn values_of_a_long_range_wait_for_a_heartbeat_an_error_or_its_end() {
-    assert_eq!(reports(20, false), [&[][..], &[], &[0, 1], &[], &[2, 3], &[], &[4, 5]]);
+    let joined = [&[][..], &[], &[(0, 2)], &[], &[(2, 3), (3, 4)], &[], &[(4, 6)]];
+    assert_eq!(reports(20, false), joined);
 }
 
 #[test]
 fn values_of_a_short_range_and_of_executions_are_reported_at_once() {
     for steps in [reports(5, false), reports(20, true)] {
-        assert_eq!(steps, [&[0][..], &[1], &[], &[2], &[3], &[4], &[5]]);
+        let each = [&[(0, 1)][..], &[(1, 2)], &[], &[(2, 3)], &[(3, 4)], &[(4, 5)], &[(5, 6)]];
+        assert_eq!(steps, each);
     }
 }
