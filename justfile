@@ -38,3 +38,8 @@ test-ansible: dist
         target/ansible-core/bin/pip install --quiet ansible-core==$version && \
         PATH="$PWD/target/ansible-core/bin:$PATH" ansible/tests/site.sh target/release/examples || exit; \
     done
+
+# `allhands up`, the way in through ssh, on machines that it boots, with Slurm (as root).
+test-up:
+    cargo build --release --bin allhands --example quickstart --example steady --example transfer
+    ansible/tests/up.sh target/release

@@ -17,12 +17,14 @@ use clap_complete::Shell;
 use crate::{exit, output};
 
 mod file;
+mod launch;
 mod member;
 mod resource;
 mod target;
 mod trust;
 
 use file::ConfigFile;
+pub(crate) use launch::{Destination, OnHost, Up, UpDir};
 pub(crate) use member::{Member, Recover, SafeToStop};
 pub(crate) use resource::Resource;
 pub(crate) use target::{Batch, Target, Tasks};
@@ -54,6 +56,16 @@ pub(crate) enum Command {
     Worker(Worker),
     /// Run a whole cluster on this machine, as separate processes, until SIGTERM or Ctrl-C
     Dev(Dev),
+    /// Start a cluster on machines that `ssh` reaches, or in a Slurm allocation; run it again to add hosts or to mend them
+    Up(Up),
+    /// End the cluster of `allhands up`, and remove its files from all machines
+    Down(UpDir),
+    /// Run on a host of `allhands up`
+    #[command(subcommand, hide = true)]
+    Host(OnHost),
+    /// Carry the datagrams of a program that comes through `ssh`
+    #[command(hide = true)]
+    Tunnel,
     /// Show coordinators, workers and totals
     Status(Query),
     /// List running and finished jobs

@@ -1,6 +1,6 @@
 //! `allhands dev`: a whole cluster on this machine, with one process per coordinator and worker.
 //!
-//! [`dev_dir`] is the directory that persists between runs; [`supervisor`] owns the processes of this run. They end with this
+//! [`dev_dir`] is the directory that persists between runs; a [`Supervisor`] owns the processes of this run. They end with this
 //! process, however it ends. A process that exits earlier is not restarted.
 
 use std::collections::BTreeSet;
@@ -18,14 +18,12 @@ use tokio::time::{Instant, sleep};
 use crate::args::Dev;
 use crate::invocation::Invocation;
 use crate::operator::Operator;
+use crate::supervisor::Supervisor;
 use crate::{output, shutdown};
 
 mod dev_dir;
-mod ports;
-mod supervisor;
 
 use dev_dir::DevDir;
-use supervisor::Supervisor;
 
 /// How long the cluster may take until a leader is elected and the workers are registered.
 const READY_DEADLINE: Duration = Duration::from_secs(30);

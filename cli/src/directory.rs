@@ -1,7 +1,8 @@
-//! Creates and locks data directories.
+//! Creates and locks data directories, and writes files in them.
 
 use std::fs::{DirBuilder, File, TryLockError};
-use std::os::unix::fs::DirBuilderExt;
+use std::io::Write as _;
+use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::Path;
 
 use allhands_store::lock;
@@ -20,6 +21,15 @@ pub(crate) fn make(dir: &Path, mode: u32) -> anyhow::Result<()> {
         .mode(mode)
         .create(dir)
         .with_context(|| format!("{} cannot be made", dir.display()))
+}
+
+/// Replaces a file in one step. Only its owner may read it.
+pub(crate) fn write_private(path: &Path, bytes: &[u8]) -> anyhow::Result<()> {
+    let new = path.with_added_extension("new");
+    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new);
+    file.and_then(|mut file| file.write_all(bytes))
+        .and_then(|()| std::fs::rename(&new, path))
+        .with_context(|| format!("{} cannot be written", path.display()))
 }
 
 /// Locks the file `name` in `dir` until the returned file is dropped. `who` names the holder in the error message.

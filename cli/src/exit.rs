@@ -15,6 +15,7 @@ Exit codes:
   3    the job, batch or task that was asked for is not there
   4    no coordinator answered as the leader
   5    it is not safe to stop what was named
+  6    the cluster runs, but without some of its hosts
   130  ended at once by a second Ctrl-C or SIGTERM";
 
 const FAILED: u8 = 1;
@@ -22,8 +23,19 @@ const USAGE: u8 = 2;
 const UNKNOWN: u8 = 3;
 const NO_LEADER: u8 = 4;
 const NOT_SAFE: u8 = 5;
+const SOME_HOSTS_FAILED: u8 = 6;
 /// The code that shells use for a command ended by Ctrl-C.
 pub(crate) const INTERRUPTED: u8 = 130;
+
+/// `allhands up` has started a cluster, but not on all hosts.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "the cluster runs without {failed} of its {of} hosts: mend the causes above, and name them to `allhands up` again"
+)]
+pub(crate) struct SomeHostsFailed {
+    pub(crate) failed: usize,
+    pub(crate) of: usize,
+}
 
 /// Prints a usage error, or the requested help.
 pub(crate) fn usage_error(error: &clap::Error) -> ExitCode {
@@ -48,6 +60,7 @@ pub(crate) fn report(ended: anyhow::Result<()>) -> ExitCode {
         Some(AskError::Unknown { .. }) => UNKNOWN,
         Some(AskError::NoLeader { .. }) => NO_LEADER,
         Some(AskError::NotSafe { .. }) => NOT_SAFE,
+        None if error.is::<SomeHostsFailed>() => SOME_HOSTS_FAILED,
         Some(AskError::Refused { .. } | AskError::Unexpected) | None => FAILED,
     })
 }

@@ -160,7 +160,7 @@ impl<'a> Issuer<'a> {
         Ok(Self { authority: Authority::load(dir)?, dir, validity: validity(days) })
     }
 
-    fn cluster(&self) -> String {
+    pub(crate) fn cluster(&self) -> String {
         self.authority.cluster().to_string()
     }
 

@@ -11,6 +11,7 @@ mod coordinator;
 mod dev;
 mod directory;
 mod exit;
+mod host;
 mod http;
 mod init;
 mod invocation;
@@ -19,11 +20,16 @@ mod locate;
 mod log;
 mod operator;
 mod output;
+mod ports;
 mod query;
 mod recover;
 mod service;
 mod shutdown;
+mod slurm;
+mod supervisor;
 mod tether;
+mod tunnel;
+mod up;
 mod worker;
 
 use std::ffi::OsString;
@@ -53,6 +59,10 @@ pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCo
         Command::Coordinator(command) => coordinator::run(&command),
         Command::Worker(command) => worker::run(&command),
         Command::Dev(command) => dev::run(&command, &invocation),
+        Command::Up(command) => up::up(&command),
+        Command::Down(command) => up::down(&command),
+        Command::Host(command) => host::run(&command, &invocation),
+        Command::Tunnel => tunnel::run(),
         Command::Status(command) => query::status(&command),
         Command::Jobs(command) => query::jobs(&command),
         Command::Job(command) => query::job(&command),

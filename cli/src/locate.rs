@@ -16,8 +16,9 @@ use std::path::{Path, PathBuf};
 use allhands_common::net::access::Role;
 use allhands_common::net::identity::Identity;
 use allhands_common::net::place::{
-    ADDRESSES_FILE, ADMIN, CLIENT, IDENTITY_VARIABLE, cache_directory, command_of, resolve,
+    ADDRESSES_FILE, ADMIN, CLIENT, IDENTITY_VARIABLE, cache_directory, command_of, parse, resolve,
 };
+use allhands_common::net::tunnel::Gateway;
 use allhands_server::cache::has_results;
 use anyhow::{Context, ensure};
 
@@ -61,7 +62,9 @@ impl Query {
              `allhands init` made as --identity. A client may use `jobs`, `job`, `explain`, `cancel` and `dashboard`",
             folder.display()
         );
-        Ok(Operator::new(identity, resolve(&addresses)?, self.patience)?)
+        // A gateway may know names that this machine does not.
+        let places = if Gateway::of(&identity).is_empty() { resolve } else { parse }(&addresses)?;
+        Ok(Operator::new(identity, places, self.patience)?)
     }
 }
 

@@ -16,6 +16,7 @@ use allhands_common::net::endpoint::{BindError, ConnectError, Endpoint, Expected
 use allhands_common::net::identity::Identity;
 use allhands_common::net::link::Link;
 use allhands_common::net::place::Place;
+use allhands_common::net::tunnel::Gateway;
 use allhands_common::wire::admin::{Answer, OwnView, Question};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
@@ -157,6 +158,29 @@ impl Operator {
     /// Returns the leader's answer. `Unknown` and `Refused` answers become errors.
     pub(crate) async fn ask(&self, question: &Question) -> Result<Answer, AskError> {
         let start = Instant::now();
+        let answer = self.ask_from(start, question).await;
+        // The time of a login does not count.
+        if matches!(answer, Err(AskError::NoLeader { .. }))
+            && let Some((opened, _)) = self.endpoint.tunnel().await
+            && opened > start
+        {
+            return self.ask_from(opened, question).await;
+        }
+        answer
+    }
+
+    /// Whether any coordinator accepts a connection. Any identity may ask that.
+    pub(crate) async fn any_answers(&self) -> bool {
+        let numbered = (1..).map(CoordinatorId).zip(self.coordinators.iter().cloned());
+        !answering(&self.endpoint, numbered).await.is_empty()
+    }
+
+    /// The gateway, if UDP got no answer.
+    pub(crate) async fn gateway(&self) -> Option<Gateway> {
+        self.endpoint.gateway().await
+    }
+
+    async fn ask_from(&self, start: Instant, question: &Question) -> Result<Answer, AskError> {
         let deadline = start + self.patience;
         let mut tried = Tried::default();
         let mut places = self.coordinators.clone();

@@ -36,7 +36,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use crate::args::{Resource, User, Worker};
 use crate::directory::{self, PASSABLE, PRIVATE};
-use crate::{join, service, shutdown};
+use crate::{join, service, shutdown, slurm};
 
 /// Tells executors the path of this command, beside which Python may be. Another user cannot read it from `/proc`.
 const COMMAND_VARIABLE: &str = "ALLHANDS_WORKER_COMMAND";
@@ -159,7 +159,9 @@ fn uid_and_gid(user: &User) -> anyhow::Result<(u32, u32)> {
 
 fn resources(command: &Worker) -> Resources {
     let slots = command.slots.unwrap_or_else(machine::cores);
-    let whole = Resources::cpus(slots).memory(machine::memory_bytes());
+    let allocated = slurm::unannounced_memory_bytes(machine::cores());
+    let memory_bytes = machine::memory_bytes().min(allocated.unwrap_or(u64::MAX));
+    let whole = Resources::cpus(slots).memory(memory_bytes);
     command.resources.iter().fold(whole, |all, one| match one {
         Resource::Memory(bytes) => all.memory(*bytes),
         Resource::Counted(name, count) => all.with(name.clone(), *count),

@@ -260,9 +260,10 @@ fn place(
     Ok(Some((addresses.trim().to_owned(), identity)))
 }
 
-/// Resolves a list of addresses.
-fn resolve(list: &str) -> Result<Vec<Place>> {
-    place::resolve(list).map_err(|error| {
+/// Resolves a list of addresses, unless a gateway may do that.
+fn resolve(list: &str, has_gateways: bool) -> Result<Vec<Place>> {
+    let places = if has_gateways { place::parse(list) } else { place::resolve(list) };
+    places.map_err(|error| {
         Error::new(ErrorKind::Address { text: list.to_owned(), cause: chain(&error) })
     })
 }
@@ -311,11 +312,11 @@ mod tests {
 
     #[test]
     fn addresses_are_resolved_or_named() {
-        let found = resolve("127.0.0.1:7001, localhost:7002").unwrap();
+        let found = resolve("127.0.0.1:7001, localhost:7002", false).unwrap();
         let names: Vec<_> = found.iter().map(Place::name).collect();
         assert_eq!(names, ["127.0.0.1:7001", "localhost:7002"]);
         for wrong in ["", "nowhere", "127.0.0.1:x"] {
-            let error = resolve(wrong).unwrap_err().to_string();
+            let error = resolve(wrong, false).unwrap_err().to_string();
             assert!(error.contains(wrong) && error.contains("host:port"), "{error}");
         }
     }

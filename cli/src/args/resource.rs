@@ -45,6 +45,11 @@ pub(super) fn time(text: &str) -> Result<Duration, &'static str> {
     humantime::parse_duration(text).map_err(|_| "expected a time as in 30s, 15min, 1.5h or 7d")
 }
 
+/// A time of at least a second.
+pub(super) fn some_time(text: &str) -> Result<Duration, &'static str> {
+    Some(time(text)?).filter(|time| time.as_secs() > 0).ok_or("expected a time from 1s on")
+}
+
 /// Parses a size. `ByteSize` saturates on overflow, so `u64::MAX` is rejected.
 fn bytes(text: &str) -> Option<u64> {
     text.parse::<ByteSize>().ok().map(|size| size.0).filter(|bytes| *bytes < u64::MAX)

@@ -11,7 +11,7 @@
 
 use std::ffi::OsString;
 use std::fs::{self, File};
-use std::net::{SocketAddr, TcpListener};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 
 use allhands_common::net::authority::IDENTITY_DAYS;
@@ -19,11 +19,11 @@ use allhands_store::machine;
 use anyhow::{Context, bail, ensure};
 use serde::{Deserialize, Serialize};
 
-use super::ports::{self, Claim};
-use super::supervisor::{Daemon, Role, Supervisor};
 use crate::args::{Dev, DurabilityName};
 use crate::directory;
 use crate::init::{Issuer, coordinator_name, is_vacant, names, worker_name, write_addresses};
+use crate::ports::{self, Claim};
+use crate::supervisor::{Daemon, Role, Supervisor};
 
 const COORDINATORS: u32 = 3;
 const WORKERS: u32 = 2;
@@ -65,7 +65,10 @@ impl DevDir {
         let dir = command.dir.canonicalize().context("the directory has no path")?;
         let lock = directory::lock(&dir, "dev.lock", "`allhands dev`")?;
         let (mut saved, claims) = if is_new {
-            let ports = ports::free(command.coordinators.unwrap_or(COORDINATORS))?;
+            let ports = ports::free(
+                Ipv4Addr::LOCALHOST.into(),
+                command.coordinators.unwrap_or(COORDINATORS),
+            )?;
             let (coordinators, claims) = ports.into_iter().unzip();
             Issuer::create(&dir, IDENTITY_DAYS)?;
             (Saved { coordinators, workers: WORKERS }, claims)
@@ -206,8 +209,5 @@ impl DevDir {
 
 /// Replaces the file in one step.
 fn write_json(path: &Path, value: &impl Serialize) -> anyhow::Result<()> {
-    let new = path.with_extension("new");
-    let failed = || format!("{} cannot be written", path.display());
-    fs::write(&new, serde_json::to_vec_pretty(value)?).with_context(failed)?;
-    fs::rename(&new, path).with_context(failed)
+    directory::write_private(path, &serde_json::to_vec_pretty(value)?)
 }

@@ -1,15 +1,21 @@
-//! `allhands dashboard`: a link from each coordinator that serves pages.
+//! `allhands dashboard`: a link from each coordinator that serves pages. Where only `ssh` reaches the cluster, it forwards
+//! a port for one of them.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display};
+use std::io::{BufRead as _, BufReader};
+use std::net::{Ipv4Addr, SocketAddr, TcpListener};
+use std::process::Stdio;
 use std::time::Duration;
 
+use allhands_common::net::tunnel::{Gateway, LOGIN_DEADLINE};
 use allhands_common::wire::admin::{Answer, Question};
-use anyhow::ensure;
+use anyhow::{Context, bail, ensure};
 use serde::Serialize;
 
 use super::with_user;
 use crate::args::Query;
+use crate::operator::Operator;
 use crate::output;
 
 /// How long the other coordinators may take once one has answered.
@@ -22,7 +28,7 @@ struct LinksView {
 }
 
 pub(crate) fn dashboard(query: &Query) -> anyhow::Result<()> {
-    with_user(query, async |operator| {
+    let (view, way) = with_user(query, async |operator| {
         let question = Question::Dashboard { login: true };
         let first = operator.ask(&question).await?;
         let all = operator.ask_each(&question, std::iter::empty(), OTHERS).await;
@@ -35,9 +41,67 @@ pub(crate) fn dashboard(query: &Query) -> anyhow::Result<()> {
             !view.links.is_empty(),
             "no coordinator that answers serves pages: start one with `--http 9100`"
         );
-        output::say("Open one of these. Each logs you in once, within five minutes:");
-        output::print(&view, query.json)
-    })
+        let way = way(operator, &view).await?;
+        Ok((view, way))
+    })?;
+    if let Some((coordinator, gateway)) = way {
+        return forward(coordinator, &view.links[&coordinator], &gateway, query.json);
+    }
+    output::say("Open one of these. Each logs you in once, within five minutes:");
+    output::print(&view, query.json)
+}
+
+/// The coordinator whose pages are forwarded, and through which host. `None` if UDP reaches the cluster.
+async fn way(operator: &Operator, view: &LinksView) -> anyhow::Result<Option<(u64, Gateway)>> {
+    let (Some(gateway), Some((id, link))) =
+        (operator.gateway().await, view.links.first_key_value())
+    else {
+        return Ok(None);
+    };
+    // Only pages on loopback have no TLS.
+    if link.starts_with("https:") {
+        return Ok(Some((*id, gateway)));
+    }
+    // `allhands up` and the playbooks name the coordinators' own hosts, in order.
+    let (mut gateways, members) =
+        (Gateway::of(operator.identity()), operator.ask(&Question::Members));
+    match members.await? {
+        Answer::Members(members) if members.all.len() == gateways.len() => {
+            let before = members.all.iter().filter(|one| one.coordinator.0 < *id).count();
+            Ok((before < gateways.len()).then(|| (*id, gateways.swap_remove(before))))
+        }
+        _ => bail!(
+            "cannot forward {link}: it is on loopback; use `ssh -L` to the host of coordinator {id}"
+        ),
+    }
+}
+
+/// Prints the link with a local address, and serves that until this process is ended.
+fn forward(coordinator: u64, link: &str, gateway: &Gateway, json: bool) -> anyhow::Result<()> {
+    const READY: &str = "allhands-forwards";
+    let far = link.split('/').nth(2).context("the link has no address")?;
+    let near: SocketAddr = TcpListener::bind((Ipv4Addr::LOCALHOST, 0))?.local_addr()?;
+    let (ports, login) =
+        (format!("{near}:{far}"), format!("ConnectTimeout={}", LOGIN_DEADLINE.as_secs()));
+    let mut ssh = gateway.ssh(&["-o", "ExitOnForwardFailure=yes", "-o", &login, "-L", &ports]);
+    // `cat` ends with its input, so with this process.
+    ssh.arg(format!("echo {READY}; cat")).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut ssh = ssh.spawn().context("cannot start ssh")?;
+    let _input = ssh.stdin.take();
+    let lines = ssh.stdout.take().into_iter().flat_map(|out| BufReader::new(out).split(b'\n'));
+    for _ in lines.map_while(Result::ok).filter(|line| line.ends_with(READY.as_bytes())) {
+        output::say(format_args!(
+            "Open this. It logs you in once, within five minutes, and goes through `ssh {}` until Ctrl-C:",
+            gateway.host
+        ));
+        let links = [(coordinator, link.replacen(far, &near.to_string(), 1))].into();
+        output::print(&LinksView { links }, json)?;
+    }
+    bail!(
+        "cannot forward the dashboard: `ssh {}` has ended ({}); run this again",
+        gateway.host,
+        ssh.wait()?
+    )
 }
 
 impl Display for LinksView {

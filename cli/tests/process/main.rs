@@ -12,3 +12,4 @@ mod dev;
 mod init;
 mod joining;
 mod refusals;
+mod up;

@@ -38,6 +38,7 @@ mod remote_arrays;
 mod renewal;
 mod results;
 mod surroundings;
+mod tunnel;
 mod upgrade;
 mod user;
 
@@ -64,6 +65,8 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         faults::a_worker_is_drained_without_a_leader,
         faults::a_program_is_cut_off,
         faults::a_program_with_its_own_cluster_is_paused,
+        tunnel::a_program_without_udp_survives_its_leader_and_its_ssh,
+        tunnel::a_program_that_knows_only_a_follower_finds_the_leader,
         lost::who_has_forgotten_does_not_vote,
         members::all_first_coordinators_are_replaced_under_load,
         members::what_would_stop_the_cluster_is_refused,
@@ -158,6 +161,7 @@ fn main() {
         cached::AS_CALLER => return cached::be_caller(&words[1], &words[2]),
         record::AS_PRINTER => return record::be_printer(&words[1]),
         surroundings::AS_REPORTER => return surroundings::be_reporter(&words[1]),
+        tunnel::AS_FAR => return tunnel::be_far(&words[1]),
         full::AS_EMBEDDED => return full::be_embedded(),
         _ => {}
     }

@@ -41,6 +41,17 @@ pub(crate) fn output(command: &mut Command) -> String {
     out
 }
 
+/// Puts a shell script in the place of `ssh`, in a folder of `dir`.
+pub(crate) fn with_ssh(command: &mut Command, dir: &Path, script: &str) {
+    let bin = dir.join("bin");
+    if std::fs::create_dir(&bin).is_ok() {
+        // Another process writes it: a file that is open here cannot be run while another thread forks.
+        let write = r#"printf '#!/bin/sh\n%s' "$1" >ssh && chmod +x ssh"#;
+        output(Command::new("sh").args(["-c", write, "sh", script]).current_dir(&bin));
+    }
+    command.env("PATH", format!("{}:{}", bin.display(), std::env::var("PATH").unwrap()));
+}
+
 /// Looks until `look` finds something.
 #[track_caller]
 #[expect(clippy::disallowed_methods, reason = "other processes cannot be waited for")]

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use allhands_calls::error::Error as ClusterError;
 use allhands_common::net::identity::Identity;
+use allhands_common::net::tunnel::{Gateway, LOGIN_DEADLINE};
 use allhands_session::thread::PATIENCE;
 use allhands_session::thread::{Absence, JobSpec, Source, start};
 
@@ -46,8 +47,10 @@ impl RemoteBuilder {
     /// As for [`Cluster::connect`].
     pub fn connect(self) -> Result<Cluster> {
         entered::check()?;
-        let places = resolve(&self.addresses)?;
-        let identity = Identity::load(&self.identity).map_err(|error| {
+        let identity = Identity::load(&self.identity);
+        let has_gateways = identity.as_ref().is_ok_and(|one| !Gateway::of(one).is_empty());
+        let places = resolve(&self.addresses, has_gateways)?;
+        let identity = identity.map_err(|error| {
             let directory = self.identity.display().to_string();
             ClusterError::caused(ErrorKind::Identity { directory }, error)
         })?;
@@ -55,8 +58,11 @@ impl RemoteBuilder {
         let least = self.lease.map_or(PATIENCE, |lease| lease.max(PATIENCE));
         let absence = Absence { patience: self.patience.unwrap_or(least), lease: self.lease };
         let running = start(Source::Remote { identity, places, job: JobSpec::ATTACHED }, absence)?;
-        running.session.wait_attached(CONNECT_PATIENCE).map_err(|causes| {
-            let causes = names.into_iter().zip(causes).collect();
+        let login = if has_gateways { LOGIN_DEADLINE } else { Duration::ZERO };
+        running.session.wait_attached(CONNECT_PATIENCE + login).map_err(|causes| {
+            // Followers name the others, among them the leader.
+            let others = std::iter::repeat_with(|| "another coordinator".to_owned());
+            let causes = names.into_iter().chain(others).zip(causes).collect();
             Error::new(ErrorKind::NoCluster { causes })
         })?;
         Ok(Cluster::of(running))

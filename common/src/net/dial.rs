@@ -100,7 +100,7 @@ impl Dialler {
     pub async fn dial<Out: Message, In: Message>(
         &self,
     ) -> Result<(Link<Out, In>, Connection), Down> {
-        let addresses = self.place.addresses().await.map_err(ConnectError::from)?;
+        let addresses = self.endpoint.addresses_of(&self.place).await?;
         let expected = Expected { role: Role::Coordinator, name: None };
         let connection = connect(&self.endpoint, &addresses, expected, CONNECT_DEADLINE).await?;
         let (link, _) = open_link(&connection, self.purpose, self.build).await?;

@@ -5,13 +5,16 @@
 //! their connections are gone.
 
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{ClientConfig, EndpointConfig, ServerConfig};
 use tokio::runtime::Handle;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{Instant, sleep};
 
 use super::access::Role;
 use super::cause::{Cause, CloseCode};
@@ -21,6 +24,7 @@ use super::join::Joiner;
 use super::peer::PeerIdentityError;
 use super::place::Place;
 use super::transport::{self, Traffic};
+use super::tunnel::{Gateway, Tunnel};
 use super::{peer, reset, tls};
 
 mod error;
@@ -29,6 +33,7 @@ mod sockets;
 pub use super::tls::TlsError;
 pub use error::{AcceptError, BindError, ConnectError};
 use sockets::Sockets;
+pub(super) use sockets::udp_socket;
 
 /// Most sockets that accept chunks. Each carries some 4 Gbit/s.
 pub const BULK_SOCKETS_MAX: usize = 8;
@@ -49,10 +54,15 @@ pub const HANDSHAKE_DEADLINE: Duration = Duration::from_secs(5);
 /// Minimum interval between stateless resets. Short, because a restarted coordinator has thousands of peers to tell.
 const RESET_INTERVAL: Duration = Duration::from_millis(1);
 
+/// How long a dial waits for an answer over UDP before it also starts `ssh`: a round trip to another continent.
+const UDP_HEAD_START: Duration = Duration::from_millis(300);
+
 /// Accepts and dials connections. Cheap to clone.
 #[derive(Clone, Debug)]
 pub struct Endpoint {
     sockets: Arc<Sockets>,
+    /// `None` unless the cluster's directory names gateways.
+    tunnel: Option<Arc<Tunnel>>,
     client: ClientConfig,
     identity: Identity,
     traffic: Traffic,
@@ -105,11 +115,14 @@ impl Endpoint {
             Traffic::Bulk => Handle::current().metrics().num_workers().min(BULK_SOCKETS_MAX),
         };
         let sockets = Arc::new(Sockets::bind(&config, address, count).map_err(failed)?);
+        let gateways = Gateway::of(&identity);
+        let tunnel = (!gateways.is_empty()).then(|| Tunnel::new(config, gateways).map(Arc::new));
+        let tunnel = tunnel.transpose().map_err(failed)?;
         let crypto = tls::client(&identity).map_err(|source| BindError::Tls { source })?;
         let client = ClientConfig::new(Arc::new(crypto));
         let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
         let (idle, is_open) = (transport::IDLE, false);
-        Self { sockets, client, identity, traffic, idle, is_open, handshakes }.configured()
+        Self { sockets, tunnel, client, identity, traffic, idle, is_open, handshakes }.configured()
     }
 
     /// Sets the idle timeout, by default 1.5 s, for machines that stall for longer, as under many tests. The peer's
@@ -186,7 +199,35 @@ impl Endpoint {
         self.sockets.accepting[0].local_addr().map_err(|source| BindError::Address { source })
     }
 
-    /// Dials `address` and checks that a peer of our cluster with the expected role answers.
+    /// Waits for a login that is under way. Returns since when a tunnel is open, and to where.
+    pub async fn tunnel(&self) -> Option<(Instant, Gateway)> {
+        self.tunnel.as_ref()?.settled().await
+    }
+
+    /// The gateway through which the latest answered dial has gone. A dial of a dead peer opens the tunnel too, so an open
+    /// one does not mean that UDP is blocked.
+    pub async fn gateway(&self) -> Option<Gateway> {
+        self.tunnel.as_ref().filter(|tunnel| tunnel.is_needed.load(Ordering::Relaxed))?;
+        self.tunnel().await.map(|(_, gateway)| gateway)
+    }
+
+    /// Resolves `place` here, or else at a gateway.
+    pub(super) async fn addresses_of(
+        &self,
+        place: &Place,
+    ) -> Result<Vec<SocketAddr>, ConnectError> {
+        match (place.addresses().await, &self.tunnel) {
+            (Err(unknown), Some(tunnel)) => {
+                tunnel.open().await.map_err(|cause| ConnectError::Tunnel { cause })?;
+                let found = tunnel.lookup(place.name()).await;
+                if found.is_empty() { Err(unknown.into()) } else { Ok(found) }
+            }
+            (found, _) => Ok(found?),
+        }
+    }
+
+    /// Dials `address` and checks that a peer of our cluster with the expected role answers. If there are gateways and
+    /// UDP gets no answer, it dials through a [tunnel](super::tunnel) too. A login does not count against `deadline`.
     ///
     /// The peer checks *our* certificate after this has returned; its refusal is the error of the first
     /// [`open_link`](super::handshake::open_link).
@@ -196,10 +237,46 @@ impl Endpoint {
         expected: Expected<'_>,
         deadline: Duration,
     ) -> Result<Connection, ConnectError> {
+        let direct = self.connect_from(self.sockets.next_to_dial(), address, expected, deadline);
+        let Some(tunnel) = &self.tunnel else { return direct.await };
+        let note =
+            |is_needed| move |_: &Connection| tunnel.is_needed.store(is_needed, Ordering::Relaxed);
+        let mut direct = pin!(async { direct.await.inspect(note(false)) });
+        let mut tunnelled = pin!(async {
+            if !tunnel.is_needed.load(Ordering::Relaxed) {
+                sleep(UDP_HEAD_START).await;
+            }
+            tunnel.open().await.map_err(|cause| ConnectError::Tunnel { cause })?;
+            let deadline = deadline.max(HANDSHAKE_DEADLINE);
+            self.connect_from(&tunnel.quic, address, expected, deadline).await.inspect(note(true))
+        });
+        // Any answer counts, also a refusal.
+        let is_unanswered = |dialled: &Result<_, _>| {
+            use ConnectError::{Failed, Invalid, Tunnel};
+            matches!(
+                dialled,
+                Err(Failed { source: Cause::NoAnswer, .. } | Invalid { .. } | Tunnel { .. })
+            )
+        };
+        tokio::select! {
+            biased;
+            first = &mut direct => if is_unanswered(&first) { tunnelled.await } else { first },
+            first = &mut tunnelled => match is_unanswered(&first) {
+                true => Some(direct.await).filter(|second| !is_unanswered(second)).unwrap_or(first),
+                false => first,
+            },
+        }
+    }
+
+    async fn connect_from(
+        &self,
+        socket: &quinn::Endpoint,
+        address: SocketAddr,
+        expected: Expected<'_>,
+        deadline: Duration,
+    ) -> Result<Connection, ConnectError> {
         let host = peer::host_name(self.identity.own().cluster, expected.role);
-        let connecting = self
-            .sockets
-            .next_to_dial()
+        let connecting = socket
             .connect_with(self.client.clone(), address, &host)
             .map_err(|source| ConnectError::Invalid { address, source })?;
         let quinn = tokio::time::timeout(deadline, connecting)
@@ -258,8 +335,9 @@ impl Endpoint {
     }
 
     async fn close_as(&self, code: CloseCode, reason: &str) {
-        self.sockets.all().for_each(|one| one.close(code.wire(), reason.as_bytes()));
-        for one in self.sockets.all() {
+        let all = || self.sockets.all().chain(self.tunnel.as_ref().map(|tunnel| &tunnel.quic));
+        all().for_each(|one| one.close(code.wire(), reason.as_bytes()));
+        for one in all() {
             one.wait_idle().await;
         }
     }

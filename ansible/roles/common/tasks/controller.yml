@@ -46,6 +46,7 @@
   loop:
     - {file: cluster, content: "{{ _allhands_at }}"}
     - {file: coordinators, content: "{{ _allhands_order | join('\n') }}"}
+    - {file: ssh, content: "{{ _allhands_gateways }}"}
   loop_control:
     label: "{{ item.file }}"
   when: not ansible_check_mode or _allhands_order_file is exists

@@ -28,6 +28,16 @@ _allhands_numbers: "{{ _allhands_members | split(',') | map('regex_replace', '=.
 # The same without the numbers.
 _allhands_at: "{{ _allhands_members | regex_replace('(^|,)[0-9]+=', '\\1') }}"
 
+# The hosts through which programs go if UDP gets no answer: the coordinators, in the same order, a line each.
+_allhands_gateways: >-
+  {%- for host in _allhands_order + _allhands_come if host in groups['allhands_coordinators'] -%}
+  {%- set login = hostvars[host].ansible_user ~ '@' if 'ansible_user' in hostvars[host] else '' -%}
+  {%- set name = hostvars[host].ansible_host | default(host) -%}
+  {%- set port = hostvars[host].ansible_port | default('') -%}
+  {{ '' if loop.first else _allhands_newline }}{{ 'ssh://' ~ login ~ name ~ ':' ~ port if port and ':' not in name else login ~ name }}
+  {%- endfor -%}
+_allhands_newline: "\n"
+
 # The second one is for data of those that cannot reach a worker.
 _allhands_coordinator_ports: "{{ allhands_port }}-{{ allhands_port | int + 1 }}"
 

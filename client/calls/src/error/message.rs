@@ -32,7 +32,7 @@ impl fmt::Display for Kind {
                 for (place, (address, cause)) in causes.iter().enumerate() {
                     let gap = if place == 0 { "" } else { "; " };
                     let cause = cause.as_ref().map(|cause| cause.cause.as_str());
-                    let cause = cause.unwrap_or("it answers, and knows no leader yet");
+                    let cause = cause.unwrap_or("it answers, and does not lead");
                     write!(f, "{gap}{address}: {cause}")?;
                 }
                 f.write_str(match can_come(causes) {

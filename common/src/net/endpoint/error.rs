@@ -39,6 +39,8 @@ pub enum ConnectError {
     Invalid { address: SocketAddr, source: quinn::ConnectError },
     #[error("no connection to {address}")]
     Failed { address: SocketAddr, source: Cause },
+    #[error("nothing answers over UDP, and {cause}")]
+    Tunnel { cause: String },
     #[error("{address} answers with a certificate that is not of this system")]
     Stranger { address: SocketAddr, source: PeerIdentityError },
     #[error("{address} is {got}, not {expected}; correct the address")]
@@ -52,6 +54,7 @@ impl ConnectError {
             Self::Failed { source, .. } => source.retry_can_help(),
             // The name may resolve later.
             Self::Unknown(_) => true,
+            Self::Tunnel { .. } => true,
             Self::Nowhere
             | Self::Invalid { .. }
             | Self::Stranger { .. }

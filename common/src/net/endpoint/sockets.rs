@@ -34,15 +34,16 @@ impl Sockets {
         count: usize,
     ) -> io::Result<Self> {
         // The first is shared only once it is bound, so that a port which another process has is refused.
-        let first = socket(address, false)?;
+        let first = udp_socket(address, false)?;
         let bound = first.local_addr()?.as_socket().unwrap_or(address);
         let mut any_port = address;
         any_port.set_port(0);
         let (mut accepting, mut dialling) = (Vec::new(), Vec::new());
         if count > 1 {
             first.set_reuse_port(true)?;
-            accepting = (1..count).map(|_| socket(bound, true)).collect::<io::Result<_>>()?;
-            dialling = (0..count).map(|_| socket(any_port, false)).collect::<io::Result<_>>()?;
+            accepting = (1..count).map(|_| udp_socket(bound, true)).collect::<io::Result<_>>()?;
+            dialling =
+                (0..count).map(|_| udp_socket(any_port, false)).collect::<io::Result<_>>()?;
         }
         accepting.push(first);
         let drive = |all: Vec<Socket>| {
@@ -76,7 +77,7 @@ impl Sockets {
     }
 }
 
-fn socket(address: SocketAddr, shares_port: bool) -> io::Result<Socket> {
+pub(in crate::net) fn udp_socket(address: SocketAddr, shares_port: bool) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::DGRAM, Some(Protocol::UDP))?;
     if address.is_ipv6() {
         socket.set_only_v6(false)?;

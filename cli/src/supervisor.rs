@@ -1,4 +1,4 @@
-//! Starts, watches and stops the processes of `allhands dev`.
+//! Starts, watches and stops the processes of `allhands dev`, and those on a host of `allhands up`.
 //!
 //! Each has its own process group, so Ctrl-C reaches only the parent. The parent stops workers first, while there is still a
 //! leader to take their results. Each process is tied to the parent, by a signal and a pipe (see [`tether`](crate::tether)).
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use rustix::process::{Pid, Signal, kill_process};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 
@@ -28,7 +28,7 @@ const GRACE: Duration = Duration::from_secs(5);
 const LOG_TAIL_BYTES: u64 = 2_000;
 
 /// The kind of a process.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Role {
     Coordinator,
@@ -201,6 +201,19 @@ pub(crate) struct Exited {
 }
 
 impl Exited {
+    /// Its error in one line, if it has given up by itself.
+    pub(crate) fn failure(&self) -> Option<String> {
+        self.status.code().filter(|code| *code != 0)?;
+        let log = self.log_tail();
+        let last = log.rsplit_once("error: ").or_else(|| log.rsplit_once('\n'));
+        let words: Vec<_> = last.map_or(&*log, |(_, last)| last).split_whitespace().collect();
+        Some(format!("its {} has failed: {}", self.process.daemon.name, words.join(" ")))
+    }
+
+    pub(crate) fn into_daemon(self) -> Daemon {
+        self.process.daemon
+    }
+
     /// The end of this run's log.
     pub(crate) fn log_tail(&self) -> String {
         let read = || {

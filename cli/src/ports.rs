@@ -1,7 +1,7 @@
 //! Finds ports that stay free, so that a restarted coordinator gets its own again. They lie below the ephemeral range. They are
 //! also claimed, because another `allhands dev` may search before this one's coordinators listen, or while one is down.
 
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::UnixDatagram;
 
@@ -28,8 +28,8 @@ impl Claim {
     }
 }
 
-/// `count` ports on loopback that are free, for UDP and for TCP.
-pub(crate) fn free(count: u32) -> anyhow::Result<Vec<(SocketAddr, Claim)>> {
+/// `count` ports of `ip` that are free, for UDP and for TCP.
+pub(crate) fn free(ip: IpAddr, count: u32) -> anyhow::Result<Vec<(SocketAddr, Claim)>> {
     let end = ephemeral().max(LOWEST + 1_000);
     let span = end - LOWEST;
     let start = u16::from_le_bytes(random::bytes().context("the system gives no random bytes")?);
@@ -37,12 +37,12 @@ pub(crate) fn free(count: u32) -> anyhow::Result<Vec<(SocketAddr, Claim)>> {
     // All are held until the last is found.
     let held: Vec<(Claim, UdpSocket, TcpListener)> = candidates
         .filter_map(|port| {
-            let at = (Ipv4Addr::LOCALHOST, port);
+            let at = (ip, port);
             Some((Claim::on(port)?, UdpSocket::bind(at).ok()?, TcpListener::bind(at).ok()?))
         })
         .take(count as usize)
         .collect();
-    anyhow::ensure!(held.len() == count as usize, "no {count} ports are free on loopback");
+    anyhow::ensure!(held.len() == count as usize, "no {count} ports are free on {ip}");
     held.into_iter()
         .map(|(claim, socket, _)| {
             let address = socket.local_addr().context("a bound socket has no address")?;
@@ -64,7 +64,7 @@ mod tests {
 
     #[test]
     fn a_port_is_free_once() {
-        let (address, claim) = free(1).unwrap().remove(0);
+        let (address, claim) = free([127, 0, 0, 1].into(), 1).unwrap().remove(0);
         assert!(Claim::on(address.port()).is_none(), "nobody listens there yet, but it is taken");
         drop(claim);
         assert!(Claim::on(address.port()).is_some());

@@ -1,0 +1,302 @@
+#!/usr/bin/env bash
+# `allhands up`, the way in through `ssh`, with a login that is not root on machines without Python.
+#
+#     tests/up.sh BUILT             BUILT has `allhands` and `examples/`, as target/release; boots five machines, and ends them
+#     tests/up.sh BUILT DIR STEP…   takes those that `tests/machines up 5 DIR/machines` has booted; `prepare` comes once before others
+#
+# Times are printed only. node-5 is the jump host, and node-3 and node-4 get Debian's Slurm.
+# shellcheck disable=SC2016,SC2029 # the machines expand what is quoted
+set -euo pipefail
+readonly STEPS=(prepare quick mend idle refusals logout far speed slurm)
+built=$(realpath -- "${1:?where is the build?}")
+cd "$(dirname "$0")/.."
+
+if (($# == 1)); then
+    dir=$(mktemp -d)
+    trap 'tests/machines down "$dir/machines"; rm -rf "$dir"' EXIT
+    tests/machines up 5 "$dir/machines"
+    tests/up.sh "$built" "$dir" "${STEPS[@]}"
+    exit
+fi
+dir=$(realpath -- "$2")
+if [[ ! -v MACHINES_INSIDE ]]; then
+    # The machines reach no registry.
+    if [[ " ${*:3} " == *" prepare "* && ! -d $dir/debs ]]; then
+        mkdir -p "$dir/debs/partial"
+        images=(/var/cache/allhands-machines/bookworm-*)
+        apt-get install --quiet --yes --download-only --no-install-recommends -o "Dir::Cache::archives=$dir/debs" \
+            -o "Dir::State::status=${images[0]}/var/lib/dpkg/status" munge slurmctld slurmd slurm-client libpam-systemd >/dev/null
+    fi
+    # shellcheck source=/dev/null
+    . "$dir/machines/env"
+    export MACHINES_INSIDE
+    exec $MACHINES_INSIDE tests/up.sh "$built" "$dir" "${@:3}"
+fi
+
+ssh=$(command -v ssh)
+export PATH=$dir/bin:$built:$PATH ALLHANDS_CLUSTER=$dir/cluster
+readonly NODES=(node-1 node-2 node-3 node-4)
+children=()
+trap 'kill "${children[@]}" 2>/dev/null || true' EXIT
+
+fail() { printf 'FAILED: %s\n' "$1" >&2; exit 1; }
+root() { "$ssh" -F "$dir/machines/ssh" "$@"; }
+up() { allhands up --dir "$ALLHANDS_CLUSTER" "$@"; }
+status() { allhands status --json | python3 -c "import json, sys; s = json.load(sys.stdin); print($1)"; }
+ready() { status '*sorted(w["name"] for w in s["workers"] if w["state"] == "ready")'; }
+since() { awk "BEGIN { printf \"%.1f s\", $EPOCHREALTIME - $1 }"; }
+
+await() {
+    for _ in {1..240}; do "$@" && return; sleep 0.5; done
+    fail "in vain: $*"
+}
+
+leftovers() {
+    local node
+    for node in "${NODES[@]}"; do
+        root "$node" 'pgrep -au ann | grep -vE "systemd|sd-pam|sshd"; find /home/ann /tmp /var/tmp -mindepth 1 -user ann | grep -v /.ssh' || true
+    done
+}
+is_clean() { [[ -z $(leftovers) ]]; }
+down() {
+    allhands down
+    [[ ! -e $ALLHANDS_CLUSTER ]] || fail "the directory is left"
+    is_clean || fail "left behind: $(leftovers)"
+}
+
+# refused PATTERN ARGUMENT…: `up` fails, and says what PATTERN matches.
+refused() {
+    if up "${@:2}" >"$dir/said" 2>&1; then fail "$*: it was taken"; fi
+    grep -E "$1" "$dir/said" || fail "it does not say $1: $(cat "$dir/said")"
+}
+
+# begin_job: starts a job that checks each of its results, and waits for the first ones.
+begin_job() {
+    touch "$dir/runs"
+    "$built/examples/steady" "$dir/runs" >"$dir/steady.log" 2>&1 &
+    job=$!
+    children+=("$job")
+    goes_on
+}
+sums() { awk -F '[ ,]+' '/^calls / { sums = $4 } END { print sums + 0 }' "$dir/steady.log"; }
+has_sums() { (($(sums) > $1)); }
+goes_on() { sleep 1 && await has_sums $(($(sums) + 3)); }
+end_job() {
+    rm "$dir/runs"
+    wait "$job" || fail "the job's results are lost, wrong or came twice: $(tail -n 5 "$dir/steady.log")"
+    tail -n 1 "$dir/steady.log"
+    # The first line has the time in which the program travels.
+    awk '/^calls / && lines++ && $NF > most { most = $NF } END { print "the longest pause: " most + 0 " ms" }' "$dir/steady.log"
+}
+
+step_prepare() {
+    mkdir -p "$dir/bin"
+    printf '#!/bin/sh\nexec %s -F %s "$@"\n' "$ssh" "$dir/config" >"$dir/bin/ssh"
+    chmod +x "$dir/bin/ssh"
+    for node in "${NODES[@]}" node-5; do
+        root "$node" 'useradd -u 1500 -p "*" -s /bin/bash ann && install -d -o ann /home/ann && cp -r .ssh /home/ann && chown -R ann /home/ann'
+        tar -C "$dir/debs" -c . | root "$node" 'mkdir debs && tar -C debs -x && rm /usr/bin/python3*'
+    done
+}
+
+step_quick() {
+    local start=$EPOCHREALTIME
+    up "${NODES[@]}"
+    echo "up after $(since "$start")"
+    "$built/examples/quickstart" 2>&1 | while read -r line; do
+        if [[ ! -v said && $line == *" of 10000 tasks"* ]]; then said=1 && echo "the first line of progress after $(since "$start")"; fi
+    done
+    begin_job
+    kill -9 "$job"
+    start=$EPOCHREALTIME
+    down
+    echo "down after $(since "$start")"
+}
+
+step_mend() {
+    up --coordinators 3 node-1 node-2 node-3
+    begin_job
+    up node-4
+    # One host loses its processes, and then another its files too.
+    root node-1 'kill -9 $(cat /home/ann/.allhands-*/pid)'
+    up
+    root node-2 'kill -9 $(cat /home/ann/.allhands-*/pid); rm -rf /home/ann/.allhands-*'
+    up
+    goes_on
+    [[ $(ready) == "${NODES[*]}" ]] || fail "ready are $(ready)"
+    end_job
+    allhands status
+    down
+}
+
+step_idle() {
+    up --idle-timeout 5s node-1 node-2
+    await is_clean
+    up --idle-timeout 1h
+    [[ $(ready) == "node-1 node-2" ]] || fail "ready are $(ready)"
+    down
+}
+
+step_refusals() {
+    refused 'cannot start nowhere.invalid: .*Could not resolve' nowhere.invalid
+    refused 'cannot start bob@node-1: .*Permission denied.*ssh-copy-id' bob@node-1
+    root node-1 'mkdir /full && mount -t tmpfs -o size=8m,uid=1500 none /full'
+    refused 'cannot start node-1: /full has . MiB free' --host-dir /full node-1
+    root node-1 'umount /full && rmdir /full'
+    root node-2 'mount --bind /home/ann /home/ann && mount -o remount,bind,noexec /home/ann'
+    root node-3 'printf "#!/bin/sh\necho Linux riscv64\n" >/usr/local/bin/uname && chmod +x /usr/local/bin/uname'
+    root node-4 'echo "echo Welcome; printf allhands; echo Quota >&2" >/home/ann/.bashrc'
+    refused 'cannot start node-2: programs cannot run in /home/ann' node-2 node-3 node-4
+    grep 'cannot start node-3: it runs Linux riscv64' "$dir/said" || fail "$(cat "$dir/said")"
+    [[ $(ready) == node-4 ]] || fail "ready are $(ready)"
+    root node-2 umount -l /home/ann
+    root node-3 rm /usr/local/bin/uname
+    root node-4 rm /home/ann/.bashrc
+    root node-1 'ip rule add to 10.77.0.14 ipproto 17 blackhole'
+    refused 'cannot start node-1: it does not reach 10.77.0.14' node-1
+    root node-1 'ip rule del to 10.77.0.14 ipproto 17 blackhole'
+    down
+}
+
+step_logout() {
+    root node-1 'dpkg -i debs/libpam-systemd*.deb >/dev/null 2>&1 && echo KillUserProcesses=yes >>/etc/systemd/logind.conf && systemctl restart systemd-logind'
+    refused 'cannot start node-1: it kills .* at logout' node-1
+    root node-1 loginctl enable-linger ann
+    up node-1
+    sleep 3
+    [[ $(ready) == node-1 ]] || fail "it has not survived the logout"
+    down
+    root node-1 'loginctl disable-linger ann && sed -i "\$d" /etc/systemd/logind.conf && systemctl restart systemd-logind'
+}
+
+# from_afar STEP: runs it 60 ms away, where only TCP 22 of node-5 can be reached.
+from_afar() {
+    python3 tests/far.py 30 near far &
+    local line=$!
+    children+=("$line")
+    await ip link set near up txqueuelen 10000 2>/dev/null
+    await ip link show far >/dev/null 2>&1
+    ip addr replace 10.78.0.1/24 dev near
+    sysctl -qw net.ipv4.ip_forward=1
+    root node-5 ip route replace 10.78.0.0/24 via 10.77.0.1
+    unshare --net sleep infinity &
+    local laptop=$!
+    children+=("$laptop")
+    sleep 0.5
+    ip link set far netns "$laptop"
+    nsenter -n -t "$laptop" sh -c 'ip link set lo up; ip link set far up txqueuelen 10000; ip addr add 10.78.0.2/24 dev far; ip route add default dev far'
+    PATH=${PATH#*:} nsenter -n -t "$laptop" tests/up.sh "$built" "$dir" "$1"
+    kill "$line" "$laptop"
+    wait "$line" || true
+}
+behind_jump_host() {
+    sed -i '1i Host node-1 node-2 node-3 node-4\nProxyJump node-5\nHost *' "$dir/config"
+    root() { ssh -l root "$@"; }
+}
+
+step_far() { from_afar far_inside; }
+step_far_inside() {
+    behind_jump_host
+    up --coordinators 3 "${NODES[@]}"
+    begin_job
+    local leader
+    leader=node-$(status 's["leader"]')
+    echo "the leader on $leader is killed, and stays away"
+    root "$leader" 'kill -9 $(cat /home/ann/.allhands-*/pid)'
+    goes_on
+    for signal in KILL STOP; do
+        echo "the program's tunnels get SIG$signal"
+        # shellcheck disable=SC2046 # one word for each process
+        kill "-$signal" $(pgrep -P "$job" -x ssh)
+        goes_on
+    done
+    end_job
+    rm -f "$dir/link"
+    allhands dashboard >"$dir/link" &
+    children+=($!)
+    await test -s "$dir/link"
+    curl -fsSkL --noproxy '*' -b '' "$(cat "$dir/link")" | grep -c steady || fail "the dashboard does not show the job"
+    kill $!
+    echo "names that only the hosts know"
+    sed -i 's/10\.77\.0\.1/node-/g' "$ALLHANDS_CLUSTER/cluster"
+    begin_job
+    kill -9 "$job"
+    ready
+    down
+}
+
+step_speed() { from_afar speed_inside; }
+step_speed_inside() {
+    behind_jump_host
+    local size=${MEBIBYTES:-256} start
+    up node-1
+    head -c "${size}M" /dev/urandom >"$dir/array"
+    for _ in 1 2 3; do
+        start=$EPOCHREALTIME && ssh node-1 true && echo "a login: $(since "$start")"
+        start=$EPOCHREALTIME && scp -qF "$dir/config" "$dir/array" node-1: && echo "scp of $size MiB to it, with a login: $(since "$start")"
+        start=$EPOCHREALTIME && scp -qF "$dir/config" node-1:array "$dir/array" && echo "and back: $(since "$start")"
+        "$built/examples/transfer" "$size"
+    done
+    ssh node-1 rm array
+    rm "$dir/array"
+    down
+}
+
+start_slurm() {
+    for node in node-3 node-4; do
+        tar -C "$built" -c allhands examples/steady | root "$node" 'tar -C /usr/local/bin -x'
+    done
+    root node-4 test ! -e /etc/slurm/slurm.conf || return 0
+    for node in node-3 node-4; do
+        root "$node" 'dpkg -i debs/*.deb >/dev/null 2>&1 && yes | head -c 1024 >/etc/munge/munge.key && cat >/etc/slurm/slurm.conf' <<END
+ClusterName=test
+SlurmctldHost=node-4(10.77.0.14)
+SlurmUser=slurm
+StateSaveLocation=/var/lib/slurm/slurmctld
+SlurmdSpoolDir=/var/lib/slurm/slurmd
+ProctrackType=proctrack/linuxproc
+TaskPlugin=task/none
+SelectType=select/cons_tres
+SelectTypeParameters=CR_CPU_Memory
+SlurmdParameters=config_overrides
+ReturnToService=2
+NodeName=node-[3-4] NodeAddr=10.77.0.[13-14] CPUs=2 RealMemory=2000
+PartitionName=all Nodes=ALL Default=YES State=UP
+END
+    done
+    root node-4 systemctl restart munge slurmctld slurmd
+    root node-3 systemctl restart munge slurmd
+}
+
+step_slurm() {
+    start_slurm
+    ssh node-4 salloc --nodes 2 --ntasks 4 --mem 600 bash -eu <<'END'
+time eval "$(allhands up)"
+allhands status
+touch runs; (sleep 8; rm runs) & /usr/local/bin/examples/steady runs | tail -n 1
+allhands down
+END
+    await is_clean
+    echo "an allocation that ends without \`down\`"
+    ssh node-4 salloc --nodes 2 --ntasks 2 --mem 600 allhands up --dir cluster
+    ssh node-4 allhands down --dir cluster
+    await is_clean
+    echo "a worker under a bare \`srun --mem\`"
+    up --dedicated node-4
+    local line
+    line=$(allhands token create)
+    ssh node-4 "srun --mem 500 sh -c '${line% *} worker & sleep 10; kill \$!; wait; rm -r worker'" &
+    await has_workers 1
+    allhands status | grep memory=500MiB || fail "$(allhands status)"
+    wait $!
+    down
+}
+
+has_workers() { (($(ready | wc -w) == $1)); }
+
+# It stands for the user's ~/.ssh/config.
+{ echo 'User ann' && cat "$dir/machines/ssh"; } >"$dir/config"
+for step in "${@:3}"; do
+    printf '\n== %s (%s s)\n' "$step" "$SECONDS"
+    "step_$step"
+done

@@ -1,0 +1,98 @@
+//! Arguments of the commands that start a cluster on machines that have only a login.
+
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+use allhands_common::net::place;
+use clap::{Args, Subcommand};
+
+use super::{resource, voters};
+
+#[derive(Debug, Args)]
+pub(crate) struct Up {
+    /// Machines as `ssh` takes them. ADDRESS is where the others reach one, if not where `ssh` arrives [default: the nodes
+    /// of this Slurm allocation, and the cluster's known hosts]
+    #[arg(value_name = "HOST[=ADDRESS]")]
+    pub(crate) hosts: Vec<Destination>,
+    #[command(flatten)]
+    pub(crate) of: UpDir,
+    /// How many of the first hosts are also coordinators: 1, 3 or 5 [default: 1]
+    #[arg(long, value_name = "N", value_parser = voters)]
+    pub(crate) coordinators: Option<u32>,
+    /// The coordinators' hosts run no worker, as befits a login node
+    #[arg(long)]
+    pub(crate) dedicated: bool,
+    /// The cluster ends and removes its files after so long without a job [default: 1h, or as last time]
+    #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
+    pub(crate) idle_timeout: Option<Duration>,
+    /// The directory on new hosts in which their files go [default: the home, or /var/tmp if that is on a network; under
+    /// Slurm TMPDIR]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) host_dir: Option<String>,
+    /// Use this port and the next two on the named hosts, for a firewall's sake; a running coordinator keeps its port [default: free ones]
+    #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1..65534))]
+    pub(crate) port: Option<u16>,
+    /// Flags of `allhands worker` for the named hosts, as in `-- --resource gpu=1`
+    #[arg(last = true, value_name = "WORKER FLAGS")]
+    pub(crate) worker_flags: Vec<String>,
+}
+
+/// Selects a cluster of `allhands up`.
+#[derive(Debug, Args)]
+pub(crate) struct UpDir {
+    /// The cluster's directory on this machine [default: ALLHANDS_CLUSTER if `allhands up` made it, else ~/.allhands-up, in
+    /// a Slurm allocation ~/.allhands-up-JOB]
+    #[arg(long, value_name = "DIR")]
+    pub(crate) dir: Option<PathBuf>,
+}
+
+/// A host as it is named on the command line.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Destination {
+    pub(crate) name: String,
+    /// In the form that goes before `:PORT`.
+    pub(crate) address: Option<String>,
+}
+
+impl FromStr for Destination {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let (name, address) = text.split_once('=').map_or((text, None), |(a, b)| (a, Some(b)));
+        let is_odd = |letter: char| letter.is_whitespace() || letter.is_control() || letter == ',';
+        if name.is_empty() || name.starts_with(['-', '#']) || name.contains(is_odd) {
+            return Err("expected a host as `ssh` takes it, with blanks between hosts");
+        }
+        if address.is_some_and(|address| place::check(&format!("{address}:1")).is_err()) {
+            return Err("expected a name or an address after `=`, as in 10.0.0.1 or [fd00::1]");
+        }
+        Ok(Self { name: name.to_owned(), address: address.map(str::to_owned) })
+    }
+}
+
+/// What `allhands up` and `allhands down` run on a host, in its directory there.
+#[derive(Debug, Subcommand)]
+pub(crate) enum OnHost {
+    /// Answer `allhands up` on the standard streams
+    Answer { dir: PathBuf, address: Option<String> },
+    /// Run the daemons of the plan
+    Keep { dir: PathBuf },
+    /// End them
+    End { dir: PathBuf },
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_host_may_have_an_address() {
+        let read = |text: &str| text.parse().map(|Destination { name, address }| (name, address));
+        assert_eq!(read("me@a"), Ok(("me@a".into(), None)));
+        assert_eq!(read("a=[fd00::1]"), Ok(("a".into(), Some("[fd00::1]".into()))));
+        for wrong in ["", "a,b", "a b", "-oProxyCommand", "a=", "a=b:1", "=b"] {
+            assert!(read(wrong).is_err(), "{wrong}");
+        }
+    }
+}

@@ -1,0 +1,58 @@
+//! Keeps processes alive on a host whose `systemd-logind` kills those of a session at logout.
+
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use anyhow::ensure;
+
+/// A command for `executable` whose process outlives this login.
+pub(super) fn surviving(executable: &Path) -> anyhow::Result<Command> {
+    let user = uzers::get_current_username().unwrap_or_default().to_string_lossy().into_owned();
+    if std::env::var_os("XDG_SESSION_ID").is_none() || !kills(&settings(), &user) {
+        return Ok(Command::new(executable));
+    }
+    ensure!(
+        printed("loginctl show-user --property=Linger --value", &user).trim() == "yes",
+        "it kills a user's processes at logout; run `loginctl enable-linger` there, or ask its administrator to"
+    );
+    let mut command = Command::new("systemd-run");
+    command.args(["--user", "--scope", "--quiet"]).arg(executable);
+    Ok(command)
+}
+
+/// A line for each setting, as in `b true` and `as 1 "root"`. Empty without logind.
+fn settings() -> String {
+    let ask = "busctl --timeout=5 get-property org.freedesktop.login1 /org/freedesktop/login1 \
+               org.freedesktop.login1.Manager KillUserProcesses KillOnlyUsers";
+    printed(ask, "KillExcludeUsers")
+}
+
+/// The rule of `logind.conf(5)`.
+fn kills(settings: &str, user: &str) -> bool {
+    let [all, only, excluded] = settings.lines().collect::<Vec<_>>()[..] else { return false };
+    let names = |list: &str| list.contains(&format!("\"{user}\""));
+    let is_excluded = names(excluded) || (excluded == "as 0" && user == "root");
+    !is_excluded && if only == "as 0" { all == "b true" } else { names(only) }
+}
+
+fn printed(command: &str, last: &str) -> String {
+    let mut words = command.split(' ').chain([last]);
+    let ended =
+        Command::new(words.next().unwrap_or(last)).args(words).stdin(Stdio::null()).output();
+    ended.map(|ended| String::from_utf8_lossy(&ended.stdout).into_owned()).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_settings_say_whose_processes_are_killed() {
+        let killed = |settings| ["root", "ann", "bob"].map(|user| kills(settings, user));
+        assert_eq!(killed(""), [false; 3]);
+        assert_eq!(killed("b false\nas 0\nas 0\n"), [false; 3]);
+        assert_eq!(killed("b true\nas 0\nas 0\n"), [false, true, true]);
+        assert_eq!(killed("b true\nas 0\nas 1 \"ann\"\n"), [true, false, true]);
+        assert_eq!(killed("b false\nas 1 \"ann\"\nas 0\n"), [false, true, false]);
+    }
+}

@@ -1,0 +1,69 @@
+//! What Slurm's commands say about a job.
+
+use std::process::{Command, Stdio};
+
+use anyhow::{Context, ensure};
+
+/// How long a command may take, for `timeout`. A controller that is down would hold it for a minute.
+const DEADLINE: &str = "20";
+
+/// The job in whose allocation this process runs.
+pub(crate) fn job() -> Option<String> {
+    std::env::var("SLURM_JOB_ID").ok().filter(|job| !job.is_empty())
+}
+
+/// The nodes of that job.
+pub(crate) fn nodes() -> anyhow::Result<Vec<String>> {
+    let nodes = ask(&["scontrol", "show", "hostnames"]).context("cannot list the job's nodes")?;
+    Ok(nodes.split_whitespace().map(str::to_owned).collect())
+}
+
+/// Whether `job` is known to be over.
+pub(crate) fn has_ended(job: &str) -> bool {
+    match ask(&["squeue", "--noheader", "--format=%T", "--jobs", job]) {
+        Ok(state) => matches!(state.trim(), "" | "COMPLETING"),
+        Err(error) => error.to_string().contains("Invalid job id"),
+    }
+}
+
+/// The job's memory on this node, if no variable tells it, as under a bare `srun --mem`.
+pub(crate) fn unannounced_memory_bytes(cores: u32) -> Option<u64> {
+    let announced = ["SLURM_MEM_PER_NODE", "SLURM_MEM_PER_CPU"].map(std::env::var_os);
+    let job = job().filter(|_| announced.iter().all(Option::is_none))?;
+    let shown = ask(&["scontrol", "show", "job", &job]).inspect_err(|error| {
+        tracing::warn!(
+            "cannot read the memory of job {job}: {error}; give --resource memory=BYTES"
+        );
+    });
+    memory_bytes(&shown.ok()?, cores)
+}
+
+/// Reads the output of `scontrol show job`. To Slurm, 0 means everything.
+fn memory_bytes(shown: &str, cores: u32) -> Option<u64> {
+    let field = |name: &str| {
+        let size = shown.split_whitespace().find_map(|word| word.strip_prefix(name))?;
+        Some(format!("{size}iB").parse::<bytesize::ByteSize>().ok()?.0)
+    };
+    let of_cores = || Some(field("MinMemoryCPU=")?.saturating_mul(cores.into()));
+    field("MinMemoryNode=").or_else(of_cores).filter(|bytes| *bytes > 0)
+}
+
+fn ask(words: &[&str]) -> anyhow::Result<String> {
+    let ended = Command::new("timeout").arg(DEADLINE).args(words).stdin(Stdio::null()).output()?;
+    let said = String::from_utf8_lossy(&ended.stderr);
+    ensure!(ended.status.success(), "`{}` fails ({}): {}", words[0], ended.status, said.trim());
+    Ok(String::from_utf8_lossy(&ended.stdout).into_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_has_memory_by_node_or_by_core() {
+        let of = |field| memory_bytes(&format!("JobId=7\n   MinCPUsNode=1 {field} Nice=0"), 4);
+        assert_eq!(of("MinMemoryNode=500M"), Some(500 << 20));
+        assert_eq!(of("MinMemoryCPU=1.50G"), Some(6 << 30));
+        assert_eq!((of("MinMemoryNode=0"), of("")), (None, None));
+    }
+}

@@ -1,0 +1,29 @@
+# Installs the command unless it is there, and lets it answer. Leaves nothing behind unless a plan has come.
+trap '[ -e "$dir/plan.json" ] || remove 2>/dev/null' EXIT
+trap 'exit 1' HUP PIPE TERM
+elsewhere="or give another --host-dir"
+
+[ "$(uname -sm)" = "$system" ] ||
+    fail "it runs $(uname -sm), and this command is built for $system; run \`allhands up\` on a machine of its kind"
+said=$({ mkdir -p "$base" && { [ -d "$dir" ] || mkdir -m 700 "$dir"; }; } 2>&1) || fail "$said; mend that, $elsewhere"
+
+command=$dir/allhands-$hash
+if [ ! -e "$command" ]; then
+    free=$(df -Pk "$dir" | { read -r _ && read -r _ _ _ free _ && echo "$free"; })
+    [ "${free:-$room}" -ge "$room" ] ||
+        fail "$base has $((free / 1024)) MiB free, and $((room / 1024)) are needed; make room, $elsewhere"
+    say send
+    said=$(head -c "$bytes" 2>&1 >"$dir/new") || fail "$base does not take the command ($said); make room, $elsewhere"
+    [ "$(wc -c <"$dir/new")" -eq "$bytes" ] || fail "the copy of the command was cut short; try again"
+    chmod 700 "$dir/new"
+    said=$("$dir/new" --version 2>&1) || case $? in
+    126) fail "programs cannot run in $base, which may be mounted noexec; give another --host-dir, as in /var/tmp" ;;
+    *) fail "the command does not run there ($said); use the command of a release, which needs only glibc 2.28" ;;
+    esac
+    rm -f "$dir"/allhands-*
+    mv "$dir/new" "$command"
+fi
+ln -sf "$command" "$dir/allhands"
+
+# The step of a Slurm job ends with this shell, so it waits for the command also at SIGTERM.
+"$command" host answer "$dir" ${address:+"$address"}

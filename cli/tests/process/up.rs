@@ -1,0 +1,134 @@
+//! `allhands up` and `down`, with an `ssh` that gives a shell on this machine. `ansible/tests/up.sh` has real machines.
+
+use std::fs;
+use std::path::PathBuf;
+use std::process::Command;
+
+use rustix::process::Pid;
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::support::{allhands, eventually, kill_9, output, processes_of, run, with_ssh};
+
+/// The host's name says how it behaves. Each has a banner that lacks its newline.
+const SSH: &str = r#"
+while [ "$1" != -- ]; do shift; done
+case $2 in
+unknown) echo "ssh: Could not resolve hostname unknown: Name or service not known" >&2; exit 255 ;;
+locked) echo "me@locked: Permission denied (publickey)." >&2; exit 255 ;;
+riscv) exec env 'BASH_FUNC_uname%%=() { echo Linux riscv64; }' bash ;;
+full) exec env 'BASH_FUNC_df%%=() { echo; echo disk 9 9 2048; }' bash ;;
+esac
+printf Welcome
+unset XDG_SESSION_ID
+exec sh -c "$3"
+"#;
+
+/// Ends its cluster when it is dropped.
+struct Laptop(TempDir);
+
+impl Laptop {
+    fn new() -> Self {
+        let laptop = Self(tempfile::tempdir().unwrap());
+        fs::create_dir(laptop.path("hosts")).unwrap();
+        laptop
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn command(&self, words: &str) -> Command {
+        let mut command = allhands(words.split(' '));
+        command.env("HOME", self.0.path()).env("TMPDIR", self.0.path()).env_remove("SLURM_JOB_ID");
+        command.env("ALLHANDS_CLUSTER", self.path(".allhands-up"));
+        with_ssh(&mut command, self.0.path(), SSH);
+        command
+    }
+
+    fn up(&self, words: &str) -> (Option<i32>, String, String) {
+        run(&mut self.command(format!("up --host-dir hosts {words}").trim_end()))
+    }
+
+    fn ready(&self) -> Vec<String> {
+        let status = output(&mut self.command("status --json --patience 60"));
+        let status: Value = serde_json::from_str(&status).unwrap();
+        let ready =
+            status["workers"].as_array().unwrap().iter().filter(|one| one["state"] == "ready");
+        let mut names: Vec<_> = ready.map(|one| one["name"].as_str().unwrap().to_owned()).collect();
+        names.sort();
+        names
+    }
+
+    fn hosts(&self) -> Vec<PathBuf> {
+        fs::read_dir(self.path("hosts")).unwrap().map(|entry| entry.unwrap().path()).collect()
+    }
+
+    fn await_clean_hosts(&self) {
+        eventually("no file and no process", || {
+            (self.hosts().is_empty() && processes_of(self.0.path()).is_empty()).then_some(())
+        });
+    }
+}
+
+impl Drop for Laptop {
+    fn drop(&mut self) {
+        run(&mut self.command("down"));
+    }
+}
+
+#[test]
+fn a_cluster_starts_without_its_bad_hosts_is_mended_and_leaves_nothing() {
+    let laptop = Laptop::new();
+    let (code, out, said) = laptop.up("unknown a=127.0.0.1 locked --idle-timeout 5min");
+    assert_eq!(code, Some(6), "{said}");
+    assert!(
+        out.starts_with("export ALLHANDS_CLUSTER=") && out.ends_with("/.allhands-up\n"),
+        "{out}"
+    );
+    for sentence in [
+        "cannot start unknown: ssh: Could not resolve hostname unknown: Name or service not known; correct the name",
+        "cannot start locked: me@locked: Permission denied (publickey); let your key in with `ssh-copy-id locked`",
+        "a: a coordinator and a worker",
+    ] {
+        assert!(said.contains(sentence), "{said}");
+    }
+
+    let keeper = fs::read_to_string(laptop.hosts()[0].join("pid")).unwrap();
+    kill_9(Pid::from_raw(keeper.parse().unwrap()).unwrap());
+    eventually("its daemons' end", || processes_of(laptop.0.path()).is_empty().then_some(()));
+    let (code, _, said) = laptop.up("b=127.0.0.1 -- --slots 7");
+    assert!(code == Some(0) && said.contains("b: a worker with 7 slots"), "{said}");
+    eventually("both workers", || (laptop.ready() == ["a", "b"]).then_some(()));
+
+    output(&mut laptop.command("down"));
+    assert!(laptop.hosts().is_empty() && !laptop.path(".allhands-up").exists());
+    laptop.await_clean_hosts();
+}
+
+#[test]
+fn a_cluster_that_cannot_start_leaves_nothing() {
+    let laptop = Laptop::new();
+    for (words, cause) in [
+        ("", "cannot start a cluster without hosts"),
+        ("riscv", "cannot start riscv: it runs Linux riscv64"),
+        ("full", "hosts has 2 MiB free"),
+        ("a -- --slots 0", "cannot pass the flags after `--` to workers"),
+        ("--coordinators 3 a=127.0.0.1", "cannot start 3 coordinators"),
+    ] {
+        let (code, out, said) = laptop.up(words);
+        assert!(code == Some(1) && out.is_empty() && said.contains(cause), "{words}: {said}");
+        assert!(!laptop.path(".allhands-up").exists(), "{words}");
+        laptop.await_clean_hosts();
+    }
+}
+
+#[test]
+#[ignore = "slow"]
+fn a_forgotten_cluster_ends_by_itself() {
+    let laptop = Laptop::new();
+    // On a busy machine it may end before `up` has seen it.
+    let (_, _, said) = laptop.up("--dedicated --idle-timeout 2s a=127.0.0.1");
+    assert!(laptop.path(".allhands-up/cluster").exists(), "{said}");
+    laptop.await_clean_hosts();
+}

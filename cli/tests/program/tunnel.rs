@@ -1,0 +1,102 @@
+//! A program in a network namespace without any network. Its `ssh` reaches `allhands tunnel` through named pipes.
+
+use std::fs::{self, File};
+use std::io::{BufRead as _, BufReader};
+use std::path::Path;
+use std::process::Command;
+
+use allhands::prelude::*;
+
+use crate::batch::{cluster, connect_to, wait_for};
+use crate::support::{Again, allhands, eventually, kill_9, with_ssh};
+
+/// First word of this program when it is the one without a network.
+pub(crate) const AS_FAR: &str = "far";
+
+/// Announces a folder with two pipes in the file `logins`, and connects its streams to them.
+const SSH: &str = r#"
+login=$(mktemp -d "$0.XXXXXX") && cd "$login" && mkfifo in out
+echo "$login" >>../../logins
+printf 'a banner\nwithout an end'
+cat out &
+exec cat >in
+"#;
+
+/// Of one array: 2 MiB.
+const WORDS: u64 = 1 << 18;
+
+fn doubled(array: Shared<[u64]>) -> Shared<[u64]> {
+    allhands::put(&array.iter().map(|n| 2 * n).collect::<Vec<_>>()).unwrap()
+}
+
+fn arrays_travel(cluster: &Cluster, from: u64) {
+    let array = cluster.put(&(from..from + WORDS).collect::<Vec<_>>()).unwrap();
+    let back = Parallel::new().on(cluster).run([delayed(doubled)(array)]).unwrap().remove(0);
+    assert!(back.iter().copied().eq((from..from + WORDS).map(|n| 2 * n)));
+}
+
+pub(crate) fn be_far(dir: &str) {
+    let dir = Path::new(dir);
+    let addresses = fs::read_to_string(dir.join("cluster")).unwrap();
+    // On a busy machine a login may take longer than the usual lease.
+    let far = || Cluster::remote(addresses.trim(), dir.join("client")).lease(crate::support::BOUND);
+    let cluster = eventually("a session", || far().connect().ok());
+    arrays_travel(&cluster, 0);
+    File::create(dir.join("halfway")).unwrap();
+    wait_for(dir.join("broken"));
+    arrays_travel(&cluster, 1);
+}
+
+fn without_network(program: impl AsRef<std::ffi::OsStr>) -> Command {
+    let mut command = Command::new("unshare");
+    command.args(["--map-current-user", "--net"]).arg(program);
+    command
+}
+
+pub(crate) fn a_program_without_udp_survives_its_leader_and_its_ssh() {
+    if !without_network("true").status().is_ok_and(|status| status.success()) {
+        return println!("skipped: this system lets nobody make a network namespace");
+    }
+    let dev = cluster();
+    let dir = dev.dir();
+    fs::write(dir.join("ssh"), "gateway\n").unwrap();
+    File::create(dir.join("logins")).unwrap();
+    let mut logins = BufReader::new(File::open(dir.join("logins")).unwrap());
+    let mut serve = |exits: &mut Vec<Again>| {
+        let mut login = String::new();
+        if logins.read_line(&mut login).unwrap() > 0 {
+            let login = Path::new(login.trim_end());
+            let mut exit = allhands(["tunnel"]);
+            exit.stdin(File::open(login.join("in")).unwrap());
+            exits.push(Again(
+                exit.stdout(File::create(login.join("out")).unwrap()).spawn().unwrap(),
+            ));
+        }
+    };
+
+    let mut far = without_network(std::env::current_exe().unwrap());
+    with_ssh(far.arg(AS_FAR).arg(dir), dir, SSH);
+    let (mut far, mut exits) = (Again::start(&mut far, &dir.join("far.log")), Vec::new());
+    eventually("the first results", || {
+        serve(&mut exits);
+        dir.join("halfway").exists().then_some(())
+    });
+    let leader = eventually("a leader", || dev.leader());
+    kill_9(dev.pid(&format!("coordinator-{leader}")));
+    exits.clear();
+    File::create(dir.join("broken")).unwrap();
+    let ended = eventually("the program's end", || {
+        serve(&mut exits);
+        far.0.try_wait().unwrap()
+    });
+    assert!(ended.success());
+}
+
+pub(crate) fn a_program_that_knows_only_a_follower_finds_the_leader() {
+    let dev = cluster();
+    let leader = eventually("a leader", || dev.leader());
+    let addresses = fs::read_to_string(dev.dir().join("cluster")).unwrap();
+    let follower = addresses.trim().split(',').nth(leader as usize % 3).unwrap();
+    fs::write(dev.dir().join("cluster"), follower).unwrap();
+    arrays_travel(&connect_to(dev.dir()), 0);
+}

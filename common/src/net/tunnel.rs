@@ -1,0 +1,191 @@
+//! A way to a cluster that UDP does not reach: QUIC's datagrams travel through the standard streams of `ssh HOST allhands tunnel`.
+//!
+//! The [`exit`] on that host sends them on, and returns the answers. It sees only encrypted packets, so certificates and messages
+//! are the same as without it. Each endpoint has its own `ssh`, so that bulk never delays control traffic. It is started by the
+//! first dial that needs it, and again by the next dial after it has ended.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use quinn::{EndpointConfig, TokioRuntime};
+use tokio::sync::{mpsc, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+pub mod exit;
+mod gateway;
+mod socket;
+mod ssh;
+mod stream;
+
+pub use gateway::{GATEWAYS_FILE, Gateway};
+pub use ssh::LOGIN_DEADLINE;
+use ssh::Ssh;
+use stream::{Datagrams, Frame, Outbox, Queued};
+
+/// Waits after no gateway could be used. The longest is well within a session's lease.
+const RETRY: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(4));
+
+/// The longest wait if no login has ever worked. UDP may reach all but a dead peer, and hosts ban who keeps failing.
+const RETRY_UNPROVEN_MAX: Duration = Duration::from_secs(3600);
+
+/// How long the exit may take to resolve a name.
+const LOOKUP_DEADLINE: Duration = Duration::from_secs(3);
+
+/// Received frames that QUIC has not taken yet, of at most 64 KiB each. Beyond it the stream is not read.
+const RECEIVED_MAX: usize = 64;
+
+/// The near end of a tunnel.
+#[derive(Debug)]
+pub(super) struct Tunnel {
+    /// Dials through the tunnel.
+    pub(super) quic: quinn::Endpoint,
+    /// Whether the latest answered dial has gone through it.
+    pub(super) is_needed: AtomicBool,
+    outbox: Outbox,
+    wanted: mpsc::Sender<()>,
+    state: watch::Receiver<State>,
+    names: watch::Receiver<Names>,
+}
+
+/// What the exit has resolved.
+type Names = BTreeMap<String, Vec<SocketAddr>>;
+
+#[derive(Debug, Clone)]
+enum State {
+    Closed,
+    Opening,
+    Open { since: Instant, gateway: Gateway },
+    Failed(String),
+}
+
+impl Tunnel {
+    /// Starts nothing but a task. Must be called inside a tokio runtime.
+    pub(super) fn new(config: EndpointConfig, gateways: Vec<Gateway>) -> io::Result<Self> {
+        let (outbox, queued) = stream::queue();
+        let (received, inbox) = mpsc::channel(RECEIVED_MAX);
+        let socket = Arc::new(socket::Socket::new(outbox.clone(), inbox));
+        let quic = quinn::Endpoint::new_with_abstract_socket(
+            config,
+            None,
+            socket,
+            Arc::new(TokioRuntime),
+        )?;
+        let (wanted, wants) = mpsc::channel(1);
+        let (state, names) = (watch::Sender::new(State::Closed), watch::Sender::default());
+        let tunnel = Self {
+            quic,
+            is_needed: AtomicBool::new(false),
+            outbox,
+            wanted,
+            state: state.subscribe(),
+            names: names.subscribe(),
+        };
+        tokio::spawn(Driver { queued, received, state, names }.run(gateways, wants));
+        Ok(tunnel)
+    }
+
+    /// Opens the tunnel unless it is open. The error says why each gateway has failed.
+    pub(super) async fn open(&self) -> Result<(), String> {
+        let mut state = self.state.clone();
+        loop {
+            match &*state.borrow_and_update() {
+                State::Open { .. } => return Ok(()),
+                State::Failed(cause) => return Err(cause.clone()),
+                // If the channel is full, another dial has asked already.
+                State::Closed => _ = self.wanted.try_send(()),
+                State::Opening => {}
+            }
+            state.changed().await.map_err(|_| "the tunnel has ended")?;
+        }
+    }
+
+    /// Waits for a login that is under way. Returns since when the tunnel is open, and to where.
+    pub(super) async fn settled(&self) -> Option<(Instant, Gateway)> {
+        let mut state = self.state.clone();
+        match &*state.wait_for(|state| !matches!(state, State::Opening)).await.ok()? {
+            State::Open { since, gateway } => Some((*since, gateway.clone())),
+            State::Closed | State::Opening | State::Failed(_) => None,
+        }
+    }
+
+    /// Resolves `HOST:PORT` at the exit of the open tunnel. Empty if it is unknown there.
+    pub(super) async fn lookup(&self, name: &str) -> Vec<SocketAddr> {
+        self.outbox.send(Frame::Lookup(name.to_owned()));
+        let mut names = self.names.clone();
+        let found = timeout(LOOKUP_DEADLINE, names.wait_for(|names| names.contains_key(name)));
+        found.await.ok().and_then(Result::ok).map(|names| names[name].clone()).unwrap_or_default()
+    }
+}
+
+/// The task that runs `ssh`.
+struct Driver {
+    queued: Queued,
+    received: mpsc::Sender<Datagrams>,
+    state: watch::Sender<State>,
+    names: watch::Sender<Names>,
+}
+
+impl Driver {
+    async fn run(mut self, mut gateways: Vec<Gateway>, mut wants: mpsc::Receiver<()>) {
+        let (mut pause, mut pause_max) = (RETRY.0, RETRY_UNPROVEN_MAX);
+        while wants.recv().await.is_some() {
+            self.state.send_replace(State::Opening);
+            match log_in(&mut gateways).await {
+                Ok((ssh, gateway)) => {
+                    (pause, pause_max) = RETRY;
+                    self.carry(ssh, gateway).await;
+                }
+                Err(cause) => {
+                    self.state.send_replace(State::Failed(cause));
+                    sleep(pause).await;
+                    pause = (4 * pause).min(pause_max);
+                }
+            }
+            self.state.send_replace(State::Closed);
+        }
+    }
+
+    async fn carry(&mut self, mut ssh: Ssh, gateway: Gateway) {
+        let host = gateway.host.clone();
+        tracing::info!(host, "UDP gets no answer, so the cluster is reached through ssh");
+        self.state.send_replace(State::Open { since: Instant::now(), gateway });
+        let (received, names) = (&self.received, &self.names);
+        let reading = async {
+            loop {
+                match stream::read(&mut ssh.output, ssh::SILENCE_MAX).await? {
+                    // It fails once the endpoint is gone, which ends the writing too.
+                    Frame::Datagrams(datagrams) => _ = received.send(datagrams).await,
+                    Frame::Found(name, addresses) => {
+                        names.send_modify(|names| _ = names.insert(name, addresses));
+                    }
+                    Frame::Beat | Frame::Lookup(_) => {}
+                }
+            }
+        };
+        let ended: io::Result<()> = tokio::select! {
+            ended = reading => ended,
+            ended = self.queued.write(&mut ssh.input) => ended,
+        };
+        if let Err(error) = ended {
+            tracing::info!(host, %error, "the tunnel has broken");
+        }
+    }
+}
+
+/// Tries each gateway once. One that was tried moves to the end, so that after a break the next one comes first.
+async fn log_in(gateways: &mut [Gateway]) -> Result<(Ssh, Gateway), String> {
+    let mut causes = Vec::new();
+    for _ in 0..gateways.len() {
+        let gateway = gateways[0].clone();
+        gateways.rotate_left(1);
+        match Ssh::start(&gateway).await {
+            Ok(ssh) => return Ok((ssh, gateway)),
+            Err(cause) => causes.push(format!("`ssh {}` fails: {cause}", gateway.host)),
+        }
+    }
+    Err(causes.join("; "))
+}

@@ -1,0 +1,103 @@
+//! The `ssh` process of a tunnel. It ends when its standard input closes, so also when this process is killed.
+
+use std::io;
+use std::os::fd::OwnedFd;
+use std::os::unix::process::CommandExt as _;
+use std::process::Child;
+use std::time::Duration;
+
+use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader};
+use tokio::net::UnixStream;
+use tokio::time::{Instant, timeout_at};
+
+use super::gateway::Gateway;
+use super::stream::{BUFFER_BYTES, GREETING};
+
+/// How long a login may take. Through a jump host on another continent it takes some four seconds.
+pub const LOGIN_DEADLINE: Duration = Duration::from_secs(12);
+
+/// A tunnel that is silent for so long is broken. That leaves time for a login within a session's lease.
+pub(super) const SILENCE_MAX: Duration = Duration::from_secs(5);
+
+/// The most that is read of a banner, or kept of an error.
+const TEXT_BYTES_MAX: u64 = 64 << 10;
+
+/// An `ssh` whose exit has greeted.
+pub(super) struct Ssh {
+    pub(super) input: UnixStream,
+    pub(super) output: BufReader<UnixStream>,
+    _process: Process,
+}
+
+struct Process(Child);
+
+impl Ssh {
+    /// The error is the last line that `ssh` has printed.
+    pub(super) async fn start(gateway: &Gateway) -> Result<Self, String> {
+        let (mut ssh, errors) = Self::spawn(gateway)
+            .map_err(|error| format!("it does not start ({error}); install it"))?;
+        let last_error = tokio::spawn(last_line(errors));
+        let deadline = Instant::now() + LOGIN_DEADLINE;
+        let late = |_| format!("no login within {} s", LOGIN_DEADLINE.as_secs());
+        if timeout_at(deadline, ssh.skip_banner()).await.map_err(late)? {
+            return Ok(ssh);
+        }
+        drop(ssh);
+        let said = timeout_at(deadline, last_error).await.ok().and_then(Result::ok).flatten();
+        let said = said.unwrap_or_else(|| format!("`{} tunnel` does not answer", gateway.command));
+        // `allhands up` copies the command, and an idle cluster removes it.
+        match gateway.command.contains('/')
+            && (said.contains("No such file") || said.contains("not found"))
+        {
+            true => Err(format!("{said}; if the cluster has ended, `allhands up` starts it again")),
+            false => Err(said),
+        }
+    }
+
+    /// Uses sockets, and not tokio's processes, which would take over the program's `SIGCHLD`.
+    fn spawn(gateway: &Gateway) -> io::Result<(Self, UnixStream)> {
+        let pair = || {
+            let (ours, theirs) = std::os::unix::net::UnixStream::pair()?;
+            ours.set_nonblocking(true)?;
+            io::Result::Ok((UnixStream::from_std(ours)?, OwnedFd::from(theirs)))
+        };
+        let ((input, stdin), (output, stdout), (errors, stderr)) = (pair()?, pair()?, pair()?);
+        let mut ssh = gateway.ssh(&["-o", "ClearAllForwardings=yes"]);
+        ssh.arg(format!("{} tunnel", gateway.command)).stdin(stdin).stdout(stdout).stderr(stderr);
+        // Ctrl-C must not end it: the program still has to cancel its job.
+        let process = Process(ssh.process_group(0).spawn()?);
+        let output = BufReader::with_capacity(BUFFER_BYTES, output);
+        Ok((Self { input, output, _process: process }, errors))
+    }
+
+    /// Reads past what the login shell prints. Returns whether the exit's greeting came.
+    async fn skip_banner(&mut self) -> bool {
+        let (mut output, mut line) = ((&mut self.output).take(TEXT_BYTES_MAX), Vec::new());
+        while matches!(output.read_until(b'\n', &mut line).await, Ok(1..)) {
+            if line.ends_with(GREETING) {
+                return true;
+            }
+        }
+        false
+    }
+}
+
+async fn last_line(errors: UnixStream) -> Option<String> {
+    let (mut errors, mut last) = (BufReader::new(errors), None);
+    loop {
+        let mut line = Vec::new();
+        let Ok(1..) = (&mut errors).take(TEXT_BYTES_MAX).read_until(b'\n', &mut line).await else {
+            return last;
+        };
+        let line = String::from_utf8_lossy(&line).replace(char::is_control, "");
+        last = Some(line).filter(|line| !line.trim().is_empty()).or(last);
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        // Both fail only if the program has reaped it.
+        _ = self.0.kill();
+        _ = self.0.wait();
+    }
+}

@@ -1,0 +1,159 @@
+//! What both ends of a tunnel write: frames, from a queue that drops what has waited too long.
+//!
+//! ```text
+//! the exit's greeting, then each way:   length: u32, little-endian | a `Frame` in the codec of all messages
+//! ```
+
+use std::io;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::sync::mpsc;
+use tokio::time::{Instant, timeout};
+
+use crate::codec;
+
+/// The exit's first line. Whatever comes before it is the login shell's.
+pub(super) const GREETING: &[u8] = b"allhands tunnel 1\n";
+
+/// The most bytes of [`Datagrams`]: what the kernel passes in one call.
+pub(super) const DATAGRAMS_BYTES_MAX: usize = 1 << 16;
+
+/// The longest frame.
+const FRAME_BYTES_MAX: usize = 2 * DATAGRAMS_BYTES_MAX;
+
+/// Bytes of one read or write.
+pub(super) const BUFFER_BYTES: usize = 256 << 10;
+
+/// Frames that wait for the stream. With single packets of Ethernet that is 12 MB, more than `ssh` has under way.
+const QUEUED_MAX: usize = 8192;
+
+/// Datagrams that have waited so long are dropped. TCP loses nothing, so only this tells QUIC to send more slowly, before
+/// the delay reaches its idle timeout.
+const WAIT_MAX: Duration = Duration::from_millis(200);
+
+/// An end that has nothing to send says so at this interval.
+const BEAT: Duration = Duration::from_secs(1);
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub(super) enum Frame {
+    Beat,
+    Datagrams(Datagrams),
+    /// Asks the exit for the addresses of `HOST:PORT`.
+    Lookup(String),
+    Found(String, Vec<SocketAddr>),
+}
+
+/// Datagrams to or from one address. All but the last have `stride` bytes.
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+pub(super) struct Datagrams {
+    pub(super) peer: SocketAddr,
+    pub(super) stride: usize,
+    pub(super) bytes: Bytes,
+}
+
+/// The sending end of the queue.
+#[derive(Debug, Clone)]
+pub(super) struct Outbox(mpsc::Sender<(Instant, Frame)>);
+
+/// The receiving end of the queue.
+#[derive(Debug)]
+pub(super) struct Queued(mpsc::Receiver<(Instant, Frame)>);
+
+pub(super) fn queue() -> (Outbox, Queued) {
+    let (outbox, queued) = mpsc::channel(QUEUED_MAX);
+    (Outbox(outbox), Queued(queued))
+}
+
+impl Outbox {
+    /// Drops the frame if the queue is full, as a router would.
+    pub(super) fn send(&self, frame: Frame) {
+        _ = self.0.try_send((Instant::now(), frame));
+    }
+}
+
+impl Queued {
+    /// Writes frames until all outboxes are dropped.
+    pub(super) async fn write(&mut self, to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+        let mut bytes = Vec::new();
+        loop {
+            let beat = |_| Some((Instant::now(), Frame::Beat));
+            let mut next = timeout(BEAT, self.0.recv()).await.unwrap_or_else(beat);
+            if next.is_none() {
+                return Ok(());
+            }
+            while let Some((since, frame)) = next {
+                if since.elapsed() < WAIT_MAX || !matches!(frame, Frame::Datagrams(_)) {
+                    append(&frame, &mut bytes)?;
+                }
+                next =
+                    (bytes.len() < DATAGRAMS_BYTES_MAX).then(|| self.0.try_recv().ok()).flatten();
+            }
+            to.write_all(&bytes).await?;
+            bytes.clear();
+        }
+    }
+}
+
+fn append(frame: &Frame, bytes: &mut Vec<u8>) -> io::Result<()> {
+    let start = bytes.len();
+    bytes.extend([0; 4]);
+    codec::encode(frame, bytes).map_err(io::Error::other)?;
+    let length = (bytes.len() - start - 4) as u32;
+    bytes[start..start + 4].copy_from_slice(&length.to_le_bytes());
+    Ok(())
+}
+
+/// Reads the next frame. Fails if none comes within `patience`.
+pub(super) async fn read(
+    from: &mut (impl AsyncRead + Unpin),
+    patience: Duration,
+) -> io::Result<Frame> {
+    let reading = async {
+        let length = from.read_u32_le().await? as usize;
+        if length > FRAME_BYTES_MAX {
+            return Err(io::Error::other("something else writes to the tunnel's stream"));
+        }
+        let mut bytes = vec![0; length];
+        from.read_exact(&mut bytes).await?;
+        codec::decode(&bytes).map_err(io::Error::other)
+    };
+    timeout(patience, reading).await?
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const PATIENCE: Duration = Duration::from_secs(60);
+
+    fn datagrams(bytes: &'static [u8]) -> Frame {
+        let (peer, bytes) = (([127, 0, 0, 1], 7).into(), Bytes::from_static(bytes));
+        Frame::Datagrams(Datagrams { peer, stride: 2, bytes })
+    }
+
+    #[tokio::test]
+    async fn only_datagrams_are_dropped_for_their_age() {
+        let (outbox, mut queued) = queue();
+        let (old, new) = (Instant::now() - WAIT_MAX, Instant::now() + PATIENCE);
+        let lookup = || Frame::Lookup("a:1".into());
+        for one in [(old, datagrams(b"old")), (old, lookup()), (new, datagrams(b"new"))] {
+            outbox.0.try_send(one).unwrap();
+        }
+        drop(outbox);
+        let mut written = Vec::new();
+        queued.write(&mut written).await.unwrap();
+        let mut written = written.as_slice();
+        assert_eq!(read(&mut written, PATIENCE).await.unwrap(), lookup());
+        assert_eq!(read(&mut written, PATIENCE).await.unwrap(), datagrams(b"new"));
+        assert!(written.is_empty());
+    }
+
+    #[tokio::test]
+    async fn text_in_the_stream_is_an_error() {
+        assert!(read(&mut &b"You have new mail.\n"[..], PATIENCE).await.is_err());
+    }
+}
