@@ -39,7 +39,9 @@ test-ansible: dist
         PATH="$PWD/target/ansible-core/bin:$PATH" ansible/tests/site.sh target/release/examples || exit; \
     done
 
-# `allhands up`, the way in through ssh, on machines that it boots, with Slurm (as root).
+# `allhands up`, the way in through ssh and `allhands scale`, on machines that it boots, with Slurm and a mock of AWS (as root).
 test-up:
     cargo build --release --bin allhands --example quickstart --example steady --example transfer
-    ansible/tests/up.sh target/release
+    python3 -m venv target/aws
+    target/aws/bin/pip install --quiet awscli "$(grep ^moto ansible/tests/requirements.txt)"
+    PATH="$PWD/target/aws/bin:$PATH" ansible/tests/up.sh target/release

@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
-# `allhands up`, the way in through `ssh`, with a login that is not root on machines without Python.
+# `allhands up`, the way in through `ssh`, and `allhands scale`, with a login that is not root on machines without Python.
 #
 #     tests/up.sh BUILT             BUILT has `allhands` and `examples/`, as target/release; boots five machines, and ends them
 #     tests/up.sh BUILT DIR STEP…   takes those that `tests/machines up 5 DIR/machines` has booted; `prepare` comes once before others
 #
-# Times are printed only. node-5 is the jump host, and node-3 and node-4 get Debian's Slurm.
+# Times are printed only. node-5 is the jump host, and node-3 and node-4 get Debian's Slurm. The step `cloud` needs `moto_server` and `aws` on the
+# PATH, and powers node-1 and node-2 off.
 # shellcheck disable=SC2016,SC2029 # the machines expand what is quoted
 set -euo pipefail
-readonly STEPS=(prepare quick mend idle refusals logout far speed slurm)
+readonly STEPS=(prepare quick mend idle refusals logout far speed slurm scale cloud)
 built=$(realpath -- "${1:?where is the build?}")
 cd "$(dirname "$0")/.."
 
@@ -285,7 +286,7 @@ END
     up --dedicated node-4
     local line
     line=$(allhands token create)
-    ssh node-4 "srun --mem 500 sh -c '${line% *} worker & sleep 10; kill \$!; wait; rm -r worker'" &
+    ssh node-4 "srun --mem 500 sh -c '${line% *} worker --idle-timeout 5s; rm -r worker'" &
     await has_workers 1
     allhands status | grep memory=500MiB || fail "$(allhands status)"
     wait $!
@@ -293,6 +294,78 @@ END
 }
 
 has_workers() { (($(ready | wc -w) == $1)); }
+
+# scale ARGUMENT…: starts a pool of at most two workers.
+scale() {
+    allhands scale --max 2 --idle-timeout 5s "$@" > >(tee -a "$dir/scale.log") 2>&1 &
+    pool=$!
+    children+=("$pool")
+}
+
+step_scale() {
+    start_slurm
+    up --dedicated node-4
+    local sbatch=(ssh node-4 sbatch --output /dev/null --cpus-per-task 1 --mem 500 --time 1) start=$EPOCHREALTIME
+    : >"$dir/scale.log"
+    scale -- "${sbatch[@]}"
+    begin_job
+    await has_workers 2
+    echo "two workers after $(since "$start")"
+    kill -9 "$pool" && disown "$pool"
+    scale -- "${sbatch[@]}"
+    echo "the workers drain before their minute is over, and others come"
+    until (($(grep -c 'has joined' "$dir/scale.log") >= 4)); do
+        ((EPOCHSECONDS < ${start%.*} + 180)) || fail "no others come"
+        (($(ready | wc -w) <= 2)) || fail "ready are $(ready)"
+        goes_on
+    done
+    end_job
+    start=$EPOCHREALTIME
+    await has_workers 0
+    echo "no worker after $(since "$start")"
+    kill "$pool"
+    await root node-4 'test -z "$(squeue --noheader)"'
+    down
+}
+
+instances() { aws ec2 describe-instances --query 'Reservations[].Instances[].InstanceId' --output text; }
+has_instances() { (($(instances | wc -w) >= $1)); }
+is_off() { ! root "$1" true 2>/dev/null; }
+
+# moto has no machines, so node-1 and node-2 run the user-data that it has got. This namespace has no way out.
+step_cloud() {
+    export AWS_EC2_METADATA_DISABLED=true AWS_ENDPOINT_URL=http://127.0.0.1:5000 AWS_DEFAULT_REGION=eu-central-1
+    export AWS_ACCESS_KEY_ID=nobody AWS_SECRET_ACCESS_KEY=nothing AWS_CONFIG_FILE=/dev/null AWS_SHARED_CREDENTIALS_FILE=/dev/null
+    unset AWS_PROFILE AWS_SESSION_TOKEN
+    moto_server -H 127.0.0.1 -p 5000 >"$dir/moto.log" 2>&1 &
+    children+=($!)
+    await instances 2>/dev/null
+    up --dedicated node-4
+    scale --cloud --slots 1 -- aws ec2 run-instances --image-id ami-12c6146b --instance-type m6i.large \
+        --instance-initiated-shutdown-behavior terminate --user-data 'file://{script}' --query 'Instances[].InstanceId' --output text
+    (
+        await has_instances 2
+        local number=0 id node
+        for id in $(instances); do
+            node=node-$((++number))
+            root "$node" 'cat >/usr/bin/allhands && chmod +x /usr/bin/allhands' <"$built/allhands"
+            root "$node" 'cat >/etc/systemd/system/allhands-worker.service' <../packaging/units/allhands-worker.service
+            root "$node" systemd-sysusers - <../packaging/sysusers.conf
+            aws ec2 describe-instance-attribute --instance-id "$id" --attribute userData --query UserData.Value --output text |
+                base64 -d | root "$node" 'cat >user-data && sh user-data'
+        done
+    ) &
+    children+=($!)
+    begin_job
+    await has_workers 2
+    goes_on
+    end_job
+    await is_off node-1
+    await is_off node-2
+    (($(instances | wc -w) == 2)) || fail "the instances are $(instances)"
+    kill "$pool"
+    down
+}
 
 # It stands for the user's ~/.ssh/config.
 { echo 'User ann' && cat "$dir/machines/ssh"; } >"$dir/config"

@@ -20,6 +20,7 @@ mod file;
 mod launch;
 mod member;
 mod resource;
+mod scale;
 mod target;
 mod trust;
 
@@ -27,6 +28,7 @@ use file::ConfigFile;
 pub(crate) use launch::{Destination, OnHost, Up, UpDir};
 pub(crate) use member::{Member, Recover, SafeToStop};
 pub(crate) use resource::Resource;
+pub(crate) use scale::Scale;
 pub(crate) use target::{Batch, Target, Tasks};
 pub(crate) use trust::{
     CreateToken, Identity, Join, JoinScript, RevokeIdentity, RevokeToken, Spot, Token,
@@ -60,6 +62,8 @@ pub(crate) enum Command {
     Up(Up),
     /// End the cluster of `allhands up`, and remove its files from all machines
     Down(UpDir),
+    /// Run a command, such as `sbatch`, for each worker that waiting tasks can use; the workers leave when they are idle
+    Scale(Scale),
     /// Run on a host of `allhands up`
     #[command(subcommand, hide = true)]
     Host(OnHost),
@@ -294,6 +298,13 @@ pub(crate) struct Worker {
     /// When asked to stop while no coordinator is reachable, how long it keeps trying to deliver its results
     #[arg(long, value_name = "TIME", default_value = "60s", value_parser = resource::time)]
     pub(crate) leave_after: Duration,
+    /// Leave after so long without a task, once no array or result is only here [default: never]
+    #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
+    pub(crate) idle_timeout: Option<Duration>,
+    /// Drain when a tenth of this time is left, or ten minutes if that is less [default: with --idle-timeout, the limit of its
+    /// Slurm job]
+    #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
+    pub(crate) wall_time: Option<Duration>,
     #[command(flatten)]
     _file: ConfigFile,
     #[command(flatten)]

@@ -134,12 +134,13 @@ pub(crate) fn line(role: Role, coordinators: &str, token: &JoinToken) -> String 
     }
 }
 
-/// What cloud-init runs at the first boot of a machine, so that it joins as a worker.
+/// What cloud-init runs at the first boot of a machine, so that it joins as a worker. `more` has further flags of the worker.
 pub(crate) fn script(
     coordinators: &str,
     token: &JoinToken,
     archive: Option<&str>,
     spot: Option<Spot>,
+    more: toml::Table,
 ) -> String {
     let any = if coordinators.contains('[') { "[::]" } else { "0.0.0.0" };
     let flags = [
@@ -150,7 +151,7 @@ pub(crate) fn script(
         ("user", "allhands-tasks"),
     ];
     let flags = flags.map(|(name, value)| (name.to_owned(), toml::Value::from(value)));
-    let configuration = toml::Table::from_iter(flags).to_string();
+    let configuration = toml::Table::from_iter(flags.into_iter().chain(more)).to_string();
     let variables = [
         ("archive", archive.unwrap_or_default()),
         ("notice", &spot.map(|cloud| spot_notice_command(cloud, METADATA)).unwrap_or_default()),
@@ -232,7 +233,7 @@ mod tests {
     fn a_shell_reads_the_script_and_a_worker_the_configuration_in_it() {
         let coordinators = r"exec:cloud-tool 'it\s' | sed 's/$/:7100/'";
         let token: JoinToken = format!("{}.{}", "0a".repeat(16), "0b".repeat(32)).parse().unwrap();
-        let script = script(coordinators, &token, None, Some(Spot::Aws));
+        let script = script(coordinators, &token, None, Some(Spot::Aws), toml::Table::new());
         let (variables, _) = script.split_once("set -eu").unwrap();
         let read = format!("{variables}\nprintf %s \"$configuration\"");
         let read = Command::new("sh").args(["-c", &read]).output().unwrap().stdout;

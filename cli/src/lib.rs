@@ -23,6 +23,7 @@ mod output;
 mod ports;
 mod query;
 mod recover;
+mod scale;
 mod service;
 mod shutdown;
 mod slurm;
@@ -61,6 +62,7 @@ pub fn main_with(words: impl IntoIterator<Item = impl Into<OsString>>) -> ExitCo
         Command::Dev(command) => dev::run(&command, &invocation),
         Command::Up(command) => up::up(&command),
         Command::Down(command) => up::down(&command),
+        Command::Scale(command) => scale::run(&command),
         Command::Host(command) => host::run(&command, &invocation),
         Command::Tunnel => tunnel::run(),
         Command::Status(command) => query::status(&command),

@@ -41,7 +41,7 @@ pub(crate) use member::{member, safe_to_stop};
 use progress::Progress;
 use record::Record;
 use timeline::Timeline;
-pub(crate) use trust::{identity, join_script, token};
+pub(crate) use trust::{add_token, change_trust, identity, join_script, now, token, until};
 use view::{DoneView, ExplanationView, JobView, JobsView, StatusView};
 
 /// How long the other coordinators may take to answer, once the leader has.
@@ -278,7 +278,7 @@ pub(crate) fn ask(directory: &Path, question: &Question) -> anyhow::Result<Answe
 }
 
 /// Runs `work` with an admin's identity.
-fn with_operator<T>(
+pub(crate) fn with_operator<T>(
     query: &Query,
     work: impl AsyncFnOnce(&Operator) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {

@@ -1,6 +1,7 @@
 //! What Slurm's commands say about a job.
 
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use anyhow::{Context, ensure};
 
@@ -24,6 +25,22 @@ pub(crate) fn has_ended(job: &str) -> bool {
         Ok(state) => matches!(state.trim(), "" | "COMPLETING"),
         Err(error) => error.to_string().contains("Invalid job id"),
     }
+}
+
+/// How long the job of this process may still run, if it has a limit.
+pub(crate) fn time_left() -> Option<Duration> {
+    let job = job()?;
+    let left = ask(&["squeue", "--noheader", "--format=%L", "--jobs", &job]).inspect_err(|error| {
+        tracing::warn!("cannot read the time limit of job {job}: {error}; give --wall-time");
+    });
+    duration(left.ok()?.trim())
+}
+
+/// Reads `[[DAYS-]HOURS:]MINUTES:SECONDS`.
+fn duration(text: &str) -> Option<Duration> {
+    let parts = text.rsplit([':', '-']).zip([1, 60, 3600, 86400]);
+    let seconds = parts.map(|(part, unit)| part.parse::<u64>().ok()?.checked_mul(unit));
+    seconds.sum::<Option<u64>>().map(Duration::from_secs)
 }
 
 /// The job's memory on this node, if no variable tells it, as under a bare `srun --mem`.
@@ -58,6 +75,13 @@ fn ask(words: &[&str]) -> anyhow::Result<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_time_limit_may_have_hours_and_days() {
+        let read = ["0:59", "1:00:00", "2-00:00:01", "UNLIMITED", ""]
+            .map(|text| Some(duration(text)?.as_secs()));
+        assert_eq!(read, [Some(59), Some(3600), Some(172_801), None, None]);
+    }
 
     #[test]
     fn a_job_has_memory_by_node_or_by_core() {

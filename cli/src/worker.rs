@@ -15,6 +15,7 @@ mod bulk;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
+use std::time::Duration;
 
 use allhands_common::id::{BootId, WorkerId};
 use allhands_common::net::access::Role;
@@ -41,6 +42,9 @@ use crate::{join, service, shutdown, slurm};
 /// Tells executors the path of this command, beside which Python may be. Another user cannot read it from `/proc`.
 const COMMAND_VARIABLE: &str = "ALLHANDS_WORKER_COMMAND";
 
+/// A tenth of the wall time is left to running tasks, and at most this.
+const DRAIN_MAX: Duration = Duration::from_secs(600);
+
 pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
     command.tether.tie()?;
     // Blobs that tasks map are open files too.
@@ -63,12 +67,21 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
         scratch.let_others_pass().context(unmade)?;
     }
     let places = place::parse(&command.coordinators.join(","))?;
+    let work_time = work_time(command);
     let command = command.clone();
     let chunks = node::runtime().context("the thread for chunks cannot start")?;
     let inside = chunks.handle().clone();
     // One loop, one thread: executors use the others.
     local::run(async move {
-        let mut shutdown = pin!(shutdown::on_signals()?);
+        let signalled = shutdown::on_signals()?;
+        let mut shutdown = pin!(async {
+            tokio::select! {
+                () = signalled => {}
+                () = tokio::time::sleep(work_time.unwrap_or_default()), if work_time.is_some() => {
+                    tracing::info!("drains, because its wall time is nearly over");
+                }
+            }
+        });
         let local_ip = tokio::select! {
             local_ip = bulk::local_ip_towards(&places) => local_ip,
             () = &mut shutdown => return Ok(()),
@@ -90,6 +103,13 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
         let coordinators = Coordinators::Remote { endpoint, places };
         Ok(allhands_worker::run(config, coordinators, shutdown).await?)
     })?
+}
+
+/// For how long the worker takes tasks, if it has a wall time.
+fn work_time(command: &Worker) -> Option<Duration> {
+    let all =
+        command.wall_time.or_else(|| command.idle_timeout.and_then(|_| slurm::time_left()))?;
+    Some(all.saturating_sub((all / 10).min(DRAIN_MAX)))
 }
 
 fn config(
@@ -130,6 +150,7 @@ fn config(
         blobs,
         plane: Some(plane),
         alone_max: command.leave_after,
+        idle_timeout: command.idle_timeout,
         looks,
     })
 }

@@ -16,6 +16,7 @@ pub mod blobs;
 mod direct;
 pub mod fetch;
 pub mod helper;
+mod idle;
 pub mod platform;
 pub mod pool;
 mod programs;

@@ -22,6 +22,7 @@ use tokio::sync::{mpsc, oneshot};
 use crate::blobs::Blobs;
 use crate::direct::ClientLinks;
 use crate::fetch::Plane;
+use crate::idle::{Idle, Tie, Wish};
 use crate::pool::output::Written;
 use crate::pool::{Launch, Pool, PoolConfig, STOP_GRACE};
 use crate::programs::{Heard, Holders, Programs, Step};
@@ -56,6 +57,8 @@ pub struct Config {
     pub plane: Option<Plane>,
     /// How long a draining worker without a leader waits for one to take its outcomes.
     pub alone_max: Duration,
+    /// After so long without a task it leaves by itself.
+    pub idle_timeout: Option<Duration>,
     /// Requests for the worker's status, which the loop answers.
     pub looks: mpsc::Receiver<oneshot::Sender<Standing>>,
 }
@@ -106,7 +109,8 @@ pub async fn run(
     coordinators: Coordinators,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), RunError> {
-    let Config { agent, launch, scratch, output, blobs, plane, alone_max, looks } = config;
+    let Config { agent, launch, scratch, output, blobs, plane, alone_max, idle_timeout, looks } =
+        config;
     pidfd_open(getpid(), PidfdFlags::empty()).map_err(|error| RunError::System(error.into()))?;
     let slots = u64::from(agent.resources.cpus);
     let files = FILES_OF_EXECUTOR * slots + FILES_OF_REST;
@@ -140,6 +144,8 @@ pub async fn run(
         plane,
         alone_max,
         alone_until: None,
+        idle: idle_timeout
+            .map(|timeout| Idle::new(timeout, alone_max, tokio::time::Instant::now())),
         looks,
         began: tokio::time::Instant::now(),
         keep_until: None,
@@ -165,6 +171,8 @@ struct Shell {
     alone_max: Duration,
     /// When a draining worker without a leader gives up.
     alone_until: Option<tokio::time::Instant>,
+    /// `None` without an idle timeout, and once the worker drains.
+    idle: Option<Idle>,
     looks: mpsc::Receiver<oneshot::Sender<Standing>>,
     began: tokio::time::Instant,
     /// When the previous leader's list of blobs to keep expires.
@@ -190,7 +198,8 @@ impl Shell {
             }
             let deadline = self.agent.next_deadline();
             let deadline = deadline.map(|at| self.began + Duration::from_micros(at.0));
-            let deadlines = [deadline, self.keep_until, self.leave_by, self.alone_until];
+            let look = self.idle.as_ref().map(Idle::next_look);
+            let deadlines = [deadline, self.keep_until, self.leave_by, self.alone_until, look];
             let deadline = deadlines.into_iter().flatten().min();
             let event = tokio::select! {
                 Some((executor, event)) = self.executors.recv() => self.handle_executor_event(executor, event),
@@ -214,10 +223,7 @@ impl Shell {
                     _ = answer.send(self.standing());
                     None
                 }
-                () = &mut shutdown, if !self.drains => {
-                    self.drains = true;
-                    Some(AgentEvent::Drain)
-                }
+                () = &mut shutdown, if !self.drains => Some(self.drain()),
                 () = tokio::time::sleep_until(deadline.unwrap_or(self.began)), if deadline.is_some() => {
                     Some(AgentEvent::Tick)
                 }
@@ -228,6 +234,7 @@ impl Shell {
             }
             let mut events: Vec<AgentEvent> = event.into_iter().collect();
             self.gather(&mut events);
+            events.extend(self.look_at_idleness());
             if self.handle(events).is_break() || !self.refusals.is_empty() {
                 break;
             }
@@ -235,6 +242,35 @@ impl Shell {
         let causes = std::mem::take(&mut self.refusals);
         self.end().await;
         if causes.is_empty() { Ok(()) } else { Err(RunError::Refused { causes }) }
+    }
+
+    fn drain(&mut self) -> AgentEvent {
+        (self.drains, self.idle) = (true, None);
+        AgentEvent::Drain
+    }
+
+    fn look_at_idleness(&mut self) -> Option<AgentEvent> {
+        let idle = self.idle.as_mut()?;
+        let tie = match self.session.has_leader() {
+            false => Tie::NoLeader,
+            true if !self.agent.is_idle() => Tie::Tasks,
+            true if self.blobs.is_awaited() => Tie::Data,
+            true => Tie::Nothing,
+        };
+        Some(match idle.look(tie, tokio::time::Instant::now())? {
+            Wish::Stay => AgentEvent::Leaving(false),
+            Wish::HandOver => {
+                tracing::info!(
+                    "is idle, and stays until its arrays and results are elsewhere or no longer needed"
+                );
+                AgentEvent::Leaving(true)
+            }
+            Wish::Leave => {
+                let why = if tie == Tie::NoLeader { "finds no leader" } else { "is idle" };
+                tracing::info!("leaves, because it {why}");
+                self.drain()
+            }
+        })
     }
 
     /// Whether a draining worker has waited long enough for a leader to take its outcomes.

@@ -29,7 +29,7 @@ pub(crate) fn token(command: &Token) -> anyhow::Result<()> {
             })
         }
         Token::Revoke(RevokeToken { id, query }) => with_operator(query, async |operator| {
-            let done = change(operator, Change::RemoveToken { id: *id }).await?;
+            let done = change_trust(operator, Change::RemoveToken { id: *id }).await?;
             output::print(&DoneView { done }, query.json)
         }),
     }
@@ -45,14 +45,14 @@ pub(crate) fn identity(command: &Identity) -> anyhow::Result<()> {
         }),
         Identity::Revoke(RevokeIdentity { name, query }) => {
             with_operator(query, async |operator| {
-                let done = change(operator, Change::Revoke { name: name.clone() }).await?;
+                let done = change_trust(operator, Change::Revoke { name: name.clone() }).await?;
                 output::print(&DoneView { done }, query.json)
             })
         }
     }
 }
 
-async fn change(operator: &Operator, change: Change) -> anyhow::Result<String> {
+pub(crate) async fn change_trust(operator: &Operator, change: Change) -> anyhow::Result<String> {
     match operator.ask(&Question::Trust(change)).await? {
         Answer::Done(done) => Ok(done),
         _ => Err(AskError::Unexpected.into()),
@@ -60,15 +60,18 @@ async fn change(operator: &Operator, change: Change) -> anyhow::Result<String> {
 }
 
 /// The time `ttl` from now.
-fn until(ttl: Duration) -> UnixSeconds {
+pub(crate) fn until(ttl: Duration) -> UnixSeconds {
     UnixSeconds(now().0.saturating_add(ttl.as_secs()))
 }
 
 /// Generates and registers a token. The cluster stores only its hash, which cannot be used to join.
-async fn add(operator: &Operator, token: TokenRecord) -> anyhow::Result<JoinToken> {
+pub(crate) async fn add_token(
+    operator: &Operator,
+    token: TokenRecord,
+) -> anyhow::Result<JoinToken> {
     let drawn = JoinToken::draw(operator.identity());
     let drawn = drawn.context("the system gives no random bytes")?;
-    change(operator, Change::AddToken { id: drawn.id(), token, at: now() }).await?;
+    change_trust(operator, Change::AddToken { id: drawn.id(), token, at: now() }).await?;
     Ok(drawn)
 }
 
@@ -77,8 +80,9 @@ pub(crate) fn join_script(command: &JoinScript) -> anyhow::Result<()> {
     with_operator(query, async |operator| {
         let (role, until, days) = (Role::Worker, until(*ttl), IDENTITY_DAYS);
         let token =
-            add(operator, TokenRecord { role, name: None, uses: *uses, until, days }).await?;
-        let text = join::script(&operator.places(), &token, archive.as_deref(), *spot);
+            add_token(operator, TokenRecord { role, name: None, uses: *uses, until, days }).await?;
+        let text =
+            join::script(&operator.places(), &token, archive.as_deref(), *spot, toml::Table::new());
         output::print(&Script { id: token.id().to_string(), text }, query.json)
     })
 }
@@ -103,7 +107,7 @@ fn create(create: &CreateToken) -> anyhow::Result<()> {
     with_operator(query, async |operator| {
         let (role, name, uses, days) = (*role, name.clone(), *uses, *days);
         let token = TokenRecord { role, name, uses, until: until(*ttl), days };
-        let drawn = add(operator, token.clone()).await?;
+        let drawn = add_token(operator, token.clone()).await?;
         let line = join::line(role, &operator.places(), &drawn);
         let token = TokenView::new(drawn.id(), &token);
         let made = NewToken { token, secret: drawn.to_string(), line };
@@ -118,7 +122,7 @@ fn create(create: &CreateToken) -> anyhow::Result<()> {
     clippy::disallowed_methods,
     reason = "tokens and certificates are valid by the wall clock"
 )]
-fn now() -> UnixSeconds {
+pub(crate) fn now() -> UnixSeconds {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     UnixSeconds(since.as_secs())
 }

@@ -128,6 +128,7 @@ fn config(dir: &Path, blobs: Blobs, plane: fetch::Plane) -> Config {
         blobs,
         plane: Some(plane),
         alone_max: std::time::Duration::ZERO,
+        idle_timeout: None,
         looks: mpsc::channel(1).1,
     }
 }

@@ -12,4 +12,5 @@ mod dev;
 mod init;
 mod joining;
 mod refusals;
+mod scale;
 mod up;

@@ -37,6 +37,7 @@ mod recover;
 mod remote_arrays;
 mod renewal;
 mod results;
+mod scale;
 mod surroundings;
 mod tunnel;
 mod upgrade;
@@ -67,6 +68,9 @@ fn all() -> impl IntoIterator<Item = (&'static str, fn())> {
         faults::a_program_with_its_own_cluster_is_paused,
         tunnel::a_program_without_udp_survives_its_leader_and_its_ssh,
         tunnel::a_program_that_knows_only_a_follower_finds_the_leader,
+        scale::workers_come_for_tasks_and_the_last_copy_of_an_array_stays,
+        scale::a_restart_counts_the_starts_under_way,
+        scale::a_start_that_fails_is_reported,
         lost::who_has_forgotten_does_not_vote,
         members::all_first_coordinators_are_replaced_under_load,
         members::what_would_stop_the_cluster_is_refused,

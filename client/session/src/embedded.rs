@@ -139,6 +139,7 @@ pub(super) fn start(config: EmbeddedConfig) -> Result<(Embedded, ClientChannel, 
         blobs: blobs.clone(),
         plane: None,
         alone_max: Duration::ZERO,
+        idle_timeout: None,
         looks: mpsc::channel(1).1,
     };
     let (client, clients_end) = Channel::pair();

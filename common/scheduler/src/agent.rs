@@ -93,6 +93,8 @@ pub enum AgentEvent {
     Client(JobClient, ClientEvent),
     /// The daemon was told to stop: finish running tasks, return the rest, accept nothing new.
     Drain,
+    /// Whether the daemon wants to leave, so that other workers should keep its blobs. It still takes tasks.
+    Leaving(bool),
 }
 
 /// An event from an executor.
@@ -265,6 +267,8 @@ pub struct Agent {
     heartbeats: u64,
     next_heartbeat: Instant,
     draining: bool,
+    /// The last [`AgentEvent::Leaving`]. Each heartbeat repeats it.
+    leaving: Option<bool>,
     /// Since when all remaining tasks of a draining worker have been blocked.
     blocked_since: Option<Instant>,
     batches: SortedMap<BatchId, Batch>,
@@ -324,6 +328,7 @@ impl Agent {
             heartbeats: 0,
             next_heartbeat: now,
             draining: false,
+            leaving: None,
             blocked_since: None,
             batches: SortedMap::new(),
             programs: SortedMap::new(),
@@ -390,6 +395,7 @@ impl Agent {
             }
             AgentEvent::Client(client, event) => self.handle_client_event(client, event),
             AgentEvent::Drain => self.drain(out),
+            AgentEvent::Leaving(leaving) => self.leaving = Some(leaving),
         }
     }
 
@@ -471,8 +477,10 @@ impl Agent {
 
     fn send_measurements(&self, out: &mut Vec<AgentAction>) {
         let starting = self.starting_attempts();
-        if self.may_send_measurements && !starting.is_empty() {
-            let all = [Measurement::Starting(starting)].into_iter().collect();
+        let starting = (!starting.is_empty()).then_some(Measurement::Starting(starting));
+        let leaving = self.leaving.map(Measurement::Leaving);
+        if self.may_send_measurements && (starting.is_some() || leaving.is_some()) {
+            let all = starting.into_iter().chain(leaving).collect();
             out.push(AgentAction::Send(FromWorker::Measured(all)));
         }
     }

@@ -16,6 +16,8 @@ pub enum Measurement {
     /// These attempts wait for a program that is being fetched, or is slow to start. Their slots are free for other jobs.
     /// Holds until the next heartbeat.
     Starting(Vec<AttemptId>),
+    /// Whether the worker has been idle for its `--idle-timeout`, and leaves as soon as it keeps no blob.
+    Leaving(bool),
 }
 
 /// Encoded measurements.

@@ -50,6 +50,7 @@ fn with_worker(
         blobs: crate::support::blobs(directory.path()),
         plane: None,
         alone_max: std::time::Duration::ZERO,
+        idle_timeout: None,
         looks: tokio::sync::mpsc::channel(1).1,
     };
     let (near, far) = Channel::pair();

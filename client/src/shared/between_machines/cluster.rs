@@ -313,6 +313,7 @@ fn config(
         blobs,
         plane: Some(plane),
         alone_max: Duration::ZERO,
+        idle_timeout: None,
         looks: tokio::sync::mpsc::channel(1).1,
     }
 }

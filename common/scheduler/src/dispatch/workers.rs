@@ -2,6 +2,7 @@
 
 mod check;
 pub(super) mod classes;
+mod leaving;
 pub(super) mod losses;
 mod orders;
 mod starts;
@@ -71,6 +72,8 @@ pub(super) struct Workers {
     awaited: Option<SortedSet<WorkerId>>,
     /// Workers that were lost and have not come back. Only for display.
     lost: SortedMap<WorkerId, LostWorker>,
+    /// Idle workers whose blobs go to others, so that they can leave.
+    leaving: BTreeSet<WorkerId>,
 }
 
 /// A worker that has registered.
@@ -312,6 +315,7 @@ impl Workers {
         self.change(id, |known| known.present = false);
         self.forget_batches_sent(id);
         self.forget_starting(id);
+        self.leaving.remove(&id);
         self.by_id.insert(
             id,
             Box::new(Worker {
@@ -456,6 +460,7 @@ impl Dispatcher {
                         Measurement::Starting(all) => {
                             self.workers.note_starting(&self.attempts, id, &all)
                         }
+                        Measurement::Leaving(wish) => self.note_leaving(id, wish),
                     }
                 }
             }
@@ -501,6 +506,8 @@ impl Dispatcher {
             }
             FromWorker::Draining => {
                 self.workers.change(id, |worker| worker.draining = true);
+                // Any worker may be needed for its blobs. The next heartbeats decide anew who can leave.
+                self.workers.leaving.clear();
                 self.blob_handler().keepers_changed(id);
             }
         }

@@ -2,8 +2,8 @@
 //!
 //! A result on which a client has a handle stays on the worker that computed it. The session claims it with [`Keep`], and
 //! repeats that after each attach. The leader tells that worker to keep it, and has others fetch it if more replicas are
-//! wanted. A lost keeper is replaced as long as a complete copy exists. A draining keeper is released once another has the
-//! blob. None of this is in the log: sessions repeat their claims to a new leader, which tells the workers again.
+//! wanted. A lost keeper is replaced as long as a complete copy exists. A draining or leaving keeper is released once another
+//! has the blob. None of this is in the log: sessions repeat their claims to a new leader, which tells the workers again.
 //!
 //! The result cache acts like a session that never ends. Its blobs are kept by two workers if two have room. A worker that
 //! is out of room evicts blobs that only the cache needs. No third worker is asked then, because it might evict another blob
@@ -275,7 +275,7 @@ impl BlobHandler<'_> {
         self.send_keep_orders(orders);
     }
 
-    /// Plans a worker's blobs again after it was lost or began to drain.
+    /// Plans a worker's blobs again after it was lost, or began to drain or to leave.
     pub(in crate::dispatch) fn keepers_changed(&mut self, worker: WorkerId) {
         let mut orders = KeepOrders::default();
         self.blobs
@@ -346,7 +346,7 @@ impl BlobHandler<'_> {
             }
         }
         let Some(kept) = self.blobs.claimed.get(&blob) else { return };
-        let mut keeping = kept.keepers.keys().filter(|id| self.workers.is_usable(**id)).count();
+        let mut keeping = kept.keepers.keys().filter(|id| self.workers.stays(**id)).count();
         while keeping < wanted
             && let Some((worker, keeper_state)) = self.another_keeper(blob)
         {
@@ -362,11 +362,17 @@ impl BlobHandler<'_> {
         if !kept.entrusting.is_empty() {
             self.blobs.replanned.insert(blob);
         }
-        let have: Vec<WorkerId> = kept.holders().filter(|id| self.workers.is_usable(*id)).collect();
+        let have: Vec<WorkerId> = kept.holders().filter(|id| self.workers.stays(*id)).collect();
         let mut spare: Vec<WorkerId> = have.iter().skip(wanted).copied().collect();
         // Draining keepers are released once enough others have the blob, or if none ever will.
-        if have.len() >= wanted || keeping == 0 && !self.workers.is_resuming() {
+        let is_hopeless = || !kept.keepers.keys().any(|id| self.workers.is_usable(*id));
+        if have.len() >= wanted || is_hopeless() && !self.workers.is_resuming() {
             spare.extend(kept.keepers.keys().filter(|id| self.workers.is_draining(**id)));
+        }
+        // Leaving ones are released once all that were asked have it, but never with the last copy.
+        if have.len() >= wanted.min(keeping.max(1)) {
+            let is_leaving = |id: WorkerId| self.workers.is_usable(id) && !self.workers.stays(id);
+            spare.extend(kept.keepers.keys().filter(|id| is_leaving(**id)));
         }
         for worker in spare {
             self.blobs.remove_keeper(worker, blob);
@@ -376,7 +382,7 @@ impl BlobHandler<'_> {
 
     /// Whether a worker could become another keeper of a blob.
     fn may_keep(&self, kept: &ClaimedBlob, id: WorkerId) -> bool {
-        self.workers.is_usable(id) && !kept.keepers.contains_key(&id) && !kept.unable.contains(&id)
+        self.workers.stays(id) && !kept.keepers.contains_key(&id) && !kept.unable.contains(&id)
     }
 
     /// A worker that could become another keeper and already has the blob.

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use allhands_common::id::WorkerId;
 use allhands_common::limit::{BLOB_NEWS_MAX, SESSION_KEEPS_MAX};
 use allhands_common::wire::client::Keep;
+use allhands_common::wire::measured::Measurement;
 use allhands_common::wire::worker::{NeededBy, Order};
 use proptest::prelude::*;
 
@@ -45,6 +46,40 @@ fn let_go(leader: &mut Leader) -> Vec<(u64, bool)> {
 
 pub(super) fn drain(leader: &mut Leader, worker: u64) -> Vec<(u64, bool)> {
     words(&leader.worker(worker, FromWorker::Draining))
+}
+
+fn leave(leader: &mut Leader, worker: u64) -> Vec<(u64, bool)> {
+    let wish = [Measurement::Leaving(true)].into_iter().collect();
+    words(&leader.worker(worker, FromWorker::Measured(wish)))
+}
+
+#[test]
+fn an_idle_worker_is_released_only_when_another_has_its_blob() {
+    let mut leader = with_workers(2);
+    keep(&mut leader, 1, Some(1));
+    assert_eq!(leave(&mut leader, 1), [(2, true)]);
+    assert_eq!(leave(&mut leader, 2), [], "one of them has to stay");
+    assert_eq!(words(&have(&mut leader, 2, true)), [(1, false)]);
+    assert_eq!(drain(&mut leader, 1), []);
+    assert_eq!(leave(&mut leader, 2), [], "it has the last copy");
+}
+
+#[test]
+fn an_idle_worker_keeps_a_blob_that_the_other_has_no_room_for() {
+    let mut leader = with_workers(2);
+    keep(&mut leader, 1, Some(1));
+    leave(&mut leader, 1);
+    let refusal = FromWorker::CannotKeep { blob: BLOB, why: WHY.into() };
+    assert_eq!(words(&leader.worker(2, refusal)), []);
+    assert_eq!(leave(&mut leader, 1), []);
+}
+
+#[test]
+fn an_idle_worker_takes_the_blob_of_a_draining_one() {
+    let mut leader = with_workers(2);
+    keep(&mut leader, 1, Some(1));
+    assert_eq!(leave(&mut leader, 2), []);
+    assert_eq!(drain(&mut leader, 1), [(2, true)]);
 }
 
 /// Whom a session is sent to.

@@ -1,0 +1,72 @@
+//! Arguments of `allhands scale`.
+
+use std::time::Duration;
+
+use allhands_common::trust::is_name;
+use clap::Args;
+
+use super::{Query, Resource, Spot, resource};
+
+/// The longest name of a pool. Its workers' names are nine bytes longer, and must be those of identities.
+const POOL_BYTES_MAX: usize = 50;
+
+#[derive(Debug, Args)]
+pub(crate) struct Scale {
+    /// The most workers of this pool, counting those that are starting
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) max: u32,
+    /// The beginning of the workers' names. Each pool has its own count
+    #[arg(long, value_name = "NAME", default_value = "scale", value_parser = pool)]
+    pub(crate) pool: String,
+    /// A worker leaves after so long without a task
+    #[arg(long, value_name = "TIME", default_value = "5min", value_parser = resource::some_time)]
+    pub(crate) idle_timeout: Duration,
+    /// A worker drains before it has run so long [default: the limit of its Slurm job]
+    #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
+    pub(crate) wall_time: Option<Duration>,
+    /// A start has failed if its worker has not joined within this time, which includes a queue's [default: 1h; with --cloud
+    /// 10min]
+    #[arg(long, value_name = "TIME", value_parser = resource::some_time)]
+    start_timeout: Option<Duration>,
+    /// The slots of each worker [default: its cores; one worker starts alone, to find them out]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    pub(crate) slots: Option<u32>,
+    /// A resource that each worker offers besides slots, as in `gpu=1`; repeatable
+    #[arg(long = "resource", value_name = "NAME=COUNT", value_parser = offered)]
+    pub(crate) resources: Vec<String>,
+    /// The script is a new machine's user-data: it installs the worker as a service, and powers off when that has left
+    #[arg(long)]
+    pub(crate) cloud: bool,
+    /// Where machines download the archive of `just dist`, if their image does not have it
+    #[arg(long, value_name = "URL", requires = "cloud")]
+    pub(crate) archive: Option<String>,
+    /// Have spot machines poll this cloud for a termination notice
+    #[arg(long, value_enum, value_name = "CLOUD", requires = "cloud")]
+    pub(crate) spot: Option<Spot>,
+    #[command(flatten)]
+    pub(crate) query: Query,
+    /// What starts one worker. It gets a script on its standard input, and that script's path in the place of {script}
+    #[arg(last = true, required = true, value_name = "COMMAND")]
+    pub(crate) command: Vec<String>,
+}
+
+impl Scale {
+    pub(crate) fn start_timeout(&self) -> Duration {
+        let usual = Duration::from_mins(if self.cloud { 10 } else { 60 });
+        self.start_timeout.unwrap_or(usual)
+    }
+}
+
+fn pool(text: &str) -> Result<String, String> {
+    match is_name(text) && text.len() <= POOL_BYTES_MAX {
+        true => Ok(text.to_owned()),
+        false => Err(format!(
+            "expected 1 to {POOL_BYTES_MAX} lower-case letters, digits and hyphens, not a hyphen first"
+        )),
+    }
+}
+
+/// Refuses here what each worker would refuse.
+fn offered(text: &str) -> Result<String, String> {
+    text.parse::<Resource>().map(|_| text.to_owned()).map_err(|error| error.to_string())
+}

@@ -1,0 +1,262 @@
+//! `allhands scale`: runs the user's command for each worker that waiting tasks can use. The workers leave by themselves.
+
+use std::collections::BTreeMap;
+use std::fs::{self, File};
+use std::io::stderr;
+use std::path::PathBuf;
+use std::process::{Child, Command};
+use std::time::Duration;
+
+use allhands_common::id::TokenId;
+use allhands_common::net::join::JoinToken;
+use allhands_common::net::random;
+use allhands_common::role::Role;
+use allhands_common::trust::{Change, Token};
+use allhands_common::wire::admin::{Answer, Question};
+use allhands_store::scratch::Directory;
+use anyhow::{Context, anyhow};
+use humantime::format_duration;
+use rustix::process::{Pid, Signal, kill_process};
+use tokio::time::{Instant, sleep};
+
+use crate::args::Scale;
+use crate::operator::{AskError, Operator};
+use crate::output::{quote, say};
+use crate::query::{add_token, change_trust, now, until, with_operator};
+use crate::{directory, join, shutdown};
+
+mod census;
+
+use census::{Census, DIGITS};
+
+/// Stands for the script's path in the command.
+const PLACEHOLDER: &str = "{script}";
+
+/// The pause between two looks at the cluster. Tasks count if they wait at two in a row.
+const LOOK: Duration = Duration::from_millis(500);
+
+/// Pauses after starts that fail, one after the other.
+const PAUSE: (Duration, Duration) = (Duration::from_secs(10), Duration::from_secs(600));
+
+/// After so long without a leader, the cluster has ended.
+const ALONE_MAX: Duration = Duration::from_secs(600);
+
+/// How long the workers' certificates are valid. The cluster remembers them for as long; workers renew them.
+const IDENTITY_DAYS: u32 = 2;
+
+pub(crate) fn run(command: &Scale) -> anyhow::Result<()> {
+    let scripts = Directory::temporary().context("cannot make a directory for scripts")?;
+    with_operator(&command.query, async |operator| {
+        let shutdown = shutdown::on_signals()?;
+        let pool = Pool {
+            command,
+            operator,
+            scripts,
+            running: BTreeMap::new(),
+            slots: command.slots,
+            waiting: 0,
+            paused_until: Instant::now(),
+            pause: PAUSE.0,
+        };
+        tokio::select! {
+            () = shutdown => Ok(()),
+            failed = pool.serve() => failed,
+        }
+    })
+}
+
+struct Pool<'a> {
+    command: &'a Scale,
+    operator: &'a Operator,
+    scripts: Directory,
+    /// Commands that have not ended, by the name of their worker, with its token until it has joined.
+    running: BTreeMap<String, (Child, Option<TokenId>)>,
+    /// Of one worker.
+    slots: Option<u32>,
+    /// Tasks that waited at the last look.
+    waiting: u64,
+    paused_until: Instant,
+    /// After the next failure.
+    pause: Duration,
+}
+
+impl Pool<'_> {
+    async fn serve(mut self) -> anyhow::Result<()> {
+        let Scale { pool, max, .. } = self.command;
+        say(format_args!(
+            "pool {pool} has {} of at most {max} workers",
+            self.census().await?.size()
+        ));
+        let mut alone_since = None;
+        loop {
+            sleep(LOOK).await;
+            match self.look().await {
+                Ok(()) => alone_since = None,
+                Err(error) if !matches!(error.downcast_ref(), Some(AskError::NoLeader { .. })) => {
+                    return Err(error);
+                }
+                Err(error) => {
+                    let since = alone_since.get_or_insert_with(|| {
+                        say(format_args!("{error:#}"));
+                        Instant::now()
+                    });
+                    if since.elapsed() > ALONE_MAX {
+                        return Err(error);
+                    }
+                }
+            }
+        }
+    }
+
+    async fn census(&self) -> anyhow::Result<Census> {
+        let tokens = self.operator.ask(&Question::Tokens).await?;
+        let (Answer::Tokens(tokens), Answer::Status(status)) =
+            (tokens, self.operator.ask(&Question::Status).await?)
+        else {
+            return Err(AskError::Unexpected.into());
+        };
+        Ok(Census::take(&self.command.pool, self.command.idle_timeout, tokens, &status, now()))
+    }
+
+    async fn look(&mut self) -> anyhow::Result<()> {
+        let census = self.census().await?;
+        for (id, name) in &census.joined {
+            self.settle(*id, name).await?;
+            say(format_args!("{name} has joined"));
+            self.pause = PAUSE.0;
+        }
+        for (id, name, was_used) in &census.expired {
+            self.settle(*id, name).await?;
+            if let Some((command, _)) = self.running.get_mut(name) {
+                // It hangs, or waits in a queue for a worker that can no longer join. It may just have ended.
+                _ = kill_process(Pid::from_child(command), Signal::TERM);
+            }
+            let within = format_duration(self.command.start_timeout());
+            let what =
+                if *was_used { "has used its token, but was not seen" } else { "has not joined" };
+            self.fail(
+                name,
+                &format!("it {what} within {within}; read its log, or raise --start-timeout"),
+            );
+        }
+        self.reap().await?;
+        self.slots = self.command.slots.or(census.slots).or(self.slots);
+        let waiting = std::mem::replace(&mut self.waiting, census.waiting).min(census.waiting);
+        // One command at a time, so that one failure stops the rest.
+        let is_free = self.running.values().all(|(_, token)| token.is_none());
+        let may_start = is_free && Instant::now() >= self.paused_until;
+        if may_start && census.needs_another(waiting, self.slots, self.command.max.into()) {
+            self.start(waiting).await?;
+        }
+        Ok(())
+    }
+
+    /// Ends a start: its token can no longer be used, and no longer counts.
+    async fn settle(&mut self, id: TokenId, name: &str) -> anyhow::Result<()> {
+        if let Err(error) = change_trust(self.operator, Change::RemoveToken { id }).await
+            && !matches!(error.downcast_ref(), Some(AskError::Unknown { .. }))
+        {
+            return Err(error);
+        }
+        self.running.get_mut(name).into_iter().for_each(|(_, token)| *token = None);
+        Ok(())
+    }
+
+    async fn reap(&mut self) -> anyhow::Result<()> {
+        let ended = self.running.iter_mut().filter_map(|(name, (child, token))| {
+            Some((name.clone(), child.try_wait().ok()??, *token))
+        });
+        for (name, status, token) in ended.collect::<Vec<_>>() {
+            if let Some(id) = token.filter(|_| !status.success()) {
+                self.settle(id, &name).await?;
+                self.fail(
+                    &name,
+                    &format!(
+                        "`{}` has failed ({status}); its own message is above",
+                        self.command.command[0]
+                    ),
+                );
+            }
+            self.running.remove(&name);
+            // The directory is removed at the end anyway.
+            _ = fs::remove_file(self.script_path(&name));
+        }
+        Ok(())
+    }
+
+    fn fail(&mut self, name: &str, cause: &str) {
+        say(format_args!(
+            "cannot start {name}: {cause}. The next start waits {}",
+            format_duration(self.pause)
+        ));
+        self.paused_until = Instant::now() + self.pause;
+        self.pause = (2 * self.pause).min(PAUSE.1);
+    }
+
+    async fn start(&mut self, waiting: u64) -> anyhow::Result<()> {
+        let Scale { pool, max, .. } = self.command;
+        let name = format!("{pool}-{:0DIGITS$x}", u32::from_le_bytes(random::bytes()?));
+        let (role, until, days) =
+            (Role::Worker, until(self.command.start_timeout()), IDENTITY_DAYS);
+        let token = Token { role, name: Some(name.clone()), uses: 1, until, days };
+        let token = add_token(self.operator, token).await?;
+        // Another process may be serving the same pool.
+        let size = self.census().await?.size();
+        if size > u64::from(*max) {
+            return self.settle(token.id(), &name).await;
+        }
+        say(format_args!(
+            "{name} starts as worker {size} of at most {max}; tasks that wait: {waiting}"
+        ));
+        match self.spawn(&name, &token) {
+            Ok(child) => _ = self.running.insert(name, (child, Some(token.id()))),
+            Err(error) => {
+                self.settle(token.id(), &name).await?;
+                return Err(error);
+            }
+        }
+        Ok(())
+    }
+
+    fn script_path(&self, name: &str) -> PathBuf {
+        self.scripts.path().join(name)
+    }
+
+    fn spawn(&self, name: &str, token: &JoinToken) -> anyhow::Result<Child> {
+        let (path, words) = (self.script_path(name), &self.command.command);
+        directory::write_private(&path, self.script(name, token)?.as_bytes())?;
+        let arguments =
+            words[1..].iter().map(|word| word.replace(PLACEHOLDER, &path.to_string_lossy()));
+        let mut command = Command::new(&words[0]);
+        command.args(arguments).stdin(File::open(&path)?).stdout(stderr());
+        command.spawn().map_err(|error| {
+            anyhow!("cannot run `{}`: {error}; correct the command after `--`", words[0])
+        })
+    }
+
+    fn script(&self, name: &str, token: &JoinToken) -> anyhow::Result<String> {
+        let Scale { idle_timeout, wall_time, slots, resources, cloud, archive, spot, .. } =
+            self.command;
+        let time = |time: &Duration| toml::Value::from(format_duration(*time).to_string());
+        let flags = [
+            ("name", Some(name.into())),
+            ("idle-timeout", Some(time(idle_timeout))),
+            ("wall-time", wall_time.as_ref().map(time)),
+            ("slots", slots.map(Into::into)),
+            ("resource", (!resources.is_empty()).then(|| resources.clone().into())),
+        ];
+        let flags = flags.into_iter().filter_map(|(flag, value)| Some((flag.to_owned(), value?)));
+        let (coordinators, mut flags) = (self.operator.places(), toml::Table::from_iter(flags));
+        if *cloud {
+            let script = join::script(&coordinators, token, archive.as_deref(), *spot, flags);
+            return Ok(script.replacen('\n', concat!("\n", include_str!("scale/cloud.sh")), 1));
+        }
+        flags.insert("coordinators".into(), coordinators.into());
+        flags.insert("token".into(), token.to_string().into());
+        let command = std::env::current_exe().context("this program has no path")?;
+        let (command, configuration) =
+            (quote(&command.to_string_lossy()), quote(&flags.to_string()));
+        let script = include_str!("scale/batch.sh");
+        Ok(format!("#!/bin/sh\ncommand={command}\nconfiguration={configuration}\n{script}"))
+    }
+}

@@ -1,0 +1,38 @@
+//! What `allhands scale` refuses, and when a worker leaves by itself. `program/scale.rs` has the tests with tasks.
+
+use crate::support::{Again, Dev, allhands, eventually, output, run};
+
+#[test]
+fn wrong_flags_of_a_pool_are_refused() {
+    for (words, cause) in [
+        ("--max 0 -- true", "--max"),
+        ("--max 1", "<COMMAND>"),
+        ("--max 1 --pool GPU -- true", "lower-case letters"),
+        ("--max 1 --resource gpu -- true", "--resource"),
+        ("--max 1 --idle-timeout 0s -- true", "from 1s on"),
+        ("--max 1 --spot aws -- true", "--cloud"),
+    ] {
+        let (code, _, said) =
+            run(allhands(["scale", "--cluster", "127.0.0.1:1"]).args(words.split(' ')));
+        assert!(code == Some(2) && said.contains(cause), "{words}: {said}");
+    }
+}
+
+#[test]
+fn a_worker_leaves_when_it_is_idle_or_its_wall_time_is_over() {
+    let dev = Dev::start(&["--coordinators", "1", "--workers", "0"]);
+    let line = output(&mut dev.ask(["token", "create", "--uses", "2"]));
+    let workers =
+        [("idle-timeout", "because it is idle"), ("wall-time", "wall time is nearly over")];
+    let workers = workers.map(|(flag, why)| {
+        let (dir, log) = (dev.dir().join(flag), dev.dir().join(flag).with_extension("log"));
+        let mut command = allhands(line.split(' ').skip(1).take_while(|word| *word != "--dir"));
+        command.args([&format!("--{flag}=1s"), "--name", flag, "--dir"]).arg(dir);
+        (Again::start(&mut command, &log), log, why)
+    });
+    for (mut worker, log, why) in workers {
+        let status = eventually("the worker's end", || worker.0.try_wait().unwrap());
+        let said = std::fs::read_to_string(log).unwrap();
+        assert!(status.success() && said.contains(why), "{said}");
+    }
+}

@@ -1,0 +1,117 @@
+//! `allhands scale` with commands that start workers on this machine, or pretend to.
+
+use std::fs;
+use std::path::PathBuf;
+
+use allhands::prelude::*;
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::batch::{connect, wait_for};
+use crate::support::{Again, Dev, eventually, processes_of};
+
+/// Of one array: 2 MiB.
+const WORDS: usize = 1 << 18;
+
+/// Shows that it runs, and waits for the file `gate`.
+fn stamped(gate: PathBuf, n: u64) -> Shared<[u64]> {
+    fs::File::create(gate.with_extension(n.to_string())).unwrap();
+    wait_for(gate);
+    allhands::put(&vec![n; WORDS]).unwrap()
+}
+
+fn without_workers() -> Dev {
+    Dev::start(&["--coordinators", "1", "--workers", "0"])
+}
+
+struct Pool {
+    process: Again,
+    log: PathBuf,
+}
+
+impl Pool {
+    fn start(dev: &Dev, flags: &str, command: &[&str]) -> Self {
+        let mut scale = dev.ask(["scale"].into_iter().chain(flags.split(' ')));
+        scale.arg("--").args(command).env("TMPDIR", dev.dir()).env_remove("SLURM_JOB_ID");
+        let log = dev.dir().join("scale.log");
+        Self { process: Again::start(scale.current_dir(dev.dir()), &log), log }
+    }
+
+    fn said(&self) -> String {
+        fs::read_to_string(&self.log).unwrap()
+    }
+
+    fn await_line(&self, words: &str) {
+        eventually(words, || self.said().contains(words).then_some(()));
+    }
+
+    fn stop(mut self) {
+        kill_process(Pid::from_child(&self.process.0), Signal::TERM).unwrap();
+        assert!(self.process.0.wait().unwrap().success());
+    }
+}
+
+pub(crate) fn workers_come_for_tasks_and_the_last_copy_of_an_array_stays() {
+    let dev = without_workers();
+    let pool = Pool::start(&dev, "--max 2 --slots 1 --idle-timeout 2s", &["sh"]);
+    let (cluster, gate) = (connect(&dev), dev.dir().join("gate"));
+    let calls = (0..6).map(|n| cluster.submit(delayed(stamped)(gate.clone(), n)).unwrap());
+    let calls: Vec<_> = calls.collect();
+    eventually("two tasks run", || {
+        ((0..6).filter(|n| gate.with_extension(n.to_string()).exists()).count() == 2).then_some(())
+    });
+    fs::write(&gate, "").unwrap();
+    let arrays: Vec<_> = calls.into_iter().map(|call| call.result().unwrap()).collect();
+
+    eventually("one worker has all arrays", || (dev.workers_ready() == 1).then_some(()));
+    for (n, array) in (0..).zip(&arrays) {
+        assert!(**array == *vec![n; WORDS]);
+    }
+    drop((arrays, cluster));
+    let has_worker = || processes_of(dev.dir()).iter().any(|one| one.contains("worker.toml"));
+    eventually("no worker", || (!has_worker()).then_some(()));
+    pool.stop();
+}
+
+pub(crate) fn a_restart_counts_the_starts_under_way() {
+    let dev = without_workers();
+    let cluster = connect(&dev);
+    let calls: Vec<_> =
+        (0..6u64).map(|n| cluster.submit(delayed(u64::isqrt)(n * n)).unwrap()).collect();
+    let (flags, queue) =
+        ("--max 2 --slots 1 --idle-timeout 2s", ["sh", "-c", "cat >new && mv new queued-$$"]);
+    let queued = || {
+        let all = fs::read_dir(dev.dir()).unwrap().map(|entry| entry.unwrap().path());
+        all.filter(|path| path.to_string_lossy().contains("/queued-")).collect::<Vec<_>>()
+    };
+    let pool = Pool::start(&dev, flags, &queue);
+    eventually("two starts", || (queued().len() == 2).then_some(()));
+    drop(pool);
+    let pool = Pool::start(&dev, flags, &queue);
+    pool.await_line("has 2 of at most 2 workers");
+
+    let mut job = std::process::Command::new("sh");
+    job.arg(&queued()[0]).env("TMPDIR", dev.dir()).env_remove("SLURM_JOB_ID");
+    let mut job = Again::start(&mut job, &dev.dir().join("job.log"));
+    assert!(calls.iter().map(|call| call.result().unwrap()).eq(0..6));
+    assert_eq!(queued().len(), 2, "{}", pool.said());
+    drop((calls, cluster));
+    assert!(eventually("the job's end", || job.0.try_wait().unwrap()).success());
+}
+
+pub(crate) fn a_start_that_fails_is_reported() {
+    let dev = without_workers();
+    let cluster = connect(&dev);
+    let _call = cluster.submit(delayed(u64::isqrt)(4)).unwrap();
+    for (flags, command, cause) in [
+        ("--max 1", "false", "`false` has failed (exit status: 1)"),
+        ("--max 1 --start-timeout 1s", "true", "it has not joined within 1s"),
+    ] {
+        let pool = Pool::start(&dev, flags, &[command]);
+        pool.await_line(cause);
+        pool.await_line("The next start waits 10s");
+        pool.stop();
+    }
+    let mut pool = Pool::start(&dev, "--max 1", &["no-such-command"]);
+    assert_eq!(eventually("its end", || pool.process.0.try_wait().unwrap()).code(), Some(1));
+    assert!(pool.said().contains("cannot run `no-such-command`"), "{}", pool.said());
+}

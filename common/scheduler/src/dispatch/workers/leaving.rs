@@ -1,0 +1,32 @@
+//! Idle workers that want to leave. Unlike draining ones they still take tasks, and keep a blob until another worker has it.
+//!
+//! If all want to leave, one counts as staying. The blobs gather there, and the others can go.
+
+use allhands_common::id::WorkerId;
+
+use super::Workers;
+use crate::dispatch::Dispatcher;
+
+impl Workers {
+    /// Whether a worker may be given blobs to keep.
+    pub(in crate::dispatch) fn stays(&self, id: WorkerId) -> bool {
+        self.is_usable(id) && !self.leaving.contains(&id)
+    }
+}
+
+impl Dispatcher {
+    /// Handles the wish that a worker repeats with each heartbeat.
+    pub(super) fn note_leaving(&mut self, id: WorkerId, wish: bool) {
+        let workers = &mut self.workers;
+        let may_leave =
+            wish && workers.iter().any(|(other, _)| *other != id && workers.stays(*other));
+        let has_changed = match may_leave {
+            true => workers.leaving.insert(id),
+            false => workers.leaving.remove(&id),
+        };
+        if has_changed {
+            self.blob_handler().keepers_changed(id);
+            self.blob_handler().plan_under_replicated();
+        }
+    }
+}
