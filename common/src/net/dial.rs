@@ -123,7 +123,7 @@ impl Dialler {
                     let coordinator = coordinator_of(&connection.peer().name);
                     drop(connection);
                     if complaint.settle() {
-                        tracing::info!(coordinator = name, "a link stands again");
+                        tracing::info!(coordinator = name, "reconnected");
                     }
                     pause = RETRY.0;
                     match serve(link, coordinator, &tell).await {
@@ -140,9 +140,9 @@ impl Dialler {
                 return;
             }
             if !has_ended && complaint.is_due(&cause, Instant::now()) {
-                tracing::warn!(coordinator = name, cause, "no link");
+                tracing::warn!(coordinator = name, cause, "no connection to the coordinator");
             } else {
-                tracing::debug!(coordinator = name, cause, "no link");
+                tracing::debug!(coordinator = name, cause, "no connection to the coordinator");
             }
             sleep(pause).await;
             pause = (2 * pause).min(RETRY.1);

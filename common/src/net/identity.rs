@@ -223,14 +223,14 @@ impl IdentityInner {
         match self.reload(&current.cert_pem) {
             Ok(None) => {}
             Ok(Some(new)) => {
-                tracing::info!(folder = %self.place.display(), "has a new certificate, which is used now");
+                tracing::info!(folder = %self.place.display(), "loaded a new certificate");
                 *current = new;
             }
             // The folder may be in the middle of being copied.
             Err(error) => {
                 let cause = chain(&error);
                 if current.complaint.is_due(&cause, Instant::now()) {
-                    tracing::warn!(cause, "the new certificate cannot be used");
+                    tracing::warn!(cause, "cannot use the new certificate");
                 }
             }
         }

@@ -71,7 +71,7 @@ pub async fn serve(
         let certified = match issuing.map(|issuing| issuing.renew(&request, peer, now())) {
             None => Err(JoinRefusal::NoIssuer { coordinator }),
             Some(certified) => certified.map_err(|error| {
-                tracing::warn!(%peer, error = chain(&error), "a certificate is not renewed");
+                tracing::warn!(%peer, error = chain(&error), "cannot renew a peer's certificate");
                 JoinRefusal::Unreadable
             }),
         };
@@ -126,7 +126,7 @@ pub async fn keep(identity: Identity, coordinators: Vec<Place>) {
         if let Err(error) = renew(&identity, &coordinators).await {
             tracing::warn!(
                 cause = chain(&error),
-                "the certificate runs out in {} hours, and is not renewed",
+                "cannot renew the certificate, which expires in {} hours",
                 left.as_secs() / 3600
             );
         }

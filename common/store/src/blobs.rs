@@ -343,7 +343,7 @@ impl Store {
     fn remove_pin(&self, id: &BlobId, owner: Owner) {
         let path = self.shared.layout.pin(owner, id);
         if let Err(error) = self.shared.disk.remove(&path) {
-            tracing::warn!(?path, %error, "a pin cannot be removed");
+            tracing::warn!(?path, %error, "cannot remove a pin");
         }
     }
 

@@ -69,7 +69,7 @@ impl Lender for Store {
     fn lend(&self, blob: BlobId) -> Option<Lent> {
         let blob = self.hold(&blob)?;
         let file = blob.lend().unwrap_or_else(|error| {
-            tracing::warn!(blob = %blob.id(), error = chain(&error), "a blob cannot be lent");
+            tracing::warn!(blob = %blob.id(), error = chain(&error), "cannot share a blob's file with a local process");
             None
         })?;
         Some(Lent { manifest: Arc::clone(blob.manifest()), file, stored: true })
@@ -128,7 +128,7 @@ impl Neighbours {
         others.iter().take(ASKED_MAX).find_map(|socket| {
             let lent = ask(socket, self.silence, blob).unwrap_or_else(|error| {
                 // Its process may have ended in this moment.
-                tracing::debug!(?socket, %error, "a neighbour does not answer");
+                tracing::debug!(?socket, %error, "a local peer does not answer");
                 if matches!(error.kind(), io::ErrorKind::WouldBlock | io::ErrorKind::TimedOut) {
                     self.silent().insert(socket.clone(), Instant::now());
                 }
@@ -154,7 +154,7 @@ impl Neighbours {
         let blob = self.store.reserve_part(manifest, 0..0).ok()?;
         let gathered = blob.gather_beside(bytes.clone(), Some(&file));
         let in_use = gathered.inspect_err(|error| {
-            tracing::debug!(blob = %id, error = chain(error), "what a neighbour has is not taken");
+            tracing::debug!(blob = %id, error = chain(error), "cannot import a blob from a local peer");
         });
         in_use.ok().filter(|in_use| in_use.blob().has(bytes))
     }
@@ -172,7 +172,7 @@ async fn lend(listener: UnixListener, lender: Arc<dyn Lender>) {
             Ok((asker, _)) => asker.into_std(),
             Err(error) => {
                 // Out of file descriptors. Accepting works again once one is closed.
-                tracing::warn!(%error, "neighbours cannot ask for blobs");
+                tracing::warn!(%error, "cannot accept blob requests from local peers");
                 tokio::time::sleep(PATIENCE).await;
                 continue;
             }
@@ -180,7 +180,7 @@ async fn lend(listener: UnixListener, lender: Arc<dyn Lender>) {
         let lender = Arc::clone(&lender);
         answers.spawn_blocking(move || {
             if let Err(error) = asker.and_then(|asker| answer(asker, &*lender)) {
-                tracing::debug!(%error, "a neighbour was not answered");
+                tracing::debug!(%error, "cannot answer a local peer");
             }
         });
     }

@@ -46,7 +46,7 @@ pub async fn obtain<A: Asks>(
             Ok(hold) => return Ok(hold),
             Err(error @ FetchError::BlobLost { is_cut_off, .. }) if round < ROUNDS_MAX => {
                 let (blob, error) = (fetch.blob, chain(&error));
-                tracing::debug!(%blob, error, "the leader is asked again");
+                tracing::debug!(%blob, error, "fetch failed; asking the leader for the blob's locations again");
                 round += 1;
                 pass_on |= is_cut_off;
                 asks.answers().anew();

@@ -79,7 +79,10 @@ impl Listing {
             }
             Err(error) => {
                 let error = crate::chain::chain(&error);
-                tracing::warn!(error, "the coordinators are looked for where they were");
+                tracing::warn!(
+                    error,
+                    "cannot refresh the coordinators' addresses; using the previous ones"
+                );
             }
         }
         *ran = Instant::now();

@@ -327,7 +327,7 @@ impl Body {
                 _ => ChunkState::Damaged,
             };
             state.chunks.set(index, spoilt);
-            tracing::warn!(blob = %id, chunk = index, "a chunk is damaged on disk: it counts as missing");
+            tracing::warn!(blob = %id, chunk = index, "a chunk is damaged on disk; treating it as missing");
             self.claim(&state, index);
             return Err(ReadError::Damaged { id, index, source: read.err() });
         }
@@ -419,7 +419,7 @@ impl Body {
         let byte = eight.rev().fold(0, |byte, chunk| byte << 1 | u8::from(chunk.is_here()));
         let offset = entry::claim_offset(state.chunks.len(), index);
         if let Err(error) = self.note(&[byte], offset) {
-            tracing::warn!(blob = %self.id, %error, "what is here of a blob cannot be noted");
+            tracing::warn!(blob = %self.id, %error, "cannot record which chunks of a blob are stored");
         }
     }
 
@@ -443,7 +443,7 @@ impl Body {
     /// Makes the complete file read-only.
     fn seal(&self, file: &dyn DiskFile) {
         if let Err(error) = file.seal() {
-            tracing::warn!(blob = %self.id, %error, "a complete blob's file stays writable");
+            tracing::warn!(blob = %self.id, %error, "cannot make a complete blob's file read-only");
         }
     }
 
@@ -475,7 +475,7 @@ impl Body {
         let entry = (!self.is_guest).then_some(&self.paths.entry);
         for path in entry.into_iter().chain([&self.paths.bytes]) {
             if let Err(error) = self.disk.remove(path) {
-                tracing::warn!(?path, %error, "a file of a blob cannot be removed");
+                tracing::warn!(?path, %error, "cannot remove a blob's file");
             }
         }
         file

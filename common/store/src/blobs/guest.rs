@@ -70,7 +70,7 @@ impl Store {
         let found =
             blob.map(0..blob.manifest().bytes()).ok().and_then(|map| hash_chunks(&map).ok());
         if found.is_none_or(|(found, _)| found.id() != *id) {
-            tracing::warn!(blob = %id, "the disk has spoilt it since it was saved: what is put now takes its place");
+            tracing::warn!(blob = %id, "a stored blob is damaged on disk; replacing it with the new copy");
             let mut index = self.lock();
             // Another thread may already have replaced it.
             let spoilt =

@@ -140,7 +140,7 @@ fn entries(disk: &dyn Disk, layout: &Layout) -> io::Result<Vec<(BlobId, Entry)>>
             Ok(_) => {}
             Err(error) => {
                 // Leave it: the next start may be able to read it, and storing the blob again replaces it.
-                tracing::error!(blob = %id, %error, "a blob cannot be read: it is not used");
+                tracing::error!(blob = %id, %error, "cannot read a blob; ignoring it");
                 bytes.remove(id);
                 continue;
             }
@@ -168,9 +168,9 @@ fn read(disk: &dyn Disk, layout: &Layout, id: &BlobId) -> io::Result<Option<Entr
 }
 
 fn collect(disk: &dyn Disk, path: &PathBuf) {
-    tracing::info!(?path, "collecting what a crash has left");
+    tracing::info!(?path, "removing files left by a crash");
     if let Err(error) = disk.remove(path) {
-        tracing::warn!(?path, %error, "a file that belongs to no blob cannot be removed");
+        tracing::warn!(?path, %error, "cannot remove an orphaned file");
     }
 }
 

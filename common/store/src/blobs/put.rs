@@ -384,7 +384,7 @@ impl Drop for Incoming<'_> {
         if !taken.named
             && let Err(error) = self.store.shared.disk.remove(&self.path)
         {
-            tracing::warn!(path = ?self.path, %error, "what was coming in cannot be removed");
+            tracing::warn!(path = ?self.path, %error, "cannot remove a partly written blob");
         }
     }
 }

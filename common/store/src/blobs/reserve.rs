@@ -277,13 +277,13 @@ impl Store {
     fn evict(&self, index: &mut Index, victim: Victim) -> Evicted {
         match victim {
             Victim::Whole(id) => {
-                tracing::info!(blob = %id, "a blob that nobody uses makes room");
+                tracing::info!(blob = %id, "evicting an unused blob");
                 self.remove_locked(index, &id).map_or(Evicted::Nothing, Evicted::Whole)
             }
             Victim::Idle(body) => {
-                tracing::info!(blob = %body.id, "what nobody uses of a blob makes room");
+                tracing::info!(blob = %body.id, "evicting unused chunks");
                 let going = body.evict_idle().unwrap_or_else(|error| {
-                    tracing::warn!(blob = %body.id, %error, "what nobody uses of a blob cannot go");
+                    tracing::warn!(blob = %body.id, %error, "cannot evict unused chunks");
                     None
                 });
                 going.map_or(Evicted::Nothing, |going| Evicted::Idle { body, going })

@@ -128,7 +128,7 @@ pub(super) async fn keep_manifest(
 pub(super) async fn read_chunk(store: Store, blob: BlobId, chunk: u32) -> Found {
     let read = blocking(move || store.read(blob, chunk)).await;
     read.unwrap_or_else(|error| {
-        tracing::warn!(%blob, chunk, error = chain(&error), "a chunk cannot be read");
+        tracing::warn!(%blob, chunk, error = chain(&error), "cannot read a chunk");
         Found::Absent
     })
 }
@@ -136,7 +136,7 @@ pub(super) async fn read_chunk(store: Store, blob: BlobId, chunk: u32) -> Found 
 /// The chunks of a blob that this node can serve.
 pub(super) async fn present(store: Store, blob: BlobId) -> ChunkSet {
     blocking(move || store.present(blob)).await.unwrap_or_else(|error| {
-        tracing::warn!(%blob, error = chain(&error), "the store cannot say what it has");
+        tracing::warn!(%blob, error = chain(&error), "cannot list the stored chunks of a blob");
         ChunkSet::new()
     })
 }
@@ -152,7 +152,7 @@ pub(super) async fn manifest_page(store: Store, blob: BlobId, first: u32) -> Opt
         Ok(Some((manifest.bytes(), page.freeze())))
     });
     page.await.unwrap_or_else(|error| {
-        tracing::warn!(%blob, error = chain(&error), "a manifest cannot be read");
+        tracing::warn!(%blob, error = chain(&error), "cannot read a manifest");
         None
     })
 }

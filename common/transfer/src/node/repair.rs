@@ -59,7 +59,7 @@ pub(super) async fn run(
             }
             Err(error) => {
                 let error = chain(&*error);
-                tracing::warn!(%blob, chunk, error, "a damaged chunk was not fetched again");
+                tracing::warn!(%blob, chunk, error, "cannot refetch a damaged chunk");
             }
         }
         tokio::time::sleep(PAUSE).await;

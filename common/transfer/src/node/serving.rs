@@ -44,8 +44,8 @@ pub(super) async fn accept(endpoint: Endpoint, inputs: mpsc::Sender<Input>) {
                         return;
                     }
                 }
-                Ok(Err(error)) => tracing::debug!(error = chain(&error), "a peer was not let in"),
-                Err(panic) => tracing::error!(%panic, "a handshake ended in an unexpected way"),
+                Ok(Err(error)) => tracing::debug!(error = chain(&error), "cannot accept a peer's connection"),
+                Err(panic) => tracing::error!(%panic, "a handshake task failed unexpectedly"),
             },
         }
     }
@@ -69,19 +69,22 @@ pub(super) async fn connection(
                 while links.try_join_next().is_some() {}
                 if applicant.hello().purpose != Purpose::Chunks || links.len() >= LINKS_MAX {
                     let error = applicant.refuse(Refusal::Busy).await;
-                    tracing::debug!(error = chain(&error), "a link was not accepted");
+                    tracing::debug!(error = chain(&error), "cannot accept a link");
                     continue;
                 }
                 let (counter, inputs) = (counter.clone(), inputs.clone());
                 links.spawn(async move {
                     if let Err(error) = link(peer, applicant, &counter, &inputs).await {
-                        tracing::debug!(error = chain(&*error), "a link of an asker has ended");
+                        tracing::debug!(
+                            error = chain(&*error),
+                            "a link from a fetching peer ended"
+                        );
                     }
                 });
             }
             Ok(None) => break,
             Err(error) if error.connection_is_gone() => break,
-            Err(error) => tracing::debug!(error = chain(&error), "a link was not accepted"),
+            Err(error) => tracing::debug!(error = chain(&error), "cannot accept a link"),
         }
     }
     // This closes the links' answer queues, which tells the loop that their askers are gone.

@@ -233,7 +233,7 @@ impl Shell {
                 if let Err(error) = ended
                     && !error.is_cancelled()
                 {
-                    tracing::error!(%error, "a transfer task ended in an unexpected way");
+                    tracing::error!(%error, "a transfer task failed unexpectedly");
                 }
             }
         }
@@ -273,7 +273,7 @@ impl Shell {
     fn asking_ended(&mut self, peer: Peer, link: u64, why: &HolderLinkError) {
         if self.asking.get(&peer).is_some_and(|asking| asking.link == link) {
             let node = self.peers.node(peer).map(ToString::to_string).unwrap_or_default();
-            tracing::debug!(node, why = chain(why), "a holder cannot be asked");
+            tracing::debug!(node, why = chain(why), "cannot request chunks from a peer");
             self.asking.remove(&peer);
             if matches!(why, HolderLinkError::Connect(_)) {
                 self.undialled.insert(peer);

@@ -175,7 +175,7 @@ impl Body {
         let mut free_bytes = 0;
         for run in chunks {
             let freed = file.free(self.bytes_of(&run)).inspect_err(|error| {
-                tracing::warn!(blob = %self.id, %error, "the space of what nobody uses of a blob stays taken");
+                tracing::warn!(blob = %self.id, %error, "cannot free the disk space of evicted chunks");
             });
             let now = if freed.is_ok() { ChunkState::Unallocated } else { ChunkState::Absent };
             if freed.is_ok() {
@@ -211,6 +211,6 @@ impl Body {
     }
 
     fn warn_of_waste(&self, error: &io::Error) {
-        tracing::warn!(blob = %self.id, %error, "what is not here of a blob takes space");
+        tracing::warn!(blob = %self.id, %error, "cannot free the disk space reserved for missing chunks");
     }
 }

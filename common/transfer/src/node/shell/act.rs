@@ -63,7 +63,7 @@ impl Shell {
             }
             Action::Report { peer, blob } => {
                 if let Some(node) = self.peers.node(peer).cloned() {
-                    tracing::warn!(%node, %blob, "wrong bytes were sent; not asked for this blob again");
+                    tracing::warn!(%node, %blob, "a peer sent corrupt data; no longer fetching this blob from it");
                     self.report(Report::Wrong { node, blob });
                 }
             }

@@ -250,7 +250,7 @@ impl Shell {
     }
 
     fn store_failed(&mut self, blob: BlobId, error: StoreError) {
-        tracing::warn!(%blob, error = chain(&error), "a blob that is being fetched cannot be kept");
+        tracing::warn!(%blob, error = chain(&error), "cannot store a blob that is being fetched");
         if let Some(awaited) = self.blobs.get_mut(&blob) {
             awaited.failure = Some(Arc::new(error));
         }
@@ -288,7 +288,7 @@ impl Shell {
                     if awaited.lengths.insert(peer, bytes).is_none()
                         && let Some(node) = self.peers.node(peer).cloned()
                     {
-                        tracing::warn!(%node, %blob, bytes, "a blob is said to have another length");
+                        tracing::warn!(%node, %blob, bytes, "a peer reports a different length for a blob");
                         self.report(Report::OtherLength { node, blob, bytes });
                     }
                     let (request, why) = (Request(request), Refused::NotHere);
