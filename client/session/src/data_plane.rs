@@ -169,7 +169,7 @@ impl Node {
                     }
                 });
                 if let Err(error) = lived {
-                    tracing::error!(%error, "the thread that gives data to workers has ended");
+                    tracing::error!(%error, "the thread that serves data to workers has exited");
                 }
                 drop(alive);
             })
@@ -212,7 +212,7 @@ impl LocalPeers {
         });
         started
             .inspect_err(
-                |error| tracing::warn!(%error, "workers of this machine get nothing by file"),
+                |error| tracing::warn!(%error, "local file sharing failed; workers on this machine will use the network"),
             )
             .ok()
     }
@@ -333,7 +333,7 @@ impl Dials {
             }
             Err(causes) => {
                 let causes = causes.join("; ");
-                tracing::warn!(worker, causes, "a worker that wants data cannot be reached");
+                tracing::warn!(worker, causes, "cannot reach a worker that requested data");
                 if self.complained.insert(worker.to_owned()) {
                     notice(format_args!(
                         "worker {worker} wants data of this program and cannot be reached from here \

@@ -240,7 +240,7 @@ impl Shared {
             }
             match self.store.remove(&blob) {
                 Ok(gone) => removed.extend(gone),
-                Err(error) => tracing::debug!(%blob, %error, "a blob is not removed"),
+                Err(error) => tracing::debug!(%blob, %error, "cannot remove a blob"),
             }
         }
         // Unlock first: freeing the space of long arrays is slow.
@@ -500,11 +500,11 @@ impl Holdings {
         let is_changed = matches!(error, InPlaceError::Changed { .. });
         if !is_changed || is_there || !inventory.offers.contains_key(&blob) {
             let error = chain(error);
-            tracing::warn!(%blob, error, "a file that was given to the cluster cannot be read");
+            tracing::warn!(%blob, error, "cannot read a file that is shared with the cluster");
         } else if inventory.changed.insert(blob) {
             let mut path = file.path().display().to_string();
             path.truncate(path.floor_char_boundary(CHANGED_PATH_BYTES_MAX));
-            tracing::warn!(%blob, path, "a file that was given to the cluster was changed");
+            tracing::warn!(%blob, path, "a file was modified while it was shared with the cluster");
             let (blob, path) = (BlobRef { id: blob, bytes: file.identity().bytes }, Some(path));
             shared.session.offer(Offer { blob, changed: path, held: false });
         }

@@ -104,7 +104,7 @@ fn trace(note: &Note) {
     match &note.said {
         TaskMessage::Line(line) => event(line, &format_args!("{task}: {line}")),
         TaskMessage::Dropped(lines) => {
-            tracing::warn!(target: "allhands::task", "{task}: {lines} lines were left out");
+            tracing::warn!(target: "allhands::task", "{task}: {lines} log lines were dropped");
         }
         TaskMessage::Progress { .. } => {}
     }

@@ -457,7 +457,7 @@ impl Shell {
                             ));
                         }
                     }
-                    Err(error) => tracing::error!(%error, "the program's file cannot be read"),
+                    Err(error) => tracing::error!(%error, "cannot read the program's executable"),
                 },
             }
         }

@@ -87,7 +87,7 @@ impl Shell {
         };
         // Cannot fail: `begin_submits` runs before the loop.
         let Some((batch, sequence)) = self.session.submits.name_batch() else { return };
-        tracing::info!(%blob, %batch, "what a task has left is lost: it is run again");
+        tracing::info!(%blob, %batch, "a task's result is lost; running the task again");
         let (spec, context, segment) = lineage.call();
         let (call, mentions) = (sequence, lineage.mentions());
         self.events.extend([

@@ -59,7 +59,7 @@ impl Call {
 fn validate(calls: &mut [Call], on: Option<&Cluster>) {
     let judged = |call: &Call| call.judged().and_then(|_| call.arguments.key());
     let found = find(calls.iter().filter_map(judged).collect(), on).inspect_err(|error| {
-        tracing::debug!(%error, "nobody says what is cached: it is computed anew");
+        tracing::debug!(%error, "cannot query the result cache; recomputing");
     });
     let mut found = found.unwrap_or_default().into_iter();
     for call in calls {
