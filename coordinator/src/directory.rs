@@ -98,7 +98,7 @@ impl Directory {
                 let (dir, last) = (dir.to_owned(), last.to_owned());
                 match log {
                     LogStatus::New if is_lost => {
-                        tracing::warn!(%last, "the data is given up as lost")
+                        tracing::warn!(%last, "abandoning the previous data directory (--data-lost)")
                     }
                     LogStatus::New => return Err(DirectoryError::Empty { dir, last }),
                     LogStatus::Copying | LogStatus::Whole => {
@@ -128,7 +128,7 @@ impl Directory {
         if let Err(error) = write(&self.mark, &marked) {
             tracing::warn!(
                 path = %self.mark.display(), %error,
-                "cannot be written: it would tell at the next start if the data directory was lost"
+                "cannot write the marker file that detects a lost data directory at the next start"
             );
         }
         Ok(())

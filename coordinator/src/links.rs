@@ -66,7 +66,7 @@ impl Acceptor {
         let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
         if refusals.complaint.is_due(&cause, Instant::now()) {
             let others = std::mem::take(&mut refusals.unsaid);
-            tracing::warn!(error = chain(error), others, "a newcomer was refused");
+            tracing::warn!(error = chain(error), others, "refused an incoming connection");
         } else {
             refusals.unsaid += 1;
         }
@@ -200,7 +200,7 @@ impl Acceptor {
             Purpose::Chunks | Purpose::Direct => Err(applicant.refuse(Refusal::Busy).await),
         };
         if let Err(error) = served {
-            tracing::info!(error = chain(&error), "a link was not opened");
+            tracing::info!(error = chain(&error), "cannot accept a link");
         }
     }
 }

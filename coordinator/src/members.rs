@@ -192,7 +192,7 @@ impl MembershipChanger {
                 Ok(step) => break (membership, step),
             }
         };
-        tracing::debug!(?step, ?change, "the coordinators change");
+        tracing::debug!(?step, ?change, "changing the cluster's membership");
         let underway = |what: String| Ok(Answer::Underway(what));
         match (step, &change.add) {
             (Step::AddLearner, Some((id, at))) => self.add_learner(*id, at).await,

@@ -43,7 +43,7 @@ impl PeerService {
                     tracing::warn!(
                         peer,
                         claims = request.from,
-                        "a coordinator speaks for another one"
+                        "a coordinator sent a request with another coordinator's id"
                     );
                     return;
                 }

@@ -240,12 +240,16 @@ impl QuicPeers {
         match answered {
             Ok(()) => {
                 if silence.answered(node, lane, now) {
-                    tracing::info!(coordinator = node, "answers again");
+                    tracing::info!(coordinator = node, "coordinator is reachable again");
                 }
             }
             Err(error) => {
                 if silence.failed(node, lane, now) {
-                    tracing::warn!(coordinator = node, cause = chain(error), "does not answer");
+                    tracing::warn!(
+                        coordinator = node,
+                        cause = chain(error),
+                        "coordinator does not answer"
+                    );
                 }
             }
         }

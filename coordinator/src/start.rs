@@ -137,7 +137,10 @@ pub async fn run(config: Config) -> Result<Coordinator, RunError> {
     let nodes: Vec<_> = places.keys().copied().filter(|node| *node != config.id.0).collect();
     let issuing = Issuing::load(&config.identity_dir, &config.identity);
     let issuing = issuing.unwrap_or_else(|error| {
-        tracing::warn!(error = chain(&error), "nobody can join with a token here");
+        tracing::warn!(
+            error = chain(&error),
+            "joining with a token is disabled on this coordinator"
+        );
         None
     });
     let issuing = issuing.map(Arc::new);
@@ -308,7 +311,9 @@ impl Coordinator {
     /// moment, not for an election.
     pub async fn stop(self) {
         if timeout(HAND_OVER, self.node.hand_over()).await.is_err() {
-            tracing::warn!("no other coordinator has taken the lead: the others elect one");
+            tracing::warn!(
+                "leadership transfer timed out; the other coordinators will elect a leader"
+            );
         }
         self.endpoint.close("the coordinator is shutting down").await;
         self.admission_task.into_inner().abort();

@@ -60,7 +60,7 @@ impl History {
                     && complained.is_none_or(|at| at.elapsed() > COMPLAINT_EVERY)
                 {
                     complained = Some(Instant::now());
-                    tracing::warn!(%error, dir = %dir.display(), "the history is not written; jobs go on");
+                    tracing::warn!(%error, dir = %dir.display(), "cannot write the job history; jobs are not affected");
                 }
             }
         })?;

@@ -398,7 +398,7 @@ impl Cache {
             match thread.spawn(move || service.run()) {
                 Ok(thread) => self.service = Some((requests, thread)),
                 Err(error) => {
-                    tracing::warn!(%error, "no thread for the result cache: nothing is found in it");
+                    tracing::warn!(%error, "cannot start the result cache's thread; lookups will miss");
                     if let Request::LookUp { batch, range, .. } = request {
                         service::answer_nothing(batch, range, &self.answer);
                     }
@@ -425,7 +425,7 @@ impl Cache {
             return request;
         }
         let results = outcomes.rows.len();
-        tracing::warn!(results, "the disk of the result cache is too slow: these are not kept");
+        tracing::warn!(results, "the result cache's disk is too slow; results were not cached");
         let keys = if caching.refresh { keys_for(owner, arguments) } else { Vec::new() };
         let made = *made;
         match request {

@@ -117,7 +117,7 @@ impl ServerHandle {
             {
                 tracing::warn!(
                     cause = chain(&down),
-                    "a link ended: what the other side says cannot be read"
+                    "a link ended: cannot decode the peer's message"
                 );
             }
             _ => tracing::debug!(cause = chain(&down), "a link ended"),

@@ -190,7 +190,7 @@ impl Segments {
         // A file that cannot be removed wastes space until the next start finds it empty.
         let path = format::file_path(&self.shared.dir, empty);
         if let Err(error) = self.shared.disk.remove(&path) {
-            tracing::warn!(?path, %error, "an empty segment file cannot be removed");
+            tracing::warn!(?path, %error, "cannot remove an empty segment file");
         }
     }
 

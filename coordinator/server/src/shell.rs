@@ -308,7 +308,7 @@ impl Shell {
         self.leadership_changed();
         self.catch_up(false);
         if let Err(error) = self.run(Channels { link_events, core, leadership, members }).await {
-            tracing::error!(error = chain(&error), "this coordinator stops");
+            tracing::error!(error = chain(&error), "coordinator stopping after an error");
         }
     }
 
@@ -371,7 +371,7 @@ impl Shell {
                     let encoded = match proposals::encode(entry) {
                         Ok(encoded) => encoded,
                         Err(error) => {
-                            tracing::error!(%error, "an entry cannot be encoded: it is dropped");
+                            tracing::error!(%error, "cannot encode a log entry; dropping it");
                             continue;
                         }
                     };
@@ -458,7 +458,7 @@ impl Shell {
         if self.dispatcher.is_some() || self.applied_leader != Some(leader) {
             return;
         }
-        tracing::info!(term = leader.term, "leads");
+        tracing::info!(term = leader.term, "became the leader");
         let mut config = CoreConfig::new(self.id, term_of(leader));
         if self.attempts_given.0 == config.term {
             config.first_attempt = self.attempts_given.1;
@@ -477,7 +477,7 @@ impl Shell {
     fn step_down(&mut self) {
         self.record();
         if let Some(dispatcher) = self.dispatcher.take() {
-            tracing::info!("leads no more");
+            tracing::info!("no longer the leader");
             self.attempts_given = (dispatcher.term(), dispatcher.next_attempt());
         }
         self.proposals.clear();
@@ -529,12 +529,12 @@ impl Shell {
                     }
                     Err(error) => {
                         let error = chain(&error);
-                        tracing::error!(%error, "a segment was not stored: this coordinator stops");
+                        tracing::error!(%error, "cannot store a segment; coordinator stopping");
                         Err(())
                     }
                 },
                 Err(error) => {
-                    tracing::error!(%error, index = index.0, "cannot go on");
+                    tracing::error!(%error, index = index.0, "cannot decode a log entry; coordinator stopping");
                     Err(())
                 }
             },

@@ -41,7 +41,7 @@ impl Compactor {
             tick.tick().await;
             let done = self.look(&mut asked, &mut purged).await;
             if let Err(error) = done {
-                tracing::info!(%error, "compaction ends");
+                tracing::info!(%error, "log compaction stopped");
                 return;
             }
             if rewriting && self.segments.wants_rewrite() {
@@ -87,7 +87,7 @@ impl Compactor {
             Ok(Err(error)) => {
                 tracing::error!(
                     error = &error as &dyn std::error::Error,
-                    "segments are not moved any more"
+                    "cannot compact segment files; disabled until the next start"
                 );
                 false
             }

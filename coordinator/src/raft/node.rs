@@ -416,7 +416,7 @@ impl Node {
     /// Ends this node; what it acknowledged is durable already.
     pub async fn stop(&self) {
         if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(%error, "raft ended with a panic");
+            tracing::warn!(%error, "raft panicked");
         }
     }
 }

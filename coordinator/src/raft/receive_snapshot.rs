@@ -49,7 +49,7 @@ impl Drop for Transfer {
     fn drop(&mut self) {
         // The next start removes unpublished directories too. Until then this only costs space.
         if let Err(error) = fs::remove_dir_all(&self.scratch) {
-            tracing::warn!(scratch = ?self.scratch, %error, "a snapshot transfer leaves its files");
+            tracing::warn!(scratch = ?self.scratch, %error, "cannot remove the temporary files of a snapshot transfer");
         }
     }
 }

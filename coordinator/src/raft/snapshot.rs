@@ -90,7 +90,7 @@ impl Snapshots {
                     break;
                 }
                 Err(error) => {
-                    tracing::error!(?handle, %error, "passing over a damaged snapshot");
+                    tracing::error!(?handle, %error, "skipping a damaged snapshot");
                     // Rename it, so that it does not count as a kept snapshot. The next start removes it.
                     fs::rename(&handle.dir, root.join(format!("damaged-{sequence}")))?;
                 }

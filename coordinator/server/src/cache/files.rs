@@ -72,7 +72,7 @@ impl Files {
     pub(super) fn remove(&self, blob: &BlobId) {
         match std::fs::remove_file(self.path(blob)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                tracing::warn!(%blob, %error, "the file of a cached result cannot be removed");
+                tracing::warn!(%blob, %error, "cannot remove the file of a cached result");
             }
             _ => {}
         }

@@ -68,7 +68,7 @@ impl LongResults {
             tracing::warn!(
                 function = function.1.function,
                 bytes = bytes(&result),
-                "the disk of the result cache is too slow: a long result is not kept"
+                "the result cache's disk is too slow; a large result was not cached"
             );
             return false;
         }
@@ -79,14 +79,14 @@ impl LongResults {
                 (Arc::clone(table), config.clone(), Arc::clone(&self.pending));
             let work = move || {
                 if let Err(error) = table.tidy() {
-                    tracing::debug!(%error, "files that a crash may have left in the cache stay there");
+                    tracing::debug!(%error, "cannot clean up leftover files in the result cache");
                 }
                 taken.iter().for_each(|job| archive(&table, &config, &pending, job));
             };
             match thread::Builder::new().name("allhands-archive".into()).spawn(work) {
                 Ok(thread) => self.running = Some((jobs, thread)),
                 Err(error) => {
-                    tracing::warn!(%error, "no thread for the result cache: a long result is not kept");
+                    tracing::warn!(%error, "cannot start the result cache's thread; a large result was not cached");
                     drop(self.pending().remove(&key));
                     return false;
                 }
@@ -125,7 +125,7 @@ fn keep(
             let error = chain(&error);
             tracing::warn!(
                 error,
-                "a long result cannot be brought into the cache: it will be computed again"
+                "cannot copy a large result into the cache; it will be computed again"
             );
             return false;
         }
@@ -135,9 +135,11 @@ fn keep(
     let kept = table.keep(&changes, &BTreeMap::from([function]), imported);
     match &kept {
         Ok(true) => {}
-        Ok(false) => tracing::debug!("a long result is not kept: others have made room"),
+        Ok(false) => tracing::debug!(
+            "a large result was not cached: it was evicted while it was being stored"
+        ),
         Err(error) => {
-            tracing::warn!(%error, "a long result was not written to the cache: it will be computed again");
+            tracing::warn!(%error, "cannot write a large result to the cache; it will be computed again");
         }
     }
     kept.unwrap_or(false)
@@ -149,7 +151,7 @@ fn archive(table: &Table, config: &Config, pending: &Mutex<ByKey>, job: Import) 
         // The result that it should have replaced is outdated.
         && let Err(error) = table.remove(&[key])
     {
-        tracing::warn!(%error, "what is out of date in the result cache cannot be removed");
+        tracing::warn!(%error, "cannot remove stale results from the cache");
     }
     // Remove the pending result, unless a newer one has replaced it.
     let is_it =
@@ -157,6 +159,6 @@ fn archive(table: &Table, config: &Config, pending: &Mutex<ByKey>, job: Import) 
     lock(pending).extract_if(is_it).for_each(drop);
     drop(result);
     if let Err(error) = evict::make_room(table, config, &mut || {}) {
-        tracing::warn!(%error, "the result cache cannot be made smaller");
+        tracing::warn!(%error, "cannot shrink the result cache");
     }
 }

@@ -106,7 +106,7 @@ impl Lookup {
             && !used.is_empty()
             && let Err(error) = table.write(&used, &BTreeMap::new())
         {
-            tracing::debug!(%error, "uses of cached results are not counted");
+            tracing::debug!(%error, "cannot update the usage counts of cached results");
         }
     }
 }

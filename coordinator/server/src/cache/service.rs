@@ -179,7 +179,7 @@ impl Service {
         };
         // Half-done work is acceptable in a cache.
         if catch_unwind(AssertUnwindSafe(|| self.take(request))).is_err() {
-            tracing::error!("the result cache has panicked over a question, and goes on");
+            tracing::error!("the result cache panicked while handling a request; continuing");
             self.is_evicting = false;
             if let Some((batch, range)) = asked {
                 answer_nothing(batch, range, &self.answers);
@@ -202,7 +202,7 @@ impl Service {
                 let error = chain(&error);
                 tracing::warn!(
                     error,
-                    "the result cache is kept in memory for a moment only: nothing of it is found later"
+                    "cannot open the result cache; results are held in memory only briefly"
                 );
                 error
             })
@@ -467,7 +467,7 @@ impl Service {
                 tracing::warn!(
                     function = caching.function,
                     bytes,
-                    "a result is too long for the cache: it will be computed again"
+                    "a result is too large for the cache; it will be computed again"
                 );
                 self.add(key, None);
                 continue;
@@ -541,7 +541,7 @@ impl Service {
             self.is_evicting = true;
             match evict::make_room(&table, &config, &mut || self.answer_meanwhile()) {
                 Ok(gone) => self.tell_needed(Vec::new(), gone),
-                Err(error) => tracing::warn!(%error, "the result cache cannot be made smaller"),
+                Err(error) => tracing::warn!(%error, "cannot shrink the result cache"),
             }
             self.is_evicting = false;
         }
@@ -554,7 +554,7 @@ impl Service {
         }
         let Some(table) = self.table() else { return self.forget() };
         let written = table.write(&self.fresh, &self.names).or_else(|error| {
-            tracing::warn!(%error, results = self.fresh.results.len(), "results were not written to the cache: they will be computed again");
+            tracing::warn!(%error, results = self.fresh.results.len(), "cannot write results to the cache; they will be computed again");
             // The results that they should have replaced are outdated.
             self.fresh.results.values_mut().for_each(|bytes| *bytes = None);
             table.write(&self.fresh, &self.names)
@@ -570,7 +570,7 @@ impl Service {
 
     /// Handles a disk that refuses all writes. Outdated results stay hidden in `fresh` until a later write removes them.
     fn hide_outdated(&mut self, table: &Table, error: &str) {
-        tracing::warn!(error, "what is out of date in the result cache cannot be removed");
+        tracing::warn!(error, "cannot remove stale results from the cache");
         let reader = table.read();
         let is_there =
             |key: &CacheKey| reader.as_ref().map_or(true, |reader| reader.get(key).is_some());
@@ -615,7 +615,7 @@ impl Service {
         };
         let Removal { results, blobs } = gone.map_err(|error| {
             let error = chain(&error);
-            tracing::warn!(error, "results cannot be taken out of the cache");
+            tracing::warn!(error, "cannot remove results from the cache");
             error
         })?;
         self.tell_needed(Vec::new(), blobs);

@@ -82,7 +82,7 @@ pub(super) fn scan(
                         ?path,
                         from = offset,
                         to = length,
-                        "the last write was broken off: the log has what is missing"
+                        "truncating an incomplete write; the log has the missing data"
                     );
                     file.truncate(offset).map_err(io)?;
                     break;

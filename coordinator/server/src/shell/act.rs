@@ -92,10 +92,10 @@ impl Shell {
         let loss = self.dispatcher.as_ref().and_then(|known| known.loss_of(self.now(), id));
         match loss {
             Some(Loss { silent: true, .. }) => tracing::warn!(
-                "worker {name} is lost: it is connected, and nothing was heard of it; its tasks go to others"
+                "worker {name} is lost: it is connected but not responding; reassigning its tasks"
             ),
             Some(_) => tracing::warn!(
-                "worker {name} is lost: its connection has ended and it has not come back; its tasks go to others"
+                "worker {name} is lost: it disconnected and has not reconnected; reassigning its tasks"
             ),
             None => tracing::info!("worker {name} has left"),
         }
@@ -145,7 +145,7 @@ impl Shell {
                 _ = self.proposals.push(self.now(), fail, true);
             }
             other => {
-                tracing::error!(command = ?other, bytes, "a command is too long: it is dropped")
+                tracing::error!(command = ?other, bytes, "a command is too large for the log; dropping it")
             }
         }
     }
@@ -158,7 +158,7 @@ impl Shell {
                     match self.read(segment, rows) {
                         Ok(bytes) => run.segments.push(bytes.into()),
                         Err(error) => {
-                            tracing::error!(%segment, error, "arguments cannot be read");
+                            tracing::error!(%segment, error, "cannot read task arguments");
                             // An invalid segment makes the worker refuse the range.
                             run.segments.push(Bytes::new().into());
                         }
@@ -178,7 +178,7 @@ impl Shell {
                 if let Some(segment) = context {
                     match self.segments.read(segment) {
                         Ok(bytes) => shared.context = bytes.into(),
-                        Err(error) => tracing::error!(%error, "a context cannot be read"),
+                        Err(error) => tracing::error!(%error, "cannot read a batch's context"),
                     }
                 }
             }
@@ -211,7 +211,7 @@ impl Shell {
 
     fn outcomes(&self, segment: SegmentId, rows: TaskRange) -> Result<Bytes, Failed> {
         self.read(segment, rows).map_err(|error| {
-            tracing::error!(%segment, error, "an outcome cannot be read");
+            tracing::error!(%segment, error, "cannot read a task's outcome");
             let message = format!("segment {segment} of its coordinator: {error}");
             let cause = Cause::ResultLost { message };
             Failed { cause, worker: None, attempt: None, tries: 0 }

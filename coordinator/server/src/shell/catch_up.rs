@@ -100,7 +100,11 @@ async fn ask(others: Others, from: Bound<CacheKey>, since: LogIndex) -> CopiedPa
                         Ok(page) => page,
                         Err(error) => {
                             let cause = chain(&error);
-                            tracing::warn!(coordinator = other.0, cause, "results came damaged");
+                            tracing::warn!(
+                                coordinator = other.0,
+                                cause,
+                                "received damaged cached results from a coordinator"
+                            );
                             continue;
                         }
                     };
@@ -114,7 +118,11 @@ async fn ask(others: Others, from: Bound<CacheKey>, since: LogIndex) -> CopiedPa
                 Ok(_) => {}
                 Err(error) => {
                     let cause = chain(&*error);
-                    tracing::debug!(coordinator = other.0, cause, "results do not come");
+                    tracing::debug!(
+                        coordinator = other.0,
+                        cause,
+                        "cannot fetch cached results from a coordinator"
+                    );
                 }
             }
         }

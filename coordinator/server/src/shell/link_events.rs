@@ -213,7 +213,7 @@ impl Shell {
             && is_replaced(registration.boot)
         {
             let name = &registration.name;
-            tracing::warn!(%worker, name, "is refused: another process of this worker has registered since");
+            tracing::warn!(%worker, name, "worker refused: a newer process of the same worker has registered");
             self.links.workers.remove(&id);
             return;
         }

@@ -368,7 +368,7 @@ impl Shell {
                     }
                     Ok(None) => return self.unknown_program(id),
                     Err(error) => {
-                        tracing::error!(%error, program = %id, "a program cannot be stored");
+                        tracing::error!(%error, program = %id, "cannot store a program");
                         return self.unknown_program(id);
                     }
                 }
@@ -379,11 +379,11 @@ impl Shell {
                 match result {
                     Ok(Some(manifest)) => store.add(manifest),
                     Ok(None) => {
-                        tracing::error!(program = %id, "a program's file is damaged: it is fetched anew");
+                        tracing::error!(program = %id, "a program's file is damaged; fetching it again");
                         store.remove(id);
                     }
                     Err(error) => {
-                        tracing::error!(%error, program = %id, "a program cannot be read");
+                        tracing::error!(%error, program = %id, "cannot read a program");
                         store.remove(id);
                     }
                 }

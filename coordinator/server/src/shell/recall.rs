@@ -178,7 +178,7 @@ impl Shell {
                             segment: segment.into(),
                         });
                     }
-                    Err(error) => tracing::error!(%error, "what the cache has found is no segment"),
+                    Err(error) => tracing::error!(%error, "the cache returned an invalid segment"),
                 }
             }
         }
@@ -384,7 +384,7 @@ impl Shell {
     /// Proposes a command on behalf of the cache.
     fn recall(&mut self, command: Command) {
         if self.proposals.push(self.now(), command, true).is_err() {
-            tracing::error!("a result that came through the log is too long for it");
+            tracing::error!("a cached result is too large for a log entry");
         }
     }
 }

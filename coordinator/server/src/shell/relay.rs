@@ -106,7 +106,7 @@ impl Relay {
         let sources = Arc::new(Sources::default());
         handle.spawn(serve(endpoint, bound, Arc::clone(&sources), self.programs.clone()));
         let address = SocketAddr::new(self.reached_at, bound.port());
-        tracing::info!(%address, "the relay serves chunks");
+        tracing::info!(%address, "relay listening");
         Ok(Running { sources, holder: Holder { node, addresses: vec![address] }, _threads })
     }
 }
@@ -116,7 +116,7 @@ fn bind(identity: Identity, listen: SocketAddr) -> Result<Endpoint, BindError> {
     Endpoint::bind_bulk(identity.clone(), listen).or_else(|error| {
         tracing::warn!(
             error = chain(&error),
-            "chunks are passed on at another port: --data-listen names one"
+            "cannot bind the relay's port; using a random one (set it with --data-listen)"
         );
         Endpoint::bind_bulk(identity, SocketAddr::new(listen.ip(), 0))
     })
@@ -173,7 +173,7 @@ impl Shell {
                 vec![(running.holder.clone(), true)]
             }
             Some(Err(error)) => {
-                tracing::error!(error = chain(&error), "chunks cannot be passed on");
+                tracing::error!(error = chain(&error), "cannot relay chunks");
                 Vec::new()
             }
             // An embedded cluster has no relay, and needs none.

@@ -25,7 +25,7 @@ impl Shell {
         let replace =
             move |state: &mut State| State::from_snapshot(&image.state).map(|new| *state = new);
         if let Err(error) = self.with_state_elsewhere(replace).await? {
-            tracing::error!(%error, "a snapshot cannot be installed");
+            tracing::error!(%error, "cannot install a snapshot");
             return ControlFlow::Break(());
         }
         ControlFlow::Continue(())
@@ -42,7 +42,7 @@ impl Shell {
                 ControlFlow::Continue(result)
             }
             Err(error) => {
-                tracing::error!(%error, "the work on a snapshot has ended in an unexpected way");
+                tracing::error!(%error, "a snapshot task failed unexpectedly");
                 ControlFlow::Break(())
             }
         }

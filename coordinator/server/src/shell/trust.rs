@@ -202,7 +202,7 @@ impl Shell {
         let validity = Validity::days(now, token.days);
         let certified = issuing.certify(&request.request, request.role, &name, validity);
         let certified = certified.map_err(|error| {
-            tracing::warn!(error = chain(&error), "somebody who wants to join cannot be certified");
+            tracing::warn!(error = chain(&error), "cannot issue a certificate to a joining node");
             JoinRefusal::Unreadable
         })?;
         let until = validity.not_after.duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -240,7 +240,7 @@ impl Shell {
             }
         }
         if let (Change::Issue { id, name, issued, .. }, None) = (change, refused) {
-            tracing::info!(%name, role = %issued.role, token = %id, "has joined with a token");
+            tracing::info!(%name, role = %issued.role, token = %id, "a node joined with a token");
         }
         let decided = self.trust_waiters.extract_if(.., |(waited, _)| waited == change);
         decided.for_each(|(_, waiter)| waiter.tell(refused.cloned()));

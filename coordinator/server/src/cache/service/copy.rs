@@ -38,13 +38,13 @@ impl Service {
         self.note_lacks(last.filter(|_| more).map(Bound::Excluded));
         match more {
             true => self.tell_lacks(),
-            false => tracing::info!("the result cache has what the other coordinators have"),
+            false => tracing::info!("the result cache has caught up with the other coordinators"),
         }
     }
 
     pub(super) fn note_lacks(&mut self, lacks: Option<Bound<CacheKey>>) {
         if let Some(Err(error)) = self.table().map(|table| table.set_lacks(lacks)) {
-            tracing::warn!(%error, "results of other coordinators are not copied: they will be computed again");
+            tracing::warn!(%error, "cannot copy cached results from other coordinators; they will be computed again");
         }
     }
 

@@ -33,7 +33,7 @@ impl Others {
                 Err(AssemblyError::Io(error)) => return Err(error),
                 Err(error) => {
                     let cause = chain(&error);
-                    tracing::warn!(coordinator = other.0, program = %id, cause, "a program came damaged");
+                    tracing::warn!(coordinator = other.0, program = %id, cause, "received a damaged program from a coordinator");
                 }
             }
         }
@@ -62,7 +62,7 @@ impl Others {
         let got = self.peers.program(other, id, piece).await;
         got.unwrap_or_else(|error| {
             let cause = chain(&*error);
-            tracing::warn!(coordinator = other.0, program = %id, cause, "a program does not come");
+            tracing::warn!(coordinator = other.0, program = %id, cause, "cannot fetch a program from a coordinator");
             None
         })
     }

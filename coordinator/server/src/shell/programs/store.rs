@@ -111,7 +111,7 @@ impl Store {
             let idle = self.known.iter().filter(|(id, _)| !live.contains(id));
             let Some((id, known)) = idle.min_by_key(|(_, known)| known.used) else { return };
             let (id, bytes) = (*id, known.bytes);
-            tracing::info!(program = %id, bytes, "a program that no job uses makes room");
+            tracing::info!(program = %id, bytes, "evicting an unused program");
             self.remove(id);
             total -= bytes;
         }

@@ -67,7 +67,7 @@ impl PassThrough {
             Ok(fetched) => Some(fetched.manifest),
             Err(error) => {
                 let error = allhands_common::chain::chain(&error);
-                tracing::warn!(%blob, error, "chunks are not passed on");
+                tracing::warn!(%blob, error, "cannot fetch chunks to relay");
                 None
             }
         }
