@@ -97,7 +97,7 @@ async fn serve(applicant: Applicant, number: u64, events: mpsc::Sender<LinkEvent
         Some(JobClient { job, owner })
     };
     let Ok(Some(client)) = timeout(HANDSHAKE_DEADLINE, named).await else {
-        return tracing::debug!("a direct link has not named its job");
+        return tracing::debug!("a direct link did not identify its job");
     };
     let tell = async |event| events.send((client.clone(), number, event)).await.is_ok();
     if let Some(down) = dial::serve(Link::join(sender, receiver), None, &tell).await {

@@ -114,7 +114,7 @@ pub fn start(bulk: Bulk) -> (Fetcher, Plane) {
     let neighbours = scratch.and_then(|scratch| {
         Neighbours::start(cluster, &scratch, store.clone(), Arc::new(store.clone()))
             .inspect_err(|error| {
-                tracing::warn!(%error, ?scratch, "what others on this machine have comes over the network");
+                tracing::warn!(%error, ?scratch, "local file sharing failed; using the network");
             })
             .ok()
     });
@@ -274,7 +274,7 @@ impl Plane {
                 Ok(connection) => _ = dialled.insert(by.node.name, Some(connection)),
                 Err(error) => {
                     let error = chain(&error);
-                    tracing::warn!(node = %by.node, error, "cannot be given what it wants");
+                    tracing::warn!(node = %by.node, error, "cannot connect to a node that requested data");
                     dialled.remove(&by.node.name);
                 }
             }
@@ -319,6 +319,6 @@ async fn repair(fetcher: Fetcher, blob: BlobId, chunk: u32) {
     let Some(range) = manifest.range_of(chunk) else { return };
     if let Err(error) = fetcher.fetch(blob, manifest.bytes(), range).await {
         let error = chain(&error);
-        tracing::warn!(%blob, chunk, error, "a damaged chunk was not fetched again");
+        tracing::warn!(%blob, chunk, error, "cannot refetch a damaged chunk");
     }
 }

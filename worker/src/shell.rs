@@ -117,7 +117,7 @@ pub async fn run(
     let files_max = open_files::allow(files);
     if files_max < files {
         tracing::warn!(
-            "{slots} slots need some {files} open files, and this process may have {files_max}: {}",
+            "{slots} slots need about {files} open files, but the limit is {files_max}: {}",
             open_files::RAISE
         );
     }
@@ -282,8 +282,8 @@ impl Shell {
         if is_over {
             let (owed, open) = self.agent.left();
             tracing::warn!(
-                "leaves, for no coordinator that leads was found in {} s: results of tasks that nobody has taken: {owed}, \
-                 tasks that have not ended: {open}; those that may are run again elsewhere",
+                "exiting: no leader was found in {} s (undelivered results: {owed}, unfinished \
+                 tasks: {open}); tasks that can be retried will run elsewhere",
                 self.alone_max.as_secs()
             );
         }
@@ -339,7 +339,9 @@ impl Shell {
         let patience = Duration::from_millis(DRAIN_MOVES_MS);
         let sent = self.plane.as_ref().map_or(0, Plane::sent_bytes);
         if self.leave_by.is_none() {
-            tracing::info!("has drained, and waits until its results are elsewhere");
+            tracing::info!(
+                "drained; waiting until other nodes have copies of this worker's results"
+            );
         }
         // Extend the wait while others are still fetching.
         let moves = std::mem::replace(&mut self.sent_bytes, sent) != sent;
@@ -348,7 +350,7 @@ impl Shell {
             Some(_) | None => now + patience,
         });
         if left <= now {
-            tracing::warn!("leaves with results that nobody else has");
+            tracing::warn!("exiting with results that no other node has a copy of");
         }
         left <= now
     }
@@ -454,7 +456,7 @@ impl Shell {
                 match &message {
                     ToWorker::Registered { .. } => {
                         if !std::mem::replace(&mut self.joined, true) {
-                            tracing::info!("has joined the cluster");
+                            tracing::info!("joined the cluster");
                         }
                         self.ask_again();
                         self.blobs.begin_round();
@@ -534,7 +536,7 @@ impl Shell {
             }
         };
         if tokio::time::timeout(END_MAX, gone).await.is_err() {
-            tracing::warn!("executors are still there after they were killed");
+            tracing::warn!("executors are still running after they were killed");
         }
         // Close the transfer endpoint first, so that peers notice while the links are closing.
         drop((self.client_links.take(), self.plane.take()));

@@ -134,7 +134,7 @@ impl Blobs {
                         },
                         Err(error) => {
                             let why = chain(&error);
-                            tracing::warn!(blob = %blob.id, error = why, "a blob cannot be kept here");
+                            tracing::warn!(blob = %blob.id, error = why, "cannot keep a copy of a blob on this worker");
                             why
                         }
                     }
@@ -216,7 +216,10 @@ impl Blobs {
         let round = kept.round;
         let gone: Vec<_> = kept.blobs.extract_if(.., |_, entry| entry.round < round).collect();
         if !gone.is_empty() {
-            tracing::info!(blobs = gone.len(), "nobody has asked again to keep these");
+            tracing::info!(
+                blobs = gone.len(),
+                "releasing blobs that the leader no longer asks this worker to keep"
+            );
         }
         gone.into_iter().for_each(|(blob, entry)| self.end(&blob, entry));
         // Also release job pins from before this process started, if the job has ended or keeps the blob elsewhere.
@@ -258,7 +261,7 @@ fn write_through(store: &Store, blob: BlobId, owner: Owner) {
             let store = store.clone();
             let done = task::spawn_blocking(move || store.make_durable(&blob)).await;
             let Ok(Err(error)) = done else { return };
-            tracing::warn!(%blob, error = chain(&error), "a blob that a job needs is not safe on this disk");
+            tracing::warn!(%blob, error = chain(&error), "cannot sync a job's blob to disk");
             if !matches!(error, SyncError::NotNow { .. }) {
                 return;
             }

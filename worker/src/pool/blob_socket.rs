@@ -88,7 +88,7 @@ pub(super) async fn serve(
             Ok(received) => received,
             // The reply socket could not be received, and was closed. The requester notices that.
             Err(error) if error.kind() == io::ErrorKind::QuotaExceeded => {
-                tracing::warn!(%error, "an executor cannot be served");
+                tracing::warn!(%error, "cannot serve an executor's blob requests");
                 continue;
             }
             Err(error) => return Err(error),

@@ -140,7 +140,10 @@ pub fn to_log() -> io::Result<mpsc::Sender<Written>> {
         let batch = written.batch.map(tracing::field::display);
         for line in written.lines.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
             if let Some(dropped) = budget.renew() {
-                tracing::warn!(dropped_bytes = dropped, "executors print more than the log takes");
+                tracing::warn!(
+                    dropped_bytes = dropped,
+                    "executors print faster than the log is written; dropping output"
+                );
             }
             if budget.takes(line.len()) {
                 let line = String::from_utf8_lossy(line);

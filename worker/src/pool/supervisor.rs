@@ -103,7 +103,7 @@ impl Supervisor {
         let changed = || self.handle.lent.changed(&self.config.blobs);
         let cause = postmortem::cause(kill_reason, status, was_ready, stderr_tail, changed);
         if was_ready || told {
-            tracing::debug!(executor = %self.handle.executor, %cause, "an executor has ended");
+            tracing::debug!(executor = %self.handle.executor, %cause, "an executor exited");
         } else {
             tracing::warn!(executor = %self.handle.executor, %cause, "an executor did not start");
         }
@@ -260,7 +260,7 @@ impl Supervisor {
             loop {
                 match listener.accept().await {
                     Ok((stream, _)) if self.is_ours(&stream) => return Ok(stream),
-                    Ok(_) => tracing::warn!("another process knocked at an executor's socket"),
+                    Ok(_) => tracing::warn!("rejected an unknown process on an executor's socket"),
                     Err(error) => return Err(error),
                 }
             }

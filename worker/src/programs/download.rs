@@ -96,7 +96,7 @@ impl Download {
             self.log(&node.name, came);
             let Err(error) = fetched else { break };
             let cause = chain(&error);
-            tracing::info!(program = %self.id, %node, cause, "cannot fetch a program from a holder");
+            tracing::info!(program = %self.id, %node, cause, "cannot fetch a program from a peer");
             let FetchError::BlobLost { is_cut_off, .. } = error else { break };
             failures = if came > 0 { 0 } else { failures + 1 };
             if is_cut_off && came == 0 {

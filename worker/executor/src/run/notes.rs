@@ -114,7 +114,9 @@ impl Notes {
             None => match start(executor) {
                 Ok(sender) => state.sender = Some(sender),
                 // Lines are still sent when their task ends.
-                Err(error) => tracing::warn!(%error, "no thread can be made for what tasks say"),
+                Err(error) => {
+                    tracing::warn!(%error, "cannot start the thread that sends tasks' log lines")
+                }
             },
         }
     }

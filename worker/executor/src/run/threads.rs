@@ -252,7 +252,7 @@ impl Executor {
         match self.start_reader() {
             Ok(()) => self.outcomes.say(FromExecutor::Hears),
             Err(error) => {
-                tracing::warn!(%error, "no thread can be made to hear what the worker says");
+                tracing::warn!(%error, "cannot start the thread that reads the worker's messages");
             }
         }
     }
