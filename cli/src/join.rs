@@ -46,7 +46,7 @@ pub(crate) fn identity(command: &Worker, mode: u32, host: &str) -> anyhow::Resul
     let named = identity_name(command.name.as_deref().unwrap_or(host));
     let newcomer = Newcomer { token, role: Role::Worker, name: named };
     obtain_identity(&newcomer, &command.coordinators.join(","), &folder, mode)?;
-    tracing::info!(identity = %folder.display(), "has got an identity for its token, which is used now");
+    tracing::info!(identity = %folder.display(), "obtained an identity with the token");
     Ok(folder)
 }
 

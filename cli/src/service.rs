@@ -74,6 +74,6 @@ pub(crate) fn report_stopping() {
 
 fn tell(news: &[NotifyState<'_>]) {
     if let Err(error) = sd_notify::notify(news) {
-        tracing::warn!("systemd cannot be told how this daemon stands: {error}");
+        tracing::warn!("cannot notify systemd of the daemon's state: {error}");
     }
 }

@@ -97,7 +97,7 @@ pub(crate) fn run(command: &Worker) -> anyhow::Result<()> {
         let (ask, looks) = mpsc::channel(1);
         tokio::spawn(service::report_worker(ask));
         let config = config(&command, scratch.path(), blobs, plane, looks)?;
-        tracing::info!(worker = %config.agent.worker, name = config.agent.name, "starts");
+        tracing::info!(worker = %config.agent.worker, name = config.agent.name, "worker starting");
         tokio::spawn(renewal::keep(identity.clone(), places.clone()));
         let endpoint = Endpoint::bind_to_dial(identity, &places)?;
         let coordinators = Coordinators::Remote { endpoint, places };
@@ -138,7 +138,7 @@ fn config(
             .collect(),
     };
     if command.user.is_none() && rustix::process::geteuid().is_root() {
-        tracing::warn!("tasks run as root: --user NAME makes them run as somebody else");
+        tracing::warn!("tasks run as root: use --user NAME to run them as another user");
     }
     let output = output::to_log().context("the thread that logs executors' output cannot start")?;
     let (launch, scratch) = (Launch::Stored(stored), scratch.join("x"));

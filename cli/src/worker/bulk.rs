@@ -46,7 +46,7 @@ pub(super) fn open(
     };
     let store = Store::open(&dir, identity.own().cluster, quota_bytes)
         .with_context(|| format!("the chunk store {} cannot be opened", dir.display()))?;
-    tracing::info!(listen = %bound, announced = ?addresses, quota_bytes, "serves chunks");
+    tracing::info!(listen = %bound, announced = ?addresses, quota_bytes, "serving chunks");
     let scratch = (!command.apart).then(|| scratch.to_owned());
     let programs = Some(command.dir.join("programs"));
     Ok(Bulk { endpoint, addresses, store, programs, scratch })
@@ -69,7 +69,7 @@ pub(super) async fn local_ip_towards(coordinators: &[Place]) -> IpAddr {
             }
         }
         if complaint.is_due(&cause, Instant::now()) {
-            tracing::warn!(cause, "waits for a way to the coordinators");
+            tracing::warn!(cause, "waiting for a route to the coordinators");
         }
         sleep(RETRY).await;
     }

@@ -232,7 +232,9 @@ fn a_worker_that_reaches_nobody_says_so_once() {
     let _worker = Again::start(&mut worker, &log);
     let lines = |level: &str| -> Vec<String> {
         let said = std::fs::read_to_string(&log).unwrap();
-        let about = said.lines().filter(|line| line.contains("no link") && line.contains(level));
+        let about = said.lines().filter(|line| {
+            line.contains("no connection to the coordinator") && line.contains(level)
+        });
         about.map(str::to_owned).collect()
     };
     // It goes on trying, and is silent about that.

@@ -21,7 +21,7 @@ fn three_and_two_survive_their_leader_and_end_with_ctrl_c() {
     assert_eq!(status["workers"][0]["name"], "worker-1");
     assert_eq!(status["workers"][0]["slots"], 1);
     // The leader knows it before it has said so itself.
-    let joined = "has joined the cluster";
+    let joined = "joined the cluster";
     let log = eventually(joined, || {
         let log = std::fs::read_to_string(dev.dir().join("logs/worker-1.log")).unwrap();
         log.contains(joined).then_some(log)

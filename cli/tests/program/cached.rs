@@ -289,7 +289,7 @@ pub(crate) fn a_coordinator_that_was_away_has_what_was_cached_meanwhile() {
     let has_all = |log: &Path| {
         eventually("it has all results", || {
             let said = std::fs::read_to_string(log).unwrap();
-            said.contains("has what the other coordinators have").then_some(())
+            said.contains("has caught up with the other coordinators").then_some(())
         });
     };
     has_all(&dev.dir().join(format!("logs/{}.log", name(away))));

@@ -169,7 +169,7 @@ pub(crate) fn a_worker_is_drained_without_a_leader() {
     kill_process(Pid::from_child(&worker.0), Signal::TERM).unwrap();
     let status = eventually("it ends", || worker.0.try_wait().unwrap());
     let said = std::fs::read_to_string(log).unwrap();
-    assert!(status.success() && said.contains("tasks that have not ended: 1"), "{status}: {said}");
+    assert!(status.success() && said.contains("unfinished tasks: 1"), "{status}: {said}");
 }
 
 /// First word of this program when it is a client that is to be killed.
