@@ -37,7 +37,7 @@ pub(crate) use trust::{
 /// The default of `--patience`, in seconds.
 const PATIENCE: &str = "6";
 
-/// All hands on deck: a cluster that runs `delayed` calls of Rust programs.
+/// All hands on deck: run Python and Rust functions on every core of every machine.
 #[derive(Debug, Parser)]
 #[command(name = "allhands", version, after_help = exit::TABLE, max_term_width = 100)]
 pub(crate) struct Arguments {
@@ -80,14 +80,14 @@ pub(crate) enum Command {
     Explain(QueryTask),
     /// Print single-use login links for the coordinators' dashboards
     Dashboard(Query),
-    /// List the blobs that workers hold or programs offer
+    /// List the blobs (shared arrays and large values) that workers and programs hold
     Blobs(Query),
-    /// List or remove the cached results of functions with `#[task(cache)]`
+    /// List or remove cached results
     #[command(subcommand)]
     Cache(Cache),
     /// Cancel a job, a batch, a group of tasks or a single task
     Cancel(Cancel),
-    /// Create, list and revoke the tokens with which machines and programs get their identities
+    /// Create, list and revoke join tokens, which give machines and programs their identities
     #[command(subcommand)]
     Token(Token),
     /// List or revoke identities
@@ -197,13 +197,13 @@ pub(crate) struct Coordinator {
     /// This coordinator's number; its identity must be `coordinator-ID`
     #[arg(long, value_name = "ID", value_parser = coordinator_id)]
     pub(crate) id: CoordinatorId,
-    /// The folder of its identity, which `allhands init` made
+    /// The identity folder, created by `allhands init`
     #[arg(long, value_name = "DIR")]
     pub(crate) identity: PathBuf,
     /// The UDP address to listen on
     #[arg(long, value_name = "ADDRESS:PORT")]
     pub(crate) listen: SocketAddr,
-    /// The directory for its log, segments and programs
+    /// The data directory, for the Raft log, task data and programs
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: PathBuf,
     /// All coordinators, including this one. New ones form a cluster together, or wait for `allhands member add`
@@ -222,7 +222,7 @@ pub(crate) struct Coordinator {
     /// Disk space for cached results, as in `40GiB`; the least recently used are evicted
     #[arg(long, value_name = "BYTES", default_value = "10GiB", value_parser = resource::some_bytes)]
     pub(crate) cache_bytes: u64,
-    /// The most of that space that one namespace may use [default: all of it]
+    /// The maximum cache space for one namespace [default: all of it]
     #[arg(long, value_name = "BYTES", value_parser = resource::some_bytes)]
     pub(crate) cache_namespace_bytes: Option<u64>,
     /// When a write is acknowledged: once a majority has it on disk (`disk`), or in the kernel (`process`)
@@ -234,7 +234,7 @@ pub(crate) struct Coordinator {
     /// Disk space for finished jobs; the oldest are removed first
     #[arg(long, value_name = "BYTES", default_value = "1GiB", value_parser = resource::some_bytes)]
     pub(crate) history_bytes: u64,
-    /// Programs that may be connected at once; further ones are told so, and try again
+    /// The maximum number of connected programs; further ones are refused, and retry
     #[arg(long, value_name = "COUNT", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) programs_max: u32,
     /// Serve the dashboard, /healthz and /metrics (Prometheus) here; a port alone means loopback. On any other address the
@@ -244,7 +244,7 @@ pub(crate) struct Coordinator {
     /// The TLS certificate for browsers, as PEM [default: the coordinator's own, which browsers warn about]
     #[arg(long, value_name = "FILE", requires_all = ["http", "http_key"])]
     pub(crate) http_cert: Option<PathBuf>,
-    /// The private key of that certificate
+    /// The private key for --http-cert
     #[arg(long, value_name = "FILE", requires = "http_cert")]
     pub(crate) http_key: Option<PathBuf>,
     #[command(flatten)]
@@ -261,13 +261,13 @@ pub(crate) struct Worker {
         value_parser = addresses
     )]
     pub(crate) coordinators: Vec<String>,
-    /// The folder of its identity, which `allhands init` made [default: `identity` in --dir]
+    /// The identity folder, created by `allhands init` [default: `identity` in --dir]
     #[arg(long, value_name = "DIR")]
     pub(crate) identity: Option<PathBuf>,
     /// A token from `allhands token create`, used to get the identity if there is none yet
     #[arg(long, value_name = "TOKEN")]
     pub(crate) token: Option<JoinToken>,
-    /// The directory for its programs and chunk store
+    /// The data directory, for programs and the chunk store
     #[arg(long, value_name = "DIR")]
     pub(crate) dir: PathBuf,
     /// The UDP address on which it exchanges chunks with workers and clients [default: the address from which it reaches the
@@ -314,14 +314,14 @@ pub(crate) struct Worker {
 /// The flag of a process that must not outlive its parent: a child of `allhands dev`, or of a test.
 #[derive(Debug, Clone, Args)]
 pub(crate) struct Tether {
-    /// Exit when this process does, or when standard input closes
+    /// Exit when the given process exits, or when standard input closes
     #[arg(long = "tether", value_name = "PID", hide = true)]
     pub(crate) parent: Option<u32>,
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct Dev {
-    /// The directory for identities, data and logs; that of an earlier run continues its cluster
+    /// The directory for identities, data and logs; reuse a directory to restart its cluster
     #[arg(long, value_name = "DIR", default_value = "allhands-dev")]
     pub(crate) dir: PathBuf,
     /// How many coordinators: 1, 3 or 5 [default: 3, or as many as DIR has]
@@ -381,7 +381,7 @@ impl Query {
 pub(crate) struct QueryJob {
     /// The job's number, as `allhands jobs` lists it
     pub(crate) job: JobId,
-    /// Draw when its tasks waited and ran, also for a finished job; with --json, print the whole record
+    /// Draw a timeline of its tasks, also for a finished job; with --json, print the whole record
     #[arg(long)]
     pub(crate) timeline: bool,
     /// Print its tasks and their dependencies for Graphviz: `allhands job 3 --graph | dot -Tsvg`
@@ -390,7 +390,7 @@ pub(crate) struct QueryJob {
     /// Print the latest log lines of its tasks, also for a finished job
     #[arg(long, conflicts_with_all = ["timeline", "graph"])]
     pub(crate) logs: bool,
-    /// Print every error that is kept of its tasks, grouped by cause, also for a finished job
+    /// Print all recorded errors of its tasks, grouped by cause, also for a finished job
     #[arg(long, conflicts_with_all = ["timeline", "graph", "logs"])]
     pub(crate) errors: bool,
     /// Write all its attempts to a file for Perfetto (ui.perfetto.dev)
@@ -405,7 +405,7 @@ pub(crate) struct QueryJob {
 
 #[derive(Debug, Args)]
 pub(crate) struct QueryTask {
-    /// The task, as BATCH:INDEX, in any form that `allhands job` prints. Of several tasks, the first is explained
+    /// The task, as BATCH:INDEX, in any form that `allhands job` prints. For a range, the first task is explained
     pub(crate) task: Tasks,
     #[command(flatten)]
     pub(crate) query: Query,

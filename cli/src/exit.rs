@@ -9,14 +9,14 @@ use crate::output::printable;
 /// The exit codes, for `--help`.
 pub(crate) const TABLE: &str = "\
 Exit codes:
-  0    done
-  1    it failed; standard error says why
-  2    the command line is not understood
-  3    the job, batch or task that was asked for is not there
+  0    success
+  1    failure; see standard error
+  2    invalid command line
+  3    job, batch or task not found
   4    no coordinator answered as the leader
-  5    it is not safe to stop what was named
+  5    the named nodes are not safe to stop
   6    the cluster runs, but without some of its hosts
-  130  ended at once by a second Ctrl-C or SIGTERM";
+  130  interrupted by a second Ctrl-C or SIGTERM";
 
 const FAILED: u8 = 1;
 const USAGE: u8 = 2;

@@ -78,12 +78,12 @@ impl Metrics {
     async fn of(observer: &Observer) -> Self {
         let mut metrics = Self(Registry::with_prefix("allhands"));
         let part = observer.part();
-        metrics.number("raft_term", "Term of the leader that is known", part.term);
+        metrics.number("raft_term", "Raft term of the last known leader", part.term);
         let leads = u64::from(part.leads);
-        metrics.number("raft_is_leader", "Whether this coordinator leads", leads);
-        let help = "Last entry of the log that is applied here";
+        metrics.number("raft_is_leader", "Whether this coordinator is the leader", leads);
+        let help = "Index of the last log entry applied on this coordinator";
         metrics.number("raft_last_applied_index", help, part.applied);
-        let help = "Last entry that is not in the log any more";
+        let help = "Index of the last log entry removed by compaction";
         metrics.number("raft_last_purged_index", help, part.purged);
         // Only the leader answers these; the others reply with who leads.
         if let Some(Answer::Status(status)) = observer.ask(Question::Status).await {
@@ -113,26 +113,26 @@ impl Metrics {
             states.into_iter().map(|(state, count)| (vec![("state", state.into())], count));
         self.gauge("workers", "Workers", states);
         let refuse = status.workers.iter().filter(|worker| worker.refuses.is_some()).count();
-        let help = "Workers that could not run a program a moment ago: `allhands status` says why";
+        let help = "Workers that recently failed to run a program: `allhands status` shows why";
         self.number("workers_refusing", help, refuse as u64);
         let there = status.workers.iter().filter(|worker| worker.present);
         let slots = there.map(|worker| u64::from(worker.resources.cpus)).sum();
-        self.number("slots", "Slots of the workers that are there", slots);
-        let help = "Slots of workers that take tasks, with nothing in them";
+        self.number("slots", "Slots of connected workers", slots);
+        let help = "Idle slots of workers that accept tasks";
         self.number("slots_idle", help, status.idle_slots.into());
         let tasks = [("waiting", status.pending), ("running", status.running)];
         let tasks = tasks.map(|(state, count)| (vec![("state", state.into())], count));
-        self.gauge("tasks", "Tasks that have not ended; those with a worker are running", tasks);
+        self.gauge("tasks", "Unfinished tasks; those assigned to a worker count as running", tasks);
     }
 
     fn jobs(&mut self, Jobs { jobs, more }: &Jobs) {
         let all = jobs.len() as u64 + more;
-        self.number("jobs", "Jobs that are not forgotten", all);
+        self.number("jobs", "Jobs that the cluster still tracks", all);
         let failed: u64 = jobs.iter().map(|job| job.failed).sum();
         let ended: u64 = jobs.iter().map(|job| job.ended).sum();
         let tasks = [("value", ended - failed), ("failure", failed)];
         let tasks = tasks.map(|(how, count)| (vec![("with", how.into())], count));
-        let help = format!("Tasks that have ended, of the latest {JOBS_SHOWN_MAX} of these jobs");
+        let help = format!("Finished tasks of the latest {JOBS_SHOWN_MAX} tracked jobs");
         self.gauge("tasks_ended", &help, tasks);
     }
 
@@ -148,15 +148,15 @@ impl Metrics {
             spaces.iter().map(move |space| (labels(space), count(space)))
         };
         self.gauge("cache_results", "Results in the cache", each(|space| space.results));
-        self.gauge("cache_bytes", "What they take", each(|space| space.bytes));
-        self.counter("cache_hits", "Calls that had a result", each(|space| space.hits));
-        self.counter("cache_misses", "Calls that had none", each(|space| space.misses));
+        self.gauge("cache_bytes", "Size of the cached results", each(|space| space.bytes));
+        self.counter("cache_hits", "Cache hits", each(|space| space.hits));
+        self.counter("cache_misses", "Cache misses", each(|space| space.misses));
         let saved = Family::<Labels, Counter<f64, AtomicU64>>::default();
         for space in spaces {
             let seconds = Duration::from_micros(space.saved_us).as_secs_f64();
             saved.get_or_create(&labels(space)).inc_by(seconds);
         }
-        let help = "How long computing the hits would have taken";
+        let help = "Compute time saved by cache hits";
         self.0.register("cache_saved_seconds", help, saved);
     }
 

@@ -49,10 +49,10 @@ pub(crate) struct Recover {
     /// The --dir of a surviving coordinator, which must be stopped
     #[arg(long, value_name = "DIR")]
     pub(crate) from: PathBuf,
-    /// The folder of its identity
+    /// That coordinator's identity folder
     #[arg(long, value_name = "DIR")]
     pub(crate) identity: PathBuf,
-    /// Confirm that the cluster continues without these: all other coordinators, which can never rejoin
+    /// Confirm by listing all other coordinators; they can never rejoin the cluster
     #[arg(long, value_name = "ID,…", value_delimiter = ',', value_parser = coordinator_id)]
     pub(crate) without: Vec<CoordinatorId>,
 }

@@ -31,10 +31,10 @@ pub(crate) struct CreateToken {
     /// name]
     #[arg(long, value_name = "NAME", value_parser = name, required_if_eq("role", "client"))]
     pub(crate) name: Option<String>,
-    /// How long it can be used, as in `24h`
+    /// How long the token is valid, as in `24h`
     #[arg(long, value_name = "TIME", default_value = "24h", value_parser = resource::time)]
     pub(crate) ttl: Duration,
-    /// How often it can be used, for example by the machines of an autoscaling group
+    /// How many times the token can be used, for example by the machines of an autoscaling group
     #[arg(
         long, value_name = "N", default_value_t = 1, conflicts_with = "name",
         value_parser = clap::value_parser!(u32).range(1..)
@@ -52,10 +52,10 @@ pub(crate) struct CreateToken {
 
 #[derive(Debug, Args)]
 pub(crate) struct JoinScript {
-    /// How many machines may join with it
+    /// How many machines may join with the script
     #[arg(long, value_name = "N", default_value = "1000", value_parser = clap::value_parser!(u32).range(1..))]
     pub(crate) uses: u32,
-    /// How long machines may join with it, as in `30d`
+    /// How long machines may join with the script, as in `30d`
     #[arg(long, value_name = "TIME", default_value = "30d", value_parser = resource::time)]
     pub(crate) ttl: Duration,
     /// Where machines download the archive of `just dist`, if their image does not have it

@@ -69,8 +69,8 @@ impl Display for FunctionsView {
             "size",
             "hits",
             "misses",
-            "saved s",
-            "used s ago",
+            "saved (s)",
+            "last used (s ago)",
         ]);
         for function in &self.functions {
             table.row([
@@ -137,7 +137,7 @@ impl Display for TotalsView {
             "size",
             "hits",
             "misses",
-            "saved s",
+            "saved (s)",
         ]);
         for total in &self.namespaces {
             table.row([

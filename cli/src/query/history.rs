@@ -214,8 +214,9 @@ impl Display for FinishedJobsView {
             return Ok(());
         }
         let earlier = self.over.len().saturating_sub(ROWS);
-        let mut table =
-            Table::new(["over", "name", "owner", "started", "took", "tasks", "failed", "state"]);
+        let mut table = Table::new([
+            "finished", "name", "owner", "started", "took", "tasks", "failed", "state",
+        ]);
         for job in &self.over[earlier..] {
             let [id, tasks, failed] =
                 [job.job, job.counts.tasks, job.counts.failed].map(|number| number.to_string());

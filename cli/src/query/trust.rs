@@ -233,7 +233,7 @@ impl IdentitiesView {
 
 impl Display for IdentitiesView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let mut table = Table::new(["name", "role", "state", "by token, valid for"]);
+        let mut table = Table::new(["name", "role", "state", "valid for (if joined by token)"]);
         for one in &self.identities {
             let state = match (one.revoked, one.connected) {
                 (true, _) => "revoked",

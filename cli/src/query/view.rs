@@ -153,18 +153,18 @@ impl Display for StatusView {
         let Self { cluster, leader, term, protocol, .. } = self;
         writeln!(f, "cluster {cluster}  leader {leader}  term {term}  protocol {protocol}")?;
         let (jobs, pending, running) = (self.jobs, self.pending, self.running);
-        writeln!(f, "jobs {jobs}  tasks pending {pending}  given out {running}\n")?;
-        let mut table = Table::new(["coordinator", "address", "state", "heard", "behind"]);
+        writeln!(f, "jobs {jobs}  tasks pending {pending}  assigned {running}\n")?;
+        let mut table = Table::new(["coordinator", "address", "state", "last seen", "lag"]);
         for one in &self.coordinators {
             let heard = one.heard_ms.map_or_else(String::new, |ms| format!("{} ago", ago(ms)));
             let behind = one.behind.map_or_else(String::new, |entries| match entries {
-                0 => "nothing".into(),
+                0 => "0".into(),
                 _ => format!("{entries} entries"),
             });
             table.row([one.id.to_string(), one.address.clone(), one.state.into(), heard, behind]);
         }
         writeln!(f, "{table}")?;
-        let mut table = Table::new(["worker", "id", "state", "slots", "tasks", "has"]);
+        let mut table = Table::new(["worker", "id", "state", "slots", "tasks", "details"]);
         for one in &self.workers {
             let (slots, tasks) = (one.slots.to_string(), one.tasks.to_string());
             table.row([
@@ -323,16 +323,8 @@ impl BatchView {
 impl Display for JobsView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let heading = [
-            "job",
-            "name",
-            "owner",
-            "batches",
-            "tasks",
-            "ended",
-            "failed",
-            "given out",
-            "state",
-            "whole job",
+            "job", "name", "owner", "batches", "tasks", "ended", "failed", "assigned", "state",
+            "progress",
         ];
         let mut table = Table::new(heading);
         for job in &self.jobs {
@@ -363,7 +355,7 @@ impl Display for JobView {
         write!(f, "job {job}  {}  of {owner}", printable(name))?;
         whole.iter().try_for_each(|whole| write!(f, "  {}  {whole}", whole.state))?;
         writeln!(f, "\n")?;
-        let heading = ["batch", "name", "group", "state", "tasks", "ended", "failed", "given out"];
+        let heading = ["batch", "name", "group", "state", "tasks", "ended", "failed", "assigned"];
         let mut table = Table::new(heading);
         for batch in &self.batches {
             table.row([
@@ -383,16 +375,16 @@ impl Display for JobView {
             let JobSummaryView { batches_total, tasks, ended, failed, running, .. } = &self.summary;
             writeln!(
                 f,
-                "\nand {} more batches; those that are not over are shown first",
+                "\nand {} more batches; unfinished ones are shown first",
                 self.more_batches
             )?;
             writeln!(
                 f,
-                "all {batches_total}: tasks {tasks}  ended {ended}  failed {failed}  given out {running}"
+                "all {batches_total}: tasks {tasks}  ended {ended}  failed {failed}  assigned {running}"
             )?;
         }
         if !self.progress.is_empty() {
-            let mut table = Table::new(["task", "done", "of"]);
+            let mut table = Table::new(["task", "done", "total"]);
             for ProgressView { task, done, total } in &self.progress {
                 table.row([task.clone(), done.to_string(), total.to_string()]);
             }

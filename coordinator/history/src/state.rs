@@ -36,7 +36,7 @@ impl State {
         match self {
             Self::Waiting => "waiting",
             Self::Queued => "queued",
-            Self::Assigned => "given out",
+            Self::Assigned => "assigned",
             Self::Running => "running",
             Self::Blocked => "blocked",
             Self::Done => "done",
