@@ -192,9 +192,9 @@ impl fmt::Display for Cause {
                     (None, Some(code)) => write!(f, "its executor exited with code {code}")?,
                     (None, None) => f.write_str("its executor vanished")?,
                 }
-                write!(f, " ({deaths} times)")?;
+                write!(f, " (occurrences: {deaths})")?;
                 if !stderr_tail.is_empty() {
-                    write!(f, "; its last words: {stderr_tail}")?;
+                    write!(f, "; its last output: {stderr_tail}")?;
                 }
                 Ok(())
             }
@@ -209,23 +209,27 @@ impl fmt::Display for Cause {
             }
             Self::Cancelled { reason } => write!(f, "cancelled: {reason}"),
             Self::Lost { workers } => {
-                write!(f, "lost: {workers} workers died while they held it, none because of it")
+                write!(
+                    f,
+                    "lost: {workers} workers died while the task was assigned to them, none \
+                     because of the task"
+                )
             }
             Self::Abandoned => f.write_str(
-                "abandoned: it had been started, its worker or its process was lost, not because of it, and it is not \
-                 idempotent",
+                "abandoned: its worker or process was lost after the task had started, and the \
+                 task is not idempotent",
             ),
             Self::BadArgument { position, message } => {
-                write!(f, "argument {position} does not decode: {message}")
+                write!(f, "cannot decode argument {position}: {message}")
             }
-            Self::BadResult { message } => write!(f, "its result cannot be encoded: {message}"),
+            Self::BadResult { message } => write!(f, "cannot encode its result: {message}"),
             Self::Program { message } => write!(f, "the program cannot run: {message}"),
-            Self::Unplaceable { message } => write!(f, "no worker can hold it: {message}"),
+            Self::Unplaceable { message } => write!(f, "no worker can run it: {message}"),
             Self::BlobLost { message, .. } => write!(f, "its data is lost: {message}"),
             Self::SourceChanged { path } => write!(
                 f,
-                "{path} was changed while it was in use: open it again, and write files that are in use \
-                 under another name"
+                "{path} was changed while it was in use: open it again, and write changes to a \
+                 new file while this one is in use"
             ),
             Self::Unlent { message } => write!(f, "its worker cannot provide its data: {message}"),
             Self::ResultLost { message } => write!(f, "its result is lost: {message}"),
@@ -236,8 +240,9 @@ impl fmt::Display for Cause {
             Self::Cycle { message } => write!(f, "it would wait for itself: {message}"),
             Self::ResourceDeadlock { need, holders } => write!(
                 f,
-                "it needs {need}, but those who have that wait for it: {holders}; a task keeps its resources while \
-                 it waits for others, so ask for them in the tasks that use them, not in those that call these"
+                "it needs {need}, but the tasks that hold that resource are waiting for it: \
+                 {holders}; a task keeps its resources while it waits for others, so request \
+                 them in the tasks that use them, not in their callers"
             ),
         }
     }

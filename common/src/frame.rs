@@ -295,8 +295,8 @@ pub enum FrameError {
     #[error("not a frame of this protocol: it starts with {magic:02x?} instead of \"AHND\"")]
     NotOurs { magic: [u8; 4] },
     #[error(
-        "the peer speaks protocol {theirs}, this process speaks protocol {ours}; upgrade the older one: releases that follow each other \
-         go together"
+        "the peer speaks protocol {theirs}, this process speaks protocol {ours}; upgrade the \
+         older one: only consecutive releases are compatible"
     )]
     Version { theirs: u16, ours: u16 },
     #[error("unknown kind of frame {code}")]

@@ -61,7 +61,7 @@ impl Layout {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum SegmentError {
     /// The bytes end before the segment does.
-    #[error("a segment of {bytes} bytes ends inside its {part}")]
+    #[error("a segment of {bytes} bytes is truncated in its {part}")]
     Truncated {
         /// The actual length.
         bytes: usize,
@@ -72,7 +72,7 @@ pub enum SegmentError {
     #[error("{0} bytes follow the end of a segment")]
     Trailing(usize),
     /// Another version's segment.
-    #[error("a segment of version {0}; this is version 1")]
+    #[error("unsupported segment version {0}; expected version 1")]
     Version(u8),
     /// Fields that contradict each other.
     #[error("a segment's {0} is wrong")]

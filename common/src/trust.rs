@@ -90,17 +90,18 @@ pub type Revoked = (String, Option<Serial>);
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum TrustError {
     #[error(
-        "the cluster does not know this token: it was revoked, or ran out long ago; make another with `allhands token \
-         create`"
+        "the cluster does not know this token: it was revoked, or expired long ago; create \
+         another with `allhands token create`"
     )]
     UnknownToken,
     #[error(
-        "the token has run out; make another with `allhands token create`, and a longer --ttl if need be"
+        "the token has expired; create another with `allhands token create`, with a longer --ttl \
+         if needed"
     )]
     Expired,
     #[error(
-        "the token was used as often as it may be; make another with `allhands token create`, with --uses N for several \
-         machines"
+        "the token has no uses left; create another with `allhands token create`, with --uses N \
+         for several machines"
     )]
     Used,
     #[error(
@@ -118,10 +119,11 @@ pub enum TrustError {
     )]
     Taken { name: String, role: Role },
     #[error(
-        "{name:?} cannot name an identity: use 1 to 63 lower-case letters, digits and hyphens, not a hyphen first; --name says another"
+        "{name:?} cannot name an identity: use 1 to 63 lower-case letters, digits and hyphens, \
+         not starting with a hyphen; choose another with --name"
     )]
     BadName { name: String },
-    #[error("the cluster has {count} {what}, which is all that it can keep; revoke some")]
+    #[error("the cluster has {count} {what}, which is the limit; revoke some")]
     Full { count: u32, what: String },
 }
 

@@ -428,7 +428,7 @@ impl Client {
             .collect();
         for (batch, end) in lost {
             out.push(Action::End { batch, end });
-            self.cancel(batch, "its client had lost all coordinators".into());
+            self.cancel(batch, "its client lost contact with all coordinators".into());
         }
     }
 

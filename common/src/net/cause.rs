@@ -54,9 +54,12 @@ pub enum Cause {
         "nothing answers: check the address, that the process runs there, and that no firewall drops UDP"
     )]
     NoAnswer,
-    #[error("the peer fell silent: it is dead or paused, or the network between is cut")]
+    #[error("the peer stopped responding: it is dead or paused, or the network is down")]
     Silent,
-    #[error("the peer no longer knows the connection: it was restarted, or this process was away")]
+    #[error(
+        "the peer no longer knows the connection: it was restarted, or this process was \
+         unresponsive for too long"
+    )]
     Restarted,
     #[error("the peer closed the connection ({code}){reason}", reason = Reason(reason))]
     ClosedByPeer { code: PeerCode, reason: String },
@@ -80,10 +83,11 @@ pub enum Cause {
         "the peer refused our certificate as out of date: issue a new one with `allhands init` and check both clocks"
     )]
     WeAreExpired,
-    #[error("the peer demands a certificate and got none from us")]
+    #[error("the peer requires a certificate, and none was sent")]
     WeShowedNone,
     #[error(
-        "the two sides share no application protocol: this one speaks allhands/1, the peer is something else or of another generation"
+        "the two sides share no application protocol: this one speaks allhands/1, the peer is \
+         another service or an incompatible release"
     )]
     OtherProtocol,
     #[error("the TLS handshake failed ({detail})")]
@@ -113,9 +117,9 @@ impl fmt::Display for PeerCode {
         match self {
             Self::Known(CloseCode::Done) => f.write_str("all done"),
             Self::Known(CloseCode::ShuttingDown) => f.write_str("it is shutting down"),
-            Self::Known(CloseCode::Protocol) => f.write_str("we broke the protocol"),
-            Self::Known(CloseCode::Refused | CloseCode::Revoked) => f.write_str("we are refused"),
-            Self::Known(CloseCode::Failed) => f.write_str("it cannot go on"),
+            Self::Known(CloseCode::Protocol) => f.write_str("protocol violation"),
+            Self::Known(CloseCode::Refused | CloseCode::Revoked) => f.write_str("refused"),
+            Self::Known(CloseCode::Failed) => f.write_str("fatal error"),
             Self::Unknown(code) => write!(f, "code {code}"),
         }
     }

@@ -52,7 +52,7 @@ pub enum Event<Out, In> {
 /// Why there is no link.
 #[derive(Debug, thiserror::Error)]
 pub enum Down {
-    #[error("the other side ended the link: it is shutting down, or no longer leads")]
+    #[error("the other side ended the link: it is shutting down, or is no longer the leader")]
     Ended,
     #[error(transparent)]
     Lost(#[from] LinkError),

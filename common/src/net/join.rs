@@ -153,22 +153,22 @@ impl Message for JoinReply {
 pub enum JoinRefusal {
     #[error(transparent)]
     Trust(TrustError),
-    #[error("it does not lead{}", leader.map_or_else(
+    #[error("it is not the leader{}", leader.map_or_else(
         || " and knows no leader: is a majority of the coordinators running, with their data?".into(),
-        |leader| format!(": coordinator {leader} does; is its address given?")
+        |leader| format!(": coordinator {leader} is; is that address in the list?")
     ))]
     NotLeader { leader: Option<CoordinatorId> },
     #[error(
-        "the clocks of this machine and of {coordinator} are {seconds} s apart; set the one that is wrong, certificates are \
-         valid by them"
+        "the clocks of this machine and of {coordinator} are {seconds} s apart; correct the \
+         wrong one, because certificate validity depends on it"
     )]
     Clocks { coordinator: String, seconds: u64 },
     #[error(
-        "{coordinator} cannot certify anybody: make an issuer with `allhands init DIR --add issuer`, copy it into its \
-         identity's folder, and start it again"
+        "{coordinator} cannot issue certificates: create an issuer with `allhands init DIR --add \
+         issuer`, copy it into its identity's folder, and start it again"
     )]
     NoIssuer { coordinator: String },
-    #[error("the request cannot be read; run the same release of allhands on both sides")]
+    #[error("cannot decode the request; run the same release of allhands on both sides")]
     Unreadable,
 }
 

@@ -114,15 +114,15 @@ fn parse_uri(uri: &str) -> Option<(ClusterId, Role, String)> {
 pub enum PeerIdentityError {
     #[error("the peer showed no certificate")]
     NoCertificate,
-    #[error("the certificate cannot be read as X.509")]
+    #[error("cannot parse the certificate as X.509")]
     Unreadable { source: x509_parser::error::X509Error },
     #[error("the certificate names no role; issue one with `allhands init`")]
     NoRole,
-    #[error("the certificate is of cluster {theirs}, this is cluster {ours}")]
+    #[error("the certificate belongs to cluster {theirs}, this is cluster {ours}")]
     OtherCluster { theirs: ClusterId, ours: ClusterId },
     #[error("the certificate's role {uri:?} is not of the form allhands://CLUSTER/role/ROLE/NAME")]
     BadRole { uri: String },
-    #[error("the certificate says that it is of a {role}, and lacks the host name of one")]
+    #[error("the certificate claims the role {role}, but lacks that role's host name")]
     OtherHost { role: Role },
     #[error("certificate {serial} of {name} was revoked; ask for a new identity")]
     Revoked { name: String, serial: Serial },

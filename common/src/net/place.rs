@@ -46,13 +46,13 @@ pub struct Place {
 pub enum PlaceError {
     #[error("{name:?} is not an address: HOST:PORT is expected, as in c1:7100 or [::1]:7100")]
     Form { name: String },
-    #[error("{name:?} is not known to this machine")]
+    #[error("cannot resolve {name:?}")]
     Unknown { name: String, source: io::Error },
     #[error(
         "no address is given: HOST:PORT,HOST:PORT,… is expected, or exec:COMMAND that prints them"
     )]
     Nobody,
-    #[error("`{command}`, which is to print the coordinators' addresses, has failed: {cause}")]
+    #[error("cannot list the coordinators: `{command}` failed: {cause}")]
     Command { command: String, cause: String },
 }
 

@@ -86,19 +86,20 @@ pub async fn serve(
 #[derive(Debug, thiserror::Error)]
 enum RenewalError {
     #[error(
-        "that of a {role} is issued by hand: make a new one with `allhands init DIR --add {role}:NAME`, and copy it into {folder}; \
-         this process takes it from there"
+        "the certificate of a {role} is not renewed automatically: create a new one with \
+         `allhands init DIR --add {role}:NAME`, and copy it into {folder}; this process reloads \
+         it from there"
     )]
     ByHand { role: Role, folder: PathBuf },
     #[error(transparent)]
     Identity(#[from] IdentityError),
-    #[error("its key cannot be used")]
+    #[error("cannot use the certificate's key")]
     Key(#[from] AuthorityError),
-    #[error("no socket can be had")]
+    #[error("cannot open a socket")]
     Socket(#[from] BindError),
-    #[error("no coordinator renews it{tried}")]
+    #[error("no coordinator renewed the certificate{tried}")]
     Nobody { tried: String },
-    #[error("it cannot be written to {folder}")]
+    #[error("cannot write the certificate to {folder}")]
     Write { folder: PathBuf, source: io::Error },
 }
 
@@ -107,7 +108,7 @@ enum RenewalError {
 enum RenewalRequestError {
     #[error(transparent)]
     Down(#[from] Down),
-    #[error("it says nothing in time")]
+    #[error("it did not answer in time")]
     Silent,
     #[error(transparent)]
     Refused(#[from] JoinRefusal),

@@ -41,7 +41,7 @@ pub(super) const JOIN_ALPN: &[u8] = b"allhands-join/1";
 pub enum TlsError {
     #[error("the certificate authority's certificate cannot serve as a root")]
     Root { source: rustls::Error },
-    #[error("no verifier for client certificates can be built")]
+    #[error("cannot build a verifier for client certificates")]
     Verifier { source: VerifierBuilderError },
     #[error("the TLS provider lacks TLS 1.3")]
     Config { source: rustls::Error },

@@ -362,10 +362,10 @@ pub enum FrameError {
         bulk: usize,
     },
     /// Its head is not a message.
-    #[error("the head of a frame is not a message")]
+    #[error("cannot decode a frame's header")]
     Head(#[from] DecodeError),
     /// Its bulk is not what its head announces.
-    #[error("the bulk of a frame is not what its head announces")]
+    #[error("a frame's payload does not match its header")]
     Bulk(#[from] BulkMismatch),
 }
 

@@ -123,14 +123,14 @@ impl Cell {
         let cell = Self::map(memory)?;
         match cell.layout().head.magic.load(Ordering::Acquire) {
             MAGIC => Ok(cell),
-            _ => Err(CellError::NotACell("its first bytes are others")),
+            _ => Err(CellError::NotACell("its magic number is wrong")),
         }
     }
 
     fn map(memory: OwnedFd) -> Result<Self, CellError> {
         let map = MmapRaw::map_raw(&memory).map_err(|error| CellError::System("map", error))?;
         if map.len() != CELL_BYTES {
-            return Err(CellError::NotACell("its length is another"));
+            return Err(CellError::NotACell("its length is wrong"));
         }
         Ok(Self { map, memory })
     }

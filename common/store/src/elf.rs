@@ -14,7 +14,7 @@ pub enum ElfError {
     #[error("not an ELF file: a program must be an executable, not a script")]
     NotElf,
     /// 32 bits or big-endian.
-    #[error("an ELF file of another kind: only 64-bit little-endian programs are supported")]
+    #[error("unsupported ELF file: only 64-bit little-endian programs are supported")]
     Unsupported,
     /// A table points outside of the file.
     #[error("a damaged ELF file: its {0} lies outside of it")]

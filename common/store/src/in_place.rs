@@ -267,7 +267,7 @@ fn stat(file: &File, path: &Path) -> Result<Statx, InPlaceError> {
     let how = AtFlags::EMPTY_PATH | AtFlags::STATX_FORCE_SYNC;
     rustix::fs::statx(file, c"", how, StatxFlags::BASIC_STATS).map_err(|error| InPlaceError::Io {
         path: path.to_owned(),
-        what: "looking at its state",
+        what: "reading its metadata",
         source: error.into(),
     })
 }

@@ -22,7 +22,7 @@ use memmap2::{Advice, Mmap, MmapMut, MmapOptions};
 #[derive(Debug, thiserror::Error)]
 pub enum MapError {
     /// The file ends before the range does: it is not the file that the range was made for.
-    #[error("a map of the bytes {offset}..{end} needs a file that long; it has {bytes} bytes")]
+    #[error("cannot map bytes {offset}..{end} of a file that has {bytes} bytes")]
     Short {
         offset: u64,
         end: u64,
@@ -30,7 +30,7 @@ pub enum MapError {
         bytes: u64,
     },
     /// A system call failed. Trying again can help if memory was short.
-    #[error("{bytes} bytes of a file cannot be mapped")]
+    #[error("cannot map {bytes} bytes of a file")]
     System {
         bytes: u64,
         #[source]
@@ -119,9 +119,9 @@ impl fmt::Debug for PrivateMap {
 }
 
 /// The message printed on SIGBUS.
-const SIGBUS_MESSAGE: &str = "allhands: this program has read where a mapped file has no bytes any more, and the system \
-    ends it for that (SIGBUS). A file that it uses in place was cut meanwhile, or a disk has failed. \
-    Write files that are in use under another name.\n";
+const SIGBUS_MESSAGE: &str = "allhands: SIGBUS: this program read past the end of a mapped file. \
+                              A file that it uses in place was truncated, or a disk has failed. \
+                              Write changes to a new file while a file is in use.\n";
 
 /// The SIGBUS action before [`say_when_cut`] replaced it.
 static PREVIOUS_ACTION: OnceLock<libc::sigaction> = OnceLock::new();

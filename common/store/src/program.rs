@@ -99,12 +99,10 @@ pub struct Assembly {
 #[derive(Debug, thiserror::Error)]
 pub enum AssemblyError {
     /// The received manifest is not that of the program.
-    #[error(
-        "what was sent as the list of its chunks is that of another program, or was damaged on the way"
-    )]
+    #[error("the received chunk list belongs to another program, or was damaged in transit")]
     OtherManifest,
     /// A chunk does not match its hash.
-    #[error("chunk {chunk} was damaged on the way, or is spoilt where it came from")]
+    #[error("chunk {chunk} was damaged in transit or at its source")]
     Damaged { chunk: u32 },
     /// The program is longer than announced.
     #[error("it has {bytes} bytes, and {bytes_max} were announced")]

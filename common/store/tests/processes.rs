@@ -59,9 +59,5 @@ fn who_reads_what_was_cut_ends_and_says_why() {
     let ended = again("who_reads_what_was_cut_ends_and_says_why").output().unwrap();
     let words = String::from_utf8_lossy(&ended.stderr);
     assert_eq!(ended.status.signal(), Some(libc::SIGBUS), "{words}");
-    assert_eq!(
-        words.matches("A file that it uses in place was cut meanwhile").count(),
-        1,
-        "{words}"
-    );
+    assert_eq!(words.matches("A file that it uses in place was truncated").count(), 1, "{words}");
 }

@@ -67,7 +67,7 @@ fn the_version_is_checked_before_the_kind() {
         error.to_string(),
         format!(
             "the peer speaks protocol {theirs}, this process speaks protocol {ours}; upgrade the \
-             older one: releases that follow each other go together"
+             older one: only consecutive releases are compatible"
         )
     );
 }

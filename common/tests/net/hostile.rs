@@ -71,7 +71,7 @@ async fn an_oversized_frame_is_refused_from_its_header() {
     let cause = Cause::of(&soon(connection.closed()).await);
     assert_eq!(
         cause.to_string(),
-        "the peer closed the connection (we broke the protocol): head of a Hello frame is 4294967295 \
+        "the peer closed the connection (protocol violation): head of a Hello frame is 4294967295 \
          bytes long, the limit is 16384"
     );
     assert!(!cause.retry_can_help());
@@ -141,10 +141,7 @@ async fn a_close_is_noticed_with_its_reason() {
             reason: "certificate revoked".to_owned()
         }
     );
-    assert_eq!(
-        cause.to_string(),
-        "the peer closed the connection (we are refused): certificate revoked"
-    );
+    assert_eq!(cause.to_string(), "the peer closed the connection (refused): certificate revoked");
     assert!(!cause.in_order() && !cause.retry_can_help());
     assert_eq!(soon(far.closed()).await, Cause::ClosedHere);
 }

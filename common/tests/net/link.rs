@@ -115,7 +115,7 @@ async fn a_dropped_sender_is_not_an_orderly_end() {
     drop(link);
     let told = soon(server.refusals.recv()).await.unwrap();
     assert!(told.starts_with("client alice at 127.0.0.1:"), "{told}");
-    assert!(told.ends_with("gave the link up before its end"), "{told}");
+    assert!(told.ends_with("aborted the link"), "{told}");
 }
 
 #[tokio::test]

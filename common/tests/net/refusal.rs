@@ -31,7 +31,9 @@ async fn nothing_listens() {
     let error = soon(dial(&endpoint, free)).await.unwrap_err();
     assert_eq!(*cause(&error), Cause::NoAnswer);
     assert!(error.retry_can_help());
-    assert!(chain(&error).starts_with(&format!("no connection to {free}: nothing answers: check")));
+    assert!(
+        chain(&error).starts_with(&format!("cannot connect to {free}: nothing answers: check"))
+    );
 }
 
 #[tokio::test]

@@ -201,8 +201,9 @@ impl Client {
             (_, JobState::Refused) => {}
             (Purpose::Detached { .. }, JobState::Open(job)) => {
                 let reason = format!(
-                    "the lease of the session that has opened it has run out: job {job} goes on with what it has, \
-                     and takes nothing more; attach to it with `Cluster::job`"
+                    "the lease of the session that opened the job has expired: job {job} \
+                     continues with the calls that it has, and accepts no more; attach to it \
+                     with `Cluster::job`"
                 );
                 self.lose_job(reason, out);
             }

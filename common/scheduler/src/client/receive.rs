@@ -144,7 +144,7 @@ impl Client {
 
     fn unreadable(&mut self, batch: BatchId, why: String, out: &mut Vec<Action>) {
         out.push(Action::End { batch, end: End::Unreadable(why) });
-        self.cancel(batch, "its outcomes cannot be read".into());
+        self.cancel(batch, "cannot read its outcomes".into());
     }
 
     fn appended(&mut self, appended: Appended, out: &mut Vec<Action>) {

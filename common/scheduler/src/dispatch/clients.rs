@@ -358,7 +358,7 @@ impl Dispatcher {
             FromClient::CancelGroup { group } => {
                 let jobs = state.jobs.iter().filter(|(_, known)| known.session == session);
                 for (job, _) in jobs {
-                    let failed = cancelled("its group is not wanted any more".into());
+                    let failed = cancelled("its group was cancelled".into());
                     let (job, group) = (*job, group.clone());
                     out.push(Action::Propose(Command::CancelGroup { job, group, failed }));
                 }
@@ -418,7 +418,7 @@ impl Dispatcher {
                 return self.fetched(state, batch, tasks);
             }
             FromClient::CancelTasks { batch, range } if mine(&batch) => {
-                let failed = cancelled("its caller wants no more of it".into());
+                let failed = cancelled("its caller no longer needs it".into());
                 Command::CancelTasks { batch, range, failed }
             }
             FromClient::Append { .. }

@@ -525,7 +525,7 @@ fn expired(task: TaskId) -> Cause {
 }
 
 fn unreadable(task: TaskId) -> Cause {
-    Cause::Expired { message: format!("execution {task} is of a job of another identity") }
+    Cause::Expired { message: format!("execution {task} belongs to a job of another identity") }
 }
 
 /// Why a dependant of `end` does not run.

@@ -120,8 +120,7 @@ impl State {
         // Clients choose the ids. A taken id belongs to another client's batch, or is a mistake.
         let is_taken = self.batches.contains_key(&batch) || self.ended_calls.contains(&batch);
         if is_taken && !crate::planted("batch_opened_twice") {
-            let reason =
-                alloc::format!("batch {batch} is there already: it cannot be opened again");
+            let reason = alloc::format!("batch {batch} already exists: it cannot be opened again");
             out.push(Effect::Refused { session, batch: Some(batch), request: None, reason });
             return false;
         }

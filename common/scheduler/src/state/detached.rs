@@ -109,12 +109,12 @@ impl State {
         let Some(known) = self.jobs.get_mut(&job).filter(lets_in) else {
             let what = if job < self.next_job { "is over and forgotten" } else { "does not exist" };
             return refuse(alloc::format!(
-                "job {job} {what}, or is of another identity: `allhands jobs` lists those that there are"
+                "job {job} {what}, or belongs to another identity: `allhands jobs` lists the jobs"
             ));
         };
         if known.detached.is_none() {
             return refuse(alloc::format!(
-                "job {job} is attached to its client for good: only a detached one can be attached to"
+                "job {job} is not detached: only a detached job can be attached to"
             ));
         }
         who.replies.insert(request, job);
@@ -124,8 +124,8 @@ impl State {
                 who.replies.remove(&request);
             }
             return refuse(alloc::format!(
-                "job {job} is attached to another client: end that one first (one that has died is \
-                 given up after 15 s)"
+                "job {job} is attached to another client: end that one first (a dead client \
+                 times out after 15 s)"
             ));
         }
         if let Some(known) = self.jobs.get_mut(&job) {

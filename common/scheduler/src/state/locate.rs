@@ -55,7 +55,7 @@ impl State {
         };
         let theirs = self.job_by_batch(&task.batch).map(|job| job.owner.as_str());
         if owner.is_some() && theirs.is_some() && owner != theirs {
-            let message = alloc::format!("execution {task} is of a job of another identity");
+            let message = alloc::format!("execution {task} belongs to a job of another identity");
             return failed(Cause::Expired { message });
         }
         if let Some(OutcomeSegment { segment, first, tasks, .. }) = self.stretch_of(task) {
@@ -97,7 +97,7 @@ const fn failed(cause: Cause) -> Located {
 /// The error message for an execution that is not in the state.
 pub(crate) fn unknown_execution(task: TaskId) -> String {
     format!(
-        "this cluster does not know execution {task} (any more): it keeps one for as long as its job, and a \
-         handle or an unfinished task that has it"
+        "this cluster does not know execution {task} (any more): an execution is kept only while \
+         its job exists and a handle or an unfinished task refers to it"
     )
 }

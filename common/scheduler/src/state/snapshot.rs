@@ -18,13 +18,16 @@ const DIGEST_BYTES: usize = 32;
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum SnapshotError {
     /// The digest does not fit the bytes.
-    #[error("a snapshot's digest does not fit: it was damaged; take it from another coordinator")]
+    #[error("a snapshot is damaged (checksum mismatch): copy it from another coordinator")]
     Damaged,
     /// Another version made it.
-    #[error("a snapshot of version {0}; this is version {VERSION}: upgrade this coordinator")]
+    #[error(
+        "cannot read a snapshot of version {0}, this is version {VERSION}: upgrade this \
+         coordinator"
+    )]
     Version(u8),
     /// The digest fits, but the bytes do not decode.
-    #[error("a snapshot cannot be read")]
+    #[error("cannot read a snapshot")]
     Decode(#[source] DecodeError),
 }
 

@@ -10,32 +10,35 @@ use crate::net::peer::PeerIdentityError;
 #[derive(Debug, thiserror::Error)]
 pub enum AuthorityError {
     #[error(
-        "{name:?} cannot name an identity: use 1 to 63 lower-case letters, digits and hyphens, not a hyphen first"
+        "{name:?} cannot name an identity: use 1 to 63 lower-case letters, digits and hyphens, \
+         not starting with a hyphen"
     )]
     BadName { name: String },
-    #[error("{path} cannot be written; nothing is ever overwritten here", path = path.display())]
+    #[error("cannot write {path}; nothing is ever overwritten here", path = path.display())]
     Write { path: PathBuf, source: io::Error },
-    #[error("{path} cannot be read; the folder of an authority is made by `allhands init`", path = path.display())]
+    #[error("cannot read {path}; an authority's folder is created by `allhands init`", path = path.display())]
     Read { path: PathBuf, source: io::Error },
     #[error("{path} holds no cluster id", path = path.display())]
     ClusterId { path: PathBuf, source: ParseIdError },
-    #[error("{path} cannot be used to sign certificates", path = path.display())]
+    #[error("cannot sign certificates with {path}", path = path.display())]
     Unusable { path: PathBuf, source: rcgen::Error },
     #[error(
-        "{path} is not of this cluster's authority, or out of date; `allhands init DIR --add issuer` makes another, with \
-         its key",
+        "{path} was not issued by this cluster's authority, or has expired; `allhands init DIR \
+         --add issuer` creates a new one, with its key",
         path = path.display()
     )]
     Foreign { path: PathBuf, source: rustls::Error },
-    #[error("what is to be certified is no certificate request")]
+    #[error("invalid certificate request")]
     Request { source: rcgen::Error },
-    #[error("the request is for another key than that of the certificate that is to be renewed")]
+    #[error("the request's key differs from that of the certificate being renewed")]
     OtherKey,
-    #[error("the certificate that was made is none of this system; this is a bug in allhands")]
+    #[error(
+        "the generated certificate is not a valid allhands certificate; this is a bug in allhands"
+    )]
     Unreadable { source: PeerIdentityError },
-    #[error("a certificate cannot be generated")]
+    #[error("cannot generate a certificate")]
     Generate { source: rcgen::Error },
-    #[error("the system gives no random bytes")]
+    #[error("cannot get random bytes from the system")]
     NoEntropy,
 }
 

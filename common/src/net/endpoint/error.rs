@@ -11,13 +11,13 @@ use crate::net::tls::TlsError;
 /// Why an endpoint could not be bound.
 #[derive(Debug, thiserror::Error)]
 pub enum BindError {
-    #[error("UDP address {address} cannot be bound; is another process using it?")]
+    #[error("cannot bind UDP address {address}; is another process using it?")]
     Socket { address: SocketAddr, source: io::Error },
-    #[error("the identity cannot be used")]
+    #[error("cannot use the identity")]
     Tls { source: TlsError },
-    #[error("the QUIC settings are refused")]
+    #[error("invalid QUIC settings")]
     Config { source: quinn::ConfigError },
-    #[error("the address of the socket cannot be read")]
+    #[error("cannot get the socket's local address")]
     Address { source: io::Error },
 }
 
@@ -35,13 +35,13 @@ pub enum ConnectError {
     Nowhere,
     #[error(transparent)]
     Unknown(#[from] PlaceError),
-    #[error("{address} cannot be dialled")]
+    #[error("cannot dial {address}")]
     Invalid { address: SocketAddr, source: quinn::ConnectError },
-    #[error("no connection to {address}")]
+    #[error("cannot connect to {address}")]
     Failed { address: SocketAddr, source: Cause },
     #[error("nothing answers over UDP, and {cause}")]
     Tunnel { cause: String },
-    #[error("{address} answers with a certificate that is not of this system")]
+    #[error("{address} presented a certificate that is not an allhands certificate")]
     Stranger { address: SocketAddr, source: PeerIdentityError },
     #[error("{address} is {got}, not {expected}; correct the address")]
     OtherPeer { address: SocketAddr, expected: String, got: String },
@@ -68,7 +68,7 @@ impl ConnectError {
 pub enum AcceptError {
     #[error("the handshake with {address} failed")]
     Failed { address: SocketAddr, source: Cause },
-    #[error("{address} shows a certificate that is not of this system")]
+    #[error("{address} presented a certificate that is not an allhands certificate")]
     Stranger { address: SocketAddr, source: PeerIdentityError },
 }
 

@@ -15,7 +15,7 @@ pub enum OpenError {
     Refused { peer: Arc<str>, source: Refusal },
     #[error("{peer} did not answer the request for a link in time")]
     NoAnswer { peer: Arc<str> },
-    #[error("no link could be opened")]
+    #[error("cannot open a link")]
     Link {
         #[from]
         source: LinkError,
@@ -41,11 +41,11 @@ impl OpenError {
 pub enum AdmitError {
     #[error("a link of {peer} was refused")]
     Refused { peer: Arc<str>, source: Refusal },
-    #[error("{peer} opened a stream and did not say in time what for")]
+    #[error("{peer} opened a stream but sent no link request in time")]
     Silent { peer: Arc<str> },
     #[error("the connection to {peer} was lost")]
     Gone { peer: Arc<str>, source: Cause },
-    #[error("a stream did not become a link")]
+    #[error("the link handshake failed")]
     Link {
         #[from]
         source: LinkError,

@@ -12,7 +12,7 @@ use crate::net::tls::TlsError;
 /// Why a folder is not an identity that can be used now.
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    #[error("{path} cannot be read; an identity is a folder that `allhands init` made, copied whole", path = path.display())]
+    #[error("cannot read {path}; an identity is a folder that `allhands init` made, copied whole", path = path.display())]
     Unreadable { path: PathBuf, source: io::Error },
     #[error("{path} holds {bytes} bytes instead of 32; copy the identity's folder again", path = path.display())]
     ResetKey { path: PathBuf, bytes: usize },
@@ -22,7 +22,7 @@ pub enum IdentityError {
     Empty { path: PathBuf },
     #[error("{path} is not an X.509 certificate", path = path.display())]
     NotX509 { path: PathBuf, source: X509Error },
-    #[error("{path} is not a certificate of this system", path = path.display())]
+    #[error("{path} is not an allhands certificate", path = path.display())]
     NotOurs { path: PathBuf, source: PeerIdentityError },
     #[error("{path} expired on {since}; issue a new identity with `allhands init`", path = path.display())]
     Expired { path: PathBuf, since: String },
@@ -32,11 +32,11 @@ pub enum IdentityError {
     OtherKey { place: PathBuf },
     #[error("{place}/cert.pem was not issued by {place}/ca.pem; do not mix folders of two clusters", place = place.display())]
     OtherAuthority { place: PathBuf },
-    #[error("{place} is of {found} by now, and this process is {own}; start it again with the identity that it should have", place = place.display())]
+    #[error("{place} now holds the identity of {found}, but this process is {own}; restart it with the right identity", place = place.display())]
     Another { place: PathBuf, found: String, own: String },
     #[error("{path} cannot serve as the cluster's authority", path = path.display())]
     Authority { path: PathBuf, source: TlsError },
-    #[error("{path} cannot be used", path = path.display())]
+    #[error("cannot use {path}", path = path.display())]
     Invalid { path: PathBuf, source: rustls::Error },
 }
 

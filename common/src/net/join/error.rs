@@ -18,33 +18,33 @@ use crate::net::tls::TlsError;
 #[derive(Debug, thiserror::Error)]
 pub enum JoinError {
     #[error(
-        "no coordinator has let this machine in; addresses and token must be those of one line that `allhands token create` \
-         printed{tried}"
+        "no coordinator accepted this machine; the addresses and the token must come from one \
+         line printed by `allhands token create`{tried}"
     )]
     Nobody { tried: String },
-    #[error("this machine is not let in: {0}")]
+    #[error("the cluster refused this machine: {0}")]
     Refused(JoinRefusal),
     #[error(
-        "the coordinator has sent another authority than that of the token; this is a bug in allhands"
+        "the coordinator's certificate authority does not match the token; this is a bug in allhands"
     )]
     OtherAuthority,
     #[error("there is no address to dial")]
     Nowhere,
     #[error(transparent)]
     Unknown(#[from] PlaceError),
-    #[error("no socket can be had")]
+    #[error("cannot open a socket")]
     Socket(#[from] io::Error),
-    #[error("{address} cannot be dialled")]
+    #[error("cannot dial {address}")]
     Invalid { address: SocketAddr, source: quinn::ConnectError },
-    #[error("no connection to {address}")]
+    #[error("cannot connect to {address}")]
     Failed { address: SocketAddr, source: Cause },
     #[error(transparent)]
     Exchange(#[from] ServeError),
-    #[error("the token cannot be used")]
+    #[error("cannot use the token")]
     Tls(#[from] TlsError),
-    #[error("no key can be made")]
+    #[error("cannot generate a key")]
     Key(#[from] AuthorityError),
-    #[error("the identity that was issued cannot be used")]
+    #[error("cannot use the issued identity")]
     Identity(#[from] IdentityError),
 }
 
@@ -77,9 +77,9 @@ impl JoinError {
 /// Why the request or the reply was not delivered.
 #[derive(Debug, thiserror::Error)]
 pub enum ServeError {
-    #[error("the other side says nothing in time")]
+    #[error("the peer did not answer in time")]
     Silent,
-    #[error("the other side has said too little")]
+    #[error("the peer's message is incomplete")]
     Short,
     #[error(transparent)]
     Frame(#[from] FrameError),
@@ -89,9 +89,9 @@ pub enum ServeError {
     Encode(#[from] EncodeError),
     #[error("the connection was lost")]
     Gone(Cause),
-    #[error("what the other side says cannot be read")]
+    #[error("cannot decode the peer's message")]
     Read(#[from] ReadToEndError),
-    #[error("the other side does not listen")]
+    #[error("the peer stopped reading")]
     Write(#[from] WriteError),
 }
 

@@ -12,19 +12,19 @@ use crate::net::cause::Cause;
 /// Why a frame was not sent, or none was received. Every variant names the peer.
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum LinkError {
-    #[error("a frame to {peer} was not sent")]
+    #[error("cannot send a frame to {peer}")]
     Oversized { peer: Arc<str>, source: FrameError },
-    #[error("a message to {peer} cannot be encoded")]
+    #[error("cannot encode a message to {peer}")]
     Encode { peer: Arc<str>, source: EncodeError },
-    #[error("{peer} sent what is not a frame of this link")]
+    #[error("{peer} sent an invalid frame")]
     Frame { peer: Arc<str>, source: FrameError },
     #[error("{peer} sent a message that cannot be read")]
     Decode { peer: Arc<str>, source: DecodeError },
-    #[error("{peer} sent a message whose bulk does not fit it")]
+    #[error("{peer} sent a message whose payload does not match its header")]
     Bulk { peer: Arc<str>, source: BulkMismatch },
     #[error("{peer} ended the link in the middle of a frame")]
     Truncated { peer: Arc<str> },
-    #[error("{peer} gave the link up before its end")]
+    #[error("{peer} aborted the link")]
     Abandoned { peer: Arc<str> },
     #[error("{peer} no longer receives on the link")]
     Stopped { peer: Arc<str> },

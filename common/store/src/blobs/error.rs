@@ -29,11 +29,11 @@ pub enum OpenStoreError {
     },
     /// Another version or another program wrote it. Trying again cannot help.
     #[error(
-        "{path} is not the stamp of a store of this version: remove {dir}, what was in it is fetched again"
+        "{path} does not mark a store of this version: remove {dir}; its data will be fetched again"
     )]
     Stamp { dir: PathBuf, path: PathBuf },
     /// An I/O error. Trying again may help.
-    #[error("the store in {dir} cannot be opened: {what} failed")]
+    #[error("cannot open the store in {dir}: {what} failed")]
     Io {
         dir: PathBuf,
         /// The operation that failed.
@@ -80,7 +80,7 @@ pub enum ReserveError {
     },
     /// An I/O error. Trying again may help.
     #[error(
-        "no space can be taken for blob {id} at {path}: a store needs a file system that can \
+        "cannot allocate space for blob {id} at {path}: a store needs a file system that can \
          preallocate (ext4, xfs, btrfs, tmpfs)"
     )]
     Io {
@@ -95,7 +95,7 @@ pub enum ReserveError {
 #[derive(Debug, thiserror::Error)]
 pub enum WriteError {
     /// The blob has no such chunk. Trying again cannot help.
-    #[error("blob {id} has {chunks} chunks, none with the index {index}")]
+    #[error("blob {id} has {chunks} chunks, so index {index} is out of range")]
     Beyond { id: BlobId, index: u32, chunks: u32 },
     /// The sender sent wrong bytes. Trying again with other bytes helps.
     #[error("these {bytes} bytes are not chunk {index} of blob {id}: fetch it from another holder")]
@@ -106,13 +106,13 @@ pub enum WriteError {
         bytes: usize,
     },
     /// The blob was removed meanwhile. Trying again helps after it is reserved again.
-    #[error("blob {id} is not in the store any more")]
+    #[error("blob {id} is no longer in the store")]
     Gone { id: BlobId },
     /// No space was reserved for the chunk, and there is none now.
     #[error(transparent)]
     NoSpace(ReserveError),
     /// An I/O error. Trying again may help.
-    #[error("chunk {index} of blob {id} cannot be written to {path}")]
+    #[error("cannot write chunk {index} of blob {id} to {path}")]
     Io {
         id: BlobId,
         index: u32,
@@ -126,7 +126,7 @@ pub enum WriteError {
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
     /// The position is beyond the blob's end. Trying again cannot help.
-    #[error("blob {id} has {bytes} bytes, none at {at}")]
+    #[error("blob {id} has {bytes} bytes, so offset {at} is out of range")]
     Beyond {
         id: BlobId,
         bytes: u64,
@@ -134,7 +134,7 @@ pub enum ReadError {
         at: u64,
     },
     /// A needed chunk is not here.
-    #[error("chunk {index} of blob {id} is not here")]
+    #[error("chunk {index} of blob {id} is not in the store")]
     Missing {
         id: BlobId,
         /// The first chunk that is missing.
@@ -150,10 +150,10 @@ pub enum ReadError {
         source: Option<io::Error>,
     },
     /// The blob was removed meanwhile.
-    #[error("blob {id} is not in the store any more")]
+    #[error("blob {id} is no longer in the store")]
     Gone { id: BlobId },
     /// Its file cannot be opened.
-    #[error("blob {id} cannot be read from {path}")]
+    #[error("cannot read blob {id} from {path}")]
     Io {
         id: BlobId,
         path: PathBuf,
@@ -161,7 +161,7 @@ pub enum ReadError {
         source: io::Error,
     },
     /// Its file cannot be mapped.
-    #[error("blob {id} cannot be mapped")]
+    #[error("cannot map blob {id}")]
     Map {
         id: BlobId,
         #[source]
@@ -188,20 +188,18 @@ pub enum PutError {
     },
     /// The bytes changed while they were stored, because they map a file that is being written. Trying again helps once
     /// the writing is done.
-    #[error(
-        "the bytes changed while they were stored: they are those of a file that is being written"
-    )]
+    #[error("the data changed while it was being stored: its file is being written")]
     Changed,
     /// There are more bytes than a blob may have. Trying again cannot help.
-    #[error("more than {max} bytes are no blob: put them in pieces", max = super::put::BLOB_BYTES_MAX)]
+    #[error("a blob cannot be larger than {max} bytes: put the data in pieces", max = super::put::BLOB_BYTES_MAX)]
     TooLong,
     /// The source of the bytes failed.
-    #[error("what was to be stored cannot be read")]
+    #[error("cannot read the data to store")]
     Source(#[source] io::Error),
     /// An I/O error. Trying again may help.
     #[error(
-        "bytes cannot be written to {path}: a store needs a file system that can \
-         preallocate (ext4, xfs, btrfs, tmpfs)"
+        "cannot write to {path}: a store needs a file system that can preallocate (ext4, xfs, \
+         btrfs, tmpfs)"
     )]
     Io {
         path: PathBuf,
@@ -209,10 +207,10 @@ pub enum PutError {
         source: io::Error,
     },
     /// The blob was partly here, and the rest cannot be written. Trying again may help.
-    #[error("the bytes are a blob that is here in part, and the rest cannot be added")]
+    #[error("cannot complete the partly stored blob that has the same content")]
     Rest(#[source] WriteError),
     /// The blob was here before, and cannot be checked. Trying again may help.
-    #[error("the bytes are a blob that is here, and it cannot be checked")]
+    #[error("cannot verify the stored blob that has the same content")]
     Check(#[source] ReadError),
 }
 
@@ -232,7 +230,7 @@ pub enum PinError {
         others: usize,
     },
     /// An I/O error. Trying again may help.
-    #[error("a pin of blob {id} cannot be changed: {path}")]
+    #[error("cannot change a pin of blob {id}: {path}")]
     Io {
         id: BlobId,
         path: PathBuf,
@@ -253,7 +251,7 @@ pub enum SyncError {
     },
     /// It cannot be opened or read now: too many open files, no memory, or a disk error. Nothing is lost, and trying
     /// again may help.
-    #[error("blob {id} cannot be made durable now: {path} cannot be synced")]
+    #[error("cannot make blob {id} durable now: cannot sync {path}")]
     NotNow {
         id: BlobId,
         path: PathBuf,
@@ -263,8 +261,8 @@ pub enum SyncError {
     /// The sync failed. It is unknown which data was lost, so the blob was removed. Trying again helps after it was
     /// fetched again.
     #[error(
-        "blob {id} cannot be made durable: {path} was not written by the disk, so the blob \
-         was removed: look at the disk, and fetch it again"
+        "cannot make blob {id} durable: the disk failed to write {path}, so the blob was \
+         removed; check the disk, and fetch it again"
     )]
     Lost {
         id: BlobId,

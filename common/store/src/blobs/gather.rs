@@ -18,13 +18,13 @@ use crate::threads;
 #[derive(Debug, thiserror::Error)]
 pub enum GatherError {
     /// A chunk that should be here cannot be checked.
-    #[error("what is here of a blob cannot be checked")]
+    #[error("cannot verify the stored chunks of a blob")]
     Check(#[source] ReadError),
     /// There is no space for the missing chunks.
     #[error(transparent)]
     NoSpace(ReserveError),
     /// A chunk that another blob has cannot be written.
-    #[error("a chunk that another blob has cannot be copied")]
+    #[error("cannot copy a chunk from another blob")]
     Copy(#[source] WriteError),
 }
 

@@ -38,15 +38,15 @@ pub(super) fn open(
         move |source| OpenStoreError::Io { dir, what, source }
     };
     let layout = Layout::new(dir);
-    disk.make_directory(dir).map_err(io("making the directory"))?;
+    disk.make_directory(dir).map_err(io("creating the directory"))?;
     let lock = hold(&layout)?;
     stamp(&*disk, &layout, cluster)?;
     for directory in [&layout.blobs, &layout.pins, &layout.incoming] {
-        disk.make_directory(directory).map_err(io("making a directory"))?;
+        disk.make_directory(directory).map_err(io("creating a directory"))?;
     }
     disk.sync_directory(dir).map_err(io("syncing the directory"))?;
 
-    for name in disk.list(&layout.incoming).map_err(io("listing what was coming in"))? {
+    for name in disk.list(&layout.incoming).map_err(io("listing partly written blobs"))? {
         collect(&*disk, &layout.incoming.join(name));
     }
     let found = entries(&*disk, &layout).map_err(io("reading the entries"))?;
@@ -71,7 +71,7 @@ fn hold(layout: &Layout) -> Result<File, OpenStoreError> {
     let dir = || layout.root.clone();
     let io = |what| move |source| OpenStoreError::Io { dir: dir(), what, source };
     let file = File::options().write(true).create(true).truncate(false).open(layout.lock());
-    let file = file.map_err(io("making the lock file"))?;
+    let file = file.map_err(io("creating the lock file"))?;
     match lock::exclusive(&file) {
         Ok(()) => Ok(file),
         Err(TryLockError::WouldBlock) => Err(OpenStoreError::InUse { dir: dir() }),

@@ -39,7 +39,7 @@ impl fmt::Display for Owner {
 
 /// A text that names no owner.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("not the owner of a blob: expected job-NUMBER, cache or lease-NUMBER")]
+#[error("invalid blob owner: expected job-NUMBER, cache or lease-NUMBER")]
 pub struct ParseOwnerError;
 
 impl FromStr for Owner {

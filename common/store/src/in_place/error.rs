@@ -11,7 +11,7 @@ use crate::map::MapError;
 #[derive(Debug, thiserror::Error)]
 pub enum InPlaceError {
     /// An I/O error.
-    #[error("{path} cannot be used in place: {what} failed")]
+    #[error("cannot use {path} in place: {what} failed")]
     Io {
         path: PathBuf,
         /// The operation that failed.
@@ -20,17 +20,16 @@ pub enum InPlaceError {
         source: io::Error,
     },
     /// It is a directory, a pipe, or the like. Trying again cannot help.
-    #[error(
-        "{path} cannot be used in place: it is not a regular file; copy what is in it with put"
-    )]
+    #[error("cannot use {path} in place: it is not a regular file; copy its content with put")]
     NotAFile { path: PathBuf },
     /// The file has changed. Opening it again helps once nobody writes it.
     #[error(
-        "{path} was changed after it was opened: open it again, and write files that are in use under another name"
+        "{path} was changed after it was opened: open it again, and write changes to a new file \
+         while this one is in use"
     )]
     Changed { path: PathBuf },
     /// The position is beyond the file's end. Trying again cannot help.
-    #[error("{path} has {bytes} bytes, none at {at}")]
+    #[error("{path} has {bytes} bytes, so offset {at} is out of range")]
     Beyond {
         path: PathBuf,
         bytes: u64,
@@ -38,14 +37,14 @@ pub enum InPlaceError {
         at: u64,
     },
     /// It cannot be mapped.
-    #[error("{path} cannot be mapped")]
+    #[error("cannot map {path}")]
     Map {
         path: PathBuf,
         #[source]
         source: MapError,
     },
     /// It is longer than a blob may be. Trying again cannot help.
-    #[error("{path} is too long to be shipped")]
+    #[error("{path} is too large to transfer")]
     TooLong {
         path: PathBuf,
         #[source]

@@ -24,18 +24,19 @@ pub enum FetchError {
         is_cut_off: bool,
     },
     #[error(
-        "blob {blob} is {bytes} bytes long, and {expected} by the handle with which it was asked for; use the handle that came with it"
+        "blob {blob} is {bytes} bytes long, but the handle says {expected}; use the handle that came with it"
     )]
     Length { blob: BlobId, expected: u64, bytes: u64 },
     #[error(
-        "{node} says that blob {blob} is {bytes} bytes long, its handle says {expected}, and nobody else has it; put it again"
+        "{node} says that blob {blob} is {bytes} bytes long, its handle says {expected}, and no \
+         other node has it; put it again"
     )]
     OtherLength { node: Node, blob: BlobId, expected: u64, bytes: u64 },
     #[error("blob {blob} was not fetched in time{missing}", missing = Missing(missing))]
     Late { blob: BlobId, missing: Option<u32> },
-    #[error("blob {blob} cannot be kept here")]
+    #[error("cannot store blob {blob}")]
     Store { blob: BlobId, source: Arc<StoreError> },
-    #[error("blob {blob} was not fetched: this process is shutting down")]
+    #[error("cannot fetch blob {blob}: this process is shutting down")]
     Stopped { blob: BlobId },
 }
 
@@ -68,13 +69,13 @@ impl core::fmt::Display for Lost<'_> {
         match closed {
             [] => write!(
                 f,
-                "blob {blob} is lost: nobody has what is missing of it (asked: {asked}{absent}); put it again, or run the \
-                 task again that made it"
+                "blob {blob} is lost: no node has its missing chunks (asked: {asked}{absent}); \
+                 put it again, or rerun the task that produced it"
             ),
             [first, rest @ ..] => {
                 write!(
                     f,
-                    "blob {blob} cannot be reached: {asked} may have it, and nothing answers at {first}"
+                    "cannot fetch blob {blob}: {asked} may have it, but nothing answers at {first}"
                 )?;
                 rest.iter().try_for_each(|address| write!(f, ", {address}"))?;
                 write!(f, " (UDP); open that in the firewall{absent}")
@@ -105,7 +106,7 @@ impl core::fmt::Display for Absent<'_> {
             [] => Ok(()),
             clients => write!(
                 f,
-                "; said to have it, and not connected to here: {}; can it reach this machine's bulk address?",
+                "; reported to have it, but not connected: {}; can it reach this machine's data address?",
                 Names(clients)
             ),
         }

@@ -46,7 +46,7 @@ async fn blocking<T: Send + 'static>(
 ) -> Result<T, StoreError> {
     tokio::task::spawn_blocking(job).await.unwrap_or_else(|panic| {
         Err(StoreError {
-            what: "the chunk store failed in an unexpected way".to_owned(),
+            what: "the chunk store failed unexpectedly".to_owned(),
             retry_can_help: false,
             source: Some(Box::new(panic)),
         })

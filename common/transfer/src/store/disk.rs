@@ -19,7 +19,7 @@ impl ChunkStore for Store {
     fn open(&self, manifest: &Manifest) -> Result<Hold, StoreError> {
         // Space is reserved later, by `gather`.
         let blob = self.reserve_part(manifest, 0..0).map_err(|source| {
-            failed(format!("no room for what is known of blob {}", manifest.id()), true, source)
+            failed(format!("no room for the metadata of blob {}", manifest.id()), true, source)
         })?;
         Ok(Hold::new(blob))
     }
@@ -37,7 +37,7 @@ impl ChunkStore for Store {
                     format!("no room for the bytes {wanted:?} of blob {blob}")
                 }
                 GatherError::Check(_) | GatherError::Copy(_) => {
-                    format!("blob {blob} cannot be looked through")
+                    format!("cannot scan blob {blob}")
                 }
             };
             failed(what, true, source)
@@ -58,14 +58,14 @@ impl ChunkStore for Store {
                 Ok(Found::Absent)
             }
             Err(source @ (ReadError::Io { .. } | ReadError::Map { .. })) => {
-                let what = format!("chunk {chunk} of blob {blob} cannot be read");
+                let what = format!("cannot read chunk {chunk} of blob {blob}");
                 Err(failed(what, true, source))
             }
         }
     }
 
     fn write(&self, blob: BlobId, chunk: u32, bytes: &Verified) -> Result<(), StoreError> {
-        let what = || format!("chunk {chunk} of blob {blob} cannot be kept");
+        let what = || format!("cannot store chunk {chunk} of blob {blob}");
         let gone = || failed(what(), true, WriteError::Gone { id: blob });
         let held = self.get_part(&blob).ok_or_else(gone)?;
         let written = held.write_verified(chunk, bytes);

@@ -250,7 +250,7 @@ async fn nobody_there_is_a_lost_blob() {
     assert!(matches!(error, FetchError::BlobLost { .. }), "{error}");
     assert!(!error.retry_can_help());
     let error = to.fetch(blob, &[]).await.unwrap_err();
-    assert!(error.to_string().contains("nobody"), "{error}");
+    assert!(error.to_string().contains("no node has"), "{error}");
 
     // Nothing listens there, and the certificate would not fit if something did.
     let node = Node { role: Role::Worker, name: "ghost".to_owned() };
@@ -329,7 +329,7 @@ async fn a_client_that_never_comes_is_named() {
     let error = to.transfer.fetch(fetch).await.unwrap_err();
     let FetchError::BlobLost { holders, unreached, .. } = &error else { panic!("{error}") };
     assert_eq!((holders.len(), unreached.as_slice()), (0, std::slice::from_ref(&node)));
-    assert!(error.to_string().contains("not connected to here: client alice"), "{error}");
+    assert!(error.to_string().contains("not connected: client alice"), "{error}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

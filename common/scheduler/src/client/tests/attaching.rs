@@ -145,7 +145,7 @@ fn a_job_that_goes_on_is_opened_at_once_and_lost_with_its_lease() {
     let (batch, _) = bench.open();
     let expired = bench.hear(ToClient::SessionExpired);
     let ended = expired.iter().any(|a| matches!(a, Action::End { batch: id, .. } if *id == batch));
-    let lost = |action: &&Action| matches!(action, Action::JobRefused(why) if why.contains("job 7 goes on"));
+    let lost = |action: &&Action| matches!(action, Action::JobRefused(why) if why.contains("job 7 continues"));
     assert!(ended && expired.iter().filter(lost).count() == 1, "{expired:?}");
     let attach = bench.hear(ToClient::Attached { term: Term(2), batches: Vec::new(), slots: 2 });
     assert_eq!(said(&attach).iter().filter(opens).count(), 0, "no second one");

@@ -139,7 +139,7 @@ pub(in crate::dispatch) fn cancel_tasks(
 ) {
     let job = state.batches.get(&batch).and_then(|batch| state.job_of(batch));
     if job.is_some_and(|job| job.owner == owner) {
-        let failed = cancelled("a task that has a handle on it wants no more of it".into());
+        let failed = cancelled("a task that holds its handle no longer needs it".into());
         out.push(Action::Propose(Command::CancelTasks { batch, range, failed }));
     }
 }

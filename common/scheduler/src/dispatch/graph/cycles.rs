@@ -161,7 +161,7 @@ impl TaskHandler<'_> {
     /// Fails a dependant if its new wait closes a cycle. A task without watchers cannot be part of one.
     pub(super) fn look_for_cycle(&mut self, task: TaskId) {
         if self.graph.watchers.contains_key(&task) && self.stays_stuck(task) {
-            let message = format!("execution {task} depends on itself, by way of its arguments");
+            let message = format!("execution {task} depends on itself, through its arguments");
             self.fail_dependant(task, Cause::Cycle { message });
         }
     }
