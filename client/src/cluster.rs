@@ -233,7 +233,7 @@ fn place(
     let directory = Path::new(&value);
     if !directory.is_dir() {
         let value = value.to_str().ok_or_else(|| {
-            wrong(format!("{} is no directory and no list of addresses", directory.display()))
+            wrong(format!("{} is neither a directory nor a list of addresses", directory.display()))
         })?;
         if value.trim().is_empty() {
             return Err(wrong("it is empty: unset it to run on an embedded cluster".into()));
@@ -251,7 +251,7 @@ fn place(
     }
     let file = directory.join(ADDRESSES_FILE);
     let addresses = std::fs::read_to_string(&file).map_err(|error| {
-        wrong(format!("{} cannot be read: {error}; `allhands init` writes it", file.display()))
+        wrong(format!("cannot read {}: {error}; `allhands init` writes it", file.display()))
     })?;
     if addresses.trim().is_empty() {
         return Err(wrong(format!("{} is empty; `allhands init` writes it", file.display())));
@@ -284,7 +284,9 @@ mod tests {
         let name = directory.path().to_str().unwrap().to_owned();
         let error = place(Some(name.clone().into()), None).unwrap_err().to_string();
         assert!(
-            error.contains("cluster cannot be read") && error.contains("allhands init"),
+            error.contains("cannot read")
+                && error.contains("cluster: ")
+                && error.contains("allhands init"),
             "{error}"
         );
         std::fs::write(directory.path().join(ADDRESSES_FILE), " \n").unwrap();
@@ -302,7 +304,7 @@ mod tests {
         for (value, says) in [
             (OsString::from("/no/such"), "but /no/such is neither a directory"),
             (OsString::from("clustre"), "but clustre is neither a directory"),
-            (OsString::from_vec(vec![b'a', 0xff]), "but a\u{fffd} is no directory"),
+            (OsString::from_vec(vec![b'a', 0xff]), "but a\u{fffd} is neither a directory"),
             (OsString::from(" "), "but it is empty: unset it"),
         ] {
             let error = place(Some(value), None).unwrap_err().to_string();

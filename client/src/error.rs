@@ -142,7 +142,7 @@ impl From<TaskError> for Error {
 /// The function is not part of the executable, so other processes cannot find it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "`{function}` does not lie in the executable (it is part of a plugin, an extension module or a \
+    "`{function}` is not in the executable (it is part of a plugin, an extension module or a \
      notebook cell), so other processes cannot find it: move it into the program"
 )]
 pub struct NotInExecutable {

@@ -196,5 +196,5 @@ impl Memory {
 }
 
 fn unexpected() -> Error {
-    Error::new(ErrorKind::Refused { reason: "the result cache answered another question".into() })
+    Error::new(ErrorKind::Refused { reason: "unexpected reply from the result cache".into() })
 }

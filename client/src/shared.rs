@@ -124,8 +124,8 @@ impl<T: Pod> Shared<[T]> {
         let elements = bytes / size_of_element::<T>();
         if elements * size_of_element::<T>() != bytes {
             return Err(Error::new(ErrorKind::Shape(format!(
-                "{} has {bytes} bytes, which is no multiple of the {} of one element: open it as \
-                 `Shared<[u8]>`, or a part of it with `open_part`",
+                "{} has {bytes} bytes, which is not a multiple of the {} of one element: open it \
+                 as `Shared<[u8]>`, or a part of it with `open_part`",
                 path.as_ref().display(),
                 size_of::<T>()
             ))));
@@ -268,7 +268,7 @@ impl<T: Pod> Shared<[T]> {
         let elements = bytes / size_of_element::<U>();
         if elements * size_of_element::<U>() != bytes {
             return Err(Error::new(ErrorKind::Shape(format!(
-                "{bytes} bytes are no multiple of the {} of one element",
+                "{bytes} bytes are not a multiple of the {} of one element",
                 size_of::<U>()
             ))));
         }
@@ -318,7 +318,7 @@ impl<T: Pod> Shared<[T]> {
 
 /// The size of an element in bytes. Zero-sized elements are a compile error.
 const fn size_of_element<T>() -> u64 {
-    const { assert!(size_of::<T>() > 0, "an array's elements have to have bytes") };
+    const { assert!(size_of::<T>() > 0, "an array's elements must not be zero-sized") };
     size_of::<T>() as u64
 }
 
@@ -348,7 +348,7 @@ fn lost(cause: Cause) -> ! {
     if context::is_set() {
         task::refuse(Some(cause));
     }
-    panic!("a shared array cannot be read: {words}")
+    panic!("cannot read a shared array: {words}")
 }
 
 impl<T: Pod> AsRef<[T]> for Shared<[T]> {

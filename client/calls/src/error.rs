@@ -116,7 +116,10 @@ impl Error {
     }
 
     pub fn data_plane(cause: String) -> Self {
-        Self::new(Kind::Own { what: "what gives this program's data to workers", cause })
+        Self::new(Kind::Own {
+            what: "the service that sends this program's data to workers",
+            cause,
+        })
     }
 
     pub fn executable(error: std::io::Error) -> Self {

@@ -57,10 +57,10 @@ impl LongResult {
 #[derive(Debug, thiserror::Error)]
 pub enum StoredError {
     /// The string is not a reference, or its blob was not claimed.
-    #[error("its bytes are not in the store of the worker that ran it any more")]
+    #[error("the result is no longer in the store of the worker that ran the task")]
     Gone,
     /// The blob cannot be mapped.
-    #[error("its bytes cannot be read: {0}")]
+    #[error("cannot read the result: {0}")]
     Read(#[from] ReadError),
 }
 
@@ -125,7 +125,9 @@ impl Outcomes {
         let why = |_, tag, string: &[u8]| {
             let BlobRef { id, bytes } = BlobRef::from_bytes(string).filter(|_| tag == STORED)?;
             let (_, why) = lost.iter().find(|(lost, _)| *lost == id)?;
-            Some(format!("its {bytes} bytes were kept by the worker that ran it, and {why}"))
+            Some(format!(
+                "the result ({bytes} bytes) was stored on the worker that ran the task, and {why}"
+            ))
         };
         let segment = if lost.is_empty() { segment } else { without(&segment, why)? };
         Ok(Self { segment, stored, named: Vec::new() })

@@ -73,14 +73,13 @@ impl TaskAttribute {
         if read.memo && read.defer {
             return Err(syn::Error::new(
                 proc_macro2::Span::call_site(),
-                "`memo` keeps the first of equal calls and `defer` the last: say one of them",
+                "`memo` keeps the first of equal calls and `defer` the last: use only one of them",
             ));
         }
         if let Some(when) = &read.when
             && read.retries.unwrap_or(0) == 0
         {
-            let says =
-                "`when` says which failures are tried again, and without `retries = n` none is";
+            let says = "`when` selects which failures are retried, so it needs `retries = n`";
             return Err(syn::Error::new_spanned(when, says));
         }
         if let Some(cache) = &read.cache {
@@ -92,7 +91,7 @@ impl TaskAttribute {
     fn argument(&mut self, meta: &ParseNestedMeta<'_>, seen: &mut Vec<String>) -> syn::Result<()> {
         let key = meta.path.get_ident().map(ToString::to_string).unwrap_or_default();
         if seen.contains(&key) {
-            return Err(meta.error(format!("`{key}` is said twice")));
+            return Err(meta.error(format!("`{key}` is given twice")));
         }
         match key.as_str() {
             "name" => self.name = Some(name(meta, "a task's name")?),
@@ -156,7 +155,7 @@ fn path(meta: &ParseNestedMeta<'_>) -> syn::Result<Path> {
 pub(crate) fn name(meta: &ParseNestedMeta<'_>, what: &str) -> syn::Result<LitStr> {
     let name: LitStr = meta.value()?.parse()?;
     if name.value().trim().is_empty() {
-        return Err(syn::Error::new(name.span(), format!("{what} has at least one letter")));
+        return Err(syn::Error::new(name.span(), format!("{what} must not be empty")));
     }
     Ok(name)
 }
@@ -178,10 +177,7 @@ fn group(meta: &ParseNestedMeta<'_>) -> syn::Result<LitStr> {
     let name: LitStr = meta.value()?.parse()?;
     match name.value().len() {
         1..=GROUP_BYTES_MAX => Ok(name),
-        _ => Err(syn::Error::new(
-            name.span(),
-            "the name of a group has at least one byte, and at most 128",
-        )),
+        _ => Err(syn::Error::new(name.span(), "a group name must be 1 to 128 bytes long")),
     }
 }
 
@@ -196,7 +192,7 @@ fn signed(meta: &ParseNestedMeta<'_>) -> syn::Result<i16> {
     let sign = if minus.is_some() { "-" } else { "" };
     format!("{sign}{}", number.base10_digits())
         .parse()
-        .map_err(|_| syn::Error::new(number.span(), "a priority lies between -32768 and 32767"))
+        .map_err(|_| syn::Error::new(number.span(), "a priority must be between -32768 and 32767"))
 }
 
 fn flag(meta: &ParseNestedMeta<'_>) -> syn::Result<bool> {
@@ -249,7 +245,7 @@ fn backoff(meta: &ParseNestedMeta<'_>) -> syn::Result<(u64, u64)> {
     let first = first.unwrap_or(DEFAULT.0);
     let max = max.unwrap_or_else(|| first.max(DEFAULT.1));
     if max < first {
-        return Err(meta.error("`max` of a backoff is at least its `first`"));
+        return Err(meta.error("`max` of a backoff must be at least its `first`"));
     }
     Ok((first, max))
 }
@@ -269,7 +265,7 @@ fn resources(meta: &ParseNestedMeta<'_>) -> syn::Result<Resources> {
             }
             "memory" => read.memory_bytes = units::bytes(&part.value()?.parse()?)?,
             _ if read.custom.iter().any(|(there, _)| *there == name) => {
-                return Err(part.error(format!("`{name}` is said twice")));
+                return Err(part.error(format!("`{name}` is given twice")));
             }
             _ => read.custom.push((name, number(&part)?)),
         }
@@ -447,20 +443,20 @@ mod tests {
         assert_eq!(ignored(quote!(cache)).unwrap(), 0);
         assert_eq!(ignored(quote!(cache(ignore(product), max_age = "1h"))).unwrap(), 0b10);
         ignored(quote!(cache(ignore(produce)))).unwrap_err();
-        assert!(self::error(quote!(cache(ignore()))).ends_with("parameters that do not count"));
+        assert!(self::error(quote!(cache(ignore()))).ends_with("parameters to leave out"));
         assert!(self::error(quote!(depends_on())).ends_with("tasks that it calls as functions"));
     }
 
     #[test]
     fn errors_say_what_to_do() {
         assert!(error(quote!(retry = 3)).starts_with("#[task] takes `name`, `retries`"));
-        assert!(error(quote!(memo, defer)).ends_with("say one of them"));
-        assert!(error(quote!(group = "")).starts_with("the name of a group"));
-        assert!(error(quote!(when = busy)).ends_with("without `retries = n` none is"));
+        assert!(error(quote!(memo, defer)).ends_with("use only one of them"));
+        assert!(error(quote!(group = "")).starts_with("a group name"));
+        assert!(error(quote!(when = busy)).ends_with("needs `retries = n`"));
         assert_eq!(error(quote!(retries = 3, retries = 4)), "`retries` is said twice");
         assert!(error(quote!(timeout = "5 parsecs")).starts_with("a time is a number"));
         assert_eq!(error(quote!(codec = "json")), "a codec is \"bincode\" or \"cbor\"");
-        assert!(error(quote!(priority = 40000)).starts_with("a priority lies between"));
+        assert!(error(quote!(priority = 40000)).starts_with("a priority must be between"));
         assert!(error(quote!(backoff(first = "2s", max = "1s"))).starts_with("`max` of a backoff"));
     }
 }

@@ -21,7 +21,7 @@ pub(crate) fn expand(attribute: Tokens, item: Tokens) -> syn::Result<Tokens> {
     if let Some(when) = &attribute.when
         && !signature::generics(&function.sig).params.is_empty()
     {
-        let says = "of a generic task, `when` is said at the call: `.retry_when(predicate)`";
+        let says = "for a generic task, set `when` at the call: `.retry_when(predicate)`";
         return Err(syn::Error::new_spanned(when, says));
     }
     let krate = attribute.krate();
@@ -205,7 +205,7 @@ impl Task<'_> {
         };
         let doc = format!("The call `{name}(..)`, to be run by `Parallel`.");
         let doc_submit =
-            format!("Submits the call `{name}(..)`; what comes of it is in the `Execution`.");
+            format!("Submits the call `{name}(..)`; the `Execution` gives its result.");
         let doc_call = format!("Submits the call `{name}(..)`, and waits for its value.");
         let mut call_generics = generics.clone();
         let (called_value, wait) = if signature::is_result(output) {
@@ -280,7 +280,7 @@ impl Task<'_> {
                     use #private::IsHandle as _;
                     ::core::assert!(
                         !#private::Handles::<#output>::ARE,
-                        "an execution cannot be cached, for what it leads to is gone one day: return its \
+                        "an execution cannot be cached, because its result expires: return its \
                          value, or leave `cache` out"
                     );
                 };

@@ -177,7 +177,7 @@ impl Node {
         match begins.recv() {
             Ok(begun) => begun?,
             Err(blocking::RecvError) => {
-                return Err(Error::data_plane("its thread does not start".into()));
+                return Err(Error::data_plane("cannot start its thread".into()));
             }
         }
         data_plane.session.tell_dials(wanted);
@@ -336,9 +336,10 @@ impl Dials {
                 tracing::warn!(worker, causes, "cannot reach a worker that requested data");
                 if self.complained.insert(worker.to_owned()) {
                     notice(format_args!(
-                        "worker {worker} wants data of this program and cannot be reached from here \
-                         ({causes}): it goes by way of a coordinator, which is slower. Let this machine send \
-                         UDP to the worker's --data-listen, or give the worker a --data-address that it can reach"
+                        "worker {worker} needs data from this program but cannot be reached from \
+                         here ({causes}): the data is relayed through a coordinator, which is \
+                         slower. Let this machine send UDP to the worker's --data-listen, or \
+                         give the worker a --data-address that it can reach"
                     ));
                 }
                 None

@@ -83,20 +83,20 @@ pub(super) type FetchedResult = Result<Arc<Received>, String>;
 #[derive(Debug, thiserror::Error)]
 enum FetchError {
     #[error(
-        "no worker has blob {blob} (any more), and in {} s none came that has: the one that ran the task is \
-         lost, or has lost its store",
+        "no worker has blob {blob} after waiting {} s: the worker that ran the task is lost, or \
+         has lost its store",
         waited.as_secs()
     )]
     NobodyHasIt { blob: BlobId, waited: Duration },
-    #[error("nobody says who has blob {blob}: no leader has answered for {} s", waited.as_secs())]
+    #[error("cannot locate blob {blob}: no leader has answered for {} s", waited.as_secs())]
     Leaderless { blob: BlobId, waited: Duration },
     #[error(transparent)]
     Transfer(#[from] Unfetched),
     #[error(transparent)]
     KeepAlive(#[from] HoldError),
-    #[error("blob {blob} came and is gone again: is something removing files in {}?", std::env::temp_dir().display())]
+    #[error("blob {blob} disappeared after it was fetched: is something removing files in {}?", std::env::temp_dir().display())]
     Gone { blob: BlobId },
-    #[error("blob {blob} was not fetched: the session ends")]
+    #[error("cannot fetch blob {blob}: the session is ending")]
     Stopped { blob: BlobId },
 }
 

@@ -64,8 +64,8 @@ struct Inventory {
 #[derive(Debug, thiserror::Error)]
 pub enum NotPut {
     #[error(
-        "there is no room for it in {}, where this program keeps what it puts: free some there, or set TMPDIR to a \
-         directory on a larger disk",
+        "there is no room for it in {}, where this program stores its arrays: free some space \
+         there, or set TMPDIR to a directory on a larger disk",
         std::env::temp_dir().display()
     )]
     NoRoom(#[source] PutError),
@@ -93,8 +93,8 @@ pub enum HoldError {
     File(#[from] InPlaceError),
     /// The limit of offers is reached.
     #[error(
-        "this program offers {SESSION_OFFERS_MAX} blobs to the cluster, which is as many as it may at a \
-         time: drop some, or put them together"
+        "this program offers {SESSION_OFFERS_MAX} blobs to the cluster, which is the limit: drop \
+         some, or combine them"
     )]
     TooMany,
 }
@@ -108,9 +108,9 @@ impl From<PutError> for HoldError {
 /// Why this process has no store.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    #[error("no directory for its data can be made in {}", std::env::temp_dir().display())]
+    #[error("cannot create a data directory in {}", std::env::temp_dir().display())]
     Folder(#[source] io::Error),
-    #[error("the store of its data cannot be opened")]
+    #[error("cannot open the program's data store")]
     Store(#[from] OpenStoreError),
 }
 

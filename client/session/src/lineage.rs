@@ -20,8 +20,8 @@ use bytes::Bytes;
 const BYTES_MAX: usize = 64 << 20;
 
 /// The error message for a task without lineage.
-pub const NO_LINEAGE: &str = "the task is not run again for it: it may not be, has called others, or its arguments \
-                                    are not here any more";
+pub const NO_LINEAGE: &str = "the task is not run again: its options forbid that, it has called \
+                              other tasks, or its arguments are no longer available";
 
 /// Everything needed to rerun one task.
 #[derive(Debug)]

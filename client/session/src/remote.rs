@@ -96,7 +96,9 @@ impl RemoteArray {
             loaded => loaded,
         };
         match loaded {
-            Ok(_hold) => find(&received).ok_or_else(|| self.unlent("it came and is gone again")),
+            Ok(_hold) => {
+                find(&received).ok_or_else(|| self.unlent("it disappeared after it was fetched"))
+            }
             Err(CannotLoad::Lost(why)) => Err(lost(&why)),
             Err(CannotLoad::Now(why)) => Err(self.unlent(&why)),
         }

@@ -442,8 +442,8 @@ impl Shell {
                 }
                 Action::AskedAnew => _ = self.session.order(FetchOrder::AskedAnew),
                 Action::NoWorkers => notice(
-                    "no worker is there, so calls wait: start `allhands worker` on some machine \
-                     (`allhands status` shows who has joined)",
+                    "no worker is connected, so calls are waiting: start `allhands worker` on \
+                     some machine (`allhands status` lists the workers)",
                 ),
                 Action::SendProgram { peer, program, piece } => match self.executable.read(piece) {
                     Ok(bytes) => {
@@ -452,7 +452,7 @@ impl Shell {
                         self.pieces_sent += 1;
                         if self.pieces_sent == PIECES_SILENT {
                             notice(format_args!(
-                                "the cluster has not seen this program yet: {} MB go there, once",
+                                "the cluster has not seen this program yet: uploading {} MB, once",
                                 self.executable.program.bytes / 1_000_000
                             ));
                         }

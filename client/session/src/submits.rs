@@ -142,8 +142,9 @@ impl Submits {
             if table.unfinished >= KEPT_BATCHES_MAX && !std::mem::replace(&mut table.has_said, true)
             {
                 notice(format_args!(
-                    "{KEPT_BATCHES_MAX} submitted calls that cannot go out together have not ended, and the next one waits \
-                     for them: each key of `defer` and each time of `start_at` stands for itself"
+                    "{KEPT_BATCHES_MAX} submitted calls that cannot be batched are unfinished, \
+                     so the next one waits: each key of `defer` and each time of `start_at` \
+                     needs its own batch"
                 ));
             }
             table.waiting += 1;

@@ -160,12 +160,12 @@ impl Running {
                 }
             };
             notice(format_args!(
-                "executions that had not ended, and are cancelled: {left}. Wait for them with {how}"
+                "unfinished executions were cancelled: {left}. Wait for them with {how}"
             ));
         }
         if let Some((calls, first)) = self.session.unobserved().first() {
             notice(format_args!(
-                "calls that have failed and for which nobody waited: {calls}; the first: {first}"
+                "calls that failed and were never awaited: {calls}; the first: {first}"
             ));
         }
         // Whether the thread has ended or the wait timed out, nothing is left to do.

@@ -158,16 +158,16 @@ impl fmt::Display for RunError {
             Reason::TooMany { failures, first } => {
                 write!(
                     f,
-                    "{failures} tasks have no value, which is as many as may fail; the first: {first}"
+                    "{failures} tasks failed, which reaches the failure limit; the first: {first}"
                 )
             }
             Reason::Cluster(error) => error.fmt(f),
             Reason::Argument { index, source } => {
-                write!(f, "task {index} cannot be sent: {source}")
+                write!(f, "cannot send task {index}: {source}")
             }
-            Reason::Context { source } => write!(f, "the context cannot be sent: {source}"),
+            Reason::Context { source } => write!(f, "cannot send the context: {source}"),
             Reason::Function { index, source } => {
-                write!(f, "task {index} cannot be sent: {source}")
+                write!(f, "cannot send task {index}: {source}")
             }
             Reason::TooLarge { what, bytes, limit } => write!(
                 f,
@@ -176,9 +176,9 @@ impl fmt::Display for RunError {
             ),
             Reason::SpecTooLarge { bytes, limit } => write!(
                 f,
-                "the call's name, environment and functions: {bytes} bytes, the limit is {limit}; \
-                 make a long value of the environment the context of `map_with`, or a file that \
-                 every worker can read"
+                "the call's name, environment and functions: {bytes} bytes, the limit is \
+                 {limit}; pass large environment values as the context of `map_with`, or in a \
+                 file that every worker can read"
             ),
             Reason::Option(text) => f.write_str(text),
         }

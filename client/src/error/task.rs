@@ -227,9 +227,9 @@ impl fmt::Display for TaskErrorKind {
             Self::Failed(_) => f.write_str("returned an error"),
             Self::Ended(cause) => cause.fmt(f),
             Self::Call(error) => write!(f, "the call ended before it: {}", chain(&**error)),
-            Self::Cluster(error) => write!(f, "its outcome cannot be had: {}", chain(&**error)),
+            Self::Cluster(error) => write!(f, "cannot get its outcome: {}", chain(&**error)),
             Self::Overdue { waited } => write!(f, "it has not ended within {waited:?}"),
-            Self::Undecodable { message } => write!(f, "its result does not decode: {message}"),
+            Self::Undecodable { message } => write!(f, "cannot decode its result: {message}"),
         }
     }
 }

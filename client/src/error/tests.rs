@@ -72,7 +72,7 @@ fn a_cluster_error_names_the_thing_the_cause_and_what_to_do() {
     let refused = || ("10.0.0.3:7001".to_owned(), no_link("it is of another cluster", false));
     let error = Error::new(ErrorKind::NoCluster { causes: vec![refused()] });
     let text = error.to_string();
-    assert!(text.contains("7001: it is of another cluster. Trying again cannot help"), "{text}");
+    assert!(text.contains("7001: it is of another cluster. Retrying will not help"), "{text}");
     assert!(text.contains("ALLHANDS_IDENTITY") && !error.retry_can_help(), "{text}");
 
     let causes = vec![
@@ -93,7 +93,7 @@ fn a_cluster_error_names_the_thing_the_cause_and_what_to_do() {
         reached: true,
         last_words: None,
     });
-    assert!(error.to_string().starts_with("no coordinator has led for 30.0 s"), "{error}");
+    assert!(error.to_string().starts_with("the cluster has had no leader for 30.0 s"), "{error}");
 
     let error = Error::new(ErrorKind::ProgramRefused { reason: "needs glibc 2.99".into() });
     assert!(error.to_string().ends_with("needs glibc 2.99") && !error.retry_can_help());
@@ -102,7 +102,7 @@ fn a_cluster_error_names_the_thing_the_cause_and_what_to_do() {
     // What `main` returns is printed by `Debug`.
     assert_eq!(
         format!("{:?}", Error::from(run)),
-        "the cluster does not take this program: needs glibc 2.99"
+        "the cluster refused this program: needs glibc 2.99"
     );
 }
 
@@ -112,7 +112,7 @@ fn causes_are_chained_once() {
     let error = ClusterError::caused(ErrorKind::Identity { directory: "/x".into() }, cause);
     let text = format!("{error:?}");
     assert!(
-        text.starts_with("the identity in /x cannot be used") && text.ends_with(": no such file"),
+        text.starts_with("cannot use the identity in /x") && text.ends_with(": no such file"),
         "{text}"
     );
 }

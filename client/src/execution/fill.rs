@@ -113,7 +113,7 @@ fn string_of(named: &NamedExecution) -> Result<Vec<u8>, Cause> {
                 Err(error) => failed(error.to_string()),
             });
         }
-        _ => return Err(failed("has an outcome of another release of allhands".into())),
+        _ => return Err(failed("has an outcome from another release of allhands".into())),
     }
     Ok([&[codec][..], bytes].concat())
 }

@@ -59,7 +59,7 @@ impl<'de> Visitor<'de> for Handle {
     fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<Self::Value, E> {
         read(bytes).ok_or_else(|| {
             E::custom(
-                "these bytes are no execution's handle, or that of another release of allhands",
+                "these bytes are not an execution handle, or come from another release of allhands",
             )
         })
     }

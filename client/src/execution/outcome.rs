@@ -174,8 +174,8 @@ fn unlike(Returned { name, shape }: &Returned, expected: &Expected) -> Option<St
     let is_known = *shape != 0 && !name.contains(EXECUTION);
     (is_known && (expected.shape)().short() != *shape).then(|| {
         format!(
-            "it returns `{name}`, and is read as `{wanted}`, which is made of something else: one of them was \
-             changed since, or has other names, fields or variants"
+            "it returns `{name}`, and is read as `{wanted}`, which has a different structure: \
+             one of them was changed since, or has other names, fields or variants"
         )
     })
 }

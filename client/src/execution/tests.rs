@@ -266,7 +266,7 @@ fn a_handle_of_nowhere_says_so() {
     let [here, there] = [cluster(Manner::default()), cluster(Manner::default())];
     let one = here.submit(delayed(add)(1, 2)).unwrap();
     let error = there.submit(call(add, (&one, 1))).unwrap_err().to_string();
-    assert!(error.contains(&format!("execution {} is of cluster", one.id())), "{error}");
+    assert!(error.contains(&format!("execution {} belongs to cluster", one.id())), "{error}");
 }
 
 #[test]
@@ -293,7 +293,7 @@ fn what_a_session_leaves_open_ends_with_it() {
     let own = Execution::<u64>::of(Untyped::of_promise(&one.untyped.promise));
     drop((one, cluster));
     let text = own.result().unwrap_err().to_string();
-    assert!(text.contains("cannot be had"), "{text}");
+    assert!(text.contains("cannot get its outcome"), "{text}");
 }
 
 #[test]

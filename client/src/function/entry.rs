@@ -262,8 +262,8 @@ pub(crate) fn of_promise(promise: &promise::Promise) -> Option<&'static Entry> {
 /// A name is not that of a function of this program.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 #[error(
-    "no function at module {}, offset {:#x} of this program: the executor runs another program \
-     than the client, or the message was damaged",
+    "no function at module {}, offset {:#x} of this program: the executor runs a different \
+     program from the client, or the message was damaged",
     name.module,
     name.offset
 )]

@@ -142,7 +142,7 @@ pub(crate) fn call_recurs<R: Recurs>(
     out: &mut Vec<u8>,
 ) -> CallStatus {
     let bad = |message: String| CallStatus::BadResult { message };
-    let [result] = strings else { return bad("it was damaged on the way".into()) };
+    let [result] = strings else { return bad("it was damaged in transit".into()) };
     let value = match decode::<R>(codec, result) {
         Ok(result) => result.value(),
         Err(error) => return bad(error.to_string()),

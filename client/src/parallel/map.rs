@@ -168,9 +168,9 @@ fn read<C: Arg>(bytes: &[u8]) -> C {
         Some(Err(error)) => {
             // If the cause was an array that was not found, the task fails with that cause instead of the panic.
             task::refuse(None);
-            panic!("the context of `map_with` does not decode: {error}")
+            panic!("cannot decode the context of `map_with`: {error}")
         }
-        None => panic!("the context of `map_with` was damaged on the way"),
+        None => panic!("the context of `map_with` was damaged in transit"),
     }
 }
 

@@ -100,25 +100,25 @@ impl Options {
         let Self { policy, pre_dispatch, .. } = self;
         if self.is_n_jobs_invalid {
             return Err(Reason::Option(
-                "the variable ALLHANDS_N_JOBS is 0, or no whole number: it says how many tasks may run at once, -1 for \
-                 all slots",
+                "the variable ALLHANDS_N_JOBS must be a non-zero integer: the number of tasks \
+                 that may run at once, or -1 for all slots",
             ));
         }
         if policy.n_jobs == 0 {
             return Err(Reason::Option(
-                "n_jobs(0) makes no sense: say n_jobs(-1) for all slots of the cluster, n_jobs(1) to \
-                 run in this thread, or the greatest number of tasks that may run at once",
+                "n_jobs(0) is invalid: use n_jobs(-1) for all slots of the cluster, n_jobs(1) to \
+                 run in this thread, or the maximum number of tasks that may run at once",
             ));
         }
         if policy.batch_size == Some(0) {
             return Err(Reason::Option(
-                "batch_size(0) makes no sense: say how many tasks an executor gets at a time, or \
-                 BatchSize::Auto",
+                "batch_size(0) is invalid: give the number of tasks that an executor gets at a \
+                 time, or BatchSize::Auto",
             ));
         }
         if *pre_dispatch == Some(0) {
             return Err(Reason::Option(
-                "pre_dispatch(0) makes no sense: at least one task must be on its way",
+                "pre_dispatch(0) is invalid: at least one task must be dispatched",
             ));
         }
         if let (Some(ahead), Some(size)) = (*pre_dispatch, policy.batch_size)
@@ -135,8 +135,8 @@ impl Options {
         }
         if stop_after == Some(0) {
             return Err(Reason::Option(
-                "fail_after(0) makes no sense: say after how many failures the call ends, or \
-                 on_error(Collect) if none ends it",
+                "fail_after(0) is invalid: give the number of failures that ends the call, or \
+                 use on_error(Collect) to never end it early",
             ));
         }
         Ok(())
@@ -146,8 +146,8 @@ impl Options {
     pub(super) fn check_in_task(&self) -> Result<(), Reason> {
         match self.replicas {
             Some(_) => Err(Reason::Option(
-                "`replicas` cannot be said inside a task: what its calls leave is kept for the program, \
-                 which says how often",
+                "`replicas` cannot be set inside a task: the program decides how many copies of \
+                 results are kept",
             )),
             None => Ok(()),
         }

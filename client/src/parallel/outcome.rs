@@ -171,7 +171,7 @@ impl Run {
         let (function, arguments) = found.unwrap_or_else(|| {
             let label =
                 entries.first().map(|entry| defaults.shared.label(entry)).unwrap_or_default();
-            (label, "(arguments no longer at hand)".into())
+            (label, "(arguments no longer available)".into())
         });
         TaskError::new(index, function, arguments, kind)
     }

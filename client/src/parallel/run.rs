@@ -516,7 +516,7 @@ impl Drop for Run {
         let left: Vec<&OpenBatch> = self.parts.iter().filter(|part| !over(&part.outbox)).collect();
         drop(mail);
         for part in left {
-            let notify = part.outbox.cancel("its caller wants no more of it");
+            let notify = part.outbox.cancel("its caller no longer needs it");
             self.backend.tell(notify, &part.outbox);
         }
     }
@@ -531,8 +531,9 @@ pub(super) fn policy_of(base: &Policy, call: &Call) -> Result<Policy, Reason> {
     patch.map_or(Ok(()), Patch::check).map_err(Reason::Option)?;
     if patch.is_some_and(|patch| patch.equal_calls.is_some()) {
         return Err(Reason::Option(
-            "`memo` and `defer` are of calls that are submitted one by one: say \
-             `f::delayed(x).memo().submit()`, or leave it out for the calls of a `Parallel`, which all run",
+            "`memo` and `defer` apply only to calls that are submitted one by one: use \
+             `f::delayed(x).memo().submit()`, or leave the option out of a `Parallel`, which \
+             runs all its calls",
         ));
     }
     let mut policy = base.clone();

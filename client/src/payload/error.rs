@@ -67,8 +67,8 @@ impl DecodeError {
     ) -> Self {
         use ciborium::de::Error as Cbor;
         match cause {
-            Cbor::Io(_) => Self::new(type_name, "the bytes end early"),
-            Cbor::Syntax(at) => Self::new(type_name, format_args!("no CBOR at byte {at}")),
+            Cbor::Io(_) => Self::new(type_name, "unexpected end of data"),
+            Cbor::Syntax(at) => Self::new(type_name, format_args!("invalid CBOR at byte {at}")),
             Cbor::Semantic(_, text) => Self::new(type_name, text),
             Cbor::RecursionLimitExceeded => {
                 Self::new(type_name, "it is nested more than 256 levels deep")
@@ -100,11 +100,11 @@ impl DecodeError {
             Bincode::OtherString(text) => text,
             Bincode::Other(text) => text.to_owned(),
             Bincode::UnexpectedEnd { additional } => {
-                format!("the bytes end early, at least {additional} more are needed")
+                format!("unexpected end of data: at least {additional} more bytes are needed")
             }
             Bincode::Serde(_) => {
-                "its `Deserialize` asks what comes next (`untagged`, `flatten`, an \
-                 internally tagged enum, `serde_json::Value`), which bincode cannot answer: put \
+                "its `Deserialize` needs a self-describing format (`untagged`, `flatten`, an \
+                 internally tagged enum, `serde_json::Value`), which bincode is not: put \
                  #[task(codec = \"cbor\")] on the function"
                     .to_owned()
             }
@@ -116,7 +116,7 @@ impl DecodeError {
 
 /// An argument of one call could not be written; kept in the `Delayed` until it is run.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
-#[error("argument {} of `{function}` cannot be sent: {cause}", position + 1)]
+#[error("cannot send argument {} of `{function}`: {cause}", position + 1)]
 pub struct ArgumentError {
     /// Name of the function.
     pub function: String,

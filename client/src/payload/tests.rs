@@ -153,11 +153,11 @@ fn flatten_is_refused_while_it_is_encoded() {
 #[test]
 fn types_that_ask_what_comes_next_are_found_by_reading_back() {
     assert!(needs_names::<Untagged>() && needs_names::<Vec<Tagged>>());
-    fits_cbor_only(Untagged::Text("x".into()), "asks what comes next");
-    fits_cbor_only(vec![Untagged::Number(4)], "asks what comes next");
-    fits_cbor_only(Tagged::A { x: 1 }, "asks what comes next");
-    fits_cbor_only(Tagged::B, "asks what comes next");
-    fits_cbor_only(serde_json::json!({ "a": [1, null, "x"] }), "asks what comes next");
+    fits_cbor_only(Untagged::Text("x".into()), "self-describing format");
+    fits_cbor_only(vec![Untagged::Number(4)], "self-describing format");
+    fits_cbor_only(Tagged::A { x: 1 }, "self-describing format");
+    fits_cbor_only(Tagged::B, "self-describing format");
+    fits_cbor_only(serde_json::json!({ "a": [1, null, "x"] }), "self-describing format");
 }
 
 #[test]

@@ -106,7 +106,7 @@ fn what_nobody_has_is_an_error_that_says_so() {
     let (worker, _other) = (cluster.worker("one"), cluster.worker("two"));
     let error = worker.fetch(BlobId([9; 32]), MIB).unwrap_err();
     assert!(matches!(error, FetchError::NobodyHasIt { .. }), "{error}");
-    assert!(error.to_string().contains("nobody has blob 0909"), "{error}");
+    assert!(error.to_string().contains("cannot find blob 0909"), "{error}");
     assert!(!error.retry_can_help());
 }
 

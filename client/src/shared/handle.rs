@@ -83,7 +83,8 @@ pub(super) fn bytes_of<T: Pod>(
     let align = align_of::<T>() as u64;
     if !offset.is_multiple_of(align) {
         return Err(wrong(format!(
-            "elements cannot begin at byte {offset} of {}: one has to lie at a multiple of {align}",
+            "elements cannot begin at byte {offset} of {}: the offset must be a multiple of \
+             {align}",
             name()
         )));
     }

@@ -54,8 +54,9 @@ fn wrong(path: &Path, what: impl std::fmt::Display) -> Error {
 
 impl Head {
     fn read(path: &Path, file: &mut File) -> Result<Self> {
-        let no_npy =
-            |error: &dyn std::fmt::Display| wrong(path, format_args!("is no .npy file: {error}"));
+        let no_npy = |error: &dyn std::fmt::Display| {
+            wrong(path, format_args!("is not a .npy file: {error}"))
+        };
         let mut bytes = vec![0; 10];
         file.read_exact(&mut bytes).map_err(|error| no_npy(&error))?;
         if bytes.starts_with(b"PK") {
@@ -65,7 +66,7 @@ impl Head {
             ));
         }
         if !bytes.starts_with(b"\x93NUMPY") {
-            return Err(no_npy(&"it does not begin as one"));
+            return Err(no_npy(&"the magic number is missing"));
         }
         // From version 2 on the length has four bytes.
         let length = if bytes[6] == 1 {
@@ -93,7 +94,9 @@ impl Head {
         let size = self.dtype.num_bytes().unwrap_or(0) as u64;
         let wanted = (self.bytes.len() as u64).saturating_add(elements.saturating_mul(size));
         match there < wanted {
-            true => Err(wrong(path, format_args!("is cut: it has {there} bytes of {wanted}"))),
+            true => {
+                Err(wrong(path, format_args!("is truncated: it has {there} of {wanted} bytes")))
+            }
             false => Ok(()),
         }
     }
@@ -228,7 +231,7 @@ impl<T: Number> Shared<[T]> {
             "b1" => convert::<bool, T>(path, &head, file, |n| T::of_integer(n.into())),
             _ => Err(wrong(
                 path,
-                format_args!("holds elements of the type {descr}, which are no numbers"),
+                format_args!("holds elements of the type {descr}, which are not numbers"),
             )),
         }?;
         if head.is_by_column() { flat.to_row_major(&head.shape) } else { flat.reshape(&head.shape) }
@@ -281,7 +284,7 @@ mod tests {
         let error = Shared::<[f32]>::open_npy(&path).unwrap_err().to_string();
         assert!(error.contains("<f8") && error.contains("f32"), "{error}");
         let error = Shared::<[f64]>::open_npy(&raw).unwrap_err().to_string();
-        assert!(error.contains("is no .npy file"), "{error}");
+        assert!(error.contains("is not a .npy file"), "{error}");
     }
 
     /// Writes a `.npy` file with the header `says` and the elements `data`.
@@ -305,7 +308,7 @@ mod tests {
         saved(&path, says, &[0; 24]);
         let text = error(&path);
         assert!(
-            text.contains("array.npy is cut: it has ") && text.ends_with("bytes of 140"),
+            text.contains("array.npy is truncated: it has ") && text.ends_with("of 140 bytes"),
             "{text}"
         );
     }

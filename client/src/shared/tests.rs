@@ -63,7 +63,7 @@ fn what_cannot_be_an_array_is_named() {
     let error = |result: Result<Shared<[u32]>>| format!("{:?}", result.unwrap_err());
     let odd = error(Shared::open(file.path()));
     assert!(
-        odd.contains("has 9 bytes, which is no multiple of the 4") && odd.contains("u8"),
+        odd.contains("has 9 bytes, which is not a multiple of the 4") && odd.contains("u8"),
         "{odd}"
     );
     let short = error(Shared::open_part(file.path(), 4, &[2]));

@@ -101,8 +101,9 @@ impl<T: Pod> ArrayWriter<T> {
         let row: Vec<u64> = row.iter().map(|axis| *axis as u64).collect();
         let elements = row.iter().try_fold(1u64, |product, axis| product.checked_mul(*axis));
         if elements.is_none_or(|elements| elements == 0) {
-            let what =
-                format!("rows of the shape {row:?} cannot be written: each has to have elements");
+            let what = format!(
+                "cannot write rows of the shape {row:?}: a row must have at least one element"
+            );
             return Err(Error::new(ErrorKind::Shape(what)));
         }
         // An element without bytes is refused when this is compiled.
@@ -150,7 +151,8 @@ impl<T: Pod> ArrayWriter<T> {
         let of_row: u64 = row.iter().product();
         if !elements.is_multiple_of(of_row) {
             return Err(Error::new(ErrorKind::Shape(format!(
-                "{elements} elements were written, which are no whole rows of the shape {row:?}"
+                "{elements} elements were written, which is not a whole number of rows of the \
+                 shape {row:?}"
             ))));
         }
         let mapping = match sink.ok_or_else(failed_before)? {
@@ -171,7 +173,7 @@ fn joined(stored: JoinHandle<Result<Stored>>) -> Result<Stored> {
 }
 
 fn failed_before() -> Error {
-    Error::data(io::Error::new(io::ErrorKind::BrokenPipe, "it could not be written before"))
+    Error::data(io::Error::new(io::ErrorKind::BrokenPipe, "an earlier write failed"))
 }
 
 impl io::Write for ArrayWriter<u8> {

@@ -151,7 +151,7 @@ fn a_variable_says_n_jobs_where_the_program_does_not() {
         }
         Some(_) => {
             let error = process(Parallel::new()).unwrap_err().to_string();
-            assert!(error.contains("ALLHANDS_N_JOBS is 0, or no whole number"), "{error}");
+            assert!(error.contains("ALLHANDS_N_JOBS must be a non-zero integer"), "{error}");
         }
         None => {
             let folder = tempfile::tempdir().unwrap();
@@ -201,7 +201,7 @@ fn a_full_disk_ends_the_call_at_once_and_is_named() {
     let error = Parallel::new().map(texts, |text| text.len()).unwrap_err();
     let text = error.to_string();
     assert!(text.starts_with("the embedded cluster has ended") && error.retry_can_help(), "{text}");
-    assert!(text.contains("cannot be written to") && text.contains("File too large"), "{text}");
+    assert!(text.contains("cannot write") && text.contains("File too large"), "{text}");
     // For so long calls wait for a leader.
     assert!(begun.elapsed() < Duration::from_secs(30), "{:?}", begun.elapsed());
     // The next call has a cluster of its own, with files of its own.
@@ -296,12 +296,9 @@ fn a_program_waits_at_its_end_for_all_or_is_told_what_it_leaves() {
     let test = "ending::a_program_waits_at_its_end_for_all_or_is_told_what_it_leaves";
     let folder = tempfile::tempdir().unwrap();
     let said = again(test, "leaves", folder.path());
-    assert!(
-        said.contains("allhands: executions that had not ended, and are cancelled: 3"),
-        "{said}"
-    );
+    assert!(said.contains("allhands: unfinished executions were cancelled: 3"), "{said}");
     let said = again(test, "waits", folder.path());
-    assert!(!said.contains("had not ended"), "{said}");
+    assert!(!said.contains("unfinished executions"), "{said}");
     assert!(folder.path().join("written").exists(), "also what nobody waits for has run");
 }
 
@@ -320,7 +317,7 @@ fn a_failure_that_another_call_has_said_is_not_said_again() {
     let test = "ending::a_failure_that_another_call_has_said_is_not_said_again";
     let Some(role) = role() else {
         let folder = tempfile::tempdir().unwrap();
-        let said = |role| again(test, role, folder.path()).contains("nobody waited: 1");
+        let said = |role| again(test, role, folder.path()).contains("never awaited: 1");
         assert_eq!((said("heard"), said("unheard")), (false, true));
         return;
     };

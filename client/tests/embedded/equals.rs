@@ -163,15 +163,15 @@ fn what_makes_no_sense_is_said() {
         |call: Delayed<u64>| Parallel::new().run([call]).map(drop).unwrap_err().to_string();
     for call in [add::delayed(1, 2).memo(), add::delayed(1, 2).defer("key")] {
         let error = refused(call);
-        assert!(error.contains("are of calls that are submitted one by one"), "{error}");
+        assert!(error.contains("apply only to calls that are submitted one by one"), "{error}");
     }
     let inline = Parallel::new().n_jobs(1).run([add::delayed(1, 2).memo()]);
     assert!(inline.unwrap_err().to_string().contains("one by one"));
     assert_eq!(Parallel::new().run([once::delayed("/dev/null", 1)]).unwrap().len(), 1, "it runs");
     let error = refused(add::delayed(1, 2).group(""));
-    assert!(error.contains("the name of a group has at least one byte"), "{error}");
+    assert!(error.contains("a group name must be 1 to"), "{error}");
     let error = add::delayed(1, 2).group("x".repeat(129)).submit().unwrap_err().to_string();
-    assert!(error.contains("at most 128"), "{error}");
+    assert!(error.contains("128 bytes"), "{error}");
     let error = Parallel::new().group("").run([add::delayed(1, 2)]).unwrap_err().to_string();
-    assert!(error.contains("the name of a group"), "{error}");
+    assert!(error.contains("a group name"), "{error}");
 }

@@ -187,7 +187,7 @@ fn no_more_run_at_once_than_n_jobs_says() {
 #[allhands::task]
 fn options(long: usize) -> Result<u64, Failure> {
     let error = Parallel::new().replicas(2).run([delayed(square)(1)]).unwrap_err().to_string();
-    assert!(error.contains("`replicas` cannot be said inside a task"), "{error}");
+    assert!(error.contains("`replicas` cannot be set inside a task"), "{error}");
     let too_long = delayed(|text: String| text.len())("x".repeat(5 << 20));
     let error = Parallel::new().run([too_long]).unwrap_err().to_string();
     assert!(error.contains("its arguments") && error.contains("limit"), "{error}");

@@ -159,7 +159,10 @@ fn a_writer_refuses_what_is_no_whole_rows_and_leaves_nothing() {
     };
     everywhere(&cluster, |parallel| {
         let said = parallel.map([0u64], incomplete).unwrap();
-        assert!(said[0].contains("6 elements were written, which are no whole rows"), "{said:?}");
+        assert!(
+            said[0].contains("6 elements were written, which is not a whole number of rows"),
+            "{said:?}"
+        );
     });
     let error = ArrayWriter::<u8>::of_rows(&[3, 0]).unwrap_err().to_string();
     assert!(error.contains("[3, 0]"), "{error}");
@@ -205,7 +208,7 @@ fn too_many_writers_are_refused_and_harm_nobody() {
     };
     let (refused, array) =
         Parallel::new().on(&cluster).map([1u64], many).unwrap().remove(0).unwrap();
-    assert!(refused.contains("write 16 arrays at the moment"), "{refused}");
+    assert!(refused.contains("already writing 16 arrays"), "{refused}");
     assert!(*array == numbers(1)[..]);
 }
 
@@ -216,7 +219,7 @@ fn a_thread_without_a_task_puts_nothing() {
         std::thread::spawn(|| allhands::put(&[1u8]).unwrap_err().to_string()).join().unwrap()
     };
     let said = Parallel::new().on(&cluster).map([0u64], elsewhere).unwrap();
-    assert!(said[0].contains("on which no task runs"), "{said:?}");
+    assert!(said[0].contains("a thread that runs no task"), "{said:?}");
 }
 
 #[allhands::test]

@@ -82,7 +82,7 @@ fn a_cluster_of_another_authority() {
     let error = Cluster::connect(&addresses, &mine).unwrap_err();
     let text = error.to_string();
     assert_eq!(text.matches("belongs to another cluster").count(), 2, "{text}");
-    assert!(text.contains("Trying again cannot help") && !error.retry_can_help(), "{text}");
+    assert!(text.contains("Retrying will not help") && !error.retry_can_help(), "{text}");
 }
 
 #[allhands::test]
@@ -95,7 +95,7 @@ fn an_identity_of_another_role() {
     let error = Cluster::connect(coordinator(&theirs).to_string(), &mine).unwrap_err();
     let text = error.to_string();
     assert!(text.contains("use an identity of another role"), "{text}");
-    assert!(text.contains("Trying again cannot help") && !error.retry_can_help(), "{text}");
+    assert!(text.contains("Retrying will not help") && !error.retry_can_help(), "{text}");
 }
 
 #[allhands::test]

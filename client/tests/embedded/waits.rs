@@ -347,10 +347,7 @@ fn who_cannot_wait_is_told_so_of_each() {
     let never = cluster.submit(add::delayed(0, 0).delay(PATIENCE * 10)).unwrap();
     let errors = cluster.submit(asks_elsewhere::delayed(never.clone())).unwrap();
     let errors = errors.result_timeout(PATIENCE).unwrap();
-    assert!(
-        errors.iter().all(|error| error.contains("on the thread of the task itself")),
-        "{errors:?}"
-    );
+    assert!(errors.iter().all(|error| error.contains("on the task's own thread")), "{errors:?}");
     assert!(errors[0].starts_with("0: ") && errors[1].starts_with("1: ") && errors.len() == 3);
     assert!(!never.done(), "nobody has cancelled it");
     never.cancel();

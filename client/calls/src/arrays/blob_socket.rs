@@ -71,8 +71,8 @@ pub struct LentRange {
 pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
     let Some(socket) = SOCKET.get() else {
         let message = format!(
-            "{content} is not held by this process: a handle is good as long as the one that it was \
-             made from"
+            "{content} is not held by this process: a handle is valid only as long as the one \
+             that it was made from"
         );
         return Err(Cause::BlobLost { message, blob: None });
     };
@@ -89,10 +89,12 @@ pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
             let file = FileRange { file, offset, bytes: end - start };
             Ok(LentRange { bytes: start..end, file, in_place })
         }
-        Ok((Reply::Lent { .. }, Some(_))) => Err(unlent(&"the worker has lent other bytes of it")),
+        Ok((Reply::Lent { .. }, Some(_))) => {
+            Err(unlent(&"the worker provided a different part of the array"))
+        }
         Ok((Reply::Refused(cause), _)) => Err(cause),
         Ok((Reply::Lent { .. } | Reply::Kept(_), _)) => {
-            Err(unlent(&"no file came for it: are too many open?"))
+            Err(unlent(&"the worker's reply had no file descriptor: are too many files open?"))
         }
         Err(error) => Err(unlent(&error)),
     }
@@ -105,7 +107,7 @@ pub fn borrow(content: Content, range: Range<u64>) -> Result<LentRange, Cause> {
 pub fn deposit(task: Begun, result: &[&[u8]]) -> Result<BlobRef, Cause> {
     let bytes = result.iter().map(|piece| piece.len() as u64).sum();
     let failed = |error: io::Error| Cause::BadResult {
-        message: format!("its {bytes} bytes cannot be handed to the worker: {error}"),
+        message: format!("cannot pass {bytes} bytes to the worker: {error}"),
     };
     let socket = SOCKET.get().ok_or_else(|| failed(io::ErrorKind::NotConnected.into()))?;
     let file = in_store(result).map_or_else(|| sealed(result), Ok).map_err(failed)?;
@@ -118,7 +120,7 @@ fn kept(reply: Reply) -> Result<BlobRef, Cause> {
         Reply::Kept(reference) => Ok(reference),
         Reply::Refused(cause) => Err(cause),
         Reply::Lent { .. } => {
-            Err(Cause::BadResult { message: "its worker says that it has lent it".into() })
+            Err(Cause::BadResult { message: "unexpected reply from the worker".into() })
         }
     }
 }
@@ -144,8 +146,8 @@ impl WriterPermit {
             Ok(_) => Ok(Self),
             Err(_) => Err(Cause::BadResult {
                 message: format!(
-                    "the tasks of its process write {WRITERS_MAX} arrays at the moment, which is as many as they \
-                     may: finish some first"
+                    "the tasks of this process are already writing {WRITERS_MAX} arrays, which \
+                     is the limit: finish some first"
                 ),
             }),
         }
@@ -175,7 +177,7 @@ pub fn stream(task: Begun) -> Result<BlobStream, Cause> {
 }
 
 fn unpoured(error: &io::Error) -> Cause {
-    Cause::BadResult { message: format!("the array cannot be handed to the worker: {error}") }
+    Cause::BadResult { message: format!("cannot pass the array to the worker: {error}") }
 }
 
 impl BlobStream {

@@ -108,8 +108,8 @@ impl Drop for Copies {
 /// The error message for reaching `SESSION_KEEPS_MAX`.
 pub fn too_many_kept() -> String {
     format!(
-        "this program has handles on {SESSION_KEEPS_MAX} arrays that lie with workers, which is as many as it may: \
-         drop some, or have tasks put more into one"
+        "this program has handles on {SESSION_KEEPS_MAX} arrays stored on workers, which is the \
+         limit: drop some, or have tasks return fewer, larger arrays"
     )
 }
 
@@ -231,8 +231,8 @@ impl Mapping {
         let map = match &self.origin {
             Origin::Put(stored) => stored.blob.map(self.mapped.clone()).map_err(|error| {
                 let message = format!(
-                    "{} lies in the store of an embedded cluster, and cannot be read, as where that cluster has \
-                     ended: {}",
+                    "cannot read {} from the store of an embedded cluster, which may have ended: \
+                     {}",
                     self.content,
                     chain(&error)
                 );
@@ -260,8 +260,8 @@ impl Mapping {
             },
             Origin::Remote(remote) => (remote.keeper(), remote.reference()),
             Origin::InPlace { .. } | Origin::Lent(..) => {
-                let what = "only workers' copies of what was put, or is a task's result, can be counted; a file \
-                            that is used in place is its program's: `put` it";
+                let what = "cannot count the copies of this array: workers keep copies only of \
+                            task results and of arrays stored with `put`; `put` it first";
                 return Err(Error::new(ErrorKind::Shape(what.into())));
             }
         };
@@ -454,7 +454,7 @@ pub fn find(content: Content, range: &Range<u64>) -> Result<Arc<Mapping>, Cause>
 /// Like [`lend`], for the encoded reference that stands for a long result.
 pub fn lend_string(reference: &[u8]) -> Result<Arc<Mapping>, Cause> {
     let Some(reference) = BlobRef::from_bytes(reference) else {
-        return Err(Cause::Program { message: "a result was damaged on the way".into() });
+        return Err(Cause::Program { message: "a result was damaged in transit".into() });
     };
     lend(reference)
 }

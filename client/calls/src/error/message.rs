@@ -43,22 +43,23 @@ impl fmt::Display for Kind {
                          embedded cluster"
                     }
                     false => {
-                        ". Trying again cannot help: the addresses and the identity (ALLHANDS_CLUSTER \
-                         and ALLHANDS_IDENTITY, or the arguments of Cluster::connect) must be of the \
-                         same `allhands init` or `allhands dev`, the identity one of a client, and the \
-                         releases of both sides must follow each other"
+                        ". Retrying will not help: the addresses and the identity \
+                         (ALLHANDS_CLUSTER and ALLHANDS_IDENTITY, or the arguments of \
+                         Cluster::connect) must be of the same `allhands init` or `allhands \
+                         dev`, the identity must be a client's, and both sides must run the same \
+                         or consecutive releases"
                     }
                 })
             }
             Self::Address { text, cause } => write!(
                 f,
-                "`{text}` is no list of coordinator addresses ({cause}): write \
+                "`{text}` is not a list of coordinator addresses ({cause}): write \
                  `host:port,host:port`, as `allhands dev` prints it"
             ),
             Self::Identity { directory } => write!(
                 f,
-                "the identity in {directory} cannot be used: ALLHANDS_IDENTITY, or the second \
-                 argument of Cluster::connect, names the directory of a client identity, as \
+                "cannot use the identity in {directory}: ALLHANDS_IDENTITY, or the second \
+                 argument of Cluster::connect, must name the directory of a client identity, as \
                  `allhands init` makes it"
             ),
             Self::Environment { cause } => write!(f, "ALLHANDS_CLUSTER is set, but {cause}"),
@@ -67,66 +68,69 @@ impl fmt::Display for Kind {
                  allhands::init() first in it. In tests use #[allhands::test] in place of #[test]",
             ),
             Self::InExecutor => f.write_str(
-                "this code runs as a task, in an executor, which has no cluster of its own: name none, and \
-                 what `Parallel` and `submit` call runs on the cluster that runs the task",
+                "cannot open a cluster inside a task: do not name one, and `Parallel` and \
+                 `submit` use the cluster that runs the task",
             ),
             Self::NoEmbedded => f.write_str(
                 "no cluster is configured, and this program was built without an embedded one: set \
                  ALLHANDS_CLUSTER, or build allhands with its feature `embedded`",
             ),
-            Self::Embedded { cause } => write!(f, "the embedded cluster does not start: {cause}"),
+            Self::Embedded { cause } => write!(f, "cannot start the embedded cluster: {cause}"),
             Self::EmbeddedEnded { cause } => write!(
                 f,
                 "the embedded cluster has ended, and its calls with it: {cause}. The next call that \
                  names no cluster starts another"
             ),
-            Self::Own { what, cause } => write!(f, "{what} cannot be had: {cause}"),
+            Self::Own { what, cause } => write!(f, "cannot set up {what}: {cause}"),
             Self::ProgramRefused { reason } => {
-                write!(f, "the cluster does not take this program: {reason}")
+                write!(f, "the cluster refused this program: {reason}")
             }
-            Self::Refused { reason } => write!(f, "the cluster does not take the call: {reason}"),
+            Self::Refused { reason } => write!(f, "the cluster refused the call: {reason}"),
             Self::Cache { cause } => {
-                write!(f, "the result cache has failed: {cause}; see to that, and try again")
+                write!(f, "the result cache has failed: {cause}; fix that, and try again")
             }
             Self::Leaderless { waited, reached: false, last_words } => {
                 write!(
                     f,
-                    "this program has reached no coordinator for {:.1} s: is this machine cut off from them? \
-                     (`allhands status` says what is wrong with each); the call was given up, run it again",
+                    "this program has reached no coordinator for {:.1} s: is this machine cut \
+                     off from them? (`allhands status` shows what is wrong with each); the call \
+                     was abandoned, run it again",
                     waited.as_secs_f64()
                 )?;
-                last_words.iter().try_for_each(|words| write!(f, ". The last words were: {words}"))
+                last_words.iter().try_for_each(|words| write!(f, ". Last error: {words}"))
             }
             Self::Leaderless { waited, reached: true, last_words } => {
                 write!(
                     f,
-                    "no coordinator has led for {:.1} s: a majority of the coordinators must run and \
-                     reach one another (`allhands status`); the call was given up, run it again",
+                    "the cluster has had no leader for {:.1} s: a majority of the coordinators \
+                     must run and reach one another (`allhands status`); the call was abandoned, \
+                     run it again",
                     waited.as_secs_f64()
                 )?;
-                last_words.iter().try_for_each(|words| write!(f, ". The last words were: {words}"))
+                last_words.iter().try_for_each(|words| write!(f, ". Last error: {words}"))
             }
             Self::Expired => f.write_str(
-                "this process had been away from the cluster for longer than its lease, so its calls were \
-                 cancelled: run them again. The lease is 15 s, or what `Cluster::remote(…).lease(…)` says",
+                "this process was disconnected from the cluster for longer than its lease, so \
+                 its calls were cancelled: run them again. The lease is 15 s, or what \
+                 `Cluster::remote(…).lease(…)` sets",
             ),
             Self::Forgotten => f.write_str(
-                "the cluster does not know the call any more, although it had taken it: were the \
-                 coordinators' directories removed? Run it again",
+                "the cluster accepted the call but no longer knows it: were the coordinators' \
+                 directories removed? Run it again",
             ),
             Self::Unreadable { reason } => write!(
                 f,
-                "results cannot be read ({reason}): run the call again, and look at that \
+                "cannot read the results ({reason}): run the call again, and check that \
                  coordinator's disk"
             ),
             Self::Closed => f.write_str(
                 "the session has ended: every `Cluster` handle was dropped, or its thread panicked",
             ),
             Self::Shape(what) => f.write_str(what),
-            Self::Data => f.write_str("a shared array cannot be had"),
+            Self::Data => f.write_str("cannot access a shared array"),
             Self::Early => f.write_str(
-                "a call with a file that was opened in place was made before this program was connected to \
-                 a cluster of other machines: make such calls after `Cluster::connect`",
+                "the call uses a file opened in place, and was created before this program \
+                 connected to a remote cluster: create such calls after `Cluster::connect`",
             ),
             Self::OtherCluster => f.write_str(
                 "a shared array was put into another cluster than the one that the call runs on: put it \
@@ -134,21 +138,22 @@ impl fmt::Display for Kind {
             ),
             Self::Homeless { cluster, others: true } => write!(
                 f,
-                "it is of cluster {cluster}, and this process is connected to another one: connect to that one \
-                 (`Cluster::connect`, or ALLHANDS_CLUSTER) before the handle is read"
+                "the handle belongs to cluster {cluster}, but this process is connected to \
+                 another one: connect to that cluster (`Cluster::connect`, or ALLHANDS_CLUSTER) \
+                 before the handle is read"
             ),
             Self::Homeless { others: false, .. } => f.write_str(
-                "this process is not connected to a cluster: connect to the one that it is of \
+                "this process is not connected to a cluster: connect to the handle's cluster \
                  (`Cluster::connect`, or `Cluster::from_env`) before the handle is read",
             ),
             Self::OtherExecution { execution, cluster } => write!(
                 f,
-                "execution {execution} is of cluster {cluster}, and the call goes to another one: take its \
-                 result, and give that"
+                "execution {execution} belongs to cluster {cluster}, but the call goes to \
+                 another one: pass its result instead"
             ),
             Self::EmbeddedJob => f.write_str(
-                "a job that goes on without this process needs a cluster that does: this one is embedded, and ends \
-                 with the process. Start one (`allhands dev`), and name it in ALLHANDS_CLUSTER",
+                "a detached job needs a cluster that outlives this process, and this one is \
+                 embedded. Start one (`allhands dev`), and name it in ALLHANDS_CLUSTER",
             ),
             Self::Uncommitted { job, calls } => write!(
                 f,
@@ -157,14 +162,14 @@ impl fmt::Display for Kind {
             ),
             Self::TooManyEntrusted => write!(
                 f,
-                "the calls of this job name more than {JOB_BLOBS_MAX} arrays and arguments beyond 1 MiB, which is as many \
-                 as workers keep for a job that goes on without its program: put several into one array"
+                "the calls of this job use more than {JOB_BLOBS_MAX} arrays and arguments over 1 \
+                 MiB, which is the limit for a detached job: put several into one array"
             ),
             Self::Unplaced { job, blobs } => {
                 write!(
                     f,
-                    "job {job} was left, and workers do not keep {} of the arrays and long arguments that its calls name: \
-                     tasks that need them will fail",
+                    "job {job} was left, and workers do not keep {} of the arrays and large \
+                     arguments that its calls use: tasks that need them will fail",
                     blobs.len()
                 )?;
                 for (blob, placement) in blobs.iter().take(UNPLACED_NAMED_MAX) {
@@ -184,13 +189,13 @@ impl fmt::Display for Kind {
             Self::InTask(why) => f.write_str(why),
             Self::TooManyNamed { function, named, limit } => write!(
                 f,
-                "the call of {function} names {named} executions, the limit is {limit}: combine them in \
-                 several calls, and those in another one"
+                "the call of {function} depends on {named} executions, the limit is {limit}: \
+                 combine them in several steps"
             ),
             Self::Blob(cause) => cause.fmt(f),
             Self::NoTask => f.write_str(
-                "an array was put on a thread of an executor on which no task runs: put it on the task's own \
-                 thread",
+                "cannot put an array from a thread that runs no task: call `put` on the task's \
+                 own thread",
             ),
         }
     }

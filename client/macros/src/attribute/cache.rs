@@ -41,7 +41,7 @@ impl Cache {
         meta.parse_nested_meta(|part| {
             let key = part.path.get_ident().map(ToString::to_string).unwrap_or_default();
             if seen.contains(&key) {
-                return Err(part.error(format!("`{key}` is said twice")));
+                return Err(part.error(format!("`{key}` is given twice")));
             }
             match key.as_str() {
                 "version" => read.version = Some(number(&part)?),
@@ -60,7 +60,7 @@ impl Cache {
         })?;
         if read.of_program && read.version.is_some() {
             let says =
-                "`version` and `key = \"program\"` both say which version it is: say one of them";
+                "`version` and `key = \"program\"` both set the version: use only one of them";
             return Err(syn::Error::new(span, says));
         }
         Ok(read)
@@ -69,12 +69,14 @@ impl Cache {
     /// Rejects `cache` together with options that contradict it.
     pub(crate) fn check(&self, beside: &TaskAttribute) -> syn::Result<()> {
         let says = if beside.recurrent {
-            "a recurrent task is run until what it waits for is there, which is not the same each time: cache a \
+            "a recurrent task cannot be cached, because its result changes between runs: cache a \
              function that it calls"
         } else if beside.defer {
-            "of deferred calls the newest is run, for what it does: a result from the cache does nothing"
+            "a deferred task cannot be cached: it runs for its side effects, which a cache hit \
+             would skip"
         } else if beside.idempotent == Some(false) {
-            "a task that must not run twice is run for what it does: a result from the cache does nothing"
+            "a task that must not run twice cannot be cached: it runs for its side effects, \
+             which a cache hit would skip"
         } else {
             return Ok(());
         };
@@ -117,7 +119,7 @@ fn ignore(part: &ParseNestedMeta<'_>) -> syn::Result<Vec<Ident>> {
     let listed;
     syn::parenthesized!(listed in part.input);
     if listed.is_empty() {
-        return Err(part.error("`ignore(x, y)` names the parameters that do not count"));
+        return Err(part.error("`ignore(x, y)` names the parameters to leave out of the cache key"));
     }
     let names = listed.parse_terminated(Ident::parse_any, Token![,])?;
     Ok(names.into_iter().collect())

@@ -105,7 +105,7 @@ impl Shell {
         let Rerun { blob, waiting, is_unread, _lineage } = rerun;
         let outcome = Segment::parse(segment.clone()).ok().filter(|segment| segment.tasks() == 1);
         let Some(outcome) = outcome else {
-            self.not_again(blob, waiting, "its outcome was damaged on the way");
+            self.not_again(blob, waiting, "its outcome was damaged in transit");
             return true;
         };
         let (made, by) = made_in(&outcome);
@@ -216,6 +216,8 @@ fn why_not(outcome: &Segment) -> String {
     };
     match failed {
         Some(failed) => format!("its task was run again, and ended: {}", failed.cause),
-        None => "its task was run again, and has left other bytes, which do not belong to what was read of it".into(),
+        None => {
+            "its task was run again, and returned different bytes from those already read".into()
+        }
     }
 }

@@ -30,7 +30,7 @@ impl Shell {
         }
         let segment = match Segment::parse(segment) {
             Ok(segment) if segment.tasks() == range.len() => segment,
-            Ok(_) => return self.unreadable(batch, "it has another number of tasks"),
+            Ok(_) => return self.unreadable(batch, "it has the wrong number of tasks"),
             Err(error) => return self.unreadable(batch, &error.to_string()),
         };
         self.session.has_run.store(true, Ordering::Relaxed);
@@ -163,7 +163,7 @@ impl Shell {
 
     fn unreadable(&mut self, batch: BatchId, why: &str) {
         self.end(batch, End::Unreadable(format!("an outcome segment is damaged: {why}")));
-        self.events.push(Event::Cancel { batch, reason: "its outcomes cannot be read".into() });
+        self.events.push(Event::Cancel { batch, reason: "cannot read its outcomes".into() });
     }
 
     /// Ends a batch. A completed batch ends after its queued outcomes, any other at once.

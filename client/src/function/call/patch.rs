@@ -141,7 +141,7 @@ pub(crate) const fn check_resources(resources: &Resources) -> Result<(), &'stati
 pub(crate) const fn check_group(name: &str) -> Result<(), &'static str> {
     match name.len() {
         1..=GROUP_BYTES_MAX => Ok(()),
-        _ => Err("the name of a group has at least one byte, and at most 128"),
+        _ => Err("a group name must be 1 to 128 bytes long"),
     }
 }
 

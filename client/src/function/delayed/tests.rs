@@ -83,8 +83,11 @@ fn an_argument_that_refuses_is_an_error_kept_for_run() {
         let error = call.call.take_error().unwrap();
         assert_eq!(error.position, 1);
         let text = error.to_string();
-        assert!(text.starts_with("argument 2 of `") && text.ends_with("will not"), "{text}");
-        assert!(text.contains("::stubborn` cannot be sent: cannot encode `"), "{text}");
+        assert!(
+            text.starts_with("cannot send argument 2 of `") && text.ends_with("will not"),
+            "{text}"
+        );
+        assert!(text.contains("::stubborn`: cannot encode `"), "{text}");
         assert_eq!(call.call.take_error(), None);
     }
 }

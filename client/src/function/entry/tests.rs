@@ -59,7 +59,7 @@ fn an_entry_outside_the_executable_has_no_name() {
         arity: 1,
     }));
     let error = heap.name().unwrap_err().to_string();
-    assert!(error.contains("twin_a` does not lie in the executable"), "{error}");
+    assert!(error.contains("twin_a` is not in the executable"), "{error}");
 }
 
 #[test]

@@ -70,7 +70,7 @@ fn collecting_runs_them_all() {
 
     let calls = || [3, 4, 3, 5, 3].into_iter().map(delayed(fails_at_three));
     let error = inline().fail_after(2).run(calls()).unwrap_err();
-    assert!(error.to_string().starts_with("2 tasks have no value"), "{error}");
+    assert!(error.to_string().starts_with("2 tasks failed"), "{error}");
     assert_eq!(error.task().unwrap().index(), 0);
     assert_eq!(error.partial::<u64>(), [None, Some(4), None]);
     assert_eq!(inline().fail_after(4).run(calls()).unwrap().len(), 5);
@@ -172,7 +172,7 @@ fn an_argument_that_cannot_be_sent_is_named() {
     fn take(_: Never) {}
     let error = inline().run([delayed(take)(Never)]).unwrap_err();
     let text = error.to_string();
-    assert!(text.contains("task 0 cannot be sent") && text.contains("it will not"), "{text}");
+    assert!(text.contains("cannot send task 0") && text.contains("it will not"), "{text}");
 }
 
 #[test]

@@ -287,7 +287,7 @@ fn a_failure_ends_the_call_and_what_had_finished_is_in_the_error() {
     let error = parallel.try_run((0..10).map(delayed(even))).unwrap_err();
     assert!(matches!(error, TryError::Failed { error: Odd(1), .. }), "{error}");
     let error = parallel.fail_after(2).run([3, 3, 4].into_iter().map(delayed(fails_at_three)));
-    assert!(error.unwrap_err().to_string().starts_with("2 tasks have no value"));
+    assert!(error.unwrap_err().to_string().starts_with("2 tasks failed"));
 }
 
 #[test]
@@ -442,7 +442,7 @@ fn what_cannot_be_sent_is_named_with_its_size() {
     let refusing = super::fake::cluster(Manner { refuses: true, ..Manner::default() });
     let parallel = parallel.on(&refusing);
     let error = parallel.run([delayed(square)(1)]).unwrap_err();
-    assert!(error.to_string().contains("does not take the call: no such thing"), "{error}");
+    assert!(error.to_string().contains("refused the call: no such thing"), "{error}");
     let error = parallel.run_iter([delayed(square)(1)]).next().unwrap().unwrap_err();
     assert!(error.to_string().contains("no such thing"), "{error}");
 }

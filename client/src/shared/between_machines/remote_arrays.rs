@@ -202,7 +202,7 @@ fn what_is_nowhere_any_more_is_an_error_that_names_it() {
     assert_eq!(slice[..], content[2 * MIB..2 * MIB + 4]);
     let panic = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| array[0])).unwrap_err();
     let words = panic.downcast::<String>().unwrap();
-    assert!(words.starts_with("a shared array cannot be read") && words.contains(&id), "{words}");
+    assert!(words.starts_with("cannot read a shared array") && words.contains(&id), "{words}");
 }
 
 #[test]
